@@ -54,6 +54,30 @@ async fn every_node_says_why_a_job_waits_and_where_it_runs() {
 }
 
 #[tokio::test]
+async fn a_job_waits_for_the_worker_that_has_its_program_and_a_mistyped_one_fails() {
+    let mut cluster = Cluster::one().await;
+    let tools = cluster.dir().join("tools");
+    std::fs::create_dir(&tools).unwrap();
+    std::os::unix::fs::symlink("/bin/sh", tools.join("rare-tool")).unwrap();
+    let token = cluster.token("agent").await;
+    let able = cluster.prepare_agent(&uuid::Uuid::now_v7().to_string(), &[0], &["--token", &token, "--capacity", "1"]);
+    cluster.agents[able].env.push(("PATH".into(), format!("{}:/usr/bin:/bin", tools.display())));
+    cluster.start_agent(able).await;
+    let busy = cluster.submit(&[], &["sleep", "300"]).await;
+    cluster.wait_state(&busy, "Running").await;
+    cluster.agent(&[0], &["--capacity", "1"]).await;
+
+    let array = cluster.submit(&["--array", "1-4"], &["rare-tool", "-c", "true"]).await;
+    let declines = |answer: &Value| answer["workers"].to_string().contains("declines");
+    explained(&cluster, 0, &array, "the explanation names the unfit worker", declines).await;
+    let mistyped = cluster.cli().run(&["job", "run", "--", "rare-toll"]).await.expect(127);
+    assert!(mistyped.stderr.contains("rare-toll: command not found"), "{}", mistyped.stderr);
+
+    cluster.cli().ok(&["job", "cancel", &busy]).await;
+    cluster.cli().ok(&["job", "wait", &array, "--timeout", "1m"]).await;
+}
+
+#[tokio::test]
 async fn the_weights_decide_and_only_administrators_change_them() {
     let mut cluster = Cluster::one().await;
     for zone in ["zone=a", "zone=b"] {

@@ -50,7 +50,7 @@ impl Obstacle {
     /// Whether a job could meet this on one machine and not on another.
     #[must_use]
     pub fn may_be_of_machine(self) -> bool {
-        matches!(self, Self::NotFound | Self::NotPermitted | Self::NoAccount | Self::NoDirectory)
+        matches!(self, Self::NotFound | Self::NotPermitted | Self::NoAccount | Self::NoDirectory | Self::Unreachable)
     }
 }
 

@@ -59,6 +59,8 @@ pub struct Pool {
     pub fixed_size: bool,
     /// How long a worker may take to start, in milliseconds; 0: a day while it is queued, then five minutes.
     pub start_within_ms: i64,
+    /// The team whose jobs its workers run; null: all jobs.
+    pub team: Option<String>,
 }
 
 /// What the workers of a pool look like.
@@ -110,6 +112,8 @@ pub struct NewPool {
     /// How long a worker may take to start, in milliseconds; 0: a day while it is queued, then five minutes.
     #[serde(default)]
     start_within_ms: i64,
+    /// The team whose jobs its workers run; all jobs by default.
+    team: Option<String>,
 }
 
 /// When images are pulled.
@@ -154,6 +158,7 @@ impl NewPool {
             start_within_ms: self.start_within_ms,
             architecture: self.architecture.unwrap_or_default(),
             fixed_size: self.fixed_size,
+            team: self.team.unwrap_or_default(),
         }
     }
 }
@@ -184,6 +189,7 @@ impl From<&v1::Pool> for Pool {
             architecture: text(&pool.architecture),
             fixed_size: pool.fixed_size,
             start_within_ms: pool.start_within_ms,
+            team: text(&pool.team),
         }
     }
 }
@@ -234,6 +240,9 @@ fn later_fields(pool: &v1::Pool) -> PoolFields {
     if pool.fixed_size {
         more = more.with(provider::Pool::FIXED_SIZE, &true);
     }
+    if !pool.team.is_empty() {
+        more = more.with(provider::Pool::TEAM, &pool.team);
+    }
     more
 }
 
@@ -260,5 +269,6 @@ pub fn message(pool: &provider::Pool) -> v1::Pool {
         start_within_ms: pool.start_within_ms().map_or(0, |ms| i64::try_from(ms).unwrap_or(i64::MAX)),
         architecture: pool.architecture().unwrap_or_default(),
         fixed_size: pool.has_fixed_size(),
+        team: pool.team().unwrap_or_default(),
     }
 }

@@ -10,6 +10,7 @@ mod golden;
 mod lease_table;
 mod leases;
 mod malformed;
+mod placement;
 mod properties;
 mod provisioning;
 mod random;

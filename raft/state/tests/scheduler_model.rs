@@ -1,5 +1,6 @@
-//! A model of the scheduler's promises. Random workers, sizes, limits, weights and priorities run to the end:
+//! A model of the scheduler's promises. Random workers, sizes, limits, weights, priorities, owners and teams run to the end:
 //!
+//! - no job runs on a worker of another team, and under private rights no job of a user on one that does not isolate,
 //! - capacity stays idle only for a waiting job that could start on it,
 //! - every job that fits a worker starts, although small jobs keep coming,
 //! - a job for which attempts were preempted starts as soon as they have ended,
@@ -11,19 +12,23 @@
 use std::collections::BTreeMap;
 
 use hodei_state::{
+    access::Rights,
     array::{TaskNumbers, TaskSet},
     command::{Command, PutLimit, SubmitJob, SubmitOnTerms},
     explain::{Subject, explain},
-    ids::{AttemptRef, JobId, SessionId},
+    ids::{AttemptRef, Caller, JobId, SessionId},
     job::{LogEnd, Reason},
     limit::Queuing,
     more::More,
     outcome::Outcome,
-    registry::{Capacity, SessionRef},
+    registry::{Capacity, SessionRef, Worker},
     spec::{Body, JobSpec, Resources, Retry, defaults},
 };
 
-use crate::crowds::{ADMIN, NODE, World};
+use crate::{
+    crowds::{ADMIN, NODE, World},
+    placement::{ANA, BOB, TEAM},
+};
 
 const TICK_INTERVAL_MS: u64 = 3_000;
 const QUEUES: [&str; 3] = ["ci", "research", "batch"];
@@ -32,6 +37,9 @@ const LIMITS: [&str; 2] = ["a", "b"];
 /// A submitted job or array.
 #[derive(Clone, Debug, Default)]
 struct Work {
+    /// `None`: the administrator.
+    user: Option<Caller>,
+    is_of_team: bool,
     queue: String,
     limits: Vec<&'static str>,
     gpu: u32,
@@ -52,6 +60,8 @@ struct Model {
     seed: u64,
     random: u64,
     has_weights: bool,
+    /// Set if there are users and a team.
+    rights: Option<Rights>,
     limits: BTreeMap<&'static str, u32>,
     work: BTreeMap<JobId, Work>,
     /// Live attempts, with their job or array and the time of their end.
@@ -64,7 +74,24 @@ impl Model {
     fn new(seed: u64, gpus: &[u32]) -> Self {
         let world = World::with_workers(gpus.iter().map(|&gpu| Capacity { slots: 6, gpu, ..Capacity::default() }));
         let (limits, work, running, preempted) = Default::default();
-        Self { world, seed, random: seed, has_weights: false, limits, work, running, preempted }
+        Self { world, seed, random: seed, has_weights: false, rights: None, limits, work, running, preempted }
+    }
+
+    /// Worker 1 isolates jobs, and worker 2 is the team's.
+    fn with_users(seed: u64, gpus: &[u32], rights: Rights) -> Self {
+        let mut world = World::with_users(rights);
+        for (id, &gpu) in (1..).zip(gpus) {
+            world.add_worker(id, Capacity { slots: 6, gpu, ..Capacity::default() }, id == 1, (id == 2).then_some(TEAM));
+        }
+        Self { world, rights: Some(rights), ..Self::new(seed, &[]) }
+    }
+
+    fn may_run(&self, work: &Work, worker: &Worker) -> bool {
+        match (self.rights, worker.id.0) {
+            (None, _) | (_, 1) => true,
+            (_, 2) => work.is_of_team,
+            (rights, _) => rights != Some(Rights::Private) || work.user.is_none(),
+        }
     }
 
     /// A random number from 1 to `sides`.
@@ -98,9 +125,12 @@ impl Model {
             let tasks = TaskSet { numbers, max_parallel: 0, max_fails: 0, has_entries: false };
             more = more.with(SubmitOnTerms::TASKS, &tasks);
         }
+        if work.is_of_team {
+            more = more.with(SubmitOnTerms::TEAM, &TEAM.to_owned());
+        }
         let submission = SubmitJob { job, digest: [0; 32], idempotency_key: None, spec };
         let submit = SubmitOnTerms { job: submission, pipeline: None, description: None, hold: false, more };
-        self.world.apply(ADMIN, Command::SubmitOnTerms(Box::new(submit)));
+        self.world.apply(work.user.unwrap_or(ADMIN), Command::SubmitOnTerms(Box::new(submit)));
         self.work.insert(job, work);
         job
     }
@@ -108,7 +138,10 @@ impl Model {
     /// A job or an array of any size. Some fit no worker.
     fn random_work(&mut self) -> Work {
         let waiting = if self.roll(4) == 1 { 1 + self.roll(4) } else { 1 };
+        let has_users = self.rights.is_some();
         Work {
+            user: has_users.then(|| [None, Some(ANA), Some(BOB)][self.roll(3) as usize - 1]).flatten(),
+            is_of_team: has_users && self.roll(2) == 1,
             queue: QUEUES[self.roll(3) as usize - 1].to_string(),
             limits: LIMITS.into_iter().filter(|_| self.roll(5) <= 2).collect(),
             gpu: self.roll(5) - 1,
@@ -123,7 +156,7 @@ impl Model {
     }
 
     fn fits_a_worker(&self, work: &Work) -> bool {
-        self.world.state.workers().any(|worker| work.fits(&worker.capacity))
+        self.world.state.workers().any(|worker| work.fits(&worker.capacity) && self.may_run(work, worker))
     }
 
     fn is_within_limits(&self, work: &Work) -> bool {
@@ -178,6 +211,14 @@ impl Model {
                     self.preempted.insert(attempt, id);
                 }
                 if let Outcome::Assigned { attempt } = self.world.apply(NODE, command) {
+                    let state = &self.world.state;
+                    let worker = state.worker(state.attempt(attempt.job, attempt.attempt).unwrap().worker).unwrap();
+                    assert!(
+                        self.may_run(&self.work[&id], worker),
+                        "seed {}: {:?} is misplaced",
+                        self.seed,
+                        self.work[&id]
+                    );
                     let until = self.world.now + TICK_INTERVAL_MS * u64::from(self.roll(5));
                     self.running.insert(attempt, (id, until));
                     self.work.get_mut(&id).unwrap().waiting -= 1;
@@ -191,11 +232,13 @@ impl Model {
     fn check_idle_capacity(&self) {
         let World { state, liveness, .. } = &self.world;
         for (id, work) in self.waiting().filter(|(_, work)| self.is_within_limits(work)) {
-            for worker in state.workers().filter(|worker| work.fits(&worker.free())) {
+            for worker in state.workers().filter(|worker| work.fits(&worker.free()) && self.may_run(work, worker)) {
                 let mut others = self.waiting().filter(|(other, _)| *other != id);
                 let is_reserved = others.any(|(other, its)| {
                     let is_served = self.preempted.values().any(|job| *job == other);
-                    let needs_worker = its.fits(&worker.capacity) && (is_served || !its.fits(&worker.free()));
+                    let needs_worker = its.fits(&worker.capacity)
+                        && self.may_run(its, worker)
+                        && (is_served || !its.fits(&worker.free()));
                     let needs_limit = its.limits.iter().any(|limit| work.limits.contains(limit));
                     (needs_worker && self.is_within_limits(its)) || (needs_limit && self.fits_a_worker(its))
                 });
@@ -226,8 +269,12 @@ impl Model {
 
 /// Runs twelve random submissions to their start.
 fn run_random_jobs(seed: u64, has_weights: bool, has_small_jobs: bool) {
+    run(Model::new(seed, [&[2][..], &[4], &[1, 3], &[2, 4, 4]][seed as usize % 4]), has_weights, has_small_jobs);
+}
+
+fn run(mut model: Model, has_weights: bool, has_small_jobs: bool) {
     const SUBMISSIONS: usize = 12;
-    let mut model = Model::new(seed, [&[2][..], &[4], &[1, 3], &[2, 4, 4]][seed as usize % 4]);
+    let seed = model.seed;
     for limit in LIMITS {
         let most = model.roll(2);
         model.limits.insert(limit, most);
@@ -274,6 +321,14 @@ fn no_job_starves_by_priority() {
 #[test]
 fn no_job_starves_by_fair_share() {
     (0..8).for_each(|seed| run_random_jobs(seed, true, true));
+}
+
+#[test]
+fn owners_and_teams_keep_to_their_workers() {
+    for seed in 0..24 {
+        let rights = if seed % 3 == 0 { Rights::Owners } else { Rights::Private };
+        run(Model::with_users(seed, [&[2, 4, 4][..], &[4, 1, 3]][seed as usize % 2], rights), false, seed < 2);
+    }
 }
 
 /// Each queue has an endless array. Its tasks need one GPU or a whole worker.

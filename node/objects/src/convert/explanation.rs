@@ -7,7 +7,7 @@ use hodei_state::{
     ids::{JobId, Millis, WorkerId},
     job::Reason,
     score::{Choice, Score},
-    verdict::{Blocker, PoolVerdict, Shortage, WorkerVerdict},
+    verdict::{Bar, Blocker, PoolVerdict, Shortage, WorkerVerdict},
 };
 
 use super::{providers, to_proto};
@@ -92,10 +92,11 @@ fn listed(workers: &[(WorkerId, WorkerVerdict)], chosen: Option<WorkerId>) -> Ve
             WorkerVerdict::Fits(_) | WorkerVerdict::Avoided(_) | WorkerVerdict::Unheard { .. } => 1,
             WorkerVerdict::NoRoom { .. } => 2,
             WorkerVerdict::Lacking { .. }
+            | WorkerVerdict::Declines
             | WorkerVerdict::SetAside(_)
             | WorkerVerdict::EndsSoon { .. }
             | WorkerVerdict::TakesNone(_) => 3,
-            WorkerVerdict::TooSmall(_) => 4,
+            WorkerVerdict::TooSmall(_) | WorkerVerdict::Barred(_) => 4,
             WorkerVerdict::Architecture { .. } | WorkerVerdict::Constraint { .. } => 5,
         });
         listed.truncate(MAX_WORKERS);
@@ -107,6 +108,9 @@ fn listed(workers: &[(WorkerId, WorkerVerdict)], chosen: Option<WorkerId>) -> Ve
 fn declined(state: &State, job: JobId) -> Option<String> {
     let last = state.attempts(job).rev().find(|attempt| !attempt.is_live() || attempt.started_at.is_some())?;
     match &last.end.as_ref()?.reason {
+        Reason::CouldNotStart { message, .. } | Reason::WorkerLost { message } if last.was_unfit() => {
+            Some(format!("attempt {} was declined: {message}", last.id.attempt))
+        }
         Reason::WorkerLost { message } if last.was_declined() => {
             Some(format!("attempt {} was {message}", last.id.attempt))
         }
@@ -190,6 +194,9 @@ pub fn blocker(blocker: Blocker) -> &'static str {
         Blocker::ClusterFull => "cluster_full",
         Blocker::EndsSoon => "ends_soon",
         Blocker::StartAt { .. } => "start_at",
+        Blocker::Barred => "barred",
+        Blocker::Checking => "checking",
+        Blocker::Declined => "declined",
     }
 }
 
@@ -224,6 +231,10 @@ fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::Work
         }
         WorkerVerdict::EndsSoon { at } => v1::WorkerVerdict { ends_at_ms: to_proto::ms(*at), ..named("ends_soon") },
         WorkerVerdict::Lacking { what } => v1::WorkerVerdict { lacking: what.clone(), ..named("lacking") },
+        WorkerVerdict::Barred(Bar::OtherTeam) => named("other_team"),
+        WorkerVerdict::Barred(Bar::NotIsolating) => named("not_isolating"),
+        WorkerVerdict::Barred(Bar::OtherOwner) => named("other_owner"),
+        WorkerVerdict::Declines => named("declines"),
         WorkerVerdict::TooSmall(lacks) => {
             v1::WorkerVerdict { lacks: lacks.iter().map(lack).collect(), ..named("too_small") }
         }
@@ -248,24 +259,26 @@ fn pool(name: &str, standing: &PoolVerdict) -> v1::PoolVerdict {
     use PoolVerdict as S;
     let named =
         |verdict: &str| v1::PoolVerdict { pool: name.to_owned(), verdict: verdict.to_owned(), ..Default::default() };
+    let unsuitable = |why: &str| v1::PoolVerdict { message: why.to_owned(), ..named("unsuitable") };
     match standing {
         S::Serves { provider, .. } => v1::PoolVerdict { provider: provider.clone(), ..named("serves") },
         S::Missing => named("missing"),
         S::OtherImages => named("other_images"),
         S::Unsuitable => named("unsuitable"),
+        S::Barred(Bar::OtherTeam) => unsuitable("its workers run only the jobs of their team"),
+        S::Barred(_) => {
+            unsuitable("the rights are private, and its workers are no containers or machines of their own")
+        }
+        S::Declines => unsuitable("its machines lack the job's working directory, account or program"),
         S::TooSmall(lacks) => {
             let lacks: Vec<_> =
                 lacks.iter().map(|lack| format!("{} of {} {}", lack.there, lack.needed, lack.what)).collect();
-            v1::PoolVerdict {
-                message: format!("its machines are too small: {}", lacks.join(", ")),
-                ..named("unsuitable")
-            }
+            unsuitable(&format!("its machines are too small: {}", lacks.join(", ")))
         }
-        S::EndsTooSoon { max_timeout_ms } => {
-            let message =
-                format!("its workers end too soon: the longest timeout that fits is {}s", max_timeout_ms / 1_000);
-            v1::PoolVerdict { message, ..named("unsuitable") }
-        }
+        S::EndsTooSoon { max_timeout_ms } => unsuitable(&format!(
+            "its workers end too soon: the longest timeout that fits is {}s",
+            max_timeout_ms / 1_000
+        )),
         S::NoProvider => named("no_provider"),
         S::Full { max } => v1::PoolVerdict { message: max.to_string(), ..named("full") },
         S::Trouble { provider, trouble } => v1::PoolVerdict {

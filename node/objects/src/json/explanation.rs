@@ -32,7 +32,8 @@ pub struct Explanation {
     /// being made), `not_made` (workers cannot be made now), `held` (until somebody starts it), `needs` (jobs have to end
     /// first), `tasks_run` (of an array, as many tasks as may run at once), `entries` (some have not come), `limit` (as many
     /// jobs run as it allows), `share` (others have a smaller share), `secret_source` (it is down), `cluster_full` (the nodes
-    /// are short of memory) or `start_at` (its time has not come); null: nothing.
+    /// are short of memory), `barred` (the workers may not run its owner's or team's jobs), `checking` (a worker could not start
+    /// it, and the others are asked), `declined` (the workers cannot start it) or `start_at` (its time has not come); null: nothing.
     pub blocker: Option<String>,
     /// More about the blocker, for people.
     pub note: Option<String>,
@@ -77,7 +78,7 @@ pub struct Verdict {
     /// The name of its machine.
     pub hostname: String,
     /// `fits`, `avoided` (the job has just failed there), `unheard`, `no_room`, `takes_none`, `set_aside`, `lacking`,
-    /// `ends_soon`, `too_small`, `architecture` or `constraint`.
+    /// `ends_soon`, `too_small`, `other_team`, `not_isolating`, `other_owner`, `declines`, `architecture` or `constraint`.
     pub verdict: String,
     /// How well it suits the job, for `fits`, `avoided` and `unheard`.
     pub score: Option<Score>,

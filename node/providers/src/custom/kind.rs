@@ -27,6 +27,10 @@ pub const KIND: Kind = Kind {
             "this machine's address on the workers' network, such as 127.0.0.1 if they run on this machine",
         ),
         plain("nodes", "all: every node has the executable, and the leader uses it; default: one node has it"),
+        plain(
+            "dedicated",
+            "true: each worker is a new machine of its own, which may run a user's jobs under private rights",
+        ),
     ],
     make,
 };
@@ -43,6 +47,9 @@ fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
     }
     if let Some(other) = settings.get("nodes").filter(|nodes| *nodes != ALL) {
         return Err(refused(format!("nodes: expected {ALL} or nothing, not {other}")));
+    }
+    if let Some(other) = settings.get("dedicated").filter(|value| !matches!(*value, "true" | "false")) {
+        return Err(refused(format!("dedicated: expected true or false, not {other}")));
     }
     let address = match settings.get("address") {
         Some(_) if settings.get("nodes").is_some() => {

@@ -8,6 +8,7 @@
 pub mod alerts;
 mod archive;
 mod cut_off;
+mod job_users;
 mod local;
 pub mod memory;
 mod providers;
@@ -15,6 +16,7 @@ mod rights;
 mod rules;
 mod schedules;
 mod secret_sources;
+mod unfit_workers;
 
 use std::{
     sync::Arc,
@@ -31,7 +33,7 @@ use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::{alerts::AlertHistory, local::LocalChecks, rules::Facts, schedules::Definitions};
+use self::{alerts::AlertHistory, job_users::THIS_MACHINE, local::LocalChecks, rules::Facts, schedules::Definitions};
 pub use self::{cut_off::is_cut_off, providers::orphaned_providers};
 use crate::{
     archive::Archive,
@@ -149,7 +151,11 @@ impl Doctor {
             silent: &|node| if node == me { Duration::ZERO } else { peers.silent_since(node).elapsed() },
         };
         let mut findings = rules::examine(&facts);
-        findings.extend(reported);
+        findings.extend(job_users::examine_root(&view.state));
+        // What this node has reported of itself may be some seconds old.
+        let own = format!("node/{me}");
+        findings.extend(reported.into_iter().filter(|found| found.code != job_users::KEYS || found.about != own));
+        findings.extend(job_users::examine_keys(&view.state, me, &THIS_MACHINE));
         findings.extend(memory::examine_cluster(&self.handle));
         findings.extend(orphaned_providers(&view.state));
         findings.extend(secret_sources::examine(&peers.warnings, me));
@@ -216,6 +222,11 @@ impl Doctor {
             found.extend(archive::examine(self.archive.as_ref(), &self.handle, leads));
             found.extend(self.examine_replication());
             found.extend(self.examine_host());
+            found.extend(job_users::examine_keys(&self.handle.view().state, self.handle.node_id(), &THIS_MACHINE));
+            if leads {
+                found
+                    .extend(unfit_workers::examine(&self.handle.view().state, self.finalizer.peers.warnings.defects()));
+            }
             // Logs alone fill their space in normal operation, and retention then removes old jobs.
             if self.logs.is_space_used_up() && self.handle.inspect(|state| state.bundles().next().is_some()) {
                 let node = self.handle.node_id();

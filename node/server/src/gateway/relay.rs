@@ -15,7 +15,7 @@ use futures::{
 };
 use hodei_objects::convert::from_proto;
 use hodei_proto::v1::{
-    LeaseExtended, LivenessRequest, LivenessResponse, OpenTerminal, RelayedHeartbeat, WorkerHeartbeat,
+    CheckOrder, LeaseExtended, LivenessRequest, LivenessResponse, OpenTerminal, RelayedHeartbeat, WorkerHeartbeat,
     peer_service_client::PeerServiceClient,
 };
 use hodei_raft::{Dialer, Handle, Leadership};
@@ -44,11 +44,14 @@ const LINK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait before a broken link is made again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 const MAX_BATCH: usize = 4096;
+/// Most answers to start checks that a heartbeat passes on.
+const MAX_CHECKED: usize = 512;
 
 /// What the leader sends for a worker.
 #[derive(Clone, Debug, PartialEq)]
 pub enum WorkerOrder {
     AskHeartbeat,
+    CheckStarts(Vec<CheckOrder>),
     /// Somebody runs a command inside a job.
     OpenTerminal(Box<OpenTerminal>),
     /// The answer to a heartbeat of this session: the leases that were extended or refused.
@@ -210,7 +213,9 @@ impl Task {
             RelayInput::Enlist { worker, ticket, down } => {
                 self.workers.insert(worker, Stream { ticket, down });
             }
-            RelayInput::Heartbeat { worker, heartbeat, urgent } => {
+            RelayInput::Heartbeat { worker, mut heartbeat, urgent } => {
+                heartbeat.checked.extend(self.pending.remove(&worker).into_iter().flat_map(|older| older.checked));
+                heartbeat.checked.truncate(MAX_CHECKED);
                 self.pending.insert(worker, heartbeat);
                 let at = if urgent { self.rests_until } else { Instant::now() + BATCH_DELAY };
                 self.flush_at = Some(self.flush_at.map_or(at, |flush_at| flush_at.min(at)));
@@ -305,6 +310,15 @@ impl Task {
             if let Ok(worker) = worker.parse() {
                 self.tell(worker, WorkerOrder::AskHeartbeat);
             }
+        }
+        let mut checks: HashMap<WorkerId, Vec<CheckOrder>> = HashMap::new();
+        for check in response.checks {
+            if let Ok(worker) = check.worker_id.parse() {
+                checks.entry(worker).or_default().push(check);
+            }
+        }
+        for (worker, checks) in checks {
+            self.tell(worker, WorkerOrder::CheckStarts(checks));
         }
     }
 

@@ -16,11 +16,14 @@ use futures::{FutureExt as _, future::BoxFuture};
 use hodei_objects::convert::{from_proto, to_proto};
 use hodei_proto::{
     packed,
-    v1::{LeaseExtended, LivenessResponse, Progress, RelayedHeartbeat, WorkerGrants, WorkerHeartbeat},
+    v1::{
+        CheckOrder, LeaseExtended, LivenessResponse, Progress, RelayedHeartbeat, StartChecked, WorkerGrants,
+        WorkerHeartbeat,
+    },
 };
 use hodei_raft::{Handle, ProposeError, ReadError, Topic, Upcoming, View};
 use hodei_state::{
-    Grants, Liveness, Now, State, Want,
+    Grants, Liveness, Now, StartQuestion, State, Want,
     command::{Command, WantWorker},
     ids::{AttemptRef, JobId, Mono, NodeId, WorkerId},
     more::More,
@@ -68,6 +71,7 @@ struct Beat {
     lacks: String,
     waiting_room: u32,
     progress: BTreeMap<JobId, String>,
+    checked: Vec<StartChecked>,
     received: Mono,
 }
 
@@ -272,13 +276,16 @@ impl Term {
             self.liveness.lacks(on, &beat.lacks);
             self.liveness.waiting_room(on, beat.waiting_room);
             self.liveness.progress(on, beat.progress);
+            for StartChecked { key, round, can_start } in beat.checked {
+                self.liveness.start_checked(on.worker, (key, round), can_start);
+            }
             self.asked.remove(&on.worker);
             answers.entry(beat.connection).or_default().push(worker_grants(on, &grants, beat.is_packed, may_pack));
         }
         hodei_state::failpoint!("lease::before-grant");
         for (connection, grants) in answers {
             for grants in size::split(grants) {
-                self.answer(connection, LivenessResponse { term: self.term, grants, ask_heartbeat: Vec::new() });
+                self.answer(connection, LivenessResponse { term: self.term, grants, ..LivenessResponse::default() });
             }
         }
         self.plan_due = true;
@@ -329,10 +336,14 @@ impl Term {
                 commands.extend(self.streams.silent(&state, self.liveness.memory(), now.mono));
             }
             self.liveness.outages(secret_sources::outages(&self.warnings, self.handle.node_id()));
+            self.warnings.found_defects(self.liveness.memory().defects());
             self.look_at = at + SILENCE_CHECK_INTERVAL;
         }
         let is_critical = self.handle.full().is_some_and(|full| full.is_critical);
         self.liveness.cap_attempts(&state, is_critical.then_some(MIN_ATTEMPT_CAP));
+        let (questions, failures) = self.liveness.check_starts(&state, now.stamp);
+        self.ask_about_starts(&state, questions);
+        commands.extend(failures);
         let plan = plan(&state, &self.liveness, now);
         self.liveness.planned(&state, &plan, now.mono);
         let connected = self.links.values().filter(|link| !link.answers.is_closed()).map(|link| link.node);
@@ -396,16 +407,34 @@ impl Term {
         self.asked.retain(|_, asked| now < *asked + MIN_HEARTBEAT_REQUEST_INTERVAL);
         let mut by_connection: BTreeMap<u64, Vec<String>> = BTreeMap::new();
         for worker in workers {
-            let gateway = state.worker(worker).and_then(|worker| worker.gateway);
-            let connection =
-                self.links.iter().find(|(_, link)| Some(link.node) == gateway).map(|(connection, _)| *connection);
+            let connection = self.connection_to(state, worker);
             let Some(connection) = connection.filter(|_| !self.asked.contains_key(&worker)) else { continue };
             self.asked.insert(worker, now);
             by_connection.entry(connection).or_default().push(worker.to_string());
         }
         for (connection, ask_heartbeat) in by_connection {
-            self.answer(connection, LivenessResponse { term: self.term, grants: Vec::new(), ask_heartbeat });
+            self.answer(connection, LivenessResponse { term: self.term, ask_heartbeat, ..LivenessResponse::default() });
         }
+    }
+
+    fn ask_about_starts(&mut self, state: &State, questions: Vec<StartQuestion>) {
+        let mut by_connection: BTreeMap<u64, Vec<CheckOrder>> = BTreeMap::new();
+        for StartQuestion { worker, job, key, round } in questions {
+            let Some(connection) = self.connection_to(state, worker) else { continue };
+            let order = CheckOrder { worker_id: worker.to_string(), job_id: job.to_string(), key, round };
+            by_connection.entry(connection).or_default().push(order);
+        }
+        for (connection, checks) in by_connection {
+            for checks in size::split(checks) {
+                self.answer(connection, LivenessResponse { term: self.term, checks, ..LivenessResponse::default() });
+            }
+        }
+    }
+
+    /// The link to a worker's gateway.
+    fn connection_to(&self, state: &State, worker: WorkerId) -> Option<u64> {
+        let gateway = state.worker(worker)?.gateway?;
+        self.links.iter().find(|(_, link)| link.node == gateway).map(|(connection, _)| *connection)
     }
 
     fn wake_by(&mut self, at: Instant) {
@@ -431,11 +460,23 @@ fn beat(connection: u64, relayed: RelayedHeartbeat, received: Mono) -> Option<Be
     let is_packed = !unpacked.is_empty();
     attempts.extend(unpacked.into_iter().map(|(job, attempt, fence)| AttemptRef { job: JobId(job), attempt, fence }));
     let usage = heartbeat.stats.as_ref().map(from_proto::usage);
-    let WorkerHeartbeat { sequence, lacks, waiting_room, progress, .. } = heartbeat;
+    let WorkerHeartbeat { sequence, lacks, waiting_room, progress, checked, .. } = heartbeat;
     let said = |said: Progress| Some((from_proto::attempt(said.attempt.as_ref()).ok()?.job, said.text));
     let progress = progress.into_iter().filter_map(said).collect();
     let on = SessionRef { worker, session };
-    Some(Beat { connection, on, sequence, attempts, is_packed, usage, lacks, waiting_room, progress, received })
+    Some(Beat {
+        connection,
+        on,
+        sequence,
+        attempts,
+        is_packed,
+        usage,
+        lacks,
+        waiting_room,
+        progress,
+        checked,
+        received,
+    })
 }
 
 /// The answer to a packed heartbeat names only the attempts that it refuses.

@@ -2,15 +2,18 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::{MAX_REMOVALS, Result};
+use crate::format::invalid::check;
 use crate::model::{
     agent::STOPPED_LEVEL,
     events::{End, Event},
     flapping::{Loss, SetAside},
-    ids::{AttemptRef, Millis, WorkerId},
+    ids::{AttemptRef, JobId, Millis, WorkerId},
     job::{
         Attempt, AttemptEnd, Budget, EndedBy, Job, JobState, LogEnd, Next, Reason, RetriesUsed, StartFailure,
         TakenBack, cancelled, finish,
     },
+    outcome::Outcome,
     pipeline::Terms,
     registry::{Capacity, Worker, WorkerState},
     spec::{JobSpec, Retry},
@@ -70,6 +73,27 @@ impl State {
         self.update_job(job);
         self.tell_end(id, worker, by, state, end);
         self.tell_set_aside(worker, set_aside);
+    }
+
+    /// Makes the declines of unfit workers the results of their jobs, because no other worker can start these either.
+    pub(super) fn fail_declined(&mut self, jobs: &[JobId]) -> Result {
+        check(jobs.len() <= MAX_REMOVALS, "jobs", "at most 1,000 at once")?;
+        let mut outcome = Outcome::Unchanged;
+        for id in jobs {
+            let Some(((job, attempt, end), spec)) = self.declined(*id).zip(self.spec(*id)) else { continue };
+            let (mut job, attempt, end) =
+                (job.clone(), attempt.clone(), AttemptEnd { by: EndedBy::Result, ..end.clone() });
+            // From here on, the attempt counts towards the job's maximum.
+            self.put_attempt(Attempt { end: Some(end.clone()), ..attempt.clone() });
+            let again = self.may_start_again(&job, &spec.retry);
+            let next = settle(&mut job, &spec.retry, end.reason.clone(), attempt.worker, (again, self.stamp()));
+            let (state, told) = (job.state, End::from(&end.reason));
+            self.put_attempt(Attempt { end: Some(AttemptEnd { next, ..end }), ..attempt });
+            self.update_job(job);
+            self.tell_end(attempt.id, attempt.worker, EndedBy::Result, state, told);
+            outcome = Outcome::Done;
+        }
+        Ok(outcome)
     }
 
     /// Whether the worker's agent has announced its end. It may be killed before it has handed back its attempts.

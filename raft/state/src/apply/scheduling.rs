@@ -11,8 +11,9 @@ use crate::model::{
     outcome::{Outcome, Refusal},
     registry::{Capacity, Cluster, SessionRef, Worker, WorkerState},
     score::{Choice, WeightsChange},
+    team::TEAMS_LEVEL,
 };
-use crate::state::State;
+use crate::state::{State, tenancy::Tenant};
 
 /// Most attempts that a worker may have beyond its slots.
 pub(crate) const MAX_AHEAD: u32 = 64;
@@ -74,7 +75,8 @@ impl State {
         }
         self.check_limits(job, check)?;
         let needed = Capacity::needed(&spec.resources);
-        let worker = self.check_worker(on, &needed, check)?;
+        let tenant = self.tenant(job);
+        let worker = self.check_worker(on, &needed, &tenant, check)?;
         let used = worker.used.plus(&needed);
         let worker = Worker { used, state: WorkerState::Busy, ..worker.clone() };
         let mut job = job.clone();
@@ -83,6 +85,9 @@ impl State {
         job.not_before = None;
         let assigned = AttemptRef { job: id, attempt, fence: context.index };
         self.put_worker(worker);
+        if self.feature_level() >= TEAMS_LEVEL {
+            self.record_tenant(on.worker, &tenant);
+        }
         self.made_worker_active(on.worker, 1);
         let given = self.note_secrets(context, &job, &spec, assigned, on.worker);
         self.put_attempt(Attempt {
@@ -136,6 +141,7 @@ impl State {
         &self,
         on: SessionRef,
         needed: &Capacity,
+        tenant: &Tenant,
         check: CapacityCheck,
     ) -> std::result::Result<&Worker, Refusal> {
         let worker = self.worker(on.worker).ok_or(Refusal::UnknownWorker { worker: on.worker })?;
@@ -145,6 +151,10 @@ impl State {
         let spent = self.made_worker(on.worker).is_some_and(|made| !made.takes_jobs());
         if spent || !worker.takes_jobs() || self.is_revoked(Caller::Agent(on.worker)) {
             return Err(out_of_date("the worker takes no jobs"));
+        }
+        // Only from the level of teams on can a state bar anything.
+        if self.tenancy(worker).bar(tenant).is_some() {
+            return Err(out_of_date("the worker may not run the jobs of this owner or team"));
         }
         let fits = match check {
             CapacityCheck::Free => worker.free().holds(needed),

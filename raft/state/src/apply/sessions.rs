@@ -327,7 +327,7 @@ impl State {
         check_values(values)?;
         if more.has(JobFinished::UNFIT)
             && let Some(live) = self.owned_attempt(*attempt, *by, EndedBy::Result)?
-            && let Reason::CouldNotStart { .. } = reason
+            && matches!(reason, Reason::CouldNotStart { .. } | Reason::WorkerLost { .. })
             && self.may_start_elsewhere(live)
         {
             self.end_attempt(live.clone(), EndedBy::Declined, as_reported(reason, false, None)?, Some(*log));

@@ -5,9 +5,14 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use imbl::OrdMap;
 
-use super::scheduler::{blocked::Blocked, reserved::Reservation, short_jobs::ShortJobs, usage::RecentUsage};
+use super::{
+    demand::Demand,
+    scheduler::{blocked::Blocked, reserved::Reservation, short_jobs::ShortJobs, usage::RecentUsage},
+    start_checks::StartChecks,
+};
 use crate::model::{
     ids::{Caller, JobId, Mono, NodeId, SessionId, WorkerId},
+    job::Job,
     provider::MadeWorker,
     registry::{SessionRef, Worker},
     score::Usage,
@@ -70,6 +75,7 @@ pub struct LeaderMemory {
     pub(crate) outages: Arc<Outages>,
     /// The most live attempts for which the nodes have memory. `None`: they are not short of it.
     pub(crate) attempt_cap: Option<u64>,
+    pub(crate) start_checks: Arc<StartChecks>,
 }
 
 impl LeaderMemory {
@@ -88,7 +94,23 @@ impl LeaderMemory {
             go_on: None,
             outages: Arc::default(),
             attempt_cap: None,
+            start_checks: Arc::default(),
         }
+    }
+
+    /// What a job demands of a worker.
+    pub(crate) fn demand(&self, state: &State, job: &Job) -> Option<Demand> {
+        let mut demand = Demand::of(state, job)?;
+        if !self.start_checks.is_idle(state) {
+            demand.unfit = self.start_checks.unfit(state, job, &demand.spec);
+        }
+        Some(demand)
+    }
+
+    /// The workers that cannot start what others can, each with one such job.
+    #[must_use]
+    pub fn defects(&self) -> BTreeMap<WorkerId, JobId> {
+        self.start_checks.defects()
     }
 
     /// Sequence and age in milliseconds of a session's newest confirmed heartbeat. An Assign is based on it.

@@ -3,6 +3,7 @@
 //!
 //! It is no crate of its own, because its inner loops read the private indexes of the state.
 
+pub(crate) mod demand;
 pub mod explain;
 pub(crate) mod liveness;
 pub(crate) mod memory;
@@ -11,4 +12,5 @@ pub(crate) mod retention;
 pub mod schedule_step;
 pub(crate) mod scheduler;
 pub mod silence;
+pub(crate) mod start_checks;
 pub mod upgrade;

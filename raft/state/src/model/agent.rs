@@ -1,6 +1,7 @@
 //! What an agent says of itself in its labels.
 //!
 //! - `hodei.agent` says what it can do. This keeps jobs away from agents that would ignore a part of them.
+//! - `hodei.isolate` says that it keeps the jobs of different owners apart.
 //! - `hodei.lifetime` says for how many seconds its session runs jobs (`--ends-in`). It is a duration, so the agent's wall
 //!   clock does not matter.
 
@@ -28,6 +29,8 @@ pub const VALUES: u32 = 2;
 pub const FILES: u32 = 3;
 /// The first agents that start although the CA of their token was removed.
 pub const CA_REMOVAL: u32 = 3;
+/// The first agents that check whether they could start a job.
+pub const START_CHECKS: u32 = 4;
 
 /// The version in a worker's labels. The first agents have no such label.
 #[must_use]
@@ -56,6 +59,12 @@ pub fn require(constraints: &mut Vec<Constraint>, version: u32) {
 }
 
 impl Worker {
+    /// Whether its agent keeps the jobs of different owners apart.
+    #[must_use]
+    pub fn isolates(&self) -> bool {
+        self.labels.get("hodei.isolate").is_some_and(|value| value == "true")
+    }
+
     /// When the worker hands back the jobs that still run; `None` if it has no known end.
     #[must_use]
     pub fn ends_at(&self) -> Option<Millis> {

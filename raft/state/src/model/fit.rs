@@ -8,6 +8,7 @@
 //! | `label.<key>` | a label of the worker |
 //! | `architecture`, `kernel`, `hostname`, `provider` | what the agent reports about its machine |
 //! | `region` | the worker's label `region` |
+//! | `team` | the team for which the worker was enrolled |
 //!
 //! | operator | holds if the attribute |
 //! | --- | --- |
@@ -19,17 +20,17 @@
 //! Deliberately missing: regular expressions. `in` and the comparison of versions cover their usual purposes, and a
 //! regular expression would have to be evaluated for each pair of a job and a worker.
 
-use std::cmp::Ordering;
+use std::{borrow::Cow, cmp::Ordering};
 
 use super::{
     ids::Millis,
-    provider::{MadeWorker, Pool},
+    provider::Pool,
     registry::Worker,
     spec::{Constraint, JobSpec, Preference},
 };
 use crate::format::invalid::{Invalid, check};
 
-const ATTRIBUTES: &str = "label.<key>, architecture, kernel, hostname, provider or region";
+const ATTRIBUTES: &str = "label.<key>, architecture, kernel, hostname, provider, region or team";
 const OPERATORS: &str = "=, !=, in, not_in, exists, not_exists, <, <=, > or >=";
 /// The largest weight of a preference. A weight counts relative to the job's other preferences.
 const MAX_WEIGHT: u32 = 100;
@@ -42,11 +43,6 @@ pub(crate) fn suits(spec: &JobSpec, worker: &Worker) -> bool {
 /// Whether the job's timeout, if it has one, passes before the worker ends.
 pub(crate) fn lasts(spec: &JobSpec, worker: &Worker, now: Millis) -> bool {
     spec.timeout_ms.is_none_or(|timeout| worker.time_left_ms(now).is_none_or(|left| timeout <= left))
-}
-
-/// Whether the worker runs jobs with the spec's image. Workers that nobody made for an image run jobs that name none.
-pub(crate) fn suits_image(spec: &JobSpec, made: Option<&MadeWorker>) -> bool {
-    made.and_then(|made| made.image.as_deref()) == image(spec)
 }
 
 pub(crate) fn suits_architecture(spec: &JobSpec, worker: &Worker) -> bool {
@@ -114,7 +110,7 @@ pub(crate) fn affinity(preferences: &[Preference], worker: &Worker) -> i64 {
 /// If it cannot. The error says what is wrong; `field` is the path of the constraint.
 pub(crate) fn understood(constraint: &Constraint, field: &str) -> Result<(), Invalid> {
     let attribute = constraint.attribute.as_str();
-    let known = matches!(attribute, "architecture" | "kernel" | "provider" | "hostname" | "region")
+    let known = matches!(attribute, "architecture" | "kernel" | "provider" | "hostname" | "region" | "team")
         || attribute.strip_prefix("label.").is_some_and(|key| !key.is_empty());
     check(known, &format!("{field}.attribute"), ATTRIBUTES)?;
     let value = format!("{field}.value");
@@ -141,15 +137,17 @@ pub(crate) fn understood_preference(preference: &Preference, field: &str) -> Res
 }
 
 /// The worker's value of an attribute; `None` if it is not set.
-pub(crate) fn actual<'a>(attribute: &str, worker: &'a Worker) -> Option<&'a str> {
-    match attribute {
-        "architecture" => Some(&worker.architecture),
-        "kernel" => Some(&worker.kernel),
-        "hostname" => Some(&worker.hostname),
-        "provider" => worker.provider.as_deref(),
-        "region" => worker.labels.get("region").map(String::as_str),
-        label => worker.labels.get(label.strip_prefix("label.")?).map(String::as_str),
-    }
+pub(crate) fn actual<'a>(attribute: &str, worker: &'a Worker) -> Option<Cow<'a, str>> {
+    let value = match attribute {
+        "architecture" => &worker.architecture,
+        "kernel" => &worker.kernel,
+        "hostname" => &worker.hostname,
+        "provider" => worker.provider.as_ref()?,
+        "region" => worker.labels.get("region")?,
+        "team" => return worker.team().map(Cow::Owned),
+        label => worker.labels.get(label.strip_prefix("label.")?)?,
+    };
+    Some(Cow::Borrowed(value))
 }
 
 /// Whether the constraint holds for the worker. A constraint that this build does not know holds for no worker: the job
@@ -157,6 +155,7 @@ pub(crate) fn actual<'a>(attribute: &str, worker: &'a Worker) -> Option<&'a str>
 pub(crate) fn holds(constraint: &Constraint, worker: &Worker) -> bool {
     let Constraint { attribute, operator, value } = constraint;
     let actual = actual(attribute, worker);
+    let actual = actual.as_deref();
     let is_architecture = attribute == "architecture";
     let equals = |one: &str| match actual {
         Some(actual) if is_architecture => is_same_architecture(actual, one),

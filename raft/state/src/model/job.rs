@@ -163,6 +163,13 @@ impl Attempt {
     pub fn was_declined(&self) -> bool {
         self.end.as_ref().is_some_and(|end| end.by == EndedBy::Declined)
     }
+
+    /// Whether its worker declined it for lack of the job's working directory, account or program. Only such a
+    /// decline comes as a result, and so has the figures of a log.
+    #[must_use]
+    pub fn was_unfit(&self) -> bool {
+        self.was_declined() && self.end.as_ref().is_some_and(|end| end.log.is_some())
+    }
 }
 
 /// What the processes of an ended attempt used, as its agent has measured it. Level 4.

@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
     delivery::Delivery,
-    ids::{Millis, NodeId, WorkerId},
+    ids::{Caller, Millis, NodeId, WorkerId},
     registry::Capacity,
 };
 use crate::format::more::{More, RowMore, row_fields};
@@ -188,6 +188,8 @@ row_fields!(Pool {
     /// The architecture of its workers, as agents report it.
     2, level 4, pub ARCHITECTURE: String => architecture;
     3, level 4, pub FIXED_SIZE: bool;
+    /// Its workers run only the jobs of this team.
+    4, level 5, pub TEAM: String => team;
 });
 
 /// When an engine pulls an image.
@@ -232,6 +234,10 @@ pub struct MadeWorker {
 row_fields!(MadeWorker {
     /// What the worker waits for, in the engine's own words. Also a field of [`crate::command::Command::WorkerStep`].
     1, level 4, pub MESSAGE: String;
+    /// The team of its pool when it was ordered.
+    2, level 5, pub(crate) TEAM: String => team;
+    /// The user who owns all jobs that it was assigned, if one does.
+    3, level 5, pub(crate) SOLE_USER: Option<Caller> => sole_user;
 });
 
 /// How far a wanted worker has come.
@@ -271,6 +277,12 @@ impl MadeWorker {
         self.more.stored(Self::MESSAGE).filter(|_| self.is_coming())
     }
 
+    /// The row with this message in place of the last one.
+    pub(crate) fn with_message(&self, message: Option<&String>) -> Self {
+        let made = Self { more: More::default(), ..self.clone() }.with(Self::MESSAGE, message);
+        made.with(Self::TEAM, self.team().as_ref()).with(Self::SOLE_USER, self.sole_user().as_ref())
+    }
+
     /// Whether the worker is being made and will take jobs.
     #[must_use]
     pub fn is_coming(&self) -> bool {
@@ -295,6 +307,12 @@ impl Provider {
     #[must_use]
     pub fn is_custom(&self) -> bool {
         self.kind == "custom"
+    }
+
+    /// Whether each of its workers is a container or a machine of its own.
+    pub(crate) fn is_dedicated(&self) -> bool {
+        matches!(self.kind.as_str(), "docker" | "kubernetes" | "firecracker")
+            || self.settings.get("dedicated").is_some_and(|value| value == "true")
     }
 
     /// Whether its workers are made from images. Processes of a machine are not.

@@ -10,6 +10,8 @@
 //! | affinity | all preferences of the job hold for the worker (see `fit`) |
 //! | reliability | the newest attempts on the worker have succeeded ([`crate::registry::Worker::recent`]) |
 //!
+//! For a job without GPUs, bin packing and spread are negative on a worker with a free GPU, which other jobs need.
+//!
 //! Reliability is necessary because a worker on which every job fails is always free, and would otherwise attract all
 //! jobs.
 //!

@@ -54,6 +54,7 @@ impl State {
                 return Err(corrupt(RowKey::Job(*id), "its newest attempt does not fit its state"));
             }
             indexes.add_job(job, &spec, self.terms.get(id), stamp);
+            indexes.set_declined(job, || newest);
         }
         for (id, terms) in self.terms.iter() {
             if !self.jobs.contains(id) {

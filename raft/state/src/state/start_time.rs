@@ -74,11 +74,12 @@ impl State {
         Terms { start_by: is_queued.then_some(start_by), ..terms }
     }
 
-    /// Whether the job has had no attempt, apart from those that were given back because a source was down. Its deadline to start
-    /// still holds then.
+    /// Whether the job has had no attempt, apart from those that were given back because a source was down or a worker was unfit.
+    /// Its deadline to start still holds then.
     pub(crate) fn awaits_first_start(&self, job: JobId) -> bool {
         self.attempts(job).all(|attempt| {
-            attempt.end.as_ref().is_some_and(|end| matches!(end.reason, Reason::SecretUnavailable { .. }))
+            attempt.was_unfit()
+                || attempt.end.as_ref().is_some_and(|end| matches!(end.reason, Reason::SecretUnavailable { .. }))
         })
     }
 

@@ -2,6 +2,7 @@
 //! other crates change the state through [`State::apply`].
 
 use super::{State, providers::still_counts, rows::Meta};
+use crate::format::more::More;
 use crate::model::{
     events::Event,
     ids::{Caller, JobId, KeyId, Millis, PipelineId, SecretId, TokenId, WorkerId},
@@ -268,6 +269,7 @@ impl State {
         };
         let job = self.held_back(job, &spec);
         self.indexes.change_job(old, &job, &spec, self.terms.get(&job.id), stamp);
+        self.indexes.set_declined(&job, || self.attempts.get(&(job.id, job.attempt)));
         let (id, before, after) = (job.id, old.state, job.state);
         self.jobs.put(id, job, &mut self.dirty);
         self.count_in_pipeline(id, Some(before), Some(after));
@@ -353,10 +355,15 @@ impl State {
     }
 
     pub(crate) fn forget_api_key(&mut self, id: KeyId) {
-        if let Some(key) = self.api_keys.get(&id) {
-            self.indexes.remove_api_key(key);
-        }
+        let Some(key) = self.api_keys.get(&id) else { return };
+        let parent = key.parent();
+        self.indexes.remove_api_key(key);
         self.api_keys.remove(&id, &mut self.dirty);
+        // Otherwise a short-lived key in between would hide its children from the revocation of an ancestor.
+        for child in self.api_keys().filter(|child| child.parent() == Some(id)).cloned().collect::<Vec<_>>() {
+            let orphan = ApiKey { more: More::default(), ..child };
+            self.put_api_key(orphan.with(ApiKey::PARENT, parent.as_ref()));
+        }
     }
 
     /// Deletes a job with its spec, its terms, its attempts and the places of its logs. Its idempotency key stays in

@@ -410,7 +410,7 @@ impl Runner {
         let now = Now { mono: Mono(self.now), stamp: Millis(self.now) };
         let spec = arguments.spec()?;
         let (subject, unheard) = match arguments.words() {
-            [] => (Subject::Spec(&spec), false),
+            [] => (Subject::Spec { spec: &spec, owner: None, team: None }, false),
             [job, rest @ ..] => (Subject::Job(names::job(job)?), !rest.is_empty()),
         };
         let memory = self.liveness.as_ref().filter(|_| !unheard).map(Liveness::memory);

@@ -17,7 +17,7 @@ use crate::{
 /// Explain why a job is pending, how each worker fits it and when it should start; or why its worker was chosen.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node job explain nightly\n\nIn JSON, `standing` is pending, scheduled, running or ended; `blocker` is null or one of backoff, no_worker,\nnone_suits, too_small, draining, none_takes_jobs, set_aside, lacking, no_room, preempting, heartbeat, awaits_better,\navoids, making, not_made, held, needs,\ntasks_run, entries, limit, share, secret_source, cluster_full, start_at, ends_soon; `start.kind` is now, after_backoff, by_timeouts or unknown; each worker has a `verdict`: fits, avoided,\nunheard, no_room, takes_none, set_aside, lacking, ends_soon, too_small, architecture or constraint."
+    after_help = "Example:\n  hodei-node job explain nightly\n\nIn JSON, `standing` is pending, scheduled, running or ended; `blocker` is null or one of backoff, no_worker,\nnone_suits, too_small, draining, none_takes_jobs, set_aside, lacking, no_room, preempting, heartbeat, awaits_better,\navoids, making, not_made, held, needs,\ntasks_run, entries, limit, share, secret_source, cluster_full, start_at, ends_soon, barred, checking, declined;\n`start.kind` is now, after_backoff, by_timeouts or unknown; each worker has a `verdict`: fits, avoided,\nunheard, no_room, takes_none, set_aside, lacking, ends_soon, too_small, other_team, not_isolating, other_owner,\ndeclines, architecture or constraint."
 )]
 pub struct Args {
     #[arg(value_name = "ID", help = job_help!())]
@@ -160,6 +160,9 @@ pub fn blocker_text(blocker: &str) -> &str {
         "secret_source" => "the source of one of its secrets is down",
         "cluster_full" => "the nodes are short of memory, so jobs start only as others end",
         "start_at" => "it is not to start before its time",
+        "barred" => "the workers that meet its constraints are for another team or owner, or do not isolate jobs",
+        "checking" => "a worker could not start it, and the others are checking whether they can",
+        "declined" => "the workers that it would fit on lack its working directory, account or program",
         "behind" => "jobs that need the same are before it, and take all the room",
         "" => "nothing is in its way",
         other => other,
@@ -233,6 +236,10 @@ fn verdict_text(worker: &WorkerVerdict) -> String {
         "ends_soon" => {
             format!("ends {}, too soon for the job's timeout", output::time_text(worker.ends_at_ms).unwrap_or_default())
         }
+        "other_team" => "runs only the jobs of its team".to_owned(),
+        "not_isolating" => "the rights are private, and its agent runs without --isolate".to_owned(),
+        "other_owner" => "the rights are private, and it has served another owner".to_owned(),
+        "declines" => "lacks the job's working directory, account or program".to_owned(),
         "takes_none" => format!("takes no jobs: {}", worker.state),
         "too_small" => format!("too small: {}", lacks()),
         "constraint" | "architecture" => {

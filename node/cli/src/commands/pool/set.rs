@@ -50,6 +50,9 @@ pub struct Args {
     /// How long a worker may be queued and boot (default: a day in a custom provider's queue, then 5m)
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     start_within: Option<Duration>,
+    /// Run only the jobs of this team on the workers
+    #[arg(long, value_name = "NAME")]
+    team: Option<String>,
     /// A label of the workers; may be repeated
     #[arg(long, value_name = "K=V")]
     label: Vec<Pair>,
@@ -124,6 +127,7 @@ impl Args {
             start_within_ms: self.start_within.map_or(0, |time| ms(time).max(1)),
             architecture: self.architecture.unwrap_or_default(),
             fixed_size: self.fixed_size,
+            team: self.team.unwrap_or_default(),
         };
         global.client()?.write(&SetPoolRequest { pool: Some(pool) }).await?;
         output::print_done(global.output, &self.name, "is set")

@@ -117,7 +117,7 @@ impl Session {
         if changed {
             self.reported = (heartbeat.attempts.clone(), heartbeat.packed_attempts.clone());
         }
-        let urgent = std::mem::take(&mut self.asked) || changed;
+        let urgent = std::mem::take(&mut self.asked) || changed || !heartbeat.checked.is_empty();
         self.enlisted.heartbeat(heartbeat, urgent).await;
         self.make_room().await?;
         self.spread().await?;
@@ -135,6 +135,7 @@ impl Session {
                 self.send(v1::node_message::Kind::LeaseExtended(grants)).await
             }
             WorkerOrder::OpenTerminal(order) => self.send(v1::node_message::Kind::OpenTerminal(*order)).await,
+            WorkerOrder::CheckStarts(checks) => self.check_starts(checks).await,
             WorkerOrder::Grants(..) => Ok(()),
         }
     }

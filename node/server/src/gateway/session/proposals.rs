@@ -22,6 +22,8 @@ use crate::gateway::attempt::{Proposal, span};
 const VALUES_LEVEL: u32 = 3;
 /// The feature level from which on the state keeps what attempts used.
 const USAGE_LEVEL: u32 = 4;
+/// The feature level from which on a job goes elsewhere if its worker is unfit for it.
+const UNFIT_LEVEL: u32 = 5;
 /// The cause of `worker_lost` with which an agent reports an attempt that was stopped with the agent or its machine.
 const STOPPED: &str = "stopped";
 
@@ -160,7 +162,7 @@ impl Session {
 /// The command for the agent's report, in a cluster of this feature level. If the core does not understand the report, for
 /// example because the agent is newer than this node, the attempt counts as lost. Otherwise its job would run for ever.
 fn result(report: v1::JobResult, attempt: AttemptRef, by: SessionRef, part: Option<PlacePart>, level: u32) -> Command {
-    let v1::JobResult { attempt: _, reason, log, values, usage, outputs } = report;
+    let v1::JobResult { attempt: _, reason, log, values, usage, outputs, unfit } = report;
     let log = from_proto::log_end(log.as_ref());
     let reason = match reason.unwrap_or_default() {
         v1::Reason { cause, exit_code, signal, .. } if cause == STOPPED && level >= STOPPED_LEVEL => {
@@ -180,6 +182,9 @@ fn result(report: v1::JobResult, attempt: AttemptRef, by: SessionRef, part: Opti
     }
     if let Some(digest) = outputs {
         more = more.with(JobFinished::OUTPUTS, &digest);
+    }
+    if unfit && level >= UNFIT_LEVEL {
+        more = more.with(JobFinished::UNFIT, &());
     }
     if (values.is_empty() && more == More::default()) || level < VALUES_LEVEL {
         return Command::JobResult { attempt, by, reason, log, part };

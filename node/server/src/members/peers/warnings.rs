@@ -17,7 +17,7 @@ use hodei_common::certificate::Dates;
 use hodei_logs::copies::repair::{MissingLogs, SharedMissingLogs};
 use hodei_objects::clock;
 use hodei_proto::v1::{self, Finding};
-use hodei_state::ids::{Millis, NodeId, WorkerId};
+use hodei_state::ids::{JobId, Millis, NodeId, WorkerId};
 use parking_lot::Mutex;
 
 const DAY_SECS: u64 = 24 * 3600;
@@ -39,6 +39,8 @@ pub struct Warnings {
     late: Mutex<Agents<u64>>,
     /// What this node's agents lack.
     lacking: Mutex<Agents<String>>,
+    /// The workers that cannot start what others can, each with such a job. Only the leader knows them.
+    defects: Mutex<Agents<JobId>>,
     others: Mutex<HashMap<NodeId, (v1::Warnings, Instant)>>,
     /// The logs of which this node should have a second copy and has none.
     pub lacking_logs: SharedMissingLogs,
@@ -103,6 +105,17 @@ impl Warnings {
         self.late.lock().heard(worker, (age > OVERDUE_AGE_SECS).then_some(age));
         let lacks = lacks.chars().take(MAX_REPORT_CHARS).collect::<String>();
         self.lacking.lock().heard(worker, (!lacks.is_empty()).then_some(lacks));
+    }
+
+    pub fn found_defects(&self, found: BTreeMap<WorkerId, JobId>) {
+        let mut defects = self.defects.lock();
+        defects.0.clear();
+        found.into_iter().for_each(|(worker, job)| defects.heard(worker, Some(job)));
+    }
+
+    #[must_use]
+    pub fn defects(&self) -> BTreeMap<String, JobId> {
+        self.defects.lock().fresh()
     }
 
     /// What this node reports to the others.

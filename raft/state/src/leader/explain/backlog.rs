@@ -11,12 +11,12 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Start,
+    Start, demand_of,
     judge::Judge,
     or_capped, start_of, unmet,
     verdict::{Blocker, WorkerVerdict},
 };
-use crate::leader::{memory::LeaderMemory, scheduler::reserved::Reserved};
+use crate::leader::{demand::key_of, memory::LeaderMemory, scheduler::reserved::Reserved};
 use crate::model::{
     ids::{JobId, Millis, Now, WorkerId},
     job::{Job, JobState},
@@ -27,7 +27,7 @@ use crate::state::{
     State,
     index::{
         Counts,
-        queue::{Class, Order, fit_of},
+        queue::{Class, Order},
     },
 };
 
@@ -137,14 +137,15 @@ pub fn backlog(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Backlo
             }
             reserved.full_limit(state, job, order).map(|_| Blocker::Limit)
         });
-        match seen.get(&(fit_of(class), withheld)) {
+        let key = (state.queued_job(order).map(|job| key_of(state, job, class)), withheld);
+        match seen.get(&key) {
             Some(at) => backlog.classes[*at].add(queue.size(class)),
             None if backlog.classes.len() >= judged => break,
             None => {
                 let is_first = backlog.classes.is_empty();
                 let status = class_status(state, (memory, &reserved), now, &workers, (head, withheld), is_first);
                 if let Some(status) = status {
-                    seen.insert((fit_of(class), withheld), backlog.classes.len());
+                    seen.insert(key, backlog.classes.len());
                     backlog.classes.push(status);
                 }
             }
@@ -201,25 +202,26 @@ fn class_status(
     is_first: bool,
 ) -> Option<ClassStatus> {
     let job = state.queued_job(order)?;
-    let spec = state.spec(job.id)?;
+    let demand = demand_of(state, memory, job)?;
+    let spec = &demand.spec;
     let judge = |job: Option<&Job>| -> Vec<(WorkerId, WorkerVerdict)> {
         // Only for the very first job is it predicted when there will be room.
-        let judge = Judge::new(state, memory, reserved, now, job, &spec, is_first && job.is_some());
+        let judge = Judge::new(state, memory, reserved, now, job, &demand, is_first && job.is_some());
         workers.iter().map(|worker| (worker.id, judge.verdict(worker))).collect()
     };
     let blocker_of =
-        |job, verdicts: &[_]| Judge::new(state, memory, reserved, now, job, &spec, false).blocker(verdicts);
+        |job, verdicts: &[_]| Judge::new(state, memory, reserved, now, job, &demand, false).blocker(verdicts);
     let verdicts = judge(None);
     let (jobs, priorities) = state.indexes.queue.size(class);
     let others = withheld.or_else(|| or_capped(blocker_of(None, &verdicts), state, memory, jobs.saturating_sub(1)));
     let own = judge(Some(job));
     let blocker = withheld.or_else(|| or_capped(blocker_of(Some(job), &own), state, memory, 0));
-    let room = if others.is_none() { room(&verdicts, workers, &spec) } else { 0 };
+    let room = if others.is_none() { room(&verdicts, workers, spec) } else { 0 };
     let waiting = jobs.saturating_sub(room.max(1));
     Some(ClassStatus {
         jobs,
         resources: spec.resources.clone(),
-        constraints: crate::model::fit::constraints(&spec).to_vec(),
+        constraints: crate::model::fit::constraints(spec).to_vec(),
         priorities,
         first: job.id,
         first_submitted_at: job.submitted_at,

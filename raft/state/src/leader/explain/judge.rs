@@ -5,6 +5,7 @@ use std::{cell::Cell, cmp::Reverse};
 
 use super::verdict::{Blocker, Shortage, WorkerVerdict};
 use crate::leader::{
+    demand::Demand,
     memory::LeaderMemory,
     provision::pools,
     scheduler::{
@@ -34,6 +35,7 @@ pub(crate) struct Judge<'a> {
     memory: Option<&'a LeaderMemory>,
     now: Now,
     job: Option<&'a Job>,
+    demand: &'a Demand,
     spec: &'a JobSpec,
     needed: Capacity,
     reserved: &'a Reserved,
@@ -52,31 +54,49 @@ impl<'a> Judge<'a> {
         reserved: &'a Reserved,
         now: Now,
         job: Option<&'a Job>,
-        spec: &'a JobSpec,
+        demand: &'a Demand,
         holders: bool,
     ) -> Self {
+        let spec = &demand.spec;
         let rank = match job {
             Some(job) => Rank::of(state, job, state.order(job, spec)),
             None => Rank { job: None, order: (Reverse(spec.priority), u64::MAX, u32::MAX), party: None },
         };
         let needed = Capacity::needed(&spec.resources);
-        Self { state, memory, now, job, spec, needed, reserved, rank, holders, timeouts_left: Cell::new(MAX_TIMEOUTS) }
+        Self {
+            state,
+            memory,
+            now,
+            job,
+            demand,
+            spec,
+            needed,
+            reserved,
+            rank,
+            holders,
+            timeouts_left: Cell::new(MAX_TIMEOUTS),
+        }
     }
 
     /// Judges one worker. Reasons that can never change are checked first.
     pub(crate) fn verdict(&self, worker: &Worker) -> WorkerVerdict {
         if let Some(constraint) = fit::constraints(self.spec).iter().find(|one| !fit::holds(one, worker)) {
-            let actual = fit::actual(&constraint.attribute, worker).map(str::to_string);
+            let actual = fit::actual(&constraint.attribute, worker).map(Into::into);
             return WorkerVerdict::Constraint { constraint: constraint.clone(), actual };
         }
         let made = self.state.made_worker(worker.id);
-        if !fit::suits_image(self.spec, made) {
+        if made.and_then(|made| made.image.as_deref()) != fit::image(self.spec) {
             let value = fit::image(self.spec).unwrap_or_default().to_string();
             let constraint = Constraint { attribute: "image".to_string(), operator: "=".to_string(), value };
             return WorkerVerdict::Constraint { constraint, actual: made.and_then(|made| made.image.clone()) };
         }
-        if let Some(wanted) = self.spec.resources.architecture.as_ref().filter(|one| **one != worker.architecture) {
+        if let Some(wanted) =
+            self.spec.resources.architecture.as_ref().filter(|_| !fit::suits_architecture(self.spec, worker))
+        {
             return WorkerVerdict::Architecture { wanted: wanted.clone(), actual: worker.architecture.clone() };
+        }
+        if let Some(bar) = self.state.tenancy(worker).bar(&self.demand.tenant) {
+            return WorkerVerdict::Barred(bar);
         }
         if !worker.capacity.holds(&self.needed) {
             return WorkerVerdict::TooSmall(shortages(&worker.capacity, &self.needed));
@@ -96,6 +116,9 @@ impl<'a> Judge<'a> {
         let on = worker.session_ref();
         if let Some(what) = self.memory.and_then(|memory| memory.lacks(on)) {
             return WorkerVerdict::Lacking { what: what.to_string() };
+        }
+        if self.demand.unfit.has(worker.id) {
+            return WorkerVerdict::Declines;
         }
         if !worker.free().holds(&self.needed) {
             return WorkerVerdict::NoRoom {
@@ -121,6 +144,9 @@ impl<'a> Judge<'a> {
 
     pub(crate) fn blocker(&self, workers: &[(WorkerId, WorkerVerdict)]) -> Option<Blocker> {
         let any = |is: fn(&WorkerVerdict) -> bool| workers.iter().any(|(_, verdict)| is(verdict));
+        if self.job.is_some() && self.demand.unfit.withholds {
+            return Some(Blocker::Checking);
+        }
         if any(|verdict| matches!(verdict, WorkerVerdict::Fits(_))) {
             return self.awaits_better(workers).then_some(Blocker::AwaitsBetter);
         }
@@ -137,6 +163,8 @@ impl<'a> Judge<'a> {
             Blocker::NoRoom
         } else if any(|verdict| matches!(verdict, WorkerVerdict::Lacking { .. })) {
             Blocker::Lacking
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::Declines)) {
+            Blocker::Declined
         } else if let Some(until) = set_aside_until(workers) {
             Blocker::SetAside { until }
         } else if any(|verdict| matches!(verdict, WorkerVerdict::EndsSoon { .. })) {
@@ -147,13 +175,15 @@ impl<'a> Judge<'a> {
             Blocker::Draining
         } else if any(|verdict| matches!(verdict, WorkerVerdict::TooSmall(_))) {
             Blocker::TooSmall
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::Barred(_))) {
+            Blocker::Barred
         } else {
             Blocker::NoneSuits
         };
         match blocker {
             Blocker::Heartbeat | Blocker::Preempting => Some(blocker),
             // Another worker would help.
-            _ => Some(pools::blocker(self.state, self.spec, self.now.stamp).unwrap_or(blocker)),
+            _ => Some(pools::blocker(self.state, self.demand, self.now.stamp).unwrap_or(blocker)),
         }
     }
 

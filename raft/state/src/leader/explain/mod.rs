@@ -19,13 +19,15 @@ use self::{
     verdict::{Blocker, PoolVerdict, WorkerVerdict},
 };
 use super::{
+    demand::Demand,
     memory::LeaderMemory,
     provision::pools,
     scheduler::{reserved::Reserved, shares::yields},
+    start_checks::Unfit,
 };
 use crate::model::{
     array::Array,
-    ids::{AttemptRef, JobId, Millis, Now, WorkerId},
+    ids::{AttemptRef, Caller, JobId, Millis, Now, WorkerId},
     job::{Job, JobState, Reason},
     limit::FullLimit,
     score::Choice,
@@ -33,7 +35,7 @@ use crate::model::{
     spec::JobSpec,
     start_time::DEFERRED,
 };
-use crate::state::{State, index::queue::Order};
+use crate::state::{State, index::queue::Order, tenancy::Tenant};
 
 /// The number of jobs ahead in the queue is counted up to this.
 pub const MAX_AHEAD: u64 = 10_000;
@@ -42,7 +44,12 @@ pub const MAX_AHEAD: u64 = 10_000;
 pub enum Subject<'a> {
     Job(JobId),
     /// A spec that is not submitted.
-    Spec(&'a JobSpec),
+    Spec {
+        spec: &'a JobSpec,
+        /// `None`: an administrator.
+        owner: Option<Caller>,
+        team: Option<&'a str>,
+    },
 }
 
 /// The explanation of a job or a spec.
@@ -119,11 +126,14 @@ pub enum Start {
 #[must_use]
 pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: Subject<'_>) -> Option<Explanation> {
     match subject {
-        Subject::Spec(spec) => Some(pending(state, memory, now, None, spec)),
+        Subject::Spec { spec, owner, team } => {
+            let tenant = Tenant::new(owner, team.map(str::to_owned));
+            Some(pending(state, memory, now, None, &Demand { spec: spec.clone(), tenant, unfit: Unfit::default() }))
+        }
         Subject::Job(id) => {
-            let (job, spec) = (state.job(id)?, state.spec(id)?);
+            let job = state.job(id)?;
             Some(match standing(state, job) {
-                JobStanding::Pending => pending(state, memory, now, Some(job), &spec),
+                JobStanding::Pending => pending(state, memory, now, Some(job), &demand_of(state, memory, job)?),
                 standing => Explanation {
                     progress: match standing {
                         JobStanding::Placed { worker, .. } => memory.and_then(|memory| memory.progress(worker, id)),
@@ -147,6 +157,10 @@ pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: 
     }
 }
 
+pub(crate) fn demand_of(state: &State, memory: Option<&LeaderMemory>, job: &Job) -> Option<Demand> {
+    memory.map_or_else(|| Demand::of(state, job), |memory| memory.demand(state, job))
+}
+
 fn standing(state: &State, job: &Job) -> JobStanding {
     let live = state.attempt(job.id, job.attempt).filter(|attempt| attempt.is_live());
     match (&job.reason, live) {
@@ -165,9 +179,9 @@ fn standing(state: &State, job: &Job) -> JobStanding {
     }
 }
 
-fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&Job>, spec: &JobSpec) -> Explanation {
-    let reserved = Reserved::new(state, memory);
-    let judge = Judge::new(state, memory, &reserved, now, job, spec, true);
+fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&Job>, demand: &Demand) -> Explanation {
+    let (spec, reserved) = (&demand.spec, Reserved::new(state, memory));
+    let judge = Judge::new(state, memory, &reserved, now, job, demand, true);
     let workers: Vec<_> = state.known_workers().map(|worker| (worker.id, judge.verdict(worker))).collect();
     let backoff = job.and_then(|job| job.not_before).filter(|until| *until > now.stamp);
     let order = job.map_or((Reverse(spec.priority), u64::MAX, u32::MAX), |job| state.order(job, spec));
@@ -209,8 +223,8 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
         chosen: blocker.is_none().then(|| best(&workers)).flatten(),
         start: Some(start),
         workers,
-        pools: pools::verdicts(state, spec, now.stamp),
-        making: (blocker == Some(Blocker::Making)).then(|| pools::slowest(state, spec)).flatten(),
+        pools: pools::verdicts(state, demand, now.stamp),
+        making: (blocker == Some(Blocker::Making)).then(|| pools::slowest(state, demand)).flatten(),
         progress: None,
         limit,
         outage: outage.filter(|_| blocker == Some(Blocker::SecretSource)),

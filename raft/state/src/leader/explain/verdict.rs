@@ -9,6 +9,7 @@ use crate::model::{
     score::Score,
     spec::Constraint,
 };
+pub use crate::state::tenancy::Bar;
 
 /// What keeps a pending job waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,6 +80,12 @@ pub enum Blocker {
     SecretSource,
     /// The nodes have no memory for more attempts.
     ClusterFull,
+    /// The workers that meet the job's constraints may not run the jobs of its owner or team.
+    Barred,
+    /// A worker could not start the job, and the others are asked whether they can.
+    Checking,
+    /// The workers on which the job would fit lack its working directory, account or program.
+    Declined,
 }
 
 impl Blocker {
@@ -111,6 +118,9 @@ impl Blocker {
             Self::EndsSoon => 23,
             Self::SecretSource => 24,
             Self::ClusterFull => 25,
+            Self::Barred => 26,
+            Self::Checking => 27,
+            Self::Declined => 28,
         }
     }
 }
@@ -154,6 +164,10 @@ pub enum WorkerVerdict {
         /// When the worker hands back its jobs.
         at: Millis,
     },
+    /// The worker may not run the jobs of this owner or team.
+    Barred(Bar),
+    /// The worker lacks the job's working directory, account or program.
+    Declines,
     /// The job can never fit: the worker offers too little.
     TooSmall(Vec<Shortage>),
     /// The worker has another architecture than the job needs.
@@ -200,6 +214,10 @@ pub enum PoolVerdict {
     OtherImages,
     /// Its workers would not meet the job's constraints or would be too small.
     Unsuitable,
+    /// Its workers may not run the jobs of this owner or team.
+    Barred(Bar),
+    /// Its machines lack the job's working directory, account or program.
+    Declines,
     /// Its machines offer too little.
     TooSmall(Vec<Shortage>),
     /// Its workers end before the job's timeout would.

@@ -31,11 +31,11 @@ use std::{
 use imbl::{OrdMap, ordmap::DiffItem};
 
 use self::leases::{Lease, Stamps, WorkerLeases};
-use super::{memory::LeaderMemory, provision::Provision, scheduler::Plan};
+use super::{memory::LeaderMemory, provision::Provision, scheduler::Plan, start_checks::StartQuestion};
 use crate::command::Command;
 use crate::format::invalid::shorten;
 use crate::model::{
-    ids::{AttemptRef, Caller, JobId, Mono, NodeId, WorkerId},
+    ids::{AttemptRef, Caller, JobId, Millis, Mono, NodeId, WorkerId},
     registry::{Capacity, SessionRef},
     score::Usage,
     secret_link::Outages,
@@ -172,6 +172,20 @@ impl Liveness {
         if let Some(latest) = self.memory.heartbeats.get_mut(&on.worker).filter(|latest| latest.session == on.session) {
             latest.waiting_room = attempts;
         }
+    }
+
+    /// Finds out whether declined jobs can start elsewhere. Call this before each plan. Returns what to ask the workers,
+    /// and the command for the jobs that none can start.
+    pub fn check_starts(&mut self, state: &State, now: Millis) -> (Vec<StartQuestion>, Option<Command>) {
+        if self.memory.start_checks.is_idle(state) {
+            return (Vec::new(), None);
+        }
+        Arc::make_mut(&mut self.memory.start_checks).advance(state, now)
+    }
+
+    /// Records a worker's answer to the [`StartQuestion`] with this key and round.
+    pub fn start_checked(&mut self, worker: WorkerId, question: (u64, u64), can_start: bool) {
+        Arc::make_mut(&mut self.memory.start_checks).answer(worker, question, can_start);
     }
 
     /// Records which secret sources are down now.

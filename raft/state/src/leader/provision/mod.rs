@@ -3,7 +3,7 @@
 //!
 //! Jobs are never tied to workers. For each class of waiting jobs, in the order of the queue, the function subtracts
 //! the free places on workers and the workers that are on their way, and wants workers for the rest. A pool serves a
-//! class if it offers the job's image, if its workers would meet the job's constraints, and if one of its providers
+//! class if it offers the job's image, if its workers would meet the job's demand, and if one of its providers
 //! works. Jobs of later classes use the capacity that is left on the workers wanted for earlier ones.
 //!
 //! A pool that has as many workers as it may have first releases those that no job needs, then preempts jobs of lower
@@ -32,6 +32,7 @@ use self::{
     prospect::{Prospect, prospect},
 };
 use super::{
+    demand::Demand,
     explain::verdict::PoolVerdict,
     memory::LeaderMemory,
     scheduler::{
@@ -40,6 +41,7 @@ use super::{
         preemption::preempts_for,
         reserved::{Rank, Reserved},
     },
+    start_checks::Unfit,
 };
 use crate::apply::MAX_REMOVALS;
 use crate::command::Command;
@@ -47,14 +49,15 @@ use crate::format::more::More;
 use crate::model::{
     fit,
     ids::{Caller, JobId, Millis, Mono, Now, TokenId, WorkerId},
+    job::Job,
     provider::{Failure, MadeWorker, Phase, Pool, Provider},
     registry::{Capacity, Worker, WorkerState},
-    spec::JobSpec,
 };
 use crate::state::{
     State,
-    index::queue::{Class, Order},
+    index::queue::{Class, Order, class_of},
     providers::is_custom,
+    tenancy::Tenancy,
 };
 
 /// Maximum number of classes that are looked at per call.
@@ -103,6 +106,7 @@ pub fn provision(state: &State, memory: &LeaderMemory, now: Now, plan: &Plan) ->
     }
     let mut provisioner = Provisioner::new(state, memory, now, plan);
     provisioner.time_out(memory, now.mono);
+    provisioner.serve_trials(memory);
     provisioner.serve_all(memory);
     provisioner.keep_warm();
     provisioner.release();
@@ -116,6 +120,7 @@ struct AvailableWorker<'a> {
     made: Option<&'a MadeWorker>,
     /// The image that its jobs name.
     image: Option<String>,
+    tenancy: Tenancy,
     free: Capacity,
     /// How many more jobs it may run in its life.
     jobs_left: u64,
@@ -124,25 +129,26 @@ struct AvailableWorker<'a> {
 }
 
 impl<'a> AvailableWorker<'a> {
-    fn new(worker: Cow<'a, Worker>, made: Option<&'a MadeWorker>) -> Self {
+    fn new(worker: Cow<'a, Worker>, tenancy: Tenancy, made: Option<&'a MadeWorker>) -> Self {
         let image = made.and_then(|made| made.image.clone());
         let jobs_left = made.map_or(u64::MAX, |made| jobs_left(made.jobs, made.assigned));
-        Self { free: worker.free(), worker, made, image, jobs_left, max_timeout_ms: None }
+        Self { free: worker.free(), worker, made, image, tenancy, jobs_left, max_timeout_ms: None }
     }
 
-    fn expected(Prospect { worker, max_timeout_ms }: Prospect, made: Option<&'a MadeWorker>) -> Self {
-        Self { max_timeout_ms, ..Self::new(Cow::Owned(worker), made) }
+    fn expected(Prospect { worker, tenancy, max_timeout_ms }: Prospect, made: Option<&'a MadeWorker>) -> Self {
+        Self { max_timeout_ms, ..Self::new(Cow::Owned(worker), tenancy, made) }
     }
 
-    fn suits(&self, spec: &JobSpec, now: Millis) -> bool {
-        self.image.as_deref() == fit::image(spec)
-            && fit::suits(spec, &self.worker)
-            && fit::lasts(spec, &self.worker, now)
-            && spec.timeout_ms.zip(self.max_timeout_ms).is_none_or(|(timeout, max)| timeout <= max)
+    fn suits(&self, demand: &Demand, now: Millis) -> bool {
+        demand.suits(&self.worker, self.image.as_deref(), &self.tenancy, now)
+            && !demand.unfit.has(self.worker.id)
+            && demand.spec.timeout_ms.zip(self.max_timeout_ms).is_none_or(|(timeout, max)| timeout <= max)
     }
 
     /// Takes places for at most so many jobs. Returns how many.
-    fn take(&mut self, needed: &Capacity, jobs: u64) -> u64 {
+    fn take(&mut self, demand: &Demand, jobs: u64) -> u64 {
+        let needed = &demand.needed();
+        self.tenancy.serve(&demand.tenant);
         let places = self.free.times(needed).min(self.jobs_left).min(jobs);
         for _ in 0..places {
             self.free = self.free.minus(needed);
@@ -186,7 +192,7 @@ impl<'a> Provisioner<'a> {
             let Some(worker) = state.worker(*id).filter(|_| !state.is_revoked(Caller::Agent(*id))) else { continue };
             let made = state.made_worker(*id);
             if memory.lacks(worker.session_ref()).is_none() && made.is_none_or(MadeWorker::takes_jobs) {
-                available.push(AvailableWorker::new(Cow::Borrowed(worker), made));
+                available.push(AvailableWorker::new(Cow::Borrowed(worker), state.tenancy(worker), made));
             }
         }
         let mut pools: BTreeMap<&str, (u32, u64)> =
@@ -196,7 +202,8 @@ impl<'a> Provisioner<'a> {
                 *count += 1;
             }
             if let (true, Some(pool)) = (is_on_its_way(state, made), state.pool(&made.pool)) {
-                let prospect = prospect(pool, state.provider(&made.provider), made.id, made.size, made.wanted_at);
+                let prospect =
+                    prospect(state, pool, state.provider(&made.provider), made.id, made.size, made.wanted_at);
                 available.push(AvailableWorker::expected(prospect, Some(made)));
             }
         }
@@ -248,6 +255,16 @@ impl<'a> Provisioner<'a> {
         }
     }
 
+    /// Finds one further machine for each kind of job that only one worker has declined.
+    fn serve_trials(&mut self, memory: &LeaderMemory) {
+        let state = self.state;
+        for job in memory.start_checks.trials(state) {
+            let Some(demand) = memory.demand(state, job) else { continue };
+            let item = (state.order(job, &demand.spec), class_of(&demand.spec, job.owner, state.terms(job.id)));
+            self.serve(job, &demand, item, 1);
+        }
+    }
+
     /// Serves the waiting jobs in the order of the queue. Begins where the last call ended, if that did not come to the end.
     fn serve_all(&mut self, memory: &LeaderMemory) {
         let queue = &self.state.indexes.queue;
@@ -275,12 +292,16 @@ impl<'a> Provisioner<'a> {
             }
             let tasks = self.state.array(job.id);
             let jobs = jobs + tasks.map_or(0, |array| u64::from(array.startable().saturating_sub(1)));
+            let jobs = jobs.saturating_sub(memory.start_checks.in_doubt(class));
             // What a limit or the nodes' memory holds back needs no worker.
             let jobs = u32::try_from(jobs.min(attempts_left)).unwrap_or(u32::MAX).min(planned.room(self.state, job));
             attempts_left -= u64::from(jobs);
             planned.add(self.state, job, jobs);
-            if jobs > 0 {
-                self.serve(order, class, jobs.into());
+            if let Some(mut demand) = memory.demand(self.state, job).filter(|_| jobs > 0) {
+                if demand.unfit.is_in_doubt {
+                    demand.unfit = Unfit::default();
+                }
+                self.serve(job, &demand, item, jobs.into());
             }
         }
         self.result.go_on = next;
@@ -291,10 +312,8 @@ impl<'a> Provisioner<'a> {
     }
 
     /// Finds room for so many jobs of one class, and wants workers for the rest.
-    fn serve(&mut self, order: Order, class: Class, mut left: u64) {
-        let Some(job) = self.state.queued_job(order) else { return };
-        let Some(spec) = self.state.spec(job.id) else { return };
-        let needed = Capacity::needed(&spec.resources);
+    fn serve(&mut self, job: &Job, demand: &Demand, (order, class): (Order, Class), mut left: u64) {
+        let needed = demand.needed();
         let rank = Rank::of(self.state, job, order);
         self.probes += self.available.len();
         for available in &mut self.available {
@@ -302,22 +321,22 @@ impl<'a> Provisioner<'a> {
                 return;
             }
             let free = self.reserved.left(available.worker.id, available.free, rank);
-            if available.jobs_left > 0 && free.holds(&needed) && available.suits(&spec, self.now) {
-                left -= available.take(&needed, free.times(&needed).min(left));
+            if available.jobs_left > 0 && free.holds(&needed) && available.suits(demand, self.now) {
+                left -= available.take(demand, free.times(&needed).min(left));
                 self.needed.insert(available.worker.id);
             }
         }
-        self.want(&spec, &needed, class, left);
+        self.want(demand, class, left);
     }
 
-    fn want(&mut self, spec: &JobSpec, needed: &Capacity, class: Class, mut left: u64) {
+    fn want(&mut self, demand: &Demand, class: Class, mut left: u64) {
         let mut given_up = None;
         let (state, now) = (self.state, self.now);
         for pool in state.pools() {
             if left == 0 {
                 return;
             }
-            let (provider, size, is_try) = match verdict(state, pool, spec, now) {
+            let (provider, size, is_try) = match verdict(state, pool, demand, now) {
                 PoolVerdict::Serves { provider, size, one: true } if self.is_trying(pool, &provider, size) => continue,
                 PoolVerdict::Serves { provider, size, one } => {
                     // One worker shows whether the next ones would be of use.
@@ -337,29 +356,34 @@ impl<'a> Provisioner<'a> {
                     continue;
                 }
                 PoolVerdict::Unsuitable | PoolVerdict::TooSmall(_) | PoolVerdict::EndsTooSoon { .. } => {
-                    next_try(state, pool, spec, now).into_iter().for_each(|at| self.wake(at));
+                    next_try(state, pool, demand, now).into_iter().for_each(|at| self.wake(at));
                     continue;
                 }
                 PoolVerdict::Missing
                 | PoolVerdict::OtherImages
+                | PoolVerdict::Barred(_)
+                | PoolVerdict::Declines
                 | PoolVerdict::NoProvider
                 | PoolVerdict::Full { .. } => continue,
             };
-            let image = || fit::image(spec).map(str::to_string);
+            let image = || fit::image(&demand.spec).map(str::to_string);
             let new_worker = || AvailableWorker {
                 image: image(),
                 jobs_left: jobs_left(pool.jobs_per_worker, 0),
-                ..AvailableWorker::expected(prospect(pool, state.provider(&provider), WorkerId(0), size, now), None)
+                ..AvailableWorker::expected(
+                    prospect(state, pool, state.provider(&provider), WorkerId(0), size, now),
+                    None,
+                )
             };
             while left > 0 && self.result.wants.len() < MAX_WANTS && self.may_grow(pool) {
                 self.add(pool, &provider, image(), size);
                 let mut worker = new_worker();
-                left -= worker.take(needed, left);
+                left -= worker.take(demand, left);
                 self.available.push(worker);
             }
             if left > 0 && !self.may_grow(pool) {
-                let per_worker = new_worker().take(needed, left).max(1);
-                self.make_room(pool, spec, class, left.div_ceil(per_worker), is_try);
+                let per_worker = new_worker().take(demand, left).max(1);
+                self.make_room(pool, demand.spec.priority, class, left.div_ceil(per_worker), is_try);
             }
             given_up = None;
         }
@@ -370,7 +394,7 @@ impl<'a> Provisioner<'a> {
 
     /// Releases workers of a full pool that no job before this class needs. If there are not enough of them, preempts
     /// jobs of lower priority. The pool makes new workers once the old ones are gone.
-    fn make_room(&mut self, pool: &Pool, spec: &JobSpec, class: Class, missing: u64, is_try: bool) {
+    fn make_room(&mut self, pool: &Pool, priority: i32, class: Class, missing: u64, is_try: bool) {
         let state = self.state;
         let there = || state.made_workers().filter(|made| made.pool == pool.name && made.gone_at.is_none());
         let leaving = there().filter(|made| made.is_over() || self.released.contains(&made.id)).count();
@@ -389,7 +413,7 @@ impl<'a> Provisioner<'a> {
             }
         }
         let in_pool = |worker| state.made_worker(worker).is_some_and(|made| made.pool == pool.name && !made.is_over());
-        let cheaper = state.indexes.victims.iter().take_while(|(priority, _)| *priority < spec.priority);
+        let cheaper = state.indexes.victims.iter().take_while(|(its, _)| *its < priority);
         let victims = cheaper.filter_map(|&(_, (worker, job, attempt))| {
             let may = state.may_be_preempted(state.job(job)?, &state.spec(job)?);
             let attempt = state.attempt(job, attempt).filter(|_| may && in_pool(worker))?;
@@ -419,6 +443,7 @@ impl<'a> Provisioner<'a> {
         for pool in self.state.pools().filter(|pool| pool.warm > 0) {
             let is_own = |made: &MadeWorker| made.pool == pool.name && made.image.is_none();
             let own = self.available.iter().filter(|available| available.made.is_some_and(is_own));
+            let own = own.filter(|available| !matches!(available.tenancy, Tenancy::Used(_)));
             let idle = own.map(|available| available.worker.id).filter(|id| !self.needed.contains(id));
             let idle: Vec<_> = idle.take(pool.warm as usize).collect();
             let mut there = u32::try_from(idle.len()).unwrap_or(u32::MAX);

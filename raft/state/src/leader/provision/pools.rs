@@ -4,9 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::prospect::{Prospect, max_timeout_ms, prospect, prospect_like, with_disk};
-use crate::leader::explain::{
-    judge::shortages,
-    verdict::{Blocker, PoolVerdict},
+use crate::leader::{
+    demand::Demand,
+    explain::{
+        judge::shortages,
+        verdict::{Blocker, PoolVerdict},
+    },
 };
 use crate::model::{
     delivery::Delivery,
@@ -36,25 +39,29 @@ const MAX_WAITING: usize = 1_000;
 const DEFAULT_SIZE: (u64, u64) = (2_000, 4_096);
 
 /// What a pool could do for a job with this spec.
-#[must_use]
-pub fn verdict(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> PoolVerdict {
-    let image = fit::image(spec);
-    let needed = Capacity::needed(&spec.resources);
+pub(crate) fn verdict(state: &State, pool: &Pool, demand: &Demand, now: Millis) -> PoolVerdict {
+    if demand.unfit.pools.contains(&pool.name) {
+        return PoolVerdict::Declines;
+    }
+    let image = fit::image(&demand.spec);
+    let needed = demand.needed();
     let size = with_default(pool.size_for(&needed));
     let objection = |provider: &Provider| {
         let backs_off = |last: &Delivery| {
             let is_try = |made: &MadeWorker| made.size == size && is_unconnected(state, made);
             last.next_try(pool) > now || made_by(state, pool, provider).any(is_try)
         };
-        misfit(prospect(pool, Some(provider), WorkerId(0), size, now), size, spec)
-            .or_else(|| misdelivery(pool, provider, size, spec).filter(|(last, _)| backs_off(last)).map(|(_, why)| why))
-            .or_else(|| misfit_of_recent(state, pool, provider, spec))
+        misfit(prospect(state, pool, Some(provider), WorkerId(0), size, now), size, demand)
+            .or_else(|| {
+                misdelivery(state, pool, provider, size, demand).filter(|(last, _)| backs_off(last)).map(|(_, why)| why)
+            })
+            .or_else(|| misfit_of_recent(state, pool, provider, demand))
     };
     let (provider, one) = match provider_of(state, pool, image, size, now, objection) {
         Ok(found) => found,
         Err(verdict) => return verdict,
     };
-    let one = one || misdelivery(pool, provider, size, spec).is_some();
+    let one = one || misdelivery(state, pool, provider, size, demand).is_some();
     match tries(state, pool, image, now) {
         RetryAllowance::Now => PoolVerdict::Serves { provider: provider.name.clone(), size, one },
         RetryAllowance::One => PoolVerdict::Serves { provider: provider.name.clone(), size, one: true },
@@ -63,42 +70,55 @@ pub fn verdict(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> PoolV
 }
 
 /// Why the worker that an order of this size is expected to bring could not run the job.
-fn misfit(Prospect { worker, max_timeout_ms }: Prospect, size: Capacity, spec: &JobSpec) -> Option<PoolVerdict> {
-    let needed = Capacity::needed(&spec.resources);
-    if !fit::suits(spec, &worker) {
+fn misfit(
+    Prospect { worker, tenancy, max_timeout_ms }: Prospect,
+    size: Capacity,
+    demand: &Demand,
+) -> Option<PoolVerdict> {
+    let needed = demand.needed();
+    if !fit::suits(&demand.spec, &worker) {
         return Some(PoolVerdict::Unsuitable);
+    }
+    if let Some(bar) = tenancy.bar(&demand.tenant) {
+        return Some(PoolVerdict::Barred(bar));
     }
     // A job that is larger than the pool's machine size is not ordered in the hope of a larger machine.
     if let Some(small) = [with_disk(size), worker.capacity].iter().find(|offered| !offered.holds(&needed)) {
         return Some(PoolVerdict::TooSmall(shortages(small, &needed)));
     }
-    let max_timeout_ms = max_timeout_ms.filter(|max| spec.timeout_ms.is_some_and(|timeout| timeout > *max))?;
+    let max_timeout_ms = max_timeout_ms.filter(|max| demand.spec.timeout_ms.is_some_and(|timeout| timeout > *max))?;
     Some(PoolVerdict::EndsTooSoon { max_timeout_ms })
 }
 
 /// The provider's last delivery for an order of this size, if it could not run the job, and why.
-fn misdelivery(pool: &Pool, provider: &Provider, size: Capacity, spec: &JobSpec) -> Option<(Delivery, PoolVerdict)> {
+fn misdelivery(
+    state: &State,
+    pool: &Pool,
+    provider: &Provider,
+    size: Capacity,
+    demand: &Demand,
+) -> Option<(Delivery, PoolVerdict)> {
     let last = provider.delivery(pool, size)?;
-    let why = misfit(prospect_like(Some(&last), pool, Some(provider), WorkerId(0), size), size, spec)?;
+    let why = misfit(prospect_like(state, Some(&last), pool, Some(provider), WorkerId(0), size), size, demand)?;
     Some((last, why))
 }
 
 /// When the pool tries the next machine for a job that did not fit the last one, if that is still to come.
-pub(crate) fn next_try(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> Option<Millis> {
-    let size = with_default(pool.size_for(&Capacity::needed(&spec.resources)));
-    let missed = pool.providers.iter().filter_map(|name| misdelivery(pool, state.provider(name)?, size, spec));
+pub(crate) fn next_try(state: &State, pool: &Pool, demand: &Demand, now: Millis) -> Option<Millis> {
+    let size = with_default(pool.size_for(&demand.needed()));
+    let missed = pool.providers.iter().filter_map(|name| misdelivery(state, pool, state.provider(name)?, size, demand));
     missed.map(|(last, _)| last.next_try(pool)).filter(|at| *at > now).min()
 }
 
 /// Why none of the workers that a provider has made for the pool lately could run the job. Another one could not either.
-fn misfit_of_recent(state: &State, pool: &Pool, provider: &Provider, spec: &JobSpec) -> Option<PoolVerdict> {
+fn misfit_of_recent(state: &State, pool: &Pool, provider: &Provider, demand: &Demand) -> Option<PoolVerdict> {
     let recent = || made_by(state, pool, provider).filter_map(|made| state.worker(made.id));
-    let storage_mb = Capacity::needed(&spec.resources).storage_mb;
+    let storage_mb = demand.needed().storage_mb;
     if storage_mb > 0 && recent().map(|worker| worker.capacity.storage_mb).max().is_some_and(|most| most < storage_mb) {
         return Some(PoolVerdict::Unsuitable);
     }
     // From that level on, deliveries have the lifetimes.
-    let timeout_ms = spec.timeout_ms.filter(|_| state.feature_level() < POOL_SHAPES_LEVEL)?;
+    let timeout_ms = demand.spec.timeout_ms.filter(|_| state.feature_level() < POOL_SHAPES_LEVEL)?;
     let max_timeout_ms = recent().map(|worker| worker.lifetime_ms().map_or(u64::MAX, max_timeout_ms)).max()?;
     (timeout_ms > max_timeout_ms).then_some(PoolVerdict::EndsTooSoon { max_timeout_ms })
 }
@@ -108,12 +128,15 @@ fn made_by<'a>(state: &'a State, pool: &'a Pool, provider: &'a Provider) -> impl
 }
 
 /// Whether a worker that is on its way will be able to run the job.
-fn will_fit(state: &State, made: &MadeWorker, spec: &JobSpec) -> bool {
+fn will_fit(state: &State, made: &MadeWorker, demand: &Demand) -> bool {
     let size = with_default(made.size);
     let fits = |pool| {
-        misfit(prospect(pool, state.provider(&made.provider), made.id, size, made.wanted_at), size, spec).is_none()
+        misfit(prospect(state, pool, state.provider(&made.provider), made.id, size, made.wanted_at), size, demand)
+            .is_none()
     };
-    fit::suits_image(spec, Some(made)) && state.pool(&made.pool).is_some_and(fits)
+    made.image.as_deref() == fit::image(&demand.spec)
+        && !demand.unfit.pools.contains(&made.pool)
+        && state.pool(&made.pool).is_some_and(fits)
 }
 
 /// The pools that a spec names and that do not exist.
@@ -122,18 +145,18 @@ pub fn missing<'a>(state: &'a State, spec: &'a JobSpec) -> impl Iterator<Item = 
 }
 
 /// What each pool could do for a job with this spec, ordered by name. Those that the job wants in vain are among them.
-pub(crate) fn verdicts(state: &State, spec: &JobSpec, now: Millis) -> Vec<(String, PoolVerdict)> {
+pub(crate) fn verdicts(state: &State, demand: &Demand, now: Millis) -> Vec<(String, PoolVerdict)> {
     let mut verdicts: Vec<_> =
-        state.pools().map(|pool| (pool.name.clone(), verdict_at_size(state, pool, spec, now))).collect();
-    verdicts.extend(missing(state, spec).map(|name| (name.to_string(), PoolVerdict::Missing)));
+        state.pools().map(|pool| (pool.name.clone(), verdict_at_size(state, pool, demand, now))).collect();
+    verdicts.extend(missing(state, &demand.spec).map(|name| (name.to_string(), PoolVerdict::Missing)));
     verdicts.sort_by(|a, b| a.0.cmp(&b.0));
     verdicts
 }
 
 /// Like [`verdict`], but a pool without room for another worker is [`PoolVerdict::Full`]. If its provider fails, that
 /// is why: workers that have failed take up room until the engine says that nothing is left of them.
-fn verdict_at_size(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> PoolVerdict {
-    match verdict(state, pool, spec, now) {
+fn verdict_at_size(state: &State, pool: &Pool, demand: &Demand, now: Millis) -> PoolVerdict {
+    match verdict(state, pool, demand, now) {
         PoolVerdict::Serves { provider, .. } if size_of(state, pool) >= pool.max as usize => {
             match state.provider(&provider).and_then(|provider| provider.trouble.clone()) {
                 // The next try comes when one of them is gone, and nobody knows when that is.
@@ -160,6 +183,7 @@ pub(crate) fn unwanted(state: &State) -> BTreeSet<WorkerId> {
             *kept < pool.max
                 && pool.providers.contains(&made.provider)
                 && (made.size == pool.size || !pool.has_fixed_size())
+                && made.team() == pool.team()
         };
         if (is_disabled && state.live_attempts(made.id).next().is_none())
             || (made.is_coming() && !state.pool(&made.pool).is_some_and(would_order))
@@ -173,17 +197,17 @@ pub(crate) fn unwanted(state: &State) -> BTreeSet<WorkerId> {
 }
 
 /// Whether a worker for the job is on its way, or could be made now.
-pub(crate) fn may_serve(state: &State, spec: &JobSpec, now: Millis) -> bool {
-    state.pools().next().is_some() && blocker(state, spec, now) == Some(Blocker::Making)
+pub(crate) fn may_serve(state: &State, demand: &Demand, now: Millis) -> bool {
+    state.pools().next().is_some() && blocker(state, demand, now) == Some(Blocker::Making)
 }
 
 /// What the pools do about a job for which there is no room: whether a worker is being made, or cannot be made now.
 /// `None`: no pool has workers for the job.
-pub(crate) fn blocker(state: &State, spec: &JobSpec, now: Millis) -> Option<Blocker> {
-    if coming(state, spec).next().is_some() {
+pub(crate) fn blocker(state: &State, demand: &Demand, now: Millis) -> Option<Blocker> {
+    if coming(state, demand).next().is_some() {
         return Some(Blocker::Making);
     }
-    let verdicts = state.pools().map(|pool| verdict_at_size(state, pool, spec, now));
+    let verdicts = state.pools().map(|pool| verdict_at_size(state, pool, demand, now));
     let blockers = verdicts.filter_map(|verdict| match verdict {
         PoolVerdict::Serves { .. } => Some(Blocker::Making),
         PoolVerdict::Full { .. } | PoolVerdict::Trouble { .. } | PoolVerdict::ImageFails { .. } => {
@@ -192,6 +216,8 @@ pub(crate) fn blocker(state: &State, spec: &JobSpec, now: Millis) -> Option<Bloc
         PoolVerdict::Missing
         | PoolVerdict::OtherImages
         | PoolVerdict::Unsuitable
+        | PoolVerdict::Barred(_)
+        | PoolVerdict::Declines
         | PoolVerdict::TooSmall(_)
         | PoolVerdict::EndsTooSoon { .. }
         | PoolVerdict::NoProvider => None,
@@ -200,13 +226,13 @@ pub(crate) fn blocker(state: &State, spec: &JobSpec, now: Millis) -> Option<Bloc
 }
 
 /// The worker that is on its way for jobs with this spec for the longest time.
-pub(crate) fn slowest(state: &State, spec: &JobSpec) -> Option<WorkerId> {
-    coming(state, spec).min_by_key(|made| made.wanted_at).map(|made| made.id)
+pub(crate) fn slowest(state: &State, demand: &Demand) -> Option<WorkerId> {
+    coming(state, demand).min_by_key(|made| made.wanted_at).map(|made| made.id)
 }
 
 /// The workers that are on their way and could take a job with this spec.
-fn coming<'a>(state: &'a State, spec: &'a JobSpec) -> impl Iterator<Item = &'a MadeWorker> {
-    state.made_workers().filter(move |made| is_unconnected(state, made) && will_fit(state, made, spec))
+fn coming<'a>(state: &'a State, demand: &'a Demand) -> impl Iterator<Item = &'a MadeWorker> {
+    state.made_workers().filter(move |made| is_unconnected(state, made) && will_fit(state, made, demand))
 }
 
 /// Whether the worker is being made, or has enrolled and not connected yet.
@@ -215,17 +241,17 @@ fn is_unconnected(state: &State, made: &MadeWorker) -> bool {
 }
 
 /// The waiting jobs that could run on a worker which is being made; one of each class.
-fn waiting<'a>(state: &'a State, made: &'a MadeWorker) -> impl Iterator<Item = JobSpec> + 'a {
+fn waiting<'a>(state: &'a State, made: &'a MadeWorker) -> impl Iterator<Item = Demand> + 'a {
     let heads = state.indexes.queue.heads().take(MAX_WAITING);
-    let specs = heads.filter_map(|(order, _)| state.spec(state.queued_job(order)?.id));
-    specs.filter(move |spec| will_fit(state, made, spec))
+    let demands = heads.filter_map(|(order, _)| Demand::of(state, state.queued_job(order)?));
+    demands.filter(move |demand| will_fit(state, made, demand))
 }
 
 /// The least that jobs have asked for which wait for a worker that is being made. What is 0 here may be only a default
 /// in the worker's size.
 #[must_use]
 pub fn asked(state: &State, made: &MadeWorker) -> Capacity {
-    let needs = waiting(state, made).map(|spec| Capacity::needed(&spec.resources));
+    let needs = waiting(state, made).map(|demand| demand.needed());
     let least = needs.reduce(|least, needed| Capacity {
         slots: least.slots.min(needed.slots),
         cpu_millis: least.cpu_millis.min(needed.cpu_millis),
@@ -245,13 +271,14 @@ pub fn has_alternative(state: &State, made: &MadeWorker) -> bool {
         let known = pools.filter_map(|(pool, name)| Some((pool, state.provider(name)?)));
         known.filter(|(_, provider)| provider.name != made.provider && provider.state == ProviderState::Active)
     };
-    waiting(state, made).any(|spec| {
-        let needed = Capacity::needed(&spec.resources);
+    waiting(state, made).any(|demand| {
+        let needed = demand.needed();
         others().any(|(pool, provider)| {
             let size = with_default(pool.size_for(&needed));
             provider.trouble.is_none()
-                && provider.serves(pool, fit::image(&spec))
-                && misfit(prospect(pool, Some(provider), WorkerId(0), size, state.stamp()), size, &spec).is_none()
+                && provider.serves(pool, fit::image(&demand.spec))
+                && misfit(prospect(state, pool, Some(provider), WorkerId(0), size, state.stamp()), size, &demand)
+                    .is_none()
                 && no_place(state, provider, size, state.stamp()).is_none()
                 && (pool.name == made.pool || size_of(state, pool) < pool.max as usize)
         })

@@ -21,14 +21,13 @@ use super::{candidate::Candidate, preemption::preempts_for, short_jobs::ShortJob
 use crate::apply::MAX_AHEAD;
 use crate::command::Command;
 use crate::format::more::More;
-use crate::leader::memory::LeaderMemory;
+use crate::leader::{demand::Demand, memory::LeaderMemory};
 use crate::model::{
     array::Array,
     ids::{JobId, Now, WorkerId},
     job::Job,
     registry::{Capacity, Worker},
     score::Choice,
-    spec::JobSpec,
 };
 use crate::state::State;
 
@@ -64,7 +63,7 @@ pub(crate) fn plan(state: &State, memory: &LeaderMemory, now: Now, placed: &BTre
     while !workers.is_empty() && misses < MAX_MISSES {
         let Some(item) = walk.next() else { break };
         let Some(job) = state.queued_job(item.0) else { continue };
-        let Some(spec) = state.spec(job.id) else { continue };
+        let Some(demand) = memory.demand(state, job).filter(|demand| !demand.unfit.withholds) else { continue };
         if placed.contains(&job.id) || preempts_for(state, job.id) {
             walk.go_on(item);
             continue;
@@ -79,7 +78,7 @@ pub(crate) fn plan(state: &State, memory: &LeaderMemory, now: Now, placed: &BTre
         }
         let before = commands.len();
         let tasks = state.array(job.id).map_or(1, Array::startable) as usize;
-        commands.extend(iter::from_fn(|| assign(state, &mut workers, job, &spec, is_limited)).take(tasks));
+        commands.extend(iter::from_fn(|| assign(state, &mut workers, job, &demand, is_limited)).take(tasks));
         if commands.len() > before {
             walk.go_on(item);
         } else {
@@ -129,17 +128,17 @@ fn assign(
     state: &State,
     workers: &mut BTreeMap<WorkerId, FastWorker<'_>>,
     job: &Job,
-    spec: &JobSpec,
+    demand: &Demand,
     is_limited: bool,
 ) -> Option<Command> {
-    let needed = Capacity::needed(&spec.resources);
+    let (spec, needed) = (&demand.spec, demand.needed());
     let mut found = None;
     workers.retain(|_, fast| {
         let Candidate { worker, .. } = fast.candidate;
-        if found.is_some() || !worker.capacity.holds(&needed) || !fast.candidate.suits(spec) {
+        if found.is_some() || !worker.capacity.holds(&needed) || !fast.candidate.suits(demand) {
             return true;
         }
-        if job.avoid == Some(worker.id) {
+        if job.avoid == Some(worker.id) || demand.unfit.has(worker.id) {
             return true;
         }
         let Some(heartbeat) = fast.candidate.fresh(spec).filter(|_| needed == fast.each && !is_limited) else {

@@ -1,24 +1,23 @@
 //! A worker that the scheduler considers for jobs: its free capacity, its newest heartbeat and its score
 //! ([`crate::score`]).
 
-use crate::leader::memory::LeaderMemory;
+use crate::leader::{demand::Demand, memory::LeaderMemory};
 use crate::model::{
     fit,
     ids::{Millis, Mono, Now},
-    provider::MadeWorker,
     registry::{Capacity, Worker},
     score::{Score, Usage, Weights},
     spec::{JobSpec, Preference},
 };
-use crate::state::State;
+use crate::state::{State, tenancy::Tenancy};
 
 /// The highest value of a criterion.
 const FULL: u64 = 1_000;
 /// A worker, with the capacity that this plan has not assigned yet.
 pub(crate) struct Candidate<'a> {
     pub(crate) worker: &'a Worker,
-    /// Set if the cluster has made the worker.
-    made: Option<&'a MadeWorker>,
+    image: Option<&'a str>,
+    pub(crate) tenancy: Tenancy,
     pub(crate) free: Capacity,
     /// Sequence and age of its newest confirmed heartbeat.
     pub(crate) heartbeat: Option<(u64, u64)>,
@@ -41,7 +40,8 @@ impl<'a> Candidate<'a> {
         let usage = memory.and_then(|memory| memory.usage(on));
         Self {
             worker,
-            made: state.made_worker(worker.id),
+            image: state.made_worker(worker.id).and_then(|made| made.image.as_deref()),
+            tenancy: state.tenancy(worker),
             free: worker.free(),
             heartbeat: memory.and_then(|memory| memory.heartbeat(on, now.mono)),
             awaited_until: memory.and_then(|memory| memory.awaited_until(on, now.mono)),
@@ -57,9 +57,9 @@ impl<'a> Candidate<'a> {
         (age <= spec.lost_after_ms / 3 || crate::armed!("bug::old-heartbeat-taken")).then_some(sequence)
     }
 
-    /// Whether the worker meets the job's constraints, was made for its image, and lasts for its timeout.
-    pub(crate) fn suits(&self, spec: &JobSpec) -> bool {
-        fit::suits(spec, self.worker) && fit::suits_image(spec, self.made) && fit::lasts(spec, self.worker, self.now)
+    /// Whether the jobs of this class may run on the worker.
+    pub(crate) fn suits(&self, demand: &Demand) -> bool {
+        demand.suits(self.worker, self.image, &self.tenancy, self.now)
     }
 
     pub(crate) fn score(&self, weights: &Weights, spec: &JobSpec) -> Score {
@@ -93,9 +93,12 @@ fn score(
     preferences: &[Preference],
 ) -> Score {
     let affinity = fit::affinity(preferences, worker) * i64::from(weights.affinity);
+    // The job could take the slot or the memory without which the GPU is of no use.
+    let blocks_gpu = needed.gpu == 0 && free.gpu > 0;
+    let packed = |weight, value| if blocks_gpu { -weighted(weight, FULL - value / 2) } else { weighted(weight, value) };
     Score {
-        bin_packing: weighted(weights.bin_packing, filled(&worker.capacity, &free.minus(needed))),
-        spread: weighted(weights.spread, share(u64::from(free.slots), u64::from(worker.capacity.slots))),
+        bin_packing: packed(weights.bin_packing, filled(&worker.capacity, &free.minus(needed))),
+        spread: packed(weights.spread, share(u64::from(free.slots), u64::from(worker.capacity.slots))),
         affinity: i32::try_from(affinity).unwrap_or_default(),
         ..own_score
     }

@@ -47,7 +47,12 @@ impl Planner<'_> {
         // Once attempts are stopped for a job, it gets their capacity.
         let starts =
             |job: &JobId| placed.contains(job) || self.awaiting_better.contains(job) || preempts_for(self.state, *job);
-        let jobs: Vec<_> = late.into_iter().filter(|job| !starts(job)).collect();
+        // A mistyped command fails with its own reason.
+        let is_checked = |job: &JobId| {
+            let demand = self.state.declined(*job).and_then(|(job, ..)| self.memory.demand(self.state, job));
+            demand.is_some_and(|demand| demand.unfit.withholds)
+        };
+        let jobs: Vec<_> = late.into_iter().filter(|job| !starts(job) && !is_checked(job)).collect();
         let more = More::default().with(Command::TOO_LATE, &true);
         (!jobs.is_empty()).then_some(Command::FailJobs { jobs, message: String::new(), more })
     }

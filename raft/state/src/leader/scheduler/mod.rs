@@ -3,8 +3,8 @@
 //!
 //! Jobs are taken by priority, then by age. For each job, the scheduler
 //!
-//! 1. filters the workers: by free capacity, by constraints, and by a heartbeat that is recent enough to base a lease
-//!    on,
+//! 1. filters the workers: by free capacity, by what the job demands (`demand`), and by a heartbeat that is recent
+//!    enough to base a lease on,
 //! 2. takes the worker with the best score (`score`), and among equal scores the first. The worker on which the job has
 //!    just failed is taken only if the job fits on no other.
 //!
@@ -63,7 +63,11 @@ use self::{
     usage::RecentUsage,
     waiting::Rival,
 };
-use super::{liveness::Liveness, memory::LeaderMemory};
+use super::{
+    demand::{Demand, DemandKey, key_of},
+    liveness::Liveness,
+    memory::LeaderMemory,
+};
 use crate::command::Command;
 use crate::format::more::More;
 use crate::model::{
@@ -71,11 +75,10 @@ use crate::model::{
     job::Job,
     registry::Capacity,
     score::{Choice, Weights},
-    spec::JobSpec,
 };
 use crate::state::{
     State,
-    index::queue::{Class, Fit, Order, fit_of},
+    index::queue::{Class, Order},
 };
 
 /// Maximum number of decisions per call. The next call continues.
@@ -86,6 +89,8 @@ const MAX_PROBES: usize = 200_000;
 const MAX_PREEMPTIONS: u32 = 64;
 /// Maximum number of jobs per call that are considered without success.
 const MAX_MISSES: u32 = 10_000;
+/// Maximum number of jobs per class and call that are passed because of unfit workers.
+const MAX_PASSED: u32 = 256;
 
 /// Makes a plan. Pass it to [`Liveness::planned`]. Call this again when its commands are applied, or when jobs or
 /// workers have changed.
@@ -110,6 +115,8 @@ enum Placement {
     /// The job cannot be assigned now because it avoids a worker, or because room is being made for it. Other jobs of
     /// its class may fit.
     Later,
+    /// Only workers that are unfit for this job have room. Other jobs of its class may fit.
+    OnlyUnfit { hopeful: bool },
     /// Neither this job nor any other of its class fits. `hopeful`: there is room if a worker sends a heartbeat again.
     /// `reserved`: there is room, but it is reserved for others.
     Nowhere { hopeful: bool, reserved: bool },
@@ -137,12 +144,14 @@ struct Planner<'a> {
     /// The largest amount of each resource that any candidate had free when the plan began. A job that needs more fits
     /// nowhere.
     largest: Capacity,
-    rankings: BTreeMap<Fit, Ranking>,
+    rankings: BTreeMap<DemandKey, Ranking>,
     /// The candidate of each assignment so far.
     assigned: Vec<usize>,
     misfits: BTreeSet<Class>,
     /// What no worker has room for. Classes that differ only in what limits count need the same.
-    unfit: BTreeSet<Fit>,
+    unfit: BTreeSet<DemandKey>,
+    /// How many jobs of each class were passed because workers are or may be unfit for them.
+    passed: BTreeMap<Class, u32>,
     /// What this plan starts, by what limits count.
     planned: Planned,
     /// How many tasks of each array this plan starts.
@@ -190,6 +199,7 @@ impl<'a> Planner<'a> {
             assigned: Vec::new(),
             misfits: BTreeSet::new(),
             unfit: BTreeSet::new(),
+            passed: BTreeMap::new(),
             planned: Planned::default(),
             tasks: BTreeMap::new(),
             blocked: memory.blocked.clone(),
@@ -287,12 +297,16 @@ impl<'a> Planner<'a> {
         if room == 0 {
             self.await_limits(job, class, rank);
         }
-        if room == 0 || (self.unfit.contains(&fit_of(class)) && self.reserved.of(job.id).is_none()) {
+        let key = key_of(self.state, job, class);
+        if room == 0 || (self.unfit.contains(&key) && self.reserved.of(job.id).is_none()) {
             self.misses += 1;
             self.misfits.insert(class);
             return Next::OtherClass;
         }
-        let Some(spec) = self.state.spec(job.id) else { return Next::OtherClass };
+        let Some(demand) = self.memory.demand(self.state, job) else { return Next::OtherClass };
+        if demand.unfit.withholds {
+            return self.pass(class);
+        }
         // An array stays at its place as long as a task finds a worker.
         let started = self.tasks.get(&job.id).copied().unwrap_or_default();
         let tasks = self.state.array(job.id).map_or(1, |array| array.startable().saturating_sub(started)).min(room);
@@ -305,23 +319,28 @@ impl<'a> Planner<'a> {
             if !self.may_go_on() {
                 break;
             }
-            let Placement::On(at, heartbeat, choice) = self.choose(job, &spec, class, rank) else { break };
-            self.assign(job, &spec, (order, class), (at, heartbeat), choice);
+            let Placement::On(at, heartbeat, choice) = self.choose(job, &demand, key, rank) else { break };
+            self.assign(job, &demand, (order, class), (at, heartbeat), choice);
         }
-        match self.choose(job, &spec, class, rank) {
-            Placement::On(at, heartbeat, choice) => self.assign(job, &spec, (order, class), (at, heartbeat), choice),
-            Placement::AwaitBetter(better, fallback) => self.await_better(job, &spec, better, fallback),
+        match self.choose(job, &demand, key, rank) {
+            Placement::On(at, heartbeat, choice) => self.assign(job, &demand, (order, class), (at, heartbeat), choice),
+            Placement::AwaitBetter(better, fallback) => self.await_better(job, &demand, better, fallback),
             Placement::Later => self.misses += 1,
+            Placement::OnlyUnfit { .. } | Placement::Nowhere { .. } if preemption::preempts_for(self.state, job.id) => {
+                self.misses += 1;
+                return Next::InClass;
+            }
+            Placement::OnlyUnfit { hopeful } => {
+                self.await_capacity(job, demand, class, rank, hopeful);
+                return self.pass(class);
+            }
             Placement::Nowhere { hopeful, reserved } => {
                 self.misses += 1;
-                if preemption::preempts_for(self.state, job.id) {
-                    return Next::InClass;
-                }
-                self.await_capacity(job, spec, class, rank, hopeful);
+                self.await_capacity(job, demand, class, rank, hopeful);
                 self.misfits.insert(class);
                 // With weights, a reservation that binds this job need not bind the later ones.
                 if !reserved || self.shares.is_none() {
-                    self.unfit.insert(fit_of(class));
+                    self.unfit.insert(key);
                 }
                 return Next::OtherClass;
             }
@@ -329,41 +348,53 @@ impl<'a> Planner<'a> {
         if tasks > at_once { Next::Same } else { Next::InClass }
     }
 
-    fn choose(&mut self, job: &Job, spec: &JobSpec, class: Class, rank: Rank) -> Placement {
-        if self.open == 0 || !self.largest.holds(&Capacity::needed(&spec.resources)) {
+    /// Goes on behind a job that waits for a reason of its own.
+    fn pass(&mut self, class: Class) -> Next {
+        self.misses += 1;
+        let passed = self.passed.entry(class).or_default();
+        *passed += 1;
+        if *passed < MAX_PASSED {
+            return Next::InClass;
+        }
+        self.misfits.insert(class);
+        Next::OtherClass
+    }
+
+    fn choose(&mut self, job: &Job, demand: &Demand, key: DemandKey, rank: Rank) -> Placement {
+        if self.open == 0 || !self.largest.holds(&demand.needed()) {
             return Placement::Nowhere { hopeful: false, reserved: false };
         }
-        let ranking = self.ranked(spec, fit_of(class));
-        let placement = self.best_of(&ranking, job, spec, rank);
-        self.rankings.insert(fit_of(class), ranking);
+        let ranking = self.ranked(demand, key);
+        let placement = self.best_of(&ranking, job, demand, rank);
+        self.rankings.insert(key, ranking);
         placement
     }
 
     /// The ranking for a job's requirements, updated by the assignments since it was last used.
-    fn ranked(&mut self, spec: &JobSpec, fit: Fit) -> Ranking {
-        match self.rankings.remove(&fit) {
+    fn ranked(&mut self, demand: &Demand, key: DemandKey) -> Ranking {
+        match self.rankings.remove(&key) {
             Some(mut ranking) => {
-                ranking.follow(&self.assigned, &self.candidates, &self.weights, spec);
+                ranking.follow(&self.assigned, &self.candidates, &self.weights, demand);
                 ranking
             }
             None => {
                 self.probes += self.candidates.len();
-                Ranking::new(&self.candidates, &self.weights, spec, self.assigned.len())
+                Ranking::new(&self.candidates, &self.weights, demand, self.assigned.len())
             }
         }
     }
 
-    fn best_of(&mut self, ranking: &Ranking, job: &Job, spec: &JobSpec, rank: Rank) -> Placement {
-        let mut on_avoided = None;
+    fn best_of(&mut self, ranking: &Ranking, job: &Job, demand: &Demand, rank: Rank) -> Placement {
+        let (spec, mut on_avoided) = (&demand.spec, None);
         for at in ranking.best() {
             let candidate = &self.candidates[at];
-            let Some(heartbeat) = candidate.fresh(spec).filter(|_| self.takes(at, spec, rank)) else {
+            let Some(heartbeat) = candidate.fresh(spec).filter(|_| self.takes(at, demand, rank)) else {
                 self.probes += 1;
                 continue;
             };
             let place = Placement::On(at, heartbeat, ranking.choice(candidate, &self.weights, spec));
             if job.avoid != Some(candidate.worker.id) {
-                let better = self.better(ranking, job, spec, rank, at);
+                let better = self.better(ranking, job, demand, rank, at);
                 return better.map_or(place, |better| Placement::AwaitBetter(better, at));
             }
             on_avoided = Some(place);
@@ -371,11 +402,14 @@ impl<'a> Planner<'a> {
         let stale = ranking.stale.iter().map(|at| self.candidates[*at].worker);
         self.asked.extend(stale.clone().map(|worker| worker.id));
         let hopeful = stale
-            .filter(|worker| job.avoid != Some(worker.id))
+            .filter(|worker| job.avoid != Some(worker.id) && !demand.unfit.has(worker.id))
             .any(|worker| self.memory.may_answer(worker, spec, self.now.mono));
         match on_avoided {
             Some(place) if !hopeful => place,
             Some(_) => Placement::Later,
+            None if ranking.best().any(|at| demand.unfit.has(self.candidates[at].worker.id)) => {
+                Placement::OnlyUnfit { hopeful }
+            }
             None => {
                 // Each ranked worker has room, so only reservations keep the job from it.
                 for at in ranking.best().filter(|_| self.shares.is_some()) {
@@ -387,19 +421,19 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether the candidate fits this job, without the capacity that is reserved there for jobs before it.
-    fn takes(&self, at: usize, spec: &JobSpec, rank: Rank) -> bool {
+    fn takes(&self, at: usize, demand: &Demand, rank: Rank) -> bool {
         let candidate = &self.candidates[at];
         let Candidate { worker, free, .. } = candidate;
         // Different requirements may have the same hash, and then share a ranking. What fits one may not fit the other.
-        candidate.suits(spec)
-            && (self.reserved.is_empty()
-                || self.reserved.left(worker.id, *free, rank).holds(&Capacity::needed(&spec.resources)))
+        candidate.suits(demand)
+            && !demand.unfit.has(worker.id)
+            && (self.reserved.is_empty() || self.reserved.left(worker.id, *free, rank).holds(&demand.needed()))
     }
 
     /// A worker that scores better for the job than the candidate `than`, but must send a heartbeat first.
-    fn better(&mut self, ranking: &Ranking, job: &Job, spec: &JobSpec, rank: Rank, than: usize) -> Option<usize> {
+    fn better(&mut self, ranking: &Ranking, job: &Job, demand: &Demand, rank: Rank, than: usize) -> Option<usize> {
         self.memory.may_await_better_until(job.id, self.now.mono)?;
-        let serves = |at: &usize| job.avoid != Some(self.candidates[*at].worker.id) && self.takes(*at, spec, rank);
+        let serves = |at: &usize| job.avoid != Some(self.candidates[*at].worker.id) && self.takes(*at, demand, rank);
         let better = ranking.better(than).find(serves)?;
         // If this worker does not answer, the next one may. Ask all better workers at once.
         if self.asked.insert(self.candidates[better].worker.id) {
@@ -409,19 +443,20 @@ impl<'a> Planner<'a> {
     }
 
     /// Reserves room for the job on both candidates, so that it can go to either.
-    fn await_better(&mut self, job: &Job, spec: &JobSpec, better: usize, fallback: usize) {
+    fn await_better(&mut self, job: &Job, demand: &Demand, better: usize, fallback: usize) {
         self.misses += 1;
         self.awaiting_better.push(job.id);
         let until = [self.candidates[better].awaited_until, self.memory.may_await_better_until(job.id, self.now.mono)];
         self.await_until = self.await_until.into_iter().chain(until.into_iter().flatten()).min();
-        self.count(job, spec);
-        self.take(better, spec);
-        self.take(fallback, spec);
+        self.count(job, demand);
+        self.take(better, demand);
+        self.take(fallback, demand);
     }
 
-    fn take(&mut self, at: usize, spec: &JobSpec) {
+    fn take(&mut self, at: usize, demand: &Demand) {
         let candidate = &mut self.candidates[at];
-        candidate.free = candidate.free.minus(&Capacity::needed(&spec.resources));
+        candidate.free = candidate.free.minus(&demand.needed());
+        candidate.tenancy.serve(&demand.tenant);
         if candidate.free.slots == 0 {
             self.open -= 1;
         }
@@ -429,24 +464,24 @@ impl<'a> Planner<'a> {
     }
 
     /// Counts a job that is about to start for its limits and its share. It needs no reservation any more.
-    fn count(&mut self, job: &Job, spec: &JobSpec) {
+    fn count(&mut self, job: &Job, demand: &Demand) {
         self.planned.add(self.state, job, 1);
         self.reserved.release(job.id);
         if let Some(shares) = &mut self.shares {
-            shares.add(self.state.queue_and_user(job), &Capacity::needed(&spec.resources));
+            shares.add(self.state.queue_and_user(job), &demand.needed());
         }
     }
 
     fn assign(
         &mut self,
         job: &Job,
-        spec: &JobSpec,
+        demand: &Demand,
         item: (Order, Class),
         (at, heartbeat): (usize, u64),
         choice: Choice,
     ) {
-        self.take(at, spec);
-        self.count(job, spec);
+        self.take(at, demand);
+        self.count(job, demand);
         self.blocked.started(item);
         let on = self.candidates[at].worker.session_ref();
         let attempt = job.attempt.saturating_add(1);

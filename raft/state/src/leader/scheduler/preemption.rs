@@ -15,12 +15,11 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use super::shares::Party;
+use crate::leader::demand::Demand;
 use crate::model::{
-    fit::{suits, suits_image},
     ids::{AttemptRef, JobId, Millis, WorkerId},
     job::Job,
     registry::{Capacity, Worker},
-    spec::JobSpec,
 };
 use crate::state::State;
 
@@ -77,7 +76,7 @@ impl Victims {
         &mut self,
         state: &State,
         job: &Job,
-        spec: &JobSpec,
+        demand: &Demand,
         room: impl Fn(&Worker) -> Option<(Capacity, Capacity)>,
         is_spared: impl Fn(Party, &Capacity) -> bool,
     ) -> Option<(WorkerId, Vec<AttemptRef>, Capacity)> {
@@ -86,14 +85,9 @@ impl Victims {
         if (is_impatient && job.attempt == 0 && job.started_at.is_none()) || state.had_to_start(job) {
             return None;
         }
-        let needed = Capacity::needed(&spec.resources);
+        let (spec, needed) = (&demand.spec, demand.needed());
         let workers = self.by_worker.iter().filter_map(|(id, victims)| Some((state.worker(*id)?, victims)));
-        let able = workers.filter(|(worker, _)| {
-            job.avoid != Some(worker.id)
-                && worker.capacity.holds(&needed)
-                && suits(spec, worker)
-                && suits_image(spec, state.made_worker(worker.id))
-        });
+        let able = workers.filter(|(worker, _)| job.avoid != Some(worker.id));
         let choices = able.filter_map(|(worker, victims)| {
             let (free, reserved) = room(worker)?;
             let may_end = |victim: &Victim| {

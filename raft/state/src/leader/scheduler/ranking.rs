@@ -6,8 +6,8 @@
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use super::candidate::Candidate;
+use crate::leader::demand::Demand;
 use crate::model::{
-    registry::Capacity,
     score::{Choice, Weights},
     spec::JobSpec,
 };
@@ -27,13 +27,13 @@ pub(crate) struct Ranking {
 }
 
 impl Ranking {
-    /// Ranks all candidates for the requirements of this spec. `assigned` is the number of assignments that the plan has
+    /// Ranks all candidates for the jobs of this class. `assigned` is the number of assignments that the plan has
     /// already made.
-    pub(crate) fn new(candidates: &[Candidate<'_>], weights: &Weights, spec: &JobSpec, assigned: usize) -> Self {
+    pub(crate) fn new(candidates: &[Candidate<'_>], weights: &Weights, demand: &Demand, assigned: usize) -> Self {
         let mut ranking = Self { scores: vec![None; candidates.len()], followed: assigned, ..Self::default() };
-        let needed = Capacity::needed(&spec.resources);
+        let (spec, needed) = (&demand.spec, demand.needed());
         for (at, candidate) in candidates.iter().enumerate() {
-            if candidate.free.holds(&needed) && candidate.suits(spec) {
+            if candidate.free.holds(&needed) && candidate.suits(demand) {
                 if candidate.fresh(spec).is_none() {
                     ranking.stale.push(at);
                 }
@@ -49,14 +49,14 @@ impl Ranking {
         assigned: &[usize],
         candidates: &[Candidate<'_>],
         weights: &Weights,
-        spec: &JobSpec,
+        demand: &Demand,
     ) {
-        let needed = Capacity::needed(&spec.resources);
+        let (spec, needed) = (&demand.spec, demand.needed());
         for &at in &assigned[self.followed..] {
             if let Some(score) = self.scores[at].take() {
                 self.best.remove(&(Reverse(score), at));
                 self.awaited.remove(&(Reverse(score), at));
-                if candidates[at].free.holds(&needed) {
+                if candidates[at].free.holds(&needed) && candidates[at].tenancy.bar(&demand.tenant).is_none() {
                     self.insert(at, &candidates[at], weights, spec);
                 }
             }

@@ -8,13 +8,11 @@ use super::{
     shares::Party,
 };
 use crate::command::Command;
-use crate::leader::{memory::LeaderMemory, provision::pools};
+use crate::leader::{demand::Demand, memory::LeaderMemory, provision::pools};
 use crate::model::{
-    fit::{lasts, suits, suits_image},
     ids::{Now, WorkerId},
     job::Job,
     registry::{Capacity, Worker},
-    spec::JobSpec,
 };
 use crate::state::{State, index::queue::Class};
 
@@ -30,7 +28,7 @@ const MAX_LOOKED_AT: usize = 64;
 /// A job that this plan has found no room for. It goes before the jobs that the plan takes afterwards.
 pub(super) struct Rival {
     party: Option<Party>,
-    spec: JobSpec,
+    demand: Demand,
     has_reservation: bool,
 }
 
@@ -56,18 +54,21 @@ impl Planner<'_> {
     }
 
     /// Handles the first job of a class that fits on no worker. `hopeful`: it fits if a worker sends a heartbeat.
-    pub(super) fn await_capacity(&mut self, job: &Job, spec: JobSpec, class: Class, rank: Rank, hopeful: bool) {
+    pub(super) fn await_capacity(&mut self, job: &Job, demand: Demand, class: Class, rank: Rank, hopeful: bool) {
+        if self.passed.contains_key(&class) {
+            return;
+        }
         // Do not preempt while jobs wait for a better worker: each of them reserves room on two workers and will free
         // one of them.
         let is_served = match hopeful || !self.awaiting_better.is_empty() {
             true => self.reserved.of(job.id).is_some_and(|reservation| reservation.worker.is_some()),
-            false => self.preempt(job, &spec, rank),
+            false => self.preempt(job, &demand, rank),
         };
         if !is_served {
             self.reserve(job, class, rank, &Obstacle::Capacity);
         }
         if !hopeful && self.rivals.len() < MAX_RIVALS {
-            self.rivals.push(Rival { party: rank.party, spec, has_reservation: self.reserved.of(job.id).is_some() });
+            self.rivals.push(Rival { party: rank.party, demand, has_reservation: self.reserved.of(job.id).is_some() });
         }
     }
 
@@ -75,8 +76,8 @@ impl Planner<'_> {
     fn reserve(&mut self, job: &Job, class: Class, rank: Rank, obstacle: &Obstacle) {
         let mut waiting = self.blocked.waiting((rank.order, class), obstacle, self.now.mono);
         let may_take_job = |id| {
-            let both = self.state.worker(id).zip(self.state.spec(job.id));
-            both.is_some_and(|(worker, spec)| self.may_take(worker, &spec))
+            let both = self.state.worker(id).zip(self.memory.demand(self.state, job));
+            both.is_some_and(|(worker, demand)| self.may_take(worker, &demand))
         };
         if matches!(waiting.target, Some(Target::Worker(id)) if !may_take_job(id)) {
             (waiting.target, waiting.choose_at) = (None, self.now.mono);
@@ -98,19 +99,19 @@ impl Planner<'_> {
         self.blocked.put(class, waiting);
     }
 
-    /// Whether a worker that suits a job may still get it once it has room.
-    fn may_take(&self, worker: &Worker, spec: &JobSpec) -> bool {
-        self.memory.may_take_jobs(self.state, worker) && lasts(spec, worker, self.now.stamp)
+    /// Whether a worker may get the job once it has room.
+    fn may_take(&self, worker: &Worker, demand: &Demand) -> bool {
+        self.memory.may_take_jobs(self.state, worker) && demand.accepts(self.state, worker, self.now.stamp)
     }
 
     fn choose_target(&mut self, job: &Job, rank: Rank) -> Option<Target> {
-        let (state, spec) = (self.state, self.state.spec(job.id)?);
+        let (state, demand) = (self.state, self.memory.demand(self.state, job)?);
         self.choice_probes += 1 + state.workers.len() + state.indexes.live.len().min(MAX_CHOICE_ATTEMPTS);
-        if pools::may_serve(state, &spec, self.now.stamp) {
+        if pools::may_serve(state, &demand, self.now.stamp) {
             return Some(Target::Pool);
         }
         let is_taken = |worker: &Worker| self.reserved.is_taken(worker.id, rank);
-        choose_worker(state, self.memory, self.now, job, &spec, is_taken).map(Target::Worker)
+        choose_worker(state, self.memory, self.now, job, &demand, is_taken).map(Target::Worker)
     }
 
     fn reservation(&self, job: &Job, class: Class, rank: Rank, waiting: &Waiting) -> Option<Reservation> {
@@ -136,13 +137,8 @@ impl Planner<'_> {
 
     /// The rivals that could run on a worker, with what they need.
     fn rivals_on(&self, worker: &Worker) -> impl Iterator<Item = (&Rival, Capacity)> {
-        let rivals = self.rivals.iter().map(|rival| (rival, Capacity::needed(&rival.spec.resources)));
-        rivals.filter(|(Rival { spec, .. }, wanted)| {
-            worker.capacity.holds(wanted)
-                && suits(spec, worker)
-                && lasts(spec, worker, self.now.stamp)
-                && suits_image(spec, self.state.made_worker(worker.id))
-        })
+        let rivals = self.rivals.iter().filter(|rival| rival.demand.accepts(self.state, worker, self.now.stamp));
+        rivals.map(|rival| (rival, rival.demand.needed()))
     }
 
     pub(super) fn may_preempt(&self) -> bool {
@@ -150,13 +146,13 @@ impl Planner<'_> {
     }
 
     /// Preempts attempts of lower priority, if the job starts afterwards. Returns whether it does.
-    fn preempt(&mut self, job: &Job, spec: &JobSpec, rank: Rank) -> bool {
+    fn preempt(&mut self, job: &Job, demand: &Demand, rank: Rank) -> bool {
         let cheapest = self.state.indexes.victims.get_min().map(|(priority, _)| *priority);
-        if !self.may_preempt() || cheapest.is_none_or(|priority| priority >= spec.priority) {
+        if !self.may_preempt() || cheapest.is_none_or(|priority| priority >= demand.spec.priority) {
             return false;
         }
         // Jobs are preempted only if no pool can make a worker.
-        if pools::may_serve(self.state, spec, self.now.stamp) {
+        if pools::may_serve(self.state, demand, self.now.stamp) {
             return false;
         }
         let mut victims = self.victims.take().unwrap_or_else(|| Victims::new(self.state));
@@ -164,8 +160,8 @@ impl Planner<'_> {
         // With a better share, the victim's job would be the next to get the capacity.
         let shares = self.shares.as_ref().zip(rank.party);
         let is_spared = |party, holds: &_| shares.is_some_and(|(shares, own)| shares.goes_first((party, holds), own));
-        let room = |worker: &Worker| self.room_to_preempt(worker, spec, rank);
-        let chosen = victims.take(self.state, job, spec, room, is_spared);
+        let room = |worker: &Worker| self.room_to_preempt(worker, demand, rank);
+        let chosen = victims.take(self.state, job, demand, room, is_spared);
         self.victims = Some(victims);
         let Some((worker, attempts, releasing)) = chosen else { return false };
         self.preemptions += 1;
@@ -176,15 +172,15 @@ impl Planner<'_> {
         true
     }
 
-    /// What is free on a worker, and what is reserved there for others. `None`: the worker takes no jobs, or a job with
+    /// What is free on a worker, and what is reserved there for others. `None`: the worker may not get the job, or one with
     /// a better share waits for what preemption would free.
-    fn room_to_preempt(&self, worker: &Worker, spec: &JobSpec, rank: Rank) -> Option<(Capacity, Capacity)> {
+    fn room_to_preempt(&self, worker: &Worker, demand: &Demand, rank: Rank) -> Option<(Capacity, Capacity)> {
         let at = self.candidates.binary_search_by_key(&worker.id, |candidate| candidate.worker.id);
         let free = at.map_or_else(|_| worker.free(), |at| self.candidates[at].free);
-        let freed = free.or_more(&Capacity::needed(&spec.resources));
+        let freed = free.or_more(&demand.needed());
         let is_contested = self.shares.is_some()
             && self.rivals_on(worker).any(|(rival, wanted)| rival.party != rank.party && freed.holds(&wanted));
-        let may_preempt = !is_contested && self.may_take(worker, spec);
+        let may_preempt = !is_contested && self.may_take(worker, demand);
         may_preempt.then(|| (free, self.reserved.on_worker(worker.id, rank)))
     }
 }
@@ -199,17 +195,14 @@ fn choose_worker(
     memory: &LeaderMemory,
     now: Now,
     job: &Job,
-    spec: &JobSpec,
+    demand: &Demand,
     is_taken: impl Fn(&Worker) -> bool,
 ) -> Option<WorkerId> {
-    let needed = Capacity::needed(&spec.resources);
+    let needed = demand.needed();
     let able = state.known_workers().filter(|worker| {
-        worker.capacity.holds(&needed)
+        demand.accepts(state, worker, now.stamp)
             && memory.may_take_jobs(state, worker)
-            && memory.may_answer(worker, spec, now.mono)
-            && suits(spec, worker)
-            && lasts(spec, worker, now.stamp)
-            && suits_image(spec, state.made_worker(worker.id))
+            && memory.may_answer(worker, &demand.spec, now.mono)
     });
     let mut able: Vec<&Worker> = able.collect();
     able.sort_by_cached_key(|worker| (is_taken(worker), worker.used.slots));

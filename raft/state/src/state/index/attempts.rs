@@ -5,7 +5,7 @@ use std::{iter::successors, ops::Bound};
 use super::Indexes;
 use crate::model::{
     ids::{AttemptRef, JobId, Millis, SessionId, WorkerId},
-    job::{Attempt, TakenBack},
+    job::{Attempt, AttemptEnd, Job, JobState, TakenBack},
     registry::SessionRef,
     spec::JobSpec,
 };
@@ -60,6 +60,13 @@ impl Live {
 }
 
 impl State {
+    /// A job that waits because its last worker was unfit for it, with that attempt and its end.
+    pub(crate) fn declined(&self, id: JobId) -> Option<(&Job, &Attempt, &AttemptEnd)> {
+        let job = self.job(id).filter(|_| self.indexes.declined.contains(&id))?;
+        let attempt = self.attempt(id, job.attempt)?;
+        Some((job, attempt, attempt.end.as_ref()?))
+    }
+
     /// The live attempts that a session owns, in order. Reads no rows.
     pub fn owned_attempts(&self, on: SessionRef) -> impl Iterator<Item = AttemptRef> {
         self.indexes.live_on(on.worker).filter(move |(_, live)| live.session == on.session).map(|(id, _)| id)
@@ -90,6 +97,15 @@ impl Indexes {
             (false, true) => self.counts.live_attempts += 1,
             (true, false) => self.counts.live_attempts = self.counts.live_attempts.saturating_sub(1),
             _ => {}
+        }
+    }
+
+    /// Updates [`Indexes::declined`] for a changed job.
+    pub(crate) fn set_declined<'a>(&mut self, job: &Job, newest: impl FnOnce() -> Option<&'a Attempt>) {
+        if job.state == JobState::Pending && newest().is_some_and(Attempt::was_unfit) {
+            self.declined.insert(job.id);
+        } else if self.declined.contains(&job.id) {
+            self.declined.remove(&job.id);
         }
     }
 

@@ -1,0 +1,52 @@
+//! Answers whether this machine could start a job that another worker has declined. The answers leave with a heartbeat.
+
+use std::{sync::Arc, time::Duration};
+
+use hodei_proto::v1::{CheckStart, RunJob, StartChecked};
+use parking_lot::Mutex;
+use tokio::{sync::Semaphore, task::spawn_blocking};
+
+use super::Shared;
+use crate::attempts::{
+    executor::{plan::Job, secrets::Secrets},
+    roster::Heartbeat,
+};
+
+/// A check hangs as long as its file system does. The leader repeats a question that is dropped.
+const MAX_RUNNING: usize = 32;
+const MAX_ANSWERS: usize = 256;
+
+pub struct StartChecks {
+    running: Arc<Semaphore>,
+    answers: Mutex<Vec<StartChecked>>,
+}
+
+impl Default for StartChecks {
+    fn default() -> Self {
+        Self { running: Arc::new(Semaphore::new(MAX_RUNNING)), answers: Mutex::default() }
+    }
+}
+
+impl StartChecks {
+    pub(super) fn take_answers(&self) -> Vec<StartChecked> {
+        std::mem::take(&mut self.answers.lock())
+    }
+}
+
+pub(super) fn check(shared: &Arc<Shared>, CheckStart { key, round, job }: CheckStart) {
+    let Some(RunJob { spec: Some(spec), owner, secrets, missing_secret, cannot_start, .. }) = job else { return };
+    let job =
+        Job { spec, owner, secrets: Secrets::new(secrets, missing_secret), cannot_start, lost_after: Duration::ZERO };
+    let Ok(turn) = Arc::clone(&shared.start_checks.running).try_acquire_owned() else { return };
+    let shared = Arc::clone(shared);
+    drop(spawn_blocking(move || {
+        let can_start = shared.executor.can_start(job);
+        drop(turn);
+        let mut answers = shared.start_checks.answers.lock();
+        if answers.len() < MAX_ANSWERS {
+            answers.push(StartChecked { key, round, can_start });
+        }
+        drop(answers);
+        shared.roster.heartbeat(Heartbeat::Asked);
+    }));
+}

@@ -1,0 +1,21 @@
+//! Findings about workers that decline what others run.
+
+use std::collections::BTreeMap;
+
+use hodei_proto::v1::Finding;
+use hodei_state::{State, ids::JobId};
+
+use super::{Severity::Warning, finding};
+
+/// A finding is public, so it names the job, and not what the job needs.
+pub fn examine(state: &State, defects: BTreeMap<String, JobId>) -> Vec<Finding> {
+    let findings = defects.into_iter().filter_map(|(id, job)| {
+        let host = &state.worker(id.parse().ok()?).filter(|worker| worker.gateway.is_some())?.hostname;
+        let message = format!(
+            "worker {id} ({host}) declines jobs that other workers can run: it lacks the working directory, the account or the \
+             program of job {job}"
+        );
+        Some(finding("worker_declines", Warning, format!("worker/{id}"), message, &format!("hodei-node job get {job}")))
+    });
+    findings.collect()
+}

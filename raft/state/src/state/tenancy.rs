@@ -1,0 +1,131 @@
+//! Whose jobs a worker may run. The scheduler, provisioning, explanations and `apply` all ask [`Tenancy::bar`].
+//!
+//! - A team's worker runs only the jobs of that team.
+//! - Under private rights, any other worker runs a user's job only if it isolates jobs, or if it is a container or a
+//!   machine that serves no other owner. Administrators' jobs need neither, but stay out of a user's container.
+
+use super::State;
+use crate::model::{
+    access::Rights,
+    ids::{Caller, WorkerId},
+    job::Job,
+    provider::{MadeWorker, Pool, Provider},
+    registry::Worker,
+};
+
+/// Whose a job is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Tenant {
+    /// The owner; `None`: an administrator.
+    user: Option<Caller>,
+    team: Option<String>,
+}
+
+impl Tenant {
+    pub(crate) fn new(owner: Option<Caller>, team: Option<String>) -> Self {
+        Self { user: owner.filter(|owner| matches!(owner, Caller::User(_))), team }
+    }
+}
+
+/// Whose jobs a worker runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Tenancy {
+    Everybody,
+    Team(String),
+    /// It does not keep jobs apart.
+    Administrators,
+    /// A container that has had no job. It belongs to the owner of the first.
+    Unused,
+    /// A container that has run only this user's jobs; `None`: those of administrators, or of several owners.
+    Used(Option<Caller>),
+}
+
+/// Why a worker may not run a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bar {
+    OtherTeam,
+    /// The rights are private, and the worker does not keep the jobs of users apart.
+    NotIsolating,
+    /// The rights are private, and the container or machine has served another owner.
+    OtherOwner,
+}
+
+impl Tenancy {
+    pub(crate) fn bar(&self, tenant: &Tenant) -> Option<Bar> {
+        match self {
+            Self::Everybody | Self::Unused => None,
+            Self::Team(team) => (tenant.team.as_ref() != Some(team)).then_some(Bar::OtherTeam),
+            Self::Administrators => tenant.user.map(|_| Bar::NotIsolating),
+            Self::Used(user) => (tenant.user != *user).then_some(Bar::OtherOwner),
+        }
+    }
+
+    /// Takes into account a job that the worker is about to get.
+    pub(crate) fn serve(&mut self, tenant: &Tenant) {
+        if *self == Self::Unused {
+            *self = Self::Used(tenant.user);
+        }
+    }
+}
+
+impl State {
+    pub(crate) fn tenant(&self, job: &Job) -> Tenant {
+        Tenant::new(Some(job.owner), self.team_of(job.id))
+    }
+
+    pub(crate) fn tenancy(&self, worker: &Worker) -> Tenancy {
+        self.tenancy_or(worker.team(), || {
+            if worker.isolates() {
+                return Some(Tenancy::Everybody);
+            }
+            let made = self.made_worker(worker.id)?;
+            self.provider(&made.provider).filter(|provider| provider.is_dedicated())?;
+            Some(if made.assigned == 0 { Tenancy::Unused } else { Tenancy::Used(made.sole_user().flatten()) })
+        })
+    }
+
+    /// Whether plain users' jobs may run on a worker that is no container or machine of their own.
+    #[must_use]
+    pub fn is_open_to_users(&self, worker: &Worker) -> bool {
+        let provider = worker.provider.as_ref().and_then(|name| self.provider(name));
+        self.tenancy(worker) != Tenancy::Administrators && !provider.is_some_and(Provider::is_dedicated)
+    }
+
+    /// The tenancy of a worker that a provider has yet to deliver.
+    pub(crate) fn tenancy_of_order(&self, pool: &Pool, provider: Option<&Provider>) -> Tenancy {
+        self.tenancy_or(pool.team(), || provider?.is_dedicated().then_some(Tenancy::Unused))
+    }
+
+    /// `if_private`: how the worker keeps jobs apart, if it does.
+    fn tenancy_or(&self, team: Option<String>, if_private: impl Fn() -> Option<Tenancy>) -> Tenancy {
+        match team {
+            Some(team) => Tenancy::Team(team),
+            None if self.rights() != Rights::Private => Tenancy::Everybody,
+            None => if_private().unwrap_or(Tenancy::Administrators),
+        }
+    }
+
+    /// Records whose job a made worker is about to get. This is needed under any rights, because they can change.
+    pub(crate) fn record_tenant(&mut self, worker: WorkerId, tenant: &Tenant) {
+        let Some(made) = self.made_worker(worker) else { return };
+        let known = made.sole_user().flatten();
+        let sole = tenant.user.filter(|user| made.assigned == 0 || known == Some(*user));
+        if sole != known {
+            self.put_made(made.clone().with(MadeWorker::SOLE_USER, &sole));
+        }
+    }
+
+    /// The workers and the pools that the rights keep from all jobs of users.
+    #[must_use]
+    pub fn excluded_by_private(&self) -> (Vec<WorkerId>, Vec<String>) {
+        let workers = self.known_workers().filter(|worker| self.tenancy(worker) == Tenancy::Administrators);
+        let is_excluded = |pool: &&Pool| {
+            let mut providers = pool.providers.iter().map(|name| self.provider(name));
+            providers.all(|provider| self.tenancy_of_order(pool, provider) == Tenancy::Administrators)
+        };
+        (
+            workers.map(|worker| worker.id).collect(),
+            self.pools().filter(is_excluded).map(|pool| pool.name.clone()).collect(),
+        )
+    }
+}

@@ -1,0 +1,418 @@
+//! Which workers get a job: by its owner and team, by what machines lack, and by their GPUs.
+
+use std::collections::BTreeSet;
+
+use hodei_state::{
+    Want,
+    access::{Rights, TokenBinding},
+    array::{TaskNumbers, TaskSet},
+    codec::encode_execution,
+    command::{
+        AccessCommand, Command, CreateToken, Envelope, JobFinished, OpenSession, PutPool, PutProvider, SubmitJob,
+        SubmitOnTerms, UseToken, WantWorker,
+    },
+    explain::{Subject, explain},
+    ids::{AttemptRef, Caller, JobId, Millis, Role, SessionId, TokenId, UserId, WorkerId},
+    invariants,
+    job::{JobState, LogEnd, Reason, StartFailure},
+    more::More,
+    outcome::Outcome,
+    provider::{Pool, Pull},
+    provision,
+    registry::{AgentInfo, Capacity, SessionRef},
+    spec::{Action, Body, Constraint, Execution, Extras, JobSpec, Resources, Retry, decode_execution, defaults},
+    verdict::Blocker,
+};
+
+use crate::crowds::{ADMIN, NODE, World};
+
+pub(crate) const ANA: Caller = Caller::User(UserId(101));
+pub(crate) const BOB: Caller = Caller::User(UserId(102));
+pub(crate) const TEAM: &str = "web";
+
+fn secret(id: u128) -> [u8; 32] {
+    let mut secret = [5; 32];
+    secret[..16].copy_from_slice(&id.to_be_bytes());
+    secret
+}
+
+impl World {
+    /// A cluster without workers, with two users who are both in the team.
+    pub(crate) fn with_users(rights: Rights) -> Self {
+        let mut world = Self::with_workers([]);
+        let members: Vec<_> = [ANA, BOB].into_iter().filter_map(Caller::user).collect();
+        for user in &members {
+            world.create_token(user.0, Role::User, None);
+            world.use_token(user.0, Role::User);
+        }
+        world.apply(ADMIN, AccessCommand::PutTeam { name: TEAM.into(), members, more: More::default() }.into());
+        world.apply(ADMIN, AccessCommand::SetRights { rights, more: More::default() }.into());
+        world
+    }
+
+    pub(crate) fn add_worker(&mut self, id: u128, capacity: Capacity, isolates: bool, team: Option<&str>) {
+        self.create_token(id + 1_000, Role::Agent, team);
+        self.enrol(id + 1_000, WorkerId(id), capacity, isolates);
+    }
+
+    fn create_token(&mut self, id: u128, role: Role, team: Option<&str>) {
+        let token = CreateToken { token: TokenId(id), role, secret: secret(id), ttl_ms: 60_000, uses: 1 };
+        let command = match team {
+            Some(team) => {
+                let binding = TokenBinding::Team(team.into());
+                AccessCommand::CreateBoundToken { token, binding, more: More::default() }.into()
+            }
+            None => Command::CreateToken(token),
+        };
+        self.apply(ADMIN, command);
+    }
+
+    fn use_token(&mut self, id: u128, role: Role) {
+        self.use_token_as(id, role, id);
+    }
+
+    fn use_token_as(&mut self, token: u128, role: Role, id: u128) {
+        let (secret, nonce, address, version) = (secret(token), id.to_be_bytes(), String::new(), String::new());
+        let used = UseToken { secret, role, nonce, key: secret, id, address, version, feature_level: 1 };
+        self.apply(NODE, Command::UseToken(used));
+    }
+
+    fn enrol(&mut self, token: u128, worker: WorkerId, capacity: Capacity, isolates: bool) {
+        self.use_token_as(token, Role::Agent, worker.0);
+        let labels = [("hodei.agent".into(), "4".into()), ("hodei.isolate".into(), isolates.to_string())].into();
+        let (on, info) = (session(worker), AgentInfo { capacity, labels, ..AgentInfo::default() });
+        let open = OpenSession { on, previous: None, info, adopted: Vec::new(), dead: Vec::new() };
+        self.apply(Caller::Agent(worker), Command::OpenSession(Box::new(open)));
+        self.apply(NODE, Command::AttachWorker { worker: on, stream: 1, gateway: 1 });
+        self.hear();
+    }
+}
+
+fn session(worker: WorkerId) -> SessionRef {
+    SessionRef { worker, session: SessionId(1) }
+}
+
+fn slots(slots: u32) -> Capacity {
+    Capacity { slots, ..Capacity::default() }
+}
+
+/// A job that runs this program.
+fn spec(program: &str) -> JobSpec {
+    let action = Action::Exec { cmd: program.into(), args: Vec::new() };
+    let body = Body::Inline(encode_execution(&Execution { action, env: [].into(), working_directory: None }));
+    JobSpec { lost_after_ms: defaults::LOST_AFTER_MS, body, ..JobSpec::default() }
+}
+
+/// A leader with its agents and providers.
+struct Site {
+    world: World,
+    /// Whether a worker has a program.
+    has: fn(u128, &str) -> bool,
+    /// Workers that answer no question.
+    silent: BTreeSet<u128>,
+    /// What a worker reports that cannot start a job.
+    failure: Reason,
+    jobs: u128,
+    ordered: u128,
+    declines: u32,
+    running: Vec<AttemptRef>,
+}
+
+impl Site {
+    fn new(rights: Rights, workers: &[u32], has: fn(u128, &str) -> bool) -> Self {
+        let mut world = World::with_users(rights);
+        (1..).zip(workers).for_each(|(id, count)| world.add_worker(id, slots(*count), false, None));
+        let failure = Reason::CouldNotStart { cause: StartFailure::NotFound, message: "not found".into() };
+        Self { world, has, failure, silent: BTreeSet::new(), jobs: 0, ordered: 0, declines: 0, running: Vec::new() }
+    }
+
+    fn add_pool(
+        &mut self,
+        kind: &str,
+        settings: &[(&str, &str)],
+        (count, jobs_per_worker): (u32, u32),
+        team: Option<&str>,
+    ) {
+        let settings = settings.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();
+        let provider =
+            PutProvider { name: kind.into(), kind: kind.into(), settings, node: None, more: More::default() };
+        self.world.apply(ADMIN, Command::PutProvider(Box::new(provider)));
+        let pool = PutPool {
+            name: kind.into(),
+            providers: vec![kind.into()],
+            image: Some("debian".into()),
+            allowed_images: Vec::new(),
+            size: slots(count),
+            labels: [].into(),
+            max: 10,
+            warm: 0,
+            idle_ms: 600_000,
+            jobs_per_worker,
+            pull: Pull::Missing,
+            more: team.map_or_else(More::default, |team| More::default().with(Pool::TEAM, &team.to_owned())),
+        };
+        self.world.apply(ADMIN, Command::PutPool(Box::new(pool)));
+    }
+
+    fn submit(&mut self, program: &str) -> JobId {
+        self.submit_as(ADMIN, spec(program), More::default())
+    }
+
+    fn submit_as(&mut self, owner: Caller, spec: JobSpec, more: More<SubmitOnTerms>) -> JobId {
+        self.jobs += 1;
+        let job = JobId(self.jobs << 64);
+        let submission = SubmitJob { job, digest: [0; 32], idempotency_key: None, spec };
+        let submit = SubmitOnTerms { job: submission, pipeline: None, description: None, hold: false, more };
+        self.world.apply(owner, Command::SubmitOnTerms(Box::new(submit)));
+        job
+    }
+
+    fn can_start(&self, worker: WorkerId, job: JobId) -> bool {
+        let Body::Inline(body) = self.world.state.spec(job).unwrap().body else { unreachable!() };
+        let Action::Exec { cmd, .. } = decode_execution(&body).unwrap().action else { unreachable!() };
+        (self.has)(worker.0, &cmd)
+    }
+
+    /// Runs the leader's rounds for so long. Jobs that start keep running.
+    fn run(&mut self, ms: u64) {
+        for _ in 0..ms / 100 {
+            self.world.now += 100;
+            self.world.hear();
+            let world = &mut self.world;
+            let (questions, failures) = world.liveness.check_starts(&world.state, Millis(world.now));
+            let plan = world.plan();
+            let provision = provision(&world.state, world.liveness.memory(), world.now(), &plan);
+            for command in failures.into_iter().chain(plan.commands).chain(provision.commands) {
+                if let Outcome::Assigned { attempt } = self.world.apply(NODE, command) {
+                    self.start(attempt);
+                }
+            }
+            provision.wants.into_iter().for_each(|want| self.deliver(want));
+            for question in questions.into_iter().filter(|question| !self.silent.contains(&question.worker.0)) {
+                let can_start = self.can_start(question.worker, question.job);
+                self.world.liveness.start_checked(question.worker, (question.key, question.round), can_start);
+            }
+        }
+        assert_eq!(invariants::check(&self.world.state), []);
+    }
+
+    fn deliver(&mut self, Want { pool, number, provider, image, size }: Want) {
+        self.ordered += 1;
+        let worker = WorkerId(10_000 + self.ordered);
+        let want =
+            WantWorker { worker, secret: secret(worker.0), pool, number, provider, image, size, more: More::default() };
+        self.world.apply(NODE, Command::WantWorker(Box::new(want)));
+        self.world.enrol(worker.0, worker, size, false);
+    }
+
+    fn start(&mut self, attempt: AttemptRef) {
+        let by = session(self.worker_of(attempt.job));
+        if self.can_start(by.worker, attempt.job) {
+            self.running.push(attempt);
+            self.world.apply(NODE, Command::JobStarted { attempt, by, part: None });
+            return;
+        }
+        self.declines += 1;
+        let reason = self.failure.clone();
+        let (log, more) = (LogEnd::default(), More::default().with(JobFinished::UNFIT, &()));
+        let finished = JobFinished { attempt, by, reason, log, part: None, values: [].into(), more };
+        self.world.apply(NODE, Command::JobFinished(Box::new(finished)));
+    }
+
+    fn finish_all(&mut self) {
+        for attempt in std::mem::take(&mut self.running) {
+            let (by, reason) = (session(self.worker_of(attempt.job)), Reason::Exited { code: 0 });
+            self.world.apply(NODE, Command::JobResult { attempt, by, reason, log: LogEnd::default(), part: None });
+        }
+    }
+
+    fn worker_of(&self, job: JobId) -> WorkerId {
+        self.world.state.attempts(job).next_back().unwrap().worker
+    }
+
+    fn state(&self, job: JobId) -> JobState {
+        self.world.state.job(job).unwrap().state
+    }
+
+    fn blocker(&self, job: JobId) -> Option<Blocker> {
+        let World { state, liveness, .. } = &self.world;
+        explain(state, Some(liveness.memory()), self.world.now(), Subject::Job(job)).unwrap().blocker
+    }
+
+    fn defects(&self) -> Vec<u128> {
+        self.world.liveness.memory().defects().keys().map(|worker| worker.0).collect()
+    }
+}
+
+fn of_team() -> More<SubmitOnTerms> {
+    More::default().with(SubmitOnTerms::TEAM, &TEAM.to_owned())
+}
+
+fn tasks(count: u32) -> More<SubmitOnTerms> {
+    let numbers = vec![TaskNumbers { first: 1, step: 1, count }];
+    More::default().with(SubmitOnTerms::TASKS, &TaskSet { numbers, max_parallel: 0, max_fails: 0, has_entries: false })
+}
+
+#[test]
+fn a_stale_plan_cannot_put_a_job_on_a_barred_worker() {
+    let mut site = Site::new(Rights::Shared, &[2], |_, _| true);
+    let jobs = [More::default(), tasks(1)].map(|more| site.submit_as(ANA, spec("make"), more));
+    let plan = site.world.plan();
+    site.world.apply(ADMIN, AccessCommand::SetRights { rights: Rights::Private, more: More::default() }.into());
+    assert_eq!(plan.commands.len(), 2);
+    for command in plan.commands {
+        let outcome = site.world.state.clone().apply(1_000, 0, Millis(0), &Envelope { caller: NODE, command });
+        assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+    }
+    assert_eq!(jobs.map(|job| site.blocker(job)), [Some(Blocker::Barred); 2]);
+    assert_eq!(site.world.state.excluded_by_private(), (vec![WorkerId(1)], Vec::new()));
+}
+
+#[test]
+fn each_owner_gets_a_container_under_private_rights() {
+    let dedicated = [("dedicated", "true")];
+    for (rights, kind, settings, ordered) in [
+        (Rights::Owners, "docker", &[][..], 1),
+        (Rights::Private, "docker", &[], 3),
+        (Rights::Private, "custom", &dedicated, 3),
+        (Rights::Private, "custom", &[], 1),
+        (Rights::Private, "process", &[], 1),
+    ] {
+        let mut site = Site::new(rights, &[], |_, _| true);
+        site.add_pool(kind, settings, (8, 0), None);
+        let jobs = [ANA, BOB, ANA, ADMIN].map(|owner| site.submit_as(owner, spec("make"), More::default()));
+        site.run(1_000);
+        let is_excluded = rights == Rights::Private && ordered == 1;
+        assert_eq!((site.ordered, site.running.len()), (ordered, if is_excluded { 1 } else { 4 }), "{kind}");
+        assert_eq!(site.world.state.excluded_by_private().1.len(), usize::from(is_excluded));
+        if ordered == 3 {
+            let workers = jobs.map(|job| site.worker_of(job));
+            assert_eq!((workers[0], BTreeSet::from(workers).len()), (workers[2], 3));
+            // An idle container still belongs to its owner.
+            site.finish_all();
+            let later = site.submit_as(BOB, spec("make"), More::default());
+            site.run(300);
+            assert_eq!((site.worker_of(later), site.ordered), (workers[1], 3));
+        }
+    }
+}
+
+#[test]
+fn a_team_pool_creates_workers_only_for_its_team() {
+    let mut site = Site::new(Rights::Shared, &[1], |_, _| true);
+    site.add_pool("process", &[], (4, 0), Some(TEAM));
+    let constraints = vec![Constraint { attribute: "team".into(), operator: "=".into(), value: TEAM.into() }];
+    let demanding = JobSpec { extras: Some(Box::new(Extras { constraints, ..Extras::default() })), ..spec("make") };
+    let own = site.submit_as(ANA, demanding, of_team());
+    let others = [ANA, ADMIN].map(|owner| site.submit_as(owner, spec("make"), More::default()));
+    site.run(1_000);
+    assert_eq!((site.ordered, site.worker_of(own)), (1, WorkerId(10_001)));
+    assert_eq!(others.map(|job| site.state(job)), [JobState::Running, JobState::Pending]);
+}
+
+#[test]
+fn no_job_fails_while_one_worker_can_start_it() {
+    let mut site = Site::new(Rights::Shared, &[1, 1, 1], |worker, program| worker == 3 || program == "true");
+    let mut jobs: Vec<_> = (0..6).map(|_| site.submit("make")).collect();
+    jobs.push(site.submit_as(
+        ADMIN,
+        JobSpec { retry: Retry { max_attempts: 1, ..Retry::default() }, ..spec("make") },
+        tasks(6),
+    ));
+    let other = site.submit("true");
+    site.run(70_000);
+    assert_eq!((site.state(other), site.defects()), (JobState::Running, vec![1, 2]));
+    assert_eq!(site.blocker(jobs[0]), Some(Blocker::NoRoom));
+    for _ in 0..12 {
+        site.finish_all();
+        site.run(300);
+    }
+    assert!(jobs.iter().all(|job| site.state(*job) == JobState::Succeeded));
+    assert_eq!(site.declines, 2);
+
+    site.has = |_, _| true;
+    (0..3).for_each(|_| _ = site.submit("make"));
+    site.run(6_000);
+    assert_eq!((site.running.len(), site.defects()), (3, Vec::new()));
+}
+
+#[test]
+fn a_stale_mount_costs_retries_only_if_all_workers_have_it() {
+    let mut site = Site::new(Rights::Shared, &[1, 1], |worker, program| worker == 2 && program == "make");
+    site.failure = Reason::WorkerLost { message: "stale file handle".into() };
+    let jobs = ["make", "make", "other"].map(|program| site.submit(program));
+    site.run(12_000);
+    let ends = jobs.map(|job| site.world.state.job(job).map(|job| (job.state, job.retries.infrastructure)).unwrap());
+    assert_eq!(ends, [(JobState::Pending, 0), (JobState::Running, 0), (JobState::Failed, 3)]);
+}
+
+#[test]
+fn a_worker_that_declines_many_kinds_of_jobs_is_paused() {
+    let mut site = Site::new(Rights::Shared, &[1, 1], |worker, _| worker == 2);
+    let jobs: Vec<_> = (0..100).map(|number| site.submit(&format!("/home/{number}/run"))).collect();
+    site.run(9_000);
+    assert!(site.declines <= 5, "{}", site.declines);
+    assert!(jobs.iter().all(|job| site.state(*job) != JobState::Failed));
+}
+
+#[test]
+fn a_mistyped_command_fails_although_the_other_workers_are_busy() {
+    let mut site = Site::new(Rights::Shared, &[1, 1, 1], |_, program| program != "mkae");
+    (0..2).for_each(|_| _ = site.submit("make"));
+    let retry = Retry { failure: 5, max_attempts: 2, backoff_initial_ms: 0, ..Retry::default() };
+    let jobs = [site.submit("mkae"), site.submit_as(ADMIN, JobSpec { retry, ..spec("mkae") }, More::default())];
+    let array = site.submit_as(ADMIN, spec("mkae"), tasks(5));
+    site.run(2_000);
+    let ends = jobs.map(|job| site.world.state.job(job).map(|job| (job.state, job.attempt)).unwrap());
+    assert_eq!((ends, site.state(array)), ([(JobState::Failed, 1), (JobState::Failed, 2)], JobState::Failed));
+    let reason = site.world.state.job(jobs[0]).unwrap().reason.as_deref();
+    assert!(matches!(reason, Some(Reason::CouldNotStart { cause: StartFailure::NotFound, .. })));
+    assert_eq!(site.defects(), [0; 0]);
+
+    site.silent.insert(1);
+    let job = site.submit("mkae");
+    site.run(2_000);
+    assert_eq!(site.blocker(job), Some(Blocker::Checking));
+    site.run(4_000);
+    assert_eq!(site.state(job), JobState::Failed);
+}
+
+#[test]
+fn a_mistyped_command_costs_one_further_machine() {
+    for (workers, jobs_per_worker, jobs, ordered) in
+        [(&[][..], 1, 1, 2), (&[], 0, 1, 2), (&[8], 1, 5, 1), (&[1, 1], 1, 1, 0)]
+    {
+        let mut site = Site::new(Rights::Shared, workers, |_, _| false);
+        site.add_pool("process", &[], (1, jobs_per_worker), None);
+        let jobs: Vec<_> = (0..jobs).map(|_| site.submit("mkae")).collect();
+        site.run(2_000);
+        assert!(jobs.iter().all(|job| site.state(*job) == JobState::Failed), "{workers:?}");
+        assert_eq!(site.ordered, ordered, "{workers:?}");
+    }
+}
+
+#[test]
+fn a_pool_replaces_a_bad_machine_but_not_for_ever() {
+    let mut site = Site::new(Rights::Shared, &[], |worker, _| worker != 10_001);
+    site.add_pool("process", &[], (1, 1), None);
+    let job = site.submit("make");
+    site.run(2_000);
+    assert_eq!((site.state(job), site.ordered), (JobState::Running, 2));
+
+    let mut site = Site::new(Rights::Shared, &[1], |worker, _| worker == 1);
+    site.add_pool("process", &[], (1, 1), None);
+    let jobs = [site.submit("make"), site.submit("make")];
+    site.run(30_000);
+    assert_eq!((jobs.map(|job| site.state(job)), site.ordered), ([JobState::Running, JobState::Pending], 2));
+}
+
+#[test]
+fn jobs_without_gpus_leave_the_slots_beside_a_free_gpu() {
+    let mut site = Site::new(Rights::Shared, &[4], |_, _| true);
+    site.world.add_worker(2, Capacity { gpu: 2, ..slots(4) }, false, None);
+    let training = JobSpec { resources: Resources { gpu: 1, ..Resources::default() }, ..spec("train") };
+    site.submit_as(ADMIN, training, More::default());
+    let jobs: Vec<_> = (0..5).map(|_| site.submit("make")).collect();
+    site.run(100);
+    assert_eq!(jobs.iter().map(|job| site.worker_of(*job).0).collect::<Vec<_>>(), [1, 1, 1, 1, 2]);
+}
