@@ -66,6 +66,23 @@ async fn by_default_jobs_run_as_the_user_that_the_agent_is_told_and_cannot_read_
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
+async fn files_and_commands_reach_an_isolated_job() {
+    let mut cluster = Cluster::one().await;
+    open_up(&cluster);
+    cluster.agent(&[0], &["--isolate"]).await;
+    let work = "id -u >/tmp/uid; until [ -e /dev/shm/gate ]; do sleep 0.01; done; cp /tmp/uid out";
+    let job = cluster.submit(&["--output-file", "out"], &["sh", "-c", work]).await;
+    cluster.wait_state(&job, "Running").await;
+    let look = r#"until [ -s /tmp/uid ]; do sleep 0.01; done; [ "$(id -u)" = "$(cat /tmp/uid)" ] && [ ! -e /proc/1 ] &&
+        grep NoNewPrivs /proc/self/status"#;
+    assert_eq!(cluster.cli().ok(&["job", "exec", &job, "--", "sh", "-c", look]).await, "NoNewPrivs:\t1");
+    // The job may end before the command does.
+    cluster.cli().run(&["job", "exec", &job, "--", "touch", "/dev/shm/gate"]).await;
+    cluster.wait_state(&job, "Succeeded").await;
+}
+
+#[tokio::test]
 async fn an_unknown_user_has_an_exit_code_and_a_reason_of_its_own() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
