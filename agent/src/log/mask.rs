@@ -1,9 +1,15 @@
 //! Masks secrets in a job's output before the output reaches a disk.
 //!
 //! Every byte of a secret becomes a `*`. The length must stay the same, because [`super::progress`] counts the bytes of
-//! the stream, masked or not. The module looks for each line of a secret, and for the secret as JSON writes it, since a
-//! job can get its secrets as JSON. Texts that are shorter than [`SHORTEST`] are not masked, because they would be
-//! found everywhere. A secret that a job writes in another form, such as base64, is not masked either.
+//! the stream, masked or not. The module looks for two kinds of texts:
+//!
+//! - **Literal** texts are each line of a secret, and the secret as JSON writes it, since a job can get its secrets as JSON.
+//!   Only these make a job fail if it writes them as values for later jobs ([`Mask::matches`]).
+//! - **Derived** texts are what scripts commonly make of a secret: trimmed lines, lines as shells quote them, and the
+//!   strings inside a JSON secret. They may be harmless, such as the name of a region, so they are only masked.
+//!
+//! Texts that are shorter than [`SHORTEST`] or mere punctuation are not masked, because they would be found everywhere. A
+//! secret that a job writes in another form, such as base64, is not masked either.
 //!
 //! The watchdog keeps the list of these texts in memory, beside the output, for the next agent process.
 
@@ -15,12 +21,19 @@ use std::{
 };
 
 use aho_corasick::{AhoCorasick, AhoCorasickKind};
+use serde::de::IgnoredAny;
 
 use super::{split::MAX_ENTRY, stream_buffer::memory};
 use crate::host::disk;
 
 /// Shorter texts are not masked.
 pub const SHORTEST: usize = 4;
+/// Shorter strings inside a JSON secret are not masked.
+const SHORTEST_JSON_STRING: usize = 8;
+/// Comes before a derived text in the list. No text contains it, and agents of earlier releases can still read the list.
+const DERIVED: char = '\n';
+/// What lines consist of that only structure a file.
+const PUNCTUATION: &[u8] = b"{}[]()<>,.;:\"'-=_*#+~|/\\";
 /// Longer texts get an NFA. A DFA searches faster, but takes quadratic time to build for a text that repeats itself.
 const MAX_DFA_BYTES: usize = 1_024;
 
@@ -31,20 +44,121 @@ pub struct Mask(Option<Arc<Needles>>);
 struct Needles {
     automaton: AhoCorasick,
     longest: usize,
-    texts: Vec<Vec<u8>>,
+    /// In the order of the automaton's patterns.
+    texts: Vec<Needle>,
+}
+
+#[derive(Debug)]
+struct Needle {
+    text: Vec<u8>,
+    is_literal: bool,
+    is_masked: bool,
+}
+
+impl Needle {
+    fn of(listed: &[u8]) -> Self {
+        match listed.strip_prefix(&[DERIVED as u8]) {
+            Some(text) => Self { text: text.to_owned(), is_literal: false, is_masked: true },
+            None => Self { text: listed.to_owned(), is_literal: true, is_masked: !is_punctuation(listed) },
+        }
+    }
 }
 
 /// The texts by which secrets are found in the output.
 #[must_use]
 pub fn texts<'a>(values: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> {
-    let mut texts = BTreeSet::new();
+    let (mut literal, mut derived, mut marked) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
     for value in values {
-        texts.extend(value.lines().map(str::to_owned));
-        let json = serde_json::Value::from(value).to_string();
-        texts.insert(json[1..json.len() - 1].to_owned());
+        literal.extend(value.lines().map(str::to_owned));
+        literal.insert(json_escaped(value));
+        derive(value, &mut derived);
+        // A password may have no letter or digit at all.
+        if is_punctuation(value.as_bytes()) {
+            marked.extend(value.lines().map(|line| line.trim().to_owned()));
+        }
     }
-    texts.retain(|text| text.len() >= SHORTEST);
-    texts
+    marked.extend(derived.into_iter().filter(|text| !literal.contains(text) && !is_punctuation(text.as_bytes())));
+    literal.retain(|text| text.len() >= SHORTEST);
+    literal.extend(marked.iter().filter(|text| text.len() >= SHORTEST).map(|text| format!("{DERIVED}{text}")));
+    literal
+}
+
+fn derive(value: &str, texts: &mut BTreeSet<String>) {
+    texts.insert(json_escaped(value.trim()));
+    // A string inside JSON may contain a zero byte, which ends a text in the list.
+    for line in value.split(['\n', '\0']).map(str::trim).filter(|line| line.len() >= SHORTEST) {
+        texts.insert(line.to_owned());
+        texts.extend(shell_quoted(line));
+    }
+    for quoted in json_strings(value) {
+        let string = serde_json::from_slice::<String>(quoted.as_bytes());
+        if let Some(string) = string.ok().filter(|string| string.len() >= SHORTEST_JSON_STRING) {
+            texts.insert(quoted[1..quoted.len() - 1].to_owned());
+            derive(&string, texts);
+        }
+    }
+}
+
+fn is_punctuation(text: &[u8]) -> bool {
+    text.iter().all(|byte| byte.is_ascii_whitespace() || PUNCTUATION.contains(byte))
+}
+
+fn json_escaped(value: &str) -> String {
+    let json = serde_json::Value::from(value).to_string();
+    json[1..json.len() - 1].to_owned()
+}
+
+/// The strings of a JSON document that are not keys, as they are written there; none if `value` is not JSON.
+fn json_strings(value: &str) -> Vec<&str> {
+    let mut strings = Vec::new();
+    if serde_json::from_slice::<IgnoredAny>(value.as_bytes()).is_err() {
+        return strings;
+    }
+    let (mut bytes, mut opened) = (value.bytes().enumerate(), None);
+    while let Some((at, byte)) = bytes.next() {
+        if byte == b'\\' {
+            bytes.next();
+        } else if byte == b'"' {
+            match opened.take() {
+                None => opened = Some(at),
+                Some(_) if value[at + 1..].trim_start().starts_with(':') => {}
+                Some(start) => strings.push(&value[start..=at]),
+            }
+        }
+    }
+    strings
+}
+
+/// A line as shells write it, without the quotes around it.
+fn shell_quoted(line: &str) -> [String; 7] {
+    let in_double_quotes = line.replace('\'', r#"'"'"'"#);
+    let escaped =
+        |special: &str| special.chars().fold(line.to_owned(), |text, char| text.replace(char, &format!("\\{char}")));
+    [
+        // In single quotes: by bash, by dash, and by Python's `shlex`.
+        line.replace('\'', r"'\''"),
+        in_double_quotes.replace(r#""''""#, "").trim_end_matches('\'').to_owned(),
+        in_double_quotes,
+        // `export -p`.
+        escaped("\\\"$`"),
+        // `printf %q`.
+        escaped("\\ !\"$&'()*,;<>?[]^`{|}").replace("=~", r"=\~").replace(":~", r":\~"),
+        // Both write `$'…'` if a character is not printable. In the C locale, only ASCII is.
+        ansi_c_quoted(line, |char| !char.is_control()),
+        ansi_c_quoted(line, |char| char.is_ascii() && !char.is_control()),
+    ]
+}
+
+fn ansi_c_quoted(line: &str, is_printable: fn(char) -> bool) -> String {
+    let mut quoted = String::new();
+    for char in line.chars() {
+        match "\\'\x07\x08\t\x0b\x0c\r\x1b".find(char) {
+            Some(at) => quoted.extend(['\\', char::from(b"\\'abtvfrE"[at])]),
+            None if is_printable(char) => quoted.push(char),
+            None => quoted.extend(char.to_string().bytes().map(|byte| format!("\\{byte:03o}"))),
+        }
+    }
+    quoted
 }
 
 /// Writes texts to a file in memory that can be passed to another process. A zero byte follows each text.
@@ -64,22 +178,27 @@ impl Mask {
 
     /// The mask for these [`texts`].
     pub fn of<'a>(texts: impl Iterator<Item = &'a [u8]>) -> io::Result<Self> {
-        let texts: Vec<_> = texts.filter(|text| !text.is_empty()).collect();
+        let texts: Vec<_> = texts.map(Needle::of).filter(|needle| !needle.text.is_empty()).collect();
         if texts.is_empty() {
             return Ok(Self(None));
         }
-        let longest = texts.iter().map(|text| text.len()).max().unwrap_or_default();
-        let is_large = texts.iter().map(|text| text.len()).sum::<usize>() > MAX_DFA_BYTES;
+        let patterns: Vec<&[u8]> = texts.iter().map(|needle| needle.text.as_slice()).collect();
+        let longest = patterns.iter().map(|text| text.len()).max().unwrap_or_default();
+        let is_large = patterns.iter().map(|text| text.len()).sum::<usize>() > MAX_DFA_BYTES;
         let kind = is_large.then_some(AhoCorasickKind::ContiguousNFA);
-        let automaton = AhoCorasick::builder().kind(kind).build(&texts).map_err(io::Error::other)?;
-        let texts = texts.into_iter().map(<[u8]>::to_owned).collect();
+        let automaton = AhoCorasick::builder().kind(kind).build(&patterns).map_err(io::Error::other)?;
         Ok(Self(Some(Arc::new(Needles { automaton, longest, texts }))))
     }
 
-    /// Whether the bytes contain a secret.
+    /// Whether the bytes contain a literal text of a secret.
     #[must_use]
     pub fn matches(&self, bytes: &[u8]) -> bool {
-        self.0.as_ref().is_some_and(|needles| needles.automaton.is_match(bytes))
+        self.0.as_ref().is_some_and(|needles| {
+            needles
+                .automaton
+                .find_overlapping_iter(bytes)
+                .any(|found| needles.texts[found.pattern().as_usize()].is_literal)
+        })
     }
 
     /// Masks secrets in bytes that are complete: no secret continues before or after them.
@@ -96,7 +215,8 @@ impl Needles {
     fn star(&self, raw: &[u8], masked: &mut [u8]) {
         // Matches come in the order of their ends. A text that repeats itself matches at each byte, and must not be filled each time.
         let mut filled = 0..0;
-        for found in self.automaton.find_overlapping_iter(raw) {
+        let found = self.automaton.find_overlapping_iter(raw);
+        for found in found.filter(|found| self.texts[found.pattern().as_usize()].is_masked) {
             if !filled.contains(&found.start()) {
                 filled = found.start()..found.start();
             }
@@ -107,7 +227,8 @@ impl Needles {
 
     /// How many of the last bytes may be the beginning of a text to mask.
     fn begun(&self, raw: &[u8]) -> usize {
-        self.texts.iter().map(|text| overlap(raw, &text[..text.len() - 1])).max().unwrap_or(0)
+        let masked = self.texts.iter().filter(|needle| needle.is_masked);
+        masked.map(|Needle { text, .. }| overlap(raw, &text[..text.len() - 1])).max().unwrap_or(0)
     }
 }
 
@@ -223,6 +344,51 @@ mod tests {
         assert!(!shown.contains("BEGIN") && !shown.contains("ab"), "{shown}");
         assert!(shown.ends_with("xyz\n"), "too short to be looked for: {shown}");
         assert_eq!(shown.len(), text.len());
+    }
+
+    fn shown(value: &str, text: &str) -> String {
+        String::from_utf8(masked(&[value], &[text.as_bytes()])).unwrap()
+    }
+
+    #[test]
+    fn trimmed_lines_and_long_strings_of_json_are_masked() {
+        assert_eq!(shown("  hunter2 \r\n\tsecond\n", "<hunter2> <second>"), "<*******> <******>");
+        let json = r#"{"long-name" : "7-bytes", "a": [{"b": "8-bytes!"}, 123456789], "c": "one\/line\nnext\u0000last", "d": "{\"e\": \"in\\\"side!\"}"}"#;
+        for hidden in ["8-bytes!", "one/line", "next", "last", r"one\/line\nnext\u0000last", "in\"side!", "in\\\"side!"]
+        {
+            assert_eq!(shown(json, hidden), "*".repeat(hidden.len()), "{hidden}");
+        }
+        assert!(!texts([json]).iter().any(|text| text.contains('\0')));
+        assert_eq!(shown(json, "long-name 7-bytes 123456789"), "long-name 7-bytes 123456789");
+        assert_eq!(shown("say \"no JSON here\"", "no JSON here"), "no JSON here");
+    }
+
+    #[test]
+    fn what_shells_quote_is_masked() {
+        let script = r#"exec 2>&1; printf '%q\n' "$S"; export -p | grep -A1 ' S='; set -x; : "$S""#;
+        for value in ["ZZ'Z Z$Z\"Z\\Z`Z=~Z!Z,Z#Z", "#ZZ''ZZ'", "ZZ'Z\tZ\\Z\x1bZ\x01Z\nZZ Z$Z'Z\n", "ZZ'Z\u{e4}Z\nZZZZ"]
+        {
+            for (shell, locale) in [("bash", "C"), ("bash", "C.UTF-8"), ("sh", "C")] {
+                let mut command = std::process::Command::new(shell);
+                let output = command.args(["-c", script]).env("S", value).env("LC_ALL", locale).output().unwrap();
+                let shown = shown(value, str::from_utf8(&output.stdout).unwrap());
+                assert!(shown.contains("****") && !shown.contains('Z'), "{shell}, {locale}, {value:?}: {shown}");
+            }
+        }
+    }
+
+    #[test]
+    fn punctuation_is_spared_unless_it_is_the_whole_secret() {
+        let json = "{\n  \"a\": [\n    {\n      \"b\": \"--------\"\n    },\n    \"!@$%^&*?\"\n  ]\n}";
+        assert_eq!(shown(json, "    {\n    },\n--------\n!@$%^&*?"), "    {\n    },\n--------\n********");
+        assert_eq!(shown("-=(#)=-\n", "a -=(#)=- b"), "a ******* b");
+    }
+
+    #[test]
+    fn values_for_later_jobs_are_checked_only_for_literal_texts() {
+        let mask = mask(&["{\n  \"region\": \"eu-west-1\",\n  \"a\": [\n    [\n    ]]}", " pasted "]);
+        assert!(!mask.matches(b"region=eu-west-1") && !mask.matches(b"a=pasted"));
+        assert!(mask.matches(b"a= pasted ") && mask.matches(b"a=    ["));
     }
 
     #[test]
