@@ -60,10 +60,10 @@ impl Agent {
     /// Runs the renewal until the agent has a certificate that need not be renewed, for `limit` at most.
     async fn renew(&self, nodes: &[&Node], limit: Duration) {
         let identity = self.identity();
-        let certificate = identity.certificate.clone();
-        let (renewed, mut config) = watch::channel(tls::client_config(identity).unwrap());
+        let (renewed, mut config) = watch::channel(tls::client_config(identity.clone()).unwrap());
         let servers = nodes.iter().map(|node| node.address.clone()).collect();
-        let renewal = Renewal::new(self.dir.clone(), servers, certificate, renewed, IssueTime::default());
+        let removed = watch::channel(Vec::new()).1;
+        let renewal = Renewal::new(self.dir.clone(), servers, &identity, removed, renewed, IssueTime::default());
         let good = async {
             while config.changed().await.is_ok() {
                 if !self.is_due() {

@@ -41,6 +41,13 @@ async fn follows(cli: &Cli, data: &Path) {
     wait::until_true("the CA in use is stored", WAIT_TIMEOUT, is_first).await;
 }
 
+async fn trusts_only_the_exported_cas(cli: &Cli, data: &Path) {
+    let exported = pem::certificates("", cli.ok(&["ca", "export"]).await.as_bytes()).unwrap();
+    let exported: Vec<_> = exported.iter().map(|der| der.to_vec()).collect();
+    let is_same = || async { certificates(&data.join("pki/ca.pem")) == exported };
+    wait::until_true("the agent drops the removed CAs", WAIT_TIMEOUT, is_same).await;
+}
+
 async fn put_secret(cluster: &Cluster) {
     cluster.cli().run_with_input(&["secret", "put", "db"], Some("wonder")).await.expect(0);
 }
@@ -98,6 +105,7 @@ async fn no_job_stream_or_submission_notices_a_rotation() {
     tokio::join!(load, rotations);
 
     assert_eq!(states(&cli).await, ["removed", "retired", "in_use"]);
+    trusts_only_the_exported_cas(&cli, &cluster.agents[0].data).await;
     let root = &certificates(&dir.join("company/root.pem"))[0];
     assert!(
         !certificates(&cluster.nodes[1].data.join("pki/ca.pem")).contains(root),
@@ -136,6 +144,8 @@ async fn the_steps_after_a_theft_lock_the_thief_out() {
     // The thief has the key of this unused CA, too.
     cluster.cli().ok(&["ca", "add"]).await;
     let (dir, stolen, node) = (cluster.dir().to_owned(), cluster.nodes[0].data.clone(), cluster.id_of(0).await);
+    // The agent learns of the removal when it connects again.
+    cluster.agents[0].stop().await;
     cluster.nodes[0].kill();
     let thief = cluster.cli().with_identity(forge(&stolen, &stolen.join("admin"), dir.join("forged")));
     let admin = thief.ok(&["user", "list", "-o", "quiet"]).await;
@@ -165,6 +175,9 @@ async fn the_steps_after_a_theft_lock_the_thief_out() {
             assert_eq!(refused.code, 77, "{}", refused.stderr);
         }
     }
+
+    cluster.agents[0].start();
+    trusts_only_the_exported_cas(&cli, &cluster.agents[0].data).await;
 
     // The cluster works: an administrator made from a node's files, a new node, and a secret.
     let data = cluster.nodes[2].data.display().to_string();

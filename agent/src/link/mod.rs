@@ -14,6 +14,9 @@ use tonic::transport::Channel;
 /// This binary's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
+/// The SHA-256 of the certificate of each CA that the cluster has removed.
+pub type RemovedCas = Vec<Vec<u8>>;
+
 /// Connects to a node. The agent uses TLS; tests may use something else.
 pub trait Dial: Send + Sync + 'static {
     /// Returns an established connection, which must not reconnect by itself.
@@ -28,4 +31,7 @@ pub trait Dial: Send + Sync + 'static {
     fn dial_for_files(&self, address: &str) -> impl Future<Output = io::Result<Channel>> + Send {
         self.dial(address)
     }
+
+    /// Takes a node's word that these CAs are removed.
+    fn distrust(&self, _: RemovedCas) {}
 }

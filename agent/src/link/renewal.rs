@@ -3,6 +3,9 @@
 //! Any node can renew it. The new authorities are written before the new certificate, because the old certificate works
 //! with the new authorities, but not the other way round. The whole TLS configuration is replaced for later
 //! connections; open streams stay open.
+//!
+//! A renewal is also how the agent drops a CA that the cluster has removed. If that CA has issued the present certificate, it takes two:
+//! the first replaces the certificate, and only the second can take the CA out of `ca.pem`.
 
 use std::{
     io,
@@ -17,6 +20,7 @@ use hodei_common::{
     certificate::Certificate,
     pem, request,
     retry::{Backoff, Rotation},
+    sha256,
 };
 use hodei_proto::v1::{RenewRequest, RenewResponse};
 use prost::Message as _;
@@ -28,7 +32,7 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-use super::{identity::Identity, rpc, tls};
+use super::{RemovedCas, identity::Identity, rpc, tls};
 use crate::{
     host::{clock::wall_ms, disk},
     store::data_dir::{CA, CERT, DataDir, KEY},
@@ -45,6 +49,9 @@ pub struct Renewal {
     /// Nodes that the operator named. The others are remembered in the directory.
     servers: Vec<String>,
     current: Certificate,
+    /// The SHA-256 of each CA in `ca.pem`.
+    trusted: Vec<[u8; 32]>,
+    removed: watch::Receiver<RemovedCas>,
     config: watch::Sender<Arc<ClientConfig>>,
     issued: IssueTime,
 }
@@ -76,11 +83,20 @@ impl Renewal {
     pub fn new(
         dir: Arc<DataDir>,
         servers: Vec<String>,
-        current: Certificate,
+        identity: &Identity,
+        removed: watch::Receiver<RemovedCas>,
         config: watch::Sender<Arc<ClientConfig>>,
         issued: IssueTime,
     ) -> Self {
-        Self { dir, servers, current, config, issued }
+        Self {
+            dir,
+            servers,
+            current: identity.certificate.clone(),
+            trusted: trusted(identity),
+            removed,
+            config,
+            issued,
+        }
     }
 
     /// Renews the certificate whenever that is due, for ever.
@@ -89,7 +105,12 @@ impl Renewal {
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut not_before, mut backoff) = (Instant::now(), RENEWAL_BACKOFF);
         loop {
-            look.tick().await;
+            tokio::select! {
+                _ = look.tick() => {}
+                Ok(()) = self.removed.changed() => if self.trusts_removed_ca() {
+                    (not_before, backoff) = (Instant::now(), RENEWAL_BACKOFF);
+                },
+            }
             if !self.is_due() || Instant::now() < not_before {
                 continue;
             }
@@ -104,7 +125,11 @@ impl Renewal {
     }
 
     fn is_due(&self) -> bool {
-        self.current.dates.is_due(now())
+        self.current.dates.is_due(now()) || self.trusts_removed_ca()
+    }
+
+    fn trusts_removed_ca(&self) -> bool {
+        self.removed.borrow().iter().any(|removed| self.trusted.iter().any(|trusted| trusted[..] == removed[..]))
     }
 
     /// Asks one node after the other. Returns the error of the last one.
@@ -116,20 +141,27 @@ impl Renewal {
         servers.add(&remembered);
         let mut last = "no node is known".to_owned();
         for server in servers.all() {
-            let config = self.config.borrow().clone();
-            let renewed = match ask(server, config, csr_der.clone()).await {
-                Ok(answer) => self.take(answer, &key).await,
-                Err(status) if status.code() == Code::Unimplemented => {
-                    Err("an older version, which cannot renew certificates".to_owned())
-                }
-                Err(status) => Err(status.message().to_owned()),
-            };
-            match renewed {
+            match self.renew_at(server, &key, &csr_der).await {
                 Ok(()) => return Ok(()),
                 Err(why) => last = format!("{server}: {why}"),
             }
         }
         Err(last)
+    }
+
+    async fn renew_at(&mut self, server: &str, key: &[u8], csr_der: &[u8]) -> Result<(), String> {
+        for _ in 0..2 {
+            let config = self.config.borrow().clone();
+            let answer = ask(server, config, csr_der.to_owned()).await.map_err(|status| match status.code() {
+                Code::Unimplemented => "an older version, which cannot renew certificates".to_owned(),
+                _ => status.message().to_owned(),
+            })?;
+            self.take(answer, key).await?;
+            if !self.trusts_removed_ca() {
+                return Ok(());
+            }
+        }
+        Err("the node still trusts a CA that was removed".to_owned())
     }
 
     /// Checks, stores and uses an answer.
@@ -140,7 +172,7 @@ impl Renewal {
         if (&renewed.uri, renewed.key) != (&self.current.uri, self.current.key) {
             return Err("the node returned another agent's certificate".to_owned());
         }
-        if renewed.dates.is_due(now()) {
+        if renewed.dates.is_due(now()) && !self.trusts_removed_ca() {
             // Keep the old certificate, which is as good. Nodes of version 0.1.0 would refuse one that is dated in the
             // future.
             return Err(format!(
@@ -149,6 +181,7 @@ impl Renewal {
                 date(now())
             ));
         }
+        let cas = trusted(&identity);
         let config = tls::client_config(identity).map_err(|exit| exit.message)?;
         let pki = self.dir.pki();
         let write = move || -> io::Result<()> {
@@ -159,9 +192,13 @@ impl Renewal {
         written.map_err(|error| format!("{}: {error}", self.dir.pki().display()))?;
         self.config.send_replace(config);
         self.issued.0.store(renewed.dates.not_before, Ordering::Relaxed);
-        self.current = renewed;
+        (self.current, self.trusted) = (renewed, cas);
         Ok(())
     }
+}
+
+fn trusted(identity: &Identity) -> Vec<[u8; 32]> {
+    identity.ca.iter().map(|ca| sha256(ca)).collect()
 }
 
 /// Whether the cluster has removed this agent. `false` if no node can say.

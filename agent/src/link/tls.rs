@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-use super::{Dial, identity::Identity};
+use super::{Dial, RemovedCas, identity::Identity};
 use crate::host::error::Exit;
 
 /// How long it may take to reach a node, for the handshake, and until the node has let the agent in.
@@ -38,17 +38,28 @@ const FILES_CONNECTION_WINDOW: u32 = 1 << 30;
 #[derive(Clone)]
 pub struct TlsDialer {
     config: watch::Receiver<Arc<ClientConfig>>,
+    removed_cas: watch::Sender<RemovedCas>,
 }
 
 impl TlsDialer {
     /// Connects with the newest configuration in the channel.
     #[must_use]
     pub fn new(config: watch::Receiver<Arc<ClientConfig>>) -> Self {
-        Self { config }
+        Self { config, removed_cas: watch::Sender::new(Vec::new()) }
+    }
+
+    /// What nodes say of removed CAs. The renewal acts on it.
+    #[must_use]
+    pub fn removed_cas(&self) -> watch::Receiver<RemovedCas> {
+        self.removed_cas.subscribe()
     }
 }
 
 impl Dial for TlsDialer {
+    fn distrust(&self, removed: RemovedCas) {
+        self.removed_cas.send_replace(removed);
+    }
+
     async fn dial(&self, address: &str) -> io::Result<Channel> {
         let config = Arc::clone(&self.config.borrow());
         connect(address, config).await

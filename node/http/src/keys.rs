@@ -1,12 +1,13 @@
 //! API keys, by which programs and browsers sign in.
 //!
 //! A key may be narrower than its owner. Whoever shows such a key manages only the owner's keys, also if the owner is an
-//! administrator, and makes no key that may do more than the one shown.
+//! administrator, and neither creates nor revokes a key that may do more than the one shown.
 
 use axum::{
     Extension, Json,
     extract::{Path, State},
     http::StatusCode,
+    response::{IntoResponse as _, Response},
 };
 use hodei_common::api_key::ApiKey as Secret;
 use hodei_objects::{convert::keys, error, jobfile, json};
@@ -61,6 +62,15 @@ pub struct KeyQuery {
     cursor: Option<String>,
 }
 
+/// What else to revoke.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct RevokeQuery {
+    /// Whether to revoke the keys that this key has created, and theirs. With either value, the response names them.
+    descendants: Option<bool>,
+}
+
 impl From<KeyScope> for Scope {
     fn from(scope: KeyScope) -> Self {
         match scope {
@@ -99,6 +109,7 @@ pub async fn create(
     State(api): State<Api>,
     call: Call,
     Extension(own): Extension<Scope>,
+    shown: Option<Extension<KeyId>>,
     Body(NewKey { name, scope, ttl }): Body<NewKey>,
 ) -> Result<(StatusCode, Json<Value>), Failed> {
     let scope = Scope::from(scope);
@@ -117,10 +128,12 @@ pub async fn create(
         ttl_ms: ttl.map_or(0, |ttl| ttl.0),
         secret_sha256: secret.hash().to_vec(),
     };
-    let answer = api.keys.create_key(call, request).await.map_err(|status| match error::detail(&status) {
-        Some(detail) if detail.field == "ttl_ms" => Failed::invalid("ttl", detail.expected),
-        _ => status.into(),
-    })?;
+    let parent = shown.map(|Extension(key)| key);
+    let answer =
+        api.keys.create_key_by(call, parent, request).await.map_err(|status| match error::detail(&status) {
+            Some(detail) if detail.field == "ttl_ms" => Failed::invalid("ttl", detail.expected),
+            _ => status.into(),
+        })?;
     let created = json::CreatedKey {
         id: answer.id,
         key: secret.reveal(),
@@ -131,30 +144,26 @@ pub async fn create(
     Ok((StatusCode::CREATED, Json(json::value(created))))
 }
 
-/// Revoke an API key. Its open streams end within seconds.
-#[utoipa::path(delete, path = "/keys/{id}", tag = "keys", params(("id" = String, Path)), responses((status = 204, description = "It is revoked")))]
-pub async fn revoke(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<StatusCode, Failed> {
-    let unknown = || Failed::not_found("key", &id);
-    let key: KeyId = id.parse().map_err(|_| unknown())?;
-    if !call.is_admin() && !owns(&api, call, key).await? {
-        return Err(unknown());
+/// Revoke an API key of at most the scope that you use. Its open streams end within seconds.
+#[utoipa::path(
+    delete, path = "/keys/{id}", tag = "keys", params(("id" = String, Path), RevokeQuery),
+    responses(
+        (status = 200, description = "With `descendants`: as `hodei-node key revoke -o json`", body = json::RevokedKey),
+        (status = 204, description = "It is revoked")
+    )
+)]
+pub async fn revoke(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Params(RevokeQuery { descendants }): Params<RevokeQuery>,
+) -> Result<Response, Failed> {
+    let key: KeyId = id.parse().map_err(|_| Failed::not_found("key", &id))?;
+    let request = RevokeKeyRequest { id: key.to_string(), descendants: descendants.unwrap_or(false) };
+    let answer = api.keys.revoke_key(call, request).await.map_err(about("key", &id))?;
+    if descendants.is_none() {
+        return Ok(StatusCode::NO_CONTENT.into_response());
     }
-    let request = RevokeKeyRequest { id: key.to_string() };
-    api.keys.revoke_key(call, request).await.map_err(about("key", &id))?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-/// Whether the caller itself has this key.
-async fn owns(api: &Api, call: Call, key: KeyId) -> Result<bool, Failed> {
-    let (wanted, mut page_token) = (key.to_string(), String::new());
-    loop {
-        let answer = api.keys.list_keys(call, ListKeysRequest { page_token }).await?;
-        if answer.keys.iter().any(|key| key.id == wanted) {
-            return Ok(true);
-        }
-        if answer.next_page_token.is_empty() {
-            return Ok(false);
-        }
-        page_token = answer.next_page_token;
-    }
+    let descendants = answer.descendants.iter().map(json::ApiKey::from).collect();
+    Ok(Json(json::value(json::RevokedKey { id: key.to_string(), descendants })).into_response())
 }

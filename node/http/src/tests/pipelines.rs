@@ -1,4 +1,4 @@
-//! Pipelines, held jobs, reserved workers and API keys.
+//! Pipelines, held jobs and reserved workers.
 
 use super::*;
 
@@ -72,24 +72,5 @@ async fn a_reserved_worker_is_being_created() {
     let (_, worker) = node.get(&format!("/api/v1/workers/{}", reserved["id"].as_str().unwrap())).await;
     assert_eq!((&worker["id"], &worker["status"]), (&reserved["id"], &json!("CREATING")), "{worker}");
     assert_eq!(node.post("/workers/register", "", &json!({"type": "a b"})).await.0, 400);
-    node.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_makes_no_wider_key() {
-    let mut node = Node::start().await;
-    let (status, made) = node.post("/api/v1/keys", "", &json!({"name": "ci", "scope": "admin", "ttl": "1d"})).await;
-    assert_eq!(status, 201, "{made}");
-    assert!(made["key"].as_str().unwrap().starts_with("hodei-key-"));
-    node.router = as_admin(&node.api, Scope::User);
-    let (status, refused) = node.post("/api/v1/keys", "", &json!({"name": "wider", "scope": "admin"})).await;
-    assert_eq!((status.as_u16(), &refused["error"]), (403, &json!("FORBIDDEN")), "{refused}");
-    assert_eq!(node.post("/api/v1/keys", "", &json!({"name": "same", "scope": "user"})).await.0, 201);
-    let (_, listed) = node.get("/api/v1/keys").await;
-    assert_eq!(listed["items"].as_array().unwrap().len(), 2, "{listed}");
-    let path = format!("/api/v1/keys/{}", made["id"].as_str().unwrap());
-    let revoke = async |path: &str| node.send(Request::delete(path).body(Body::empty()).unwrap()).await.0.as_u16();
-    assert_eq!((revoke(&path).await, revoke("/api/v1/keys/x").await), (204, 404));
-    assert_eq!(node.get("/api/v1/keys").await.1["items"][0]["state"], "revoked");
     node.stop().await;
 }

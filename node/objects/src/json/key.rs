@@ -36,7 +36,18 @@ view! {
         pub expires_at: Option<String> = time(key.expires_at_ms),
         /// When it was revoked.
         pub revoked_at: Option<String> = time(key.revoked_at_ms),
+        /// The key that created it, or that key's parent once it is forgotten.
+        pub parent_id: Option<String> = Some(key.parent_id.clone()).filter(|id| !id.is_empty()),
     }
+}
+
+/// A key that was revoked.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct RevokedKey {
+    /// The key's id, a UUID.
+    pub id: String,
+    /// The keys that it has created, and theirs, if they were valid before. `state` says whether they still are.
+    pub descendants: Vec<ApiKey>,
 }
 
 /// A key that was created just now. It has a secret and therefore no `Debug`.

@@ -6,7 +6,13 @@ use hodei_proto::v1::{
     CreateKeyRequest, CreateKeyResponse, ListKeysRequest, ListKeysResponse, RevokeKeyRequest, RevokeKeyResponse,
 };
 use hodei_raft::{Handle, View};
-use hodei_state::{command::Command, ids::KeyId, key::ApiKey, more::More, outcome::Outcome};
+use hodei_state::{
+    command::{Command, CreateKey},
+    ids::KeyId,
+    key::{ApiKey, PARENT_LEVEL, Scope},
+    more::More,
+    outcome::{Outcome, Refusal},
+};
 use tonic::Status;
 
 use super::Call;
@@ -23,14 +29,32 @@ impl Keys {
         Self { handle }
     }
 
-    /// Creates a key that acts for the caller. Whoever serves a caller that shows a key itself must first check that the
-    /// new key's scope is not wider than that of the shown one.
+    /// Creates a key that acts for a caller with a certificate.
     ///
     /// # Errors
     /// Bad input, a refusal of the state, no quorum.
-    #[boxed]
     pub async fn create_key(&self, call: Call, request: CreateKeyRequest) -> Result<CreateKeyResponse, Status> {
-        let create = keys::create(request)?;
+        self.create_key_by(call, None, request).await
+    }
+
+    /// The same for a caller that may have shown the key `parent`. First check that the new key's scope is not wider than that of
+    /// the shown one.
+    ///
+    /// # Errors
+    /// As [`Keys::create_key`].
+    #[boxed]
+    pub async fn create_key_by(
+        &self,
+        call: Call,
+        parent: Option<KeyId>,
+        request: CreateKeyRequest,
+    ) -> Result<CreateKeyResponse, Status> {
+        let mut create = keys::create(request)?;
+        if let Some(parent) = parent
+            && call.view(&self.handle, false).await?.state.feature_level() >= PARENT_LEVEL
+        {
+            create.more = create.more.with(CreateKey::PARENT, &parent);
+        }
         let id = create.key.to_string();
         match call.commit(&self.handle, Command::CreateKey(Box::new(create))).await? {
             (Outcome::KeyCreated { expires_at }, position) => {
@@ -58,14 +82,29 @@ impl Keys {
         Ok(ListKeysResponse { keys, position: Some(describe::position(position)), next_page_token })
     }
 
-    /// Revokes a key of the caller, or any key if the caller is an administrator.
+    /// Revokes a key of the caller, or any key if the caller is an administrator. Names its descendants.
     ///
     /// # Errors
-    /// Bad input, no such key, no quorum.
+    /// Bad input, no such key, a key of a wider scope than the caller's, no quorum.
     #[boxed]
     pub async fn revoke_key(&self, call: Call, request: RevokeKeyRequest) -> Result<RevokeKeyResponse, Status> {
-        let command = Command::RevokeKey { key: from_proto::id(&request.id, "id")?, more: More::default() };
-        let (_, position) = call.commit(&self.handle, command).await?;
-        Ok(RevokeKeyResponse { position: Some(position) })
+        let id: KeyId = from_proto::id(&request.id, "id")?;
+        let before = call.view(&self.handle, false).await?.state;
+        if !call.is_admin() {
+            // The log does not say that an API key limits an administrator, so `apply` cannot check this.
+            let own = before.api_key(id).filter(|key| key.owner == call.caller);
+            if own.ok_or_else(|| error::refusal(&Refusal::UnknownKey { key: id }))?.scope == Scope::Admin {
+                return Err(error::not_allowed("scope user cannot revoke a key with scope admin"));
+            }
+        }
+        let more = if request.descendants { More::default().with(Command::DESCENDANTS, &()) } else { More::default() };
+        let (_, position) = call.commit(&self.handle, Command::RevokeKey { key: id, more }).await?;
+        self.handle.wait_applied(position.index, call.by).await.map_err(error::outcome_unknown)?;
+        let after = self.handle.view().state;
+        let was_valid =
+            |key: &&ApiKey| before.api_key(key.id).is_none_or(|old| before.check_key_use(old, after.stamp()).is_ok());
+        let descendants = after.key_descendants(id).into_iter().filter(was_valid);
+        let descendants = descendants.map(|key| keys::key(&after, key)).collect();
+        Ok(RevokeKeyResponse { position: Some(position), descendants, descendants_revoked: request.descendants })
     }
 }

@@ -20,7 +20,7 @@ use futures::{
     future::BoxFuture,
     stream::{BoxStream, FuturesUnordered, StreamExt as _},
 };
-use hodei_common::background::Background;
+use hodei_common::{background::Background, sha256};
 use hodei_logs::{
     copies::{MEMBER_SILENCE_TIMEOUT, partner, send::Copies},
     frame::LogKey,
@@ -138,6 +138,7 @@ impl Gateway {
             jobs: self.handle.watch_jobs(),
             log_progress: Arc::new(Notify::new()),
             nodes: Vec::new(),
+            removed_cas: 0,
             reconnect_window_ms: 0,
             reported: Default::default(),
             results_at: Instant::now(),
@@ -257,6 +258,8 @@ struct Session {
     log_progress: Arc<Notify>,
     /// The addresses of the cluster's nodes as the agent was told them.
     nodes: Vec<String>,
+    /// How many removed CAs the agent was told of.
+    removed_cas: usize,
     /// As the agent was told it.
     reconnect_window_ms: u32,
     /// The attempts in the agent's last heartbeat: as messages, and packed.
@@ -316,16 +319,17 @@ impl Session {
     }
 
     /// Tells the agent that it is attached and where all nodes are, and again if one has moved: otherwise it would look for them in vain
-    /// once this node is gone.
+    /// once this node is gone. Also tells it again when a CA is removed.
     async fn introduce(&mut self) -> Result<(), SessionEnd> {
         let nodes: Vec<_> = self.gateway.handle.inspect(|state| {
             let members = state.members().filter(|member| member.removed_at.is_none());
             members.map(|member| member.address.clone()).collect()
         });
-        if nodes == self.nodes {
+        let removed_cas = self.gateway.handle.inspect(|state| state.removed_cas().count());
+        if nodes == self.nodes && removed_cas == self.removed_cas {
             return Ok(());
         }
-        self.nodes = nodes;
+        (self.nodes, self.removed_cas) = (nodes, removed_cas);
         let state = self.gateway.handle.view().state;
         let (me, upstream) = (self.gateway.handle.node_id(), self.gateway.hub.upstream());
         let attached =
@@ -343,6 +347,7 @@ impl Session {
             peers: self.nodes.clone(),
             recovered_at_ms: recovered_at.0.cast_signed(),
             next: next.unwrap_or_default(),
+            removed_cas: state.removed_cas().map(|ca| sha256(&ca.certificate).to_vec()).collect(),
         }
     }
 

@@ -38,11 +38,17 @@ impl State {
             return Ok(Outcome::KeyCreated { expires_at: key.expires_at });
         }
         check(!self.indexes.key_secrets.contains_key(&create.secret), "secret", "a secret that is not already in use")?;
+        let parent = create.more.get(CreateKey::PARENT)?;
+        // The node may have let the request in before the parent was revoked with its descendants.
+        let is_valid = |id| self.api_key(id).is_some_and(|parent| parent.owner == owner && parent.revoked_at.is_none());
+        if !parent.is_none_or(is_valid) {
+            return Err(Refusal::Forbidden { why: "this API key was revoked".to_owned() });
+        }
         let now = self.stamp();
         let valid = self.api_keys().filter(|key| key.owner == owner && self.check_key_use(key, now).is_ok());
         check(valid.count() < MAX_KEYS, "key", "at most 100 keys per user; revoke one first")?;
         let expires_at = now.plus(create.ttl_ms);
-        self.put_api_key(ApiKey {
+        let key = ApiKey {
             id: create.key,
             secret: create.secret,
             name: create.name.clone(),
@@ -52,22 +58,27 @@ impl State {
             expires_at,
             revoked_at: None,
             more: More::default(),
-        });
+        };
+        self.put_api_key(key.with(ApiKey::PARENT, parent.as_ref()));
         self.emit(&Event::KeyCreated { key: create.key, by: owner });
         Ok(Outcome::KeyCreated { expires_at })
     }
 
     /// Revokes an API key. Users may revoke their own keys, administrators all.
-    pub(super) fn revoke_key(&mut self, context: Context, id: KeyId) -> Result {
+    pub(super) fn revoke_key(&mut self, context: Context, id: KeyId, with_descendants: bool) -> Result {
         // To a user, the keys of others do not exist.
         let may = |key: &&ApiKey| key.owner == context.caller || matches!(context.caller, Caller::Admin(_));
         let key = self.api_key(id).filter(may).ok_or(Refusal::UnknownKey { key: id })?;
-        if key.revoked_at.is_some() {
+        let descendants = if with_descendants { self.key_descendants(id) } else { Vec::new() };
+        let keys: Vec<_> =
+            [key].into_iter().chain(descendants).filter(|key| key.revoked_at.is_none()).cloned().collect();
+        if keys.is_empty() {
             return Ok(Outcome::Unchanged);
         }
-        let key = ApiKey { revoked_at: Some(self.stamp()), ..key.clone() };
-        self.put_api_key(key);
-        self.emit(&Event::KeyRevoked { key: id, by: context.caller });
+        for key in keys {
+            self.emit(&Event::KeyRevoked { key: key.id, by: context.caller });
+            self.put_api_key(ApiKey { revoked_at: Some(self.stamp()), ..key });
+        }
         Ok(Outcome::Done)
     }
 }

@@ -1,15 +1,17 @@
 //! The rows of API keys, by which programs without a client certificate act on behalf of a user.
 //!
 //! The state holds only the hash of a key's secret. A key acts for its owner, can do at most what its scope says, and
-//! ends with its owner.
+//! ends with its owner. A key that another key has created names that key as its parent, and outlives it.
 
 use serde::{Deserialize, Serialize};
 
 use super::ids::{Caller, KeyId, Millis};
-use crate::format::more::More;
+use crate::format::more::{RowMore, row_fields};
 
 /// Maximum number of keys that one person may have at a time.
 pub const MAX_KEYS: usize = 100;
+/// The feature level from which on keys have parents.
+pub const PARENT_LEVEL: u32 = 5;
 
 /// What a key may do. Each scope includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -67,8 +69,13 @@ pub struct ApiKey {
     pub created_at: Millis,
     pub expires_at: Millis,
     pub revoked_at: Option<Millis>,
-    pub more: More,
+    pub more: RowMore<Self>,
 }
+
+row_fields!(ApiKey {
+    /// The key that created this one. When that key is forgotten, its own parent takes its place.
+    1, level 5, pub PARENT: KeyId => parent;
+});
 
 impl ApiKey {
     /// How long a key is kept after its end: seven days. During this time, whoever uses it learns why it is refused.

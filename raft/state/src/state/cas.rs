@@ -28,6 +28,10 @@ impl State {
         self.cas().rev().find(|ca| ca.state == CaState::InUse)
     }
 
+    pub fn removed_cas(&self) -> impl Iterator<Item = &ClusterCa> {
+        self.cas().filter(|ca| ca.state == CaState::Removed)
+    }
+
     /// The cross certificates that lead from a CA back to the first one, newest first.
     pub fn cross_certificates(&self, number: CaNumber) -> impl Iterator<Item = &[u8]> {
         let cross_of = |number| self.ca(number)?.cross.as_ref();

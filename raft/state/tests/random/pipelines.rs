@@ -164,9 +164,9 @@ impl Dice {
                 name: "ci".to_string(),
                 scope: [Scope::Read, Scope::User, Scope::Admin][usize::from(self.c % 3)],
                 ttl_ms: self.number(5_000),
-                more: more(),
+                more: More::default(),
             })),
-            _ => Command::RevokeKey { key: KeyId(u128::from(self.a % 5)), more: more() },
+            _ => Command::RevokeKey { key: KeyId(u128::from(self.a % 5)), more: More::default() },
         };
         let caller = if self.x.is_multiple_of(11) { Caller::User(UserId(u128::from(self.c % 9))) } else { ADMIN };
         (if matches!(command, Command::RemovePipelines { .. }) { Caller::Node(1) } else { caller }, command)

@@ -58,7 +58,7 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
         "hold" => ("u1", Command::HoldJob { job: names::job(arguments.word(0)?)?, more: more() }),
         "start" => ("u1", start(arguments)?),
         "key" => ("u1", key(arguments)?),
-        "revoke-key" => ("u1", Command::RevokeKey { key: names::key(arguments.word(0)?)?, more: more() }),
+        "revoke-key" => ("u1", Command::RevokeKey { key: names::key(arguments.word(0)?)?, more: More::default() }),
         _ => return super::queueing::envelope(arguments),
     };
     let caller = names::caller(arguments.text("by").unwrap_or(default_caller))?;
