@@ -214,3 +214,32 @@ async fn only_administrators_have_secrets_and_bad_input_is_refused() {
     let listed: Value = cli.json(&["secret", "list"]).await;
     assert_eq!(listed.as_array().unwrap().len(), 1, "{listed}");
 }
+
+#[tokio::test]
+async fn no_job_gets_a_provider_s_key_and_a_revoked_user_s_job_gets_no_secret() {
+    let mut cluster = Cluster::start(1).await;
+    let (cli, dir) = (cluster.cli(), cluster.dir().to_owned());
+    let certified = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let (certificate, key) = (certified.cert.pem(), certified.signing_key.serialize_pem());
+    for (name, text) in [("ca.pem", &certificate), ("cert.pem", &certificate), ("key.pem", &key)] {
+        fs::write(dir.join(name), text).unwrap();
+    }
+    // The node's own port stands in for the engine, so the handshake fails at once.
+    let (host, files) = (format!("tcp://{}", cluster.nodes[0].address), dir.display().to_string());
+    let docker = [("DOCKER_HOST", host), ("DOCKER_TLS_VERIFY", "1".to_owned()), ("DOCKER_CERT_PATH", files)];
+    let docker = docker.map(|(name, value)| (name.to_owned(), value));
+    let added = cli.clone().env(&docker).run(&["provider", "add", "big", "--kind", "docker"]).await.expect(0);
+    assert!(!added.stderr.contains("secret"), "the provider gets its secrets: {}", added.stderr);
+    let refused = cli.run(&["job", "submit", "--secret", "big/key", "--", "true"]).await.expect(77);
+    assert!(refused.stderr.contains("may not use the secret big/key"), "{}", refused.stderr);
+
+    put(&cluster, "db", "for everybody").await;
+    let token = cli.ok(&["token", "create", "--role", "user", "--name", "ana", "-o", "quiet"]).await;
+    let ana = cli.clone().with_identity(dir.join("ana"));
+    ana.ok(&["enroll", &cluster.addresses()[0], "--token", &token]).await;
+    let job = ana.ok(&["job", "submit", "-o", "quiet", "--secret", "db", "--", "true"]).await;
+    cli.ok(&["user", "revoke", "ana"]).await;
+    cluster.agent(&[0], &[]).await;
+    let failed = cluster.wait_state(&job, "Failed").await;
+    assert_eq!(failed["reason"]["message"], "ana was revoked, and gets no secrets");
+}

@@ -30,6 +30,7 @@ use hodei_state::{
     command::{Command, PutSecret},
     ids::SecretId,
     outcome::Outcome,
+    secret::WITHHOLDING_LEVEL,
 };
 use uuid::Uuid;
 
@@ -202,6 +203,12 @@ impl InitialProvider {
                 tracing::warn!(provider = name, %refusal, "cannot register the provider yet");
                 return false;
             }
+        }
+        if !self.secrets.is_empty() && state.feature_level() < WITHHOLDING_LEVEL {
+            tracing::warn!(
+                provider = name,
+                "every job can use the provider's secrets: run `secret deny NAME --everybody`"
+            );
         }
         true
     }

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::ids::{AttemptRef, Caller, Millis, SecretId, WorkerId};
 
+/// From this feature level on, a secret that a node puts is for no job, and no use is recorded for the jobs of a revoked user.
+pub const WITHHOLDING_LEVEL: u32 = 5;
 /// The largest value of a secret, in bytes.
 pub const MAX_VALUE: usize = 64 * 1024;
 /// Maximum number of bytes that sealing adds to a value.

@@ -114,3 +114,33 @@ fn an_attempt_of_a_user_who_was_denied_or_revoked_meanwhile_gets_no_secret() {
         assert_eq!(world.state.secret_uses().map(|used| used.owner).collect::<Vec<_>>(), [ANA]);
     }
 }
+
+#[test]
+fn an_attempt_of_a_revoked_user_gets_not_even_a_secret_for_everybody() {
+    let mut world = team();
+    world.apply(ADMIN, put(1, "db", None));
+    for (user, job) in [(ANA, 1), (BOB, 2)] {
+        world.apply(user, submit(submission(job, with_secret())));
+    }
+    world.apply(ADMIN, Command::RevokePerson { person: BOB_ID, more: More::default() });
+    let on = world.state.workers().next().unwrap().session_ref();
+    for job in [1, 2].map(JobId) {
+        world.apply(NODE, Command::Assign { job, attempt: 1, on, heartbeat: 1, choice: Choice::default() });
+    }
+    assert_eq!(world.state.secret_uses().map(|used| used.owner).collect::<Vec<_>>(), [ANA]);
+    assert!(world.state.check_secret_recipient(&with_secret(), BOB).is_err());
+    assert!(world.state.check_secret_recipient(&plain(), BOB).is_ok(), "other jobs continue");
+    assert!(world.state.check_secret_users(&with_secret(), BOB).is_ok(), "others still run the user's templates");
+}
+
+#[test]
+fn the_secret_of_a_node_s_first_provider_is_for_no_job() {
+    let mut world = team();
+    world.apply(NODE, put(1, "db", None));
+    for user in [ANA, ADMIN] {
+        assert!(denial(&world, user, &submit(submission(1, with_secret()))).is_some());
+    }
+    world.apply(ADMIN, change(UsersChange::Everybody));
+    world.apply(NODE, put(1, "db", None));
+    assert_eq!(world.state.secret_users("db"), None, "a repetition changes nothing");
+}

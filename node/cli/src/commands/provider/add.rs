@@ -3,8 +3,11 @@
 use std::env;
 
 use hodei_client::net::local::{addresses_of, is_local};
-use hodei_proto::v1::{MembersRequest, PutSecretRequest, RegisterProviderRequest};
+use hodei_proto::v1::{
+    MembersRequest, PutRestrictedSecretRequest, PutSecretRequest, RegisterProviderRequest, StatusRequest,
+};
 use hodei_providers::docker::{self, Found};
+use hodei_state::access::ACCESS_LEVEL;
 use uuid::Uuid;
 
 use super::check::health;
@@ -82,10 +85,21 @@ async fn choose_engine(client: &Client, message: &mut RegisterProviderRequest) -
     message.settings.insert("host".to_owned(), found.host);
     for (setting, value) in found.tls.into_iter().flat_map(docker::Tls::secrets) {
         let (id, name) = (Uuid::now_v7().to_string(), format!("{}/{setting}", message.name));
-        client.write(&PutSecretRequest { id, name: name.clone(), value: value.reveal().as_bytes().to_vec() }).await?;
+        put_for_no_job(client, PutSecretRequest { id, name: name.clone(), value: value.reveal().as_bytes().to_vec() })
+            .await?;
         message.settings.insert(setting.to_owned(), name);
     }
     Ok(())
+}
+
+async fn put_for_no_job(client: &Client, secret: PutSecretRequest) -> Result<(), Failure> {
+    let restricted = PutRestrictedSecretRequest { secret: Some(secret.clone()), users: Vec::new() };
+    let Err(failure) = client.write(&restricted).await else { return Ok(()) };
+    if !client.read(&StatusRequest {}).await.is_ok_and(|status| status.feature_level < ACCESS_LEVEL) {
+        return Err(failure);
+    }
+    output::warn(&[format!("every job can use the secret {}: restrict it after the upgrade", secret.name)]);
+    client.write(&secret).await.map(drop)
 }
 
 /// Whether the engine can be meant. One of this machine is of use only to a node on this machine, and one on another machine
