@@ -142,6 +142,19 @@ job=$(hodei job submit --output quiet --image registry.invalid/app -- true)
 wait_for "the provider to get both values" grep -qx "cloud-key registry-password" created
 hodei job cancel "$job" > /dev/null
 
+say "==> twelve keys of one path under a rate limit"
+vault kv put kv/app k{1..12}=value-of-app > /dev/null
+secrets=()
+for n in {1..12}; do
+  link "k$n" "kv/data/app#k$n"
+  secrets+=(--secret "k$n")
+done
+vault write sys/quotas/rate-limit/all rate=1 > /dev/null
+job=$(submit db/password "${secrets[@]}")
+expect_value "with a rate limit" "$job" "$password"
+expect "attempts" 1 "$(field "$job" .attempt)"
+wait_for "the end of the rate limit" vault delete sys/quotas/rate-limit/all
+
 say "==> an array, with tokens that Vault stores"
 trust token_type=service token_ttl=1h
 array=$(submit db/password --array "1-$tasks")

@@ -12,21 +12,24 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const PASSWORD: &str = "linked-horse-battery-52c8e4";
 const PRINT: [&str; 3] = ["sh", "-c", "printf %s \"$VALUE\" | sha256sum; echo \"$VALUE\""];
 
-/// Files beside it switch it: with `down` it fails, with `flaky` only `get` does, and with `once` only the next `get`. Its own file has
-/// the value in upper case, so that the search for the value does not find it.
-const SOURCE: &str = r#"#!/bin/sh
+/// Files beside it switch it: with `down` it fails, with `flaky` only `get` does, and with `once` only the next `get`. With `quota`, the
+/// next `get` and all checks until then are throttled. Its own file has the value in upper case, so that the search for the value does not find it.
+const SOURCE: &str = r##"#!/bin/sh
 cd "${0%/*}"
 request=$(cat)
 [ ! -e down ] || { echo "it is sealed" >&2; exit 1; }
+[ ! -e quota ] || { [ "$1" = check ] || rm quota; echo "slow down (HTTP 429)" >&2; exit 1; }
 [ "$1" = get ] || exit 0
 echo "$request" >> requests
 [ ! -e once ] || { rm once; exit 1; }
 [ ! -e flaky ] || { echo "it is overloaded" >&2; exit 1; }
 case $request in
   *'"reference":"db"'*) printf '{"value": "%s"}' "$(tr A-Z a-z < upper-case)" ;;
+  *'"reference":"app#a"'*) echo '{"value": "a"}' ;;
+  *'"reference":"app#d"'*) echo '{"value": "d", "other_values": {"app#b": "b", "app#c": "c"}}' ;;
   *) echo "refused: no such path" >&2; exit 1 ;;
 esac
-"#;
+"##;
 
 /// A cluster in which only the first node has the source `files`, in the directory `sources`.
 async fn start(nodes: usize) -> Cluster {
@@ -69,9 +72,27 @@ async fn a_gateway_without_the_source_gets_the_value_from_another_node() {
     assert_eq!(told, ["id", "attempt", "submitted_by"].map(|key| &ended[key]), "{request}");
     assert_eq!(cli.json(&["secret", "list"]).await[0]["source"], "files");
 
-    // On a slow machine, the trial read may time out.
+    // The source gives three of these keys at once, and one only if it is asked for it. Two secrets have the same link.
+    let mut job = vec!["job".to_owned(), "run".to_owned()];
+    for (name, key) in [("A", "a"), ("B", "b"), ("C", "c"), ("D", "d"), ("E", "d")] {
+        cli.ok(&["secret", "link", name, "files", &format!("app#{key}")]).await;
+        job.push(format!("--secret={name}={name}"));
+    }
+    job.extend(["--", "sh", "-c", "echo $A$B$C$D$E $HODEI_JOB_ID $HODEI_ATTEMPT"].map(str::to_owned));
+    fs::write(cluster.dir().join("sources/quota"), "").unwrap();
+    let printed = cli.ok(&job.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    let ["abcdd", job, "1"] = printed.split(' ').collect::<Vec<_>>()[..] else { panic!("{printed}") };
+    assert_eq!(fs::read_to_string(cluster.dir().join("sources/requests")).unwrap().matches(job).count(), 2);
+
+    // On a slow machine, a trial read may time out. The node that is asked lacks the source.
+    wait::until_true("a mistyped link is refused", WAIT_TIMEOUT, async || {
+        let other = cluster.cli_at(1);
+        other.run(&["secret", "link", "db", "files", "db"]).await;
+        other.run(&["secret", "link", "db", "files", "typo"]).await.stderr.contains("secret db is unchanged")
+    })
+    .await;
     wait::until_true("the link warns of the reference", WAIT_TIMEOUT, async || {
-        let linked = cli.run(&["secret", "link", "db", "files", "typo"]).await.expect(0);
+        let linked = cli.run(&["secret", "link", "db", "files", "typo", "--force"]).await.expect(0);
         linked.stderr.contains("will fail: source files: no such path")
     })
     .await;

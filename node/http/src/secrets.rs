@@ -28,6 +28,9 @@ pub struct NewSecretLink {
     /// Names or ids of the only users whose jobs may use the secret. If there are none, that does not change.
     #[serde(default)]
     users: Vec<String>,
+    /// Replace a value or a link that works, even if this link is known to fail.
+    #[serde(default)]
+    force: bool,
 }
 
 /// A secret that was linked.
@@ -51,7 +54,7 @@ pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>
     Ok(Page::whole(answer.secrets.iter().map(json::Secret::from)))
 }
 
-/// Link a secret to a secret source, such as Vault. The link replaces a stored value or an earlier link. For administrators.
+/// Link a secret to a secret source, such as Vault. A link that is known to fail replaces a working secret only with `force`. For administrators.
 #[utoipa::path(
     post, path = "/secrets/links", tag = "secrets", request_body = NewSecretLink,
     responses((status = 200, description = "The new version of the secret", body = LinkedSecret))
@@ -61,12 +64,13 @@ pub async fn link(
     call: Call,
     Body(new): Body<NewSecretLink>,
 ) -> Result<Json<LinkedSecret>, Failed> {
-    let NewSecretLink { name, source, reference, users } = new;
+    let NewSecretLink { name, source, reference, users, force } = new;
     let request = LinkSecretRequest {
         id: Uuid::now_v7().to_string(),
         name: name.clone(),
         link: Some(SecretLink { source, reference }),
         users,
+        force,
     };
     let answer = api.secrets.link_secret(call, request).await?;
     Ok(Json(LinkedSecret { name, version: answer.version, warnings: answer.warnings }))

@@ -4,6 +4,7 @@
 //! `deploy/secret-sources` the source for Vault. No error quotes the stdout of a source, because it may contain a value.
 
 use std::{
+    collections::BTreeMap,
     env,
     path::{Path, PathBuf},
     time::Duration,
@@ -38,9 +39,31 @@ pub enum SourceError {
     /// The reference names nothing, or may not be read. Asking again will not help.
     #[error("{0}")]
     Refused(String),
+    /// The source throttles its callers, or has had too little time. The reference may be right.
+    #[error("{0}")]
+    Busy(String),
     /// Any other failure.
     #[error("{0}")]
     Unavailable(String),
+}
+
+impl SourceError {
+    /// A failure that is no refusal. Sources say that they are throttled by quoting HTTP's status 429.
+    #[must_use]
+    pub fn failed(why: String) -> Self {
+        let is_throttled =
+            why.split_whitespace().any(|word| word.trim_matches(['(', ')', '[', ']', ',', '.', ':']) == "429");
+        if is_throttled { Self::Busy(why) } else { Self::Unavailable(why) }
+    }
+}
+
+/// What a source has read.
+#[derive(Clone, Debug)]
+pub struct Values {
+    /// The value of the reference that was asked for.
+    pub value: Secret,
+    /// The values of other references that the same read has yielded, by reference.
+    pub others: BTreeMap<String, Secret>,
 }
 
 /// The node that calls a source. Each request has these fields.
@@ -73,16 +96,20 @@ struct Request<'a> {
 #[derive(Deserialize)]
 struct Response {
     value: String,
+    #[serde(default)]
+    other_values: BTreeMap<String, String>,
 }
 
 /// Reads a value from the source `command`. Dropping the future kills the source.
 ///
 /// # Errors
 /// See [`SourceError`].
-pub async fn get(command: &Path, node: &CallingNode, get: Get<'_>) -> Result<Secret, SourceError> {
+pub async fn get(command: &Path, node: &CallingNode, get: Get<'_>) -> Result<Values, SourceError> {
     let printed = run(command, "get", &Request { node, get: Some(get) }).await?;
     let invalid = |_| SourceError::Unavailable(r#"invalid response: expected {"value": STRING} on stdout"#.to_owned());
-    serde_json::from_slice::<Response>(&printed).map(|response| response.value.into()).map_err(invalid)
+    let Response { value, other_values } = serde_json::from_slice(&printed).map_err(invalid)?;
+    let others = other_values.into_iter().map(|(reference, value)| (reference, value.into())).collect();
+    Ok(Values { value: value.into(), others })
 }
 
 /// Asks the source `command` whether it works.
@@ -99,8 +126,26 @@ async fn run(command: &Path, verb: &str, request: &Request<'_>) -> Result<Zeroiz
         Ok(printed) => Ok(Zeroizing::new(printed)),
         Err(CallError::Failed(line)) => Err(match line.strip_prefix(REFUSED) {
             Some(why) => SourceError::Refused(why.trim().to_owned()),
-            None => SourceError::Unavailable(line),
+            None => SourceError::failed(line),
         }),
         Err(CallError::CannotRun(_, why) | CallError::TimedOut(why)) => Err(SourceError::Unavailable(why)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_status_429_means_throttled() {
+        let is_busy = |why: &str| matches!(SourceError::failed(why.to_owned()), SourceError::Busy(_));
+        assert_eq!(
+            ["kv/db: quota exceeded (HTTP 429)", "curl: (22) error: 429", "429 Too Many Requests"].map(is_busy),
+            [true; 3]
+        );
+        assert_eq!(
+            ["kv/429: sealed (HTTP 503)", "cannot reach vault:429: refused", "after 4290 ms"].map(is_busy),
+            [false; 3]
+        );
     }
 }

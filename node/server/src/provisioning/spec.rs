@@ -102,7 +102,7 @@ impl Provisioner {
                 self.sources.read(link, end_by).await.map_err(|error| match error {
                     SourceError::Refused(why) => denied(format!("the secret {name}: {why}")),
                     // The jobs of this image wait, and do not fail.
-                    SourceError::Unavailable(why) => {
+                    SourceError::Busy(why) | SourceError::Unavailable(why) => {
                         Failure::new(FailureKind::StartTimeout, format!("the secret {name}: {why}"))
                     }
                 })?

@@ -39,7 +39,7 @@ impl LinkedValues {
         }
         for (id, read) in join_all(reads).await {
             let value = match (read, self.values.remove(&id)) {
-                (Err(SourceError::Unavailable(_)), Some((Ok(last), _))) => Ok(last),
+                (Err(SourceError::Busy(_) | SourceError::Unavailable(_)), Some((Ok(last), _))) => Ok(last),
                 (read, _) => read,
             };
             self.values.insert(id, (value, Instant::now()));

@@ -6,10 +6,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream};
-use hodei_providers::{
-    Secret,
-    secret_source::{self, Get, SourceError},
-};
+use hodei_providers::secret_source::{self, Get, SourceError, Values};
 use hodei_raft::Topic;
 use hodei_state::{
     State,
@@ -45,7 +42,7 @@ impl<'a> Suspicion<'a> {
         Self { sources, suspect: Some((source, reference)) }
     }
 
-    pub(super) fn judge(mut self, read: &Result<Secret, SourceError>) {
+    pub(super) fn judge(mut self, read: &Result<Values, SourceError>) {
         if !matches!(read, Err(SourceError::Unavailable(_))) {
             self.suspect = None;
         }
@@ -99,7 +96,9 @@ impl Sources {
     /// Returns the source with its error; empty: it works.
     async fn check(&self, source: String) -> (String, String) {
         let checked = secret_source::check(&self.0.directory.join(&source), &self.calling_node()).await;
-        (source, checked.err().map(|error| reported(&error)).unwrap_or_default())
+        // A source that throttles is not down. If that lasts, reads give up, and their references are checked.
+        let error = checked.err().filter(|error| !matches!(error, SourceError::Busy(_)));
+        (source, error.map(|error| reported(&error)).unwrap_or_default())
     }
 
     /// Reads the suspects of the sources that work, and returns those that still fail. Forgets the others, and those that no link names.
@@ -121,7 +120,7 @@ impl Sources {
         let (source, reference) = &suspect;
         let get = Get { reference, job: None, attempt: None, owner: None };
         let read = secret_source::get(&self.0.directory.join(source), &self.calling_node(), get).await;
-        if let Err(error @ SourceError::Unavailable(_)) = read {
+        if let Err(error @ (SourceError::Busy(_) | SourceError::Unavailable(_))) = read {
             return Some((reference_key(source, reference), reported(&error)));
         }
         self.0.suspects.lock().remove(&suspect);

@@ -5,8 +5,12 @@
 //! assigns no jobs that need it ([`outages`]). A source may also fail for only one reference. So a node checks each reference whose read
 //! has failed, until it works again, and the same rules hold for it.
 //!
+//! An attempt asks a source once for all its references with the same path ([`mod@attempt`]). A source that throttles is not failing: the
+//! read waits and asks again.
+//!
 //! Values are never written anywhere. Only providers keep theirs in memory ([`LinkedValues`]).
 
+mod attempt;
 mod cache;
 mod health;
 
@@ -18,6 +22,7 @@ use std::{
     time::Duration,
 };
 
+use hodei_common::retry::Backoff;
 use hodei_objects::convert::secrets::check_value;
 use hodei_proto::v1::{
     self, FetchLinkedSecretRequest, fetch_linked_secret_response::Result as Fetched,
@@ -26,7 +31,7 @@ use hodei_proto::v1::{
 pub use hodei_providers::secret_source::SourceError;
 use hodei_providers::{
     Secret,
-    secret_source::{self, CALL_TIMEOUT, CallingNode, Get},
+    secret_source::{self, CALL_TIMEOUT, CallingNode, Get, Values},
 };
 use hodei_raft::{Dialer, Handle};
 use hodei_state::{
@@ -51,6 +56,7 @@ const MAX_CALLS: usize = 16;
 /// The time between two tries. It is longer than the leader needs to learn of an outage, so that a slot that is given back does not go
 /// to the next job that needs the same source.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
+const THROTTLE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
 
 /// The attempt that a value is for, and the owner of its job.
 pub type Recipient = (AttemptRef, Caller);
@@ -114,31 +120,25 @@ impl Sources {
     /// # Errors
     /// The source refuses, or no node has read the value in time.
     pub async fn read(&self, link: &SecretLink, end_by: Instant) -> Result<Secret, SourceError> {
-        self.try_nodes(link, None, Deadline::at(end_by)).await
+        let nodes = self.candidates(link).map_err(SourceError::Unavailable)?;
+        Ok(self.try_nodes(nodes, &request(link), Deadline::at(end_by)).await?.value)
     }
 
-    /// Reads a value for an attempt. Tries again until `end_by`, or until the source is known to be down.
+    /// Finds out whether a link works. Any node counts, because nodes check only the sources that stored links name.
     ///
     /// # Errors
-    /// As [`Sources::read`].
-    pub async fn read_for(
-        &self,
-        recipient: Recipient,
-        link: &SecretLink,
-        end_by: Instant,
-    ) -> Result<Secret, SourceError> {
-        let deadline = Deadline::at(end_by);
-        let is_down = || self.candidates(link).is_err();
-        loop {
-            let was_down = is_down();
-            let error = match self.try_nodes(link, Some(recipient), deadline).await {
-                Err(error @ SourceError::Unavailable(_)) if Instant::now() + RETRY_DELAY < deadline.start_by => error,
-                read => return read,
-            };
-            sleep(RETRY_DELAY).await;
-            if was_down && is_down() {
-                return Err(error);
-            }
+    /// [`SourceError::Busy`] if that is still unknown at `end_by`. Otherwise the link is known to fail.
+    pub async fn try_out(&self, link: &SecretLink, end_by: Instant) -> Result<(), SourceError> {
+        let candidates = self.candidates(link);
+        let mut nodes = candidates.clone().unwrap_or_else(|_| vec![self.0.handle.node_id()]);
+        let others: Vec<_> = self.0.handle.inspect(|state| {
+            let members = state.members().filter(|member| member.removed_at.is_none());
+            members.map(|member| member.id).filter(|node| !nodes.contains(node)).collect()
+        });
+        nodes.extend(others);
+        match (self.try_nodes(nodes, &request(link), Deadline::at(end_by)).await, candidates) {
+            (Err(SourceError::Busy(_)), Err(outage)) => Err(SourceError::Unavailable(outage)),
+            (read, _) => read.map(drop),
         }
     }
 
@@ -150,54 +150,66 @@ impl Sources {
         &self,
         request: &FetchLinkedSecretRequest,
         start_by: Instant,
-    ) -> Result<Secret, SourceError> {
+    ) -> Result<Values, SourceError> {
         self.call(request, start_by).await
     }
 
+    /// Fails with the error of the first node, unless the source refuses.
     async fn try_nodes(
         &self,
-        link: &SecretLink,
-        recipient: Option<Recipient>,
+        nodes: Vec<NodeId>,
+        request: &FetchLinkedSecretRequest,
         deadline: Deadline,
-    ) -> Result<Secret, SourceError> {
-        let SecretLink { source, reference, .. } = link;
-        let request = FetchLinkedSecretRequest {
-            link: Some(v1::SecretLink { source: source.clone(), reference: reference.clone() }),
-            job_id: recipient.map(|(attempt, _)| attempt.job.to_string()).unwrap_or_default(),
-            attempt: recipient.map_or(0, |(attempt, _)| attempt.attempt),
-            owner: recipient.map(|(_, owner)| owner.to_string()).unwrap_or_default(),
-        };
+    ) -> Result<Values, SourceError> {
+        let source = request.link.as_ref().map_or("", |link| &link.source);
         let mut first_error = None;
-        for node in self.candidates(link).map_err(SourceError::Unavailable)? {
-            let read = async {
-                if node == self.0.handle.node_id() {
-                    self.call(&request, deadline.start_by).await
-                } else {
-                    self.ask(node, &request, deadline).await
-                }
-            };
-            match timeout_at(deadline.end_by, read).await.unwrap_or_else(|_| Err(unavailable("timed out"))) {
-                Ok(value) => return Ok(value),
+        for node in nodes {
+            let read = timeout_at(deadline.end_by, self.read_on(node, request, deadline)).await;
+            let on_node = |why| format!("source {source} on node {node}: {why}");
+            first_error.get_or_insert(match read.unwrap_or_else(|_| Err(SourceError::Busy("timed out".to_owned()))) {
+                Ok(values) => return Ok(values),
                 Err(SourceError::Refused(why)) => return Err(SourceError::Refused(format!("source {source}: {why}"))),
-                Err(SourceError::Unavailable(why)) => {
-                    first_error.get_or_insert_with(|| format!("source {source} on node {node}: {why}"))
-                }
-            };
+                Err(SourceError::Busy(why)) => SourceError::Busy(on_node(why)),
+                Err(SourceError::Unavailable(why)) => SourceError::Unavailable(on_node(why)),
+            });
             if Instant::now() >= deadline.start_by {
                 break;
             }
         }
-        Err(SourceError::Unavailable(first_error.unwrap_or_default()))
+        Err(first_error.unwrap_or_else(|| unavailable("no node can read it")))
     }
 
-    async fn call(&self, request: &FetchLinkedSecretRequest, start_by: Instant) -> Result<Secret, SourceError> {
+    /// Reads on one node, and waits while the source throttles.
+    async fn read_on(
+        &self,
+        node: NodeId,
+        request: &FetchLinkedSecretRequest,
+        deadline: Deadline,
+    ) -> Result<Values, SourceError> {
+        let mut backoff = THROTTLE_BACKOFF;
+        loop {
+            let read = if node == self.0.handle.node_id() {
+                self.call(request, deadline.start_by).await
+            } else {
+                self.ask(node, request, deadline).await
+            };
+            let delay = backoff.next_jittered(0.5);
+            match read {
+                Err(SourceError::Busy(_)) if Instant::now() + delay < deadline.start_by => sleep(delay).await,
+                read => return read,
+            }
+        }
+    }
+
+    async fn call(&self, request: &FetchLinkedSecretRequest, start_by: Instant) -> Result<Values, SourceError> {
         let v1::SecretLink { source, reference } = request.link.clone().unwrap_or_default();
         let command = self.0.directory.join(&source);
         let permits = Arc::clone(
             self.0.permits.lock().entry(source.clone()).or_insert_with(|| Arc::new(Semaphore::new(MAX_CALLS))),
         );
-        let _permit =
-            timeout_at(start_by, permits.acquire()).await.map_err(|_| unavailable("too many calls are waiting"))?;
+        let _permit = timeout_at(start_by, permits.acquire())
+            .await
+            .map_err(|_| SourceError::Busy("too many calls are waiting".to_owned()))?;
         let get = Get {
             reference: &reference,
             job: Some(request.job_id.as_str()).filter(|job| !job.is_empty()),
@@ -207,9 +219,12 @@ impl Sources {
         let suspicion = Suspicion::new(self, source, reference.clone());
         let read = secret_source::get(&command, &self.calling_node(), get).await;
         suspicion.judge(&read);
-        let value = read?;
+        let Values { value, mut others } = read?;
         check_value(value.reveal().as_bytes()).map_err(|bad| SourceError::Refused(bad.to_string()))?;
-        Ok(value)
+        others.retain(|reference, value| {
+            request.others.contains(reference) && check_value(value.reveal().as_bytes()).is_ok()
+        });
+        Ok(Values { value, others })
     }
 
     async fn ask(
@@ -217,17 +232,19 @@ impl Sources {
         node: NodeId,
         request: &FetchLinkedSecretRequest,
         deadline: Deadline,
-    ) -> Result<Secret, SourceError> {
+    ) -> Result<Values, SourceError> {
         let channel = self.0.dialer.channel(node).ok_or_else(|| unavailable("its address is not known"))?;
         // A node that hangs must leave time for the next one.
         let within = deadline.end_by.saturating_duration_since(Instant::now()).min(CALL_TIMEOUT + RETRY_DELAY);
         let mut request = tonic::Request::new(request.clone());
         request.set_timeout(within);
         let response = SecretServiceClient::new(channel).fetch_linked_secret(request).await;
-        match response.map_err(|status| unavailable(status.message()))?.into_inner().result {
-            Some(Fetched::Value(fetched)) => Ok(fetched.value.into()),
+        let response = response.map_err(|status| unavailable(status.message()))?.into_inner();
+        let others = response.others.into_iter().map(|other| (other.name, other.value.into())).collect();
+        match response.result {
+            Some(Fetched::Value(fetched)) => Ok(Values { value: fetched.value.into(), others }),
             Some(Fetched::Refused(why)) => Err(SourceError::Refused(why)),
-            Some(Fetched::Unavailable(why)) => Err(SourceError::Unavailable(why)),
+            Some(Fetched::Unavailable(why)) => Err(SourceError::failed(why)),
             None => Err(unavailable("empty response")),
         }
     }
@@ -241,6 +258,12 @@ impl Sources {
             key_file: pki.join("node.key"),
         }
     }
+}
+
+/// The request for a value that is not for a job.
+fn request(SecretLink { source, reference, .. }: &SecretLink) -> FetchLinkedSecretRequest {
+    let link = v1::SecretLink { source: source.clone(), reference: reference.clone() };
+    FetchLinkedSecretRequest { link: Some(link), ..FetchLinkedSecretRequest::default() }
 }
 
 fn unavailable(why: &str) -> SourceError {

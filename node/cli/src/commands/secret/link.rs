@@ -14,7 +14,7 @@ use crate::{
 /// Link a secret to a secret source, such as Vault. Its value is read when an attempt starts, and is never stored.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node secret link db/password vault 'kv/data/db#password'\n\nThe link replaces a stored value or an earlier link. If the value cannot be read now, the command warns and keeps the link."
+    after_help = "Example:\n  hodei-node secret link db/password vault 'kv/data/db#password'\n\nThe link replaces a stored value or an earlier link. If the link is known to fail, it replaces a working secret only with --force."
 )]
 pub struct Args {
     /// 1 to 128 letters, digits, _, ., - or /
@@ -26,16 +26,19 @@ pub struct Args {
     /// Only this user's jobs may use the secret; can be repeated
     #[arg(long = "for", value_name = "USER")]
     users: Vec<String>,
+    /// Replace a value or a link that works, even if this link is known to fail
+    #[arg(long)]
+    force: bool,
 }
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let Self { name, source, reference, users } = self;
+        let Self { name, source, reference, users, force } = self;
         let valid = validate::secret_name(&name, "NAME").and_then(|()| secret_link::validate(&source, &reference));
         valid.map_err(|bad| Failure::bad_input(bad.to_string()))?;
         let text = format!("secret {name} is linked to {reference} in {source}");
         let link = Some(SecretLink { source, reference });
-        let request = LinkSecretRequest { id: Uuid::now_v7().to_string(), name: name.clone(), link, users };
+        let request = LinkSecretRequest { id: Uuid::now_v7().to_string(), name: name.clone(), link, users, force };
         let answer = global.client()?.write(&request).await?;
         output::warn(&answer.warnings);
         output::print_value(

@@ -8,7 +8,9 @@ use hodei_proto::v1::{
     FetchLinkedSecretRequest, FetchLinkedSecretResponse, LinkSecretRequest, LinkSecretResponse, SecretLink,
     SecretValue, fetch_linked_secret_response::Result as Fetched,
 };
+use hodei_providers::{Secret, secret_source::Values};
 use hodei_state::{
+    State,
     command::{Command, LinkSecret},
     more::More,
     secret_link,
@@ -17,16 +19,17 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::{Call, Secrets, name};
-use crate::{api::find, secret_sources::SourceError};
+use crate::{api::find, error, secret_sources::SourceError};
 
 /// How long the trial read of a new link may take, unless the call has less than twice that time left.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Secrets {
-    /// Links a secret to a source, and reads it once on trial. A failure of that is only a warning: the source may be installed later.
+    /// Reads a link once on trial, and stores it. If nothing that works is lost, a failure of the trial is only a warning: the source
+    /// may be installed later.
     ///
     /// # Errors
-    /// Bad input, a refusal of the state, no quorum.
+    /// Bad input, a link that fails in place of a secret that works, a refusal of the state, no quorum.
     #[boxed]
     pub async fn link_secret(&self, call: Call, request: LinkSecretRequest) -> Result<LinkSecretResponse, Status> {
         let secret = from_proto::id(&request.id, "id")?;
@@ -37,19 +40,39 @@ impl Secrets {
         let link =
             secret_link::SecretLink { source: source.clone(), reference: reference.clone(), more: More::default() };
         let command = LinkSecret { secret, name: request.name, source, reference, users, more: More::default() };
+        let trial = self.try_out(call, &link).await;
+        if let Err(why @ (SourceError::Refused(_) | SourceError::Unavailable(_))) = &trial
+            && !request.force
+            && self.would_lose_value(call, &state, &command).await
+        {
+            return Err(error::failed_precondition(format!(
+                "secret {} is unchanged, because the link does not work: {why}. To replace the secret anyway, use --force",
+                command.name
+            )));
+        }
         let put = self.commit_put(call, Command::LinkSecret(Box::new(command))).await?;
-        let now = Instant::now();
-        let end_by = now + TRIAL_TIMEOUT.min(call.by.saturating_duration_since(now) / 2);
-        let trial = self.sources.read(&link, end_by).await;
         let warning = trial.err().map(|error| match error {
             SourceError::Refused(why) => format!("jobs that use this secret will fail: {why}"),
-            SourceError::Unavailable(_) if Instant::now() >= end_by => {
-                "the link is not checked, because the trial read timed out; attempts wait longer for the source"
-                    .to_owned()
-            }
+            SourceError::Busy(why) => format!("the link is not checked: {why}; attempts wait longer for the source"),
             SourceError::Unavailable(why) => format!("jobs that use this secret wait until it can be read: {why}"),
         });
         Ok(LinkSecretResponse { version: put.version, position: put.position, warnings: warning.into_iter().collect() })
+    }
+
+    async fn try_out(&self, call: Call, link: &secret_link::SecretLink) -> Result<(), SourceError> {
+        let now = Instant::now();
+        self.sources.try_out(link, now + TRIAL_TIMEOUT.min(call.by.saturating_duration_since(now) / 2)).await
+    }
+
+    /// Whether the command replaces a stored value, or another link that is not known to fail. A repeated command replaces nothing.
+    async fn would_lose_value(&self, call: Call, state: &State, command: &LinkSecret) -> bool {
+        let old = state.secret_named(&command.name).filter(|old| !old.past.contains(&command.secret));
+        match old.map(|old| state.secret_link(old.id)) {
+            None => false,
+            Some(None) => true,
+            Some(Some(old)) if old.source == command.source && old.reference == command.reference => false,
+            Some(Some(old)) => matches!(self.try_out(call, old).await, Ok(()) | Err(SourceError::Busy(_))),
+        }
     }
 
     /// Calls a source on this node for another node.
@@ -62,12 +85,17 @@ impl Secrets {
         request: FetchLinkedSecretRequest,
     ) -> Result<FetchLinkedSecretResponse, Status> {
         checked(request.link.as_ref())?;
-        let result = match self.sources.read_for_peer(&request, call.by).await {
-            Ok(value) => Fetched::Value(SecretValue { value: value.reveal().to_owned(), ..SecretValue::default() }),
-            Err(SourceError::Refused(why)) => Fetched::Refused(why),
-            Err(SourceError::Unavailable(why)) => Fetched::Unavailable(why),
+        let sent =
+            |name, value: Secret| SecretValue { name, value: value.reveal().to_owned(), ..SecretValue::default() };
+        let (result, others) = match self.sources.read_for_peer(&request, call.by).await {
+            Ok(Values { value, others }) => {
+                let others = others.into_iter().map(|(reference, value)| sent(reference, value));
+                (Fetched::Value(sent(String::new(), value)), others.collect())
+            }
+            Err(SourceError::Refused(why)) => (Fetched::Refused(why), Vec::new()),
+            Err(SourceError::Busy(why) | SourceError::Unavailable(why)) => (Fetched::Unavailable(why), Vec::new()),
         };
-        Ok(FetchLinkedSecretResponse { result: Some(result) })
+        Ok(FetchLinkedSecretResponse { result: Some(result), others })
     }
 }
 

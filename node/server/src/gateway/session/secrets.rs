@@ -7,7 +7,6 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use futures::future::try_join_all;
 use hodei_proto::v1::SecretValue;
 use hodei_providers::Secret;
 use hodei_state::{
@@ -72,7 +71,7 @@ impl Session {
         let (Some(extras), Some(job), Some(attempt)) = (&spec.extras, state.job(id.job), self.attempts.get(&id)) else {
             return Ok(JobSecrets::default());
         };
-        if let Err(refusal) = state.check_secret_users(spec, job.owner) {
+        if let Err(refusal) = state.check_secret_recipient(spec, job.owner) {
             return Ok(JobSecrets { cannot_start: refusal.to_string(), ..JobSecrets::default() });
         }
         let mut values = Vec::new();
@@ -114,27 +113,23 @@ impl Session {
     fn read_linked(&mut self, state: &State, recipient: Recipient, named: &[SecretRef], within: Duration) {
         let (id, sources, end_by) = (recipient.0, self.gateway.sources.clone(), Instant::now() + within);
         let secrets = named.iter().filter_map(|named| state.secret_named(&named.name));
-        let links: BTreeMap<_, _> = secrets
-            .filter_map(|secret| Some((secret.id, (secret.name.clone(), state.secret_link(secret.id)?.clone()))))
-            .collect();
+        let (mut names, mut links) = (BTreeMap::new(), BTreeMap::new());
+        for (secret, link) in secrets.filter_map(|secret| Some((secret, state.secret_link(secret.id)?))) {
+            names.insert(secret.id, secret.name.clone());
+            links.insert(secret.id, link.clone());
+        }
         let read = async move {
-            let sources = &sources;
-            let reads = links.into_iter().map(|(secret, (name, link))| async move {
-                sources.read_for(recipient, &link, end_by).await.map(|value| (secret, value)).map_err(|error| {
-                    tracing::info!(parent: &span(id), secret = name, %error, "cannot read a linked secret");
-                    let message = format!("secret {name}: {error}");
-                    match error {
-                        SourceError::Refused(_) => LinkedSecrets::Refused(name, message),
-                        SourceError::Unavailable(_) => LinkedSecrets::Unavailable(message),
-                    }
-                })
-            });
-            (
-                id,
-                try_join_all(reads)
-                    .await
-                    .map_or_else(|failed| failed, |values| LinkedSecrets::Read(values.into_iter().collect())),
-            )
+            let (secret, error) = match sources.read_for(recipient, &links, end_by).await {
+                Ok(values) => return (id, LinkedSecrets::Read(values)),
+                Err(failed) => failed,
+            };
+            let name = names.remove(&secret).unwrap_or_default();
+            tracing::info!(parent: &span(id), secret = name, %error, "cannot read a linked secret");
+            let message = format!("secret {name}: {error}");
+            match error {
+                SourceError::Refused(_) => (id, LinkedSecrets::Refused(name, message)),
+                SourceError::Busy(_) | SourceError::Unavailable(_) => (id, LinkedSecrets::Unavailable(message)),
+            }
         };
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         let task = CancellationToken::new();

@@ -1,0 +1,103 @@
+//! Reads all linked secrets of one attempt with few calls.
+//!
+//! References that differ only after `#` have the same path. The source is asked for one of them, and may answer with the values of the
+//! others, too. It is asked for those that it has left out, so a source need not know of paths.
+
+use std::collections::BTreeMap;
+
+use futures::future::try_join_all;
+use hodei_proto::v1::FetchLinkedSecretRequest;
+use hodei_providers::{Secret, secret_source::Values};
+use hodei_state::{ids::SecretId, secret_link::SecretLink};
+use tokio::time::{Instant, sleep};
+
+use super::{Deadline, RETRY_DELAY, Recipient, SourceError, Sources, health::Suspicion, request};
+
+/// A link, and all secrets that have it.
+type Wanted<'a> = (&'a SecretLink, Vec<SecretId>);
+/// The secret that could not be read, and why.
+type Failed = (SecretId, SourceError);
+
+impl Sources {
+    /// Reads the values for an attempt. Tries again until `end_by`, or until a source is known to be down.
+    ///
+    /// # Errors
+    /// The first secret for which [`Sources::read`] would fail.
+    pub async fn read_for(
+        &self,
+        recipient: Recipient,
+        links: &BTreeMap<SecretId, SecretLink>,
+        end_by: Instant,
+    ) -> Result<BTreeMap<SecretId, Secret>, Failed> {
+        let mut paths: BTreeMap<_, BTreeMap<&str, Wanted<'_>>> = BTreeMap::new();
+        for (secret, link) in links {
+            let references = paths.entry((&link.source, link.reference.split('#').next())).or_default();
+            references.entry(&link.reference).or_insert_with(|| (link, Vec::new())).1.push(*secret);
+        }
+        let mut reads = Vec::new();
+        for references in paths.into_values() {
+            reads.push(self.read_path(recipient, references.into_values().collect(), end_by));
+        }
+        Ok(try_join_all(reads).await?.into_iter().flatten().collect())
+    }
+
+    async fn read_path(
+        &self,
+        recipient: Recipient,
+        mut wanted: Vec<Wanted<'_>>,
+        end_by: Instant,
+    ) -> Result<Vec<(SecretId, Secret)>, Failed> {
+        let Some(first) = wanted.pop() else { return Ok(Vec::new()) };
+        let others = wanted.iter().map(|(link, _)| link.reference.clone()).collect();
+        let Values { value, others } = self.read_reference(recipient, &first, others, end_by).await?;
+        let (mut values, mut left_out, mut reads) = (vec![(&first, value)], Vec::new(), Vec::new());
+        for next in &wanted {
+            if let Some(value) = others.get(&next.0.reference) {
+                values.push((next, value.clone()));
+            } else {
+                left_out.push(next);
+                reads.push(self.read_reference(recipient, next, Vec::new(), end_by));
+            }
+        }
+        let read = try_join_all(reads).await?;
+        values.extend(left_out.into_iter().zip(read.into_iter().map(|read| read.value)));
+        Ok(values
+            .iter()
+            .flat_map(|((_, secrets), value)| secrets.iter().map(|secret| (*secret, value.clone())))
+            .collect())
+    }
+
+    async fn read_reference(
+        &self,
+        (attempt, owner): Recipient,
+        (link, secrets): &Wanted<'_>,
+        others: Vec<String>,
+        end_by: Instant,
+    ) -> Result<Values, Failed> {
+        let (job_id, attempt, owner) = (attempt.job.to_string(), attempt.attempt, owner.to_string());
+        let request = FetchLinkedSecretRequest { job_id, attempt, owner, others, ..request(link) };
+        let deadline = Deadline::at(end_by);
+        loop {
+            let (read, was_down) = match self.candidates(link) {
+                Ok(nodes) => (self.try_nodes(nodes, &request, deadline).await, false),
+                Err(outage) => (Err(SourceError::Unavailable(outage)), true),
+            };
+            let error = match read {
+                Ok(values) => return Ok(values),
+                Err(error) => error,
+            };
+            match error {
+                SourceError::Unavailable(_) if Instant::now() + RETRY_DELAY < deadline.start_by => {
+                    sleep(RETRY_DELAY).await;
+                    if !was_down || self.candidates(link).is_ok() {
+                        continue;
+                    }
+                }
+                // The throttling lasts, so further jobs should wait in the queue and not on workers.
+                SourceError::Busy(_) => drop(Suspicion::new(self, link.source.clone(), link.reference.clone())),
+                SourceError::Refused(_) | SourceError::Unavailable(_) => {}
+            }
+            return Err((secrets[0], error));
+        }
+    }
+}
