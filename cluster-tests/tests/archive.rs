@@ -8,6 +8,8 @@ use std::{
 use cluster_tests::{Cluster, Node, cli::Cli, cluster::SETTLE_TIMEOUT, wait};
 use serde_json::Value;
 
+use crate::rights::{assert_refused, enrol};
+
 /// What `zstd -dc | jq` reads from all finished records below a directory.
 fn lines(path: &Path) -> Vec<Value> {
     if path.is_dir() {
@@ -65,7 +67,16 @@ async fn logs_and_files_outlive_their_jobs_and_all_disks() {
     cluster.nodes[0].restart().await;
     cluster.wait_healthy(1).await;
 
-    let cli = cluster.cli();
+    // Private rights hold in the archive, too. The reader is a plain user who has taken over the jobs.
+    let (admin, cli) = (cluster.cli(), enrol(&cluster, "ana").await);
+    admin.ok(&["cluster", "set", "--rights", "private"]).await;
+    for id in [&known, &job, &array] {
+        assert_refused(&cli, &["job", "logs", id], "is private to").await;
+        assert_refused(&cli, &["job", "download", id, "--to", "out"], "is private to").await;
+        assert!(!cli.ok(&["job", "get", id, "--output", "json"]).await.contains("echo"));
+    }
+    let owner = admin.json(&["job", "get", &job]).await;
+    admin.ok(&["user", "transfer", owner["submitted_by"].as_str().unwrap(), "ana"]).await;
     assert_eq!(cli.ok(&["job", "list", "--output", "quiet"]).await, known);
     assert_eq!(cli.ok(&["job", "logs", &known]).await, "known");
     assert_eq!(cli.run(&["job", "logs", "-f", &job]).await.expect(3).stdout, b"one\n\xfftwo");

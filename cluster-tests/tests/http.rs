@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster_tests::{Cluster, Proc, wait};
+use cluster_tests::{Cli, Cluster, Proc, wait};
 use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
@@ -13,7 +13,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const LINES: u64 = 60;
 
 /// A running `hodei-node ui`: its address and its key.
-struct Ui {
+pub struct Ui {
     address: String,
     key: String,
     _process: Proc,
@@ -21,7 +21,11 @@ struct Ui {
 
 impl Ui {
     async fn start(cluster: &Cluster) -> Self {
-        let process = Proc::spawn("ui", &mut cluster.cli().command(&["ui", "--no-open"]), cluster.dir());
+        Self::of(cluster, "ui", &cluster.cli()).await
+    }
+
+    pub async fn of(cluster: &Cluster, name: &str, user: &Cli) -> Self {
+        let process = Proc::spawn(name, &mut user.command(&["ui", "--no-open"]), cluster.dir());
         let url = wait::until("the address is printed", WAIT_TIMEOUT, || {
             let text = process.stdout_text();
             async move { text.lines().next().map(ToOwned::to_owned) }
@@ -34,12 +38,21 @@ impl Ui {
     /// Requests a path and returns the lines of the answer. HTTP/1.0 has no chunks, so the lines arrive as the server
     /// sends them.
     async fn get(&self, path: &str, more: &str) -> std::io::Result<Lines<BufReader<TcpStream>>> {
+        Ok(self.request("GET", path, more, "").await?.lines())
+    }
+
+    pub async fn request(
+        &self,
+        method: &str,
+        path: &str,
+        more: &str,
+        body: &str,
+    ) -> std::io::Result<BufReader<TcpStream>> {
         let mut stream = TcpStream::connect(&self.address).await?;
-        let (address, key) = (&self.address, &self.key);
-        let head =
-            format!("GET /api/v1{path} HTTP/1.0\r\nHost: {address}\r\nAuthorization: Bearer {key}\r\n{more}\r\n");
-        stream.write_all(head.as_bytes()).await?;
-        Ok(BufReader::new(stream).lines())
+        let (address, key, length) = (&self.address, &self.key, body.len());
+        let head = format!("Host: {address}\r\nAuthorization: Bearer {key}\r\nContent-Length: {length}\r\n{more}");
+        stream.write_all(format!("{method} /api/v1{path} HTTP/1.0\r\n{head}\r\n{body}").as_bytes()).await?;
+        Ok(BufReader::new(stream))
     }
 }
 

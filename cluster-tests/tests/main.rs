@@ -34,6 +34,7 @@ mod logs;
 mod membership;
 mod memory;
 mod metrics;
+mod privacy;
 mod quick_path;
 mod quorum;
 mod recover;

@@ -9,14 +9,14 @@ const WITH_SECRET: &str = "name = 'read'\n[jobs.read]\nrun = 'true'\nsecrets = [
 /// Is not due during the test.
 const CRON: &str = "--cron=0 0 29 2 *";
 
-async fn enrol(cluster: &Cluster, name: &str) -> Cli {
+pub async fn enrol(cluster: &Cluster, name: &str) -> Cli {
     let token = cluster.cli().ok(&["-o", "quiet", "token", "create", "--role", "user", "--name", name]).await;
     let user = cluster.cli().with_identity(cluster.dir().join(name));
     user.ok(&["enroll", &cluster.nodes[0].address.to_string(), "--token", &token]).await;
     user
 }
 
-async fn assert_refused(user: &Cli, args: &[&str], why: &str) {
+pub async fn assert_refused(user: &Cli, args: &[&str], why: &str) {
     let output = user.run(args).await.expect(NOT_ALLOWED);
     assert!(output.stderr.contains(why), "{args:?}: {}", output.stderr);
 }

@@ -196,7 +196,7 @@ pub(super) async fn create(
     );
     let secret_sha256 = Sha256::digest(secret).to_vec();
     let request =
-        CreateTokenRequest { role: role.into(), ttl_ms, uses, id: id.clone(), secret_sha256, name: String::new() };
+        CreateTokenRequest { role: role.into(), ttl_ms, uses, id: id.clone(), secret_sha256, ..Default::default() };
     let mut client = context.client(endpoint, proc).cluster();
     let answer = within(client.create_token(RunContext::ask(request))).await.map(tonic::Response::into_inner);
     open.answer(&answer, |_| (Reply::CreateToken, None));

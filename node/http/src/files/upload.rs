@@ -47,7 +47,7 @@ pub async fn bundle(
     let packing = transfer(call, move || pack(&bundles, reservation, Arriving { chunks, rest: Bytes::new() })).await?;
     receive(body, sender).await?;
     let (summary, file) = packing.await.map_err(error::internal)??;
-    let stored = api.files.put_packed(summary, file).await?;
+    let stored = api.files.put_packed(call, summary, file).await?;
     Ok((StatusCode::CREATED, Json(json::Bundle::from(&convert::files::bundle(&stored)))))
 }
 

@@ -1,0 +1,121 @@
+//! Private rights on a real node: what one user can learn of another's work, and what a team shares.
+
+mod every_operation;
+
+use std::fs;
+
+use cluster_tests::{Client, Cluster, cluster::SETTLE_TIMEOUT, wait};
+use hodei_proto::v1::{
+    FileSelector, JobSelector, ListBundlesRequest, UploadRequest, file_selector::Of,
+    file_service_client::FileServiceClient, upload_response::Kind,
+};
+
+use crate::rights::{assert_refused, enrol};
+
+fn client(cluster: &Cluster, user: &str) -> Client {
+    Client::new(cluster.nodes[0].address, &cluster.dir().join(user)).unwrap()
+}
+
+fn selector(job: &str) -> JobSelector {
+    JobSelector { text: job.to_owned() }
+}
+
+async fn first_bundle(client: &Client, job: &str, inputs: bool) -> hodei_proto::v1::Bundle {
+    let files = Some(FileSelector { of: Some(Of::Job(selector(job))), inputs });
+    let mut bundles =
+        FileServiceClient::new(client.channel()).list_bundles(ListBundlesRequest { files }).await.unwrap();
+    bundles.get_mut().message().await.unwrap().unwrap().bundles.remove(0).bundle.unwrap()
+}
+
+#[tokio::test]
+async fn a_team_shares_its_jobs_until_a_member_is_removed() {
+    let mut cluster = Cluster::one().await;
+    cluster.agent(&[0], &[]).await;
+    let (admin, ana, bob) = (cluster.cli(), enrol(&cluster, "ana").await, enrol(&cluster, "bob").await);
+    admin.ok(&["team", "put", "web", "--member", "ana", "--member", "bob"]).await;
+    let submit = ["-o", "quiet", "job", "submit", "--name", "serve"];
+    let job = ana.ok(&[&submit[..], &["--team", "web", "--", "sh", "-c", "echo ready; sleep 600"]].concat()).await;
+    cluster.wait_state(&job, "Running").await;
+    let file = cluster.dir().join("ci.toml").display().to_string();
+    fs::write(&file, "name = 'ci'\n[jobs.test]\nrun = 'false'\n").unwrap();
+    ana.run(&["pipeline", "run", "-f", &file, "--team", "web"]).await.expect(1);
+    ana.ok(&["schedule", "put", "nightly", "-f", &file, "--team", "web", "--cron=0 0 29 2 *"]).await;
+    admin.ok(&["cluster", "set", "--rights", "private"]).await;
+
+    let got = bob.run(&["job", "get", "serve"]).await.expect(0);
+    assert!(got.stderr.contains(r#""serve" means the job of ana"#), "{}", got.stderr);
+    let own = bob.ok(&[&submit[..], &["--hold", "--", "true"]].concat()).await;
+    let got = ana.run(&["-o", "quiet", "job", "get", "serve"]).await.expect(0);
+    assert!(!got.text().contains(&own) && got.stderr.contains("bob has a newer one"), "{}", got.stderr);
+
+    // What a member runs again is still the owner's.
+    bob.ok(&["pipeline", "retry", "ci", "--detach"]).await;
+    bob.ok(&["schedule", "run", "nightly"]).await;
+    let pipelines = admin.json(&["pipeline", "list"]).await;
+    let owners: Vec<_> =
+        pipelines.as_array().unwrap().iter().map(|it| format!("{} {}", it["created_by_name"], it["team"])).collect();
+    assert_eq!(owners, [r#""ana" "web""#; 3]);
+
+    let mut following = bob.spawn("follow", &["job", "logs", "-f", &job]);
+    wait::until("bob reads the log", SETTLE_TIMEOUT, || async {
+        following.stdout_text().contains("ready").then_some(())
+    })
+    .await;
+    admin.ok(&["team", "put", "web", "--member", "ana"]).await;
+    assert!(!following.exit(SETTLE_TIMEOUT).await.success());
+    assert!(following.stderr_text().contains("is private to ana and team web"), "{}", following.stderr_text());
+    assert_refused(&bob, &["job", "cancel", &job], "belongs to ana").await;
+}
+
+#[tokio::test]
+async fn a_digest_grants_nothing_but_the_same_bytes_do() {
+    let cluster = Cluster::one().await;
+    let (admin, ana, bob) = (cluster.cli(), enrol(&cluster, "ana").await, enrol(&cluster, "bob").await);
+    admin.ok(&["cluster", "set", "--rights", "private"]).await;
+    // Small bundles take another way than large ones.
+    for size in [100, 200_000] {
+        fs::write(cluster.dir().join("data"), (0..size).map(|_| rand::random()).collect::<Vec<u8>>()).unwrap();
+        let send = ["-o", "quiet", "job", "submit", "--input-file", "data", "--", "true"];
+        let bundle = first_bundle(&client(&cluster, "ana"), &ana.ok(&send).await, true).await;
+
+        let claim = UploadRequest { bundle: Some(bundle.clone()), ..UploadRequest::default() };
+        let wrong = UploadRequest { data: vec![0; bundle.size.try_into().unwrap()].into(), ..UploadRequest::default() };
+        let mut files = FileServiceClient::new(client(&cluster, "bob").channel());
+        let mut answers = files.upload(tokio_stream::iter([claim, wrong])).await.unwrap().into_inner();
+        assert_eq!(answers.message().await.unwrap().unwrap().kind, Some(Kind::Offset(0)));
+        assert!(answers.message().await.unwrap_err().message().starts_with("bundle.digest"));
+        let file = cluster.dir().join("steal.toml").display().to_string();
+        fs::write(&file, format!("run = 'cat data'\nbundles = ['{}']\n", bundle.digest)).unwrap();
+        for command in [&["job", "submit"][..], &["schedule", "put", "steal", "--cron=0 0 29 2 *"]] {
+            let refused = bob.run(&[command, &["-f", &file]].concat()).await;
+            assert!(refused.stderr.contains("a bundle that you have uploaded"), "{}", refused.stderr);
+        }
+
+        let own = bob.ok(&send).await;
+        assert_eq!(first_bundle(&client(&cluster, "bob"), &own, true).await, bundle);
+        bob.ok(&["job", "download", &own, "--inputs", "--to", "out"]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_second_laptop_is_the_same_user_until_its_key_is_replaced() {
+    let cluster = Cluster::one().await;
+    let (admin, first) = (cluster.cli(), enrol(&cluster, "ana").await);
+    let job = first.ok(&["-o", "quiet", "job", "submit", "--", "true"]).await;
+    admin.ok(&["cluster", "set", "--rights", "private"]).await;
+    let laptop = async |name: &str, flags: &[&str]| {
+        let token = admin.ok(&[&["-o", "quiet", "token", "create", "--for", "ana"], flags].concat()).await;
+        let user = cluster.cli().with_identity(cluster.dir().join(name));
+        user.ok(&["enroll", &cluster.nodes[0].address.to_string(), "--token", &token]).await;
+        user
+    };
+    let second = laptop("second", &[]).await;
+    second.ok(&["renew"]).await;
+    for user in [&first, &second] {
+        user.ok(&["job", "logs", &job]).await;
+    }
+    laptop("third", &["--replace"]).await.ok(&["job", "logs", &job]).await;
+    for user in [&first, &second] {
+        assert_refused(user, &["job", "list"], "another one has replaced it").await;
+    }
+}
