@@ -10,7 +10,7 @@ use hodei_state::{
     job::{Attempt, Job},
     more::{self, Field, Fields, More, RowMore},
     provider::Pool,
-    registry::Worker,
+    registry::Member,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -97,5 +97,5 @@ fn check_trailer<T: Serialize + DeserializeOwned>(is_kind: fn(&RowKey) -> bool) 
 fn a_trailer_changes_no_row_without_fields() {
     check_trailer::<Job>(|key| matches!(key, RowKey::Job(_)));
     check_trailer::<Attempt>(|key| matches!(key, RowKey::Attempt(..)));
-    check_trailer::<Worker>(|key| matches!(key, RowKey::Worker(_)));
+    check_trailer::<Member>(|key| matches!(key, RowKey::Member(_)));
 }

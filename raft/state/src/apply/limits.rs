@@ -23,7 +23,7 @@ impl State {
         check(put.running.is_some() || put.weight.is_some(), "running", "a number of jobs, or a weight")?;
         check(put.weight.is_none_or(|weight| (1..=MAX_WEIGHT).contains(&weight)), "weight", "1 to 1,000")?;
         let is_named = matches!(group, Group::Named(_));
-        check(!is_named || put.weight.is_none(), "weight", "no weight: only queues and users have weights")?;
+        check(!is_named || put.weight.is_none(), "weight", "no weight: only queues, users and teams have weights")?;
         // Without a row, a limit that jobs name allows one of them.
         let before = known.map_or(is_named.then_some(1), |known| known.running);
         let limit = Limit {

@@ -4,11 +4,12 @@
 use hodei_state::{
     access::{Rights, TokenBinding},
     command::{
-        AccessCommand, Command, CreateKey, CreatePipeline, CreateToken, Envelope, NodeHello, OpenSession, PutPool,
-        PutProvider, PutSchedule, PutTemplate, SubmitOnTerms, WantWorker,
+        AccessCommand, Command, CreateKey, CreatePipeline, CreateToken, Envelope, JobFinished, NodeHello, OpenSession,
+        PutPool, PutProvider, PutSchedule, PutTemplate, SubmitOnTerms, WantWorker,
     },
     files::BundleInfo,
     ids::{Caller, KeyId, PipelineId, Role, SessionId, TokenId, UserId, WorkerId},
+    job::{LogEnd, Reason, StartFailure},
     key::Scope,
     more::More,
     provider::{Pool, Pull},
@@ -20,7 +21,7 @@ use hodei_state::{
 use super::{ADMIN, History, NODE, level_3::submit, use_token};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "6cf01598e789fa116c9879c4ae80d6de";
+pub const HASH: &str = "ed9043bc22ff1f8d22363467ece3e988";
 
 const USER: UserId = UserId(9);
 const SLOT: Capacity = Capacity { slots: 1, cpu_millis: 1_000, memory_mb: 1_024, storage_mb: 0, gpu: 0 };
@@ -39,6 +40,7 @@ pub fn history() -> Vec<(u64, Envelope)> {
     api_keys(&mut history);
     team_workers(&mut history);
     team_work(&mut history);
+    unfit(&mut history);
     history.push(ADMIN, AccessCommand::SetRights { rights: Rights::Private, more: More::default() }.into());
     history.entries
 }
@@ -131,4 +133,15 @@ fn team_work(history: &mut History) {
         Command::AddBundle { info, holders: vec![1], more: More::default().with(Command::UPLOADER, &USER) },
     );
     history.push(ADMIN, AccessCommand::TransferWork { from: UserId(0xad), to: USER, more: More::default() }.into());
+}
+
+/// A worker declines a job, and no other can start it.
+fn unfit(history: &mut History) {
+    let attempt = history.place(0x502, super::full_spec(50));
+    let reason = Reason::CouldNotStart { cause: StartFailure::NoDirectory, message: "/home/ana".to_string() };
+    let (log, more) = (LogEnd::default(), More::default().with(JobFinished::UNFIT, &()));
+    let finished = JobFinished { attempt, by: super::NEXT, reason, log, part: None, values: [].into(), more };
+    history.push(NODE, Command::JobFinished(Box::new(finished)));
+    let more = More::default().with(Command::ALL_UNFIT, &());
+    history.push(NODE, Command::FailJobs { jobs: vec![attempt.job], message: String::new(), more });
 }

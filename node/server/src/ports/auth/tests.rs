@@ -348,8 +348,14 @@ fn an_open_stream_takes_nothing_more_from_who_may_nothing_more() {
     let shown = certified(OURS, user);
     let code = |known: Known, shown| {
         let (peer, Certified { dates, .. }) = (Peer { caller: user, key: [0; 32] }, shown);
-        let allowed =
-            AuthorizedCaller { peer, key: None, dates: Some(dates), scope: Scope::widest(user), ground: None };
+        let allowed = AuthorizedCaller {
+            peer,
+            key: None,
+            dates: Some(dates),
+            scope: Scope::widest(user),
+            ground: None,
+            view_losses: None,
+        };
         still_allowed(&known, allowed).map_err(|status| error::detail(&status).unwrap().code)
     };
     assert_eq!(code(good(), shown), Ok(()));
