@@ -3,15 +3,16 @@
 use axum::{
     Json,
     extract::{Path, State},
+    http::StatusCode,
 };
 use hodei_objects::json;
 use hodei_proto::v1::{
-    ListUsersRequest, RenameUserRequest, SetAccountRequest, SetRightsRequest, SetSecretUsersRequest,
-    TransferWorkRequest, set_secret_users_request::Change,
+    CreateTokenRequest, ListUsersRequest, RenameUserRequest, SetAccountRequest, SetRightsRequest,
+    SetSecretUsersRequest, TransferWorkRequest, set_secret_users_request::Change,
 };
 use hodei_server::api::Call;
 use hodei_web::error::Failed;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::{
@@ -54,6 +55,23 @@ pub struct NewOwner {
     /// A name, an id, or the end of an id.
     #[schema(example = "ana")]
     to: String,
+}
+
+/// How a user gets a further key.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewUserToken {
+    /// Revokes the user's other keys, API keys and tokens.
+    #[serde(default)]
+    replace: bool,
+}
+
+#[derive(Serialize, ToSchema)]
+pub struct UserToken {
+    id: String,
+    /// For `hodei-node enroll`. It works once, and only this answer has it.
+    token: String,
+    expires_at: Option<String>,
 }
 
 /// The settings of the cluster.
@@ -155,6 +173,23 @@ pub async fn transfer(
 ) -> Result<Json<json::TransferredWork>, Failed> {
     let answer = api.cluster.transfer_work(call, TransferWorkRequest { from, to }).await?;
     Ok(Json(json::TransferredWork::from(&answer)))
+}
+
+/// Create a token with which a user enrolls a further key. For administrators.
+#[utoipa::path(
+    post, path = "/users/{id}/tokens", tag = "users", request_body = Option<NewUserToken>,
+    params(("id" = String, Path, description = "A name, an id, or the end of an id")),
+    responses((status = 201, body = UserToken))
+)]
+pub async fn create_token(
+    State(api): State<Api>,
+    call: Call,
+    Path(user): Path<String>,
+    Body(NewUserToken { replace }): Body<NewUserToken>,
+) -> Result<(StatusCode, Json<UserToken>), Failed> {
+    let issued = api.cluster.issue_token(call, CreateTokenRequest { user, replace, ..Default::default() }).await?;
+    let (id, token, expires_at) = (issued.id.to_string(), issued.token.reveal(), json::time(issued.expires_at_ms));
+    Ok((StatusCode::CREATED, Json(UserToken { id, token, expires_at })))
 }
 
 /// Change the settings of the cluster. For administrators.

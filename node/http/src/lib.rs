@@ -120,6 +120,7 @@ fn all() -> OpenApiRouter<Api> {
         .routes(routes!(access::rename))
         .routes(routes!(access::set_account))
         .routes(routes!(access::transfer))
+        .routes(routes!(access::create_token))
         .routes(routes!(teams::list))
         .routes(routes!(teams::put, teams::remove))
         .routes(routes!(access::set_secret_users))

@@ -106,6 +106,8 @@ pub struct NewWorker {
     /// How many jobs it runs at once; by default as many as its machine has cores.
     #[schema(minimum = 1, maximum = 10000)]
     capacity: Option<u32>,
+    /// The worker runs only this team's jobs.
+    team: Option<String>,
 }
 
 /// A worker whose agent is still to be started. It has a secret and therefore no `Debug`.
@@ -175,7 +177,7 @@ pub async fn list(
 pub async fn register(
     State(api): State<Api>,
     call: Call,
-    Body(NewWorker { kind, capacity }): Body<NewWorker>,
+    Body(NewWorker { kind, capacity, team }): Body<NewWorker>,
 ) -> Result<(StatusCode, Json<Reserved>), Failed> {
     if kind.as_ref().is_some_and(|kind| !is_plain(kind)) {
         return Err(Failed::invalid("type", "1 to 64 letters, digits, `-`, `_` and `.`"));
@@ -183,10 +185,12 @@ pub async fn register(
     if capacity.is_some_and(|capacity| !(1..=10_000).contains(&capacity)) {
         return Err(Failed::invalid("capacity", "1 to 10,000"));
     }
-    let reserved = api.cluster.reserve_worker(call).await?;
+    let request =
+        v1::CreateTokenRequest { role: v1::Role::Agent.into(), team: team.unwrap_or_default(), ..Default::default() };
+    let reserved = api.cluster.issue_token(call, request).await?;
     let command = start_command(&reserved.token, kind.as_deref(), capacity);
     let reserved = Reserved {
-        id: ids::worker(&reserved.worker.to_string()),
+        id: ids::worker(&reserved.id.to_string()),
         kind,
         status: CREATING,
         capacity,

@@ -4,6 +4,7 @@ use axum::{
     body::Body,
     http::{Request, header},
 };
+use hodei_common::token::Token;
 use hodei_proto::v1::RevokeUserRequest;
 use hodei_server::api::{Call, deadline};
 use hodei_state::{
@@ -96,5 +97,21 @@ async fn a_text_that_is_neither_a_name_nor_an_id_is_bad_input_for_a_revocation()
         let refused = node.api.cluster.revoke_user(call, RevokeUserRequest { id: id.to_owned() }).await.unwrap_err();
         assert_eq!(refused.code(), expected, "{id}");
     }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_is_issued_only_for_a_user_or_a_team_that_exists() {
+    let node = Node::start().await;
+    let (status, issued) = node.send(request("POST", &format!("/users/{ADMIN}/tokens"), &json!({}))).await;
+    assert_eq!(status, 201, "{issued}");
+    let token: Token = issued["token"].as_str().unwrap().parse().unwrap();
+    assert_eq!(token.role, Role::Admin);
+    assert_eq!(node.send(request("POST", "/users/nobody/tokens", &json!({}))).await.0, 404);
+
+    let register = async || node.send(request("POST", "/workers/register", &json!({ "team": "vision" }))).await;
+    assert_eq!(register().await.0, 404);
+    assert!(node.send(request("PUT", "/teams/vision", &json!({}))).await.0.is_success());
+    assert_eq!(register().await.0, 201);
     node.stop().await;
 }

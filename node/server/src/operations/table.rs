@@ -25,7 +25,8 @@ pub const OPERATIONS: &[Operation] = &[
     read("/hodei.v1.ClusterService/Members", USERS, Public),
     write("/hodei.v1.ClusterService/Remove", ADMINS).to("remove nodes"),
     write("/hodei.v1.ClusterService/TransferLeader", ADMINS).to("transfer leadership"),
-    write("/hodei.v1.ClusterService/CreateToken", ADMINS).to("create tokens").at(&[short("POST", "/workers/register")]),
+    write("/hodei.v1.ClusterService/CreateToken", ADMINS).to("create tokens")
+        .at(&[short("POST", "/workers/register"), route("POST", "/users/{id}/tokens")]),
     read("/hodei.v1.ClusterService/ListTokens", ADMINS, Public).to("list tokens"),
     write("/hodei.v1.ClusterService/RevokeToken", ADMINS).to("revoke tokens"),
     write("/hodei.v1.ClusterService/Renew", AGENTS_AND_USERS),

@@ -1,6 +1,6 @@
-//! Reserves the id of a worker for an agent that is still to be started.
+//! Issues tokens over HTTP, and reserves the id of a worker for an agent that is still to be started.
 //!
-//! The reservation is a token that lets in one agent: the worker's id is the token's id. So whoever reserves a worker
+//! A reservation is a token that lets in one agent: the worker's id is the token's id. So whoever reserves a worker
 //! knows it before its agent has enrolled.
 
 use async_recursion::async_recursion as boxed;
@@ -13,35 +13,31 @@ use uuid::Uuid;
 use super::Cluster;
 use crate::api::Call;
 
-/// A worker without an agent.
-pub struct Reservation {
-    pub worker: WorkerId,
-    /// Lets its agent in, once.
+/// A token whose secret this node has made.
+pub struct IssuedToken {
+    pub id: TokenId,
     pub token: Token,
-    /// When the token expires, in Unix milliseconds.
+    /// In Unix milliseconds.
     pub expires_at_ms: i64,
 }
 
 impl Cluster {
-    /// Reserves a worker. Only the answer has the token's secret.
+    /// Creates a token for an agent or a user, for a client that makes no id and no secret. Only the answer has the secret.
     ///
     /// # Errors
-    /// A refusal of the state, no quorum.
+    /// As [`Cluster::create_token`].
     #[boxed]
-    pub async fn reserve_worker(&self, call: Call) -> Result<Reservation, Status> {
-        let (worker, secret) = (WorkerId(Uuid::now_v7().as_u128()), Secret::random());
-        let request = CreateTokenRequest {
-            role: v1::Role::Agent.into(),
-            id: worker.to_string(),
-            secret_sha256: secret.hash().to_vec(),
-            ..CreateTokenRequest::default()
+    pub async fn issue_token(&self, call: Call, request: CreateTokenRequest) -> Result<IssuedToken, Status> {
+        let (id, secret) = (TokenId(Uuid::now_v7().as_u128()), Secret::random());
+        let request = CreateTokenRequest { id: id.to_string(), secret_sha256: secret.hash().to_vec(), ..request };
+        let created = self.create_token(call, request).await?;
+        let role = match created.user.map(|user| user.role()) {
+            Some(v1::Role::Admin) => Role::Admin,
+            Some(_) => Role::User,
+            None => Role::Agent,
         };
-        let expires_at_ms = self.create_token(call, request).await?.expires_at_ms;
-        Ok(Reservation {
-            worker,
-            token: Token::new(Role::Agent, self.authorities.current().hash(), secret),
-            expires_at_ms,
-        })
+        let token = Token::new(role, self.authorities.current().hash(), secret);
+        Ok(IssuedToken { id, token, expires_at_ms: created.expires_at_ms })
     }
 
     /// Whether a worker that has never connected is reserved.
