@@ -186,3 +186,25 @@ fn an_agent_that_cannot_isolate_exits_with_the_reason() {
         assert!(output.status.code() == Some(2) && text(&output.stderr).contains(reason), "{output:?}");
     }
 }
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_temporary_directory_as_working_directory_is_the_machines() {
+    let worker = Worker::new(1);
+    let line = "mktemp -p .";
+    let spec = JobSpec { working_directory: "/var/tmp".to_owned(), ..shell("sh", &["-c", line]) };
+    let made = worker.run("ana", spec).await;
+    fs::remove_file(format!("/var/tmp/{}", made.lines().next().unwrap())).unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_worker_without_the_home_of_the_account_does_not_start_the_job() {
+    // Debian has this account, and does not create its home /var/spool/lpd.
+    let worker = Worker::new(1);
+    let reason = worker.cluster.result(worker.start("ana=lp", script("true")).await).await.reason.unwrap();
+    assert_eq!(reason.cause, "no_directory", "{reason:?}");
+    let elsewhere = JobSpec { env: [("HOME".to_owned(), "/tmp".to_owned())].into(), ..script("echo $HOME") };
+    assert_eq!(worker.run("ana=lp", elsewhere).await, "/tmp\n");
+    assert_eq!(worker.run("bob=nobody", script("id -un")).await, "nobody\n");
+}

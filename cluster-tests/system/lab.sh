@@ -159,6 +159,7 @@ on c umount --lazy /home
 short=()
 for _ in {1..12}; do
   short+=("$(by bob job submit --output quiet --working-directory /home/bob/project -- sh -c 'echo "$HODEI_JOB_ID" >> ../starts; sleep 3')")
+  short+=("$(by bob job submit --output quiet -- sh -c 'echo "$HODEI_JOB_ID" >> ~/starts')")
 done
 
 say "==> another is updated"

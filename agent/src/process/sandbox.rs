@@ -122,7 +122,7 @@ impl Sandbox {
         let generated = layout.account.as_ref().filter(|account| account.is_generated);
         generated.map(|account| add_entries(account, scratch)).transpose()?;
         let found = find(&layout)?;
-        let (covered, mut stores) = cover(scratch)?;
+        let (covered, mut stores) = cover(scratch, |dir| found.iter().any(|(path, _)| path == dir))?;
         uncover(found, &covered)?;
         // `invisible` would spare the members of group 0.
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
@@ -232,11 +232,11 @@ fn find(layout: &Layout) -> Result<Vec<(PathBuf, Way)>, NotStarted> {
     Ok(found)
 }
 
-/// Gives the sandbox its own places for temporary files. Returns the paths that they cover.
-fn cover(scratch: &Path) -> Result<(Vec<PathBuf>, Vec<Store>), NotStarted> {
+/// Gives the sandbox its own places for temporary files, but for those that stay visible. Returns the paths that they cover.
+fn cover(scratch: &Path, stays: impl Fn(&PathBuf) -> bool) -> Result<(Vec<PathBuf>, Vec<Store>), NotStarted> {
     let mut temporary = Vec::new();
     // Before any mount, because the scratch directory may lie below one.
-    for (name, target) in TEMPORARY.iter().flat_map(fs::canonicalize).enumerate() {
+    for (name, target) in TEMPORARY.iter().flat_map(fs::canonicalize).filter(|target| !stays(target)).enumerate() {
         let source = scratch.join(name.to_string());
         disk::make_dir(&source, 0o1777).map_err(failed("scratch directory"))?;
         temporary.push((open(&source)?, target));
@@ -248,7 +248,7 @@ fn cover(scratch: &Path) -> Result<(Vec<PathBuf>, Vec<Store>), NotStarted> {
         mount("mqueue", target, "mqueue", flags, "")?;
         stores.push(Store::Directory(open(target)?));
     }
-    if let Ok(target) = fs::canonicalize(SHARED_MEMORY) {
+    if let Some(target) = fs::canonicalize(SHARED_MEMORY).ok().filter(|target| !stays(target)) {
         mount("tmpfs", &target, "tmpfs", flags, "mode=1777")?;
         stores.push(Store::Directory(open(&target)?));
         covered.push(target);
@@ -266,7 +266,7 @@ fn cover(scratch: &Path) -> Result<(Vec<PathBuf>, Vec<Store>), NotStarted> {
 fn uncover(found: Vec<(PathBuf, Way)>, covered: &[PathBuf]) -> Result<(), NotStarted> {
     let mut restored: Vec<PathBuf> = Vec::new();
     for (path, way) in found {
-        let is_covered = covered.iter().any(|dir| path.starts_with(dir) && path != *dir);
+        let is_covered = covered.iter().any(|dir| path.starts_with(dir));
         if !is_covered || restored.iter().any(|dir| path.starts_with(dir)) {
             continue;
         }

@@ -158,7 +158,12 @@ async fn identify(config: &Config, dir: &Arc<DataDir>, servers: &[String]) -> Re
         identity.check_token(token)?;
         dir.check_worker(&identity.worker_id)?;
         let new = token.parse().is_ok_and(|token| enrol::is_new(&dir.pki(), &token));
-        if !new || !renewal::is_removed(dir, &identity, servers).await {
+        if !new {
+            return Ok(identity);
+        }
+        if !renewal::is_removed(dir, &identity, servers).await {
+            let advice = format!("run `hodei-node worker remove {}` and restart the agent", identity.worker_id);
+            tracing::warn!("the new token and its team have no effect on an enrolled agent; to use them, {advice}");
             return Ok(identity);
         }
         tracing::info!(worker = identity.worker_id, "the cluster has removed this agent; it enrols with its new token");

@@ -90,9 +90,10 @@ impl DataDir {
         let journal = Journal::open(&root).map_err(|error| failed(&error))?;
         let dir = Self { root, journal, _lock: lock };
         for (part, mode) in [(dir.attempts(), 0o700), (dir.work(), 0o711), (dir.slots(), 0o700)] {
+            let existed = part.exists();
             disk::make_dir(&part, mode).map_err(|error| failed(&error))?;
-            // A mount may be open to everybody. If the agent may not change that, `open_to_others` finds it.
-            if fs::metadata(&part).is_ok_and(|meta| is_shared(&meta)) {
+            // The umask may close too much, and a mount may be open to everybody. If the agent may not change that, `open_to_others` finds it.
+            if fs::metadata(&part).is_ok_and(|meta| is_shared(&meta) || !existed) {
                 let _ = fs::set_permissions(&part, fs::Permissions::from_mode(mode));
             }
         }

@@ -38,7 +38,7 @@ use crate::{
     process::{
         account::{Account, Accounts, Login},
         lookup,
-        not_started::NotStarted,
+        not_started::{NotStarted, Obstacle},
         notes,
         owners::Owners,
         sandbox::Layout,
@@ -272,10 +272,12 @@ impl Plan {
         }
         secrets?;
         let (accounts, named) = (&self.settings.accounts, &self.job.spec.user);
-        match &self.settings.owners {
-            Some(owners) => owners.account(self.job.owner.as_ref(), named, accounts),
-            None => accounts.of(named),
+        let Some(owners) = &self.settings.owners else { return accounts.of(named) };
+        let user = owners.account(self.job.owner.as_ref(), named, accounts)?;
+        if named.is_empty() && !self.job.spec.env.contains_key("HOME") {
+            user.iter().filter(|user| !user.is_generated).try_for_each(check_home)?;
         }
+        Ok(user)
     }
 
     /// Creates what the process needs on disk.
@@ -312,7 +314,7 @@ impl Plan {
         Ok(Ready { image: self.image(user)?, stdin: self.job.secrets.stdin()?, masked: self.job.secrets.masked()? })
     }
 
-    /// Looks for what the job needs of the machine: its account, its working directory and its program. Blocking.
+    /// Looks for what the job needs of the machine: its account with the home, its working directory and its program. Blocking.
     ///
     /// # Errors
     /// One of them is missing. A program in the job's own directory is not looked for.
@@ -474,8 +476,21 @@ impl Plan {
     }
 }
 
+/// Any job may use its account's home, so a machine that has lost the homes must not run it. A name directly below `/`, such as
+/// `/nonexistent`, marks an account without a home.
+fn check_home(Account { home, ids, login, .. }: &Account) -> Result<(), NotStarted> {
+    let what = format!("home directory {home} of {}", login.name);
+    look_as(Some(ids), || match fs::metadata(home).map_err(|error| NotStarted::io(&what, &error)) {
+        Err(why) if why.obstacle == Obstacle::Unreachable => Err(why),
+        Err(why) if why.obstacle == Obstacle::NotFound && Path::new(home).components().count() > 2 => {
+            Err(NotStarted::no_directory(format!("{what}: does not exist; create it, or give the job another HOME")))
+        }
+        _ => Ok(()),
+    })
+}
+
 /// Looks at paths that a job names.
-fn look_as(user: Option<&User>, look: impl FnOnce() -> Result<PathBuf, NotStarted>) -> Result<PathBuf, NotStarted> {
+fn look_as<T>(user: Option<&User>, look: impl FnOnce() -> Result<T, NotStarted>) -> Result<T, NotStarted> {
     job_dir::as_user(user, look)
         .map_err(|error| NotStarted::not_permitted(format!("cannot run as another user: {error}")))?
 }

@@ -52,7 +52,7 @@ pub fn owner(state: &State, job: JobId) -> Option<v1::JobOwner> {
     let owner = state.job(job)?.owner;
     Some(v1::JobOwner {
         id: owner.user()?.to_string(),
-        name: state.name_of(owner).unwrap_or_default().to_owned(),
+        name: state.name_of(owner).unwrap_or("unnamed").to_owned(),
         account: state.account_of(owner).unwrap_or_default().to_owned(),
         is_admin: matches!(owner, Caller::Admin(_)),
     })
