@@ -87,7 +87,9 @@ impl World {
     /// Confirms a heartbeat of each worker.
     pub(crate) fn hear(&mut self) {
         let now = Mono(self.now);
-        for worker in self.state.workers().map(|worker| worker.id).collect::<Vec<_>>() {
+        for worker in
+            self.state.workers().filter(|worker| worker.gateway.is_some()).map(|worker| worker.id).collect::<Vec<_>>()
+        {
             let on = SessionRef { worker, session: SessionId(1) };
             self.liveness.confirm(&self.state, on, self.now, &[], now, now);
         }

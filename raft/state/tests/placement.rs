@@ -179,7 +179,8 @@ impl Site {
             self.world.now += 100;
             self.world.hear();
             let world = &mut self.world;
-            let (questions, failures) = world.liveness.check_starts(&world.state, Millis(world.now));
+            let now = world.now();
+            let (questions, failures) = world.liveness.check_starts(&world.state, now);
             let plan = world.plan();
             let provision = provision(&world.state, world.liveness.memory(), world.now(), &plan);
             for command in failures.into_iter().chain(plan.commands).chain(provision.commands) {
@@ -375,6 +376,36 @@ fn a_mistyped_command_fails_although_the_other_workers_are_busy() {
     assert_eq!(site.blocker(job), Some(Blocker::Checking));
     site.run(4_000);
     assert_eq!(site.state(job), JobState::Failed);
+}
+
+#[test]
+fn jobs_outlast_a_restart_of_the_only_worker_that_can_start_them() {
+    for (comes_back, end) in [(true, JobState::Running), (false, JobState::Failed)] {
+        let mut site = Site::new(Rights::Shared, &[1, 1, 1], |worker, _| worker == 1);
+        let worker = session(WorkerId(1));
+        site.world.apply(NODE, Command::DetachWorker { worker, stream: 1 });
+        let job = site.submit("make");
+        site.run(50_000);
+        assert_eq!(site.state(job), JobState::Pending);
+        if comes_back {
+            site.world.apply(NODE, Command::AttachWorker { worker, stream: 2, gateway: 1 });
+        }
+        site.run(20_000);
+        assert_eq!(site.state(job), end);
+    }
+}
+
+#[test]
+fn a_removed_member_loses_the_workers_of_the_team() {
+    for rights in [Rights::Shared, Rights::Private] {
+        let mut site = Site::new(rights, &[], |_, _| true);
+        site.world.add_worker(1, slots(2), false, Some(TEAM));
+        let jobs = [BOB, ANA].map(|owner| site.submit_as(owner, spec("make"), of_team()));
+        let members = vec![ANA.user().unwrap()];
+        site.world.apply(ADMIN, AccessCommand::PutTeam { name: TEAM.into(), members, more: More::default() }.into());
+        site.run(1_000);
+        assert_eq!(jobs.map(|job| site.state(job)), [JobState::Pending, JobState::Running]);
+    }
 }
 
 #[test]

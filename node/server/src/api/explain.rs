@@ -101,7 +101,11 @@ impl Explainer {
             (None, Some(_)) => {
                 let spec = checked(&request)?;
                 // `apply` would refuse such a job.
-                view.state.check_secrets(&spec, caller).map_err(|refusal| error::refusal(&refusal))?;
+                let check_team = |team: String| {
+                    view.state.check_team_exists(&team).and(view.state.check_member(call.viewer(), &team))
+                };
+                let accepted = team(&request).map_or(Ok(()), check_team).and(view.state.check_secrets(&spec, caller));
+                accepted.map_err(|refusal| error::refusal(&refusal))?;
                 self.handle.full().map_or(Ok(()), |full| Err(error::full(&full)))?;
                 let is_confined = view.state.rights() == Rights::Private && matches!(caller, Caller::User(_));
                 CheckedRequest::Spec(Box::new(spec), is_confined.then_some(caller), team(&request))

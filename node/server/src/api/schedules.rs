@@ -77,7 +77,8 @@ impl Schedules {
         let times = Times::checked(&cron, &timezone)?;
         let work = work.ok_or_else(|| error::invalid("work", "a file or a template"))?;
         let View { state, .. } = call.view(&self.handle, false).await?;
-        team_of_run(&state, call.viewer(), &work.template, team.clone())?;
+        let of_runs = team_of_run(&state, call.viewer(), &work.template, team.clone())?;
+        let team = if state.schedule(&name).is_some() { team } else { of_runs };
         let source = Source::new(&self.handle, &state, call.caller, work.clone()).await?;
         check(&state, source.clone()).await?;
         let uploads = source.uploads()?;
@@ -186,6 +187,9 @@ impl Schedules {
         let keeps_owner = state.is_private() || matches!((call.caller, owner), (Caller::Admin(_), Caller::User(_)));
         if keeps_owner && state.is_revoked(owner) {
             return Err(owner_is_revoked(&name));
+        }
+        if state.is_private() {
+            state.check_rerun(call.viewer(), &schedule.ownership()).map_err(|refusal| error::refusal(&refusal))?;
         }
         let call = if keeps_owner { call.on_behalf_of(owner) } else { call };
         // The owner wrote what runs, and must not get at the caller's secrets that way.

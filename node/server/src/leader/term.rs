@@ -341,7 +341,7 @@ impl Term {
         }
         let is_critical = self.handle.full().is_some_and(|full| full.is_critical);
         self.liveness.cap_attempts(&state, is_critical.then_some(MIN_ATTEMPT_CAP));
-        let (questions, failures) = self.liveness.check_starts(&state, now.stamp);
+        let (questions, failures) = self.liveness.check_starts(&state, now);
         self.ask_about_starts(&state, questions);
         commands.extend(failures);
         let plan = plan(&state, &self.liveness, now);

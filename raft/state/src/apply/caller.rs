@@ -11,13 +11,14 @@ use crate::command::{Command, CreatePipeline, PutSchedule, PutTemplate, SubmitOn
 use crate::model::{
     access::{Owned, Rights},
     ids::{Caller, PipelineId, WorkerId},
+    job::JobState,
     limit::Group,
     outcome::Refusal,
     pipeline::Pipeline,
     schedule::Schedule,
     team::{Ownership, Viewer},
 };
-use crate::state::State;
+use crate::state::{State, sharing::LESSER_KEY};
 
 /// The feature level from which on nodes cancel what nobody finishes.
 const NODES_CANCEL_LEVEL: u32 = 3;
@@ -227,7 +228,7 @@ impl State {
         if let Command::StartJob(start) = command
             && let Some(job) = self.job(start.job)
         {
-            if !brings_code(command) && job.state.is_terminal() {
+            if !brings_code(command) && job.state.is_terminal() && job.state != JobState::Succeeded {
                 object = Some(Owned::TeamJob(job.id));
             } else if brings_code(command) && self.is_private() && job.owner != caller {
                 return forbid(format!(
@@ -241,10 +242,7 @@ impl State {
             return Ok(());
         }
         object.map_or(Ok(()), |object| self.check_owner(caller, object))?;
-        if let Some(team) = self.team_for(command).filter(|team| self.team(team).is_some_and(|team| !team.has(caller)))
-        {
-            return forbid(format!("{} is not a member of team {team}", self.shown(caller)));
-        }
+        self.team_for(command).map_or(Ok(()), |team| self.check_member(user, &team))?;
         if self.is_private() { self.check_private(user, command) } else { Ok(()) }
     }
 
@@ -265,6 +263,9 @@ impl State {
             Command::PutTemplate(it) => {
                 it.more.get(PutTemplate::TEAM).ok()?.or_else(|| self.template(&it.name)?.team())
             }
+            Command::PauseSchedule(it) => self.schedule(&it.name)?.team(),
+            Command::RemoveSchedule(it) => self.schedule(&it.name)?.team(),
+            Command::RemoveTemplate(it) => self.template(&it.name)?.team(),
             Command::RetryJob { of, .. } => self.team_of(*of),
             Command::StartJob(it) => self.team_of(it.job),
             _ => None,
@@ -274,12 +275,16 @@ impl State {
     /// What private rights add for a caller who does not act as an administrator.
     fn check_private(&self, user: Viewer, command: &Command) -> Result<(), Refusal> {
         if matches!(user.caller, Caller::Admin(_)) && brings_code(command) {
-            return forbid(
-                "under private rights, an administrator's jobs have an administrator's rights on workers: use an API key of scope \
-                 admin, or one of a plain user"
-                    .to_owned(),
-            );
+            return forbid(LESSER_KEY.to_owned());
         }
+        let started = match command {
+            Command::RetryJob { of, .. } => self.job_ownership(*of),
+            Command::StartJob(it) => self.job_ownership(it.job),
+            Command::StartPipeline(it) => self.pipeline(it.pipeline).map(Pipeline::ownership),
+            Command::PauseSchedule(it) if !it.paused => self.schedule(&it.name).map(Schedule::ownership),
+            _ => None,
+        };
+        started.map_or(Ok(()), |it| self.check_rerun(user, &it))?;
         let Command::SubmitOnTerms(submission) = command else { return Ok(()) };
         let files = submission.more.get(SubmitOnTerms::FILES).ok().flatten().unwrap_or_default();
         let mut sources = files.inputs.iter().filter_map(|input| self.job(input.job));
@@ -302,7 +307,10 @@ impl State {
         let shares = |ownership: Option<Ownership>| ownership.is_some_and(|ownership| self.shares(caller, &ownership));
         match object {
             // These two hold with shared rights, too. Only the owners' rights keep an administrator's API key from a limit.
-            Owned::Terminal(job) => check("job", &job, of_job(job)),
+            Owned::Terminal(job) => {
+                check("job", &job, of_job(job))?;
+                self.team_of(job).map_or(Ok(()), |team| self.check_member(caller.into(), &team))
+            }
             Owned::Limit(name)
                 if matches!(
                     (caller, Group::of_limit(name)),

@@ -5,6 +5,7 @@
 //!
 //! ```text
 //! Open ──► Proven    a worker can: such jobs wait for it, and avoid the workers that cannot
+//!      ──► Awaited   a worker that may be able to has just gone, perhaps for a restart
 //!      ──► Trial     only one worker has said no, and a pool creates another
 //!      ──► Refuted   no worker can: the declined jobs fail with the reason of their attempt
 //! ```
@@ -24,6 +25,7 @@ use crate::model::{
     agent,
     ids::{Caller, JobId, Millis, WorkerId},
     job::Job,
+    registry::Worker,
     spec::{Action, Body, JobSpec, decode_execution},
 };
 use crate::state::{
@@ -34,9 +36,9 @@ use crate::state::{
 /// How long a round waits for its answers, and the time between two rounds.
 const ROUND_INTERVAL_MS: u64 = 5_000;
 const RESEND_INTERVAL_MS: u64 = 1_000;
-/// How long a worker's yes counts. It outlasts a restart of the agent.
-const PROOF_TTL_MS: u64 = 60_000;
-/// How long declined jobs wait for a new machine.
+/// How long a worker's yes counts, and how long a worker that has gone is awaited. It outlasts a restart of the agent.
+pub(super) const RESTART_TIMEOUT_MS: u64 = 60_000;
+/// How long declined jobs wait for a new machine, or for workers to come back.
 const TRIAL_TIMEOUT_MS: u64 = 120_000;
 /// How long a check is kept after its last declined job: if it knows a defect, and otherwise.
 const DEFECT_RETENTION_MS: u64 = 3_600_000;
@@ -85,6 +87,7 @@ enum Stage {
     #[default]
     Open,
     Proven,
+    Awaited,
     Trial,
     /// By the round that began at this time.
     Refuted(Millis),
@@ -181,14 +184,20 @@ impl StartChecks {
     }
 
     /// Takes new declines and answers into account. Returns the questions to send, and the command for jobs that fail.
-    pub(crate) fn advance(&mut self, state: &State, now: Millis) -> (Vec<StartQuestion>, Option<Command>) {
+    /// `was_heard`: whether a worker has sent a heartbeat within [`RESTART_TIMEOUT_MS`].
+    pub(crate) fn advance(
+        &mut self,
+        state: &State,
+        now: Millis,
+        was_heard: &dyn Fn(WorkerId) -> bool,
+    ) -> (Vec<StartQuestion>, Option<Command>) {
         let mut ids = state.indexes.declined.range(self.go_on.unwrap_or(JobId(0))..).copied();
         let declined: Vec<_> = ids.by_ref().take(MAX_CHECKS).filter_map(|id| self.note(state, id, now)).collect();
         self.go_on = ids.next();
         let mut questions = Vec::new();
         self.checks.retain(|key, check| {
             let Some(job) = state.job(check.job).filter(|_| check.is_needed(now)) else { return false };
-            check.advance(state, job, now);
+            check.advance(state, job, now, was_heard);
             if now >= check.round.resend_at && questions.len() < MAX_QUESTIONS {
                 let (job, key, round) = (check.job, *key, check.round.began.0);
                 questions.extend(check.round.unanswered.iter().map(|&worker| StartQuestion {
@@ -281,9 +290,10 @@ impl Check {
         self.proof = self.proof.max(newest.and_then(|attempt| Some((attempt.started_at?, attempt.worker))));
     }
 
-    fn advance(&mut self, state: &State, job: &Job, now: Millis) {
+    fn advance(&mut self, state: &State, job: &Job, now: Millis, was_heard: &dyn Fn(WorkerId) -> bool) {
         self.count_start(state);
-        self.proof = self.proof.filter(|(at, worker)| now < at.plus(PROOF_TTL_MS) && !self.lacking.contains(worker));
+        self.proof =
+            self.proof.filter(|(at, worker)| now < at.plus(RESTART_TIMEOUT_MS) && !self.lacking.contains(worker));
         if self.proof.is_some() {
             self.stage = Stage::Proven;
         } else if self.stage == Stage::Proven || (self.stage == Stage::Trial && self.lacking.len() >= ENOUGH_MACHINES) {
@@ -294,11 +304,11 @@ impl Check {
         if !is_due && !self.round.unanswered.is_empty() {
             return;
         }
-        self.decide(state, job, now);
+        self.decide(state, job, now, was_heard);
         if is_due || self.stage == Stage::Open || (self.proof.is_none() && self.last_decline.0 > self.round.began) {
             self.begin_round(state, job, now);
             if self.round.unanswered.is_empty() {
-                self.decide(state, job, now);
+                self.decide(state, job, now, was_heard);
             }
         }
     }
@@ -314,14 +324,28 @@ impl Check {
         machines.into_keys().cloned().collect()
     }
 
-    fn decide(&mut self, state: &State, job: &Job, now: Millis) {
+    fn decide(&mut self, state: &State, job: &Job, now: Millis, was_heard: &dyn Fn(WorkerId) -> bool) {
         if !std::mem::take(&mut self.round.decides) || self.proof.is_some() {
             return;
         }
-        let is_trial = self.lacking.len() < ENOUGH_MACHINES
-            && now < self.opened_at.plus(TRIAL_TIMEOUT_MS)
-            && Demand::of(state, job).is_some_and(|demand| pools::may_serve(state, &demand, now));
-        self.stage = if is_trial { Stage::Trial } else { Stage::Refuted(self.round.began) };
+        let demand = Demand::of(state, job);
+        // A provider's worker does not come back.
+        let is_awaited = |worker: &Worker| {
+            (worker.gateway.is_none() && worker.removed_at.is_none() && worker.provider.is_none())
+                && (was_heard(worker.id) && !self.lacking.contains(&worker.id))
+                && demand.as_ref().is_some_and(|demand| demand.accepts(state, worker, now))
+        };
+        let may_wait = now < self.opened_at.plus(TRIAL_TIMEOUT_MS);
+        self.stage = if may_wait
+            && self.lacking.len() < ENOUGH_MACHINES
+            && demand.as_ref().is_some_and(|demand| pools::may_serve(state, demand, now))
+        {
+            Stage::Trial
+        } else if may_wait && state.workers().any(is_awaited) {
+            Stage::Awaited
+        } else {
+            Stage::Refuted(self.round.began)
+        };
     }
 
     /// While one worker keeps saying yes, only it and those that have said no are asked.

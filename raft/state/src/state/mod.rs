@@ -17,7 +17,7 @@ mod runs;
 mod schedules;
 mod secrets;
 mod select;
-mod sharing;
+pub(crate) mod sharing;
 mod start_time;
 mod store;
 mod templates;

@@ -13,8 +13,12 @@ use crate::model::{
     files::{Bundle, Digest},
     ids::{Caller, JobId, UserId, WorkerId},
     outcome::Refusal,
+    provider::MadeWorker,
     team::{Ownership, Team, Viewer, team_id},
 };
+
+pub(crate) const LESSER_KEY: &str = "under private rights, an administrator's jobs have an administrator's rights on workers: use an \
+                                     API key of scope admin, or one of a plain user";
 
 impl State {
     #[must_use]
@@ -39,6 +43,23 @@ impl State {
         self.team(name).map(drop).ok_or_else(|| Refusal::Invalid { field: "team".to_owned(), expected: expected() })
     }
 
+    /// Whether a user is in a team, or acts as an administrator.
+    #[must_use]
+    pub fn is_in_team(&self, user: Viewer, team: &str) -> bool {
+        user.is_admin || self.team(team).is_some_and(|team| team.has(user.caller))
+    }
+
+    /// Checks that a user may add work to a team, or change it. A team that does not exist passes.
+    ///
+    /// # Errors
+    /// The user is neither a member nor acts as an administrator.
+    pub fn check_member(&self, user: Viewer, team: &str) -> Result<(), Refusal> {
+        if self.team(team).is_none() || self.is_in_team(user, team) {
+            return Ok(());
+        }
+        Err(Refusal::Forbidden { why: format!("{} is not a member of team {team}", self.shown(user.caller)) })
+    }
+
     #[must_use]
     pub fn team_of(&self, job: JobId) -> Option<String> {
         self.terms(job)?.team()
@@ -47,7 +68,7 @@ impl State {
     /// The team that a worker was enrolled or ordered for.
     #[must_use]
     pub fn team_of_worker(&self, worker: WorkerId) -> Option<String> {
-        self.made_worker(worker).map_or_else(|| self.identity(Caller::Agent(worker))?.team(), |made| made.team())
+        self.made_worker(worker).map_or_else(|| self.identity(Caller::Agent(worker))?.team(), MadeWorker::team)
     }
 
     /// The Unix account under which isolating workers run a user's jobs.
@@ -98,6 +119,25 @@ impl State {
         *owner == caller
             || team.as_deref().and_then(|team| self.team(team)).is_some_and(|team| team.has(caller))
             || successor().is_some_and(|(user, _)| caller.user() == Some(user))
+    }
+
+    /// Checks that a user may make an object run under its owner's account, as a retry does under private rights. That takes
+    /// the owner, or a team that both are in: a successor may not.
+    ///
+    /// # Errors
+    /// Why not.
+    pub fn check_rerun(&self, user: Viewer, Ownership { owner, team, .. }: &Ownership) -> Result<(), Refusal> {
+        if user.is_admin {
+            return Ok(());
+        }
+        if matches!(user.caller, Caller::Admin(_)) {
+            return Err(Refusal::Forbidden { why: LESSER_KEY.to_owned() });
+        }
+        match team {
+            Some(team) if self.is_in_team(user, team) => self.check_member((*owner).into(), team),
+            _ if *owner == user.caller => Ok(()),
+            _ => Err(Refusal::Forbidden { why: format!("it would run as {}; submit it anew", self.shown(*owner)) }),
+        }
     }
 
     /// Whether the viewer may read the content of every object.

@@ -1,6 +1,6 @@
 //! Whose jobs a worker may run. The scheduler, provisioning, explanations and `apply` all ask [`Tenancy::bar`].
 //!
-//! - A team's worker runs only the jobs of that team.
+//! - A team's worker runs only the jobs of that team, and only while their owner is a member or an administrator.
 //! - Under private rights, any other worker runs a user's job only if it isolates jobs, or if it is a container or a
 //!   machine that serves no other owner. Administrators' jobs need neither, but stay out of a user's container.
 
@@ -70,7 +70,7 @@ impl Tenancy {
 
 impl State {
     pub(crate) fn tenant(&self, job: &Job) -> Tenant {
-        Tenant::new(Some(job.owner), self.team_of(job.id))
+        Tenant::new(Some(job.owner), self.team_of(job.id).filter(|team| self.is_in_team(job.owner.into(), team)))
     }
 
     pub(crate) fn tenancy(&self, worker: &Worker) -> Tenancy {

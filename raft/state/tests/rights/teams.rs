@@ -129,6 +129,22 @@ fn members_read_cancel_and_retry_and_nothing_else() {
 }
 
 #[test]
+fn a_removed_member_only_reads_and_cancels_own_work_of_the_team() {
+    let mut world = lab();
+    for command in [job(1, "build"), schedule(), template(1)] {
+        world.apply(BOB, of_team("web", command));
+    }
+    world.apply(ADMIN, put_team("web", &[ANA_ID]));
+    assert!(world.state.check_owner(BOB, Owned::Terminal(JobId(1))).is_err());
+    world.apply(BOB, cancel(1));
+    let retry = Command::RetryJob { job: JobId(10), of: JobId(1) };
+    let removals = [Command::RemoveSchedule(named("nightly")), Command::RemoveTemplate(named("release"))];
+    for (caller, command) in removals.into_iter().map(|it| (BOB, it)).chain([(BOB, retry.clone()), (ANA, retry)]) {
+        assert_eq!(refusal(&world, caller, &command), "bob is not a member of team web");
+    }
+}
+
+#[test]
 fn nobody_gets_code_run_under_the_account_of_another() {
     let mut world = lab();
     world.apply(ANA, of_team("web", job(1, "build")));
@@ -146,9 +162,10 @@ fn nobody_gets_code_run_under_the_account_of_another() {
     }
     // The job of an administrator may name any Unix user, so a key of a lesser scope submits none.
     let limited = Viewer { caller: ADMIN, is_admin: false };
-    assert!(
-        [job(3, "x"), schedule(), template(1)].iter().all(|command| world.state.check_user(limited, command).is_err())
-    );
+    world.apply(ADMIN, submit(SubmitOnTerms { hold: true, ..submission(4, plain()) }));
+    for command in [job(3, "x"), schedule(), template(1), start(4, None)] {
+        assert!(world.state.check_user(limited, &command).is_err(), "{command:?}");
+    }
     world.apply(ADMIN, Command::RevokePerson { person: ANA_ID, more: More::default() });
     let retry = Command::RetryJob { job: JobId(12), of: JobId(1) };
     assert_eq!(refusal(&world, BOB, &retry), "job: expected a job whose owner is not revoked");
@@ -276,6 +293,9 @@ fn a_successor_gets_the_work_so_far_but_runs_nothing_unseen() {
     assert_eq!((readers(&world, 1), readers(&world, 2)), (vec![ANA, EVE, ADMIN], vec![ANA, ADMIN]));
     assert_eq!(world.state.template_owner("release"), Some(EVE));
     world.apply(EVE, cancel(1));
+    for again in [Command::RetryJob { job: JobId(10), of: JobId(1) }, start(1, None)] {
+        assert_eq!(refusal(&world, EVE, &again), "it would run as ana; submit it anew");
+    }
 
     let resume = PauseSchedule { name: "nightly".to_owned(), paused: false, next: None, more: More::default() };
     assert_eq!(

@@ -72,7 +72,7 @@ impl Cluster {
         };
         if tokio::task::spawn_blocking(has_jobs).await.unwrap_or(true) {
             warnings.push(format!(
-                "the user's jobs continue, and get the secrets that are for everybody: see `hodei-node job list --user {person}`"
+                "the user's jobs continue, but no further attempt gets a secret: see `hodei-node job list --user {person}`"
             ));
         }
         Ok(RevokeUserResponse { position: Some(position), warnings, user: Some(users::user(&before, person)) })
@@ -158,7 +158,9 @@ fn excluded(state: &State) -> Vec<String> {
     let more = workers.len().saturating_sub(MAX_NAMED);
     let more = (more > 0).then(|| format!("{more} further workers run only administrators' jobs"));
     let pools = pools.into_iter().map(|pool| {
-        format!("pool {pool} creates workers only for administrators: give it a --team, or a provider of dedicated machines")
+        format!(
+            "pool {pool} creates workers only for administrators: give it a --team, or a provider of dedicated machines"
+        )
     });
     named.chain(more).chain(pools).collect()
 }

@@ -141,11 +141,12 @@ impl Pipelines {
         let mut old = find::pipeline(&state, &request.pipeline, call.caller)?;
         audit::about(|| Some(old.id.to_string()));
         if state.is_private() {
-            // Whoever may read a pipeline may retry it, but its code runs under no other account than its owner's.
+            // The code runs under no other account than its owner's.
             call.check_read(&state, format_args!("pipeline {}", old.id), Some(old.ownership()))?;
             if state.is_revoked(old.owner) {
                 return Err(error::failed_precondition(format!("the owner of pipeline {} is revoked", old.id)));
             }
+            state.check_rerun(call.viewer(), &old.ownership()).map_err(|refusal| error::refusal(&refusal))?;
             call = call.on_behalf_of(old.owner);
         }
         while let Some(retry) = state.retry_of_pipeline(old) {

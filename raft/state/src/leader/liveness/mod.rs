@@ -31,11 +31,16 @@ use std::{
 use imbl::{OrdMap, ordmap::DiffItem};
 
 use self::leases::{Lease, Stamps, WorkerLeases};
-use super::{memory::LeaderMemory, provision::Provision, scheduler::Plan, start_checks::StartQuestion};
+use super::{
+    memory::LeaderMemory,
+    provision::Provision,
+    scheduler::Plan,
+    start_checks::{RESTART_TIMEOUT_MS, StartQuestion},
+};
 use crate::command::Command;
 use crate::format::invalid::shorten;
 use crate::model::{
-    ids::{AttemptRef, Caller, JobId, Millis, Mono, NodeId, WorkerId},
+    ids::{AttemptRef, Caller, JobId, Mono, NodeId, Now, WorkerId},
     registry::{Capacity, SessionRef},
     score::Usage,
     secret_link::Outages,
@@ -176,11 +181,15 @@ impl Liveness {
 
     /// Finds out whether declined jobs can start elsewhere. Call this before each plan. Returns what to ask the workers,
     /// and the command for the jobs that none can start.
-    pub fn check_starts(&mut self, state: &State, now: Millis) -> (Vec<StartQuestion>, Option<Command>) {
+    pub fn check_starts(&mut self, state: &State, now: Now) -> (Vec<StartQuestion>, Option<Command>) {
         if self.memory.start_checks.is_idle(state) {
             return (Vec::new(), None);
         }
-        Arc::make_mut(&mut self.memory.start_checks).advance(state, now)
+        let LeaderMemory { heartbeats, start_checks, .. } = &mut self.memory;
+        let was_heard = |worker| {
+            heartbeats.get(&worker).is_some_and(|latest| now.mono < latest.last_received.plus(RESTART_TIMEOUT_MS))
+        };
+        Arc::make_mut(start_checks).advance(state, now.stamp, &was_heard)
     }
 
     /// Records a worker's answer to the [`StartQuestion`] with this key and round.
