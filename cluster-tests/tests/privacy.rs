@@ -4,10 +4,14 @@ mod every_operation;
 
 use std::fs;
 
-use cluster_tests::{Client, Cluster, cluster::SETTLE_TIMEOUT, wait};
+use cluster_tests::{Client, Cluster, cluster::SETTLE_TIMEOUT, terminal::piped, wait};
 use hodei_proto::v1::{
     FileSelector, JobSelector, ListBundlesRequest, UploadRequest, file_selector::Of,
     file_service_client::FileServiceClient, upload_response::Kind,
+};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    time::timeout,
 };
 
 use crate::rights::{assert_refused, enrol};
@@ -65,6 +69,25 @@ async fn a_team_shares_its_jobs_until_a_member_is_removed() {
     assert!(!following.exit(SETTLE_TIMEOUT).await.success());
     assert!(following.stderr_text().contains("is private to ana and team web"), "{}", following.stderr_text());
     assert_refused(&bob, &["job", "cancel", &job], "belongs to ana").await;
+}
+
+#[tokio::test]
+async fn a_removed_member_gets_no_further_input_into_a_job_of_the_team() {
+    let mut cluster = Cluster::one().await;
+    cluster.agent(&[0], &[]).await;
+    let (admin, bob) = (cluster.cli(), enrol(&cluster, "bob").await);
+    admin.ok(&["team", "put", "web", "--member", "bob"]).await;
+    let job = bob.ok(&["-o", "quiet", "job", "submit", "--team", "web", "--", "sleep", "600"]).await;
+    cluster.wait_state(&job, "Running").await;
+    let mut shell = piped(bob.command(&["job", "exec", "-i", &job, "--", "cat"]));
+    let (mut input, mut lines) = (shell.stdin.take().unwrap(), BufReader::new(shell.stdout.take().unwrap()).lines());
+    let mut echo = async || {
+        input.write_all(b"line\n").await.unwrap();
+        timeout(SETTLE_TIMEOUT, lines.next_line()).await.unwrap().unwrap()
+    };
+    assert_eq!(echo().await.as_deref(), Some("line"));
+    admin.ok(&["team", "put", "web"]).await;
+    assert_eq!(echo().await, None);
 }
 
 #[tokio::test]

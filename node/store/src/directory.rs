@@ -6,6 +6,7 @@
 use std::{
     fs::{self, File},
     io::{self, Write as _},
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
 };
 
@@ -32,6 +33,13 @@ pub async fn write(from: Pieces<'_>, root: &Path, to: &Path, progress: impl Fn()
     unfinished.rename(to)?;
     directories.iter().try_for_each(|directory| File::open(directory)?.sync_all())?;
     Ok(sum)
+}
+
+/// Takes all permissions from other users. Blocks.
+pub fn close(directory: &Path) -> io::Result<()> {
+    const OTHERS: u32 = 0o007;
+    let mode = fs::metadata(directory)?.permissions().mode();
+    if mode & OTHERS == 0 { Ok(()) } else { fs::set_permissions(directory, fs::Permissions::from_mode(mode & !OTHERS)) }
 }
 
 /// Removes a file that was not renamed, also if the caller gives up.

@@ -241,6 +241,19 @@ impl Store {
         self.call(REQUEST_TIMEOUT, async move |_, _| path.try_exists().map(|is| !is).map_err(|error| error.to_string()))
     }
 
+    /// If the place is a directory, closes this subdirectory to all but its owner and its group.
+    ///
+    /// # Errors
+    /// It is missing, or it is open and belongs to another Unix user.
+    pub fn close_directory(&self, name: &str) -> Call<'_, ()> {
+        let Some(path) = self.place.directory().map(|root| root.join(name)) else {
+            return Box::pin(async { Ok(()) });
+        };
+        self.call(REQUEST_TIMEOUT, async move |_, _| {
+            directory::close(&path).map_err(|error| format!("cannot close {} to other users: {error}", path.display()))
+        })
+    }
+
     /// Deletes an object. Succeeds if there is none.
     pub fn delete(&self, name: &str) -> Call<'_, ()> {
         let path = self.place.path(name);
@@ -324,6 +337,18 @@ impl Checksummer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_closed_directory_stays_open_to_its_group() {
+        use std::{fs, os::unix::fs::PermissionsExt as _};
+
+        let dir = tempfile::tempdir().unwrap();
+        let (to, below) = (format!("file://{}", dir.path().display()), dir.path().join("a"));
+        fs::create_dir(&below).unwrap();
+        fs::set_permissions(&below, fs::Permissions::from_mode(0o775)).unwrap();
+        Store::open(&Place { to, ..Place::default() }).unwrap().close_directory("a").await.unwrap();
+        assert_eq!(fs::metadata(below).unwrap().permissions().mode() & 0o777, 0o770);
+    }
 
     #[tokio::test]
     async fn a_directory_keeps_objects() {

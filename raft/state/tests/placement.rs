@@ -312,6 +312,19 @@ fn a_team_pool_creates_workers_only_for_its_team() {
 }
 
 #[test]
+fn a_team_gets_no_processes_of_a_node_under_private_rights() {
+    let mut site = Site::new(Rights::Shared, &[], |_, _| true);
+    site.add_pool("process", &[], (4, 0), Some(TEAM));
+    let before = site.submit_as(ANA, spec("make"), of_team());
+    site.run(1_000);
+    site.world.apply(ADMIN, AccessCommand::SetRights { rights: Rights::Private, more: More::default() }.into());
+    let after = site.submit_as(ANA, spec("make"), of_team());
+    site.run(1_000);
+    assert_eq!([before, after].map(|job| site.state(job)), [JobState::Running, JobState::Pending]);
+    assert_eq!((site.ordered, site.world.state.excluded_by_private().1), (1, vec!["process".to_owned()]));
+}
+
+#[test]
 fn no_job_fails_while_one_worker_can_start_it() {
     let mut site = Site::new(Rights::Shared, &[1, 1, 1], |worker, program| worker == 3 || program == "true");
     let mut jobs: Vec<_> = (0..6).map(|_| site.submit("make")).collect();

@@ -22,7 +22,7 @@ use tokio::{task, time::timeout};
 use tonic::Status;
 
 pub use self::list::*;
-use super::{Answers, Call, answers::produce, find};
+use super::{Answers, Call, answers::produce, find, privacy::may_take};
 use crate::{archive::Archive, audit, error};
 
 /// The most ranges in a request.
@@ -138,7 +138,7 @@ impl Files {
                     find::readable_job(&state, Some(&selector), call, Some(archive)).await?
                 {
                     for inputs in [false, true] {
-                        let bundles = archive.bundles_of(&job, inputs).await?;
+                        let bundles = archive.bundles_of(&job, inputs, |it| may_take(&state, &job.job, it)).await?;
                         archived.extend(bundles.into_iter().filter_map(|placed| Some(placed.bundle?.digest)));
                     }
                 }

@@ -94,6 +94,12 @@ pub fn ownership(state: &State, job: &v1::Job) -> Option<Ownership> {
     Some(Ownership { owner, team, since: kept.map_or(Millis(job.submitted_at_ms.unsigned_abs()), |kept| kept.since) })
 }
 
+/// As [`State::check_inputs`], for archived jobs.
+pub fn may_take(state: &State, job: &v1::Job, upstream: &v1::Job) -> bool {
+    !state.is_private()
+        || ownership(state, job).is_some_and(|it| state.may_read(it.owner.into(), || ownership(state, upstream)))
+}
+
 /// Whether the viewer may read what is said about a `schedule` or a `template`. What is said about other nouns is public.
 pub fn may_read_about(state: &State, viewer: Viewer, noun: &str, name: &str) -> bool {
     match noun {

@@ -105,7 +105,14 @@ impl Terminals {
         audit::about(|| Some(format!("{id} on {}: {what}", worker.hostname)));
         let attempt = Some(to_proto::attempt_ref(&attempt.id));
         let open = OpenTerminal { job: Some(JobSelector { text: id.to_string() }), attempt, ..open };
+        let inputs = if state.team_of(id).is_some() { self.while_allowed(call, id, inputs) } else { inputs };
         self.pass_on(gateway, worker.id, open, inputs).await
+    }
+
+    /// Hangs up once the caller has left the job's team.
+    fn while_allowed(&self, call: Call, id: JobId, inputs: Inputs) -> Inputs {
+        let handle = self.handle.clone();
+        inputs.map(move |input| handle.inspect(|state| call.check_owner(state, Owned::Terminal(id))).and(input)).boxed()
     }
 
     /// Waits until a job runs that takes input.

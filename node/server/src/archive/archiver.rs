@@ -195,6 +195,9 @@ impl<'a> Term<'a> {
         let is_scan_due = self.uploads.is_empty() && self.next_upload_scan <= Instant::now();
         if is_scan_due || !jobs.is_empty() || !self.uploads.is_empty() {
             self.archive.update_ledger(through > START, |_| ()).await?;
+            if state.is_private() {
+                self.archive.close().await?;
+            }
             let batch = self.batch(state, now);
             if is_scan_due {
                 let new = batch.state.used_uploads().filter(|info| !self.marked_uploads.contains(&info.digest));

@@ -18,10 +18,16 @@ fn placed(bundle: &v1::Bundle, owner: JobId, folder: String) -> PlacedBundle {
 
 impl Archive {
     /// The bundles that came out of a job or an array, or with `inputs` those that went in, in the order of unpacking.
+    /// `may_take` says whether the job gets the outputs of another.
     ///
     /// # Errors
     /// The store cannot be read, or an object is damaged.
-    pub async fn bundles_of(&self, found: &ArchivedJob, inputs: bool) -> Result<Vec<PlacedBundle>, Status> {
+    pub async fn bundles_of(
+        &self,
+        found: &ArchivedJob,
+        inputs: bool,
+        may_take: impl Fn(&v1::Job) -> bool,
+    ) -> Result<Vec<PlacedBundle>, Status> {
         if !inputs {
             return self.outputs(found).await;
         }
@@ -29,7 +35,7 @@ impl Archive {
         let files = found.job.spec.as_ref().and_then(|spec| spec.files.as_ref());
         for (input, position) in files.map_or(&[][..], |files| &files.inputs).iter().zip(0..) {
             let Ok(id) = input.job_id.parse() else { continue };
-            let Some(upstream) = self.job(id).await? else { continue };
+            let Some(upstream) = self.job(id).await?.filter(|upstream| may_take(&upstream.job)) else { continue };
             for output in self.outputs(&upstream).await? {
                 let folder = format!("{}/{}", input.to, output.folder).trim_matches('/').to_owned();
                 all.push(PlacedBundle { folder, pattern: input.path.clone(), input: Some(position), ..output });

@@ -143,6 +143,11 @@ impl Archive {
         self.0.store.as_ref().map_err(unusable)
     }
 
+    /// Keeps jobs from reading an archive in a directory that their machines have, too.
+    async fn close(&self) -> Result<(), Status> {
+        self.store()?.close_directory(&self.keys().0.to_string()).await.map_err(unusable)
+    }
+
     /// A whole object; `None` if there is none.
     async fn object(&self, key: String) -> Result<Option<Extent>, Status> {
         let size = self.store()?.size(&key).await.map_err(unusable)?;

@@ -155,7 +155,7 @@ async fn a_retried_array_has_each_task_once_and_a_task_is_found_by_its_id() {
     let digest = hodei_common::sha256(b"late");
     assert_eq!(archive.read(first, digest, 1..9).await.unwrap().unwrap(), "ate");
     assert_eq!(archive.size(first, [0; 32]).await.unwrap(), None);
-    let placed = archive.bundles_of(&fixture.job(retry).await, false).await.unwrap();
+    let placed = archive.bundles_of(&fixture.job(retry).await, false, |_| true).await.unwrap();
     let placed: Vec<_> = placed.into_iter().map(|it| (it.folder, it.job_id, it.bundle.unwrap())).collect();
     let expected = [("1", first, "one"), ("2", retry, "two"), ("700", first, "late")];
     assert_eq!(placed, expected.map(|(folder, owner, text)| (folder.to_owned(), owner.to_string(), bundle(text))));

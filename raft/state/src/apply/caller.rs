@@ -309,7 +309,10 @@ impl State {
             // These two hold with shared rights, too. Only the owners' rights keep an administrator's API key from a limit.
             Owned::Terminal(job) => {
                 check("job", &job, of_job(job))?;
-                self.team_of(job).map_or(Ok(()), |team| self.check_member(caller.into(), &team))
+                match self.team_of(job).filter(|team| !self.is_in_team(caller.into(), team)) {
+                    Some(team) => forbid(format!("{} is not a member of team {team}", self.shown(caller))),
+                    None => Ok(()),
+                }
             }
             Owned::Limit(name)
                 if matches!(
@@ -325,6 +328,8 @@ impl State {
                 Ok(())
             }
             Owned::TeamSchedule(name) if shares(self.schedule(name).map(Schedule::ownership)) => Ok(()),
+            Owned::Schedule(name) if self.is_left_to(caller, self.schedule(name).map(Schedule::ownership)) => Ok(()),
+            Owned::Template(name) if self.is_left_to(caller, self.template_ownership(name)) => Ok(()),
             Owned::Job(job) | Owned::TeamJob(job) => check("job", &job, of_job(job)),
             Owned::Retried(id) if self.has_retried_own(caller, id) => Ok(()),
             Owned::Pipeline(id) | Owned::TeamPipeline(id) | Owned::Retried(id) => {

@@ -101,7 +101,7 @@ impl State {
     }
 
     /// The array of a task; any other job itself.
-    fn whole(&self, job: JobId) -> JobId {
+    pub(super) fn whole(&self, job: JobId) -> JobId {
         self.terms(job).and_then(Terms::task).map_or(job, |(array, _)| array)
     }
 

@@ -121,6 +121,12 @@ impl State {
             || successor().is_some_and(|(user, _)| caller.user() == Some(user))
     }
 
+    /// Whether the caller is in an object's team, which its owner has left. Then the caller may take it over.
+    pub(crate) fn is_left_to(&self, caller: Caller, ownership: Option<Ownership>) -> bool {
+        let Some(Ownership { owner, team: Some(team), .. }) = ownership else { return false };
+        !self.is_in_team(owner.into(), &team) && self.team(&team).is_some_and(|team| team.has(caller))
+    }
+
     /// Checks that a user may make an object run under its owner's account, as a retry does under private rights. That takes
     /// the owner, or a team that both are in: a successor may not.
     ///
@@ -154,6 +160,23 @@ impl State {
     #[must_use]
     pub fn may_read_job(&self, viewer: Viewer, job: JobId) -> bool {
         self.may_read(viewer, || self.job_ownership(job))
+    }
+
+    /// Checks that a job's owner may still read the jobs whose outputs it takes. The job passes them on to whoever reads it.
+    ///
+    /// # Errors
+    /// One of them is private to others now, or that is no longer known.
+    pub fn check_inputs(&self, job: JobId) -> Result<(), Refusal> {
+        let Some(owner) = self.job(job).map(|job| Viewer::from(job.owner)) else { return Ok(()) };
+        if self.may_read_all(owner) {
+            return Ok(());
+        }
+        let has_lost_nothing = self.profile(owner.caller).is_none_or(|profile| profile.losses == 0);
+        let may_take = |id| self.job_ownership(id).map_or(has_lost_nothing, |it| self.shares(owner.caller, &it));
+        self.inputs(self.whole(job)).find(|input| !may_take(input.job)).map_or(Ok(()), |input| {
+            let why = format!("{} may no longer read the outputs of job {}", self.shown(owner.caller), input.job);
+            Err(Refusal::Forbidden { why })
+        })
     }
 
     /// A template without a team is for everybody.
@@ -207,7 +230,9 @@ impl State {
             }
             for taker in self.indexes.files.takers_of(owner) {
                 match taker {
-                    Taker::Input(job) if self.may_read_job(viewer, job) => return true,
+                    Taker::Input(job) if self.may_read_job(viewer, job) && self.check_inputs(job).is_ok() => {
+                        return true;
+                    }
                     Taker::Input(_) => {}
                     Taker::Retry(retry) => open.push(retry),
                 }

@@ -3,6 +3,7 @@
 //! - A team's worker runs only the jobs of that team, and only while their owner is a member or an administrator.
 //! - Under private rights, any other worker runs a user's job only if it isolates jobs, or if it is a container or a
 //!   machine that serves no other owner. Administrators' jobs need neither, but stay out of a user's container.
+//! - Under private rights, a team is not enough for a worker that runs as a node's user, and so can read its keys.
 
 use super::State;
 use crate::model::{
@@ -74,7 +75,8 @@ impl State {
     }
 
     pub(crate) fn tenancy(&self, worker: &Worker) -> Tenancy {
-        self.tenancy_or(worker.team(), || {
+        let provider = || self.provider(&self.made_worker(worker.id)?.provider);
+        self.tenancy_or(worker.team().filter(|_| worker.isolates() || self.may_serve_team(provider())), || {
             if worker.isolates() {
                 return Some(Tenancy::Everybody);
             }
@@ -93,7 +95,13 @@ impl State {
 
     /// The tenancy of a worker that a provider has yet to deliver.
     pub(crate) fn tenancy_of_order(&self, pool: &Pool, provider: Option<&Provider>) -> Tenancy {
-        self.tenancy_or(pool.team(), || provider?.is_dedicated().then_some(Tenancy::Unused))
+        self.tenancy_or(pool.team().filter(|_| self.may_serve_team(provider)), || {
+            provider?.is_dedicated().then_some(Tenancy::Unused)
+        })
+    }
+
+    fn may_serve_team(&self, provider: Option<&Provider>) -> bool {
+        !self.is_private() || provider.is_none_or(|provider| provider.kind != "process")
     }
 
     /// `if_private`: how the worker keeps jobs apart, if it does.

@@ -142,6 +142,10 @@ fn a_removed_member_only_reads_and_cancels_own_work_of_the_team() {
     for (caller, command) in removals.into_iter().map(|it| (BOB, it)).chain([(BOB, retry.clone()), (ANA, retry)]) {
         assert_eq!(refusal(&world, caller, &command), "bob is not a member of team web");
     }
+    for command in [schedule(), template(2)] {
+        assert!(refusal(&world, EVE, &command).ends_with("belongs to bob"));
+        world.apply(ANA, command);
+    }
 }
 
 #[test]
@@ -205,6 +209,9 @@ fn files_are_for_those_who_may_read_their_job() {
         with_files(2, &JobFiles { inputs: vec![Input { job: JobId(1), ..Input::default() }], ..JobFiles::default() });
     assert!(refusal(&world, EVE, &taking).ends_with("are private to ana"));
     world.apply(BOB, taking);
+    assert_eq!(world.state.check_inputs(JobId(2)), Ok(()));
+    world.apply(ADMIN, put_team("web", &[ANA_ID]));
+    assert!(world.state.check_inputs(JobId(2)).unwrap_err().to_string().starts_with("bob may no longer read"));
 }
 
 #[test]

@@ -159,7 +159,7 @@ fn excluded(state: &State) -> Vec<String> {
     let more = (more > 0).then(|| format!("{more} further workers run only administrators' jobs"));
     let pools = pools.into_iter().map(|pool| {
         format!(
-            "pool {pool} creates workers only for administrators: give it a --team, or a provider of dedicated machines"
+            "pool {pool} creates workers only for administrators: give it a provider of dedicated machines, or a --team and a provider of another kind than process"
         )
     });
     named.chain(more).chain(pools).collect()

@@ -26,6 +26,7 @@ use crate::{
     api::{
         Answers, Call,
         find::{self, Found},
+        privacy::may_take,
     },
     error,
 };
@@ -105,7 +106,8 @@ impl Files {
                 match (find::readable_job(&state, Some(&selector), call, self.archive.as_ref()).await?, &self.archive) {
                     (Found::Kept(job), _) => Listing::of_job(state, job, inputs),
                     (Found::Archived(job), Some(archive)) => {
-                        Listing::of_bundles(state, archive.bundles_of(&job, inputs).await?)
+                        let bundles = archive.bundles_of(&job, inputs, |it| may_take(&state, &job.job, it)).await?;
+                        Listing::of_bundles(state, bundles)
                     }
                     (Found::Archived(_), None) => Err(error::internal("an archived job without an archive")),
                 }

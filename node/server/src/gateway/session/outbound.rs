@@ -118,7 +118,8 @@ impl Session {
         };
         let mut sent = to_proto::spec(&spec, Some(&execution));
         // Fill in values first: an entry may contain what looks like a reference.
-        let cannot_start = add_values(state, id.job, &mut sent).err().unwrap_or(secrets.cannot_start);
+        let taken = add_values(state, id.job, &mut sent).and(state.check_inputs(id.job).map_err(|why| why.to_string()));
+        let cannot_start = taken.err().unwrap_or(secrets.cannot_start);
         if let Err(error) = add_variables(&self.gateway.handle, state, id.job, &mut sent).await {
             tracing::error!(parent: &span(id), %error, "cannot read the entry of a task");
             return None;

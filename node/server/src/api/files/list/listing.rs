@@ -68,7 +68,7 @@ impl Listing {
     /// The inputs or the outputs of a job, a task or an array.
     ///
     /// # Errors
-    /// An upload that the job names is gone.
+    /// An upload that the job names is gone, or its owner may no longer read an input.
     pub fn of_job(state: State, job: JobId, inputs: bool) -> Result<Self, Status> {
         let files = state.job_files(job).unwrap_or_default();
         if !inputs {
@@ -79,6 +79,7 @@ impl Listing {
             };
             return Ok(Self::new(state, parts, unfinished));
         }
+        state.check_inputs(job).map_err(|refusal| error::refusal(&refusal))?;
         let owner = state.task(job).map_or(job, |(array, _)| array);
         let mut parts =
             files.bundles.iter().map(|digest| sent(&state, owner, digest)).collect::<Result<Vec<_>, _>>()?;
