@@ -1,8 +1,8 @@
 //! Jobs can run as other users, who cannot read the agent's files.
 
-use std::{fs, os::unix::fs::PermissionsExt as _};
+use std::{fs, os::unix::fs::PermissionsExt as _, time::Instant};
 
-use cluster_tests::Cluster;
+use cluster_tests::{Cluster, timing};
 
 /// Lets jobs of other users reach their directories.
 fn open_up(cluster: &Cluster) {
@@ -80,6 +80,28 @@ async fn files_and_commands_reach_an_isolated_job() {
     // The job may end before the command does.
     cluster.cli().run(&["job", "exec", &job, "--", "touch", "/dev/shm/gate"]).await;
     cluster.wait_state(&job, "Succeeded").await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn isolated_tasks_run_at_four_fifths_of_the_rate() {
+    let mut cluster = Cluster::one().await;
+    open_up(&cluster);
+    cluster.agent(&[0], &["--label", "kind=plain"]).await;
+    cluster.agent(&[0], &["--label", "kind=isolated", "--isolate"]).await;
+    let (rounds, tasks) = if timing::is_enforced() { (5, "1-2000") } else { (1, "1-20") };
+    let mut times = [Vec::new(), Vec::new()];
+    for _ in 0..rounds {
+        for (constraint, times) in ["label.kind=plain", "label.kind=isolated"].into_iter().zip(&mut times) {
+            let began = Instant::now();
+            let array = cluster.submit(&["--array", tasks, "--constraint", constraint], &["true"]).await;
+            cluster.cli().ok(&["job", "wait", &array]).await;
+            times.push(began.elapsed());
+            times.sort();
+        }
+    }
+    let [plain, isolated] = times.map(|times| times[rounds / 2]);
+    timing::within("isolated tasks", isolated, plain.div_f64(0.8));
 }
 
 #[tokio::test]

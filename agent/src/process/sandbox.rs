@@ -103,12 +103,12 @@ pub struct Sandbox {
 
 impl Sandbox {
     /// Builds a sandbox. `scratch` must not exist. Blocking.
-    pub fn build(layout: Layout, scratch: PathBuf) -> Result<Self, NotStarted> {
+    pub fn build(layout: Layout, scratch: &Path) -> Result<Self, NotStarted> {
         let built = thread::scope(|scope| {
-            let builder = thread::Builder::new().spawn_scoped(scope, || Self::build_here(layout, &scratch));
+            let builder = thread::Builder::new().spawn_scoped(scope, || Self::build_here(layout, scratch));
             builder.map_err(failed("thread"))?.join().expect("building a sandbox does not panic")
         });
-        built.inspect_err(|_| drop(job_dir::remove(&scratch)))
+        built.inspect_err(|_| drop(job_dir::remove(scratch)))
     }
 
     /// Moves this thread into new namespaces for good.
@@ -175,7 +175,7 @@ pub fn try_out(program: &Program, account: &Account, work: &Path) -> Result<(), 
     }
     let scratch = work.join(uuid::Uuid::now_v7().simple().to_string());
     let layout = Layout::new(Some(account), work, Path::new(""));
-    let sandbox = Sandbox::build(layout, scratch.clone()).map_err(|why| why.message)?;
+    let sandbox = Sandbox::build(layout, &scratch).map_err(|why| why.message)?;
     let run = || {
         let image = Image {
             program: c_string(&program.0)?,

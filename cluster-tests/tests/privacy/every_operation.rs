@@ -97,12 +97,11 @@ impl Objects {
         let work = v1::ScheduledWork { template: "work".to_owned(), ..v1::ScheduledWork::default() };
         match rpc.rsplit('/').next().unwrap() {
             "GetJob" => jobs(&|job| one!(GetJobRequest { job: job })),
-            "ListJobs" => vec![Vec::new()],
             "ListTasks" => jobs(&|job| one!(ListTasksRequest { array: job })),
             "WatchJobs" => jobs(&|job| one!(WatchJobsRequest { jobs: [job] })),
             "GetSchedulingDecision" => vec![one!(GetSchedulingDecisionRequest { job: selector(&self.waiting) })],
             "SchedulingDecisionStream" => jobs(&|job| one!(GetSchedulingDecisionRequest { job: job })),
-            "GetAvailableWorkers" | "GetQueueStatus" | "ExecutionEventStream" => vec![Vec::new()],
+            "ListJobs" | "GetAvailableWorkers" | "GetQueueStatus" | "ExecutionEventStream" => vec![Vec::new()],
             "SubscribeLogs" => jobs(&|job| one!(SubscribeLogsRequest { job: job })),
             "GetLogs" => jobs(&|job| one!(GetLogsRequest { job: job })),
             "MergeLogs" => {

@@ -113,7 +113,7 @@ struct Running {
 }
 
 enum Supervisor {
-    Own(Arc<Slot>, Workspace),
+    Own(Arc<Slot>, Box<Workspace>),
     Inherited(WatchdogHandle),
 }
 
@@ -490,7 +490,7 @@ impl Running {
         match self.supervisor {
             Supervisor::Own(slot, mut workspace) => {
                 workspace.check_group(self.changed);
-                if slot.put(workspace) {
+                if slot.put(*workspace) {
                     end(slot);
                 }
             }

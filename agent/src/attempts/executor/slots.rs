@@ -198,7 +198,7 @@ impl Slot {
             Some(sandbox) => discard(&sandbox.scratch),
             None => {}
         }
-        Sandbox::build(layout, self.scratch.join(uuid::Uuid::now_v7().simple().to_string()))
+        Sandbox::build(layout, &self.scratch.join(uuid::Uuid::now_v7().simple().to_string()))
     }
 
     /// Takes a workspace back that was [cleared](Workspace::clear). Returns whether the caller must [end](Self::end) the slot now.

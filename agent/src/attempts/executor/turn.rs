@@ -105,7 +105,7 @@ impl Executor {
                     let _ = allocation.slot.close();
                 }
                 let (changed, dirs) = (plan.is_limited(), plan.dirs);
-                let supervisor = Supervisor::Own(allocation.slot, allocation.workspace);
+                let supervisor = Supervisor::Own(allocation.slot, Box::new(allocation.workspace));
                 let job = Running { dirs, intent, supervisor, orders, changed, cleared: false };
                 self.see_through(attempt, job, &mut reports, None).await
             }

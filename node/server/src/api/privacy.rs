@@ -64,7 +64,7 @@ impl Call {
     pub async fn private_bundles(self, handle: &Handle, mut digests: Vec<Digest>) -> Result<Vec<Digest>, Status> {
         let viewer = self.viewer();
         handle.inspect(|state| {
-            digests.retain(|digest| !state.may_read_all(viewer) && !state.has_uploaded(viewer, digest))
+            digests.retain(|digest| !state.may_read_all(viewer) && !state.has_uploaded(viewer, digest));
         });
         if digests.is_empty() {
             return Ok(digests);

@@ -64,6 +64,7 @@ pub struct Relay {
     up: mpsc::Sender<RelayInput>,
 }
 
+#[expect(clippy::large_enum_variant, reason = "nearly all inputs are heartbeats")]
 enum RelayInput {
     Enlist { worker: WorkerId, ticket: u64, down: mpsc::Sender<WorkerOrder> },
     Heartbeat { worker: WorkerId, heartbeat: WorkerHeartbeat, urgent: bool },

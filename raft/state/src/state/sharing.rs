@@ -224,7 +224,7 @@ impl State {
                 Owner::Job(job) if self.may_read_job(viewer, job) => return true,
                 Owner::Run(run) if self.may_read(viewer, || Some(self.pipeline(run)?.ownership())) => return true,
                 Owner::Job(job) => {
-                    open.extend(self.outputs.get(&job).and_then(|it| Some(Owner::Run(it.run.as_ref()?.0))))
+                    open.extend(self.outputs.get(&job).and_then(|it| Some(Owner::Run(it.run.as_ref()?.0))));
                 }
                 Owner::Run(_) => {}
             }
