@@ -86,7 +86,8 @@ async fn a_removed_member_gets_no_further_input_into_a_job_of_the_team() {
         timeout(SETTLE_TIMEOUT, lines.next_line()).await.unwrap().unwrap()
     };
     assert_eq!(echo().await.as_deref(), Some("line"));
-    admin.ok(&["team", "put", "web"]).await;
+    enrol(&cluster, "ana").await;
+    admin.ok(&["team", "put", "web", "--member", "ana"]).await;
     assert_eq!(echo().await, None);
 }
 

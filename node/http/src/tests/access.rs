@@ -111,7 +111,9 @@ async fn a_token_is_issued_only_for_a_user_or_a_team_that_exists() {
 
     let register = async || node.send(request("POST", "/workers/register", &json!({ "team": "vision" }))).await;
     assert_eq!(register().await.0, 400);
-    assert!(node.send(request("PUT", "/teams/vision", &json!({}))).await.0.is_success());
+    assert!(
+        node.send(request("PUT", "/teams/vision", &json!({ "members": [ADMIN.to_string()] }))).await.0.is_success()
+    );
     assert_eq!(register().await.0, 201);
     node.stop().await;
 }
