@@ -101,7 +101,6 @@ impl Objects {
             "WatchJobs" => jobs(&|job| one!(WatchJobsRequest { jobs: [job] })),
             "GetSchedulingDecision" => vec![one!(GetSchedulingDecisionRequest { job: selector(&self.waiting) })],
             "SchedulingDecisionStream" => jobs(&|job| one!(GetSchedulingDecisionRequest { job: job })),
-            "ListJobs" | "GetAvailableWorkers" | "GetQueueStatus" | "ExecutionEventStream" => vec![Vec::new()],
             "SubscribeLogs" => jobs(&|job| one!(SubscribeLogsRequest { job: job })),
             "GetLogs" => jobs(&|job| one!(GetLogsRequest { job: job })),
             "MergeLogs" => {
@@ -147,6 +146,10 @@ impl Objects {
             }
             // These name no object.
             "Enroll"
+            | "ListJobs"
+            | "GetAvailableWorkers"
+            | "GetQueueStatus"
+            | "ExecutionEventStream"
             | "Status"
             | "Members"
             | "Renew"
