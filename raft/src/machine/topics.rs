@@ -162,12 +162,11 @@ fn topics_of(key: &RowKey) -> ChangedItem {
         | RowKey::User(_)
         | RowKey::UserName(_)
         | RowKey::SecretUsers(_)
-        | RowKey::Team(_)
         | RowKey::Profile(_)
         | RowKey::ArchiveMark
         | RowKey::Template(_)
         | RowKey::TemplateVersion(..) => ChangedItem::Nothing,
-        RowKey::Limit(_) | RowKey::Rights => ChangedItem::Queue,
+        RowKey::Limit(_) | RowKey::Rights | RowKey::Team(_) => ChangedItem::Queue,
         RowKey::Schedule(_) | RowKey::ScheduledWork(_) | RowKey::OpenRun(..) => ChangedItem::Schedules,
         RowKey::Secret(_) | RowKey::SecretsKey(_) => ChangedItem::Secrets,
         RowKey::Events(..) => ChangedItem::Events,

@@ -6,6 +6,7 @@ use crate::format::{invalid::check, more::More};
 use crate::model::{
     access::ACCESS_LEVEL,
     events::Event,
+    ids::Caller,
     outcome::{Outcome, Refusal},
     provider::name_key,
     schedule::{TRACKING_LEVEL, check_name},
@@ -46,7 +47,9 @@ impl State {
         };
         let mut more = More::default();
         if self.feature_level() >= ACCESS_LEVEL {
-            more = more.with(Template::OWNER, &self.template_owner(&put.name).unwrap_or(context.caller));
+            // An owner who has left the team must not read its later versions.
+            let stays = |owner: &Caller| team.as_ref().is_none_or(|team| self.is_in_team((*owner).into(), team));
+            more = more.with(Template::OWNER, &self.template_owner(&put.name).filter(stays).unwrap_or(context.caller));
         }
         self.write_template(
             Template { name: put.name.clone(), newest: version, more }.with(Template::TEAM, &team),

@@ -146,6 +146,7 @@ fn a_removed_member_only_reads_and_cancels_own_work_of_the_team() {
         assert!(refusal(&world, EVE, &command).ends_with("belongs to bob"));
         world.apply(ANA, command);
     }
+    assert!(!world.state.may_read_template(BOB.into(), "release"));
 }
 
 #[test]

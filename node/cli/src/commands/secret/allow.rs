@@ -13,7 +13,7 @@ use crate::{Global, exit::CommandResult, output};
 pub struct Allow {
     /// The secret's name
     name: String,
-    /// Names or ids of users, or team:NAME for the jobs of a team
+    /// Names or ids of users, or team:NAME for the members of a team
     #[arg(value_name = "USER", required_unless_present = "everybody")]
     users: Vec<String>,
     /// Deny all other users; this also restricts a secret that is for everybody
@@ -32,7 +32,7 @@ pub struct Allow {
 pub struct Deny {
     /// The secret's name
     name: String,
-    /// Names or ids of users, or team:NAME for the jobs of a team
+    /// Names or ids of users, or team:NAME for the members of a team
     #[arg(value_name = "USER", required_unless_present = "everybody")]
     users: Vec<String>,
     /// Give the secret to no job; providers can still use it
