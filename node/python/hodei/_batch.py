@@ -10,13 +10,12 @@ import threading
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from importlib import resources
-from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import cloudpickle
 
-from . import _files, _options, _pickling, _runner
+from . import _environment, _files, _options, _pickling, _runner
 from ._connection import Connection, Json
 from ._errors import Conflict, NotFound, RemoteError, RemoteTraceback, TaskFailed, WorkerError
 from ._files import Bundle
@@ -69,20 +68,8 @@ def call_spec(options: CallOptions, base: Json | None = None) -> Json:
     return {**spec, "outputs": [{"path": _runner.RESULT, "optional": True}]}
 
 
-def requirements(options: CallOptions) -> list[str]:
-    given = options.get("requirements")
-    if isinstance(given, str | Path) and str(given).endswith(".txt"):
-        given = Path(given).read_text("utf-8-sig").splitlines()
-    lines = [str(line) for line in _options.as_list(given)]
-    if any(line.lstrip().startswith(("-e", "--editable")) for line in lines):
-        raise ValueError("requirements: an editable install would refer to the directory of one task; leave out -e")
-    return lines
-
-
-def call_bundle(function: bytes, chunks: Iterable[bytes], required: list[str], more: Iterable[tuple[str, bytes]] = ()) -> Bundle:
+def call_bundle(function: bytes, chunks: Iterable[bytes], more: Iterable[tuple[str, bytes]]) -> Bundle:
     files = [*_runtime(), (_runner.FUNCTION, function), *more]
-    if required:
-        files.append((_runner.REQUIREMENTS, "\n".join(required).encode()))
     return Bundle(itertools.chain(files, ((f"{_runner.CHUNKS}/{task}", chunk) for task, chunk in enumerate(chunks))))
 
 
@@ -172,7 +159,11 @@ class Chunk:
                 _files.download_file(connection, quote(batch.task_id(task)), _runner.RESULT, self._file)
             except (NotFound, Conflict):
                 self._file.truncate(0)
-        self._records = [record for record in _runner.records(self._file) if record[0] not in (_runner.RUNNING, _runner.FINISHED)]
+        records = list(_runner.records(self._file))
+        self._records = [record for record in records if record[0] not in (_runner.RUNNING, _runner.FINISHED)]
+        if records and records[-1][0] == _runner.FINISHED and records[-1][2]:
+            self._file.seek(records[-1][1])
+            _environment.warn_of(self._file.read())
 
     def failed(self, count: int) -> Iterator[int]:
         """Which of its `count` items have no value."""

@@ -24,6 +24,7 @@ from typing import Any, ParamSpec, TypeVar
 from . import _batch, _files, _jobs, _options, _pickling
 from ._batch import Batch, Chunk, Outcome
 from ._connection import Connection, log
+from ._environment import Environment
 from ._errors import OutcomeUnknown
 from ._jobs import CANCEL_TIMEOUT, Deadline
 from ._options import CallOptions
@@ -50,7 +51,7 @@ class Executor(concurrent.futures.Executor):
         self._connection = connection
         self._limit = _options.positive("max_workers", max_workers)
         self._spec = _options.merged({"name": "executor", "labels": {"python": "executor"}}, _batch.call_spec(options))
-        self._requirements = _batch.requirements(options)
+        self._environment = Environment(options)
         self._sent = _files.sent(_options.as_list(options.get("send")), keep_packages=True)
 
         self._pid = os.getpid()
@@ -214,7 +215,7 @@ class Executor(concurrent.futures.Executor):
 
     def _submit(self, calls: dict[Future[Any], bytes]) -> None:
         try:
-            bundle = _batch.call_bundle(_pickling.dumps((None, False), "nothing"), calls.values(), self._requirements)
+            bundle = _batch.call_bundle(_pickling.dumps((None, False), "nothing"), calls.values(), self._environment.files())
             body = {"spec": _batch.with_tasks(self._spec, len(calls))}
             info = _jobs.submit(self._connection, "/jobs", body, [*self._sent, bundle], keep=False, patience=self._connection.outage)
             batch = Batch(self._connection, info)

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 from . import _batch, _files, _jobs, _options, _pickling, _runner
 from ._batch import OPEN, SUCCEEDED, Batch, Chunk, Outcome
 from ._connection import Connection, Json, log
+from ._environment import Environment
 from ._errors import Conflict, HodeiError, NotAllowed, NotFound, RemoteError, RemoteTraceback, TaskFailed, Untrusted
 from ._jobs import Deadline, Job
 from ._options import CallOptions, Sendable
@@ -254,14 +255,14 @@ class Results(Generic[T]):
             options["send"] = self._send
         base["bundles"] = [] if "send" in options else base["bundles"][:-1]
         manifest = {**last.manifest, "indexes": indexes, "previous": last.batch.id}
-        if "requirements" in options:
-            manifest["requirements"] = _batch.requirements(options)
+        environment = Environment(options, (last.manifest, last.batch), new_function=bool(function))
         pickled = _pickled_function(function, manifest) if function else last.batch.read_input(_runner.FUNCTION)
         items = [self._item(index) for index in indexes]
         keep = not last.batch._cancel_on_interrupt or bool(options.get("name"))
         try:
             spec, key = _batch.call_spec(options, base), f"retry of {last.batch.id}"
-            self._rounds = [_start(self._connection, pickled, items, manifest, spec, chunksize, options, keep, key), *self._rounds]
+            round = _start(self._connection, pickled, items, manifest, environment, spec, chunksize, options, keep, key)
+            self._rounds = [round, *self._rounds]
             self._unreadable = {}
             self._remember_send(options)
         except Conflict as error:
@@ -378,13 +379,14 @@ def start(
     options: CallOptions,
 ) -> Results[T]:
     manifest = {"python": _runner.python_version(), "count": len(items), "spread": spread, "indexes": None, "previous": None}
-    manifest["requirements"] = _batch.requirements(options)
+    environment = Environment(options)
     pickled = _pickled_function(function, manifest)
     labels, array = {MAP_LABEL: uuid.uuid4().hex, ROUND_LABEL: "0"}, {"max_parallel": _options.positive("max_parallel", max_parallel)}
     spec = _options.merged(_batch.call_spec(options), {"labels": labels, "array": array})
     keep = bool(spec.get("name"))
     spec.setdefault("name", f"map:{getattr(function, '__name__', type(function).__name__)[:30]}")
-    results: Results[T] = Results(connection, [_start(connection, pickled, items, manifest, spec, chunksize, options, keep, "")], progress)
+    round = _start(connection, pickled, items, manifest, environment, spec, chunksize, options, keep, "")
+    results: Results[T] = Results(connection, [round], progress)
     results._remember_send(options)
     return results
 
@@ -394,6 +396,7 @@ def _start(
     function: bytes,
     items: list[Any],
     manifest: Json,
+    environment: Environment,
     spec: Json,
     chunksize: int | None,
     options: CallOptions,
@@ -405,10 +408,10 @@ def _start(
     tasks = math.ceil(len(items) / size) or 1
     if tasks > _batch.MAX_TASKS:
         raise ValueError(f"chunksize: expected at least {math.ceil(len(items) / _batch.MAX_TASKS)} for {len(items)} items")
-    manifest = {**manifest, "chunksize": size}
+    manifest = {**manifest, **environment.manifest, "chunksize": size}
     chunks = (_pickling.dumps(items[task * size : (task + 1) * size], "an item") for task in range(tasks))
     bundles = _files.sent(_options.as_list(options.get("send")), keep_packages=True)
-    bundles.append(_batch.call_bundle(function, chunks, manifest["requirements"], [(MANIFEST, json.dumps(manifest).encode())]))
+    bundles.append(_batch.call_bundle(function, chunks, [*environment.files(), (MANIFEST, json.dumps(manifest).encode())]))
     body = {"spec": _batch.with_tasks(spec, tasks)}
     batch = Batch(connection, _jobs.submit(connection, "/jobs", body, bundles, keep=keep, key=key), cancel_on_interrupt=not keep)
     if not keep:

@@ -19,12 +19,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import IO, Any, NoReturn
 
+    from ._imports import Imports
+
 HOME = ".hodei-call"
 # No module of the user can have this name.
 RUNNER = HOME + "/hodei-runner.py"
 FUNCTION = HOME + "/function"
-# The paths in it are relative to its directory.
-REQUIREMENTS = ".hodei-requirements.txt"
+# It exists if the call has requirements.
+ENVIRONMENT = ".hodei-environment"
 RESULT = HOME + "/result"
 # Of this directory, the agent unpacks only the file with the task's number.
 CHUNKS = ".hodei-tasks"
@@ -40,7 +42,7 @@ RAISED = 2
 CRASHED = 3
 # A text, for this item and all after it.
 CANNOT_LOAD = 4
-# Nothing: there are no more items.
+# There are no more items. It has the packages that differ from the client's.
 FINISHED = 5
 
 # Seconds for exit handlers, and for the threads that a function has left.
@@ -170,7 +172,7 @@ def load(path: str) -> "Any":
         raise SetupError(f"the worker cannot unpickle the call ({type(error).__name__}: {error}): {advice}") from None
 
 
-def call_all(result: ResultFile, done: int) -> None:
+def call_all(result: ResultFile, done: int, imports: "Imports") -> None:
     pid, directory, (function, spread) = os.getpid(), os.getcwd(), load(FUNCTION)
     for item in load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[done:]:
         result.begin()
@@ -182,10 +184,14 @@ def call_all(result: ResultFile, done: int) -> None:
             if os.getpid() != pid:
                 code = error.code if isinstance(error, SystemExit) else 1
                 os._exit(code if isinstance(code, int) else int(code is not None))
+            if imports.failure:
+                raise SetupError(imports.failure) from None
             result.end_with_error(error)
             continue
         if os.getpid() != pid:
             os._exit(0)
+        if imports.failure:
+            raise SetupError(imports.failure)
         try:
             result.end_with_value(value)
         except Exception as error:
@@ -198,16 +204,18 @@ def run_child(done: int) -> "NoReturn":
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     # A pickle that refers to the user's script must not find the names of this one.
     sys.modules["__main__"] = type(sys)("__main__")
+    imports: Imports = __import__("_hodei_imports").Imports(os.getcwd())
     with open(RESULT, "r+b") as file:
         result = ResultFile(file)
         try:
-            call_all(result, done)
+            call_all(result, done, imports)
         except SetupError as error:
-            result.begin()
-            result.end_with_text(CANNOT_LOAD, str(error))
+            if [kind for kind, _, _ in records(file)][-1:] != [RUNNING]:
+                result.begin()
+            result.end_with_text(CANNOT_LOAD, imports.failure or str(error))
             os._exit(1)
         result.begin()
-        result.end(FINISHED, lambda _: None)
+        result.end(FINISHED, lambda file: file.write(imports.differences()))
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.alarm(EXIT_TIMEOUT)
     sys.exit()
@@ -256,80 +264,17 @@ def fail_all(text: str) -> None:
         result.end(CANNOT_LOAD, lambda file: file.write(text.encode(errors="replace")))
 
 
-def enter_environment() -> None:
-    """Starts this program again in the virtual environment for the requirements. It is created once for each list."""
-    import fcntl
-    import hashlib
-    import shutil
-
-    with open(REQUIREMENTS, "rb") as file:
-        listed = file.read()
-    digest = hashlib.sha256(os.fsencode(os.path.realpath(sys.executable) + sys.version) + listed)
-    # A requirement may be a file or a directory that was sent.
-    for word in os.fsdecode(listed).replace("[", " ").split():
-        if not os.path.isabs(word) and (os.path.isfile(word) or (word.startswith(".") and os.path.isdir(word))):
-            found = [os.path.join(top, name) for top, _, names in os.walk(word) for name in names] or [word]
-            for path in sorted(path for path in found if HOME not in path and CHUNKS not in path and os.path.isfile(path)):
-                with open(path, "rb") as file:
-                    digest.update(os.fsencode(path) + file.read())
-    venv = os.path.join(cache_directory(), digest.hexdigest()[:24])
-    python, ready = os.path.join(venv, "bin", "python"), os.path.join(venv, "ready")
-    # The next start of this program empties the result file.
-    fail_all("the task was stopped while it installed the requirements, which counts towards its timeout")
-    with open(venv + ".lock", "w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (os.path.exists(ready) and os.path.exists(python)):
-            print(f"installing the requirements into {venv}", file=sys.stderr)
-            shutil.rmtree(venv, ignore_errors=True)
-            set_up([sys.executable, "-m", "venv", venv], "the worker cannot create a virtual environment (Debian needs python3-venv)")
-            pip = [python, "-m", "pip", "install", "--quiet", "--no-input", "--disable-pip-version-check", "-r", REQUIREMENTS]
-            set_up(pip, "the worker cannot install the requirements")
-            os.sync()
-            open(ready, "w").close()
-    os.environ.update(VIRTUAL_ENV=venv, PATH=os.path.dirname(python) + os.pathsep + os.environ.get("PATH", os.defpath))
-    os.remove(REQUIREMENTS)
-    os.execv(python, [python, "-u", *sys.argv])
-
-
-def cache_directory() -> str:
-    """A directory that outlives the job, and that no other user can write to."""
-    home = os.path.realpath(os.path.expanduser("~"))
-    # Without a home, a job gets the directory above its working directory.
-    places = [] if home == os.path.dirname(os.getcwd()) else [os.path.join(home, ".cache", "hodei", "venvs")]
-    places.append(os.path.join(os.environ.get("TMPDIR", "/tmp"), f"hodei-venvs-{os.getuid()}"))
-    for place in places:
-        try:
-            os.makedirs(place, 0o700, exist_ok=True)
-            found = os.lstat(place)
-        except OSError:
-            continue
-        if found.st_uid == os.getuid() and not found.st_mode & 0o022 and os.access(place, os.W_OK):
-            return place
-    raise SetupError(f"the job's user has no directory of its own for virtual environments: tried {' and '.join(places)}")
-
-
-def set_up(command: "list[str]", failure: str) -> None:
-    import subprocess
-
-    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
-    output = done.stdout.decode(errors="replace")
-    print(output, end="", file=sys.stderr)
-    if done.returncode:
-        lines = output.strip().splitlines()
-        raise SetupError(f"{failure}: {' '.join(([line for line in lines if line.lower().startswith('error')] or lines)[-2:])}")
-
-
 def main(wanted: str) -> bool:
     open(RESULT, "wb").close()
     try:
         if python_version() != wanted:
             advice = f"install it, name it with python=, or pass image='python:{wanted.split()[1]}'"
             raise SetupError(f"the worker {os.uname()[1]} has {python_version()}, and the call needs {wanted}: {advice}")
-        if os.path.exists(REQUIREMENTS):
-            enter_environment()
+        sys.path.insert(0, os.path.abspath(HOME))
+        if os.path.exists(ENVIRONMENT):
+            raise SetupError(__import__("_hodei_venvs").enter())
         for name in [f"{library}_NUM_THREADS" for library in THREAD_VARIABLES] + OTHER_THREAD_VARIABLES:
             os.environ.setdefault(name, os.environ.get("HODEI_CPUS", "1"))
-        sys.path[:0] = [os.path.abspath(HOME), os.getcwd()]
         del sys.argv[1:]
         return run_chunk()
     except SetupError as error:

@@ -1,0 +1,190 @@
+"""On the worker: imports the user's modules from where the client did, and notices other code.
+
+`_modules` describes the client's code in a table. `Imports` is the first finder of the process, and compares each module of the table
+before it runs. Installed packages are compared by version, after the call. This module travels with the runner, and needs only the
+standard library.
+"""
+
+import marshal
+import os
+import sys
+from importlib.machinery import ModuleSpec, PathFinder
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from types import ModuleType
+    from typing import NoReturn
+
+TABLE = ".hodei-call/modules"
+
+# What the client knows of a module. It has imported the module:
+IMPORTED = 0
+# The same, and the file has changed since.
+EDITED = 1
+# It would import this file.
+ON_DISK = 2
+# It would import this file of a package, and a sent file has the package's name.
+SHADOWED = 3
+
+ADVICE = {
+    EDITED: "the file was edited after the client imported it, so reload the module or restart the client",
+    SHADOWED: "a sent file hides the package of that name",
+}
+SEND_ADVICE = "send the client's copy with send=; an executor, and a retry without a new function, keep the files that they started with"
+
+
+def digest(source: bytes) -> str:
+    # Importing hashlib takes longer than a short call.
+    import zlib
+
+    source = source.replace(b"\r\n", b"\n")
+    return f"{zlib.crc32(source):08x}{zlib.adler32(source):08x}"
+
+
+def canonical(distribution: str) -> str:
+    return distribution.lower().replace("_", "-").replace(".", "-")
+
+
+def distributions(directory: str) -> "dict[str, tuple[str, str]]":
+    """The version and the metadata directory of each package that is installed in a directory."""
+    try:
+        names = [name for name in os.listdir(directory) if name.endswith((".dist-info", ".egg-info"))]
+    except OSError:
+        return {}
+    found = [(name.rpartition(".")[0].split("-"), os.path.join(directory, name)) for name in names]
+    return {canonical(parts[0]): (parts[1], path) for parts, path in found if len(parts) > 1}
+
+
+def installed_paths(metadata: str) -> str:
+    """What a package has installed. Each path follows a line break."""
+    for name, end in (("RECORD", "\n"), ("top_level.txt", "/\n")):
+        try:
+            with open(os.path.join(metadata, name), encoding="utf-8", errors="replace") as file:
+                return "\n" + file.read().replace("\n", end)
+        except OSError:
+            continue
+    return ""
+
+
+class Refusal:
+    """The loader of a module that is not the client's."""
+
+    def __init__(self, imports: "Imports", text: str) -> None:
+        self._imports, self._text = imports, text
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: "ModuleType") -> "NoReturn":
+        self._imports.failure = self._text
+        # An ImportError would select the caller's fallback.
+        raise RuntimeError(self._text)
+
+
+class Imports:
+    """Extends `sys.path`, and checks all imports from now on. `directory` has the job's inputs."""
+
+    def __init__(self, directory: str) -> None:
+        # Why no outcome of this process counts any more, even if the call has caught the error.
+        self.failure = ""
+        with open(os.path.join(directory, TABLE), "rb") as file:
+            table = marshal.loads(file.read())
+        self._directory = directory
+        # For each name: the digests of the right source, where it was sent to, and its state. A namespace package has no digest.
+        self._modules: dict[str, tuple[list[str], list[str], int]] = table["modules"]
+        self._versions: dict[str, str] = table["versions"]
+        self._worker_path = list(sys.path)
+        sys.path[:0] = [os.path.normpath(os.path.join(directory, entry)) for entry in table["path"]]
+        self._first_path = set(sys.path)
+        self._new: list[str] = []
+        self._installed: dict[str, dict[str, tuple[str, str]]] = {}
+        self._differences: dict[str, str] = {}
+        sys.meta_path.insert(0, self)
+
+    def find_spec(self, name: str, path: "Sequence[str] | None" = None, target: "ModuleType | None" = None) -> "ModuleSpec | None":
+        self._new.append(name)
+        if name not in self._modules:
+            return None
+        digests, sent, state = self._modules[name]
+        places = [place for place in (os.path.join(self._directory, place) for place in sent) if os.path.exists(place)]
+        later = [finder for finder in sys.meta_path[sys.meta_path.index(self) + 1 :] if hasattr(finder, "find_spec")]
+        spec = next(filter(None, (finder.find_spec(name, path, target) for finder in later)), None)
+        if not digests:
+            return self._namespace(name, spec, places, state)
+        if path is None and spec and (other := self._preferred(spec, digests, state)):
+            self._forget(name)
+            return other
+        if places and not (spec and spec.origin in places):
+            from importlib.util import spec_from_file_location
+
+            spec = spec_from_file_location(name, places[0])
+        if spec and not _is_among(spec, digests):
+            text = f"module {name!r} on the worker ({spec.origin}) differs from the client's: {ADVICE.get(state, SEND_ADVICE)}"
+            spec.loader = Refusal(self, text)  # type: ignore[assignment]
+        return spec
+
+    def _preferred(self, found: ModuleSpec, digests: "list[str]", state: int) -> "ModuleSpec | None":
+        """What stands for a top-level module, although the table has another file."""
+        if state == SHADOWED:
+            package = PathFinder.find_spec(found.name, self._worker_path)
+            return package if package and package.origin and (package.origin == found.origin or not _is_among(found, digests)) else None
+        if state == ON_DISK:
+            # The call has extended `sys.path`, as it would have on the client.
+            chosen = PathFinder.find_spec(found.name, [entry for entry in sys.path if entry not in self._first_path])
+            return found if chosen and chosen.origin and chosen.origin == found.origin else None
+        return None
+
+    def _namespace(self, name: str, found: "ModuleSpec | None", places: "list[str]", state: int) -> "ModuleSpec | None":
+        if found and found.origin and state != IMPORTED:
+            # Any directory is a namespace package, and hides no real one.
+            self._forget(name)
+        elif (not found or found.origin) and any(entry[1] for other, entry in self._modules.items() if other.startswith(name + ".")):
+            others = list(found.submodule_search_locations or []) if found else []
+            found = ModuleSpec(name, None, is_package=True)
+            found.submodule_search_locations = places + others
+        return found
+
+    def _forget(self, package: str) -> None:
+        self._modules = {name: entry for name, entry in self._modules.items() if not (name + ".").startswith(package + ".")}
+
+    def differences(self) -> bytes:
+        """A line for each package that this process has imported in another version than the client's: name, version, client's version."""
+        new, self._new = self._new, []
+        by_directory: dict[str, list[str]] = {}
+        for name in new:
+            file = _file(name)
+            if file and name not in sys.stdlib_module_names and not _file(name.rpartition(".")[0]):
+                path = name.replace(".", "/")
+                by_directory.setdefault(file.rpartition(f"/{path}/__init__." if "/__init__." in file else f"/{path}.")[0], []).append(path)
+        for directory, paths in by_directory.items():
+            self._compare_versions(directory, paths)
+        return "".join(self._differences.values()).encode()
+
+    def _compare_versions(self, directory: str, paths: "list[str]") -> None:
+        if directory not in self._installed:
+            self._installed[directory] = distributions(directory)
+        installed, names = self._installed[directory], {canonical(path): path for path in paths}
+        # Most packages are named as their module, which saves reading lists of files.
+        starts = [f"\n{path}{end}" for name, path in names.items() if name not in installed for end in "/."]
+        for name, (version, metadata) in installed.items():
+            if self._versions.get(name, version) != version and name not in self._differences:
+                listed = installed_paths(metadata) if starts and name not in names else ""
+                if name in names or any(start in listed for start in starts):
+                    self._differences[name] = f"{name} {version} {self._versions[name]}\n"
+
+
+def _file(module: str) -> str:
+    try:
+        # An ordinary access would load a lazy module.
+        file = object.__getattribute__(sys.modules.get(module), "__dict__").get("__file__")
+    except AttributeError:
+        return ""
+    return file if isinstance(file, str) else ""
+
+
+def _is_among(spec: ModuleSpec, digests: "list[str]") -> bool:
+    """Compiled modules cannot be compared, and pass."""
+    if not (spec.origin or "").endswith(".py") or not hasattr(spec.loader, "get_data"):
+        return True
+    return digest(spec.loader.get_data(spec.origin)) in digests  # type: ignore[union-attr]
