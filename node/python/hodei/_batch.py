@@ -1,23 +1,17 @@
 """Calls as an array. Each task gets one chunk of the items, and returns a file with their outcomes (`_runner`)."""
 
 import functools
-import importlib.util
 import io
-import itertools
-import marshal
 import sys
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from importlib import resources
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 from urllib.parse import quote
 
-import cloudpickle
-
-from . import _environment, _files, _options, _pickling, _runner
+from . import _environment, _files, _jobs, _options, _pickling, _runner
 from ._connection import Connection, Json
-from ._errors import Conflict, NotFound, RemoteError, RemoteTraceback, TaskFailed, WorkerError
+from ._errors import Conflict, InitializerFailed, InvalidRequest, NotFound, RemoteError, RemoteTraceback, TaskFailed, WorkerError
 from ._files import Bundle
 from ._jobs import Job, reason_text
 from ._options import CallOptions
@@ -25,14 +19,21 @@ from ._options import CallOptions
 # A bundle holds 200,000 files.
 MAX_TASKS = 190_000
 # Of a job file and its array.
-OWN_FIELDS = {"command", "run", "bundles", "outputs", "idempotency_key", "ids", "count", "entries"}
+OWN_FIELDS = {"command", "run", "bundles", "outputs", "idempotency_key", "warm", "ids", "count", "entries"}
+# Calls also run without these fields, which a node of release 0.4.0 refuses.
+HINTS = ("warm", "setup_timeout")
+NO_PYTHON = "the worker has no {} in its PATH: install it, or pass python= or image="
 NO_PYTHON_EXIT_CODE = 127
 FIND_PYTHON = """\
 for python in python{0}.{1} python3 python; do
   if command -v $python > /dev/null; then exec $python -u "$@"; fi
 done
 echo "no Python in $PATH" >&2
+[ -z "$HODEI_DECLINE" ] || echo "{3}" > "$HODEI_DECLINE"
 exit {2}"""
+# The records that also stand for all items after them, and the errors of all that are a text.
+FINAL_RECORDS = (_runner.CANNOT_LOAD, _runner.INITIALIZER_FAILED)
+ERRORS = {_runner.CRASHED: TaskFailed, _runner.CANNOT_LOAD: WorkerError, _runner.INITIALIZER_FAILED: InitializerFailed}
 
 # The states of tasks.
 OPEN, SUCCEEDED, UNSUCCESSFUL = range(3)
@@ -41,16 +42,6 @@ OPEN, SUCCEEDED, UNSUCCESSFUL = range(3)
 class Outcome(NamedTuple):
     value: Any = None
     error: BaseException | None = None
-
-
-@functools.cache
-def _runtime() -> list[tuple[str, bytes]]:
-    """The runner, and cloudpickle as byte code, which the same version of Python loads faster."""
-    files = [(_runner.RUNNER, resources.files(__package__).joinpath("_runner.py").read_bytes())]
-    for module, name in ((cloudpickle, "__init__"), (cloudpickle.cloudpickle, "cloudpickle")):
-        code = marshal.dumps(module.__loader__.get_code(module.__name__))
-        files.append((f"{_runner.HOME}/cloudpickle/{name}.pyc", importlib.util.MAGIC_NUMBER + bytes(12) + code))
-    return files
 
 
 def call_spec(options: CallOptions, base: Json | None = None) -> Json:
@@ -63,29 +54,40 @@ def call_spec(options: CallOptions, base: Json | None = None) -> Json:
     if python := options.get("python"):
         spec["command"] = {"shell": {"cmd": python, "args": ["-u", *arguments]}}
     elif not base:
-        script = FIND_PYTHON.format(*sys.version_info[:2], NO_PYTHON_EXIT_CODE)
+        script = FIND_PYTHON.format(*sys.version_info[:2], NO_PYTHON_EXIT_CODE, NO_PYTHON.format(_runner.python_version()))
         spec["command"] = {"shell": {"cmd": "/bin/sh", "args": ["-c", script, "sh", *arguments]}}
     return {**spec, "outputs": [{"path": _runner.RESULT, "optional": True}]}
 
 
-def call_bundle(function: bytes, chunks: Iterable[bytes], more: Iterable[tuple[str, bytes]]) -> Bundle:
-    files = [*_runtime(), (_runner.FUNCTION, function), *more]
-    return Bundle(itertools.chain(files, ((f"{_runner.CHUNKS}/{task}", chunk) for task, chunk in enumerate(chunks))))
+def submit(connection: Connection, spec: Json, tasks: int, bundles: Sequence[Bundle], **options: Any) -> Json:
+    """Starts an array. Removes from `spec` the hints that the cluster does not know."""
+    while True:
+        body = {"spec": {**spec, "array": {**spec.get("array", {}), "ids": f"0-{tasks - 1}"}}}
+        try:
+            return _jobs.submit(connection, "/jobs", body, bundles, **options)
+        except InvalidRequest as error:
+            field = (error.field or "").removeprefix("spec.")
+            if field not in HINTS or field not in spec or "expected one of" not in str(error):
+                raise
+            del spec[field]
 
 
-def with_tasks(spec: Json, tasks: int) -> Json:
-    return _options.merged(spec, {"array": {"ids": f"0-{tasks - 1}"}})
-
-
-def count_slots(connection: Connection, spec: Json) -> int:
-    """How many tasks with this job file could run at once, on the workers that there are and those that pools may create."""
+def count_slots(connection: Connection, spec: Json, *, grown: bool = False) -> int:
+    """How many tasks with this job file could run at once. Pools count if the job needs them, or with `grown`."""
     capacity = connection.get("/queue")["capacity"] or {}
     slots, asked = capacity.get("slots", 0), spec.get("resources", {})
     for has, needs in ((capacity.get("cpu_millis", 0) / 1000, asked.get("cpu_cores")), (capacity.get("gpu", 0), asked.get("gpu"))):
         if isinstance(needs, int | float) and needs > 0:
             slots = min(slots, int(has / needs))
     pools = sum(pool["max"] * max(pool["slots"], 1) for pool in connection.get("/pools")["items"])
-    return int(max(slots, pools if spec.get("image") or not slots else 0, 1))
+    return int(max(slots, pools if grown or spec.get("image") or not slots else 0, 1))
+
+
+def are_workers_lasting(connection: Connection) -> bool:
+    """Whether there are workers, and none has a time limit. Nobody knows the limit of those that are still to come."""
+    workers = [worker.get("details") or {} for worker in connection.get("/workers", limit=1000)["items"]]
+    alive = [worker for worker in workers if worker.get("state") in ("Ready", "Busy", "Draining")]
+    return bool(alive) and not any(worker.get("ends_at") for worker in alive)
 
 
 class Batch(Job):
@@ -132,14 +134,18 @@ class Batch(Job):
         """Why an item of a task that has ended has no outcome."""
         if self.is_removed:
             return TaskFailed(f"{self} does not exist any more")
+        if self.states[task] != SUCCEEDED and (declined := _declined(self._info["reason"])):
+            return declined
         if self.states[task] == OPEN:
             return TaskFailed(f"task {task} of {self} did not start: {reason_text(self._info['reason'])}")
         try:
             reason = self._connection.get(f"/jobs/{quote(self.task_id(task))}")["reason"]
         except NotFound:
             reason = None
+        if declined := _declined(reason):
+            return declined
         if reason and reason.get("exit_code") == NO_PYTHON_EXIT_CODE:
-            return WorkerError(f"the worker has no {_runner.python_version()} in its PATH: install it, or pass python= or image=")
+            return WorkerError(NO_PYTHON.format(_runner.python_version()))
         if reason and reason["kind"] == "could_not_start" and "/bin/sh" in (reason.get("message") or ""):
             return WorkerError("the worker has no /bin/sh to look for Python: name the interpreter with python=")
         if self.states[task] == SUCCEEDED:
@@ -147,30 +153,51 @@ class Batch(Job):
         return TaskFailed(f"task {task} of {self} did not succeed: {reason_text(reason)}")
 
 
+def _declined(reason: Json | None) -> WorkerError | None:
+    """The runner's own words, if no worker was fit. A cluster that is not finalized does not name the cause."""
+    message = (reason or {}).get("message") or ""
+    return WorkerError(message.strip()) if reason and (reason.get("cause") == "declined" or message.startswith("the worker ")) else None
+
+
 class Chunk:
     """The outcomes of a task that has ended. They are downloaded at once, and unpickled one by one."""
 
     def __init__(self, connection: Connection, batch: Batch, task: int) -> None:
         self._batch, self._task = batch, task
-        self._file = _files.spool(self)
         self._lock = threading.Lock()
-        if batch.states[task] != OPEN:
+        brought = batch._take(task)
+        self._file: IO[bytes] = _files.spool(self) if brought is None else io.BytesIO(brought)
+        if brought is None and batch.states[task] != OPEN:
             try:
                 _files.download_file(connection, quote(batch.task_id(task)), _runner.RESULT, self._file)
             except (NotFound, Conflict):
                 self._file.truncate(0)
-        records = list(_runner.records(self._file))
-        self._records = [record for record in records if record[0] not in (_runner.RUNNING, _runner.FINISHED)]
-        if records and records[-1][0] == _runner.FINISHED and records[-1][2]:
-            self._file.seek(records[-1][1])
-            _environment.warn_of(self._file.read())
+        self.size = self._file.seek(0, io.SEEK_END)
+        # How long its whole calls took.
+        self.seconds: float | None = None
+        # How many items it has started, if it has said so by its end.
+        self.started: int | None = None
+        self._records: list[tuple[int, int, int]] = []
+        for kind, start, size in list(_runner.records(self._file)):
+            if kind == _runner.DURATION:
+                self.seconds = float(self._read(start, size))
+            elif kind == _runner.FINISHED:
+                _environment.warn_of(self._read(start, size))
+            elif kind != _runner.RUNNING:
+                self._records.append((kind, start, size))
+            if kind in (_runner.FINISHED, _runner.CANNOT_LOAD):
+                self.started = len(self._records)
+
+    def _read(self, start: int, size: int) -> bytes:
+        self._file.seek(start)
+        return self._file.read(size)
 
     def failed(self, count: int) -> Iterator[int]:
         """Which of its `count` items have no value."""
         return (at for at in range(count) if at >= len(self._records) or self._records[at][0] != _runner.RETURNED)
 
     def outcome(self, at: int) -> Outcome:
-        if at >= len(self._records) and not (self._records and self._records[-1][0] == _runner.CANNOT_LOAD):
+        if at >= len(self._records) and not (self._records and self._records[-1][0] in FINAL_RECORDS):
             return Outcome(error=type(self._missing)(*self._missing.args))
         kind, start, size = self._records[min(at, len(self._records) - 1)]
         with self._lock:
@@ -185,7 +212,7 @@ class Chunk:
             content = self._file.read(size)
         if kind == _runner.RAISED:
             return Outcome(error=_raised(*_pickling.load(content)))
-        return Outcome(error=(TaskFailed if kind == _runner.CRASHED else WorkerError)(content.decode()))
+        return Outcome(error=ERRORS[kind](content.decode()))
 
     @functools.cached_property
     def _missing(self) -> Exception:

@@ -78,9 +78,12 @@ class Cluster:
         """
         return _results.attach(self._connection, name, trust, progress)
 
-    def executor(self, max_workers: int | None = None, **options: "Unpack[CallOptions]") -> Executor:
-        """A `concurrent.futures.Executor` that runs at most `max_workers` calls at once."""
-        return Executor(self._connection, max_workers, options)
+    def executor(self, max_workers: int | None = None, *, interrupt: bool = True, **options: "Unpack[CallOptions]") -> Executor:
+        """A `concurrent.futures.Executor` that runs at most `max_workers` calls at once.
+
+        With `interrupt`, `cancel` also stops a call that runs. Without, futures behave as in the standard library.
+        """
+        return Executor(self._connection, max_workers, options, interrupt)
 
     def run(
         self,

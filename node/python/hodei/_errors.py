@@ -1,5 +1,7 @@
 """The exceptions of the package."""
 
+from concurrent.futures import BrokenExecutor
+
 
 class HodeiError(Exception):
     """The base of all of them."""
@@ -66,6 +68,10 @@ class TaskFailed(HodeiError):
 
 class WorkerError(HodeiError):
     """The worker cannot load the call: it has another Python, or lacks a module."""
+
+
+class InitializerFailed(WorkerError, BrokenExecutor):
+    """The initializer raised an exception. An executor takes no more calls."""
 
 
 class RemoteError(HodeiError):

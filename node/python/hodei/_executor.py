@@ -1,10 +1,12 @@
 """A `concurrent.futures.Executor` on a cluster.
 
-`submit` pickles a call and queues it. All that are queued become one array, with a task for each. A few threads take whatever step is
-due, and exit when none is:
+`submit` pickles a call and queues it. It is admitted when there is a place for it, and the admitted calls become arrays. A few threads
+take whatever step is due:
 
-    queued ── submit ──► waiting ── poll ──► ended ── download ──► the future is done
-                            └── the future is cancelled ──► cancel its task, or the array
+    queued ──► admitted ── submit ──► waiting ── poll ──► ended ── read ──► the future is done ──► release the array
+                                         └── the future is cancelled ──► cancel its task, or the array
+
+Without `interrupt`, a call is running from its admission on, and `_pace` says how many are admitted.
 """
 
 import atexit
@@ -12,22 +14,27 @@ import concurrent.futures
 import functools
 import itertools
 import os
+import pickle
 import sys
 import threading
-from collections import deque
+import time
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-from . import _batch, _files, _jobs, _options, _pickling
+from . import _batch, _files, _jobs, _options, _pickling, _runner
 from ._batch import Batch, Chunk, Outcome
-from ._connection import Connection, log
-from ._environment import Environment
-from ._errors import OutcomeUnknown
+from ._connection import Connection, Json, log
+from ._data import Packs
+from ._errors import HodeiError, InitializerFailed, OutcomeUnknown, TaskFailed
+from ._files import Bundle
 from ._jobs import CANCEL_TIMEOUT, Deadline
 from ._options import CallOptions
+from ._pace import Pace
+from ._runtime import Runtime
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -36,35 +43,84 @@ MAX_THREADS = 8
 MAX_POLLS = 4
 # While all polls are busy, a new array waits so long for one.
 POLL_TIMEOUT = 1.0
-# Of the calls in an array, and of the arrays in a poll.
-MAX_BATCH = 1000
+# A thread waits so long for the next step.
+IDLE_TIMEOUT = 2.0
+# Each task reads the index of its array's bundle.
+MAX_TASKS = 100
+MAX_POLLED_ARRAYS = 1000
+# An array with so many bytes of arguments and results for each call is removed once it is read. Others stay, for their logs.
+RELEASE_BYTES = 64 << 10
 
 # The executors that have work.
 _busy: set["Executor"] = set()
 
 
-class Executor(concurrent.futures.Executor):
-    """Runs each call as a task. A future is pending until it is done, so it can be cancelled at any time."""
+class _Call(NamedTuple):
+    pickled: bytes
+    # Tells calls that may take equally long.
+    function: object
+    # The calls of an array have the same of these two. If no worker has a module, the whole array fails.
+    packs: tuple[Bundle, ...]
+    modules: set[str]
 
-    def __init__(self, connection: Connection, max_workers: int | None, options: CallOptions) -> None:
+
+_Task = dict[Future[Any], _Call]
+
+
+class _Array(Batch):
+    def __init__(self, connection: Connection, info: Json, tasks: list[_Task]) -> None:
+        super().__init__(connection, info)
+        self._expect(_runner.RESULT, range(len(tasks)))
+        calls = [call for task in tasks for call in task.values()]
+        self.packs = calls[0].packs
+        self.excess_bytes = sum(len(call.pickled) - RELEASE_BYTES for call in calls)
+        self.unread = len(tasks)
+        # The tasks that have not ended. Only calls that share one may have to be submitted again.
+        self.waiting = {
+            number: task if len(task) > 1 else {future: call._replace(pickled=b"") for future, call in task.items()}
+            for number, task in enumerate(tasks)
+        }
+
+    def release(self) -> None:
+        self._connection.forget(self.release)
+        _jobs.release(self._connection, self)
+
+
+class Executor(concurrent.futures.Executor):
+    """Runs calls as tasks. With `interrupt`, a future is pending until it is done, so it can be cancelled at any time."""
+
+    def __init__(self, connection: Connection, max_workers: int | None, options: CallOptions, interrupt: bool = True) -> None:
         _options.check(options, CallOptions)
+        if isinstance(max_workers, int) and max_workers < 1:
+            raise ValueError("max_workers must be greater than 0")
         self._connection = connection
         self._limit = _options.positive("max_workers", max_workers)
-        self._spec = _options.merged({"name": "executor", "labels": {"python": "executor"}}, _batch.call_spec(options))
-        self._environment = Environment(options)
+        self._interrupts = interrupt
+        self._runtime = Runtime(options)
+        self._spec = self._runtime.job_file(
+            _options.merged({"name": "executor", "labels": {"python": "executor"}}, _batch.call_spec(options))
+        )
         self._sent = _files.sent(_options.as_list(options.get("send")), keep_packages=True)
+        self._packs = Packs()
+        self._pace = None if interrupt or self._limit else Pace()
 
         self._pid = os.getpid()
-        self._changed = threading.Condition()
+        lock = threading.RLock()
+        self._changed, self._step_due = threading.Condition(lock), threading.Condition(lock)
         self._is_shut_down = False
+        self._broken: InitializerFailed | None = None
         # The futures that nobody has claimed, with their task once they have one.
-        self._open: dict[Future[Any], tuple[Batch, int] | None] = {}
-        self._queued: dict[Future[Any], bytes] = {}
-        self._waiting: dict[Batch, dict[int, Future[Any]]] = {}
-        self._unpolled: deque[Batch] = deque()
-        self._ended: deque[tuple[Batch, int, Future[Any]]] = deque()
-        self._cancelled: dict[Batch, list[int]] = {}
+        self._open: dict[Future[Any], tuple[_Array, int] | None] = {}
+        self._queued: OrderedDict[Future[Any], _Call] = OrderedDict()
+        self._admitted: OrderedDict[Future[Any], _Call] = OrderedDict()
+        self._unpolled: deque[_Array] = deque()
+        self._ended: deque[tuple[_Array, int, _Task]] = deque()
+        self._cancelled: dict[_Array, list[int]] = {}
+        self._read: deque[_Array] = deque()
+        # The newest array that could be released. An upload goes with its last job, and the next call may need it.
+        self._kept: _Array | None = None
         self._threads: set[threading.Thread] = set()
+        self._idle_threads = 0
         self._polls = 0
         self._is_submitting = False
 
@@ -74,22 +130,27 @@ class Executor(concurrent.futures.Executor):
         return self._limit or _batch.count_slots(self._connection, self._spec)
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        future: Future[T] = Future()
-        try:
-            call = _pickling.dumps([(fn, args, kwargs)], "the function or its arguments")
-        except Exception as error:
-            call = b""
-            future.set_exception(error)
         if os.getpid() != self._pid:
             raise RuntimeError("an executor cannot be used after a fork: create another")
+        future: Future[T] = Future()
+        try:
+            pickled = _pickling.dump((fn, args, kwargs), "the function or its arguments", find_collections=True)
+            function = getattr(fn, "__code__", None) or getattr(fn, "__qualname__", type(fn))
+            call = _Call(pickled.content(pickled.data), function, self._packs.of(pickled.data), pickled.modules)
+        except Exception as error:
+            call = None
+            future.set_exception(error)
         with self._changed:
+            if self._broken:
+                raise InitializerFailed(*self._broken.args)
             if self._is_shut_down or self._connection.is_closed:
                 raise RuntimeError("cannot schedule new futures after shutdown")
             if call:
                 self._open[future], self._queued[future] = None, call
-                self._start_thread()
+                self._advance()
                 if not self._threads:
-                    del self._open[future], self._queued[future]
+                    del self._open[future]
+                    self._admitted.pop(future, None)
                     raise RuntimeError("cannot schedule new futures: no thread can be started")
                 future.add_done_callback(self._on_done)
         return future
@@ -105,11 +166,12 @@ class Executor(concurrent.futures.Executor):
         return itertools.chain.from_iterable(super().map(lambda chunk: [fn(*call) for call in chunk], chunks, timeout=timeout, **more))
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """With `cancel_futures`, calls that run are cancelled, too."""
+        """With `cancel_futures` and `interrupt`, calls that run are cancelled, too."""
         if os.getpid() != self._pid:
             return
         with self._changed:
             self._is_shut_down = True
+            self._step_due.notify_all()
         if cancel_futures:
             self._cancel_all()
         if wait:
@@ -118,6 +180,7 @@ class Executor(concurrent.futures.Executor):
             except KeyboardInterrupt:
                 self._abandon()
                 raise
+            self._release_kept()
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
         if isinstance(error, KeyboardInterrupt):
@@ -126,8 +189,12 @@ class Executor(concurrent.futures.Executor):
             self.shutdown()
 
     def _abandon(self) -> None:
+        """Stops all calls, with or without `interrupt`."""
         self.shutdown(wait=False, cancel_futures=True)
         if os.getpid() == self._pid:
+            with self._changed:
+                running = list(self._open)
+            self._fail(running, TaskFailed("the call was stopped by Ctrl-C, or because its cluster was closed"))
             self._wait_until_idle(2 * CANCEL_TIMEOUT)
 
     def _cancel_all(self) -> None:
@@ -137,6 +204,12 @@ class Executor(concurrent.futures.Executor):
         for future in reversed(futures):
             future.cancel()
 
+    def _release_kept(self) -> None:
+        with self._changed:
+            kept, self._kept = self._kept, None
+        if kept:
+            kept.release()
+
     def _wait_until_idle(self, timeout: float | None) -> None:
         with self._changed:
             self._changed.wait_for(
@@ -144,137 +217,228 @@ class Executor(concurrent.futures.Executor):
             )
 
     def _has_work(self) -> bool:
-        return bool(self._open or self._cancelled)
+        return bool(self._open or self._cancelled or self._read)
 
     def _on_done(self, future: Future[Any]) -> None:
         if future.cancelled():
             self._settle(future, None)
 
     def _settle(self, future: Future[Any], outcome: Outcome | None) -> None:
-        """Completes a future, once. Without an outcome, its task is cancelled."""
+        """Completes a future, once. If its task has not ended, that is cancelled."""
         with self._changed:
             if future not in self._open:
                 return
             self._queued.pop(future, None)
-            if (place := self._open.pop(future)) and self._waiting.get(place[0], {}).pop(place[1], None):
-                self._cancelled.setdefault(place[0], []).append(place[1])
-            self._start_thread()
-            self._changed.notify_all()
-        if future.set_running_or_notify_cancel() and outcome:
+            self._admitted.pop(future, None)
+            if place := self._open.pop(future):
+                self._drop_task(*place)
+            self._advance()
+        if (future.running() or future.set_running_or_notify_cancel()) and outcome:
             if outcome.error is None:
                 future.set_result(outcome.value)
             else:
                 future.set_exception(outcome.error)
 
+    def _drop_task(self, array: _Array, task: int) -> None:
+        if array.waiting.pop(task, None):
+            self._cancelled.setdefault(array, []).append(task)
+            self._note_read(array)
+
+    def _note_read(self, array: _Array) -> None:
+        array.unread -= 1
+        if not array.unread and (array.packs or array.excess_bytes >= 0):
+            self._read.extend([self._kept] if self._kept else [])
+            self._kept = array
+            self._connection.defer(array.release)
+
+    def _advance(self) -> None:
+        """Follows every change: admits calls, and finds a thread for the next step."""
+        running = len(self._open) - len(self._queued)
+        places = self._pace.free_places(running) if self._pace else (self._limit or sys.maxsize) - running
+        while places > 0 and self._queued:
+            future, call = self._queued.popitem(last=False)
+            if self._interrupts or future.set_running_or_notify_cancel():
+                self._admitted[future] = call
+                places -= 1
+            else:
+                del self._open[future]
+        if self._due_step():
+            if self._idle_threads:
+                self._step_due.notify()
+            elif len(self._threads) < MAX_THREADS:
+                self._start_thread()
+        self._changed.notify_all()
+
     def _start_thread(self) -> None:
-        if len(self._threads) < MAX_THREADS and self._due_step():
-            thread = threading.Thread(target=self._work, name="hodei-executor", daemon=True)
-            # No thread starts while the interpreter exits. Any one that runs can take all steps.
-            with suppress(RuntimeError):
-                thread.start()
-                self._threads.add(thread)
-                _busy.add(self)
-                self._connection.defer(self._abandon)
+        thread = threading.Thread(target=self._work, name="hodei-executor", daemon=True)
+        # No thread starts while the interpreter exits. Any one that runs can take all steps.
+        with suppress(RuntimeError):
+            thread.start()
+            self._threads.add(thread)
+            self._idle_threads += 1
+            _busy.add(self)
+            self._connection.defer(self._abandon)
 
     def _due_step(self) -> Callable[[], Callable[[], None]] | None:
         """A function that takes the next step's work off the queues, and returns the step."""
         if self._cancelled:
             return self._take_cancel
-        if self._queued and not self._is_submitting and self._free_places() > 0:
+        if self._admitted and not self._is_submitting:
             return self._take_submit
         if self._ended:
-            return lambda: functools.partial(self._download, *self._ended.popleft())
-        return self._take_poll if self._unpolled and self._polls < MAX_POLLS else None
+            return lambda: functools.partial(self._read_task, *self._ended.popleft())
+        if self._unpolled and self._polls < MAX_POLLS:
+            return self._take_poll
+        if self._queued and self._pace and self._pace.wants_count():
+            return functools.partial(self._take_count, self._pace)
+        return (lambda: self._read.popleft().release) if self._read else None
 
     def _work(self) -> None:
-        while True:
-            with self._changed:
-                if not (take := self._due_step()):
-                    self._threads.remove(threading.current_thread())
-                    if not self._threads:
-                        _busy.discard(self)
-                        self._connection.forget(self._abandon)
-                    self._changed.notify_all()
-                    return
-                step = take()
-                self._start_thread()
-                self._changed.notify_all()
-            try:
-                step()
-            except BaseException:
-                # Futures catch only an `Exception` of their callbacks.
-                log.exception("hodei: a callback of a future failed")
+        with self._changed:
+            self._idle_threads -= 1
+        while self._run_step():
+            pass
 
-    def _free_places(self) -> int:
-        return min(MAX_BATCH, self._limit - (len(self._open) - len(self._queued))) if self._limit else MAX_BATCH
+    def _run_step(self) -> bool:
+        """Returns false if this thread is no longer needed."""
+        with self._changed:
+            self._idle_threads += 1
+            self._step_due.wait_for(lambda: self._is_shut_down or self._due_step(), IDLE_TIMEOUT)
+            self._idle_threads -= 1
+            if not (take := self._due_step()):
+                self._threads.remove(threading.current_thread())
+                if not self._threads:
+                    _busy.discard(self)
+                    self._connection.forget(self._abandon)
+                self._changed.notify_all()
+                return False
+            step = take()
+            self._advance()
+        try:
+            step()
+        except BaseException:
+            log.exception("hodei: a step of an executor failed")
+        return True
+
+    def _take_count(self, pace: Pace) -> Callable[[], None]:
+        pace.counted_at = time.monotonic()
+
+        def count() -> None:
+            with suppress(HodeiError):
+                pace.slots = _batch.count_slots(self._connection, self._spec, grown=True)
+            with self._changed:
+                self._advance()
+
+        return count
 
     def _take_submit(self) -> Callable[[], None]:
-        calls = {future: self._queued.pop(future) for future in list(itertools.islice(self._queued, self._free_places()))}
+        """The first admitted call, and those near it that fit into its array."""
+        first = next(iter(self._admitted.values()))
+        # A timeout is for a task, and users mean a call.
+        pace = self._pace if "warm" in self._spec and not self._spec.get("timeout") else None
+        size = pace.calls_per_task(first.function, len(self._queued) + len(self._admitted)) if pace else 1
+        tasks: list[_Task] = []
+        shared: _Task = {}
+        for future, call in list(itertools.islice(self._admitted.items(), MAX_TASKS * size)):
+            if (call.packs, call.modules) == (first.packs, first.modules) and len(tasks) < MAX_TASKS:
+                del self._admitted[future]
+                if call.function != first.function or len(call.pickled) >= RELEASE_BYTES:
+                    tasks.append({future: call})
+                elif 0 < len(shared) < size:
+                    shared[future] = call
+                else:
+                    tasks.append(shared := {future: call})
         self._is_submitting = True
-        return functools.partial(self._submit, calls)
+        return functools.partial(self._submit, tasks, first.packs)
 
-    def _submit(self, calls: dict[Future[Any], bytes]) -> None:
+    def _submit(self, tasks: list[_Task], packs: tuple[Bundle, ...]) -> None:
         try:
-            bundle = _batch.call_bundle(_pickling.dumps((None, False), "nothing"), calls.values(), self._environment.files())
-            body = {"spec": _batch.with_tasks(self._spec, len(calls))}
-            info = _jobs.submit(self._connection, "/jobs", body, [*self._sent, bundle], keep=False, patience=self._connection.outage)
-            batch = Batch(self._connection, info)
+            chunks = (pickle.dumps([call.pickled for call in task.values()]) for task in tasks)
+            calls = Bundle((f"{_runner.CHUNKS}/{number}", chunk) for number, chunk in enumerate(chunks))
+            # A warm process is reused for jobs with the same first two bundles, so no data may be among these.
+            bundles = [*self._sent, *self._runtime.bundles(split="warm" in self._spec and not self._sent), *packs, calls]
+            info = _batch.submit(self._connection, self._spec, len(tasks), bundles, keep=False, patience=self._connection.outage)
+            array = _Array(self._connection, info, tasks)
         except Exception as error:
             with self._changed:
                 self._is_submitting = False
-            self._fail(calls, error)
+            self._fail([future for task in tasks for future in task], error)
             return
         with self._changed:
             self._is_submitting = False
-            self._waiting[batch] = {}
-            for task, future in enumerate(calls):
-                if future in self._open:
-                    self._open[future], self._waiting[batch][task] = (batch, task), future
+            for number, task in enumerate(tasks):
+                if wanted := [future for future in task if future in self._open]:
+                    self._open.update(dict.fromkeys(wanted, (array, number)))
                 else:
-                    self._cancelled.setdefault(batch, []).append(task)
-            self._unpolled.append(batch)
+                    self._drop_task(array, number)
+            self._unpolled.append(array)
 
     def _take_poll(self) -> Callable[[], None]:
         self._polls += 1
-        return functools.partial(self._poll, [self._unpolled.popleft() for _ in range(min(len(self._unpolled), MAX_BATCH))])
+        return functools.partial(self._poll, [self._unpolled.popleft() for _ in range(min(len(self._unpolled), MAX_POLLED_ARRAYS))])
 
-    def _poll(self, batches: list[Batch]) -> None:
+    def _poll(self, arrays: list[_Array]) -> None:
         try:
-            _jobs.wait_for_any(self._connection, batches, Deadline(None), POLL_TIMEOUT)
+            _jobs.wait_for_any(self._connection, arrays, Deadline(None), POLL_TIMEOUT)
         except Exception as error:
             with self._changed:
-                futures = [future for batch in batches for future in self._waiting[batch].values()]
+                futures = [future for array in arrays for task in array.waiting.values() for future in task]
             self._fail(futures, _unknown(error))
         with self._changed:
             self._polls -= 1
-            for batch in batches:
-                waiting = self._waiting[batch]
-                self._ended.extend([(batch, task, waiting.pop(task)) for task in list(waiting) if batch.has_ended(task)])
-                if waiting:
-                    self._unpolled.append(batch)
-                else:
-                    del self._waiting[batch]
+            for array in arrays:
+                self._ended.extend([(array, task, array.waiting.pop(task)) for task in list(array.waiting) if array.has_ended(task)])
+                if array.waiting:
+                    self._unpolled.append(array)
 
-    def _download(self, batch: Batch, task: int, future: Future[Any]) -> None:
+    def _read_task(self, array: _Array, number: int, task: _Task) -> None:
+        chunk, outcomes = None, []
         try:
-            outcome = None if future.cancelled() else Chunk(self._connection, batch, task).outcome(0)
+            if not all(future.done() for future in task):
+                chunk = Chunk(self._connection, array, number)
+                outcomes = [chunk.outcome(at) for at in range(chunk.started or len(task))]
         except Exception as error:
-            outcome = Outcome(error=_unknown(error))
-        self._settle(future, outcome)
+            outcomes = [Outcome(error=_unknown(error))] * len(task)
+        with self._changed:
+            array.excess_bytes += chunk.size if chunk else 0
+            self._note_read(array)
+            if self._pace and chunk and chunk.seconds is not None:
+                self._pace.note_task(next(iter(task.values())).function, len(outcomes), chunk.seconds)
+            for future in reversed(list(task)[len(outcomes) :] if outcomes else []):
+                if future in self._open:
+                    self._open[future], self._admitted[future] = None, task[future]
+                    self._admitted.move_to_end(future, last=False)
+        if outcomes and isinstance(first := outcomes[0].error, InitializerFailed) and not first.__cause__:
+            self._break(first)
+        for future, outcome in zip(task, outcomes, strict=False):
+            self._settle_quietly(future, outcome)
+
+    def _break(self, error: InitializerFailed) -> None:
+        with self._changed:
+            self._broken = error
+            unsent = [*self._admitted, *self._queued]
+        self._fail(reversed(unsent), error)
 
     def _take_cancel(self) -> Callable[[], None]:
-        batch, tasks = next(iter(self._cancelled.items()))
+        array, tasks = next(iter(self._cancelled.items()))
         # If nobody waits for another task, one request cancels them all.
-        is_wanted = bool(self._waiting.get(batch))
-        id = batch.task_id(tasks.pop()) if is_wanted else batch.id
-        if not (is_wanted and tasks):
-            del self._cancelled[batch]
+        id = array.task_id(tasks.pop()) if array.waiting else array.id
+        if not (array.waiting and tasks):
+            del self._cancelled[array]
         return functools.partial(_jobs.try_to_cancel, self._connection, "job", id, self._connection.timeout)
 
     def _fail(self, futures: Iterable[Future[Any]], error: Exception) -> None:
         for future in futures:
-            with suppress(SystemExit):
-                self._settle(future, Outcome(error=error))
+            self._settle_quietly(future, Outcome(error=error))
+
+    def _settle_quietly(self, future: Future[Any], outcome: Outcome) -> None:
+        """Futures catch only an `Exception` of their callbacks. Anything else must not keep other futures from their outcome."""
+        try:
+            self._settle(future, outcome)
+        except BaseException as error:
+            if threading.current_thread() not in self._threads and not isinstance(error, SystemExit):
+                raise
+            log.exception("hodei: a callback of a future failed")
 
 
 def _unknown(error: Exception) -> OutcomeUnknown:

@@ -6,15 +6,18 @@ from typing import TYPE_CHECKING, Any, cast
 
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
 
+from . import _runtime
 from ._executor import Executor
 from ._options import CallOptions
 
 if TYPE_CHECKING:
     from ._cluster import Cluster
 
+WARM_BATCH_SECONDS = 0.2, 2.0
+
 
 class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
-    # Each batch starts Python and imports its modules, so batches grow until they take so many seconds.
+    # A cold batch starts Python and imports its modules, so batches grow until they take so many seconds.
     MIN_IDEAL_BATCH_DURATION = 10.0
     MAX_IDEAL_BATCH_DURATION = 60.0
     default_n_jobs = -1
@@ -26,6 +29,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         self._cluster = cluster
         self._options = cast("CallOptions", options)
         self._executor: Executor | None = None
+        if _runtime.is_warm(self._options):
+            self.MIN_IDEAL_BATCH_DURATION, self.MAX_IDEAL_BATCH_DURATION = WARM_BATCH_SECONDS
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
@@ -59,3 +64,6 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
 
     def terminate(self) -> None:
         self.reset_batch_stats()
+        # Another `Parallel` may still use the executor.
+        if self._executor:
+            self._executor._release_kept()

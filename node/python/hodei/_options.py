@@ -3,7 +3,7 @@
 import copy
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from types import ModuleType
 from typing import Any, TypedDict
@@ -36,8 +36,13 @@ class JobOptions(TypedDict, total=False):
 
 
 class CallOptions(JobOptions, total=False):
-    requirements: str | Sequence[str] | None
+    requirements: StrPath | Sequence[StrPath] | None
+    installer: str | None
+    setup_timeout: float | timedelta | str | None
     python: str | None
+    warm: bool | None
+    initializer: Callable[..., object] | None
+    initargs: Iterable[Any] | None
 
 
 def check(options: Mapping[str, Any], known: type) -> None:

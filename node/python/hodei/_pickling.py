@@ -1,4 +1,4 @@
-"""cloudpickle, without its surprises for a client that keeps running."""
+"""cloudpickle, without its surprises for a client that keeps running. No copy passes for its original."""
 
 import functools
 import io
@@ -6,17 +6,38 @@ import marshal
 import pickle
 import pkgutil
 import sys
-from types import CodeType
+import uuid
+from contextlib import suppress
+from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import IO, Any
 
 import cloudpickle
 
+from . import _loading
+from ._data import LARGE_BYTES, Pickled
+
 # `from random import random` is a method of one of these. With a copy of its state, all tasks would draw the same numbers.
 GLOBAL_GENERATORS = {"Random": ("random", "_inst"), "RandomState": ("numpy.random.mtrand", "_rand")}
+# What a pickle may refer to by name.
+NAMED = (type, FunctionType, BuiltinFunctionType, ModuleType)
+ON_EVERY_WORKER = sys.stdlib_module_names | {"__main__", "cloudpickle", "None"}
+# A collection of so many of these can have a pickle of its own: it refers to nothing else.
+MIN_COLLECTION = 1000
+ATOMS = {str, bytes, int, float, bool, type(None)}
+# Looking at an object is slow, so the search for collections ends after so many.
+MAX_SEARCHED = 20_000
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    def reducer_override(self, value: object) -> object:
+    def __init__(self, file: Pickled) -> None:
+        super().__init__(file)
+        self._modules = file.modules
+
+    def reducer_override(self, value: Any) -> object:
+        if isinstance(value, NAMED):
+            module = str(value.__name__ if isinstance(value, ModuleType) else value.__module__).partition(".")[0]
+            if module not in ON_EVERY_WORKER:
+                self._modules.add(module)
         if isinstance(value, CodeType):
             # Tracebacks need the name of the file, which cloudpickle replaces.
             return marshal.loads, (marshal.dumps(value),)
@@ -24,35 +45,96 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             # It would be pickled by its name, which the worker does not have.
             settings = value.cache_parameters()
             return functools.lru_cache(settings["maxsize"], settings["typed"]), (value.__wrapped__,)
-        place = GLOBAL_GENERATORS.get(type(value).__name__)
+        kind = type(value).__name__
+        place = GLOBAL_GENERATORS.get(kind)
         if place and value is getattr(sys.modules.get(place[0]), place[1], None):
             return pkgutil.resolve_name, (":".join(place),)
+        if kind in ("ndarray", "memmap") and (numpy := sys.modules.get("numpy")) and _is_mapped(value, numpy):
+            # A write would seem to succeed, and never reach the file.
+            return numpy.ndarray.view, (numpy.array(value), type(value)), False, None, None, numpy.ndarray.setflags
+        if isinstance(value, type) and value.__module__ == "__main__":
+            _track_by_name(value)
         return super().reducer_override(value)
 
 
-class _Unpickler(pickle.Unpickler):
-    """Leaves the classes of this process alone. cloudpickle would replace their methods by the copies that come back."""
+class _CollectingPickler(_Pickler):
+    """Gives each large collection of atoms a pickle of its own, whose bytes do not depend on what is around it."""
 
-    _own_classes: set[type] | None = None
+    def __init__(self, file: Pickled) -> None:
+        super().__init__(file)
+        self._searched = 0
+        # The collections stay, so that no other gets their id.
+        self._collections: dict[int, tuple[tuple[int, bytes], object]] = {}
 
-    def find_class(self, module: str, name: str) -> Any:
-        found = super().find_class(module, name)
-        if not module.startswith("cloudpickle"):
-            return found
-        if self._own_classes is None:
-            self._own_classes = set(cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS)
-        own = self._own_classes
-        return (lambda cls, state: cls if cls in own else found(cls, state)) if name == "_class_setstate" else found
+    def persistent_id(self, value: Any) -> tuple[int, bytes] | None:
+        self._searched += 1
+        if self._searched > MAX_SEARCHED:
+            raise OverflowError
+        if type(value) not in (list, tuple, set, frozenset, dict) or len(value) < MIN_COLLECTION:
+            return None
+        if id(value) not in self._collections:
+            if not (ATOMS.issuperset(map(type, value)) and (type(value) is not dict or ATOMS.issuperset(map(type, value.values())))):
+                return None
+            self._collections[id(value)] = (len(self._collections), pickle.dumps(value, pickle.HIGHEST_PROTOCOL)), value
+        return self._collections[id(value)][0]
 
 
-def dumps(value: object, what: str) -> bytes:
-    file = io.BytesIO()
+def _is_mapped(array: Any, numpy: Any) -> bool:
+    """Whether it is a view of a memmap whose changes belong in a file."""
+    while isinstance(array, numpy.ndarray):
+        if isinstance(array, numpy.memmap) and array.mode:
+            return bool(array.mode != "c")
+        array = array.base
+    return False
+
+
+def _named(qualified_name: str) -> type | None:
+    """The class with this name in the script or notebook."""
+    found: object = sys.modules.get("__main__")
+    for name in qualified_name.split("."):
+        found = getattr(found, name, None)
+    return found if isinstance(found, type) and (found.__module__, found.__qualname__) == ("__main__", qualified_name) else None
+
+
+def _track_by_name(cls: type) -> None:
+    """Adds the name of a class to the id that cloudpickle sends with it. The worker returns that id with each result."""
+    tracker = cloudpickle.cloudpickle
+    with tracker._DYNAMIC_CLASS_TRACKER_LOCK:
+        if ":" not in tracker._DYNAMIC_CLASS_TRACKER_BY_CLASS.get(cls, "") and _named(cls.__qualname__) is cls:
+            id = tracker._DYNAMIC_CLASS_TRACKER_BY_CLASS[cls] = f"{uuid.uuid4().hex}:{cls.__qualname__}"
+            tracker._DYNAMIC_CLASS_TRACKER_BY_ID[id] = cls
+
+
+class _BindingUnpickler(_loading.Unpickler):
+    """Takes a class of `__main__` from this process if that has one of the same name, as pickle does."""
+
+    def adapt(self, name: str, found: Any) -> Any:
+        own = self.own_classes
+
+        def make_class(*arguments: Any) -> Any:
+            if (cls := _named((arguments[-2] or "").partition(":")[2])) is None:
+                return found(*arguments)
+            own.add(cls)
+            return cls
+
+        return make_class if name in ("_make_skeleton_class", "_make_skeleton_enum") else super().adapt(name, found)
+
+
+def dump(value: object, what: str, *, find_collections: bool = False) -> Pickled:
+    """With `find_collections`, large lists of strings or numbers count as data, too."""
+    pickled = Pickled()
     try:
-        _Pickler(file).dump(value)
+        _Pickler(pickled).dump(value)
+        if find_collections and pickled.size >= LARGE_BYTES:
+            with suppress(OverflowError):
+                _CollectingPickler(again := Pickled()).dump(value)
+                return again
     except Exception as error:
         raise pickle.PicklingError(f"cannot pickle {what}: {error}") from error
-    return file.getvalue()
+    return pickled
 
 
-def load(source: IO[bytes] | bytes) -> Any:
-    return _Unpickler(io.BytesIO(source) if isinstance(source, bytes) else source).load()
+def load(source: IO[bytes] | bytes, *, bind: bool = True) -> Any:
+    """Without `bind`, classes keep the identity that they have in other pickles of their map."""
+    file = io.BytesIO(source) if isinstance(source, bytes) else source
+    return (_BindingUnpickler if bind else _loading.Unpickler)(file, _loading.copied_classes()).load()

@@ -5,6 +5,8 @@ which items it has and which array came before, so any process can pick the chai
 asks the cluster when it is read, and keeps only the chunks that it is about to return.
 """
 
+import io
+import itertools
 import json
 import math
 import sys
@@ -21,13 +23,14 @@ from tempfile import TemporaryDirectory
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
-from . import _batch, _files, _jobs, _options, _pickling, _runner
+from . import _batch, _data, _files, _jobs, _loading, _options, _pickling, _runner
 from ._batch import OPEN, SUCCEEDED, Batch, Chunk, Outcome
 from ._connection import Connection, Json, log
-from ._environment import Environment
 from ._errors import Conflict, HodeiError, NotAllowed, NotFound, RemoteError, RemoteTraceback, TaskFailed, Untrusted
+from ._files import Bundle
 from ._jobs import Deadline, Job
 from ._options import CallOptions, Sendable
+from ._runtime import Runtime
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -41,6 +44,8 @@ MAP_LABEL = "python.map"
 ROUND_LABEL = "python.round"
 # Enough tasks to balance the load, and few enough that starting Python does not count.
 TASKS_PER_SLOT = 8
+# A task that loses its worker starts from its first item. So tasks are short if workers may not last, and if a task costs little.
+SHORT_TASKS_PER_SLOT = 128
 # So many chunks are downloaded ahead of the reader.
 READ_AHEAD = 4
 # After so many chunks of items, all are downloaded at once.
@@ -78,7 +83,7 @@ class _Round:
         # Which items of the map it has.
         self.indexes: Sequence[int] = manifest["indexes"] or range(manifest["count"])
         self._offsets = {index: offset for offset, index in enumerate(manifest["indexes"] or ())}
-        self._items: tuple[int, list[Any]] = (-1, [])
+        self._items: tuple[tuple[int, bool], list[Any]] = ((-1, False), [])
         self._single_inputs = 0
         self._all_inputs: TemporaryDirectory[str] | None = None
 
@@ -96,10 +101,12 @@ class _Round:
         absent = len(states) * self.chunksize - len(self.indexes) if states[-1] == OPEN else 0
         return 0 if self.batch.is_over else states.count(OPEN) * self.chunksize - absent
 
-    def item(self, task: int, at: int) -> Any:
+    def item(self, task: int, at: int, bind: bool) -> Any:
         items = self._items
-        if items[0] != task:
-            items = self._items = (task, _pickling.load(self._read_input(f"{_runner.CHUNKS}/{task}")))
+        if items[0] != (task, bind):
+            chunk = io.BytesIO(self._read_input(f"{_runner.CHUNKS}/{task}"))
+            whole = _loading.whole(chunk, lambda path: io.BytesIO(self.batch.read_input(path)))
+            items = self._items = ((task, bind), _pickling.load(whole, bind=bind))
         return items[1][at]
 
     def _read_input(self, path: str) -> bytes:
@@ -248,20 +255,21 @@ class Results(Generic[T]):
         base["array"] = {key: info["spec"]["array"][key] for key in ("max_parallel", "max_fails")}
         base["labels"] = {**base["labels"], ROUND_LABEL: str(int(base["labels"][ROUND_LABEL]) + 1)}
         base = _options.without(base, [name for name, value in options.items() if value is None])
-        # The last bundle has the function and the items, and one before it what was sent.
-        if function and len(base["bundles"]) > 1 and "send" not in options:
+        # What was sent comes before the runtime and the items, which release 0.4.0 has put into one bundle.
+        sent = base["bundles"][: -2 if "warm" in last.manifest else -1]
+        if function and sent and "send" not in options:
             if not self._send:
                 raise ValueError("send: the map was started with files, and a new function needs them again")
             options["send"] = self._send
-        base["bundles"] = [] if "send" in options else base["bundles"][:-1]
+        base["bundles"] = [] if "send" in options else sent
         manifest = {**last.manifest, "indexes": indexes, "previous": last.batch.id}
-        environment = Environment(options, (last.manifest, last.batch), new_function=bool(function))
+        runtime = Runtime(options, (last.manifest, last.batch), new_function=bool(function))
         pickled = _pickled_function(function, manifest) if function else last.batch.read_input(_runner.FUNCTION)
-        items = [self._item(index) for index in indexes]
+        items = [self._item(index, bind=bool(function)) for index in indexes]
         keep = not last.batch._cancel_on_interrupt or bool(options.get("name"))
         try:
             spec, key = _batch.call_spec(options, base), f"retry of {last.batch.id}"
-            round = _start(self._connection, pickled, items, manifest, environment, spec, chunksize, options, keep, key)
+            round = _start(self._connection, pickled, items, manifest, runtime, spec, chunksize, options, keep, key)
             self._rounds = [round, *self._rounds]
             self._unreadable = {}
             self._remember_send(options)
@@ -301,6 +309,8 @@ class Results(Generic[T]):
         if not (found := self._find(index)):
             return Outcome(error=_removed(index))
         round, task, at = found
+        if not round.batch.has_ended(task):
+            round.batch._expect(_runner.RESULT, range(task, min(task + 1 + read_ahead, len(round.batch.states))))
         while not round.batch.has_ended(task):
             wait(round, Deadline(None))
         if round not in readers:
@@ -310,10 +320,10 @@ class Results(Generic[T]):
             self._unreadable[index] = outcome.error
         return outcome
 
-    def _item(self, index: int) -> Any:
+    def _item(self, index: int, bind: bool = True) -> Any:
         if not (found := self._find(index)):
             raise _removed(index)
-        return found[0].item(*found[1:])
+        return found[0].item(*found[1:], bind)
 
     @contextmanager
     def _waiting(self, show_bar: bool = True) -> Iterator[Callable[[_Round, Deadline], None]]:
@@ -365,7 +375,7 @@ def _wants_bar(progress: bool | None) -> bool:
 def _pickled_function(function: Callable[..., Any], manifest: Json) -> bytes:
     if not callable(function):
         raise TypeError(f"function: expected a callable, not {type(function).__name__}")
-    return _pickling.dumps((function, manifest["spread"]), "the function or something that it refers to")
+    return _pickling.dump((function, manifest["spread"]), "the function or something that it refers to").content()
 
 
 def start(
@@ -379,13 +389,13 @@ def start(
     options: CallOptions,
 ) -> Results[T]:
     manifest = {"python": _runner.python_version(), "count": len(items), "spread": spread, "indexes": None, "previous": None}
-    environment = Environment(options)
+    runtime = Runtime(options)
     pickled = _pickled_function(function, manifest)
     labels, array = {MAP_LABEL: uuid.uuid4().hex, ROUND_LABEL: "0"}, {"max_parallel": _options.positive("max_parallel", max_parallel)}
     spec = _options.merged(_batch.call_spec(options), {"labels": labels, "array": array})
     keep = bool(spec.get("name"))
     spec.setdefault("name", f"map:{getattr(function, '__name__', type(function).__name__)[:30]}")
-    round = _start(connection, pickled, items, manifest, environment, spec, chunksize, options, keep, "")
+    round = _start(connection, pickled, items, manifest, runtime, spec, chunksize, options, keep, "")
     results: Results[T] = Results(connection, [round], progress)
     results._remember_send(options)
     return results
@@ -396,24 +406,24 @@ def _start(
     function: bytes,
     items: list[Any],
     manifest: Json,
-    environment: Environment,
+    runtime: Runtime,
     spec: Json,
     chunksize: int | None,
     options: CallOptions,
     keep: bool,
     key: str,
 ) -> _Round:
+    spec = runtime.job_file(spec)
     size = _options.positive("chunksize", chunksize) or _default_chunksize(connection, len(items), spec)
     # A map without items has one task, so that its name can be found.
     tasks = math.ceil(len(items) / size) or 1
     if tasks > _batch.MAX_TASKS:
         raise ValueError(f"chunksize: expected at least {math.ceil(len(items) / _batch.MAX_TASKS)} for {len(items)} items")
-    manifest = {**manifest, **environment.manifest, "chunksize": size}
-    chunks = (_pickling.dumps(items[task * size : (task + 1) * size], "an item") for task in range(tasks))
-    bundles = _files.sent(_options.as_list(options.get("send")), keep_packages=True)
-    bundles.append(_batch.call_bundle(function, chunks, [*environment.files(), (MANIFEST, json.dumps(manifest).encode())]))
-    body = {"spec": _batch.with_tasks(spec, tasks)}
-    batch = Batch(connection, _jobs.submit(connection, "/jobs", body, bundles, keep=keep, key=key), cancel_on_interrupt=not keep)
+    manifest = {**manifest, **runtime.manifest, "chunksize": size}
+    chunks = _data.chunk_files(_runner.CHUNKS, tasks, lambda task: _pickling.dump(items[task * size : (task + 1) * size], "an item"))
+    bundles = _files.sent(_options.as_list(options.get("send")), keep_packages=True) + runtime.bundles()
+    bundles.append(Bundle(itertools.chain([(_runner.FUNCTION, function), (MANIFEST, json.dumps(manifest).encode())], chunks)))
+    batch = Batch(connection, _batch.submit(connection, spec, tasks, bundles, keep=keep, key=key), cancel_on_interrupt=not keep)
     if not keep:
         connection.defer(batch._abandon)
     return _Round(connection, batch, manifest)
@@ -424,7 +434,8 @@ def _default_chunksize(connection: Connection, count: int, spec: Json) -> int:
     if count <= TASKS_PER_SLOT or spec.get("timeout"):
         return math.ceil(count / _batch.MAX_TASKS) or 1
     slots = min(_batch.count_slots(connection, spec), spec.get("array", {}).get("max_parallel") or math.inf)
-    return math.ceil(count / min(slots * TASKS_PER_SLOT, _batch.MAX_TASKS))
+    per_slot = TASKS_PER_SLOT if not spec.get("warm") and _batch.are_workers_lasting(connection) else SHORT_TASKS_PER_SLOT
+    return math.ceil(count / min(slots * per_slot, _batch.MAX_TASKS))
 
 
 def attach(connection: Connection, name: str, trust: bool, progress: bool | None) -> Results[Any]:

@@ -4,9 +4,11 @@ It travels with the function, and needs only the standard library. Its syntax is
 that it is the wrong one.
 
 The result file has a record for each item, in order. A record's header says RUNNING until the record is whole. The calls run in a
-child process. If that dies, the parent ends the open record as CRASHED, and starts another child for the remaining items.
+child process. If that dies, the parent ends the open record as CRASHED, and starts another child for the remaining items. The parent
+runs no code of the user, so it is safe to fork. A warm child goes on with further tasks (`_warm`).
 """
 
+import io
 import os
 import pickle
 import signal
@@ -20,11 +22,15 @@ if TYPE_CHECKING:
     from typing import IO, Any, NoReturn
 
     from ._imports import Imports
+    from ._loading import Globals
+    from ._warm import Agent
 
 HOME = ".hodei-call"
 # No module of the user can have this name.
 RUNNER = HOME + "/hodei-runner.py"
+# Without it, each item is the pickle of a whole call.
 FUNCTION = HOME + "/function"
+INITIALIZER = HOME + "/initializer"
 # It exists if the call has requirements.
 ENVIRONMENT = ".hodei-environment"
 RESULT = HOME + "/result"
@@ -42,8 +48,15 @@ RAISED = 2
 CRASHED = 3
 # A text, for this item and all after it.
 CANNOT_LOAD = 4
-# There are no more items. It has the packages that differ from the client's.
+# No more items will run. It has the packages that differ from the client's.
 FINISHED = 5
+# A text, for all items.
+INITIALIZER_FAILED = 6
+# Before FINISHED, if the items are whole calls: the seconds that they took, as a text.
+DURATION = 7
+
+# Seconds after which a task starts no more whole calls. The executor gives them to other tasks.
+TIME_SLICE = 0.4
 
 # Seconds for exit handlers, and for the threads that a function has left.
 EXIT_TIMEOUT = 10
@@ -57,6 +70,16 @@ MODULE_ADVICE = "pass send= for a module of your own, or requirements= or image=
 
 class SetupError(Exception):
     """This worker cannot run the function. The text is for the user."""
+
+    kind = CANNOT_LOAD
+
+
+class Unfit(SetupError):
+    """Another worker may be able to."""
+
+
+class InitializerFailed(SetupError):
+    kind = INITIALIZER_FAILED
 
 
 def python_version() -> str:
@@ -83,6 +106,27 @@ class ResultFile:
         self.file = file
         self.start = 0
 
+    def add(self, kind: int, content: bytes) -> None:
+        self.file.seek(0, os.SEEK_END)
+        self.file.write(HEADER.pack(kind, len(content)) + content)
+        self.file.flush()
+
+    def kinds(self) -> "list[int]":
+        """The kind of each record. The last one becomes the one to `end`."""
+        found = list(records(self.file))
+        self.start = found[-1][1] if found else 0
+        return [kind for kind, _, _ in found if kind != DURATION]
+
+    def fail(self, error: SetupError) -> None:
+        """Gives this error to the items that have no outcome yet. If no call has run, an unfit worker declines the task."""
+        kinds = self.kinds()
+        if kinds[-1:] != [RUNNING]:
+            self.begin()
+        self.end_with_text(error.kind, str(error))
+        if isinstance(error, Unfit) and set(kinds) <= {RUNNING} and "HODEI_DECLINE" in os.environ:
+            with open(os.environ["HODEI_DECLINE"], "wb") as file:
+                file.write(str(error).encode(errors="replace"))
+
     def begin(self) -> None:
         self.file.seek(0, os.SEEK_END)
         self.file.write(HEADER.pack(RUNNING, 0))
@@ -104,6 +148,16 @@ class ResultFile:
         print(text, file=sys.stderr)
         self.end(kind, lambda file: file.write(text.encode(errors="replace")))
 
+    def end_with_outcome(self, value: object, error: "BaseException | None") -> None:
+        if error is not None:
+            self.end_with_error(error)
+            return
+        try:
+            self.end_with_value(value)
+        except Exception as cause:
+            verb = "store" if isinstance(cause, OSError) else "pickle"
+            self.end_with_error(cause, f"the worker cannot {verb} the result, a {type(value).__name__}: ")
+
     def end_with_value(self, value: object) -> None:
         # Importing cloudpickle takes longer than a short call.
         try:
@@ -117,12 +171,17 @@ class ResultFile:
         """With a context, only the error's text is kept."""
         import traceback
 
-        text = "".join(traceback.format_exception(type(error), error, error.__traceback__ and error.__traceback__.tb_next))
-        if isinstance(error, ModuleNotFoundError):
-            text += f"The worker lacks this module: {MODULE_ADVICE}.\n"
+        text = traceback_text(error)
         print(text, end="", file=sys.stderr)
         summary = context + "".join(traceback.format_exception_only(type(error), error)).strip()
         self.end(RAISED, lambda file: pickle.dump((summary, text, None if context else pickled_error(error)), file))
+
+
+def traceback_text(error: BaseException) -> str:
+    import traceback
+
+    text = "".join(traceback.format_exception(type(error), error, error.__traceback__ and error.__traceback__.tb_next))
+    return text + f"The worker lacks this module: {MODULE_ADVICE}.\n" if isinstance(error, ModuleNotFoundError) else text
 
 
 def pickled_error(error: BaseException) -> "bytes | None":
@@ -158,64 +217,105 @@ def pickled_error(error: BaseException) -> "bytes | None":
     return None
 
 
-def load(path: str) -> "Any":
-    try:
-        with open(path, "rb") as file:
-            return pickle.load(file)
-    except ModuleNotFoundError as error:
-        raise SetupError(f"the worker has no module named {error.name!r}: {MODULE_ADVICE}") from None
-    except Exception as error:
-        import traceback
+class Caller:
+    """What the child keeps from task to task."""
 
-        traceback.print_exc()
-        advice = "check that it has the same versions of your modules and packages"
-        raise SetupError(f"the worker cannot unpickle the call ({type(error).__name__}: {error}): {advice}") from None
+    def __init__(self, agent: "Agent | None") -> None:
+        self.agent = agent
+        self.pid = os.getpid()
+        self.imports: Imports = __import__("_hodei_imports").Imports(os.getcwd())
+        self.loading = __import__("_hodei_loading")
+        self.globals: Globals | None = None
 
-
-def call_all(result: ResultFile, done: int, imports: "Imports") -> None:
-    pid, directory, (function, spread) = os.getpid(), os.getcwd(), load(FUNCTION)
-    for item in load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[done:]:
-        result.begin()
+    def load(self, source: "str | bytes") -> "Any":
+        """Unpickles a file, or its content."""
         try:
-            os.chdir(directory)
-            value = item[0](*item[1], **item[2]) if function is None else function(*item) if spread else function(item)
-        except BaseException as error:
-            # A process that the function has forked may get here, too.
-            if os.getpid() != pid:
-                code = error.code if isinstance(error, SystemExit) else 1
-                os._exit(code if isinstance(code, int) else int(code is not None))
-            if imports.failure:
-                raise SetupError(imports.failure) from None
-            result.end_with_error(error)
-            continue
-        if os.getpid() != pid:
-            os._exit(0)
-        if imports.failure:
-            raise SetupError(imports.failure)
-        try:
-            result.end_with_value(value)
+            with open(source, "rb") if isinstance(source, str) else io.BytesIO(source) as file:
+                whole = self.loading.whole(file, lambda path: open(path, "rb"))  # noqa: SIM115
+                return self.loading.SharingUnpickler(whole, self.globals).load()
+        except ModuleNotFoundError as error:
+            raise Unfit(f"the worker has no module named {error.name!r}: {MODULE_ADVICE}") from None
         except Exception as error:
-            verb = "store" if isinstance(error, OSError) else "pickle"
-            result.end_with_error(error, f"the worker cannot {verb} the result, a {type(value).__name__}: ")
-        del value
+            import traceback
+
+            traceback.print_exc()
+            advice = "check that it has the same versions of your modules and packages"
+            raise SetupError(f"the worker cannot unpickle the call ({type(error).__name__}: {error}): {advice}") from None
+        finally:
+            self.check_imports()
+
+    def check_imports(self) -> None:
+        if self.imports.failure:
+            raise SetupError(self.imports.failure) from None
+
+    def call(self, function: "Any", args: "Any", kwargs: "Any") -> "tuple[object, BaseException | None]":
+        try:
+            outcome: tuple[object, BaseException | None] = function(*args, **kwargs), None
+        except BaseException as error:
+            outcome = None, error
+        # A process that the function has forked may get here, too.
+        if os.getpid() != self.pid:
+            code = outcome[1].code if isinstance(outcome[1], SystemExit) else outcome[1]
+            os._exit(code if isinstance(code, int) else int(code is not None))
+        self.check_imports()
+        return outcome
+
+    def initialize(self) -> None:
+        self.globals = shared = self.loading.Globals()
+        directory = os.getcwd()
+        initializer, arguments = self.load(INITIALIZER)
+        error = self.call(initializer, arguments, {})[1]
+        if error is not None:
+            raise InitializerFailed(f"the initializer failed on the worker:\n{traceback_text(error).rstrip()}")
+        os.chdir(directory)
+        shared.fix()
+
+    def call_all(self, result: ResultFile, done: int) -> None:
+        directory, started = os.getcwd(), time.monotonic()
+        function, spread = self.load(FUNCTION) if os.path.exists(FUNCTION) else (None, False)
+        for number, item in enumerate(self.load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[done:]):
+            if function is None and number and time.monotonic() > started + TIME_SLICE:
+                break
+            result.begin()
+            os.chdir(directory)
+            call: Any = self.load(item) if function is None else (function, item if spread else (item,), {})
+            # What the imports have set stays.
+            if self.agent and (function is None or not number):
+                self.agent.note_variables()
+            result.end_with_outcome(*self.call(*call))
+            if self.agent and function is None:
+                self.agent.reset_variables()
+        if function is None:
+            result.add(DURATION, str(time.monotonic() - started).encode())
+
+    def run_task(self, done: int) -> bool:
+        """Returns whether all calls have returned."""
+        with open(RESULT, "r+b" if done else "w+b") as file:
+            result = ResultFile(file)
+            try:
+                if self.globals is None and os.path.exists(INITIALIZER):
+                    self.initialize()
+                self.call_all(result, done)
+            except SetupError as error:
+                result.fail(error)
+                os._exit(1)
+            result.add(FINISHED, self.imports.differences())
+            return has_succeeded(result.kinds())
 
 
-def run_child(done: int) -> "NoReturn":
+def has_succeeded(kinds: "list[int]") -> bool:
+    return kinds[-1:] == [FINISHED] and all(kind == RETURNED for kind in kinds[:-1])
+
+
+def run_child(done: int, agent: "Agent | None") -> "NoReturn":
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     # A pickle that refers to the user's script must not find the names of this one.
     sys.modules["__main__"] = type(sys)("__main__")
-    imports: Imports = __import__("_hodei_imports").Imports(os.getcwd())
-    with open(RESULT, "r+b") as file:
-        result = ResultFile(file)
-        try:
-            call_all(result, done, imports)
-        except SetupError as error:
-            if [kind for kind, _, _ in records(file)][-1:] != [RUNNING]:
-                result.begin()
-            result.end_with_text(CANNOT_LOAD, imports.failure or str(error))
-            os._exit(1)
-        result.begin()
-        result.end(FINISHED, lambda file: file.write(imports.differences()))
+    caller = Caller(agent)
+    if agent:
+        agent.serve(caller.run_task, done)
+    else:
+        caller.run_task(done)
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.alarm(EXIT_TIMEOUT)
     sys.exit()
@@ -229,8 +329,8 @@ def death(status: int) -> str:
     return f"was killed by signal {number} ({signal.strsignal(number)}){advice}"
 
 
-def run_chunk() -> bool:
-    """Returns whether all calls have returned."""
+def supervise(agent: "Agent | None") -> bool:
+    """Returns whether all calls of the last task have returned."""
     # When the task is stopped, the child gets the signal, too, and has the grace period to handle it.
     stops: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: stops.append(number))
@@ -238,48 +338,60 @@ def run_chunk() -> bool:
     while not stops:
         child = os.fork()
         if child == 0:
-            run_child(len(kinds))
+            run_child(len(kinds), agent)
         status = os.waitpid(child, 0)[1]
         if os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGTERM and not stops:
             time.sleep(STOP_SIGNAL_DELAY)
-        with open(RESULT, "r+b") as file:
-            result, found = ResultFile(file), list(records(file))
-            kinds = [kind for kind, _, _ in found]
-            if stops or kinds[-1:] in ([FINISHED], [CANNOT_LOAD]):
+        if agent and not agent.take_over():
+            if agent.is_dismissed():
+                return True
+            kinds = []
+            continue
+        with open(RESULT, "r+b" if os.path.exists(RESULT) else "w+b") as file:
+            result = ResultFile(file)
+            kinds = result.kinds()
+            if stops or kinds[-1:] in ([FINISHED], [CANNOT_LOAD], [INITIALIZER_FAILED]):
                 break
             if kinds[-1:] != [RUNNING]:
-                raise SetupError(f"the process that unpickles the call {death(status)}")
-            result.start = found[-1][1]
+                initializes = " or runs the initializer" if os.path.exists(INITIALIZER) else ""
+                raise SetupError(f"the process that unpickles the call{initializes} {death(status)}")
             result.end_with_text(CRASHED, f"the call's process {death(status)}")
-    return kinds[-1:] == [FINISHED] and all(kind == RETURNED for kind in kinds[:-1])
+    return has_succeeded(kinds)
 
 
-def fail_all(text: str) -> None:
-    """Gives this error to the items that have no record yet."""
+def prepare(wanted: str) -> None:
+    """May start this program again, in the environment for the requirements."""
+    if python_version() != wanted:
+        advice = f"install it, name it with python=, or pass image='python:{wanted.split()[1]}'"
+        raise Unfit(f"the worker {os.uname()[1]} has {python_version()}, and the call needs {wanted}: {advice}")
+    sys.path.insert(0, os.path.abspath(HOME))
+    failure = os.path.exists(ENVIRONMENT) and __import__("_hodei_venvs").enter()
+    if failure:
+        raise Unfit(failure)
+    if "HODEI_SETUP_FD" in os.environ:
+        descriptor = int(os.environ.pop("HODEI_SETUP_FD"))
+        os.set_inheritable(descriptor, False)
+        os.write(descriptor, b'{"ready": true}\n')
+    for name in [f"{library}_NUM_THREADS" for library in THREAD_VARIABLES] + OTHER_THREAD_VARIABLES:
+        os.environ.setdefault(name, os.environ.get("HODEI_CPUS", "1"))
+    del sys.argv[1:]
+
+
+def fail_all(error: SetupError) -> None:
     with open(RESULT, "r+b") as file:
         result = ResultFile(file)
-        if [kind for kind, _, _ in records(file)] == [CANNOT_LOAD]:
+        if result.kinds() == [CANNOT_LOAD]:
             file.truncate(0)
-        result.begin()
-        result.end(CANNOT_LOAD, lambda file: file.write(text.encode(errors="replace")))
+        result.fail(error)
 
 
 def main(wanted: str) -> bool:
     open(RESULT, "wb").close()
     try:
-        if python_version() != wanted:
-            advice = f"install it, name it with python=, or pass image='python:{wanted.split()[1]}'"
-            raise SetupError(f"the worker {os.uname()[1]} has {python_version()}, and the call needs {wanted}: {advice}")
-        sys.path.insert(0, os.path.abspath(HOME))
-        if os.path.exists(ENVIRONMENT):
-            raise SetupError(__import__("_hodei_venvs").enter())
-        for name in [f"{library}_NUM_THREADS" for library in THREAD_VARIABLES] + OTHER_THREAD_VARIABLES:
-            os.environ.setdefault(name, os.environ.get("HODEI_CPUS", "1"))
-        del sys.argv[1:]
-        return run_chunk()
+        prepare(wanted)
+        return supervise(__import__("_hodei_warm").Agent() if "HODEI_WARM_FD" in os.environ else None)
     except SetupError as error:
-        print(error, file=sys.stderr)
-        fail_all(str(error))
+        fail_all(error)
         return False
 
 

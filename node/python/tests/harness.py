@@ -43,6 +43,12 @@ def eventually(condition):
     return value
 
 
+def write(files):
+    for name, text in files.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+
+
 def is_gone(process):
     try:
         return not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
@@ -103,6 +109,13 @@ class Fleet:
     def _start_agent(self, agent, *arguments):
         servers = ",".join(node.address for node in self.nodes)
         agent.start("hodei-agent", "--server", servers, f"--capacity={self.slots}", "--drain-timeout=1s", *arguments)
+
+    def add_agent(self, *arguments, env=None):
+        agent = Member(self, f"agent{len(self.agents)}")
+        agent._env = {**self.env, **(env or {})}
+        self.agents.append(agent)
+        self._start_agent(agent, "--token", self.token("agent"), *arguments)
+        eventually(lambda: sum(worker["state"] == "Ready" for worker in self.json("worker", "list")) == len(self.agents))
 
     def heal(self):
         """Restarts what was killed, and waits until the cluster is whole and idle."""

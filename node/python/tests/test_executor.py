@@ -66,6 +66,25 @@ def test_max_workers_queues_calls_and_a_cancelled_one_never_runs(cluster, fleet,
     assert gate.calls() == list("abd")
 
 
+def test_without_interrupt_a_call_that_runs_is_not_cancelled(cluster, gate):
+    pool = cluster.executor(1, interrupt=False)
+    running, queued = pool.submit(gate.hold, "a"), pool.submit(gate.hold, "b")
+    eventually(gate.calls)
+    assert running.running() and not running.cancel() and not queued.running()
+    pool.shutdown(wait=False, cancel_futures=True)
+    gate.open()
+    assert (running.result(), queued.cancelled(), gate.calls()) == ("a", True, ["a"])
+
+
+def test_without_interrupt_all_slots_are_used_and_close_stops_the_calls(cluster, fleet, gate):
+    pool = cluster.executor(interrupt=False)
+    futures = [pool.submit(gate.hold, item) for item in range(20)]
+    eventually(lambda: len(gate.calls()) == fleet.slots)
+    cluster.close()
+    assert type(futures[0].exception(0)) is hodei.TaskFailed and futures[-1].cancelled()
+    eventually(lambda: not fleet.open_jobs())
+
+
 def test_close_cancels_the_calls(cluster, fleet, gate):
     future = cluster.executor().submit(gate.hold, "a")
     eventually(gate.calls)
@@ -81,10 +100,11 @@ def test_a_callback_can_submit(cluster):
         assert second.result().result() == 2
 
 
-def test_a_model_of_submit_cancel_and_shutdown(cluster, fleet, gate, seed):
+@pytest.mark.parametrize("interrupt", [True, False])
+def test_a_model_of_submit_cancel_and_shutdown(cluster, fleet, gate, seed, interrupt):
     """A cancelled call that is held never returns, so the cluster becomes idle only if its task was stopped."""
     rng, settled = random.Random(seed), Counter()
-    pool = cluster.executor(rng.choice([None, 1, 3]))
+    pool = cluster.executor(rng.choice([None, 1, 3]), interrupt=interrupt, warm=seed % 2 == interrupt)
     futures, cancelled = [], set()
 
     def call(number):
@@ -109,16 +129,16 @@ def test_a_model_of_submit_cancel_and_shutdown(cluster, fleet, gate, seed):
             finish(range(len(futures)))
             concurrent.futures.wait([futures[number]])
     if cancel_futures := rng.random() < 0.5:
-        pool.shutdown(cancel_futures=True)
-    else:
-        finish(range(len(futures)))
-        pool.shutdown()
+        pool.shutdown(wait=interrupt, cancel_futures=True)
+    finish(range(len(futures)))
+    pool.shutdown()
 
     assert not concurrent.futures.wait(futures, timeout=0).not_done
     assert settled == Counter(futures)
     for number, future in enumerate(futures):
         if future.cancelled():
             assert number in cancelled or cancel_futures
+            assert interrupt or str(number) not in gate.calls()
         else:
             assert number not in cancelled
             assert future.result() == number if number % 3 else type(future.exception()) is IndexError

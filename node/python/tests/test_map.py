@@ -160,6 +160,10 @@ def test_the_number_of_tasks(cluster, options, tasks):
     assert cluster.map(abs, range(320), pool="absent", **options).job.info["array"]["tasks"] == tasks
 
 
+def test_tasks_are_short_if_they_cost_little(cluster):
+    assert cluster.map(abs, range(1024), pool="absent", warm=True).job.info["array"]["tasks"] == 512
+
+
 def test_max_parallel(cluster, gate):
     def count_running(item):
         gate.note("start")

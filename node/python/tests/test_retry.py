@@ -116,7 +116,7 @@ def test_a_model_of_failures_and_retries(fleet, cluster, gate, seed):
         return [indexes[first : first + size] for first in range(0, len(indexes), size)]
 
     size = rng.randint(1, 6)
-    results, chunks = cluster.map(call, items, chunksize=size, name=name), run(range(len(items)), size)
+    results, chunks = cluster.map(call, items, chunksize=size, name=name, warm=seed % 2 == 1), run(range(len(items)), size)
     for step in [*rng.choices(["retry", "retry", "job retry", "attach"], k=steps), "end"]:
         expected = [errors.get(script[calls[index] - 1], (index, calls[index])) for index, script in items]
         failed = [index for index, outcome in enumerate(expected) if isinstance(outcome, type)]
@@ -127,7 +127,7 @@ def test_a_model_of_failures_and_retries(fleet, cluster, gate, seed):
         assert gate.calls() == sorted(str(index) for index, count in enumerate(calls) for _ in range(count))
         if step == "retry":
             size = rng.randint(1, 6)
-            results, chunks = results.retry(chunksize=size), run(failed, size)
+            results, chunks = results.retry(chunksize=size, **rng.choice([{}, {"warm": True}, {"warm": False}])), run(failed, size)
         elif step == "job retry" and failed:
             fleet.cli("job", "retry", results.job.id.removeprefix("job_"))
             run([index for chunk in chunks if set(chunk) & set(failed) for index in chunk], 1)
