@@ -4,21 +4,13 @@
 
 use std::collections::HashSet;
 
-use hodei_proto::v1::JobSpec;
-use prost::Message as _;
-
 use super::{PlannedJob, When};
-
-/// How the variables begin from which a handler learns of failures.
-const OUTCOME_VARIABLES: [&str; 2] = ["HODEI_PIPELINE_RESULT", "HODEI_FAIL"];
 
 /// A retry keeps work, although a handler has run that does not say what it undoes.
 #[derive(Clone, Debug)]
 pub struct Doubt {
     pub job: String,
     pub handler: String,
-    /// False for an `always` job that leads on to ordinary jobs and does not look at failures.
-    pub is_serious: bool,
 }
 
 /// For each job, whether one that has run undoes it.
@@ -32,22 +24,10 @@ pub(super) fn undone(jobs: &[PlannedJob], has_run: impl Fn(usize) -> bool) -> Ve
     is_undone
 }
 
-/// The most serious doubt about the job at `kept`. `runs_again` says which jobs have run, and are decided again.
+/// The doubt about the job at `kept`. `runs_again` says which jobs have run, and are decided again.
 pub(super) fn doubt(jobs: &[PlannedJob], kept: usize, runs_again: impl Fn(usize) -> bool) -> Option<Doubt> {
-    let ordinary = jobs.iter().filter(|job| job.when == When::Success && !job.is_handler_step);
-    let followed: HashSet<_> = ordinary.flat_map(|job| &job.needs).map(|at| *at as usize).collect();
     let is_handler = |job: &PlannedJob| matches!(job.when, When::Failure | When::Always) || job.is_handler_step;
-    let silent = jobs.iter().enumerate().filter(|(at, job)| is_handler(job) && job.undoes.is_none() && runs_again(*at));
-    let doubts = silent.filter(|(at, _)| *at != kept).map(|(at, job)| {
-        let is_ordinary = job.when == When::Always && followed.contains(&at);
-        (is_ordinary && !reads_outcome(&job.spec), job)
-    });
-    let (is_ordinary, handler) = doubts.min_by_key(|(is_ordinary, _)| *is_ordinary)?;
-    Some(Doubt { job: jobs[kept].name.clone(), handler: handler.name.clone(), is_serious: !is_ordinary })
-}
-
-fn reads_outcome(spec: &JobSpec) -> bool {
-    let bytes = spec.encode_to_vec();
-    let texts = String::from_utf8_lossy(&bytes);
-    OUTCOME_VARIABLES.iter().any(|name| texts.contains(name))
+    let mut silent = jobs.iter().enumerate().filter(|(_, job)| is_handler(job) && job.undoes.is_none());
+    let (_, handler) = silent.find(|(at, _)| *at != kept && runs_again(*at))?;
+    Some(Doubt { job: jobs[kept].name.clone(), handler: handler.name.clone() })
 }

@@ -396,7 +396,7 @@ pub(super) async fn graph(
     Ok(plan.jobs.iter().map(|job| (planned_job(pipeline.id, &job.name), names(job))).collect())
 }
 
-/// Refuses a retry that would probably succeed with a wrong result. Returns warnings about one that might.
+/// Refuses a retry that could succeed with a wrong result. A file without a version runs as released, with a warning.
 fn check_harm(state: &State, caller: Caller, old: &Pipeline, run: &Run) -> Result<Vec<String>, Status> {
     let refuse = |why: String| Err(error::failed_precondition(format!("{why}; --force retries anyway")));
     if let Some(later) = state.replacement_of(old) {
@@ -411,12 +411,12 @@ fn check_harm(state: &State, caller: Caller, old: &Pipeline, run: &Run) -> Resul
             old.id
         ));
     }
-    let Some(Doubt { job, handler, is_serious }) = &run.doubt else { return Ok(Vec::new()) };
+    let Some(Doubt { job, handler }) = &run.doubt else { return Ok(Vec::new()) };
     let is_second = run.plan.version == Version::Second;
     let why = format!(
         "{handler} has run and may have undone {job}, which runs again only with --all. For later runs, give {handler} \
          `undoes = [\"{job}\"]` or `undoes = []`{}",
         if is_second { "" } else { ", and the file `version = 2`" }
     );
-    if *is_serious && is_second { refuse(why) } else { Ok(vec![why]) }
+    if is_second { refuse(why) } else { Ok(vec![why]) }
 }
