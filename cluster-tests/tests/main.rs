@@ -7,6 +7,7 @@ mod archive;
 mod arrays;
 mod attended;
 mod audit;
+mod behind;
 mod ca;
 mod checkers;
 mod custom;

@@ -130,6 +130,13 @@ impl Jobs {
         } else {
             match find::job_or_archived(&state, request.job.as_ref(), call, self.archive.as_ref()).await? {
                 find::Found::Kept(id) => describe::job_with_entry(&self.handle, &state, id).await,
+                // A node that lags does not know the job yet. Its answer must not be newer than its position.
+                find::Found::Archived(found)
+                    if request.stale && found.job.finished_at_ms.unsigned_abs() >= state.stamp().0 =>
+                {
+                    let message = format!("this node does not know job {} yet", found.id);
+                    return Err(error::not_found(error::code::UNKNOWN_JOB, message));
+                }
                 find::Found::Archived(found) => Some(found.job),
             }
         };

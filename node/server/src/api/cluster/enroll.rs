@@ -92,7 +92,6 @@ impl Cluster {
 
     fn understand(&self, request: EnrollRequest) -> Result<(Token, Request, UseToken), Status> {
         let token: Token = request.token.parse().map_err(|_| error::invalid("token", "hodei1.ROLE.HASH.SECRET"))?;
-        check_ca(self.authorities.current().lineage(), &token)?;
         let csr = understand_csr(&request.csr_der)?;
         let nonce = understand_nonce(request.nonce)?;
         let id = match request.worker_id.as_str() {
@@ -118,8 +117,15 @@ impl Cluster {
     async fn check_known(&self, token: &Token, by: Instant) -> Result<(), Status> {
         let secret = token.secret_hash();
         let known = |view: &hodei_raft::View| view.state.tokens().any(|token| token.secret == secret);
+        let trusted = || check_ca(self.authorities.current().lineage(), token);
         // To accept a token, an old view is enough: if the token has been removed since, the state refuses the command.
-        if known(&self.handle.view()) || known(&self.handle.read(by).await.map_err(error::read)?) {
+        if known(&self.handle.view()) && trusted().is_ok() {
+            return Ok(());
+        }
+        // To refuse one, it is not: the token or its CA may be newer.
+        let view = self.handle.read(by).await.map_err(error::read)?;
+        trusted()?;
+        if known(&view) {
             return Ok(());
         }
         if !self.founded.is_cancelled() {
