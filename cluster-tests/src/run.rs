@@ -4,7 +4,8 @@
 //! 2. `drive` begins and heals the plan's faults at their times. Processes that end are started again, as an init
 //!    system does.
 //! 3. `settle` waits for the cluster to recover. Clients use every node once more and then begin nothing new. Jobs end,
-//!    readers read what they still lack, and an inventory shows what is left on the machine.
+//!    readers read what they still lack, and an inventory shows what is left on the machine. Flows are read
+//!    once more. If there is an archive, that comes last, after retention has removed all jobs.
 //! 4. The plan, the history and the marks of witnesses are written to a folder. [`check`] judges the folder, now and
 //!    whenever it is read again.
 //!
@@ -25,6 +26,7 @@ pub mod world;
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -45,7 +47,11 @@ use crate::{
     history::{Body, Evidence, Note, Record, Run, now_ns},
     nemesis::{self, Active},
     schedule::{Plan, Step},
-    workload::{events, identities, jobs, keys, late, planned, polls, tokens, waits, witnessed},
+    workload::{
+        events,
+        flows::{self, Flows},
+        identities, jobs, keys, late, planned, polls, tokens, waits, witnessed,
+    },
 };
 
 const WARM_UP_PERIOD: Duration = Duration::from_secs(3);
@@ -70,6 +76,8 @@ const POLLS: u32 = 5;
 const SUBMITTERS: usize = 3;
 /// The clients that follow all events.
 const STREAMS: [Pace; 3] = [Pace::Steady, Pace::Steady, Pace::Slow];
+/// How many clients read the jobs that have ended.
+const END_READERS: usize = 8;
 /// How many logs are read again from each node.
 const LOGS: usize = 10;
 
@@ -109,13 +117,17 @@ pub async fn run_in(mut world: World, plan: &Plan, keep: Option<&Path>) -> RunRe
 
 /// Runs the clients and the faults of the plan.
 async fn run_plan(world: &mut World, plan: &Plan) {
+    let flows = Flows::prepare(world.context.clone(), world.cluster.cli(), world.cluster.dir(), plan).await;
     if !plan.lasting.is_empty() {
-        return lasting::run_plan(world, plan).await;
+        return lasting::run_plan(world, plan, &flows).await;
     }
-    let clients = Clients::start(world, plan);
+    let clients = Clients::start(world, plan, &flows);
     warm_up(world).await;
     drive(world, &plan.steps).await;
-    settle(world, plan, clients).await;
+    settle(world, plan, clients, &flows).await;
+    if plan.has_archive() {
+        flows.expire().await;
+    }
 }
 
 /// Waits until clients are busy and an inventory shows running jobs. If none ever does, the checker `residue` reports
@@ -176,10 +188,11 @@ struct Clients {
     identities: Task<Vec<identities::Agent>>,
     late: Task<()>,
     waiter: Task<()>,
+    flows: [Task<()>; 2],
 }
 
 impl Clients {
-    fn start(world: &World, plan: &Plan) -> Self {
+    fn start(world: &World, plan: &Plan, flows: &Arc<Flows>) -> Self {
         let context = &world.context;
         Self {
             polls: (0..plan.nodes)
@@ -205,6 +218,10 @@ impl Clients {
             identities: Task::spawn("the client that removes agents", identities::enroll_and_remove(context.clone())),
             late: Task::spawn("the client that reports results too late", late::report(context.clone())),
             waiter: Task::spawn("the client that waits for jobs", waits::for_ends(context.clone())),
+            flows: [
+                Task::spawn("the submitter of flows", flows.clone().submit()),
+                Task::spawn("the operator", flows.clone().operate()),
+            ],
         }
     }
 }
@@ -268,7 +285,7 @@ fn end(world: &mut World, key: &str, fault: Active) {
 }
 
 /// After the last fault: waits until the cluster has settled, and looks at everything.
-async fn settle(world: &mut World, plan: &Plan, clients: Clients) {
+async fn settle(world: &mut World, plan: &Plan, clients: Clients, flows: &Flows) {
     let context = world.context.clone();
     let healed = Instant::now();
     context.reset_polls();
@@ -290,8 +307,15 @@ async fn settle(world: &mut World, plan: &Plan, clients: Clients) {
     for client in clients.submitters {
         client.joined(&context, CLIENT_STOP_TIMEOUT).await;
     }
-    let (auditor, _) = context.process();
-    let found = jobs_end(world, &context, auditor).await;
+    for client in clients.flows {
+        client.joined(&context, flows::STOP_TIMEOUT).await;
+    }
+    flows.pause_schedule().await;
+    let found = jobs_end(world, &context).await;
+    flows.record_scheduled().await;
+    if !plan.has_archive() {
+        flows.audit().await;
+    }
     let witnessed = clients
         .witnessed
         .joined(&context, witnessed::READERS_END_TIMEOUT + CLIENT_STOP_TIMEOUT)
@@ -302,7 +326,8 @@ async fn settle(world: &mut World, plan: &Plan, clients: Clients) {
     let mut removed = clients.identities.joined(&context, CLIENT_STOP_TIMEOUT).await.unwrap_or_default();
     // Before this time, a node need not be able to deliver all logs.
     sleep_until(healed + SETTLE_TIMEOUT).await;
-    audit(&context, auditor, &found, &witnessed).await;
+    join_all(context.endpoints().into_iter().map(|endpoint| audit(&context, endpoint, &found, &witnessed))).await;
+    let (auditor, _) = context.process();
     identities::try_again(&context, auditor, &mut removed).await;
     for (id, identity) in &world.removed {
         identities::try_as_node(&context, auditor, *id, identity).await;
@@ -332,6 +357,10 @@ fn is_over(job: &Job) -> bool {
     jobs::state(job.state).is_some_and(crate::history::JobState::is_terminal)
 }
 
+fn is_of_flow(job: &Job) -> bool {
+    !job.pipeline_id.is_empty() || job.task.is_some()
+}
+
 /// Submits and reads a job at a node, and repeats this until both have succeeded.
 async fn write_and_read(context: &RunContext, endpoint: NodeEndpoint, by: Instant) {
     let (proc, _) = context.process();
@@ -346,19 +375,23 @@ async fn write_and_read(context: &RunContext, endpoint: NodeEndpoint, by: Instan
 }
 
 /// Waits until every job has ended, but not too long. Returns all jobs.
-async fn jobs_end(world: &World, context: &RunContext, proc: u32) -> BTreeMap<String, Job> {
+async fn jobs_end(world: &World, context: &RunContext) -> BTreeMap<String, Job> {
     let by = Instant::now() + JOBS_END_TIMEOUT;
+    let readers = [(); END_READERS].map(|()| context.process().0);
     let mut seen = BTreeMap::new();
     loop {
         for endpoint in context.endpoints() {
             let Ok((jobs, _)) = jobs::pages(&world.cluster.client_at(endpoint.address)).await else { continue };
-            for job in jobs {
-                // Reads each job once when it is first seen to have ended, so that the history shows when that was.
-                if is_over(&job) && !seen.get(&job.id).is_some_and(is_over) {
+            // Reads each job once when it is first seen to have ended, so that the history shows when that was.
+            let is_new = |job: &&Job| is_over(job) && !is_of_flow(job) && !seen.get(&job.id).is_some_and(is_over);
+            let ended: Vec<_> = jobs.iter().filter(is_new).collect();
+            let read = async |(first, proc): (usize, u32)| {
+                for job in ended.iter().skip(first).step_by(END_READERS) {
                     let _ = jobs::get(context, proc, endpoint, &job.id, false).await;
                 }
-                seen.insert(job.id.clone(), job);
-            }
+            };
+            join_all(readers.into_iter().enumerate().map(read)).await;
+            seen.extend(jobs.into_iter().map(|job| (job.id.clone(), job)));
             break;
         }
         if seen.values().all(is_over) && !seen.is_empty() || Instant::now() > by {
@@ -368,19 +401,18 @@ async fn jobs_end(world: &World, context: &RunContext, proc: u32) -> BTreeMap<St
     }
 }
 
-/// Asks every node which jobs there are, and reads some logs whole from every node.
-async fn audit(context: &RunContext, auditor: u32, found: &BTreeMap<String, Job>, witnessed: &[String]) {
-    for endpoint in context.endpoints() {
-        for _ in 0..LISTS {
-            if jobs::list(context, auditor, endpoint).await.is_ok() {
-                break;
-            }
+/// Asks a node which jobs there are, and reads some logs whole from it.
+async fn audit(context: &RunContext, endpoint: NodeEndpoint, found: &BTreeMap<String, Job>, witnessed: &[String]) {
+    let (auditor, _) = context.process();
+    for _ in 0..LISTS {
+        if jobs::list(context, auditor, endpoint).await.is_ok() {
+            break;
         }
-        // First the jobs that ran more than once, and the newest first: those ran while there were faults.
-        let over = || witnessed.iter().rev().filter_map(|id| found.get(id)).filter(|job| is_over(job));
-        let (again, once) = (over().filter(|job| job.attempt > 1), over().filter(|job| job.attempt <= 1));
-        for job in again.chain(once).take(LOGS) {
-            witnessed::read_at(context, endpoint, &job.id, job.attempt).await;
-        }
+    }
+    // First the jobs that ran more than once, and the newest first: those ran while there were faults.
+    let over = || witnessed.iter().rev().filter_map(|id| found.get(id)).filter(|job| is_over(job));
+    let (again, once) = (over().filter(|job| job.attempt > 1), over().filter(|job| job.attempt <= 1));
+    for job in again.chain(once).take(LOGS) {
+        witnessed::read_at(context, endpoint, &job.id, job.attempt).await;
     }
 }

@@ -20,8 +20,8 @@ const FAULT_INTERVAL_MS: std::ops::RangeInclusive<u64> = 1_500..=5_000;
 
 /// The promises that every run allows checkers to judge.
 const ALWAYS: &[&str] = &[
-    "S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "S9", "S10", "S11", "S12", "S13", "S14", "S15", "S17", "S18", "L1",
-    "L2", "L3", "L5",
+    "S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "S9", "S10", "S11", "S12", "S13", "S14", "S15", "S17", "S18",
+    "S19", "L1", "L2", "L3", "L5",
 ];
 /// The same under lasting faults.
 const LASTING: &[&str] = &["S11", "S12", "S19", "L9"];
@@ -65,7 +65,7 @@ pub struct Plan {
     /// Whether nodes make snapshots every few kilobytes of log, so that followers that lag behind get snapshots.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub small_logs: bool,
-    /// The kinds of fault that last for the whole run. Such a run has the [flows](crate::workload::flows) as its workload.
+    /// The kinds of fault that last for the whole run. [Flows](crate::workload::flows) are then the only workload.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lasting: Vec<String>,
     /// The other faults, in the order in which they begin.
@@ -146,10 +146,13 @@ impl Plan {
         self.has_lasting("little_space")
     }
 
-    /// Whether the nodes of a run under lasting faults have an archive.
+    /// Whether the nodes have an archive. It would hide the loss of a second copy, so most runs that may take a disk away have none.
     #[must_use]
     pub fn has_archive(&self) -> bool {
-        !self.seed.is_multiple_of(4)
+        let takes_disk = |kind: &Kind| matches!(kind.class, Class::Membership | Class::Damage);
+        let may_lose_disk =
+            nemesis::kinds().any(|kind| takes_disk(kind) && self.steps.iter().any(|step| step.kind == kind.name));
+        if may_lose_disk { self.seed % 4 == 2 } else { !self.seed.is_multiple_of(4) }
     }
 
     /// Whether a fault sets the clock of a node.

@@ -37,7 +37,7 @@ runs that were not valid | none | timed
 violations of S1-S19 | none
 known-bad histories | 54
 deliberate bugs caught | 24
-deliberate bugs caught in runs | 15
+deliberate bugs caught in runs | 21
 '
 
 sed 's/\x1b\[[0-9;]*m//g' "$@" | awk -v bars="$bars" -v release="$release" '

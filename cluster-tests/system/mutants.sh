@@ -29,11 +29,13 @@ runs() {
     total=$((total + 1)) begun=$SECONDS verdict=MISSED
     # With small logs, so that snapshots are taken and installed.
     run=("$target/debug/soak" --small-logs --kind "$kinds" --seed "$seed" --keep "$work/$bug")
-    if [[ $checker == liveness ]] && ! "${run[@]}" > "$work/output" 2>&1; then
-      verdict=unclear # It is not valid without the bug, either: this machine is too slow for it.
-    else
-      FAILPOINTS="bug::${bug//+/=return;bug::}=return" "${run[@]}" > "$work/output" 2>&1 || true
-      if grep -qE "^$checker .* INVALID " "$work/output"; then verdict=caught caught=$((caught + 1)); fi
+    FAILPOINTS="bug::${bug//+/=return;bug::}=return" "${run[@]}" > "$work/output" 2>&1 || true
+    if grep -qE "^$checker .* INVALID " "$work/output"; then
+      if { [[ $checker == liveness ]] || grep -q 'INVALID: L9' "$work/output"; } && ! "${run[@]}" > /dev/null 2>&1; then
+        verdict=unclear # It is not valid without the bug, either: this machine is too slow for it.
+      else
+        verdict=caught caught=$((caught + 1))
+      fi
     fi
     printf '%-30s %-12s %-8s %5d  %s\n' "$bug" "$checker" "$verdict" $((SECONDS - begun)) \
       "$(sed -n 's/^\([a-z]*\) .* INVALID .*/\1/p' "$work/output" | paste -sd ' ')"

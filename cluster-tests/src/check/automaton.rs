@@ -8,10 +8,10 @@
 //! - a cancel that is refused because the job has ended names the state in which the job ended;
 //! - a client that waits for a job never sees the job go back, and is told its end in time.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::{
-    Judge,
+    Judge, flows,
     observations::{self, Observation, Observations},
     timeline,
     transitions::{self, JobStatus},
@@ -28,13 +28,16 @@ const FAULT_FREE_REPORT_TIMEOUT_NS: u64 = 3_000_000_000;
 const FAULT_FREE_PERIOD_NS: u64 = 8_000_000_000;
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
-    let observations = observations::observations(evidence);
+    let mut observations = observations::observations(evidence);
+    // An array has no attempts of its own.
+    let arrays: HashSet<&str> = flows::jobs(evidence).map(|(array, _)| array.as_str()).collect();
+    observations.retain(|job, _| !arrays.contains(job));
     for (job, observations) in &observations {
         judge.judged(observations.len());
         by_log_position(judge, job, observations);
     }
     by_real_time(evidence, judge);
-    by_event_stream(evidence, judge);
+    by_event_stream(evidence, judge, &arrays);
     exit_codes(evidence, judge);
     refused_cancels(evidence, judge, &observations);
     waiters(evidence, judge, &observations);
@@ -122,7 +125,7 @@ fn exit_codes(evidence: &Evidence, judge: &mut Judge<'_>) {
 }
 
 /// Each event of a job is the next permitted step after the previous event of the same stream.
-fn by_event_stream(evidence: &Evidence, judge: &mut Judge<'_>) {
+fn by_event_stream(evidence: &Evidence, judge: &mut Judge<'_>, arrays: &HashSet<&str>) {
     let mut whole: HashMap<u32, bool> = HashMap::new();
     let mut last: HashMap<(u32, &str), (RecordIndex, JobStatus)> = HashMap::new();
     for (at, note) in evidence.notes() {
@@ -131,7 +134,7 @@ fn by_event_stream(evidence: &Evidence, judge: &mut Judge<'_>) {
             Note::Subscribe(how) => {
                 whole.insert(record.proc, how.kinds.is_empty() && how.worker.is_none());
             }
-            Note::Event(event) if whole.get(&record.proc) == Some(&true) => {
+            Note::Event(event) if whole.get(&record.proc) == Some(&true) && !arrays.contains(record.key.as_str()) => {
                 let Some(status) = observations::status_after(event) else { continue };
                 let before = last.insert((record.proc, &record.key), (at, status));
                 match before {
@@ -184,7 +187,7 @@ fn waiters(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Observatio
             );
         }
     }
-    let over = evidence.records().next_back().map_or(0, |(_, record)| record.t_ns);
+    let over = evidence.end_ns();
     for ((_, job), (at, status)) in last.into_iter().filter(|(_, (_, status))| !status.state.is_terminal()) {
         let end =
             observations.get(job).into_iter().flatten().find(|observation| observation.status.state.is_terminal());

@@ -70,7 +70,7 @@ fn scheduled(evidence: &Evidence, judge: &mut Judge<'_>, marks: &BTreeMap<&str, 
     let scheduled = log.events.values().filter(|received| received.event.kind == "job_scheduled");
     let scheduled: HashMap<(&str, u32), &ReceivedEvent<'_>> =
         scheduled.map(|received| ((received.job, received.event.attempt), received)).collect();
-    let over = evidence.records().next_back().map_or(0, |(_, record)| record.t_ns);
+    let over = evidence.end_ns();
     let covered = log.covered();
     // Streams stay open until the history ends, so the event must have arrived by then.
     let must_be_received = |t_ns: u64, mark: &Mark| match covered[..] {

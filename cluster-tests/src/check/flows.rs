@@ -1,5 +1,5 @@
 //! S19: every output of an acknowledged pipeline is exact, from the nodes or the archive, or is reported as removed. With an archive,
-//! only its owner's request removes it.
+//! or without retention, only its owner's request removes it.
 //!
 //! L9: while a fault lasts, a pipeline is submitted and read whole. So is another one after each death of a leader.
 
@@ -20,6 +20,14 @@ struct Life<'a> {
     whole_ns: Option<u64>,
 }
 
+/// The array of each flow, and its other jobs and tasks.
+pub(super) fn jobs(evidence: &Evidence) -> impl Iterator<Item = (&String, &[String])> {
+    evidence.notes().filter_map(|(_, note)| match note {
+        Note::Flow(Flow::Submitted { array, jobs, .. }) => Some((array, jobs.as_slice())),
+        _ => None,
+    })
+}
+
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut lives: BTreeMap<&str, Life<'_>> = BTreeMap::new();
     for (at, note) in evidence.notes() {
@@ -27,8 +35,8 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
         let (record, line) = (evidence.record(at), judge.line(at));
         let life = lives.entry(&record.key).or_default();
         match step {
-            &Flow::Submitted { asked_ns, outputs, is_archived } => {
-                *life = Life { submitted: at, asked_ns, outputs, may_be_removed: !is_archived, ..Life::default() };
+            &Flow::Submitted { asked_ns, outputs, is_kept, .. } => {
+                *life = Life { submitted: at, asked_ns, outputs, may_be_removed: !is_kept, ..Life::default() };
             }
             Flow::Released => life.may_be_removed = true,
             Flow::Read { output, expected, found, is_last } => {
@@ -37,7 +45,9 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
                 match found {
                     Found::Content(found) if found == expected => drop(life.exact.insert(output)),
                     Found::Content(found) => judge.invalid(format!("{what}: {found:?} instead of {expected:?}")),
-                    Found::Removed if !life.may_be_removed => judge.invalid(format!("{what}: not in the archive")),
+                    Found::Removed if !life.may_be_removed => {
+                        judge.invalid(format!("{what}: removed, and not archived"));
+                    }
                     Found::Error(why) if *is_last => judge.invalid(format!("{what}: cannot be read: {why}")),
                     Found::Removed | Found::Error(_) => {}
                 }

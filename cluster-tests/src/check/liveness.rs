@@ -55,7 +55,7 @@ impl<'a> Context<'a> {
             heals: heals(&faults),
             polls: timeline::polls(evidence).collect(),
             members: timeline::members(evidence).unwrap_or_default(),
-            end_ns: evidence.records().next_back().map_or(0, |(_, record)| record.t_ns),
+            end_ns: evidence.end_ns(),
             faults,
             evidence,
         }

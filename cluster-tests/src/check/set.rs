@@ -4,12 +4,13 @@
 //! - A job that any client has seen stays in the lists, whatever became of its submission.
 //! - A listed job was submitted, and not only by submissions that failed before the job was first seen.
 //! - Jobs that were acknowledged before a fault that may lose acknowledged work may be missing.
+//! - The jobs of flows may be removed. The checker [`flows`] judges them.
 //!
 //! The verdict is unknown unless each member gave a list after the last submission was answered.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use super::{Judge, observations};
+use super::{Judge, flows, observations};
 use crate::history::{Evidence, JobState, Note, Op, RecordIndex, Reply, Request};
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
@@ -18,9 +19,11 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let lists: Vec<_> = ops.iter().filter_map(list).collect();
     judge.judged(submits.len());
     lost(evidence, judge, &submits, &lists);
-    forgotten(evidence, judge, &submits, &lists);
+    let of_flows: HashSet<&str> =
+        flows::jobs(evidence).flat_map(|(array, jobs)| jobs.iter().chain([array])).map(String::as_str).collect();
+    forgotten(evidence, judge, &submits, &lists, &of_flows);
     refused_jobs(evidence, judge, &submits, &lists);
-    unsubmitted_jobs(judge, &submits, &lists);
+    unsubmitted_jobs(judge, &submits, &lists, &of_flows);
     seen_too_early(evidence, judge, &submits);
     refused_cancels(evidence, judge, &ops);
     if !submits.is_empty() {
@@ -54,7 +57,13 @@ fn last_permitted_loss(evidence: &Evidence) -> u64 {
 }
 
 /// A job that a client has seen is in every list that is requested later.
-fn forgotten(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>]) {
+fn forgotten(
+    evidence: &Evidence,
+    judge: &mut Judge<'_>,
+    submits: &[&Op<'_>],
+    lists: &[List<'_>],
+    of_flows: &HashSet<&str>,
+) {
     let last_permitted_loss = last_permitted_loss(evidence);
     let wanted: HashSet<&str> = submits.iter().map(|op| op.key).collect();
     let mut seen: BTreeMap<&str, RecordIndex> = BTreeMap::new();
@@ -63,14 +72,14 @@ fn forgotten(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>], li
     let answered: HashMap<RecordIndex, &List<'_>> =
         lists.iter().filter_map(|list| Some((list.0.returned?, list))).collect();
     for (at, record) in evidence.records().filter(|(_, record)| record.t_ns >= last_permitted_loss) {
-        if let Some(job) = observations::exists(record) {
+        if let Some(job) = observations::exists(record).filter(|job| !of_flows.contains(job)) {
             if !wanted.contains(job) && !submits.is_empty() && strange.insert(job) {
                 judge.invalid(format!("{}: there is job {job}, which nobody submitted", judge.line(at)));
             }
             seen.entry(job).or_insert(at);
         }
         if let Some((_, held, _)) = answered.get(&at) {
-            held.iter().for_each(|job| _ = seen.entry(job).or_insert(at));
+            held.difference(of_flows).for_each(|job| _ = seen.entry(job).or_insert(at));
         }
         let Some((list, held, _)) = asked.get(&at) else { continue };
         for (job, first) in seen.iter().filter(|(job, _)| !held.contains(*job)) {
@@ -129,11 +138,11 @@ fn refused_jobs(evidence: &Evidence, judge: &mut Judge<'_>, submits: &[&Op<'_>],
 }
 
 /// Reports listed jobs that were never submitted.
-fn unsubmitted_jobs(judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>]) {
+fn unsubmitted_jobs(judge: &mut Judge<'_>, submits: &[&Op<'_>], lists: &[List<'_>], of_flows: &HashSet<&str>) {
     let wanted: HashSet<&str> = submits.iter().map(|op| op.key).collect();
     let mut reported: BTreeSet<&str> = BTreeSet::new();
     for (list, held, _) in lists {
-        for job in held.iter().filter(|job| !wanted.contains(*job)) {
+        for job in held.difference(of_flows).filter(|job| !wanted.contains(*job)) {
             if reported.insert(job) {
                 let line = judge.line(list.returned.unwrap_or(list.invoked));
                 judge.invalid(format!("{line}: {} lists job {job}, which nobody submitted", node(list)));

@@ -38,7 +38,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let none = BTreeMap::new();
     let last: HashMap<u32, _> =
         log.subscriptions.iter().map(|subscription| (evidence.record(subscription.at).proc, subscription.at)).collect();
-    let over = evidence.records().next_back().map_or(0, |(_, record)| record.t_ns);
+    let over = evidence.end_ns();
     let in_time = |t_ns: u64| t_ns.saturating_add(MAX_STREAM_LAG_NS) <= over;
     let received = log
         .events

@@ -231,6 +231,13 @@ impl Evidence {
         self.lines.iter().map(|line| &line.record).enumerate()
     }
 
+    /// When clients stopped to follow the cluster. The last reads of flows come later.
+    #[must_use]
+    pub fn end_ns(&self) -> u64 {
+        let last = self.records().rfind(|(_, record)| !matches!(record.body, Body::Note(Note::Flow(_))));
+        last.map_or(0, |(_, record)| record.t_ns)
+    }
+
     #[must_use]
     pub fn record(&self, at: RecordIndex) -> &Record {
         &self.lines[at].record

@@ -385,8 +385,20 @@ pub struct LogRead {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Flow {
-    /// The pipeline was acknowledged. It has so many outputs, and the cluster may have an archive.
-    Submitted { asked_ns: u64, outputs: usize, is_archived: bool },
+    /// The pipeline was acknowledged.
+    Submitted {
+        asked_ns: u64,
+        /// How many outputs it has.
+        outputs: usize,
+        /// Whether only its owner's request may make them unreadable: there is an archive, or no retention.
+        is_kept: bool,
+        /// The id of its array.
+        #[serde(default)]
+        array: String,
+        /// The ids of its other jobs and of the array's tasks.
+        #[serde(default)]
+        jobs: Vec<String>,
+    },
     /// Its owner asks for its removal.
     Released,
     /// An output was read, perhaps for the last time.

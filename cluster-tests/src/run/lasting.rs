@@ -1,7 +1,7 @@
 //! A run under faults that are never healed. Flows must run under them, and again after the plan's other faults and the death of the
 //! leader. Then all flows are read once more, while that node stays dead.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 
@@ -10,24 +10,29 @@ use crate::{
     history::now_ns,
     nemesis::Active,
     schedule::{Plan, Step},
-    workload::{flows::Flows, polls},
+    workload::{
+        flows::{self, Flows},
+        polls,
+    },
 };
 
 /// How long a flow may take, or a fault to find a leader.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 const SUBMITTERS: usize = 2;
 
-pub(super) async fn run_plan(world: &mut World, plan: &Plan) {
+/// Ends early if flows stand still. The checker reports that, and each further step would only wait for its deadline.
+pub(super) async fn run_plan(world: &mut World, plan: &Plan, flows: &Arc<Flows>) {
     let context = world.context.clone();
     let polls: Vec<_> = (0..plan.nodes).map(|node| Task::spawn("a poll", polls::poll(context.clone(), node))).collect();
-    let flows = Flows::prepare(context.clone(), world.cluster.cli(), world.cluster.dir(), plan).await;
     for kind in &plan.lasting {
         start(world, kind, plan.seed).await;
     }
     let begun_ns = now_ns();
     let submitters: Vec<_> = (0..SUBMITTERS).map(|_| Task::spawn("a submitter", flows.clone().submit())).collect();
     let operator = Task::spawn("the operator", flows.clone().operate());
-    until(world, |_| flows.has_progressed(begun_ns)).await;
+    if !until(world, |_| flows.has_progressed(begun_ns)).await {
+        return;
+    }
     drive(world, &plan.steps).await;
 
     let mut death = start(world, "kill_leader", plan.seed).await;
@@ -37,12 +42,16 @@ pub(super) async fn run_plan(world: &mut World, plan: &Plan) {
         // The other two do not reach each other.
         death.take().into_iter().for_each(|death| end(world, "kill_leader", death));
     }
-    until(world, |_| flows.has_progressed(died_ns)).await;
+    if !until(world, |_| flows.has_progressed(died_ns)).await {
+        return;
+    }
     operator.joined(&context, PROGRESS_TIMEOUT).await;
     context.quieten();
     for submitter in submitters {
-        submitter.joined(&context, PROGRESS_TIMEOUT).await;
+        submitter.joined(&context, flows::STOP_TIMEOUT).await;
     }
+    flows.pause_schedule().await;
+    flows.record_scheduled().await;
     flows.audit().await;
     context.end();
     for poll in polls {
@@ -62,10 +71,15 @@ async fn start(world: &mut World, kind: &str, seed: u64) -> Option<Active> {
     active
 }
 
-async fn until(world: &mut World, mut holds: impl FnMut(&mut World) -> bool) {
+/// Returns whether the condition came true in time.
+async fn until(world: &mut World, mut holds: impl FnMut(&mut World) -> bool) -> bool {
     let by = Instant::now() + PROGRESS_TIMEOUT;
-    while Instant::now() < by && !holds(world) {
+    while !holds(world) {
+        if Instant::now() > by {
+            return false;
+        }
         world.supervise();
         sleep(POLL_INTERVAL).await;
     }
+    true
 }

@@ -463,9 +463,7 @@ async fn start(plan: &Plan, dir: &Path, [hosts, agent_hosts]: [&[Host]; 2], disk
         clock::ready().unwrap_or_else(|why| panic!("{why}"));
     }
     let mut env = if plan.has_lasting("slow_syncs") { with_slow_syncs(dir) } else { Vec::new() };
-    if !plan.lasting.is_empty() {
-        env.push(("HODEI_CONFIG".to_owned(), flows::configuration(plan, dir).await));
-    }
+    env.push(("HODEI_CONFIG".to_owned(), flows::configuration(plan, dir).await));
     let orders = plan.needs_failpoints().then_some(dir);
     let mut cluster = Cluster::start_with(hosts.iter().zip(disks), |node, (host, disk)| {
         node.at(host);

@@ -1,5 +1,8 @@
 //! Flows: pipelines that pass files through an array and use a secret, submitted directly or by a schedule. Beside them, an
 //! operator sets retention, takes backups and rotates keys. All use the command line, and record what they read.
+//!
+//! Under lasting faults, flows are the only work, and retention removes them as they go. Otherwise they share the cluster with
+//! clients whose checkers require that their jobs stay. Retention then comes last, in [`Flows::expire`].
 
 use std::{
     collections::BTreeMap,
@@ -10,12 +13,13 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream};
-use hodei_state::needs::planned_job;
+use hodei_state::{array::task_id, ids::JobId, needs::planned_job};
 use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::late;
 use crate::{
     cli::Cli,
     history::{Flow, Found, Note, now_ns},
@@ -27,6 +31,7 @@ const FILE: &str = r#"
 name = "flow"
 params.word = {type = "string"}
 defaults.env.WORD = "${params.word}"
+defaults.retry = {infrastructure = 100, backoff_initial = "100ms", backoff_max = "1s"}
 
 [jobs.make]
 run = 'echo "$WORD"; (cat sent; printf %s "$TOKEN") > made'
@@ -47,14 +52,24 @@ outputs = "all"
 const SECRET: &str = "correct horse";
 /// The word of the schedule's flows.
 const SCHEDULED: u64 = 0;
+/// The word of the flow that ends under the shortest retention.
+const LAST: u64 = 1;
 /// What is read of each flow.
 const OUTPUTS: [&str; 6] =
     ["state", "files of gather", "files of each", "files of make", "log of make", "log of task 2"];
+const UNFINISHED: &str = "it has not ended";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(50);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How long the last reads of a flow are repeated.
-const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
+const LIST_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause after each flow and before each of the operator's commands, if other clients need the machine, too.
+const SHARED_INTERVAL: Duration = Duration::from_secs(3);
+/// How long commands and the last reads are repeated once clients must begin nothing new.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long retention may wait for the archive, which itself waits for the rest of a log that a fault has cut.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long a client of this module may take to end.
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Makes the stores of a run. Returns the configuration of its nodes.
 ///
@@ -87,7 +102,7 @@ pub struct Flows {
 struct Known {
     /// The word of each acknowledged pipeline.
     words: BTreeMap<String, u64>,
-    /// Pipelines that have ended, and that nobody has asked to remove.
+    /// Pipelines that nobody has asked to remove, and whose submitter is done with them.
     settled: Vec<String>,
     /// When the newest flow that was read whole was asked for.
     progress_ns: u64,
@@ -101,7 +116,14 @@ impl Flows {
     pub async fn prepare(context: RunContext, cli: Cli, dir: &Path, plan: &Plan) -> Arc<Self> {
         let (cli, known) = (cli.request_timeout(REQUEST_TIMEOUT), Mutex::default());
         let flows = Self { context, cli, dir: dir.to_owned(), plan: plan.clone(), known };
-        fs::write(dir.join("flow.toml"), FILE).expect("a file can be written");
+        let avoided = late::avoid_manual_agents();
+        let (attribute, operator) = (avoided.attribute, avoided.operator);
+        let mut file = format!("defaults.constraints = [{{attribute = '{attribute}', operator = '{operator}'}}]\n");
+        if plan.lasting.is_empty() {
+            // Shorter than the faults of agents.
+            file.push_str("defaults.lost_after = '5s'");
+        }
+        fs::write(dir.join("flow.toml"), file + FILE).expect("a file can be written");
         flows.cli.run_with_input(&["secret", "put", "token"], Some(SECRET)).await.expect(0);
         let put = format!("schedule put flows --overlap allow {} --cron", flows.arguments(SCHEDULED));
         flows.cli.ok(&put.split(' ').chain(["* * * * *"]).collect::<Vec<_>>()).await;
@@ -124,55 +146,114 @@ impl Flows {
         for number in (u64::from(proc)..).take_while(|_| !self.context.is_quiet()) {
             let (word, asked_ns) =
                 (if number % 3 == 0 { SCHEDULED } else { u64::from(proc) * 10_000 + number }, now_ns());
-            let command = match word {
-                SCHEDULED => "schedule run flows -o quiet".to_owned(),
-                _ => format!("pipeline submit --idempotency-key {word} -o quiet {}", self.arguments(word)),
-            };
-            let Some(id) = self.insist(&command).await else { return };
-            self.acknowledged(proc, &id, word, asked_ns);
+            let Some(id) = self.start(proc, word).await else { return };
             if self.read_all(proc, &id, word, || self.context.is_quiet(), false).await {
                 let mut known = self.known();
                 known.progress_ns = known.progress_ns.max(asked_ns);
             }
-            if number % 4 == 0 {
+            if number % 4 == 0 && !self.context.is_quiet() {
                 self.context.history().note(proc, &id, Note::Flow(Flow::Released));
                 let _ = self.call(&format!("pipeline remove {id}")).await;
             } else {
                 self.known().settled.push(id);
             }
+            self.rest().await;
         }
     }
 
-    /// Does what an operator does now and then, each thing until it succeeds. Ends when retention has removed a flow.
+    /// Starts a flow, and returns its id.
+    async fn start(&self, proc: u32, word: u64) -> Option<String> {
+        let asked_ns = now_ns();
+        let command = match word {
+            SCHEDULED => "schedule run flows -o quiet".to_owned(),
+            _ => format!("pipeline submit --idempotency-key {word} -o quiet {}", self.arguments(word)),
+        };
+        self.insist(&command).await.inspect(|id| self.acknowledged(proc, id, word, asked_ns))
+    }
+
+    /// Does what an operator does now and then, each thing until it succeeds. Under lasting faults, it ends when retention has removed
+    /// a flow.
     pub async fn operate(self: Arc<Self>) {
-        // With little space, only the lack of it removes jobs.
-        let retention = format!("cluster retention --age {}", if self.plan.has_little_space() { "1h" } else { "15s" });
-        for command in ["backup now", "secret rotate-key", "ca add", "ca use 2", &retention] {
-            if self.insist(command).await.is_none() {
-                return self.context.violation(format!("`{command}` has never succeeded"));
-            }
+        for command in ["ca add", "ca use 2", "secret rotate-key", "backup now"] {
+            self.rest().await;
+            self.insist(command).await;
         }
+        if self.plan.lasting.is_empty() {
+            return;
+        }
+        // With little space, only the lack of it removes jobs.
+        self.insist(&format!("cluster retention --age {}", if self.plan.has_little_space() { "1h" } else { "15s" }))
+            .await;
         while !self.context.is_quiet() {
-            let listed = self.call("pipeline list --limit 1000 -o quiet").await;
-            if listed.is_ok_and(|listed| self.known().settled.iter().any(|id| !listed.contains(id))) {
+            if self.listed().await.is_ok_and(|listed| self.known().settled.iter().any(|id| !listed.contains(id))) {
                 return;
             }
+            sleep(LIST_INTERVAL).await;
+        }
+    }
+
+    async fn rest(&self) {
+        let until = Instant::now() + if self.plan.lasting.is_empty() { SHARED_INTERVAL } else { RETRY_DELAY };
+        while Instant::now() < until && !self.context.is_quiet() {
             sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Reads every flow once more, also those that the schedule has started by itself.
-    pub async fn audit(&self) {
-        let schedule = self.call("schedule get flows -o json").await.and_then(|text| json(&text));
-        let schedule = schedule.inspect_err(|why| self.context.violation(format!("the schedule: {why}")));
+    async fn listed(&self) -> Result<String, String> {
+        self.call("pipeline list --limit 1000 -o quiet").await
+    }
+
+    /// A run that is due already still starts.
+    pub async fn pause_schedule(&self) {
+        self.insist("schedule pause flows").await;
+    }
+
+    /// Records the flows that the schedule has started by itself or whose answer was lost.
+    pub async fn record_scheduled(&self) {
+        let Some(schedule) = self.insist("schedule get flows -o json").await else { return };
+        let schedule = json(&schedule).inspect_err(|why| self.context.violation(format!("the schedule: {why}")));
         for run in schedule.unwrap_or_default()["runs"].as_array().into_iter().flatten() {
             match run["id"].as_str().filter(|_| run["result"] == "pipeline") {
                 Some(id) if self.known().words.contains_key(id) => {}
                 Some(id) => self.acknowledged(DRIVER, id, SCHEDULED, 0),
+                None if run["result"] == "missed" && self.plan.needs_clocks() => {}
                 None => self.context.violation(format!("a run of the schedule has not started: {run}")),
             }
         }
-        let (words, by) = (self.known().words.clone(), Instant::now() + AUDIT_TIMEOUT);
+    }
+
+    /// Reads every flow once more.
+    pub async fn audit(&self) {
+        let words = self.known().words.clone();
+        self.read_last(words).await;
+    }
+
+    /// Lets retention remove all jobs as early as it may, and reads every flow from the archive. One more flow ends meanwhile, and
+    /// is due before the archive has it.
+    pub async fn expire(&self) {
+        let earlier = self.known().words.clone();
+        self.insist("cluster retention --age 1s --count 1").await;
+        let last = async {
+            let id = self.start(DRIVER, LAST).await;
+            self.read_removed(id.map(|id| (id, LAST)).into_iter().collect()).await;
+        };
+        tokio::join!(self.read_removed(earlier), last);
+    }
+
+    async fn read_removed(&self, words: BTreeMap<String, u64>) {
+        let by = Instant::now() + REMOVAL_TIMEOUT;
+        while !self.listed().await.is_ok_and(|listed| words.keys().all(|id| !listed.contains(id))) {
+            if Instant::now() > by {
+                self.context.violation(format!("retention has not removed all of {:?}", words.keys()));
+                break;
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        self.read_last(words).await;
+    }
+
+    async fn read_last(&self, words: BTreeMap<String, u64>) {
+        let by = Instant::now() + FINISH_TIMEOUT;
         let read = async |(id, word): (String, u64)| {
             self.read_all(DRIVER, &id, word, || Instant::now() > by, true).await;
         };
@@ -180,8 +261,11 @@ impl Flows {
     }
 
     fn acknowledged(&self, proc: u32, id: &str, word: u64, asked_ns: u64) {
-        let (outputs, is_archived) = (OUTPUTS.len(), self.plan.has_archive());
-        self.context.history().note(proc, id, Note::Flow(Flow::Submitted { asked_ns, outputs, is_archived }));
+        let (outputs, is_kept) = (OUTPUTS.len(), self.plan.has_archive() || self.plan.lasting.is_empty());
+        let array = job_of(id, "each");
+        let jobs = [job_of(id, "make"), job_of(id, "gather")].into_iter().chain([1, 2, 3].map(|n| task_id(array, n)));
+        let (array, jobs) = (array.to_string(), jobs.map(|job| job.to_string()).collect());
+        self.context.history().note(proc, id, Note::Flow(Flow::Submitted { asked_ns, outputs, is_kept, array, jobs }));
         self.known().words.insert(id.to_owned(), word);
     }
 
@@ -193,8 +277,11 @@ impl Flows {
                 let (expected, found) = self.read(id, word, output).await;
                 match found {
                     Ok(found) => break (expected, Found::Content(found)),
-                    Err(why) if why.contains("removed") => break (expected, Found::Removed),
+                    Err(why) if why.contains("removed") && !why.contains("node was removed") => {
+                        break (expected, Found::Removed);
+                    }
                     Err(why) if gives_up() => break (expected, Found::Error(why)),
+                    Err(why) if why == UNFINISHED => self.wait_for_end(id).await,
                     Err(_) => sleep(RETRY_DELAY).await,
                 }
             };
@@ -209,9 +296,15 @@ impl Flows {
         is_whole
     }
 
+    async fn wait_for_end(&self, id: &str) {
+        if self.call(&format!("job wait {} --timeout 5s", job_of(id, "gather"))).await.is_err() {
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
     /// What an output must be, and what it is.
     async fn read(&self, id: &str, word: u64, output: &str) -> (String, Result<String, String>) {
-        let job = |name| planned_job(id.parse().expect("it is the id of a pipeline"), name);
+        let job = |name| job_of(id, name);
         let made = [self.sent(word), SECRET.into()].concat();
         let parts = [1, 2, 3].map(|task| (format!("{task}/part"), [&made[..], &[b'0' + task]].concat()));
         let (name, files): (_, BTreeMap<_, _>) = match output {
@@ -219,7 +312,7 @@ impl Flows {
                 let found = self.call(&format!("job get {} -o json", job("gather"))).await.and_then(|text| json(&text));
                 let state = found.and_then(|job| match job["state"].as_str() {
                     Some(state) if !job["finished_at"].is_null() => Ok(state.to_owned()),
-                    state => Err(format!("it is {state:?}")),
+                    _ => Err(UNFINISHED.to_owned()),
                 });
                 return ("Succeeded".to_owned(), state);
             }
@@ -252,24 +345,38 @@ impl Flows {
         format!("-f flow.toml --param word={word} --input-file {word}/sent")
     }
 
-    /// Repeats a command until it succeeds, or clients must begin nothing new.
+    /// Repeats a command until it succeeds. If it never does, that is a violation.
     async fn insist(&self, command: &str) -> Option<String> {
-        while !self.context.is_quiet() {
-            match self.call(command).await {
+        let mut quiet_since = None;
+        loop {
+            let why = match self.call(command).await {
                 Ok(printed) => return Some(printed),
-                Err(why) => eprintln!("`{command}`: {why}"),
+                Err(why) => why,
+            };
+            if self.context.is_quiet() && quiet_since.get_or_insert_with(Instant::now).elapsed() > FINISH_TIMEOUT {
+                self.context.violation(format!("`{command}` has never succeeded: {why}"));
+                return None;
             }
+            eprintln!("`{command}`: {why}");
             sleep(RETRY_DELAY).await;
         }
-        None
     }
 
     /// Runs a command whose arguments are separated by spaces. Returns what it has printed.
     async fn call(&self, command: &str) -> Result<String, String> {
         let arguments: Vec<_> = command.split(' ').collect();
-        let output = timeout(COMMAND_TIMEOUT, self.cli.run(&arguments)).await.map_err(|_| "no answer".to_owned())?;
-        if output.code == 0 { Ok(output.text()) } else { Err(output.stderr.trim().to_owned()) }
+        // Faults move nodes. A damaged node has an address on loopback until its id is known again.
+        let nodes = self.context.endpoints().into_iter().map(|node| node.address);
+        let cli = self.cli.clone().at(nodes.filter(|node| !node.ip().is_loopback()).map(|node| node.to_string()));
+        let output = timeout(COMMAND_TIMEOUT, cli.run(&arguments)).await.map_err(|_| "no answer".to_owned())?;
+        // A reader that says that a log lacks lines has not read it, whatever its exit code is.
+        let is_whole = !["may be incomplete", "has lost"].iter().any(|note| output.stderr.contains(note));
+        if output.code == 0 && is_whole { Ok(output.text()) } else { Err(output.stderr.trim().to_owned()) }
     }
+}
+
+fn job_of(pipeline: &str, name: &str) -> JobId {
+    planned_job(pipeline.parse().expect("it is the id of a pipeline"), name)
 }
 
 fn json(text: &str) -> Result<Value, String> {

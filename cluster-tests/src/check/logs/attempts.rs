@@ -243,7 +243,7 @@ fn lifetimes<'a>(evidence: &'a Evidence, log: &EventLog<'a>) -> HashMap<AttemptI
 impl<'a> EventFacts<'a> {
     fn of(evidence: &Evidence, log: &EventLog<'a>) -> Self {
         let [((0, 0), _)] = log.covered()[..] else { return Self::default() };
-        let over = evidence.records().next_back().map_or(0, |(_, record)| record.t_ns);
+        let over = evidence.end_ns();
         let registered: BTreeSet<(&str, u64)> =
             log.events.values().map(|received| received.event).filter_map(registered).collect();
         let mut all = Self { by_ns: over.checked_sub(MAX_STREAM_LAG_NS), ..Self::default() };

@@ -271,7 +271,7 @@ pub(super) fn check_readers(
     readers: &BTreeMap<(u32, AttemptId<'_>), Reader>,
 ) {
     let ended = ended(evidence);
-    let over = evidence.records().next_back().map_or(0, |(_, record)| record.t_ns);
+    let over = evidence.end_ns();
     for ((reader, (job, attempt)), state) in readers.iter().filter(|(_, state)| !state.ended) {
         let Some(&(end_ns, attempts)) = ended.get(job) else { continue };
         // A reader may have asked for an attempt after the last one. There is none, so its log has no end.

@@ -93,7 +93,8 @@ impl Remover {
     }
 
     /// Returns whether anything was removed.
-    async fn remove_due(&self, keep: Retention) -> bool {
+    async fn remove_due(&self, mut keep: Retention) -> bool {
+        keep.awaits_archive &= !hodei_state::armed!("bug::archive-not-awaited");
         let mut has_removed = false;
         while let Some(command) =
             self.handle.next_stamp().and_then(|now| retention(&self.handle.view().state, now, keep))
