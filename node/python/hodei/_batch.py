@@ -9,11 +9,11 @@ from contextlib import suppress
 from typing import IO, Any, NamedTuple
 from urllib.parse import quote
 
-from . import _environment, _files, _jobs, _options, _pickling, _runner
+from . import _environment, _files, _jobs, _options, _pickling, _runner, _venvs
 from ._connection import Connection, Json
 from ._errors import Conflict, InitializerFailed, InvalidRequest, NotFound, RemoteError, RemoteTraceback, TaskFailed, WorkerError
 from ._files import Bundle
-from ._jobs import Job, reason_text
+from ._jobs import Deadline, Job, reason_text
 from ._options import CallOptions
 
 # A bundle holds 200,000 files.
@@ -90,6 +90,11 @@ def are_workers_lasting(connection: Connection) -> bool:
     return bool(alive) and not any(worker.get("ends_at") for worker in alive)
 
 
+def is_pins(input: object) -> bool:
+    """Whether an input of a job is the output of a resolver (`_pins`)."""
+    return isinstance(input, dict) and input.get("to") == _venvs.PINS_INPUT
+
+
 class Batch(Job):
     """An array of calls, and which of its tasks have ended."""
 
@@ -100,6 +105,34 @@ class Batch(Job):
         self.is_over = False
         self.is_removed = False
         self._ended_tasks = 0
+        resolvers = ("job_" + it["job"].removeprefix("job_") for it in info["spec"].get("inputs") or [] if is_pins(it))
+        self._resolver = next((Job(connection, {"id": id, "name": "requirements", "status": "PENDING"}) for id in resolvers), None)
+
+    def cancel(self) -> None:
+        super().cancel()
+        if self._resolver:
+            self._resolver._abandon()
+
+    def _abandon(self) -> None:
+        super()._abandon()
+        if self._resolver:
+            self._resolver._abandon()
+
+    def _explain_if_stuck(self) -> None:
+        super()._explain_if_stuck()
+        if self._resolver and not self._ended_tasks:
+            self._resolver._explain_if_stuck()
+
+    @functools.cached_property
+    def _resolver_error(self) -> TaskFailed | WorkerError | None:
+        """Why the resolver has failed, if it has."""
+        with suppress(NotFound):
+            if self._resolver and self._resolver.status in ("FAILED", "TIMEOUT"):
+                resolver = Batch(self._connection, self._resolver.info)
+                _jobs.wait_for_any(self._connection, [resolver], Deadline(None), at_most=0)
+                error = Chunk(self._connection, resolver, 0).outcome(0).error
+                return error if isinstance(error, TaskFailed | WorkerError) else None
+        return None
 
     def has_ended(self, task: int) -> bool:
         return self.is_over or self.states[task] != OPEN
@@ -136,6 +169,8 @@ class Batch(Job):
             return TaskFailed(f"{self} does not exist any more")
         if self.states[task] != SUCCEEDED and (declined := _declined(self._info["reason"])):
             return declined
+        if self.states[task] != SUCCEEDED and (error := self._resolver_error):
+            return error
         if self.states[task] == OPEN:
             return TaskFailed(f"task {task} of {self} did not start: {reason_text(self._info['reason'])}")
         try:

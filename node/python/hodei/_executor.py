@@ -25,7 +25,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-from . import _batch, _files, _jobs, _options, _pickling, _runner
+from . import _batch, _files, _jobs, _options, _pickling, _pins, _runner
 from ._batch import Batch, Chunk, Outcome
 from ._connection import Connection, Json, log
 from ._data import Packs
@@ -59,9 +59,8 @@ class _Call(NamedTuple):
     pickled: bytes
     # Tells calls that may take equally long.
     function: object
-    # The calls of an array have the same of these two. If no worker has a module, the whole array fails.
+    # The calls of an array have the same.
     packs: tuple[Bundle, ...]
-    modules: set[str]
 
 
 _Task = dict[Future[Any], _Call]
@@ -97,9 +96,9 @@ class Executor(concurrent.futures.Executor):
         self._limit = _options.positive("max_workers", max_workers)
         self._interrupts = interrupt
         self._runtime = Runtime(options)
-        self._spec = self._runtime.job_file(
-            _options.merged({"name": "executor", "labels": {"python": "executor"}}, _batch.call_spec(options))
-        )
+        # Without `max_fails`, a call that no worker can load would cancel the others of its array.
+        defaults = {"name": "executor", "labels": {"python": "executor"}, "array": {"max_fails": MAX_TASKS}}
+        self._spec = self._runtime.job_file(_options.merged(defaults, _batch.call_spec(options)))
         self._sent = _files.sent(_options.as_list(options.get("send")), keep_packages=True)
         self._packs = Packs()
         self._pace = None if interrupt or self._limit else Pace()
@@ -136,7 +135,7 @@ class Executor(concurrent.futures.Executor):
         try:
             pickled = _pickling.dump((fn, args, kwargs), "the function or its arguments", find_collections=True)
             function = getattr(fn, "__code__", None) or getattr(fn, "__qualname__", type(fn))
-            call = _Call(pickled.content(pickled.data), function, self._packs.of(pickled.data), pickled.modules)
+            call = _Call(pickled.content(pickled.data), function, self._packs.of(pickled.data))
         except Exception as error:
             call = None
             future.set_exception(error)
@@ -340,7 +339,7 @@ class Executor(concurrent.futures.Executor):
         tasks: list[_Task] = []
         shared: _Task = {}
         for future, call in list(itertools.islice(self._admitted.items(), MAX_TASKS * size)):
-            if (call.packs, call.modules) == (first.packs, first.modules) and len(tasks) < MAX_TASKS:
+            if call.packs == first.packs and len(tasks) < MAX_TASKS:
                 del self._admitted[future]
                 if call.function != first.function or len(call.pickled) >= RELEASE_BYTES:
                     tasks.append({future: call})
@@ -353,10 +352,10 @@ class Executor(concurrent.futures.Executor):
 
     def _submit(self, tasks: list[_Task], packs: tuple[Bundle, ...]) -> None:
         try:
+            _pins.resolve(self._connection, self._runtime, self._spec, self._sent, lambda: bool(self._open))
             chunks = (pickle.dumps([call.pickled for call in task.values()]) for task in tasks)
             calls = Bundle((f"{_runner.CHUNKS}/{number}", chunk) for number, chunk in enumerate(chunks))
-            # A warm process is reused for jobs with the same first two bundles, so no data may be among these.
-            bundles = [*self._sent, *self._runtime.bundles(split="warm" in self._spec and not self._sent), *packs, calls]
+            bundles = [*self._sent, self._runtime.bundle_for(self._spec), *packs, calls]
             info = _batch.submit(self._connection, self._spec, len(tasks), bundles, keep=False, patience=self._connection.outage)
             array = _Array(self._connection, info, tasks)
         except Exception as error:

@@ -153,8 +153,8 @@ class Imports:
         new, self._new = self._new, []
         by_directory: dict[str, list[str]] = {}
         for name in new:
-            file = _file(name)
-            if file and name not in sys.stdlib_module_names and not _file(name.rpartition(".")[0]):
+            file = file_of(name)
+            if file and name not in sys.stdlib_module_names and not file_of(name.rpartition(".")[0]):
                 path = name.replace(".", "/")
                 by_directory.setdefault(file.rpartition(f"/{path}/__init__." if "/__init__." in file else f"/{path}.")[0], []).append(path)
         for directory, paths in by_directory.items():
@@ -174,7 +174,7 @@ class Imports:
                     self._differences[name] = f"{name} {version} {self._versions[name]}\n"
 
 
-def _file(module: str) -> str:
+def file_of(module: str) -> str:
     try:
         # An ordinary access would load a lazy module.
         file = object.__getattribute__(sys.modules.get(module), "__dict__").get("__file__")

@@ -23,7 +23,7 @@ from tempfile import TemporaryDirectory
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
-from . import _batch, _data, _files, _jobs, _loading, _options, _pickling, _runner
+from . import _batch, _data, _files, _jobs, _loading, _options, _pickling, _pins, _runner
 from ._batch import OPEN, SUCCEEDED, Batch, Chunk, Outcome
 from ._connection import Connection, Json, log
 from ._errors import Conflict, HodeiError, NotAllowed, NotFound, RemoteError, RemoteTraceback, TaskFailed, Untrusted
@@ -221,7 +221,7 @@ class Results(Generic[T]):
 
     def cancel(self) -> None:
         """Stops the calls that have not ended. `retry` runs them again."""
-        self.job.cancel()
+        self._rounds[0].batch.cancel()
 
     def failures(self) -> list[Failure]:
         """Waits until all calls have ended, and returns the items without a result."""
@@ -419,11 +419,13 @@ def _start(
     tasks = math.ceil(len(items) / size) or 1
     if tasks > _batch.MAX_TASKS:
         raise ValueError(f"chunksize: expected at least {math.ceil(len(items) / _batch.MAX_TASKS)} for {len(items)} items")
-    manifest = {**manifest, **runtime.manifest, "chunksize": size}
     chunks = _data.chunk_files(_runner.CHUNKS, tasks, lambda task: _pickling.dump(items[task * size : (task + 1) * size], "an item"))
-    bundles = _files.sent(_options.as_list(options.get("send")), keep_packages=True) + runtime.bundles()
-    bundles.append(Bundle(itertools.chain([(_runner.FUNCTION, function), (MANIFEST, json.dumps(manifest).encode())], chunks)))
-    batch = Batch(connection, _batch.submit(connection, spec, tasks, bundles, keep=keep, key=key), cancel_on_interrupt=not keep)
+    sent = _files.sent(_options.as_list(options.get("send")), keep_packages=True)
+    with _pins.for_array(connection, runtime, spec, sent) as spec:
+        manifest = {**manifest, **runtime.manifest, "chunksize": size}
+        calls = Bundle(itertools.chain([(_runner.FUNCTION, function), (MANIFEST, json.dumps(manifest).encode())], chunks))
+        info = _batch.submit(connection, spec, tasks, [*sent, runtime.bundle_for(spec), calls], keep=keep, key=key)
+    batch = Batch(connection, info, cancel_on_interrupt=not keep)
     if not keep:
         connection.defer(batch._abandon)
     return _Round(connection, batch, manifest)

@@ -1,6 +1,7 @@
 """What all tasks of a map or an executor have in common: the runner, the environment and the initializer."""
 
 import functools
+import hashlib
 import importlib.util
 import marshal
 import uuid
@@ -16,7 +17,9 @@ from ._files import Bundle
 from ._options import CallOptions
 
 # Warm processes serve one client, so a script that starts again never meets the modules of its last run.
-CLIENT_KEY = f"python-{uuid.uuid4().hex}"
+CLIENT_ID = uuid.uuid4().hex
+# Seconds. The runner's own limit passes first, so that it can decline.
+SETUP_MARGIN = 30
 
 
 @functools.cache
@@ -58,8 +61,10 @@ class Runtime:
             options = {**options, "warm": earlier[0].get("warm")}
         self._is_warm = is_warm(options, bool(self._initializer))
         self._warm = options.get("warm")
+        # As in a new process pool, an initializer runs anew.
+        self._scope = uuid.uuid4().hex if self._initializer else CLIENT_ID
         self._files: list[tuple[str, bytes]] | None = None
-        self._bundles: list[Bundle] = []
+        self._shared: tuple[Bundle, str] | None = None
 
     @property
     def manifest(self) -> Json:
@@ -68,14 +73,21 @@ class Runtime:
 
     def job_file(self, spec: Json) -> Json:
         spec = {field: value for field, value in spec.items() if field != "warm"}
+        if packages := self.environment.packages:
+            spec["setup_timeout"] = f"{round(packages['timeout'] + SETUP_MARGIN)}s"
         if self._is_warm:
-            # As in a new process pool, an initializer runs anew.
-            spec["warm"] = f"python-{uuid.uuid4().hex}" if self._initializer else CLIENT_KEY
+            spec["warm"] = self._scope
         return spec
 
-    def bundles(self, *, split: bool = False) -> list[Bundle]:
-        """One bundle, or two with `split`. They are the same objects until the client's code changes."""
-        if (files := self.environment.files()) is not self._files:
-            own = [*files, (_runner.INITIALIZER, self._initializer)] if self._initializer else files
-            self._files, self._bundles = files, [Bundle(_programs()), Bundle(own)] if split else [Bundle([*_programs(), *own])]
-        return self._bundles
+    def bundle_with(self, packages: Json) -> Bundle:
+        return Bundle([*_programs(), *self.environment.files_with(packages)])
+
+    def bundle_for(self, spec: Json) -> Bundle:
+        """The same object until the environment changes. Updates the key in `spec`, because a process cannot leave its environment."""
+        if (files := self.environment.files()) is not self._files or not self._shared:
+            initializer = [(_runner.INITIALIZER, self._initializer)] if self._initializer else []
+            digest = hashlib.sha256(marshal.dumps(files, _environment.MARSHAL_VERSION)).hexdigest()
+            self._files, self._shared = files, (Bundle([*_programs(), *files, *initializer]), digest)
+        if "warm" in spec:
+            spec["warm"] = f"python-{self._scope}-{self._shared[1]}"
+        return self._shared[0]

@@ -1,13 +1,42 @@
-"""On the worker: the virtual environment for a call's requirements. It travels with the runner, and needs only the standard library."""
+"""On the worker: the virtual environment for a call's requirements, and the cache of these environments.
 
-import fcntl
-import hashlib
+An environment is a directory that is named by the hash of all that decides its content. Two locks lie beside it:
+
+    KEY.lock     shared by all that use or build it, until their process exits; removing it needs the lock alone
+    KEY.build    exclusive, for the one that builds it
+    KEY/ready    written last and removed first. It has the size and the versions, and its time is that of the last use
+
+This module travels with the runner, and needs only the standard library. A task loads it twice, so most imports are late.
+"""
+
+import marshal
 import os
-import shutil
-import subprocess
+import signal
 import sys
 
-REQUIREMENTS = ".hodei-environment"
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from typing import Any, NoReturn
+
+# As `_requirements` describes it. It may also have `pins`, or `resolve` for the task that chooses them.
+DESCRIPTION = ".hodei-environment"
+# The output of that task, and the directory in which it arrives as an input.
+PINS = ".hodei-versions"
+PINS_INPUT = ".hodei-pins"
+ENTERED_VARIABLE = "HODEI_VENV_ENTERED"
+# In the cache directory.
+LIMIT_FILE = "max-gib"
+DEFAULT_CACHE_GIB = 20
+KEY_LENGTH = 32
+# A decline's message holds 1,000 bytes.
+MAX_MESSAGE = 700
+# They decide what a build from source produces, or what counts as installed.
+BUILD_VARIABLES = ("CC", "CXX", "FC", "CFLAGS", "CXXFLAGS", "CPPFLAGS", "LDFLAGS", "CMAKE_ARGS", "CUDA_HOME", "PYTHONPATH")
+SETTINGS = {
+    "pip": ["/etc/pip.conf", "/etc/xdg/pip/pip.conf", "~/.pip/pip.conf", "~/.config/pip/pip.conf", "$XDG_CONFIG_HOME/pip/pip.conf"],
+    "uv": ["/etc/uv/uv.toml", "/etc/xdg/uv/uv.toml", "~/.config/uv/uv.toml", "$XDG_CONFIG_HOME/uv/uv.toml", "uv.toml", "pyproject.toml"],
+}
 
 
 class Unfit(Exception):
@@ -15,44 +44,260 @@ class Unfit(Exception):
 
 
 def enter() -> str:
-    """Starts the runner again in the environment. If it returns, the text says why this worker cannot provide it."""
+    """Starts the runner again in the environment. Returns why this worker cannot provide it, or nothing if the process is in it."""
+    if os.environ.pop(ENTERED_VARIABLE, None):
+        return ""
+    with open(DESCRIPTION, "rb") as file:
+        wanted = marshal.loads(file.read())
     try:
-        _enter()
+        venv = _provide_in_time(wanted)
     except Unfit as error:
         return str(error)
-    return ""
+    except OSError as error:
+        return f"the worker cannot install the requirements: {error}"
+    if wanted.get("resolve"):
+        with open(PINS, "w") as pins:
+            pins.writelines(f"{name} {version}\n" for name, version in venv.versions().items())
+        os._exit(0)
+    os.set_inheritable(venv.lock, True)
+    path = os.path.dirname(venv.python) + os.pathsep + os.environ.get("PATH", os.defpath)
+    os.execve(venv.python, [venv.python, "-u", *sys.argv], {**os.environ, "VIRTUAL_ENV": venv.path, "PATH": path, ENTERED_VARIABLE: "1"})
 
 
-def _enter() -> None:
-    """Starts this program again in the virtual environment for the requirements. It is created once for each list."""
-    with open(REQUIREMENTS, "rb") as file:
-        listed = file.read()
-    digest = hashlib.sha256(os.fsencode(os.path.realpath(sys.executable) + sys.version) + listed)
-    # A requirement may be a file or a directory that was sent.
-    for word in os.fsdecode(listed).replace("[", " ").split():
-        if not os.path.isabs(word) and (os.path.isfile(word) or (word.startswith(".") and os.path.isdir(word))):
-            found = [os.path.join(top, name) for top, _, names in os.walk(word) for name in names] or [word]
-            for path in sorted(path for path in found if ".hodei-" not in path and os.path.isfile(path)):
-                with open(path, "rb") as file:
-                    digest.update(os.fsencode(path) + file.read())
-    venv = os.path.join(cache_directory(), digest.hexdigest()[:24])
-    python, ready = os.path.join(venv, "bin", "python"), os.path.join(venv, "ready")
-    with open(venv + ".lock", "w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (os.path.exists(ready) and os.path.exists(python)):
-            print(f"installing the requirements into {venv}", file=sys.stderr)
-            shutil.rmtree(venv, ignore_errors=True)
-            set_up([sys.executable, "-m", "venv", venv], "the worker cannot create a virtual environment (Debian needs python3-venv)")
-            pip = [python, "-m", "pip", "install", "--quiet", "--no-input", "--disable-pip-version-check", "-r", REQUIREMENTS]
-            set_up(pip, "the worker cannot install the requirements")
+def parse_pins(text: str) -> "dict[str, str]":
+    return dict(map(str.split, text.splitlines()))
+
+
+def _provide_in_time(wanted: "dict[str, Any]") -> "Venv":
+    def stop(number: int, _: object) -> "NoReturn":
+        if number == signal.SIGALRM:
+            raise Unfit(f"the worker did not install the requirements within {wanted['timeout']:g} s: pass more as setup_timeout=")
+        sys.exit(128 + number)
+
+    handlers = {number: signal.signal(number, stop) for number in (signal.SIGALRM, signal.SIGTERM)}
+    signal.setitimer(signal.ITIMER_REAL, wanted["timeout"])
+    try:
+        return _provide(wanted)
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+
+
+def _provide(wanted: "dict[str, Any]") -> "Venv":
+    import fcntl
+
+    pins = wanted.get("pins")
+    if os.path.exists(f"{PINS_INPUT}/0/{PINS}"):
+        with open(f"{PINS_INPUT}/0/{PINS}") as file:
+            pins = parse_pins(file.read())
+    cache, uv = _cache_directory(), _find_uv(wanted)
+    inputs = _inputs(wanted, "uv" if uv else "pip")
+    venv = Venv(cache, _hash(inputs))
+    # The environment from which the pins came serves them, too.
+    if pins and not (venv.is_ready() and venv.versions() == pins):
+        os.close(venv.lock)
+        venv = Venv(cache, _hash([inputs, sorted(pins.items())]))
+    if not venv.is_ready():
+        with open(venv.path + ".build", "w") as building:
+            try:
+                fcntl.flock(building, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                print(f"waiting for another task that installs the requirements into {venv.path}", file=sys.stderr)
+                fcntl.flock(building, fcntl.LOCK_EX)
+            if not venv.is_ready():
+                limit = _cache_limit(cache)
+                venv.build(wanted, pins or {}, uv)
+                _evict(cache, limit)
+    os.utime(venv.ready)
+    return venv
+
+
+def _find_uv(wanted: "dict[str, Any]") -> "str | None":
+    """uv ignores pip's settings, so it is the default only if each requirement names its source."""
+    if wanted["installer"] == "pip" or not (wanted["installer"] or wanted["has_sources"]):
+        return None
+    uv = next(filter(os.path.isfile, (os.path.join(directory, "uv") for directory in os.get_exec_path())), None)
+    if not uv and wanted["installer"]:
+        raise Unfit("the worker has no uv in its PATH: install it, or pass installer='pip'")
+    return uv
+
+
+def _hash(value: object) -> str:
+    import hashlib
+
+    return hashlib.sha256(value if isinstance(value, bytes) else ascii(value).encode()).hexdigest()[:KEY_LENGTH]
+
+
+def _read(path: str) -> bytes:
+    try:
+        with open(path, "rb") as file:
+            return file.read()
+    except OSError:
+        return b""
+
+
+def _inputs(wanted: "dict[str, Any]", installer: str) -> "list[object]":
+    """All that decides what the installer puts into an environment, but for the content of indexes."""
+    prefix = installer.upper() + "_"
+    variables = sorted((name, value) for name, value in os.environ.items() if name.startswith(prefix) or name in BUILD_VARIABLES)
+    files = [*SETTINGS[installer], os.environ.get(prefix + "CONFIG_FILE", "")]
+    settings = [os.fsdecode(_read(os.path.expanduser(os.path.expandvars(path)))) for path in files]
+    lines = [[os.path.expandvars(line) for line in step] for step in [*wanted["steps"], wanted["constraints"]]]
+    naming = [line for step in lines for line in step] + [f"{name} {value}" for name, value in variables if name.startswith(prefix)]
+    naming += [line for text in settings for line in text.splitlines() if line.lstrip().startswith(("find", "constraint"))]
+    platform = [os.path.realpath(sys.executable), sys.version, sys.platform, os.uname().machine, _read("/etc/os-release")]
+    return [lines, wanted["locked"], installer, variables, settings, platform, os.getuid(), list(_local_files(naming, set()))]
+
+
+def _local_files(lines: "list[str]", seen: "set[str]") -> "Iterator[object]":
+    """The state of the packages, the directories of wheels and the further requirements files that these lines name."""
+    import re
+    import shlex
+    from urllib.parse import unquote
+
+    for line in lines:
+        try:
+            words = [line.partition(" ;")[0], *shlex.split(line)]
+        except ValueError:
+            words = line.split()
+        is_search = bool(re.match(r"\s*(-f|(--|\w+_)?find.links)", line, re.IGNORECASE))
+        for word in words:
+            path = re.sub(r"^(--[\w-]+=|-[frc])|[\[;#].*", "", word)
+            path = unquote(re.sub(r".*file:(//)?", "", path)) if "file:" in path else path
+            # A name such as `numpy` never means a directory.
+            is_directory = os.path.isdir(path) and (is_search or "/" in path or path.startswith(".")) and path.strip("/")
+            if path in seen or not (is_directory or os.path.isfile(path)):
+                continue
+            seen.add(path)
+            for file in _files_below(path, is_search) if is_directory else [path]:
+                found = os.stat(file)
+                # The files of a job have new times, and shared ones may be too large to read for each task.
+                yield file, (found.st_size, found.st_mtime_ns) if os.path.isabs(file) else _hash(_read(file))
+            if path.endswith((".txt", ".in")):
+                yield from _local_files(os.fsdecode(_read(path)).splitlines(), seen)
+
+
+def _files_below(directory: str, only_packages: bool) -> "Iterator[str]":
+    """Without the files of the call, and without what a build leaves behind."""
+    for top, directories, names in os.walk(directory):
+        litter = ("__pycache__", ".git", ".venv", *(["build"] if top == directory else []))
+        kept = (name for name in directories if not (name in litter or name.startswith(".hodei-") or name.endswith(".egg-info")))
+        directories[:] = [] if only_packages else sorted(kept)
+        for name in sorted(names):
+            is_wanted = name.endswith((".whl", ".tar.gz", ".zip")) if only_packages else not name.startswith(".hodei-")
+            if is_wanted and os.path.isfile(os.path.join(top, name)):
+                yield os.path.join(top, name)
+
+
+class Venv:
+    """An environment that is in use until `lock` is closed. With `alone`, it raises `BlockingIOError` if another process uses it."""
+
+    def __init__(self, cache: str, key: str, *, alone: bool = False) -> None:
+        import fcntl
+
+        self.path = os.path.join(cache, key)
+        self.python, self.ready = os.path.join(self.path, "bin", "python"), os.path.join(self.path, "ready")
+        while True:
+            self.lock = os.open(self.path + ".lock", os.O_RDWR | os.O_CREAT, 0o600)
+            try:
+                fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB if alone else fcntl.LOCK_SH)
+                # An eviction may have removed the file meanwhile.
+                if os.path.samestat(os.fstat(self.lock), os.stat(self.path + ".lock")):
+                    return
+            except FileNotFoundError:
+                pass
+            except OSError:
+                os.close(self.lock)
+                raise
+            os.close(self.lock)
+
+    def is_ready(self) -> bool:
+        return os.path.exists(self.ready) and os.path.exists(self.python)
+
+    def versions(self) -> "dict[str, str]":
+        return parse_pins(_read(self.ready).decode().partition("\n")[2])
+
+    def build(self, wanted: "dict[str, Any]", pins: "dict[str, str]", uv: "str | None") -> None:
+        print(f"installing the requirements into {self.path} with {'uv' if uv else 'pip'}", file=sys.stderr)
+        self.remove()
+        try:
+            failure = "the worker cannot create a virtual environment (Debian needs python3-venv)"
+            _run([sys.executable, "-m", "venv", *(["--without-pip"] if uv else []), self.path], failure)
+            before = self._installed()
+            constraints = wanted["constraints"] + [f"{name}=={version}" for name, version in pins.items() if not version.startswith("@")]
+            for step in wanted["steps"]:
+                self._install(step, constraints, ["--no-deps"] if wanted["has_sources"] else [], uv)
+            versions = {name: version for name, version in sorted(self._installed().items()) if before.get(name) != version}
+            for name in (name for name in pins if versions.get(name, pins[name]) != pins[name]):
+                raise Unfit(f"the worker got {name} {versions[name]}, and other tasks have {pins[name]}: name a commit in requirements=")
+            files = (os.path.join(top, name) for top, _, names in os.walk(self.path) for name in names)
+            with open(self.ready + ".new", "w") as file:
+                print(sum(os.lstat(path).st_size for path in files), *map(" ".join, versions.items()), sep="\n", file=file)
             os.sync()
-            open(ready, "w").close()
-    os.environ.update(VIRTUAL_ENV=venv, PATH=os.path.dirname(python) + os.pathsep + os.environ.get("PATH", os.defpath))
-    os.remove(REQUIREMENTS)
-    os.execv(python, [python, "-u", *sys.argv])
+            os.rename(self.ready + ".new", self.ready)
+        except BaseException:
+            self.remove()
+            raise
+
+    def _install(self, lines: "list[str]", constraints: "list[str]", flags: "list[str]", uv: "str | None") -> None:
+        if uv:
+            command = [uv, "pip", "install", "--python", self.python, "--compile-bytecode", "--no-progress", "--color=never"]
+        else:
+            # With `-m pip`, sent modules would hide those of the standard library.
+            pip = os.path.join(self.path, "bin", "pip")
+            command = [self.python, pip, "install", "--no-input", "--disable-pip-version-check", "--progress-bar=off"]
+        # The paths in these files are relative to their directory.
+        for option, name, content in (("-r", ".hodei-requirements.txt", lines), ("-c", ".hodei-constraints.txt", constraints)):
+            if content:
+                with open(name, "w", encoding="utf-8") as file:
+                    file.write("\n".join(content))
+                command += [option, name]
+        _run(command + flags, "the worker cannot install the requirements")
+
+    def _installed(self) -> "dict[str, str]":
+        """The version of each package from an index, and `@` with the commit of each from a repository."""
+        import glob
+        import json
+
+        versions = {}
+        for metadata in glob.glob(f"{glob.escape(self.path)}/lib/*/site-packages/*-*.*-info"):
+            name, version = os.path.basename(metadata).rpartition(".")[0].split("-")[:2]
+            source = json.loads(_read(f"{metadata}/direct_url.json") or "{}")
+            if not source or "vcs_info" in source:
+                versions[name.lower().replace("_", "-").replace(".", "-")] = f"@{source['vcs_info']['commit_id']}" if source else version
+        return versions
+
+    def remove(self) -> None:
+        import shutil
+
+        if os.path.exists(self.ready):
+            os.remove(self.ready)
+        shutil.rmtree(self.path, ignore_errors=True)
 
 
-def cache_directory() -> str:
+def _run(command: "list[str]", failure: str) -> None:
+    """Its output goes to the task's log."""
+    import subprocess
+    from collections import deque
+
+    last: deque[str] = deque(maxlen=30)
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
+        try:
+            for line in (line.decode(errors="replace") for line in process.stdout or ()):
+                print(line, end="", file=sys.stderr)
+                last.append(line.strip())
+        except BaseException:
+            process.kill()
+            raise
+    if process.returncode:
+        first = next((at for at, line in enumerate(last) if line.lower().startswith(("error", "\N{MULTIPLICATION SIGN}"))), 0)
+        text = " ".join(filter(None, list(last)[first:])) or f"{os.path.basename(command[0])} ended with status {process.returncode}"
+        half = MAX_MESSAGE // 2
+        raise Unfit(f"{failure}: {text if len(text) <= MAX_MESSAGE else f'{text[:half]} ... {text[-half:]}'}")
+
+
+def _cache_directory() -> str:
     """A directory that outlives the job, and that no other user can write to."""
     home = os.path.realpath(os.path.expanduser("~"))
     # Without a home, a job gets the directory above its working directory.
@@ -69,10 +314,36 @@ def cache_directory() -> str:
     raise Unfit(f"the job's user has no directory of its own for virtual environments: tried {' and '.join(places)}")
 
 
-def set_up(command: "list[str]", failure: str) -> None:
-    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
-    output = done.stdout.decode(errors="replace")
-    print(output, end="", file=sys.stderr)
-    if done.returncode:
-        lines = output.strip().splitlines()
-        raise Unfit(f"{failure}: {' '.join(([line for line in lines if line.lower().startswith('error')] or lines)[-2:])}")
+def _cache_limit(cache: str) -> float:
+    path = os.path.join(cache, LIMIT_FILE)
+    try:
+        return float(_read(path) or DEFAULT_CACHE_GIB) * (1 << 30)
+    except ValueError:
+        raise Unfit(f"{path} on the worker must contain a number") from None
+
+
+def _evict(cache: str, limit: float) -> None:
+    """Removes what interrupted builds have left, and the least recently used environments above the limit."""
+    found = []
+    # Release 0.4.0 has shorter keys, and does not lock the environments that it uses.
+    for key in (name[:KEY_LENGTH] for name in os.listdir(cache) if name[KEY_LENGTH:] == ".lock"):
+        ready = os.path.join(cache, key, "ready")
+        try:
+            found.append((os.stat(ready).st_mtime_ns, int(_read(ready).partition(b"\n")[0]), key))
+        except (OSError, ValueError):
+            found.append((0, 0, key))
+    total = sum(size for _, size, _ in found)
+    for _, size, key in sorted(found):
+        if size and total <= limit:
+            return
+        try:
+            venv = Venv(cache, key, alone=True)
+        except BlockingIOError:
+            continue
+        # A build may have ended since the listing.
+        if size or not venv.is_ready():
+            venv.remove()
+            for path in filter(os.path.exists, (venv.path + ".build", venv.path + ".lock")):
+                os.remove(path)
+            total -= size
+        os.close(venv.lock)

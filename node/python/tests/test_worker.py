@@ -9,14 +9,9 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from harness import write
 
 import hodei
-
-
-def write(files):
-    for name, text in files.items():
-        Path(name).parent.mkdir(parents=True, exist_ok=True)
-        Path(name).write_text(text)
 
 
 @pytest.fixture

@@ -1,0 +1,219 @@
+"""The table in which a client tells workers what its code is. `_imports` reads it.
+
+The user's modules are those outside of Python and its installed packages, and those that were installed from a local directory. The
+table has the ones that the client has imported, and the ones that it would import, because a function may import a module itself:
+
+    {"path": ["src", "."], "modules": {"model": [[DIGEST], ["src/model.py"], IMPORTED]}, "versions": {"numpy": "2.1.0"}, "metadata": {}}
+"""
+
+import functools
+import importlib.util
+import itertools
+import json
+import os
+import re
+import sys
+from collections import deque
+from contextlib import suppress
+from importlib import machinery
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import urlsplit
+from urllib.request import url2pathname
+
+from . import _files, _imports
+from ._connection import Json
+from ._imports import EDITED, IMPORTED, ON_DISK, SHADOWED
+from ._options import Sendable
+from ._sources import file_digest, is_installed, recorder
+
+# So many directory entries are searched for modules that the client has not imported. A directory without `__init__.py` is mostly data.
+MAX_PACKAGE_ENTRIES = 20_000
+MAX_NAMESPACE_ENTRIES = 2_000
+MAX_DIRECTORY_ENTRIES = 1_000
+# Scripts travel by value, and builds generate `_version.py`.
+UNCHECKED = re.compile(r"__main__|__mp_main__|(hodei|cloudpickle)(\..*)?|.*\._version")
+LOADERS = ((machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES), (machinery.SourceFileLoader, machinery.SOURCE_SUFFIXES))
+
+
+class Sent:
+    """Where the client's files arrive in the working directory."""
+
+    def __init__(self, sources: list[Sendable]) -> None:
+        roots = [root for source in sources for root in _files.roots(source, keep_packages=True)]
+        self.roots = list(dict.fromkeys((name, spell(path)) for name, path in roots for spell in (os.path.abspath, os.path.realpath)))
+
+    def places(self, path: str) -> list[str]:
+        """Rules for ignoring files may leave any of them empty."""
+        for spell in (os.path.abspath, os.path.realpath) if self.roots else ():
+            full = spell(path)
+            within = [(name, full[len(root) + 1 :]) for name, root in self.roots if (full + os.sep).startswith(root + os.sep)]
+            if within:
+                return list(dict.fromkeys(Path(name, rest).as_posix() for name, rest in within))
+        return []
+
+    def origin(self, place: str) -> Path | None:
+        """The file that arrives at a place."""
+        found = (Path(root, os.path.relpath(place, name or ".")) for name, root in self.roots if Path(place).is_relative_to(name))
+        return next((path for path in found if path.is_file()), None)
+
+
+class _Installed(NamedTuple):
+    """The packages in a directory of `sys.path`."""
+
+    versions: dict[str, str]
+    # The top-level names of packages that lie among the user's modules, as after `pip install --target`.
+    foreign: set[str]
+    # The metadata directories of packages that were installed from a local directory, with their top-level names.
+    local: dict[str, set[str]]
+
+
+def _installed(directory: str) -> _Installed:
+    try:
+        return _read_installed(directory, os.stat(directory).st_mtime_ns)
+    except OSError:
+        return _Installed({}, set(), {})
+
+
+@functools.lru_cache(256)
+def _read_installed(directory: str, _changed: int) -> _Installed:
+    found = _Installed({}, set(), {})
+    for name, (version, metadata) in _imports.distributions(directory).items():
+        found.versions[name] = version
+        if _is_local(metadata):
+            found.local[metadata] = {name.replace("-", "_"), *_top_level_names(metadata)}
+        elif not is_installed(directory):
+            found.foreign.update(_top_level_names(metadata))
+    return found
+
+
+def _is_local(metadata: str) -> bool:
+    with suppress(OSError, ValueError, KeyError):
+        source = json.loads(Path(metadata, "direct_url.json").read_bytes())
+        # Conda's packages name the directory in which they were built.
+        return "dir_info" in source and os.path.isdir(url2pathname(urlsplit(source["url"]).path))
+    return False
+
+
+def _top_level_names(metadata: str) -> set[str]:
+    names = set(re.findall(r"\n(?!__)(\w+)(?:/|\.py,)", _imports.installed_paths(metadata)))
+    with suppress(OSError):
+        names.update(Path(metadata, "top_level.txt").read_text("utf-8").split())
+    return names
+
+
+def _entries(directory: str, limit: int) -> list[str]:
+    try:
+        with os.scandir(directory) as found:
+            return sorted(entry.name for entry in itertools.islice(found, limit))
+    except OSError:
+        return []
+
+
+def _module_names(entries: list[str]) -> list[str]:
+    return [name for entry in entries if (name := entry.removesuffix(".py")).isidentifier() and name not in ("__init__", "__pycache__")]
+
+
+class Survey:
+    """The client's code at one moment."""
+
+    def __init__(self, sent: Sent) -> None:
+        self._sent = sent
+        self._path = list(dict.fromkeys(os.path.abspath(entry) for entry in sys.path if isinstance(entry, str)))
+        self._installed = [_installed(entry) for entry in self._path]
+        self._local = {name for found in self._installed for names in found.local.values() for name in names}
+        self._foreign = {name for found in self._installed for name in found.foreign}
+        self._modules: Json = {}
+        # The directories that are still to be searched: a package's name, its directory, and the state of its modules.
+        self._packages: deque[tuple[str, str, int]] = deque()
+        self._namespaces: deque[tuple[str, str, int]] = deque()
+
+    def imported(self) -> Json:
+        """The entries of the user's modules that the client has imported."""
+        for name, module in list(sys.modules.items()):
+            with suppress(AttributeError, KeyError):
+                # An ordinary access would load a lazy module.
+                namespace = object.__getattribute__(module, "__dict__")
+                file, spec = _imports.file_of(name), namespace["__spec__"]
+                if (file and not self._is_own(name, file)) or spec.name != name or UNCHECKED.fullmatch(name):
+                    continue
+                directories = [place for place in namespace.get("__path__", ()) if self._is_own(name, place)]
+                if file.endswith(".py") and (found := recorder.digests(name, file)):
+                    self._modules[name] = [found[0], self._sent.places(file), EDITED if found[1] else IMPORTED]
+                elif directories and not file:
+                    self._modules[name] = [[], [place for path in directories for place in self._sent.places(path)], IMPORTED]
+                self._packages.extend((name, directory, ON_DISK) for directory in directories)
+        return self._modules
+
+    def table(self) -> Json:
+        own = [entry for entry in self._path if not is_installed(entry)]
+        self.imported()
+        self._add_top_level(own)
+        self._search(self._packages, MAX_PACKAGE_ENTRIES)
+        self._search(self._namespaces, MAX_NAMESPACE_ENTRIES)
+        self._search(self._packages, MAX_NAMESPACE_ENTRIES)
+        parents = {name[:at] for name, entry in self._modules.items() if entry[0] for at, mark in enumerate(name) if mark == "."}
+        return {
+            "path": list(dict.fromkeys([*(place for entry in own for place in self._sent.places(entry)), "."])),
+            "modules": {name: entry for name, entry in sorted(self._modules.items()) if entry[0] or name in parents},
+            "versions": dict(sorted({name: it for found in self._installed[::-1] for name, it in found.versions.items()}.items())),
+            "metadata": self._metadata(),
+        }
+
+    def _is_own(self, name: str, path: str) -> bool:
+        top = name.partition(".")[0]
+        return top in self._local or not (is_installed(path) or top in self._foreign)
+
+    def _add_top_level(self, own: list[str]) -> None:
+        names = {directory: _module_names(_entries(directory, MAX_PACKAGE_ENTRIES)) for directory in own}
+        arriving = {name for directory in own if self._sent.places(directory) for name in names[directory]}
+        for name, root in self._sent.roots:
+            arriving.update(_module_names([name] if name else _entries(root, MAX_PACKAGE_ENTRIES)))
+        for name in sorted(arriving.union(self._local, *names.values()) - self._modules.keys() - set(sys.builtin_module_names)):
+            spec = None
+            with suppress(Exception):
+                # Editable installs have finders of their own.
+                spec = (
+                    importlib.util.find_spec(name) if name in self._local or name in sys.modules else machinery.PathFinder.find_spec(name)
+                )
+            if spec and spec.name == name and self._is_own(name, spec.origin or next(iter(spec.submodule_search_locations or []), "")):
+                self._add(spec, ON_DISK)
+            elif spec and spec.origin and name in arriving:
+                self._add(spec, SHADOWED)
+
+    def _add(self, spec: ModuleSpec, state: int) -> None:
+        if UNCHECKED.fullmatch(spec.name):
+            return
+        directories = list(spec.submodule_search_locations or [])
+        if not spec.origin:
+            entry = self._modules.setdefault(spec.name, [[], [], state])
+            entry[1] += [place for path in directories for place in self._sent.places(path) if not entry[0] and place not in entry[1]]
+            self._namespaces.extend((spec.name, path, state) for path in directories if state == SHADOWED or self._is_own(spec.name, path))
+        elif spec.origin.endswith(".py") and (found := file_digest(spec.origin)):
+            self._modules[spec.name] = [[found], [] if state == SHADOWED else self._sent.places(spec.origin), state]
+            self._packages.extend((spec.name, directory, state) for directory in directories)
+
+    def _search(self, queue: deque[tuple[str, str, int]], budget: int) -> None:
+        while queue and budget > 0:
+            package, directory, state = queue.popleft()
+            entries = _entries(directory, MAX_DIRECTORY_ENTRIES)
+            budget -= len(entries) + 1
+            if len(entries) == MAX_DIRECTORY_ENTRIES:
+                continue
+            finder = machinery.FileFinder(directory, *LOADERS)
+            for name in (f"{package}.{name}" for name in _module_names(entries)):
+                # A namespace package may have more directories.
+                digests, _, known = self._modules.get(name, ([], [], state))
+                if not digests and known == state and (spec := finder.find_spec(name)):
+                    self._add(spec, state)
+
+    def _metadata(self) -> dict[str, str]:
+        """Files that let `importlib.metadata` find the local packages whose modules are sent."""
+        files = {}
+        sent = {name.partition(".")[0] for name, entry in self._modules.items() if entry[1]}
+        for metadata in (metadata for found in self._installed for metadata, names in found.local.items() if names & sent):
+            for path in (Path(metadata, name) for name in ("METADATA", "entry_points.txt")):
+                with suppress(OSError):
+                    files[f"{path.parent.name}/{path.name}"] = path.read_text("utf-8", "replace")
+        return files

@@ -1,0 +1,207 @@
+"""Reads `requirements` on the client, so that a worker needs none of the files. The result describes an environment for `_venvs`:
+
+    {"steps": [["numpy>=2"]], "constraints": ["numpy<3"], "locked": false, "installer": "pip", "timeout": 1800.0}
+
+Each step is a requirements file for one run of the installer. Locked requirements have all dependencies, each in one version.
+"""
+
+import codecs
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Iterable, Iterator
+from datetime import timedelta
+from pathlib import Path
+
+from . import _options
+from ._connection import Json
+from ._errors import ConfigError
+from ._modules import Sent
+from ._options import CallOptions
+
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
+
+DEFAULT_SETUP_TIMEOUT = 1800.0
+EXPORT_TIMEOUT = 120.0
+SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400}
+PROJECT_FILE = re.compile(r"(?P<path>(.*[/\\])?(uv\.lock|pyproject\.toml))(\[(?P<extras>.*)\])?")
+INCLUDE = re.compile(r"(?P<option>--requirement|--constraint|-r|-c)[\s=]*(?P<quote>['\"]?)(?P<path>.+)(?P=quote)")
+NAME = re.compile(r"\s*(?P<name>[\w.-]*)\s*(\[(?P<extras>[^]]*)\])?")
+# A worker needs no client.
+CLIENT_PACKAGES = ("hodei", "hodei-bin")
+
+
+def read(options: CallOptions, sent: Sent, earlier: Json) -> Json | None:
+    """A retry changes in `earlier` what its options name. None if there are no requirements."""
+    found = _read(_options.as_list(options["requirements"]), sent) if "requirements" in options else earlier
+    installer = options.get("installer", earlier["installer"])
+    if installer not in (None, "pip", "uv"):
+        raise ValueError(f"installer: expected 'pip' or 'uv', not {installer!r}")
+    timeout = _seconds(options.get("setup_timeout", earlier["timeout"]))
+    return {**found, "installer": installer, "timeout": timeout} if any(found["steps"]) else None
+
+
+def of_lines(lines: list[str]) -> Json:
+    is_locked = any("--hash" in line for line in lines)
+    return {"steps": [lines], "constraints": [], "locked": is_locked, "has_sources": False, "installer": None, "timeout": None}
+
+
+def _seconds(given: object) -> float:
+    if isinstance(given, timedelta):
+        given = given.total_seconds()
+    elif isinstance(given, str) and re.fullmatch(r"(\d+(\.\d+)?(ms|[smhd]) ?)+", given):
+        given = sum(float(number) * SECONDS[unit] for number, unit in re.findall(r"([\d.]+)([a-z]+)", given))
+    if given is not None and not (isinstance(given, int | float) and 0 < given <= 7 * SECONDS["d"]):
+        raise ValueError("setup_timeout: expected seconds, a timedelta or a string such as '30m', above zero and at most 7 days")
+    return float(given or DEFAULT_SETUP_TIMEOUT)
+
+
+def _read(given: list[object], sent: Sent) -> Json:
+    if wrong := [item for item in given if not isinstance(item, str | os.PathLike)]:
+        raise TypeError(f"requirements: expected strings or a path, not {type(wrong[0]).__name__}")
+    items = [str(item) for item in given]
+    if project := next(filter(None, map(PROJECT_FILE.fullmatch, items)), None):
+        if len(items) > 1:
+            raise ValueError(f"requirements: {project['path']} cannot be combined with other requirements")
+        path, extras = Path(project["path"]).expanduser(), re.findall(r"[\w.-]+", project["extras"] or "")
+        return _lock(path, extras, sent) if path.name == "uv.lock" else of_lines(_dependencies(path, extras))
+    found: list[tuple[bool, str]] = []
+    for item in items:
+        is_file = item.endswith((".txt", ".in")) and not item.lstrip().startswith("-") and "://" not in item
+        found += _file(Path(item).expanduser(), False, (), sent) if is_file else _expand(item, None, False, (), sent)
+    lines = [line for is_constraint, line in found if not is_constraint]
+    if any(line.startswith(("-e", "--editable")) for line in lines):
+        raise ValueError("requirements: an editable install would refer to the directory of one task; leave out -e")
+    return {**of_lines(lines), "constraints": [line for is_constraint, line in found if is_constraint]}
+
+
+def _content(path: Path) -> str:
+    try:
+        content = path.read_bytes()
+    except FileNotFoundError:
+        raise FileNotFoundError(f"requirements: {path} does not exist") from None
+    # PowerShell writes UTF-16.
+    return content.decode("utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig", "replace")
+
+
+def _lines(text: str) -> list[str]:
+    """Without comments and continuations."""
+    joined = re.sub(r"\\\r?\n", "", re.sub(r"(?m)^\s*#.*", "", text))
+    return [line for line in (re.sub(r"\s#.*", "", line).strip() for line in joined.splitlines()) if line]
+
+
+def _file(path: Path, is_constraint: bool, including: tuple[Path, ...], sent: Sent) -> Iterator[tuple[bool, str]]:
+    if path.resolve() in including:
+        raise ValueError(f"requirements: {path} includes itself")
+    return _expand(_content(path), path.parent, is_constraint, (*including, path.resolve()), sent)
+
+
+def _expand(text: str, directory: Path | None, is_constraint: bool, including: tuple[Path, ...], sent: Sent) -> Iterator[tuple[bool, str]]:
+    """Each line, and whether it is a constraint. Files that the client lacks are left to the worker."""
+    for line in _lines(text):
+        if not (include := INCLUDE.fullmatch(line)):
+            # Options apply to the whole installation.
+            yield is_constraint and not line.startswith("-"), line
+            continue
+        name = include["path"]
+        candidates = [directory / name, sent.origin(name)] if directory else [sent.origin(name), Path(name)]
+        if path := next((path for path in candidates if path and path.is_file()), None):
+            yield from _file(path, include["option"] in ("-c", "--constraint"), including, sent)
+        elif os.path.isabs(name) or "://" in name or "${" in name:
+            yield False, line
+        else:
+            raise FileNotFoundError(f"requirements: {(directory or Path()) / name} does not exist")
+
+
+def _toml(path: Path) -> Json:
+    try:
+        return tomllib.loads(_content(path))
+    except tomllib.TOMLDecodeError as error:
+        raise ValueError(f"requirements: {path} is not valid TOML: {error}") from None
+
+
+def _name(requirement: str) -> str:
+    found = NAME.match(requirement)
+    return re.sub(r"[-_.]+", "-", found["name"]).lower() if found else ""
+
+
+def _dependencies(path: Path, extras: list[str]) -> list[str]:
+    content = _toml(path)
+    project, uv = content.get("project"), content.get("tool", {}).get("uv", {})
+    if not project or "dependencies" in project.get("dynamic", []):
+        raise ValueError(f"requirements: {path} does not list its dependencies in [project]; export them to a requirements file")
+    optional = {_name(name): lines for name, lines in project.get("optional-dependencies", {}).items()}
+    lines, wanted = list(project.get("dependencies", [])), [_name(extra) for extra in extras]
+    for extra in wanted:
+        if extra not in optional:
+            raise ValueError(f"requirements: {path} has no extra {extra!r}")
+        for line in optional[extra]:
+            if _name(line) != _name(project.get("name", "")):
+                lines.append(line)
+            elif itself := NAME.match(line):
+                wanted += [other for other in map(_name, re.findall(r"[\w.-]+", itself["extras"] or "")) if other not in wanted]
+    lines = [line for line in lines if _name(line) not in CLIENT_PACKAGES]
+    has_indexes = uv.keys() & {"index", "index-url", "extra-index-url", "find-links"}
+    if has_indexes or set(map(_name, uv.get("sources", {}))) & set(map(_name, lines)):
+        raise ValueError(f"requirements: {path} names sources for uv, which an installer would look for in its default index; pass uv.lock")
+    return lines
+
+
+def _lock(path: Path, extras: list[str], sent: Sent) -> Json:
+    """Installers apply an index and the checking of hashes to a whole file, so each source has steps of its own."""
+    packages = _toml(path).get("package", [])
+    steps: dict[tuple[str, bool], list[str]] = {}
+    for line in _lines(_export(path, extras)):
+        word = line.split()[0]
+        same = [package["source"] for package in packages if word == f"{package['name']}=={package.get('version')}"]
+        source = _index(same[0]["registry"], path.parent, sent) if same else ""
+        if word.startswith(("./", "../", "/", "file:")):
+            line = _local(line, path.parent, packages, sent)
+        # Editable packages are the user's modules, and arrive by `send`.
+        if line and not line.startswith("-"):
+            steps.setdefault((source, "--hash" in line), source.splitlines()).append(line)
+    return {**of_lines([]), "steps": list(steps.values()), "locked": True, "has_sources": True}
+
+
+def _export(path: Path, extras: Iterable[str]) -> str:
+    uv = shutil.which("uv", path=os.pathsep.join([sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)])) or os.getenv("UV")
+    if not uv:
+        raise ConfigError(f"requirements: {path} needs uv in the client's PATH")
+    command = [uv, "export", "--frozen", "--offline", "--no-default-groups", "--no-emit-project", "--color=never"]
+    command += [f"--extra={extra}" for extra in extras]
+    try:
+        done = subprocess.run(command, cwd=path.parent, stdin=subprocess.DEVNULL, capture_output=True, timeout=EXPORT_TIMEOUT, check=False)
+    except subprocess.TimeoutExpired:
+        raise ConfigError(f"requirements: uv did not export {path} within {EXPORT_TIMEOUT:g} s") from None
+    if done.returncode:
+        raise ValueError(f"requirements: uv cannot export {path}: {done.stderr.decode(errors='replace').strip()}")
+    return done.stdout.decode()
+
+
+def _on_worker(path: str, directory: Path, sent: Sent) -> str:
+    """A path that is not sent must be on a shared file system."""
+    full = os.path.abspath(directory / path)
+    return next((f"./{place}" for place in sent.places(full)), full)
+
+
+def _index(registry: str, directory: Path, sent: Sent) -> str:
+    if "://" in registry:
+        return f"--index-url {registry}"
+    return f"--no-index\n--find-links {shlex.quote(_on_worker(registry, directory, sent))}"
+
+
+def _local(line: str, directory: Path, packages: list[Json], sent: Sent) -> str:
+    """The line for a wheel or a directory."""
+    given, rest = re.split(r"(?= ;|\s+--hash|$)", line, maxsplit=1)
+    full = os.path.abspath(directory / given.removeprefix("file://"))
+    for package in (package for package in packages if package["name"] in CLIENT_PACKAGES):
+        if not sent.places(full) and full in [os.path.abspath(directory / place) for place in package["source"].values()]:
+            return ""
+    return _on_worker(full, directory, sent) + rest

@@ -1,0 +1,224 @@
+"""The worker runs the client's code, or says that it does not."""
+
+import importlib
+import importlib.metadata
+import json
+import os
+import sys
+from importlib.machinery import PathFinder
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from harness import write
+
+import hodei
+from hodei import _environment, _imports, _modules, _sources
+
+RIGHT, WRONG = "def score(n): return 100 * n\n", "def score(n): return n\n"
+
+
+@pytest.fixture(autouse=True)
+def _forget_modules(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    yield
+    own = {name.partition(".")[0] for name in sys.modules if _imports.file_of(name).startswith(str(tmp_path))} | {"space"}
+    for name in [name for name in sys.modules if name.partition(".")[0] in own]:
+        del sys.modules[name]
+
+
+@pytest.fixture
+def on_path(monkeypatch, tmp_path):
+    return lambda directory: monkeypatch.syspath_prepend(tmp_path / directory)
+
+
+def scoring(name):
+    """A function that imports a module only when it is called."""
+    return lambda n: importlib.import_module(name).score(n)
+
+
+def installed(directory, name, version, files, source=None):
+    info = f"{directory}/{name}-{version}.dist-info"
+    write({f"{directory}/{path}": content for path, content in files.items()})
+    write({f"{info}/METADATA": f"Name: {name}\nVersion: {version}\n", f"{info}/RECORD": "".join(f"{path},,\n" for path in files)})
+    if source:
+        write({f"{info}/direct_url.json": json.dumps({"url": Path(source).absolute().as_uri(), "dir_info": {}})})
+
+
+def test_modules_come_from_where_the_client_imports_them(cluster, on_path):
+    write({"model.py": WRONG, "trial/model.py": RIGHT, "src/deep/__init__.py": "", "src/deep/net.py": RIGHT})
+    write({"src/space/one.py": RIGHT, "more/space/two.py": RIGHT, "space/one.py": WRONG, "colorsys.py": WRONG})
+    for directory in ("more", "src", "trial"):
+        on_path(directory)
+    model, space = importlib.import_module("model"), importlib.import_module("space")
+    calls = [model.score, *map(scoring, ["deep.net", "space.one", "space.two"]), lambda _: importlib.import_module("colorsys").ONE_THIRD]
+    assert list(cluster.map(lambda call: call(1), calls, chunksize=5, send=".")) == [100, 100, 100, 100, 1 / 3]
+    assert cluster.map(scoring("space.two"), [1], send=space)[0] == 100
+
+
+def test_a_call_may_choose_its_module(cluster, on_path):
+    write({"model.py": WRONG, "trial/model.py": RIGHT})
+    on_path(".")
+
+    def choose(n):
+        sys.path.insert(0, "trial")
+        return importlib.import_module("model").score(n)
+
+    assert cluster.map(choose, [1], send=".")[0] == 100
+
+
+def test_an_editable_install_with_its_own_finder(cluster, on_path, monkeypatch, tmp_path):
+    write({"project/lib/tool/__init__.py": "", "project/lib/tool/fit.py": RIGHT})
+    installed("site-packages", "tool", "0.3", {}, source="project")
+    on_path("site-packages")
+    finder = SimpleNamespace(find_spec=lambda name, *_: PathFinder.find_spec(name, [f"{tmp_path}/project/lib"]) if name == "tool" else None)
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path, finder])
+    score = scoring("tool.fit")
+    assert cluster.map(lambda n: (score(n), importlib.metadata.version("tool")), [1], send="project")[0] == (100, "0.3")
+
+
+def test_another_copy_fails_however_it_is_imported(cluster, on_path, tmp_path):
+    outer = "import model\ndef score(n): return model.score(n)\n"
+    write({"here/model.py": RIGHT, "here/outer.py": outer, "here/same.py": RIGHT, "here/space/late.py": RIGHT})
+    write({"there/model.py": WRONG, "there/outer.py": outer, "there/same.py": RIGHT, "there/space/late.py": WRONG})
+    installed("site-packages", "built", "1", {"built.py": RIGHT}, source="here")
+    installed("there", "built", "1", {"built.py": WRONG})
+    on_path("site-packages")
+    on_path("here")
+
+    def swallowing(n):
+        try:
+            return importlib.import_module("model").score(n)
+        except Exception:
+            return 0
+
+    env = {"PYTHONPATH": str(tmp_path / "there")}
+    calls = {"space.late": scoring("space.late"), "built": scoring("built")}.items()
+    calls = [*calls, ("model", scoring("outer")), ("model", swallowing), ("model", importlib.import_module("model").score)]
+    for name, results in [(name, cluster.map(call, [1], env=env)) for name, call in calls]:
+        with pytest.raises(hodei.WorkerError, match=rf"module '{name}' on the worker \({tmp_path}/there/.*differs from the client's: send"):
+            results[0]
+    assert cluster.map(scoring("same"), [1], env=env)[0] == 100
+
+
+def test_an_edited_module_fails_until_it_is_reloaded(cluster, on_path):
+    write({"model.py": WRONG})
+    on_path(".")
+    model = importlib.import_module("model")
+    write({"model.py": RIGHT})
+    results = cluster.map(model.score, [1], send=".")
+    with pytest.raises(hodei.WorkerError, match=r"'model'.* edited after the client imported it"):
+        results[0]
+    assert cluster.map(abs, [-1], send=".")[0] == 1
+    assert list(results.retry(importlib.reload(model).score)) == [100]
+
+
+def test_a_retry_keeps_the_code_of_its_map(cluster, on_path):
+    write({"src/model.py": "import os\ndef score(n): return os.environ['SCORE']\n"})
+    on_path("src")
+    model = importlib.import_module("model")
+    results = cluster.map(model.score, [1], send=".").wait()
+    write({"src/model.py": WRONG})
+    importlib.reload(model)
+    assert list(results.retry(env={"SCORE": "old code"})) == ["old code"]
+
+
+def test_an_executor_notices_a_reload(cluster, on_path):
+    write({"model.py": WRONG})
+    on_path(".")
+    with cluster.executor(send=".") as pool:
+        model = importlib.import_module("model")
+        assert pool.submit(model.score, 1).result() == 1
+        write({"model.py": RIGHT})
+        assert type(pool.submit(importlib.reload(model).score, 1).exception()) is hodei.WorkerError
+
+
+def test_an_expected_import_keeps_the_shared_files(on_path):
+    write({"model.py": RIGHT})
+    on_path(".")
+    environment = _environment.Environment({"send": "."})
+    files = environment.files()
+    importlib.import_module("model")
+    assert environment.files() is files
+
+
+MODULE = """import functools
+SCALE = 2
+TABLE = list(range(3))
+_cache = None
+def score(n, shift=1): return SCALE * n + shift
+@functools.cache
+def cached(): return 5
+class Model:
+    @property
+    def size(self): return 7
+"""
+
+
+@pytest.mark.parametrize("was_recorded", [True, False])
+@pytest.mark.parametrize(
+    ("old", "new", "matters"),
+    [
+        ("import", "# A comment.\n\nimport", False),
+        ("shift=1):", "shift=1):\n    'A docstring.'\n   ", False),
+        ("class Model", "def added(): pass\nclass Model", False),
+        ("SCALE = 2", "SCALE = 3", True),
+        ("shift=1", "shift=2", True),
+        ("+ shift", "- shift", True),
+        ("return 5", "return 5.0", True),
+        ("return 7", "return 8", True),
+        ("return 7", "return (", True),
+    ],
+)
+def test_which_edits_matter(on_path, old, new, matters, was_recorded):
+    write({"model.py": MODULE})
+    on_path(".")
+    model = importlib.import_module("model")
+    write({"model.py": MODULE.replace(old, new)})
+    recorder = _sources.recorder if was_recorded else _sources.Recorder()
+    digests, is_edited = recorder.digests("model", model.__file__)
+    assert (is_edited, _sources.file_digest(model.__file__) not in digests) == (matters, matters)
+
+
+def test_edits_that_only_the_recorded_source_shows(on_path):
+    write({"model.py": MODULE})
+    on_path(".")
+    model = importlib.import_module("model")
+    model._cache = "filled"
+    # As IPython's autoreload does.
+    patched, edited = {}, MODULE.replace("+ shift", "- shift")
+    write({"model.py": edited})
+    exec(compile(edited, model.__file__, "exec"), patched)
+    model.score.__code__ = patched["score"].__code__
+    assert _sources.recorder.digests("model", model.__file__) == ([_imports.digest(edited.encode())], False)
+    write({"model.py": edited.replace("range(3)", "range(4)")})
+    assert _sources.recorder.digests("model", model.__file__)[1]
+
+
+def test_a_module_that_is_loaded_from_its_path_again(tmp_path):
+    for scale in (2, 3):
+        write({"model.py": f"SCALE = {scale}"})
+        spec = importlib.util.spec_from_file_location("model", tmp_path / "model.py")
+        sys.modules["model"] = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(sys.modules["model"])
+        assert not _sources.recorder.digests("model", spec.origin)[1]
+
+
+def test_the_search_for_modules_is_bounded(on_path):
+    write({"model.py": RIGHT, "loop/inner.py": RIGHT})
+    os.symlink(".", "loop/left")
+    os.symlink(".", "loop/right")
+    on_path(".")
+    modules = _modules.Survey(_modules.Sent([])).table()["modules"]
+    assert "model" in modules and sum(name.startswith("loop") for name in modules) < _modules.MAX_NAMESPACE_ENTRIES
+
+
+def test_another_version_of_an_imported_package_warns_once(cluster, on_path, tmp_path, caplog):
+    for directory, version in (("here/site-packages", "2.0"), ("there", "1.0")):
+        installed(directory, "unit_tools", version, {"units/__init__.py": WRONG + f"# {version}"})
+        installed(directory, "unused", version, {"unused.py": ""})
+        installed(directory, "equal", "3", {"equal.py": WRONG})
+    on_path("here/site-packages")
+    results = cluster.map(lambda call: call(1), map(scoring, ["equal", "units", "units"]), env={"PYTHONPATH": str(tmp_path / "there")})
+    assert list(results) == list(results) == [1, 1, 1]
+    assert [message.split(": ")[2] for message in caplog.messages] == ["unit-tools 1.0 (here 2.0); pin yours with requirements="]
