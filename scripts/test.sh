@@ -25,7 +25,7 @@ readonly tier_2=(
   "clippy" # It begins with the second line, and runs whenever a core would be idle.
 )
 readonly tier_3=(
-  workflow docs api examples compose timing upgrade vault archive kubernetes conformance ec2 cloud-run azure-vm lambda slurm deb lab vm
+  workflow docs api futures examples compose timing upgrade vault archive kubernetes conformance ec2 cloud-run azure-vm lambda slurm deb lab vm
   mutants soak fuzz
 )
 
