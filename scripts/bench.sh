@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Measures Hodei on this machine beside etcd, HyperQueue, `docker run` and a pipe, and prints tables. `nomad` compares with Nomad,
-# `files` with rsync, `python` with multiprocessing, Dask and Ray; these need root, and are no part of `all`. All systems keep their
+# `files` with rsync, `python` with Ray, Dask and loky; these need root, and are no part of `all`. All systems keep their
 # data on the disk of this repository. `fleet` measures large clusters; it needs 20 GB of memory and 20,000 open files for each process,
 # and is no part of `all` either. Nor are `page` and `timing`, which enforce the time limits of the dashboard's and the Rust tests.
 #

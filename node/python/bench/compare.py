@@ -1,4 +1,4 @@
-"""Measures the Python package beside multiprocessing, Dask and Ray, in turns, and prints tables. Needs root."""
+"""Measures the Python package on three nodes beside Ray, Dask, loky and multiprocessing, in turns, and prints tables. Needs root."""
 
 import argparse
 import json
@@ -12,7 +12,7 @@ from importlib.metadata import version
 from pathlib import Path
 from statistics import median
 
-from measure import CALL_SECONDS, SLOTS, Samples
+from measure import CALL_SECONDS, IMPORTING_CALL_SECONDS, IMPORTING_CALLS, SLOTS, Samples
 
 HERE = Path(__file__).resolve().parent
 # A turn has no network but loopback. Its processes and its shared memory end with the namespaces. The shell stays, to reap orphans.
@@ -20,6 +20,10 @@ ISOLATED = [
     *("unshare", "--net", "--pid", "--mount-proc", "--kill-child"),
     *("sh", "-c", 'ip link set lo up && mount -t tmpfs tmpfs /dev/shm && "$@"; exit', "sh"),
 ]
+# The peers of each part. The first is the base of the ratio.
+PEERS = {"call": ["Ray", "Dask"], "imports": ["Ray"], "empty": ["Dask"], "grid": ["loky"], "map": ["multiprocessing", "Dask", "Ray"]}
+# The map alone takes ten minutes.
+DEFAULT_PARTS = ["call", "imports", "empty", "grid"]
 
 
 def run_turn(*arguments: str) -> Samples:
@@ -41,14 +45,16 @@ def run_turn(*arguments: str) -> Samples:
     return samples
 
 
-def run_rounds(rounds: int, systems: list[str], *arguments: str) -> dict[str, Samples]:
-    """Each round starts with another system."""
+def run_rounds(rounds: int, calls: int, parts: list[str]) -> dict[str, Samples]:
+    """A turn has all parts of its system. Each round starts with another system."""
+    systems = list(dict.fromkeys(["Hodei", *(peer for part in parts for peer in PEERS[part])]))
     results: dict[str, Samples] = {system: defaultdict(list) for system in systems}
     for number in range(rounds):
         first = number % len(systems)
         for system in systems[first:] + systems[:first]:
             print(f"round {number + 1} of {rounds}: {system}", file=sys.stderr)
-            for figure, seconds in run_turn(system, *arguments).items():
+            own = [part for part in parts if system in ("Hodei", *PEERS[part])]
+            for figure, seconds in run_turn(system, str(calls), *own).items():
                 results[system][figure] += seconds
     return results
 
@@ -60,24 +66,13 @@ def print_table(title: str, header: list[str], rows: list[list[str]]) -> None:
         print("|", " | ".join(map(str.rjust, row, widths)), "|", flush=True)
 
 
-def print_seconds(title: str, results: dict[str, Samples], figure: str, base: str) -> None:
+def print_times(title: str, results: dict[str, Samples], figure: str, base: str, unit: str = "s") -> None:
     rows = []
     for system, samples in results.items():
-        seconds = samples[figure]
-        ratio = median(seconds) / median(results[base][figure])
-        rows.append([system, f"{median(seconds):.2f}", f"{min(seconds):.2f} to {max(seconds):.2f}", f"{ratio:.2f}"])
-    print_table(title, ["", "median s", "range s", f"to {base}"], rows)
-
-
-def print_single_calls(results: dict[str, Samples], python: list[float]) -> None:
-    figures = ["submit abs", "submit lambda", "map abs", "map lambda"]
-    base = median(python)
-    rows = []
-    for system, samples in results.items():
-        medians = [median(samples[figure]) for figure in figures]
-        rows.append([system, *(f"{seconds * 1000:.1f} ({seconds / base:.2f})" for seconds in medians)])
-    title = f"One call on an idle cluster: median ms of {len(python)}, and the ratio to `python -c pass`, which takes {base * 1000:.1f} ms"
-    print_table(title, ["", *figures], rows)
+        if times := [seconds * (1000 if unit == "ms" else 1) for seconds in samples[figure]]:
+            ratio = median(samples[figure]) / median(results[base][figure])
+            rows.append([system, f"{median(times):.2f}", f"{min(times):.2f} to {max(times):.2f}", f"{ratio:.2f}"])
+    print_table(title, ["", f"median {unit}", f"range {unit}", f"to {base}"], rows)
 
 
 def positive(text: str) -> int:
@@ -88,19 +83,31 @@ def positive(text: str) -> int:
 
 def main() -> None:
     parser = argparse.ArgumentParser("scripts/bench.sh python", description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    parser.add_argument("--calls", type=positive, default=10_000, help="calls in a map")
-    parser.add_argument("--rounds", type=positive, default=3, help="maps on each system")
-    parser.add_argument("--starts", type=positive, default=5, help="starts of each system; single calls are timed after each")
+    parser.add_argument("parts", nargs="*", default=DEFAULT_PARTS, metavar="PART", help=f"of {', '.join(PEERS)}")
+    parser.add_argument("--calls", type=positive, default=10_000, help="calls of the parts empty and map")
+    parser.add_argument("--rounds", type=positive, default=3, help="turns of each system")
     options = parser.parse_args()
-    print(f"{len(os.sched_getaffinity(0))} cores, Python {platform.python_version()}, Dask {version('distributed')}, Ray {version('ray')}")
+    if unknown := set(options.parts) - PEERS.keys():
+        parser.error(f"unknown part {min(unknown)!r}")
+    versions = ", ".join(f"{name} {version(name)}" for name in ("dask", "ray", "joblib", "scikit-learn"))
+    print(f"{len(os.sched_getaffinity(0))} cores, {SLOTS} slots, Python {platform.python_version()}, {versions}")
 
-    maps = run_rounds(options.rounds, ["multiprocessing", "Hodei, 3 nodes", "Dask", "Ray"], str(options.calls))
-    print_seconds(f"{options.calls:,} calls of {CALL_SECONDS * 1000:.0f} ms on {SLOTS} slots", maps, "map", "multiprocessing")
-
-    latencies = run_rounds(options.starts, ["Hodei, 1 node", "Hodei, 3 nodes", "Dask", "Ray", "Python"])
-    python = latencies.pop("Python")["start"]
-    print_seconds("From before the import to the first result", latencies, "start", "Hodei, 1 node")
-    print_single_calls(latencies, python)
+    titles = {
+        "call": "One call of a lambda on an idle cluster",
+        "imports": f"{IMPORTING_CALLS} calls by `submit` that import scikit-learn and compute for {IMPORTING_CALL_SECONDS * 1000:.0f} ms",
+        "empty": f"{options.calls:,} empty calls by `submit`",
+        "map": f"A map of {options.calls:,} calls of {CALL_SECONDS * 1000:.0f} ms",
+    }
+    if parts := [part for part in titles if part in options.parts]:
+        results = run_rounds(options.rounds, options.calls, parts)
+        print_times("From before the import to the first result", results, "start", "Hodei")
+        for part in parts:
+            print_times(titles[part], results, part, PEERS[part][0], "ms" if part == "call" else "s")
+    if "grid" in options.parts:
+        results = run_rounds(options.rounds, options.calls, ["grid"])
+        print_times("`GridSearchCV`, 20 fits on 10 MB, with the start of the workers' processes", results, "grid", "loky")
+        print_times("The same search again", results, "grid again", "loky")
+        print(f"\nA node has stored at most {max(results['Hodei']['stored']):.1f} MiB of files.")
 
 
 if __name__ == "__main__":

@@ -1,44 +1,49 @@
-"""One turn of one system, in a fresh process: `measure.py SYSTEM [CALLS]`. `compare.py` runs it, isolated.
+"""One turn of one system, in a fresh process: `measure.py SYSTEM CALLS PART…`. `compare.py` runs it, isolated.
 
-With CALLS, it times a map. Without, it times the system's start and then single calls. It prints the seconds of each figure as JSON.
-Systems are imported only when they start, because the import is part of that figure.
+It prints the samples of each figure as JSON. Systems are imported only when they start, because the import is part of that figure.
 """
 
 import functools
 import json
 import os
-import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 
 SLOTS = 2
 CALL_SECONDS = 0.010
-IDLE_CALLS = 6
-IDLE_INTERVAL = 0.3
+IMPORTING_CALLS = 200
+IMPORTING_CALL_SECONDS = 0.050
+IDLE_CALLS = 30
+IDLE_INTERVAL = 0.05
+# 10 MB.
+GRID_SHAPE = (25_000, 50)
 # Systems continue to start helper processes after their first result.
-SETTLE_DELAY = 3.0
+SETTLE_DELAY = 2.0
 
 Function = Callable[[int], int]
 Samples = dict[str, list[float]]
 
 
 class System(NamedTuple):
-    """Both wait for their results."""
+    """Both wait for their results. `submit` makes a call of its own for each item."""
 
-    submit: Callable[[Function, int], int]
+    submit: Callable[[Function, range], list[int]]
     map: Callable[[Function, range], list[int]]
 
 
 @contextmanager
-def start_hodei(nodes: int) -> Iterator[System]:
+def start_hodei() -> Iterator[System]:
     import hodei
 
-    with hodei.local(workers=SLOTS, nodes=nodes) as cluster, cluster.executor() as pool:
+    with hodei.local(workers=SLOTS, nodes=3) as cluster, cluster.executor(warm=True, interrupt=False) as pool:
         yield System(
-            lambda function, item: pool.submit(function, item).result(), lambda function, items: list(cluster.map(function, items))
+            lambda function, items: [future.result() for future in [pool.submit(function, item) for item in items]],
+            lambda function, items: list(cluster.map(function, items, warm=True)),
         )
 
 
@@ -47,7 +52,7 @@ def start_multiprocessing() -> Iterator[System]:
     import multiprocessing
 
     with multiprocessing.Pool(SLOTS) as pool:
-        yield System(lambda function, item: pool.apply(function, [item]), pool.map)
+        yield System(functools.partial(pool.map, chunksize=1), pool.map)
 
 
 @contextmanager
@@ -60,7 +65,7 @@ def start_dask() -> Iterator[System]:
     ):
         # Dask may answer a pure call with the result of an earlier one.
         yield System(
-            lambda function, item: client.submit(function, item, pure=False).result(),
+            lambda function, items: client.gather([client.submit(function, item, pure=False) for item in items]),
             lambda function, items: client.gather(client.map(function, items, pure=False)),
         )
 
@@ -81,81 +86,116 @@ def start_ray() -> Iterator[System]:
         """Registers a function once, as the decorator does. Ray rejects a built-in function without the lambda."""
         return ray.remote(lambda item: function(item))
 
+    def submit(function: Function, items: range) -> list[int]:
+        return list(ray.get(list(map(remote(function).remote, items))))
+
     # If Ray detects a TPU, it asks Google's metadata service about it.
     with ray.init("local", num_cpus=SLOTS, num_gpus=0, resources={"TPU": 0}, include_dashboard=False):
-        yield System(
-            lambda function, item: ray.get(remote(function).remote(item)),
-            lambda function, items: ray.get(list(map(remote(function).remote, items))),
-        )
+        yield System(submit, submit)
 
 
 SYSTEMS: dict[str, Callable[[], AbstractContextManager[System]]] = {
-    "Hodei, 1 node": lambda: start_hodei(1),
-    "Hodei, 3 nodes": lambda: start_hodei(3),
+    "Hodei": start_hodei,
     "multiprocessing": start_multiprocessing,
     "Dask": start_dask,
     "Ray": start_ray,
 }
 
 
-def work(item: int) -> int:
+def work(item: int, seconds: float = CALL_SECONDS) -> int:
     """Counts the CPU time of this thread alone, so that whatever else takes the core or the GIL makes the call longer."""
-    end = time.thread_time() + CALL_SECONDS
+    end = time.thread_time() + seconds
     while time.thread_time() < end:
         sum(range(1000))
-    return item * item
+    return item
 
 
-def timed(call: Callable[[], object], expected: object) -> float:
+def import_and_work(item: int) -> int:
+    import sklearn.linear_model  # noqa: F401
+
+    return work(item, IMPORTING_CALL_SECONDS)
+
+
+def timed(run: Callable[[Function, range], list[int]], function: Function, calls: int) -> float:
     start = time.perf_counter()
-    result = call()
+    result = run(function, range(calls))
     seconds = time.perf_counter() - start
-    if result != expected:
+    if result != list(range(calls)):
         raise RuntimeError(f"wrong result: {result!r:.200}")
     return seconds
 
 
-def timed_when_idle(call: Callable[[], object], expected: object) -> list[float]:
-    """The first call warms up, and does not count."""
+def timed_when_idle(system: System) -> list[float]:
+    """The first calls warm up each slot, and do not count."""
+    function: Function = lambda item: abs(item)  # noqa: E731
+    timed(system.submit, function, 10 * SLOTS)
     samples = []
-    for _ in range(1 + IDLE_CALLS):
+    for _ in range(IDLE_CALLS):
         time.sleep(IDLE_INTERVAL)
-        samples.append(timed(call, expected))
-    return samples[1:]
+        samples.append(timed(system.submit, function, 1))
+    return samples
 
 
-def measure_map(name: str, calls: int) -> Samples:
-    with SYSTEMS[name]() as system:
-        system.map(work, range(10 * SLOTS))
-        time.sleep(SETTLE_DELAY)
-        return {"map": [timed(lambda: system.map(work, range(calls)), [item * item for item in range(calls)])]}
-
-
-def measure_latency(name: str) -> Samples:
+def measure_calls(name: str, calls: int, parts: list[str]) -> Samples:
     start = time.perf_counter()
     with SYSTEMS[name]() as system:
-        started = time.perf_counter() - start
-        samples = {"start": [started + timed(lambda: system.submit(abs, -1), 1)]}
+        samples = {"start": [time.perf_counter() - start + timed(system.submit, abs, 1)]}
         time.sleep(SETTLE_DELAY)
-        functions: dict[str, Function] = {"abs": abs, "lambda": lambda item: abs(item)}
-        for label, function in functions.items():
-            samples[f"submit {label}"] = timed_when_idle(functools.partial(system.submit, function, -1), 1)
-            samples[f"map {label}"] = timed_when_idle(functools.partial(system.map, function, range(-1, 0)), [1])
-        return samples
+        measures: dict[str, Callable[[], list[float]]] = {
+            "call": lambda: timed_when_idle(system),
+            "empty": lambda: [timed(system.submit, lambda item: item, calls)],
+            "map": lambda: [timed(system.map, work, calls)],
+            "imports": lambda: [timed(system.submit, import_and_work, IMPORTING_CALLS)],
+        }
+        return samples | {part: measure() for part, measure in measures.items() if part in parts}
 
 
-def measure_python() -> Samples:
-    return {"start": timed_when_idle(lambda: subprocess.call([sys.executable, "-c", "pass"]), 0)}
+def stored_mib() -> float:
+    """The bundles on the node of the local cluster that has most."""
+    sizes = [0]
+    for directory in Path(os.environ["TMPDIR"]).rglob("bundles"):
+        with suppress(OSError):
+            sizes.append(sum(path.stat().st_size for path in directory.rglob("*") if path.is_file()))
+    return max(sizes) / (1 << 20)
+
+
+def measure_grid(name: str) -> Samples:
+    """The first search starts the workers' processes, and the second finds them."""
+    import joblib
+    import numpy
+    from sklearn.linear_model import LogisticRegression
+    from sklearn.model_selection import GridSearchCV
+
+    features = numpy.random.default_rng(0).normal(size=GRID_SHAPE)
+    stored, is_over = [0.0], threading.Event()
+
+    def search() -> list[float]:
+        start = time.perf_counter()
+        grid = GridSearchCV(LogisticRegression(), {"C": [0.1, 1, 10, 100]}, cv=5, n_jobs=SLOTS, refit=False, error_score="raise")
+        grid.fit(features, features[:, 0] > features[:, 1])
+        return [time.perf_counter() - start]
+
+    def watch() -> None:
+        while not is_over.wait(0.25):
+            stored.append(stored_mib())
+
+    if name == "loky":
+        return {"grid": search(), "grid again": search()}
+    import hodei
+
+    with hodei.local(workers=SLOTS, nodes=3) as cluster:
+        hodei.register_joblib(cluster, warm=True)
+        time.sleep(SETTLE_DELAY)
+        threading.Thread(target=watch, daemon=True).start()
+        with joblib.parallel_config(backend="hodei"):
+            samples = {"grid": search(), "grid again": search()}
+        is_over.set()
+        return samples | {"stored": [max(stored)]}
 
 
 if __name__ == "__main__":
     # Only the figures go to stdout, whatever the systems print.
     with open(os.dup(1), "w") as figures:
         os.dup2(2, 1)
-        match sys.argv[1:]:
-            case ["Python"]:
-                json.dump(measure_python(), figures)
-            case [name]:
-                json.dump(measure_latency(name), figures)
-            case [name, calls]:
-                json.dump(measure_map(name, int(calls)), figures)
+        name, calls, *parts = sys.argv[1:]
+        json.dump(measure_grid(name) if parts == ["grid"] else measure_calls(name, int(calls), parts), figures)
