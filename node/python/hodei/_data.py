@@ -31,8 +31,6 @@ class Pickled:
         self.data: dict[str, memoryview] = {}
         # Of all but the data.
         self.size = 0
-        # The top-level modules that it names, but for the standard library.
-        self.modules: set[str] = set()
         self._parts: list[bytes | str] = []
 
     def write(self, part: bytes) -> None:

@@ -8,7 +8,7 @@ import pkgutil
 import sys
 import uuid
 from contextlib import suppress
-from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
+from types import CodeType
 from typing import IO, Any
 
 import cloudpickle
@@ -18,9 +18,6 @@ from ._data import LARGE_BYTES, Pickled
 
 # `from random import random` is a method of one of these. With a copy of its state, all tasks would draw the same numbers.
 GLOBAL_GENERATORS = {"Random": ("random", "_inst"), "RandomState": ("numpy.random.mtrand", "_rand")}
-# What a pickle may refer to by name.
-NAMED = (type, FunctionType, BuiltinFunctionType, ModuleType)
-ON_EVERY_WORKER = sys.stdlib_module_names | {"__main__", "cloudpickle", "None"}
 # A collection of so many of these can have a pickle of its own: it refers to nothing else.
 MIN_COLLECTION = 1000
 ATOMS = {str, bytes, int, float, bool, type(None)}
@@ -29,15 +26,7 @@ MAX_SEARCHED = 20_000
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    def __init__(self, file: Pickled) -> None:
-        super().__init__(file)
-        self._modules = file.modules
-
     def reducer_override(self, value: Any) -> object:
-        if isinstance(value, NAMED):
-            module = str(value.__name__ if isinstance(value, ModuleType) else value.__module__).partition(".")[0]
-            if module not in ON_EVERY_WORKER:
-                self._modules.add(module)
         if isinstance(value, CodeType):
             # Tracebacks need the name of the file, which cloudpickle replaces.
             return marshal.loads, (marshal.dumps(value),)

@@ -39,7 +39,7 @@ class Agent:
             self._reset()
             answer = {"attempt": self._task_variables["HODEI_WARM_ATTEMPT"], "exit_code": int(not has_succeeded), "keep": _own_processes()}
             self._shared[0] = IDLE
-            os.write(self._socket, json.dumps(answer if has_succeeded else {**answer, "stay": True}).encode() + b"\n")
+            os.write(self._socket, json.dumps(answer).encode() + b"\n")
 
     def take_over(self) -> bool:
         """In the parent, after the child has exited: enters the child's last task, and returns whether that is unanswered."""
