@@ -5,22 +5,21 @@ until a deadline. A `Connection` also knows what has to be stopped when it is cl
 """
 
 import atexit
+import json
 import logging
 import os
-import ssl
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from email.message import Message
 from types import TracebackType
 from typing import Any
 
-import httpx
-
 from ._errors import ApiError, ConfigError, Conflict, HodeiError, InvalidRequest, NotAllowed, NotFound, OutcomeUnknown, Unavailable
-from ._target import Target, is_url
+from ._http import ConnectError, Pool, Response, TransportError, with_query
+from ._target import Target
 
 Json = dict[str, Any]
 
-CONNECT_TIMEOUT = 3.0
 # Nodes answer within 15 seconds, and streams have a keep-alive at that interval.
 READ_TIMEOUT = 20.0
 # An attempt gets so long, however little time is left.
@@ -30,8 +29,6 @@ MAX_RETRY_DELAY = 1.0
 # An outage that lasts longer is logged.
 QUIET_OUTAGE = 30.0
 REPEATED_WARNING_INTERVAL = 60.0
-# Every node's certificate has this name.
-NODE_NAME = "node.hodei.internal"
 ERRORS: dict[int, type[ApiError]] = {
     **dict.fromkeys((400, 413), InvalidRequest),
     **dict.fromkeys((401, 403), NotAllowed),
@@ -41,6 +38,7 @@ ERRORS: dict[int, type[ApiError]] = {
 }
 
 log = logging.getLogger("hodei")
+_encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 # What has to be stopped, and with which connection.
 _deferred: dict[Callable[[], None], "Connection"] = {}
 
@@ -53,18 +51,17 @@ class Connection:
         self.servers = list(target.servers)
         self.caller = ""
         self.is_closed = False
+        # Nodes of release 0.4.0 take no files with a submission, and give none with a wait.
+        self.carries_files = True
         self._warned: dict[str, float] = {}
-        self._pools: dict[int, httpx.HTTPTransport] = {}
+        self._pools: dict[int, Pool] = {}
 
     def __reduce__(self) -> str:
         raise TypeError("a connection to a cluster cannot be pickled")
 
-    def pool(self) -> httpx.HTTPTransport:
-        """A forked process gets its own, and leaves the sockets of its parent alone. An `httpx.Client` would log every request."""
-        if os.getpid() not in self._pools:
-            limits = httpx.Limits(max_connections=None, max_keepalive_connections=16)
-            self._pools.setdefault(os.getpid(), httpx.HTTPTransport(verify=self.target.tls, limits=limits, trust_env=False))
-        return self._pools[os.getpid()]
+    def pool(self) -> Pool:
+        """A forked process gets its own, and leaves the sockets of its parent alone."""
+        return self._pools.get(os.getpid()) or self._pools.setdefault(os.getpid(), Pool(self.target.tls))
 
     def get(self, path: str, **params: str | int) -> Json:
         return Retry(self).json("GET", path, params=params)
@@ -77,9 +74,9 @@ class Connection:
                 return
             params["cursor"] = page["next_cursor"]
 
-    def learn(self, headers: httpx.Headers) -> None:
+    def learn(self, headers: Message) -> None:
         """Each response names the caller and all nodes, and may have notes, such as whose job a name means."""
-        for note in headers.get_list("hodei-note"):
+        for note in headers.get_all("hodei-note", []):
             self.warn(note, note)
         self.caller = headers.get("hodei-caller", self.caller)
         if self.target.reaches_nodes and (members := headers.get("hodei-servers")):
@@ -117,7 +114,7 @@ class Retry:
 
         while True:
             with retry:
-                return retry.send("GET", path).read()
+                return retry.send("GET", path).json()
 
     It raises an error when nothing has worked for `patience` seconds.
     """
@@ -128,7 +125,7 @@ class Retry:
         self._writes = writes
         self.may_be_done = False
         self._server = ""
-        self._response: httpx.Response | None = None
+        self._response: Response | None = None
         self.note_progress()
 
     def note_progress(self) -> None:
@@ -143,7 +140,6 @@ class Retry:
             with self:
                 left = self._since + self._patience - time.monotonic()
                 response = self.send(method, path, timeout=takes + min(max(left, MIN_READ_TIMEOUT), READ_TIMEOUT), **request)
-                response.read()
                 try:
                     return dict(response.json())
                 except (ValueError, TypeError):
@@ -151,18 +147,25 @@ class Retry:
                         raise cut_short() from None
                     raise ConfigError(f"{self._server} is not the HTTP API of Hodei") from None
 
-    def send(self, method: str, path: str, *, timeout: float = READ_TIMEOUT, **parts: Any) -> httpx.Response:
+    def send(
+        self,
+        method: str,
+        path: str,
+        *,
+        timeout: float = READ_TIMEOUT,
+        params: Json | None = None,
+        headers: dict[str, str] | None = None,
+        json: Json | None = None,
+        content: bytes | Iterable[bytes] = b"",
+    ) -> Response:
         """A successful response, whose body is not read yet."""
-        server, key = self._server, self._connection.target.key
-        extensions: Json = {"timeout": httpx.Timeout(timeout, connect=CONNECT_TIMEOUT).as_dict()}
-        if not is_url(server):
-            server, extensions["sni_hostname"] = f"https://{server}", NODE_NAME
-        request = httpx.Request(method, f"{server}/api/v1{path}", extensions=extensions, **parts)
-        if key:
-            request.headers["Authorization"] = f"Bearer {key}"
-        self._response = response = self._connection.pool().handle_request(request)
-        response.request = request
-        if not response.is_success:
+        headers, path = dict(headers or {}), with_query(f"/api/v1{path}", params or {})
+        if json is not None:
+            content, headers["Content-Type"] = _encode(json).encode(), "application/json"
+        if key := self._connection.target.key:
+            headers["Authorization"] = f"Bearer {key}"
+        self._response = response = self._connection.pool().request(self._server, method, path, headers, content, timeout)
+        if not 200 <= response.status < 300:
             raise _api_error(response)
         self._connection.learn(response.headers)
         return response
@@ -183,11 +186,11 @@ class Retry:
             self._response = None
         if isinstance(error, KeyboardInterrupt):
             self.may_be_done = self._writes
-        if not isinstance(error, httpx.TransportError | ssl.SSLError | Unavailable):
+        if not isinstance(error, TransportError | Unavailable):
             if isinstance(error, ApiError):
                 error.not_done = not self.may_be_done and (error.not_done or not self._writes)
             return False
-        was_not_sent = isinstance(error, httpx.ConnectError | httpx.ConnectTimeout)
+        was_not_sent = isinstance(error, ConnectError)
         self.may_be_done |= self._writes and not (error.not_done if isinstance(error, ApiError) else was_not_sent)
         self._failures += 1
         self._errors[self._server] = error
@@ -219,16 +222,15 @@ def _is_rejected_certificate(error: BaseException) -> bool:
     return any(reason in str(error) for reason in ("CERTIFICATE_", "_CERTIFICATE", "UNKNOWN_CA", "WRONG_VERSION_NUMBER"))
 
 
-def _api_error(response: httpx.Response) -> ApiError:
-    response.read()
-    kind = ERRORS.get(response.status_code, Unavailable if response.is_server_error else ApiError)
+def _api_error(response: Response) -> ApiError:
+    kind = ERRORS.get(response.status, Unavailable if response.status >= 500 else ApiError)
     try:
         body = response.json()
         return kind(body["message"], code=body["code"], field=(body["details"] or {}).get("field"), not_done=body["not_done"])
     except (ValueError, KeyError, TypeError):
         # A proxy has answered, or another program.
-        message = f"{response.url} answered {response.status_code} {response.reason_phrase}"
-        return kind(message, not_done=response.status_code < 500)
+        message = f"{response.url} answered {response.status} {response.reason}"
+        return kind(message, not_done=response.status < 500)
 
 
 @atexit.register

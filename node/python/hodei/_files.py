@@ -1,23 +1,26 @@
 """Tars: the bundles that jobs get, and the downloads of what they return."""
 
+import base64
 import io
+import itertools
 import os
 import re
 import shutil
 import tarfile
 import tempfile
+import threading
 import weakref
 from collections.abc import Iterable, Iterator
 from datetime import datetime
+from http import HTTPStatus
 from pathlib import Path
 from types import ModuleType
 from typing import IO, cast
 
-import httpx
-
 from . import _ignore
 from ._connection import Connection, Json, Retry, cut_short, log
 from ._errors import ApiError, HodeiError, NotFound
+from ._http import Response
 from ._options import Sendable
 
 BLOCK_SIZE = 1 << 20
@@ -25,6 +28,9 @@ BLOCK_SIZE = 1 << 20
 MAX_MEMORY_BYTES = 16 << 20
 # Bytes a second at which a node is assumed to receive, pack and copy an upload.
 MIN_STORE_RATE = 5 << 20
+# The limits of the files in a submission. Names count as bytes.
+MAX_SMALL_FILES = 100
+MAX_SMALL_BYTES = 32 << 10
 # How often a file is read if it changes meanwhile.
 PACKING_TRIES = 5
 # What a shell or Git would expand in a pattern.
@@ -42,25 +48,48 @@ class Bundle:
     """Files for jobs. A value is the content of a file, or a path to copy."""
 
     def __init__(self, files: Iterable[tuple[str, bytes | Path]]) -> None:
+        # Empty until it is uploaded.
+        self.digest = ""
+        self.size = 0
+        # Its files, as long as it has no tar.
+        self._small: dict[str, bytes] = {}
+        self._uploading = threading.Lock()
+        rest = iter(files)
+        for name, content in rest:
+            self.size += len(name.encode(errors="replace")) + (0 if isinstance(content, Path) else len(content))
+            if isinstance(content, Path) or self.size > MAX_SMALL_BYTES or len(self._small) == MAX_SMALL_FILES:
+                self._pack(itertools.chain([(name, content)], rest))
+                return
+            self._small[name] = content
+        if not self._small:
+            self._pack([])
+
+    def for_submission(self) -> dict[str, str]:
+        """Its files in Base64, if they are small enough to go with a submission."""
+        return {name: base64.b64encode(content).decode() for name, content in self._small.items()}
+
+    def upload(self, connection: Connection, patience: float, *, again: bool = False) -> str:
+        """Returns its digest. Any thread may call it."""
+        with self._uploading:
+            if self._small:
+                self._pack([])
+            if again or not self.digest:
+                takes, headers = self.size / MIN_STORE_RATE, {"Content-Length": str(self.size)}
+                retry = Retry(connection, patience + takes)
+                self.digest = str(retry.json("POST", "/bundles", takes=takes, content=self, headers=headers)["digest"])
+            return self.digest
+
+    def _pack(self, more: Iterable[tuple[str, bytes | Path]]) -> None:
         self._file = spool(self)
-        self._digest: str | None = None
         with tarfile.open(fileobj=self._file, mode="w") as tar:
-            for name, content in files:
+            for name, content in itertools.chain(self._small.items(), more):
                 if isinstance(content, Path):
                     _add_path(tar, name, content)
                 else:
                     entry = tarfile.TarInfo(name)
                     entry.size = len(content)
                     tar.addfile(entry, io.BytesIO(content))
-        self._size = self._file.tell()
-
-    def upload(self, connection: Connection, patience: float, *, again: bool = False) -> str:
-        """Returns its digest."""
-        if again or not self._digest:
-            takes, headers = self._size / MIN_STORE_RATE, {"Content-Length": str(self._size)}
-            retry = Retry(connection, patience + takes)
-            self._digest = str(retry.json("POST", "/bundles", takes=takes, content=self, headers=headers)["digest"])
-        return self._digest
+        self.size, self._small = self._file.tell(), {}
 
     def __iter__(self) -> Iterator[bytes]:
         self._file.seek(0)
@@ -119,31 +148,38 @@ def sent(sources: list[Sendable], *, keep_packages: bool) -> list[Bundle]:
     return [Bundle(files.items())] if sources else []
 
 
-def _files_of(source: Sendable, keep_packages: bool) -> Iterator[tuple[str, Path]]:
+def roots(source: Sendable, keep_packages: bool) -> list[tuple[str, Path]]:
+    """The files and directories that a source means, each with its name in the working directory, which may be empty."""
     if isinstance(source, ModuleType):
         top = __import__(source.__name__)
-        places = list(getattr(top, "__path__", [])) or [getattr(top, "__file__", None)]
-        if not places[0]:
+        file, directories = getattr(top, "__file__", None), [Path(place) for place in getattr(top, "__path__", []) if os.path.isdir(place)]
+        if not (file or directories):
             raise ValueError(f"send: module {source.__name__} has no file")
-        given, is_package = Path(places[0]), True
+        if directories:
+            # A namespace package has no file, and may have several directories.
+            return [(top.__name__, directory) for directory in directories[: 1 if file else None]]
+        given, is_package = Path(str(file)), True
     else:
         given = Path(source).expanduser()
         is_package = keep_packages and given.resolve() != Path.cwd() and (given / "__init__.py").is_file()
     if not given.exists():
         raise FileNotFoundError(f"send: {given} does not exist")
-    root, name = given.resolve(), Path(os.path.abspath(given)).name
-    if not root.is_dir():
-        yield name, root
-        return
-    for path in _ignore.contents(root):
-        yield Path(name if is_package else "", path.relative_to(root)).as_posix(), path
+    return [(Path(os.path.abspath(given)).name if is_package or not given.is_dir() else "", given)]
+
+
+def _files_of(source: Sendable, keep_packages: bool) -> Iterator[tuple[str, Path]]:
+    for name, given in roots(source, keep_packages):
+        if (root := given.resolve()).is_dir():
+            yield from ((Path(name, path.relative_to(root)).as_posix(), path) for path in _ignore.contents(root))
+        else:
+            yield name, root
 
 
 class _Body(io.RawIOBase):
     """The body of a response as a file. The reader of a whole tar stops at its end marker, and never gets to the end."""
 
-    def __init__(self, response: httpx.Response) -> None:
-        self._blocks = response.iter_bytes()
+    def __init__(self, response: Response) -> None:
+        self._blocks = response.blocks()
         self._rest = memoryview(b"")
 
     def read(self, size: int = -1) -> bytes:
@@ -267,11 +303,11 @@ def download_file(connection: Connection, job: str, path: str, into: IO[bytes], 
                 if error.field == "Range":
                     return
                 raise
-            if response.status_code != httpx.codes.PARTIAL_CONTENT:
+            if response.status != HTTPStatus.PARTIAL_CONTENT:
                 into.seek(0)
                 into.truncate()
             etag = response.headers.get("etag", "")
-            for block in response.iter_bytes():
+            for block in response.blocks():
                 into.write(block)
                 retry.note_progress()
             if into.tell() < int(response.headers.get("content-range", "/0").rpartition("/")[2]):

@@ -1,5 +1,6 @@
 """Jobs and pipelines: submit, wait, read the output, download, cancel."""
 
+import base64
 import json
 import math
 import time
@@ -7,16 +8,16 @@ import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from http import HTTPStatus
 from pathlib import Path
 from typing import ClassVar, TypeVar
 from urllib.parse import quote
-
-import httpx
 
 from . import _files, _options
 from ._connection import Connection, Json, Retry, cut_short, log
 from ._errors import Conflict, HodeiError, InvalidRequest, JobFailed, NotFound, Unavailable
 from ._files import Bundle
+from ._http import Response
 from ._target import StrPath
 
 Self = TypeVar("Self", bound="_Work")
@@ -24,6 +25,10 @@ Self = TypeVar("Self", bound="_Work")
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT")
 # The longest wait that the API allows.
 MAX_WAIT = 5.0
+# The most ranges of tasks whose files a wait may ask for.
+MAX_RANGES = 10_000
+# How often a submission is repeated because the cluster has removed one of its uploads.
+MAX_REUPLOADS = 10
 MIN_POLL_INTERVAL = 0.05
 MAX_POLL_INTERVAL = 1.0
 MAX_EXPLANATION_INTERVAL = 600.0
@@ -147,6 +152,9 @@ class Job(_Work):
         super().__init__(connection, info, cancel_on_interrupt=cancel_on_interrupt)
         self._known_since = time.monotonic()
         self._next_explanation = self._known_since + MAX_WAIT
+        self._expected_path = ""
+        self._expected: set[int] = set()
+        self._arrived: dict[int, bytes] = {}
 
     @property
     def exit_code(self) -> int | None:
@@ -171,7 +179,7 @@ class Job(_Work):
         while True:
             with retry:
                 response = retry.send("GET", f"/jobs/{job}/logs/stream", params=params, headers={"Last-Event-ID": last} if last else {})
-                if response.status_code == httpx.codes.NO_CONTENT:
+                if response.status == HTTPStatus.NO_CONTENT:
                     return
                 for event in _events(response):
                     name, last = event.get("event", ""), event.get("id", last)
@@ -189,6 +197,31 @@ class Job(_Work):
 
     def _advance(self, deadline: "Deadline") -> None:
         wait_for_any(self._connection, [self], deadline)
+
+    def _expect(self, path: str, tasks: Iterable[int]) -> None:
+        """Lets waits bring this output of these tasks along, if it is small."""
+        self._expected_path = path
+        self._expected.update(tasks)
+
+    def _take(self, task: int) -> bytes | None:
+        """The expected output of a task that has ended, once. None: it has to be downloaded."""
+        self._expected.discard(task)
+        return self._arrived.pop(task, None)
+
+    def _expected_file(self, most_ranges: int) -> Json:
+        ranges: list[list[int]] = []
+        for task in sorted(self._expected):
+            if ranges and ranges[-1][1] == task - 1:
+                ranges[-1][1] = task
+            else:
+                ranges.append([task, task])
+        return {"file": {"path": self._expected_path, "tasks": ranges[:most_ranges]}} if ranges else {}
+
+    def _receive(self, files: list[Json]) -> None:
+        for file in files:
+            if file["task"] in self._expected:
+                self._arrived[file["task"]] = base64.b64decode(file["content"])
+                self._expected.discard(file["task"])
 
     def _awaited(self) -> Json:
         return {"job": self.id}
@@ -274,13 +307,32 @@ def wait_for_any(connection: Connection, jobs: Sequence[Job], deadline: Deadline
     """Updates the jobs as soon as one of them has advanced, or returns after `at_most` seconds."""
     min(jobs, key=lambda job: job._next_explanation)._explain_if_stuck()
     wait = deadline.limit(at_most)
-    request = {"jobs": [job._awaited() for job in jobs], "timeout_ms": math.ceil(wait * 1000)}
-    advances = {advance["id"]: advance for advance in deadline.request(connection, "POST", "/jobs/wait", request, wait)["items"]}
+    files = [job._expected_file(MAX_RANGES // len(jobs)) if connection.carries_files else {} for job in jobs]
+    request = {"jobs": [job._awaited() | file for job, file in zip(jobs, files, strict=True)], "timeout_ms": math.ceil(wait * 1000)}
+    try:
+        advances = {advance["id"]: advance for advance in deadline.request(connection, "POST", "/jobs/wait", request, wait)["items"]}
+    except InvalidRequest as error:
+        if not (any(files) and str(error.field).endswith(".file")):
+            raise
+        connection.carries_files = False
+        return wait_for_any(connection, jobs, deadline, at_most)
     if not advances:
         deadline.check()
     for job in jobs:
         if job.id in advances:
+            job._receive(advances[job.id].get("files", []))
             job._update(advances[job.id])
+
+
+def release(connection: Connection, job: Job) -> None:
+    """Removes a job with its logs and files, as soon as it has ended. If that fails, retention removes it."""
+    with suppress(HodeiError, TimeoutError):
+        Job(connection, job._info).wait(MAX_WAIT)
+        retry = Retry(connection, CANCEL_TIMEOUT)
+        while True:
+            with retry:
+                retry.send("POST", f"{job._path}/remove")
+                return
 
 
 def warned(info: Json) -> Json:
@@ -294,20 +346,26 @@ def submit(
 ) -> Json:
     """Creates a job or a pipeline. Unless `keep`, Ctrl-C cancels it."""
     patience = patience or connection.timeout
-    digests = [bundle.upload(connection, patience) for bundle in bundles]
-    request: Json = {"json": {**body, "bundles": digests} if digests else body, "headers": {"Idempotency-Key": key or uuid.uuid4().hex}}
-    retry = Retry(connection, patience, writes=True)
+    request: Json = {"headers": {"Idempotency-Key": key or uuid.uuid4().hex}}
+    retry, reuploads = Retry(connection, patience, writes=True), 0
     try:
-        try:
-            return retry.json("POST", path, **request)
-        except NotFound as error:
-            if not (bundles and "bundle" in str(error)):
-                raise
-            # An upload is removed with the last job that has used it.
-            for bundle in bundles:
-                bundle.upload(connection, patience, again=True)
+        while True:
+            files = bundles[-1].for_submission() if bundles and path == "/jobs" and connection.carries_files else {}
+            uploads = bundles[:-1] if files else bundles
+            parts = {"bundles": [bundle.upload(connection, patience) for bundle in uploads], "files": files}
+            request["json"] = body | {name: part for name, part in parts.items() if part}
             retry.note_progress()
-            return retry.json("POST", path, **request)
+            try:
+                return retry.json("POST", path, **request)
+            except (NotFound, InvalidRequest) as error:
+                # An upload is removed with the last job that has used it.
+                removed = [bundle for bundle in uploads if bundle.digest in str(error)]
+                if files and error.field == "files":
+                    connection.carries_files = False
+                elif not removed or (reuploads := reuploads + 1) > MAX_REUPLOADS:
+                    raise
+                for bundle in removed:
+                    bundle.upload(connection, patience, again=True)
     except KeyboardInterrupt:
         if retry.may_be_done and not keep:
             # Repeating the request tells the id.
@@ -352,10 +410,10 @@ def reason_text(reason: Json | None) -> str:
     return f"{text}: {reason['message']}" if reason.get("message") else str(text)
 
 
-def _events(response: httpx.Response) -> Iterator[dict[str, str]]:
+def _events(response: Response) -> Iterator[dict[str, str]]:
     """Server-sent events. A keep-alive is an empty one."""
     rest = b""
-    for block in response.iter_bytes():
+    for block in response.blocks():
         *events, rest = (rest + block).split(b"\n\n")
         for event in events:
             fields = (line.partition(": ") for line in event.decode().split("\n"))

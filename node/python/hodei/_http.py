@@ -1,0 +1,161 @@
+"""HTTP/1.1 over connections that are kept open. A general client would take most of the time of a short call."""
+
+import http.client
+import json
+import socket
+import ssl
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any
+from urllib.parse import quote, urlencode, urlsplit
+
+from ._target import is_url
+
+CONNECT_TIMEOUT = 3.0
+# A firewall or a proxy may have forgotten an older connection.
+MAX_IDLE_TIME = 5.0
+# For each server.
+MAX_IDLE_CONNECTIONS = 16
+BLOCK_SIZE = 1 << 16
+# Every node's certificate has this name.
+NODE_NAME = "node.hodei.internal"
+
+
+class TransportError(Exception):
+    """A connection has failed. Errors of local files are none of these."""
+
+
+class ConnectError(TransportError):
+    """Nothing was sent."""
+
+
+@contextmanager
+def _raising(kind: type[TransportError]) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, http.client.HTTPException) as error:
+        raise kind(str(error) or type(error).__name__) from error
+
+
+class Response:
+    """A response whose body is not read yet. Its connection serves again if it is closed after its last byte."""
+
+    def __init__(self, pool: "Pool", server: str, url: str, connection: socket.socket) -> None:
+        self._pool, self._server, self._connection = pool, server, connection
+        self._message = http.client.HTTPResponse(connection)
+        self._is_read = False
+        try:
+            with _raising(TransportError):
+                self._message.begin()
+        except BaseException:
+            self._message.close()
+            raise
+        self.url, self.status, self.reason, self.headers = url, self._message.status, self._message.reason, self._message.headers
+
+    def blocks(self) -> Iterator[bytes]:
+        """The body, as it arrives."""
+        with _raising(TransportError):
+            while block := self._message.read1(BLOCK_SIZE):
+                yield block
+        if self._message.length:
+            raise TransportError("the connection was closed before the end of the response")
+        self._is_read = True
+
+    def json(self) -> Any:
+        return json.loads(b"".join(self.blocks()))
+
+    def close(self) -> None:
+        self._message.close()
+        if self._is_read and not self._message.will_close:
+            self._pool.keep(self._server, self._connection)
+        else:
+            self._connection.close()
+
+
+class Pool:
+    """The idle connections of one process, for any thread. A server is a URL, or the address of a node."""
+
+    def __init__(self, tls: ssl.SSLContext) -> None:
+        tls.set_alpn_protocols(["http/1.1"])
+        self._tls = tls
+        self._idle: dict[str, list[tuple[float, socket.socket]]] = {}
+        self._is_closed = False
+
+    def request(
+        self, server: str, method: str, path: str, headers: Mapping[str, str], content: bytes | Iterable[bytes], timeout: float
+    ) -> Response:
+        """Content in blocks needs the header `Content-Length`. `timeout` is for each read and write."""
+        base = urlsplit(server if is_url(server) else f"https://{server}")
+        target = quote(base.path + path, safe="/?&=%+:@,")
+        whole, blocks = (content, ()) if isinstance(content, bytes) else (b"", content)
+        fields = {"Host": base.netloc.rpartition("@")[2], "Content-Length": str(len(whole)), **headers}
+        for name, value in fields.items():
+            if not value.isprintable():
+                raise ValueError(f"{name}: expected text without control characters")
+        head = "".join([f"{method} {target} HTTP/1.1\r\n", *(f"{name}: {value}\r\n" for name, value in fields.items()), "\r\n"])
+        connection = self._reuse(server) or self._connect(server)
+        try:
+            connection.settimeout(timeout)
+            if _send(connection, head.encode() + whole):
+                all(_send(connection, block) for block in blocks)
+            return Response(self, server, f"{base.scheme}://{fields['Host']}{target}", connection)
+        except BaseException:
+            connection.close()
+            raise
+
+    def keep(self, server: str, connection: socket.socket) -> None:
+        idle = self._idle.setdefault(server, [])
+        if self._is_closed or len(idle) >= MAX_IDLE_CONNECTIONS:
+            connection.close()
+        else:
+            idle.append((time.monotonic(), connection))
+
+    def close(self) -> None:
+        self._is_closed = True
+        for idle in list(self._idle.values()):
+            with suppress(IndexError):
+                while True:
+                    idle.pop()[1].close()
+
+    def _reuse(self, server: str) -> socket.socket | None:
+        with suppress(KeyError, IndexError):
+            while True:
+                since, connection = self._idle[server].pop()
+                if time.monotonic() < since + MAX_IDLE_TIME and _is_open(connection):
+                    return connection
+                connection.close()
+        return None
+
+    def _connect(self, server: str) -> socket.socket:
+        base = urlsplit(server if is_url(server) else f"https://{server}")
+        with _raising(ConnectError):
+            port = base.port or (http.client.HTTP_PORT if base.scheme == "http" else http.client.HTTPS_PORT)
+            connection = socket.create_connection((base.hostname, port), CONNECT_TIMEOUT)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
+            if base.scheme == "http":
+                return connection
+            return self._tls.wrap_socket(connection, server_hostname=base.hostname if is_url(server) else NODE_NAME)
+
+
+def with_query(path: str, params: Mapping[str, Any]) -> str:
+    query = urlencode({name: str(value).lower() if isinstance(value, bool) else value for name, value in params.items()}, quote_via=quote)
+    return f"{path}?{query}" if query else path
+
+
+def _send(connection: socket.socket, data: bytes) -> bool:
+    """False if the server reads no more. Its response may say why."""
+    with _raising(TransportError), suppress(ConnectionError, ssl.SSLError):
+        connection.sendall(data)
+        return True
+    return False
+
+
+def _is_open(connection: socket.socket) -> bool:
+    """An idle connection has nothing to read, unless the server has closed it."""
+    try:
+        connection.settimeout(0)
+        connection.recv(1)
+    except OSError as error:
+        return isinstance(error, BlockingIOError | ssl.SSLWantReadError)
+    return False
