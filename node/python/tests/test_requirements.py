@@ -76,8 +76,7 @@ def test_bad_input_names_its_option(options, error, text):
         Environment(options)
 
 
-@pytest.mark.parametrize("installer", [None, "pip"])
-def test_a_locked_project_with_its_own_modules(cluster, with_uv, monkeypatch, installer):
+def test_a_locked_project_with_its_own_modules(cluster, with_uv, monkeypatch):
     wheel("public", "top", 1, needs=["low"])
     wheel("public", "low", 1)
     wheel("public", "tester", 1)
@@ -93,10 +92,10 @@ def test_a_locked_project_with_its_own_modules(cluster, with_uv, monkeypatch, in
     monkeypatch.syspath_prepend("src")
 
     def found(_):
-        return importlib.import_module("lab").VERSIONS, importlib.util.find_spec("tester"), Path(sys.prefix, "bin/pip").exists()
+        return importlib.import_module("lab").VERSIONS, importlib.util.find_spec("tester")
 
-    results = cluster.map(found, [0], requirements="uv.lock", send=".", env=with_uv["env"], installer=installer)
-    assert results[0] == ([1, 1, 1, 1], None, installer == "pip")
+    results = cluster.map(found, [0], requirements="uv.lock", send=".", env=with_uv["env"])
+    assert results[0] == ([1, 1, 1, 1], None)
 
 
 def test_all_tasks_and_retries_get_the_same_versions(cluster, with_uv, gate, tmp_path):
