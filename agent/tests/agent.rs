@@ -46,7 +46,7 @@ async fn a_job_sees_a_clean_environment_and_its_own_directory() {
     let key = cluster.run(job).await;
     let out = text(&cluster.complete_log(0, key).await.out);
     let lines: Vec<_> = out.lines().collect();
-    let own = "A HODEI_ATTEMPT HODEI_FENCE HODEI_JOB_ID HODEI_PROGRESS HODEI_VALUES HODEI_WORKER_ID HOME LANG LOGNAME OLDPWD PATH PWD SHELL SHLVL TMPDIR USER _ ";
+    let own = "A HODEI_ATTEMPT HODEI_DECLINE HODEI_FENCE HODEI_JOB_ID HODEI_PROGRESS HODEI_VALUES HODEI_WORKER_ID HOME LANG LOGNAME OLDPWD PATH PWD SHELL SHLVL TMPDIR USER _ ";
     assert_eq!(lines[0].replace("OLDPWD ", ""), own.replace("OLDPWD ", ""));
     assert_eq!(lines[1], "42 1 b c");
     assert!(lines[2].ends_with(&key.dir_name()), "{out}");

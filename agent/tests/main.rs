@@ -23,4 +23,5 @@ mod spans;
 #[path = "../../cluster-tests/src/timing.rs"]
 mod timing;
 mod victim;
+mod warm;
 mod watchdog;

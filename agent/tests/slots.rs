@@ -43,7 +43,7 @@ const EXPIRING_LEASE: Duration = Duration::from_millis(300);
 /// A lease that outlasts the test.
 const LONG_LEASE: Duration = Duration::from_secs(600);
 
-fn launch(script: &str, lease: Duration) -> Launch {
+pub fn launch(script: &str, lease: Duration) -> Launch {
     let image = Image {
         program: c_string("/bin/sh").unwrap(),
         arguments: ["sh", "-c", script].map(|word| c_string(word).unwrap()).into(),
@@ -59,6 +59,8 @@ fn launch(script: &str, lease: Duration) -> Launch {
         is_alone: false,
         deadline,
         timeout: None,
+        setup_timeout: None,
+        warmth: None,
         grace: EXPIRING_LEASE,
         masked,
         private: "/".into(),

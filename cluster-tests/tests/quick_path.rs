@@ -152,6 +152,7 @@ async fn a_job_runs_in_a_clean_environment() {
     let of_hodei = [
         "HODEI_ATTEMPT",
         "HODEI_CPUS",
+        "HODEI_DECLINE",
         "HODEI_FENCE",
         "HODEI_JOB_ID",
         "HODEI_PROGRESS",

@@ -46,6 +46,12 @@ impl WorkerCapacity {
             && self.total.gpu >= needs.gpu
     }
 
+    /// Whether there is a slot for each of these, and the resources for all.
+    pub fn could_hold_all(&self, all: impl Iterator<Item = Needs>) -> bool {
+        let (count, sum) = all.fold((0, Needs::default()), |(count, sum), needs| (count + 1, sum.plus(&needs)));
+        count <= self.slots && self.could_hold(&sum)
+    }
+
     /// Returns the GPUs for an attempt if it fits beside the running ones among `attempts`; `None` if it does not fit.
     ///
     /// An attempt whose processes have ended does not count. The leader frees its place later than the agent, so an

@@ -387,12 +387,9 @@ fn inherit(dir: &DataDir, left: &UnfinishedAttempt, final_report: FinalReport) -
         }
     };
     let usage = outcome::usage(&final_report.outcome);
-    let reason = match final_report.outcome {
-        AttemptOutcome::Ended(end) => {
-            let status = end.status();
-            outcome::reason(end.cause, status, end.out_of_memory)
-        }
-        AttemptOutcome::NotStarted(why) => outcome::could_not_start(why),
+    let reason = match &final_report.outcome {
+        AttemptOutcome::Ended(end) => outcome::reason(end.cause.clone(), end.status(), end.out_of_memory),
+        AttemptOutcome::NotStarted(why) => outcome::could_not_start(why.clone()),
     };
     let mut private = dir.of(key).private;
     private.set_file_name(left.intent.private());
@@ -400,6 +397,9 @@ fn inherit(dir: &DataDir, left: &UnfinishedAttempt, final_report: FinalReport) -
     let values = notes::Values::read(&private, is_free_of_secrets.then(Mask::default).as_ref());
     let mut result =
         JobResult { attempt: Some(key.to_wire()), reason: Some(reason), log: Some(log), usage, ..JobResult::default() };
+    if let AttemptOutcome::Ended(end) = &final_report.outcome {
+        outcome::add_warm_end(end, &mut result);
+    }
     let has_outputs = left.intent.outputs.is_some() && Outputs::are_kept_after(result.reason.as_ref());
     outcome::add_values(values, &mut result);
     let write = if has_outputs { Journal::exited } else { Journal::conclude };

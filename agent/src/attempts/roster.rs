@@ -254,6 +254,18 @@ impl Roster {
         self.inner.lock().attempts.values().cloned().collect()
     }
 
+    /// The attempts that have a place.
+    #[must_use]
+    pub fn running(&self) -> Vec<Arc<Attempt>> {
+        let inner = self.inner.lock();
+        inner.attempts.values().filter(|it| matches!(it.phase(), Phase::Starting | Phase::Running)).cloned().collect()
+    }
+
+    /// See [`WorkerCapacity::could_hold_all`].
+    pub fn could_hold_all(&self, all: impl Iterator<Item = Needs>) -> bool {
+        self.inner.lock().capacity.could_hold_all(all)
+    }
+
     /// The attempts that heartbeats list.
     #[must_use]
     pub fn refs(&self) -> Vec<AttemptKey> {

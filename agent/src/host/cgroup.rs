@@ -100,7 +100,9 @@ impl CgroupRoot {
             let made = entry.metadata().and_then(|meta| meta.modified()).ok();
             let is_old = made.zip(now).is_some_and(|(made, now)| made + ABANDONED_GROUP_AGE < now);
             let group = Cgroup::at(entry.path());
-            if (is_unbegun || is_old) && group.is_empty() == Some(true) {
+            // A frozen process in an abandoned slot has lost its watchdog and its guardian.
+            let is_emptied = is_unbegun && group.is_frozen() && group.kill_until_empty();
+            if is_emptied || ((is_unbegun || is_old) && group.is_empty() == Some(true)) {
                 group.remove();
             }
         }
@@ -293,6 +295,17 @@ impl Cgroup {
         if frozen && let Err(error) = fs::write(&freezer, "THAWED") {
             tracing::error!(%error, "cannot thaw a frozen cgroup");
         }
+    }
+
+    /// Starts to freeze the group, or thaws it. Only cgroup v2 can.
+    pub fn set_frozen(&self, frozen: bool) -> io::Result<()> {
+        OpenOptions::new().write(true).open(self.dir.join("cgroup.freeze"))?.write_all(if frozen { b"1" } else { b"0" })
+    }
+
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        let events = self.shared.events.text(self.dir.join("cgroup.events"));
+        events.is_some_and(|events| events.lines().any(|line| line == "frozen 1"))
     }
 
     /// Kills processes until the group is empty. False if the group was not seen to be empty in time.

@@ -14,6 +14,8 @@ use nix::unistd::Pid;
 
 /// How many bytes are read at a time.
 const PART: usize = 1 << 10;
+/// The unit of times in `/proc`, whatever tick the kernel has.
+const TICK_MS: u64 = 10;
 
 /// A file that is read repeatedly, such as a counter. It stays open, because opening it costs more than reading it.
 #[derive(Debug, Default)]
@@ -46,10 +48,67 @@ fn read(file: &File) -> io::Result<String> {
     }
 }
 
-/// A field of `/proc/<pid>/stat`, by its number in proc_pid_stat(5). The second one, in parentheses, may contain anything.
+/// The fields of `/proc/<pid>/stat` behind the second one, which is in parentheses and may contain anything.
+pub struct Stat(String);
+
+impl Stat {
+    /// `pid` may also be what [`threads`] returns.
+    pub fn of(pid: impl Display) -> Option<Self> {
+        let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
+        Some(Self(String::from_utf8_lossy(&stat).rsplit_once(')')?.1.to_owned()))
+    }
+
+    /// A field, by its number in proc_pid_stat(5).
+    fn field<T: FromStr>(&self, field: usize) -> Option<T> {
+        self.0.split_whitespace().nth(field - 3)?.parse().ok()
+    }
+
+    /// Whether the thread is stopped or has ended.
+    #[must_use]
+    pub fn is_halted(&self) -> bool {
+        matches!(self.field(3), Some('T' | 'Z' | 'X'))
+    }
+
+    /// Whether all threads of the process have ended.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        matches!(self.field(3), Some('Z' | 'X')) && self.field::<u32>(20) <= Some(1)
+    }
+
+    /// The user and the system time, with those of the children that were waited for.
+    #[must_use]
+    pub fn cpu_ms(&self) -> [u64; 2] {
+        let ticks = |field| self.field::<u64>(field).unwrap_or(0);
+        [14, 15].map(|own| (ticks(own) + ticks(own + 2)) * TICK_MS)
+    }
+}
+
+/// A field of `/proc/<pid>/stat`, by its number in proc_pid_stat(5).
 pub fn stat_field<T: FromStr>(pid: impl Display, field: usize) -> Option<T> {
-    let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
-    String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_whitespace().nth(field - 3)?.parse().ok()
+    Stat::of(pid)?.field(field)
+}
+
+/// The directories of a process' threads, relative to `/proc`.
+pub fn threads(pid: Pid) -> impl Iterator<Item = String> {
+    let entries = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    entries.map(move |entry| format!("{pid}/task/{}", entry.file_name().display()))
+}
+
+/// As [`children_of`], from the lists that most kernels have.
+#[must_use]
+pub fn children_of_threads(pid: Pid) -> Vec<Pid> {
+    let lists: io::Result<String> =
+        threads(pid).map(|thread| fs::read_to_string(format!("/proc/{thread}/children"))).collect();
+    lists.map_or_else(
+        |_| children_of(pid),
+        |lists| lists.split_whitespace().flat_map(str::parse).map(Pid::from_raw).collect(),
+    )
+}
+
+#[must_use]
+pub fn peak_memory_kib(pid: Pid) -> Option<u64> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    status.split_once("\nVmHWM:")?.1.split_whitespace().next()?.parse().ok()
 }
 
 /// When a process was started, in clock ticks after boot.

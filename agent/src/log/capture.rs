@@ -70,6 +70,8 @@ pub struct Capture<F> {
     /// Cancelled when the job's main process has ended. From then on a full spool must not hold up the rest of the
     /// output.
     pub ended: CancellationToken,
+    /// Cancelled when a warm process is frozen. Its pipes stay open, and hold the rest of the attempt's output.
+    pub frozen: CancellationToken,
     /// Cancelled when the pipes are to be given up, even if a process still holds them.
     pub give_up: CancellationToken,
     /// Disk space for the output that is left after the job's end. A running job must not use it up.
@@ -152,8 +154,8 @@ impl<F: Fn() + Send> Capture<F> {
                 cutter: Cutter { masker, splitter, unfinished: None, patience },
             })
         };
-        let mut out = stream(STDOUT, StreamBuffer::open(out, kept_out, begun.taken[0]))?;
-        let mut err = stream(STDERR, StreamBuffer::open(err, kept_err, begun.taken[1]))?;
+        let mut out = stream(STDOUT, StreamBuffer::open(out, kept_out, begun.taken[0], self.frozen.clone()))?;
+        let mut err = stream(STDERR, StreamBuffer::open(err, kept_err, begun.taken[1], self.frozen.clone()))?;
         let mut pace = Pace::new(self.has_terminal);
         while out.store.is_open() || err.store.is_open() {
             self.wait_for_space().await;

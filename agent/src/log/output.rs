@@ -70,6 +70,13 @@ impl Output {
         Memory { buffers: self.buffers, progress: self.progress, mask: self.mask }
     }
 
+    /// Takes new files for the next attempt of the same process.
+    pub fn start_over(&mut self) -> io::Result<()> {
+        self.buffers = [stream_buffer::memory()?, stream_buffer::memory()?];
+        self.progress = stream_buffer::memory()?;
+        Ok(())
+    }
+
     /// The descriptors to send to an agent.
     #[must_use]
     pub fn descriptors(&self) -> [BorrowedFd<'_>; 6] {

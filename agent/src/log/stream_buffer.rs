@@ -18,6 +18,7 @@ use nix::{
     fcntl::{FallocateFlags, FcntlArg, SpliceFFlags, fallocate, fcntl, splice},
 };
 use tokio::io::unix::AsyncFd;
+use tokio_util::sync::CancellationToken;
 
 use crate::host::{disk, socket};
 
@@ -46,14 +47,16 @@ pub struct StreamBuffer {
     buffer: Vec<u8>,
     /// Whether the pipe has its final size.
     is_large: bool,
+    /// Cancelled when the writers are frozen. The stream then ends as soon as the pipe is empty.
+    frozen: CancellationToken,
 }
 
 impl StreamBuffer {
     /// The rest of a stream whose first `taken` bytes are in the spool. The pipe must not block.
-    pub fn open(pipe: OwnedFd, file: File, taken: u64) -> io::Result<Self> {
+    pub fn open(pipe: OwnedFd, file: File, taken: u64, frozen: CancellationToken) -> io::Result<Self> {
         let moved = file.metadata()?.len();
         let pipe = Some(socket::readable(pipe)?);
-        Ok(Self { pipe, file, moved, read: taken.min(moved), given_up: 0, buffer: Vec::new(), is_large: false })
+        Ok(Self { pipe, file, moved, read: taken.min(moved), given_up: 0, buffer: Vec::new(), is_large: false, frozen })
     }
 
     /// Whether more bytes may come.
@@ -67,7 +70,15 @@ impl StreamBuffer {
     pub async fn next(&mut self) -> Option<&[u8]> {
         while self.read == self.moved {
             let Some(pipe) = &mut self.pipe else { return std::future::pending().await };
-            match fill(pipe, &self.file, self.moved).await {
+            let filled = tokio::select! {
+                biased;
+                filled = fill(pipe, &self.file, self.moved) => filled,
+                () = self.frozen.cancelled() => match move_into(pipe.get_ref(), &self.file, self.moved) {
+                    Err(Errno::EAGAIN) => Ok(0),
+                    moved => moved.map_err(io::Error::from),
+                },
+            };
+            match filled {
                 Ok(0) => {
                     self.pipe = None;
                     return None;
@@ -159,13 +170,13 @@ mod tests {
         let (pipe, end) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK).unwrap();
         let (file, mut end) = (memory().unwrap(), File::from(end));
         let (again, kept) = (pipe.try_clone().unwrap(), file.try_clone().unwrap());
-        let mut first = StreamBuffer::open(pipe, file, 0).unwrap();
+        let mut first = StreamBuffer::open(pipe, file, 0, CancellationToken::new()).unwrap();
         end.write_all(b"onetwo").unwrap();
         assert_eq!(read(&mut first, 6).await, b"onetwo");
         // The first reader is killed when only "one" is in the spool.
         drop(first);
         end.write_all(b"three").unwrap();
-        let mut second = StreamBuffer::open(again, kept, 3).unwrap();
+        let mut second = StreamBuffer::open(again, kept, 3, CancellationToken::new()).unwrap();
         assert_eq!(read(&mut second, 8).await, b"twothree");
         drop(end);
         assert!(second.next().await.is_none() && !second.is_open());
@@ -174,7 +185,7 @@ mod tests {
     #[tokio::test]
     async fn the_buffer_frees_output_that_is_in_the_spool() {
         let (pipe, end) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK).unwrap();
-        let mut store = StreamBuffer::open(pipe, memory().unwrap(), 0).unwrap();
+        let mut store = StreamBuffer::open(pipe, memory().unwrap(), 0, CancellationToken::new()).unwrap();
         let mut end = File::from(end);
         let (chunk, mut total) = (vec![7; 60_000], 0);
         for _ in 0..100 {

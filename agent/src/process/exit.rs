@@ -20,6 +20,16 @@ pub struct Usage {
 }
 
 impl Usage {
+    /// What the same processes have used after `earlier`. The peak of their memory is that of their whole life.
+    #[must_use]
+    pub fn since(self, earlier: Self) -> Self {
+        Self {
+            user_ms: self.user_ms.saturating_sub(earlier.user_ms),
+            system_ms: self.system_ms.saturating_sub(earlier.system_ms),
+            ..self
+        }
+    }
+
     /// The usage of both sets of processes.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {

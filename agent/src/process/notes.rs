@@ -1,7 +1,7 @@
-//! Reads what a job writes for the cluster: values for later jobs, and how far it is. Both are files in the job's
-//! private directory, which only the job creates. So a job that writes nothing costs nothing.
+//! Reads what a job writes for the cluster: values for later jobs, how far it is, and why it declines its worker. All are files
+//! in the job's private directory, which only the job creates. So a job that writes nothing costs nothing.
 //!
-//! A value is delivered as it was written, or it is refused and the job fails. No secret leaves either file.
+//! A value is delivered as it was written, or it is refused and the job fails. No secret leaves any of the files.
 
 use std::{
     collections::BTreeMap,
@@ -15,6 +15,8 @@ use crate::{host::job_dir::JobDir, log::mask::Mask};
 pub const VALUES: &str = ".hodei-values";
 /// The file that says how far the job is. Its path is in `HODEI_PROGRESS`.
 pub const PROGRESS: &str = ".hodei-progress";
+/// The file that says why the worker is unfit for the job. Its path is in `HODEI_DECLINE`.
+pub const DECLINE: &str = ".hodei-decline";
 
 /// The most bytes of values that count. The cluster refuses more.
 pub const MOST_VALUES: usize = 2_000;
@@ -24,12 +26,15 @@ const LONGEST_FILE: u64 = 1 << 20;
 const LONGEST_NAME: usize = 64;
 /// The longest text about the progress, in bytes.
 const LONGEST_PROGRESS: usize = 128;
+const LONGEST_DECLINE: usize = 1_000;
 
-/// What a job has written for later jobs.
+/// What a job has written for the cluster when it ends.
 #[derive(Debug, Default)]
 pub struct Values {
     pub accepted: BTreeMap<String, String>,
     pub refusal: Option<String>,
+    /// Why the job declines its worker.
+    pub decline: Option<String>,
 }
 
 impl Values {
@@ -37,7 +42,7 @@ impl Values {
     /// if the job had secrets that are no longer known.
     #[must_use]
     pub fn read(private: &Path, mask: Option<&Mask>) -> Self {
-        let mut values = Self::default();
+        let mut values = Self { decline: decline(private, mask), ..Self::default() };
         let text = read(private, VALUES, LONGEST_FILE).and_then(|(bytes, is_whole)| {
             let bytes = is_whole.then_some(bytes).ok_or_else(|| io::Error::other("it is larger than 1 MiB"))?;
             String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8"))
@@ -84,6 +89,18 @@ impl Values {
     pub fn are_accepted(&self) -> bool {
         self.refusal.is_none()
     }
+}
+
+/// The beginning of what a job wrote to decline its worker, with its secrets masked.
+fn decline(private: &Path, mask: Option<&Mask>) -> Option<String> {
+    let (mut bytes, is_whole) = read(private, DECLINE, LONGEST_FILE).ok()?;
+    match mask.filter(|_| is_whole) {
+        Some(mask) => mask.apply(&mut bytes),
+        None => bytes.clear(),
+    }
+    let text = String::from_utf8_lossy(&bytes).trim().replace(char::is_control, " ");
+    let text = if text.is_empty() { "the job has declined its worker" } else { &text };
+    Some(text[..text.floor_char_boundary(LONGEST_DECLINE)].to_owned())
 }
 
 /// The last line that a job wrote about its progress, with its secrets masked.

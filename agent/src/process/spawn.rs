@@ -16,7 +16,7 @@
 //! **Between fork and exec.** The new process has its watchdog's memory, or a copy of it, and makes system calls only.
 //! Everything that it needs is in [`Image`] and `ChildSetup`, which are built before the fork. Every descriptor of the
 //! watchdog is close-on-exec, and the new process resets the signals that the watchdog ignores or blocks. So the job
-//! inherits nothing but its three standard streams.
+//! inherits nothing but its three standard streams, and its socket if it has one.
 
 #![allow(unsafe_code, reason = "std offers no way to make a process inside a control group, nor code before exec")]
 
@@ -71,6 +71,8 @@ const STACK: usize = 32 << 10;
 /// The soft limit of a job's open files. The agent's own limit is much higher. With that limit `select()` breaks, and
 /// tools that close every possible descriptor take long. A job may raise its limit again.
 const OPEN_FILES: libc::rlim_t = 65_536;
+/// The descriptor of a job's socket. Every shell can name it.
+pub const SOCKET_FD: RawFd = 3;
 /// The highest signal number of Linux.
 const LAST_SIGNAL: c_int = 64;
 
@@ -99,6 +101,8 @@ pub struct SpawnOptions {
     pub is_alone: bool,
     /// The standard input; `None`: empty.
     pub stdin: Option<OwnedFd>,
+    /// What becomes [`SOCKET_FD`].
+    pub socket: Option<Arc<OwnedFd>>,
     /// The process' `oom_score_adj`: how soon the kernel kills it when memory runs out. `None`: the same as the
     /// watchdog's.
     pub oom_score: Option<String>,
@@ -158,6 +162,7 @@ impl Image {
             arguments: &arguments,
             environment: &environment,
             streams,
+            socket: options.socket.as_ref().map(AsRawFd::as_raw_fd),
             failure: AtomicU64::new(0),
             limits: &limits.collect::<io::Result<Vec<_>>>()?,
             oom_score: options.oom_score.as_deref().map(str::as_bytes),
@@ -236,6 +241,7 @@ struct ChildSetup<'a> {
     environment: &'a [*const c_char],
     /// The descriptors that become 0, 1 and 2.
     streams: [RawFd; 3],
+    socket: Option<RawFd>,
     /// Where a process that shares the watchdog's memory leaves its [`Failure`]; 0: there was none.
     failure: AtomicU64,
     /// The files through which the process joins further groups.
@@ -402,6 +408,10 @@ impl ChildSetup<'_> {
             done(Step::Directory, libc::chdir(self.image.directory.as_ptr()).into())?;
             // Fails before Linux 5.11, which does no harm: every descriptor of the watchdog is close-on-exec.
             libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC);
+            if let Some(socket) = self.socket {
+                // This replaces the connection to the agent, which the watchdog has opened first.
+                done(Step::Other, libc::dup2(socket, SOCKET_FD).into())?;
+            }
             let mut none = std::mem::MaybeUninit::uninit();
             libc::sigemptyset(none.as_mut_ptr());
             done(Step::Other, libc::sigprocmask(libc::SIG_SETMASK, none.as_ptr(), ptr::null_mut()).into())?;

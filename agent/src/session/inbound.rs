@@ -1,8 +1,13 @@
 //! Acts on the messages of the node, with one function per message. Nothing here waits.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
-use hodei_proto::v1::{Ack, CancelAttempt, LeaseExtended, LogWanted, Release, RunJob, node_message::Kind};
+use hodei_proto::v1::{
+    Ack, CancelAttempt, LeaseExtended, LogWanted, Release, RunJob, UploadOutputs, node_message::Kind,
+};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
@@ -14,6 +19,7 @@ use crate::{
             plan::{DEFAULT_GRACE_PERIOD, Job},
             secrets::Secrets,
             slots::SLOT_IDLE_TIMEOUT,
+            warm,
         },
         files,
         roster::{Admission, Decline, Heartbeat, UNSTARTED},
@@ -35,6 +41,7 @@ pub fn obey(shared: &Arc<Shared>, kind: Kind) {
         Kind::Drain(drain) if drain.exit => shared.dismissal.notify_one(),
         Kind::Drain(_) => shared.roster.drain(),
         Kind::LogWanted(wanted) => log_wanted(shared, &wanted),
+        Kind::UploadOutputs(order) => upload_outputs(shared, &order),
         Kind::Release(release) => released(shared, &release),
         Kind::CheckStart(check) => start_checks::check(shared, check),
         // The session serves these.
@@ -52,6 +59,7 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
     let needs = Needs::of(run.spec.as_ref().and_then(|spec| spec.resources.as_ref()));
     let needs = needs.with_secrets(run.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty()));
     let needs = needs.with_inputs(run.spec.as_ref().is_some_and(files::has_inputs));
+    let needs = Needs { is_warm: run.spec.as_ref().is_some_and(warm::may_stay), ..needs };
     let Admission::New(attempt) = shared.roster.admit(key, needs) else { return };
     let Some(spec) = run.spec else {
         return shared.roster.decline(key, "the request contains no job");
@@ -71,6 +79,8 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
         shared.dir.journal().waits(key);
     }
     let executor = Arc::clone(&shared.executor);
+    executor.files.nodes.takes_small_outputs.store(run.takes_small_outputs, Ordering::Relaxed);
+    run.bundles.into_iter().for_each(|bundle| executor.files.cache.offer(bundle));
     let secrets = Secrets::new(run.secrets, run.missing_secret);
     let job = Job { spec, owner: run.owner, secrets, cannot_start: run.cannot_start, lost_after };
     shared.tasks.spawn(async move { executor.run(attempt, job).await }.instrument(key.span()));
@@ -118,6 +128,15 @@ fn lease_extended(shared: &Shared, grants: &LeaseExtended) {
     }
 }
 
+fn upload_outputs(shared: &Shared, order: &UploadOutputs) {
+    if let Some(attempt) = AttemptKey::from_wire(order.attempt.as_ref()).and_then(|key| shared.roster.get(key))
+        && let Some(result) = attempt.take_result()
+    {
+        let (executor, span) = (Arc::clone(&shared.executor), attempt.key.span());
+        shared.tasks.spawn(async move { executor.upload_outputs(attempt, result).await }.instrument(span));
+    }
+}
+
 fn log_wanted(shared: &Shared, wanted: &LogWanted) {
     if let Some(attempt) = AttemptKey::from_wire(wanted.attempt.as_ref()).and_then(|key| shared.roster.get(key)) {
         attempt.log.wanted(wanted.from_sequence);
@@ -144,7 +163,12 @@ fn released(shared: &Shared, release: &Release) {
 /// Ends slots that nobody uses, forgets released attempts that have nothing more to deliver, and declines those whose
 /// lease has run out while they waited for free capacity.
 pub fn sweep(shared: &Shared) {
-    let unused = shared.executor.slots.unused(SLOT_IDLE_TIMEOUT);
+    let mut unused = shared.executor.slots.unused(SLOT_IDLE_TIMEOUT);
+    unused.extend(shared.executor.warm.unused(if shared.roster.is_draining() {
+        Duration::ZERO
+    } else {
+        warm::IDLE_TIMEOUT
+    }));
     if !unused.is_empty() {
         shared.tasks.spawn_blocking(move || unused.iter().for_each(|slot| slot.end()));
     }

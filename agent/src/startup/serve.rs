@@ -157,7 +157,7 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
         return Ok(());
     }
     session.unregister().await;
-    let unused = shared.executor.slots.unused(Duration::ZERO);
+    let unused = [shared.executor.slots.unused(Duration::ZERO), shared.executor.warm.unused(Duration::ZERO)].concat();
     shared.tasks.spawn_blocking(move || unused.iter().for_each(|slot| slot.end()));
     shared.tasks.close();
     let _ = timeout(TASK_SHUTDOWN_TIMEOUT, shared.tasks.wait()).await;
@@ -219,6 +219,7 @@ fn share(
             is_alone: options.container.is_some() && options.capacity == 1,
         }),
         slots: Arc::new(Slots::new(dir.slots(), dir.work(), options.watchdog.clone(), cgroups)),
+        warm: Arc::default(),
         leases: keeper.leases(),
         roster: Arc::clone(&roster),
         shutdown: shutdown.clone(),

@@ -90,6 +90,9 @@ pub struct Needs {
     /// Whether the job has inputs. It needs a place of its own while they are fetched.
     #[serde(skip)]
     pub has_inputs: bool,
+    /// Whether the job's process may stay. It runs in that process' slot.
+    #[serde(skip)]
+    pub is_warm: bool,
 }
 
 impl Needs {
@@ -114,7 +117,7 @@ impl Needs {
     /// Whether a job with these needs can take over the place of a job with the needs `other`.
     #[must_use]
     pub fn can_follow(&self, other: &Self) -> bool {
-        self == other && !self.has_secrets && !self.has_inputs && self.gpu == 0
+        self == other && !self.has_secrets && !self.has_inputs && !self.is_warm && self.gpu == 0
     }
 
     /// Whether a job asks for nothing but a slot.

@@ -11,7 +11,7 @@ use std::{
 use super::{
     complain,
     final_report::{AttemptOutcome, FinalReport, Note},
-    job::Job,
+    job::KeptOutput,
 };
 use crate::host::{cgroup::Cgroup, clock::Boot, disk, reserve::Reserve};
 
@@ -33,8 +33,8 @@ pub struct EndedAttempt {
     /// The full name of the attempt.
     pub attempt: String,
     pub outcome: AttemptOutcome,
-    /// The job, if its output must be kept because an agent has it or has to get it.
-    pub job: Option<Box<Job>>,
+    /// Its output, if that must be kept because an agent has it or has to get it.
+    pub output: Option<KeptOutput>,
     /// Its control groups, which are empty.
     pub groups: Vec<Cgroup>,
     /// Until when the job might have run.
@@ -139,10 +139,10 @@ impl EndedAttempt {
         let reserve = Reserve::of(Path::new(DATA_DIR));
         // The fence is not part of the name.
         let record: PathBuf = Path::new(ATTEMPTS).join(self.attempt.rsplit_once('-').map_or("", |(name, _)| name));
-        let values_checked = self.job.as_deref().is_some_and(Job::check_values);
+        let values_checked = self.output.as_ref().is_some_and(KeptOutput::check_values);
         while let Err(error) = reserve.retry_when_full(|| {
             disk::make_dir(&record, 0o700)?;
-            FinalReport::leave(&record, &self.outcome, self.job.as_ref().map(|job| &job.output), values_checked)?;
+            FinalReport::leave(&record, &self.outcome, self.output.as_ref().map(|kept| &*kept.output), values_checked)?;
             disk::sync_dir(Path::new(ATTEMPTS))
         }) {
             if error.kind() == io::ErrorKind::NotFound || Boot::now() >= patience {

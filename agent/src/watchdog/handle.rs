@@ -42,6 +42,8 @@ const ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a guardian may take to end after its watchdog. After that it is stopped or stuck, and is killed.
 const GUARDIAN_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a watchdog may take to kill its idle process.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// A longer launch is sent as a file.
 const LONGEST_INLINE: usize = 12 << 10;
 
@@ -185,6 +187,16 @@ impl WatchdogHandle {
     #[must_use]
     pub fn is_alive(&self) -> bool {
         self.socket.is_open()
+    }
+
+    /// Sends [`Order::Evict`]. Returns whether the watchdog has carried it out in time. Blocking.
+    #[must_use]
+    pub fn evict(&self) -> bool {
+        let order = Socket::pair().and_then(|(answer, theirs)| {
+            self.orders(Some("")).send_with(&Order::Evict, &[theirs.as_fd()])?;
+            Ok(answer)
+        });
+        matches!(order.and_then(|answer| answer.receive_within(EVICTION_TIMEOUT)), Ok(None)) && self.is_alive()
     }
 
     /// Kills the watchdog. Its guardian then ends the job.

@@ -1,11 +1,13 @@
 //! A running job, from the watchdog's point of view.
 
-use std::{os::fd::OwnedFd, path::PathBuf, time::Duration};
+use std::{io, os::fd::OwnedFd, path::PathBuf, sync::Arc, time::Duration};
 
 use nix::poll::PollTimeout;
 
 use super::{
     complain,
+    dialogue::Dialogue,
+    launch::Launch,
     memory::OomKills,
     tree::Tree,
     wire::{Cause, End, Report},
@@ -30,7 +32,9 @@ const START_REPORT_DELAY: Duration = Duration::from_millis(20);
 /// A job that runs, or whose processes have not all ended.
 pub struct Job {
     pub tree: Tree,
-    pub output: Output,
+    pub output: Arc<Output>,
+    /// `None` unless the job is warm or has a set-up.
+    pub dialogue: Option<Dialogue>,
     /// The control groups that limit its resources.
     pub limits: Vec<Cgroup>,
     /// Counts the job's processes that the kernel has killed because memory had run out.
@@ -47,12 +51,30 @@ pub struct Job {
     private: Option<PathBuf>,
 }
 
+/// The output of an attempt that has ended.
+pub struct KeptOutput {
+    pub output: Arc<Output>,
+    /// As in [`Job`].
+    private: Option<PathBuf>,
+}
+
+impl KeptOutput {
+    /// Whether the job had secrets, and an agent would accept its values.
+    #[must_use]
+    pub fn check_values(&self) -> bool {
+        let accepted =
+            |private| Mask::read(&self.output.mask).is_ok_and(|mask| Values::read(private, Some(&mask)).are_accepted());
+        self.private.as_deref().is_some_and(accepted)
+    }
+}
+
 impl Job {
     pub fn start(
         image: Image,
         options: SpawnOptions,
         memory: Memory,
         private: Option<PathBuf>,
+        dialogue: Option<Dialogue>,
         now: Boot,
     ) -> Result<Self, NotStarted> {
         let limits: Vec<_> = options.limits.iter().cloned().map(Cgroup::at).collect();
@@ -62,7 +84,8 @@ impl Job {
         let (tree, output) = (Tree::new(made.pid, options.cgroup), memory.of(made.stdout, made.stderr));
         Ok(Self {
             tree,
-            output,
+            output: Arc::new(output),
+            dialogue,
             limits,
             oom_kills,
             report_at: Some(now.plus(START_REPORT_DELAY)),
@@ -72,6 +95,21 @@ impl Job {
             sandbox: options.sandbox,
             private,
         })
+    }
+
+    /// Gives a frozen job its next attempt. After a failure, nothing of the attempt has run.
+    pub fn resume(&mut self, attempt: &str, launch: &Launch, now: Boot) -> io::Result<()> {
+        // No byte of the last attempt may be left, in the pipes or for a final report.
+        let (is_drained, is_unknown) = (!self.has_output(), self.is_unknown());
+        let output = Arc::get_mut(&mut self.output).filter(|_| is_drained).ok_or(io::ErrorKind::ResourceBusy)?;
+        if !is_unknown {
+            output.start_over()?;
+        }
+        self.oom_kills = OomKills::before(self.tree.cgroup().into_iter().chain(&self.limits), launch.is_alone);
+        self.dialogue.as_mut().ok_or(io::ErrorKind::NotFound)?.resume(attempt, &self.image, launch)?;
+        self.image.clone_from(&launch.image);
+        (self.report_at, self.started_at) = (Some(now.plus(START_REPORT_DELAY)), now);
+        Ok(())
     }
 
     /// Starts one more process of the job, which runs a [`command`].
@@ -89,15 +127,13 @@ impl Job {
         }
         let (status, usage) = self.tree.end().unwrap_or_default();
         let outlived_by = self.signalled_at.map(|at| Boot::now().until(at));
-        End { cause, status, out_of_memory: false, usage, group_killed: false, outlived_by }
+        End { cause, status, usage, outlived_by, ..End::default() }
     }
 
-    /// Whether the job had secrets, and an agent would accept its values.
+    /// The output, if an agent has it.
     #[must_use]
-    pub fn check_values(&self) -> bool {
-        let accepted =
-            |private| Mask::read(&self.output.mask).is_ok_and(|mask| Values::read(private, Some(&mask)).are_accepted());
-        self.private.as_deref().is_some_and(accepted)
+    pub fn kept_output(&self) -> Option<KeptOutput> {
+        (!self.is_unknown()).then(|| KeptOutput { output: Arc::clone(&self.output), private: self.private.clone() })
     }
 
     /// The report that the job runs, unless it was sent already.
@@ -132,6 +168,7 @@ impl Job {
     /// The memory for the output, if the next job can use it.
     #[must_use]
     pub fn into_unused_memory(self) -> Option<Memory> {
-        (self.is_unknown() && self.private.is_none()).then(|| self.output.into_memory())
+        let is_unused = self.is_unknown() && self.private.is_none();
+        Arc::into_inner(self.output).filter(|_| is_unused).map(Output::into_memory)
     }
 }

@@ -33,8 +33,12 @@ pub struct Launch {
     pub is_alone: bool,
     /// Until when the process may run, unless the lease is extended.
     pub deadline: Boot,
-    /// How long the process may run, from its start.
+    /// How long the process may run, from its start or from the end of its set-up.
     pub timeout: Option<Duration>,
+    /// How long a new process may take until it says that it is ready.
+    pub setup_timeout: Option<Duration>,
+    /// Set if the process may stay for further attempts.
+    pub warmth: Option<Warmth>,
     /// The time between SIGTERM and SIGKILL after the timeout, or when the agent stops.
     pub grace: Duration,
     /// The texts to mask in the output.
@@ -45,6 +49,14 @@ pub struct Launch {
     pub is_isolated: bool,
     /// See [`Entrance::no_new_privs`].
     pub no_new_privs: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Warmth {
+    /// Whether the attempt is for the watchdog's idle process. If that is gone, the attempt is not started.
+    pub is_reused: bool,
+    /// How long the process may stay idle after this attempt.
+    pub idle_timeout: Duration,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -60,10 +72,17 @@ struct Head {
     user: Option<User>,
     deadline: Boot,
     timeout: Option<Duration>,
+    setup_timeout: Option<Duration>,
+    warmth: Option<Warmth>,
     grace: Duration,
 }
 
 impl Launch {
+    #[must_use]
+    pub fn reuses_process(&self) -> bool {
+        self.warmth.is_some_and(|warmth| warmth.is_reused)
+    }
+
     /// Encodes the launch for [`Launch::read`].
     pub fn to_bytes(&self) -> io::Result<Vec<u8>> {
         let head = Head {
@@ -78,6 +97,8 @@ impl Launch {
             user: self.image.user.clone(),
             deadline: self.deadline,
             timeout: self.timeout,
+            setup_timeout: self.setup_timeout,
+            warmth: self.warmth,
             grace: self.grace,
         };
         let mut bytes = serde_json::to_vec(&head).map_err(io::Error::other)?;
@@ -108,7 +129,7 @@ impl Launch {
         let limits = many(head.limits)?.into_iter().map(path).collect();
         let masked = many(head.masked)?;
         let image = Image { program, arguments, environment, directory, user: head.user };
-        let Head { is_alone, is_isolated, no_new_privs, deadline, timeout, grace, .. } = head;
+        let Head { is_alone, is_isolated, no_new_privs, deadline, timeout, setup_timeout, warmth, grace, .. } = head;
         Ok(Self {
             image,
             cgroup,
@@ -116,6 +137,8 @@ impl Launch {
             is_alone,
             deadline,
             timeout,
+            setup_timeout,
+            warmth,
             grace,
             masked,
             private,
@@ -215,6 +238,8 @@ mod tests {
             is_alone: true,
             deadline: Boot(Duration::from_nanos(1_234_567_890_123)),
             timeout: Some(Duration::from_millis(5)),
+            setup_timeout: Some(Duration::from_secs(7)),
+            warmth: Some(Warmth { is_reused: true, idle_timeout: Duration::from_secs(60) }),
             grace: Duration::from_secs(10),
             masked: vec![c"hunter2".to_owned()],
             private: "/work/1".into(),

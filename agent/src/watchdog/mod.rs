@@ -31,6 +31,10 @@
 //! does not affect the next job. If there is no agent, the watchdog leaves a final report in the record of each attempt
 //! that it has run ([`final_report`]), with the output that no agent has read, and starts no further job.
 //!
+//! **Warm processes** are the one exception: their attempt also ends when they have answered and are frozen (`dialogue`).
+//! The watchdog thaws them only for an order with a new lease. It kills them when the agent says so or is gone, and when they
+//! have been idle for too long. A process whose agent has changed never stays.
+//!
 //! **SIGTERM** to the watchdog means that the machine is being taken away (`signals`). The watchdog hands back its job as
 //! in a drain, whatever the job's exit code, and starts no further job.
 //!
@@ -46,8 +50,11 @@
 //! **If the guardian dies**, the watchdog ends the job. If agent, watchdog and guardian are all killed at once,
 //! processes that have detached themselves from the main process run on until the next agent kills them.
 
+mod channel;
+mod dialogue;
 mod ends;
 pub mod final_report;
+mod freezer;
 pub mod guardian;
 pub mod handle;
 mod job;

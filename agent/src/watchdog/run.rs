@@ -6,7 +6,8 @@ use std::{
     io::{self, Write as _},
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
     path::Path,
-    process::ExitCode,
+    process::{ExitCode, ExitStatus},
+    sync::Arc,
     time::Duration,
 };
 
@@ -20,6 +21,7 @@ use nix::{
 
 use super::{
     SOCKET, complain,
+    dialogue::Dialogue,
     ends::{EndedAttempt, UnconfirmedEnds},
     final_report::AttemptOutcome,
     guardian::{CurrentJob, Inherited},
@@ -70,8 +72,9 @@ pub fn main(inherited: Inherited) -> ExitCode {
 /// What the watchdog does with its job, until no process of it is left.
 ///
 /// ```text
-/// Running ─┬ the main process exits by itself ───── Lingering ─┬ SIGKILL ─ Ending ─ Idle
-///          └ it was stopped, or died of SIGTERM ─── Stopping ──┘
+/// Running ─┬ the main process exits by itself ───── Lingering ─┬ SIGKILL ─ Ending ─┬ Idle
+///          ├ it was stopped, or died of SIGTERM ─── Stopping ──┘                   │
+///          └ it has answered, and is frozen ───────────────────────────────────────┘
 /// ```
 enum Phase {
     /// There is no job.
@@ -132,6 +135,10 @@ struct Watchdog {
     /// The full name of the current or the last attempt.
     attempt: String,
     phase: Phase,
+    /// The frozen process of the last attempt, and when it is killed. Only in [`Phase::Idle`].
+    frozen: Option<(Box<Job>, Boot)>,
+    /// Whether the agent that has started this watchdog is gone. No other one knows of a warm process.
+    has_lost_agent: bool,
     queue: LaunchQueue,
     /// The ended attempts that the agent has not confirmed yet.
     ends: UnconfirmedEnds,
@@ -161,6 +168,8 @@ impl Watchdog {
             memory: None,
             attempt: String::new(),
             phase: Phase::Idle,
+            frozen: None,
+            has_lost_agent: false,
             queue: LaunchQueue::default(),
             ends: UnconfirmedEnds::default(),
             is_closed: false,
@@ -184,8 +193,12 @@ impl Watchdog {
             }
             self.look(Boot::now());
             self.is_closed |= self.signals.has_sigterm;
+            if self.is_closed {
+                self.evict();
+            }
             self.start_next();
         }
+        self.evict();
         self.ends.finish();
         Ok(())
     }
@@ -201,10 +214,12 @@ impl Watchdog {
     /// Until the agent has been told of a job, the watchdog waits only for the job's end. Most jobs that end so soon
     /// are followed by others, and orders about those would wake the watchdog for nothing.
     fn wait(&mut self) -> io::Result<[bool; 3]> {
-        let timeout = match &self.phase {
-            Phase::Running(job, termination) => job.until_report(termination.next()),
-            _ => None,
+        let (timeout, dialogue) = match &self.phase {
+            Phase::Running(job, termination) => (job.until_report(termination.next()), job.dialogue.as_ref()),
+            _ => (None, None),
         };
+        // Freezing takes microseconds, which only the timer can wait.
+        let timeout = timeout.filter(|_| dialogue.and_then(Dialogue::next).is_none());
         let is_brief = timeout.is_some();
         if !is_brief {
             self.timer.ring_at(self.next())?;
@@ -214,6 +229,7 @@ impl Watchdog {
             .into_iter()
             .chain(self.guardian.iter().map(|guardian| guardian.as_fd()))
             .chain(others.into_iter().chain(self.agent.as_ref().map(|agent| agent.as_fd())).filter(|_| !is_brief))
+            .chain(dialogue.and_then(Dialogue::source))
             .map(|source| PollFd::new(source, PollFlags::POLLIN))
             .collect();
         match poll(&mut sources, timeout.unwrap_or(PollTimeout::NONE)) {
@@ -222,7 +238,8 @@ impl Watchdog {
         }
         let is_ready = |at: usize| sources.get(at).is_some_and(|source| source.any() == Some(true));
         let first = 1 + usize::from(self.guardian.is_some());
-        let [listener, timer, agent] = [0, 1, 2].map(|at| is_ready(first + at));
+        let [listener, timer, agent] = [0, 1, 2].map(|at| !is_brief && is_ready(first + at));
+        let agent = agent && self.agent.is_some();
         let (signals, guardian_is_gone) = (is_ready(0), first == 2 && is_ready(1));
         if signals {
             self.signals.read();
@@ -235,11 +252,13 @@ impl Watchdog {
 
     fn next(&self) -> Option<Boot> {
         let due = match &self.phase {
-            Phase::Running(_, termination) => Some(termination.next()),
+            Phase::Running(job, termination) => {
+                job.dialogue.as_ref().and_then(Dialogue::next).into_iter().chain([termination.next()]).min()
+            }
             Phase::Lingering(_, termination, silence) => Some(termination.next().min(silence.next())),
             Phase::Stopping(_, termination) => Some(termination.next().min(Boot::now().plus(STRAY_POLL_INTERVAL))),
             Phase::Ending { look_at, .. } => Some(*look_at),
-            Phase::Idle => self.ends.next(),
+            Phase::Idle => self.ends.next().into_iter().chain(self.frozen.as_ref().map(|(_, until)| *until)).min(),
         };
         let asked = self.asked.map(|_| Boot::now().plus(REPORTS_POLL_INTERVAL));
         due.into_iter().chain(asked).min()
@@ -278,12 +297,21 @@ impl Watchdog {
     fn agent_is_gone(&mut self) {
         // Close the connection last, because a new agent takes the closed connection for the end of this process.
         let _gone = self.agent.take();
+        self.has_lost_agent = true;
+        self.evict();
         while let Some(queued) = self.queue.pop() {
             let (groups, until) = (queued.groups(), queued.launch.deadline);
             let outcome = AttemptOutcome::NotStarted(NotStarted::withdrawn());
-            self.note(EndedAttempt { attempt: queued.attempt, outcome, job: None, groups, until });
+            self.note(EndedAttempt { attempt: queued.attempt, outcome, output: None, groups, until });
         }
         self.ends.leave();
+    }
+
+    /// Kills the frozen process, if there is one. This may block, because no job runs.
+    fn evict(&mut self) {
+        if let Some((job, _)) = self.frozen.take() {
+            job.tree.destroy();
+        }
     }
 
     fn obey(&mut self, received: Received) {
@@ -301,12 +329,13 @@ impl Watchdog {
                     let why = NotStarted::lacking("cannot read the order to start", &error);
                     let (groups, until) = (Vec::new(), Boot::now());
                     let outcome = AttemptOutcome::NotStarted(why);
-                    self.told(EndedAttempt { attempt, outcome, job: None, groups, until });
+                    self.told(EndedAttempt { attempt, outcome, output: None, groups, until });
                 }
             }
             Order::Adopt => self.asked = Some(Boot::now().plus(FINAL_REPORTS_TIMEOUT)),
             Order::Enter => self.phase.enter(descriptors, attempt == self.attempt),
             Order::Forget => self.ends.forget(&attempt),
+            Order::Evict => self.evict(),
             // The job is started now anyway.
             Order::Withdraw if matches!(self.phase, Phase::Idle) && self.queue.is_next(&attempt) => {}
             order => match self.queue.apply(&attempt, &order) {
@@ -348,7 +377,10 @@ impl Watchdog {
         while matches!(self.phase, Phase::Idle)
             && let Some(queued) = self.queue.pop()
         {
-            if !self.is_closed && !tree::no_child_is_left() {
+            if !queued.launch.reuses_process() {
+                self.evict();
+            }
+            if !self.is_closed && self.frozen.is_none() && !tree::no_child_is_left() {
                 complain(format_args!("found a child process that belongs to no job; the guardian will kill it"));
                 self.is_closed = true;
             }
@@ -370,7 +402,7 @@ impl Watchdog {
             Ok((job, termination)) => self.phase = Phase::Running(Box::new(job), termination),
             Err(why) => {
                 let outcome = AttemptOutcome::NotStarted(why);
-                self.told(EndedAttempt { attempt, outcome, job: None, groups, until });
+                self.told(EndedAttempt { attempt, outcome, output: None, groups, until });
             }
         }
     }
@@ -384,18 +416,38 @@ impl Watchdog {
         // The guardian must know the group before there is a process in it.
         let written = self.current_job.write(&self.attempt, launch.cgroup.as_deref());
         written.map_err(|error| NotStarted::lacking("cannot notify the guardian", &error))?;
+        if launch.reuses_process() {
+            return self.resume(&launch);
+        }
+        let dialogue = Dialogue::open(&self.attempt, &launch)
+            .map_err(|error| NotStarted::lacking("cannot create a socket", &error))?;
+        let socket = dialogue.as_ref().map(|dialogue| Arc::clone(&dialogue.channel.theirs));
         let cgroup = launch.cgroup.map(|dir| self.groups.at(dir));
         let Launch { limits, is_alone, .. } = launch;
-        let options = SpawnOptions { cgroup, limits, is_alone, stdin, oom_score: self.oom_score.clone(), sandbox };
+        let options =
+            SpawnOptions { cgroup, limits, is_alone, stdin, socket, oom_score: self.oom_score.clone(), sandbox };
         let memory = match self.memory.take().filter(|_| launch.masked.is_empty()) {
             Some(memory) => memory,
             None => Memory::new(&launch.masked)
                 .map_err(|error| NotStarted::lacking("cannot create memory for the output", &error))?,
         };
         let private = (!launch.masked.is_empty()).then_some(launch.private);
-        let job = Job::start(launch.image, options, memory, private, Boot::now())?;
+        let job = Job::start(launch.image, options, memory, private, dialogue, Boot::now())?;
         crate::failpoint!("watchdog::after-spawn");
-        Ok((job, Termination::new(launch.deadline, launch.timeout, launch.grace, Boot::now())))
+        let timeout = launch.setup_timeout.or(launch.timeout);
+        Ok((job, Termination::new(launch.deadline, timeout, launch.grace, Boot::now())))
+    }
+
+    /// Gives the attempt to the frozen process. If that fails, the agent starts it again with a new one.
+    fn resume(&mut self, launch: &Launch) -> Result<(Job, Termination), NotStarted> {
+        self.look_at_frozen(Boot::now());
+        let (mut job, _) = self.frozen.take().ok_or_else(NotStarted::withdrawn)?;
+        if job.resume(&self.attempt, launch, Boot::now()).is_err() {
+            job.tree.destroy();
+            return Err(NotStarted::withdrawn());
+        }
+        crate::failpoint!("watchdog::after-spawn");
+        Ok((*job, Termination::new(launch.deadline, launch.timeout, launch.grace, Boot::now())))
     }
 
     /// Answers a new agent that wants to adopt the job. If there is no job, the watchdog ends.
@@ -434,7 +486,19 @@ impl Watchdog {
             Phase::Ending { job, end, until, backoff, look_at } => {
                 self.look_at_rest(job, end, until, (backoff, look_at), now);
             }
-            Phase::Idle => self.ends.sync(now),
+            Phase::Idle => {
+                self.look_at_frozen(now);
+                self.ends.sync(now);
+            }
+        }
+    }
+
+    /// A process that somebody has thawed would run without a lease.
+    fn look_at_frozen(&mut self, now: Boot) {
+        if let Some((job, until)) = &mut self.frozen
+            && (now >= *until || job.tree.main_has_ended() || job.tree.main_was_continued())
+        {
+            self.evict();
         }
     }
 
@@ -467,7 +531,8 @@ impl Watchdog {
 
     fn look_at_running(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
         let has_ended = job.tree.main_has_ended();
-        if has_ended {
+        let has_answered = job.dialogue.as_mut().is_some_and(|dialogue| dialogue.listen(&mut termination, now));
+        if has_ended || has_answered {
             self.signals.settle(now.until(job.started_at), termination.next());
         }
         if self.signals.has_sigterm {
@@ -478,6 +543,16 @@ impl Watchdog {
                 Some(DueSignal::Terminate) => job.tree.terminate(),
                 Some(DueSignal::Kill) => job.tree.kill(),
                 None => {}
+            }
+            if let Some(dialogue) = job.dialogue.as_mut().filter(|dialogue| dialogue.has_answered()) {
+                let is_served = !self.is_closed && !self.has_lost_agent && self.agent.is_some();
+                let may_stay = is_served && !job.oom_kills.concern(ExitStatus::default());
+                if dialogue.try_to_keep(&job.tree, may_stay, &mut termination, now) {
+                    let (end, idle_until) = (dialogue.end_frozen(&job.tree), now.plus(dialogue.idle_timeout()));
+                    let ended = self.ended_attempt(&mut job, end, termination.deadline());
+                    self.frozen = Some((job, idle_until));
+                    return self.told(ended);
+                }
             }
             if job.report_at.is_some_and(|at| now >= at) {
                 self.report_start(&mut job);
@@ -548,20 +623,23 @@ impl Watchdog {
 
     fn has_ended(&mut self, mut job: Box<Job>, mut end: End, until: Boot) {
         end.usage = end.usage.plus(job.tree.orphans_used());
+        job.dialogue.iter().for_each(|dialogue| dialogue.amend(&mut end));
         end.out_of_memory = job.oom_kills.concern(end.status());
         end.group_killed = job.tree.cgroup().is_some_and(Cgroup::was_killed);
-        if job.has_output() {
-            self.report_start(&mut job);
-        }
-        let groups = job.groups();
-        let job = if job.is_unknown() {
+        let ended = self.ended_attempt(&mut job, end, until);
+        if job.is_unknown() {
             self.memory = job.into_unused_memory();
-            None
-        } else {
-            Some(job)
-        };
+        }
+        self.told(ended);
+    }
+
+    /// Passes the output to the agent if there is any, and returns what is to be noted.
+    fn ended_attempt(&mut self, job: &mut Job, end: End, until: Boot) -> EndedAttempt {
+        if job.has_output() {
+            self.report_start(job);
+        }
         let (attempt, outcome) = (self.attempt.clone(), AttemptOutcome::Ended(end));
-        self.told(EndedAttempt { attempt, outcome, job, groups, until });
+        EndedAttempt { attempt, outcome, output: job.kept_output(), groups: job.groups(), until }
     }
 }
 

@@ -63,6 +63,16 @@ impl Termination {
         self.deadline = self.deadline.max(to);
     }
 
+    /// The set-up is over, and the job's own timeout starts.
+    pub fn restart_timeout(&mut self, timeout: Option<Duration>, now: Boot) {
+        self.timeout = timeout.map(|timeout| now.plus(timeout));
+    }
+
+    /// The job is over, and its processes may not outlast this moment.
+    pub fn kill_at(&mut self, at: Boot) {
+        self.kill_at = Some(at);
+    }
+
     pub fn cancel(&mut self, reason: String, grace: Duration, now: Boot) {
         if self.cause == Cause::Itself {
             self.cause = Cause::Cancelled(reason);

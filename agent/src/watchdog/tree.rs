@@ -134,6 +134,20 @@ impl Tree {
         self.descendants.kill();
     }
 
+    /// Kills the tree, and waits until nothing is left. Blocking.
+    pub fn destroy(self) {
+        self.kill();
+        // A control group that is gone was empty.
+        let _ = self.descendants.end();
+    }
+
+    /// Whether the main process has got SIGCONT since it was last stopped.
+    #[must_use]
+    pub fn main_was_continued(&self) -> bool {
+        let peek = WaitPidFlag::WCONTINUED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+        matches!(waitid(Id::Pid(self.main), peek), Ok(WaitStatus::Continued(_)))
+    }
+
     /// Whether the main process has ended. Reaps all other children that have ended.
     pub fn main_has_ended(&mut self) -> bool {
         // Everything but "still alive" means the end: nix reports a signal that it does not know as an error.
@@ -225,7 +239,8 @@ fn reap_all(mut count: impl FnMut(Usage)) -> bool {
 }
 
 /// The children of this process, as far as they can be seen.
-fn children() -> Vec<Pid> {
+#[must_use]
+pub fn children() -> Vec<Pid> {
     // The file belongs to this process, which does not fork after the first call.
     static LIST: KernelFile = KernelFile::new();
     let own = getpid();

@@ -66,6 +66,8 @@ pub enum Order {
     Kill(Cause),
     /// Forget the end of the attempt, because its result is on disk.
     Forget,
+    /// Kill the idle warm process, if there is one. The message comes with a socket, which is closed when the process is gone.
+    Evict,
 }
 
 /// A message from the watchdog.
@@ -84,14 +86,15 @@ pub enum Report {
     },
     /// There is no process, and there will be none.
     NotStarted(NotStarted),
-    /// Nothing of the job is left.
+    /// Nothing of the job is left, or its warm process is frozen.
     Ended(End),
 }
 
 /// What made a job end.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {
     /// Its main process ended by itself.
+    #[default]
     Itself,
     Cancelled(String),
     Timeout,
@@ -104,7 +107,7 @@ pub enum Cause {
 }
 
 /// How a job ended.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
     pub cause: Cause,
     /// The status, as wait(2) returns it.
@@ -118,6 +121,28 @@ pub struct End {
     /// How long other processes ran after a SIGTERM from outside had ended the main process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outlived_by: Option<std::time::Duration>,
+    #[serde(default, skip_serializing_if = "WarmEnd::is_empty")]
+    pub warm: WarmEnd,
+}
+
+/// What is to say about the end of a job that has a socket.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WarmEnd {
+    /// The process is frozen, and holds its pipes.
+    pub stays: bool,
+    /// The process has had earlier attempts.
+    pub is_reused: bool,
+    /// The process has ended without reading this attempt.
+    pub is_unread: bool,
+    /// What the process has written against the protocol.
+    pub violation: Option<String>,
+}
+
+impl WarmEnd {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 impl End {

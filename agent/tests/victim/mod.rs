@@ -130,6 +130,7 @@ pub fn end() -> AttemptOutcome {
         usage: Usage::default(),
         group_killed: false,
         outlived_by: None,
+        warm: Default::default(),
     })
 }
 

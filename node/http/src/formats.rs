@@ -33,6 +33,7 @@ const SPANS: &[&str] = &[
     "interval",
     "keep_on_failure",
     "lost_after",
+    "setup_timeout",
     "start_within",
     "step",
     "timeout",

@@ -13,8 +13,8 @@ const DEFAULTS = {
 export function commandLine({ spec, pipeline_id: pipeline }) {
   const submit = ["hodei-node job submit", pipeline && `--pipeline ${short(pipeline)} --hold=false`].filter(Boolean).join(" ");
   const run = command(spec?.command);
-  const hasFiles = spec?.bundles?.length || spec?.inputs?.length || spec?.exclude_outputs || spec?.outputs?.some(({ optional }) => optional);
-  if (!spec || !run || spec.array || spec.depends_on?.length || hasFiles || spec.output_policy === "drop") {
+  const hasFiles = spec?.bundles?.[0] || spec?.inputs?.[0] || spec?.exclude_outputs || spec?.outputs?.some(({ optional }) => optional);
+  if (!spec || !run || spec.array || spec.depends_on?.[0] || hasFiles || spec.output_policy === "drop") {
     return `${submit} --file - <<'END'\n${JSON.stringify(given(spec), null, 2)}\nEND`;
   }
   return [pipeline ? submit : "hodei-node job run", ...flags(spec), "--", ...run].join(" ");
@@ -52,14 +52,14 @@ function flags(spec) {
     timeout: spec.timeout, priority: spec.priority, queue: spec.queue, limit: spec.limits, "start-at": spec.start_at, "start-within": spec.start_within, label: pairs(spec.labels), env: pairs(spec.env),
     secret: spec.secrets?.map(({ name, env }) => (env ? `${name}=${env}` : name)),
     "lost-after": spec.lost_after, "grace-period": spec.grace_period, "keep-on-failure": spec.keep_on_failure, user: spec.user,
-    "output-file": spec.outputs?.map(({ path }) => path),
+    "output-file": spec.outputs?.map(({ path }) => path), warm: spec.warm, "setup-timeout": spec.setup_timeout,
     "working-directory": spec.working_directory, preemptible: spec.preemptible || null,
     "retry-failure": retry.failure, "retry-exit-codes": retry.exit_codes?.join(",") || null, "retry-timeout": retry.timeout,
     "retry-infrastructure": retry.infrastructure, "retry-preemption": retry.preemption,
     "retry-backoff": retry.backoff_initial, "retry-backoff-max": retry.backoff_max, "max-attempts": retry.max_attempts,
   };
   return Object.entries(all).filter(([name, value]) => value !== DEFAULTS[name]).flatMap(([name, value]) =>
-    (Array.isArray(value) ? value : [value ?? []].flat()).map((one) => (one === true ? `--${name}` : `--${name}=${quote(String(one))}`)));
+    [value ?? []].flat().map((one) => (one === true ? `--${name}` : `--${name}=${quote(`${one}`)}`)));
 }
 
 export const quote = (text) => (/^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", `'\\''`)}'`);

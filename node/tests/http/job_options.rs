@@ -58,6 +58,8 @@ const OPTIONS: &[(&str, &str)] = &[
     ("--start-at 2099-01-01T00:00:00Z", "start_at = '2099-01-01T00:00:00Z'"),
     ("--start-within 1h", "start_within = '1h'"),
     ("--keep-on-failure 30m", "keep_on_failure = '30m'"),
+    ("--warm model", "warm = 'model'"),
+    ("--setup-timeout 30m", "setup_timeout = '30m'"),
     ("", "run = 'make'"),
     ("", "command.script = {interpreter = 'python3', content = 'pass'}"),
     ("", "output_policy = 'drop'"),

@@ -214,6 +214,9 @@ impl Site {
             return;
         }
         self.declines += 1;
+        if matches!(self.failure, Reason::CouldNotStart { cause: StartFailure::Declined, .. }) {
+            self.world.apply(NODE, Command::JobStarted { attempt, by, part: None });
+        }
         let reason = self.failure.clone();
         let (log, more) = (LogEnd::default(), More::default().with(JobFinished::UNFIT, &()));
         let finished = JobFinished { attempt, by, reason, log, part: None, values: [].into(), more };
@@ -367,6 +370,60 @@ fn a_worker_that_declines_many_kinds_of_jobs_is_paused() {
     site.run(9_000);
     assert!(site.declines <= 5, "{}", site.declines);
     assert!(jobs.iter().all(|job| site.state(*job) != JobState::Failed));
+}
+
+/// Its jobs decline workers themselves, after their start.
+fn site_of_choosy_jobs(workers: &[u32], has: fn(u128, &str) -> bool) -> Site {
+    let failure = Reason::CouldNotStart { cause: StartFailure::Declined, message: "no numpy".into() };
+    Site { failure, ..Site::new(Rights::Shared, workers, has) }
+}
+
+#[test]
+fn jobs_avoid_a_worker_that_the_process_of_a_like_job_has_declined() {
+    let mut site = site_of_choosy_jobs(&[1, 1], |worker, program| worker == 2 || program == "other");
+    let array = site.submit_as(ADMIN, spec("python"), tasks(10));
+    for _ in 0..12 {
+        site.run(200);
+        site.finish_all();
+    }
+    assert_eq!((site.state(array), site.declines, site.defects()), (JobState::Succeeded, 1, Vec::new()));
+    let others = [site.submit("other"), site.submit("other")];
+    site.run(200);
+    assert_eq!(others.map(|job| site.state(job)), [JobState::Running; 2]);
+}
+
+#[test]
+fn a_job_that_declines_every_worker_fails_once_and_stops_its_array() {
+    for workers in [&[1][..], &[1, 1, 1]] {
+        let mut site = site_of_choosy_jobs(workers, |_, _| false);
+        let retry = Retry { failure: 5, ..Retry::default() };
+        let job = site.submit_as(ADMIN, JobSpec { retry, ..spec("python") }, More::default());
+        site.run(500);
+        assert_eq!((site.state(job), site.declines as usize), (JobState::Failed, workers.len()));
+        let array = site.submit_as(ADMIN, spec("ruby"), tasks(1_000));
+        site.run(1_000);
+        assert!(site.declines < 20, "{}", site.declines);
+        for id in [job, array] {
+            assert_eq!(site.world.state.job(id).unwrap().reason.as_deref(), Some(&site.failure));
+        }
+    }
+}
+
+#[test]
+fn a_failure_in_a_warm_process_earns_one_free_cold_attempt() {
+    let mut site = Site::new(Rights::Shared, &[1], |_, _| true);
+    let array = site.submit_as(ADMIN, spec("python"), tasks(1).with(SubmitOnTerms::WARM, &"key".to_owned()));
+    for (key, state) in [(Some("key"), JobState::Pending), (None, JobState::Failed)] {
+        site.run(100);
+        let attempt = site.running.pop().unwrap();
+        assert_eq!(site.world.state.warm_key(attempt.job).as_deref(), key);
+        let (log, more) = (LogEnd::default(), More::default().with(JobFinished::RETRY_COLD, &()));
+        let (by, reason) = (session(WorkerId(1)), Reason::OutOfMemory);
+        let finished = JobFinished { attempt, by, reason, log, part: None, values: [].into(), more };
+        site.world.apply(NODE, Command::JobFinished(Box::new(finished)));
+        assert_eq!(site.state(attempt.job), state);
+    }
+    assert_eq!(site.state(array), JobState::Failed);
 }
 
 #[test]

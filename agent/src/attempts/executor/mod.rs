@@ -8,7 +8,8 @@
 //! If a watchdog dies, [`orphans`] kills what is left of its job. [`outcome`] translates the end of an attempt for the
 //! cluster. [`transfers`] adds the steps of a job with files.
 //!
-//! A job has the exit status of its main process. The end is reported only when no process of the job is left.
+//! A job has the exit status of its main process. The end is reported only when no process of the job is left, or when
+//! its [warm] process is frozen.
 
 pub mod limits;
 pub mod orphans;
@@ -20,6 +21,7 @@ pub mod secrets;
 pub mod slots;
 pub mod transfers;
 pub mod turn;
+pub mod warm;
 
 use std::{io, os::unix::process::ExitStatusExt as _, sync::Arc, time::Duration};
 
@@ -37,6 +39,7 @@ use self::{
     slots::{Slot, Slots, Workspace, scratch_name},
     transfers::Exit,
     turn::SteppedBack,
+    warm::WarmProcesses,
 };
 use super::{
     attempt::{Attempt, Stop},
@@ -88,6 +91,7 @@ pub struct Executor {
     pub settings: Arc<JobSettings>,
     /// Where jobs run.
     pub slots: Arc<Slots>,
+    pub warm: Arc<WarmProcesses>,
     pub leases: Leases,
     pub roster: Arc<Roster>,
     pub shutdown: Shutdown,
@@ -110,6 +114,8 @@ struct Running {
     changed: bool,
     /// Whether the job's private directory is gone.
     cleared: bool,
+    /// Whether the job's warm process is frozen, and may get another attempt.
+    stays: bool,
 }
 
 enum Supervisor {
@@ -125,6 +131,7 @@ impl Executor {
         self.leases.watch(attempt.key, Tree::new(orders.clone(), intent.cgroup()).into(), None);
         let mut dirs = self.dir.of(attempt.key);
         dirs.private.set_file_name(intent.private());
+        attempt.works_in(&dirs.private);
         let job = Running {
             dirs,
             intent,
@@ -132,6 +139,7 @@ impl Executor {
             orders,
             changed: true,
             cleared: false,
+            stays: false,
         };
         // An adopted job already runs, so it cannot step back.
         let _ = self.see_through(&attempt, job, &mut reports, Some(output)).await;
@@ -146,7 +154,6 @@ impl Executor {
         reports: &mut Reports,
         output: Option<Output>,
     ) -> Result<(), SteppedBack> {
-        attempt.works_in(&job.dirs.private);
         let mut reader = output.map(|output| self.read(attempt, &job, output, false));
         attempt.set_orders(Some(job.orders.clone()));
         let mut packed = None;
@@ -167,7 +174,8 @@ impl Executor {
         {
             return self.step_back(attempt, job, why.obstacle == Obstacle::NoWatchdog).await;
         }
-        reader.iter().for_each(Reader::job_ended);
+        job.note_stay(outcome.as_ref());
+        reader.iter().for_each(|reader| reader.job_ended(job.stays));
         let gone = outcome.is_some() || self.end_orphans(&job).await;
         if outcome.is_none() && reader.is_none() && self.never_began(&job).await {
             return self.step_back(attempt, job, true).await;
@@ -198,20 +206,21 @@ impl Executor {
             self.give_up(attempt);
             return Ok(());
         }
-        let reason = match outcome {
+        let (reason, end) = match outcome {
             Some(AttemptOutcome::Ended(end)) => {
                 job.changed |= end.group_killed;
                 let end = if lease_lost { End { cause: Cause::LeaseLost, ..end } } else { end };
-                self.final_reason(end, matches!(job.supervisor, Supervisor::Inherited(_))).await
+                (self.final_reason(end.clone(), matches!(job.supervisor, Supervisor::Inherited(_))).await, Some(end))
             }
             Some(AttemptOutcome::NotStarted(why)) => {
                 self.not_started(attempt, why, false, Some(job)).await;
                 return Ok(());
             }
-            None => outcome::lost("its watchdog died, and its remaining processes were killed"),
+            None => (outcome::lost("its watchdog died, and its remaining processes were killed"), None),
         };
         let (wire, reason) = (Some(attempt.wire.clone()), Some(reason));
         let mut result = JobResult { attempt: wire, reason, log: Some(log), usage, ..JobResult::default() };
+        end.inspect(|end| outcome::add_warm_end(end, &mut result));
         outcome::add_values(values, &mut result);
         if job.intent.outputs.is_some() {
             Box::pin(self.keep_outputs(attempt, Exit { result, short }, job, packed)).await;
@@ -241,6 +250,7 @@ impl Executor {
                         if job.intent.cgroup().is_none() {
                             self.mark(job, pid).await;
                         }
+                        attempt.works_in(&job.dirs.private);
                         attempt.started(pid);
                         self.roster.changed(attempt);
                         match Output::received(along) {
@@ -392,9 +402,11 @@ impl Executor {
         (written, *result, *job) = if may_take_long { blocking(write).await } else { self.disk_queue.run(write).await };
         self.dir.journal().synced(written?).await?;
         crate::failpoint!("agent::after-result");
+        // The job of a failed attempt may run again elsewhere, so nothing of that attempt may ever be thawed.
+        job.iter_mut().for_each(|job| job.stays &= result.reason.as_ref().is_some_and(outcome::is_success));
         match job.take() {
             // Removing a control group takes time.
-            Some(job) if job.changed => blocking(move || job.release()).await,
+            Some(job) if job.changed && !job.stays => blocking(move || job.release()).await,
             Some(job) => job.release(),
             None => {}
         }
@@ -452,6 +464,19 @@ impl Running {
         }
     }
 
+    /// Notes whether the job's warm process is frozen. If it is gone, no attempt waits for it.
+    fn note_stay(&mut self, outcome: Option<&AttemptOutcome>) {
+        let Supervisor::Own(slot, workspace) = &self.supervisor else { return };
+        match outcome {
+            Some(AttemptOutcome::Ended(end)) if end.warm.stays => {
+                self.stays = true;
+                slot.set_idle_memory_mb(end.usage.largest_kib >> 10);
+            }
+            _ if workspace.residence.is_some() => _ = slot.close(),
+            _ => {}
+        }
+    }
+
     /// Takes the values that the job has written, and clears its private directory. Blocking.
     fn finish(&mut self, mask: Option<&Mask>) -> Values {
         let values = if self.cleared { Values::default() } else { self.values(mask) };
@@ -486,10 +511,19 @@ impl Running {
     fn release(mut self) {
         self.clear();
         self.orders.send(&Order::Forget);
-        self.intent.remove_limits();
         match self.supervisor {
             Supervisor::Own(slot, mut workspace) => {
-                workspace.check_group(self.changed);
+                match &mut workspace.residence {
+                    Some(residence) if self.stays => residence.is_reused = true,
+                    Some(_) => {
+                        slot.evict();
+                        let _ = slot.close();
+                    }
+                    None => {
+                        self.intent.remove_limits();
+                        workspace.check_group(self.changed);
+                    }
+                }
                 if slot.put(*workspace) {
                     end(slot);
                 }

@@ -4,6 +4,7 @@ use std::{fs, path::Path};
 
 use nix::sys::signal::{Signal, kill, killpg};
 
+use super::warm::ID_VARIABLE;
 use crate::{
     host::{function, procfs},
     store::{
@@ -42,7 +43,7 @@ pub fn kill_orphans(intent: &Intent, watchdog: &WatchdogAddress, record: &Path, 
         }
         empty
     });
-    kill_by_environment(intent.key());
+    kill_by_environment(intent.key(), intent.slot());
     proven
 }
 
@@ -60,8 +61,9 @@ pub fn never_began(intent: &Intent, watchdog: &WatchdogAddress, record: &Path) -
 }
 
 /// Kills the processes that have left the group, or that were started just before the agent died. They are recognized
-/// by the environment that they have inherited.
-fn kill_by_environment(key: AttemptKey) {
+/// by the environment that they have inherited. That of a warm process names its first attempt, and its slot.
+fn kill_by_environment(key: AttemptKey, slot: Option<&str>) {
+    let of_warm = slot.map(|slot| format!("{ID_VARIABLE}={slot}"));
     let wanted = [
         format!("HODEI_JOB_ID={}", key.job),
         format!("HODEI_ATTEMPT={}", key.attempt),
@@ -70,7 +72,7 @@ fn kill_by_environment(key: AttemptKey) {
     for pid in procfs::processes() {
         let Ok(environment) = fs::read(format!("/proc/{pid}/environ")) else { continue };
         let has = |text: &String| environment.split(|byte| *byte == 0).any(|item| item == text.as_bytes());
-        if pid.as_raw() > 1 && wanted.iter().all(has) {
+        if pid.as_raw() > 1 && (wanted.iter().all(has) || of_warm.iter().any(has)) {
             let _ = kill(pid, Signal::SIGKILL);
         }
     }

@@ -84,8 +84,27 @@ pub fn lost(message: impl Into<String>) -> Reason {
     Reason { kind: "worker_lost".to_owned(), message: message.into(), ..Reason::default() }
 }
 
-/// Adds the accepted values to a result. After a refusal, a job that would have succeeded fails.
+/// Adds to a result what has happened on the job's socket.
+pub fn add_warm_end(end: &End, result: &mut JobResult) {
+    if end.cause != Cause::Itself {
+        return;
+    }
+    if let Some(violation) = &end.warm.violation {
+        result.reason = Some(could_not_start(NotStarted::other(format!("it wrote to descriptor 3 {violation}"))));
+    } else if end.warm.is_unread {
+        (result.reason, result.retry_cold) = (Some(lost("its warm process ended before it read the attempt")), true);
+    } else {
+        result.retry_cold = end.warm.is_reused && end.out_of_memory && !end.status().success();
+    }
+}
+
+/// Adds the accepted values to a result. After a refusal, a job that would have succeeded fails. A failure may be a decline.
 pub fn add_values(values: Values, result: &mut JobResult) {
+    let failure = result.reason.as_mut().filter(|reason| reason.kind == "exited" && !is_success(reason));
+    if let Some((reason, message)) = failure.zip(values.decline).filter(|_| !result.retry_cold) {
+        *reason = Reason { cause: "declined".to_owned(), ..could_not_start(NotStarted::other(message)) };
+        result.unfit = true;
+    }
     result.values.extend(values.accepted);
     let success = result.reason.as_mut().filter(|reason| is_success(reason));
     if let Some((reason, why)) = success.zip(values.refusal) {

@@ -21,7 +21,8 @@ use super::{
     limits::Limiter,
     script,
     secrets::Secrets,
-    slots::{Slot, Slots, Workspace},
+    slots::{Slot, Slots, Workspace, group_name},
+    warm::{self, Identity},
 };
 use crate::{
     attempts::{
@@ -42,7 +43,7 @@ use crate::{
         notes,
         owners::Owners,
         sandbox::Layout,
-        spawn::{FORK, Image, c_string},
+        spawn::{FORK, Image, SOCKET_FD, c_string},
         terminal::{attend, program::searching},
     },
     store::{
@@ -51,7 +52,11 @@ use crate::{
         journal::{Journal, Written},
         key::AttemptKey,
     },
-    watchdog::{handle::OrderSender, launch::Launch, reports::Reports},
+    watchdog::{
+        handle::OrderSender,
+        launch::{Launch, Warmth},
+        reports::Reports,
+    },
 };
 
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -94,6 +99,8 @@ pub struct Plan {
     /// The attempt's GPUs; `None` if this machine has no GPUs for jobs.
     pub gpus: Option<Vec<String>>,
     pub settings: Arc<JobSettings>,
+    /// The id of the slot, if the process may stay.
+    pub warm_slot: Option<String>,
 }
 
 /// What an attempt uses while its process runs.
@@ -129,6 +136,25 @@ pub struct Ready {
 }
 
 impl Plan {
+    /// What a warm process must have to run the attempt; `None` if the attempt is cold. Blocking.
+    #[must_use]
+    pub fn identity(&self) -> Option<Identity> {
+        let user = warm::may_stay(&self.job.spec).then(|| self.user())?.ok()?;
+        let (layout, gpus) = (self.layout(user.as_ref()), self.gpus.clone().unwrap_or_default());
+        Some(Identity::new(&self.job.spec, self.job.owner.clone(), user, layout, gpus))
+    }
+
+    /// Like [`Plan::prepare`], in the slot of a warm process. All its attempts have the same private directory.
+    pub fn prepare_warm(
+        &mut self,
+        (slot, workspace): (Arc<Slot>, Workspace),
+        journal: &Journal,
+    ) -> io::Result<(Prepared, Written)> {
+        self.dirs.private.clone_from(&workspace.spare);
+        self.warm_slot = Some(slot.id.clone());
+        self.prepare_in((slot, workspace), journal)
+    }
+
     /// Takes a slot, writes the intent, and creates what the process needs. Blocking.
     ///
     /// # Errors
@@ -152,10 +178,19 @@ impl Plan {
 
     fn prepare_in(
         &self,
-        (slot, workspace): (Arc<Slot>, Workspace),
+        (slot, mut workspace): (Arc<Slot>, Workspace),
         journal: &Journal,
     ) -> io::Result<(Prepared, Written)> {
-        let limits = self.bounds(&self.key.full_name(), workspace.cgroup.as_ref());
+        let limits = match &mut workspace.residence {
+            Some(residence) => {
+                if !residence.is_reused {
+                    residence.limits =
+                        self.bounds(&format!("{}-limits", group_name(&slot.id)), workspace.cgroup.as_ref());
+                }
+                residence.limits.clone()
+            }
+            None => self.bounds(&self.key.full_name(), workspace.cgroup.as_ref()),
+        };
         crate::failpoint!("agent::before-intent");
         let mut intent =
             Intent::new(self.key, &self.settings.session, self.terms(), workspace.cgroup.as_ref(), &limits)
@@ -194,6 +229,7 @@ impl Plan {
         let ms = |value: u64| (value > 0).then(|| Duration::from_millis(value));
         let dir = |group: &Cgroup| group.dir().to_owned();
         let sandbox = allocation.workspace.sandbox.as_ref().map(|sandbox| &sandbox.entrance);
+        let residence = allocation.workspace.residence.as_ref();
         let launch = Launch {
             image: ready.image,
             cgroup: allocation.workspace.cgroup.as_ref().map(dir),
@@ -201,6 +237,9 @@ impl Plan {
             is_alone: self.settings.is_alone,
             deadline,
             timeout: ms(self.job.spec.timeout_ms),
+            setup_timeout: self.setup_timeout(),
+            warmth: residence
+                .map(|residence| Warmth { is_reused: residence.is_reused, idle_timeout: warm::IDLE_TIMEOUT }),
             grace: ms(self.job.spec.grace_period_ms).unwrap_or(DEFAULT_GRACE_PERIOD),
             masked: ready.masked,
             private: self.dirs.private.clone(),
@@ -222,6 +261,10 @@ impl Plan {
 
     /// Gives back the resources of a process that was not started. Blocking.
     pub fn give_back(&self, Allocation { slot, mut workspace, limits }: Allocation) {
+        if workspace.residence.is_some() {
+            slot.evict();
+            let _ = slot.close();
+        }
         limits.iter().for_each(Cgroup::remove);
         if !workspace.clear(&self.dirs.private) {
             discard(&self.dirs.private);
@@ -236,6 +279,12 @@ impl Plan {
     #[must_use]
     pub fn is_limited(&self) -> bool {
         self.job.spec.resources.as_ref().is_some_and(|wanted| wanted.memory_mb > 0 || wanted.cpu_millis > 0)
+    }
+
+    /// The process that attends a job passes no socket on.
+    fn setup_timeout(&self) -> Option<Duration> {
+        let JobSpec { setup_timeout_ms, attended, .. } = &self.job.spec;
+        (*setup_timeout_ms > 0 && attended.is_none()).then(|| Duration::from_millis(*setup_timeout_ms))
     }
 
     /// Limits the job's resources if this is possible. Otherwise only the scheduler's accounting keeps jobs within
@@ -284,24 +333,33 @@ impl Plan {
     fn furnish(&self, allocation: &mut Allocation, user: Option<Account>) -> Result<Readiness, NotStarted> {
         let Allocation { slot, workspace, .. } = allocation;
         let ids = user.as_ref().map(|user| &user.ids);
-        workspace.prepare_dir(&self.dirs.private, files::of(&self.job.spec).map(|_| files::FOLDER), ids).map_err(
-            |error| match &user {
-                // In a container, the agent may not be permitted to change owners, or the user's id may not exist.
-                Some(user) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EINVAL)) => {
-                    NotStarted::not_permitted(format!("user {}: {error}", user.login.name))
-                }
-                _ => NotStarted::lacking("private directory", &error),
-            },
-        )?;
-        if self.settings.owners.is_some() {
-            let work = self.dirs.private.parent().expect("private directories are in the data directory");
-            let layout = Layout::new(user.as_ref(), work, Path::new(&self.job.spec.working_directory));
-            workspace.sandbox = Some(slot.sandbox(layout)?);
+        let is_reused = workspace.residence.as_ref().is_some_and(|residence| residence.is_reused);
+        let created = match &mut workspace.residence {
+            Some(residence) => residence.prepare_dir(&self.dirs.private, &self.job.spec, ids),
+            None => workspace.prepare_dir(&self.dirs.private, files::of(&self.job.spec).map(|_| files::FOLDER), ids),
+        };
+        created.map_err(|error| match &user {
+            // An earlier attempt may have left something in the way. A new process has another directory.
+            _ if is_reused => NotStarted::closed(),
+            // In a container, the agent may not be permitted to change owners, or the user's id may not exist.
+            Some(user) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EINVAL)) => {
+                NotStarted::not_permitted(format!("user {}: {error}", user.login.name))
+            }
+            _ => NotStarted::lacking("private directory", &error),
+        })?;
+        if !is_reused {
+            workspace.sandbox = self.layout(user.as_ref()).map(|layout| slot.sandbox(layout)).transpose()?;
         }
         if files::has_inputs(&self.job.spec) {
             return Ok(Readiness::AwaitsInputs(user));
         }
         self.ready(user.as_ref()).map(Readiness::Ready)
+    }
+
+    /// The sandbox of the job, if the agent isolates jobs.
+    fn layout(&self, user: Option<&Account>) -> Option<Layout> {
+        let work = self.dirs.private.parent().expect("private directories are in the data directory");
+        self.settings.owners.is_some().then(|| Layout::new(user, work, Path::new(&self.job.spec.working_directory)))
     }
 
     /// The folder for the files of a job that has some.
@@ -463,6 +521,7 @@ impl Plan {
         let note = |name: &str| self.dirs.private.join(name).to_string_lossy().into_owned();
         env.insert("HODEI_VALUES".to_owned(), note(notes::VALUES));
         env.insert("HODEI_PROGRESS".to_owned(), note(notes::PROGRESS));
+        env.insert("HODEI_DECLINE".to_owned(), note(notes::DECLINE));
         env.extend(self.job.spec.env.iter().map(|(name, value)| (name.clone(), value.clone())));
         env.extend(self.job.secrets.environment());
         env.extend(self.gpus.iter().flat_map(|has| gpu::environment(has)));
@@ -472,6 +531,14 @@ impl Plan {
             ("HODEI_FENCE".to_owned(), self.key.fence.to_string()),
             ("HODEI_WORKER_ID".to_owned(), self.settings.worker_id.clone()),
         ]);
+        env.extend(self.setup_timeout().map(|_| ("HODEI_SETUP_FD".to_owned(), SOCKET_FD.to_string())));
+        if let Some(slot) = &self.warm_slot {
+            env.extend([
+                ("HODEI_WARM_FD".to_owned(), SOCKET_FD.to_string()),
+                ("HODEI_WARM_ATTEMPT".to_owned(), self.key.full_name()),
+                (warm::ID_VARIABLE.to_owned(), slot.clone()),
+            ]);
+        }
         env
     }
 }

@@ -23,6 +23,7 @@ const PIPE_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Reader {
     task: JoinHandle<io::Result<Captured>>,
     ended: CancellationToken,
+    frozen: CancellationToken,
     give_up: CancellationToken,
 }
 
@@ -36,7 +37,7 @@ impl Executor {
         if new {
             attempt.log.begin(index);
         }
-        let (ended, give_up) = (CancellationToken::new(), CancellationToken::new());
+        let [ended, frozen, give_up] = [(); 3].map(|()| CancellationToken::new());
         let (roster, ready) = (Arc::clone(&self.roster), Arc::clone(attempt));
         let capture = Capture {
             log: Arc::clone(&attempt.log),
@@ -45,17 +46,21 @@ impl Executor {
             has_terminal: job.intent.terms.has_terminal,
             published: move || roster.ready(&ready),
             ended: ended.clone(),
+            frozen: frozen.clone(),
             give_up: give_up.clone(),
             reserve: self.dir.reserve(),
         };
-        Reader { task: tokio::spawn(capture.run(output).in_current_span()), ended, give_up }
+        Reader { task: tokio::spawn(capture.run(output).in_current_span()), ended, frozen, give_up }
     }
 }
 
 impl Reader {
-    /// The job's main process has ended.
-    pub(super) fn job_ended(&self) {
+    /// The job's main process has ended, or it `stays` and is frozen.
+    pub(super) fn job_ended(&self, stays: bool) {
         self.ended.cancel();
+        if stays {
+            self.frozen.cancel();
+        }
     }
 
     /// Waits for the rest of the output, for a limited time.

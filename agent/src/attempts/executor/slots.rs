@@ -15,7 +15,7 @@
 //!   down by a tenth. Every other job gets a new directory.
 //! - A [`Sandbox`] gets another job only if it is empty, and a new one for that job would look the same.
 //!
-//! Unused slots end after some seconds, or with the agent.
+//! Unused slots end after some seconds, or with the agent. A [warm process](super::warm) has a slot that belongs to no place.
 
 use std::{
     collections::BTreeMap,
@@ -26,8 +26,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 
+use super::warm::Residence;
 use crate::{
     host::{
         cgroup::{Cgroup, CgroupRoot},
@@ -40,7 +41,7 @@ use crate::{
         spawn::Program,
     },
     store::data_dir::discard,
-    watchdog::handle::WatchdogHandle,
+    watchdog::{guardian, handle::WatchdogHandle, recovery_timeout::RecoveryTimeout},
 };
 
 /// How long a slot waits for its next job before it ends.
@@ -71,6 +72,8 @@ pub struct Slot {
     /// The scratch directories of its sandboxes are in this directory.
     scratch: PathBuf,
     state: Mutex<State>,
+    /// Signalled when a workspace is given back.
+    freed: Condvar,
 }
 
 struct State {
@@ -86,6 +89,8 @@ struct State {
     is_closed: bool,
     /// Whether the slot's directory must stay for the next agent process.
     is_kept: bool,
+    /// The peak memory of its warm process so far.
+    idle_memory_mb: u64,
 }
 
 /// A control group and an empty directory for one job.
@@ -100,6 +105,8 @@ pub struct Workspace {
     created: Option<Untouched>,
     /// The sandbox of the present job.
     pub sandbox: Option<Sandbox>,
+    /// Set if the workspace belongs to a warm process.
+    pub residence: Option<Residence>,
 }
 
 impl Slots {
@@ -121,6 +128,18 @@ impl Slots {
                 slot.end();
             }
         }
+        let (slot, workspace) = self.create()?;
+        *current = Some(Arc::clone(&slot));
+        Ok((slot, workspace))
+    }
+
+    /// A new slot with its only workspace. Blocking.
+    pub fn take_for_warm_process(&self) -> io::Result<(Arc<Slot>, Workspace)> {
+        let (slot, workspace) = self.create()?;
+        Ok((slot, Workspace { residence: Some(Residence::default()), ..workspace }))
+    }
+
+    fn create(&self) -> io::Result<(Arc<Slot>, Workspace)> {
         let id = uuid::Uuid::now_v7().simple().to_string();
         let dir = self.dir.join(&id);
         disk::make_dir(&dir, 0o700)?;
@@ -134,12 +153,15 @@ impl Slots {
             groups: 0,
             is_closed: false,
             is_kept: false,
+            idle_memory_mb: 0,
         };
         let scratch = self.work.join(scratch_name(&id));
-        let slot = Arc::new(Slot { id, watchdog, dir, scratch, state: Mutex::new(state) });
-        *current = Some(Arc::clone(&slot));
-        let workspace = slot.workspace(&self.work, self.cgroups.as_ref());
-        Ok((slot, workspace.ok_or_else(|| io::Error::other("the watchdog exited right after its start"))?))
+        let slot = Arc::new(Slot { id, watchdog, dir, scratch, state: Mutex::new(state), freed: Condvar::new() });
+        let Some(workspace) = slot.workspace(&self.work, self.cgroups.as_ref()) else {
+            slot.end();
+            return Err(io::Error::other("the watchdog exited right after its start"));
+        };
+        Ok((slot, workspace))
     }
 
     /// Like [`Slots::take`], but returns `None` if the slot does not exist or takes no jobs.
@@ -186,6 +208,46 @@ impl Slot {
         Some(workspace)
     }
 
+    /// The workspace of the slot's warm process, if no attempt has it.
+    pub(super) fn take_idle(&self) -> Option<Workspace> {
+        let mut state = self.state.lock();
+        let workspace = if state.is_closed { None } else { state.free.pop() }?;
+        state.used += 1;
+        Some(workspace)
+    }
+
+    /// Waits until no attempt has the workspace. Blocking.
+    pub(super) fn await_idle(&self, timeout: Duration) {
+        let mut state = self.state.lock();
+        if state.used > 0 {
+            self.freed.wait_for(&mut state, timeout);
+        }
+    }
+
+    pub(super) fn idle_memory_mb(&self) -> u64 {
+        self.state.lock().idle_memory_mb
+    }
+
+    pub(super) fn set_idle_memory_mb(&self, mb: u64) {
+        self.state.lock().idle_memory_mb = mb;
+    }
+
+    /// Kills the warm process if it is idle, and waits for its end. If the watchdog is stuck, its guardian does it. Blocking.
+    pub(super) fn evict(&self) {
+        if !self.watchdog.evict() {
+            self.watchdog.kill();
+            let _ = guardian::outlast(&self.dir, &RecoveryTimeout::new());
+        }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.state.lock().is_closed
+    }
+
+    pub(super) fn takes_jobs(&self) -> bool {
+        !self.is_closed() && self.watchdog.is_alive()
+    }
+
     /// An empty sandbox for a job. Blocking.
     pub fn sandbox(&self, layout: Layout) -> Result<Sandbox, NotStarted> {
         let mut state = self.state.lock();
@@ -205,8 +267,9 @@ impl Slot {
     #[must_use]
     pub fn put(&self, mut workspace: Workspace) -> bool {
         let mut state = self.state.lock();
-        state.sandboxes.extend(workspace.sandbox.take());
+        state.sandboxes.extend(workspace.sandbox.take_if(|_| workspace.residence.is_none()));
         state.free.push(workspace);
+        self.freed.notify_all();
         state.freed()
     }
 
@@ -226,7 +289,7 @@ impl Slot {
         !std::mem::replace(&mut state.is_closed, true) && state.used == 0
     }
 
-    fn is_unused(&self, long: Duration) -> bool {
+    pub(super) fn is_unused(&self, long: Duration) -> bool {
         let mut state = self.state.lock();
         let is_unused = state.used == 0 && !state.is_closed && state.since.elapsed() >= long;
         state.is_closed |= is_unused;
@@ -235,11 +298,15 @@ impl Slot {
 
     /// Ends the watchdog and its guardian, and removes their files and control groups. Blocking.
     pub fn end(&self) {
+        if self.state.lock().free.iter().any(|workspace| workspace.residence.is_some()) {
+            self.evict();
+        }
         self.watchdog.end();
         let mut state = self.state.lock();
         for workspace in state.free.drain(..) {
-            workspace.cgroup.iter().for_each(Cgroup::remove);
-            if workspace.created.is_some() {
+            let limits = workspace.residence.iter().flat_map(|residence| &residence.limits);
+            workspace.cgroup.iter().chain(limits).for_each(Cgroup::remove);
+            if workspace.created.is_some() || workspace.residence.is_some() {
                 discard(&workspace.spare);
             }
         }
@@ -291,6 +358,9 @@ impl Workspace {
     /// Removes the sandbox unless it is empty. Takes the private directory back if the next job can use it, and returns
     /// whether it was taken back. Otherwise the caller must remove it.
     pub fn clear(&mut self, private: &Path) -> bool {
+        if let Some(residence) = &mut self.residence {
+            return residence.clear(private);
+        }
         self.sandbox.take_if(|sandbox| !sandbox.is_empty()).inspect(|used| discard(&used.scratch));
         if private != self.spare {
             return false;

@@ -4,18 +4,17 @@
 //! next agent process can [go on](Executor::resume_outputs) from any point. The exit needs no sync of its own: the job's
 //! files have none either, so after a crash of the machine they are not trusted.
 //!
+//! Small outputs are a part of the result, in the journal too. They are uploaded only if the node [asks](Executor::upload_outputs).
+//!
 //! An upload holds no place. The leader bounds their number, because it counts an attempt until it has the result.
 
-use std::{convert::Infallible, future::pending, path::Path, sync::Arc, time::Duration};
+use std::{convert::Infallible, future::pending, ops::Range, path::Path, sync::Arc, time::Duration};
 
 use hodei_proto::v1::{JobResult, LogBatch, Reason};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    Executor, Running, outcome,
-    plan::{Plan, Ready},
-};
+use super::{Executor, Running, outcome, plan::Plan};
 use crate::{
     attempts::{
         attempt::{Attempt, Stop},
@@ -49,18 +48,19 @@ pub struct Exit {
 }
 
 impl Executor {
-    /// Fetches the inputs, and then looks for the program, which may be one of them.
+    /// Fetches a `part` of the inputs: see [`files::Files::fetch`].
     pub(super) async fn fetch_inputs(
         &self,
         attempt: &Attempt,
         plan: &Plan,
-        user: Option<Account>,
-    ) -> Result<Ready, NotStarted> {
+        part: Range<usize>,
+        user: Option<&Account>,
+    ) -> Result<(), NotStarted> {
         let (stop, none) = (CancellationToken::new(), Default::default());
-        let to = (plan.dirs.private.as_path(), user.as_ref().map(|user| &user.ids));
+        let to = (plan.dirs.private.as_path(), user.map(|user| &user.ids));
         let wanted =
             (files::of(&plan.job.spec).unwrap_or(&none), plan.job.spec.env.get("HODEI_TASK_ID").map(String::as_str));
-        let mut fetch = Box::pin(self.files.fetch(attempt, wanted, to, &stop));
+        let mut fetch = Box::pin(self.files.fetch(attempt, wanted, part, to, &stop));
         let fetched = loop {
             tokio::select! {
                 fetched = &mut fetch => break fetched,
@@ -72,10 +72,7 @@ impl Executor {
         drop(fetch);
         attempt.set_transfer(None);
         let (obstacle, message) = match (self.why_not_start(attempt), fetched) {
-            (None, Ok(())) => {
-                let plan = plan.clone();
-                return blocking(move || plan.ready(user.as_ref())).await;
-            }
+            (None, Ok(())) => return Ok(()),
             (Some(why), _) => (Obstacle::Withdrawn, why.to_owned()),
             (None, Err(Trouble::Refused(why) | Trouble::Damaged(why))) => (Obstacle::NoInput, why),
             (None, Err(why)) => (Obstacle::Withdrawn, format!("cannot fetch the inputs: {why}")),
@@ -177,13 +174,8 @@ impl Executor {
             attempt.mask().inspect(|mask| mask.apply(&mut message));
             String::from_utf8_lossy(&message).into_owned()
         };
-        let missing = |message: String| Reason {
-            kind: "outputs_missing".to_owned(),
-            exit_code: Some(0),
-            message: masked(message),
-            ..Reason::default()
-        };
-        let mut remark = String::new();
+        let missing = |message: String| outputs_missing(masked(message));
+        let (mut remark, small) = (String::new(), &mut result.bundle);
         let upload = async {
             if let Some(uploaded) = &outputs.uploaded {
                 return Ok((uploaded.clone(), Vec::new()));
@@ -193,7 +185,13 @@ impl Executor {
                 None => self.files.pack(outputs, private).await?,
             };
             crate::failpoint!("outputs::before-upload");
-            let digest = self.files.upload_what_fits(attempt, (outputs, private), &mut packed).await?;
+            let digest = match self.files.for_result(&packed) {
+                Some((digest, bundle)) => {
+                    *small = Some(Box::new(bundle));
+                    digest
+                }
+                None => self.files.upload_what_fits(attempt, (outputs, private), &mut packed).await?,
+            };
             crate::failpoint!("outputs::before-result");
             Ok::<_, Trouble>(((digest, packed.missing), packed.warnings))
         };
@@ -223,6 +221,24 @@ impl Executor {
             None => {}
         }
         Some(remark).filter(|remark| !remark.is_empty() && !attempt.is_released())
+    }
+
+    /// Uploads the outputs of a result that the node has dropped, and reports it again. The journal keeps the first one.
+    pub async fn upload_outputs(&self, attempt: Arc<Attempt>, mut result: JobResult) {
+        if let Some(small) = result.bundle.take() {
+            let (packed, private) = (Packed::from(*small), attempt.private().unwrap_or(Path::new("")));
+            let failure = tokio::select! {
+                uploaded = self.files.upload(&attempt, &packed) => uploaded.err().map(|why| outputs_missing(why.to_string())),
+                reason = self.until_unwanted(&attempt, private) => Some(reason),
+            };
+            attempt.set_transfer(None);
+            if let Some(failure) = failure {
+                result.outputs.clear();
+                result.reason = result.reason.map(|reason| if outcome::is_success(&reason) { failure } else { reason });
+            }
+        }
+        attempt.ended(result);
+        self.roster.changed(&attempt);
     }
 
     /// Tells the cluster if the upload lasts. Returns when the upload is to end. An agent that stops goes on as long as it can.
@@ -278,4 +294,8 @@ impl Executor {
             self.roster.ready(attempt);
         }
     }
+}
+
+fn outputs_missing(message: String) -> Reason {
+    Reason { kind: "outputs_missing".to_owned(), exit_code: Some(0), message, ..Reason::default() }
 }

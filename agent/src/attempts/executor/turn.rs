@@ -10,7 +10,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     Executor, Running, Supervisor,
-    plan::{Job, Plan, Prepared, Readiness},
+    plan::{Job, Plan, Prepared, Readiness, Ready},
+    slots::Workspace,
+    warm,
 };
 use crate::{
     attempts::{
@@ -19,7 +21,10 @@ use crate::{
     },
     host::blocking_queue::blocking,
     log::mask::Mask,
-    process::not_started::Obstacle,
+    process::{
+        account::Account,
+        not_started::{NotStarted, Obstacle},
+    },
     store::key::AttemptKey,
 };
 
@@ -61,16 +66,25 @@ impl Executor {
     #[must_use]
     pub fn can_start(&self, job: Job) -> bool {
         let (key, settings) = (AttemptKey { job: uuid::Uuid::nil(), attempt: 0, fence: 0 }, self.settings.clone());
-        Plan { key, job: Arc::new(job), dirs: self.dir.of(key), gpus: None, settings }.check_machine().is_ok()
+        Plan { key, job: Arc::new(job), dirs: self.dir.of(key), gpus: None, settings, warm_slot: None }
+            .check_machine()
+            .is_ok()
     }
 
     async fn start(&self, attempt: &Arc<Attempt>, job: &Arc<Job>, place: usize) -> Result<(), SteppedBack> {
         let (key, gpus) = (attempt.key, (self.roster.gpu_count() > 0).then(|| attempt.gpus().to_owned()));
-        let plan = Plan { key, job: Arc::clone(job), dirs: self.dir.of(key), gpus, settings: self.settings.clone() };
+        let plan = Plan {
+            key,
+            job: Arc::clone(job),
+            dirs: self.dir.of(key),
+            gpus,
+            settings: self.settings.clone(),
+            warm_slot: None,
+        };
         let is_in_line = attempt.phase() == Phase::Queued;
         let prepared =
-            if is_in_line { self.prepare_queued(plan, place).await } else { self.prepare(plan, place).await };
-        let (plan, Prepared { allocation, intent, ready }) = match prepared {
+            if is_in_line { self.prepare_queued(plan, place).await } else { self.prepare(attempt, plan, place).await };
+        let (plan, Prepared { mut allocation, intent, ready }) = match prepared {
             Ok(Some(prepared)) => prepared,
             Ok(None) => return Err(SteppedBack),
             Err(error) => {
@@ -82,7 +96,9 @@ impl Executor {
         };
         let ready = match ready {
             Ok(Readiness::Ready(ready)) => Ok(ready),
-            Ok(Readiness::AwaitsInputs(user)) => Box::pin(self.fetch_inputs(attempt, &plan, user)).await,
+            Ok(Readiness::AwaitsInputs(user)) => {
+                Box::pin(self.bring_inputs(attempt, &plan, &mut allocation.workspace, user)).await
+            }
             Err(why) => Err(why),
         };
         // The values of a job that ends without output are checked, too, and such a job gets no reader.
@@ -104,9 +120,9 @@ impl Executor {
                     // The slot cannot end yet, because this job uses it.
                     let _ = allocation.slot.close();
                 }
-                let (changed, dirs) = (plan.is_limited(), plan.dirs);
+                let (changed, dirs) = (plan.is_limited() || plan.warm_slot.is_some(), plan.dirs);
                 let supervisor = Supervisor::Own(allocation.slot, Box::new(allocation.workspace));
-                let job = Running { dirs, intent, supervisor, orders, changed, cleared: false };
+                let job = Running { dirs, intent, supervisor, orders, changed, cleared: false, stays: false };
                 self.see_through(attempt, job, &mut reports, None).await
             }
             Err(why) => {
@@ -130,11 +146,39 @@ impl Executor {
         }
     }
 
+    /// Fetches the inputs that the directory lacks, and then looks for the program, which may be one of them.
+    async fn bring_inputs(
+        &self,
+        attempt: &Attempt,
+        plan: &Plan,
+        workspace: &mut Workspace,
+        user: Option<Account>,
+    ) -> Result<Ready, NotStarted> {
+        let lasting = workspace.residence.as_ref().map_or(0, |_| warm::lasting_uploads(&plan.job.spec).len());
+        if let Some(residence) = workspace.residence.as_mut().filter(|it| it.unpacked.is_none() && lasting > 0) {
+            self.fetch_inputs(attempt, plan, 0..lasting, user.as_ref()).await?;
+            let plan = plan.clone();
+            residence.unpacked = blocking(move || warm::snapshot(&plan.dirs.private, &plan.job.spec)).await;
+        }
+        self.fetch_inputs(attempt, plan, lasting..usize::MAX, user.as_ref()).await?;
+        let plan = plan.clone();
+        blocking(move || plan.ready(user.as_ref())).await
+    }
+
     /// Does everything that must happen before the order to start.
-    async fn prepare(&self, plan: Plan, place: usize) -> io::Result<Option<(Plan, Prepared)>> {
-        let (dir, slots) = (Arc::clone(&self.dir), Arc::clone(&self.slots));
+    async fn prepare(
+        &self,
+        attempt: &Arc<Attempt>,
+        mut plan: Plan,
+        place: usize,
+    ) -> io::Result<Option<(Plan, Prepared)>> {
+        let (dir, slots, attempt) = (Arc::clone(&self.dir), Arc::clone(&self.slots), Arc::clone(attempt));
+        let (warm, roster) = (Arc::clone(&self.warm), Arc::clone(&self.roster));
         blocking(move || {
-            let (prepared, written) = plan.prepare(place, dir.journal(), &slots)?;
+            let (prepared, written) = match warm.admit(&attempt, plan.identity(), &roster, &slots)? {
+                Some(allocation) => plan.prepare_warm(allocation, dir.journal())?,
+                None => plan.prepare(place, dir.journal(), &slots)?,
+            };
             match dir.journal().sync(written) {
                 Ok(()) => Ok(Some((plan, prepared))),
                 Err(error) => {

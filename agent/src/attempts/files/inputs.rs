@@ -4,7 +4,7 @@
 //! all uploads and in the cache, no node is asked. A job that has more collects the outputs of many others. It gets the rest
 //! in batches, each with one call and one task, and nothing of them is kept.
 
-use std::{collections::BTreeSet, path::Path, sync::Arc};
+use std::{collections::BTreeSet, ops::Range, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use hodei_proto::v1::{
@@ -49,18 +49,22 @@ struct Fetch<'a> {
 }
 
 impl Files {
-    /// Fetches and unpacks all inputs. After `stop` it returns as soon as nothing writes to the directory any more.
+    /// Fetches and unpacks the bundles at the positions of `part`, which has only uploads or has no end. Uploads come first.
+    /// After `stop` it returns as soon as nothing writes to the directory any more.
     pub async fn fetch(
         &self,
         attempt: &Attempt,
         (wanted, task): (&JobFiles, Option<&str>),
+        part: Range<usize>,
         (private, user): (&Path, Option<&User>),
         stop: &CancellationToken,
     ) -> Result<(), Trouble> {
         let mut fetch = Fetch { files: self, attempt, task, private, user, stop, matched: BTreeSet::new() };
-        let fetched = fetch.all(wanted).await;
+        let fetched = fetch.all(wanted, &part).await;
         self.cache.trim();
-        fetched?;
+        if fetched.is_err() || part.end <= wanted.bundles.len() {
+            return fetched;
+        }
         let is_missing = |(at, input): &(u32, &Input)| !input.optional && !fetch.matched.contains(at);
         match (0..).zip(&wanted.inputs).find(is_missing) {
             Some((_, input)) if input.path.is_empty() => Err(Trouble::Refused(format!(
@@ -76,8 +80,8 @@ impl Files {
 }
 
 impl Fetch<'_> {
-    async fn all(&mut self, wanted: &JobFiles) -> Result<(), Trouble> {
-        if let Some(cached) = self.cached(wanted) {
+    async fn all(&mut self, wanted: &JobFiles, part: &Range<usize>) -> Result<(), Trouble> {
+        if let Some(cached) = self.cached(wanted, part) {
             for placed in cached {
                 self.through_cache(placed).await?;
             }
@@ -89,6 +93,9 @@ impl Fetch<'_> {
                 rpc::decode(page).map_err(|status| Trouble::Passing(status.message().into()))?;
             for placed in page.bundles {
                 count += 1;
+                if !part.contains(&(count - 1)) {
+                    continue;
+                }
                 if count <= CACHED_BUNDLES_PER_JOB {
                     self.through_cache(placed).await?;
                     continue;
@@ -105,12 +112,13 @@ impl Fetch<'_> {
     }
 
     /// The list, if the job gets only uploads and the cache has them all.
-    fn cached(&self, wanted: &JobFiles) -> Option<Vec<PlacedBundle>> {
+    fn cached(&self, wanted: &JobFiles, part: &Range<usize>) -> Option<Vec<PlacedBundle>> {
         let placed = |digest: &String| {
             let (bundle, job_id) = (Some(self.files.cache.find(digest)?), self.attempt.wire.job_id.clone());
             Some(PlacedBundle { bundle, job_id, ..PlacedBundle::default() })
         };
-        if wanted.inputs.is_empty() { wanted.bundles.iter().map(placed).collect() } else { None }
+        let uploads = wanted.bundles.iter().take(part.end).skip(part.start);
+        if wanted.inputs.is_empty() { uploads.map(placed).collect() } else { None }
     }
 
     /// The whole list, because a node does not wait for a slow reader. It stays encoded: 200,000 bundles take 30 MB.

@@ -32,7 +32,7 @@ const MAX_WARNINGS: usize = 5;
 const MAX_MEMORY_BYTES: u64 = 1 << 20;
 const MAX_MEMORY_FILES: u64 = 100;
 /// In this folder of an upload, a task gets only the entry that has its number as the name.
-const TASKS_FOLDER: &str = ".hodei-tasks";
+pub const TASKS_FOLDER: &str = ".hodei-tasks";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Task {

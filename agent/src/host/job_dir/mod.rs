@@ -4,11 +4,12 @@
 //! - In a private directory, the agent takes a descriptor and one name, and follows no link: [`JobDir`], [`remove`].
 //! - It looks at the paths that a job names only [`as_user`].
 //! - Inputs and outputs are moved by a [process of the job's user](crate::process::spawn::helper).
-//! - A directory is used again only for the same user, and only if it is [`Untouched`].
+//! - A directory is used again only for the same user, and only if it is [`Untouched`] or its [`Snapshot`] is restored.
 //!
 //! No other user can write to the rest of the [data directory](crate::store::data_dir). Everything here is blocking.
 
 mod removal;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -31,7 +32,7 @@ use nix::{
 use rustix::fs::{CWD, Mode, OFlags, llistxattr, mkdirat, openat};
 use serde::{Deserialize, Serialize};
 
-pub use self::removal::remove;
+pub use self::{removal::remove, snapshot::Snapshot};
 use super::disk;
 
 /// Several times the longest tick of the clock that Linux stamps files with.

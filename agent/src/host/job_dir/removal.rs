@@ -29,11 +29,12 @@ const MAX_DEPTH: usize = 32;
 pub fn remove(path: &Path) -> io::Result<()> {
     let Some(top) = unlink_or_hold(CWD, path)? else { return Ok(()) };
     let mut removal = Removal { top: &top, moved: Vec::new() };
-    let mut result = removal.empty(&top, 0);
-    while let Some(name) = removal.moved.pop() {
-        result = result.and(removal.remove(&top, &name, 0));
-    }
-    result.and_then(|()| fs::remove_dir(path))
+    removal.empty(&top, 0).and(removal.finish()).and_then(|()| fs::remove_dir(path))
+}
+
+/// The same for an entry of a directory.
+pub(super) fn remove_in(parent: &File, name: &Path) -> io::Result<()> {
+    Removal { top: parent, moved: vec![name.to_owned()] }.finish()
 }
 
 struct Removal<'a> {
@@ -42,6 +43,15 @@ struct Removal<'a> {
 }
 
 impl Removal<'_> {
+    /// Removes the entries of the top that are left to do.
+    fn finish(mut self) -> io::Result<()> {
+        let mut result = Ok(());
+        while let Some(name) = self.moved.pop() {
+            result = result.and(self.remove(self.top, &name, 0));
+        }
+        result
+    }
+
     fn empty(&mut self, dir: &File, depth: usize) -> io::Result<()> {
         let mut result = Ok(());
         for name in names(open(dir, ".", OFlags::DIRECTORY)?)? {

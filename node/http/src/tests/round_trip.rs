@@ -94,6 +94,8 @@ impl Dice {
             preemptible: self.one(&[true, false]),
             run_if: self.one(&["", "failure", "always"]).into(),
             team: self.one(&["", "web"]).into(),
+            warm: self.one(&["", "model"]).into(),
+            setup_timeout_ms: self.one(&[0, 600_000]),
             queue: self.name(),
             limits: vec![self.name()],
             start_at_ms: 4_000_000_000_000 + i64::from(self.number(9_000)),

@@ -347,6 +347,7 @@ fn reason(end: &End) -> v1::Reason {
                 StartFailure::NoSecret => "no_secret",
                 StartFailure::NoDirectory => "no_directory",
                 StartFailure::NoInput => "no_input",
+                StartFailure::Declined => "declined",
                 StartFailure::Other => "other",
             };
             v1::Reason { cause: cause.into(), ..kind("could_not_start") }

@@ -218,6 +218,7 @@ pub fn reason(reason: v1::Reason, by: Caller) -> Result<Reason, Bad> {
                 "no_secret" => StartFailure::NoSecret,
                 "no_directory" => StartFailure::NoDirectory,
                 "no_input" => StartFailure::NoInput,
+                "declined" => StartFailure::Declined,
                 _ => StartFailure::Other,
             };
             Reason::CouldNotStart { cause, message: reason.message }

@@ -69,6 +69,9 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     let variables: BTreeSet<String> = spec.map(|spec| spec.env.keys().cloned().collect()).unwrap_or_default();
     let team = spec.and_then(|spec| optional(spec.team.clone()));
     team.iter().try_for_each(|team| check_team_name(team, "team"))?;
+    let warm = spec.and_then(|spec| optional(spec.warm.clone()));
+    let setup_timeout_ms = spec.map(|spec| spec.setup_timeout_ms).filter(|ms| *ms > 0);
+    validate::hints(warm.as_deref(), setup_timeout_ms)?;
     let mut job = from_proto::submission(job)?;
     validate::description(optional(description.clone()).as_deref())?;
     let terms = v1::SubmitJobRequest { job: None, pipeline: named, description: description.clone(), hold };
@@ -80,13 +83,28 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     }
     let (tasks, entries) = tasks.map_or((None, Vec::new()), |(tasks, entries)| (Some(tasks), entries));
     let (description, rest) = (optional(description), Submission::default());
-    Ok(Submission { job, pipeline, description, hold, tasks, needs, queuing, attended, files, team, entries, ..rest })
+    Ok(Submission {
+        job,
+        pipeline,
+        description,
+        hold,
+        tasks,
+        needs,
+        queuing,
+        attended,
+        files,
+        team,
+        warm,
+        setup_timeout_ms,
+        entries,
+        ..rest
+    })
 }
 
 /// The spec that [`submission`] would make this submission of, without the entries. `execution` is its decoded body.
 #[must_use]
 pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::JobSpec {
-    let Submission { job, tasks, needs, queuing, attended, files, team, .. } = submission;
+    let Submission { job, tasks, needs, queuing, attended, files, team, warm, setup_timeout_ms, .. } = submission;
     let Needs { jobs, when, .. } = needs.filter(|needs| !needs.jobs.is_empty()).unwrap_or_default();
     let mut spec = to_proto::spec(&job.spec, execution);
     spec.depends_on.extend(jobs.iter().map(ToString::to_string));
@@ -104,6 +122,8 @@ pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::Job
         attended: attended.as_ref().map(attended::to_wire),
         files: files.map(files::to_wire),
         team: team.unwrap_or_default(),
+        warm: warm.unwrap_or_default(),
+        setup_timeout_ms: setup_timeout_ms.unwrap_or_default(),
         ..spec
     }
 }
@@ -125,6 +145,8 @@ pub fn check_kept(new: &mut v1::JobSpec, mut old: Submission) -> Result<(), Bad>
         ("spec.start_within", new.start_within_ms.is_none() || new.start_within_ms == old.start_within_ms),
         ("spec.attended", new.attended.is_none() || new.attended == old.attended),
         ("spec.team", new.team.is_empty() || new.team == old.team),
+        ("spec.warm", new.warm.is_empty() || new.warm == old.warm),
+        ("spec.setup_timeout", new.setup_timeout_ms == 0 || new.setup_timeout_ms == old.setup_timeout_ms),
     ];
     match same.into_iter().find(|(_, same)| !same) {
         Some((field, _)) => Err(Bad::new(field, "the value that the job was submitted with, which cannot be changed")),

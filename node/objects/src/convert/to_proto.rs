@@ -227,6 +227,7 @@ pub fn reason(reason: &Reason) -> v1::Reason {
                 StartFailure::NoSecret => "no_secret",
                 StartFailure::NoDirectory => "no_directory",
                 StartFailure::NoInput => "no_input",
+                StartFailure::Declined => "declined",
                 StartFailure::Other => "other",
             };
             v1::Reason { cause: cause.into(), message: message.clone(), ..kind("could_not_start") }

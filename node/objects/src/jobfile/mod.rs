@@ -33,7 +33,7 @@ pub use read::{parse, parse_stored};
 pub(crate) use scalar::Texts;
 pub use scalar::{Cores, Duration, Size};
 
-/// The feature level from which all nodes know the keys `pool`, `team` and `keep_on_failure`.
+/// The feature level from which all nodes know the keys `pool`, `team`, `keep_on_failure`, `warm` and `setup_timeout`.
 const LATER_KEYS_LEVEL: u32 = 5;
 
 /// The rules by which a file is read.
@@ -143,6 +143,10 @@ pub struct JobFile {
     pub start_within: Option<Duration>,
     /// If the command fails, the job is kept for this long, to inspect it with `job exec`. It excludes `array` and `retry.failure`.
     pub keep_on_failure: Option<Duration>,
+    /// The job's process may stay, and run later jobs with the same key. It must speak the protocol of warm processes.
+    pub warm: Option<String>,
+    /// How long the process may take until it says that it is ready. `timeout` counts from then on.
+    pub setup_timeout: Option<Duration>,
     /// The digests of at most 8 uploads that are unpacked into the job's working directory. Later ones overwrite earlier ones.
     #[serde(default, deserialize_with = "scalar::texts")]
     #[schemars(with = "Texts")]
@@ -391,7 +395,8 @@ impl JobFile {
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         let has_exclusions = !self.exclude_outputs.is_empty();
-        if self.pool.is_some() || self.team.is_some() || self.keep_on_failure.is_some() || has_exclusions {
+        let has_hints = self.warm.is_some() || self.setup_timeout.is_some();
+        if self.pool.is_some() || has_hints || self.team.is_some() || self.keep_on_failure.is_some() || has_exclusions {
             LATER_KEYS_LEVEL
         } else {
             1
@@ -442,6 +447,8 @@ impl JobFile {
             queue: self.queue.unwrap_or_default(),
             limits: self.limits,
             team: self.team.unwrap_or_default(),
+            warm: self.warm.unwrap_or_default(),
+            setup_timeout_ms: ms(self.setup_timeout),
             start_at_ms: self.start_at.map_or(0, |at| at.0),
             start_within_ms: self.start_within.map(|duration| duration.0),
             attended: (keep_on_failure_ms > 0).then(|| v1::Attended { keep_on_failure_ms, ..v1::Attended::default() }),

@@ -77,6 +77,14 @@ view! {
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schema(nullable = false)]
         pub keep_on_failure: Option<String> = spec.attended.as_ref().and_then(|it| duration(it.keep_on_failure_ms)),
+        /// The key under which the job's process may stay for later jobs. Absent if it may not.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(nullable = false)]
+        pub warm: Option<String> = text(&spec.warm),
+        /// How long the process may take until it says that it is ready, such as `30m`. Absent if it has no set-up.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(nullable = false)]
+        pub setup_timeout: Option<String> = duration(spec.setup_timeout_ms),
         /// The digests of the uploads that are unpacked into the job's working directory.
         pub bundles: Vec<String> = spec.files.iter().flat_map(|files| &files.bundles).cloned().collect(),
         /// Outputs of earlier jobs that the job gets.

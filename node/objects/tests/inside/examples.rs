@@ -167,6 +167,8 @@ pub fn spec(command: Command) -> JobSpec {
         start_at_ms: NOON,
         start_within_ms: Some(600_000),
         attended: None,
+        warm: String::new(),
+        setup_timeout_ms: 0,
         files: Some(files()),
     }
 }

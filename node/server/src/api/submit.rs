@@ -6,6 +6,7 @@ use hodei_raft::{Handle, View};
 use hodei_state::{
     array::{DERIVED_IDS_LEVEL, Entries, MAX_PART, join_entries},
     command::{AddEntries, Command, Submission, SubmitJob},
+    files::StoredBundle,
     ids::JobId,
     more::More,
     outcome::{Outcome, Refusal},
@@ -23,14 +24,29 @@ use crate::{definitions::image, describe, error};
 pub fn submit(
     handle: &Handle,
     call: Call,
-    mut submission: Submission,
+    submission: Submission,
 ) -> impl Future<Output = Result<QueueJobResponse, Status>> + Send {
+    submit_with(handle, call, submission, None)
+}
+
+/// [`submit`] with one of the uploads, which came with the request.
+pub(super) fn submit_with(
+    handle: &Handle,
+    call: Call,
+    mut submission: Submission,
+    brought: Option<StoredBundle>,
+) -> impl Future<Output = Result<QueueJobResponse, Status>> + Send {
+    submission.drop_hints_above(handle.inspect(hodei_state::State::feature_level));
     let SubmitJob { job: id, ref spec, ref idempotency_key, .. } = submission.job;
     let checked = handle.inspect(|state| image::check_job(state, spec).and_then(|()| check_id(state, &submission)));
     // The future holds the command, which is much smaller than the submission: thousands may wait at once.
     let (key, entries) = (idempotency_key.clone(), std::mem::take(&mut submission.entries));
-    let uploads = submission.files.as_ref().map(|files| files.bundles.clone());
-    let command = submission.into_command();
+    let mut uploads = submission.files.as_ref().map(|files| files.bundles.clone());
+    let mut command = submission.into_command();
+    if let Some((uploads, brought)) = uploads.as_mut().zip(brought) {
+        uploads.retain(|digest| *digest != brought.info.digest);
+        command = command.with_bundle(&brought);
+    }
     async move {
         checked?;
         if let Some(uploads) = uploads {

@@ -121,6 +121,7 @@ impl State {
         let (queue, limits) = counted.unwrap_or_default();
         let terms = Terms { released: Some(released), queue, limits, ..Terms::of_task(id, of, position) };
         let terms = terms.with(Terms::TEAM, &self.team_of(of));
+        let terms = terms.with(Terms::SETUP_TIMEOUT, &self.terms(of).and_then(Terms::setup_timeout));
         let task = Job { owner: job.owner, ..self.pending_job(context, id, job.digest) };
         let mut array = array.clone();
         array.tasks.count(None, JobState::Pending);

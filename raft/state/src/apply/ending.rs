@@ -6,6 +6,7 @@ use super::{MAX_REMOVALS, Result};
 use crate::format::invalid::check;
 use crate::model::{
     agent::STOPPED_LEVEL,
+    delivery::{Defect, ENDED_MACHINE_BACKOFF_RANGE_MS, SHORT_ATTEMPT_MS},
     events::{End, Event},
     flapping::{Loss, SetAside},
     ids::{AttemptRef, Caller, JobId, Millis, WorkerId},
@@ -15,7 +16,7 @@ use crate::model::{
     },
     outcome::Outcome,
     pipeline::Terms,
-    provider::COST_CONTROL_LEVEL,
+    provider::{COST_CONTROL_LEVEL, MadeWorker},
     registry::{Capacity, Worker, WorkerState},
     spec::{JobSpec, Retry},
 };
@@ -27,18 +28,24 @@ const FREE_LEVEL: u32 = 3;
 const KEPT_LEVEL: u32 = 4;
 /// How many provisioned machines may end soon after a job's start, unless it has its own maximum of attempts.
 const MAX_ENDED_MACHINES: usize = 10;
-/// A longer attempt may have saved a checkpoint. Such a job goes on for as many machines as it needs.
-const SHORT_ATTEMPT_MS: u64 = 600_000;
 /// The same maximum for functions that reach their time limit after the job has had most of their life.
 const MAX_OUTLASTED_MACHINES: usize = 3;
-/// How many provisioned machines may end under a job before it has to wait for the next one.
-const PROMPTLY_REPLACED_MACHINES: usize = 4;
-/// The first and the longest time from one attempt of such a job to the next.
-const ENDED_MACHINE_BACKOFF_RANGE_MS: (u64, u64) = (5_000, 600_000);
 
 impl State {
     /// Ends a live attempt, releases its capacity and decides what happens to its job.
-    pub(super) fn end_attempt(&mut self, mut attempt: Attempt, by: EndedBy, reason: Reason, log: Option<LogEnd>) {
+    pub(super) fn end_attempt(&mut self, attempt: Attempt, by: EndedBy, reason: Reason, log: Option<LogEnd>) {
+        self.end_attempt_with(attempt, by, reason, log, false);
+    }
+
+    /// The same. With `retry_cold`, the attempt has failed in a warm process, and its job goes back to the queue for free, once.
+    pub(super) fn end_attempt_with(
+        &mut self,
+        mut attempt: Attempt,
+        by: EndedBy,
+        reason: Reason,
+        log: Option<LogEnd>,
+        retry_cold: bool,
+    ) {
         debug_assert!(attempt.is_live(), "only live attempts end");
         let id = attempt.id;
         let now = self.stamp();
@@ -64,6 +71,10 @@ impl State {
             succeeded: learnt.then_some(reason.is_success()),
             lost_since: (learnt && silent).then_some(attempt.assigned_at),
         };
+        if by != EndedBy::Declined && job.cancel.is_none() {
+            let is_cut_off = taken_back == Some(TakenBack::Drained) || matches!(reason, Reason::WorkerLost { .. });
+            self.judge_machine(&attempt, is_cut_off, learnt);
+        }
         let is_free = taken_back == Some(TakenBack::Drained) && by != EndedBy::Declined && job.cancel.is_none();
         let (too_many, not_before) =
             is_free.then(|| self.ended_machines(&attempt, &spec.retry)).flatten().unwrap_or_default();
@@ -72,7 +83,16 @@ impl State {
         let end = End::from(&reason);
         let next = match taken_back.filter(|_| job.cancel.is_none()) {
             _ if by == EndedBy::Declined && job.cancel.is_none() && self.feature_level() >= FREE_LEVEL => {
-                self.hand_back(&mut job, taken_back, worker)
+                self.hand_back(&mut job, taken_back, worker, &reason)
+            }
+            None if retry_cold
+                && again
+                && job.cancel.is_none()
+                && !reason.is_success()
+                && self.warm_key(job.id).is_some() =>
+            {
+                (job.state, job.not_before) = (JobState::Pending, None);
+                Next::PutBack
             }
             None if self.failed_before_cancel(&job, &reason) => {
                 finish(&mut job, reason.clone(), now);
@@ -121,13 +141,26 @@ impl State {
             || (level >= COST_CONTROL_LEVEL && worker.ends_at().is_some_and(|end| end <= self.stamp()))
     }
 
+    /// Tells the pool whether the machine of an attempt that ends was of use.
+    fn judge_machine(&mut self, attempt: &Attempt, is_cut_off: bool, has_result: bool) {
+        let is_long = attempt.assigned_at.plus(SHORT_ATTEMPT_MS) <= self.stamp();
+        if attempt.started_at.is_some() && (is_long || (has_result && !is_cut_off)) {
+            self.record_work(attempt.worker);
+        } else if is_cut_off && self.unasked_end(attempt.worker).is_some() {
+            self.record_early_end(attempt.worker);
+        }
+    }
+
+    /// The row of a provisioned worker that ends, unless an administrator has ended it.
+    fn unasked_end(&self, id: WorkerId) -> Option<&MadeWorker> {
+        let made = self.made_worker(id).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL)?;
+        (self.may_have_ended_by_itself(id) && !self.is_revoked(Caller::Agent(id))).then_some(made)
+    }
+
     /// Bounds the free requeues of a job whose provisioned machines end under it, because each one orders another machine. Returns why
     /// the job fails, if it does, and until when it waits otherwise. `None`: this attempt's worker is no such machine.
     fn ended_machines(&self, attempt: &Attempt, retry: &Retry) -> Option<(Option<String>, Option<Millis>)> {
-        let made = self.made_worker(attempt.worker).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL)?;
-        if !self.may_have_ended_by_itself(attempt.worker) || self.is_revoked(Caller::Agent(attempt.worker)) {
-            return None;
-        }
+        let made = self.unasked_end(attempt.worker)?;
         let now = self.stamp();
         let earlier = self.attempts(attempt.id.job).filter(|one| !one.was_declined()).filter_map(|one| {
             let end = one.end.as_ref().filter(|end| end.next == Next::PutBack)?;
@@ -141,10 +174,23 @@ impl State {
         let is_function = self.provider(&made.provider).is_some_and(|provider| !provider.can_list());
         let too_long = self.outlasts_machines(attempt, &ended).filter(|_| is_function);
         let too_many = too_long.or(too_often).filter(|_| retry.max_attempts == 0);
-        let (first, longest) = ENDED_MACHINE_BACKOFF_RANGE_MS;
-        let doublings = times.checked_sub(PROMPTLY_REPLACED_MACHINES + 1);
-        let not_before = doublings.map(|doublings| attempt.assigned_at.plus((first << doublings.min(20)).min(longest)));
+        let not_before = self.next_turn(attempt, made, u32::try_from(times).unwrap_or(u32::MAX));
         Some((too_many, not_before.filter(|at| *at > now)))
+    }
+
+    /// Until when a job waits after so many machines have ended under it. Its backoff follows its pool's, so that the next machine
+    /// goes to other jobs. Jobs that have shared the machine return one by one, in the opposite order each time: the one that ends
+    /// machines then also ends some without the others, and reaches the maximum first.
+    fn next_turn(&self, attempt: &Attempt, made: &MadeWorker, times: u32) -> Option<Millis> {
+        let backoff_ms = Defect::FinishedNothing.backoff_ms(times)?;
+        let of_pool =
+            self.provider(&made.provider).into_iter().flat_map(|provider| provider.unfit_troubles(&made.pool));
+        let start = of_pool.map(|trouble| trouble.next_try).fold(attempt.assigned_at, Millis::max);
+        let later = self.live_attempts(made.id).count().saturating_sub(1) as u64;
+        let earlier = u64::from(made.assigned.min(made.size.slots)).saturating_sub(later + 1);
+        let turn_ms = backoff_ms + 2 * self.stamp().0.saturating_sub(made.wanted_at.0);
+        let place = if times.is_multiple_of(2) { earlier } else { later };
+        Some(start.plus((backoff_ms + place * turn_ms).min(ENDED_MACHINE_BACKOFF_RANGE_MS.1)))
     }
 
     /// Whether a worker is a provisioned one that nobody but its agent has drained. One whose rows are gone counts as such.
@@ -183,12 +229,14 @@ impl State {
         job.cancel.is_some() && has_failed && self.feature_level() >= KEPT_LEVEL && is_kept()
     }
 
-    /// Puts a job into the queue again whose worker declined it, so that there never was a process. If workers decline
-    /// it again and again, it waits longer each time.
-    fn hand_back(&self, job: &mut Job, taken_back: Option<TakenBack>, worker: WorkerId) -> Next {
+    /// Puts a job into the queue again whose attempt was declined. If workers decline it again and again, it waits longer
+    /// each time.
+    fn hand_back(&self, job: &mut Job, taken_back: Option<TakenBack>, worker: WorkerId, reason: &Reason) -> Next {
         let wait = match taken_back {
             Some(TakenBack::Lacking) => TURNED_AWAY_BACKOFF_MS,
             Some(_) => 0,
+            // Each worker is tried only once.
+            None if reason.is_own_decline() => 0,
             None => {
                 job.avoid = Some(worker);
                 let earlier = self.attempts(job.id).rev().skip(1).take_while(|attempt| attempt.was_declined());
@@ -313,7 +361,7 @@ fn budget(reason: &Reason, retry: &Retry) -> Option<Budget> {
     let failure =
         |code: i32| (retry.exit_codes.is_empty() || retry.exit_codes.contains(&code)).then_some(Budget::Failure);
     match reason {
-        reason if reason.is_success() => None,
+        reason if reason.is_success() || reason.is_own_decline() => None,
         Reason::Cancelled { .. } | Reason::Skipped { .. } => None,
         Reason::Exited { code } | Reason::ExitedAfterKill { code } | Reason::OutputsMissing { code, .. } => {
             failure(*code)

@@ -300,6 +300,16 @@ impl State {
         log: LogEnd,
         part: Option<PlacePart>,
     ) -> Result {
+        self.take_result((id, by), reason, (log, part), false)
+    }
+
+    fn take_result(
+        &mut self,
+        (id, by): (AttemptRef, SessionRef),
+        reason: &Reason,
+        (log, part): (LogEnd, Option<PlacePart>),
+        retry_cold: bool,
+    ) -> Result {
         let Some(attempt) = self.owned_attempt(id, by, EndedBy::Result)? else {
             return self.place_further(id, part);
         };
@@ -318,7 +328,7 @@ impl State {
         if attempt.started_at.is_none() && reason.had_process() {
             attempt = self.begin(attempt);
         }
-        self.end_attempt(attempt, EndedBy::Result, reason, Some(log));
+        self.end_attempt_with(attempt, EndedBy::Result, reason, Some(log), retry_cold);
         Ok(Outcome::Done)
     }
 
@@ -329,16 +339,20 @@ impl State {
         if more.has(JobFinished::UNFIT)
             && let Some(live) = self.owned_attempt(*attempt, *by, EndedBy::Result)?
             && matches!(reason, Reason::CouldNotStart { .. } | Reason::WorkerLost { .. })
+            && (live.started_at.is_none() || reason.is_own_decline())
             && self.may_start_elsewhere(live)
         {
-            self.end_attempt(live.clone(), EndedBy::Declined, as_reported(reason, false, None)?, Some(*log));
+            let (live, reason) = (live.clone(), as_reported(reason, false, None)?);
+            let part = part.map(|part| self.placed(*attempt, part)).transpose()?.flatten();
+            self.put_parts(part);
+            self.end_attempt(live, EndedBy::Declined, reason, Some(*log));
             return Ok(Outcome::Done);
         }
         let usage = more.get(JobFinished::USAGE)?;
         let reported = more.get(JobFinished::OUTPUTS)?;
         let (reason, outputs) = self.with_outputs(attempt.job, reason, reported);
         let was_live = self.attempt(attempt.job, attempt.attempt).is_some_and(Attempt::is_live);
-        let outcome = self.job_result(*attempt, *by, &reason, *log, *part)?;
+        let outcome = self.take_result((*attempt, *by), &reason, (*log, *part), more.has(JobFinished::RETRY_COLD))?;
         // Without usage and outputs, the command is sent only for its values.
         let has_values = (usage.is_none() && reported.is_none()) || !values.is_empty();
         if let Some(usage) = usage.filter(|_| was_live) {
@@ -356,8 +370,7 @@ impl State {
 
     /// Whether another machine may have what this attempt lacked. All containers of an image are alike.
     fn may_start_elsewhere(&self, attempt: &Attempt) -> bool {
-        attempt.started_at.is_none()
-            && self.job(attempt.id.job).is_some_and(|job| job.cancel.is_none())
+        self.job(attempt.id.job).is_some_and(|job| job.cancel.is_none())
             && self.made_worker(attempt.worker).is_none_or(|made| made.image.is_none())
             && (self.workers.len() > 1 || self.pools.len() > 0)
     }

@@ -9,7 +9,7 @@ use crate::model::{
     attended::Attended,
     ca::CaRequest,
     condition::Condition,
-    files::{Digest, JobFiles},
+    files::{Digest, JobFiles, StoredBundle},
     ids::{JobId, KeyId, Millis, PipelineId, UserId, WallTime},
     job::AttemptUsage,
     limit::Queuing,
@@ -54,6 +54,12 @@ command_fields! {
         /// What goes into the job's directory, and what comes out of it.
         7, level 4, pub FILES: JobFiles, large();
         8, level 5, pub TEAM: String;
+        /// An upload of [`Self::FILES`] that came with the request.
+        9, level 5, pub BUNDLE: StoredBundle;
+        /// See [`crate::pipeline::Terms::WARM`].
+        10, level 5, pub WARM: String;
+        /// See [`crate::pipeline::Terms::SETUP_TIMEOUT`].
+        11, level 5, pub SETUP_TIMEOUT: u64;
     };
     CreatePipeline in CreatePipeline(it) => it.more, CreatePipeline {
         /// The pipeline has a file: its jobs start when all of them are there. The value is the pipeline of which it runs
@@ -76,6 +82,10 @@ command_fields! {
         2, level 4, pub OUTPUTS: Digest;
         /// The job could not start because of something that another machine may have.
         3, level 5, pub UNFIT: ();
+        /// The bundle of [`Self::OUTPUTS`], if it came with the result.
+        4, level 5, pub BUNDLE: StoredBundle;
+        /// The attempt has failed in a warm process, perhaps because of earlier attempts. The job gets a free one in a new process.
+        5, level 5, pub RETRY_COLD: ();
     };
     PutSchedule in PutSchedule(it) => it.more, PutSchedule {
         /// The field with the wall clock of a majority, from which `next` was computed.
@@ -148,6 +158,19 @@ command_fields! {
     };
     Pool in PutPool(it) => it.more;
     MadeWorker in WorkerStep { more, .. } => more;
+}
+
+impl Command {
+    /// The submission or the result with a bundle that it uses. Other commands use none.
+    #[must_use]
+    pub fn with_bundle(mut self, bundle: &StoredBundle) -> Self {
+        match &mut self {
+            Self::SubmitOnTerms(it) => it.more.set(SubmitOnTerms::BUNDLE, bundle),
+            Self::JobFinished(it) => it.more.set(JobFinished::BUNDLE, bundle),
+            _ => {}
+        }
+        self
+    }
 }
 
 // These stand for variants of `Command` that have no struct.

@@ -183,6 +183,9 @@ impl Reason {
     pub fn at_level(self, level: u32) -> Self {
         match self {
             Self::ExitedAfterKill { code } if level < reason(&self) => Self::Exited { code },
+            Self::CouldNotStart { cause: StartFailure::Declined, message } if level < reason(&self) => {
+                Self::CouldNotStart { cause: StartFailure::Other, message }
+            }
             other => other,
         }
     }
@@ -208,6 +211,7 @@ fn reason(reason: &Reason) -> u32 {
             | StartFailure::NoSecret
             | StartFailure::NoDirectory => 1,
             StartFailure::NoInput => 4,
+            StartFailure::Declined => 5,
         },
     }
 }

@@ -17,6 +17,9 @@ use crate::model::{
     needs::{self, Needs},
 };
 
+/// The feature level of [`SubmitOnTerms::WARM`] and [`SubmitOnTerms::SETUP_TIMEOUT`].
+const HINTS_LEVEL: u32 = 5;
+
 /// A job with all its options. It is never stored: [`SubmitOnTerms`] is its encoding, and describes the fields.
 #[derive(Clone, Debug, Default)]
 pub struct Submission {
@@ -33,6 +36,8 @@ pub struct Submission {
     /// Never `Some` without any file.
     pub files: Option<JobFiles>,
     pub team: Option<String>,
+    pub warm: Option<String>,
+    pub setup_timeout_ms: Option<u64>,
     /// The entries of the tasks, if a request has brought them. They can be long, so they follow in commands of their own.
     pub entries: Vec<String>,
 }
@@ -52,10 +57,19 @@ impl Submission {
         more = self.resumes.iter().fold(more, |more, it| more.with(SubmitOnTerms::RESUMES, it));
         more = self.files.iter().fold(more, |more, it| more.with(SubmitOnTerms::FILES, it));
         more = self.team.iter().fold(more, |more, it| more.with(SubmitOnTerms::TEAM, it));
+        more = self.warm.iter().fold(more, |more, it| more.with(SubmitOnTerms::WARM, it));
+        more = self.setup_timeout_ms.iter().fold(more, |more, it| more.with(SubmitOnTerms::SETUP_TIMEOUT, it));
         if pipeline.is_none() && description.is_none() && !hold && more == More::default() {
             return Command::SubmitJob(Box::new(job));
         }
         Command::SubmitOnTerms(Box::new(SubmitOnTerms { job, pipeline, description, hold, more }))
+    }
+
+    /// Drops the hints that a cluster of this feature level cannot store. The job runs without them.
+    pub fn drop_hints_above(&mut self, level: u32) {
+        if level < HINTS_LEVEL {
+            (self.warm, self.setup_timeout_ms) = (None, None);
+        }
     }
 
     /// Decodes and checks a command. The order of the checks decides the outcome of a log entry with two mistakes.
@@ -76,6 +90,8 @@ impl Submission {
         files.iter().try_for_each(JobFiles::check)?;
         tasks.iter().try_for_each(|tasks| array::check_numbers(&tasks.numbers))?;
         needs.iter().try_for_each(|needs| needs::check_needs(needs, job.job))?;
+        let (warm, setup_timeout_ms) = (more.get(SubmitOnTerms::WARM)?, more.get(SubmitOnTerms::SETUP_TIMEOUT)?);
+        validate::hints(warm.as_deref(), setup_timeout_ms)?;
         let (job, pipeline, description, hold, entries) =
             (job.clone(), *pipeline, description.clone(), *hold, Vec::new());
         Ok(Self {
@@ -91,6 +107,8 @@ impl Submission {
             resumes,
             files,
             team: more.get(SubmitOnTerms::TEAM)?,
+            warm,
+            setup_timeout_ms,
             entries,
         })
     }

@@ -87,6 +87,16 @@ pub fn description(text: Option<&str>) -> Result<(), Invalid> {
     check(good, "description", "1 to 1,024 bytes without control characters except line breaks")
 }
 
+/// Checks the key of a warm job, and the time limit of its set-up.
+///
+/// # Errors
+/// The first field that is wrong.
+pub fn hints(warm: Option<&str>, setup_timeout_ms: Option<u64>) -> Result<(), Invalid> {
+    let is_key = |key: &str| (1..=128).contains(&key.len()) && !key.contains(char::is_control);
+    check(warm.is_none_or(is_key), "warm", "1 to 128 bytes without control characters")?;
+    check(setup_timeout_ms.is_none_or(|ms| (1..=DAY_MS).contains(&ms)), "setup_timeout", "1 ms to 24 hours")
+}
+
 /// Checks a pipeline that is to be created.
 ///
 /// # Errors

@@ -12,6 +12,9 @@
 //!
 //! The round of questions is repeated, so a repaired worker gets such jobs again. A job fails only by a round that began
 //! after its decline. A new leader begins anew, with the declined jobs of the state.
+//!
+//! A job's own process can decline its worker too. No agent can answer for that, so such a check asks nobody: it counts as
+//! proven while a suitable worker has not declined, and the jobs try that worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +28,7 @@ use crate::model::{
     agent,
     ids::{Caller, JobId, Millis, WorkerId},
     job::Job,
+    pipeline::Terms,
     registry::Worker,
     spec::{Action, Body, JobSpec, decode_execution},
 };
@@ -43,6 +47,8 @@ const TRIAL_TIMEOUT_MS: u64 = 120_000;
 /// How long a check is kept after its last declined job: if it knows a defect, and otherwise.
 const DEFECT_RETENTION_MS: u64 = 3_600_000;
 const RETENTION_MS: u64 = 10_000;
+/// How long jobs avoid a worker that the process of a like job has declined. Only another try shows a repair.
+const AVOIDANCE_MS: u64 = 60_000;
 /// A worker that has declined so many kinds of an owner's jobs gets no new kind for a while. Each job may have a directory
 /// of its own below a missing one.
 const PAUSE_AFTER_CHECKS: u32 = 3;
@@ -107,6 +113,8 @@ struct Check {
     /// The job that workers are asked about.
     job: JobId,
     owner: Caller,
+    /// Whether processes have declined, and not agents.
+    is_by_process: bool,
     stage: Stage,
     opened_at: Millis,
     /// When a declined job was last seen.
@@ -131,8 +139,12 @@ pub(crate) struct StartChecks {
 
 impl StartChecks {
     pub(crate) fn unfit(&self, state: &State, job: &Job, spec: &JobSpec) -> Unfit {
-        let is_declined = state.indexes.declined.contains(&job.id);
-        let check = (!self.checks.is_empty()).then(|| self.checks.get(&key_of(state, job, spec).1)).flatten();
+        let by_process = state.declined(job.id).map(|(.., end)| end.reason.is_own_decline());
+        let is_declined = by_process.is_some();
+        let mut kinds = [true, false]
+            .into_iter()
+            .filter(|kind| !self.checks.is_empty() && by_process.is_none_or(|own| own == *kind));
+        let check = kinds.find_map(|kind| self.checks.get(&key_of(state, job, spec, kind).1));
         let Some(check) = check else {
             let workers = self.paused.get(&job.owner).cloned().unwrap_or_default();
             return Unfit { workers, withholds: is_declined, ..Unfit::default() };
@@ -162,7 +174,7 @@ impl StartChecks {
 
     /// The workers that cannot start what others can, each with one such job.
     pub(crate) fn defects(&self) -> BTreeMap<WorkerId, JobId> {
-        let proven = self.checks.values().filter(|check| check.stage == Stage::Proven);
+        let proven = self.checks.values().filter(|check| check.knows_defect());
         proven.flat_map(|check| check.lacking.iter().map(|worker| (*worker, check.job))).collect()
     }
 
@@ -230,7 +242,8 @@ impl StartChecks {
     /// Adds a declined job to its check. Returns the job, its keys and the time of its decline.
     fn note(&mut self, state: &State, id: JobId, now: Millis) -> Option<(JobId, (Class, u64), Millis)> {
         let (job, attempt, end) = state.declined(id).filter(|(job, ..)| state.hold(job).is_none())?;
-        let (class, key) = key_of(state, job, &state.spec(id)?);
+        let is_by_process = end.reason.is_own_decline();
+        let (class, key) = key_of(state, job, &state.spec(id)?, is_by_process);
         if self.checks.len() >= MAX_CHECKS && !self.checks.contains_key(&key) {
             let decided = self.checks.iter().filter(|(_, check)| check.stage != Stage::Open && check.needed_at < now);
             let oldest = decided.min_by_key(|(_, check)| check.needed_at).map(|(key, _)| *key)?;
@@ -239,6 +252,7 @@ impl StartChecks {
         let check = self.checks.entry(key).or_insert_with(|| Check {
             job: id,
             owner: job.owner,
+            is_by_process,
             stage: Stage::Open,
             opened_at: now,
             needed_at: now,
@@ -249,7 +263,7 @@ impl StartChecks {
             round: Round::default(),
         });
         check.needed_at = now;
-        if end.at > check.round.began {
+        if end.at > check.round.began || is_by_process {
             check.last_decline = check.last_decline.max((end.at, attempt.worker));
             check.lacking.insert(attempt.worker);
         }
@@ -262,7 +276,7 @@ impl StartChecks {
 
     fn pause(&mut self, now: Millis) {
         let mut declines = BTreeMap::<_, (u32, Millis)>::new();
-        for check in self.checks.values().filter(|check| check.stage == Stage::Proven) {
+        for check in self.checks.values().filter(|check| check.knows_defect()) {
             let (at, worker) = check.last_decline;
             if check.lacking.contains(&worker) {
                 let (count, newest) = declines.entry((check.owner, worker)).or_default();
@@ -279,18 +293,29 @@ impl StartChecks {
 }
 
 impl Check {
+    fn knows_defect(&self) -> bool {
+        self.stage == Stage::Proven && !self.lacking.is_empty() && !self.is_by_process
+    }
+
     fn is_needed(&self, now: Millis) -> bool {
-        let knows_defect = self.stage == Stage::Proven && !self.lacking.is_empty();
-        now < self.needed_at.plus(if knows_defect { DEFECT_RETENTION_MS } else { RETENTION_MS })
+        let retention = match self.stage {
+            _ if self.knows_defect() => DEFECT_RETENTION_MS,
+            Stage::Proven if self.is_by_process => AVOIDANCE_MS,
+            _ => RETENTION_MS,
+        };
+        now < self.needed_at.plus(retention)
     }
 
     /// A process of the job is a proof too. Its worker may be gone before it is asked.
     fn count_start(&mut self, state: &State) {
-        let newest = state.attempts(self.job).next_back();
+        let newest = state.attempts(self.job).next_back().filter(|_| !self.is_by_process);
         self.proof = self.proof.max(newest.and_then(|attempt| Some((attempt.started_at?, attempt.worker))));
     }
 
     fn advance(&mut self, state: &State, job: &Job, now: Millis, was_heard: &dyn Fn(WorkerId) -> bool) {
+        if self.is_by_process {
+            return self.advance_by_tries(state, job, now, was_heard);
+        }
         self.count_start(state);
         self.proof =
             self.proof.filter(|(at, worker)| now < at.plus(RESTART_TIMEOUT_MS) && !self.lacking.contains(worker));
@@ -310,6 +335,22 @@ impl Check {
             if self.round.unanswered.is_empty() {
                 self.decide(state, job, now, was_heard);
             }
+        }
+    }
+
+    fn advance_by_tries(&mut self, state: &State, job: &Job, now: Millis, was_heard: &dyn Fn(WorkerId) -> bool) {
+        self.lacking_pools = self.find_lacking_pools(state);
+        let demand = Demand::of(state, job);
+        let is_untried = |worker: &Worker| {
+            worker.gateway.is_some()
+                && !self.lacking.contains(&worker.id)
+                && demand.as_ref().is_some_and(|demand| demand.accepts(state, worker, now))
+        };
+        if state.known_workers().any(is_untried) {
+            (self.stage, self.opened_at) = (Stage::Proven, now);
+        } else {
+            self.round = Round { began: now, decides: true, ..Round::default() };
+            self.decide(state, job, now, was_heard);
         }
     }
 
@@ -368,10 +409,17 @@ impl Check {
 }
 
 /// A job's class, and a hash of that and of what its start needs of a machine. The core cannot read a body in a payload
-/// file, so such a job shares its check only with jobs of the same body.
-fn key_of(state: &State, job: &Job, spec: &JobSpec) -> (Class, u64) {
+/// file, so such a job shares its check only with jobs of the same body. What a process needs may depend on its whole body and its
+/// uploads; of a warm job, the key and the first upload stand for those.
+fn key_of(state: &State, job: &Job, spec: &JobSpec, is_by_process: bool) -> (Class, u64) {
     let class = class_of(spec, job.owner, state.terms(job.id));
     let user = spec.extras.as_ref().and_then(|extras| extras.user.as_ref());
+    if is_by_process {
+        let warm = state.terms(state.whole(job.id)).and_then(Terms::warm);
+        let mut uploads = state.job_files(job.id).unwrap_or_default().bundles;
+        uploads.truncate(if warm.is_some() { 1 } else { usize::MAX });
+        return (class, xxh3_64(&codec::encode(&(class, user, &spec.body, warm, uploads))));
+    }
     let (execution, digest) = match &spec.body {
         Body::Inline(bytes) => (decode_execution(bytes).ok(), None),
         Body::Payload { digest, .. } => (None, Some(digest)),

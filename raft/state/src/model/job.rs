@@ -158,17 +158,26 @@ impl Attempt {
         self.end.is_none()
     }
 
-    /// Whether it never had a process: its worker declined it.
+    /// Whether it never had a process because its worker declined it, or its process has declined the worker.
     #[must_use]
     pub fn was_declined(&self) -> bool {
         self.end.as_ref().is_some_and(|end| end.by == EndedBy::Declined)
     }
 
-    /// Whether its worker declined it for lack of the job's working directory, account or program. Only such a
-    /// decline comes as a result, and so has the figures of a log.
+    /// Whether its worker declined it for lack of the job's working directory, account or program, or its process has declined
+    /// the worker. Only such a decline comes as a result, and so has the figures of a log.
     #[must_use]
     pub fn was_unfit(&self) -> bool {
         self.was_declined() && self.end.as_ref().is_some_and(|end| end.log.is_some())
+    }
+
+    /// Whether it has failed in a warm process, and its job was put back for that.
+    pub(crate) fn was_retried_cold(&self) -> bool {
+        let is_taken_back =
+            |end: &AttemptEnd| self.taken_back.is_some() || matches!(end.reason, Reason::TakenBack { .. });
+        self.end
+            .as_ref()
+            .is_some_and(|end| end.by == EndedBy::Result && end.next == Next::PutBack && !is_taken_back(end))
     }
 }
 
@@ -206,7 +215,7 @@ pub enum TakenBack {
 pub enum EndedBy {
     /// The attempt's session reported a result.
     Result,
-    /// The attempt's session has not started it and never will.
+    /// The attempt's session has not started it and never will, or its process has found the worker unfit and has ended.
     Declined,
     /// The attempt's lease expired.
     Expiry,
@@ -300,6 +309,11 @@ impl Reason {
         matches!(self, Self::Exited { code: 0 } | Self::ExitedAfterKill { code: 0 } | Self::Skipped { failed: None })
     }
 
+    /// Whether the job's own process has declined its worker.
+    pub(crate) fn is_own_decline(&self) -> bool {
+        matches!(self, Self::CouldNotStart { cause: StartFailure::Declined, .. })
+    }
+
     /// The exit code, if the process exited.
     #[must_use]
     pub fn exit_code(&self) -> Option<i32> {
@@ -358,6 +372,8 @@ pub enum StartFailure {
     NoDirectory,
     /// An input is gone, or matches nothing and is not optional: exit code 126. Level 4.
     NoInput,
+    /// The job's own process has found its worker unfit: exit code 126. Level 5.
+    Declined,
 }
 
 /// The figures that an attempt's complete log must match.

@@ -78,6 +78,10 @@ row_fields!(Terms {
     6, level 4, pub START_WITHIN: u64 => start_within;
     /// The job's team. Tasks, and the jobs of a pipeline, have a copy of it.
     7, level 5, pub TEAM: String => team;
+    /// The key under which the job's process may stay for later jobs. Tasks use that of their array.
+    8, level 5, pub WARM: String => warm;
+    /// How many milliseconds the process may take to set itself up, before its time-out counts. Tasks have a copy of it.
+    9, level 5, pub SETUP_TIMEOUT: u64 => setup_timeout;
 });
 
 impl Terms {

@@ -182,6 +182,9 @@ impl State {
                 array.failure = self.job(id).and_then(|job| job.reason.clone());
             }
             array.stopped |= array.max_fails > 0 && array.tasks.failed >= array.max_fails;
+            // No worker is fit for the other tasks either. An array with a limit of its own says that its tasks differ.
+            let is_declined = || self.job(id).and_then(|job| job.reason.as_deref()).is_some_and(Reason::is_own_decline);
+            array.stopped |= array.max_fails == 0 && after == JobState::Failed && is_declined();
         }
         self.change_array(array);
     }

@@ -105,7 +105,7 @@ impl State {
     }
 
     /// The array of a task; any other job itself.
-    pub(super) fn whole(&self, job: JobId) -> JobId {
+    pub(crate) fn whole(&self, job: JobId) -> JobId {
         self.terms(job).and_then(Terms::task).map_or(job, |(array, _)| array)
     }
 

@@ -14,7 +14,7 @@ use crate::command::{Submission, SubmitJob};
 use crate::model::{
     array::TaskSet,
     ids::{Caller, JobId, Millis, PipelineId},
-    job::{Job, JobState, Reason},
+    job::{Attempt, Job, JobState, Reason},
     limit::Queuing,
     needs::{Dependent, Needs, planned_job},
     pipeline::{Hold, Pipeline, PipelineState, Terms, is_failure},
@@ -56,8 +56,17 @@ impl State {
             queuing: Queuing::of(terms, job.submitted_at),
             attended: terms.attended(),
             team: terms.team(),
+            warm: terms.warm(),
+            setup_timeout_ms: terms.setup_timeout(),
             ..plain
         })
+    }
+
+    /// The key under which the next attempt of a job may use a warm process. After a failure in one, the job runs cold.
+    #[must_use]
+    pub fn warm_key(&self, job: JobId) -> Option<String> {
+        let key = self.terms(self.whole(job))?.warm()?;
+        (!self.attempts(job).any(Attempt::was_retried_cold)).then_some(key)
     }
 
     /// The job that a caller has submitted with an idempotency key. It may have been removed.

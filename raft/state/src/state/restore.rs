@@ -102,7 +102,7 @@ impl State {
             if let Some((spec, job)) = attempt.is_live().then(spec).flatten().zip(self.jobs.get(&key.0)) {
                 indexes.groups.count(groups_of(job.owner, terms), &Capacity::needed(&spec.resources), true);
             }
-            indexes.set_attempt(attempt, spec);
+            indexes.set_attempt(attempt, terms, spec);
             if self.jobs.get(&key.0).is_some_and(|job| job.cancel.is_some()) {
                 indexes.set_cancelled(attempt);
             }

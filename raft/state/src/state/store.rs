@@ -202,7 +202,7 @@ impl State {
             let groups = groups_of(job.owner, self.terms.get(&key.0));
             self.indexes.groups.count(groups, &Capacity::needed(&spec.resources), attempt.is_live());
         }
-        self.indexes.set_attempt(&attempt, || spec);
+        self.indexes.set_attempt(&attempt, self.terms.get(&key.0), || spec);
         if !attempt.is_live() {
             self.uploading.remove(&key, &mut self.dirty);
         }

@@ -139,6 +139,12 @@ pub struct Options {
     /// A secret for the job: as JSON on its stdin, or in an environment variable; may be repeated
     #[arg(long, value_name = "NAME[=VARIABLE]")]
     secret: Vec<String>,
+    /// Keep the job's process for later jobs with the same key; the program must support this
+    #[arg(long, value_name = "KEY", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    warm: Option<String>,
+    /// Time limit until the program says that it is ready; --timeout counts from then on
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    setup_timeout: Option<Duration>,
     /// Directory in which the job runs (default: a private directory)
     #[arg(long, value_name = "DIR")]
     working_directory: Option<String>,
@@ -295,6 +301,8 @@ impl Options {
         file.start_at = self.start_at.or(file.start_at);
         file.start_within = self.start_within.or(file.start_within);
         file.keep_on_failure = self.keep_on_failure.or(file.keep_on_failure);
+        file.warm = self.warm.or(file.warm);
+        file.setup_timeout = self.setup_timeout.or(file.setup_timeout);
         file.depends_on.extend(self.depends_on);
         if self.array.is_some() || self.entries.is_some() {
             let (entries, lines) = self.entries.as_deref().map(read_entries).transpose()?.unzip();

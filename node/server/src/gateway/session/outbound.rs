@@ -5,7 +5,7 @@ use std::time::Duration;
 use hodei_logs::hub::Open;
 use hodei_objects::convert::{self, to_proto};
 use hodei_proto::v1::{self, node_message::Kind};
-use hodei_state::{State, ids::AttemptRef};
+use hodei_state::{State, files::STORED_BUNDLE_LEVEL, ids::AttemptRef, pipeline::Terms};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{
@@ -125,9 +125,12 @@ impl Session {
             return None;
         }
         add_cores(spec.resources.cpu_millis, state.worker(attempt.worker)?.capacity, &mut sent);
-        let attended = state.terms(id.job).and_then(hodei_state::pipeline::Terms::attended);
+        let attended = state.terms(id.job).and_then(Terms::attended);
         sent.attended = attended.as_ref().map(convert::attended::to_wire);
+        sent.warm = state.warm_key(id.job).unwrap_or_default();
+        sent.setup_timeout_ms = state.terms(id.job).and_then(Terms::setup_timeout).unwrap_or_default();
         sent.files = convert::files::of_job(state, id.job);
+        let bundles = self.small_inputs(state, sent.files.as_ref().filter(|_| cannot_start.is_empty())).await;
         hodei_state::failpoint!("gateway::before-run");
         Some(Kind::RunJob(v1::RunJob {
             attempt: wire,
@@ -139,6 +142,8 @@ impl Session {
             missing_secret: secrets.missing,
             cannot_start,
             owner: owner(state, id.job),
+            bundles,
+            takes_small_outputs: state.feature_level() >= STORED_BUNDLE_LEVEL,
         }))
     }
 

@@ -14,15 +14,16 @@ use hodei_state::{
     registry::SessionRef,
 };
 use tokio::time::Instant;
+use tonic::Status;
 
-use super::{PROPOSE_TIMEOUT, Session, SessionEnd};
+use super::{PROPOSE_TIMEOUT, Session, SessionEnd, small_bundles::Storing};
 use crate::gateway::attempt::{Proposal, span};
 
 /// The feature level from which on the state keeps what jobs write for later jobs.
 const VALUES_LEVEL: u32 = 3;
 /// The feature level from which on the state keeps what attempts used.
 const USAGE_LEVEL: u32 = 4;
-/// The feature level from which on a job goes elsewhere if its worker is unfit for it.
+/// The feature level from which on a job goes elsewhere if its worker is unfit for it, and runs again if a warm process was.
 const UNFIT_LEVEL: u32 = 5;
 /// The cause of `worker_lost` with which an agent reports an attempt that was stopped with the agent or its machine.
 const STOPPED: &str = "stopped";
@@ -45,6 +46,8 @@ pub(super) struct ProposalOutcome {
     what: ProposalKind,
     /// `None`: the command was not done, or its outcome is unknown.
     outcome: Option<Outcome>,
+    /// Why the outputs in a result were not stored, so that it was not proposed.
+    unstored: Option<Status>,
 }
 
 impl Session {
@@ -53,7 +56,7 @@ impl Session {
         let holder = self.gateway.handle.node_id();
         let here = PlacePart { holder, first_sequence: 1 };
         let by = self.on;
-        let mut begun = Vec::new();
+        let (mut begun, mut outputs) = (Vec::new(), None);
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         if attempt.started.begin(now) {
             begun.push((ProposalKind::Started, Command::JobStarted { attempt: id, by, part: None }));
@@ -81,7 +84,8 @@ impl Session {
         if attempt.result.begin(now) {
             let places = attempt.result_places_log() && attempt.place != Proposal::Running;
             match attempt.report.clone() {
-                Some(report) => {
+                Some(mut report) => {
+                    outputs = report.bundle.take();
                     if places {
                         attempt.place = Proposal::Running;
                     }
@@ -98,15 +102,22 @@ impl Session {
             begun.push((ProposalKind::Place, Command::PlaceLog { attempt: id, part: here }));
         }
         for (what, command) in begun {
-            self.propose(id, what, command);
+            let outputs = outputs.take_if(|_| matches!(what, ProposalKind::Result { .. }));
+            self.propose(id, what, command, outputs.and_then(|outputs| self.store_outputs(id, *outputs)));
         }
     }
 
-    fn propose(&mut self, id: AttemptRef, what: ProposalKind, command: Command) {
+    fn propose(&mut self, id: AttemptRef, what: ProposalKind, mut command: Command, storing: Option<Storing>) {
         let handle = self.gateway.handle.clone();
         let caller = if what == ProposalKind::Place { Caller::Node(handle.node_id()) } else { self.on.worker.into() };
-        let deadline = handle.deadline(PROPOSE_TIMEOUT);
         let proposal = async move {
+            if let Some(storing) = storing {
+                match storing.await {
+                    Ok(stored) => command = command.with_bundle(&stored),
+                    Err(why) => return ProposalOutcome { id, what, outcome: None, unstored: Some(why) },
+                }
+            }
+            let deadline = handle.deadline(PROPOSE_TIMEOUT);
             hodei_state::failpoint!("report::before-commit");
             let reply = handle.propose(Envelope { caller, command }, deadline).await;
             let outcome = match reply {
@@ -119,7 +130,7 @@ impl Session {
                     None
                 }
             };
-            ProposalOutcome { id, what, outcome }
+            ProposalOutcome { id, what, outcome, unstored: None }
         };
         self.proposals.push(proposal.boxed());
     }
@@ -127,7 +138,7 @@ impl Session {
     /// Notes how a proposal ended. A refused proposal is settled too, and is not repeated.
     pub(super) async fn finished(
         &mut self,
-        ProposalOutcome { id, what, outcome }: ProposalOutcome,
+        ProposalOutcome { id, what, outcome, unstored }: ProposalOutcome,
     ) -> Result<(), SessionEnd> {
         hodei_state::failpoint!("report::after-commit");
         let now = Instant::now();
@@ -146,6 +157,9 @@ impl Session {
             ProposalKind::Place => settle(&mut attempt.place),
             ProposalKind::Result { places } => {
                 settle(&mut attempt.result);
+                if outcome.is_some() {
+                    attempt.process_ended = Proposal::Settled;
+                }
                 let refused = matches!(outcome, None | Some(Outcome::Refused(_)));
                 match (places, refused) {
                     (true, true) => attempt.place.failed(now),
@@ -153,6 +167,9 @@ impl Session {
                     (false, _) => {}
                 }
             }
+        }
+        if let Some(why) = unstored {
+            self.ask_for_upload(id, &why).await?;
         }
         let state = self.gateway.handle.view().state;
         self.pump(&state, id, now).await
@@ -162,7 +179,7 @@ impl Session {
 /// The command for the agent's report, in a cluster of this feature level. If the core does not understand the report, for
 /// example because the agent is newer than this node, the attempt counts as lost. Otherwise its job would run for ever.
 fn result(report: v1::JobResult, attempt: AttemptRef, by: SessionRef, part: Option<PlacePart>, level: u32) -> Command {
-    let v1::JobResult { attempt: _, reason, log, values, usage, outputs, unfit } = report;
+    let v1::JobResult { attempt: _, bundle: _, reason, log, values, usage, outputs, unfit, retry_cold } = report;
     let log = from_proto::log_end(log.as_ref());
     let reason = match reason.unwrap_or_default() {
         v1::Reason { cause, exit_code, signal, .. } if cause == STOPPED && level >= STOPPED_LEVEL => {
@@ -185,6 +202,9 @@ fn result(report: v1::JobResult, attempt: AttemptRef, by: SessionRef, part: Opti
     }
     if unfit && level >= UNFIT_LEVEL {
         more = more.with(JobFinished::UNFIT, &());
+    }
+    if retry_cold && level >= UNFIT_LEVEL {
+        more = more.with(JobFinished::RETRY_COLD, &());
     }
     if (values.is_empty() && more == More::default()) || level < VALUES_LEVEL {
         return Command::JobResult { attempt, by, reason, log, part };

@@ -6,6 +6,7 @@ use super::Indexes;
 use crate::model::{
     ids::{AttemptRef, JobId, Millis, SessionId, WorkerId},
     job::{Attempt, AttemptEnd, Job, JobState, TakenBack},
+    pipeline::Terms,
     registry::SessionRef,
     spec::JobSpec,
 };
@@ -18,7 +19,7 @@ pub(crate) struct Live {
     pub(crate) fence: u64,
     pub(crate) session: SessionId,
     pub(crate) lost_after_ms: u64,
-    /// The job's time-out plus its grace period.
+    /// The job's time-out plus its set-up and its grace period.
     allowed_ms: Option<u64>,
     started_at: Option<Millis>,
     pub(crate) overdue: bool,
@@ -31,12 +32,13 @@ pub(crate) struct Live {
 }
 
 impl Live {
-    fn new(attempt: &Attempt, spec: &JobSpec) -> Self {
+    fn new(attempt: &Attempt, spec: &JobSpec, terms: Option<&Terms>) -> Self {
+        let beyond_ms = spec.grace_period_ms.saturating_add(terms.and_then(Terms::setup_timeout).unwrap_or(0));
         Self {
             fence: attempt.id.fence,
             session: attempt.session,
             lost_after_ms: spec.lost_after_ms,
-            allowed_ms: spec.timeout_ms.map(|timeout| timeout.saturating_add(spec.grace_period_ms)),
+            allowed_ms: spec.timeout_ms.map(|timeout| timeout.saturating_add(beyond_ms)),
             started_at: None,
             overdue: false,
             is_cancelled: false,
@@ -79,11 +81,16 @@ pub(crate) type LiveKey = (WorkerId, JobId, u32);
 impl Indexes {
     /// Updates the indexes for a new or changed attempt. `spec` is called only once in an attempt's life, because it
     /// decodes the spec.
-    pub(crate) fn set_attempt(&mut self, attempt: &Attempt, spec: impl FnOnce() -> Option<JobSpec>) {
+    pub(crate) fn set_attempt(
+        &mut self,
+        attempt: &Attempt,
+        terms: Option<&Terms>,
+        spec: impl FnOnce() -> Option<JobSpec>,
+    ) {
         let key = (attempt.worker, attempt.id.job, attempt.id.attempt);
         self.set_ended_log(attempt);
         let old = self.live.get(&key).copied();
-        let live = old.or_else(|| Some(Live::new(attempt, &attempt.is_live().then(spec)??)));
+        let live = old.or_else(|| Some(Live::new(attempt, &attempt.is_live().then(spec)??, terms)));
         self.set_preemption(attempt, key, live.and_then(|live| live.preemptible));
         let was_live = old.is_some();
         if let Some(mut live) = live.filter(|_| attempt.is_live()) {

@@ -1,0 +1,125 @@
+//! The socket between the watchdog and a job's process, with one JSON object on each line. The manual has the protocol
+//! (`docs/jobs.md`).
+
+use std::{
+    collections::BTreeMap,
+    io::{self, Read as _, Write as _},
+    net::Shutdown,
+    os::{
+        fd::{AsFd, BorrowedFd, OwnedFd},
+        unix::net::UnixStream,
+    },
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::process::spawn::{self, Image};
+
+const MAX_LINE_BYTES: usize = 4 << 10;
+const MAX_KEPT_PROCESSES: usize = 64;
+
+pub struct Channel {
+    ours: UnixStream,
+    /// The watchdog keeps the process' end too, to see whether the process has read its attempt.
+    pub theirs: Arc<OwnedFd>,
+    received: Vec<u8>,
+}
+
+/// A line from the process.
+pub enum Line {
+    /// The set-up is over.
+    Ready,
+    Answer(Answer),
+}
+
+/// The end of an attempt.
+pub struct Answer {
+    pub exit_code: u8,
+    /// The processes besides the main one that are no leftovers.
+    pub keep: Vec<i32>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RawLine {
+    ready: bool,
+    attempt: Option<String>,
+    exit_code: Option<u8>,
+    keep: Vec<i32>,
+}
+
+#[derive(Serialize)]
+struct NextAttempt<'a> {
+    attempt: &'a str,
+    variables: BTreeMap<&'a str, &'a str>,
+    directory: &'a str,
+}
+
+impl Channel {
+    pub fn open() -> io::Result<Self> {
+        let (ours, theirs) = UnixStream::pair()?;
+        ours.set_nonblocking(true)?;
+        Ok(Self { ours, theirs: Arc::new(theirs.into()), received: Vec::new() })
+    }
+
+    /// Reads once, so that no process can keep the watchdog from its timer.
+    pub fn receive(&mut self) {
+        let mut buffer = [0; 2 * MAX_LINE_BYTES];
+        let len = self.ours.read(&mut buffer).unwrap_or(0);
+        self.received.extend_from_slice(&buffer[..len]);
+    }
+
+    /// The next line that was received. `attempt` is the one that the process may answer. The error is for the job's owner.
+    pub fn next_line(&mut self, attempt: Option<&str>) -> Result<Option<Line>, &'static str> {
+        let end = memchr::memchr(b'\n', &self.received);
+        if end.unwrap_or(self.received.len()) > MAX_LINE_BYTES {
+            return Err("a line of more than 4 KiB");
+        }
+        let Some(end) = end else { return Ok(None) };
+        let line = serde_json::from_slice(&self.received[..end]).unwrap_or_default();
+        self.received.drain(..=end);
+        match line {
+            RawLine { ready: true, exit_code: None, .. } => Ok(Some(Line::Ready)),
+            RawLine { keep, .. } if keep.len() > MAX_KEPT_PROCESSES => Err("more than 64 pids in `keep`"),
+            RawLine { attempt: Some(named), exit_code: Some(exit_code), keep, .. } if Some(&*named) == attempt => {
+                Ok(Some(Line::Answer(Answer { exit_code, keep })))
+            }
+            RawLine { exit_code: Some(_), .. } => Err("an answer that does not name its attempt"),
+            RawLine { .. } => Err("a line that is not JSON with `ready`, or with an `exit_code` from 0 to 255"),
+        }
+    }
+
+    /// Whether nothing is under way in either direction.
+    pub fn is_quiet(&mut self) -> bool {
+        self.receive();
+        self.received.is_empty() && !self.has_unread_attempt()
+    }
+
+    #[must_use]
+    pub fn has_unread_attempt(&self) -> bool {
+        spawn::readable(&self.theirs) > 0
+    }
+
+    /// Sends the next attempt, with the variables that have changed. Fails if the line does not fit into the socket.
+    pub fn send(&mut self, attempt: &str, before: &Image, image: &Image) -> io::Result<()> {
+        let changed = image.environment.iter().filter(|variable| !before.environment.contains(variable));
+        let variables = changed.filter_map(|variable| variable.to_str().ok()?.split_once('=')).collect();
+        let directory = image.directory.to_str().map_err(io::Error::other)?;
+        let mut line = serde_json::to_vec(&NextAttempt { attempt, variables, directory })?;
+        line.push(b'\n');
+        self.ours.write_all(&line)
+    }
+
+    /// Lets the process read the end of the file.
+    pub fn close(&self) {
+        // The watchdog holds both ends, so the socket is connected.
+        let _ = self.ours.shutdown(Shutdown::Write);
+    }
+}
+
+impl AsFd for Channel {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.ours.as_fd()
+    }
+}

@@ -1,0 +1,177 @@
+//! What the watchdog and a job's process say to each other over their [`Channel`]: the end of the set-up, and the attempts
+//! of a warm process.
+//!
+//! ```text
+//! working ── answers ─┬─ 0, no leftovers ── frozen ─┬─ next attempt, under its lease ── working
+//!                     │                             └─ SIGKILL
+//!                     └─ otherwise ── end of file ── exits, or SIGKILL
+//! ```
+//!
+//! Only a frozen process outlives its attempt. In every other case the attempt ends as that of any job does: when no
+//! process is left.
+
+use std::{
+    os::fd::{AsFd as _, BorrowedFd},
+    time::Duration,
+};
+
+use super::{
+    channel::{Answer, Channel, Line},
+    freezer::{Freezer, Freezing},
+    launch::{Launch, Warmth},
+    termination::Termination,
+    tree::Tree,
+    wire::{Cause, End, WarmEnd},
+};
+use crate::{
+    host::clock::Boot,
+    process::{exit::Usage, spawn::Image},
+};
+
+/// How long a process that has answered may take to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub struct Dialogue {
+    pub channel: Channel,
+    attempt: String,
+    warmth: Option<Warmth>,
+    is_in_setup: bool,
+    /// The job's timeout, which counts from the end of the set-up.
+    timeout: Option<Duration>,
+    answer: Option<Answer>,
+    violation: Option<&'static str>,
+    freezer: Option<Freezer>,
+    /// Whether the process was told to exit.
+    is_dismissed: bool,
+    /// What earlier attempts have used.
+    used_before: Usage,
+}
+
+impl Dialogue {
+    /// `None` for a job that has no socket.
+    pub fn open(attempt: &str, launch: &Launch) -> std::io::Result<Option<Self>> {
+        if launch.warmth.is_none() && launch.setup_timeout.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            channel: Channel::open()?,
+            attempt: attempt.to_owned(),
+            warmth: launch.warmth,
+            is_in_setup: launch.setup_timeout.is_some(),
+            timeout: launch.timeout,
+            answer: None,
+            violation: None,
+            freezer: None,
+            is_dismissed: false,
+            used_before: Usage::default(),
+        }))
+    }
+
+    /// The socket, as long as a line is expected.
+    #[must_use]
+    pub fn source(&self) -> Option<BorrowedFd<'_>> {
+        (self.answer.is_none() && self.violation.is_none()).then(|| self.channel.as_fd())
+    }
+
+    /// When to look again whether the processes are frozen.
+    #[must_use]
+    pub fn next(&self) -> Option<Boot> {
+        self.freezer.as_ref().map(|freezer| freezer.look_at)
+    }
+
+    #[must_use]
+    pub fn idle_timeout(&self) -> Duration {
+        self.warmth.map_or(Duration::ZERO, |warmth| warmth.idle_timeout)
+    }
+
+    /// Acts on what the process has written. Returns whether it has just answered.
+    pub fn listen(&mut self, termination: &mut Termination, now: Boot) -> bool {
+        if self.source().is_none() {
+            return false;
+        }
+        self.channel.receive();
+        loop {
+            match self.channel.next_line(self.warmth.map(|_| &*self.attempt)) {
+                Ok(None) => return false,
+                Ok(Some(Line::Ready)) if self.is_in_setup => {
+                    self.is_in_setup = false;
+                    termination.restart_timeout(self.timeout, now);
+                }
+                Ok(Some(Line::Ready)) => {}
+                Ok(Some(Line::Answer(answer))) => {
+                    self.answer = Some(answer);
+                    return true;
+                }
+                Err(violation) => {
+                    self.violation = Some(violation);
+                    kill_after(Duration::ZERO, termination, now);
+                    return false;
+                }
+            }
+        }
+    }
+
+    #[must_use]
+    pub fn has_answered(&self) -> bool {
+        self.answer.is_some()
+    }
+
+    /// Freezes a process that has answered, or tells it to exit. Returns whether it is frozen, and so its attempt is over.
+    pub fn try_to_keep(&mut self, tree: &Tree, may_stay: bool, termination: &mut Termination, now: Boot) -> bool {
+        let Some(answer) = self.answer.as_ref().filter(|_| !self.is_dismissed) else { return false };
+        let may_stay = may_stay && answer.exit_code == 0 && *termination.cause() == Cause::Itself;
+        if may_stay && self.freezer.is_none() {
+            self.freezer = Freezer::start(tree, &answer.keep, now);
+        }
+        match self.freezer.as_mut().filter(|_| may_stay).map(|freezer| freezer.check(now)) {
+            Some(Freezing::UnderWay) => return false,
+            Some(Freezing::Done) if self.channel.is_quiet() => return true,
+            _ => {}
+        }
+        // SIGKILL also ends a process that cannot be thawed.
+        let _ = self.freezer.take().map(Freezer::thaw);
+        self.channel.close();
+        self.is_dismissed = true;
+        kill_after(EXIT_TIMEOUT, termination, now);
+        false
+    }
+
+    /// The end of an attempt whose processes are frozen.
+    pub fn end_frozen(&mut self, tree: &Tree) -> End {
+        let usage = self.freezer.as_ref().map(Freezer::usage).unwrap_or_default().plus(tree.orphans_used());
+        let mut end = End { usage, ..End::default() };
+        self.amend(&mut end);
+        (end.warm.stays, self.used_before) = (true, usage);
+        end
+    }
+
+    /// Turns the end of the processes into that of their newest attempt.
+    pub fn amend(&self, end: &mut End) {
+        end.usage = end.usage.since(self.used_before);
+        if let Some(answer) = &self.answer {
+            end.status = i32::from(answer.exit_code) << 8;
+        }
+        end.warm = WarmEnd {
+            stays: false,
+            is_reused: self.warmth.is_some_and(|warmth| warmth.is_reused),
+            is_unread: self.answer.is_none() && self.channel.has_unread_attempt(),
+            violation: self.violation.map(str::to_owned),
+        };
+    }
+
+    /// Gives the frozen process its next attempt, and thaws it. After a failure, nothing of the attempt has run.
+    pub fn resume(&mut self, attempt: &str, before: &Image, launch: &Launch) -> std::io::Result<()> {
+        let freezer = self.freezer.take().filter(Freezer::is_complete).ok_or(std::io::ErrorKind::NotFound)?;
+        self.channel.send(attempt, before, &launch.image)?;
+        attempt.clone_into(&mut self.attempt);
+        (self.warmth, self.is_in_setup, self.answer) = (launch.warmth, false, None);
+        freezer.thaw()
+    }
+}
+
+/// A job that is being stopped keeps its own grace period.
+fn kill_after(delay: Duration, termination: &mut Termination, now: Boot) {
+    if *termination.cause() == Cause::Itself {
+        termination.kill_at(now.plus(delay));
+    }
+}
