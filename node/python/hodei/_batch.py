@@ -163,21 +163,27 @@ class Batch(Job):
         self._info = advance["job"]
         self.is_over = self._has_ended
 
+    @functools.cached_property
+    def _final_decline(self) -> WorkerError | None:
+        """A task that all workers have declined cancels the others."""
+        with suppress(NotFound):
+            failed = self._connection.get(f"{self._path}/tasks", status="FAILED", limit=1000)["items"]
+            return next(filter(None, (_declined(task["reason"]) for task in failed)), None)
+        return None
+
     def explain_task(self, task: int) -> TaskFailed | WorkerError:
         """Why an item of a task that has ended has no outcome."""
         if self.is_removed:
             return TaskFailed(f"{self} does not exist any more")
-        if self.states[task] != SUCCEEDED and (declined := _declined(self._info["reason"])):
-            return declined
         if self.states[task] != SUCCEEDED and (error := self._resolver_error):
             return error
         if self.states[task] == OPEN:
-            return TaskFailed(f"task {task} of {self} did not start: {reason_text(self._info['reason'])}")
+            return self._final_decline or TaskFailed(f"task {task} of {self} did not start: {reason_text(self._info['reason'])}")
         try:
             reason = self._connection.get(f"/jobs/{quote(self.task_id(task))}")["reason"]
         except NotFound:
             reason = None
-        if declined := _declined(reason):
+        if declined := self._final_decline if not reason or reason["kind"] == "cancelled" else _declined(reason):
             return declined
         if reason and reason.get("exit_code") == NO_PYTHON_EXIT_CODE:
             return WorkerError(NO_PYTHON.format(_runner.python_version()))
@@ -190,8 +196,10 @@ class Batch(Job):
 
 def _declined(reason: Json | None) -> WorkerError | None:
     """The runner's own words, if no worker was fit. A cluster that is not finalized does not name the cause."""
-    message = (reason or {}).get("message") or ""
-    return WorkerError(message.strip()) if reason and (reason.get("cause") == "declined" or message.startswith("the worker ")) else None
+    if not reason or reason["kind"] != "could_not_start":
+        return None
+    message = (reason.get("message") or "").strip()
+    return WorkerError(message) if reason.get("cause") == "declined" or message.startswith("the worker ") else None
 
 
 class Chunk:

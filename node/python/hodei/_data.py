@@ -31,6 +31,8 @@ class Pickled:
         self.data: dict[str, memoryview] = {}
         # Of all but the data.
         self.size = 0
+        # The packages whose classes and functions it names, but for the standard library.
+        self.packages: set[str] = set()
         self._parts: list[bytes | str] = []
 
     def write(self, part: bytes) -> None:

@@ -29,8 +29,6 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         self._cluster = cluster
         self._options = cast("CallOptions", options)
         self._executor: Executor | None = None
-        if _runtime.is_warm(self._options):
-            self.MIN_IDEAL_BATCH_DURATION, self.MAX_IDEAL_BATCH_DURATION = WARM_BATCH_SECONDS
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
@@ -40,9 +38,14 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         # With one job, joblib would run the calls in this process.
         return max(self._cluster._count_slots(self._options) + 1 + (n_jobs or -1), 2)
 
-    def configure(self, n_jobs: int | None = 1, parallel: object = None, **_: object) -> int:
+    def configure(self, n_jobs: int | None = 1, parallel: object = None, **more: Any) -> int:
         self.parallel = parallel
-        self._executor = self._cluster.executor(n_jobs if n_jobs and n_jobs > 0 else None, **self._options)
+        # `Parallel` takes these for any back end.
+        given = {name: more[name] for name in ("initializer", "initargs") if name in more}
+        options = cast("CallOptions", {**self._options, **given})
+        if _runtime.is_warm(options):
+            self.MIN_IDEAL_BATCH_DURATION, self.MAX_IDEAL_BATCH_DURATION = WARM_BATCH_SECONDS
+        self._executor = self._cluster.executor(n_jobs if n_jobs and n_jobs > 0 else None, **options)
         return self.effective_n_jobs(n_jobs)
 
     def submit(self, func: Callable[[], Any], callback: Callable[[Future[Any]], object] | None = None) -> Future[Any]:

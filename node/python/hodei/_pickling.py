@@ -8,7 +8,7 @@ import pkgutil
 import sys
 import uuid
 from contextlib import suppress
-from types import CodeType
+from types import CodeType, FunctionType
 from typing import IO, Any
 
 import cloudpickle
@@ -18,6 +18,7 @@ from ._data import LARGE_BYTES, Pickled
 
 # `from random import random` is a method of one of these. With a copy of its state, all tasks would draw the same numbers.
 GLOBAL_GENERATORS = {"Random": ("random", "_inst"), "RandomState": ("numpy.random.mtrand", "_rand")}
+ON_EVERY_WORKER = sys.stdlib_module_names | {"__main__", "cloudpickle"}
 # A collection of so many of these can have a pickle of its own: it refers to nothing else.
 MIN_COLLECTION = 1000
 ATOMS = {str, bytes, int, float, bool, type(None)}
@@ -26,7 +27,13 @@ MAX_SEARCHED = 20_000
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    def __init__(self, file: Pickled) -> None:
+        super().__init__(file)
+        self._packages = file.packages
+
     def reducer_override(self, value: Any) -> object:
+        if isinstance(value, (type, FunctionType)) and (package := str(value.__module__).partition(".")[0]) not in ON_EVERY_WORKER:
+            self._packages.add(package)
         if isinstance(value, CodeType):
             # Tracebacks need the name of the file, which cloudpickle replaces.
             return marshal.loads, (marshal.dumps(value),)

@@ -419,11 +419,21 @@ def _start(
     tasks = math.ceil(len(items) / size) or 1
     if tasks > _batch.MAX_TASKS:
         raise ValueError(f"chunksize: expected at least {math.ceil(len(items) / _batch.MAX_TASKS)} for {len(items)} items")
-    chunks = _data.chunk_files(_runner.CHUNKS, tasks, lambda task: _pickling.dump(items[task * size : (task + 1) * size], "an item"))
+    packages: set[frozenset[str]] = set()
+
+    def pickled(task: int) -> _data.Pickled:
+        chunk = _pickling.dump(items[task * size : (task + 1) * size], "an item")
+        packages.add(frozenset(chunk.packages))
+        return chunk
+
+    chunks = _data.chunk_files(_runner.CHUNKS, tasks, pickled)
     sent = _files.sent(_options.as_list(options.get("send")), keep_packages=True)
     with _pins.for_array(connection, runtime, spec, sent) as spec:
         manifest = {**manifest, **runtime.manifest, "chunksize": size}
         calls = Bundle(itertools.chain([(_runner.FUNCTION, function), (MANIFEST, json.dumps(manifest).encode())], chunks))
+        if len(packages) > 1 and not spec.get("array", {}).get("max_fails"):
+            # Or else a chunk that no worker can load would cancel those that need other packages.
+            spec = _options.merged(spec, {"array": {"max_fails": _batch.MAX_TASKS}})
         info = _batch.submit(connection, spec, tasks, [*sent, runtime.bundle_for(spec), calls], keep=keep, key=key)
     batch = Batch(connection, info, cancel_on_interrupt=not keep)
     if not keep:

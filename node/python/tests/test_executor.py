@@ -176,6 +176,7 @@ def test_joblib_takes_the_newest_cluster_and_options(cluster, fleet):
         assert joblib.effective_n_jobs(-1) == fleet.slots
         assert joblib.Parallel(n_jobs=-1)(calls) == ["worker"] * 2
         assert joblib.Parallel(n_jobs=1)(calls) == [None] * 2
+        assert joblib.Parallel(n_jobs=2, initializer=lambda: os.environ.update(PLACE="warm"))(calls) == ["warm"] * 2
 
 
 def test_joblib_raises_an_exception_and_stops_the_other_calls(cluster, fleet, gate):

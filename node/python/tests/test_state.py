@@ -131,7 +131,7 @@ def test_a_tar_that_ends_between_two_files_is_not_complete():
         tar.addfile(tarfile.TarInfo("second"))
 
     def names(size):
-        response = SimpleNamespace(iter_bytes=lambda: iter([whole.getvalue()[:size]]))
+        response = SimpleNamespace(blocks=lambda: iter([whole.getvalue()[:size]]))
         with tarfile.open(fileobj=_files._Body(response), mode="r|") as tar:
             return [entry.name for entry in tar]
 
