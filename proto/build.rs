@@ -54,6 +54,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .extern_path(".hodei.v1.LogBatch", "crate::v1::LogBatch")
         // Otherwise each event in a queue takes the room of a whole job.
         .boxed(".hodei.v1.LogEvent.kind.job_end")
+        .boxed(".hodei.v1.JobResult.bundle")
+        .bytes(".hodei.v1.SmallBundle.data")
         .bytes(".hodei.v1.LogEntry.data")
         .bytes(".hodei.v1.RaftMessage.payload")
         .bytes(".hodei.v1.UploadRequest.data")

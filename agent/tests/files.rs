@@ -7,12 +7,14 @@ use std::{
     os::unix::fs::{FileExt as _, PermissionsExt as _},
     path::Path,
     sync::Arc,
+    time::Duration,
 };
 
 use hodei_agent::{host::container::Container, store::key::AttemptKey};
 use hodei_bundle::{Kind as EntryKind, Reader};
 use hodei_proto::v1::{
-    Attended, CancelAttempt, Drain, Input, JobFiles, JobSpec, Output, PlacedBundle, Release, Spread, node_message::Kind,
+    Attended, CancelAttempt, Drain, Input, JobFiles, JobSpec, Output, PlacedBundle, Release, RunJob, SmallBundle,
+    Spread, UploadOutputs, node_message::Kind,
 };
 use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
 use tonic::Status;
@@ -131,6 +133,33 @@ async fn jobs_that_start_together_fetch_once_and_return_only_their_own_files() {
     }
     assert_eq!(world.cluster.seen.lock().bundles.reads.len(), 1);
     world.until_cleared().await;
+}
+
+#[tokio::test]
+async fn small_files_need_no_call_unless_they_are_damaged_or_the_node_asks() {
+    let (world, (bundle, bytes)) = (World::new(), pack(&[("data", b"sent")]));
+    world.cluster.behaviour.lock().ends = false;
+    let run = async |data: &[u8]| {
+        let key = AttemptKey { job: uuid::Uuid::now_v7(), attempt: 1, fence: 42 };
+        let mut job = keeping(&["data"], shell("true", &[]));
+        job.files.as_mut().unwrap().bundles = vec![bundle.digest.clone()];
+        let bundles = vec![SmallBundle { bundle: Some(bundle.clone()), data: data.to_vec().into() }];
+        let run = world.cluster.request(key, job, Duration::from_secs(60)).await;
+        world.cluster.send(Kind::RunJob(RunJob { bundles, takes_small_outputs: true, ..run })).await;
+        (key, world.cluster.result(key).await)
+    };
+    run(&vec![0; bytes.len()]).await;
+    assert_eq!(world.cluster.seen.lock().bundles.lists, 1);
+
+    let (key, result) = run(&bytes).await;
+    let small = result.bundle.unwrap();
+    assert_eq!(hodei_bundle::Digest::of(&small.data).to_string(), result.outputs);
+    let calls = |Seen { bundles, .. }: &Seen| (bundles.lists, bundles.reads.len(), bundles.uploads.len());
+    assert_eq!(calls(&world.cluster.seen.lock()), (1, 0, 0));
+
+    world.cluster.send(Kind::UploadOutputs(UploadOutputs { attempt: Some(key.to_wire()) })).await;
+    world.cluster.until("another result", |seen| seen.results[&key].bundle.is_none().then_some(())).await;
+    assert_eq!(world.outputs(key).await, ["data: sent"]);
 }
 
 #[tokio::test]

@@ -96,6 +96,18 @@ async fn a_directory_goes_there_and_results_come_back_although_any_node_is_lost(
 }
 
 #[tokio::test]
+async fn small_outputs_outlive_their_gateway_and_their_agent_from_the_end_of_their_job_on() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.agent(&[0], &[]).await;
+    cluster.cli().ok(&["job", "run", "--name", "small", "--output-file", "n", "--", "sh", "-c", "echo 7 > n"]).await;
+    cluster.nodes[0].kill();
+    cluster.agents[0].kill();
+    cluster.leader().await;
+    cluster.cli().ok(&["job", "download", "small", "--to", "out"]).await;
+    assert_content(&cluster.dir().join("out/n"), b"7\n");
+}
+
+#[tokio::test]
 async fn a_failed_job_has_outputs_and_a_missing_output_fails_a_job() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;

@@ -323,6 +323,14 @@ impl Attempt {
         had_place
     }
 
+    /// Takes the result back, if there is one. The attempt has not [ended](Self::ended) then.
+    pub fn take_result(&self) -> Option<JobResult> {
+        let mut state = self.state.lock();
+        let result = state.result.take()?;
+        (state.phase, state.tell_result) = (Phase::Ending, false);
+        Some(result)
+    }
+
     /// Notes that the attempt is over without a known result. Some of its processes may be left, so its lease must
     /// expire.
     pub fn given_up(&self) {

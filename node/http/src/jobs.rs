@@ -7,6 +7,7 @@ use axum::{
     extract::{Path, State},
     http::{HeaderMap, StatusCode},
 };
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use hodei_objects::{
     error,
     jobfile::{self, BadJobFile, JobFile},
@@ -88,6 +89,9 @@ pub struct NewJob {
     /// Digests of uploads (`POST /bundles`), which are unpacked into its directory after those of `spec`.
     #[serde(default)]
     bundles: Vec<String>,
+    /// Small files that are unpacked after all `bundles`: contents in Base64, by path. At most 100, with 32 KiB together.
+    #[serde(default)]
+    files: BTreeMap<String, String>,
     /// A whole job file, which also has `inputs` and `outputs`.
     #[schema(value_type = Option<Object>)]
     spec: Option<JobFile>,
@@ -221,7 +225,12 @@ pub async fn create(
 ///
 /// # Errors
 /// Bad input, no such pipeline, a refusal of the state, no quorum.
-pub async fn submit(api: &Api, call: Call, headers: &HeaderMap, new: NewJob) -> Result<QueueJobResponse, Failed> {
+pub async fn submit(api: &Api, call: Call, headers: &HeaderMap, mut new: NewJob) -> Result<QueueJobResponse, Failed> {
+    let decoded = |(path, content): (String, String)| match BASE64_STANDARD.decode(content) {
+        Ok(content) => Ok((path, content)),
+        Err(_) => Err(Failed::invalid(format!("files.{path}"), "Base64")),
+    };
+    let files = std::mem::take(&mut new.files).into_iter().map(decoded).collect::<Result<Vec<_>, _>>()?;
     let places = FieldPaths::of(&new);
     let named = new.pipeline_id.clone();
     let pipeline = named.as_deref().map(pipeline_id).transpose()?;
@@ -232,7 +241,12 @@ pub async fn submit(api: &Api, call: Call, headers: &HeaderMap, new: NewJob) -> 
     let job = QueueJobRequest { id: id.clone(), spec: Some(file.into_spec()), idempotency_key: key };
     let text = pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
     let request = SubmitJobRequest { job: Some(job), pipeline: text, description, hold };
-    match (api.pipelines.submit_job(call, request).await, named) {
+    let submitted = if files.is_empty() {
+        api.pipelines.submit_job(call, request).await
+    } else {
+        api.pipelines.submit_job_with_files(call, request, files).await
+    };
+    match (submitted, named) {
         (Ok(answer), _) => Ok(answer),
         (Err(status), Some(pipeline)) if status.code() == Code::NotFound => {
             Err(Failed::from(status).of("pipeline", pipeline))
@@ -274,7 +288,7 @@ impl FieldPaths {
         let end = detail.field.find(['.', '[']).unwrap_or(detail.field.len());
         let (first, rest) = detail.field.split_at(end);
         match (first, self.whole) {
-            ("description", _) => status.into(),
+            ("description" | "files", _) => status.into(),
             ("idempotency_key", _) => Failed::invalid("Idempotency-Key", detail.expected),
             (_, Some(whole)) if !self.beside.contains(&first) => {
                 Failed::invalid(format!("{whole}.{}", detail.field), detail.expected)

@@ -14,10 +14,17 @@ mod round_trip;
 mod schedules;
 mod secret_links;
 mod secrets_key;
+mod small_files;
 mod teams;
 mod wait;
 
-use std::{collections::BTreeSet, fs, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 use axum::{
     Extension, Router,
@@ -104,6 +111,10 @@ fn as_admin(api: &Api, scope: Scope) -> Router {
 
 impl Node {
     async fn start() -> Self {
+        Self::with_worker_labels(BTreeMap::new()).await
+    }
+
+    async fn with_worker_labels(labels: BTreeMap<String, String>) -> Self {
         hodei_client::install_crypto();
         let root = tempfile::tempdir().unwrap();
         let dir = Arc::new(DataDir::open(root.path()).unwrap());
@@ -119,6 +130,7 @@ impl Node {
             match &mut envelope.command {
                 Command::Init(init) => init.feature_level = FEATURE_LEVEL,
                 Command::UseToken(used) => used.feature_level = FEATURE_LEVEL,
+                Command::OpenSession(open) => open.info.labels.clone_from(&labels),
                 _ => {}
             }
             handle.propose(envelope, Instant::now() + Duration::from_secs(20)).await.unwrap();

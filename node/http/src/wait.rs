@@ -3,7 +3,8 @@
 use std::{ops::RangeInclusive, time::Duration};
 
 use axum::{Json, extract::State};
-use hodei_server::api::{Call, jobs::wait};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use hodei_server::api::{Call, files, jobs::wait};
 use hodei_web::error::Failed;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -13,6 +14,9 @@ use super::{Api, ids, input::Body, job::Job};
 
 /// Shorter than the timeouts of clients and proxies.
 const MAX_WAIT_MS: u64 = 5_000;
+/// In all jobs of a request.
+const MAX_RANGES: usize = 10_000;
+const MAX_PATH_BYTES: usize = 4_096;
 
 /// What to wait for.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -34,6 +38,27 @@ pub struct AwaitedJob {
     job: String,
     /// For an array: the wait also ends when more than so many tasks have succeeded, failed or been cancelled.
     ended_tasks: Option<u32>,
+    /// An output that the answer brings along, if it is small.
+    file: Option<AwaitedFile>,
+}
+
+/// An output of some tasks.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AwaitedFile {
+    /// Its path in the outputs of a task.
+    path: String,
+    /// Ranges of task numbers, each with its first and last. A job without tasks has the number 0.
+    tasks: Vec<[u32; 2]>,
+}
+
+/// The awaited file of one task.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct TaskFile {
+    /// The task's number.
+    task: u32,
+    /// In Base64.
+    content: String,
 }
 
 /// The jobs for which the wait is over; none after the timeout.
@@ -52,6 +77,10 @@ pub struct Advance {
     job: Option<Job>,
     /// Which tasks have ended; null if the job is no array, or only the archive has it.
     tasks: Option<EndedTasks>,
+    /// The awaited `file` of tasks that have ended with at most 64 KiB of outputs. Any may be absent: download those.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    files: Vec<TaskFile>,
 }
 
 /// Ranges of task numbers, each with its first and last. A range also spans the numbers that no task has.
@@ -64,11 +93,14 @@ pub struct EndedTasks {
 }
 
 impl From<wait::Advance> for Advance {
-    fn from(wait::Advance { id, job, tasks }: wait::Advance) -> Self {
+    fn from(wait::Advance { id, job, tasks, files }: wait::Advance) -> Self {
+        let encoded =
+            |file: files::TaskFile| TaskFile { task: file.task, content: BASE64_STANDARD.encode(file.content) };
+        let files = files.into_iter().map(encoded).collect();
         let pairs = |ranges: Vec<RangeInclusive<u32>>| ranges.iter().map(|it| [*it.start(), *it.end()]).collect();
         let tasks = tasks
             .map(|tasks| EndedTasks { succeeded: pairs(tasks.succeeded), unsuccessful: pairs(tasks.unsuccessful) });
-        Self { id: ids::job(&id.to_string()), job: job.as_ref().map(Job::from), tasks }
+        Self { id: ids::job(&id.to_string()), job: job.as_ref().map(Job::from), tasks, files }
     }
 }
 
@@ -79,8 +111,18 @@ pub async fn jobs(State(api): State<Api>, call: Call, Body(wait): Body<Wait>) ->
     if timeout_ms > MAX_WAIT_MS {
         return Err(Failed::invalid("timeout_ms", "at most 5,000"));
     }
-    let awaited = |(at, AwaitedJob { job, ended_tasks }): (usize, AwaitedJob)| match ids::parse_job(&job) {
-        Some(job) => Ok(wait::Awaited { job, ended_tasks }),
+    let all_files = || wait.jobs.iter().filter_map(|job| job.file.as_ref());
+    if all_files().map(|file| file.tasks.len()).sum::<usize>() > MAX_RANGES
+        || all_files().any(|file| file.path.len() > MAX_PATH_BYTES)
+    {
+        return Err(Failed::invalid("jobs", "at most 10,000 ranges of tasks, and paths of at most 4 KiB"));
+    }
+    let wanted = |AwaitedFile { path, tasks }| files::WantedFile {
+        path,
+        tasks: tasks.into_iter().map(|[first, last]| first..=last).collect(),
+    };
+    let awaited = |(at, AwaitedJob { job, ended_tasks, file }): (usize, AwaitedJob)| match ids::parse_job(&job) {
+        Some(job) => Ok(wait::Awaited { job, ended_tasks, file: file.map(wanted) }),
         None => Err(Failed::invalid(format!("jobs[{at}].job"), "a job's id")),
     };
     let awaited = wait.jobs.into_iter().enumerate().map(awaited).collect::<Result<_, _>>()?;

@@ -199,6 +199,10 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// So many of its bytes are written.
     pub fn spend(&mut self, bytes: u64) {
         let mut budget = self.space.budget.lock();

@@ -1,4 +1,4 @@
-//! Makes a bundle of a plain tar. The contents wait in a scratch file until all names are known and sorted.
+//! Makes a bundle of files in memory, or of a plain tar, whose contents wait in a scratch file until all names are known and sorted.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -53,6 +53,22 @@ pub fn from_tar_within(
     for (path, (meta, offset)) in tree.entries() {
         file.seek(SeekFrom::Start(*offset)).map_err(unreadable)?;
         writer.add(path, meta, &file, unreadable)?;
+    }
+    writer.finish()
+}
+
+/// The bundle of a tar with these paths and contents, the mode 644 and the time 0.
+pub fn from_contents(files: &[(String, Vec<u8>)], out: &mut dyn Write) -> Result<Summary> {
+    let mut tree = Tree::default();
+    for (at, (path, content)) in (0..).zip(files) {
+        tree.insert(&relative(Path::new(path))?, Meta::new(Kind::File, content.len() as u64, 0o644, 0, 0), at)?;
+    }
+    add_missing_folders(&mut tree)?;
+    tree.check()?;
+    let mut no_progress = |_| {};
+    let mut writer = Writer::new(out, &mut no_progress)?;
+    for (path, (meta, at)) in tree.entries() {
+        writer.add(path, meta, files[*at as usize].1.as_slice(), Error::Stream)?;
     }
     writer.finish()
 }

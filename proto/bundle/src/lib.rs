@@ -40,7 +40,7 @@ mod writer;
 pub use digest::{Digest, Hasher};
 pub use entry::{Entry, Kind};
 pub use error::{Error, Result};
-pub use from_tar::{from_tar, from_tar_within};
+pub use from_tar::{from_contents, from_tar, from_tar_within};
 pub use index::{FOOTER_LEN, Index};
 pub use outputs::{Chosen, Outputs};
 pub use pack::pack;

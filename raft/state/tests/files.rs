@@ -6,7 +6,7 @@ use hodei_state::{
     FEATURE_LEVEL, Retention, Room, RowKey, State,
     array::{TaskNumbers, TaskSet},
     command::{Command, Envelope, JobFinished, RetentionCommand, SubmitJob, SubmitOnTerms},
-    files::{BundleInfo, Digest, Input, JobFiles, MAX_INPUTS, Output, UPLOAD_TTL_MS},
+    files::{BundleInfo, Digest, Input, JobFiles, MAX_INPUTS, Output, StoredBundle, UPLOAD_TTL_MS},
     ids::{Caller, JobId, Millis, SessionId, WorkerId},
     invariants,
     job::{LogEnd, Reason},
@@ -36,6 +36,10 @@ fn digest(number: u32) -> Digest {
     digest
 }
 
+fn stored(digest: Digest) -> StoredBundle {
+    StoredBundle { info: BundleInfo { digest, size: 5, unpacked: 10, files: 1 }, holders: vec![1] }
+}
+
 fn files(bundles: Vec<Digest>, from: Option<JobId>) -> JobFiles {
     let inputs = from.map(|job| Input { job, ..Input::default() }).into_iter().collect();
     JobFiles { bundles, inputs, outputs: vec![Output { path: "out".to_string(), optional: false }] }
@@ -60,24 +64,27 @@ impl Cluster {
     }
 
     fn upload(&mut self, digest: Digest) {
-        let info = BundleInfo { digest, size: 5, unpacked: 10, files: 1 };
-        assert_eq!(
-            self.apply(NODE, Command::AddBundle { info, holders: vec![1], more: More::default() }),
-            Outcome::Done
-        );
+        let StoredBundle { info, holders } = stored(digest);
+        assert_eq!(self.apply(NODE, Command::AddBundle { info, holders, more: More::default() }), Outcome::Done);
     }
 
     /// Submits an array of tasks that are numbered from 0.
     fn submit(&mut self, job: JobId, count: u32, files: &JobFiles) -> Outcome {
+        self.submit_with(job, count, files, None)
+    }
+
+    fn submit_with(&mut self, job: JobId, count: u32, files: &JobFiles, brought: Option<Digest>) -> Outcome {
         let spec = JobSpec { lost_after_ms: 5_000, body: Body::Inline(vec![1]), ..JobSpec::default() };
         let tasks = TaskSet { numbers: vec![TaskNumbers { first: 0, step: 1, count }], ..TaskSet::default() };
         let more = More::default().with(SubmitOnTerms::TASKS, &tasks).with(SubmitOnTerms::FILES, files);
         let job = SubmitJob { job, digest: [0; 32], idempotency_key: None, spec };
         let submission = SubmitOnTerms { job, pipeline: None, description: None, hold: false, more };
-        self.apply(ADMIN, Command::SubmitOnTerms(Box::new(submission)))
+        let command = Command::SubmitOnTerms(Box::new(submission));
+        self.apply(ADMIN, brought.into_iter().fold(command, |command, digest| command.with_bundle(&stored(digest))))
     }
 
-    /// Runs an array to its end. `task` says of each number what it leaves, and whether it succeeds.
+    /// Runs an array to its end. `task` says of each number what it leaves, and whether it succeeds. The outputs of odd
+    /// numbers come with their results, which are repeated.
     fn run(&mut self, array: JobId, mut task: impl FnMut(u32) -> (Digest, bool)) {
         let start = Command::StartTask {
             array,
@@ -88,13 +95,20 @@ impl Cluster {
             more: More::default(),
         };
         while let Outcome::Assigned { attempt } = self.apply(NODE, start.clone()) {
-            let (digest, succeeds) = task(self.state.task(attempt.job).unwrap().1);
-            self.upload(digest);
+            let number = self.state.task(attempt.job).unwrap().1;
+            let (digest, succeeds) = task(number);
             let (reason, more) =
                 (Reason::Exited { code: i32::from(!succeeds) }, More::default().with(JobFinished::OUTPUTS, &digest));
             let finished =
                 JobFinished { attempt, by: ON, reason, log: LogEnd::default(), part: None, values: [].into(), more };
-            assert_eq!(self.apply(NODE, Command::JobFinished(Box::new(finished))), Outcome::Done);
+            let mut result = Command::JobFinished(Box::new(finished));
+            if number % 2 == 0 {
+                self.upload(digest);
+            } else {
+                result = result.with_bundle(&stored(digest));
+            }
+            assert_eq!(self.apply(NODE, result.clone()), Outcome::Done);
+            assert_eq!(self.apply(NODE, result), Outcome::Unchanged);
         }
         assert!(self.state.job(array).unwrap().state.is_terminal());
     }
@@ -207,9 +221,14 @@ fn exactly_the_bundles_and_outputs_exist_that_something_needs() {
                 }
                 (1 | 2, from) => {
                     let sent: Vec<_> = (0..below(2)).map(|_| digest(below(4))).collect();
-                    let exists = sent.iter().all(|digest| model.bundles.contains_key(digest))
+                    let brought = sent.last().copied().filter(|_| step % 2 == 0);
+                    let exists = sent.iter().all(|digest| brought.is_some() || model.bundles.contains_key(digest))
                         && from.is_none_or(|from| model.owners().contains(&from));
-                    let outcome = cluster.submit(id, TASKS, &files(sent.clone(), from));
+                    let outcome = cluster.submit_with(id, TASKS, &files(sent.clone(), from), brought);
+                    if let Some(digest) = brought.filter(|_| exists) {
+                        model.upload(digest, cluster.now, true);
+                        cluster.submit_with(id, TASKS, &files(sent.clone(), from), brought);
+                    }
                     assert_eq!(matches!(outcome, Outcome::Submitted { .. }), exists, "seed {seed}: {outcome:?}");
                     refused += u32::from(!exists);
                     new = exists.then(|| ModelJob { is_kept: true, sent, from, ..ModelJob::default() });
@@ -382,5 +401,19 @@ fn an_ended_job_is_removed_on_request_with_its_files_and_is_no_loss_of_the_archi
     assert_eq!(remove(JobId(2)), Outcome::Removed { jobs: 3 });
     assert_eq!(remove(JobId(2)), Outcome::Refused(Refusal::JobRemoved { job: JobId(2) }));
     assert_eq!((cluster.state.bundles().count(), cluster.state.archive_mark().unwrap().lost), (4, 0));
+    assert_eq!(invariants::check(&cluster.state), []);
+}
+
+#[test]
+fn a_bundle_that_no_job_takes_from_its_command_leaves_no_trace() {
+    let mut cluster = Cluster::new();
+    cluster.upload(digest(1));
+    let before: Vec<_> = cluster.state.bundles().cloned().collect();
+    for brought in [1, 2].map(digest) {
+        cluster.now = cluster.now.plus(1);
+        let outcome = cluster.submit_with(JobId(1), 1, &files(vec![digest(3), brought], None), Some(brought));
+        assert!(matches!(outcome, Outcome::Refused(Refusal::Unknown { .. })), "{outcome:?}");
+        assert!(cluster.state.bundles().eq(&before));
+    }
     assert_eq!(invariants::check(&cluster.state), []);
 }

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use hodei_proto::v1::Bundle;
+use hodei_bundle::Digest;
+use hodei_proto::v1::{Bundle, SmallBundle};
 use parking_lot::Mutex;
 
 use super::Scratch;
+use crate::host::disk::memory_file;
 
 /// Each entry takes a file descriptor.
 const MAX_ENTRIES: usize = 64;
@@ -41,6 +43,18 @@ impl Cache {
         };
         entries.push(Arc::clone(&entry));
         entry
+    }
+
+    /// Keeps a bundle that has come with an order, in memory. If that fails, the job fetches it.
+    pub fn offer(&self, SmallBundle { bundle, data }: SmallBundle) {
+        let is_intact = |it: &Bundle| it.size == data.len() as u64 && it.digest == Digest::of(&data).to_string();
+        let Some(bundle) = bundle.filter(is_intact) else { return };
+        if let Ok(mut file) = self.entry(bundle).file.try_lock()
+            && file.is_none()
+        {
+            *file = memory_file(c"hodei-inputs", &data).ok().map(|file| Arc::new(file.into()));
+        }
+        self.trim();
     }
 
     /// The bundle with this digest, if the cache has all of it.

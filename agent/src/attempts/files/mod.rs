@@ -8,6 +8,8 @@
 //! never wait behind files. Whatever touches the job's directory is a [`task`], and runs as the job's user.
 //! The executor decides when they run, and what their [`Trouble`] means for the attempt.
 //!
+//! Small bundles need no call: inputs come with `RunJob` into the cache, and outputs leave with the result.
+//!
 //! A job with files works in a folder of its private directory. The agent's own files, such as the script and the values,
 //! lie beside that folder, so no pattern matches them and no input replaces them.
 //!

@@ -3,7 +3,11 @@
 //! The connection goes to the session's gateway, whose state knows the agent's attempts first. After a failure it goes to the
 //! next node. All calls pass [encoded](crate::link::rpc) messages.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -42,6 +46,8 @@ pub struct Nodes {
     route: Mutex<Route>,
     /// Held while a connection is made, so that attempts share it.
     dialing: tokio::sync::Mutex<()>,
+    /// As in the newest `RunJob`.
+    pub takes_small_outputs: AtomicBool,
 }
 
 struct Route {
@@ -73,6 +79,7 @@ impl Nodes {
             dial,
             route: Mutex::new(Route { servers, channel: None, turn: 0 }),
             dialing: tokio::sync::Mutex::default(),
+            takes_small_outputs: AtomicBool::new(false),
         }
     }
 

@@ -9,12 +9,12 @@ use std::{
     ops::Range,
     os::{fd::OwnedFd, unix::fs::FileExt as _},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 use bytes::Bytes;
-use hodei_proto::v1::{Bundle, UploadRequest, UploadResponse, upload_response::Kind};
+use hodei_proto::v1::{Bundle, SmallBundle, UploadRequest, UploadResponse, upload_response::Kind};
 use prost::Message as _;
 use tokio::{
     sync::mpsc,
@@ -41,6 +41,8 @@ use crate::{
 const UPLOAD: &str = "/hodei.v1.FileService/Upload";
 /// The largest bundle that goes with the first request.
 const MAX_INLINE_BYTES: u64 = 64 << 10;
+/// The largest bundle that goes with the result, and so into the journal.
+const MAX_RESULT_BYTES: u64 = 16 << 10;
 const CHUNK_BYTES: u64 = 256 << 10;
 /// After the last byte, the node syncs the bundle and copies it to a second one. It may be as slow as this.
 const MIN_STORED_BYTES_PER_SECOND: u64 = 2 << 20;
@@ -53,6 +55,12 @@ pub struct Packed {
     pub missing: Option<String>,
     /// What else is not kept.
     pub warnings: Vec<String>,
+}
+
+impl From<SmallBundle> for Packed {
+    fn from(SmallBundle { bundle, data }: SmallBundle) -> Self {
+        Self { bundle: bundle.map(|bundle| (bundle, Content::Inline(data))), missing: None, warnings: Vec::new() }
+    }
 }
 
 enum Content {
@@ -82,6 +90,13 @@ impl Files {
         let (work, stop) = (self.work.clone(), CancellationToken::new());
         let _stop_on_drop = stop.clone().drop_guard();
         blocking(move || packer.pack(&work, &stop)).await
+    }
+
+    /// The digest and the bundle, if it can go with the result in place of an upload.
+    pub fn for_result(&self, packed: &Packed) -> Option<(String, SmallBundle)> {
+        let (bundle, Content::Inline(data)) = packed.bundle.as_ref()? else { return None };
+        (bundle.size <= MAX_RESULT_BYTES && self.nodes.takes_small_outputs.load(Ordering::Relaxed))
+            .then(|| (bundle.digest.clone(), SmallBundle { bundle: Some(bundle.clone()), data: data.clone() }))
     }
 
     /// As [`Files::upload`]. If the bundle is larger than the space of the nodes, it is packed again without its largest files.

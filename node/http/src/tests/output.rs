@@ -28,14 +28,14 @@ use crate::testing::{ON, WORKER};
 
 const EVENT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 
-struct Agent {
+pub(super) struct Agent {
     up: mpsc::Sender<Result<WorkerMessage, Status>>,
     down: mpsc::Receiver<Result<NodeMessage, Status>>,
     heartbeats: u64,
 }
 
 impl Agent {
-    async fn attach(node: &Node) -> Self {
+    pub(super) async fn attach(node: &Node) -> Self {
         let (up, messages) = mpsc::channel(16);
         let down = node.work.workers.gateway.serve(WORKER, ReceiverStream::new(messages).boxed());
         let agent = Self { up, down, heartbeats: 0 };
@@ -44,12 +44,16 @@ impl Agent {
         agent
     }
 
-    async fn say(&self, kind: Up) {
+    pub(super) async fn say(&self, kind: Up) {
         self.up.send(Ok(WorkerMessage { kind: Some(kind) })).await.unwrap();
     }
 
-    /// Answers heartbeats until there is a job.
     async fn job(&mut self) -> v1::AttemptRef {
+        self.hear(|kind| if let Down::RunJob(run) = kind { run.attempt } else { None }).await
+    }
+
+    /// Answers heartbeats until it has picked something of a message.
+    pub(super) async fn hear<T>(&mut self, pick: impl Fn(Down) -> Option<T>) -> T {
         loop {
             let message = timeout(EVENT_TIMEOUT, self.down.recv()).await.expect("a message in time").unwrap().unwrap();
             match message.kind.unwrap() {
@@ -58,8 +62,11 @@ impl Agent {
                     let (session_id, sequence) = (ON.session.to_string(), self.heartbeats);
                     self.say(Up::Heartbeat(v1::WorkerHeartbeat { session_id, sequence, ..Default::default() })).await;
                 }
-                Down::RunJob(run) => return run.attempt.unwrap(),
-                _ => {}
+                kind => {
+                    if let Some(picked) = pick(kind) {
+                        return picked;
+                    }
+                }
             }
         }
     }

@@ -8,6 +8,7 @@
 //! - The state has a row for each bundle, which names its **holders**. It alone decides how long a bundle stays.
 //! - An [`upload`] ends when two members have the bundle durably and the row is committed. A large bundle goes on to the second
 //!   node while it arrives ([`copy`]). Small ones share a sync and a message with all that came since the previous sync.
+//! - A small bundle may come with a submission or a result ([`Bundles::store_small`]). Then that command has its row.
 //! - Each node compares its disk ([`store`]) with the state ([`repair`]). It deletes what the state does not have, reports what
 //!   it has lost, and copies the bundles of which it is the last living holder.
 
@@ -37,7 +38,7 @@ use hodei_proto::v1;
 use hodei_state::{
     State,
     files::Digest,
-    ids::{JobId, NodeId},
+    ids::{JobId, Millis, NodeId},
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -46,7 +47,7 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-use self::store::BundleStore;
+use self::store::{BundleStore, Pin};
 pub use self::{
     read::{BundleReader, Span},
     receive::named_bundle,
@@ -124,7 +125,7 @@ struct Shared {
     index_checks: Arc<Semaphore>,
     /// When members have last failed a call.
     failed: Mutex<HashMap<NodeId, Instant>>,
-    /// Held while unused copies are looked for and deleted.
+    /// Held while unused copies are looked for and deleted, and while pins end early.
     tidying: tokio::sync::Mutex<()>,
 }
 
@@ -185,6 +186,15 @@ impl Bundles {
         &self.hub
     }
 
+    fn pin(&self, digest: Digest) -> Pin {
+        self.store.pin(digest, self.recorded_at(&self.hub.ledger().state(), &digest))
+    }
+
+    /// The time of a bundle's newest upload, if the state says that this node holds it.
+    fn recorded_at(&self, state: &State, digest: &Digest) -> Option<Millis> {
+        state.bundle(digest).filter(|bundle| bundle.holders.contains(&self.hub.node())).map(|bundle| bundle.uploaded_at)
+    }
+
     /// How many of these holders count. A silent one does for as long as it would for logs.
     fn living(&self, state: &State, holders: &[NodeId]) -> usize {
         holders.iter().filter(|node| self.is_heard(state, **node, MEMBER_SILENCE_TIMEOUT)).count()
@@ -240,7 +250,9 @@ impl Reservation {
     /// This node has too little.
     pub async fn grow(&mut self, bytes: u64) -> Result<(), Status> {
         let space = self.bundles.hub.space().clone();
-        let claim = blocking(move || space.claim(bytes, 0)).await;
+        // Its own bytes do not count as used. No removal would make room for them, so the upload would be refused for good.
+        let present: u64 = self.claims.iter().map(Claim::bytes).sum();
+        let claim = blocking(move || space.claim(present + bytes, present)).await;
         self.claims.push(claim.map_err(|error| self.bundles.disk_error(&error))?);
         Ok(())
     }

@@ -113,7 +113,7 @@ impl Writer {
 impl Bundles {
     /// Finds what this node has of a large bundle, and reserves the space for the rest.
     pub(super) async fn begin(&self, info: BundleInfo) -> Result<Reception, Status> {
-        let pin = self.store.pin(info.digest);
+        let pin = self.pin(info.digest);
         let busy = |_| error::unavailable(format!("node {} receives too many uploads", self.hub.node()));
         let permit = self.shared.receptions.clone().try_acquire_owned().map_err(busy)?;
         let mut slot = match timeout(TAKEOVER_TIMEOUT, self.store.slot(info.digest).lock_owned()).await {
@@ -179,7 +179,7 @@ impl Bundles {
 
     /// Makes small bundles durable with one sync: all of them, or none.
     pub(super) async fn write_small(&self, bundles: &[Small]) -> Result<(), Status> {
-        let pins: Vec<_> = bundles.iter().map(|small| self.store.pin(small.info.digest)).collect();
+        let pins: Vec<_> = bundles.iter().map(|small| self.pin(small.info.digest)).collect();
         let records: Vec<_> = bundles.iter().map(|small| (small.info.digest, small.bytes.to_vec())).collect();
         let bytes = bundles.iter().map(|small| small.info.size).sum();
         let (store, space) = (self.store.clone(), self.hub.space().clone());

@@ -94,8 +94,10 @@ impl Bundles {
 
     /// Ends the grace period of the copies that the state names. From now on, the state alone says whether they are needed.
     pub(crate) fn unpin_recorded(&self) {
-        let (state, me) = (self.hub.ledger().state(), self.hub.node());
-        self.store.unpin(|digest| state.bundle(digest).is_some_and(|bundle| bundle.holders.contains(&me)));
+        // A comparison under way may have an older state, and then only the pins keep these copies.
+        let Ok(_turn) = self.shared.tidying.try_lock() else { return };
+        let state = self.hub.ledger().state();
+        self.store.unpin(|digest| self.recorded_at(&state, digest));
     }
 
     /// Returns how long to rest.

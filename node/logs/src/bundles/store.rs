@@ -22,7 +22,10 @@ use std::{
 
 use bytes::Bytes;
 use hodei_common::durable;
-use hodei_state::files::{BundleInfo, Digest};
+use hodei_state::{
+    files::{BundleInfo, Digest},
+    ids::Millis,
+};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
@@ -45,8 +48,7 @@ pub struct BundleStore {
     pub segments: Segments<Digest>,
     opened_at: Instant,
     has_swept: AtomicBool,
-    /// For each digest, how many pins it has, and when the last one was dropped.
-    pins: Mutex<HashMap<Digest, (usize, Instant)>>,
+    pins: Mutex<HashMap<Digest, Pins>>,
     /// Held from the look at the pins until a file is removed.
     removal: Mutex<()>,
     slots: Mutex<HashMap<Digest, Slot>>,
@@ -54,6 +56,14 @@ pub struct BundleStore {
     flawed: Mutex<HashSet<Digest>>,
     /// Notified when a reader has found damage.
     pub damaged: Notify,
+}
+
+/// The pins of one digest.
+struct Pins {
+    count: usize,
+    dropped_at: Instant,
+    /// The upload that the state had when the last pin was taken. Its row may go before that of the pin's owner comes.
+    earlier_upload: Option<Millis>,
 }
 
 /// Keeps [`BundleStore::sweep`] from removing a bundle.
@@ -64,7 +74,11 @@ pub struct Pin {
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        self.store.pins.lock().entry(self.digest).and_modify(|pins| *pins = (pins.0 - 1, Instant::now()));
+        self.store
+            .pins
+            .lock()
+            .entry(self.digest)
+            .and_modify(|pins| (pins.count, pins.dropped_at) = (pins.count - 1, Instant::now()));
     }
 }
 
@@ -98,9 +112,15 @@ impl BundleStore {
     }
 
     /// Does not block.
-    pub fn pin(self: &Arc<Self>, digest: Digest) -> Pin {
-        self.pins.lock().entry(digest).or_insert((0, self.opened_at)).0 += 1;
+    pub fn pin(self: &Arc<Self>, digest: Digest, earlier_upload: Option<Millis>) -> Pin {
+        let mut all = self.pins.lock();
+        let pins = all.entry(digest).or_insert_with(|| self.inherited_pins());
+        (pins.count, pins.earlier_upload) = (pins.count + 1, earlier_upload);
         Pin { store: self.clone(), digest }
+    }
+
+    fn inherited_pins(&self) -> Pins {
+        Pins { count: 0, dropped_at: self.opened_at, earlier_upload: None }
     }
 
     /// Does not block.
@@ -199,10 +219,10 @@ impl BundleStore {
         if !self.has_swept.swap(true, Ordering::Relaxed) {
             // An earlier process may have had pins on these.
             for digest in unused {
-                pins.entry(*digest).or_insert((0, self.opened_at));
+                pins.entry(*digest).or_insert_with(|| self.inherited_pins());
             }
         }
-        pins.retain(|_, (count, dropped_at)| *count > 0 || !is_over(*dropped_at));
+        pins.retain(|_, pins| pins.count > 0 || !is_over(pins.dropped_at));
         drop(pins);
         let remove = |digest: &Digest| {
             let (_removal, pins) = (self.removal.lock(), self.pins.lock());
@@ -220,9 +240,9 @@ impl BundleStore {
         unused.iter().map(remove).fold(Ok(()), Result::and)
     }
 
-    /// Forgets the dropped pins of these bundles. Does not block.
-    pub fn unpin(&self, is_recorded: impl Fn(&Digest) -> bool) {
-        self.pins.lock().retain(|digest, (count, _)| *count > 0 || !is_recorded(digest));
+    /// Forgets the dropped pins of bundles that were recorded since. Does not block.
+    pub fn unpin(&self, recorded_at: impl Fn(&Digest) -> Option<Millis>) {
+        self.pins.lock().retain(|digest, pins| pins.count > 0 || recorded_at(digest) <= pins.earlier_upload);
     }
 
     /// Removes the partial uploads that nobody has continued for `age`.

@@ -11,11 +11,11 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use hodei_bundle::{Hasher, Index, Summary};
-use hodei_objects::error;
+use hodei_objects::{convert::files, error};
 use hodei_proto::v1::UploadRequest;
 use hodei_state::{
     command::Command,
-    files::BundleInfo,
+    files::{BundleInfo, StoredBundle},
     ids::{NodeId, UserId},
     more::More,
     team::TEAMS_LEVEL,
@@ -39,8 +39,15 @@ pub(super) const QUEUE: usize = 256;
 
 /// Asks the sender for the bytes from an offset on.
 type Ask = Box<dyn FnOnce(u64) -> Chunks + Send>;
-/// A small bundle, and who waits to learn which other node has it.
-pub(super) type Queued = (Small, oneshot::Sender<Result<Option<NodeId>, Status>>);
+
+/// A small bundle that waits to be stored.
+pub(super) struct Queued {
+    small: Small,
+    /// Whether it waits for no others.
+    is_urgent: bool,
+    /// Gets the other node that has it.
+    told: oneshot::Sender<Result<Option<NodeId>, Status>>,
+}
 
 /// Who sends a bundle.
 #[derive(Clone, Copy, Debug, Default)]
@@ -79,9 +86,7 @@ impl Bundles {
         user: Option<UserId>,
         file: File,
     ) -> BoxFuture<'_, Result<BundleInfo, Status>> {
-        let Summary { digest, size, unpacked, files } = summary;
-        let info = BundleInfo { digest: digest.0, size, unpacked, files: u32::try_from(files).unwrap_or(u32::MAX) };
-        let file = Arc::new(file);
+        let (info, size, file) = (files::packed(summary), summary.size, Arc::new(file));
         let read = move |offset: u64| {
             let (file, mut bytes) = (file.clone(), vec![0; CHUNK_BYTES.min(size - offset) as usize]);
             blocking(move || file.read_exact_at(&mut bytes, offset).map(|()| Bytes::from(bytes)))
@@ -95,6 +100,27 @@ impl Bundles {
         .boxed()
     }
 
+    /// Makes a small bundle durable on two nodes, for a command that will bring it into the state. They keep it for a minute.
+    ///
+    /// # Errors
+    /// As for an `Upload`.
+    pub fn store_small(&self, info: BundleInfo, bytes: Bytes) -> BoxFuture<'_, Result<StoredBundle, Status>> {
+        async move {
+            let second = self.take_small(Small { info, bytes }, true).await?;
+            hodei_state::failpoint!("bundle::before-commit");
+            Ok(StoredBundle { info, holders: [self.hub.node()].into_iter().chain(second).collect() })
+        }
+        .boxed()
+    }
+
+    /// Commits the row of such a bundle by itself.
+    ///
+    /// # Errors
+    /// No quorum.
+    pub fn commit(&self, stored: StoredBundle, user: Option<UserId>) -> BoxFuture<'_, Result<(), Status>> {
+        self.add(stored.info, Uploader { user, must_prove: false }, stored.holders).boxed()
+    }
+
     /// `whole` is empty, unless the bytes of a small bundle came unasked.
     fn take(
         &self,
@@ -104,7 +130,7 @@ impl Bundles {
         mut ask: Ask,
     ) -> BoxFuture<'_, Result<(), Status>> {
         async move {
-            let _pin = self.store.pin(info.digest);
+            let _pin = self.pin(info.digest);
             // The other members may know the bundle, and without them all bytes would move in vain.
             if info.size > SMALL_BYTES && !self.catch_up().await {
                 return Err(error::no_quorum("the upload could not be recorded"));
@@ -130,10 +156,10 @@ impl Bundles {
                 return Ok(());
             }
             let second = if !whole.is_empty() {
-                self.take_small(Small { info, bytes: whole }).await?
+                self.take_small(Small { info, bytes: whole }, false).await?
             } else if info.size <= SMALL_BYTES {
                 let bytes = within(IDLE_TIMEOUT, collect(ask(0), info.size)).await?;
-                self.take_small(Small { info, bytes }).await?
+                self.take_small(Small { info, bytes }, false).await?
             } else {
                 self.take_large(info, ask).await?
             };
@@ -185,29 +211,33 @@ impl Bundles {
         Ok(second)
     }
 
-    async fn take_small(&self, small: Small) -> Result<Option<NodeId>, Status> {
+    async fn take_small(&self, small: Small, is_urgent: bool) -> Result<Option<NodeId>, Status> {
         small.check()?;
-        self.check_index(small.info, Cursor::new(small.bytes.clone())).await?;
         let (told, stored) = oneshot::channel();
         let storing = async {
-            let _ = self.shared.small.send((small, told)).await;
+            let _ = self.shared.small.send(Queued { small, is_urgent, told }).await;
             stored.await.unwrap_or_else(|_| Err(error::unavailable("the node is stopping")))
         };
         within(IDLE_TIMEOUT, storing).await
     }
 
     /// Stores small bundles here and on another node. The first after a quiet time goes at once. Later ones wait for a
-    /// full batch or for the [`SYNC_INTERVAL`], so that they share the syncs, the message and an entry of the Raft log.
+    /// full batch, an urgent one or the [`SYNC_INTERVAL`], so that they share the syncs, the message and an entry of the Raft log.
     pub(super) async fn store_queued(self, mut queue: mpsc::Receiver<Queued>) {
         let (mut batch, mut due) = (Vec::new(), Instant::now());
         while queue.recv_many(&mut batch, BATCH).await > 0 {
             while batch.len() < BATCH
+                && !batch.iter().any(|queued| queued.is_urgent)
                 && let Ok(Some(queued)) = timeout_at(due, queue.recv()).await
             {
                 batch.push(queued);
             }
             due = Instant::now() + SYNC_INTERVAL;
-            let (bundles, waiting): (Vec<_>, Vec<_>) = batch.drain(..).unzip();
+            let checked = self.without_invalid(std::mem::take(&mut batch)).await;
+            if checked.is_empty() {
+                continue;
+            }
+            let (bundles, waiting): (Vec<_>, Vec<_>) = checked.into_iter().map(|it| (it.small, it.told)).unzip();
             let (here, there) = tokio::join!(self.write_small(&bundles), self.copy_small(&bundles));
             let stored = here.and(there);
             for told in waiting {
@@ -216,14 +246,32 @@ impl Bundles {
         }
     }
 
-    /// Refuses what is no bundle, or has other figures than its sender says: jobs are placed by them.
+    /// Refuses those that fail [`Self::verify_index`]. One thread checks all.
+    async fn without_invalid(&self, batch: Vec<Queued>) -> Vec<Queued> {
+        let bundles = self.clone();
+        let check =
+            move |queued: Queued| match bundles.verify_index(queued.small.info, Cursor::new(&queued.small.bytes)) {
+                Ok(()) => Some(queued),
+                Err(status) => {
+                    let _ = queued.told.send(Err(status));
+                    None
+                }
+            };
+        blocking(move || Ok(batch.into_iter().filter_map(check).collect())).await.unwrap_or_default()
+    }
+
     async fn check_index(&self, info: BundleInfo, bundle: impl Read + Seek + Send + 'static) -> Result<(), Status> {
-        let permit = self.shared.index_checks.clone().acquire_owned().await;
+        let (bundles, permit) = (self.clone(), self.shared.index_checks.clone().acquire_owned().await);
         let reading = blocking(move || {
             let _permit = permit;
-            Ok(Index::read(bundle).map(|index| (index.unpacked(), index.files())))
+            Ok(bundles.verify_index(info, bundle))
         });
-        match reading.await.map_err(error::internal)? {
+        reading.await.map_err(error::internal)?
+    }
+
+    /// Refuses what is no bundle, or has other figures than its sender says: jobs are placed by them. Blocks.
+    fn verify_index(&self, info: BundleInfo, bundle: impl Read + Seek) -> Result<(), Status> {
+        match Index::read(bundle).map(|index| (index.unpacked(), index.files())) {
             Ok(figures) if figures == (info.unpacked, info.files.into()) => Ok(()),
             Ok((unpacked, files)) => {
                 Err(error::invalid("bundle", format!("`unpacked` {unpacked} and `files` {files}, as in its index")))

@@ -1,6 +1,6 @@
 //! Uploads, reads, repair and removal of bundles on three nodes.
 
-use std::{fs, path::PathBuf};
+use std::{fs, future::poll_fn, path::PathBuf, pin::pin};
 
 use bytes::Bytes;
 use futures::{TryStreamExt as _, future::join_all};
@@ -10,6 +10,7 @@ use hodei_proto::v1::{UploadRequest, UploadResponse, upload_response::Kind};
 use hodei_state::{
     command::NodeHello,
     files::{BundleInfo, FILES_LEVEL},
+    more::More,
 };
 use tokio::time::sleep;
 use tonic::Code;
@@ -397,4 +398,53 @@ async fn an_idle_upload_ends_and_its_beginning_is_swept_later() {
         cluster.repair(&[1, 2]).await;
         assert_eq!([1, 2].map(|node| fs::read_dir(cluster.node(node).scratch_dir()).unwrap().count()), [files; 2]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_stays_whenever_its_row_comes_during_a_sweep() {
+    let cluster = Cluster::new();
+    for step in 1..=3 {
+        let (node, packed) = (cluster.node(1), Packed::new(SMALL));
+        let stored = node.store_small(packed.info, packed.bytes.clone()).await.unwrap();
+        let command = Command::AddBundle { info: stored.info, holders: stored.holders, more: More::default() };
+        let (mut sweep, mut steps) = (pin!(node.remove_unused()), 0);
+        let interrupted = poll_fn(|context| {
+            let swept = sweep.as_mut().poll(context);
+            steps += 1;
+            if steps == step {
+                cluster.0.replica.done(Caller::Node(1), command.clone());
+                node.unpin_recorded();
+            }
+            swept
+        });
+        interrupted.await.unwrap();
+        assert!(cluster.has(1, &packed).await, "step {step}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_row_of_an_earlier_upload_does_not_end_the_grace_period_of_a_new_copy() {
+    let (cluster, packed) = (Cluster::new(), Packed::new(SMALL));
+    cluster.upload(1, &packed).await.unwrap();
+    cluster.node(1).store_small(packed.info, packed.bytes.clone()).await.unwrap();
+    cluster.node(2).unpin_recorded();
+    // The state now has no use for this copy, as after a removal.
+    for (node, added, lost) in [(3, vec![packed.info.digest], Vec::new()), (2, Vec::new(), vec![packed.info.digest])] {
+        cluster.0.replica.done(Caller::Node(node), Command::PlaceBundles { node, added, lost, more: More::default() });
+    }
+    cluster.repair(&[2]).await;
+    assert!(cluster.has(2, &packed).await);
+    sleep(PIN_EXPIRY).await;
+    cluster.repair(&[2]).await;
+    assert!(!cluster.has(2, &packed).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_is_not_refused_for_the_space_that_it_has_reserved_itself() {
+    let cluster = Cluster::new();
+    cluster.limit(1, 1_000_000).await;
+    cluster.upload(1, &Packed::new(LARGE)).await.unwrap();
+    let mut reservation = cluster.node(1).reserve(400_000).await.unwrap();
+    reservation.grow(400_000).await.unwrap();
+    assert!(cluster.node(1).reserve(1).await.is_err());
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use hodei_bundle::{MAX_ENTRIES, MAX_SIZE, MAX_UNPACKED, Pattern};
+use hodei_bundle::{MAX_ENTRIES, MAX_SIZE, MAX_UNPACKED, Pattern, Summary};
 use hodei_proto::v1;
 use hodei_state::{
     State,
@@ -53,6 +53,11 @@ pub fn bundle_info(bundle: &v1::Bundle, field: &str) -> Result<BundleInfo, Bad> 
         Some((name, _, expected)) => Err(Bad::new(format!("{field}.{name}"), expected)),
         None => Ok(BundleInfo { digest, size, unpacked, files }),
     }
+}
+
+#[must_use]
+pub fn packed(Summary { digest, size, unpacked, files }: Summary) -> BundleInfo {
+    BundleInfo { digest: digest.0, size, unpacked, files: u32::try_from(files).unwrap_or(u32::MAX) }
 }
 
 #[must_use]

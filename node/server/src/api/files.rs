@@ -3,6 +3,7 @@
 
 mod list;
 mod repeated;
+mod small;
 
 use std::{collections::BTreeSet, fs::File};
 
@@ -22,7 +23,10 @@ use hodei_state::{
 use tokio::{task, time::timeout};
 use tonic::Status;
 
-pub use self::list::*;
+pub use self::{
+    list::*,
+    small::{TaskFile, WantedFile},
+};
 use super::{Answers, Call, answers::produce, find, privacy::may_take};
 use crate::{archive::Archive, audit, error};
 

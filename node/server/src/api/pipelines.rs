@@ -166,6 +166,25 @@ impl Pipelines {
         submit(&self.handle, call, submissions::submission(request, pipeline)?).await
     }
 
+    /// [`Pipelines::submit_job`] with the paths and contents of small files, which become the job's last upload.
+    ///
+    /// # Errors
+    /// As that function, and as an upload.
+    #[boxed]
+    pub async fn submit_job_with_files(
+        &self,
+        call: Call,
+        mut request: SubmitJobRequest,
+        files: Vec<(String, Vec<u8>)>,
+    ) -> Result<QueueJobResponse, Status> {
+        let pipeline = match request.pipeline.as_str() {
+            "" => None,
+            named => Some(pipeline_of(&self.handle, call, named).await?),
+        };
+        let packed = self.files.add_small_files(call, request.job.get_or_insert_default(), files).await?;
+        self.files.submit_with_bundle(call, submissions::submission(request, pipeline)?, packed).await
+    }
+
     /// Takes a pending job out of the queue until it is started.
     ///
     /// # Errors

@@ -26,6 +26,8 @@ pub const PLACE_DELAY: Duration = Duration::from_millis(20);
 /// How long the command with the start of a process waits. If the process ends meanwhile, the command with its result says
 /// both.
 pub const START_DELAY: Duration = Duration::from_millis(20);
+/// How long the outputs in a result may take to be stored before the state learns that the job's timeout no longer counts.
+const PROCESS_ENDED_DELAY: Duration = Duration::from_secs(1);
 /// How long nothing may come of a log before its missing entries are asked for again.
 const RESEND_REQUEST_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait before a failed proposal is made again.
@@ -183,6 +185,9 @@ impl Attempt {
     pub fn reported(&mut self, report: v1::JobResult, at: Instant) {
         self.said = ReportedPhase::Ended;
         self.known_last = self.known_last.max(report.log.as_ref().map_or(0, |log| log.last_sequence));
+        if report.bundle.is_some() && self.result != Proposal::Settled {
+            self.process_ended.want(at + PROCESS_ENDED_DELAY);
+        }
         self.report = Some(Box::new(report));
         if matches!(self.started, Proposal::Due(_)) {
             self.started = Proposal::Idle;

@@ -11,6 +11,7 @@ mod inbound;
 mod outbound;
 mod proposals;
 mod secrets;
+mod small_bundles;
 mod spread;
 mod turnstile;
 mod unkept_output;
@@ -23,6 +24,7 @@ use futures::{
 };
 use hodei_common::{background::Background, sha256};
 use hodei_logs::{
+    bundles::Bundles,
     copies::{STAND_IN_DELAY, partner, send::Copies, working_partner},
     frame::LogKey,
     hub::{Hub, Open},
@@ -44,7 +46,7 @@ use tokio::{
 };
 use tonic::Status;
 
-use self::{compare::Timers, proposals::ProposalOutcome};
+use self::{compare::Timers, proposals::ProposalOutcome, small_bundles::SentBundles};
 pub use self::{
     secrets::LinkedSecrets,
     spread::Spread,
@@ -80,6 +82,7 @@ const LEADERLESS_TIMEOUTS: [Duration; 2] = [Duration::from_secs(9), Duration::fr
 pub struct Gateway {
     pub handle: Handle,
     pub hub: Hub,
+    pub bundles: Bundles,
     pub background: Background,
     pub copies: Copies,
     pub terminals: Terminals,
@@ -149,6 +152,7 @@ impl Gateway {
             reconnect_window_ms: 0,
             reported: Default::default(),
             results_at: Instant::now(),
+            sent_bundles: SentBundles::default(),
             asked: true,
             enlisted: self.relay.enlist(worker, down).await,
         };
@@ -298,6 +302,7 @@ struct Session {
     reported: (Vec<v1::AttemptRef>, Vec<u8>),
     /// When results were proposed last, or will be next.
     results_at: Instant,
+    sent_bundles: SentBundles,
     /// The leader waits for a heartbeat, so the next one is passed on at once.
     asked: bool,
     enlisted: Registration,

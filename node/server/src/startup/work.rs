@@ -130,6 +130,7 @@ pub fn start(
     let gateway = Gateway {
         handle: handle.clone(),
         hub: hub.clone(),
+        bundles: bundles.clone(),
         background: background.clone(),
         copies: Copies::start(&hub),
         terminals: gateway_terminals,

@@ -3,7 +3,7 @@
 use super::{MAX_REMOVALS, Result};
 use crate::format::{invalid::check, more::More};
 use crate::model::{
-    files::{ArchiveMark, Bundle, BundleInfo, Digest, MAX_PLACED, unknown_bundle},
+    files::{ArchiveMark, Bundle, BundleInfo, Digest, MAX_PLACED, StoredBundle, unknown_bundle},
     ids::{JobId, Millis, NodeId, UserId},
     outcome::{Outcome, Refusal},
 };
@@ -30,6 +30,28 @@ impl State {
         let bundle = Bundle { info: *info, holders, uploaded_at: self.stamp(), unclaimed, more: More::default() };
         self.put_bundle(bundle.with(Bundle::UPLOADERS, (!uploaders.is_empty()).then_some(&uploaders)));
         Ok(Outcome::Done)
+    }
+
+    /// Applies a command that brings a bundle along. Unless a job takes the bundle, its row is afterwards as it was before.
+    pub(super) fn with_bundle(
+        &mut self,
+        brought: Option<StoredBundle>,
+        uploader: Option<UserId>,
+        apply: impl FnOnce(&mut Self) -> Result,
+    ) -> Result {
+        let Some(StoredBundle { info, holders }) = brought else { return apply(self) };
+        let before = self.bundle(&info.digest).cloned();
+        // Its holders may have left the cluster. Then the command finds the bundle lost, as after an upload.
+        let _ = self.add_bundle(&info, &holders, uploader);
+        let outcome = apply(self);
+        let unclaimed = |bundle: Option<&Bundle>| bundle.map_or(0, |bundle| bundle.unclaimed);
+        if unclaimed(self.bundle(&info.digest)) > unclaimed(before.as_ref()) {
+            match before {
+                Some(before) => self.put_bundle(before),
+                None => self.delete_bundle(&info.digest),
+            }
+        }
+        outcome
     }
 
     /// The members among both lists of holders.

@@ -39,7 +39,7 @@ mod workers;
 
 use serde::de::DeserializeOwned;
 
-use crate::command::{Command, Envelope};
+use crate::command::{Command, Envelope, JobFinished, SubmitOnTerms};
 use crate::format::{
     invalid::Invalid,
     more::{Field, Fields, More},
@@ -152,7 +152,9 @@ impl State {
                 let (reason, _) = self.with_outputs(attempt.job, reason, None);
                 self.job_result(*attempt, *by, &reason, *log, *part)
             }
-            Command::JobFinished(finished) => self.job_finished(finished),
+            Command::JobFinished(it) => {
+                self.with_bundle(it.more.get(JobFinished::BUNDLE)?, None, |state| state.job_finished(it))
+            }
             Command::PlaceLog { attempt, part } => self.place_log(*attempt, *part),
 
             Command::DrainWorker(drain) => self.drain_worker(context, drain),
@@ -201,7 +203,10 @@ impl State {
             Command::StartPipeline(start) => self.start_pipeline(context, start),
             Command::SettleNeeds { more } => Ok(self.settle_needs(context, more.get(Command::ADMIT)?.as_deref())),
             Command::RemovePipelines { pipelines, more: _ } => self.remove_pipelines(context, pipelines),
-            Command::SubmitOnTerms(submission) => self.submit_on_terms(context, submission),
+            Command::SubmitOnTerms(it) => {
+                let bundle = it.more.get(SubmitOnTerms::BUNDLE)?;
+                self.with_bundle(bundle, context.caller.user(), |state| state.submit_on_terms(context, it))
+            }
             Command::HoldJob { job, more: _ } => self.hold_job(context, *job),
             Command::StartJob(start) => self.start_job(context, start),
 

@@ -33,6 +33,8 @@ pub const FILES_LEVEL: u32 = 4;
 pub const LOST_OUTPUTS_LEVEL: u32 = 5;
 /// The feature level of [`Output::exclusion`].
 pub const EXCLUSIONS_LEVEL: u32 = 5;
+/// The feature level of [`StoredBundle`].
+pub const STORED_BUNDLE_LEVEL: u32 = 5;
 /// How long an upload waits for its job: one day.
 pub const UPLOAD_TTL_MS: u64 = 24 * 3_600_000;
 /// Maximum number of uploads that a job or a schedule gets.
@@ -57,6 +59,13 @@ pub struct BundleInfo {
     /// The size of its files.
     pub unpacked: u64,
     pub files: u32,
+}
+
+/// A bundle that is durable on its holders and may have no row yet. The command that uses it brings it along.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredBundle {
+    pub info: BundleInfo,
+    pub holders: Vec<NodeId>,
 }
 
 /// The row of a bundle.

@@ -8,8 +8,8 @@ use hodei_state::{
         PutPool, PutProvider, PutSchedule, PutTemplate, RetentionCommand, StartPipeline, SubmitJob, SubmitOnTerms,
         WantWorker,
     },
-    files::BundleInfo,
-    ids::{Caller, JobId, KeyId, Millis, PipelineId, Role, SessionId, TokenId, UserId, WorkerId},
+    files::{BundleInfo, JobFiles, Output, StoredBundle},
+    ids::{AttemptRef, Caller, JobId, KeyId, Millis, PipelineId, Role, SessionId, TokenId, UserId, WorkerId},
     job::{LogEnd, Reason, StartFailure},
     key::Scope,
     more::More,
@@ -18,6 +18,7 @@ use hodei_state::{
     registry::{AgentInfo, Capacity, SessionRef},
     retention::Shortage,
     schedule::{MissedRuns, Overlap, Timing},
+    score::Choice,
     spec::Body,
 };
 
@@ -44,6 +45,8 @@ pub fn history() -> Vec<(u64, Envelope)> {
     team_workers(&mut history);
     team_work(&mut history);
     unfit(&mut history);
+    warm(&mut history);
+    brought_bundles(&mut history);
     retention(&mut history);
     shared_needs(&mut history);
     replaced_pipeline(&mut history);
@@ -194,6 +197,45 @@ fn unfit(history: &mut History) {
     history.push(NODE, Command::JobFinished(Box::new(finished)));
     let more = More::default().with(Command::ALL_UNFIT, &());
     history.push(NODE, Command::FailJobs { jobs: vec![attempt.job], message: String::new(), more });
+}
+
+/// A job's upload comes with its submission, and its outputs with its result.
+fn brought_bundles(history: &mut History) {
+    let stored = |byte| StoredBundle {
+        info: BundleInfo { digest: [byte; 32], size: 200, unpacked: 9, files: 1 },
+        holders: vec![1, 2],
+    };
+    let outputs = vec![Output { path: "out".to_string(), optional: false }];
+    let files = JobFiles { bundles: vec![[6; 32]], inputs: Vec::new(), outputs };
+    let (job, by) = (JobId(0x5b0), super::NEXT);
+    submit(
+        history,
+        job.0,
+        None,
+        More::default().with(SubmitOnTerms::FILES, &files).with(SubmitOnTerms::BUNDLE, &stored(6)),
+    );
+    let fence =
+        history.push(NODE, Command::Assign { job, attempt: 1, on: by, heartbeat: 77, choice: Choice::default() });
+    let (attempt, reason) = (AttemptRef { job, attempt: 1, fence }, Reason::Exited { code: 0 });
+    let more = More::default().with(JobFinished::OUTPUTS, &[7; 32]).with(JobFinished::BUNDLE, &stored(7));
+    let finished = JobFinished { attempt, by, reason, log: LogEnd::default(), part: None, values: [].into(), more };
+    history.push(NODE, Command::JobFinished(Box::new(finished)));
+}
+
+/// A warm job with a set-up, and the two results that only a job's socket and its own decline give.
+fn warm(history: &mut History) {
+    let more =
+        More::default().with(SubmitOnTerms::WARM, &"model".to_string()).with(SubmitOnTerms::SETUP_TIMEOUT, &60_000);
+    submit(history, 0x5a0, None, more);
+    let declined = Reason::CouldNotStart { cause: StartFailure::Declined, message: "no numpy".to_string() };
+    for (job, reason, field) in
+        [(0x5a1, Reason::OutOfMemory, JobFinished::RETRY_COLD), (0x5a2, declined, JobFinished::UNFIT)]
+    {
+        let attempt = history.place(job, super::full_spec(50));
+        let (log, more) = (LogEnd::default(), More::default().with(field, &()));
+        let finished = JobFinished { attempt, by: super::NEXT, reason, log, part: None, values: [].into(), more };
+        history.push(NODE, Command::JobFinished(Box::new(finished)));
+    }
 }
 
 fn retention(history: &mut History) {

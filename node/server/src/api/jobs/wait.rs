@@ -18,13 +18,23 @@ use tokio::{
 use tonic::Status;
 
 use super::{Jobs, watch::MAX_JOBS};
-use crate::{api::Call, describe, error};
+use crate::{
+    api::{
+        Call,
+        files::{TaskFile, WantedFile},
+    },
+    describe, error,
+};
+
+/// The tasks of a larger array are listed on a blocking thread.
+const MAX_TASKS_LISTED_AT_ONCE: u32 = 1_000;
 
 /// A job, and how many of its tasks the caller knows to have ended. Without that number, only the job's end counts.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Awaited {
     pub job: JobId,
     pub ended_tasks: Option<u32>,
+    pub file: Option<WantedFile>,
 }
 
 /// A job that has come further than the caller knew.
@@ -35,6 +45,7 @@ pub struct Advance {
     pub job: Option<v1::Job>,
     /// `None`: it is no array, or only the archive has it.
     pub tasks: Option<EndedTasks>,
+    pub files: Vec<TaskFile>,
 }
 
 /// Ranges of task numbers. A range also spans the numbers that no task has.
@@ -64,7 +75,10 @@ impl Jobs {
 
         let (View { state, .. }, mut advances, mut listed) = (self.handle.view(), Vec::new(), 0);
         let by = call.again().by;
-        for id in awaited.iter().filter(|awaited| awaited.has_advanced(&state)).map(|awaited| awaited.job) {
+        let mut wanted = Vec::new();
+        for awaited in awaited.iter().filter(|awaited| awaited.has_advanced(&state)) {
+            let id = awaited.job;
+            wanted.extend(awaited.file.as_ref().map(|file| (id, file)));
             let job = match (describe::job(&self.handle, &state, id).await, &self.archive) {
                 (None, Some(archive)) => {
                     let archived = timeout_at(by, archive.job(id)).await;
@@ -73,12 +87,23 @@ impl Jobs {
                 (job, _) => job,
             };
             let job = call.filter(&state, job);
-            listed += state.array(id).map_or(0, |array| array.tasks.all);
-            let state = state.clone();
-            let tasks = task::spawn_blocking(move || Some(EndedTasks::of(&state, state.array(id)?)));
-            advances.push(Advance { id, job, tasks: tasks.await.map_err(error::internal)? });
+            let count = state.array(id).map_or(0, |array| array.tasks.all);
+            listed += count;
+            let list = move |state: &State| Some(EndedTasks::of(state, state.array(id)?));
+            let tasks = if count <= MAX_TASKS_LISTED_AT_ONCE {
+                list(&state)
+            } else {
+                let state = state.clone();
+                task::spawn_blocking(move || list(&state)).await.map_err(error::internal)?
+            };
+            advances.push(Advance { id, job, tasks, files: Vec::new() });
             if listed >= MAX_TASKS {
                 break;
+            }
+        }
+        for file in self.files.small_outputs(call, &state, &wanted).await {
+            if let Some(advance) = advances.iter_mut().find(|advance| advance.id == file.job) {
+                advance.files.push(file);
             }
         }
         Ok(advances)
@@ -86,12 +111,12 @@ impl Jobs {
 }
 
 impl Awaited {
-    async fn advance(self, handle: &Handle) {
+    async fn advance(&self, handle: &Handle) {
         let mut changes = handle.subscribe(Topic::Job(self.job));
         while !handle.inspect(|state| self.has_advanced(state)) && changes.changed().await.is_ok() {}
     }
 
-    fn has_advanced(self, state: &State) -> bool {
+    fn has_advanced(&self, state: &State) -> bool {
         let tasks = state.array(self.job).map(|array| array.tasks);
         let ended = tasks.map(|tasks| tasks.succeeded + tasks.failed + tasks.cancelled);
         state.job(self.job).is_none_or(|job| job.state.is_terminal())

@@ -1,0 +1,139 @@
+//! Small files that travel with other requests: inputs with a submission, outputs with the answer to a wait.
+
+use std::{io::Cursor, ops::RangeInclusive, path::Path, time::Duration};
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use hodei_bundle::{Kind, Reader};
+use hodei_logs::bundles::{SMALL_BYTES, Span};
+use hodei_objects::convert::files::{add_bundles, hex, packed};
+use hodei_proto::v1::{QueueJobRequest, QueueJobResponse};
+use hodei_state::{
+    State,
+    command::Submission,
+    files::{BundleInfo, STORED_BUNDLE_LEVEL},
+    ids::JobId,
+};
+use tokio::{task::spawn_blocking, time::sleep};
+use tonic::Status;
+
+use super::Files;
+use crate::{
+    api::{Call, submit::submit_with},
+    error,
+};
+
+/// The limits of the files in a submission. Paths count as bytes.
+const MAX_INPUT_FILES: usize = 100;
+const MAX_INPUT_BYTES: usize = 32 << 10;
+/// The limits of the outputs in an answer.
+const MAX_OUTPUT_FILES: usize = 1_000;
+const MAX_OUTPUT_BYTES: u64 = 4 << 20;
+/// How long an answer waits for outputs.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A file of the outputs of some tasks. A job without tasks has the number 0.
+#[derive(Clone, Debug)]
+pub struct WantedFile {
+    pub path: String,
+    pub tasks: Vec<RangeInclusive<u32>>,
+}
+
+#[derive(Debug)]
+pub struct TaskFile {
+    pub job: JobId,
+    pub task: u32,
+    pub content: Vec<u8>,
+}
+
+impl Files {
+    /// Packs files, and names their bundle as the last upload of a job.
+    pub(in crate::api) async fn add_small_files(
+        &self,
+        call: Call,
+        job: &mut QueueJobRequest,
+        files: Vec<(String, Vec<u8>)>,
+    ) -> Result<(BundleInfo, Bytes), Status> {
+        let too_large =
+            || error::invalid("files", "at most 100 files with 32 KiB of paths and contents; upload more as a bundle");
+        let bytes: usize = files.iter().map(|(path, content)| path.len() + content.len()).sum();
+        if files.len() > MAX_INPUT_FILES || bytes > MAX_INPUT_BYTES {
+            return Err(too_large());
+        }
+        self.check_level(call).await?;
+        let packing = spawn_blocking(move || {
+            let mut bytes = Vec::new();
+            hodei_bundle::from_contents(&files, &mut bytes).map(|summary| (packed(summary), Bytes::from(bytes)))
+        });
+        let refused = |why| error::invalid("files", format!("relative paths of files: {why}"));
+        let (info, bytes) = packing.await.map_err(error::internal)?.map_err(refused)?;
+        if info.size > SMALL_BYTES {
+            return Err(too_large());
+        }
+        let spec = job.spec.get_or_insert_default();
+        let first =
+            self.handle.inspect(|state| state.job_files(state.job_with_key(call.caller, &job.idempotency_key)?));
+        if let Some((files, first)) = spec.files.as_mut().zip(first) {
+            self.reuse_uploads(call, &mut files.bundles, &first.bundles).await?;
+        }
+        add_bundles(spec, &[hex(&info.digest)]);
+        Ok((info, bytes))
+    }
+
+    /// Stores that bundle, and commits it with the submission.
+    pub(in crate::api) async fn submit_with_bundle(
+        &self,
+        call: Call,
+        submission: Submission,
+        (info, bytes): (BundleInfo, Bytes),
+    ) -> Result<QueueJobResponse, Status> {
+        let late = |_| error::unavailable("the files were not stored in time");
+        let stored = tokio::time::timeout_at(call.by, self.bundles.store_small(info, bytes)).await.map_err(late)??;
+        if self.handle.inspect(State::feature_level) >= STORED_BUNDLE_LEVEL {
+            return submit_with(&self.handle, call, submission, Some(stored)).await;
+        }
+        self.bundles.commit(stored, call.caller.user()).await?;
+        submit_with(&self.handle, call, submission, None).await
+    }
+
+    /// The wanted files, as far as the caller may read them, their bundles are small and can be read now, and an answer has room.
+    /// A download gives the others, or says why not.
+    pub(in crate::api) async fn small_outputs(
+        &self,
+        call: Call,
+        state: &State,
+        wanted: &[(JobId, &WantedFile)],
+    ) -> Vec<TaskFile> {
+        let (mut places, mut spans, mut looks, mut bytes) = (Vec::new(), Vec::new(), MAX_OUTPUT_FILES, 0);
+        for &(job, file) in wanted.iter().filter(|(job, _)| state.may_read_job(call.viewer(), *job)) {
+            for tasks in &file.tasks {
+                let outputs =
+                    state.outputs(job, tasks.start().checked_sub(1)).map(|it| (it.task.unwrap_or(0), it.bundle));
+                for (task, info) in outputs.take_while(|(task, _)| task <= tasks.end()).take(looks) {
+                    looks -= 1;
+                    let size = info.size.max(info.unpacked);
+                    if size <= SMALL_BYTES && bytes + size <= MAX_OUTPUT_BYTES {
+                        bytes += size;
+                        places.push((job, task, file.path.clone()));
+                        spans.push(Span::whole(info, None));
+                    }
+                }
+            }
+        }
+        if spans.is_empty() {
+            return Vec::new();
+        }
+        let bundles: Vec<_> = self.bundles.read(spans).take_until(sleep(READ_TIMEOUT)).collect().await;
+        let read = |((job, task, path), bundle): ((_, _, String), Result<_, _>)| {
+            Some(TaskFile { job, task, content: content(bundle.ok()?, Path::new(&path))? })
+        };
+        spawn_blocking(move || places.into_iter().zip(bundles).filter_map(read).collect()).await.unwrap_or_default()
+    }
+}
+
+/// Blocks.
+fn content(bundle: Bytes, path: &Path) -> Option<Vec<u8>> {
+    let (mut reader, mut content) = (Reader::new(Cursor::new(bundle)).ok()?, Vec::new());
+    let entry = reader.index().find(path).filter(|entry| entry.kind == Kind::File)?.clone();
+    reader.copy(&entry, 0..entry.size, &mut content).ok().map(|()| content)
+}
