@@ -181,9 +181,10 @@ impl Site {
             let world = &mut self.world;
             let now = world.now();
             let (questions, failures) = world.liveness.check_starts(&world.state, now);
+            failures.into_iter().for_each(|command| _ = world.apply(NODE, command));
             let plan = world.plan();
             let provision = provision(&world.state, world.liveness.memory(), world.now(), &plan);
-            for command in failures.into_iter().chain(plan.commands).chain(provision.commands) {
+            for command in plan.commands.into_iter().chain(provision.commands) {
                 if let Outcome::Assigned { attempt } = self.world.apply(NODE, command) {
                     self.start(attempt);
                 }

@@ -25,7 +25,7 @@ use hodei_state::{
 use super::{ADMIN, History, NODE, level_3::submit, use_token};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "b19d42e12e0eae6b25116cca6a86f3e1";
+pub const HASH: &str = "30db4fbb642300b58e89220dad96ff40";
 
 const USER: UserId = UserId(9);
 const SLOT: Capacity = Capacity { slots: 1, cpu_millis: 1_000, memory_mb: 1_024, storage_mb: 0, gpu: 0 };
