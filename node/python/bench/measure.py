@@ -169,9 +169,9 @@ def measure_grid(name: str) -> Samples:
     features = numpy.random.default_rng(0).normal(size=GRID_SHAPE)
     stored, is_over = [0.0], threading.Event()
 
-    def search() -> list[float]:
+    def search(jobs: int) -> list[float]:
         start = time.perf_counter()
-        grid = GridSearchCV(LogisticRegression(), {"C": [0.1, 1, 10, 100]}, cv=5, n_jobs=SLOTS, refit=False, error_score="raise")
+        grid = GridSearchCV(LogisticRegression(), {"C": [0.1, 1, 10, 100]}, cv=5, n_jobs=jobs, refit=False, error_score="raise")
         grid.fit(features, features[:, 0] > features[:, 1])
         return [time.perf_counter() - start]
 
@@ -180,7 +180,7 @@ def measure_grid(name: str) -> Samples:
             stored.append(stored_mib())
 
     if name == "loky":
-        return {"grid": search(), "grid again": search()}
+        return {"grid": search(SLOTS), "grid again": search(SLOTS)}
     import hodei
 
     with hodei.local(workers=SLOTS, nodes=3) as cluster:
@@ -188,7 +188,7 @@ def measure_grid(name: str) -> Samples:
         time.sleep(SETTLE_DELAY)
         threading.Thread(target=watch, daemon=True).start()
         with joblib.parallel_config(backend="hodei"):
-            samples = {"grid": search(), "grid again": search()}
+            samples = {"grid": search(-1), "grid again": search(-1)}
         is_over.set()
         return samples | {"stored": [max(stored)]}
 
