@@ -250,7 +250,7 @@ class Caller:
 
     def call(self, function: "Any", args: "Any", kwargs: "Any") -> "tuple[object, BaseException | None]":
         try:
-            outcome: tuple[object, BaseException | None] = function(*args, **kwargs), None
+            outcome: tuple[object, BaseException | None] = (function(*args, **kwargs), None)
         except BaseException as error:
             outcome = None, error
         # A process that the function has forked may get here, too.
