@@ -207,13 +207,10 @@ impl State {
         Ok(())
     }
 
-    /// Marks the workers that differ from the changed pool in what their rows do not record.
+    /// Marks the workers that the changed pool replaces. At lower feature levels, the node that has changed it drains them.
     fn mark_outdated(&mut self, pool: &Pool) {
         let Some(old) = self.pool(&pool.name).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL) else { return };
-        let all_differ = old.labels != pool.labels || old.architecture() != pool.architecture();
-        let differs = |made: &MadeWorker| all_differ || (made.image.is_none() && old.image != pool.image);
-        let outdated = self.made_workers().filter(|made| made.pool == pool.name && !made.is_over() && differs(made));
-        for made in outdated.cloned().collect::<Vec<_>>() {
+        for made in self.outdated_workers(old, pool).cloned().collect::<Vec<_>>() {
             self.put_made(made.with(MadeWorker::OUTDATED, &()));
         }
     }

@@ -8,13 +8,14 @@
 //! does not fit the delivery, [`crate::pools`] tries one machine at a time, with a backoff. In a pool with a fixed size, that backoff
 //! is long, and jobs are packed into machines like the delivery ([`crate::leader::provision::prospect`]).
 //!
-//! A machine that boots and then can run no job at all is billed in vain too. [`UnfitMachines`] has the backoff after such machines.
+//! A machine that boots and then can run no job, or ends under its first ones, is billed in vain too. [`UnfitMachines`] has the backoff
+//! after such machines.
 
 use serde::{Deserialize, Serialize};
 
 use super::{
     ids::Millis,
-    provider::{Failure, Pool, Provider, Trouble},
+    provider::{Failure, MadeWorker, Pool, Provider, Trouble},
     registry::Capacity,
 };
 use crate::format::more::More;
@@ -25,6 +26,14 @@ const RETRY_BACKOFF_RANGE_MS: (u64, u64) = (1_000, 900_000);
 const FIXED_SIZE_RETRY_BACKOFF_RANGE_MS: (u64, u64) = (300_000, 86_400_000);
 /// The same after a machine that could run no job.
 const UNFIT_BACKOFF_RANGE_MS: (u64, u64) = (5_000, 3_600_000);
+/// The same after a machine that has ended under its jobs.
+pub(crate) const ENDED_MACHINE_BACKOFF_RANGE_MS: (u64, u64) = (5_000, 600_000);
+/// How many such machines in a row are replaced at once, for a job and for a pool. Evictions are normal.
+pub(crate) const PROMPTLY_REPLACED_MACHINES: u32 = 4;
+/// A longer attempt may have saved a checkpoint, so its machine was of use.
+pub(crate) const SHORT_ATTEMPT_MS: u64 = 600_000;
+/// Maximum number of [`UnfitMachines`] in a provider's row.
+const MAX_UNFIT_RECORDS: usize = 12;
 
 /// A worker as its agent reported it in its first session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,49 +62,82 @@ impl Delivery {
     }
 }
 
-/// The machines of a pool that have failed in a row after they had started, and before their first job.
+/// How a machine was billed in vain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Defect {
+    /// It has failed after its start, and before its first job.
+    RanNothing,
+    /// It has ended unasked under a job, and had finished none.
+    FinishedNothing,
+}
+
+impl Defect {
+    /// How long to wait after so many tries in a row; `None`: not at all.
+    pub(crate) fn backoff_ms(self, times: u32) -> Option<u64> {
+        let (free, (first, longest)) = match self {
+            Self::RanNothing => (0, UNFIT_BACKOFF_RANGE_MS),
+            Self::FinishedNothing => (PROMPTLY_REPLACED_MACHINES, ENDED_MACHINE_BACKOFF_RANGE_MS),
+        };
+        Some((first << times.checked_sub(free + 1)?.min(20)).min(longest))
+    }
+}
+
+/// The machines of a pool that have had the same defect in a row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UnfitMachines {
     pub(crate) pool: String,
+    pub(crate) defect: Defect,
+    /// Its time is that of the first failure of the newest try.
     pub(crate) trouble: Trouble,
     pub(crate) more: More,
 }
 
-impl UnfitMachines {
-    /// The record after a further failure. Machines that were ordered before the last failure belong to its try.
-    pub(crate) fn after(
-        last: Option<&Trouble>,
-        pool: &str,
-        ordered_at: Millis,
-        (failure, message): (Failure, String),
-        now: Millis,
-    ) -> Self {
-        let (first, longest) = UNFIT_BACKOFF_RANGE_MS;
-        let last = last.filter(|last| ordered_at < last.next_try.plus(longest));
-        let times = last.map_or(1, |last| last.times.saturating_add((ordered_at > last.at).into()));
-        let next_try = now.plus((first << times.saturating_sub(1).min(20)).min(longest));
-        let trouble = Trouble { failure, message, times, at: now, next_try };
-        Self { pool: pool.to_owned(), trouble, more: More::default() }
-    }
-}
-
 impl Provider {
-    pub(crate) fn unfit_machines(&self) -> Vec<UnfitMachines> {
+    fn unfit_machines(&self) -> Vec<UnfitMachines> {
         self.more.stored(Self::UNFIT_MACHINES).unwrap_or_default()
     }
 
-    /// The backoff after the pool's unfit machines, unless a new machine has run a job since.
-    pub(crate) fn unfit_trouble(&self, pool: &str) -> Option<Trouble> {
-        self.unfit_machines().into_iter().find(|one| one.pool == pool).map(|one| one.trouble)
+    /// The backoffs after the pool's unfit machines, unless a new machine has done better since.
+    pub(crate) fn unfit_troubles(&self, pool: &str) -> impl Iterator<Item = Trouble> {
+        let of_pool = self.unfit_machines().into_iter().filter(move |one| one.pool == pool);
+        of_pool.filter(|one| one.defect.backoff_ms(one.trouble.times).is_some()).map(|one| one.trouble)
     }
 
-    /// The row with this record for a pool, or without one. The oldest of more than `max` records is forgotten.
-    pub(crate) fn with_unfit_machines(&self, pool: &str, record: Option<UnfitMachines>, max: usize) -> Self {
-        let mut all: Vec<_> = self.unfit_machines().into_iter().filter(|one| one.pool != pool).chain(record).collect();
-        all.drain(..all.len().saturating_sub(max));
+    /// The row after a further machine with this defect. One that was ordered before the newest try failed belongs to that try. The
+    /// oldest of too many records is forgotten.
+    pub(crate) fn with_unfit_machine(
+        &self,
+        made: &MadeWorker,
+        defect: Defect,
+        (failure, message): (Failure, String),
+        now: Millis,
+    ) -> Self {
+        let mut all = self.unfit_machines();
+        let last =
+            all.iter().position(|one| one.pool == made.pool && one.defect == defect).map(|at| all.remove(at).trouble);
+        let (times, at) = match last.filter(|last| made.wanted_at < last.next_try.plus(UNFIT_BACKOFF_RANGE_MS.1)) {
+            Some(last) if made.wanted_at <= last.at => (last.times, last.at),
+            Some(last) => (last.times.saturating_add(1), now),
+            None => (1, now),
+        };
+        let trouble =
+            Trouble { failure, message, times, at, next_try: now.plus(defect.backoff_ms(times).unwrap_or(0)) };
+        all.drain(..all.len().saturating_sub(MAX_UNFIT_RECORDS - 1));
+        all.push(UnfitMachines { pool: made.pool.clone(), defect, trouble, more: More::default() });
+        self.with_unfit_machines(all)
+    }
+
+    /// The row without the pool's record of this defect, or of any; `None` if it has no such record.
+    pub(crate) fn without_unfit_machines(&self, pool: &str, defect: Option<Defect>) -> Option<Self> {
+        let is_meant = |one: &UnfitMachines| one.pool == pool && defect.is_none_or(|defect| one.defect == defect);
+        let (forgotten, kept): (Vec<_>, Vec<_>) = self.unfit_machines().into_iter().partition(is_meant);
+        (!forgotten.is_empty()).then(|| self.with_unfit_machines(kept))
+    }
+
+    fn with_unfit_machines(&self, all: Vec<UnfitMachines>) -> Self {
         let mut provider = self.clone();
         provider.more.remove(Self::UNFIT_MACHINES);
-        provider.with(Self::UNFIT_MACHINES, (!all.is_empty()).then_some(&all))
+        provider.with(Self::UNFIT_MACHINES, Some(all).filter(|all| !all.is_empty()).as_ref())
     }
 
     /// What this provider delivered for the pool's last order of this size.

@@ -253,8 +253,10 @@ row_fields!(MadeWorker {
     5, level 5, pub(crate) GONE_BY: Millis => gone_by;
     /// Only a field of [`crate::command::Command::WorkerStep`]: the milliseconds until [`Self::GONE_BY`].
     6, level 5, pub ENDS_IN: u64;
-    /// Its pool has got other labels, another architecture or another image since its order.
+    /// Its pool was changed since its order, and would order another kind of worker.
     7, level 5, pub(crate) OUTDATED: ();
+    /// A job has finished on it, or has run for long.
+    8, level 5, pub(crate) HAS_WORKED: ();
 });
 
 /// How far a wanted worker has come.

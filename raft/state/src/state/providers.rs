@@ -5,9 +5,12 @@ use std::cmp::Reverse;
 use super::State;
 use crate::format::{invalid::shorten, more::More};
 use crate::model::{
-    delivery::{Delivery, UnfitMachines},
+    delivery::{Defect, Delivery},
     ids::{Caller, Millis, WorkerId},
-    provider::{COST_CONTROL_LEVEL, Failure, MadeWorker, POOL_SHAPES_LEVEL, Phase, Pool, Provider, name_key},
+    provider::{
+        COST_CONTROL_LEVEL, Failure, MadeWorker, POOL_SHAPES_LEVEL, Phase, Pool, Provider, ProviderState, name_key,
+    },
+    registry::WorkerState,
 };
 
 /// Maximum number of deliveries in a provider's row. The oldest one is forgotten first.
@@ -64,10 +67,62 @@ impl State {
     pub(crate) fn record_run(&mut self, id: WorkerId) {
         let is_first = |made: &&MadeWorker| self.feature_level() >= COST_CONTROL_LEVEL && self.never_ran(made);
         let Some(made) = self.made_worker(id).filter(is_first).cloned() else { return };
-        if let Some(provider) = self.provider(&made.provider).filter(|it| it.unfit_trouble(&made.pool).is_some()) {
-            self.write_provider(provider.with_unfit_machines(&made.pool, None, MAX_DELIVERIES));
-        }
+        self.forget_defect(&made, Defect::RanNothing);
         self.put_made(made.with(MadeWorker::HAS_RUN, &()));
+    }
+
+    /// Records that a job has finished on a worker, or has run for long. The first one proves that the pool's machines last.
+    pub(crate) fn record_work(&mut self, id: WorkerId) {
+        let Some(made) = self.unproven_machine(id).cloned() else { return };
+        self.forget_defect(&made, Defect::FinishedNothing);
+        self.put_made(made.with(MadeWorker::HAS_WORKED, &()));
+    }
+
+    /// Records that a worker has ended unasked under a short attempt. If it has done no work, it was billed in vain. This bounds the
+    /// bill of many jobs that end their machines, each of which stays within its own bound.
+    pub(crate) fn record_early_end(&mut self, id: WorkerId) {
+        let Some(made) = self.unproven_machine(id) else { return };
+        let Some(provider) = self.provider(&made.provider) else { return };
+        let why =
+            (Failure::StartTimeout, "machines end before they finish a job; check whether jobs end them".to_owned());
+        self.write_provider(provider.with_unfit_machine(made, Defect::FinishedNothing, why, self.stamp()));
+    }
+
+    fn unproven_machine(&self, id: WorkerId) -> Option<&MadeWorker> {
+        let made = self.made_worker(id).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL)?;
+        (!made.more.has(MadeWorker::HAS_WORKED) && is_custom(self, made)).then_some(made)
+    }
+
+    fn forget_defect(&mut self, made: &MadeWorker, defect: Defect) {
+        if let Some(provider) =
+            self.provider(&made.provider).and_then(|it| it.without_unfit_machines(&made.pool, Some(defect)))
+        {
+            self.write_provider(provider);
+        }
+    }
+
+    /// Whether a machine has fewer GPUs than its pool orders for every worker. That is its defect, and says nothing of the next one.
+    pub(crate) fn lacks_gpus(&self, made: &MadeWorker) -> bool {
+        let (Some(pool), Some(worker)) = (self.pool(&made.pool), self.worker(made.id)) else { return false };
+        worker.capacity.gpu < pool.size.gpu.min(made.size.gpu)
+            && is_custom(self, made)
+            && self.feature_level() >= COST_CONTROL_LEVEL
+    }
+
+    /// The workers of a pool that has changed from `old` to `new`, if they differ from its next ones in more than their rows record.
+    pub fn outdated_workers<'a>(&'a self, old: &'a Pool, new: &'a Pool) -> impl Iterator<Item = &'a MadeWorker> {
+        let all_differ =
+            old.labels != new.labels || old.jobs_per_worker != new.jobs_per_worker || old.size.slots != new.size.slots;
+        let architecture = (old.architecture() != new.architecture()).then(|| new.architecture());
+        let differs = move |made: &MadeWorker| {
+            // Only a worker's agent knows what the default architecture is.
+            let is_named =
+                |name: &Option<String>| self.worker(made.id).is_some_and(|it| name.as_ref() == Some(&it.architecture));
+            all_differ
+                || (made.image.is_none() && old.image != new.image)
+                || architecture.as_ref().is_some_and(|name| !is_named(name))
+        };
+        self.made_workers().filter(move |made| made.pool == new.name && !made.is_over() && differs(made))
     }
 
     /// Starts or lengthens the backoff of a pool if this worker, which fails now, is a machine that was billed in vain.
@@ -81,16 +136,15 @@ impl State {
         if self.feature_level() < COST_CONTROL_LEVEL || !counts || !self.never_ran(made) {
             return;
         }
-        let (last, message) = (provider.unfit_trouble(&made.pool), shorten(message, MAX_UNFIT_MESSAGE));
-        let record = UnfitMachines::after(last.as_ref(), &made.pool, made.wanted_at, (failure, message), self.stamp());
-        self.write_provider(provider.with_unfit_machines(&made.pool, Some(record), MAX_DELIVERIES));
+        let why = (failure, shorten(message, MAX_UNFIT_MESSAGE));
+        self.write_provider(provider.with_unfit_machine(made, Defect::RanNothing, why, self.stamp()));
     }
 
     /// Records what a custom provider has delivered, when the worker has opened its first session.
     pub(crate) fn record_delivery(&mut self, id: WorkerId) {
         let (Some(made), Some(worker)) = (self.made_worker(id), self.worker(id)) else { return };
         let Some(provider) = self.provider(&made.provider).filter(|provider| provider.is_custom()) else { return };
-        if self.feature_level() < POOL_SHAPES_LEVEL || !worker.past_sessions.is_empty() {
+        if self.feature_level() < POOL_SHAPES_LEVEL || !worker.past_sessions.is_empty() || self.lacks_gpus(made) {
             return;
         }
         let mut deliveries = provider.deliveries();
@@ -126,8 +180,8 @@ impl State {
         let without = |provider: &Provider| {
             let (forgotten, kept): (Vec<_>, Vec<_>) =
                 provider.deliveries().into_iter().partition(|one| one.pool == pool);
-            (!forgotten.is_empty() || provider.unfit_trouble(pool).is_some())
-                .then(|| provider.with_deliveries(&kept).with_unfit_machines(pool, None, MAX_DELIVERIES))
+            let changed = provider.without_unfit_machines(pool, None);
+            changed.or_else(|| (!forgotten.is_empty()).then(|| provider.clone())).map(|it| it.with_deliveries(&kept))
         };
         let changed: Vec<_> = self.providers().filter_map(without).collect();
         let was_known = !changed.is_empty();
@@ -141,20 +195,33 @@ pub(crate) fn size_of(state: &State, pool: &Pool, provider: &str) -> usize {
     counted(state, pool, provider).count()
 }
 
-/// A worker counts from the wish to make it until nothing is left of it. A refused order counts only for its own provider, which
-/// may be unable to confirm for a long time that nothing is left.
+/// A worker counts from the wish to make it until nothing is left of it. One that is written off counts only for its own provider,
+/// which may be unable to confirm for a long time that nothing is left.
 pub(crate) fn counted<'a>(state: &'a State, pool: &'a Pool, provider: &'a str) -> impl Iterator<Item = &'a MadeWorker> {
     let left = state.made_workers().filter(|made| made.pool == pool.name && made.gone_at.is_none());
-    left.filter(move |made| made.provider == provider || !is_refused(state, made))
+    left.filter(move |made| made.provider == provider || !is_written_off(state, made))
+}
+
+/// Whether a worker that is not gone costs nothing, as far as the cluster can tell without its provider.
+/// `apply` asks this, so a change of the answer needs a new feature level.
+pub(crate) fn is_written_off(state: &State, made: &MadeWorker) -> bool {
+    made.is_over()
+        && state.feature_level() >= COST_CONTROL_LEVEL
+        && (is_refused(state, made) || is_abandoned(state, made))
+}
+
+/// Whether the agent has exited or was removed, and its provider is out of order. The contract ends a machine with its agent.
+fn is_abandoned(state: &State, made: &MadeWorker) -> bool {
+    let is_out_of_order = |provider: &Provider| provider.trouble.is_some() || provider.state != ProviderState::Active;
+    state.provider(&made.provider).is_some_and(|provider| provider.is_custom() && is_out_of_order(provider))
+        && state.worker(made.id).is_some_and(|worker| worker.state == WorkerState::Terminated)
 }
 
 /// Whether the platform has clearly refused an order. After any other failure, such as a timeout, a machine may exist and be billed.
-/// `apply` asks this, so a change of the answer needs a new feature level.
-pub(crate) fn is_refused(state: &State, made: &MadeWorker) -> bool {
+fn is_refused(state: &State, made: &MadeWorker) -> bool {
     matches!(made.phase, Phase::Failed { failure: Failure::NotAllowed | Failure::Quota | Failure::Unschedulable, .. })
         && made.engine_id.is_none()
         && state.identity(Caller::Agent(made.id)).is_none()
-        && state.feature_level() >= COST_CONTROL_LEVEL
 }
 
 /// Whether a custom provider makes the worker.

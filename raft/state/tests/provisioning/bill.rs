@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use hodei_state::{
     command::{Command, PutPool},
     ids::{AttemptRef, JobId, SessionId, WorkerId},
-    job::{JobState, LogEnd, Reason},
+    job::{Job, JobState, LogEnd, Reason},
     level::FEATURE_LEVEL,
     more::More,
     outcome::Outcome,
@@ -29,6 +29,9 @@ const IDLE_TICKS: u64 = 3;
 const MAX_AGE_TICKS: u64 = 20;
 /// How long the node repeats a throttled order.
 const THROTTLING_TICKS: u64 = 30;
+/// How often a pool replaces ended machines at once, and its longest backoff afterwards.
+const PROMPT_TRIES: u64 = 4;
+const LONGEST_BACKOFF_TICKS: u64 = 60;
 /// Longer than the longest backoff and all jobs together.
 const RECOVERY_TICKS: u64 = 2_000;
 
@@ -42,6 +45,8 @@ enum Fault {
     FullDisks,
     /// The agents of new machines exit once they have enrolled.
     Crashes,
+    /// Each job that starts ends its machine, like the tasks of an array that power it off.
+    Poweroffs,
 }
 
 /// A stretch of time: its fault, the pool's maximum, how many jobs arrive at its start, and its length in ticks.
@@ -59,6 +64,8 @@ struct Cloud {
     /// When each live attempt ends.
     attempts: BTreeMap<AttemptRef, (SessionRef, u64)>,
     jobs: u64,
+    /// Whether jobs have given a reason to fail them.
+    had_poweroffs: bool,
     /// In ticks of one machine.
     bill: u64,
 }
@@ -109,6 +116,9 @@ impl Cloud {
         let Some(machine) = self.machines.get(&made.id).filter(|it| it.booted_at <= self.world.now) else { return };
         if self.world.state.is_dismissed(made.id) {
             self.machines.remove(&made.id);
+        } else if self.fault == Fault::Poweroffs && self.world.state.live_attempts(made.id).next().is_some() {
+            self.attempts.retain(|_, (by, _)| by.worker != made.id);
+            self.machines.remove(&made.id);
         } else if made.is_coming() && machine.defect == Fault::Crashes {
             enrol(&mut self.world, made.id);
             self.machines.remove(&made.id);
@@ -144,7 +154,7 @@ impl Cloud {
                 world.apply(NODE, Command::WorkerGone { worker, more: More::default() });
             }
             (_, Phase::Enrolled) if !self.machines.contains_key(&worker) => {
-                let command = pools::exited(&world.state, made, String::new(), false);
+                let command = pools::exited(&world.state, made, String::new(), self.fault == Fault::Poweroffs);
                 world.apply(NODE, command);
             }
             _ => {}
@@ -172,15 +182,22 @@ impl Cloud {
     }
 
     fn is_done(&self) -> bool {
-        (1..=self.jobs).all(|job| self.world.state.job(JobId(job.into())).unwrap().state == JobState::Succeeded)
+        let is_done =
+            |job: &Job| job.state == JobState::Succeeded || (job.state == JobState::Failed && self.had_poweroffs);
+        (1..=self.jobs).all(|job| is_done(self.world.state.job(JobId(job.into())).unwrap()))
     }
 }
 
 /// The most that the periods may cost: each job on a machine of its own, a full pool for each period, and a try of an unfit
-/// machine for each doubling of the backoff.
+/// machine for each doubling of the backoff. If jobs end their machines, a try may fill the pool, however many jobs there are.
 fn allowance(periods: &[Period]) -> u64 {
     let of_period = |&(fault, max, jobs, ticks): &Period| {
-        let tries = if matches!(fault, Fault::FullDisks | Fault::Crashes) { u64::from(ticks.ilog2()) + 3 } else { 0 };
+        let doublings = u64::from(ticks.ilog2()) + 3;
+        let tries = match fault {
+            Fault::FullDisks | Fault::Crashes => doublings,
+            Fault::Poweroffs => (PROMPT_TRIES + doublings + ticks / LONGEST_BACKOFF_TICKS) * u64::from(max),
+            Fault::None | Fault::ExpiredCredentials | Fault::Throttling => 0,
+        };
         jobs * JOB_TICKS + (jobs + u64::from(max)) * (BOOT_TICKS + IDLE_TICKS + 1) + tries * (BOOT_TICKS + 2)
     };
     periods.iter().map(of_period).sum()
@@ -188,16 +205,24 @@ fn allowance(periods: &[Period]) -> u64 {
 
 fn check(level: u32, periods: &[Period]) -> Result<(), TestCaseError> {
     let (world, fault) = (world_with_pool(level, pool(1, level)), Fault::None);
-    let mut cloud = Cloud { world, fault, machines: [].into(), attempts: [].into(), jobs: 0, bill: 0 };
+    let mut cloud =
+        Cloud { world, fault, machines: [].into(), attempts: [].into(), jobs: 0, had_poweroffs: false, bill: 0 };
     for &(fault, max, jobs, ticks) in periods {
         cloud.fault = fault;
+        cloud.had_poweroffs |= fault == Fault::Poweroffs;
         cloud.world.apply(ADMIN, Command::PutPool(Box::new(pool(max, level))));
         for _ in 0..jobs {
             cloud.jobs += 1;
             let resources = Resources { cpu_millis: 4_000, ..Resources::default() };
             submit(&mut cloud.world, JobId(cloud.jobs.into()), resources, None);
         }
+        let before = cloud.bill;
         (0..ticks).try_for_each(|_| cloud.tick())?;
+        let (bill, without_work) = (cloud.bill - before, allowance(&[(fault, max, 0, ticks)]));
+        prop_assert!(
+            fault != Fault::Poweroffs || bill <= without_work,
+            "no job can finish, yet the bill is {bill} of {without_work}"
+        );
     }
     cloud.fault = Fault::None;
     for _ in 0..RECOVERY_TICKS {
@@ -228,8 +253,20 @@ fn the_model_finds_the_waste_of_an_unfinalized_cluster() {
     }
 }
 
+#[test]
+fn many_jobs_that_end_their_machines_cost_no_more_than_a_few() {
+    check(FEATURE_LEVEL, &[(Fault::Poweroffs, 4, 40, 600)]).unwrap();
+}
+
 fn period() -> impl Strategy<Value = Period> {
-    let faults = vec![Fault::None, Fault::ExpiredCredentials, Fault::Throttling, Fault::FullDisks, Fault::Crashes];
+    let faults = vec![
+        Fault::None,
+        Fault::ExpiredCredentials,
+        Fault::Throttling,
+        Fault::FullDisks,
+        Fault::Crashes,
+        Fault::Poweroffs,
+    ];
     (prop::sample::select(faults), 1_u32..5, 0_u64..12, prop_oneof![1_u64..20, 100_u64..300])
 }
 

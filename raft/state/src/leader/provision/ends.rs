@@ -9,7 +9,7 @@ use crate::format::more::More;
 use crate::leader::memory::LeaderMemory;
 use crate::model::{
     ids::{Millis, Now, TokenId},
-    provider::{COST_CONTROL_LEVEL, Failure, MadeWorker, Phase, Pool},
+    provider::{Failure, MadeWorker, Phase, Pool},
     registry::WorkerState,
 };
 use crate::state::{State, providers::is_custom};
@@ -75,8 +75,8 @@ pub(super) fn failure(state: &State, memory: &LeaderMemory, made: &MadeWorker, n
 /// time, within bounds. GPUs that only a job has asked for must not keep the pool's other jobs waiting.
 pub(super) fn gpu_deadline(state: &State, made: &MadeWorker) -> Option<Millis> {
     let (pool, worker) = (state.pool(&made.pool)?, state.worker(made.id)?);
-    let lacks = worker.capacity.gpu < pool.size.gpu.min(made.size.gpu);
-    (lacks && is_custom(state, made) && state.feature_level() >= COST_CONTROL_LEVEL)
+    state
+        .lacks_gpus(made)
         .then(|| worker.opened_at.plus(pool.idle_ms.clamp(SHORTAGE_TIMEOUT_MS, MadeWorker::STEP_TIMEOUT_MS)))
 }
 

@@ -19,6 +19,7 @@
 //! for the first try fail, unless another pool can serve them. If a registry or an engine fails for the moment, only
 //! jobs with this image wait for the next try. Other failures concern the provider: it is left alone for a while, other
 //! pools are tried, and the jobs wait. A machine that starts and then can run no job is a failed order too (`ends`).
+//! So is one that ends under its first jobs, if that happens again and again.
 
 mod ends;
 pub mod pools;
@@ -189,11 +190,16 @@ impl<'a> Provisioner<'a> {
         for id in &state.indexes.available {
             let Some(worker) = state.worker(*id).filter(|_| !state.is_revoked(Caller::Agent(*id))) else { continue };
             let made = state.made_worker(*id);
-            // A new machine that lacks something keeps its jobs from ordering others, until it recovers or fails.
+            // A new machine that lacks something, or any that lacks GPUs, keeps its jobs from ordering others, until it recovers or fails.
             let is_of_use =
                 memory.lacks(worker.session_ref()).is_none() || made.is_some_and(|made| is_unused(state, made));
             if is_of_use && made.is_none_or(MadeWorker::takes_jobs) {
-                available.push(AvailableWorker::new(Cow::Borrowed(worker), state.tenancy(worker), made));
+                let mut worker = Cow::Borrowed(worker);
+                if let Some(made) = made.filter(|made| state.lacks_gpus(made)) {
+                    worker.to_mut().capacity.gpu = made.size.gpu;
+                }
+                let tenancy = state.tenancy(&worker);
+                available.push(AvailableWorker::new(worker, tenancy, made));
             }
         }
         for made in state.made_workers().filter(|made| made.gone_at.is_none()) {

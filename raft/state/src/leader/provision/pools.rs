@@ -16,7 +16,7 @@ use crate::leader::{
     },
 };
 use crate::model::{
-    delivery::Delivery,
+    delivery::{Delivery, SHORT_ATTEMPT_MS},
     fit,
     ids::{Millis, WorkerId},
     provider::{
@@ -28,7 +28,7 @@ use crate::model::{
 };
 use crate::state::{
     State,
-    providers::{IMAGE_FAILURE_WINDOW_MS, counted, image_failures, is_custom, is_refused, size_of},
+    providers::{IMAGE_FAILURE_WINDOW_MS, counted, image_failures, is_custom, is_written_off, size_of},
 };
 
 /// How often workers of an image are tried before its jobs fail.
@@ -301,7 +301,7 @@ pub fn has_alternative(state: &State, made: &MadeWorker) -> bool {
         others().any(|(pool, provider)| {
             let size = with_default(pool.size_for(&needed));
             provider.trouble.is_none()
-                && provider.unfit_trouble(&pool.name).is_none_or(|trouble| trouble.next_try <= state.stamp())
+                && provider.unfit_troubles(&pool.name).all(|trouble| trouble.next_try <= state.stamp())
                 && provider.serves(pool, fit::image(&demand.spec))
                 && misfit(prospect(state, pool, Some(provider), WorkerId(0), size, state.stamp()), size, &demand)
                     .is_none()
@@ -368,15 +368,19 @@ fn provider_of<'a>(
     }))
 }
 
-/// Whether the provider's refused orders take the rest of the pool's room. The pool's other providers can still use it.
+/// Whether the provider's written-off workers take the rest of the pool's room. The pool's other providers can still use it.
 fn is_blocked(state: &State, pool: &Pool, provider: &Provider) -> bool {
-    counted(state, pool, &provider.name).any(|made| is_refused(state, made))
+    counted(state, pool, &provider.name).any(|made| is_written_off(state, made))
         && size_of(state, pool, &provider.name) >= pool.max as usize
 }
 
-/// Whether the provider's last machines for the pool could run no job.
+/// Whether the provider's last machines for the pool were of no use, and no later one has kept a job for long.
 fn unfit(state: &State, provider: &Provider, pool: &Pool, now: Millis) -> Option<Trouble> {
-    let mut trouble = provider.unfit_trouble(&pool.name)?;
+    let has_lasted =
+        |made: &MadeWorker| state.live_attempts(made.id).any(|one| one.assigned_at.plus(SHORT_ATTEMPT_MS) <= now);
+    let holds =
+        |trouble: &Trouble| !made_by(state, pool, provider).any(|made| made.wanted_at > trouble.at && has_lasted(made));
+    let mut trouble = provider.unfit_troubles(&pool.name).filter(holds).max_by_key(|trouble| trouble.next_try)?;
     let is_new = |made: &MadeWorker| is_unused(state, made) && now < made.active_at.plus(2 * SHORTAGE_TIMEOUT_MS);
     if made_by(state, pool, provider).any(|made| is_unconnected(state, made) || is_new(made)) {
         // The try that is under way decides.
