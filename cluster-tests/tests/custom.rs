@@ -29,6 +29,12 @@ mkdir -p "$MACHINES/$1" && cd "$MACHINES/$1" && shift && exec env -i HOME="$PWD"
 /// A node that finds these executables. They are written before any process starts, because a process that has them
 /// open for writing would keep them from being executed.
 async fn node_with(executables: &[(&str, &str)]) -> Cluster {
+    let mut cluster = prepared_node_with(executables);
+    cluster.nodes[0].start(&["init"]).await;
+    cluster
+}
+
+fn prepared_node_with(executables: &[(&str, &str)]) -> Cluster {
     let mut cluster = Cluster::empty();
     let directory = cluster.dir().join("providers");
     fs::create_dir(&directory).unwrap();
@@ -38,8 +44,7 @@ async fn node_with(executables: &[(&str, &str)]) -> Cluster {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     }
     cluster.env.push(("HODEI_PROVIDERS_DIR".to_owned(), directory.display().to_string()));
-    let node = cluster.prepare();
-    cluster.nodes[node].start(&["init"]).await;
+    cluster.prepare();
     cluster
 }
 
@@ -58,6 +63,13 @@ async fn offer(cluster: &Cluster, name: &str, more: &[&str]) {
 struct Machines(TempDir);
 
 impl Machines {
+    /// The ssh example, on these machines.
+    fn provider(&self) -> String {
+        let example = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../deploy/providers/ssh");
+        let (place, example) = (self.0.path().display(), example.display());
+        format!("#!/bin/sh\nMACHINES={place} PATH=${{0%/*}}:$PATH exec {example} \"$@\"\n")
+    }
+
     fn workers(&self) -> Vec<PathBuf> {
         let list = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
         let of = |machine: PathBuf| list(&machine.join(".hodei-workers")).filter(|path| path.is_dir());
@@ -80,10 +92,7 @@ impl Drop for Machines {
 #[tokio::test]
 async fn a_job_runs_on_a_worker_of_an_executable_and_nothing_is_left() {
     let machines = Machines(tempfile::tempdir().unwrap());
-    let example = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../deploy/providers/ssh");
-    let (place, example) = (machines.0.path().display(), example.display());
-    let farm = format!("#!/bin/sh\nMACHINES={place} PATH=${{0%/*}}:$PATH exec {example} \"$@\"\n");
-    let mut cluster = node_with(&[("ssh", SSH), ("farm", &farm)]).await;
+    let mut cluster = node_with(&[("ssh", SSH), ("farm", &machines.provider())]).await;
     offer(&cluster, "farm", &["--set", "config=one two"]).await;
 
     let gate = machines.0.path().join("gate");
@@ -104,6 +113,35 @@ async fn a_job_runs_on_a_worker_of_an_executable_and_nothing_is_left() {
     })
     .await;
     assert_eq!(made.as_array().unwrap().len(), 1, "one job needs one worker: {made}");
+}
+
+#[tokio::test]
+async fn new_labels_replace_workers_before_an_upgrade_is_finalized() {
+    let machines = Machines(tempfile::tempdir().unwrap());
+    let mut cluster = prepared_node_with(&[("ssh", SSH), ("farm", &machines.provider())]);
+    assert!(cluster.nodes[0].command(&["init", "--prepare-only"]).stderr(Stdio::null()).status().unwrap().success());
+    crate::upgrade::set_level(&cluster.nodes[0].data, 4);
+    cluster.nodes[0].start(&["init"]).await;
+    assert_eq!(cluster.wait_status(0).await["feature_level"], 4);
+    offer(&cluster, "farm", &["--set", "config=one two"]).await;
+    let set = async |label| {
+        cluster
+            .cli()
+            .ok(&["pool", "set", "farm", "--provider", "farm", "--jobs-per-worker", "0", "--label", label])
+            .await
+    };
+    set("stage=old").await;
+    let gate = machines.0.path().join("gate");
+    let script = format!("while [ ! -e {} ]; do sleep 0.05; done", gate.display());
+    let busy = cluster.submit(&[], &["sh", "-c", &script]).await;
+    let old = cluster.wait_state(&busy, "Running").await["worker_id"].clone();
+    let idle = cluster.wait_state(&cluster.submit(&[], &["true"]).await, "Succeeded").await["worker_id"].clone();
+
+    set("stage=new").await;
+    fs::write(gate, "").unwrap();
+    assert_eq!(cluster.wait_state(&busy, "Succeeded").await["attempt"], 1);
+    let next = cluster.wait_state(&cluster.submit(&[], &["true"]).await, "Succeeded").await["worker_id"].clone();
+    assert!(next.is_string() && next != old && next != idle, "{next} is not new");
 }
 
 #[tokio::test]

@@ -7,12 +7,13 @@ use cluster_tests::{Cluster, wait};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Changes a prepared directory to that of a release with level 1: `identity.toml` has no level.
-fn make_level_1(data: &Path) {
+/// Changes a prepared directory to that of an earlier release. With level 1, `identity.toml` has no level.
+pub(crate) fn set_level(data: &Path, level: u32) {
     let path = data.join("identity.toml");
     let sealed = fs::read_to_string(&path).unwrap();
     let (content, _) = sealed.split_once("\n# crc32c ").unwrap();
-    let content = content.replace("level = 5\n", "");
+    let content =
+        content.replace("level = 5\n", &if level == 1 { String::new() } else { format!("level = {level}\n") });
     fs::write(&path, format!("{content}\n# crc32c {:08x}\n", crc32c::crc32c(content.as_bytes()))).unwrap();
 }
 
@@ -27,7 +28,7 @@ async fn an_upgrade_is_finalized_once_every_node_is_there() {
     let mut prepare = cluster.nodes[0].command(&["init", "--prepare-only"]);
     assert!(prepare.stderr(Stdio::null()).status().unwrap().success());
     assert!(is_finalized(&cluster.nodes[0].data), "a new cluster has nothing to finalize");
-    make_level_1(&cluster.nodes[0].data);
+    set_level(&cluster.nodes[0].data, 1);
     cluster.nodes[0].start(&["init"]).await;
     cluster.join().await;
     cluster.join().await;

@@ -1,6 +1,7 @@
 //! `ProviderManagementService`: providers, pools, and the workers that the cluster provisions.
 
 use async_recursion::async_recursion as boxed;
+use futures::{StreamExt as _, stream};
 use hodei_objects::{convert::providers, pool};
 use hodei_proto::v1::{
     self, GetProviderHealthRequest, GetProviderHealthResponse, ListPoolsRequest, ListPoolsResponse,
@@ -10,7 +11,14 @@ use hodei_proto::v1::{
 };
 use hodei_providers::{KINDS, Kind, Settings};
 use hodei_raft::Handle;
-use hodei_state::{command::Command, more::More, validate};
+use hodei_state::{
+    command::{Command, DrainWorker, Envelope},
+    ids::{Caller, WorkerId},
+    more::More,
+    outcome::{Outcome, Refusal},
+    provider::{COST_CONTROL_LEVEL, Pool},
+    validate,
+};
 use tonic::Status;
 
 use super::Call;
@@ -19,6 +27,9 @@ use crate::{
     describe, error,
     provisioning::Inspector,
 };
+
+/// How many workers of a changed pool are drained at once.
+const MAX_DRAINS: usize = 64;
 
 #[derive(Clone)]
 pub struct Providers {
@@ -154,8 +165,44 @@ impl Providers {
         let put = pool::put(pool);
         validate::pool_labels(&put).map_err(|invalid| error::invalid(invalid.field, invalid.expected))?;
         image::check_pool(&self.handle.view().state, &put.providers, put.image.as_deref())?;
+        let is_finalized = self.handle.view().state.feature_level() >= COST_CONTROL_LEVEL;
+        let old =
+            if is_finalized { None } else { call.view(&self.handle, false).await?.state.pool(&put.name).cloned() };
         let (_, position) = call.commit(&self.handle, Command::PutPool(Box::new(put))).await?;
+        if let Some(old) = old {
+            // A repeated request would find no change, so clients must not repeat it.
+            self.replace_outdated(call.again(), &old).await.map_err(|status| {
+                error::failed_precondition(format!(
+                    "pool {} is set, but its old workers may still take jobs: drain them with `worker drain` ({})",
+                    old.name,
+                    status.message()
+                ))
+            })?;
+        }
         Ok(SetPoolResponse { position: Some(position) })
+    }
+
+    /// Ends the workers that a pool has ordered with its `old` settings. Until an upgrade is finalized, the state cannot mark them.
+    async fn replace_outdated(&self, call: Call, old: &Pool) -> Result<(), Status> {
+        let outdated: Vec<_> = {
+            let state = call.view(&self.handle, false).await?.state;
+            let outdated = state.pool(&old.name).into_iter().flat_map(|new| state.outdated_workers(old, new));
+            outdated.map(|made| made.id).collect()
+        };
+        let ended = stream::iter(outdated).map(|worker| self.release_or_drain(call.again(), worker));
+        ended.buffer_unordered(MAX_DRAINS).collect::<Vec<_>>().await.into_iter().collect()
+    }
+
+    /// Any other refusal than that of a busy worker means that the worker has ended.
+    async fn release_or_drain(&self, call: Call, worker: WorkerId) -> Result<(), Status> {
+        let propose = |caller, command| self.handle.propose(Envelope { caller, command }, call.by);
+        let release = Command::ReleaseWorker { worker, more: More::default() };
+        let released = propose(Caller::Node(self.handle.node_id()), release).await.map_err(error::propose)?;
+        if matches!(released.outcome, Outcome::Refused(Refusal::WorkerBusy { .. })) {
+            let drain = DrainWorker { worker, nonce: worker.0, deadline_ms: None, requeue: false, session: None };
+            propose(call.caller, Command::DrainWorker(drain)).await.map_err(error::propose)?;
+        }
+        Ok(())
     }
 
     /// Lists the pools.
