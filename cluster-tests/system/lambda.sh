@@ -89,13 +89,15 @@ test_handler() {
   local report=$work/shared/report
   wait_for "no invocation" is_idle
   invoke "exec > $report 2>&1; echo \"\$*, \$STAGE, \${AWS_SECRET_ACCESS_KEY-none}\"; touch /file; ls /dev/shm /sys/fs/cgroup
-    setpriv --pdeathsig KILL true; mkdir -p \$HOME/a/b; chmod 0 \$HOME/a; env -i setsid sh -c 'sleep 1000 & sleep 1000' & sleep 1; exit 7"
+    setpriv --pdeathsig KILL true; mkdir -p \$HOME/a/b; chmod 0 \$HOME/a; echo private > /tmp/.data
+    env -i setsid sh -c 'sleep 1000 & sleep 1000' & sleep 1; exit 7"
   wait_for "its end" is_idle
   expect_like "what a worker finds" '--function --ends-in 89?s, test, none*Read-only*shm*No such*cgroup*No such*not permitted' \
     "$(< "$report")"
   expect "the response" '{"exit_code": 7}' "$(invocation -1 response)"
   expect "leftover processes" 0 "$(sleepers)"
   [[ ! -e $(invocation -1 environment)/tmp/hodei ]] || die "the handler has left its directory"
+  [[ ! -e $(invocation -1 environment)/tmp/.data ]] || die "the handler has left a job's file for the next worker"
   # What a runtime that has crashed would leave.
   install -d -o 993 "$(invocation -1 environment)"/tmp/hodei/{,home}
   invoke "echo \$AWS_SECRET_ACCESS_KEY > $report" 'arguments: ["--label", "aws-variables=pass"]'
