@@ -55,4 +55,5 @@ mod tidy;
 mod tokens;
 mod trust;
 mod upgrade;
+mod warm;
 mod workers;

@@ -48,14 +48,20 @@ fn read(file: &File) -> io::Result<String> {
     }
 }
 
+/// The first 4 KiB of a file that the kernel returns in one read. `fs::read` would take six.
+fn read_record(path: String) -> Option<String> {
+    let mut text = [0; 4 * PART];
+    let len = File::open(path).ok()?.read_at(&mut text, 0).ok()?;
+    Some(String::from_utf8_lossy(&text[..len]).into_owned())
+}
+
 /// The fields of `/proc/<pid>/stat` behind the second one, which is in parentheses and may contain anything.
 pub struct Stat(String);
 
 impl Stat {
     /// `pid` may also be what [`threads`] returns.
     pub fn of(pid: impl Display) -> Option<Self> {
-        let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
-        Some(Self(String::from_utf8_lossy(&stat).rsplit_once(')')?.1.to_owned()))
+        Some(Self(read_record(format!("/proc/{pid}/stat"))?.rsplit_once(')')?.1.to_owned()))
     }
 
     /// A field, by its number in proc_pid_stat(5).
@@ -107,7 +113,7 @@ pub fn children_of_threads(pid: Pid) -> Vec<Pid> {
 
 #[must_use]
 pub fn peak_memory_kib(pid: Pid) -> Option<u64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let status = read_record(format!("/proc/{pid}/status"))?;
     status.split_once("\nVmHWM:")?.1.split_whitespace().next()?.parse().ok()
 }
 

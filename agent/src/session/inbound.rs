@@ -18,7 +18,7 @@ use crate::{
         executor::{
             plan::{DEFAULT_GRACE_PERIOD, Job},
             secrets::Secrets,
-            slots::SLOT_IDLE_TIMEOUT,
+            slots::{SLOT_IDLE_TIMEOUT, Slot},
             warm,
         },
         files,
@@ -42,6 +42,7 @@ pub fn obey(shared: &Arc<Shared>, kind: Kind) {
         Kind::Drain(_) => shared.roster.drain(),
         Kind::LogWanted(wanted) => log_wanted(shared, &wanted),
         Kind::UploadOutputs(order) => upload_outputs(shared, &order),
+        Kind::Release(Release { attempt: None, .. }) => end_slots(shared, shared.executor.warm.unused(Duration::ZERO)),
         Kind::Release(release) => released(shared, &release),
         Kind::CheckStart(check) => start_checks::check(shared, check),
         // The session serves these.
@@ -163,15 +164,9 @@ fn released(shared: &Shared, release: &Release) {
 /// Ends slots that nobody uses, forgets released attempts that have nothing more to deliver, and declines those whose
 /// lease has run out while they waited for free capacity.
 pub fn sweep(shared: &Shared) {
-    let mut unused = shared.executor.slots.unused(SLOT_IDLE_TIMEOUT);
-    unused.extend(shared.executor.warm.unused(if shared.roster.is_draining() {
-        Duration::ZERO
-    } else {
-        warm::IDLE_TIMEOUT
-    }));
-    if !unused.is_empty() {
-        shared.tasks.spawn_blocking(move || unused.iter().for_each(|slot| slot.end()));
-    }
+    end_slots(shared, shared.executor.slots.unused(SLOT_IDLE_TIMEOUT));
+    let idle_timeout = if shared.roster.is_draining() { Duration::ZERO } else { warm::IDLE_TIMEOUT };
+    end_slots(shared, shared.executor.warm.unused(idle_timeout));
     for key in shared.roster.waiting() {
         if shared.leases.deadline(key).is_none() {
             shared.roster.decline_waiting(key, Decline::no_room());
@@ -179,6 +174,12 @@ pub fn sweep(shared: &Shared) {
     }
     let done = shared.roster.all().into_iter().filter(|attempt| attempt.is_done_for());
     done.for_each(|attempt| forget(shared, attempt.key));
+}
+
+fn end_slots(shared: &Shared, unused: Vec<Arc<Slot>>) {
+    if !unused.is_empty() {
+        shared.tasks.spawn_blocking(move || unused.iter().for_each(|slot| slot.end()));
+    }
 }
 
 fn forget(shared: &Shared, key: AttemptKey) {

@@ -387,6 +387,8 @@ impl Executor {
         // A job that ran for longer, or has inputs, may have left many files.
         let may_take_long =
             (attempt.has_record() || attempt.needs.has_inputs) && own.as_ref().is_some_and(|job| !job.cleared);
+        // The next attempt of a warm process waits for this sync, so it must not wait for others to share it.
+        let is_awaited = own.as_ref().is_some_and(|job| job.stays);
         let mask = attempt.mask().cloned();
         let write = move || {
             // Clear the job's directory first, because its files may fill the disk. Outputs stay for one try of the write,
@@ -396,11 +398,17 @@ impl Executor {
                 .for_each(|job| outcome::add_values(job.finish(mask.as_ref()), &mut whole));
             let written = dir.reserve().retry_when_full(|| dir.journal().conclude(key, &whole, short.clone()));
             own.iter_mut().filter(|job| !job.cleared).for_each(Running::clear);
-            (written, whole, own)
+            let unsynced = written.and_then(|written| {
+                if is_awaited { dir.journal().sync(written).map(|()| None) } else { Ok(Some(written)) }
+            });
+            (unsynced, whole, own)
         };
-        let written;
-        (written, *result, *job) = if may_take_long { blocking(write).await } else { self.disk_queue.run(write).await };
-        self.dir.journal().synced(written?).await?;
+        let unsynced;
+        (unsynced, *result, *job) =
+            if may_take_long || is_awaited { blocking(write).await } else { self.disk_queue.run(write).await };
+        if let Some(written) = unsynced? {
+            self.dir.journal().synced(written).await?;
+        }
         crate::failpoint!("agent::after-result");
         // The job of a failed attempt may run again elsewhere, so nothing of that attempt may ever be thawed.
         job.iter_mut().for_each(|job| job.stays &= result.reason.as_ref().is_some_and(outcome::is_success));

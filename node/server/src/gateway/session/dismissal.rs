@@ -3,7 +3,7 @@
 //!
 //! An agent of release 0.4.0 knows no such order, but exits when the nodes have refused it for ten seconds.
 
-use hodei_proto::v1::{Drain, node_message::Kind};
+use hodei_proto::v1::{Drain, Release, node_message::Kind};
 use hodei_state::{State, agent, ids::WorkerId};
 use tonic::Status;
 
@@ -21,11 +21,15 @@ pub(super) fn refusal() -> Status {
 
 impl Session {
     /// Tells the agent to exit if its worker is released. A refusal waits until the last logs are here.
+    ///
+    /// A drained worker only loses its idle warm processes, by a `Release` without an attempt: `Drain` could not be undone.
     pub(super) async fn dismiss(&mut self) -> Result<(), SessionEnd> {
         let id = self.on.worker;
-        match self.gateway.handle.inspect(|state| (state.is_dismissed(id), must_refuse(state, id))) {
-            (true, false) => self.send(Kind::Drain(Drain { exit: true, ..Drain::default() })).await,
-            (true, true) if self.attempts.is_empty() => Err(SessionEnd::Dismissed),
+        let is_drained = |state: &State| state.worker(id).is_some_and(|worker| worker.drain.is_some());
+        match self.gateway.handle.inspect(|state| (state.is_dismissed(id), must_refuse(state, id), is_drained(state))) {
+            (true, false, _) => self.send(Kind::Drain(Drain { exit: true, ..Drain::default() })).await,
+            (true, true, _) if self.attempts.is_empty() => Err(SessionEnd::Dismissed),
+            (false, _, true) => self.send(Kind::Release(Release::default())).await,
             _ => Ok(()),
         }
     }
