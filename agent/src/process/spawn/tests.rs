@@ -61,6 +61,7 @@ fn clone_into(cgroup: &Cgroup) -> ExitStatus {
         arguments: &arguments,
         environment: &[ptr::null()],
         streams: [null.as_raw_fd(); 3],
+        socket: None,
         failure: AtomicU64::new(0),
         limits: &[],
         oom_score: None,
