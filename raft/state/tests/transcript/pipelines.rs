@@ -117,6 +117,9 @@ fn submit(arguments: &Arguments<'_>) -> Parsed<Command> {
     if let Some(condition) = condition(arguments)? {
         more = more.with(SubmitOnTerms::CONDITION, &condition);
     }
+    if let ms @ 1.. = arguments.number("setup-timeout", 0)? {
+        more = more.with(SubmitOnTerms::SETUP_TIMEOUT, &ms);
+    }
     if let Some(attended) = attended(arguments)? {
         more = more.with(SubmitOnTerms::ATTENDED, &attended);
     }
