@@ -397,7 +397,17 @@ impl Executor {
                 .filter(|job| job.intent.outputs.is_none())
                 .for_each(|job| outcome::add_values(job.finish(mask.as_ref()), &mut whole));
             let written = dir.reserve().retry_when_full(|| dir.journal().conclude(key, &whole, short.clone()));
-            own.iter_mut().filter(|job| !job.cleared).for_each(Running::clear);
+            if is_awaited {
+                // The disk works while the directory is cleared.
+                dir.journal().sync_soon();
+            }
+            for job in own.iter_mut().filter(|job| !job.cleared) {
+                if written.is_err() {
+                    // The next agent process would take an emptied folder for the job's outputs.
+                    discard(&job.dirs.private);
+                }
+                job.clear();
+            }
             let unsynced = written.and_then(|written| {
                 if is_awaited { dir.journal().sync(written).map(|()| None) } else { Ok(Some(written)) }
             });

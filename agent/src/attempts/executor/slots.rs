@@ -12,7 +12,7 @@
 //! - The control group has no groups inside, has no limits, and was not killed. Otherwise the workspace gets another
 //!   group.
 //! - Only queued jobs of the same user share the directory, and only while it is [`Untouched`]: a new one would slow them
-//!   down by a tenth. Every other job gets a new directory.
+//!   down by a tenth. The [`Folder`] of jobs with files is emptied. Every other job gets a new directory.
 //! - A [`Sandbox`] gets another job only if it is empty, and a new one for that job would look the same.
 //!
 //! Unused slots end after some seconds, or with the agent. A [warm process](super::warm) has a slot that belongs to no place.
@@ -33,7 +33,7 @@ use crate::{
     host::{
         cgroup::{Cgroup, CgroupRoot},
         disk,
-        job_dir::{JobDir, Untouched, User},
+        job_dir::{Folder, JobDir, Untouched, User},
     },
     process::{
         not_started::NotStarted,
@@ -102,7 +102,7 @@ pub struct Workspace {
     /// The path of the empty directory. The directory may not exist yet.
     pub spare: PathBuf,
     /// The state in which the empty directory was created, if there is one.
-    created: Option<Untouched>,
+    created: Option<(Untouched, Option<Folder>)>,
     /// The sandbox of the present job.
     pub sandbox: Option<Sandbox>,
     /// Set if the workspace belongs to a warm process.
@@ -338,20 +338,21 @@ impl Workspace {
     }
 
     /// Gives a job its private directory, which belongs to `user` and holds nothing but `folder`.
-    pub fn prepare_dir(&mut self, private: &Path, folder: Option<&str>, user: Option<&User>) -> io::Result<()> {
+    pub fn prepare_dir(&mut self, private: &Path, folder: Option<&'static str>, user: Option<&User>) -> io::Result<()> {
         if private != self.spare {
             return JobDir::create(private, folder, user);
         }
-        let may_share = folder.is_none();
+        let fits = |(dir, has): &(Untouched, Option<Folder>)| dir.is_of(user) && has.is_some() == folder.is_some();
         // Another job may have written to the directory since it was taken back.
-        if may_share && self.created.as_ref().is_some_and(|created| created.is_of(user)) && self.is_untouched() {
+        if self.created.as_ref().is_some_and(fits) && self.restore() {
             return Ok(());
         }
         if self.created.take().is_some() {
             discard(private);
         }
         JobDir::create(private, folder, user)?;
-        self.created = may_share.then(|| Untouched::of(private)).flatten();
+        let inner = folder.map_or(Some(None), |name| Folder::of(private, name).map(Some));
+        self.created = Untouched::of(private, folder.iter().len()).zip(inner);
         Ok(())
     }
 
@@ -365,14 +366,16 @@ impl Workspace {
         if private != self.spare {
             return false;
         }
-        if !self.is_untouched() {
+        if !self.restore() {
             self.created = None;
         }
         self.created.is_some()
     }
 
-    fn is_untouched(&mut self) -> bool {
-        self.created.as_mut().is_some_and(|created| created.holds(&self.spare))
+    /// Returns whether the directory is as it was created.
+    fn restore(&mut self) -> bool {
+        let Some((dir, folder)) = &mut self.created else { return false };
+        dir.holds(&self.spare) && folder.as_ref().is_none_or(|folder| folder.restore(&self.spare))
     }
 
     /// Removes the control group if another job cannot use it. `changed` says that the group has limits or was killed
@@ -429,6 +432,36 @@ mod tests {
         let ids = User { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups: Vec::new() };
         let user = Some(&ids);
         assert!(is_shared([user, user], |_| ()));
+    }
+
+    #[test]
+    fn the_folder_for_files_is_used_again_only_if_nothing_of_the_last_job_stays() {
+        let outside = tempfile::tempdir().unwrap();
+        fs::write(outside.path().join("other"), "").unwrap();
+        let is_shared = |next: Option<&'static str>, job: &dyn Fn(&Path) -> io::Result<()>| {
+            let work = tempfile::tempdir().unwrap();
+            let (private, folder) = (work.path().join("spare"), work.path().join("spare/files"));
+            let mut workspace = Workspace { spare: private.clone(), ..Workspace::default() };
+            workspace.prepare_dir(&private, Some("files"), None).unwrap();
+            let first = fs::File::open(&private).unwrap();
+            job(&folder).unwrap();
+            if !workspace.clear(&private) {
+                discard(&private);
+            }
+            let count = |dir: &Path| fs::read_dir(dir).map_or(0, Iterator::count);
+            assert_eq!(count(&folder), 0);
+            workspace.prepare_dir(&private, next, None).unwrap();
+            assert_eq!(count(&private), next.iter().len());
+            first.metadata().unwrap().ino() == fs::metadata(private).unwrap().ino()
+        };
+        let files = Some("files");
+        assert!(is_shared(files, &|dir| fs::create_dir_all(dir.join("new/deep"))));
+        assert!(is_shared(files, &|dir| symlink(outside.path(), dir.join("link"))));
+        assert!(!is_shared(None, &|_| Ok(())));
+        assert!(!is_shared(files, &|dir| fs::write(dir.with_file_name("beside"), "")));
+        assert!(!is_shared(files, &|dir| fs::set_permissions(dir, fs::Permissions::from_mode(0o1777))));
+        assert!(!is_shared(files, &|dir| fs::remove_dir(dir).and_then(|()| symlink(outside.path(), dir))));
+        assert!(outside.path().join("other").exists());
     }
 
     #[test]

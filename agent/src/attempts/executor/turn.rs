@@ -25,7 +25,7 @@ use crate::{
         account::Account,
         not_started::{NotStarted, Obstacle},
     },
-    store::key::AttemptKey,
+    store::{journal::Written, key::AttemptKey},
 };
 
 /// The attempt was not started, and waits again.
@@ -84,7 +84,7 @@ impl Executor {
         let is_in_line = attempt.phase() == Phase::Queued;
         let prepared =
             if is_in_line { self.prepare_queued(plan, place).await } else { self.prepare(attempt, plan, place).await };
-        let (plan, Prepared { mut allocation, intent, ready }) = match prepared {
+        let (plan, Prepared { mut allocation, intent, ready }, unsynced) = match prepared {
             Ok(Some(prepared)) => prepared,
             Ok(None) => return Err(SteppedBack),
             Err(error) => {
@@ -97,7 +97,7 @@ impl Executor {
         let ready = match ready {
             Ok(Readiness::Ready(ready)) => Ok(ready),
             Ok(Readiness::AwaitsInputs(user)) => {
-                Box::pin(self.bring_inputs(attempt, &plan, &mut allocation.workspace, user)).await
+                Box::pin(self.bring_inputs(attempt, &plan, &mut allocation.workspace, user, unsynced)).await
             }
             Err(why) => Err(why),
         };
@@ -146,13 +146,15 @@ impl Executor {
         }
     }
 
-    /// Fetches the inputs that the directory lacks, and then looks for the program, which may be one of them.
+    /// Fetches the inputs that the directory lacks, and then looks for the program, which may be one of them. The intent
+    /// becomes durable meanwhile.
     async fn bring_inputs(
         &self,
         attempt: &Attempt,
         plan: &Plan,
         workspace: &mut Workspace,
         user: Option<Account>,
+        unsynced: Option<Written>,
     ) -> Result<Ready, NotStarted> {
         let lasting = workspace.residence.as_ref().map_or(0, |_| warm::lasting_uploads(&plan.job.spec).len());
         if let Some(residence) = workspace.residence.as_mut().filter(|it| it.unpacked.is_none() && lasting > 0) {
@@ -161,17 +163,25 @@ impl Executor {
             residence.unpacked = blocking(move || warm::snapshot(&plan.dirs.private, &plan.job.spec)).await;
         }
         self.fetch_inputs(attempt, plan, lasting..usize::MAX, user.as_ref()).await?;
-        let plan = plan.clone();
-        blocking(move || plan.ready(user.as_ref())).await
+        let (plan, dir) = (plan.clone(), Arc::clone(&self.dir));
+        blocking(move || {
+            let ready = plan.ready(user.as_ref())?;
+            let synced = unsynced.map_or(Ok(()), |written| dir.journal().sync(written));
+            synced
+                .map(|()| ready)
+                .map_err(|error| NotStarted::lacking("the agent cannot write its record to disk", &error))
+        })
+        .await
     }
 
-    /// Does everything that must happen before the order to start.
+    /// Does everything that must happen before the order to start, or before the inputs. Then it returns the intent's record,
+    /// which is not durable yet.
     async fn prepare(
         &self,
         attempt: &Arc<Attempt>,
         mut plan: Plan,
         place: usize,
-    ) -> io::Result<Option<(Plan, Prepared)>> {
+    ) -> io::Result<Option<(Plan, Prepared, Option<Written>)>> {
         let (dir, slots, attempt) = (Arc::clone(&self.dir), Arc::clone(&self.slots), Arc::clone(attempt));
         let (warm, roster) = (Arc::clone(&self.warm), Arc::clone(&self.roster));
         blocking(move || {
@@ -179,8 +189,12 @@ impl Executor {
                 Some(allocation) => plan.prepare_warm(allocation, dir.journal())?,
                 None => plan.prepare(place, dir.journal(), &slots)?,
             };
+            if matches!(prepared.ready, Ok(Readiness::AwaitsInputs(_))) {
+                dir.journal().sync_soon();
+                return Ok(Some((plan, prepared, Some(written))));
+            }
             match dir.journal().sync(written) {
-                Ok(()) => Ok(Some((plan, prepared))),
+                Ok(()) => Ok(Some((plan, prepared, None))),
                 Err(error) => {
                     plan.give_back(prepared.allocation);
                     Err(error)
@@ -192,7 +206,11 @@ impl Executor {
 
     /// Like [`Self::prepare`], for a queued attempt. Its record shares a sync with others. `None` if the watchdog
     /// takes no more jobs.
-    async fn prepare_queued(&self, mut plan: Plan, place: usize) -> io::Result<Option<(Plan, Prepared)>> {
+    async fn prepare_queued(
+        &self,
+        mut plan: Plan,
+        place: usize,
+    ) -> io::Result<Option<(Plan, Prepared, Option<Written>)>> {
         let (dir, slots) = (Arc::clone(&self.dir), Arc::clone(&self.slots));
         let prepare = move || io::Result::Ok((plan.prepare_queued(place, dir.journal(), &slots)?, plan));
         let (Some((prepared, written)), plan) = self.disk_queue.run(prepare).await? else { return Ok(None) };
@@ -200,7 +218,7 @@ impl Executor {
             blocking(move || plan.give_back(prepared.allocation)).await;
             return Err(error);
         }
-        Ok(Some((plan, prepared)))
+        Ok(Some((plan, prepared, None)))
     }
 
     /// The watchdog has not started the attempt and never will. `closed` says that it takes no other jobs, either.

@@ -4,10 +4,12 @@
 //! - In a private directory, the agent takes a descriptor and one name, and follows no link: [`JobDir`], [`remove`].
 //! - It looks at the paths that a job names only [`as_user`].
 //! - Inputs and outputs are moved by a [process of the job's user](crate::process::spawn::helper).
-//! - A directory is used again only for the same user, and only if it is [`Untouched`] or its [`Snapshot`] is restored.
+//! - A directory is used again only for the same user, and only if it is [`Untouched`], or a [`Folder`] or [`Snapshot`]
+//!   that is restored.
 //!
 //! No other user can write to the rest of the [data directory](crate::store::data_dir). Everything here is blocking.
 
+mod folder;
 mod removal;
 mod snapshot;
 #[cfg(test)]
@@ -32,7 +34,7 @@ use nix::{
 use rustix::fs::{CWD, Mode, OFlags, llistxattr, mkdirat, openat};
 use serde::{Deserialize, Serialize};
 
-pub use self::{removal::remove, snapshot::Snapshot};
+pub use self::{folder::Folder, removal::remove, snapshot::Snapshot};
 use super::disk;
 
 /// Several times the longest tick of the clock that Linux stamps files with.
@@ -125,12 +127,13 @@ fn give(file: &File, user: Option<&User>) -> io::Result<()> {
     user.map_or(Ok(()), |user| fchown(file, Some(user.uid), Some(user.gid)))
 }
 
-/// The state of an empty directory, to compare with a later one. The time alone misses a change in the same clock tick.
+/// The state of a new directory, to compare with a later one. The time alone misses a change in the same clock tick.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Untouched {
     inode: Inode,
     /// The length of the list of extended attributes, which include ACLs.
     attributes: usize,
+    entries: usize,
     /// Whether it was seen untouched after that tick. Every later change shows in the inode.
     is_settled: bool,
 }
@@ -148,13 +151,14 @@ impl From<fs::Metadata> for Inode {
 }
 
 impl Untouched {
-    /// `None` unless this is an empty directory.
+    /// `None` unless this is a directory with so many entries.
     #[must_use]
-    pub fn of(path: &Path) -> Option<Self> {
+    pub fn of(path: &Path, entries: usize) -> Option<Self> {
         let dir = open(CWD, path, OFlags::DIRECTORY).ok()?;
         let inode = dir.metadata().ok()?.into();
         let attributes = llistxattr(path, &mut [0_u8; 0]).unwrap_or(0);
-        removal::names(dir).ok()?.next().is_none().then_some(Self { inode, attributes, is_settled: false })
+        let found = removal::names(dir).ok()?.take(entries + 1).count();
+        (found == entries).then_some(Self { inode, attributes, entries, is_settled: false })
     }
 
     /// Whether the directory is still in this state.
@@ -166,7 +170,7 @@ impl Untouched {
         let changed = UNIX_EPOCH + Duration::new(seconds.unsigned_abs(), nanos as u32);
         // Without nanoseconds, a tick of the file system may last seconds.
         let is_past_tick = nanos != 0 && changed.elapsed().is_ok_and(|age| age > MAX_CLOCK_TICK);
-        let holds = Self::of(path).as_ref() == Some(self);
+        let holds = Self::of(path, self.entries).as_ref() == Some(self);
         self.is_settled = holds && is_past_tick;
         holds
     }

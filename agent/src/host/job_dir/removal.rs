@@ -28,11 +28,16 @@ const MAX_DEPTH: usize = 32;
 /// Removes a file or a tree. Follows no link and enters no mount. After an error, it still removes what it can.
 pub fn remove(path: &Path) -> io::Result<()> {
     let Some(top) = unlink_or_hold(CWD, path)? else { return Ok(()) };
-    let mut removal = Removal { top: &top, moved: Vec::new() };
-    removal.empty(&top, 0).and(removal.finish()).and_then(|()| fs::remove_dir(path))
+    empty(&top).and_then(|()| fs::remove_dir(path))
 }
 
-/// The same for an entry of a directory.
+/// The same for all entries of a directory.
+pub(super) fn empty(top: &File) -> io::Result<()> {
+    let mut removal = Removal { top, moved: Vec::new() };
+    removal.empty(top, 0).and(removal.finish())
+}
+
+/// The same for one entry.
 pub(super) fn remove_in(parent: &File, name: &Path) -> io::Result<()> {
     Removal { top: parent, moved: vec![name.to_owned()] }.finish()
 }
