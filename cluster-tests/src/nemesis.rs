@@ -139,8 +139,8 @@ enum Undo {
     StartAgent(usize),
     /// Continue an agent's process with SIGCONT.
     ThawAgent(usize),
-    /// Continue all processes of an agent's machine with SIGCONT.
-    ThawMachine(usize),
+    /// Continue the processes of an agent's machine with SIGCONT.
+    ThawMachine(Vec<nix::unistd::Pid>),
     /// Kill a node and replace one of its files by an older copy.
     TurnBack { node: usize, file: PathBuf, old: Vec<u8> },
     /// Start an agent again if it was killed.
@@ -260,7 +260,7 @@ pub fn heal(world: &mut World, mut active: Active) {
                 }
             }
             Undo::Disarm { site, controls, .. } => controls.iter().for_each(|at| at.disarm(site)),
-            Undo::ThawMachine(agent) => agents::machine(world, agent, nix::sys::signal::Signal::SIGCONT),
+            Undo::ThawMachine(pids) => agents::thaw_machine(&pids),
         }
     }
     world.reserve(&active.nodes, &active.agents, false);

@@ -38,6 +38,17 @@ pub fn within(dir: &Path) -> Vec<Pid> {
     all().into_iter().filter(is).map(Pid::from_raw).collect()
 }
 
+/// Whether a signal has stopped the process, or its group of cgroup v2 is frozen.
+#[must_use]
+pub fn is_frozen(pid: i32) -> bool {
+    let read = |path: String| fs::read_to_string(path).unwrap_or_default();
+    let groups = read(format!("/proc/{pid}/cgroup"));
+    let group = groups.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or_default();
+    let is_frozen_below = |root: &str| read(format!("{root}{group}/cgroup.events")).contains("frozen 1");
+    read(format!("/proc/{pid}/status")).contains("State:\tT")
+        || ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].into_iter().any(is_frozen_below)
+}
+
 #[must_use]
 pub fn all() -> Vec<i32> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };

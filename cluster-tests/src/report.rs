@@ -36,6 +36,8 @@ pub struct Summary {
     jobs: usize,
     /// How many witnessed attempts were not the first of their job. S3 can only be broken by these.
     further: usize,
+    /// How many witnessed attempts ran in the warm process of an earlier one.
+    reused: usize,
     leader_changes: usize,
     /// How many tokens were used at the same time on both sides of a network cut.
     raced: usize,
@@ -74,6 +76,7 @@ impl Summary {
             ended: [0; 3],
             jobs: 0,
             further: 0,
+            reused: 0,
             leader_changes: 0,
             raced: 0,
             faults: Vec::new(),
@@ -149,6 +152,7 @@ impl Summary {
             ended,
             jobs: jobs.len(),
             further: evidence.notes().filter(|(_, note)| is_further(note)).count(),
+            reused: evidence.notes().filter(|(_, note)| is_reuse(note)).count(),
             leader_changes: leaders.windows(2).filter(|pair| pair[0].2 != pair[1].2).count(),
             raced: token::raced_across_cuts(evidence),
             faults: timeline::faults(evidence).0.iter().filter(|period| !period.missed).map(span).collect(),
@@ -160,6 +164,10 @@ impl Summary {
 /// Whether this is the start of an attempt that is not the first of its job.
 fn is_further(note: &Note) -> bool {
     matches!(note, Note::Witness(Mark { mark: MarkKind::Start, attempt: 2.., .. }))
+}
+
+fn is_reuse(note: &Note) -> bool {
+    matches!(note, Note::Witness(Mark { mark: MarkKind::Start, is_reused: true, .. }))
 }
 
 #[must_use]
@@ -183,6 +191,7 @@ pub fn bars(summaries: &[Summary]) -> Vec<String> {
         ("runs that were not valid", sum(|run| usize::from(!run.valid))),
         ("jobs under faults", sum(|run| run.jobs)),
         ("further attempts witnessed", sum(|run| run.further)),
+        ("attempts in reused processes", sum(|run| run.reused)),
         ("tokens raced across a cut", sum(|run| run.raced)),
         ("power cuts", cuts.map(|span| span.nodes).sum()),
         ("violations of S1-S19", sum(|run| run.violations)),
@@ -332,6 +341,7 @@ mod tests {
             ended: [10, 2, 1],
             jobs: 7,
             further: 1,
+            reused: 1,
             leader_changes: 1,
             raced: 1,
             faults: vec![span("kill_leader"), span("halves"), span("power_all"), span("vote::after-save")],

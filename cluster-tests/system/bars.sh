@@ -30,6 +30,7 @@ simulated seeds | 100
 simulated steps | 2000000
 jobs under faults | 5000
 further attempts witnessed | 50
+attempts in reused processes | 50
 runs under faults | 50
 green runs in a row | 50 | longest
 promises judged | 25

@@ -2,22 +2,30 @@
 //!
 //! `witness DIR --for-ms N` takes the lock `DIR/JOB.lock`. It appends `start`, a `beat` every 10 ms, and `end` to
 //! `DIR/witness-JOB.jsonl`, as lines of a history with times of `CLOCK_MONOTONIC`. It also prints lines from a seed on
-//! both streams. If another attempt has the lock, it appends `refused`.
+//! both streams. If another attempt has the lock, it appends `refused`. As a warm process, it does all that for each attempt.
 
 use std::{
+    collections::HashMap,
     fs::{File, OpenOptions},
     io::{self, Write as _},
+    os::fd::RawFd,
     path::{Path, PathBuf},
     process::ExitCode,
     time::{Duration, Instant},
 };
 
+use anyhow::Context as _;
 use clap::Parser;
 use cluster_tests::{
     check::logs::seeded::Lines,
     history::{Body, Mark, MarkKind, Note, Record, now_ns},
 };
-use nix::fcntl::{Flock, FlockArg};
+use nix::{
+    fcntl::{Flock, FlockArg},
+    sys::socket::{MsgFlags, recv, send},
+};
+use serde::Deserialize;
+use serde_json::json;
 
 const BEAT_INTERVAL: Duration = Duration::from_millis(10);
 /// The exit code if another attempt has the lock.
@@ -46,15 +54,48 @@ struct Witness {
     worker: String,
     marks: File,
     lines: u64,
+    is_reused: bool,
+}
+
+type Variables = HashMap<String, String>;
+
+#[derive(Deserialize)]
+struct NextAttempt {
+    variables: Variables,
 }
 
 fn main() -> anyhow::Result<ExitCode> {
     let options = Options::parse();
-    let mut witness = Witness::new(&options.dir)?;
+    let (mut variables, mut is_reused): (Variables, _) = (std::env::vars().collect(), false);
+    loop {
+        let code = attempt(&options, Witness::new(&options.dir, &variables, is_reused)?)?;
+        let Some(socket) = variables.get("HODEI_WARM_FD") else { return Ok(code.into()) };
+        let answer = json!({"attempt": variables["HODEI_WARM_ATTEMPT"], "exit_code": code});
+        let Some(next) = exchange(socket.parse()?, &format!("{answer}\n"))? else { return Ok(code.into()) };
+        variables.extend(next.variables);
+        is_reused = true;
+    }
+}
+
+/// Answers for one attempt, and waits for the next. `None` if the process must exit.
+fn exchange(socket: RawFd, answer: &str) -> anyhow::Result<Option<NextAttempt>> {
+    send(socket, answer.as_bytes(), MsgFlags::empty())?;
+    let (mut line, mut buffer) = (Vec::new(), [0; 4096]);
+    while !line.ends_with(b"\n") {
+        match recv(socket, &mut buffer, MsgFlags::empty())? {
+            0 => return Ok(None),
+            len => line.extend_from_slice(&buffer[..len]),
+        }
+    }
+    Ok(serde_json::from_slice(&line)?)
+}
+
+/// Returns the exit code.
+fn attempt(options: &Options, mut witness: Witness) -> anyhow::Result<u8> {
     let lock = File::create(options.dir.join(format!("{}.lock", witness.job)))?;
     let Ok(_lock) = Flock::lock(lock, FlockArg::LockExclusiveNonblock) else {
         witness.mark(MarkKind::Refused)?;
-        return Ok(ExitCode::from(REFUSED));
+        return Ok(REFUSED);
     };
     witness.mark(MarkKind::Start)?;
     let begun = Instant::now();
@@ -66,19 +107,21 @@ fn main() -> anyhow::Result<ExitCode> {
         std::thread::sleep(BEAT_INTERVAL);
     }
     witness.mark(MarkKind::End)?;
-    Ok(ExitCode::from(options.code))
+    Ok(options.code)
 }
 
 impl Witness {
-    fn new(dir: &Path) -> anyhow::Result<Self> {
-        let job = std::env::var("HODEI_JOB_ID")?;
+    fn new(dir: &Path, variables: &Variables, is_reused: bool) -> anyhow::Result<Self> {
+        let variable = |name: &str| variables.get(name).cloned().with_context(|| format!("{name} is not set"));
+        let job = variable("HODEI_JOB_ID")?;
         let marks = dir.join(format!("witness-{job}.jsonl"));
         Ok(Self {
-            attempt: std::env::var("HODEI_ATTEMPT")?.parse()?,
-            fence: std::env::var("HODEI_FENCE")?.parse()?,
-            worker: std::env::var("HODEI_WORKER_ID").unwrap_or_default(),
+            attempt: variable("HODEI_ATTEMPT")?.parse()?,
+            fence: variable("HODEI_FENCE")?.parse()?,
+            worker: variable("HODEI_WORKER_ID").unwrap_or_default(),
             marks: OpenOptions::new().append(true).create(true).open(marks)?,
             lines: 0,
+            is_reused,
             job,
         })
     }
@@ -89,7 +132,7 @@ impl Witness {
         // even if there is no end.
         let lines = matches!(mark, MarkKind::Beat | MarkKind::End).then_some(self.lines);
         let (attempt, fence, worker) = (self.attempt, self.fence, self.worker.clone());
-        let note = Note::Witness(Mark { mark, attempt, fence, worker, lines });
+        let note = Note::Witness(Mark { mark, attempt, fence, worker, lines, is_reused: self.is_reused });
         let mut line = serde_json::to_vec(&Record::new(now_ns(), 0, &self.job, Body::Note(note)))?;
         line.push(b'\n');
         self.marks.write_all(&line)?;

@@ -288,6 +288,9 @@ pub struct Mark {
     /// How many lines the attempt had printed before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lines: Option<u64>,
+    /// Whether its process has run an earlier attempt.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_reused: bool,
 }
 
 /// The kinds of mark that a witnessed job writes.

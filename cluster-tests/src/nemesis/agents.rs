@@ -2,7 +2,10 @@
 
 use std::ops::RangeInclusive;
 
-use nix::sys::signal::{Signal, kill};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use rand::{rngs::SmallRng, seq::IndexedRandom as _};
 
 use super::{Active, Class, Kind, Undo, agent, leader, of_nodes};
@@ -54,8 +57,7 @@ pub(super) const KINDS: &[Kind] = &[
     }),
     kind("machine_frozen", |world, rng| {
         let agent = agent(world, rng)?;
-        machine(world, agent, Signal::SIGSTOP);
-        let mut done = done(world, agent, Undo::ThawMachine(agent));
+        let mut done = done(world, agent, Undo::ThawMachine(freeze_machine(world, agent)));
         done.fault.effect = Effect::Freeze;
         Some(done)
     }),
@@ -96,8 +98,8 @@ fn cut(world: &mut World, rng: &mut SmallRng, [mute, deaf]: [bool; 2]) -> Option
     Some(done(world, agent, Undo::LinkFaults(faults)))
 }
 
-/// Sends a signal to an agent, its watchdogs, their guardians and its jobs.
-pub(super) fn machine(world: &World, agent: usize, signal: Signal) {
+/// Stops an agent, its watchdogs, their guardians and its jobs. Returns them, parents first, without the idle warm processes.
+fn freeze_machine(world: &World, agent: usize) -> Vec<Pid> {
     let of = &world.cluster.agents[agent];
     let variable = format!("HODEI_WORKER_ID={}", of.worker);
     let mut all = crate::processes::with_variable(|found| found == variable.as_bytes());
@@ -107,11 +109,16 @@ pub(super) fn machine(world: &World, agent: usize, signal: Signal) {
     all.extend(of.pid());
     all.sort_unstable();
     all.dedup();
-    // Stop children before their parents, so that no parent sees a stopped child. Continue them in the other order.
-    if signal == Signal::SIGSTOP {
-        all.reverse();
+    all.retain(|pid| !crate::processes::is_frozen(pid.as_raw()));
+    // Children first, so that no parent sees a stopped child.
+    for pid in all.iter().rev() {
+        let _ = kill(*pid, Signal::SIGSTOP);
     }
-    for pid in all {
-        let _ = kill(pid, signal);
+    all
+}
+
+pub(super) fn thaw_machine(pids: &[Pid]) {
+    for pid in pids {
+        let _ = kill(*pid, Signal::SIGCONT);
     }
 }

@@ -78,7 +78,7 @@ fn groups(is_ours: impl Fn(&str) -> bool) -> Vec<InventoryItem> {
     ours.collect()
 }
 
-/// The attempt that has started a process, if it runs on one of these agents.
+/// The attempt that has started a process, if it runs on one of these agents. A warm process that is frozen has no attempt.
 fn owner(pid: i32, agents: &[Agent]) -> Option<String> {
     let environment = fs::read(format!("/proc/{pid}/environ")).ok()?;
     let variable = |name: &str| {
@@ -88,7 +88,8 @@ fn owner(pid: i32, agents: &[Agent]) -> Option<String> {
     };
     let worker = variable("HODEI_WORKER_ID")?;
     agents.iter().find(|agent| agent.worker == worker)?;
-    Some(format!("{}/{}", variable("HODEI_JOB_ID")?, variable("HODEI_ATTEMPT")?))
+    let owner = format!("{}/{}", variable("HODEI_JOB_ID")?, variable("HODEI_ATTEMPT")?);
+    (variable("HODEI_WARM_FD").is_none() || !processes::is_frozen(pid)).then_some(owner)
 }
 
 /// The names of attempts' directories. An agent removes a directory when the cluster knows everything about the

@@ -36,6 +36,9 @@ const ATTEMPT_IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 const RUNS: [std::ops::Range<u64>; 2] = [300..5_000, 8_000..18_000];
 /// See [`RUNS`].
 const LONG: u32 = 4;
+/// One job in this many is warm. These are all alike, so that they can share processes.
+const WARM: u32 = 3;
+const WARM_RUN_MS: u64 = 2_500;
 /// One job in this many is cancelled. Until the first cancel is acknowledged, every job is, so that even a run with
 /// long outages has one.
 const CANCELLED: u32 = 5;
@@ -74,19 +77,21 @@ pub async fn submit(context: RunContext) -> Vec<String> {
     while !context.is_quiet() {
         let id = Uuid::now_v7().to_string();
         let runs = RUNS[usize::from(rng.random_ratio(1, LONG))].clone();
-        let run_ms = rng.random_range(runs);
-        let lines = if rng.random_ratio(1, SILENT) { 0 } else { LINES };
+        let is_warm = rng.random_ratio(1, WARM);
+        let run_ms = if is_warm { WARM_RUN_MS } else { rng.random_range(runs) };
+        let lines = if !is_warm && rng.random_ratio(1, SILENT) { 0 } else { LINES };
         let [run, lines] = [run_ms, lines].map(|number| number.to_string());
         let args = [&context.dir().display().to_string(), "--for-ms", &run, "--lines", &lines];
-        let needs = needs(&context, &mut rng);
+        let needs = if is_warm { Capacity::default() } else { needs(&context, &mut rng) };
         let Capacity { cpu_millis, memory_mb, .. } = needs;
         let resources = Some(Resources { cpu_millis, memory_mb, ..Resources::default() });
-        let command = if rng.random_ratio(1, CHILDREN) {
+        let command = if !is_warm && rng.random_ratio(1, CHILDREN) {
             shell("/bin/sh", &[&["-c", r#""$0" "$@" & wait $!"#, &program], &args[..]].concat())
         } else {
             shell(&program, &args)
         };
-        let spec = JobSpec { resources, ..jobs::patient(command) };
+        let warm = if is_warm { "witness" } else { "" }.to_owned();
+        let spec = JobSpec { resources, warm, ..jobs::patient(command) };
         let (endpoint, payload) = (context.any_node(&mut rng), format!("{WITNESS_PREFIX}{run_ms}"));
         let asked = Submit { payload, run_ms: Some(run_ms), needs, ..Submit::default() };
         if jobs::queue_as(&context, proc, endpoint, &id, spec, asked).await.is_ok() {
