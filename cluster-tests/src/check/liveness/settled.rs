@@ -151,9 +151,20 @@ fn served(context: &Context<'_>, judge: &mut Judge<'_>, node: u64, (healed, aske
             None if is_last => judge.unknown(format!("L3: no client tried a new {what} on node {node} after {healed}")),
             Some(last) if !asked.iter().any(in_time) => {
                 let line = judge.line(last.invoked);
-                judge.invalid(format!("L3: {line}: no fresh {what} passes on node {node} 10 s after {healed}"));
+                let late_ns = replaced_at(context, node).and_then(|at| at.checked_sub(healed + SETTLE_TIMEOUT_NS));
+                judge.late(late_ns, format!("L3: {line}: no fresh {what} passes on node {node} 10 s after {healed}"));
             }
             None | Some(_) => {}
         }
     }
+}
+
+/// When a node answered under a new id. Until then, clients have no address of it.
+fn replaced_at(context: &Context<'_>, node: u64) -> Option<u64> {
+    let members = context.evidence.notes().filter_map(|(at, note)| match note {
+        Note::Cluster(members) => Some((at, members.nodes.contains(&node))),
+        _ => None,
+    });
+    let (at, _) = members.skip_while(|(_, is_member)| !is_member).find(|(_, is_member)| !is_member)?;
+    Some(context.evidence.record(at).t_ns)
 }
