@@ -108,6 +108,8 @@ struct Site {
     world: World,
     /// Whether a worker has a program.
     has: fn(u128, &str) -> bool,
+    /// A worker that lacks something at present, whatever it has.
+    unfit: Option<u128>,
     /// Workers that answer no question.
     silent: BTreeSet<u128>,
     /// What a worker reports that cannot start a job.
@@ -123,7 +125,17 @@ impl Site {
         let mut world = World::with_users(rights);
         (1..).zip(workers).for_each(|(id, count)| world.add_worker(id, slots(*count), false, None));
         let failure = Reason::CouldNotStart { cause: StartFailure::NotFound, message: "not found".into() };
-        Self { world, has, failure, silent: BTreeSet::new(), jobs: 0, ordered: 0, declines: 0, running: Vec::new() }
+        Self {
+            world,
+            has,
+            failure,
+            unfit: None,
+            silent: BTreeSet::new(),
+            jobs: 0,
+            ordered: 0,
+            declines: 0,
+            running: Vec::new(),
+        }
     }
 
     fn add_pool(
@@ -170,7 +182,7 @@ impl Site {
     fn can_start(&self, worker: WorkerId, job: JobId) -> bool {
         let Body::Inline(body) = self.world.state.spec(job).unwrap().body else { unreachable!() };
         let Action::Exec { cmd, .. } = decode_execution(&body).unwrap().action else { unreachable!() };
-        (self.has)(worker.0, &cmd)
+        (self.has)(worker.0, &cmd) && self.unfit != Some(worker.0)
     }
 
     /// Runs the leader's rounds for so long. Jobs that start keep running.
@@ -391,6 +403,28 @@ fn jobs_avoid_a_worker_that_the_process_of_a_like_job_has_declined() {
     let others = [site.submit("other"), site.submit("other")];
     site.run(200);
     assert_eq!(others.map(|job| site.state(job)), [JobState::Running; 2]);
+}
+
+#[test]
+fn the_declines_of_like_jobs_only_decide_which_worker_is_tried_first() {
+    for more in [More::default(), tasks(2)] {
+        let mut site = site_of_choosy_jobs(&[1, 1], |_, _| true);
+        // The second job of each pair begins with the worker that has run the first.
+        for unfit in [1, 2, 1, 2] {
+            site.unfit = Some(unfit);
+            let declines = [(); 2].map(|()| {
+                let (job, before) = (site.submit_as(ADMIN, spec("python"), more.clone()), site.declines);
+                for _ in 0..4 {
+                    site.run(200);
+                    site.finish_all();
+                }
+                assert_eq!(site.state(job), JobState::Succeeded);
+                site.declines - before
+            });
+            assert!(matches!(declines, [0 | 1, 0]), "{declines:?}");
+        }
+        assert!(site.declines >= 3, "{}", site.declines);
+    }
 }
 
 #[test]

@@ -14,7 +14,8 @@
 //! after its decline. A new leader begins anew, with the declined jobs of the state.
 //!
 //! A job's own process can decline its worker too. No agent can answer for that, so such a check asks nobody: it counts as
-//! proven while a suitable worker has not declined, and the jobs try that worker.
+//! proven while a suitable worker has not declined, and the jobs try that worker. The reason may be a job's entries or data,
+//! so that check serves only one job or array. Like jobs only begin with the workers that it has left.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -113,6 +114,8 @@ struct Check {
     /// The job that workers are asked about.
     job: JobId,
     owner: Caller,
+    /// What like jobs have in common: see [`kind_of`].
+    kind: u64,
     /// Whether processes have declined, and not agents.
     is_by_process: bool,
     stage: Stage,
@@ -141,11 +144,7 @@ impl StartChecks {
     pub(crate) fn unfit(&self, state: &State, job: &Job, spec: &JobSpec) -> Unfit {
         let by_process = state.declined(job.id).map(|(.., end)| end.reason.is_own_decline());
         let is_declined = by_process.is_some();
-        let mut kinds = [true, false]
-            .into_iter()
-            .filter(|kind| !self.checks.is_empty() && by_process.is_none_or(|own| own == *kind));
-        let check = kinds.find_map(|kind| self.checks.get(&key_of(state, job, spec, kind).1));
-        let Some(check) = check else {
+        let Some(check) = self.find(state, job, spec, by_process) else {
             let workers = self.paused.get(&job.owner).cloned().unwrap_or_default();
             return Unfit { workers, withholds: is_declined, ..Unfit::default() };
         };
@@ -161,15 +160,36 @@ impl StartChecks {
         }
     }
 
+    /// The check that a job follows. `by_process` says who has declined it, if it is declined.
+    fn find(&self, state: &State, job: &Job, spec: &JobSpec, by_process: Option<bool>) -> Option<&Check> {
+        if self.checks.is_empty() {
+            return None;
+        }
+        let of_agents = || self.checks.get(&kind_of(state, job, spec, false).1);
+        if by_process == Some(false) {
+            return of_agents();
+        }
+        let kind = kind_of(state, job, spec, true).1;
+        let own = self.checks.get(&own_key(state, job, kind));
+        if by_process.is_some() {
+            return own;
+        }
+        // The workers of several checks together could leave the job none.
+        let alike = self.checks.values().filter(|check| check.kind == kind && check.stage == Stage::Proven);
+        own.or_else(of_agents).or_else(|| alike.max_by_key(|check| check.last_decline))
+    }
+
     /// How many jobs of a class need no new worker, unless they are among the [`Self::trials`].
     pub(crate) fn in_doubt(&self, class: Class) -> u64 {
         self.in_doubt.get(&class).copied().unwrap_or_default()
     }
 
-    /// The jobs that get one further machine each.
+    /// The jobs that get one further machine each. Like jobs share one.
     pub(crate) fn trials<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a Job> {
         let trials = self.checks.values().filter(|check| check.stage == Stage::Trial);
-        trials.filter_map(|check| Some(state.declined(check.job)?.0))
+        let jobs: BTreeMap<_, _> =
+            trials.filter_map(|check| Some((check.kind, state.declined(check.job)?.0))).collect();
+        jobs.into_values()
     }
 
     /// The workers that cannot start what others can, each with one such job.
@@ -243,7 +263,8 @@ impl StartChecks {
     fn note(&mut self, state: &State, id: JobId, now: Millis) -> Option<(JobId, (Class, u64), Millis)> {
         let (job, attempt, end) = state.declined(id).filter(|(job, ..)| state.hold(job).is_none())?;
         let is_by_process = end.reason.is_own_decline();
-        let (class, key) = key_of(state, job, &state.spec(id)?, is_by_process);
+        let (class, kind) = kind_of(state, job, &state.spec(id)?, is_by_process);
+        let key = if is_by_process { own_key(state, job, kind) } else { kind };
         if self.checks.len() >= MAX_CHECKS && !self.checks.contains_key(&key) {
             let decided = self.checks.iter().filter(|(_, check)| check.stage != Stage::Open && check.needed_at < now);
             let oldest = decided.min_by_key(|(_, check)| check.needed_at).map(|(key, _)| *key)?;
@@ -252,6 +273,7 @@ impl StartChecks {
         let check = self.checks.entry(key).or_insert_with(|| Check {
             job: id,
             owner: job.owner,
+            kind,
             is_by_process,
             stage: Stage::Open,
             opened_at: now,
@@ -266,6 +288,12 @@ impl StartChecks {
         if end.at > check.round.began || is_by_process {
             check.last_decline = check.last_decline.max((end.at, attempt.worker));
             check.lacking.insert(attempt.worker);
+        }
+        if is_by_process {
+            // The check may be newer than the job's earlier declines.
+            let declines = state.attempts(id).rev().take_while(|attempt| attempt.was_unfit());
+            let own = declines.filter(|attempt| attempt.end.as_ref().is_some_and(|end| end.reason.is_own_decline()));
+            check.lacking.extend(own.map(|attempt| attempt.worker));
         }
         if state.job(check.job).is_none_or(|job| job.state.is_terminal()) {
             check.count_start(state);
@@ -408,10 +436,15 @@ impl Check {
     }
 }
 
+/// The key of the check for the declines of a job's process, which the tasks of an array share.
+fn own_key(state: &State, job: &Job, kind: u64) -> u64 {
+    xxh3_64(&codec::encode(&(kind, state.whole(job.id))))
+}
+
 /// A job's class, and a hash of that and of what its start needs of a machine. The core cannot read a body in a payload
 /// file, so such a job shares its check only with jobs of the same body. What a process needs may depend on its whole body and its
 /// uploads; of a warm job, the key and the first upload stand for those.
-fn key_of(state: &State, job: &Job, spec: &JobSpec, is_by_process: bool) -> (Class, u64) {
+fn kind_of(state: &State, job: &Job, spec: &JobSpec, is_by_process: bool) -> (Class, u64) {
     let class = class_of(spec, job.owner, state.terms(job.id));
     let user = spec.extras.as_ref().and_then(|extras| extras.user.as_ref());
     if is_by_process {
