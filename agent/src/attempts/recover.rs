@@ -344,7 +344,7 @@ fn recover_ended(
         intent.remove_cgroups();
         return Ok(declines(key, intent.slot(), why));
     }
-    let inherited = report.and_then(|report| report.map(|report| inherit(dir, left, report)).transpose());
+    let inherited = report.and_then(|report| report.map(|report| inherit(dir, left, &report)).transpose());
     // A damaged journal or a copy may miss the result.
     let mut is_traceless = dir.journal().previous().is_some() && !record.exists();
     match inherited {
@@ -371,7 +371,7 @@ fn recover_ended(
 }
 
 /// Makes the result of an attempt that ended without an agent, and writes it durably.
-fn inherit(dir: &DataDir, left: &UnfinishedAttempt, final_report: FinalReport) -> io::Result<JobResult> {
+fn inherit(dir: &DataDir, left: &UnfinishedAttempt, final_report: &FinalReport) -> io::Result<JobResult> {
     let (record, key) = (left.record.as_path(), left.intent.key());
     crate::failpoint!("recover::before-inherit");
     let complete = |upto| final_report.rest(record).and_then(|rest| rest::complete(record, &upto, rest));

@@ -102,7 +102,7 @@ impl Cluster {
             let finished =
                 JobFinished { attempt, by: ON, reason, log: LogEnd::default(), part: None, values: [].into(), more };
             let mut result = Command::JobFinished(Box::new(finished));
-            if number % 2 == 0 {
+            if number.is_multiple_of(2) {
                 self.upload(digest);
             } else {
                 result = result.with_bundle(&stored(digest));
