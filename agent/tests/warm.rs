@@ -35,14 +35,15 @@ use crate::{
     slots,
 };
 
-/// For each attempt, prints its pid and runs `HODEI_ENTRY`, which may set `code` and `keep`, and has no double quote.
+/// For each attempt, prints its pid and runs `HODEI_ENTRY`, which may set `code`, `keep` and `files`, and has no double quote.
 const SERVER: &str = r#"
 field() { [[ $line == *\"$1\":* ]] && REPLY=${line#*\"$1\":\"} && REPLY=${REPLY%%\"*}; }
-keep=
+keep= files=
 while :; do
     code=0; echo $$; eval "$HODEI_ENTRY"
     [ -n "$HODEI_WARM_FD" ] || exit $code
-    echo "{\"attempt\": \"$HODEI_WARM_ATTEMPT\", \"exit_code\": $code, \"keep\": [$keep]}" >&3
+    names=; for name in $files; do names+="${names:+,}\"$name\""; done
+    echo "{\"attempt\": \"$HODEI_WARM_ATTEMPT\", \"exit_code\": $code, \"keep\": [$keep], \"keep_files\": [$names]}" >&3
     eval "$after"
     read -r line <&3 || exit 99
     for name in HODEI_ENTRY HODEI_JOB_ID HODEI_WARM_ATTEMPT; do field $name && export $name="$REPLY"; done
@@ -242,6 +243,45 @@ async fn every_attempt_finds_its_inputs_and_nothing_else_at_the_same_path() {
     }
 }
 
+#[tokio::test]
+async fn kept_files_stay_with_their_process_until_an_input_has_their_name() {
+    let worker = Worker::new(1);
+    let set_up = "files=$(echo db model absent-{1..60} .hodei-values); exec 4>db; mkdir model; : >model/a";
+    let (look, none) = ("echo -n x >&4; echo $(cat db) * model/*; : >left", &[][..]);
+    let with_data = |data, own| [("code", "c"), ("data", data), (own, "")];
+    let (first, other_data, taken) = (with_data("1", "own"), with_data("2", "own"), with_data("2", "model"));
+    for (inputs, later, listing) in [(none, none, "db model"), (&first, &other_data, "code data db model own")] {
+        let run = async |inputs: &[_], entry: &str| {
+            worker.run(if inputs.is_empty() { call(entry) } else { worker.sending(inputs, call(entry)) }).await
+        };
+        let pid = run(inputs, &format!("{set_up}; echo a=1 >$HODEI_VALUES")).await.pid;
+        for (inputs, then, db) in [
+            (inputs, "", "x"),
+            (inputs, "echo >data", "xx"),
+            (inputs, "", "xxx"),
+            (later, "", "xxxx"),
+            (later, "", "xxxxx"),
+        ] {
+            let Ended { pid: same, out, result } = run(inputs, &format!("{look}; {then}")).await;
+            assert_eq!((same, out, result.values.len()), (pid, format!("{db} {listing} model/a\n"), 0));
+        }
+    }
+    // The first name is in the job's own upload, the second in one that stays unpacked.
+    let new = worker.run(worker.sending(&taken, call("echo *; files=data"))).await;
+    assert_eq!((new.reason(), &*new.out), (SUCCESS, "code data model\n"));
+    let newer = worker.run(worker.sending(&taken, call("cat data"))).await;
+    assert_eq!((&*newer.out, exists(new.pid)), ("2", false));
+}
+
+#[tokio::test]
+async fn an_attempt_has_its_own_peak_memory() {
+    let worker = Worker::new(1);
+    let first = worker.run(call("printf -v large %20000000s; unset large")).await;
+    let next = worker.run(call("")).await;
+    let [before, after] = [&first, &next].map(|ended| ended.result.usage.unwrap().peak_memory_kib);
+    assert!(first.pid == next.pid && after + 10_000 < before, "{before} {after}");
+}
+
 /// Starts a process that the answer keeps, and that writes to a file as long as it runs.
 fn ticker(file: &Path) -> String {
     format!("while :; do echo >>{0}; done & keep=$!; echo $keep; until [ -s {0} ]; do :; done", file.display())
@@ -294,6 +334,7 @@ async fn anything_else_on_the_socket_ends_the_process() {
         ("echo hello", "not JSON"),
         (r#"echo '{"attempt": "other", "exit_code": 0}'"#, "does not name its attempt"),
         (r#"echo '{"attempt": "'$HODEI_WARM_ATTEMPT'", "exit_code": 256}'"#, "0 to 255"),
+        (r#"echo '{"keep_files": ["../other"]}'"#, "a path instead of a file name"),
         ("cat /dev/zero", "more than 4 KiB"),
     ] {
         let ended = worker.run(call(&format!("{line} >&3; sleep 600"))).await;
@@ -378,6 +419,14 @@ async fn an_attempt_gets_a_new_process_if_the_idle_one_or_its_watchdog_was_kille
         assert!(next.reason() == ("exited", Some(1)) && next.pid != first.pid, "{:?}", next.result);
         until_gone(kept).await;
     }
+}
+
+#[tokio::test]
+async fn an_attempt_gets_a_new_process_if_the_watchdog_of_the_idle_one_is_stopped() {
+    let worker = Worker::new(1);
+    let idle = worker.run(call("")).await.pid;
+    signal(parent(idle), Signal::SIGSTOP);
+    assert_eq!(worker.run(call(&format!("[ ! -e /proc/{idle} ]; code=$?"))).await.reason(), SUCCESS);
 }
 
 #[tokio::test]

@@ -117,6 +117,11 @@ pub fn peak_memory_kib(pid: Pid) -> Option<u64> {
     status.split_once("\nVmHWM:")?.1.split_whitespace().next()?.parse().ok()
 }
 
+/// Lowers the peak to the present size, if the kernel permits it.
+pub fn reset_peak_memory(pid: Pid) {
+    let _ = fs::write(format!("/proc/{pid}/clear_refs"), "5");
+}
+
 /// When a process was started, in clock ticks after boot.
 #[must_use]
 pub fn start_time(pid: i32) -> Option<u64> {

@@ -20,7 +20,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// What the same processes have used after `earlier`. The peak of their memory is that of their whole life.
+    /// What the same processes have used after `earlier`. The peak of their memory stays as it is.
     #[must_use]
     pub fn since(self, earlier: Self) -> Self {
         Self {

@@ -18,6 +18,7 @@ use crate::process::spawn::{self, Image};
 
 const MAX_LINE_BYTES: usize = 4 << 10;
 const MAX_KEPT_PROCESSES: usize = 64;
+const MAX_KEPT_FILES: usize = 64;
 
 pub struct Channel {
     ours: UnixStream,
@@ -38,6 +39,8 @@ pub struct Answer {
     pub exit_code: u8,
     /// The processes besides the main one that are no leftovers.
     pub keep: Vec<i32>,
+    /// The entries of the working directory that belong to the process.
+    pub keep_files: Vec<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -47,6 +50,7 @@ struct RawLine {
     attempt: Option<String>,
     exit_code: Option<u8>,
     keep: Vec<i32>,
+    keep_files: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -82,8 +86,16 @@ impl Channel {
         match line {
             RawLine { ready: true, exit_code: None, .. } => Ok(Some(Line::Ready)),
             RawLine { keep, .. } if keep.len() > MAX_KEPT_PROCESSES => Err("more than 64 pids in `keep`"),
-            RawLine { attempt: Some(named), exit_code: Some(exit_code), keep, .. } if Some(&*named) == attempt => {
-                Ok(Some(Line::Answer(Answer { exit_code, keep })))
+            RawLine { keep_files, .. } if keep_files.len() > MAX_KEPT_FILES => {
+                Err("more than 64 names in `keep_files`")
+            }
+            RawLine { keep_files, .. } if !keep_files.iter().all(|name| is_file_name(name)) => {
+                Err("a path instead of a file name in `keep_files`")
+            }
+            RawLine { attempt: Some(named), exit_code: Some(exit_code), keep, keep_files, .. }
+                if Some(&*named) == attempt =>
+            {
+                Ok(Some(Line::Answer(Answer { exit_code, keep, keep_files })))
             }
             RawLine { exit_code: Some(_), .. } => Err("an answer that does not name its attempt"),
             RawLine { .. } => Err("a line that is not JSON with `ready`, or with an `exit_code` from 0 to 255"),
@@ -116,6 +128,10 @@ impl Channel {
         // The watchdog holds both ends, so the socket is connected.
         let _ = self.ours.shutdown(Shutdown::Write);
     }
+}
+
+fn is_file_name(name: &str) -> bool {
+    !matches!(name, "" | "." | "..") && !name.contains('/')
 }
 
 impl AsFd for Channel {

@@ -142,6 +142,7 @@ impl Dialogue {
         let mut end = End { usage, ..End::default() };
         self.amend(&mut end);
         (end.warm.stays, self.used_before) = (true, usage);
+        end.warm.keep_files = self.answer.as_ref().map(|answer| answer.keep_files.clone()).unwrap_or_default();
         end
     }
 
@@ -153,6 +154,7 @@ impl Dialogue {
         }
         end.warm = WarmEnd {
             stays: false,
+            keep_files: Vec::new(),
             is_reused: self.warmth.is_some_and(|warmth| warmth.is_reused),
             is_unread: self.answer.is_none() && self.channel.has_unread_attempt(),
             violation: self.violation.map(str::to_owned),
@@ -165,6 +167,7 @@ impl Dialogue {
         self.channel.send(attempt, before, &launch.image)?;
         attempt.clone_into(&mut self.attempt);
         (self.warmth, self.is_in_setup, self.answer) = (launch.warmth, false, None);
+        freezer.reset_peak_memory();
         freezer.thaw()
     }
 }

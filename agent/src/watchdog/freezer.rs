@@ -91,6 +91,10 @@ impl Freezer {
         self.members.iter().map(of).fold(Usage::default(), Usage::plus)
     }
 
+    pub fn reset_peak_memory(&self) {
+        self.members.iter().copied().for_each(procfs::reset_peak_memory);
+    }
+
     pub fn thaw(self) -> std::io::Result<()> {
         let Some(group) = &self.group else {
             self.signal(Signal::SIGCONT);

@@ -29,7 +29,7 @@ use super::{
     wire::{Addressed, Order, Report, parse_report, send_message},
 };
 use crate::{
-    host::{clock::Boot, disk, function, socket::Socket},
+    host::{clock::Boot, disk, function, procfs::Stat, socket::Socket},
     log::output::Output,
     process::{not_started::NotStarted, spawn::FORK},
 };
@@ -187,6 +187,12 @@ impl WatchdogHandle {
     #[must_use]
     pub fn is_alive(&self) -> bool {
         self.socket.is_open()
+    }
+
+    /// Whether a signal has stopped the watchdog.
+    #[must_use]
+    pub fn is_stopped(&self) -> bool {
+        Stat::of(self.pid).is_some_and(|stat| stat.is_halted())
     }
 
     /// Sends [`Order::Evict`]. Returns whether the watchdog has carried it out in time. Blocking.

@@ -503,10 +503,15 @@ impl Watchdog {
     }
 
     /// Notes the end of an attempt on disk, then reports it. If there is no agent, leaves the final report.
-    fn told(&mut self, end: EndedAttempt) {
+    fn told(&mut self, mut end: EndedAttempt) {
         crate::failpoint!("watchdog::before-note");
-        let report = match &end.outcome {
-            AttemptOutcome::Ended(end) => Report::Ended(end.clone()),
+        let report = match &mut end.outcome {
+            AttemptOutcome::Ended(end) => {
+                let report = Report::Ended(end.clone());
+                // They do not fit into a note, and no other agent gets the process.
+                end.warm.keep_files.clear();
+                report
+            }
             AttemptOutcome::NotStarted(why) => Report::NotStarted(why.clone()),
         };
         let attempt = end.attempt.clone();

@@ -131,6 +131,9 @@ pub struct End {
 pub struct WarmEnd {
     /// The process is frozen, and holds its pipes.
     pub stays: bool,
+    /// The entries of the working directory that belong to the frozen process.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub keep_files: Vec<String>,
     /// The process has had earlier attempts.
     pub is_reused: bool,
     /// The process has ended without reading this attempt.

@@ -273,7 +273,7 @@ impl Executor {
                     }
                 },
                 () = sleep_until(answers_by.unwrap_or_else(Instant::now)), if answers_by.is_some() => {
-                    if !std::mem::replace(&mut is_withdrawn, true) {
+                    if !std::mem::replace(&mut is_withdrawn, true) && !job.awaits_stopped_watchdog() {
                         // The watchdog ignores this order if the process has started.
                         job.orders.send(&Order::Withdraw);
                         answers_by = Some(Instant::now() + WATCHDOG_START_TIMEOUT);
@@ -482,16 +482,26 @@ impl Running {
         }
     }
 
+    /// Whether the attempt is for an idle process whose watchdog is stopped. That has no other job, so nothing is lost with it.
+    fn awaits_stopped_watchdog(&self) -> bool {
+        let Supervisor::Own(slot, workspace) = &self.supervisor else { return false };
+        workspace.residence.as_ref().is_some_and(|residence| residence.is_reused) && slot.watchdog.is_stopped()
+    }
+
     /// Notes whether the job's warm process is frozen. If it is gone, no attempt waits for it.
     fn note_stay(&mut self, outcome: Option<&AttemptOutcome>) {
-        let Supervisor::Own(slot, workspace) = &self.supervisor else { return };
+        let Supervisor::Own(slot, workspace) = &mut self.supervisor else { return };
+        let Some(residence) = &mut workspace.residence else { return };
         match outcome {
             Some(AttemptOutcome::Ended(end)) if end.warm.stays => {
                 self.stays = true;
+                residence.keep(&end.warm.keep_files);
                 slot.set_idle_memory_mb(end.usage.largest_kib >> 10);
             }
-            _ if workspace.residence.is_some() => _ = slot.close(),
-            _ => {}
+            _ => {
+                residence.keep(&[]);
+                let _ = slot.close();
+            }
         }
     }
 

@@ -89,7 +89,7 @@ struct State {
     is_closed: bool,
     /// Whether the slot's directory must stay for the next agent process.
     is_kept: bool,
-    /// The peak memory of its warm process so far.
+    /// The peak memory of its warm process in the last attempt.
     idle_memory_mb: u64,
 }
 

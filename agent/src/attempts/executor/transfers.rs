@@ -8,7 +8,14 @@
 //!
 //! An upload holds no place. The leader bounds their number, because it counts an attempt until it has the result.
 
-use std::{convert::Infallible, future::pending, ops::Range, path::Path, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    future::pending,
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use hodei_proto::v1::{JobResult, LogBatch, Reason};
 use tokio::time::{Instant, sleep};
@@ -55,9 +62,10 @@ impl Executor {
         plan: &Plan,
         part: Range<usize>,
         user: Option<&Account>,
+        kept: &[PathBuf],
     ) -> Result<(), NotStarted> {
         let (stop, none) = (CancellationToken::new(), Default::default());
-        let to = (plan.dirs.private.as_path(), user.map(|user| &user.ids));
+        let to = (plan.dirs.private.as_path(), user.map(|user| &user.ids), kept);
         let wanted =
             (files::of(&plan.job.spec).unwrap_or(&none), plan.job.spec.env.get("HODEI_TASK_ID").map(String::as_str));
         let mut fetch = Box::pin(self.files.fetch(attempt, wanted, part, to, &stop));
@@ -74,6 +82,8 @@ impl Executor {
         let (obstacle, message) = match (self.why_not_start(attempt), fetched) {
             (None, Ok(())) => return Ok(()),
             (Some(why), _) => (Obstacle::Withdrawn, why.to_owned()),
+            // The attempt starts again, with a new process.
+            (None, Err(Trouble::Kept)) => return Err(NotStarted::closed()),
             (None, Err(Trouble::Refused(why) | Trouble::Damaged(why))) => (Obstacle::NoInput, why),
             (None, Err(why)) => (Obstacle::Withdrawn, format!("cannot fetch the inputs: {why}")),
         };

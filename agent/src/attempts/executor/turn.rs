@@ -157,12 +157,13 @@ impl Executor {
         unsynced: Option<Written>,
     ) -> Result<Ready, NotStarted> {
         let lasting = workspace.residence.as_ref().map_or(0, |_| warm::lasting_uploads(&plan.job.spec).len());
+        let kept = workspace.residence.as_ref().map(|residence| residence.kept.clone()).unwrap_or_default();
         if let Some(residence) = workspace.residence.as_mut().filter(|it| it.unpacked.is_none() && lasting > 0) {
-            self.fetch_inputs(attempt, plan, 0..lasting, user.as_ref()).await?;
-            let plan = plan.clone();
-            residence.unpacked = blocking(move || warm::snapshot(&plan.dirs.private, &plan.job.spec)).await;
+            self.fetch_inputs(attempt, plan, 0..lasting, user.as_ref(), &kept).await?;
+            let (plan, kept) = (plan.clone(), kept.clone());
+            residence.unpacked = blocking(move || warm::snapshot(&plan.dirs.private, &plan.job.spec, &kept)).await;
         }
-        self.fetch_inputs(attempt, plan, lasting..usize::MAX, user.as_ref()).await?;
+        self.fetch_inputs(attempt, plan, lasting..usize::MAX, user.as_ref(), &kept).await?;
         let (plan, dir) = (plan.clone(), Arc::clone(&self.dir));
         blocking(move || {
             let ready = plan.ready(user.as_ref())?;

@@ -9,7 +9,7 @@
 
 use std::{
     io,
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -40,6 +40,8 @@ pub const ID_VARIABLE: &str = "HODEI_WARM_ID";
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Another process than the awaited one may become free first.
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How the names of the agent's files in a private directory begin.
+const OWN_PREFIX: &str = ".hodei-";
 /// The variables of a spec whose values may differ between the attempts of a process.
 const TASK_VARIABLES: [&str; 3] = ["HODEI_ARRAY_ID", "HODEI_TASK_ID", "HODEI_ENTRY"];
 
@@ -104,35 +106,55 @@ pub struct Residence {
     pub limits: Vec<Cgroup>,
     /// The lasting uploads, and the private directory with nothing but them.
     pub unpacked: Option<(Vec<String>, Snapshot)>,
+    /// The files that belong to the process, relative to the private directory.
+    pub kept: Vec<PathBuf>,
+    /// The private directory as it was created.
+    created: Option<Snapshot>,
 }
 
 impl Residence {
-    /// Makes the private directory anew, unless it has the job's lasting uploads. Blocking.
+    /// Notes which entries of its working directory the process keeps. The agent's own files serve only one attempt.
+    pub fn keep(&mut self, names: &[String]) {
+        let has_folder = self.created.as_ref().is_some_and(|created| created.contains(Path::new(files::FOLDER)));
+        let folder = Path::new(if has_folder { files::FOLDER } else { "" });
+        self.kept = names.iter().filter(|name| !name.starts_with(OWN_PREFIX)).map(|name| folder.join(name)).collect();
+    }
+
+    /// Makes the private directory anew but for the kept files, unless it has the job's lasting uploads. Blocking.
     pub fn prepare_dir(&mut self, private: &Path, spec: &JobSpec, user: Option<&User>) -> io::Result<()> {
         let lasting = lasting_uploads(spec);
         if self.unpacked.as_ref().is_some_and(|(uploads, _)| uploads == lasting) {
             return Ok(());
         }
         self.unpacked = None;
-        discard(private);
-        JobDir::create(private, files::of(spec).map(|_| files::FOLDER), user)?;
+        if self.kept.is_empty() {
+            discard(private);
+            JobDir::create(private, files::of(spec).map(|_| files::FOLDER), user)?;
+            self.created = Some(Snapshot::take(private, &[])?);
+        } else if !self.leave_only_kept(private) {
+            return Err(io::ErrorKind::DirectoryNotEmpty.into());
+        }
         if lasting.is_empty() {
-            self.unpacked = snapshot(private, spec);
+            self.unpacked = snapshot(private, spec, &self.kept);
         }
         Ok(())
     }
 
     /// Removes what an attempt has added to the private directory. If this returns false, the caller must remove all of it. Blocking.
     pub fn clear(&mut self, private: &Path) -> bool {
-        self.unpacked.take_if(|(_, snapshot)| !snapshot.restore(private));
-        self.unpacked.is_some()
+        self.unpacked.take_if(|(_, snapshot)| !snapshot.restore(private, &self.kept));
+        self.unpacked.is_some() || (!self.kept.is_empty() && self.leave_only_kept(private))
+    }
+
+    fn leave_only_kept(&self, private: &Path) -> bool {
+        self.created.as_ref().is_some_and(|created| created.restore(private, &self.kept))
     }
 }
 
 /// [`Residence::unpacked`] for a directory that has just got the lasting uploads. `None` if tasks get different files of them. Blocking.
 #[must_use]
-pub fn snapshot(private: &Path, spec: &JobSpec) -> Option<(Vec<String>, Snapshot)> {
-    let snapshot = Snapshot::take(private).ok()?;
+pub fn snapshot(private: &Path, spec: &JobSpec, kept: &[PathBuf]) -> Option<(Vec<String>, Snapshot)> {
+    let snapshot = Snapshot::take(private, kept).ok()?;
     (!snapshot.contains(&Path::new(files::FOLDER).join(TASKS_FOLDER)))
         .then(|| (lasting_uploads(spec).to_vec(), snapshot))
 }

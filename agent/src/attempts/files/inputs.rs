@@ -4,7 +4,12 @@
 //! all uploads and in the cache, no node is asked. A job that has more collects the outputs of many others. It gets the rest
 //! in batches, each with one call and one task, and nothing of them is kept.
 
-use std::{collections::BTreeSet, ops::Range, path::Path, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use hodei_proto::v1::{
@@ -43,6 +48,7 @@ struct Fetch<'a> {
     task: Option<&'a str>,
     private: &'a Path,
     user: Option<&'a User>,
+    kept: &'a [PathBuf],
     stop: &'a CancellationToken,
     /// The positions of the inputs of which something has arrived.
     matched: BTreeSet<u32>,
@@ -56,10 +62,10 @@ impl Files {
         attempt: &Attempt,
         (wanted, task): (&JobFiles, Option<&str>),
         part: Range<usize>,
-        (private, user): (&Path, Option<&User>),
+        (private, user, kept): (&Path, Option<&User>, &[PathBuf]),
         stop: &CancellationToken,
     ) -> Result<(), Trouble> {
-        let mut fetch = Fetch { files: self, attempt, task, private, user, stop, matched: BTreeSet::new() };
+        let mut fetch = Fetch { files: self, attempt, task, private, user, kept, stop, matched: BTreeSet::new() };
         let fetched = fetch.all(wanted, &part).await;
         self.cache.trim();
         if fetched.is_err() || part.end <= wanted.bundles.len() {
@@ -188,7 +194,7 @@ impl Fetch<'_> {
             Piece { start, end, folder: placed.folder.clone(), pattern: placed.pattern.clone(), input: placed.input }
         };
         let (private, pieces) = (self.private.to_owned(), batch.iter().map(piece).collect());
-        let task = Task::Unpack { private, pieces, task: self.task.map(str::to_owned) };
+        let task = Task::Unpack { private, pieces, task: self.task.map(str::to_owned), kept: self.kept.to_vec() };
         let (work, cache, needed) = (self.files.work.clone(), Arc::clone(&self.files.cache), known_size(batch));
         let (program, user, stop) = (self.files.program.clone(), self.user.cloned(), self.stop.clone());
         self.attempt.set_transfer(Some("unpacking inputs".to_owned()));

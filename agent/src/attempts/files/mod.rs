@@ -64,6 +64,8 @@ pub enum Trouble {
     /// No node could hold the bundle.
     #[error("{0}")]
     TooLarge(String),
+    #[error("an input has the name of a file that the warm process keeps")]
+    Kept,
     /// It may work later, or on another worker.
     #[error("{0}")]
     Passing(String),

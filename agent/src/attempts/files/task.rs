@@ -11,7 +11,7 @@ use std::{
     process::ExitCode,
 };
 
-use hodei_bundle::{Chosen, Error, MAX_UNPACKED, Pattern, Summary};
+use hodei_bundle::{Chosen, Entry, Error, Index, MAX_UNPACKED, Pattern, Summary};
 use nix::libc::{EIO, ENOMEM, EROFS};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -36,8 +36,9 @@ pub const TASKS_FOLDER: &str = ".hodei-tasks";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Task {
-    /// Reads bundles from the file. `task` is the number of the job in its array.
-    Unpack { private: PathBuf, pieces: Vec<Piece>, task: Option<String> },
+    /// Reads bundles from the file. `task` is the number of the job in its array. `kept` are the entries of the folder that
+    /// belong to a warm process.
+    Unpack { private: PathBuf, pieces: Vec<Piece>, task: Option<String>, kept: Vec<PathBuf> },
     /// Makes a bundle, and appends this part of it to the file. Without a part the file is in memory, and gets all of a small
     /// bundle or nothing.
     Pack { private: PathBuf, outputs: Outputs, part: Option<Range<u64>> },
@@ -51,6 +52,18 @@ pub(super) struct Piece {
     pub folder: String,
     pub pattern: String,
     pub input: Option<u32>,
+}
+
+impl Piece {
+    /// Whether it may write to one of these entries of the folder. If its index cannot be read, unpacking says why.
+    fn has_any(&self, kept: &[PathBuf], file: &File, stop: &CancellationToken) -> bool {
+        let is_kept = |entry: &Entry| {
+            let top = Path::new(&self.folder).iter().chain(&entry.path).find(|name| *name != ".");
+            kept.iter().any(|kept| kept.file_name() == top)
+        };
+        let source = Window { file, start: self.start, end: self.end, at: self.start, stop };
+        !kept.is_empty() && Index::read(source).is_ok_and(|index| index.entries().iter().any(is_kept))
+    }
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -86,6 +99,9 @@ impl Task {
         let (Self::Pack { private, .. } | Self::Unpack { private, .. }) = self;
         let dir = folder(private)?;
         let done = match self {
+            Self::Unpack { pieces, kept, .. } if pieces.iter().any(|piece| piece.has_any(kept, file, stop)) => {
+                return Err(Trouble::Kept);
+            }
             Self::Unpack { pieces, task, .. } => unpack(pieces, task.as_deref(), &dir, file, stop),
             Self::Pack { outputs, part, .. } => pack(outputs, &dir, part.clone(), file, stop),
         };

@@ -1,5 +1,5 @@
 //! Brings a private directory back to an earlier state, by removing what was added since. So the attempts of a warm process
-//! need not unpack the same inputs again.
+//! need not unpack the same inputs again. The paths in `kept`, relative to the directory, are neither opened nor removed.
 
 use std::{
     collections::BTreeMap,
@@ -39,18 +39,18 @@ impl From<Metadata> for Inode {
         Self {
             number: (meta.dev(), meta.ino()),
             access: [meta.mode(), meta.uid(), meta.gid()],
-            content: (!meta.is_dir()).then(|| (meta.len(), times)),
+            content: (!meta.is_dir()).then_some((meta.len(), times)),
         }
     }
 }
 
 impl Snapshot {
     /// Fails if the tree is too large or too deep.
-    pub fn take(path: &Path) -> io::Result<Self> {
-        Self::of(&open(CWD, path, OFlags::PATH)?, 0, &mut 0)
+    pub fn take(path: &Path, kept: &[PathBuf]) -> io::Result<Self> {
+        Self::of(&open(CWD, path, OFlags::PATH)?, kept, 0, &mut 0)
     }
 
-    fn of(held: &File, depth: usize, count: &mut usize) -> io::Result<Self> {
+    fn of(held: &File, kept: &[PathBuf], depth: usize, count: &mut usize) -> io::Result<Self> {
         *count += 1;
         if depth > MAX_DEPTH || *count > MAX_ENTRIES {
             return Err(io::ErrorKind::FileTooLarge.into());
@@ -59,8 +59,10 @@ impl Snapshot {
         if this.inode.content.is_none() {
             for name in removal::names(open(held, ".", OFlags::DIRECTORY)?)? {
                 let name = name?;
-                let entry = Self::of(&open(held, &name, OFlags::PATH)?, depth + 1, count)?;
-                this.entries.insert(name, entry);
+                if !kept.contains(&name) {
+                    let entry = Self::of(&open(held, &name, OFlags::PATH)?, &below(kept, &name), depth + 1, count)?;
+                    this.entries.insert(name, entry);
+                }
             }
         }
         Ok(this)
@@ -71,13 +73,13 @@ impl Snapshot {
         path.iter().try_fold(self, |dir, name| dir.entries.get(Path::new(name))).is_some()
     }
 
-    /// Removes what was added. Returns whether the rest is as it was.
+    /// Removes what was added. Returns whether the rest is as it was, and none of it is `kept`.
     #[must_use]
-    pub fn restore(&self, path: &Path) -> bool {
-        open(CWD, path, OFlags::PATH).and_then(|held| self.restore_held(&held)).unwrap_or(false)
+    pub fn restore(&self, path: &Path, kept: &[PathBuf]) -> bool {
+        open(CWD, path, OFlags::PATH).and_then(|held| self.restore_held(&held, kept)).unwrap_or(false)
     }
 
-    fn restore_held(&self, held: &File) -> io::Result<bool> {
+    fn restore_held(&self, held: &File, kept: &[PathBuf]) -> io::Result<bool> {
         if self.inode != held.metadata()?.into() {
             return Ok(false);
         }
@@ -86,17 +88,21 @@ impl Snapshot {
         }
         for name in removal::names(open(held, ".", OFlags::DIRECTORY)?)? {
             let name = name?;
-            if !self.entries.contains_key(&name) {
+            if !self.entries.contains_key(&name) && !kept.contains(&name) {
                 removal::remove_in(held, &name)?;
             }
         }
         for (name, entry) in &self.entries {
-            if !entry.restore_held(&open(held, name, OFlags::PATH)?)? {
+            if kept.contains(name) || !entry.restore_held(&open(held, name, OFlags::PATH)?, &below(kept, name))? {
                 return Ok(false);
             }
         }
         Ok(true)
     }
+}
+
+fn below(paths: &[PathBuf], name: &Path) -> Vec<PathBuf> {
+    paths.iter().filter_map(|path| Some(path.strip_prefix(name).ok()?.to_owned())).collect()
 }
 
 #[cfg(test)]
@@ -115,10 +121,10 @@ mod tests {
             fs::create_dir(&inner).unwrap();
             fs::write(inner.join("kept"), "1").unwrap();
             File::open(inner.join("kept")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
-            let snapshot = Snapshot::take(dir.path()).unwrap();
+            let snapshot = Snapshot::take(dir.path(), &[]).unwrap();
             assert!(snapshot.contains(Path::new("inner/kept")) && !snapshot.contains(Path::new("kept")));
             change(&inner).unwrap();
-            snapshot.restore(dir.path()) && fs::read_dir(inner).unwrap().count() == 1
+            snapshot.restore(dir.path(), &[]) && fs::read_dir(inner).unwrap().count() == 1
         };
         assert!(restores(&|dir| fs::create_dir_all(dir.join("new/deep"))));
         assert!(restores(&|dir| symlink(outside.path(), dir.join("link"))));
