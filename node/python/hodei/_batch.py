@@ -168,7 +168,8 @@ class Batch(Job):
         """A task that all workers have declined cancels the others."""
         with suppress(NotFound):
             failed = self._connection.get(f"{self._path}/tasks", status="FAILED", limit=1000)["items"]
-            return next(filter(None, (_declined(task["reason"]) for task in failed)), None)
+            for task in (task for task in failed if _declined(task["reason"])):
+                return _all_declines(self._connection.get(f"/jobs/{quote(task['id'])}"))
         return None
 
     def explain_task(self, task: int) -> TaskFailed | WorkerError:
@@ -180,10 +181,11 @@ class Batch(Job):
         if self.states[task] == OPEN:
             return self._final_decline or TaskFailed(f"task {task} of {self} did not start: {reason_text(self._info['reason'])}")
         try:
-            reason = self._connection.get(f"/jobs/{quote(self.task_id(task))}")["reason"]
+            info = self._connection.get(f"/jobs/{quote(self.task_id(task))}")
         except NotFound:
-            reason = None
-        if declined := self._final_decline if not reason or reason["kind"] == "cancelled" else _declined(reason):
+            info = {"reason": None}
+        reason = info["reason"]
+        if declined := self._final_decline if not reason or reason["kind"] == "cancelled" else _all_declines(info):
             return declined
         if reason and reason.get("exit_code") == NO_PYTHON_EXIT_CODE:
             return WorkerError(NO_PYTHON.format(_runner.python_version()))
@@ -192,6 +194,14 @@ class Batch(Job):
         if self.states[task] == SUCCEEDED:
             return TaskFailed(f"the result of task {task} of {self} is lost")
         return TaskFailed(f"task {task} of {self} did not succeed: {reason_text(reason)}")
+
+
+def _all_declines(task: Json) -> WorkerError | None:
+    """Workers may decline for different reasons, and the last one need not be the one that matters."""
+    if not _declined(task["reason"]):
+        return None
+    errors = (_declined(it.get("reason")) for it in [*task["attempts"], task])
+    return WorkerError("\n".join(dict.fromkeys(str(error) for error in errors if error)))
 
 
 def _declined(reason: Json | None) -> WorkerError | None:
@@ -216,20 +226,12 @@ class Chunk:
             except (NotFound, Conflict):
                 self._file.truncate(0)
         self.size = self._file.seek(0, io.SEEK_END)
-        # How long its whole calls took.
-        self.seconds: float | None = None
-        # How many items it has started, if it has said so by its end.
-        self.started: int | None = None
         self._records: list[tuple[int, int, int]] = []
         for kind, start, size in list(_runner.records(self._file)):
-            if kind == _runner.DURATION:
-                self.seconds = float(self._read(start, size))
-            elif kind == _runner.FINISHED:
+            if kind == _runner.FINISHED:
                 _environment.warn_of(self._read(start, size))
             elif kind != _runner.RUNNING:
                 self._records.append((kind, start, size))
-            if kind in (_runner.FINISHED, _runner.CANNOT_LOAD):
-                self.started = len(self._records)
 
     def _read(self, start: int, size: int) -> bytes:
         self._file.seek(start)
@@ -259,7 +261,10 @@ class Chunk:
 
     @functools.cached_property
     def _missing(self) -> Exception:
-        return self._batch.explain_task(self._task)
+        error = self._batch.explain_task(self._task)
+        if not self.size and self._batch._info["spec"].get("setup_timeout") and str(error).endswith("timed out"):
+            return TaskFailed(f"{error} before its first call: if the initializer needs longer, pass more as setup_timeout=")
+        return error
 
 
 def _raised(summary: str, traceback: str, exception: bytes | None) -> BaseException:

@@ -57,28 +57,19 @@ _busy: set["Executor"] = set()
 
 class _Call(NamedTuple):
     pickled: bytes
-    # Tells calls that may take equally long.
-    function: object
     # The calls of an array have the same.
     packs: tuple[Bundle, ...]
 
 
-_Task = dict[Future[Any], _Call]
-
-
 class _Array(Batch):
-    def __init__(self, connection: Connection, info: Json, tasks: list[_Task]) -> None:
+    def __init__(self, connection: Connection, info: Json, calls: dict[Future[Any], _Call]) -> None:
         super().__init__(connection, info)
-        self._expect(_runner.RESULT, range(len(tasks)))
-        calls = [call for task in tasks for call in task.values()]
-        self.packs = calls[0].packs
-        self.excess_bytes = sum(len(call.pickled) - RELEASE_BYTES for call in calls)
-        self.unread = len(tasks)
-        # The tasks that have not ended. Only calls that share one may have to be submitted again.
-        self.waiting = {
-            number: task if len(task) > 1 else {future: call._replace(pickled=b"") for future, call in task.items()}
-            for number, task in enumerate(tasks)
-        }
+        self._expect(_runner.RESULT, range(len(calls)))
+        self.packs = next(iter(calls.values())).packs
+        self.excess_bytes = sum(len(call.pickled) - RELEASE_BYTES for call in calls.values())
+        self.unread = len(calls)
+        # The tasks that have not ended.
+        self.waiting = dict(enumerate(calls))
 
     def release(self) -> None:
         self._connection.forget(self.release)
@@ -113,7 +104,7 @@ class Executor(concurrent.futures.Executor):
         self._queued: OrderedDict[Future[Any], _Call] = OrderedDict()
         self._admitted: OrderedDict[Future[Any], _Call] = OrderedDict()
         self._unpolled: deque[_Array] = deque()
-        self._ended: deque[tuple[_Array, int, _Task]] = deque()
+        self._ended: deque[tuple[_Array, int, Future[Any]]] = deque()
         self._cancelled: dict[_Array, list[int]] = {}
         self._read: deque[_Array] = deque()
         # The newest array that could be released. An upload goes with its last job, and the next call may need it.
@@ -134,8 +125,7 @@ class Executor(concurrent.futures.Executor):
         future: Future[T] = Future()
         try:
             pickled = _pickling.dump((fn, args, kwargs), "the function or its arguments", find_collections=True)
-            function = getattr(fn, "__code__", None) or getattr(fn, "__qualname__", type(fn))
-            call = _Call(pickled.content(pickled.data), function, self._packs.of(pickled.data))
+            call = _Call(pickled.content(pickled.data), self._packs.of(pickled.data))
         except Exception as error:
             call = None
             future.set_exception(error)
@@ -332,42 +322,30 @@ class Executor(concurrent.futures.Executor):
 
     def _take_submit(self) -> Callable[[], None]:
         """The first admitted call, and those near it that fit into its array."""
-        first = next(iter(self._admitted.values()))
-        # A timeout is for a task, and users mean a call.
-        pace = self._pace if "warm" in self._spec and not self._spec.get("timeout") else None
-        size = pace.calls_per_task(first.function, len(self._queued) + len(self._admitted)) if pace else 1
-        tasks: list[_Task] = []
-        shared: _Task = {}
-        for future, call in list(itertools.islice(self._admitted.items(), MAX_TASKS * size)):
-            if call.packs == first.packs and len(tasks) < MAX_TASKS:
-                del self._admitted[future]
-                if call.function != first.function or len(call.pickled) >= RELEASE_BYTES:
-                    tasks.append({future: call})
-                elif 0 < len(shared) < size:
-                    shared[future] = call
-                else:
-                    tasks.append(shared := {future: call})
+        packs = next(iter(self._admitted.values())).packs
+        calls = {future: call for future, call in itertools.islice(self._admitted.items(), MAX_TASKS) if call.packs == packs}
+        for future in calls:
+            del self._admitted[future]
         self._is_submitting = True
-        return functools.partial(self._submit, tasks, first.packs)
+        return functools.partial(self._submit, calls, packs)
 
-    def _submit(self, tasks: list[_Task], packs: tuple[Bundle, ...]) -> None:
+    def _submit(self, calls: dict[Future[Any], _Call], packs: tuple[Bundle, ...]) -> None:
         try:
             _pins.resolve(self._connection, self._runtime, self._spec, self._sent, lambda: bool(self._open))
-            chunks = (pickle.dumps([call.pickled for call in task.values()]) for task in tasks)
-            calls = Bundle((f"{_runner.CHUNKS}/{number}", chunk) for number, chunk in enumerate(chunks))
-            bundles = [*self._sent, self._runtime.bundle_for(self._spec), *packs, calls]
-            info = _batch.submit(self._connection, self._spec, len(tasks), bundles, keep=False, patience=self._connection.outage)
-            array = _Array(self._connection, info, tasks)
+            chunks = Bundle((f"{_runner.CHUNKS}/{number}", pickle.dumps([call.pickled])) for number, call in enumerate(calls.values()))
+            bundles = [*self._sent, self._runtime.bundle_for(self._spec), *packs, chunks]
+            info = _batch.submit(self._connection, self._spec, len(calls), bundles, keep=False, patience=self._connection.outage)
+            array = _Array(self._connection, info, calls)
         except Exception as error:
             with self._changed:
                 self._is_submitting = False
-            self._fail([future for task in tasks for future in task], error)
+            self._fail(calls, error)
             return
         with self._changed:
             self._is_submitting = False
-            for number, task in enumerate(tasks):
-                if wanted := [future for future in task if future in self._open]:
-                    self._open.update(dict.fromkeys(wanted, (array, number)))
+            for number, future in enumerate(calls):
+                if future in self._open:
+                    self._open[future] = array, number
                 else:
                     self._drop_task(array, number)
             self._unpolled.append(array)
@@ -381,7 +359,7 @@ class Executor(concurrent.futures.Executor):
             _jobs.wait_for_any(self._connection, arrays, Deadline(None), POLL_TIMEOUT)
         except Exception as error:
             with self._changed:
-                futures = [future for array in arrays for task in array.waiting.values() for future in task]
+                futures = [future for array in arrays for future in array.waiting.values()]
             self._fail(futures, _unknown(error))
         with self._changed:
             self._polls -= 1
@@ -390,26 +368,22 @@ class Executor(concurrent.futures.Executor):
                 if array.waiting:
                     self._unpolled.append(array)
 
-    def _read_task(self, array: _Array, number: int, task: _Task) -> None:
-        chunk, outcomes = None, []
+    def _read_task(self, array: _Array, number: int, future: Future[Any]) -> None:
+        chunk, outcome = None, None
         try:
-            if not all(future.done() for future in task):
+            if not future.done():
                 chunk = Chunk(self._connection, array, number)
-                outcomes = [chunk.outcome(at) for at in range(chunk.started or len(task))]
+                outcome = chunk.outcome(0)
         except Exception as error:
-            outcomes = [Outcome(error=_unknown(error))] * len(task)
+            outcome = Outcome(error=_unknown(error))
         with self._changed:
             array.excess_bytes += chunk.size if chunk else 0
             self._note_read(array)
-            if self._pace and chunk and chunk.seconds is not None:
-                self._pace.note_task(next(iter(task.values())).function, len(outcomes), chunk.seconds)
-            for future in reversed(list(task)[len(outcomes) :] if outcomes else []):
-                if future in self._open:
-                    self._open[future], self._admitted[future] = None, task[future]
-                    self._admitted.move_to_end(future, last=False)
-        if outcomes and isinstance(first := outcomes[0].error, InitializerFailed) and not first.__cause__:
-            self._break(first)
-        for future, outcome in zip(task, outcomes, strict=False):
+            if self._pace:
+                self._pace.note_end()
+        if outcome:
+            if isinstance(outcome.error, InitializerFailed) and not outcome.error.__cause__:
+                self._break(outcome.error)
             self._settle_quietly(future, outcome)
 
     def _break(self, error: InitializerFailed) -> None:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from typing import IO, Any, NoReturn
 
     from ._imports import Imports
-    from ._loading import Globals
+    from ._loading import Globals, Values
     from ._warm import Agent
 
 HOME = ".hodei-call"
@@ -52,11 +52,6 @@ CANNOT_LOAD = 4
 FINISHED = 5
 # A text, for all items.
 INITIALIZER_FAILED = 6
-# Before FINISHED, if the items are whole calls: the seconds that they took, as a text.
-DURATION = 7
-
-# Seconds after which a task starts no more whole calls. The executor gives them to other tasks.
-TIME_SLICE = 0.4
 
 # Seconds for exit handlers, and for the threads that a function has left.
 EXIT_TIMEOUT = 10
@@ -115,7 +110,7 @@ class ResultFile:
         """The kind of each record. The last one becomes the one to `end`."""
         found = list(records(self.file))
         self.start = found[-1][1] if found else 0
-        return [kind for kind, _, _ in found if kind != DURATION]
+        return [kind for kind, _, _ in found]
 
     def fail(self, error: SetupError) -> None:
         """Gives this error to the items that have no outcome yet. If no call has run, an unfit worker declines the task."""
@@ -220,21 +215,29 @@ def pickled_error(error: BaseException) -> "bytes | None":
 class Caller:
     """What the child keeps from task to task."""
 
-    def __init__(self, agent: "Agent | None") -> None:
-        self.agent = agent
+    def __init__(self, agent: "Agent | None", setup_socket: "int | None") -> None:
+        self.agent, self.setup_socket = agent, setup_socket
         self.pid = os.getpid()
         self.imports: Imports = __import__("_hodei_imports").Imports(os.getcwd())
         self.loading = __import__("_hodei_loading")
         self.globals: Globals | None = None
+        # The directory that the initializer has entered.
+        self.directory = ""
+
+    def unpickle(self, source: "str | bytes") -> "tuple[Any, Values]":
+        """Unpickles a file, or its content. Also returns the global variables that came with it."""
+        with open(source, "rb") if isinstance(source, str) else io.BytesIO(source) as file:
+            whole = self.loading.whole(file, lambda path: open(path, "rb"))  # noqa: SIM115
+            unpickler = self.loading.SharingUnpickler(whole, self.globals)
+            return unpickler.load(), unpickler.arrived
 
     def load(self, source: "str | bytes") -> "Any":
-        """Unpickles a file, or its content."""
         try:
-            with open(source, "rb") if isinstance(source, str) else io.BytesIO(source) as file:
-                whole = self.loading.whole(file, lambda path: open(path, "rb"))  # noqa: SIM115
-                return self.loading.SharingUnpickler(whole, self.globals).load()
+            value, arrived = self.unpickle(source)
+            conflict = self.globals and self.globals.merge(arrived, lambda: self.unpickle(INITIALIZER)[1])
         except ModuleNotFoundError as error:
-            raise Unfit(f"the worker has no module named {error.name!r}: {MODULE_ADVICE}") from None
+            advice = "import it in your script, or inside the functions that use it" if error.name == "hodei" else MODULE_ADVICE
+            raise Unfit(f"the worker has no module named {error.name!r}: {advice}") from None
         except Exception as error:
             import traceback
 
@@ -243,10 +246,15 @@ class Caller:
             raise SetupError(f"the worker cannot unpickle the call ({type(error).__name__}: {error}): {advice}") from None
         finally:
             self.check_imports()
+        if conflict:
+            advice = "create a new executor, or pass initializer= to retry"
+            raise SetupError(f"the initializer has modified {conflict!r}, whose value on the client has changed since: {advice}")
+        return value
 
     def check_imports(self) -> None:
-        if self.imports.failure:
-            raise SetupError(self.imports.failure) from None
+        failure = self.imports.failure()
+        if failure:
+            raise (Unfit if failure[1] else SetupError)(failure[0]) from None
 
     def call(self, function: "Any", args: "Any", kwargs: "Any") -> "tuple[object, BaseException | None]":
         try:
@@ -257,36 +265,47 @@ class Caller:
         if os.getpid() != self.pid:
             code = outcome[1].code if isinstance(outcome[1], SystemExit) else outcome[1]
             os._exit(code if isinstance(code, int) else int(code is not None))
+        if isinstance(outcome[1], ModuleNotFoundError):
+            # The call took no fallback, so only this item fails.
+            self.imports.missing.discard(outcome[1].name or "")
         self.check_imports()
         return outcome
 
     def initialize(self) -> None:
         self.globals = shared = self.loading.Globals()
         directory = os.getcwd()
+        if self.agent:
+            self.agent.begin_initializer()
         initializer, arguments = self.load(INITIALIZER)
+        shared.begin_initializer()
         error = self.call(initializer, arguments, {})[1]
         if error is not None:
             raise InitializerFailed(f"the initializer failed on the worker:\n{traceback_text(error).rstrip()}")
-        os.chdir(directory)
-        shared.fix()
+        if os.getcwd() != directory:
+            self.directory = os.getcwd()
+            os.chdir(directory)
+        shared.end_initializer()
+        if self.agent:
+            self.agent.end_initializer()
+
+    def end_setup(self) -> None:
+        if self.setup_socket is not None:
+            os.write(self.setup_socket, b'{"ready": true}\n')
+            self.setup_socket = None
 
     def call_all(self, result: ResultFile, done: int) -> None:
-        directory, started = os.getcwd(), time.monotonic()
+        directory = os.getcwd()
         function, spread = self.load(FUNCTION) if os.path.exists(FUNCTION) else (None, False)
         for number, item in enumerate(self.load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[done:]):
-            if function is None and number and time.monotonic() > started + TIME_SLICE:
-                break
             result.begin()
-            os.chdir(directory)
             call: Any = self.load(item) if function is None else (function, item if spread else (item,), {})
+            os.chdir(self.directory or directory)
             # What the imports have set stays.
-            if self.agent and (function is None or not number):
-                self.agent.note_variables()
+            if self.agent and not number:
+                self.agent.note_settings()
             result.end_with_outcome(*self.call(*call))
-            if self.agent and function is None:
-                self.agent.reset_variables()
-        if function is None:
-            result.add(DURATION, str(time.monotonic() - started).encode())
+            # pickle looks for the modules of classes that came by value.
+            self.imports.missing.clear()
 
     def run_task(self, done: int) -> bool:
         """Returns whether all calls have returned."""
@@ -295,6 +314,7 @@ class Caller:
             try:
                 if self.globals is None and os.path.exists(INITIALIZER):
                     self.initialize()
+                self.end_setup()
                 self.call_all(result, done)
             except SetupError as error:
                 result.fail(error)
@@ -307,11 +327,11 @@ def has_succeeded(kinds: "list[int]") -> bool:
     return kinds[-1:] == [FINISHED] and all(kind == RETURNED for kind in kinds[:-1])
 
 
-def run_child(done: int, agent: "Agent | None") -> "NoReturn":
+def run_child(done: int, agent: "Agent | None", setup_socket: "int | None") -> "NoReturn":
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     # A pickle that refers to the user's script must not find the names of this one.
     sys.modules["__main__"] = type(sys)("__main__")
-    caller = Caller(agent)
+    caller = Caller(agent, setup_socket)
     if agent:
         agent.serve(caller.run_task, done)
     else:
@@ -331,6 +351,9 @@ def death(status: int) -> str:
 
 def supervise(agent: "Agent | None") -> bool:
     """Returns whether all calls of the last task have returned."""
+    setup_socket = int(os.environ.pop("HODEI_SETUP_FD")) if "HODEI_SETUP_FD" in os.environ else None
+    if setup_socket is not None:
+        os.set_inheritable(setup_socket, False)
     # When the task is stopped, the child gets the signal, too, and has the grace period to handle it.
     stops: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: stops.append(number))
@@ -338,7 +361,7 @@ def supervise(agent: "Agent | None") -> bool:
     while not stops:
         child = os.fork()
         if child == 0:
-            run_child(len(kinds), agent)
+            run_child(len(kinds), agent, setup_socket)
         status = os.waitpid(child, 0)[1]
         if os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGTERM and not stops:
             time.sleep(STOP_SIGNAL_DELAY)
@@ -368,10 +391,6 @@ def prepare(wanted: str) -> None:
     failure = os.path.exists(ENVIRONMENT) and __import__("_hodei_venvs").enter()
     if failure:
         raise Unfit(failure)
-    if "HODEI_SETUP_FD" in os.environ:
-        descriptor = int(os.environ.pop("HODEI_SETUP_FD"))
-        os.set_inheritable(descriptor, False)
-        os.write(descriptor, b'{"ready": true}\n')
     for name in [f"{library}_NUM_THREADS" for library in THREAD_VARIABLES] + OTHER_THREAD_VARIABLES:
         os.environ.setdefault(name, os.environ.get("HODEI_CPUS", "1"))
     del sys.argv[1:]

@@ -4,12 +4,13 @@ import functools
 import hashlib
 import importlib.util
 import marshal
+import math
 import uuid
 from importlib import resources
 
 import cloudpickle
 
-from . import _environment, _pickling, _runner
+from . import _environment, _pickling, _requirements, _runner
 from ._batch import Batch
 from ._connection import Json
 from ._environment import Environment
@@ -61,6 +62,7 @@ class Runtime:
             options = {**options, "warm": earlier[0].get("warm")}
         self._is_warm = is_warm(options, bool(self._initializer))
         self._warm = options.get("warm")
+        self._setup_timeout = options.get("setup_timeout")
         # As in a new process pool, an initializer runs anew.
         self._scope = uuid.uuid4().hex if self._initializer else CLIENT_ID
         self._files: list[tuple[str, bytes]] | None = None
@@ -75,6 +77,8 @@ class Runtime:
         spec = {field: value for field, value in spec.items() if field != "warm"}
         if packages := self.environment.packages:
             spec["setup_timeout"] = f"{round(packages['timeout'] + SETUP_MARGIN)}s"
+        elif self._initializer and (self._setup_timeout or not spec.get("setup_timeout")):
+            spec["setup_timeout"] = f"{math.ceil(_requirements._seconds(self._setup_timeout) * 1000)}ms"
         if self._is_warm:
             spec["warm"] = self._scope
         return spec

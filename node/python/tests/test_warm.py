@@ -1,13 +1,18 @@
 """Warm processes and initializers."""
 
+import io
 import os
 import random
 import signal
+import subprocess
 import sys
+import threading
 import time
-from concurrent.futures import BrokenExecutor
+from concurrent.futures import BrokenExecutor, ThreadPoolExecutor, as_completed
+from pathlib import Path
 
 import pytest
+from harness import DEADLINE
 
 import hodei
 from hodei import _batch
@@ -119,24 +124,113 @@ def test_other_large_arguments_keep_the_process(cluster):
         until_reused(lambda: pool.submit(lambda data: (os.getpid(), len(data)), os.urandom(300_000)).result())
 
 
-def test_short_calls_share_tasks_and_each_runs_once(cluster, tmp_path):
-    def call(number):
-        with open(tmp_path / "calls", "a") as file:
-            print(number, file=file)
-        if number == 700:
-            time.sleep(0.5)
-        if number == 800:
-            os._exit(1)
-        return 1 / (number - 900), os.environ["HODEI_JOB_ID"]
-
+def test_a_slow_call_holds_up_no_other(cluster, gate):
     with cluster.executor(warm=True, interrupt=False) as pool:
-        futures = [pool.submit(call, number) for number in range(1000)]
-    errors = {number: type(future.exception()) for number, future in enumerate(futures) if future.exception()}
-    values = {number: future.result() for number, future in enumerate(futures) if number not in errors}
-    assert errors == {800: hodei.TaskFailed, 900: ZeroDivisionError}
-    assert all(value == 1 / (number - 900) for number, (value, _) in values.items())
-    assert sorted(map(int, (tmp_path / "calls").read_text().split())) == list(range(1000))
-    assert len({job for _, job in values.values()}) < len(values)
+        futures = [pool.submit(lambda n: gate.hold(n) if n == 60 else n, number) for number in range(120)]
+        slow = futures.pop(60)
+        try:
+            assert len({future.result() for future in as_completed(futures, DEADLINE)}) == 119
+        finally:
+            gate.open()
+    assert slow.result() == 60
+
+
+def test_a_call_leaves_no_stream_or_umask_to_the_next(cluster):
+    def disturb():
+        found = os.getpid(), sys.stdout is sys.__stdout__, os.fstat(2).st_ino == os.stat(os.devnull).st_ino, os.umask(0o123)
+        sys.stdout = io.StringIO()
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+        return found
+
+    with cluster.executor(warm=True) as pool:
+        first, second = until_reused(lambda: pool.submit(disturb).result())
+        assert first == second
+        pool.submit(lambda: sys.stdout.close()).result()
+        pool.submit(print, "open").result()
+
+
+def test_a_task_ends_after_its_threads(cluster, tmp_path):
+    def save(name, wait):
+        threading.Thread(target=lambda: (wait(), (tmp_path / name).touch())).start()
+
+    with cluster.executor(warm=True) as pool:
+        for name, wait in {"soon": lambda: time.sleep(0.1), "at exit": lambda: threading.main_thread().join()}.items():
+            pool.submit(save, name, wait).result()
+            assert (tmp_path / name).exists()
+
+
+def test_a_thread_pool_finishes_its_work_and_keeps_the_process(cluster, tmp_path):
+    def save(path):
+        threads = vars(sys).setdefault("threads", ThreadPoolExecutor(1))
+        threads.submit(time.sleep, 0.05).add_done_callback(lambda _: (time.sleep(0.05), path.touch()))
+        return os.getpid(), path
+
+    def call():
+        pid, path = pool.submit(save, tmp_path / os.urandom(8).hex()).result()
+        assert path.exists()
+        return (pid,)
+
+    with cluster.executor(warm=True) as pool:
+        until_reused(call)
+
+
+SCRIPT = """
+import functools, os
+SCALE, TABLE, model = 1, {}, None
+class Settings:
+    offset, loaded = 0, False
+def scaled(x): return x * SCALE + Settings.offset
+@functools.cache
+def token(): return os.urandom(8)
+def load():
+    global model
+    model, TABLE["token"], Settings.loaded = scaled(7), token(), True
+def predict(x): return scaled(1 // x), model, Settings.loaded, TABLE["token"] == token()
+"""
+
+
+def test_only_what_the_initializer_has_changed_wins_over_the_client(cluster):
+    script = {"__name__": "__main__"}
+    exec(SCRIPT, script)
+    predict = script["predict"]
+    results = cluster.map(predict, [0], initializer=script["load"])
+    with cluster.executor(initializer=script["load"]) as pool:
+        assert pool.submit(predict, 1).result() == (1, 7, True, True)
+        exec("SCALE, Settings.offset = 100, 5", script)
+        assert pool.submit(predict, 1).result() == (105, 7, True, True)
+        exec("def scaled(x): return -x", script)
+        assert pool.submit(predict, 1).result() == (-1, 7, True, True)
+        assert list(results.retry(lambda _: predict(1))) == [(-1, 7, True, True)]
+        script["TABLE"]["more"] = 1
+        with pytest.raises(hodei.WorkerError, match="the initializer has modified 'TABLE'"):
+            pool.submit(predict, 1).result()
+
+
+def test_subprocesses_files_directory_and_seed_of_the_initializer_last(cluster):
+    def prepare():
+        subprocess.run("sleep 600 &", shell=True, check=True)
+        sys.helper = subprocess.Popen(["sleep", "600"], env={})
+        os.mkdir("made")
+        os.chdir("made")
+        Path("file").touch()
+        random.seed(1)
+
+    with cluster.executor(initializer=prepare) as pool:
+        first, second = until_reused(lambda: pool.submit(lambda: (os.getpid(), os.listdir(), random.random())).result())
+    expected = random.Random(1)
+    assert [first[1:], second[1:]] == [(["file"], expected.random()) for _ in range(2)]
+
+
+def test_an_initializer_that_only_draws_keeps_no_seed_of_a_call(cluster):
+    with cluster.executor(initializer=random.random) as pool:
+        _, second = until_reused(lambda: pool.submit(lambda: (os.getpid(), random.random(), random.seed(0))).result())
+    assert second[1] != random.Random(0).random()
+
+
+def test_the_initializer_counts_as_set_up(cluster, gate):
+    with cluster.executor(initializer=gate.hold, initargs=["a"], timeout="1h", setup_timeout=0.2) as pool:
+        assert "setup_timeout=" in str(pool.submit(abs, 1).exception(DEADLINE))
+    assert cluster.map(abs, [1], initializer=int).job.info["spec"]["setup_timeout"]
 
 
 def test_a_node_that_does_not_know_the_option_runs_calls_cold(cluster, monkeypatch):
