@@ -9,6 +9,7 @@ import functools
 import importlib.util
 import marshal
 import threading
+import uuid
 from importlib import resources
 
 from . import _imports, _options, _requirements, _runner, _venvs
@@ -20,7 +21,7 @@ from ._sources import recorder
 # The later versions depend on reference counts, and equal files must have equal bytes.
 MARSHAL_VERSION = 2
 # For the retry of a map that release 0.4.0 has started.
-UNKNOWN_CODE: Json = {"path": ["."], "modules": {}, "versions": {}, "metadata": {}}
+UNKNOWN_CODE: Json = {"path": ["."], "inherited": [], "modules": {}, "versions": {}, "metadata": {}}
 
 _warned: set[str] = set()
 _warned_lock = threading.Lock()
@@ -34,6 +35,9 @@ class Environment:
         self._sent = Sent(_options.as_list(options.get("send")))
         required = manifest.get("packages") or _requirements.of_lines(manifest.get("requirements", []))
         self.packages = _requirements.read(options, self._sent, required)
+        if earlier and "requirements" in options and self.packages and not self.packages["locked"]:
+            # No cached environment has this key, so the versions are chosen again.
+            self.packages["nonce"] = uuid.uuid4().hex
         self._is_own_code = not earlier or new_function or "send" in options
         self._generation = recorder.generation
         self._code: Json = Survey(self._sent).table() if self._is_own_code else manifest.get("code", UNKNOWN_CODE)
@@ -60,7 +64,7 @@ class Environment:
         self.packages, self._files = packages, self.files_with(packages)
 
     def files_with(self, packages: Json | None) -> list[tuple[str, bytes]]:
-        table = {key: self._code[key] for key in ("path", "modules", "versions")}
+        table = {key: value for key, value in self._code.items() if key != "metadata"}
         files = [_program("imports"), (_imports.TABLE, marshal.dumps(table, MARSHAL_VERSION))]
         files += [(f"{_runner.HOME}/{name}", content.encode()) for name, content in self._code["metadata"].items()]
         return [*files, _program("venvs"), (_venvs.DESCRIPTION, marshal.dumps(packages, MARSHAL_VERSION))] if packages else files

@@ -70,42 +70,81 @@ def installed_paths(metadata: str) -> str:
 class Refusal:
     """The loader of a module that is not the client's."""
 
-    def __init__(self, imports: "Imports", text: str) -> None:
-        self._imports, self._text = imports, text
+    def __init__(self, imports: "Imports", text: str, is_local: bool) -> None:
+        self._imports, self._failure = imports, (text, is_local)
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
 
     def exec_module(self, module: "ModuleType") -> "NoReturn":
-        self._imports.failure = self._text
+        self._imports.refused = self._failure
         # An ImportError would select the caller's fallback.
-        raise RuntimeError(self._text)
+        raise RuntimeError(self._failure[0])
 
 
 class Imports:
     """Extends `sys.path`, and checks all imports from now on. `directory` has the job's inputs."""
 
     def __init__(self, directory: str) -> None:
-        # Why no outcome of this process counts any more, even if the call has caught the error.
-        self.failure = ""
+        self.refused: tuple[str, bool] | None = None
+        # The client's modules that were asked for and not found.
+        self.missing: set[str] = set()
         with open(os.path.join(directory, TABLE), "rb") as file:
             table = marshal.loads(file.read())
         self._directory = directory
+        # By the file system's clock: the runner has created its result file there.
+        self._started = os.stat(os.path.join(directory, os.path.dirname(TABLE))).st_ctime_ns
         # For each name: the digests of the right source, where it was sent to, and its state. A namespace package has no digest.
         self._modules: dict[str, tuple[list[str], list[str], int]] = table["modules"]
         self._versions: dict[str, str] = table["versions"]
         self._worker_path = list(sys.path)
         sys.path[:0] = [os.path.normpath(os.path.join(directory, entry)) for entry in table["path"]]
+        if inherited := [os.path.normpath(os.path.join(directory, entry)) for entry in table["inherited"]]:
+            os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*inherited, os.environ.get("PYTHONPATH")]))
         self._first_path = set(sys.path)
         self._new: list[str] = []
         self._installed: dict[str, dict[str, tuple[str, str]]] = {}
         self._differences: dict[str, str] = {}
         sys.meta_path.insert(0, self)
 
+    def failure(self) -> "tuple[str, bool] | None":
+        """Why no outcome counts, even if the call has caught the error, and whether another worker may do better."""
+        if self.missing and not self.refused:
+            advice = "pass it as send=, and check that no ignore file excludes it"
+            return f"the worker has no module named {min(self.missing)!r}, which the client has: {advice}", True
+        return self.refused
+
     def find_spec(self, name: str, path: "Sequence[str] | None" = None, target: "ModuleType | None" = None) -> "ModuleSpec | None":
         self._new.append(name)
         if name not in self._modules:
             return None
+        _, sent, state = self._modules[name]
+        if state == ON_DISK and not sent and path is None and self._is_wanted_by_worker(name):
+            self._forget(name)
+            return None
+        if spec := self._find(name, path, target):
+            # The call may have extended `sys.path` after a first try.
+            self.missing.discard(name)
+        elif state in (IMPORTED, EDITED) or sent:
+            self.missing.add(name)
+        return spec
+
+    def _is_wanted_by_worker(self, name: str) -> bool:
+        """Whether the import statement is in a module that is not the user's, and so means no file of the client."""
+        frame = sys._getframe(2)
+        while frame.f_back and frame.f_code.co_filename.startswith("<frozen importlib"):
+            frame = frame.f_back
+        importer = frame.f_globals.get("__name__", "")
+        is_named = any(word.partition(".")[0] == name for word in frame.f_code.co_names)
+        return is_named and importer not in self._modules and bool(file_of(importer))
+
+    def _is_generated(self, file: str) -> bool:
+        """Whether a call has written the file. Inputs keep the client's mtime, and a warm process gets the table anew after them."""
+        if not (os.path.abspath(file).startswith(self._directory + os.sep) and os.path.exists(file)):
+            return False
+        return os.stat(file).st_ctime_ns >= max(self._started, os.stat(os.path.join(self._directory, TABLE)).st_ctime_ns + 1)
+
+    def _find(self, name: str, path: "Sequence[str] | None", target: "ModuleType | None") -> "ModuleSpec | None":
         digests, sent, state = self._modules[name]
         places = [place for place in (os.path.join(self._directory, place) for place in sent) if os.path.exists(place)]
         later = [finder for finder in sys.meta_path[sys.meta_path.index(self) + 1 :] if hasattr(finder, "find_spec")]
@@ -119,9 +158,9 @@ class Imports:
             from importlib.util import spec_from_file_location
 
             spec = spec_from_file_location(name, places[0])
-        if spec and not _is_among(spec, digests):
-            text = f"module {name!r} on the worker ({spec.origin}) differs from the client's: {ADVICE.get(state, SEND_ADVICE)}"
-            spec.loader = Refusal(self, text)  # type: ignore[assignment]
+        if spec and not _is_among(spec, digests) and not self._is_generated(spec.origin or ""):
+            text = f"the worker has a module {name!r} ({spec.origin}) that differs from the client's: {ADVICE.get(state, SEND_ADVICE)}"
+            spec.loader = Refusal(self, text, state != EDITED and not places)  # type: ignore[assignment]
         return spec
 
     def _preferred(self, found: ModuleSpec, digests: "list[str]", state: int) -> "ModuleSpec | None":

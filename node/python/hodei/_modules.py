@@ -4,6 +4,8 @@ The user's modules are those outside of Python and its installed packages, and t
 table has the ones that the client has imported, and the ones that it would import, because a function may import a module itself:
 
     {"path": ["src", "."], "modules": {"model": [[DIGEST], ["src/model.py"], IMPORTED]}, "versions": {"numpy": "2.1.0"}, "metadata": {}}
+
+Its `inherited` is the part of the path that a new Python process would have, too.
 """
 
 import functools
@@ -156,10 +158,20 @@ class Survey:
         parents = {name[:at] for name, entry in self._modules.items() if entry[0] for at, mark in enumerate(name) if mark == "."}
         return {
             "path": list(dict.fromkeys([*(place for entry in own for place in self._sent.places(entry)), "."])),
+            "inherited": list(dict.fromkeys(place for entry in self._inherited(own) for place in self._sent.places(entry))),
             "modules": {name: entry for name, entry in sorted(self._modules.items()) if entry[0] or name in parents},
             "versions": dict(sorted({name: it for found in self._installed[::-1] for name, it in found.versions.items()}.items())),
             "metadata": self._metadata(),
         }
+
+    def _inherited(self, own: list[str]) -> list[str]:
+        """The directories of PYTHONPATH and of editable installs."""
+        named = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+        for file in (file for entry in self._path if is_installed(entry) for file in Path(entry).glob("*.pth")):
+            with suppress(OSError):
+                named += [os.path.join(file.parent, line) for line in os.fsdecode(file.read_bytes()).splitlines()]
+        found = {os.path.abspath(entry) for entry in named if entry}
+        return [entry for entry in own if entry in found or any(os.path.isdir(os.path.join(entry, name)) for name in self._local)]
 
     def _is_own(self, name: str, path: str) -> bool:
         top = name.partition(".")[0]

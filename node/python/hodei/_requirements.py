@@ -13,7 +13,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 
@@ -158,7 +158,7 @@ def _lock(path: Path, extras: list[str], sent: Sent) -> Json:
     """Installers apply an index and the checking of hashes to a whole file, so each source has steps of its own."""
     packages = _toml(path).get("package", [])
     steps: dict[tuple[str, bool], list[str]] = {}
-    for line in _lines(_export(path, extras)):
+    for line in _lines(_export(path, extras, "--locked")):
         word = line.split()[0]
         same = [package["source"] for package in packages if word == f"{package['name']}=={package.get('version')}"]
         source = _index(same[0]["registry"], path.parent, sent) if same else ""
@@ -170,16 +170,21 @@ def _lock(path: Path, extras: list[str], sent: Sent) -> Json:
     return {**of_lines([]), "steps": list(steps.values()), "locked": True, "has_sources": True}
 
 
-def _export(path: Path, extras: Iterable[str]) -> str:
+def _export(path: Path, extras: list[str], mode: str) -> str:
     uv = shutil.which("uv", path=os.pathsep.join([sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)])) or os.getenv("UV")
     if not uv:
         raise ConfigError(f"requirements: {path} needs uv in the client's PATH")
-    command = [uv, "export", "--frozen", "--offline", "--no-default-groups", "--no-emit-project", "--color=never"]
+    command = [uv, "export", mode, "--offline", "--no-default-groups", "--no-emit-project", "--color=never"]
     command += [f"--extra={extra}" for extra in extras]
     try:
         done = subprocess.run(command, cwd=path.parent, stdin=subprocess.DEVNULL, capture_output=True, timeout=EXPORT_TIMEOUT, check=False)
     except subprocess.TimeoutExpired:
         raise ConfigError(f"requirements: uv did not export {path} within {EXPORT_TIMEOUT:g} s") from None
+    if done.returncode and b"needs to be updated" in done.stderr:
+        raise ValueError(f"requirements: {path} does not match its pyproject.toml: run `uv lock`")
+    if done.returncode and mode == "--locked":
+        # uv cannot always check a lock file offline.
+        return _export(path, extras, "--frozen")
     if done.returncode:
         raise ValueError(f"requirements: uv cannot export {path}: {done.stderr.decode(errors='replace').strip()}")
     return done.stdout.decode()

@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from importlib.machinery import PathFinder
+from importlib.util import decode_source
 from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any
@@ -88,6 +89,8 @@ class Recorder:
         namespace = vars(sys.modules[name])
         with suppress(OSError, SyntaxError, ValueError):
             current = Path(file).read_bytes()
+            if _is_autoreloaded(name, current):
+                imported = None
             if _amounts_to(namespace, current, imported):
                 if imported is None:
                     self._sources[name] = (file, current)
@@ -113,11 +116,23 @@ def _read_digest(file: str, *_version: int) -> str:
     return digest(Path(file).read_bytes())
 
 
+def _is_autoreloaded(name: str, source: bytes) -> bool:
+    """Whether IPython 9 has patched a module to this source. It does so without an import, so the recorded source is outdated."""
+    with suppress(AttributeError, KeyError):
+        reloader = sys.modules["IPython"].get_ipython().magics_manager.registry["AutoreloadMagics"]._reloader
+        return bool(reloader.deduper_reloader.source_by_modname[name] == decode_source(source))
+    return False
+
+
 def _amounts_to(namespace: dict[str, Any], source: bytes, imported: bytes | None) -> bool:
     """Whether importing `source` would define what a module has in memory."""
     file, tree = namespace["__file__"], ast.parse(source)
     running = [code for code in _functions(namespace) if code.co_filename == file]
     compiled = list(_nested(compile(source, file, "exec", dont_inherit=True)))
+    # Autoreload compiles each function alone, which gives other instructions for a call such as `math.floor(x)`.
+    for node in (node for node in ast.walk(tree) if isinstance(node, DEFINITIONS)):
+        with suppress(SyntaxError):
+            compiled += _nested(compile(ast.unparse(node), file, "exec", dont_inherit=True))
     for code in running:
         if _instructions(code) not in [_instructions(other) for other in compiled if other.co_name == code.co_name]:
             return False

@@ -19,11 +19,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from typing import Any, NoReturn
 
-# As `_requirements` describes it. It may also have `pins`, or `resolve` for the task that chooses them.
+# As `_requirements` describes it. It may also have `pins`, or `resolve` for the task that chooses them, and a `nonce` for the key.
 DESCRIPTION = ".hodei-environment"
 # The output of that task, and the directory in which it arrives as an input.
 PINS = ".hodei-versions"
 PINS_INPUT = ".hodei-pins"
+# A pin is the version of a package, the commit for the hash of a Git URL, or this part of the key.
+NONCE = ":nonce"
+GIT_URL = r"git\+(?P<repository>\w+://[^/\s]*/[^@#;\[\s]+)(@(?P<ref>[^#;\s]+))?"
 ENTERED_VARIABLE = "HODEI_VENV_ENTERED"
 # In the cache directory.
 LIMIT_FILE = "max-gib"
@@ -50,14 +53,14 @@ def enter() -> str:
     with open(DESCRIPTION, "rb") as file:
         wanted = marshal.loads(file.read())
     try:
-        venv = _provide_in_time(wanted)
+        venv, chosen = _provide_in_time(wanted)
     except Unfit as error:
         return str(error)
     except OSError as error:
         return f"the worker cannot install the requirements: {error}"
     if wanted.get("resolve"):
         with open(PINS, "w") as pins:
-            pins.writelines(f"{name} {version}\n" for name, version in venv.versions().items())
+            pins.writelines(f"{name} {version}\n" for name, version in chosen.items())
         os._exit(0)
     os.set_inheritable(venv.lock, True)
     path = os.path.dirname(venv.python) + os.pathsep + os.environ.get("PATH", os.defpath)
@@ -68,7 +71,7 @@ def parse_pins(text: str) -> "dict[str, str]":
     return dict(map(str.split, text.splitlines()))
 
 
-def _provide_in_time(wanted: "dict[str, Any]") -> "Venv":
+def _provide_in_time(wanted: "dict[str, Any]") -> "tuple[Venv, dict[str, str]]":
     def stop(number: int, _: object) -> "NoReturn":
         if number == signal.SIGALRM:
             raise Unfit(f"the worker did not install the requirements within {wanted['timeout']:g} s: pass more as setup_timeout=")
@@ -78,27 +81,75 @@ def _provide_in_time(wanted: "dict[str, Any]") -> "Venv":
     signal.setitimer(signal.ITIMER_REAL, wanted["timeout"])
     try:
         return _provide(wanted)
+    except (Unfit, OSError) as error:
+        is_full = "No space left" in str(error) or "uota exceeded" in str(error)
+        if not (is_full and _evict(_cache_directory(), 0)):
+            raise
+        print("the disk is full: removed the unused environments", file=sys.stderr)
+        return _provide(wanted)
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         for number, handler in handlers.items():
             signal.signal(number, handler)
 
 
-def _provide(wanted: "dict[str, Any]") -> "Venv":
-    import fcntl
-
-    pins = wanted.get("pins")
+def _provide(wanted: "dict[str, Any]") -> "tuple[Venv, dict[str, str]]":
+    """The environment, and the pins that give it to other tasks."""
+    pins = _commits(wanted) if wanted.get("resolve") else wanted.get("pins", {})
     if os.path.exists(f"{PINS_INPUT}/0/{PINS}"):
         with open(f"{PINS_INPUT}/0/{PINS}") as file:
             pins = parse_pins(file.read())
+    venv, was_cached = _find_or_build(_at_commits(wanted, pins), pins)
+    if wanted.get("resolve") and was_cached and venv.may_be_outdated():
+        os.close(venv.lock)
+        pins[NONCE] = os.urandom(8).hex()
+        venv, _ = _find_or_build(_at_commits(wanted, pins), pins)
+    return venv, {**pins, **venv.versions()}
+
+
+def _commits(wanted: "dict[str, Any]") -> "dict[str, str]":
+    """The pins for Git branches and tags. If Git fails, the installer says why."""
+    import re
+    import subprocess
+
+    pins = {}
+    for url in re.finditer(GIT_URL, "\n".join(line for step in [*wanted["steps"], wanted["constraints"]] for line in step)):
+        ref = os.path.expandvars(url["ref"] or "HEAD")
+        if re.fullmatch(r"[0-9a-f]{40}", ref):
+            continue
+        names = [f"refs/heads/{ref}", f"refs/tags/{ref}^{{}}", f"refs/tags/{ref}", ref]
+        command = ["git", "ls-remote", os.path.expandvars(url["repository"]), *names]
+        listed = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False).stdout
+        commits = {name: commit for commit, name in map(str.split, listed.splitlines())}
+        if commit := next(filter(None, map(commits.get, names)), None):
+            pins[":" + _hash(url[0])] = commit
+    return pins
+
+
+def _at_commits(wanted: "dict[str, Any]", pins: "dict[str, str]") -> "dict[str, Any]":
+    import re
+
+    def pinned(url: "re.Match[str]") -> str:
+        commit = pins.get(":" + _hash(url[0]))
+        return f"git+{url['repository']}@{commit}" if commit else url[0]
+
+    *steps, constraints = ([re.sub(GIT_URL, pinned, line) for line in step] for step in [*wanted["steps"], wanted["constraints"]])
+    return {**wanted, "steps": steps, "constraints": constraints}
+
+
+def _find_or_build(wanted: "dict[str, Any]", pins: "dict[str, str]") -> "tuple[Venv, bool]":
+    """The environment, and whether the cache had it."""
+    import fcntl
+
     cache, uv = _cache_directory(), _find_uv(wanted)
-    inputs = _inputs(wanted, "uv" if uv else "pip")
+    inputs = [_inputs(wanted, "uv" if uv else "pip"), wanted.get("nonce"), pins.get(NONCE)]
+    versions = {name: version for name, version in pins.items() if not name.startswith(":")}
     venv = Venv(cache, _hash(inputs))
     # The environment from which the pins came serves them, too.
-    if pins and not (venv.is_ready() and venv.versions() == pins):
+    if versions and not (venv.is_ready() and venv.versions() == versions):
         os.close(venv.lock)
-        venv = Venv(cache, _hash([inputs, sorted(pins.items())]))
-    if not venv.is_ready():
+        venv = Venv(cache, _hash([inputs, sorted(versions.items())]))
+    if not (was_cached := venv.is_ready()):
         with open(venv.path + ".build", "w") as building:
             try:
                 fcntl.flock(building, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -107,10 +158,10 @@ def _provide(wanted: "dict[str, Any]") -> "Venv":
                 fcntl.flock(building, fcntl.LOCK_EX)
             if not venv.is_ready():
                 limit = _cache_limit(cache)
-                venv.build(wanted, pins or {}, uv)
+                venv.build(wanted, versions, uv)
                 _evict(cache, limit)
     os.utime(venv.ready)
-    return venv
+    return venv, was_cached
 
 
 def _find_uv(wanted: "dict[str, Any]") -> "str | None":
@@ -242,7 +293,8 @@ class Venv:
 
     def _install(self, lines: "list[str]", constraints: "list[str]", flags: "list[str]", uv: "str | None") -> None:
         if uv:
-            command = [uv, "pip", "install", "--python", self.python, "--compile-bytecode", "--no-progress", "--color=never"]
+            # Without `--reinstall`, uv takes its last wheel of a directory whose modules have changed.
+            command = [uv, "pip", "install", "--python", self.python, "--reinstall", "--compile-bytecode", "--no-progress", "--color=never"]
         else:
             # With `-m pip`, sent modules would hide those of the standard library.
             pip = os.path.join(self.path, "bin", "pip")
@@ -255,18 +307,29 @@ class Venv:
                 command += [option, name]
         _run(command + flags, "the worker cannot install the requirements")
 
-    def _installed(self) -> "dict[str, str]":
-        """The version of each package from an index, and `@` with the commit of each from a repository."""
+    def _packages(self) -> "Iterator[tuple[str, str, dict[str, Any]]]":
+        """The name and the version of each package, and its source unless that is an index."""
         import glob
         import json
 
-        versions = {}
         for metadata in glob.glob(f"{glob.escape(self.path)}/lib/*/site-packages/*-*.*-info"):
             name, version = os.path.basename(metadata).rpartition(".")[0].split("-")[:2]
-            source = json.loads(_read(f"{metadata}/direct_url.json") or "{}")
-            if not source or "vcs_info" in source:
-                versions[name.lower().replace("_", "-").replace(".", "-")] = f"@{source['vcs_info']['commit_id']}" if source else version
-        return versions
+            yield name.lower().replace("_", "-").replace(".", "-"), version, json.loads(_read(f"{metadata}/direct_url.json") or "{}")
+
+    def _installed(self) -> "dict[str, str]":
+        """The version of each package from an index, and `@` with the commit of each from a repository."""
+        known = (package for package in self._packages() if not package[2] or "vcs_info" in package[2])
+        return {name: f"@{source['vcs_info']['commit_id']}" if source else version for name, version, source in known}
+
+    def may_be_outdated(self) -> bool:
+        """Whether a package came from a URL that names neither its commit nor its version, such as `main.zip`."""
+        for _, version, source in self._packages():
+            if repository := source.get("vcs_info"):
+                if not repository["commit_id"].startswith(repository.get("requested_revision") or "HEAD"):
+                    return True
+            elif source and not source["url"].startswith("file:") and version.partition("+")[0] not in source["url"]:
+                return True
+        return False
 
     def remove(self) -> None:
         import shutil
@@ -322,9 +385,9 @@ def _cache_limit(cache: str) -> float:
         raise Unfit(f"{path} on the worker must contain a number") from None
 
 
-def _evict(cache: str, limit: float) -> None:
-    """Removes what interrupted builds have left, and the least recently used environments above the limit."""
-    found = []
+def _evict(cache: str, limit: float) -> bool:
+    """Removes what interrupted builds have left, and the least recently used environments above the limit. Returns whether it did."""
+    found, has_removed = [], False
     # Release 0.4.0 has shorter keys, and does not lock the environments that it uses.
     for key in (name[:KEY_LENGTH] for name in os.listdir(cache) if name[KEY_LENGTH:] == ".lock"):
         ready = os.path.join(cache, key, "ready")
@@ -335,7 +398,7 @@ def _evict(cache: str, limit: float) -> None:
     total = sum(size for _, size, _ in found)
     for _, size, key in sorted(found):
         if size and total <= limit:
-            return
+            break
         try:
             venv = Venv(cache, key, alone=True)
         except BlockingIOError:
@@ -345,5 +408,6 @@ def _evict(cache: str, limit: float) -> None:
             venv.remove()
             for path in filter(os.path.exists, (venv.path + ".build", venv.path + ".lock")):
                 os.remove(path)
-            total -= size
+            total, has_removed = total - size, True
         os.close(venv.lock)
+    return has_removed

@@ -49,6 +49,11 @@ class SlowProject:
         backend = BACKEND.format(gate=str(self._gate), files=_contents("slow", 1))
         write({self.path / "pyproject.toml": f'[project]\nname = "slow"\nversion = "1"\n{system}', self.path / "backend.py": backend})
 
+    def set_version(self, version):
+        """Changes the module's `VERSION`, and not the package's."""
+        files = {**_contents("slow", 1), "slow.py": f"VERSION = {version}"}
+        write({self.path / "backend.py": BACKEND.format(gate=str(self._gate), files=files)})
+
     def builds(self):
         counter = Path(f"{self._gate}.builds")
         return len(counter.read_text()) if counter.exists() else 0

@@ -4,6 +4,7 @@ import importlib
 import importlib.metadata
 import json
 import os
+import subprocess
 import sys
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -96,9 +97,61 @@ def test_another_copy_fails_however_it_is_imported(cluster, on_path, tmp_path):
     calls = {"space.late": scoring("space.late"), "built": scoring("built")}.items()
     calls = [*calls, ("model", scoring("outer")), ("model", swallowing), ("model", importlib.import_module("model").score)]
     for name, results in [(name, cluster.map(call, [1], env=env)) for name, call in calls]:
-        with pytest.raises(hodei.WorkerError, match=rf"module '{name}' on the worker \({tmp_path}/there/.*differs from the client's: send"):
+        with pytest.raises(hodei.WorkerError, match=rf"module '{name}' \({tmp_path}/there/.*differs from the client's: send"):
             results[0]
+        assert results.job.info["reason"]["cause"] == "declined"
     assert cluster.map(scoring("same"), [1], env=env)[0] == 100
+
+
+def test_a_fallback_does_not_hide_a_missing_module(cluster, on_path, tmp_path):
+    write({"model.py": "try: from fast import score\nexcept ImportError: score = abs", "fast.py": RIGHT})
+    on_path(".")
+    model, score = importlib.import_module("model"), scoring("fast")
+
+    def searching(n):
+        try:
+            return score(n)
+        except ImportError:
+            sys.path.append(str(tmp_path))
+            return score(n)
+
+    hidden, found, plain = (cluster.map(call, [1], send=model) for call in (scoring("model"), searching, score))
+    with pytest.raises(hodei.WorkerError, match=r"no module named 'fast'.*send="):
+        hidden[0]
+    assert found[0] == 100 and type(plain.failures()[0].exception) is ModuleNotFoundError
+
+
+def test_modules_of_the_worker_and_of_the_call_are_not_compared(cluster, on_path, tmp_path):
+    write({"here/utils.py": WRONG, "here/made.py": WRONG, "there/utils.py": RIGHT, "there/tool.py": "from utils import score"})
+    on_path("here")
+
+    def generating(n):
+        Path("made.py").write_text("def score(n): return 7")
+        return importlib.import_module("made").score(n)
+
+    options = {"chunksize": 2, "send": "here/made.py", "env": {"PYTHONPATH": str(tmp_path / "there")}}
+    assert list(cluster.map(lambda call: call(1), [scoring("tool"), generating], **options)) == [100, 7]
+
+
+def test_a_subprocess_finds_an_editable_install(cluster, on_path, tmp_path):
+    write({"project/src/model.py": RIGHT, "site-packages/model.pth": f"{tmp_path}/project/src\n"})
+    on_path("site-packages")
+    on_path("project/src")
+    assert cluster.map(lambda code: subprocess.call([sys.executable, "-c", code]), ["import model"], send="project")[0] == 0
+
+
+def test_a_module_that_autoreload_has_patched(on_path, monkeypatch):
+    write({"model.py": "import math\nSCALE = 1\ndef score(n): return n\n"})
+    on_path(".")
+    model, function = importlib.import_module("model"), "def score(n): return math.floor(SCALE * n)\n"
+    write({"model.py": (edited := f"import math\nSCALE = 2\n{function}")})
+    reloader = SimpleNamespace(deduper_reloader=SimpleNamespace(source_by_modname={"model": edited}))
+    shell = SimpleNamespace(magics_manager=SimpleNamespace(registry={"AutoreloadMagics": SimpleNamespace(_reloader=reloader)}))
+    monkeypatch.setitem(sys.modules, "IPython", SimpleNamespace(get_ipython=lambda: shell))
+    exec(compile(function, model.__file__, "exec"), vars(model))
+    assert _sources.recorder.digests("model", model.__file__)[1]
+    model.SCALE = 2
+    assert _sources.recorder.digests("model", model.__file__) == ([_imports.digest(edited.encode())], False)
 
 
 def test_an_edited_module_fails_until_it_is_reloaded(cluster, on_path):
@@ -106,6 +159,7 @@ def test_an_edited_module_fails_until_it_is_reloaded(cluster, on_path):
     on_path(".")
     model = importlib.import_module("model")
     write({"model.py": RIGHT})
+    os.utime("model.py", (1 << 32, 1 << 32))
     results = cluster.map(model.score, [1], send=".")
     with pytest.raises(hodei.WorkerError, match=r"'model'.* edited after the client imported it"):
         results[0]

@@ -147,17 +147,45 @@ def test_a_build_can_be_cancelled(cluster, fleet, with_uv):
 
 def test_a_build_does_not_count_towards_the_timeout(cluster, with_uv):
     project = SlowProject("slow")
-    locked = f'[[package]]\nname = "slow"\nversion = "1"\nsource = {{ directory = "{project.path}" }}'
-    root = '[[package]]\nname = "lab"\nversion = "1"\nsource = { virtual = "." }\ndependencies = [{ name = "slow" }]'
-    write(
-        {
-            "pyproject.toml": '[project]\nname = "lab"\nversion = "1"',
-            "uv.lock": f'version = 1\nrequires-python = ">=3.10"\n{root}\n{locked}',
-        }
-    )
+    lab = f'[project]\nname = "lab"\nversion = "1"\ndependencies = ["slow"]\n[tool.uv.sources]\nslow = {{ path = "{project.path}" }}'
+    write({"pyproject.toml": lab})
+    subprocess.run([UV, "lock", "--offline", "--quiet", "--python", sys.executable], check=True)
     results = cluster.map(abs, [1], requirements="uv.lock", timeout="1ms", **with_uv)
     eventually(project.builds)
     assert not results.done()
+
+
+def test_an_outdated_lock_file_is_refused():
+    write({"pyproject.toml": '[project]\nname = "lab"\nversion = "1"'})
+    subprocess.run([UV, "lock", "--offline", "--quiet", "--python", sys.executable], check=True)
+    write({"pyproject.toml": f'[project]\nname = "lab"\nversion = "1"\ndependencies = ["low @ {wheel(Path.cwd(), "low", 1).as_uri()}"]'})
+    with pytest.raises(ValueError, match="run `uv lock`"):
+        read("uv.lock")
+
+
+def test_a_new_map_follows_a_branch_and_a_retry_stays(cluster, with_uv):
+    project = SlowProject("slow")
+    project.finish()
+    git = ["git", "-C", "slow", "-c", "user.name=a", "-c", "user.email=a@b"]
+    subprocess.run([*git, "init", "-qb", "main"], check=True)
+    options, maps = {"requirements": f"slow @ git+{project.path.as_uri()}@main", "installer": "uv"}, []
+    for version in (1, 2):
+        project.set_version(version)
+        subprocess.run([*git, "add", "."], check=True)
+        subprocess.run([*git, "commit", "-qm", "Change"], check=True)
+        maps.append(
+            cluster.map(lambda n: importlib.import_module("slow").VERSION / n, [1, 0], env={"PATH": with_uv["env"]["PATH"]}, **options)
+        )
+        assert maps[-1].wait()[0] == version
+    assert maps[0].retry(lambda _: importlib.import_module("slow").VERSION)[1] == 1
+    assert project.builds() == 2
+
+
+def test_a_retry_with_requirements_chooses_again():
+    options = {"requirements": "low"}
+    first = Environment(options)
+    again = Environment(options, (first.manifest, None))
+    assert "nonce" not in first.packages and Environment({}, (again.manifest, None)).packages["nonce"] == again.packages["nonce"]
 
 
 def test_a_warm_process_has_the_packages_of_its_call(cluster, with_uv):
@@ -176,3 +204,5 @@ def test_a_worker_that_cannot_install_declines(tmp_path):
         with fleet.connect() as cluster:
             options = {"requirements": wheel(tmp_path, "low", 1), "installer": "uv", "env": {"UV_OFFLINE": "1"}}
             assert len(set(cluster.map(lambda _: os.environ["HODEI_WORKER_ID"], range(3), **options))) == 1
+            with pytest.raises(hodei.WorkerError, match=r"(?s)(?=.*no uv in its PATH).*absent was not found"):
+                cluster.map(abs, [1], **{**options, "requirements": ["--no-index", "absent"]})[0]

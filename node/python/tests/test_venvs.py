@@ -1,6 +1,7 @@
 """A worker's cache of environments, with real processes and without a cluster."""
 
 import itertools
+import json
 import os
 import signal
 import subprocess
@@ -88,6 +89,38 @@ def test_an_environment_is_complete_or_absent(task, cache, tmp_path):
         stopped.signal_all(number)
         assert (stopped.end(), len(environments(cache)), list(cache.glob("*/ready"))) == ("", remains, [])
     assert {task(wheel(tmp_path, "tiny", 1)).end()} == environments(cache)
+
+
+def test_an_edited_directory_is_built_again(task):
+    project = SlowProject("slow")
+    project.finish()
+    for version in (1, 22):
+        project.set_version(version)
+        assert next(Path(task(project.path).end()).glob("lib/*/site-packages/slow.py")).read_text() == f"VERSION = {version}"
+
+
+def test_a_full_disk_evicts_unused_environments(task, cache, tmp_path):
+    unused = task(wheel(tmp_path, "old", 1)).end()
+    write({"full/uv": f"#!/bin/sh\n[ ! -d {unused} ] || {{ echo 'error: No space left on device'; exit 1; }}\n"})
+    Path("full/uv").chmod(0o755)
+    assert {task("new", {"PATH": f"{tmp_path}/full"}).end()} == environments(cache) != {unused}
+
+
+@pytest.mark.parametrize(
+    ("source", "is_outdated"),
+    [
+        ({"url": "https://host/main.zip"}, True),
+        ({"url": "https://host/low-1.2.tar.gz"}, False),
+        ({"url": "file:///low"}, False),
+        ({"vcs_info": {"commit_id": "abc123", "requested_revision": "main"}}, True),
+        ({"vcs_info": {"commit_id": "abc123", "requested_revision": "abc"}}, False),
+    ],
+)
+def test_which_sources_can_move(tmp_path, source, is_outdated):
+    write({"key/lib/python/site-packages/low-1.2.dist-info/direct_url.json": json.dumps(source)})
+    venv = _venvs.Venv(str(tmp_path), "key")
+    os.close(venv.lock)
+    assert venv.may_be_outdated() == is_outdated
 
 
 def test_a_build_has_a_time_limit(task, cache):
