@@ -169,7 +169,7 @@ class Batch(Job):
         with suppress(NotFound):
             failed = self._connection.get(f"{self._path}/tasks", status="FAILED", limit=1000)["items"]
             for task in (task for task in failed if _declined(task["reason"])):
-                return _all_declines(self._connection.get(f"/jobs/{quote(task['id'])}"))
+                return _all_declines(self._connection.get(f"/jobs/{quote(self.task_id(task['number']))}"))
         return None
 
     def explain_task(self, task: int) -> TaskFailed | WorkerError:
