@@ -35,6 +35,8 @@ class Environment:
         self._sent = Sent(_options.as_list(options.get("send")))
         required = manifest.get("packages") or _requirements.of_lines(manifest.get("requirements", []))
         self.packages = _requirements.read(options, self._sent, required)
+        if self.packages and (script := _imports.file_of("__main__")):
+            self.packages.setdefault("script", self._sent.places(script))
         if earlier and "requirements" in options and self.packages and not self.packages["locked"]:
             # No cached environment has this key, so the versions are chosen again.
             self.packages["nonce"] = uuid.uuid4().hex

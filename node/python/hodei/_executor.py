@@ -59,6 +59,8 @@ class _Call(NamedTuple):
     pickled: bytes
     # The calls of an array have the same.
     packs: tuple[Bundle, ...]
+    # These, too, because a worker that lacks one declines the whole array.
+    packages: set[str]
 
 
 class _Array(Batch):
@@ -125,7 +127,7 @@ class Executor(concurrent.futures.Executor):
         future: Future[T] = Future()
         try:
             pickled = _pickling.dump((fn, args, kwargs), "the function or its arguments", find_collections=True)
-            call = _Call(pickled.content(pickled.data), self._packs.of(pickled.data))
+            call = _Call(pickled.content(pickled.data), self._packs.of(pickled.data), pickled.packages)
         except Exception as error:
             call = None
             future.set_exception(error)
@@ -322,12 +324,12 @@ class Executor(concurrent.futures.Executor):
 
     def _take_submit(self) -> Callable[[], None]:
         """The first admitted call, and those near it that fit into its array."""
-        packs = next(iter(self._admitted.values())).packs
-        calls = {future: call for future, call in itertools.islice(self._admitted.items(), MAX_TASKS) if call.packs == packs}
+        first, near = next(iter(self._admitted.values())), itertools.islice(self._admitted.items(), MAX_TASKS)
+        calls = {future: call for future, call in near if call.packs == first.packs and call.packages == first.packages}
         for future in calls:
             del self._admitted[future]
         self._is_submitting = True
-        return functools.partial(self._submit, calls, packs)
+        return functools.partial(self._submit, calls, first.packs)
 
     def _submit(self, calls: dict[Future[Any], _Call], packs: tuple[Bundle, ...]) -> None:
         try:

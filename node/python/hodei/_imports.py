@@ -8,12 +8,12 @@ standard library.
 import marshal
 import os
 import sys
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import FileFinder, ModuleSpec, PathFinder
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from types import ModuleType
+    from types import FrameType, ModuleType
     from typing import NoReturn
 
 TABLE = ".hodei-call/modules"
@@ -32,6 +32,7 @@ ADVICE = {
     SHADOWED: "a sent file hides the package of that name",
 }
 SEND_ADVICE = "send the client's copy with send=; an executor, and a retry without a new function, keep the files that they started with"
+MISSING = "the worker has no module named {!r}, which the client has: pass it as send=, and check that no ignore file excludes it"
 
 
 def digest(source: bytes) -> str:
@@ -97,6 +98,9 @@ class Imports:
         # For each name: the digests of the right source, where it was sent to, and its state. A namespace package has no digest.
         self._modules: dict[str, tuple[list[str], list[str], int]] = table["modules"]
         self._versions: dict[str, str] = table["versions"]
+        self._failed: list[str] = table.get("failed", [])
+        # The modules that `pkgutil` has listed in place of a file that was not sent.
+        self._listed: set[str] = set()
         self._worker_path = list(sys.path)
         sys.path[:0] = [os.path.normpath(os.path.join(directory, entry)) for entry in table["path"]]
         if inherited := [os.path.normpath(os.path.join(directory, entry)) for entry in table["inherited"]]:
@@ -106,18 +110,19 @@ class Imports:
         self._installed: dict[str, dict[str, tuple[str, str]]] = {}
         self._differences: dict[str, str] = {}
         sys.meta_path.insert(0, self)
+        if "pkgutil" in sys.modules:
+            self._extend_listings(sys.modules["pkgutil"])
 
     def failure(self) -> "tuple[str, bool] | None":
         """Why no outcome counts, even if the call has caught the error, and whether another worker may do better."""
         if self.missing and not self.refused:
-            advice = "pass it as send=, and check that no ignore file excludes it"
-            return f"the worker has no module named {min(self.missing)!r}, which the client has: {advice}", True
+            return MISSING.format(min(self.missing)), True
         return self.refused
 
     def find_spec(self, name: str, path: "Sequence[str] | None" = None, target: "ModuleType | None" = None) -> "ModuleSpec | None":
         self._new.append(name)
         if name not in self._modules:
-            return None
+            return self._pkgutil() if name == "pkgutil" else None
         _, sent, state = self._modules[name]
         if state == ON_DISK and not sent and path is None and self._is_wanted_by_worker(name):
             self._forget(name)
@@ -125,9 +130,47 @@ class Imports:
         if spec := self._find(name, path, target):
             # The call may have extended `sys.path` after a first try.
             self.missing.discard(name)
-        elif state in (IMPORTED, EDITED) or sent:
+        elif name in self._listed:
+            spec = ModuleSpec(name, Refusal(self, MISSING.format(name), True))  # type: ignore[arg-type]
+        elif state in (IMPORTED, EDITED) or sent or (state == ON_DISK and not self._has_failed_on_client(name)):
             self.missing.add(name)
         return spec
+
+    def _has_failed_on_client(self, name: str) -> bool:
+        """For a module that the client has not imported. It has tried to, if it has run the module that asks for it."""
+        frame: FrameType | None = sys._getframe()
+        while frame and frame.f_code.co_name != "<module>":
+            frame = frame.f_back
+        importer = self._modules.get(frame.f_globals.get("__name__", "")) if frame else None
+        return name in self._failed or bool(importer and importer[2] in (IMPORTED, EDITED))
+
+    def _pkgutil(self) -> "ModuleSpec | None":
+        """Importing it in advance would take longer than a short call."""
+        if (spec := PathFinder.find_spec("pkgutil", self._worker_path)) and spec.loader:
+            run = spec.loader.exec_module
+
+            def run_and_extend(module: "ModuleType") -> None:
+                run(module)
+                self._extend_listings(module)
+
+            spec.loader.exec_module = run_and_extend  # type: ignore[method-assign]
+        return spec
+
+    def _extend_listings(self, pkgutil: "ModuleType") -> None:
+        """Makes `pkgutil` list the modules that `send` has left out of a directory, or else a search for plugins would drop them."""
+        original = pkgutil.iter_importer_modules.dispatch(FileFinder)
+
+        def listing(finder: FileFinder, prefix: str = "") -> "list[tuple[str, bool]]":
+            found, directory = dict(original(finder, prefix)), os.path.relpath(finder.path, self._directory)
+            for name, (_, sent, _) in self._modules.items():
+                last = name.rpartition(".")[2]
+                for end, is_package in ((".py", False), ("/__init__.py", True)):
+                    if f"{directory}/{last}{end}".removeprefix("./") in sent and prefix + last not in found:
+                        found[prefix + last] = is_package
+                        self._listed.add(name)
+            return sorted(found.items())
+
+        pkgutil.iter_importer_modules.register(FileFinder, listing)
 
     def _is_wanted_by_worker(self, name: str) -> bool:
         """Whether the import statement is in a module that is not the user's, and so means no file of the client."""

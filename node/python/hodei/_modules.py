@@ -5,7 +5,7 @@ table has the ones that the client has imported, and the ones that it would impo
 
     {"path": ["src", "."], "modules": {"model": [[DIGEST], ["src/model.py"], IMPORTED]}, "versions": {"numpy": "2.1.0"}, "metadata": {}}
 
-Its `inherited` is the part of the path that a new Python process would have, too.
+Its `inherited` is the part of the path that a new Python process would have, too. Its `failed` names what the client could not import.
 """
 
 import functools
@@ -160,6 +160,7 @@ class Survey:
             "path": list(dict.fromkeys([*(place for entry in own for place in self._sent.places(entry)), "."])),
             "inherited": list(dict.fromkeys(place for entry in self._inherited(own) for place in self._sent.places(entry))),
             "modules": {name: entry for name, entry in sorted(self._modules.items()) if entry[0] or name in parents},
+            "failed": sorted(name for name in self._modules if name in recorder.tried and name not in sys.modules),
             "versions": dict(sorted({name: it for found in self._installed[::-1] for name, it in found.versions.items()}.items())),
             "metadata": self._metadata(),
         }

@@ -47,8 +47,9 @@ class Recorder:
     """The file and the source of the user's modules at their import."""
 
     def __init__(self) -> None:
-        # Grows when the user's code in this process may have changed.
-        self.generation = 0
+        # The user's modules whose import has begun. It may have failed.
+        self.tried: set[str] = set()
+        self._imports = 0
         self._sources: dict[str, tuple[str, bytes]] = {}
         self._specs: dict[str, object] = {}
         self._process_start = _process_start()
@@ -56,16 +57,23 @@ class Recorder:
             if (file := file_of(name)).endswith(".py") and not is_installed(file):
                 self._imported(name, file)
 
+    @property
+    def generation(self) -> tuple[int, int]:
+        """Changes when the user's code in this process may have changed."""
+        return self._imports, hash(tuple(_autoreloaded().values()))
+
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> None:
         self._sources.pop(name, None)
         self._specs.pop(name, None)
-        self.generation += target is not None
+        self._imports += target is not None
         # No import may fail because of this.
         with suppress(Exception):
             spec = None if path and all(map(is_installed, path)) else PathFinder.find_spec(name, path)
             if spec and spec.origin and spec.origin.endswith(".py") and not is_installed(spec.origin):
                 self._sources[name] = (spec.origin, Path(spec.origin).read_bytes())
-                self.generation += 1
+                self._imports += 1
+                if sys._getframe(2).f_code.co_name == "_find_and_load_unlocked":
+                    self.tried.add(name)
 
     def _imported(self, name: str, file: str) -> bytes | None:
         spec = object.__getattribute__(sys.modules.get(name), "__dict__").get("__spec__")
@@ -86,11 +94,13 @@ class Recorder:
             return None
         if imported is not None and on_disk in (None, _source_digest(imported)):
             return [_source_digest(imported)], False
-        namespace = vars(sys.modules[name])
+        namespace, patched = vars(sys.modules[name]), _autoreloaded().get(name)
         with suppress(OSError, SyntaxError, ValueError):
             current = Path(file).read_bytes()
-            if _is_autoreloaded(name, current):
+            if patched and imported and patched != decode_source(imported) and not _amounts_to(namespace, current, imported):
                 imported = None
+                if patched != decode_source(current):
+                    return [digest(patched.encode())], True
             if _amounts_to(namespace, current, imported):
                 if imported is None:
                     self._sources[name] = (file, current)
@@ -116,12 +126,12 @@ def _read_digest(file: str, *_version: int) -> str:
     return digest(Path(file).read_bytes())
 
 
-def _is_autoreloaded(name: str, source: bytes) -> bool:
-    """Whether IPython 9 has patched a module to this source. It does so without an import, so the recorded source is outdated."""
+def _autoreloaded() -> dict[str, str]:
+    """The source to which IPython 9 has patched each module. It does so without an import, so the recorded source is outdated."""
     with suppress(AttributeError, KeyError):
         reloader = sys.modules["IPython"].get_ipython().magics_manager.registry["AutoreloadMagics"]._reloader
-        return bool(reloader.deduper_reloader.source_by_modname[name] == decode_source(source))
-    return False
+        return dict(reloader.deduper_reloader.source_by_modname)
+    return {}
 
 
 def _amounts_to(namespace: dict[str, Any], source: bytes, imported: bytes | None) -> bool:

@@ -5,6 +5,7 @@ An environment is a directory that is named by the hash of all that decides its 
     KEY.lock     shared by all that use or build it, until their process exits; removing it needs the lock alone
     KEY.build    exclusive, for the one that builds it
     KEY/ready    written last and removed first. It has the size and the versions, and its time is that of the last use
+    KEY/sources  the state of the packages that came from the worker's files, and their URLs. The key has only those that were named
 
 This module travels with the runner, and needs only the standard library. A task loads it twice, so most imports are late.
 """
@@ -19,7 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from typing import Any, NoReturn
 
-# As `_requirements` describes it. It may also have `pins`, or `resolve` for the task that chooses them, and a `nonce` for the key.
+# As `_requirements` describes it. It may also have `pins`, or `resolve` for the task that chooses them, a `nonce` for the key, and the
+# places of the client's `script`.
 DESCRIPTION = ".hodei-environment"
 # The output of that task, and the directory in which it arrives as an input.
 PINS = ".hodei-versions"
@@ -137,12 +139,12 @@ def _at_commits(wanted: "dict[str, Any]", pins: "dict[str, str]") -> "dict[str, 
     return {**wanted, "steps": steps, "constraints": constraints}
 
 
-def _find_or_build(wanted: "dict[str, Any]", pins: "dict[str, str]") -> "tuple[Venv, bool]":
+def _find_or_build(wanted: "dict[str, Any]", pins: "dict[str, str]", *sources: str) -> "tuple[Venv, bool]":
     """The environment, and whether the cache had it."""
     import fcntl
 
     cache, uv = _cache_directory(), _find_uv(wanted)
-    inputs = [_inputs(wanted, "uv" if uv else "pip"), wanted.get("nonce"), pins.get(NONCE)]
+    inputs = [_inputs(wanted, "uv" if uv else "pip"), wanted.get("nonce"), pins.get(NONCE), *sources]
     versions = {name: version for name, version in pins.items() if not name.startswith(":")}
     venv = Venv(cache, _hash(inputs))
     # The environment from which the pins came serves them, too.
@@ -161,6 +163,9 @@ def _find_or_build(wanted: "dict[str, Any]", pins: "dict[str, str]") -> "tuple[V
                 venv.build(wanted, versions, uv)
                 _evict(cache, limit)
     os.utime(venv.ready)
+    if was_cached and (changed := venv.changed_sources()):
+        os.close(venv.lock)
+        return _find_or_build(wanted, pins, *sources, changed)
     return venv, was_cached
 
 
@@ -178,6 +183,16 @@ def _hash(value: object) -> str:
     import hashlib
 
     return hashlib.sha256(value if isinstance(value, bytes) else ascii(value).encode()).hexdigest()[:KEY_LENGTH]
+
+
+def _hash_file(path: str) -> str:
+    import hashlib
+
+    found = hashlib.sha256()
+    with open(path, "rb") as file:
+        while block := file.read(1 << 20):
+            found.update(block)
+    return found.hexdigest()
 
 
 def _read(path: str) -> bytes:
@@ -198,11 +213,20 @@ def _inputs(wanted: "dict[str, Any]", installer: str) -> "list[object]":
     naming = [line for step in lines for line in step] + [f"{name} {value}" for name, value in variables if name.startswith(prefix)]
     naming += [line for text in settings for line in text.splitlines() if line.lstrip().startswith(("find", "constraint"))]
     platform = [os.path.realpath(sys.executable), sys.version, sys.platform, os.uname().machine, _read("/etc/os-release")]
-    return [lines, wanted["locked"], installer, variables, settings, platform, os.getuid(), list(_local_files(naming, set()))]
+    named: dict[str, bool] = {}
+    local = list(_local_files(naming, named))
+    if projects := tuple(os.path.abspath(path) + os.sep for path, is_project in named.items() if is_project and not os.path.isabs(path)):
+        # A build can read all files of the job. The script and notebooks change with every run, and are no sources.
+        others = (file for file in _files_below(".", False, False) if not os.path.abspath(file).startswith(projects))
+        local += [(file, _hash_file(file)) for file in others if not (file.endswith(".ipynb") or file[2:] in wanted.get("script", ()))]
+    return [lines, wanted["locked"], installer, variables, settings, platform, os.getuid(), local]
 
 
-def _local_files(lines: "list[str]", seen: "set[str]") -> "Iterator[object]":
-    """The state of the packages, the directories of wheels and the further requirements files that these lines name."""
+def _local_files(lines: "list[str]", seen: "dict[str, bool]") -> "Iterator[object]":
+    """The state of the packages, the directories of wheels and the further requirements files that these lines name.
+
+    `seen` gets each path, and whether it is a directory to build.
+    """
     import re
     import shlex
     from urllib.parse import unquote
@@ -220,19 +244,19 @@ def _local_files(lines: "list[str]", seen: "set[str]") -> "Iterator[object]":
             is_directory = os.path.isdir(path) and (is_search or "/" in path or path.startswith(".")) and path.strip("/")
             if path in seen or not (is_directory or os.path.isfile(path)):
                 continue
-            seen.add(path)
-            for file in _files_below(path, is_search) if is_directory else [path]:
+            seen[path] = bool(is_directory) and not is_search
+            for file in _files_below(path, is_search, True) if is_directory else [path]:
                 found = os.stat(file)
                 # The files of a job have new times, and shared ones may be too large to read for each task.
-                yield file, (found.st_size, found.st_mtime_ns) if os.path.isabs(file) else _hash(_read(file))
+                yield file, (found.st_size, found.st_mtime_ns) if os.path.isabs(file) else _hash_file(file)
             if path.endswith((".txt", ".in")):
                 yield from _local_files(os.fsdecode(_read(path)).splitlines(), seen)
 
 
-def _files_below(directory: str, only_packages: bool) -> "Iterator[str]":
+def _files_below(directory: str, only_packages: bool, is_built: bool) -> "Iterator[str]":
     """Without the files of the call, and without what a build leaves behind."""
     for top, directories, names in os.walk(directory):
-        litter = ("__pycache__", ".git", ".venv", *(["build"] if top == directory else []))
+        litter = ("__pycache__", ".git", ".venv", *(["build"] if is_built and top == directory else []))
         kept = (name for name in directories if not (name in litter or name.startswith(".hodei-") or name.endswith(".egg-info")))
         directories[:] = [] if only_packages else sorted(kept)
         for name in sorted(names):
@@ -249,6 +273,7 @@ class Venv:
 
         self.path = os.path.join(cache, key)
         self.python, self.ready = os.path.join(self.path, "bin", "python"), os.path.join(self.path, "ready")
+        self.sources = os.path.join(self.path, "sources")
         while True:
             self.lock = os.open(self.path + ".lock", os.O_RDWR | os.O_CREAT, 0o600)
             try:
@@ -282,6 +307,9 @@ class Venv:
             versions = {name: version for name, version in sorted(self._installed().items()) if before.get(name) != version}
             for name in (name for name in pins if versions.get(name, pins[name]) != pins[name]):
                 raise Unfit(f"the worker got {name} {versions[name]}, and other tasks have {pins[name]}: name a commit in requirements=")
+            urls = self._local_sources()
+            with open(self.sources, "w", encoding="utf-8") as file:
+                print(_hash(list(_local_files(urls, {}))), *urls, sep="\n", file=file)
             files = (os.path.join(top, name) for top, _, names in os.walk(self.path) for name in names)
             with open(self.ready + ".new", "w") as file:
                 print(sum(os.lstat(path).st_size for path in files), *map(" ".join, versions.items()), sep="\n", file=file)
@@ -320,6 +348,18 @@ class Venv:
         """The version of each package from an index, and `@` with the commit of each from a repository."""
         known = (package for package in self._packages() if not package[2] or "vcs_info" in package[2])
         return {name: f"@{source['vcs_info']['commit_id']}" if source else version for name, version, source in known}
+
+    def _local_sources(self) -> "list[str]":
+        """The URLs of the packages that came from files outside of the job's directory, also as the dependency of another."""
+        from urllib.parse import unquote
+
+        urls = (source.get("url", "") for _, _, source in self._packages() if "vcs_info" not in source)
+        return sorted(url for url in urls if url.startswith("file:") and os.getcwd() + os.sep not in unquote(url) + os.sep)
+
+    def changed_sources(self) -> str:
+        """The state of these files, if it is not that of the build."""
+        built, *urls = _read(self.sources).decode().splitlines() or [""]
+        return state if urls and (state := _hash(list(_local_files(urls, {})))) != built else ""
 
     def may_be_outdated(self) -> bool:
         """Whether a package came from a URL that names neither its commit nor its version, such as `main.zip`."""

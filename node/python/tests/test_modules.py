@@ -121,6 +121,38 @@ def test_a_fallback_does_not_hide_a_missing_module(cluster, on_path, tmp_path):
     assert found[0] == 100 and type(plain.failures()[0].exception) is ModuleNotFoundError
 
 
+def test_a_module_that_the_client_would_import_is_missed(cluster, on_path):
+    eager = "try: from broken import score\nexcept ImportError: score = abs"
+    write({"private.py": RIGHT, "broken.py": "import absent", "tried.py": "import absent", "eager.py": eager})
+    on_path(".")
+
+    def optional(name):
+        try:
+            return importlib.import_module(name).score(1)
+        except ImportError:
+            return 0
+
+    importlib.import_module("eager")
+    # As if the client had imported it before the package.
+    _sources.recorder.tried.remove("broken")
+    assert optional("tried") == 0
+    assert list(cluster.map(optional, ["tried", "eager"], chunksize=2, send="eager.py")) == [0, 1]
+    with pytest.raises(hodei.WorkerError, match="no module named 'private'"):
+        cluster.map(optional, ["private"])[0]
+
+
+def test_a_search_for_plugins_finds_one_that_was_not_sent(cluster, on_path):
+    names = "import pkgutil\ndef names(): return [it.name for it in pkgutil.iter_modules(__path__, 'plugins.')]"
+    write({"plugins/__init__.py": names, "plugins/a.py": RIGHT, "plugins/b.py": RIGHT, ".hodeiignore": "a.py"})
+    on_path(".")
+    plugins = importlib.import_module("plugins")
+    calls = [plugins.names, lambda: [importlib.import_module(name).score(1) for name in plugins.names()]]
+    results = cluster.map(lambda call: call(), calls, chunksize=2, send=".")
+    assert results[0] == ["plugins.a", "plugins.b"]
+    with pytest.raises(hodei.WorkerError, match=r"no module named 'plugins\.a'"):
+        results[1]
+
+
 def test_modules_of_the_worker_and_of_the_call_are_not_compared(cluster, on_path, tmp_path):
     write({"here/utils.py": WRONG, "here/made.py": WRONG, "there/utils.py": RIGHT, "there/tool.py": "from utils import score"})
     on_path("here")
@@ -152,6 +184,21 @@ def test_a_module_that_autoreload_has_patched(on_path, monkeypatch):
     assert _sources.recorder.digests("model", model.__file__)[1]
     model.SCALE = 2
     assert _sources.recorder.digests("model", model.__file__) == ([_imports.digest(edited.encode())], False)
+
+
+def test_an_open_executor_notices_autoreload(on_path, monkeypatch):
+    write({"model.py": WRONG})
+    on_path(".")
+    model, sources = importlib.import_module("model"), {"model": WRONG}
+    reloader = SimpleNamespace(deduper_reloader=SimpleNamespace(source_by_modname=sources))
+    shell = SimpleNamespace(magics_manager=SimpleNamespace(registry={"AutoreloadMagics": SimpleNamespace(_reloader=reloader)}))
+    monkeypatch.setitem(sys.modules, "IPython", SimpleNamespace(get_ipython=lambda: shell))
+    environment = _environment.Environment({"send": "."})
+    for patched, on_disk, matters in [(WRONG + "# More.", None, False), (RIGHT, None, True), ("def score(n): return -n", "", True)]:
+        files, sources["model"] = environment.files(), patched
+        write({"model.py": patched if on_disk is None else on_disk})
+        exec(compile(patched, model.__file__, "exec"), vars(model))
+        assert (environment.files() is not files) == matters
 
 
 def test_an_edited_module_fails_until_it_is_reloaded(cluster, on_path):

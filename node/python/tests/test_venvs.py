@@ -150,18 +150,37 @@ def test_the_least_recently_used_idle_environment_is_evicted(task, cache, tmp_pa
     assert environments(cache) == kept and not list(cache.glob(f"{Path(evicted).name}*"))
 
 
+def test_the_key_has_other_sent_files_only_for_a_build():
+    wheel("links", "tiny", 1)
+    wanted = {"steps": [["--find-links=./links", "tiny"]], "constraints": [], "locked": False}
+    key = _venvs._inputs(wanted, "pip")
+    write({"tiny/unrelated.py": "2"})
+    assert _venvs._inputs(wanted, "pip") == key
+
+
+def test_an_edited_dependency_of_a_requirement_is_built_again(task, tmp_path):
+    project = SlowProject("slow")
+    project.finish()
+    top = wheel(tmp_path, "top", 1, needs=[f"slow @ {Path(project.path).as_uri()}"])
+    for version in (1, 22):
+        project.set_version(version)
+        assert next(Path(built := task(top).end()).glob("lib/*/site-packages/slow.py")).read_text() == f"VERSION = {version}"
+    assert task(top).end() == built
+
+
 def test_the_key_has_what_decides_the_result(monkeypatch):
     wheel("links", "tiny", 1)
-    write({"lib/lib.py": "1", "more.txt": "./other", "other/other.py": "1", "tiny/unrelated.py": "1"})
+    write({"lib/lib.py": "1", "more.txt": "./other", "other/other.py": "1"})
     steps = [["--find-links=links", "tiny", "./lib[extra] ; os_name == 'posix'", "-r more.txt", "private @ https://${TOKEN}@host/p.whl"]]
-    wanted = {"steps": steps, "constraints": [], "locked": False}
+    wanted = {"steps": steps, "constraints": [], "locked": False, "script": ["main.py"]}
     keys = [_venvs._inputs(wanted, "pip")]
-    write({"lib/build/litter": "", "lib/lib.egg-info/litter": "", "lib/lib.py": "1", "tiny/unrelated.py": "2"})
+    write({"lib/build/litter": "", "lib/lib.egg-info/litter": "", "lib/lib.py": "1", "main.py": "2", "notes.ipynb": "2"})
     monkeypatch.setenv("UV_INDEX", "ignored by pip")
     assert _venvs._inputs(wanted, "pip") == keys[0]
     for change in (
         lambda: write({"lib/lib.py": "2"}),
         lambda: write({"other/other.py": "2"}),
+        lambda: write({"sibling/source.py": "2"}),
         lambda: wheel("links", "tiny", 1, code="changed = True"),
         lambda: write({".config/pip/pip.conf": "[global]\npre = true"}),
         lambda: wanted["constraints"].append("tiny<2"),
