@@ -31,6 +31,7 @@ from ._connection import Connection, Json, log
 from ._data import Packs
 from ._errors import HodeiError, InitializerFailed, OutcomeUnknown, TaskFailed
 from ._files import Bundle
+from ._initializer import Version
 from ._jobs import CANCEL_TIMEOUT, Deadline
 from ._options import CallOptions
 from ._pace import Pace
@@ -61,6 +62,8 @@ class _Call(NamedTuple):
     packs: tuple[Bundle, ...]
     # These, too, because a worker that lacks one declines the whole array.
     packages: set[str]
+    # And this, because a process holds one.
+    version: Version | None
 
 
 class _Array(Batch):
@@ -126,8 +129,9 @@ class Executor(concurrent.futures.Executor):
             raise RuntimeError("an executor cannot be used after a fork: create another")
         future: Future[T] = Future()
         try:
-            pickled = _pickling.dump((fn, args, kwargs), "the function or its arguments", find_collections=True)
-            call = _Call(pickled.content(pickled.data), self._packs.of(pickled.data), pickled.packages)
+            version, held = self._runtime.current()
+            pickled = _pickling.dump((fn, args, kwargs), "the function or its arguments", held, find_collections=True)
+            call = _Call(pickled.content(pickled.data), self._packs.of(pickled.data), pickled.packages, version)
         except Exception as error:
             call = None
             future.set_exception(error)
@@ -325,17 +329,17 @@ class Executor(concurrent.futures.Executor):
     def _take_submit(self) -> Callable[[], None]:
         """The first admitted call, and those near it that fit into its array."""
         first, near = next(iter(self._admitted.values())), itertools.islice(self._admitted.items(), MAX_TASKS)
-        calls = {future: call for future, call in near if call.packs == first.packs and call.packages == first.packages}
+        calls = {future: call for future, call in near if call[1:] == first[1:]}
         for future in calls:
             del self._admitted[future]
         self._is_submitting = True
-        return functools.partial(self._submit, calls, first.packs)
+        return functools.partial(self._submit, calls, first.packs, first.version)
 
-    def _submit(self, calls: dict[Future[Any], _Call], packs: tuple[Bundle, ...]) -> None:
+    def _submit(self, calls: dict[Future[Any], _Call], packs: tuple[Bundle, ...], version: Version | None) -> None:
         try:
             _pins.resolve(self._connection, self._runtime, self._spec, self._sent, lambda: bool(self._open))
             chunks = Bundle((f"{_runner.CHUNKS}/{number}", pickle.dumps([call.pickled])) for number, call in enumerate(calls.values()))
-            bundles = [*self._sent, self._runtime.bundle_for(self._spec), *packs, chunks]
+            bundles = [*self._sent, self._runtime.bundle_for(self._spec, version), *packs, chunks]
             info = _batch.submit(self._connection, self._spec, len(calls), bundles, keep=False, patience=self._connection.outage)
             array = _Array(self._connection, info, calls)
         except Exception as error:

@@ -8,16 +8,12 @@ import io
 import marshal
 import pickle
 import sys
-from types import FunctionType, ModuleType, SimpleNamespace
+import weakref
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import IO, Any
-
-    # The name of a module, or a class; and the name of one of its variables.
-    Key = tuple[str | type, str]
-    Values = dict[Key, Any]
 
 DATA = ".hodei-call/data"
 # No pickle begins with it.
@@ -55,6 +51,12 @@ def copied_classes() -> "set[type]":
     return set(module._DYNAMIC_CLASS_TRACKER_BY_CLASS) if module else set()
 
 
+def forget_classes() -> None:
+    """Later pickles get new classes, as in a new process."""
+    if module := sys.modules.get("cloudpickle.cloudpickle"):
+        module._DYNAMIC_CLASS_TRACKER_BY_ID.clear()
+
+
 class Unpickler(pickle.Unpickler):
     """Leaves the `own_classes` alone. cloudpickle would replace their attributes by the copies that arrive."""
 
@@ -79,120 +81,78 @@ class Unpickler(pickle.Unpickler):
         return (lambda cls, state: cls if cls in own else found(cls, state)) if name == "_class_setstate" else found
 
 
-class Globals:
-    """The global variables of functions, and the attributes of classes, that came by value to a process with an initializer.
+class Script:
+    """The one version of the client's script that a process with an initializer holds (`_initializer`).
 
-    cloudpickle gives the functions of each pickle their own, so a call would not see the model that the initializer has loaded. Here
-    those of one module share them. When a later pickle brings a variable,
-
-    - that the initializer has assigned, the process keeps its value;
-    - that has not changed on the client, the process keeps its copy, with whatever the initializer has done to it;
-    - that has changed, the client's value counts. If the initializer has modified the old one in place, neither is right.
+    cloudpickle gives the functions of each pickle their own globals, so a call would not see the model that the initializer has
+    loaded. Here those of one module share them. No later pickle changes the variables and classes that came with the initializer,
+    or the variables that it has assigned. Each task brings the others.
     """
 
     def __init__(self) -> None:
-        self.modules: dict[str, dict[str, Any]] = {}
-        # The process's copy of each variable that came with the initializer, and the fingerprint that it arrived with.
-        self._copies: dict[Key, tuple[Any, object]] = {}
-        self._assigned: set[Key] = set()
-        self._modified: set[Key] = set()
-        # Until the initializer has run.
-        self._is_new = True
-        self._before: Values = {}
+        # The memo of the initializer's pickle.
+        self.objects: dict[int, Any] = {}
+        self._modules: dict[str, dict[str, Any]] = {}
+        # Classes, and pairs of a module's name and a variable's: the initializer's, and those that this task has brought.
+        self._lasting: set[object] = set()
+        self._arrived: set[object] = set()
+        # The attributes that a class has before it gets those of a pickle.
+        self._skeletons: weakref.WeakKeyDictionary[type, set[str]] = weakref.WeakKeyDictionary()
 
-    def is_known(self, key: "Key") -> bool:
-        return key in self._copies or key in self._assigned
-
-    def begin_initializer(self) -> None:
-        self._before, self._is_new = self._values(), False
+    def load_initializer(self, file: "IO[bytes]") -> "tuple[Any, Any]":
+        """The function and its arguments."""
+        unpickler: Any = SharingUnpickler(file, self)
+        function = unpickler.load()[0]
+        self.objects = unpickler.memo.copy()
+        return function, unpickler.load()
 
     def end_initializer(self) -> None:
-        before, self._before = self._before, {}
-        self._assigned = {key for key, value in self._values().items() if key not in before or value is not before[key]}
-        self._copies = {key: copy for key, copy in self._copies.items() if key not in self._assigned}
-        self._modified = {key for key, (value, fingerprint) in self._copies.items() if self._fingerprint(value) != fingerprint}
+        self._lasting = self._arrived | {(module, name) for module, variables in self._modules.items() for name in variables}
 
-    def merge(self, arrived: "Values", initial: "Callable[[], Values]") -> "str | None":
-        """Sets the known variables of a pickle. Returns the name of one without a right value. `initial` reloads the initializer's."""
-        if self._is_new:
-            self._copies = {key: (value, self._fingerprint(value)) for key, value in arrived.items()}
-            return None
-        for key in arrived.keys() & self._copies.keys():
-            (owner, name), (value, fingerprint) = key, self._copies[key]
-            if (new := self._fingerprint(arrived[key])) != fingerprint:
-                if key not in self._modified:
-                    value, fingerprint = self._copies[key] = arrived[key], new
-                elif self._fingerprint(initial()[key]) == fingerprint:
-                    return name if isinstance(owner, str) else f"{owner.__name__}.{name}"
-                else:
-                    # No two copies are equal, for example because the pickle has an address.
-                    print(f"hodei: {name!r} keeps the initializer's value; changes on the client cannot be detected", file=sys.stderr)
-                    self._assigned.add(key)
-                    del self._copies[key]
-            if isinstance(owner, str):
-                self.modules[owner][name] = value
-            else:
-                setattr(owner, name, value)
-        return None
+    def begin_task(self) -> None:
+        self._arrived = set()
 
-    def _values(self) -> "Values":
-        owners: dict[str | type, Any] = {cls: vars(cls) for cls in copied_classes()}
-        owners.update(self.modules.items())
-        return {(owner, name): value for owner, variables in owners.items() for name, value in variables.items()}
+    def _is_open(self, key: object) -> bool:
+        return key not in self._lasting and key not in self._arrived
 
-    def _fingerprint(self, value: object) -> object:
-        """Equal for two copies of a value. It leaves out what has keys of its own: a function's globals, and a class's attributes."""
-        import hashlib
+    def make_function(self, make: "Any", code: object, variables: "dict[str, Any]", *more: object) -> "Any":
+        return make(code, self._modules.setdefault(variables["__name__"], variables) if "__name__" in variables else variables, *more)
 
-        import cloudpickle
+    def set_function(self, set_state: "Any", function: "Any", state: "tuple[Any, dict[str, Any]]") -> None:
+        if (module := function.__globals__.get("__name__")) in self._modules:
+            brought = state[1]["__globals__"]
+            used = sys.modules["cloudpickle.cloudpickle"]._extract_code_globals(function.__code__)
+            for name in used:
+                if name not in brought and self._is_open((module, name)):
+                    function.__globals__.pop(name, None)
+            state[1]["__globals__"] = {name: value for name, value in brought.items() if self._is_open((module, name))}
+            self._arrived.update((module, name) for name in brought)
+        set_state(function, state)
 
-        modules = self.modules
-
-        class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-            def reducer_override(self, it: "Any") -> "Any":
-                if isinstance(it, FunctionType) and it.__globals__ is modules.get(it.__globals__.get("__name__", "")):
-                    return int, (), (marshal.dumps(it.__code__, 2), it.__defaults__, it.__kwdefaults__, it.__closure__, vars(it))
-                if type(it).__name__ == "_lru_cache_wrapper":
-                    return int, (), (it.__wrapped__, it.cache_info().currsize)
-                if isinstance(it, (type, ModuleType, FunctionType)) and it is not int:
-                    return int, (id(getattr(it, "__code__", it)),)
-                return NotImplemented
-
-        digest = hashlib.sha256()
-        try:
-            Pickler(SimpleNamespace(write=lambda part: digest.update(pickle.PickleBuffer(part).raw()))).dump(value)
-        except Exception:
-            return object()
-        return digest.digest()
+    def set_class(self, set_state: "Any", cls: type, state: "tuple[dict[str, Any], Any]") -> None:
+        """A class keeps its identity, because a lasting variable may have an instance of it."""
+        if self._is_open(cls):
+            self._arrived.add(cls)
+            for name in vars(cls).keys() - self._skeletons.setdefault(cls, set(vars(cls))) - state[0].keys():
+                delattr(cls, name)
+            set_state(cls, state)
 
 
 class SharingUnpickler(Unpickler):
-    """Leaves the variables that `shared` knows to its `merge`."""
+    """Loads functions and classes into a `Script`."""
 
-    def __init__(self, file: "IO[bytes]", shared: "Globals | None") -> None:
+    def __init__(self, file: "IO[bytes]", script: Script) -> None:
         super().__init__(file, set())
-        self._shared = shared
-        self.arrived: Values = {}
+        self._script = script
+
+    def persistent_load(self, id: "int | tuple[int, bytes]") -> "Any":
+        return self._script.objects[id] if isinstance(id, int) else super().persistent_load(id)
 
     def adapt(self, name: str, found: "Any") -> "Any":
-        if not (shared := self._shared):
-            return found
-        arrived = self.arrived
-
-        def unknown(owner: "str | type", variables: "dict[str, Any]") -> "dict[str, Any]":
-            # cloudpickle uses this name for the subclasses that an abstract class has registered.
-            arrived.update({(owner, key): value for key, value in variables.items() if key != "_abc_impl"})
-            return {key: value for key, value in variables.items() if not shared.is_known((owner, key))}
-
-        def make_function(code: object, variables: "dict[str, Any]", *more: object) -> "Any":
-            return found(code, shared.modules.setdefault(variables["__name__"], variables) if "__name__" in variables else variables, *more)
-
-        def set_function(function: "Any", state: "tuple[Any, dict[str, Any]]") -> None:
-            if (module := function.__globals__.get("__name__")) in shared.modules:
-                state[1]["__globals__"] = unknown(module, state[1]["__globals__"])
-            found(function, state)
-
-        def set_class(cls: type, state: "tuple[dict[str, Any], Any]") -> "Any":
-            return found(cls, (unknown(cls, state[0]), state[1]))
-
-        return {"_make_function": make_function, "_function_setstate": set_function, "_class_setstate": set_class}.get(name, found)
+        script = self._script
+        steps: Any = {
+            "_make_function": script.make_function,
+            "_function_setstate": script.set_function,
+            "_class_setstate": script.set_class,
+        }
+        return (lambda *arguments: steps[name](found, *arguments)) if name in steps else found

@@ -7,9 +7,10 @@ import pickle
 import pkgutil
 import sys
 import uuid
-from contextlib import suppress
-from types import CodeType, FunctionType
-from typing import IO, Any
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from types import CellType, CodeType, FunctionType
+from typing import IO, Any, NamedTuple
 
 import cloudpickle
 
@@ -26,10 +27,19 @@ ATOMS = {str, bytes, int, float, bool, type(None)}
 MAX_SEARCHED = 20_000
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    def __init__(self, file: Pickled) -> None:
+class Held(NamedTuple):
+    """What a process with an initializer has, so that calls need not bring it."""
+
+    # The memo of the initializer's pickler: by the id of an object, its number and the object.
+    objects: dict[int, tuple[int, object]]
+    # The variables that only the worker can give a value: the id of their namespace, and their name.
+    variables: set[tuple[int, str]]
+
+
+class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    def __init__(self, file: Pickled, held: Held | None = None) -> None:
         super().__init__(file)
-        self._packages = file.packages
+        self._packages, self._held = file.packages, held
 
     def reducer_override(self, value: Any) -> object:
         if isinstance(value, (type, FunctionType)) and (package := str(value.__module__).partition(".")[0]) not in ON_EVERY_WORKER:
@@ -50,22 +60,47 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return numpy.ndarray.view, (numpy.array(value), type(value)), False, None, None, numpy.ndarray.setflags
         if isinstance(value, type) and value.__module__ == "__main__":
             _track_by_name(value)
-        return super().reducer_override(value)
+        reduced = super().reducer_override(value)
+        return _for_sharing(value, reduced, self._held) if self._held else reduced
 
 
-class _CollectingPickler(_Pickler):
+def _for_sharing(value: Any, reduced: Any, held: Held) -> object:
+    """Closures keep their cells, which cloudpickle would copy for each function. Functions leave out the worker's variables."""
+    if isinstance(value, CellType):
+        try:
+            return cloudpickle.cloudpickle._make_empty_cell, (), (None, {"cell_contents": value.cell_contents})
+        except ValueError:
+            return cloudpickle.cloudpickle._make_empty_cell, ()
+    if isinstance(value, FunctionType) and reduced is not NotImplemented:
+        make, arguments, (attributes, slots), *rest = reduced
+        variables = {name: it for name, it in slots["__globals__"].items() if (id(value.__globals__), name) not in held.variables}
+        return make, (*arguments[:-1], value.__closure__), (attributes, {**slots, "__globals__": variables, "__closure__": None}), *rest
+    return reduced
+
+
+class _ReferringPickler(Pickler):
+    """Names the objects that the worker holds by their numbers."""
+
+    def persistent_id(self, value: Any) -> object:
+        found = self._held and self._held.objects.get(id(value))
+        return found[0] if found else None
+
+
+class _CollectingPickler(_ReferringPickler):
     """Gives each large collection of atoms a pickle of its own, whose bytes do not depend on what is around it."""
 
-    def __init__(self, file: Pickled) -> None:
-        super().__init__(file)
+    def __init__(self, file: Pickled, held: Held | None) -> None:
+        super().__init__(file, held)
         self._searched = 0
         # The collections stay, so that no other gets their id.
         self._collections: dict[int, tuple[tuple[int, bytes], object]] = {}
 
-    def persistent_id(self, value: Any) -> tuple[int, bytes] | None:
+    def persistent_id(self, value: Any) -> object:
         self._searched += 1
         if self._searched > MAX_SEARCHED:
             raise OverflowError
+        if self._held and (number := super().persistent_id(value)) is not None:
+            return number
         if type(value) not in (list, tuple, set, frozenset, dict) or len(value) < MIN_COLLECTION:
             return None
         if id(value) not in self._collections:
@@ -116,17 +151,23 @@ class _BindingUnpickler(_loading.Unpickler):
         return make_class if name in ("_make_skeleton_class", "_make_skeleton_enum") else super().adapt(name, found)
 
 
-def dump(value: object, what: str, *, find_collections: bool = False) -> Pickled:
-    """With `find_collections`, large lists of strings or numbers count as data, too."""
-    pickled = Pickled()
+@contextmanager
+def explained(what: str) -> Iterator[None]:
     try:
-        _Pickler(pickled).dump(value)
-        if find_collections and pickled.size >= LARGE_BYTES:
-            with suppress(OverflowError):
-                _CollectingPickler(again := Pickled()).dump(value)
-                return again
+        yield
     except Exception as error:
         raise pickle.PicklingError(f"cannot pickle {what}: {error}") from error
+
+
+def dump(value: object, what: str, held: Held | None = None, *, find_collections: bool = False) -> Pickled:
+    """With `find_collections`, large lists of strings or numbers count as data, too."""
+    pickled = Pickled()
+    with explained(what):
+        (_ReferringPickler if held else Pickler)(pickled, held).dump(value)
+        if find_collections and pickled.size >= LARGE_BYTES:
+            with suppress(OverflowError):
+                _CollectingPickler(again := Pickled(), held).dump(value)
+                return again
     return pickled
 
 

@@ -159,6 +159,9 @@ class Results(Generic[T]):
         self._connection = connection
         self._trust = trust
         self._send: list[Sendable] = []
+        # An initializer and its function are of one version of the script, so a retry that replaces either pickles both.
+        self._function: Callable[..., T] | None = None
+        self._initializer: CallOptions = {}
         # The newest first.
         self._rounds = rounds
         self._progress = progress
@@ -250,6 +253,13 @@ class Results(Generic[T]):
         last = self._rounds[0]
         if last.manifest["python"] != _runner.python_version():
             raise HodeiError(f"the map was started with {last.manifest['python']}: retry it with that version")
+        if last.manifest.get("initializer") and "initializer" in options:
+            if not (function := function or self._function):
+                raise ValueError("function: the map was started with an initializer, and a new one needs the function again")
+        elif last.manifest.get("initializer") and function:
+            if not self._initializer:
+                raise ValueError("initializer: the map was started with one, and a new function needs it again")
+            options = {**self._initializer, **options}
         info = last.batch._info
         base = {key: value for key, value in info["spec"].items() if key not in ("omitted", "array", "depends_on", "start_at")}
         base["array"] = {key: info["spec"]["array"][key] for key in ("max_parallel", "max_fails")}
@@ -264,7 +274,7 @@ class Results(Generic[T]):
         base["bundles"] = [] if "send" in options else sent
         manifest = {**last.manifest, "indexes": indexes, "previous": last.batch.id}
         runtime = Runtime(options, (last.manifest, last.batch), new_function=bool(function))
-        pickled = _pickled_function(function, manifest) if function else last.batch.read_input(_runner.FUNCTION)
+        pickled = _pickled_function(function, manifest, runtime) if function else last.batch.read_input(_runner.FUNCTION)
         items = [self._item(index, bind=bool(function)) for index in indexes]
         keep = not last.batch._cancel_on_interrupt or bool(options.get("name"))
         try:
@@ -272,14 +282,17 @@ class Results(Generic[T]):
             round = _start(self._connection, pickled, items, manifest, runtime, spec, chunksize, options, keep, key)
             self._rounds = [round, *self._rounds]
             self._unreadable = {}
-            self._remember_send(options)
+            self._remember(function, options)
         except Conflict as error:
             if error.code != "payload_mismatch":
                 raise
             raise Conflict(f"another process has just retried {last.batch}: call retry again to follow it", code=error.code) from None
         return self
 
-    def _remember_send(self, options: CallOptions) -> None:
+    def _remember(self, function: Callable[..., T] | None, options: CallOptions) -> None:
+        self._function = function or self._function
+        if "initializer" in options:
+            self._initializer = {"initializer": options["initializer"], "initargs": options.get("initargs", ())}
         if "send" in options:
             self._send = [
                 it if isinstance(it, ModuleType) else Path(it).expanduser().absolute() for it in _options.as_list(options["send"])
@@ -290,6 +303,7 @@ class Results(Generic[T]):
         batch = self._rounds[0].batch
         if (newest := _newest(self._connection, batch._info, self._connection.caller))["id"] != batch.id:
             self._rounds, self._unreadable = _load_rounds(self._connection, newest, self._trust), {}
+            self._function, self._initializer = None, {}
             self._rounds[0].batch._cancel_on_interrupt = batch._cancel_on_interrupt
 
     def _find(self, index: int) -> tuple[_Round, int, int] | None:
@@ -372,10 +386,10 @@ def _wants_bar(progress: bool | None) -> bool:
     return progress if progress is not None else "ipykernel" in sys.modules or bool(sys.stderr and sys.stderr.isatty())
 
 
-def _pickled_function(function: Callable[..., Any], manifest: Json) -> bytes:
+def _pickled_function(function: Callable[..., Any], manifest: Json, runtime: Runtime) -> bytes:
     if not callable(function):
         raise TypeError(f"function: expected a callable, not {type(function).__name__}")
-    return _pickling.dump((function, manifest["spread"]), "the function or something that it refers to").content()
+    return _pickling.dump((function, manifest["spread"]), "the function or something that it refers to", runtime.held).content()
 
 
 def start(
@@ -390,14 +404,14 @@ def start(
 ) -> Results[T]:
     manifest = {"python": _runner.python_version(), "count": len(items), "spread": spread, "indexes": None, "previous": None}
     runtime = Runtime(options)
-    pickled = _pickled_function(function, manifest)
+    pickled = _pickled_function(function, manifest, runtime)
     labels, array = {MAP_LABEL: uuid.uuid4().hex, ROUND_LABEL: "0"}, {"max_parallel": _options.positive("max_parallel", max_parallel)}
     spec = _options.merged(_batch.call_spec(options), {"labels": labels, "array": array})
     keep = bool(spec.get("name"))
     spec.setdefault("name", f"map:{getattr(function, '__name__', type(function).__name__)[:30]}")
     round = _start(connection, pickled, items, manifest, runtime, spec, chunksize, options, keep, "")
     results: Results[T] = Results(connection, [round], progress)
-    results._remember_send(options)
+    results._remember(function, options)
     return results
 
 
@@ -434,7 +448,7 @@ def _start(
         if len(packages) > 1 and not spec.get("array", {}).get("max_fails"):
             # Or else a chunk that no worker can load would cancel those that need other packages.
             spec = _options.merged(spec, {"array": {"max_fails": _batch.MAX_TASKS}})
-        info = _batch.submit(connection, spec, tasks, [*sent, runtime.bundle_for(spec), calls], keep=keep, key=key)
+        info = _batch.submit(connection, spec, tasks, [*sent, runtime.bundle_for(spec, runtime.version), calls], keep=keep, key=key)
     batch = Batch(connection, info, cancel_on_interrupt=not keep)
     if not keep:
         connection.defer(batch._abandon)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from typing import IO, Any, NoReturn
 
     from ._imports import Imports
-    from ._loading import Globals, Values
+    from ._loading import Script
     from ._warm import Agent
 
 HOME = ".hodei-call"
@@ -220,21 +220,20 @@ class Caller:
         self.pid = os.getpid()
         self.imports: Imports = __import__("_hodei_imports").Imports(os.getcwd())
         self.loading = __import__("_hodei_loading")
-        self.globals: Globals | None = None
+        self.script: Script | None = None
         # The directory that the initializer has entered.
         self.directory = ""
 
-    def unpickle(self, source: "str | bytes") -> "tuple[Any, Values]":
-        """Unpickles a file, or its content. Also returns the global variables that came with it."""
-        with open(source, "rb") if isinstance(source, str) else io.BytesIO(source) as file:
-            whole = self.loading.whole(file, lambda path: open(path, "rb"))  # noqa: SIM115
-            unpickler = self.loading.SharingUnpickler(whole, self.globals)
-            return unpickler.load(), unpickler.arrived
-
     def load(self, source: "str | bytes") -> "Any":
+        """Unpickles a file, or its content."""
         try:
-            value, arrived = self.unpickle(source)
-            conflict = self.globals and self.globals.merge(arrived, lambda: self.unpickle(INITIALIZER)[1])
+            with open(source, "rb") if isinstance(source, str) else io.BytesIO(source) as file:
+                whole = self.loading.whole(file, lambda path: open(path, "rb"))  # noqa: SIM115
+                if not self.script:
+                    return self.loading.Unpickler(whole, set()).load()
+                if isinstance(source, str) and source == INITIALIZER:
+                    return self.script.load_initializer(whole)
+                return self.loading.SharingUnpickler(whole, self.script).load()
         except ModuleNotFoundError as error:
             advice = "import it in your script, or inside the functions that use it" if error.name == "hodei" else MODULE_ADVICE
             raise Unfit(f"the worker has no module named {error.name!r}: {advice}") from None
@@ -246,10 +245,6 @@ class Caller:
             raise SetupError(f"the worker cannot unpickle the call ({type(error).__name__}: {error}): {advice}") from None
         finally:
             self.check_imports()
-        if conflict:
-            advice = "create a new executor, or pass initializer= to retry"
-            raise SetupError(f"the initializer has modified {conflict!r}, whose value on the client has changed since: {advice}")
-        return value
 
     def check_imports(self) -> None:
         failure = self.imports.failure()
@@ -272,19 +267,20 @@ class Caller:
         return outcome
 
     def initialize(self) -> None:
-        self.globals = shared = self.loading.Globals()
+        self.script = script = self.loading.Script()
         directory = os.getcwd()
         if self.agent:
             self.agent.begin_initializer()
         initializer, arguments = self.load(INITIALIZER)
-        shared.begin_initializer()
         error = self.call(initializer, arguments, {})[1]
+        if isinstance(error, ModuleNotFoundError) and error.name:
+            raise Unfit(f"the worker has no module named {error.name!r}, which the initializer needs: {MODULE_ADVICE}")
         if error is not None:
             raise InitializerFailed(f"the initializer failed on the worker:\n{traceback_text(error).rstrip()}")
         if os.getcwd() != directory:
             self.directory = os.getcwd()
             os.chdir(directory)
-        shared.end_initializer()
+        script.end_initializer()
         if self.agent:
             self.agent.end_initializer()
 
@@ -295,6 +291,10 @@ class Caller:
 
     def call_all(self, result: ResultFile, done: int) -> None:
         directory = os.getcwd()
+        if self.script:
+            self.script.begin_task()
+        else:
+            self.loading.forget_classes()
         function, spread = self.load(FUNCTION) if os.path.exists(FUNCTION) else (None, False)
         for number, item in enumerate(self.load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[done:]):
             result.begin()
@@ -312,7 +312,7 @@ class Caller:
         with open(RESULT, "r+b" if done else "w+b") as file:
             result = ResultFile(file)
             try:
-                if self.globals is None and os.path.exists(INITIALIZER):
+                if self.script is None and os.path.exists(INITIALIZER):
                     self.initialize()
                 self.end_setup()
                 self.call_all(result, done)

@@ -10,12 +10,14 @@ from importlib import resources
 
 import cloudpickle
 
-from . import _environment, _pickling, _requirements, _runner
+from . import _environment, _requirements, _runner
 from ._batch import Batch
 from ._connection import Json
 from ._environment import Environment
 from ._files import Bundle
+from ._initializer import Initializer, Version
 from ._options import CallOptions
+from ._pickling import Held
 
 # Warm processes serve one client, so a script that starts again never meets the modules of its last run.
 CLIENT_ID = uuid.uuid4().hex
@@ -40,58 +42,52 @@ def is_warm(options: CallOptions, has_initializer: bool = False) -> bool:
     return has_initializer or options.get("initializer") is not None if warm is None else warm
 
 
-def _pickled_initializer(options: CallOptions) -> bytes:
-    initializer, arguments = options.get("initializer"), options.get("initargs")
-    arguments = () if arguments is None else tuple(arguments)
-    if initializer is None and not arguments:
-        return b""
-    if not callable(initializer):
-        raise TypeError(f"initializer: expected a callable, not {type(initializer).__name__}")
-    return _pickling.dump((initializer, arguments), "the initializer or its arguments").content()
-
-
 class Runtime:
     """`earlier` is the manifest and the array that a retry follows."""
 
     def __init__(self, options: CallOptions, earlier: tuple[Json, Batch] | None = None, *, new_function: bool = False) -> None:
         self.environment = Environment(options, earlier, new_function=new_function)
-        self._initializer = _pickled_initializer(options)
+        self._initializer = Initializer.of(options)
+        # What the function of a map is pickled for. As in a new process pool, an initializer runs anew.
+        self.version, self.held = self.current()
         if earlier and earlier[0].get("initializer") and "initializer" not in options:
-            self._initializer = earlier[1].read_input(_runner.INITIALIZER)
+            self.version = Version(uuid.uuid4().hex, earlier[1].read_input(_runner.INITIALIZER))
         if earlier and "warm" not in options:
             options = {**options, "warm": earlier[0].get("warm")}
-        self._is_warm = is_warm(options, bool(self._initializer))
+        self._is_warm = is_warm(options, bool(self.version))
         self._warm = options.get("warm")
         self._setup_timeout = options.get("setup_timeout")
-        # As in a new process pool, an initializer runs anew.
-        self._scope = uuid.uuid4().hex if self._initializer else CLIENT_ID
         self._files: list[tuple[str, bytes]] | None = None
-        self._shared: tuple[Bundle, str] | None = None
+        self._shared: tuple[Bundle, str, Version | None] | None = None
+
+    def current(self) -> tuple[Version | None, Held | None]:
+        """As `Initializer.current`."""
+        return self._initializer.current() if self._initializer else (None, None)
 
     @property
     def manifest(self) -> Json:
         """What a retry needs to know."""
-        return {**self.environment.manifest, "warm": self._warm, "initializer": bool(self._initializer)}
+        return {**self.environment.manifest, "warm": self._warm, "initializer": bool(self.version)}
 
     def job_file(self, spec: Json) -> Json:
         spec = {field: value for field, value in spec.items() if field != "warm"}
         if packages := self.environment.packages:
             spec["setup_timeout"] = f"{round(packages['timeout'] + SETUP_MARGIN)}s"
-        elif self._initializer and (self._setup_timeout or not spec.get("setup_timeout")):
+        elif self.version and (self._setup_timeout or not spec.get("setup_timeout")):
             spec["setup_timeout"] = f"{math.ceil(_requirements._seconds(self._setup_timeout) * 1000)}ms"
         if self._is_warm:
-            spec["warm"] = self._scope
+            spec["warm"] = CLIENT_ID
         return spec
 
     def bundle_with(self, packages: Json) -> Bundle:
         return Bundle([*_programs(), *self.environment.files_with(packages)])
 
-    def bundle_for(self, spec: Json) -> Bundle:
-        """The same object until the environment changes. Updates the key in `spec`, because a process cannot leave its environment."""
-        if (files := self.environment.files()) is not self._files or not self._shared:
-            initializer = [(_runner.INITIALIZER, self._initializer)] if self._initializer else []
+    def bundle_for(self, spec: Json, version: Version | None) -> Bundle:
+        """The same object until the environment or the version changes. Updates the key in `spec`: a process can leave neither."""
+        if (files := self.environment.files()) is not self._files or not self._shared or self._shared[2] is not version:
+            initializer = [(_runner.INITIALIZER, version.content)] if version else []
             digest = hashlib.sha256(marshal.dumps(files, _environment.MARSHAL_VERSION)).hexdigest()
-            self._files, self._shared = files, (Bundle([*_programs(), *files, *initializer]), digest)
+            self._files, self._shared = files, (Bundle([*_programs(), *files, *initializer]), digest, version)
         if "warm" in spec:
-            spec["warm"] = f"python-{self._scope}-{self._shared[1]}"
+            spec["warm"] = f"python-{version.key if version else CLIENT_ID}-{self._shared[1]}"
         return self._shared[0]

@@ -12,6 +12,7 @@ import marshal
 import mmap
 import os
 import signal
+import stat
 import sys
 import threading
 import time
@@ -32,6 +33,8 @@ TRACKERS = ("multiprocessing.resource_tracker", "joblib.externals.loky.backend.r
 # The agent's limits for an answer.
 MAX_ANSWER_BYTES = 4096
 MAX_KEPT = 64
+# SQLite creates these beside an open database when it first needs them.
+COMPANIONS = ("-wal", "-shm", "-journal")
 # Seconds. A thread that takes longer may be waiting for the exit of the process.
 THREAD_TIMEOUT = 1.0
 THREAD_POLL_INTERVAL = 0.002
@@ -107,8 +110,11 @@ class Agent:
         self._processes: set[int] = set()
         self._files: set[str] = set()
         self._seeded: set[str] = set()
+        # The agent would undo some of its work, so the next task needs another process.
+        self._must_exit = False
         # The state before it.
-        self._inputs: set[str] = set()
+        self._inputs: dict[str, object] = {}
+        self._is_first_child = True
         self._gauss_next: object = None
         self._begin({}, os.getcwd())
 
@@ -122,6 +128,7 @@ class Agent:
 
     def take_over(self) -> bool:
         """In the parent, after the child has exited: enters the child's last task, and returns whether that is unanswered."""
+        self._is_first_child = False
         variables, directory = marshal.loads(self._shared[1:])
         self._task_variables.update(variables)
         os.environ.update(variables)
@@ -134,7 +141,7 @@ class Agent:
     def begin_initializer(self) -> None:
         import random
 
-        self._inputs = set(os.listdir())
+        self._inputs = _describe(_names())
         # This stores a second number in the state. Seeding drops it, and other draws do not.
         random.gauss(0, 1)
         self._gauss_next = random.getstate()[-1]
@@ -142,7 +149,13 @@ class Agent:
     def end_initializer(self) -> None:
         import random
 
-        self._files, self._processes = set(os.listdir()) - self._inputs, _descendants()
+        self._files, self._processes = _names() - self._inputs.keys(), _descendants()
+        now = _describe(_names() - self._files)
+        if changed := [path for path in {*now, *self._inputs} if now.get(path) != self._inputs.get(path)]:
+            advice = "write to a new file or directory to keep the process"
+            print(f"hodei: the initializer has changed {min(changed)!r} among the inputs, so each task runs it: {advice}", file=sys.stderr)
+        # After a crash, the files of the initializer's first run look like inputs.
+        self._must_exit = bool(changed) or not self._is_first_child
         if random.getstate()[-1] != self._gauss_next:
             self._seeded.add("random")
         # NumPy's `seed` drops the sequence that the generator was created from.
@@ -171,6 +184,7 @@ class Agent:
 
     def _begin(self, variables: "dict[str, str]", directory: str) -> None:
         self._task_variables.update(variables)
+        self._directory = directory
         note = marshal.dumps((self._task_variables, directory))
         self._shared[1 : 1 + len(note)] = note
         self._shared[0] = WORKING
@@ -180,16 +194,20 @@ class Agent:
     def _end_task(self) -> "bytes | None":
         """The answer, if the process can stay."""
         signal.alarm(0)
+        if self._must_exit:
+            return None
+        companions = {name + end for name in self._files for end in COMPANIONS}
+        files = self._files | {name for name in companions if os.path.exists(os.path.join(self._directory, name))}
         keep = {*_own_processes(), *self._processes}
         # Python waits for these at its exit, too.
         children: list[Any] = getattr(sys.modules.get("multiprocessing"), "active_children", list)()
-        if max(len(keep), len(self._files)) > MAX_KEPT or any(child.pid not in keep for child in children) or not self._threads.finish():
+        if max(len(keep), len(files)) > MAX_KEPT or any(child.pid not in keep for child in children) or not self._threads.finish():
             return None
         for module in {"random", "numpy.random"} - self._seeded:
             if seed := getattr(sys.modules.get(module), "seed", None):
                 seed()
         settings, self._settings = self._settings, None
-        answer = {"attempt": self._task_variables["HODEI_WARM_ATTEMPT"], "exit_code": 0, "keep": [*keep], "keep_files": [*self._files]}
+        answer = {"attempt": self._task_variables["HODEI_WARM_ATTEMPT"], "exit_code": 0, "keep": [*keep], "keep_files": [*files]}
         try:
             if settings:
                 settings.restore()
@@ -202,6 +220,27 @@ class Agent:
 def _flush(*streams: "Any") -> None:
     for stream in filter(None, streams):
         stream.flush()
+
+
+def _names() -> "set[str]":
+    """The entries of the working directory, but for the runner's, the agent's and byte code."""
+    return {name for name in os.listdir() if not name.startswith(".hodei-") and name != "__pycache__"}
+
+
+def _describe(names: "set[str]") -> "dict[str, object]":
+    """For these paths and all below them, a value that changes with the file. Byte code does not count."""
+    found: dict[str, object] = {}
+    paths = list(names)
+    while paths:
+        path = paths.pop()
+        with suppress(OSError):
+            info = os.lstat(path)
+            if stat.S_ISDIR(info.st_mode):
+                found[path] = info.st_mode
+                paths += (os.path.join(path, name) for name in os.listdir(path) if name != "__pycache__")
+            else:
+                found[path] = info.st_mode, info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns
+    return found
 
 
 def _descendants() -> "set[int]":

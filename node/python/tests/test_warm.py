@@ -4,6 +4,7 @@ import io
 import os
 import random
 import signal
+import sqlite3
 import subprocess
 import sys
 import threading
@@ -189,21 +190,101 @@ def predict(x): return scaled(1 // x), model, Settings.loaded, TABLE["token"] ==
 """
 
 
-def test_only_what_the_initializer_has_changed_wins_over_the_client(cluster):
+def run_script(source):
     script = {"__name__": "__main__"}
-    exec(SCRIPT, script)
+    exec(source, script)
+    return script
+
+
+def test_a_change_to_what_the_initializer_reaches_runs_it_again(cluster):
+    script = run_script(SCRIPT)
     predict = script["predict"]
     results = cluster.map(predict, [0], initializer=script["load"])
     with cluster.executor(initializer=script["load"]) as pool:
-        assert pool.submit(predict, 1).result() == (1, 7, True, True)
-        exec("SCALE, Settings.offset = 100, 5", script)
-        assert pool.submit(predict, 1).result() == (105, 7, True, True)
-        exec("def scaled(x): return -x", script)
-        assert pool.submit(predict, 1).result() == (-1, 7, True, True)
-        assert list(results.retry(lambda _: predict(1))) == [(-1, 7, True, True)]
-        script["TABLE"]["more"] = 1
-        with pytest.raises(hodei.WorkerError, match="the initializer has modified 'TABLE'"):
-            pool.submit(predict, 1).result()
+        futures = [pool.submit(predict, 1)]
+        for change in ("SCALE, Settings.offset = 100, 5", "def scaled(x): return -x"):
+            exec(change, script)
+            futures.append(pool.submit(predict, 1))
+    assert [future.result() for future in futures] == [(1, 7, True, True), (105, 705, True, True), (-1, -7, True, True)]
+    with pytest.raises(ValueError, match="initializer: "):
+        cluster.attach(results.job.id).retry(predict)
+    assert results.retry().failures() and results.retry(initializer=script["load"]).failures()
+    assert list(results.retry(lambda _: predict(1))) == [(-1, -7, True, True)]
+
+
+ALIASES = """
+import os, threading
+TABLE, count, lock, own = {"inner": {}}, 0, threading.Lock(), 0
+INNER = TABLE["inner"]
+class Given:
+    def size(self): return 1
+def pair():
+    value = None
+    def put(new):
+        nonlocal value
+        value = new
+    return put, lambda: value
+put, get = pair()
+def load(argument):
+    global count, lock, given
+    count, lock, given, TABLE["inner"]["key"] = 0, threading.Lock(), argument, 5
+    put(6)
+def call(_):
+    global count
+    with lock:
+        count += 1
+    return os.getpid(), count, own, INNER["key"], get(), given.size()
+"""
+
+
+def test_calls_share_the_objects_of_the_initializer_and_bring_the_rest(cluster):
+    script = run_script(ALIASES)
+
+    def call():
+        script["own"] += 1
+        result = pool.submit(script["call"], script["Given"]()).result()
+        assert result[2] == script["own"]
+        return result
+
+    with cluster.executor(initializer=script["load"], initargs=[script["Given"]()]) as pool:
+        first, second = until_reused(call)
+        assert (first[1], second[1], second[3:]) == (1, 2, (5, 6, 1))
+        exec("Given.size = lambda self: 2", script)
+        assert call()[-1] == 2
+
+
+@pytest.mark.parametrize("options", [{"warm": True}, {"initializer": int}])
+def test_a_class_keeps_nothing_from_an_earlier_task(cluster, options):
+    kind = type("Kind", (), {})
+
+    def mark():
+        found, kind.mark = hasattr(kind, "mark"), True
+        return os.getpid(), found
+
+    with cluster.executor(**options) as pool:
+        assert not until_reused(lambda: pool.submit(mark).result())[1][1]
+
+
+@pytest.mark.parametrize("path", ["data/sent", "data/new"])
+def test_an_initializer_that_changes_the_inputs_runs_for_each_task(cluster, path):
+    Path("data").mkdir()
+    Path("data/sent").write_text("old")
+    options = {"initializer": Path(path).write_text, "initargs": ["new"], "send": ".", "max_parallel": 1}
+    results = cluster.map(lambda _: (os.getpid(), Path(path).read_text()), range(3), **options)
+    assert [text for _, text in set(results)] == ["new"] * 3
+
+
+def test_a_database_of_the_initializer_keeps_its_log(cluster):
+    def connect():
+        sys.database = sqlite3.connect("data.db", isolation_level=None)
+        sys.database.execute("pragma journal_mode=wal")
+
+    def add():
+        sys.database.executescript("create table if not exists rows(x); insert into rows values (1)")
+        return os.getpid(), sqlite3.connect("data.db").execute("select count(*) from rows").fetchone()[0]
+
+    with cluster.executor(initializer=connect) as pool:
+        assert until_reused(lambda: pool.submit(add).result())[1][1] == 2
 
 
 def test_subprocesses_files_directory_and_seed_of_the_initializer_last(cluster):
