@@ -1,5 +1,7 @@
 //! Executions and their output.
 
+use std::time::{Duration, Instant};
+
 use axum::{
     Json,
     body::{Body, Bytes},
@@ -39,6 +41,8 @@ use super::{
 const REGEX: usize = 1 << 20;
 /// The most numbers in one answer.
 const NUMBERS: usize = 100_000;
+/// After so long, a search for numbers answers with those that it has. Clients and proxies give up on a silent request.
+const SEARCH_SLICE: Duration = Duration::from_secs(3);
 
 /// How to stream a log.
 #[derive(Debug, Default, Deserialize, IntoParams)]
@@ -341,8 +345,11 @@ pub async fn numbers(
     let found = ResolvedExecution::new(&api, call, &id).await?;
     let filter = Filter::new(pattern.as_str(), kind.unwrap_or(0))?;
     let mut log = Log::search(&api, call, &found, (from.unwrap_or(1), 0), filter).await?;
-    let mut items = Vec::new();
+    let (mut items, begun) = (Vec::new(), Instant::now());
     loop {
+        if !items.is_empty() && begun.elapsed() > SEARCH_SLICE {
+            return Ok(Json(Numbers { items, next_from: Some(log.0.position()) }));
+        }
         let batch = match log.next(!items.is_empty()).await? {
             Remainder::Lines(batch) => batch,
             Remainder::From(next) => return Ok(Json(Numbers { items, next_from: Some(next) })),
