@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # `usage` agrees within 1 % with a witness outside the cluster: the jobs' own clock readings. It does so while jobs run, and after
 # arrays, retries, a cancel, an election, a lost worker and retention. The same readings show that a limit on GPUs holds.
+# At the end, pipelines and schedules meet limits and refusals.
 #
 #   cluster-tests/system/usage.sh
 . "$(dirname "$0")/harness.sh"
@@ -66,8 +67,6 @@ expect_in "limit put" "0 of 4 GPUs" "$(hodei limit put user:ana --gpus 4)"
 expect_in "a dry run" "limit user:ana: the job needs 5 GPUs" "$(hodei --identity "$work/ana" job submit --dry-run --gpu 5 -- true)"
 too_large=$(submit ana train 1 1 5 1 0 2> "$work/warning")
 expect_in "a submission" "warning: limit user:ana: the job needs 5 GPUs" "$(< "$work/warning")"
-hodei limit put queue:small --memory 1G > /dev/null
-expect_in "no memory request" "the limit queue:small bounds memory" "$(hodei job submit --queue small -- true 2>&1 || true)"
 long=$(submit bob test 4 4 2 600 0)
 long_too=$(submit ana train 2 2 1 600 0)
 ending=("$(submit ana train 2 1 1 15 0 --array 1-6)" "$(submit bob test 0 1 0 12 0 --array 1-8)")
@@ -100,3 +99,28 @@ compare "after retention" queue
 expect "attempts" 20 "$(attempts | wc -l)"
 expect "the most GPUs of ana at once" 4 \
   "$(attempts | awk '$1 == "ana" { print $6, $5; print $7, -$5 }' | sort -n | awk '{ now += $2; if (now > most) most = now } END { print most }')"
+
+say "==> jobs without a memory request"
+ana() { hodei --identity "$work/ana" "$@" 2>&1; }
+hodei cluster retention --age 1h > /dev/null
+hodei limit put queue:small --memory 1G > /dev/null
+ana job submit --queue small --name first -- sleep 600 > /dev/null
+ana job submit --queue small --name second -- true > /dev/null
+is_explained() { [[ $(ana job explain second) == *"a job without --memory takes the whole limit"* ]]; }
+wait_for "the explanation" is_explained
+ana job cancel first > /dev/null
+expect_in "the second job" Succeeded "$(ana job wait second --timeout 30s)"
+
+say "==> refusals"
+printf 'version = 2\nname = "train"\n[jobs.a]\nrun = "true"\nresources.gpu = 5\n' > "$work/train.toml"
+expect_in "a pipeline above its limit" "jobs.a: limit user:ana: the job needs 5 GPUs" "$(ana pipeline submit -f "$work/train.toml")"
+echo 'secrets = [{ name = "missing", env = "S" }]' >> "$work/train.toml"
+expect_in "a refused pipeline" "jobs.a.secrets[0].name: expected the name of a secret" "$(ana pipeline submit -f "$work/train.toml" || true)"
+expect "pipelines" 1 "$(hodei pipeline list --output quiet | wc -l)"
+hodei team put web --member ana > /dev/null
+ana schedule put nightly --cron '* * * * *' --overlap replace --team web -- sleep 600 > /dev/null
+ana schedule run nightly > /dev/null
+hodei team put web --member bob > /dev/null 2>&1
+is_refused() { [[ $(hodei schedule get nightly 2> /dev/null) == *problem*"not a member"* ]]; }
+wait_for "the next run" is_refused
+expect_in "the run that it would have replaced" Running "$(hodei job list | grep -m 1 nightly)"

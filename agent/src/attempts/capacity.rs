@@ -16,7 +16,26 @@ pub const MAX_QUEUED: usize = 8;
 pub struct WorkerCapacity {
     slots: usize,
     total: Needs,
-    gpus: Vec<String>,
+    gpus: Vec<Gpu>,
+    /// How many attempts have got their capacity.
+    starts: u64,
+}
+
+struct Gpu {
+    id: String,
+    /// If a warm process may wait on it: the [`Needs::warm`] of its last attempt, and the number of that start.
+    warm: Option<(u64, u64)>,
+}
+
+impl Gpu {
+    /// The lowest goes first: a GPU with a process for this attempt, then one without any process, then the least recently used.
+    fn cost(&self, needs: &Needs) -> (u8, u64) {
+        match self.warm {
+            Some((hash, start)) if Some(hash) == needs.warm => (0, u64::MAX - start),
+            None => (1, 0),
+            Some((_, start)) => (2, start),
+        }
+    }
 }
 
 impl WorkerCapacity {
@@ -24,12 +43,15 @@ impl WorkerCapacity {
     #[must_use]
     pub fn new(capacity: &Capacity, gpus: Vec<String>) -> Self {
         let Capacity { cpu_millis, memory_mb, storage_mb, .. } = *capacity;
-        let total = Needs { cpu_millis, memory_mb, storage_mb, gpu: gpus.len(), ..Needs::default() };
-        Self { slots: usize::try_from(capacity.slots).unwrap_or(usize::MAX), total, gpus }
+        let total = Needs { cpu_millis, memory_mb, storage_mb, ..Needs::default() };
+        let mut this = Self { slots: usize::try_from(capacity.slots).unwrap_or(usize::MAX), total, ..Self::default() };
+        this.set_gpus(gpus);
+        this
     }
 
     pub fn set_gpus(&mut self, gpus: Vec<String>) {
-        (self.total.gpu, self.gpus) = (gpus.len(), gpus);
+        self.total.gpu = gpus.len();
+        self.gpus = gpus.into_iter().map(|id| Gpu { id, warm: None }).collect();
     }
 
     #[must_use]
@@ -52,11 +74,15 @@ impl WorkerCapacity {
         count <= self.slots && self.could_hold(&sum)
     }
 
-    /// Returns the GPUs for an attempt if it fits beside the running ones among `attempts`; `None` if it does not fit.
+    /// Gives an attempt its GPUs if it fits beside the running ones among `attempts`; `None` if it does not fit.
     ///
     /// An attempt whose processes have ended does not count. The leader frees its place later than the agent, so an
     /// attempt that the leader assigns to a free place also fits here.
-    pub fn fit_beside<'a>(&self, attempts: impl Iterator<Item = &'a Attempt>, needs: &Needs) -> Option<Vec<String>> {
+    pub fn fit_beside<'a>(
+        &mut self,
+        attempts: impl Iterator<Item = &'a Attempt>,
+        needs: &Needs,
+    ) -> Option<Vec<String>> {
         let (mut slots, mut taken, mut gpus) = (1, *needs, Vec::new());
         for attempt in attempts.filter(|attempt| matches!(attempt.phase(), Phase::Starting | Phase::Running)) {
             slots += 1;
@@ -65,7 +91,18 @@ impl WorkerCapacity {
         }
         // Count GPUs by name, because an adopted attempt may have a GPU that this process does not assign.
         taken.gpu = needs.gpu;
-        let free: Vec<_> = self.gpus.iter().filter(|id| !gpus.contains(id)).take(needs.gpu).cloned().collect();
-        (slots <= self.slots && self.could_hold(&taken) && free.len() == needs.gpu).then_some(free)
+        let free = || self.gpus.iter().enumerate().filter(|(_, gpu)| !gpus.contains(&&gpu.id));
+        let ranks = || free().map(|(at, gpu)| (gpu.cost(needs), at));
+        let is_among_best = |rank: &_| ranks().filter(|other| other < rank).count() < needs.gpu;
+        let chosen: Vec<_> = ranks().filter(is_among_best).take(needs.gpu).map(|(_, at)| at).collect();
+        if slots > self.slots || !self.could_hold(&taken) || chosen.len() < needs.gpu {
+            return None;
+        }
+        self.starts += 1;
+        let take = |at: usize| {
+            self.gpus[at].warm = needs.warm.map(|hash| (hash, self.starts));
+            self.gpus[at].id.clone()
+        };
+        Some(chosen.into_iter().map(take).collect())
     }
 }

@@ -57,12 +57,13 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
         return;
     }
     crate::failpoint!("agent::before-admit");
-    let needs = Needs::of(run.spec.as_ref().and_then(|spec| spec.resources.as_ref()));
-    let needs = needs.with_secrets(run.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty()));
+    let requested = Needs::of(run.spec.as_ref().and_then(|spec| spec.resources.as_ref()));
+    let needs = requested.with_secrets(run.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty()));
     let needs = needs.with_inputs(run.spec.as_ref().is_some_and(files::has_inputs));
-    let needs = Needs { is_warm: run.spec.as_ref().is_some_and(warm::may_stay), ..needs };
+    let warm = run.spec.as_ref().and_then(|spec| warm::hash(spec, run.owner.as_ref()));
+    let needs = Needs { warm, memory_limit_mb: run.memory_limit_mb, ..needs };
     let Admission::New(attempt) = shared.roster.admit(key, needs) else { return };
-    let Some(spec) = run.spec else {
+    let Some(mut spec) = run.spec else {
         return shared.roster.decline(key, "the request contains no job");
     };
     // The scheduler checks this, too, unless the leader is of an older release or its clock is wrong.
@@ -83,7 +84,10 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
     executor.files.nodes.takes_small_outputs.store(run.takes_small_outputs, Ordering::Relaxed);
     run.bundles.into_iter().for_each(|bundle| executor.files.cache.offer(bundle));
     let secrets = Secrets::new(run.secrets, run.missing_secret);
-    let job = Job { spec, owner: run.owner, secrets, cannot_start: run.cannot_start, lost_after };
+    if run.memory_limit_mb > 0 {
+        spec.resources.get_or_insert_default().memory_mb = run.memory_limit_mb;
+    }
+    let job = Job { spec, requested, owner: run.owner, secrets, cannot_start: run.cannot_start, lost_after };
     shared.tasks.spawn(async move { executor.run(attempt, job).await }.instrument(key.span()));
 }
 

@@ -7,9 +7,12 @@ use parking_lot::Mutex;
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 use super::Shared;
-use crate::attempts::{
-    executor::{plan::Job, secrets::Secrets},
-    roster::Heartbeat,
+use crate::{
+    attempts::{
+        executor::{plan::Job, secrets::Secrets},
+        roster::Heartbeat,
+    },
+    store::intent::Needs,
 };
 
 /// A check hangs as long as its file system does. The leader repeats a question that is dropped.
@@ -35,8 +38,8 @@ impl StartChecks {
 
 pub(super) fn check(shared: &Arc<Shared>, CheckStart { key, round, job }: CheckStart) {
     let Some(RunJob { spec: Some(spec), owner, secrets, missing_secret, cannot_start, .. }) = job else { return };
-    let job =
-        Job { spec, owner, secrets: Secrets::new(secrets, missing_secret), cannot_start, lost_after: Duration::ZERO };
+    let (requested, secrets) = (Needs::of(spec.resources.as_ref()), Secrets::new(secrets, missing_secret));
+    let job = Job { spec, requested, owner, secrets, cannot_start, lost_after: Duration::ZERO };
     let Ok(turn) = Arc::clone(&shared.start_checks.running).try_acquire_owned() else { return };
     let shared = Arc::clone(shared);
     drop(spawn_blocking(move || {

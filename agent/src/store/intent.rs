@@ -93,9 +93,12 @@ pub struct Needs {
     /// Whether the job has inputs. It needs a place of its own while they are fetched.
     #[serde(skip)]
     pub has_inputs: bool,
-    /// Whether the job's process may stay. It runs in that process' slot.
+    /// If the job's process may stay: a hash that the jobs of one process share. It runs in that process' slot.
     #[serde(skip)]
-    pub is_warm: bool,
+    pub warm: Option<u64>,
+    /// What bounds a job that requests no memory; 0: nothing.
+    #[serde(skip)]
+    pub memory_limit_mb: u64,
 }
 
 impl Needs {
@@ -120,7 +123,7 @@ impl Needs {
     /// Whether a job with these needs can take over the place of a job with the needs `other`.
     #[must_use]
     pub fn can_follow(&self, other: &Self) -> bool {
-        self == other && !self.has_secrets && !self.has_inputs && !self.is_warm && self.gpu == 0
+        self == other && !self.has_secrets && !self.has_inputs && self.warm.is_none() && self.gpu == 0
     }
 
     /// Whether a job asks for nothing but a slot.
@@ -149,6 +152,9 @@ pub struct Outputs {
     /// Patterns for what is not kept.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub excluded: Vec<String>,
+    /// Whether other ranks may have what this job lacks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_of_rank: bool,
     /// The most bytes of files, if the cluster has no room for all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<u64>,
@@ -169,6 +175,7 @@ impl Outputs {
         Some(Self {
             patterns: files.outputs.iter().map(|output| (output.path.clone(), output.optional)).collect(),
             excluded: files.excluded_outputs.clone(),
+            is_of_rank: spec.env.contains_key("HODEI_MAIN_PORT"),
             max_bytes: None,
             user: user.cloned(),
             stays: spec.attended.as_ref().is_some_and(|attended| attended.keep_on_failure_ms > 0),

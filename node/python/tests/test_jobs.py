@@ -130,14 +130,12 @@ def test_a_job_on_several_machines(cluster):
 def test_usage_and_a_limit_on_resources(cluster, caplog):
     limit = cluster.put_limit("queue:counted", cpu=1.5, memory="1GiB", gpus="any")
     assert (limit["cpu_cores"], limit["memory_mb"], limit["gpus"]) == (1.5, 1024, None)
-    with pytest.raises(hodei.InvalidRequest, match="expected a memory request"):
-        cluster.run(["true"], spec={"queue": "counted"})
-    job = cluster.run(["sleep", "600"], spec={"queue": "counted"}, memory="64MiB")
+    job = cluster.run(["sleep", "600"], spec={"queue": "counted"})
     try:
         eventually(lambda: any(row["name"] == "counted" and row["core_hours"] > 0 for row in cluster.usage("1d", by="queue", daily=True)))
     finally:
         job.cancel()
-    job = cluster.run(["true"], spec={"queue": "counted"}, cpu=2, memory="64MiB")
+    job = cluster.run(["true"], spec={"queue": "counted"}, cpu=2)
     job._next_explanation = 0
     job._explain_if_stuck()
     job.cancel()

@@ -163,9 +163,9 @@ async fn submit(schedules: Schedules, call: Call, state: State, name: String, at
 
 /// Cancels the runs that a due run replaces, unless that one would be refused.
 async fn cancel(schedules: Schedules, call: Call, state: State, name: String, runs: Vec<Run>) {
-    if let Err(status) = schedules.check_run(&state, &name).await {
-        if let Some(at) = state.schedule(&name).and_then(|schedule| schedule.due).filter(|_| error::is_lasting(&status))
-        {
+    let Some(at) = state.schedule(&name).and_then(|schedule| schedule.due) else { return };
+    if let Err(status) = schedules.check_run(call, &state, &name, at).await {
+        if error::is_lasting(&status) {
             let refused = Run { at, result: RunResult::Refused };
             // If this fails, the run is still due.
             let _ = schedules.note(call, &name, refused, Some(status.message().to_owned())).await;

@@ -205,6 +205,46 @@ fn without_a_measure_an_outage_counts_for_an_attempt_that_outlives_it() {
 }
 
 #[test]
+fn an_outage_counts_for_a_running_or_lost_attempt_once_its_worker_is_back() {
+    for (is_back, expected) in [(true, 135_000), (false, 0)] {
+        let mut world = world(Rights::Shared);
+        submit(&mut world, JobId(1), (ANA, false, "q".to_owned()), Resources::default(), 1);
+        let attempt = start(&mut world)[0].0;
+        let used = |world: &World| sums(&world.state, world.now).values().map(|sum| sum[3]).sum::<u128>();
+        tick_after(&mut world, 130_000);
+        assert_eq!(used(&world), 0);
+        if is_back {
+            let stream = world.state.worker(WORKER.worker).unwrap().stream + 1;
+            world.apply(NODE, Command::AttachWorker { worker: WORKER, stream, gateway: 1 });
+        }
+        tick_after(&mut world, 5_000);
+        assert_eq!(used(&world), expected.max(5_000));
+        lose(&mut world, &[attempt]);
+        assert_eq!(used(&world), expected);
+    }
+}
+
+#[test]
+fn a_job_without_a_request_takes_a_whole_limit_on_memory() {
+    let mut world = world(Rights::Shared);
+    let more = More::default().with(PutLimit::RESOURCES, &[(Measure::Memory, Some(1_000))].into());
+    let put = PutLimit { name: "queue:q".to_owned(), running: None, weight: None, more };
+    world.apply(Caller::Admin(UserId(1)), Command::PutLimit(Box::new(put)));
+    let jobs = [0, 0, 1].into_iter().zip((1..).map(JobId));
+    for (memory_mb, job) in jobs.clone() {
+        submit(&mut world, job, (ANA, false, "q".to_owned()), Resources { memory_mb, ..Resources::default() }, 1);
+    }
+    assert_eq!(world.state.memory_limit_mb(JobId(1)), Some(1_000));
+    for (_, job) in jobs {
+        let started = start(&mut world);
+        assert_eq!(started.iter().map(|(_, job)| *job).collect::<Vec<_>>(), [job]);
+        world.state = State::from_rows(world.state.rows()).unwrap();
+        assert_eq!(start(&mut world), []);
+        end(&mut world, started[0].0, 0);
+    }
+}
+
+#[test]
 fn a_new_job_meets_the_limits_that_it_would_wait_for() {
     let ana = format!("user:{}", ANA.user().unwrap());
     for name in [ana, format!("team:{TEAM}"), "queue:q".to_owned()] {
@@ -214,7 +254,7 @@ fn a_new_job_meets_the_limits_that_it_would_wait_for() {
         let put = PutLimit { name: name.clone(), running: None, weight: None, more };
         world.apply(Caller::Admin(UserId(1)), Command::PutLimit(Box::new(put)));
         // Whether it can never start, if it waits. Only the first job gets a worker.
-        let cases = [(2, 100, None), (1, 100, Some(false)), (3, 100, Some(true)), (0, 0, Some(true))];
+        let cases = [(2, 100, None), (1, 100, Some(false)), (3, 100, Some(true)), (0, 0, Some(false))];
         for (job, (gpu, memory_mb, expected)) in (1..).map(JobId).zip(cases) {
             let (resources, team) = (Resources { gpu, memory_mb, ..Resources::default() }, TEAM.to_owned());
             let queuing = &Queuing { queue: Some("q".to_owned()), ..Queuing::default() };

@@ -66,6 +66,8 @@ pub const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// A job as the node has sent it.
 pub struct Job {
     pub spec: JobSpec,
+    /// What it takes of the capacity. The spec's memory may be only a bound.
+    pub requested: Needs,
     /// `None` if the node is of a release that does not say.
     pub owner: Option<JobOwner>,
     pub secrets: Secrets,
@@ -196,7 +198,7 @@ impl Plan {
             Intent::new(self.key, &self.settings.session, self.terms(), workspace.cgroup.as_ref(), &limits)
                 .in_slot(&slot.id)
                 .working_in(&self.dirs.private)
-                .having(Needs::of(self.job.spec.resources.as_ref()), self.gpus.as_deref().unwrap_or_default());
+                .having(self.job.requested, self.gpus.as_deref().unwrap_or_default());
         let user = self.user();
         intent.outputs =
             user.as_ref().ok().and_then(|user| Outputs::of(&self.job.spec, user.as_ref().map(|user| &user.ids)));

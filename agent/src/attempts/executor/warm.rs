@@ -8,6 +8,7 @@
 //! recently used first, until the rest fit beside the attempts that run.
 
 use std::{
+    hash::{DefaultHasher, Hash as _, Hasher as _},
     io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -49,6 +50,16 @@ const TASK_VARIABLES: [&str; 3] = ["HODEI_ARRAY_ID", "HODEI_TASK_ID", "HODEI_ENT
 #[must_use]
 pub fn may_stay(spec: &JobSpec) -> bool {
     !spec.warm.is_empty() && spec.secrets.is_empty() && spec.attended.is_none() && !function::lacks_prctl()
+}
+
+/// [`Needs::warm`]. It only guides the choice of GPUs; [`Identity`] decides which process an attempt gets.
+#[must_use]
+pub fn hash(spec: &JobSpec, owner: Option<&JobOwner>) -> Option<u64> {
+    may_stay(spec).then(|| {
+        let mut hasher = DefaultHasher::new();
+        (&spec.warm, owner.map(|owner| &owner.id)).hash(&mut hasher);
+        hasher.finish()
+    })
 }
 
 /// The uploads that stay unpacked for the next attempt: all but the last.
@@ -233,7 +244,7 @@ fn make_room(all: &mut Vec<WarmProcess>, attempt: &Attempt, roster: &Roster) {
     let mut running = roster.running();
     // A warm attempt that is still to come here may take an idle process. If not, it makes room for itself.
     running.retain(|other| {
-        other.key == attempt.key || !other.needs.is_warm || all.iter().any(|it| it.attempt == other.key)
+        other.key == attempt.key || other.needs.warm.is_none() || all.iter().any(|it| it.attempt == other.key)
     });
     loop {
         let mut idle = all.iter().enumerate().filter(|(_, process)| !process.is_among(&running));

@@ -140,6 +140,17 @@ fn no_gpu_is_given_to_two_live_attempts() {
 }
 
 #[test]
+fn the_gpu_of_a_warm_process_goes_to_its_attempts_first_and_to_others_last() {
+    let roster = roster(8, &["0", "1", "2"]);
+    let (ana, bob) = (Some(1), Some(2));
+    let turns = [(ana, 1, "0"), (None, 1, "1"), (bob, 1, "1"), (ana, 1, "0"), (None, 2, "1,2"), (ana, 1, "0")];
+    for (attempt, (warm, count, expected)) in (1..).zip(turns) {
+        assert_eq!(admitted(&roster, attempt, Needs { warm, ..gpus(count) }).gpus().join(","), expected);
+        assert!(roster.forget(key(attempt)).is_some());
+    }
+}
+
+#[test]
 fn a_draining_agent_takes_nothing() {
     let roster = roster(8, &[]);
     roster.drain();

@@ -7,12 +7,10 @@ use hodei_state::{
     State,
     command::PutLimit,
     ids::Caller,
-    limit::{FullLimit, Group, Limit, Measure, NewJob, is_name},
+    limit::{FullLimit, Group, Limit, Measure, is_name},
     more::More,
     usage::USAGE_LEVEL,
 };
-
-use super::from_proto::Bad;
 
 /// The name under which the cluster knows a limit. One that is too long or has other characters, as the name of a branch may, gets
 /// a part of its hash. A text that can name no limit stays as it is, to be refused.
@@ -71,20 +69,6 @@ pub(super) fn full_limit(state: &State, full: &FullLimit) -> v1::Limit {
     }
     let reason = if (full.measure, full.needed) == (Measure::Jobs, 1) { String::new() } else { full.to_string() };
     v1::Limit { name: full.name.clone(), weight: None, user_name: user_name(state, &full.name), reason, ..shown }
-}
-
-/// The limit that a new job would wait for.
-///
-/// # Errors
-/// The job requests no memory, although a limit bounds it.
-pub fn awaited(state: &State, job: NewJob<'_>) -> Result<Option<FullLimit>, Bad> {
-    let full = state.limit_for(job);
-    if let Some(full) = full.as_ref().filter(|full| full.lacks_request()) {
-        let expected =
-            format!("a memory request (--memory), because the limit {} bounds memory", shown_name(state, full));
-        return Err(Bad::new("resources.memory_mb", expected));
-    }
-    Ok(full)
 }
 
 /// What to tell the submitter of a job that alone exceeds this limit.

@@ -7,7 +7,7 @@ mod follow;
 
 use std::{sync::Arc, time::Duration};
 
-use hodei_objects::convert::{self, explanation, files, from_proto, limits, submissions};
+use hodei_objects::convert::{self, explanation, files, from_proto, submissions};
 use hodei_proto::v1::{
     GetQueueStatusRequest, GetQueueStatusResponse, GetSchedulingDecisionRequest, GetSchedulingDecisionResponse,
     JobSelector, peer_service_client::PeerServiceClient,
@@ -270,10 +270,7 @@ fn awaited_limit(
 ) -> Result<Option<FullLimit>, Status> {
     let Some(spec) = &request.spec else { return Ok(None) };
     let (queuing, team, resources) = (&submissions::queuing(spec)?, team(request), &checked(request)?.resources);
-    Ok(limits::awaited(
-        state,
-        NewJob { owner, queuing, team: team.as_ref(), machines: Some(machines(request)), resources },
-    )?)
+    Ok(state.limit_for(NewJob { owner, queuing, team: team.as_ref(), machines: Some(machines(request)), resources }))
 }
 
 fn team(request: &GetSchedulingDecisionRequest) -> Option<String> {

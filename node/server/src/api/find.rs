@@ -117,12 +117,15 @@ pub fn pipeline<'a>(state: &'a State, text: &str, caller: Caller) -> Result<&'a 
     if let Ok(id) = text.strip_prefix("pipe_").unwrap_or(text).parse() {
         return state.pipeline(id).ok_or_else(|| unknown(None));
     }
-    let named = || state.pipelines_newest_first(None).filter(|pipeline| pipeline.name == text);
+    // One that was refused or given up before its start has never run, and takes the name from no other.
+    let namesakes = || state.pipelines_newest_first(None).filter(|pipeline| pipeline.name == text);
+    let named = || namesakes().filter(|pipeline| !pipeline.is_abandoned());
     let is_of_team =
         |pipeline: &Pipeline| pipeline.team().and_then(|name| state.team(&name)).is_some_and(|team| team.has(caller));
     let newest = named().next().map(|pipeline| pipeline.owner);
     let own = named().find(|pipeline| pipeline.owner == caller);
-    if let Some(chosen) = own.or_else(|| named().find(|pipeline| !state.is_private() || is_of_team(pipeline))) {
+    let chosen = own.or_else(|| named().find(|pipeline| !state.is_private() || is_of_team(pipeline)));
+    if let Some(chosen) = chosen.or_else(|| namesakes().find(|pipeline| pipeline.owner == caller)) {
         note_owner(state, ("pipeline", text), caller, chosen.owner, newest.unwrap_or(chosen.owner));
         return Ok(chosen);
     }

@@ -31,7 +31,7 @@ use tonic::Status;
 use super::{
     Call,
     pipelines::{Pipelines, Stored},
-    submit::submit,
+    submit::{rehearse, submit},
 };
 use crate::{
     audit,
@@ -247,13 +247,28 @@ impl Schedules {
         if state.planned(Some(PipelineId(id))).is_some_and(|planned| planned.started) {
             return Ok(RunResult::Pipeline);
         }
-        let schedule = find(state, name)?;
+        self.submit(call, state, (name, at), false).await
+    }
+
+    async fn submit(
+        &self,
+        call: Call,
+        state: &State,
+        (name, at): (&str, WallTime),
+        is_rehearsal: bool,
+    ) -> Result<RunResult, Status> {
+        let (id, schedule) = (run_id(name, at), find(state, name)?);
         let source = Source::stored(&self.handle, state, schedule).await?;
         let due = i64::try_from(at.0).ok().and_then(json::time).unwrap_or_default();
         let env = Values::from([("HODEI_SCHEDULE".to_owned(), name.to_owned()), ("HODEI_DUE_TIME".to_owned(), due)]);
         if !source.is_pipeline() {
             let mut request = definitions::job(JobId(id), name, &source, &env)?;
             request.team = schedule.team().or(request.team);
+            if is_rehearsal {
+                has_secrets(&definitions::check_stored(state, source).await?)?;
+                call.check_uploads(&self.handle, request.files.clone().unwrap_or_default().bundles).await?;
+                return rehearse(&self.handle, call, None, &[request]).await.map(|()| RunResult::Job);
+            }
             return submit(&self.handle, call, request).await.map(|_| RunResult::Job);
         }
         let Source { file, params, bundles, template, author, has_current_dialect, .. } = source;
@@ -268,18 +283,17 @@ impl Schedules {
             ..RunPipelineRequest::default()
         };
         self.pipelines
-            .run_scheduled(call, request, env, Stored { author, has_current_dialect })
+            .run_scheduled(call, request, env, Stored { author, has_current_dialect, is_rehearsal })
             .await
             .map(|_| RunResult::Pipeline)
     }
 
-    /// Checks that a run of a schedule would be accepted now.
+    /// Checks that the run of a schedule for a time would be accepted now.
     ///
     /// # Errors
     /// As for [`Schedules::start`].
-    pub async fn check_run(&self, state: &State, name: &str) -> Result<(), Status> {
-        let source = Source::stored(&self.handle, state, find(state, name)?).await?;
-        has_secrets(&definitions::check_stored(state, source).await?)
+    pub async fn check_run(&self, call: Call, state: &State, name: &str, at: WallTime) -> Result<(), Status> {
+        self.submit(call, state, (name, at), true).await.map(drop)
     }
 
     /// Cancels a run, unless it is handling a failure.

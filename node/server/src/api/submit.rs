@@ -5,18 +5,24 @@ use hodei_proto::v1::{Position, QueueJobResponse};
 use hodei_raft::{Handle, View};
 use hodei_state::{
     array::{DERIVED_IDS_LEVEL, Entries, MAX_PART, join_entries},
-    command::{AddEntries, Command, Submission, SubmitJob},
+    command::{AddEntries, Command, CreatePipeline, Envelope, Submission, SubmitJob},
     files::StoredBundle,
     ids::{Caller, JobId},
     limit::NewJob,
     more::More,
     outcome::{Outcome, Refusal},
     spec::Body,
+    validate::MAX_INLINE_BODY,
 };
+use sha2::{Digest as _, Sha256};
+use tokio::task::spawn_blocking;
 use tonic::Status;
 
 use super::Call;
-use crate::{definitions::image, describe, error};
+use crate::{
+    definitions::{check_level, image},
+    describe, error,
+};
 
 /// Commits a submission. A repeated one submits nothing new, and brings the entries that are still missing.
 ///
@@ -42,7 +48,7 @@ pub(super) fn submit_with(
     let checked = handle.inspect(|state| {
         image::check_job(state, spec)?;
         check_id(state, &submission)?;
-        check_limits(state, call.caller, &submission)
+        Ok::<_, Status>(limit_warning(state, call.caller, &submission).into_iter().collect())
     });
     // The future holds the command, which is much smaller than the submission: thousands may wait at once.
     let (key, entries) = (idempotency_key.clone(), std::mem::take(&mut submission.entries));
@@ -79,11 +85,71 @@ pub(super) fn submit_with(
     }
 }
 
-/// Returns a warning if the job alone exceeds a limit.
-fn check_limits(state: &hodei_state::State, owner: Caller, submission: &Submission) -> Result<Vec<String>, Status> {
-    let Submission { job, queuing, team, machines, .. } = submission;
+/// A warning if the job alone exceeds a limit.
+fn limit_warning(state: &hodei_state::State, owner: Caller, submission: &Submission) -> Option<String> {
+    let Submission { job, queuing, team, machines, pipeline, .. } = submission;
+    let team = team.clone().or_else(|| state.pipeline((*pipeline)?)?.team());
     let job = NewJob { owner, queuing, team: team.as_ref(), machines: *machines, resources: &job.spec.resources };
-    Ok(limits::awaited(state, job)?.and_then(|full| limits::warning(state, &full)).into_iter().collect())
+    limits::warning(state, &state.limit_for(job)?)
+}
+
+/// Applies submissions, and before them the creation of their pipeline, to a copy of the state. So a caller learns of a refusal
+/// before it writes or cancels anything.
+///
+/// # Errors
+/// The first refusal; no quorum.
+pub(super) async fn rehearse(
+    handle: &Handle,
+    call: Call,
+    create: Option<&CreatePipeline>,
+    jobs: &[Submission],
+) -> Result<(), Status> {
+    let on = async |view| {
+        let (create, jobs) = (create.cloned(), jobs.to_vec());
+        spawn_blocking(move || apply_to_copy(view, call.caller, create, jobs)).await.map_err(error::internal)?
+    };
+    if on(handle.view()).await.is_ok() {
+        return Ok(());
+    }
+    // This node may be behind.
+    on(call.view(handle, false).await?).await
+}
+
+fn apply_to_copy(
+    View { mut state, position }: View,
+    caller: Caller,
+    create: Option<CreatePipeline>,
+    jobs: Vec<Submission>,
+) -> Result<(), Status> {
+    let (level, has_pipeline, mut index) = (state.feature_level(), create.is_some(), position.index);
+    let mut apply = |mut command: Command| {
+        check_level(&state, command.feature_level())?;
+        if let Some(body) = command.body_mut()
+            && let Body::Inline(bytes) = body
+            && bytes.len() > MAX_INLINE_BODY
+        {
+            *body = Body::Payload { digest: Sha256::digest(&bytes).into(), len: bytes.len() as u64 };
+        }
+        index += 1;
+        match state.apply(index, 0, state.stamp(), &Envelope { caller, command }) {
+            Outcome::Refused(refusal) => Err(error::refusal(&refusal)),
+            outcome => Ok(outcome),
+        }
+    };
+    let created = create.map(|create| apply(Command::CreatePipeline(Box::new(create)))).transpose()?;
+    if matches!(created, Some(Outcome::PipelineCreated { existing: true, .. })) {
+        return Ok(());
+    }
+    for mut submission in jobs {
+        submission.drop_hints_above(level);
+        let (id, entries) = (submission.job.job, std::mem::take(&mut submission.entries));
+        let name = submission.job.spec.name.clone().filter(|_| has_pipeline);
+        let mut commands = [submission.into_command()].into_iter().chain(entry_commands(id, 0, &entries));
+        if let Err(status) = commands.try_for_each(|command| apply(command).map(drop)) {
+            return Err(name.map(|name| error::of_part(&format!("jobs.{name}"), &status)).unwrap_or(status));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses an id that the cluster derives, as long as `apply` does not.
@@ -122,18 +188,25 @@ pub async fn add_entries(
     let come =
         |state: &hodei_state::State| state.array(array).and_then(|array| array.entries).unwrap_or_default().count;
     let known = (come(&state).saturating_sub(first) as usize).min(entries.len());
-    let (mut at, mut position) = (known, describe::position(position));
-    while let Some(part) = part(&entries[at..]) {
-        let place = u32::try_from(at).unwrap_or(u32::MAX).saturating_add(first);
-        let body = Body::Inline(join_entries(part.iter().map(String::as_str)));
-        let count = u32::try_from(part.len()).unwrap_or(u32::MAX);
-        let entries = Entries { first: place, count, body, more: More::default() };
-        position = call.commit(handle, Command::AddEntries(Box::new(AddEntries { array, entries }))).await?.1;
-        at += part.len();
+    let mut position = describe::position(position);
+    for command in entry_commands(array, first as usize + known, &entries[known..]) {
+        position = call.commit(handle, command).await?.1;
     }
     handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
     let missing = handle.inspect(|state| state.array(array).map_or(0, hodei_state::array::Array::missing_entries));
     Ok((missing, position))
+}
+
+/// The commands that add these entries from the position `at` on.
+fn entry_commands(array: JobId, mut at: usize, mut entries: &[String]) -> impl Iterator<Item = Command> {
+    std::iter::from_fn(move || {
+        let part = part(entries)?;
+        let [first, count] = [at, part.len()].map(|number| u32::try_from(number).unwrap_or(u32::MAX));
+        (at, entries) = (at + part.len(), &entries[part.len()..]);
+        let body = Body::Inline(join_entries(part.iter().map(String::as_str)));
+        let entries = Entries { first, count, body, more: More::default() };
+        Some(Command::AddEntries(Box::new(AddEntries { array, entries })))
+    })
 }
 
 /// As many of the first entries as fit into one command; `None` if there are none.

@@ -11,7 +11,8 @@
 //! that is lowered ends nothing.
 //!
 //! A limit bounds each [`Measure`] separately, and a job is subject only to the [`Bound`]s on what it needs. So a job without a
-//! GPU never waits for a bound on GPUs. A job that requests no memory may use any amount, so it exceeds every bound on memory.
+//! GPU never waits for a bound on GPUs. A job that requests no memory may use any amount, so it takes the whole of
+//! every bound on memory, and its agent holds it to the lowest one.
 //!
 //! As soon as any group has a weight, jobs are taken in another order ([`crate::leader::scheduler::shares`]).
 
@@ -114,9 +115,6 @@ impl Measure {
     }
 }
 
-/// What a job needs of a bound on memory if it requests none.
-pub(crate) const UNBOUNDED: u64 = u64::MAX;
-
 /// One measure of one group.
 pub(crate) type LimitKey = (Group, Measure);
 
@@ -218,26 +216,23 @@ impl FullLimit {
     pub fn never_fits(&self) -> bool {
         self.needed > self.most
     }
-
-    /// Whether that is because it requests no memory.
-    #[must_use]
-    pub fn lacks_request(&self) -> bool {
-        (self.measure, self.needed) == (Measure::Memory, UNBOUNDED)
-    }
 }
 
 impl std::fmt::Display for FullLimit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        if self.lacks_request() {
-            return write!(f, "its limit bounds memory, so the job cannot start without a memory request (--memory)");
-        }
         let [running, most, needed] = [self.running, self.most, self.needed].map(|amount| self.measure.text(amount));
         write!(f, "the job needs {needed}, and its limit allows {most}")?;
         match self.most.checked_sub(self.needed) {
             None => write!(f, ": it cannot start unless the limit is raised"),
             Some(others) if self.running > others => write!(f, ", with {running} in use"),
             Some(_) => write!(f, ", with {running} in use and more reserved for jobs ahead"),
+        }?;
+        let may_lack_request =
+            self.measure == Measure::Memory && (self.needed == self.most || self.running >= self.most);
+        if may_lack_request && !self.never_fits() {
+            write!(f, "; a job without --memory takes the whole limit")?;
         }
+        Ok(())
     }
 }
 

@@ -304,7 +304,8 @@ impl Pipeline {
     }
 
     /// Whether a pipeline with a file was cancelled before all of its jobs were there.
-    pub(crate) fn is_abandoned(&self) -> bool {
+    #[must_use]
+    pub fn is_abandoned(&self) -> bool {
         self.state == PipelineState::Cancelled && self.planned().is_some_and(|planned| !planned.started)
     }
 

@@ -197,7 +197,8 @@ pub struct Worker {
 row_fields!(Worker {
     /// The worker runs only the jobs of this team.
     1, level 5, pub TEAM: String => team;
-    /// Since when a worker with live attempts has no stream. Those that it loses count as usage up to then.
+    /// Since when a worker with live attempts has no stream, or none that is newer than a gap in the stamps. Those that it loses
+    /// count as usage up to then.
     2, level 5, pub(crate) SILENT_SINCE: Millis => silent_since;
 });
 

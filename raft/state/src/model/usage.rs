@@ -119,12 +119,17 @@ pub(crate) struct Period {
 }
 
 impl Period {
+    /// Whether it is a gap that an attempt with this lease can have survived. In a longer one, the clocks have jumped.
+    pub(crate) fn is_outage(self, until: Millis, lease_ms: u64) -> bool {
+        self.is_gap && until <= self.from.plus(lease_ms).plus(TICK_INTERVAL_MS)
+    }
+
     fn wall_time(self, stamp: Millis) -> WallTime {
         WallTime(stamp.0.saturating_sub_signed(self.ahead_ms))
     }
 
     /// The milliseconds that some of its stamps have on each day.
-    pub(crate) fn days(self, stamps: Range<Millis>) -> impl Iterator<Item = (Day, u64)> {
+    fn days(self, stamps: Range<Millis>) -> impl Iterator<Item = (Day, u64)> {
         let (first, end) = (self.wall_time(stamps.start), self.wall_time(stamps.end));
         let midnight = |at: WallTime| start_of(day_of(at)).plus(DAY_MS);
         let starts = successors(Some(first), move |at| Some(midnight(*at))).take_while(move |at| *at < end);
@@ -146,10 +151,15 @@ impl UsageClock {
         self.past.drain(..self.past.len().saturating_sub(MAX_PERIODS));
     }
 
-    /// Each period with its end, newest first.
-    pub(crate) fn periods(&self) -> impl Iterator<Item = (Period, Millis)> + '_ {
+    /// The milliseconds that these stamps have on each known day, in the periods that are wanted. `is_wanted` also gets the period's end.
+    pub(crate) fn days(&self, stamps: Range<Millis>, is_wanted: impl Fn(Period, Millis) -> bool) -> Vec<(Day, u64)> {
         let all = [&self.present].into_iter().chain(self.past.iter().rev());
         all.scan(Millis(u64::MAX), |until, period| Some((*period, std::mem::replace(until, period.from))))
+            .take_while(|(_, until)| *until > stamps.start)
+            .filter(|(period, until)| is_wanted(*period, *until))
+            .flat_map(|(period, until)| period.days(stamps.start.max(period.from)..stamps.end.min(until)))
+            .filter(|(day, _)| *day >= day_of(self.since))
+            .collect()
     }
 
     /// Whether it shows this time at this stamp.

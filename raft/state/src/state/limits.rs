@@ -57,6 +57,14 @@ impl State {
         self.first_of(self.bounds_on(owner, Some(&terms), || Capacity::needed(resources)), Some(&terms), |_, free| free)
     }
 
+    /// The most memory that an attempt of a job may use if it requests none, in MiB; `None`: no limit bounds it.
+    #[must_use]
+    pub fn memory_limit_mb(&self, job: JobId) -> Option<u64> {
+        let bounds = self.limits_on(self.job(job)?).filter(|bound| bound.key.1 == Measure::Memory);
+        let lowest = bounds.map(|bound| bound.most).min()?;
+        Some(lowest.div_ceil(self.terms(job).and_then(Terms::machines).unwrap_or(1).into()))
+    }
+
     pub(crate) fn put_limit_row(&mut self, group: Group, limit: Limit) {
         self.indexes.groups.set_limit(group, Some(&limit));
         self.limits.put(name_key(&limit.name), limit, &mut self.dirty);

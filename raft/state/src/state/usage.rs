@@ -2,7 +2,8 @@
 //!
 //! A running attempt is on its account's meter (`index/meters.rs`). All meters are *settled*, that is moved into the rows, at midnight,
 //! before a gap in the stamps, and in the copy that a query reads. That is an estimate. When the attempt ends, the rows are corrected
-//! to the time that it has run: as its agent has measured it, or else up to its last sign of life.
+//! to the time that it has run: as its agent has measured it, or else up to its last sign of life. Meters stand still in a gap: a
+//! query and the end of an attempt add the gaps after which its worker was heard.
 //!
 //! ```text
 //! start ──── last stamp   (outage)   next stamp ──── exit ──── midnight ──── result
@@ -26,7 +27,7 @@ use crate::model::{
     spec::JobSpec,
     usage::{
         Account, Amounts, DAY_MS, DailyUsage, Day, MAX_DAYS, MAX_GAP_MS, MAX_ROWS_PER_USER, OTHER_QUEUES, Period,
-        TICK_INTERVAL_MS, USAGE_LEVEL, UsageClock, day_of, start_of,
+        USAGE_LEVEL, UsageClock, day_of, start_of,
     },
 };
 
@@ -63,13 +64,31 @@ impl State {
         self.usage_clock.get(&())
     }
 
-    /// The usage up to the present time on the wall clock; `None` below [`USAGE_LEVEL`]. Costs O(accounts with running attempts).
+    /// The usage up to the present time on the wall clock; `None` below [`USAGE_LEVEL`]. Costs O(accounts with running attempts), and
+    /// after a gap O(running attempts).
     #[must_use]
     pub fn ledger(&self, now: WallTime) -> Option<Ledger> {
         let (mut state, now) = (self.clone(), self.usage_clock()?.stamp(now).max(self.stamp()));
         state.advance_usage(now);
         state.settle_usage(now, now);
+        state.charge_outages();
         Some(Ledger { clock: state.usage_clock()?.clone(), rows: state.usage })
+    }
+
+    /// Charges the live attempts for the outages that they have run through. Only for the copy that a query reads.
+    fn charge_outages(&mut self) {
+        let Some(clock) = self.usage_clock().cloned() else { return };
+        let Some(last) = clock.past.iter().rfind(|period| period.is_gap) else { return };
+        for &(_, job, number) in self.indexes.live.clone().keys() {
+            let attempt = self.attempt(job, number).filter(|it| it.started_at.is_some_and(|at| at <= last.from));
+            let Some((attempt, spec)) = attempt.and_then(|attempt| Some((attempt, self.spec(job)?))) else { continue };
+            let Some((account, rate, settled)) = self.meter_of(attempt, &spec) else { continue };
+            let ran =
+                settled.start..self.worker(attempt.worker).and_then(|it| self.silent_since(it)).unwrap_or(settled.end);
+            for (day, ms) in clock.days(ran, |period, until| period.is_outage(until, lease_ms(spec.lost_after_ms))) {
+                self.charge(day, account.clone(), rate.times(ms));
+            }
+        }
     }
 
     /// Begins to count when the cluster has reached [`USAGE_LEVEL`]. Attempts that run already count from now on.
@@ -90,6 +109,10 @@ impl State {
         if now > before.plus(MAX_GAP_MS) {
             let present = clock.present;
             self.settle_usage(before, now);
+            for worker in self.known_workers().filter(|worker| worker.used.slots > 0).cloned().collect::<Vec<_>>() {
+                let since = self.silent_since(&worker).unwrap_or(before);
+                self.workers.put(worker.id, worker.with(Worker::SILENT_SINCE, &since), &mut self.dirty);
+            }
             self.begin_period(Period { from: before, is_gap: true, ..present });
             self.begin_period(Period { from: now, ..present });
         } else if day != clock.day {
@@ -122,13 +145,25 @@ impl State {
         self.put_usage_clock(clock);
     }
 
-    /// Gives a worker that has attempts but no stream the time since when it has none.
+    /// Since when a worker with attempts has no stream, or only one from before a gap. Such a stream counts again once the leader has had
+    /// the time to detach it.
+    fn silent_since(&self, worker: &Worker) -> Option<Millis> {
+        let is_after_gap = || self.usage_clock().is_some_and(|it| self.stamp() < it.present.from.plus(AFTER_GAP_MS));
+        worker.silent_since().filter(|_| worker.gateway.is_none() || is_after_gap())
+    }
+
+    /// Carries [`Self::silent_since`] over to the next row of a worker.
     pub(super) fn with_silence(&self, mut worker: Worker) -> Worker {
         worker.more.remove(Worker::SILENT_SINCE);
-        if worker.gateway.is_some() || worker.used.slots == 0 || self.usage_clock().is_none() {
+        let Some(old) = self.worker(worker.id).filter(|_| worker.used.slots > 0 && self.usage_clock().is_some()) else {
             return worker;
-        }
-        let since = self.worker(worker.id).and_then(Worker::silent_since).unwrap_or(self.stamp());
+        };
+        let since = match worker.gateway {
+            None => self.silent_since(old).or(Some(self.stamp())),
+            // Only a worker that was heard gets a new stream or another attempt.
+            Some(_) if worker.stream != old.stream || worker.used.slots > old.used.slots => None,
+            Some(_) => self.silent_since(old),
+        };
         worker.with(Worker::SILENT_SINCE, &since)
     }
 
@@ -153,27 +188,25 @@ impl State {
         } else {
             settled.start..self.last_sign_of_life(attempt, end, lease_ms).max(settled.start)
         };
-        let mut changes = Vec::new();
-        for (period, until) in clock.periods().take_while(|(_, until)| *until > ran.start) {
-            let mut note = |stamps: Range<Millis>, is_refund: bool| {
-                let days = period.days(stamps.start.max(period.from)..stamps.end.min(until));
-                changes
-                    .extend(days.filter(|(day, _)| *day >= day_of(clock.since)).map(|(day, ms)| (day, ms, is_refund)));
-            };
-            // No attempt survives an outage that is longer than its lease: then the clocks have jumped.
-            let has_survived =
-                || until <= period.from.plus(lease_ms).plus(TICK_INTERVAL_MS) && until.plus(AFTER_GAP_MS) <= ran.end;
-            if !period.is_gap && !settled.is_empty() {
-                note(ran.start..settled.start, false);
-                note(settled.end..ran.end, false);
-                note(ran.end..settled.end, true);
-            } else if !period.is_gap || measured_ms.is_some() || has_survived() {
-                note(ran.clone(), false);
-            }
+        // A result that has waited for the nodes does not show how long its attempt has run.
+        let is_late = |until: Millis| end.by == EndedBy::Result && end.at < until.plus(AFTER_GAP_MS);
+        let mut added = clock.days(ran.clone(), |period, until| match measured_ms {
+            Some(_) => period.is_gap,
+            None => period.is_outage(until, lease_ms) && !is_late(until),
+        });
+        let metered = |stamps| clock.days(stamps, |period, _| !period.is_gap);
+        let mut refunded = Vec::new();
+        if settled.is_empty() {
+            added.extend(metered(ran));
+        } else {
+            added.extend([ran.start..settled.start, settled.end..ran.end].into_iter().flat_map(metered));
+            refunded = metered(ran.end..settled.end);
         }
-        for (day, ms, is_refund) in changes {
-            let change = if is_refund { Self::refund } else { Self::charge };
-            change(self, day, account.clone(), rate.times(ms));
+        for (day, ms) in added {
+            self.charge(day, account.clone(), rate.times(ms));
+        }
+        for (day, ms) in refunded {
+            self.refund(day, account.clone(), rate.times(ms));
         }
     }
 
@@ -184,7 +217,7 @@ impl State {
             EndedBy::Expiry if attempt.overdue_at.is_none() => Millis(end.at.0.saturating_sub(lease_ms)),
             EndedBy::Expiry | EndedBy::Dead => end.at,
         };
-        self.worker(attempt.worker).and_then(Worker::silent_since).map_or(by_lease, |since| since.min(by_lease))
+        self.worker(attempt.worker).and_then(|it| self.silent_since(it)).map_or(by_lease, |since| since.min(by_lease))
     }
 
     /// For an attempt with a process: its account, its rate, and the time from its start that is settled.

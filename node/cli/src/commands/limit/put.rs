@@ -29,7 +29,7 @@ pub struct Args {
     /// Maximum number of cores of a queue, a team or a user, or `any`; a job without --cpu counts as one
     #[arg(long, value_name = "CORES", value_parser = |text: &str| bound(text, units::cores_millis))]
     cpu: Option<Bound>,
-    /// The same for the memory that jobs request, such as 256G; jobs without --memory are then refused
+    /// The same for the memory that jobs request, such as 256G; a job without --memory takes all of it
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| bound(text, units::size_mb))]
     memory: Option<Bound>,
     /// The same for GPUs

@@ -172,8 +172,12 @@ impl Check {
 }
 
 impl Args {
-    /// Checks what needs no server, and then uploads the files.
-    async fn prepare(self, global: &Global, fetch: &Fetch) -> Result<(Client, RunPipelineRequest), Failure> {
+    /// Checks what needs no server, and then uploads the files. Also returns the warnings that it has printed.
+    async fn prepare(
+        self,
+        global: &Global,
+        fetch: &Fetch,
+    ) -> Result<(Client, RunPipelineRequest, Vec<String>), Failure> {
         let params = Pair::map(self.file.param);
         let (file, plan) = self.file.file.as_ref().map(|path| checked(path, &params)).transpose()?.unzip();
         fetch.check(plan.as_ref().is_none_or(|plan| plan.jobs.iter().any(|job| has_outputs(&job.spec))))?;
@@ -196,13 +200,13 @@ impl Args {
             labels: Pair::map(self.label),
             replace: self.replace.unwrap_or_default(),
         };
-        Ok((client.at_least(SUBMIT_TIMEOUT), request))
+        Ok((client.at_least(SUBMIT_TIMEOUT), request, plan.map(|plan| plan.warnings).unwrap_or_default()))
     }
 
     /// Starts the pipeline and prints its id.
     pub async fn submit(self, global: &Global) -> CommandResult {
-        let (client, request) = self.prepare(global, &Fetch::default()).await?;
-        let answer = start(&client, &request).await?;
+        let (client, request, printed) = self.prepare(global, &Fetch::default()).await?;
+        let answer = start(&client, &request, &printed).await?;
         output::print(global.output, &StartedPipeline::from(&answer))?;
         Ok(0)
     }
@@ -211,17 +215,19 @@ impl Args {
 impl Run {
     /// Starts the pipeline and follows it to its end.
     pub async fn run(self, global: &Global) -> CommandResult {
-        let (client, request) = self.start.prepare(global, &self.fetch).await?;
-        run(global, &client, &request.id, start(&client, &request), &self.fetch).await
+        let (client, request, printed) = self.start.prepare(global, &self.fetch).await?;
+        run(global, &client, &request.id, start(&client, &request, &printed), &self.fetch).await
     }
 }
 
-async fn start(client: &Client, request: &RunPipelineRequest) -> Result<RunPipelineResponse, Failure> {
-    let answer = client.write(request).await?;
-    // The warnings about a file were printed when it was read.
-    if !request.template.is_empty() {
-        output::warn(&answer.warnings);
-    }
+async fn start(
+    client: &Client,
+    request: &RunPipelineRequest,
+    printed: &[String],
+) -> Result<RunPipelineResponse, Failure> {
+    let mut answer = client.write(request).await?;
+    answer.warnings.retain(|warning| !printed.contains(warning));
+    output::warn(&answer.warnings);
     Ok(answer)
 }
 

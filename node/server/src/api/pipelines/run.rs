@@ -43,7 +43,10 @@ use tonic::Status;
 
 use super::Pipelines;
 use crate::{
-    api::{Call, find, submit::submit},
+    api::{
+        Call, find,
+        submit::{rehearse, submit},
+    },
     audit,
     definitions::{bad_file, check_level, image, templates},
     describe, error,
@@ -55,6 +58,10 @@ const LONGEST_FILE: usize = 1 << 20;
 const LONGEST_SOURCE: usize = 3 << 19;
 /// The most submissions under way.
 const AT_ONCE: usize = 512;
+/// The most jobs that are rehearsed before a pipeline is created. A refusal of a later one cancels the pipeline.
+const MAX_REHEARSED: usize = 1_000;
+/// The most jobs about which an answer warns.
+const MAX_WARNINGS: usize = 10;
 
 /// What is known of a file that a template or a schedule holds.
 #[derive(Clone, Copy)]
@@ -63,6 +70,8 @@ pub struct Stored {
     pub author: Option<Caller>,
     /// Whether it is never read by the rules of release 0.3.0.
     pub has_current_dialect: bool,
+    /// Whether the run is only rehearsed: it is refused as it would be, and nothing is written.
+    pub is_rehearsal: bool,
 }
 
 impl Pipelines {
@@ -129,7 +138,8 @@ impl Pipelines {
             let version = templates::find(&state, &template)?;
             file = templates::text(&self.handle, version).await?;
             let author = templates::author(version, &template);
-            stored = Some(Stored { author, has_current_dialect: version.current_dialect().is_some() });
+            let has_current_dialect = version.current_dialect().is_some();
+            stored = Some(Stored { author, has_current_dialect, is_rehearsal: false });
             template = format!("{}@{}", template.split('@').next().unwrap_or_default(), version.version);
         }
         if file.len() > LONGEST_FILE {
@@ -157,8 +167,8 @@ impl Pipelines {
         }
         let id = from_proto::id(&id, "id")?;
         let key = Some(idempotency_key).filter(|key| !key.is_empty());
-        let answer = self.start(call, (id, key), &team, run, stored.and_then(|stored| stored.author)).await?;
-        Ok(RunPipelineResponse { warnings, ..answer })
+        let answer = self.start(call, (id, key), &team, run, stored).await?;
+        Ok(RunPipelineResponse { warnings: [warnings, answer.warnings].concat(), ..answer })
     }
 
     /// Runs what did not succeed in a pipeline, or all of it, as a new pipeline. Answers with an earlier retry that runs or leaves
@@ -232,7 +242,7 @@ impl Pipelines {
         }
         let warnings = if request.force { Vec::new() } else { check_harm(&state, call.caller, old, &run)? };
         let answer = self.start(call, (id, None), "", run, None).await.inspect(|retry| audit::created(&retry.id))?;
-        Ok(RunPipelineResponse { warnings, ..answer })
+        Ok(RunPipelineResponse { warnings: [warnings, answer.warnings].concat(), ..answer })
     }
 
     /// Whether a pipeline of version 2 is handling a failure, which no replacement may cut off.
@@ -254,7 +264,7 @@ impl Pipelines {
         (id, key): (PipelineId, Option<String>),
         team: &str,
         run: Run,
-        author: Option<Caller>,
+        stored: Option<Stored>,
     ) -> Result<RunPipelineResponse, Status> {
         // Check everything before anything is written.
         call.check_uploads(&self.handle, digests(&run.source.bundles)?).await?;
@@ -278,7 +288,7 @@ impl Pipelines {
         check_taken_over(&state, run.taken_over())?;
         for spec in jobs.iter().map(|submission| &submission.job.spec) {
             image::check_job(&state, spec)?;
-            templates::check_secret_users(&state, spec, call.caller, author)?;
+            templates::check_secret_users(&state, spec, call.caller, stored.and_then(|stored| stored.author))?;
         }
         // Earlier releases store neither dialect nor template, and a repetition after an upgrade must have the same digest.
         let mut source = PipelineSource { is_current_dialect: false, template: String::new(), ..run.source.clone() };
@@ -293,26 +303,33 @@ impl Pipelines {
         let mut create = run.creation(id, key, digest, level);
         create.more = with_team(create.more, CreatePipeline::TEAM, team)?;
         validate::pipeline(&create).map_err(from_proto::Bad::from)?;
+        if stored.is_some_and(|stored| stored.is_rehearsal) {
+            return rehearse(&self.handle, call, Some(&create), &jobs).await.map(|()| RunPipelineResponse::default());
+        }
+        rehearse(&self.handle, call, Some(&create), &jobs[..jobs.len().min(MAX_REHEARSED)]).await?;
         let (outcome, position) = call.commit(&self.handle, Command::CreatePipeline(Box::new(create))).await?;
         let Outcome::PipelineCreated { pipeline, existing } = outcome else {
             return Err(error::internal(format!("unexpected outcome of creating a pipeline: {outcome:?}")));
         };
         let all = count(jobs.len());
-        let answer = |position: Position| RunPipelineResponse {
+        let answer = |position: Position, warnings| RunPipelineResponse {
             id: pipeline.to_string(),
             existing,
             jobs: all,
             position: Some(position),
-            warnings: Vec::new(),
+            warnings,
         };
         let mut own_level = level;
-        if existing {
+        // The limits of its team count for the warnings about its jobs.
+        if existing || state.limits().next().is_some() {
             self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
+        }
+        if existing {
             let is_unfinished = |known: &Pipeline| {
                 known.owner == call.caller && known.planned().is_some_and(|planned| !planned.started)
             };
             if !self.handle.inspect(|state| state.pipeline(pipeline).is_some_and(is_unfinished)) {
-                return Ok(answer(position));
+                return Ok(answer(position, Vec::new()));
             }
             if !self.handle.inspect(|state| state.pipeline(pipeline).is_some_and(Pipeline::shares_needs)) {
                 own_level = level.min(SHARED_NEEDS_LEVEL - 1);
@@ -320,15 +337,16 @@ impl Pipelines {
         }
         let jobs = if existing { run.submissions(pipeline, own_level)? } else { jobs };
         let one = async |submission: Submission| {
-            let name = submission.job.spec.name.clone().unwrap_or_default();
-            submit(&self.handle, call, submission)
-                .await
-                .map_err(|status| error::of_part(&format!("jobs.{name}"), &status))
+            let part = format!("jobs.{}", submission.job.spec.name.as_deref().unwrap_or_default());
+            let answer =
+                submit(&self.handle, call, submission).await.map_err(|status| error::of_part(&part, &status))?;
+            Ok(answer.warnings.first().map(|warning| format!("{part}: {warning}")))
         };
         let submitted = stream::iter(jobs).map(one).buffer_unordered(AT_ONCE);
-        if let Err(status) = submitted.try_for_each(async |_| Ok(())).await {
-            return Err(self.not_started(call, pipeline, status).await);
-        }
+        let warnings = match submitted.try_filter_map(async |warning| Ok(warning)).try_collect::<BTreeSet<_>>().await {
+            Ok(warnings) => warnings.into_iter().take(MAX_WARNINGS).collect(),
+            Err(status) => return Err(self.not_started(call, pipeline, status).await),
+        };
         for name in &run.held {
             // A job that has ended already refuses this, and will not run.
             if let Err(status) = call
@@ -340,7 +358,7 @@ impl Pipelines {
         }
         let start = StartPipeline { pipeline, jobs: all, file: Body::Inline(file), more: More::default() };
         match call.propose(&self.handle, Command::StartPipeline(Box::new(start))).await {
-            Ok((Outcome::Done | Outcome::Unchanged, position)) => Ok(answer(position)),
+            Ok((Outcome::Done | Outcome::Unchanged, position)) => Ok(answer(position, warnings)),
             Ok((Outcome::Refused(refusal), _)) => Err(self.not_started(call, pipeline, error::refusal(&refusal)).await),
             Ok((other, _)) => Err(error::internal(format!("unexpected outcome of starting a pipeline: {other:?}"))),
             Err(status) => Err(self.not_started(call, pipeline, status).await),

@@ -144,6 +144,10 @@ impl Session {
             owner: owner(state, id.job),
             bundles,
             takes_small_outputs: state.feature_level() >= STORED_BUNDLE_LEVEL,
+            memory_limit_mb: state
+                .memory_limit_mb(id.job)
+                .filter(|_| spec.resources.memory_mb == 0)
+                .unwrap_or_default(),
         }))
     }
 

@@ -5,7 +5,7 @@ use imbl::{OrdMap, OrdSet};
 use crate::model::{
     ids::{Caller, JobId},
     job::Job,
-    limit::{Bound, FullLimit, Group, Limit, LimitKey, Measure, UNBOUNDED, groups_of, queue_of, team_of},
+    limit::{Bound, FullLimit, Group, Limit, LimitKey, Measure, groups_of, queue_of, team_of},
     pipeline::Terms,
     registry::Capacity,
 };
@@ -37,6 +37,8 @@ struct GroupUsage {
     used: Capacity,
     /// As [`Measure::Cpu`] counts them.
     cpu_millis: u64,
+    /// The jobs that request no memory.
+    without_memory: u32,
 }
 
 impl Groups {
@@ -72,7 +74,7 @@ impl Groups {
         begins: bool,
     ) {
         let jobs = u32::from(gang.is_none_or(|gang| self.count_member(gang, begins)));
-        let cpu_millis = Measure::Cpu.of(needed);
+        let (cpu_millis, without_memory) = (Measure::Cpu.of(needed), if needed.memory_mb == 0 { jobs } else { 0 });
         for group in groups {
             let old = self.running.get(&group).copied().unwrap_or_default();
             let new = if begins {
@@ -80,12 +82,14 @@ impl Groups {
                     jobs: old.jobs.saturating_add(jobs),
                     used: old.used.plus(needed),
                     cpu_millis: old.cpu_millis.saturating_add(cpu_millis),
+                    without_memory: old.without_memory.saturating_add(without_memory),
                 }
             } else {
                 GroupUsage {
                     jobs: old.jobs.saturating_sub(jobs),
                     used: old.used.minus(needed),
                     cpu_millis: old.cpu_millis.saturating_sub(cpu_millis),
+                    without_memory: old.without_memory.saturating_sub(without_memory),
                 }
             };
             if new.jobs == 0 {
@@ -122,7 +126,11 @@ impl Groups {
         self.running.get(&group).map_or(0, |running| match measure {
             Measure::Jobs => running.jobs.into(),
             Measure::Cpu => running.cpu_millis,
-            Measure::Gpus | Measure::Memory => measure.of(&running.used),
+            Measure::Gpus => running.used.gpu.into(),
+            Measure::Memory => {
+                let whole = self.bounds(group)[measure as usize].unwrap_or_default();
+                running.used.memory_mb.saturating_add(whole.saturating_mul(running.without_memory.into()))
+            }
         })
     }
 
@@ -174,7 +182,7 @@ impl State {
                 Measure::Jobs => 1,
                 measure => measure.of(each.get_or_insert_with(&capacity)).saturating_mul(at_once),
             };
-            let needed = if (key.1, needed) == (Measure::Memory, 0) { UNBOUNDED } else { needed };
+            let needed = if (key.1, needed) == (Measure::Memory, 0) { most.max(1) } else { needed };
             (needed > 0).then_some(Bound { key, most, needed })
         })
     }
