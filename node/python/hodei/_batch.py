@@ -33,7 +33,12 @@ echo "no Python in $PATH" >&2
 exit {2}"""
 # The records that also stand for all items after them, and the errors of all that are a text.
 FINAL_RECORDS = (_runner.CANNOT_LOAD, _runner.INITIALIZER_FAILED)
-ERRORS = {_runner.CRASHED: TaskFailed, _runner.CANNOT_LOAD: WorkerError, _runner.INITIALIZER_FAILED: InitializerFailed}
+ERRORS = {
+    _runner.CRASHED: TaskFailed,
+    _runner.CANNOT_LOAD: WorkerError,
+    _runner.REFUSED: WorkerError,
+    _runner.INITIALIZER_FAILED: InitializerFailed,
+}
 
 # The states of tasks.
 OPEN, SUCCEEDED, UNSUCCESSFUL = range(3)

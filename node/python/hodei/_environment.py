@@ -4,8 +4,9 @@
 code        `_sources`, `_sent`, `_modules`    the table             `_imports`
 packages    `_requirements`, `_pins`           the description       `_venvs`
 
-A copy counts as the client's code only if it was compared with it. Any other fails when it is read, or is built again. The
-worker cannot see all uses of a file, so the client also warns of those that differ.
+A copy counts as the client's code only if it was compared with it. Any other fails when it is read, or is built again. A call
+that uses a file in which the worker differs is refused (`_access`). The worker cannot see what native code and other programs read, so the
+client also warns of edits, and of unsent files once a call has started a program.
 """
 
 import functools
@@ -20,11 +21,11 @@ from collections import Counter
 from collections.abc import Iterable
 from importlib import resources
 
-from . import _imports, _options, _requirements, _runner, _sent, _venvs, _watch
+from . import _access, _imports, _options, _requirements, _runner, _sent, _venvs, _watch
 from ._connection import Json, log
 from ._modules import Survey, may_be_module
 from ._options import CallOptions
-from ._sources import reassigned, recorder
+from ._sources import changed, recorder
 
 # The later versions depend on reference counts, and equal files must have equal bytes.
 MARSHAL_VERSION = 2
@@ -38,7 +39,7 @@ MAX_NAMED = 10
 # For the changed files of a directory that have the same extension, such as a script's results.
 MAX_WARNINGS = 3
 
-LEFT_OUT = "hodei: calls lack what Git ignores: %s. To send it, add a line such as `!/%s` to %s; without the `!`, it ends this warning"
+UNSEEN = "hodei: a call has started a program that lacks the unsent %s. List each in .hodeiignore, with a `!` before it to send it"
 CHANGED = "hodei: calls do not see what has changed since the executor read send=: %s. Create a new one, or add outputs to .hodeiignore"
 REASSIGNED = "hodei: workers import modules anew, so they may lack the value that you gave to %s: pass it as an argument"
 
@@ -66,19 +67,17 @@ class Environment:
             elif earlier and self._is_own_code and not self.packages["locked"]:
                 # Only a worker knows whether a dependency is such a directory.
                 self.packages["revision"] = uuid.uuid4().hex
-        self.code: Json = self._read_code() if self._is_own_code else manifest.get("code", UNKNOWN_CODE)
+        self.code: Json = manifest.get("code", UNKNOWN_CODE)
+        if self._is_own_code:
+            self.code = {**self._read_code(), "unsent": self.sent.marks if self.sent.roots else None, "mutated": {}}
+            self._compare_constants()
         self._sent_modules = self.code["modules"]
         self._lock, self._changes, self._check_at = threading.Lock(), 0, 0.0
-        self._outdated: list[str] = []
+        # The content of `_imports.CHANGES`, and the marks that it was made of.
+        self._changed_marks, self._marks = b"", self.sent.marks
         # The places of the modules that the client has imported as they were sent. It goes on running them, whatever happens to the file.
         self._running = self._running_places(self.code)
         self._warnings = Counter[tuple[str, str]]()
-        if self._is_own_code:
-            self._warn_of_constants()
-        if new := _not_yet_warned(self.sent.left_out):
-            root = next(root for _, root in self.sent.roots if new[0].startswith(os.path.join(root, "")))
-            line = os.path.relpath(new[0], root).replace(os.sep, "/")
-            log.warning(LEFT_OUT, _listed([self.sent.left_out[path] for path in new]), line, os.path.join(root, ".hodeiignore"))
 
     @property
     def manifest(self) -> Json:
@@ -86,8 +85,8 @@ class Environment:
         lines = [line for step in self.packages["steps"] for line in step] if self.packages else []
         return {"requirements": lines, "packages": self.packages, "code": self.code}
 
-    def current(self) -> tuple[Json, list[str]]:
-        """For a call that an executor gets now: the table, which stays the same object if it can, and the outdated places."""
+    def current(self) -> tuple[Json, bytes]:
+        """For a call that an executor gets now: the table, which stays the same object if it can, and how the files have changed."""
         with self._lock:
             watcher, start = _watch.watcher(os.getpid()), time.monotonic()
             self._changes, paths = watcher.changes(self._changes)
@@ -97,14 +96,25 @@ class Environment:
                 self._update_code()
                 watcher.watch(self._survey.directories)
             if is_new or paths != set():
-                changed = self.sent.compare(paths)
-                self._outdated = sorted({place for places in self.sent.outdated.values() for place in places} - self._running)
-                self._warn_of_changes(changed)
+                outdated, directories = self.sent.compare(paths)
+                self._warn_of_changes(outdated)
+                if not watcher.watch(directories):
+                    self._check_at = 0.0
+                if is_new or self._marks is not self.sent.marks:
+                    self._update_marks()
             if paths is None:
                 interval, now = CHECK_INTERVAL * watcher.watch(self.sent.directories | self._survey.directories), time.monotonic()
                 self._check_at = now + max(interval, PAUSE_FACTOR * (now - start - QUICK_CHECK))
-            self._warn_of_constants()
-            return self.code, self._outdated
+            self._compare_constants()
+            return self.code, self._changed_marks
+
+    def _update_marks(self) -> None:
+        at_start, self._marks = self.code["unsent"] or {}, self.sent.marks
+        changes: Json = dict.fromkeys(at_start.keys() - self._marks.keys())
+        for place, mark in self._marks.items():
+            if mark != at_start.get(place) and not (mark <= _access.EDITED and place in self._running):
+                changes[place] = mark
+        self._changed_marks = marshal.dumps(changes, MARSHAL_VERSION) if changes else b""
 
     def _read_code(self) -> Json:
         self._generation, self._survey = recorder.generation, Survey(self.sent)
@@ -123,14 +133,17 @@ class Environment:
         imported = ((it, self._sent_modules.get(name, [()])) for name, it in code["modules"].items() if it[2] != _imports.ON_DISK)
         return {place for it, sent in imported if {*it[0]} & {*sent[0]} for place in it[1]}
 
-    def _warn_of_constants(self) -> None:
-        if new := _not_yet_warned(reassigned(self._constants)):
+    def _compare_constants(self) -> None:
+        scalars, containers = changed(self._constants)
+        if containers != self.code["mutated"]:
+            self.code = {**self.code, "mutated": containers}
+        if scalars and (new := _not_yet_warned(scalars)):
             log.warning(REASSIGNED, _listed(new))
 
     def _warn_of_changes(self, places: list[str]) -> None:
         # The code of scripts and notebooks travels with the call.
         places = [it for it in places if not (it in self._running or it in self._script or it.endswith(".ipynb"))]
-        kinds = {it: (posixpath.dirname(it.rstrip("/")), posixpath.splitext(it)[1]) for it in places}
+        kinds = {it: (posixpath.dirname(it), posixpath.splitext(it)[1]) for it in places}
         if named := [it for it in places if self._warnings[kinds[it]] < MAX_WARNINGS]:
             self._warnings.update(set(kinds.values()))
             log.warning(CHANGED, _listed(named))
@@ -138,10 +151,21 @@ class Environment:
 
 def files(code: Json, packages: Json | None) -> list[tuple[str, bytes]]:
     """The inputs that all tasks share. `_imports` takes a file that is newer than the table for the work of a call."""
-    table = {key: value for key, value in code.items() if key != "metadata"}
-    found = [program("imports"), (_imports.TABLE, marshal.dumps(table, MARSHAL_VERSION))]
+    table = {key: value for key, value in code.items() if key not in ("metadata", "unsent")}
+    found = [
+        program("imports"),
+        *([program("mutated")] if code.get("mutated") else []),
+        (_imports.TABLE, marshal.dumps(table, MARSHAL_VERSION)),
+    ]
     found += [(f"{_runner.HOME}/{name}", content.encode()) for name, content in code["metadata"].items()]
     return [*found, program("venvs"), (_venvs.DESCRIPTION, marshal.dumps(packages, MARSHAL_VERSION))] if packages else found
+
+
+def unsent(code: Json) -> list[tuple[str, bytes]]:
+    """More shared inputs, for calls with `send`. A warm process outlasts their change."""
+    if (marks := code.get("unsent")) is None:
+        return []
+    return [program("access"), *([(_imports.UNSENT, marshal.dumps(marks, MARSHAL_VERSION))] if marks else [])]
 
 
 @functools.cache
@@ -164,5 +188,8 @@ def _listed(names: list[str]) -> str:
 
 def warn_of(differences: bytes) -> None:
     """Logs each of a worker's `Imports.differences` once."""
-    if new := _not_yet_warned("{} {} (here {})".format(*line.split()) for line in differences.decode().splitlines()):
+    lines = differences.decode().splitlines()
+    if new := _not_yet_warned(line[1:] for line in lines if line.startswith("/")):
+        log.warning(UNSEEN, _listed(new))
+    if new := _not_yet_warned("{} {} (here {})".format(*line.split()) for line in lines if not line.startswith("/")):
         log.warning("hodei: a worker has other versions, so results may differ: %s; pin yours with requirements=", ", ".join(new))

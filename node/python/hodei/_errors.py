@@ -67,7 +67,7 @@ class TaskFailed(HodeiError):
 
 
 class WorkerError(HodeiError):
-    """The worker cannot load the call: it has another Python, or lacks a module."""
+    """The worker cannot make the call as the client would: it has another Python, or lacks a module or a file."""
 
 
 class InitializerFailed(WorkerError, BrokenExecutor):

@@ -13,7 +13,6 @@ import atexit
 import concurrent.futures
 import functools
 import itertools
-import marshal
 import os
 import pickle
 import sys
@@ -66,7 +65,7 @@ class _Call(NamedTuple):
     # And these, because a process holds one of each.
     version: Version | None
     code: Json
-    outdated: list[str]
+    changes: bytes
 
 
 class _Array(Batch):
@@ -136,8 +135,8 @@ class Executor(concurrent.futures.Executor):
         try:
             version, held = self._runtime.current()
             pickled = _pickling.dump((fn, args, kwargs), "the function or its arguments", held, find_collections=True)
-            code, outdated = self._runtime.environment.current()
-            call = _Call(pickled.content(pickled.data), self._packs.of(pickled.data), pickled.packages, version, code, outdated)
+            code, changes = self._runtime.environment.current()
+            call = _Call(pickled.content(pickled.data), self._packs.of(pickled.data), pickled.packages, version, code, changes)
         except Exception as error:
             call = None
             future.set_exception(error)
@@ -345,7 +344,7 @@ class Executor(concurrent.futures.Executor):
         try:
             _pins.resolve(self._connection, self._runtime, self._spec, self._sent, lambda: bool(self._open))
             files = [(f"{_runner.CHUNKS}/{number}", pickle.dumps([call.pickled])) for number, call in enumerate(calls.values())]
-            chunks = Bundle([*files, (_imports.OUTDATED, marshal.dumps(first.outdated))] if first.outdated else files)
+            chunks = Bundle([*files, (_imports.CHANGES, first.changes)] if first.changes else files)
             bundles = [*self._sent, self._runtime.bundle_for(self._spec, first.version, first.code), *first.packs, chunks]
             info = _batch.submit(self._connection, self._spec, len(calls), bundles, keep=False, patience=self._connection.outage)
             array = _Array(self._connection, info, calls)

@@ -1,14 +1,14 @@
 """On the worker: imports the user's modules from where the client did, and notices other code.
 
 `_modules` describes the client's code in a table. `Imports` is the first finder of the process, and compares each module of the table
-before it runs. Installed packages are compared by version, after the call. While sent files are outdated, an audit hook refuses to
-open them. This module travels with the runner, and needs only the standard library.
+before it runs. Installed packages are compared by version, after the call. If files differ from the client's, `_access` watches
+their use. This module travels with the runner, and needs only the standard library.
 """
 
 import marshal
 import os
 import sys
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -16,9 +16,12 @@ if TYPE_CHECKING:
     from types import FrameType, ModuleType
     from typing import Any, NoReturn
 
+    from ._access import Guard
+
 TABLE = ".hodei-call/modules"
-# The places of the sent files that the client has changed since. It comes with the calls, because a new table ends warm processes.
-OUTDATED = ".hodei-call/outdated"
+# The marks of `_access` at the start, and their changes under an executor. A new table would end warm processes.
+UNSENT = ".hodei-call/unsent"
+CHANGES = ".hodei-call/changes"
 # In place of a digest: a worker may have another build of a compiled module.
 COMPILED = "compiled"
 
@@ -101,8 +104,11 @@ class Imports:
         self._modules: dict[str, tuple[list[str], list[str], int]] = table["modules"]
         self._versions: dict[str, str] = table["versions"]
         self._failed: list[str] = table["failed"]
-        # None until there is an audit hook.
-        self._outdated: set[str] | None = None
+        # By module and variable, the keys that the client has changed.
+        self._mutated: dict[str, dict[str, list[str]]] = table.get("mutated", {})
+        self._guard: Guard | None = None
+        self._marks = [b"", b""]
+        self._refusal: str | None = None
         self._worker_path = list(sys.path)
         sys.path[:0] = [os.path.normpath(os.path.join(directory, entry)) for entry in table["path"]]
         if inherited := [os.path.normpath(os.path.join(directory, entry)) for entry in table["inherited"]]:
@@ -114,23 +120,21 @@ class Imports:
         sys.meta_path.insert(0, self)
 
     def begin_task(self) -> None:
-        if os.path.exists(path := os.path.join(self._directory, OUTDATED)):
-            if self._outdated is None:
-                sys.addaudithook(self._audit)
-            with open(path, "rb") as file:
-                self._outdated = {os.path.join(self._directory, place) for place in marshal.load(file)}
-        elif self._outdated:
-            self._outdated.clear()
+        if (marks := [_content(os.path.join(self._directory, name)) for name in (UNSENT, CHANGES)]) != self._marks:
+            self._marks, self._guard = marks, self._guard or __import__("_hodei_access").Guard(self._directory, self)
+            self._guard.update(*(marshal.loads(content) if content else {} for content in marks))
+        if self._guard:
+            self._guard.begin_task()
 
-    def _audit(self, event: str, arguments: "tuple[Any, ...]") -> None:
-        if event in ("open", "import", "ctypes.dlopen") and self._outdated:
-            name, flags = arguments[event == "import"], arguments[2] if event == "open" else 0
-            if isinstance(name, str | bytes | os.PathLike) and (file := os.path.abspath(os.fsdecode(name))) in self._outdated:
-                if flags & os.O_TRUNC:
-                    self._outdated.discard(file)
-                elif not (flags & os.O_WRONLY or self._is_generated(file)):
-                    place = os.path.relpath(file, self._directory)
-                    self.refuse_call(f"{place} has changed on the client since the executor read send=: create a new executor", False)
+    def refuse_item(self, text: str) -> "NoReturn":
+        self._refusal = text
+        raise RuntimeError(text)
+
+    def refusal(self) -> "str | None":
+        """Why the outcome of what has run since the last time does not count. Other items may not be affected."""
+        refusal, self._refusal = self._refusal, None
+        noted = self._guard.refusal() if self._guard else None
+        return refusal or noted
 
     def refuse_call(self, text: str, is_local: bool) -> "NoReturn":
         self._refused = text, is_local
@@ -145,6 +149,9 @@ class Imports:
 
     def find_spec(self, name: str, path: "Sequence[str] | None" = None, target: "ModuleType | None" = None) -> "ModuleSpec | None":
         self._new.append(name)
+        if self._guard and (path is None or name not in self._modules):
+            for entry in [entry for entry in sys.path if entry not in self._first_path] if path is None else path:
+                self._guard.on_import(entry, name.rpartition(".")[2])
         if name not in self._modules:
             return None
         _, sent, state = self._modules[name]
@@ -154,9 +161,22 @@ class Imports:
         if spec := self._find(name, path, target):
             # The call may have extended `sys.path` after a first try.
             self.missing.discard(name)
+            if name in self._mutated and isinstance(spec.loader, SourceFileLoader):
+                self._guard_variables(spec.loader, name)
         elif state in (IMPORTED, EDITED) or sent or (state == ON_DISK and not self._has_failed_on_client(name)):
             self.missing.add(name)
         return spec
+
+    def _guard_variables(self, loader: "Any", name: str) -> None:
+        def exec_module(module: "ModuleType") -> None:
+            del loader.exec_module
+            loader.exec_module(module)
+            guarded = __import__("_hodei_mutated").guarded
+            for variable, keys in self._mutated[name].items():
+                if variable in vars(module):
+                    setattr(module, variable, guarded(getattr(module, variable), f"{name}.{variable}", keys, self.refuse_item))
+
+        loader.exec_module = exec_module
 
     def _has_failed_on_client(self, name: str) -> bool:
         """For a module that the client has not imported. It has tried to, if it has run the module that asks for it."""
@@ -175,7 +195,7 @@ class Imports:
         is_named = any(word.partition(".")[0] == name for word in frame.f_code.co_names)
         return is_named and importer not in self._modules and bool(file_of(importer))
 
-    def _is_generated(self, file: str) -> bool:
+    def is_generated(self, file: str) -> bool:
         """Whether a call has written the file. Inputs keep the client's mtime, and a warm process gets the table anew after them."""
         if not (os.path.abspath(file).startswith(self._directory + os.sep) and os.path.exists(file)):
             return False
@@ -195,7 +215,7 @@ class Imports:
             from importlib.util import spec_from_file_location
 
             spec = spec_from_file_location(name, places[0])
-        if spec and not _is_among(spec, digests) and not self._is_generated(spec.origin or ""):
+        if spec and not _is_among(spec, digests) and not self.is_generated(spec.origin or ""):
             text = f"the worker has a module {name!r} ({spec.origin}) that differs from the client's: {ADVICE.get(state, SEND_ADVICE)}"
             spec.loader = Refusal(self, text, state != EDITED and not places)  # type: ignore[assignment]
         return spec
@@ -225,7 +245,10 @@ class Imports:
         self._modules = {name: entry for name, entry in self._modules.items() if not (name + ".").startswith(package + ".")}
 
     def differences(self) -> bytes:
-        """A line for each package that this process has imported in another version than the client's: name, version, client's version."""
+        """A line for each package that this process has imported in another version than the client's: name, version, client's version.
+
+        A line that starts with a slash has a place of `Guard.unseen`.
+        """
         new, self._new = self._new, []
         by_directory: dict[str, list[str]] = {}
         for name in new:
@@ -235,7 +258,8 @@ class Imports:
                 by_directory.setdefault(file.rpartition(f"/{path}/__init__." if "/__init__." in file else f"/{path}.")[0], []).append(path)
         for directory, paths in by_directory.items():
             self._compare_versions(directory, paths)
-        return "".join(self._differences.values()).encode()
+        unseen = [f"/{place!a}\n" for place in self._guard.unseen()] if self._guard else []
+        return "".join([*self._differences.values(), *unseen]).encode()
 
     def _compare_versions(self, directory: str, paths: "list[str]") -> None:
         if directory not in self._installed:
@@ -248,6 +272,14 @@ class Imports:
                 listed = installed_paths(metadata) if starts and name not in names else ""
                 if name in names or any(start in listed for start in starts):
                     self._differences[name] = f"{name} {version} {self._versions[name]}\n"
+
+
+def _content(path: str) -> bytes:
+    try:
+        with open(path, "rb", buffering=0) as file:
+            return file.read()
+    except FileNotFoundError:
+        return b""
 
 
 def file_of(module: str) -> str:

@@ -52,6 +52,8 @@ CANNOT_LOAD = 4
 FINISHED = 5
 # A text, for all items.
 INITIALIZER_FAILED = 6
+# A text. The call has used something that is not as on the client. The child may exit after it, as after a crash.
+REFUSED = 7
 
 # Seconds for exit handlers, and for the threads that a function has left.
 EXIT_TIMEOUT = 10
@@ -245,6 +247,12 @@ class Caller:
             raise SetupError(f"the worker cannot unpickle the call ({type(error).__name__}: {error}): {advice}") from None
         finally:
             self.check_imports()
+            self.check_setup()
+
+    def check_setup(self) -> None:
+        refusal = self.imports.refusal()
+        if refusal:
+            raise SetupError(refusal) from None
 
     def check_imports(self) -> None:
         failure = self.imports.failure()
@@ -273,6 +281,7 @@ class Caller:
             self.agent.begin_initializer()
         initializer, arguments = self.load(INITIALIZER)
         error = self.call(initializer, arguments, {})[1]
+        self.check_setup()
         if isinstance(error, ModuleNotFoundError) and error.name:
             raise Unfit(f"the worker has no module named {error.name!r}, which the initializer needs: {MODULE_ADVICE}")
         if error is not None:
@@ -296,16 +305,27 @@ class Caller:
         else:
             self.loading.forget_classes()
         function, spread = self.load(FUNCTION) if os.path.exists(FUNCTION) else (None, False)
-        for number, item in enumerate(self.load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[done:]):
+        items = self.load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[done:]
+        for number, item in enumerate(items):
             result.begin()
             call: Any = self.load(item) if function is None else (function, item if spread else (item,), {})
             os.chdir(self.directory or directory)
             # What the imports have set stays.
             if self.agent and not number:
                 self.agent.note_settings()
-            result.end_with_outcome(*self.call(*call))
+            self.end_item(result, *self.call(*call), is_last=number == len(items) - 1)
             # pickle looks for the modules of classes that came by value.
             self.imports.missing.clear()
+
+    def end_item(self, result: ResultFile, value: object, error: "BaseException | None", is_last: bool) -> None:
+        refusal = self.imports.refusal()
+        if not refusal:
+            result.end_with_outcome(value, error)
+            return
+        result.end_with_text(REFUSED, f"{refusal}\n{traceback_text(error).rstrip()}" if error and error.args != (refusal,) else refusal)
+        # A module or a cache may have kept a fallback.
+        if not (is_last or isinstance(error, FileNotFoundError)):
+            os._exit(1)
 
     def run_task(self, done: int) -> bool:
         """Returns whether all calls have returned."""
@@ -360,9 +380,9 @@ def supervise(agent: "Agent | None") -> bool:
     signal.signal(signal.SIGTERM, lambda number, _: stops.append(number))
     kinds: list[int] = []
     while not stops:
-        child = os.fork()
+        child, done = os.fork(), len(kinds)
         if child == 0:
-            run_child(len(kinds), agent, setup_socket)
+            run_child(done, agent, setup_socket)
         status = os.waitpid(child, 0)[1]
         if os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGTERM and not stops:
             time.sleep(STOP_SIGNAL_DELAY)
@@ -376,6 +396,8 @@ def supervise(agent: "Agent | None") -> bool:
             kinds = result.kinds()
             if stops or kinds[-1:] in ([FINISHED], [CANNOT_LOAD], [INITIALIZER_FAILED]):
                 break
+            if kinds[done:][-1:] == [REFUSED]:
+                continue
             if kinds[-1:] != [RUNNING]:
                 initializes = " or runs the initializer" if os.path.exists(INITIALIZER) else ""
                 raise SetupError(f"the process that unpickles the call{initializes} {death(status)}")

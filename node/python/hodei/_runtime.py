@@ -88,7 +88,7 @@ class Runtime:
             files = _environment.files(code, packages := self.environment.packages)
             initializer = [(_runner.INITIALIZER, version.content)] if version else []
             digest = hashlib.sha256(marshal.dumps(files, _environment.MARSHAL_VERSION)).hexdigest()
-            self._shared = (version, code, packages), Bundle([*_programs(), *files, *initializer]), digest
+            self._shared = (version, code, packages), Bundle([*_programs(), *files, *_environment.unsent(code), *initializer]), digest
         if "warm" in spec:
             spec["warm"] = f"python-{version.key if version else CLIENT_ID}-{self._shared[2]}"
         return self._shared[1]

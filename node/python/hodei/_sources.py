@@ -32,6 +32,10 @@ STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 # The attributes in which decorators and descriptors keep a function.
 WRAPPED = ("__wrapped__", "__func__", "func", "fget", "fset")
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+# Of a scalar on one line, or of a list or a dict with the indented lines that follow.
+ASSIGNMENT = re.compile(r"(?m)^(\w+) *(?::[^=\n]+)?= *([-\d'\"TF][^\\\n]*$|[\[{].*(?:\n(?:[ \t\r#\]}].*)?$)*)")
+# Each call compares them.
+MAX_LITERAL_LENGTH = 5000
 
 
 def is_installed(path: str) -> bool:
@@ -122,14 +126,37 @@ class Recorder:
         return found
 
 
-def reassigned(constants: list[Constant]) -> Iterator[str]:
-    """Those to which code outside of their module has given another value. Each is removed from the list."""
-    for at, (module, variable, literal, namespace, source) in reversed(list(enumerate(constants))):
-        if type(value := namespace.get(variable, literal)) is not type(literal) or value != literal:
-            del constants[at]
-            with suppress(SyntaxError, ValueError):
-                if b"import *" not in source and _stores(ast.parse(source))[variable] == 1:
-                    yield f"{module}.{variable}"
+def changed(constants: list[Constant]) -> tuple[list[str], dict[str, dict[str, list[str]]]]:
+    """Those that code outside of their module has changed: the scalars, and by module the lists and dicts, with the keys that differ."""
+    scalars, containers = [], dict[str, dict[str, list[str]]]()
+    for module, variable, literal, namespace, source in constants:
+        if not _is_same(value := namespace.get(variable, literal), literal) and _is_left_alone(source, variable):
+            if isinstance(literal, dict):
+                now = value if isinstance(value, dict) else {}
+                keys = [repr(key) for key in {**literal, **now} if not _is_same(now.get(key, ...), literal.get(key, ...))]
+                containers.setdefault(module, {})[variable] = keys
+            elif isinstance(literal, list):
+                containers.setdefault(module, {})[variable] = []
+            else:
+                scalars.append(f"{module}.{variable}")
+    return scalars, containers
+
+
+def _is_same(value: object, literal: object) -> bool:
+    try:
+        return type(value) is type(literal) and value == literal
+    except Exception:
+        # It contains an array.
+        return False
+
+
+@functools.lru_cache(4096)
+def _is_left_alone(source: bytes, variable: str) -> bool:
+    """Whether a module assigns a variable once, and does not change its content."""
+    mutation = rf"\b{variable}(\[.*\])?\.(append|extend|insert|update|setdefault|pop|remove|clear|sort)|\b{variable}\[.*\] *[-+*/|]?=[^=]"
+    with suppress(SyntaxError, ValueError):
+        return not re.search(rf"import \*|{mutation}", source.decode(errors="replace")) and _stores(ast.parse(source))[variable] == 1
+    return False
 
 
 _source_digest = functools.lru_cache(4096)(digest)
@@ -137,11 +164,12 @@ _source_digest = functools.lru_cache(4096)(digest)
 
 @functools.lru_cache(4096)
 def _constants(source: bytes) -> list[tuple[str, object]]:
-    """The numbers, strings and booleans that a module assigns. Parsing all modules would delay the first call."""
+    """The literals that a module assigns. Parsing all modules would delay the first call. An empty container is there to be filled."""
     found: list[tuple[str, object]] = []
-    for variable, text in re.findall(r"(?m)^(\w+) *(?::[^=\n]+)?= *([-\d'\"TF][^\\\n]*)$", source.decode(errors="replace")):
-        with suppress(SyntaxError, ValueError):
-            if isinstance(literal := ast.literal_eval(text), int | float | str):
+    for variable, text in ASSIGNMENT.findall(source.decode(errors="replace")):
+        with suppress(SyntaxError, ValueError, TypeError):
+            literal = ast.literal_eval(text) if len(text) <= MAX_LITERAL_LENGTH else None
+            if isinstance(literal, int | float | str) or (literal and isinstance(literal, dict | list)):
                 found.append((variable, literal))
     return found
 

@@ -3,6 +3,7 @@
 import importlib
 import importlib.metadata
 import json
+import marshal
 import os
 import runpy
 import shutil
@@ -170,28 +171,6 @@ def loading(pattern):
     return load
 
 
-def test_what_git_ignores_is_absent_and_warns_once_with_advice_that_works(cluster, caplog):
-    litter = ["__pycache__/a.pyc", "env/pyvenv.cfg", "build/lib/a.py", "a.egg-info/PKG-INFO", ".a.swp", "named.csv", "steps/.idea/a.xml"]
-    write(dict.fromkeys(["steps/1.py", "steps/own/deep/2.py", "tuned.ini", *litter], ""))
-    write({".gitignore": "own/\n*.ini\n" + "\n".join(name.partition("/")[0] for name in litter[:-1]), ".hodeiignore": "named.csv\n"})
-    write({"steps/.idea/.gitignore": "*"})
-
-    def listing(_):
-        return [str(path) for path in sorted(Path().glob("[st]*/[!.]*/**")) + sorted(Path().glob("*.ini"))]
-
-    before = [cluster.map(listing, [0], send=".") for _ in range(2)]
-    [warning] = caplog.messages
-    assert "ignores: steps/own/, tuned.ini. " in warning
-    write({".hodeiignore": "named.csv\n" + warning.split("`")[1]})
-    assert cluster.map(listing, [0], send=".")[0][:2] == ["steps/own", "steps/own/deep"] and before[0][0] == before[1][0] == []
-
-
-def test_a_warning_names_few_files(caplog):
-    write({".gitignore": "*.csv", **{f"{number:02}.csv": "" for number in range(25)}})
-    _environment.Environment({"send": "."})
-    assert "09.csv and 15 more" in caplog.text
-
-
 def test_an_ignored_module_may_arrive_in_another_way(cluster, on_path, tmp_path):
     write({"shared.py": RIGHT, "src/named.py": RIGHT, "there/shared.py": RIGHT, ".gitignore": "shared.py\nnamed.py"})
     on_path(".")
@@ -316,7 +295,7 @@ def test_a_changed_file_fails_only_the_calls_that_read_it(cluster):
 
 
 @pytest.mark.parametrize("is_watched", [True, False])
-def test_which_changes_outdate_sent_files_and_warn(monkeypatch, caplog, is_watched):
+def test_which_changes_are_marked_and_warn(monkeypatch, caplog, is_watched):
     monkeypatch.setattr(_environment, "CHECK_INTERVAL", 1e6)
     monkeypatch.setattr(_environment, "PAUSE_FACTOR", 0)
     monkeypatch.setattr(_watch, "MAX_DIRECTORIES", _watch.MAX_DIRECTORIES * is_watched)
@@ -327,13 +306,16 @@ def test_which_changes_outdate_sent_files_and_warn(monkeypatch, caplog, is_watch
     def after(files):
         caplog.clear()
         write({f"project/{name}": content for name, content in files.items()})
-        table, outdated = environment.current()
+        table, changes = environment.current()
         assert table is code
-        return outdated, [message.split("send=: ")[1].split(". ")[0] for message in caplog.messages]
+        marks = marshal.loads(changes) if changes else {}
+        return sorted(marks), [message.split("send=: ")[1].split(". ")[0] for message in caplog.messages]
 
     assert after({"same.py": WRONG, "a.log": "", ".#same.py": "", "__pycache__/same.pyc": ""}) == ([], [])
-    assert after({"in/added.csv": "", "new/deep/a.py": ""}) == ([], ["in/added.csv, new/"])
-    assert [after({f"{number}.json": ""})[1] for number in range(4)] == [["0.json"], ["1.json"], ["2.json"], []]
+    assert after({"in/added.csv": "", "new/a.py": ""}) == (["in/added.csv", "new", "new/a.py"], [])
+    assert after({"new/b.py": ""}) == (["in/added.csv", "new", "new/a.py", "new/b.py"], [])
+    shutil.rmtree("project/new")
+    os.remove("project/in/added.csv")
     os.remove("project/in/removed.so")
     assert after({"edited.csv": "2"}) == (["edited.csv", "in/removed.so"], ["edited.csv, in/removed.so"])
     assert after({"edited.csv": "1"}) == (["in/removed.so"], [])
@@ -383,6 +365,27 @@ def test_a_constant_that_the_client_has_changed_warns_once(on_path, caplog):
     for tuned.SAME in "abc":
         environment.current()
     assert [message.split(": ")[1].split(" gave to ")[1] for message in caplog.messages] == ["tuned.RATE", "tuned.SAME"]
+
+
+def test_reading_what_the_client_has_mutated_fails(cluster, on_path):
+    write({"options.py": "SETTINGS = {\n    'rate': 1,\n    'size': 2,\n}\n\nSTEPS = [1]\nSEEN = [0]\ndef see(): SEEN.append(1)"})
+    on_path(".")
+    options = importlib.import_module("options")
+    options.see()
+
+    def overriding():
+        options.SETTINGS["rate"] = 3
+        return {**options.SETTINGS}
+
+    reads = [lambda: options.SETTINGS["rate"], lambda: json.dumps(options.SETTINGS), lambda: sum(options.STEPS)]
+    with cluster.executor(send=".", warm=True) as pool:
+        assert pool.submit(reads[0]).result() == 1
+        options.SETTINGS["rate"] = 5
+        options.STEPS.append(2)
+        refused = [pool.submit(read) for read in reads]
+        others = pool.submit(lambda given: (given["rate"], options.SETTINGS["size"], options.SEEN), options.SETTINGS)
+        assert (others.result(), pool.submit(overriding).result()) == ((5, 2, [0]), {"rate": 3, "size": 2})
+    assert [str(it.exception()).split()[4] for it in refused] == ["options.SETTINGS['rate']"] * 2 + ["options.STEPS"]
 
 
 def test_an_expected_import_keeps_the_table(on_path):

@@ -1,0 +1,403 @@
+"""On the worker: notices that a call has used a path in which the working directory differs from the client's project.
+
+`_sent` gives each such place a mark. An audit hook sees what is opened, listed and globbed, and `os.stat` and its like are wrapped.
+
+Reading an outdated file fails at once. A path that the worker lacks is only noted, and judged after the call, because the call may
+be about to create it: `if not exists(cache): write(cache)` passes if it writes what the client has. Native code and other programs
+are not seen, but for the paths in their arguments. This module travels with the runner, and needs only the standard library.
+"""
+
+import marshal
+import os
+import sys
+import zlib
+from os import access
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from types import FrameType
+    from typing import Any
+
+    from ._imports import Imports
+
+# The marks. From `DIRECTORY` upwards, the worker lacks the place, and a mark from 0 on is the `fingerprint` of the client's file.
+# The name of a `FILE` may be `*.EXTENSION`, or `*` for anything at any depth.
+FILE, DIRECTORY, SENT, EDITED, REMOVED, REBUILT = range(-1, -7, -1)
+SAMPLE_BYTES = 4096
+# What the processes that a call has forked have noted.
+FORKED = ".hodei-call/forked"
+
+# What excuses the use of a lacking path. The call has created it with the client's content:
+SAME_CONTENT = 0
+# With any content.
+CREATED = 1
+# A package has used it, and the call has filled the unsent directory above it, which is then the package's cache or output.
+FILLED = 2
+
+# Functions and modules of the standard library whose look at a path decides nothing, or is judged by another event.
+INDIFFERENT = {
+    "_fill_cache",
+    "makedirs",
+    "realpath",
+    "resolve",
+    "linecache",
+    "logging.handlers",
+    "importlib.metadata",
+    "rmtree",
+    "glob",
+    "rglob",
+}
+EXISTENCE_TESTS = {"exists", "lexists", "isfile", "isdir", "islink", "is_file", "is_dir", "is_symlink", "shutil"}
+# They list all of `sys.path`.
+PACKAGE_SCANNERS = {"importlib_metadata", "pkg_resources"}
+# They are imported to start a Python that has no hook.
+SPAWNERS = ("multiprocessing.popen_spawn_posix", "multiprocessing.popen_forkserver", "joblib.externals.loky.backend.popen_loky_posix")
+
+IGNORED = "the call has looked for {}, which Git ignores: to send it, add the line `!/{}` to {}; if calls do not need it, omit the `!`"
+ADDED = "the call has looked for {}, which is newer than the executor: create a new one; if calls do not need it, add `/{}` to {}"
+OUTDATED = "{} has changed on the client since the executor read send=: create a new executor"
+RELOAD = "{} was rebuilt after the client loaded it: restart the client"
+
+
+def fingerprint(path: str) -> int:
+    """Of a regular file. It is short and covers only the ends, because an unsent file may be secret or huge."""
+    with open(path, "rb") as file:
+        start, size = file.read(SAMPLE_BYTES), file.seek(0, os.SEEK_END)
+        file.seek(max(size - SAMPLE_BYTES, 0))
+        return zlib.crc32(b"%d%b%b" % (size, start, file.read(SAMPLE_BYTES))) & 0xFFFF
+
+
+def is_log(name: str) -> bool:
+    return name.rstrip("0123456789.").endswith(".log") or (name.endswith(".out") and name.startswith(("nohup", "slurm-")))
+
+
+def is_setting(name: str) -> bool:
+    """Whether a file configures the client's machine."""
+    return name in (".env", ".envrc", ".gitignore", ".hodeiignore") or name.startswith(".env.")
+
+
+def _exists(path: str) -> bool:
+    try:
+        return access(path, os.F_OK)
+    except ValueError:
+        return False
+
+
+def _is_pattern(name: str) -> bool:
+    return "*" in name or "?" in name or "[" in name
+
+
+def _is_below(path: str, directory: str) -> bool:
+    return (path + "/").startswith(directory + "/")
+
+
+class Origin:
+    """Who uses a path: the nearest code outside of the standard library, and the functions and modules of that in between."""
+
+    def __init__(self, frame: "FrameType") -> None:
+        self.via: set[str] = set()
+        while (module := str(frame.f_globals.get("__name__"))).partition(".")[0] in sys.stdlib_module_names and frame.f_back:
+            self.via.update((module, frame.f_code.co_name))
+            frame = frame.f_back
+        self.code, self.package = frame.f_code, module.partition(".")[0]
+        self.is_package = "site-packages" in self.code.co_filename or "dist-packages" in self.code.co_filename
+        self.is_indifferent = self.package.startswith("_hodei_") or not self.via.isdisjoint(INDIFFERENT)
+        self.excuse = FILLED if self.is_package else SAME_CONTENT
+
+
+class Stat:
+    """Stands for `os.stat` or its like, which raise no audit event. Like them, it does not become a method in a class."""
+
+    def __init__(self, name: str, guard: "Guard") -> None:
+        self.__module__, self.__name__, self.__wrapped__, self._guard = "os", name, getattr(os, name), guard
+        for functions in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks, os.supports_effective_ids):
+            if self.__wrapped__ in functions:
+                functions.add(self)
+
+    def __reduce__(self) -> str:
+        return self.__name__
+
+    def __call__(self, path: object, *args: object, **kwargs: object) -> object:
+        found = False
+        try:
+            return (found := self.__wrapped__(path, *args, **kwargs))
+        finally:
+            if (not found or self._guard.has_outdated) and kwargs.get("dir_fd") is None:
+                self._guard.on_stat(sys._getframe().f_back, path)
+
+
+class Guard:
+    """Watches this process from now on. `directory` has the job's inputs."""
+
+    def __init__(self, directory: str, imports: "Imports") -> None:
+        self._root, self._imports, self._pid = directory, imports, os.getpid()
+        self._has_forked = self._has_started_program = False
+        self.update({}, {})
+        self.begin_task()
+        handlers: dict[str, Callable[..., None]] = {
+            "open": self._on_open,
+            "import": lambda frame, _, file, *more: self._on_open(frame, file),
+            **dict.fromkeys(("ctypes.dlopen", "sqlite3.connect"), self._on_open),
+            **dict.fromkeys(("os.listdir", "os.scandir"), self._on_list),
+            **dict.fromkeys(("os.remove", "os.rmdir", "shutil.rmtree"), self._on_remove),
+            "os.rename": self._on_rename,
+            "os.chdir": self.on_stat,
+            "glob.glob/2": self._on_glob,
+            "pathlib.Path.glob": lambda frame, path, pattern: self._glob(frame, path, str(pattern), True),
+            "pathlib.Path.rglob": lambda frame, path, pattern: self._glob(frame, path, f"**/{pattern}", True),
+            "subprocess.Popen": lambda frame, _, words, cwd, env: self._on_program(frame, words, cwd),
+            "os.system": lambda frame, command: self._on_program(frame, [command], None),
+            "os.fork": lambda _: setattr(self, "_has_forked", True),
+        }
+
+        def audit(event: str, arguments: "tuple[Any, ...]") -> None:
+            if event in handlers and (frame := sys._getframe().f_back):
+                handlers[event](frame, *arguments)
+
+        sys.addaudithook(audit)
+        sys.path_hooks.insert(0, self._on_path_entry)
+        for name in ("stat", "lstat", "access"):
+            setattr(os, name, Stat(name, self))
+        # Python 3.10 has bound the function at the import.
+        if accessor := getattr(sys.modules.get("pathlib"), "_NormalAccessor", None):
+            accessor.stat = os.stat
+
+    def update(self, at_start: "dict[str, int]", changes: "dict[str, int | None]") -> None:
+        """In `changes`, None ends a mark."""
+        marks = {f"{self._root}/{place}": mark for place, mark in {**at_start, **changes}.items() if mark is not None}
+        # The marks by directory, with all directories above them.
+        entries: dict[str, dict[str, int]] = {}
+        for path, mark in marks.items():
+            parent, name = os.path.split(path)
+            entries.setdefault(parent, {})[name] = mark
+            while (name := os.path.basename(parent)) and name not in entries.setdefault(parent := os.path.dirname(parent), {}):
+                entries[parent][name] = SENT
+        self._marks, self._entries = marks, entries
+        self._added = {f"{self._root}/{place}" for place in changes.keys() - at_start.keys()}
+        self.has_outdated = any(mark <= EDITED for mark in marks.values())
+
+    def begin_task(self) -> None:
+        # The paths to judge, each with what excuses it.
+        self._used: dict[str, int] = {}
+        # What the task has overwritten or removed, has appended to, and would have removed if it had been there.
+        self._replaced: set[str] = set()
+        self._appended: set[str] = set()
+        self._cleared: set[str] = set()
+
+    def refusal(self) -> "str | None":
+        """Judges what was used since the last time."""
+        if self._has_forked and _exists(notes := f"{self._root}/{FORKED}"):
+            with open(notes, "rb") as file:
+                while file.peek(1):
+                    self._used.setdefault(*marshal.load(file))
+            os.remove(notes)
+        used, self._used = self._used, {}
+        refused = [path for path, excuse in list(used.items()) if not self._is_excused(path, excuse)]
+        for path in refused:
+            # The next item of the task must not take it for the client's.
+            if self._marks.get(path, FILE) >= 0 and _exists(path) and os.path.isfile(path):
+                os.remove(path)
+                self._replaced.discard(path)
+        return self._explained(refused[0]) if refused else None
+
+    def unseen(self) -> "list[str]":
+        """The lacking places, if a call has started a program that may have looked for them."""
+        if not (self._has_started_program or any(name in sys.modules for name in SPAWNERS)):
+            return []
+        tops = {self._top(path) for path, mark in self._marks.items() if mark >= DIRECTORY and not self._is_unlisted(*os.path.split(path))}
+        return sorted(path[len(self._root) + 1 :] for path in tops)
+
+    def _explained(self, path: str) -> str:
+        place, mark = path[len(self._root) + 1 :], self._marks.get(path, FILE)
+        if mark <= EDITED:
+            return (RELOAD if mark == REBUILT else OUTDATED).format(place)
+        # No rule can include a file whose directory is ignored.
+        parent, name = os.path.split((top := self._top(path))[len(self._root) + 1 :])
+        return (ADDED if self._key(top) in self._added else IGNORED).format(place, name, os.path.join(parent, ".hodeiignore"))
+
+    def _top(self, path: str) -> str:
+        """The outermost lacking directory above a path, or else the path."""
+        return self._top(parent) if self._mark(parent := os.path.dirname(path)) >= DIRECTORY else path
+
+    def _is_excused(self, path: str, excuse: int) -> bool:
+        if (mark := self._marks.get(path, FILE)) <= EDITED:
+            return not _exists(path) or self._imports.is_generated(path)
+        if any(_is_below(path, cleared) and _exists(cleared) for cleared in self._cleared):
+            return True
+        if not _exists(path):
+            return excuse == FILLED and any(files for _, _, files in os.walk(self._top(path)))
+        try:
+            return excuse != SAME_CONTENT or mark < 0 or path in self._appended or fingerprint(path) == mark
+        except OSError:
+            return False
+
+    def _key(self, path: str) -> str:
+        """The path or the wildcard whose mark holds for a path, or an empty string."""
+        if path in self._marks:
+            return path
+        parent, _, name = path.rpartition("/")
+        if name.startswith(".") or name == "__pycache__" or not _is_below(parent, self._root):
+            return ""
+        if parent not in self._entries:
+            return above if (above := self._key(parent)).endswith("/*") else ""
+        return next((key for key in (f"{parent}/*{os.path.splitext(name)[1]}", f"{parent}/*") if key in self._marks), "")
+
+    def _mark(self, path: str) -> int:
+        return self._marks.get(self._key(path), SENT)
+
+    def _is_replaced(self, path: str) -> bool:
+        return len(path) > len(self._root) and (path in self._replaced or self._is_replaced(path.rpartition("/")[0]))
+
+    def _differs(self, path: str) -> bool:
+        """Whether a path exists on only one side."""
+        mark = self._mark(path)
+        return (mark == REMOVED or mark >= DIRECTORY) and _exists(path) == (mark == REMOVED) and not self._is_replaced(path)
+
+    def _note(self, path: str, excuse: int) -> None:
+        if excuse < self._used.get(path, FILLED + 1):
+            self._used[path] = excuse
+            if os.getpid() != self._pid:
+                with open(f"{self._root}/{FORKED}", "ab") as file:
+                    file.write(marshal.dumps((path, excuse)))
+
+    def _probe(self, path: str, excuse: int) -> None:
+        if self._differs(path):
+            self._note(path, excuse)
+
+    def _use(self, frame: "FrameType", path: str) -> None:
+        origin = Origin(frame)
+        if not (origin.is_indifferent or (origin.is_package and is_setting(os.path.basename(path)))):
+            self._note(path, origin.excuse)
+
+    def on_stat(self, frame: "FrameType | None", name: object) -> None:
+        if not frame or (mark := self._mark(path := _absolute(name))) == SENT:
+            return
+        origin = Origin(frame)
+        if mark == EDITED and origin.via.isdisjoint(EXISTENCE_TESTS) and not self._is_replaced(path):
+            self._use(frame, path)
+        # `shutil` looks at a target before it overwrites it.
+        elif self._differs(path) and ("shutil" not in origin.via or "which" in origin.via):
+            if not {"remove", "unlink", "rmtree"}.isdisjoint(origin.code.co_names):
+                self._cleared.add(path)
+            self._use(frame, path)
+
+    def _on_open(self, frame: "FrameType", name: object, _mode: object = None, flags: int = os.O_RDONLY) -> None:
+        mark = self._mark(path := _absolute(name))
+        if flags & os.O_CREAT and self._differs(parent := os.path.dirname(path)):
+            self._use(frame, parent)
+        if mark == SENT or self._is_replaced(path):
+            return
+        if flags & (os.O_TRUNC | os.O_EXCL):
+            self._replaced.add(path)
+        elif flags & os.O_WRONLY:
+            if flags & os.O_APPEND and self._differs(path):
+                self._appended.add(path)
+        elif mark <= EDITED:
+            if not self._imports.is_generated(path):
+                self._imports.refuse_item(self._explained(path))
+        elif path in self._appended or not _exists(path):
+            self._appended.discard(path)
+            self._use(frame, path)
+
+    def _on_remove(self, _frame: "FrameType", name: object, dir_fd: "int | None" = None) -> None:
+        if dir_fd in (None, -1) and (self._key(path := _absolute(name)) or path in self._entries):
+            self._replaced.add(path)
+            self._used = {used: excuse for used, excuse in list(self._used.items()) if not _is_below(used, path)}
+
+    def _on_rename(self, frame: "FrameType", source: object, target: object, *_: object) -> None:
+        if self._differs(path := _absolute(source)):
+            self._use(frame, path)
+        elif _exists(path):
+            self._on_remove(frame, path)
+            self._replaced.add(_absolute(target))
+
+    def _on_list(self, frame: "FrameType", name: object) -> None:
+        directory = _absolute("." if name is None else name)
+        if not (directory in self._entries or self._key(directory)) or (origin := Origin(frame)).is_indifferent:
+            return
+        if "pkgutil" in origin.via:
+            # It also lists each subdirectory, but only for `__init__.py`.
+            self._list_modules(_absolute(getattr(frame.f_locals.get("importer"), "path", directory)), origin)
+        elif origin.package not in PACKAGE_SCANNERS:
+            self._probe(directory, origin.excuse)
+            self._match(directory, ["*"], True, origin.excuse)
+
+    def _on_path_entry(self, entry: str) -> "Any":
+        """`pkgutil` does not list a directory that the import system has not found."""
+        if "pkgutil" in (origin := Origin(sys._getframe(1))).via:
+            self._list_modules(_absolute(entry or "."), origin)
+        raise ImportError
+
+    def _list_modules(self, directory: str, origin: Origin) -> None:
+        if not (origin.is_package and directory in sys.path):
+            for pattern in (["*.py"], ["*.so"], ["*", "__init__.py"]):
+                self._match(directory, pattern, False, origin.excuse)
+
+    def on_import(self, entry: object, name: str) -> None:
+        """For a directory in which the client has not looked for modules."""
+        if (directory := _absolute(entry or ".")) in self._entries or self._key(directory):
+            for pattern in (f"{name}.py", f"{name}.*so"):
+                self._match(directory, [pattern], False, SAME_CONTENT)
+            for file in self._entries.get(package := f"{directory}/{name}", ()):
+                if file == "__init__.py" or (file.endswith(".py") and not _exists(package)):
+                    self._probe(f"{package}/{file}", SAME_CONTENT)
+
+    def _on_glob(self, frame: "FrameType", name: "Any", recursive: bool, root: object, dir_fd: object) -> None:
+        if dir_fd is None:
+            pattern = os.fsdecode(name) if recursive else os.fsdecode(name).replace("**", "*")
+            self._glob(frame, root or ".", pattern, bool(frame.f_locals.get("include_hidden")))
+
+    def _glob(self, frame: "FrameType", root: object, pattern: str, with_hidden: bool) -> None:
+        self._match("/" if pattern.startswith("/") else _absolute(root), pattern.split("/"), with_hidden, Origin(frame).excuse)
+
+    def _match(self, directory: str, parts: "list[str]", with_hidden: bool, excuse: int) -> None:
+        """Notes the paths that match a pattern on only one side."""
+        part, rest = parts[0], parts[1:]
+        if not _is_pattern(part):
+            path = os.path.normpath(os.path.join(directory, part))
+            return self._match(path, rest, with_hidden, excuse) if rest else self._probe(path, excuse)
+        if part == "**":
+            self._match(directory, rest or ["*"], with_hidden, excuse)
+            part, rest = "*", parts
+        if directory not in self._entries and self._key(directory).endswith("/*"):
+            self._probe(directory, excuse)
+        for name, mark in self._entries.get(directory, {}).items():
+            if (with_hidden or part.startswith(".") or not name.startswith(".")) and _may_match(name, part):
+                path = os.path.join(directory, name)
+                if name == "*" or not (rest or (part == "*" and self._is_unlisted(directory, name))):
+                    self._probe(path, excuse)
+                elif rest and (mark in (DIRECTORY, SENT) or path in self._entries):
+                    self._match(path, rest, with_hidden, excuse)
+
+    def _is_unlisted(self, directory: str, name: str) -> bool:
+        """Whether a file is the client's own, which nobody who lists its directory is after. Logs that lie together may be data."""
+        if not is_log(name) or directory == self._root:
+            return is_log(name) or is_setting(name)
+        return name[0] != "*" and "log" not in os.path.basename(directory) and sum(map(is_log, self._entries[directory])) == 1
+
+    def _on_program(self, frame: "FrameType", arguments: "Any", cwd: object) -> None:
+        self._has_started_program |= not ((origin := Origin(frame)).is_package or origin.via & {"platform", "ctypes.util", "uuid"})
+        texts = [os.fsdecode(it) for it in arguments if isinstance(it, str | bytes | os.PathLike)]
+        words = {*texts, *" ".join(texts).translate(dict.fromkeys(b"=<>|;&()'\"", " ")).split()}
+        # Any other word may be a subcommand, as in `make build`.
+        for word in (word for word in words if "/" in word or "." in word):
+            path = _absolute(os.path.join(_absolute(cwd or "."), word))
+            if self._differs(path) or (self._mark(path) <= EDITED and not self._is_replaced(path)):
+                self._note(path, CREATED)
+
+
+def _absolute(name: object) -> str:
+    """An empty string for what is no path."""
+    try:
+        return os.path.abspath(os.fsdecode(name)) if isinstance(name, str | bytes | os.PathLike) and name else ""
+    except (OSError, TypeError, ValueError):
+        return ""
+
+
+def _may_match(name: str, pattern: str) -> bool:
+    if pattern == "*" or name == "*":
+        return True
+    from fnmatch import fnmatchcase
+
+    return fnmatchcase(name[1:], os.path.splitext(pattern)[1] or "*") if name.startswith("*.") else fnmatchcase(name, pattern)
