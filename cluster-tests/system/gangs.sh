@@ -46,6 +46,8 @@ test_commands() {
   expect "each rank has its outputs" $'0\n1' "$(cat out/{0,1}/rank)"
   run --machines 2 --output-file model --fetch trained -- sh -c '[ "$HODEI_RANK" = 1 ] || { sleep 1; echo weights > model; }'
   expect "one rank has the required output" "weights 0" "$(< trained/0/model) $status"
+  run --machines 2 --output-file 0 --output-file 1 -- sh -c 'touch "$HODEI_RANK"'
+  expect "the ranks have the required outputs together" 0 "$status"
   run --machines 2 --output-file step --fetch stopped -- sh -c '[ "$HODEI_RANK" = 0 ] || { until [ -e "$0" ]; do sleep 0.1; done; exit 3; }
     echo 7 > step; touch "$0"; sleep 600' "$work/saved"
   expect "a rank that was stopped returns its files" "7 3" "$(< stopped/0/step) $status"

@@ -57,3 +57,6 @@ pub const MAX_MESSAGE: usize = 64 << 20;
 
 /// The reason in [`v1::CancelAttempt`] for a rank whose round another rank has ended. Such an attempt still returns its outputs.
 pub const ROUND_ENDED: &str = "another rank has ended the round";
+
+/// The label of a worker that names the model of its GPUs.
+pub const GPU_LABEL: &str = "hodei.gpu";

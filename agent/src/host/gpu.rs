@@ -22,6 +22,7 @@ use std::{
     time::Duration,
 };
 
+use hodei_proto::GPU_LABEL as LABEL;
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 
 /// The most GPUs that the cluster accepts from one worker.
@@ -31,8 +32,6 @@ const VISIBLE: &str = "CUDA_VISIBLE_DEVICES";
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Has a directory for each GPU, named after its place on the PCI bus.
 const DRIVER: &str = "proc/driver/nvidia/gpus";
-/// The label that names the model of the GPUs.
-pub const LABEL: &str = "hodei.gpu";
 /// What the cluster accepts from one worker: labels, the bytes of one value, and the bytes of all keys and values.
 const MAX_LABELS: usize = 64;
 const MAX_LABEL_VALUE: usize = 256;

@@ -31,6 +31,8 @@ pub struct Chosen {
     pub selection: Selection,
     /// Why the outputs are not complete: a file may not be read, or a required pattern lacks files.
     pub missing: Option<String>,
+    /// For each required pattern, whether it has a match. Empty unless the lack of one is all that is `missing`.
+    pub found: Vec<bool>,
     /// What else is not kept.
     pub warnings: Vec<String>,
 }
@@ -56,11 +58,14 @@ impl Outputs<'_> {
         self.fit(&mut chosen, &required_targets);
         let denied =
             chosen.selection.denied.as_ref().map(|it| format!("cannot read {}: Permission denied", it.display()));
-        let unmatched =
-            self.patterns.iter().zip(&seen.matched).find(|((_, is_optional), has)| !is_optional && !has.get());
-        // The core tells by these words that nothing else is wrong.
-        let unmatched = unmatched.map(|((pattern, _), _)| format!("nothing matches `{pattern}`"));
-        Ok(Chosen { missing: denied.or(chosen.missing).or(unmatched), ..chosen })
+        chosen.missing = denied.or(chosen.missing);
+        let required = || self.patterns.iter().zip(&seen.matched).filter(|((_, is_optional), _)| !is_optional);
+        if let Some(((pattern, _), _)) = required().find(|(_, has)| !has.get()).filter(|_| chosen.missing.is_none()) {
+            // The core tells by these words that nothing else is wrong.
+            chosen.missing = Some(format!("nothing matches `{pattern}`"));
+            chosen.found = required().map(|(_, has)| has.get()).collect();
+        }
+        Ok(chosen)
     }
 
     /// Adds what the patterns with these numbers match. Returns whether there was room for all entries.

@@ -3,10 +3,12 @@
 use hodei_state::{
     Now,
     backlog::backlog,
-    command::{Command, DrainWorker, SetPriority, SubmitJob, SubmitOnTerms},
+    command::{Command, DrainWorker, PutLimit, SetPriority, SubmitJob, SubmitOnTerms},
+    files::{JobFiles, Output},
     ids::{AttemptRef, JobId, Mono, SessionId, WorkerId},
     invariants,
     job::{Deadline, JobState, LogEnd, Reason},
+    limit::Queuing,
     more::More,
     registry::{Capacity, SessionRef},
     spec::{Body, JobSpec, Retry, defaults},
@@ -16,14 +18,47 @@ use crate::crowds::{ADMIN, NODE, World};
 
 const WORKERS: u128 = 3;
 
-fn submit(world: &mut World, job: JobId, machines: u32) {
+const OUTPUTS: [&str; 3] = ["a", "b", "c"];
+
+fn dice(mut random: u64) -> impl FnMut() -> u32 {
+    move || {
+        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        u32::try_from(random >> 33).unwrap()
+    }
+}
+
+fn world(workers: u128, slots: u32) -> World {
+    World::with_workers((0..workers).map(|_| Capacity { slots, ..Capacity::default() }))
+}
+
+fn gang(machines: u32) -> More<SubmitOnTerms> {
+    More::default().with(SubmitOnTerms::MACHINES, &machines)
+}
+
+fn submit(world: &mut World, job: JobId, more: More<SubmitOnTerms>) {
     let retry = Retry { failure: 2, timeout: 1, ..Retry::default() };
     let body = Body::Inline(vec![1]);
     let spec = JobSpec { lost_after_ms: defaults::LOST_AFTER_MS, preemptible: true, retry, body, ..JobSpec::default() };
     let job = SubmitJob { job, digest: [0; 32], idempotency_key: None, spec };
-    let more = More::default().with(SubmitOnTerms::MACHINES, &machines);
     let submit = SubmitOnTerms { job, pipeline: None, description: None, hold: false, more };
     world.apply(ADMIN, Command::SubmitOnTerms(Box::new(submit)));
+}
+
+fn schedule(world: &mut World, after_ms: u64) {
+    world.now += after_ms;
+    world.hear();
+    for command in world.plan().commands {
+        world.apply(NODE, command);
+    }
+}
+
+fn end(world: &mut World, job: JobId, reason: Reason) {
+    let attempt = world.state.all_live_attempts().find(|attempt| attempt.id.job == job).unwrap();
+    world.apply(NODE, result(attempt.id, SessionRef { worker: attempt.worker, session: SessionId(1) }, reason));
+}
+
+fn members(world: &World, gang: JobId) -> Vec<JobId> {
+    world.state.round(gang).map(|attempt| attempt.id.job).collect()
 }
 
 fn result(attempt: AttemptRef, by: SessionRef, reason: Reason) -> Command {
@@ -53,14 +88,9 @@ fn disturb(world: &mut World, (attempt, worker): (AttemptRef, WorkerId), roll: u
 #[test]
 fn every_gang_ends_as_a_whole() {
     for seed in 0..6_u64 {
-        let mut random = seed;
-        let mut roll = move || {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            u32::try_from(random >> 33).unwrap()
-        };
-        let mut world = World::with_workers((0..WORKERS).map(|_| Capacity { slots: 2, ..Capacity::default() }));
+        let (mut roll, mut world) = (dice(seed), world(WORKERS, 2));
         let gangs = [1, 2, 3, 4].map(|id| JobId(id << 80));
-        gangs.into_iter().for_each(|gang| submit(&mut world, gang, 2 + roll() % 2));
+        gangs.into_iter().for_each(|id| submit(&mut world, id, gang(2 + roll() % 2)));
         let mut late = Vec::new();
         for step in 0.. {
             assert!(step < 1_000, "seed {seed}: a gang never ends");
@@ -87,9 +117,74 @@ fn every_gang_ends_as_a_whole() {
             }
         }
         assert_eq!(world.state.counts().live_attempts, 0, "seed {seed}");
-        for gang in gangs.into_iter().filter(|gang| world.state.job(*gang).unwrap().state == JobState::Succeeded) {
+        let has_succeeded = |job| world.state.job(job).unwrap().state == JobState::Succeeded;
+        for gang in gangs {
+            let is_like_gang = |member| has_succeeded(member) == has_succeeded(gang);
+            assert!(members(&world, gang).into_iter().all(is_like_gang), "seed {seed}: a rank of {gang} differs");
+        }
+        for gang in gangs.into_iter().filter(|gang| has_succeeded(*gang)) {
             let mut ends = world.state.round(gang).map(|attempt| &attempt.end.as_ref().unwrap().reason);
             assert!(ends.all(Reason::is_success), "seed {seed}: a rank of {gang} has not succeeded");
         }
+    }
+}
+
+#[test]
+fn a_gang_has_the_outputs_of_all_ranks() {
+    for seed in 0..24 {
+        let (mut roll, mut world, id) = (dice(seed), world(WORKERS, 1), JobId(1 << 80));
+        let required = OUTPUTS.map(|path| Output { path: path.to_owned(), optional: false });
+        let outputs = [Output { path: "log".to_owned(), optional: true }].into_iter().chain(required).collect();
+        submit(
+            &mut world,
+            id,
+            gang(2 + roll() % 2).with(SubmitOnTerms::FILES, &JobFiles { outputs, ..JobFiles::default() }),
+        );
+        schedule(&mut world, 0);
+        let mut all = 0;
+        for member in members(&world, id) {
+            let found = roll() % 7;
+            all |= found;
+            let digits: String = (0..3).map(|at| if (found >> at) & 1 == 1 { '1' } else { '0' }).collect();
+            let message = format!("nothing matches `{}`; found: {digits}", OUTPUTS[found.trailing_ones() as usize]);
+            end(&mut world, member, Reason::OutputsMissing { code: 0, message });
+        }
+        let lacking = OUTPUTS.get(all.trailing_ones() as usize).map(|path| format!("nothing matches `{path}`"));
+        assert_eq!(world.state.job(id).unwrap().state == JobState::Succeeded, lacking.is_none(), "seed {seed}");
+        let due = lacking.map_or(Reason::Exited { code: 0 }, |message| Reason::OutputsMissing { code: 0, message });
+        assert!(world.state.round(id).all(|attempt| attempt.end.as_ref().unwrap().reason == due), "seed {seed}");
+    }
+}
+
+/// Younger jobs wait for every worker. With odd seeds, they are in a queue with a better share.
+#[test]
+fn a_gang_keeps_its_place_between_rounds() {
+    for seed in 0..24 {
+        let (mut roll, id) = (dice(seed), JobId(1 << 80));
+        let machines = 2 + roll() % 2;
+        let mut world = world((machines + roll() % 3).into(), 1);
+        let queuing = Queuing { queue: (seed % 2 == 1).then(|| "other".to_owned()), ..Queuing::default() };
+        if queuing.queue.is_some() {
+            let put =
+                PutLimit { name: "queue:other".to_owned(), running: None, weight: Some(9), more: More::default() };
+            world.apply(ADMIN, Command::PutLimit(Box::new(put)));
+        }
+        submit(&mut world, id, gang(machines));
+        schedule(&mut world, 0);
+        for younger in 2..9 {
+            submit(&mut world, JobId(younger << 80), More::default().with(SubmitOnTerms::QUEUING, &queuing));
+        }
+        let mut members = members(&world, id);
+        members.rotate_left((roll() % machines) as usize);
+        for member in members {
+            if roll() % 2 == 0 {
+                schedule(&mut world, 100);
+            }
+            end(&mut world, member, Reason::Exited { code: 1 });
+        }
+        for _ in 0..=defaults::BACKOFF_INITIAL_MS / 100 {
+            schedule(&mut world, 100);
+        }
+        assert!(world.state.round(id).all(|attempt| attempt.id.attempt == 2), "seed {seed}: the gang waits");
     }
 }

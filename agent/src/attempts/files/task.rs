@@ -162,8 +162,13 @@ fn pack(
     let patterns = patterns.collect::<Result<Vec<_>, Error>>()?;
     let excluded = outputs.excluded.iter().map(|text| Pattern::parse(text)).collect::<Result<Vec<_>, _>>()?;
     let max_bytes = outputs.max_bytes.unwrap_or(MAX_UNPACKED);
-    let Chosen { selection, missing, warnings } =
+    let Chosen { selection, mut missing, found, warnings } =
         hodei_bundle::Outputs { patterns: &patterns, excluded: &excluded, max_bytes }.choose(dir)?;
+    if let Some(message) = missing.as_mut().filter(|_| outputs.is_of_rank && !found.is_empty()) {
+        // The core reads this, and adds up what the ranks have.
+        message.push_str("; found: ");
+        message.extend(found.into_iter().map(|has| if has { '1' } else { '0' }));
+    }
     let (missing, warnings) =
         (missing.map(shortened), warnings.into_iter().take(MAX_WARNINGS).map(shortened).collect());
     let needs_disk = part.is_none() && (selection.bytes() > MAX_MEMORY_BYTES || selection.files() > MAX_MEMORY_FILES);

@@ -188,6 +188,7 @@ pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
 #[must_use]
 pub fn array_status(array: &Array, has_ended: bool) -> v1::ArrayStatus {
     let TaskCounts { all, waiting, live, succeeded, failed, cancelled } = array.tasks;
+    let (waiting, live) = if array.is_gang() && live > 0 { (0, waiting + live) } else { (waiting, live) };
     // What will never be started counts as cancelled.
     let (open, never) =
         if has_ended || array.starts_no_more() { (0, array.tasks.open()) } else { (array.tasks.open(), 0) };

@@ -210,7 +210,7 @@ pub fn reason(reason: &Reason) -> v1::Reason {
                 TakenBack::Drained => ("drained", "its worker is drained".to_owned()),
                 TakenBack::Lacking => ("lacking", "its worker lacked something, such as disk space".to_owned()),
                 TakenBack::NoRoom => ("no_room", "its worker had no room in time".to_owned()),
-                TakenBack::RoundEnded => ("round_ended", "another rank has ended the round".to_owned()),
+                TakenBack::RoundEnded => ("round_ended", hodei_proto::ROUND_ENDED.to_owned()),
                 TakenBack::Preempted { for_job } => ("preempted", format!("it made room for job {for_job}")),
             };
             v1::Reason { cause: cause.into(), message, exit_code: *exit_code, signal: *signal, ..kind("taken_back") }

@@ -12,7 +12,8 @@ fn outputs_come_with_their_folders_and_follow_no_link() {
     let root = folder(&["dist/a.deb", "dist/a.txt", "dist/sub/b.deb", "empty/", "other/c", &link]);
     shell(root.path(), "mkfifo dist/pipe.deb other/pipe; ln dist/a.deb hard");
     let wanted = ["dist/*.deb", "out/key", "out", "empty", "empty/*", "dist/a.deb", "**/key", "dist/pipe.deb", "hard"];
-    let Chosen { selection, missing, warnings } = outputs(root.path(), &wanted, MAX_UNPACKED);
+    let Chosen { selection, missing, found, warnings } = outputs(root.path(), &wanted, MAX_UNPACKED);
+    assert_eq!(found, [true, false, true, true, false, true, false, false, true]);
     assert_eq!(names(&packed(&selection)), ["dist/", "dist/a.deb", "empty/", "hard", &link]);
     assert_eq!(selection.left_out(), [root.path().join("dist/pipe.deb")]);
     assert!(matches!(&warnings[..], [only] if only.ends_with("outside the job's directory: out")), "{warnings:?}");
@@ -52,7 +53,7 @@ fn a_link_brings_its_target_into_the_bundle_and_out_of_it() {
 fn outputs_that_fit_are_kept_and_the_others_named() {
     let root = folder(&["result=123456", "a=12", "b=123", "huge=123456789012"]);
     let kept = |patterns: &[&str]| {
-        let Chosen { selection, missing, warnings } = outputs(root.path(), patterns, 9);
+        let Chosen { selection, missing, warnings, .. } = outputs(root.path(), patterns, 9);
         let named = |why: &String| why.rsplit_once(": ").unwrap().1.to_owned();
         (names(&packed(&selection)).join(" "), missing.as_ref().map(named), warnings.first().map(named))
     };
@@ -64,7 +65,7 @@ fn outputs_that_fit_are_kept_and_the_others_named() {
 fn too_many_optional_files_cost_no_required_one() {
     let root = folder(&["cache/", "result"]);
     (0..MAX_ENTRIES).for_each(|number| drop(File::create(root.path().join(format!("cache/{number}"))).unwrap()));
-    let Chosen { selection, missing, warnings } = outputs(root.path(), &["?cache", "result"], MAX_UNPACKED);
+    let Chosen { selection, missing, warnings, .. } = outputs(root.path(), &["?cache", "result"], MAX_UNPACKED);
     assert_eq!((missing, selection.paths().last()), (None, Some(Path::new("result"))));
     assert!(selection.files() > 199_990 && warnings[0].starts_with("not all of `cache` is kept"), "{warnings:?}");
 }

@@ -142,7 +142,9 @@ impl State {
             None if self.requires_outputs(job) => "its agent has reported none, and may be too old".to_owned(),
             outputs => return (reason.clone(), outputs),
         };
-        let code = reason.exit_code().filter(|_| reason.is_success());
+        // What a member has found counts for its gang only if it is kept.
+        let has_lost_part = outputs.is_some() && reason.is_unmatched() && self.gang_of(job).is_some();
+        let code = reason.exit_code().filter(|_| reason.is_success() || has_lost_part);
         (code.map_or_else(|| reason.clone(), |code| Reason::OutputsMissing { code, message }), None)
     }
 

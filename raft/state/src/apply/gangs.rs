@@ -8,18 +8,21 @@ use super::{
     ending::{budget, put_back, settle},
     scheduling::{CapacityCheck, out_of_date},
 };
-use crate::format::invalid::check;
+use crate::format::invalid::{check, shorten};
 use crate::model::{
     array::{Array, task_id},
     events::{End, Event},
     gang::{Assignment, Cause, MAX_MACHINES},
     ids::{AttemptRef, JobId},
-    job::{Attempt, AttemptEnd, Budget, EndedBy, Job, Next, Reason, TakenBack, exit_of, finish},
+    job::{Attempt, AttemptEnd, Budget, EndedBy, Job, JobState, Next, Reason, TakenBack, exit_of, finish},
     outcome::Outcome,
     registry::Capacity,
     spec::Retry,
 };
 use crate::state::State;
+
+/// Maximum size of a pattern in the reason of a member, in bytes.
+const MAX_PATTERN_SHOWN: usize = 256;
 
 impl State {
     /// Assigns all members of a gang, or none. The outcome names the attempt of rank 0.
@@ -35,7 +38,7 @@ impl State {
         let (needed, tenant) = (Capacity::needed(&spec.resources), self.tenant(job));
         let workers = members.iter().map(|it| self.check_worker(it.on, &needed, &tenant, CapacityCheck::Free).cloned());
         let workers = workers.collect::<std::result::Result<Vec<_>, _>>()?;
-        let port = self.free_port(context.index).ok_or_else(|| out_of_date("no port is free"))?;
+        let port = self.free_port(context.index, array.port()).ok_or_else(|| out_of_date("no port is free"))?;
         let (job, array) = (job.clone(), array.clone());
         if let Some(other) = (0..array.tasks.all).map(|rank| task_id(id, rank)).find(|id| self.is_foreign(*id)) {
             self.fail_open_task(Array { stopped: true, ..array }, format!("job {other} has the id of a member"));
@@ -80,7 +83,7 @@ impl State {
     pub(super) fn judge_round(&mut self, id: JobId) {
         let Some(gang) = self.job(id).filter(|_| !self.is_round_live(id)).cloned() else { return };
         let mut round: Vec<Attempt> = self.round(id).cloned().collect();
-        excuse_unmatched(&mut round);
+        self.pool_outputs(id, &mut round);
         // The member that ends first gives the gang its reason.
         round.sort_by_key(Cause::of);
         let Some((judged, next)) = self.verdict(&round) else { return };
@@ -91,7 +94,12 @@ impl State {
             let (is_cause, told) = (job.id == judged.id, End::from(&end.reason));
             let mut job = Job { retries, avoid, not_before: None, ..if is_cause { &judged } else { job }.clone() };
             if judged.state.is_terminal() && !is_cause {
-                finish(&mut job, end.reason.clone(), self.stamp());
+                // A member succeeds only with its round, so that nothing depends on a part of a failed gang.
+                let reason = match end.reason.is_success() && judged.state != JobState::Succeeded {
+                    true => Reason::TakenBack { why: TakenBack::RoundEnded, exit_code: Some(0), signal: None },
+                    false => end.reason.clone(),
+                };
+                finish(&mut job, reason, self.stamp());
             }
             let (member, worker, by, state) = (attempt.id, attempt.worker, end.by, job.state);
             self.put_attempt(Attempt { end: Some(AttemptEnd { next, ..end }), ..attempt });
@@ -124,13 +132,20 @@ impl State {
         };
         Some((job, next))
     }
-}
 
-/// Makes successes of the members that only lack a required output, unless all do.
-fn excuse_unmatched(round: &mut [Attempt]) {
-    if round.iter().flat_map(|attempt| &attempt.end).any(|end| !end.reason.is_unmatched()) {
+    /// Makes successes of the members that only lack required outputs, unless no member has one of these.
+    fn pool_outputs(&self, gang: JobId, round: &mut [Attempt]) {
+        let reasons = || round.iter().flat_map(|attempt| &attempt.end).map(|end| &end.reason);
+        let outputs = self.job_files(gang).map(|files| files.outputs).unwrap_or_default();
+        let is_found = |at: usize| reasons().any(|it| it.found_outputs().and_then(|all| all.get(at)) == Some(&b'1'));
+        let lacking = outputs.iter().filter(|output| !output.optional).enumerate().find(|(at, _)| !is_found(*at));
+        let pooled = match lacking.filter(|_| reasons().all(Reason::is_unmatched)) {
+            None => Reason::Exited { code: 0 },
+            Some(_) if reasons().any(|reason| reason.found_outputs().is_none()) => return,
+            Some((_, output)) => Reason::unmatched(&shorten(&output.path, MAX_PATTERN_SHOWN)),
+        };
         for end in round.iter_mut().flat_map(|attempt| &mut attempt.end).filter(|end| end.reason.is_unmatched()) {
-            end.reason = Reason::Exited { code: 0 };
+            end.reason = pooled.clone();
         }
     }
 }

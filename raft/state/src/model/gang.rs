@@ -10,9 +10,9 @@
 //! ```
 //!
 //! Only the gang is ever in the queue, and only while no member is live. So two rounds never overlap. A member whose attempt
-//! has ended is pending until the round is judged. Then all members end, or none does.
+//! has ended is pending until the round is judged. Then all members end, or none does, and they succeed only together.
 //!
-//! A gang is one job. It takes one place of a limit, returns the files of all members, and has its required outputs if one member has.
+//! A gang is one job. It takes one place of a limit, returns the files of all members, and has a required output if any member has.
 
 use std::ops::Range;
 

@@ -310,6 +310,8 @@ pub enum Reason {
     },
 }
 
+const UNMATCHED: &str = "nothing matches `";
+
 impl Reason {
     #[must_use]
     pub fn is_success(&self) -> bool {
@@ -318,7 +320,19 @@ impl Reason {
 
     /// Whether all that is wrong is a required output without a match. Agents of all versions say so with these words.
     pub(crate) fn is_unmatched(&self) -> bool {
-        matches!(self, Self::OutputsMissing { message, .. } if message.starts_with("nothing matches `"))
+        matches!(self, Self::OutputsMissing { message, .. } if message.starts_with(UNMATCHED))
+    }
+
+    pub(crate) fn unmatched(pattern: &str) -> Self {
+        Self::OutputsMissing { code: 0, message: format!("{UNMATCHED}{pattern}`") }
+    }
+
+    /// For a member that [lacks outputs](Self::is_unmatched), a digit for each required one: `1` if it has a match. Agents of
+    /// version 0.4 do not tell.
+    pub(crate) fn found_outputs(&self) -> Option<&[u8]> {
+        let Self::OutputsMissing { message, .. } = self else { return None };
+        let digits = message.rsplit_once("`; found: ")?.1.as_bytes();
+        digits.iter().all(u8::is_ascii_digit).then_some(digits)
     }
 
     /// Whether the job's own process has declined its worker.

@@ -35,12 +35,13 @@ impl State {
     }
 
     /// The state of a job as people see it. An array is pending until it ends, and they see it run once a task was
-    /// started. A gang is pending again between its rounds.
+    /// started. A gang and all of its members run as long as one member does.
     #[must_use]
     pub fn shown_state(&self, job: &Job) -> JobState {
+        let array = || self.array(job.id).filter(|_| job.started_at.is_some());
         let runs = job.state == JobState::Pending
-            && job.started_at.is_some()
-            && self.array(job.id).is_some_and(|array| !array.is_gang() || array.tasks.live > 0);
+            && (array().is_some_and(|array| !array.is_gang() || array.tasks.live > 0)
+                || self.gang_of(job.id).is_some_and(|gang| self.is_round_live(gang)));
         if runs { JobState::Running } else { job.state }
     }
 

@@ -50,12 +50,14 @@ impl State {
         round.any(|attempt| Cause::of(attempt) == Cause::Declined)
     }
 
-    /// A port that no live round has on any worker, because two workers may share a host. It depends on the fence, so a
-    /// round seldom gets the port of the last one, which another program may have.
-    pub(crate) fn free_port(&self, fence: u64) -> Option<u16> {
-        let skipped = usize::try_from(fence % PORTS.len() as u64).unwrap_or_default();
-        let is_free =
-            |port: &u16| self.indexes.ports.range((*port, JobId(0))..=(*port, JobId(u128::MAX))).next().is_none();
+    /// A port that no live round has on any worker, because two workers may share a host. Another program may have the port of
+    /// the `last` round and its neighbours, so the ports of successive fences lie far apart.
+    pub(crate) fn free_port(&self, fence: u64, last: Option<u16>) -> Option<u16> {
+        const STRIDE: u64 = 2_503;
+        let skipped = usize::try_from(fence.wrapping_mul(STRIDE) % PORTS.len() as u64).unwrap_or_default();
+        let is_used =
+            |port: u16| self.indexes.ports.range((port, JobId(0))..=(port, JobId(u128::MAX))).next().is_some();
+        let is_free = |port: &u16| last != Some(*port) && !is_used(*port);
         PORTS.skip(skipped).chain(PORTS.take(skipped)).find(is_free)
     }
 }

@@ -203,7 +203,8 @@ impl State {
         let (was_live, was_running) = (live.is_some(), live.is_some_and(|old| old.started_at.is_some()));
         let spec = if was_live == attempt.is_live() { None } else { self.spec(attempt.id.job) };
         if let Some((spec, job)) = spec.as_ref().zip(self.jobs.get(&key.0)) {
-            let (groups, gang) = (groups_of(job.owner, self.terms.get(&key.0)), self.gang_of(key.0));
+            let terms = self.terms.get(&key.0);
+            let (groups, gang) = (groups_of(job.owner, terms), terms.and_then(Terms::gang));
             self.indexes.groups.count(groups, &Capacity::needed(&spec.resources), gang, attempt.is_live());
         }
         if attempt.is_live() && !was_running {

@@ -28,7 +28,7 @@ use hodei_state::{
 use super::{ADMIN, History, NODE, level_3::submit, use_token};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "b3cfc63729470f9dc309e96769ad2da1";
+pub const HASH: &str = "625f50391b77aa9fed206e36473b84b8";
 
 const USER: UserId = UserId(9);
 const SLOT: Capacity = Capacity { slots: 1, cpu_millis: 1_000, memory_mb: 1_024, storage_mb: 0, gpu: 0 };

@@ -4,13 +4,15 @@
 use std::collections::BTreeSet;
 
 use hodei_objects::jobfile::Constraint;
-use hodei_proto::v1::{Pool, Worker};
+use hodei_proto::{
+    GPU_LABEL,
+    v1::{Pool, Worker},
+};
 
 use super::{options::Settings, resources::Resources, values};
 use crate::exit::Failure;
 
 const PARTITION_LABEL: &str = "partition";
-const GPU_LABEL: &str = "hodei.gpu";
 
 #[derive(Debug, Default)]
 pub struct Fleet {

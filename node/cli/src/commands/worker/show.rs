@@ -62,7 +62,7 @@ impl Output for WorkerList {
         let rows = self.workers.iter().map(|worker| {
             let free = worker.free.unwrap_or_default();
             let all = worker.capacity.unwrap_or_default();
-            let model = worker.labels.get("hodei.gpu").filter(|_| self.is_wide);
+            let model = worker.labels.get(hodei_proto::GPU_LABEL).filter(|_| self.is_wide);
             [
                 output::short(&worker.id),
                 state(worker),

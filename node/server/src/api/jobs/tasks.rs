@@ -166,11 +166,11 @@ fn task(state: &State, array: &Array, position: u32) -> v1::Task {
     let Some(job) = state.task_job(array.job, number) else {
         return v1::Task { number, state: to_proto::state(noted).into(), ..v1::Task::default() };
     };
-    let Job { id, state: now, attempt, ref reason, started_at, finished_at, .. } = *job;
+    let Job { id, attempt, ref reason, started_at, finished_at, .. } = *job;
     let newest = state.attempt(id, attempt);
     v1::Task {
         number,
-        state: to_proto::state(now).into(),
+        state: to_proto::state(state.shown_state(job)).into(),
         job_id: id.to_string(),
         attempt,
         exit_code: reason.as_deref().and_then(Reason::exit_code),

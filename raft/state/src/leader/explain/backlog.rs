@@ -132,7 +132,7 @@ pub fn backlog(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Backlo
     }
     let waiting = backlog.counts.pending - state.indexes.pending.len() as u64 - held - deferred;
     count_waiting(state, &mut blocked, waiting);
-    let reserved = Reserved::new(state, memory);
+    let reserved = Reserved::new(state, memory, now);
     let (mut seen, mut looked_at) = (BTreeMap::<_, usize>::new(), 0);
     for head @ (order, class) in queue.heads().take(MAX_HEADS) {
         // To people, jobs that need the same are one class, whoever has submitted them.

@@ -188,7 +188,7 @@ fn standing(state: &State, job: &Job) -> JobStanding {
 }
 
 fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&Job>, demand: &Demand) -> Explanation {
-    let (spec, reserved) = (&demand.spec, Reserved::new(state, memory));
+    let (spec, reserved) = (&demand.spec, Reserved::new(state, memory, now));
     let judge = Judge::new(state, memory, &reserved, now, job, demand, true);
     let workers: Vec<_> = state.known_workers().map(|worker| (worker.id, judge.verdict(worker))).collect();
     let backoff = job.and_then(|job| job.not_before).filter(|until| *until > now.stamp);

@@ -220,7 +220,7 @@ impl<'a> Provisioner<'a> {
             available,
             needed,
             released,
-            reserved: Reserved::new(state, Some(memory)),
+            reserved: Reserved::new(state, Some(memory), now),
             planned: plan.jobs().collect(),
             goes_on: memory.go_on.is_some(),
             saw_all: false,

@@ -77,7 +77,9 @@ pub(crate) enum Target {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Waiting {
     order: Order,
-    since: Mono,
+    /// Until when jobs of lower priority may pass it, and those of the same.
+    lower_until: Mono,
+    same_until: Mono,
     /// The limits that it has collected. It waits for the last one, unless it `needs_capacity`.
     pub(crate) limits: Vec<LimitKey>,
     pub(crate) needs_capacity: bool,
@@ -89,15 +91,17 @@ pub(crate) struct Waiting {
 }
 
 impl Waiting {
-    fn new(order: Order, now: Mono) -> Self {
-        let (limits, choose_at) = (Vec::new(), now.plus(LOWER_PRIORITY_PASS_PERIOD_MS));
+    fn new(order: Order, now: Mono, may_be_passed: bool) -> Self {
+        let periods = [LOWER_PRIORITY_PASS_PERIOD_MS, SAME_PRIORITY_PASS_PERIOD_MS];
+        let [lower_until, same_until] = periods.map(|ms| if may_be_passed { now.plus(ms) } else { now });
         Self {
             order,
-            since: now,
-            limits,
+            lower_until,
+            same_until,
+            limits: Vec::new(),
             needs_capacity: false,
             target: None,
-            choose_at,
+            choose_at: lower_until,
             holds_ms: INITIAL_HOLD_DURATION_MS,
         }
     }
@@ -105,9 +109,7 @@ impl Waiting {
     fn meet(&mut self, obstacle: &Obstacle) {
         match obstacle {
             // A worker that was chosen while the job waited for a limit may no longer be the best.
-            Obstacle::Capacity if !self.needs_capacity => {
-                self.choose_at = self.since.plus(LOWER_PRIORITY_PASS_PERIOD_MS);
-            }
+            Obstacle::Capacity if !self.needs_capacity => self.choose_at = self.lower_until,
             Obstacle::Capacity => {}
             Obstacle::Limits(full) => match self.limits.iter().position(|limit| full.contains(limit)) {
                 Some(at) => self.limits.truncate(at + 1),
@@ -135,11 +137,7 @@ impl Waiting {
 
     /// Jobs after this place in the queue may not use what is reserved.
     pub(crate) fn before(&self, now: Mono) -> Order {
-        if now >= self.since.plus(SAME_PRIORITY_PASS_PERIOD_MS) {
-            self.order
-        } else {
-            (self.order.0, u64::MAX, u32::MAX)
-        }
+        if now >= self.same_until { self.order } else { (self.order.0, u64::MAX, u32::MAX) }
     }
 }
 
@@ -150,9 +148,15 @@ impl Blocked {
     }
 
     /// What is known of the first job of a class, which meets an obstacle now. Pass it to [`Blocked::put`].
-    pub(crate) fn waiting(&self, (order, class): (Order, Class), obstacle: &Obstacle, now: Mono) -> Waiting {
+    pub(crate) fn waiting(
+        &self,
+        (order, class): (Order, Class),
+        obstacle: &Obstacle,
+        now: Mono,
+        may_be_passed: bool,
+    ) -> Waiting {
         let known = self.waiting.get(&class).filter(|waiting| waiting.order == order);
-        let mut waiting = known.cloned().unwrap_or_else(|| Waiting::new(order, now));
+        let mut waiting = known.cloned().unwrap_or_else(|| Waiting::new(order, now, may_be_passed));
         waiting.meet(obstacle);
         waiting
     }

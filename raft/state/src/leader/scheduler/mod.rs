@@ -217,7 +217,7 @@ impl<'a> Planner<'a> {
             shares: Shares::new(state, Some(memory), now),
             has_more_classes: false,
             has_released: false,
-            reserved: Reserved::for_plan(state, memory),
+            reserved: Reserved::for_plan(state, memory, now),
             victims: None,
             preemptions: 0,
             asked: BTreeSet::new(),

@@ -11,6 +11,8 @@
 //! An array that runs as many tasks as it may at once gives up nothing when a task ends, and could keep a later job waiting to its
 //! last task. So a reservation *passes* such arrays of the same priority once only they are in its way, and then holds like a firm one.
 //!
+//! A gang keeps its place between rounds: it has a reservation while its round stops, in its backoff, and at once in the queue.
+//!
 //! A reservation never binds the holder of an earlier one, so two jobs never wait for each other.
 
 use std::{
@@ -18,18 +20,22 @@ use std::{
     sync::Arc,
 };
 
-use super::{pipelines::claims, shares::Party};
+use super::{pipelines::claims, shares::Party, waiting::choose_workers};
 use crate::leader::memory::LeaderMemory;
 use crate::model::{
     gang::Cause,
-    ids::{JobId, WorkerId},
+    ids::{JobId, Now, WorkerId},
     job::{Job, JobState},
     limit::{Bound, FullLimit, Group, LimitKey, Measure},
     registry::{Capacity, Worker},
+    spec::defaults::BACKOFF_MAX_MS,
 };
 use crate::state::{
     State,
-    index::queue::{Class, Order, class_of},
+    index::{
+        position,
+        queue::{Class, Order, class_of},
+    },
 };
 
 /// Maximum number of reservations of one worker or limit, without those of preemption. It bounds the cost of a decision.
@@ -93,7 +99,7 @@ impl Reservation {
     /// The reservation of a gang whose round is stopping, and which is therefore not in the queue. It keeps the workers of the members
     /// that have ended, unless these had to leave.
     fn stopping(state: &State, gang: JobId) -> Option<Self> {
-        state.array(gang).filter(|array| array.tasks.waiting > 0)?;
+        state.array(gang).filter(|array| array.tasks.live > 0)?;
         state.round(gang).find(|attempt| attempt.taken_back.is_some())?;
         let left = state.round(gang).filter(|attempt| !attempt.is_live() && Cause::of(attempt) > Cause::Lost);
         let workers: Vec<_> = left.map(|attempt| attempt.worker).collect();
@@ -119,8 +125,13 @@ impl Reservation {
     }
 
     /// A reservation of the last plan as it applies now; `None` if its job no longer waits for it.
-    fn renewed(&self, state: &State) -> Option<Self> {
-        let job = state.job(self.job).filter(|_| state.indexes.queue.contains(self.class, self.rank.order))?;
+    fn renewed(&self, state: &State, now: Now) -> Option<Self> {
+        // A job whose backoff has just ended is not in the queue yet.
+        let is_due = |job: &Job| {
+            job.not_before.is_some_and(|at| at <= now.stamp && state.indexes.backoff.contains(&(at, position(job))))
+        };
+        let is_queued = state.indexes.queue.contains(self.class, self.rank.order);
+        let job = state.job(self.job).filter(|job| is_queued || is_due(job))?;
         if !self.workers.is_empty() && state.full_limit(job).is_some() {
             return None;
         }
@@ -151,23 +162,28 @@ pub(crate) struct Reserved {
 
 impl Reserved {
     /// What is reserved now. `memory`: what the leader knows, if this node leads.
-    pub(crate) fn new(state: &State, memory: Option<&LeaderMemory>) -> Self {
-        Self::renew(state, memory.into_iter().flat_map(|memory| memory.reservations.iter()))
+    pub(crate) fn new(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Self {
+        Self::renew(state, memory, now, memory.into_iter().flat_map(|memory| memory.reservations.iter()))
     }
 
     /// What is reserved when a plan begins: the firm reservations, and those of classes that the plan passes over. A job
     /// whose secret source is down keeps none.
-    pub(crate) fn for_plan(state: &State, memory: &LeaderMemory) -> Self {
+    pub(crate) fn for_plan(state: &State, memory: &LeaderMemory, now: Now) -> Self {
         let holds = |one: &&Reservation| {
             (one.is_firm || !one.passes.is_empty() || memory.blocked.is_passed_over(one.class))
                 && !memory.awaits_source(state, one.job)
         };
-        Self::renew(state, memory.reservations.iter().filter(holds))
+        Self::renew(state, Some(memory), now, memory.reservations.iter().filter(holds))
     }
 
-    fn renew<'a>(state: &State, earlier: impl Iterator<Item = &'a Reservation>) -> Self {
+    fn renew<'a>(
+        state: &State,
+        memory: Option<&LeaderMemory>,
+        now: Now,
+        earlier: impl Iterator<Item = &'a Reservation>,
+    ) -> Self {
         let mut reserved = Self { claims: claims(state), ..Self::default() };
-        earlier.filter_map(|one| one.renewed(state)).for_each(|one| reserved.put(one));
+        earlier.filter_map(|one| one.renewed(state, now)).for_each(|one| reserved.put(one));
         // The state knows of preemptions, so their reservations survive an election.
         let mut releasing: BTreeMap<(JobId, WorkerId), Capacity> = BTreeMap::new();
         for &(for_job, (worker, victim, _)) in &state.indexes.preempted {
@@ -183,9 +199,31 @@ impl Reserved {
                 reserved.put(reservation);
             }
         }
-        let stopping = state.indexes.ports.iter().filter_map(|(_, gang)| Reservation::stopping(state, *gang));
-        stopping.for_each(|one| reserved.put(one));
+        for gang in state.indexes.paused_gangs.iter().copied() {
+            if let Some(one) =
+                Reservation::stopping(state, gang).or_else(|| reserved.in_backoff(state, memory?, now, gang))
+            {
+                reserved.put(one);
+            }
+        }
         reserved
+    }
+
+    /// The reservation of a gang in its backoff. Of a longer backoff than the default maximum, only the end keeps workers idle.
+    /// A gang that was declined has none, because that may go on for ever.
+    fn in_backoff(&self, state: &State, memory: &LeaderMemory, now: Now, gang: JobId) -> Option<Reservation> {
+        let job = state.job(gang)?;
+        job.not_before.filter(|at| now.stamp < *at && *at <= now.stamp.plus(BACKOFF_MAX_MS))?;
+        let has_run = state.round(gang).all(|attempt| !attempt.is_live() && Cause::of(attempt) != Cause::Declined);
+        if !has_run || state.hold(job).is_some() || state.full_limit(job).is_some() || memory.awaits_source(state, gang)
+        {
+            return None;
+        }
+        let demand = memory.demand(state, job)?;
+        let rank = Rank::of(state, job, state.order(job, &demand.spec));
+        let workers = choose_workers(state, memory, now, job, &demand, |worker| self.is_taken(worker.id, rank))?;
+        let on_first = Reservation::preempting(state, job, *workers.first()?, &Capacity::default())?;
+        Some(Reservation { workers, is_firm: rank.party.is_some(), ..on_first })
     }
 
     /// Adds a reservation. It replaces an earlier one of the same job, and keeps that one's number.

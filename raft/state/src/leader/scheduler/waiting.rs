@@ -80,7 +80,8 @@ impl Planner<'_> {
 
     /// Gives a job its reservation, if it has waited long enough and would be the next to use what is reserved.
     fn reserve(&mut self, job: &Job, class: Class, rank: Rank, obstacle: &Obstacle) {
-        let mut waiting = self.blocked.waiting((rank.order, class), obstacle, self.now.mono);
+        let is_between_rounds = self.state.indexes.paused_gangs.contains(&job.id);
+        let mut waiting = self.blocked.waiting((rank.order, class), obstacle, self.now.mono, !is_between_rounds);
         let may_take_job = |ids: &[WorkerId]| {
             self.memory.demand(self.state, job).is_some_and(|demand| {
                 ids.iter().all(|id| self.state.worker(*id).is_some_and(|worker| self.may_take(worker, &demand)))
@@ -249,7 +250,7 @@ pub(super) fn exceeds_fleet(state: &State, memory: &LeaderMemory, now: Now, dema
 ///
 /// Nobody knows which worker will have room first. The choice falls on the one whose attempts have run for the shortest
 /// time: where jobs are short, they end soon.
-fn choose_workers(
+pub(super) fn choose_workers(
     state: &State,
     memory: &LeaderMemory,
     now: Now,
@@ -261,8 +262,12 @@ fn choose_workers(
     let mut able: Vec<&Worker> = able(state, memory, now, demand).collect();
     able.sort_by_cached_key(|worker| (is_taken(worker), worker.used.slots));
     able.truncate(MAX_LOOKED_AT + demand.machines - 1);
-    let avoided = |worker: &Worker| job.avoid == Some(worker.id);
-    able.sort_by_cached_key(|worker| (is_taken(worker), avoided(worker), busy_ms(state, worker, &needed, now)));
+    // A gang starts on the worker that it avoids rather than wait for another.
+    let avoided =
+        |worker: &Worker| job.avoid == Some(worker.id) && (demand.machines == 1 || !worker.free().holds(&needed));
+    able.sort_by_cached_key(|worker| {
+        (is_taken(worker), avoided(worker), busy_ms(state, worker, &needed, now), !worker.free().holds(&needed))
+    });
     Some(able.get(..demand.machines)?.iter().map(|worker| worker.id).collect())
 }
 

@@ -64,6 +64,8 @@ pub(crate) struct Indexes {
     pub(crate) stopping: OrdSet<JobId>,
     /// Gangs with a live round, by its port.
     pub(crate) ports: OrdSet<(u16, JobId)>,
+    /// Gangs with a member that waits for the end of its round, or for the next one.
+    pub(crate) paused_gangs: OrdSet<JobId>,
     /// Jobs of tasks that have ended: first those that succeeded, then by the time of their end.
     pub(crate) ended_tasks: OrdSet<(bool, Millis, JobId)>,
     /// Size of the entries of all arrays.
@@ -220,11 +222,15 @@ impl Indexes {
         } else {
             self.stopping.remove(&array.job);
         }
-        match array.port() {
-            Some(port) if array.tasks.live > 0 => drop(self.ports.insert((port, array.job))),
-            Some(port) => drop(self.ports.remove(&(port, array.job))),
-            None => {}
-        }
+        let Some(port) = array.port() else { return };
+        match array.tasks.live {
+            0 => self.ports.remove(&(port, array.job)),
+            _ => self.ports.insert((port, array.job)),
+        };
+        match array.tasks.waiting {
+            0 => self.paused_gangs.remove(&array.job),
+            _ => self.paused_gangs.insert(array.job),
+        };
     }
 
     /// Updates the indexes that depend on a job's state. The submitter, the position and the idempotency key of a job
