@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the batch scripts of sbatch/ under a real Slurm and under `hodei-node sbatch`, and compares their exit codes and files. Then tests
-# what Slurm cannot show. Needs root, and takes about two minutes.
+# what Slurm cannot show. Needs root, and takes about four minutes.
 #
 # usage: cluster-tests/system/sbatch.sh [STEP…]     steps: see the last line
 . "$(dirname "$0")/harness.sh"
@@ -110,10 +110,17 @@ test_refusals() {
   expect "--test-only" 1 "$(exit_code hodei job get untested)"
   expect "a directory that the worker lacks" 126 "$(exit_code batch --wait -D /no/such <<< 'touch ran')"
   for command in 'srun --mpi=pmix touch ran' 'srun --multi-prog ran' 'scontrol update JobId=1 TimeLimit=9' 'scontrol requeue 1' \
-    'sbatch --exclusive --wrap "touch ran"' 'PATH=/no/such sbatch --wrap "touch ran"'; do
+    'sbatch --exclusive --wrap "touch ran"' 'PATH=/no/such sbatch --wrap "touch ran"' 'salloc touch ran' 'sinfo > nodes' \
+    'scontrol show node > nodes'; do
     expect "$command" 1 "$(exit_code batch --wait -n 2 -o refused <<< "$command 2> /dev/null; echo finished")"
     expect_like "its cause" $'finished\nhodei: the job fails, *'": s[a-z]*: error: ?*" "$(cat refused)"
   done
+  for command in 'while squeue -h -j 12345678 | grep -q .; do :; done' 'until sacct -j 12345678 | grep -q COMPLETED; do :; done' \
+    'scancel -u ana'; do
+    expect "$command" 1 "$(exit_code batch --wait <<< "$command; touch ran")"
+  done
+  expect "what only a log would show" 0 "$(exit_code batch --wait <<< 'set -e; sinfo; squeue --me; seff $SLURM_JOB_ID > usage
+    scontrol update JobId=$SLURM_JOB_ID Comment=half')"
   [[ ! -e ran ]] || die "a refused job has run"
   expect "errors that Slurm has too" 0 "$(exit_code batch --wait <<< 'sbatch no-such.sh; sbatch -d afterok:999999999 --wrap true; true')"
 }
@@ -125,6 +132,13 @@ test_steps() {
   # This makes a minute pass in each round of srun's loop.
   expect "--time" 143 "$(exit_code batch --wait -o out <<< 'sed -i "s/^  sleep 0.2$/&; SECONDS=\$((SECONDS + 61))/" "$HODEI_SLURM_DIR/bin/srun"; srun -t 0:30 sleep 1000')"
   expect_in "its cause" "exceeded its --time" "$(cat out)"
+  batch --wait -n 2 -o out << 'END' > /dev/null
+srun sh -c 'for line in 1 2 3; do head -c 300000 /dev/zero | tr "\0" $SLURM_PROCID; echo; done' | tr -s 01 | sort | xargs
+head -c 20M /dev/urandom > data; srun -n 1 cat data | cmp - data && echo same
+srun -n 1 echo lost > /dev/full 2>&1 || echo failed
+srun -n 1 sh -c 'setsid sleep 1000 & sleep 0.2; echo daemon'
+END
+  expect "long lines, binary data, a full disk, a daemon" "0 0 0 1 1 1 same failed daemon" "$(xargs < out)"
 }
 
 # SLURM_JOB_ID means the running job, also in a retry and in a task.
@@ -171,6 +185,36 @@ test_cancel() {
   expect "the file" "ready signal saved" "$(grep -v 'Terminated\|^hodei: ' out | xargs)"
   expect_in "the cause" "being stopped" "$(cat out)"
   expect "the log" "$(cat out)" "$(hodei job logs "$job")"
+  expect "scancel" 143 "$(exit_code batch --wait <<< 'scancel $SLURM_JOB_ID; touch ran')"
+  job=$(batch --hold <<< 'touch ran')
+  expect "scancel of another job, twice" 0 "$(exit_code batch --wait <<< "scancel $job && scancel $job")"
+  expect "that job" 130 "$(exit_code hodei job wait "$job")"
+  expect "scancel of the array" 130 "$(exit_code batch --wait -a 1-3%1 <<< 'scancel $SLURM_ARRAY_JOB_ID; touch ran')"
+  [[ ! -e ran ]] || die "a cancelled job has continued"
+}
+
+test_time_limit() {
+  local requeued expired
+  enter limit
+  requeued=$(batch -t 1 <<< '[ -z "$SLURM_RESTART_COUNT" ] || exec touch second; trap "scontrol requeue $SLURM_JOB_ID" TERM; sleep 1000 & wait')
+  expired=$(batch -t 1 --requeue <<< 'trap "exit 0" TERM; sleep 1000 & wait')
+  wait_for "the requeue" hodei job wait "$requeued"
+  [[ -e second ]] || die "the job has not run again"
+  expect "a job that does not requeue itself" 124 "$(exit_code hodei job wait "$expired")"
+}
+
+test_here() {
+  enter here
+  here() { hodei job run --here --output quiet "$@" 2> /dev/null; }
+  expect "the umask and functions" "0027 function" "$(here -- bash -c 'umask; type -t module' < /dev/null | xargs)"
+  expect "a script's umask" 0027 "$(here -f - <<< 'run = "umask"')"
+  expect "with its own interpreter" 0027 "$(here -f - <<< 'run = "#!/bin/sh\numask"')"
+  seq 3 > lines
+  expect "a file" 3 "$(here -- wc -l < lines)"
+  expect "a slow pipe" 3 "$({ sleep 1 && seq 3; } | hodei-node --server "$servers" job run --here -- wc -l 2> /dev/null)"
+  expect "a loop's file" "1 2 3" "$(while read -r line; do here -- echo "$line"; done < lines | xargs)"
+  expect "an idle pipe" 0 "$(here -- wc -l < <(sleep 5))"
+  expect "input for an array" 2 "$(exit_code here --array 1-2 -- wc -l < lines)"
 }
 
 test_requeue() {
@@ -222,4 +266,4 @@ test_privacy() {
   expect_in "its cause" "nobody cannot write the output file shared" "$(hodei job logs denied 2>&1)"
 }
 
-run_steps comparison refusals steps numbers full_disk cancel requeue privacy
+run_steps comparison refusals steps numbers full_disk cancel requeue time_limit here privacy

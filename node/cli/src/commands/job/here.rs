@@ -3,10 +3,23 @@
 //! Environments hold tokens, and a job's variables are part of its content. So unless the cluster's rights are `private`, only
 //! variables for paths, conda and modules are sent.
 
-use std::{collections::BTreeMap, env, path::Path};
+use std::{
+    collections::BTreeMap,
+    env, fs, io,
+    os::unix::{
+        fs::{FileTypeExt as _, MetadataExt as _},
+        process::parent_id,
+    },
+    path::Path,
+};
 
+use hodei_objects::jobfile::{Command, Script, Shell};
 use hodei_proto::v1::StatusRequest;
 use hodei_state::access::Rights;
+use nix::{
+    sys::stat::{self, Mode},
+    unistd::{Whence, lseek},
+};
 
 use crate::{client::Client, exit::Failure, output};
 
@@ -23,6 +36,10 @@ const SECRET: &str = "*TOKEN* *SECRET* *PASSWORD* *_KEY";
 /// What logins, terminals and tools set, and a job does not miss.
 const SESSION: &str = "SHELL TERM* COLORTERM LS_COLORS LESS* PAGER EDITOR VISUAL MAIL HIST* PS1 PS2 PROMPT_COMMAND DISPLAY \
     LANGUAGE MOTD_SHOWN SSH_* XDG_* DBUS_* TMUX* STY WINDOW* VSCODE_* SUDO_* SBATCH_* BASH_FUNC_* ENVIRONMENT _*";
+/// How many withheld variables a warning names, besides those that the command uses.
+const MAX_NAMED: usize = 8;
+/// The umask of a service, and so of a job.
+const USUAL_UMASK: u32 = 0o022;
 
 pub type Variables = BTreeMap<String, String>;
 
@@ -43,7 +60,9 @@ impl Environment {
 
     fn divide(all: Variables, is_private: bool, exists: fn(&str) -> bool) -> Self {
         let mut divided = Self::default();
-        for (name, value) in all.into_iter().filter(|(name, _)| !is_among(LOCAL, name)) {
+        // Inside a batch job, functions stand for Slurm's commands.
+        let is_local = |name: &str, value: &str| is_among(LOCAL, name) || value.contains("$HODEI_SLURM_DIR/bin/");
+        for (name, value) in all.into_iter().filter(|(name, value)| !is_local(name, value)) {
             let is_path = value.starts_with('/') && exists(&value);
             if is_private || is_path || (is_among(PUBLIC, &name) && !is_among(SECRET, &name)) {
                 divided.sent.insert(name, value);
@@ -77,7 +96,9 @@ impl Environment {
             warnings.push(format!("the job uses {}, but does not get your value", used.join(", ")));
         }
         if !others.is_empty() {
-            warnings.push(format!("the job does not get {}", others.join(", ")));
+            let rest = others.split_off(others.len().min(MAX_NAMED)).len();
+            let rest = if rest == 0 { String::new() } else { format!(" and {rest} more") };
+            warnings.push(format!("the job does not get {}{rest}", others.join(", ")));
         }
         warnings
     }
@@ -95,6 +116,60 @@ pub fn variables() -> Variables {
 pub fn directory() -> Result<String, Failure> {
     let path = env::current_dir().map_err(|error| Failure::bad_input(format!("the current directory: {error}")))?;
     path.into_os_string().into_string().map_err(|_| Failure::bad_input("the current directory: expected a UTF-8 path"))
+}
+
+/// This process' umask, which can only be read by setting it.
+pub fn umask() -> u32 {
+    let mask = stat::umask(Mode::S_IRWXG | Mode::S_IRWXO);
+    stat::umask(mask);
+    mask.bits()
+}
+
+/// Makes a command run with this umask. Unlike `sh`, `bash -p` passes exported functions on.
+pub fn with_umask(command: Command, mask: u32) -> Command {
+    match command {
+        _ if mask == USUAL_UMASK => command,
+        Command::Shell(Shell { cmd, args }) => {
+            let decline = r#"type -P -- "$0" > /dev/null || echo "$0: command not found" > "$HODEI_DECLINE""#;
+            let start = format!(r#"umask {mask:03o}; {decline}; exec -- "$0" "$@""#);
+            Command::Shell(Shell {
+                cmd: "/bin/bash".to_owned(),
+                args: [vec!["-pc".to_owned(), start, cmd], args].concat(),
+            })
+        }
+        Command::Script(Script { interpreter, content }) => {
+            let first_line = content.strip_prefix("#!").and_then(|rest| rest.lines().next());
+            Command::Script(match interpreter.as_deref().or(first_line) {
+                None => Script { interpreter: None, content: format!("umask {mask:03o}; {content}") },
+                Some(interpreter) => {
+                    // An interpreter is split at spaces.
+                    let start = format!(r#"/bin/bash -pc umask${{IFS}}{mask:03o};exec${{IFS}}"$@" bash {interpreter}"#);
+                    Script { interpreter: Some(start), content }
+                }
+            })
+        }
+    }
+}
+
+/// Whether stdin is meant for this command: a file that nobody has read from, or a pipe that the caller does not read itself.
+pub fn has_own_input() -> bool {
+    let Ok(input) = fs::metadata("/dev/stdin") else { return false };
+    if input.is_file() {
+        return input.len() > 0 && lseek(io::stdin(), 0, Whence::SeekCur) == Ok(0);
+    }
+    let callers = fs::metadata(format!("/proc/{}/fd/0", parent_id()));
+    input.file_type().is_fifo() && callers.is_ok_and(|callers| callers.ino() != input.ino())
+}
+
+/// Fails if stdin has data that may be meant for the job. A file that the caller reads line by line is the caller's.
+pub fn check_unsent_input() -> Result<(), Failure> {
+    let is_stream = |input: fs::Metadata| input.file_type().is_fifo() || input.file_type().is_socket();
+    let may_be_meant = has_own_input() || fs::metadata("/dev/stdin").is_ok_and(is_stream);
+    if may_be_meant && rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|bytes| bytes > 0) {
+        let why = "stdin has data that the job does not get; add --interactive to send it, or < /dev/null";
+        return Err(Failure::bad_input(why).of("--here"));
+    }
+    Ok(())
 }
 
 fn is_among(patterns: &str, name: &str) -> bool {
@@ -138,6 +213,11 @@ mod tests {
         assert_eq!(
             Environment { withheld, ..Environment::default() }.warnings("train $SEED"),
             ["the job uses SEED, but does not get your value", "the job does not get LR"]
+        );
+        let withheld = ('A'..='J').map(String::from).collect();
+        assert_eq!(
+            Environment { withheld, ..Environment::default() }.warnings(""),
+            ["the job does not get A, B, C, D, E, F, G, H and 2 more"]
         );
     }
 

@@ -154,7 +154,7 @@ pub struct Options {
     working_directory: Option<String>,
     /// Run in the current directory, which the worker must have too, and with the current environment
     #[arg(long, conflicts_with_all = ["working_directory", "image", "send", "input_file"])]
-    here: bool,
+    pub here: bool,
     /// The variables of `--here`.
     #[arg(skip)]
     inherited: Variables,
@@ -258,6 +258,7 @@ impl Options {
     /// input is reported even if no server can be reached, and before anything is uploaded. [`attach`] adds the uploads.
     pub fn submission(self, file: JobFile, command: Vec<String>) -> Result<QueueJobRequest, Failure> {
         let (run_if, uploads) = (self.run_if.clone(), self.uploads.placeholders());
+        let umask = self.here.then(here::umask);
         let mut file = self.apply(file)?;
         let mut words = command.into_iter();
         if let Some(cmd) = words.next() {
@@ -267,6 +268,9 @@ impl Options {
             file.command = Some(Command::Shell(Shell { cmd, args: words.collect() }));
         }
         file.check().map_err(|bad| bad_file(&bad, bad.to_string()))?;
+        if let Some(mask) = umask {
+            file.command = file.command.take().map(|command| here::with_umask(command, mask));
+        }
         let idempotency_key = file.idempotency_key.take().unwrap_or_default();
         let id = Uuid::now_v7().to_string();
         let mut spec = file.into_spec();

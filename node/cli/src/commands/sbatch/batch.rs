@@ -63,7 +63,6 @@ impl Batch {
         let directory = Path::new(&submitter.directory).join(settings.text("chdir").unwrap_or_default());
         file.working_directory = Some(directory.components().collect::<PathBuf>().display().to_string());
         let minutes = settings.read("time", values::minutes)?.filter(|minutes| *minutes > 0);
-        file.timeout = minutes.map(|minutes| Duration(minutes * 60_000));
         file.grace_period = Some(Duration(GRACE_SECONDS * 1_000));
         if settings.has("no-requeue") {
             file.retry.max_attempts = Some(1);
@@ -82,6 +81,7 @@ impl Batch {
         file.env.extend(resources.variables.clone());
         let mut launcher = Launcher::new(settings, script, minutes, warnings)?;
         (launcher.umask, launcher.logs_in) = (submitter.umask, !exports_all);
+        file.timeout = launcher.timeout();
         let batch = Self { resources, launcher, file };
         let is_temporary =
             |dir: &PathBuf| !dir.starts_with(&directory) && TEMPORARY.iter().any(|it| dir.starts_with(it));

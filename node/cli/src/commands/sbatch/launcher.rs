@@ -1,6 +1,6 @@
 //! Builds the command of a batch job: `launch.sh`, behind the variables that it reads.
 
-use hodei_objects::jobfile::{self, Command};
+use hodei_objects::jobfile::{self, Command, Duration};
 
 use super::{SCRIPT, options::Settings, script::Script, values};
 use crate::exit::Failure;
@@ -10,11 +10,14 @@ const INTERPRETER: &str = "/bin/bash -p";
 const LAUNCH: &str = include_str!("shell/launch.sh");
 const SRUN: &str = include_str!("shell/srun.sh");
 const SCONTROL: &str = include_str!("shell/scontrol.sh");
+const COMMANDS: &str = include_str!("shell/commands.sh");
 const OUTPUT: &str = include_str!("shell/output.sh");
 /// Scripts print versions for their logs.
 const VERSION: &str = r#"[[ $* != --version && $* != -V ]] || exec echo "slurm (Hodei)""#;
 /// Slurm's default `KillWait`.
 pub const GRACE_SECONDS: u64 = 30;
+/// How long the launcher may take to exit after the grace period.
+const EXIT_SECONDS: u64 = 5;
 /// The exit code with which the launcher asks for another attempt, after `scontrol requeue`.
 pub const REQUEUE_CODE: i32 = 213;
 /// Gives a command the environment of a login, whose profile may replace PATH.
@@ -31,6 +34,10 @@ pub struct Launcher {
     pub logs_in: bool,
     appends: bool,
     requeues: bool,
+    /// The time limit in seconds. 0: none.
+    limit: u64,
+    /// Whether the launcher enforces the limit. The agent's timeout is final, so a job that may requeue itself has to end before it.
+    keeps_time: bool,
     /// Seconds from the start, the signal, and who gets it. Empty: no signal.
     notice: Vec<String>,
 }
@@ -67,21 +74,21 @@ impl Launcher {
         warnings
             .extend(settings.get("signal").filter(|_| notice.is_none()).map(|it| it.says("ignored without --time")));
         let (appends, notice) = (appends.unwrap_or(false), notice.unwrap_or_default());
-        Ok(Self {
-            script,
-            output,
-            error,
-            umask: 0,
-            logs_in: false,
-            appends,
-            requeues: !settings.has("no-requeue"),
-            notice,
-        })
+        let (requeues, limit) = (!settings.has("no-requeue"), minutes.unwrap_or(0) * 60);
+        let may_requeue = settings.has("requeue") || settings.has("signal") || script.text.contains("requeue");
+        let keeps_time = requeues && may_requeue && limit > 0;
+        Ok(Self { script, output, error, umask: 0, logs_in: false, appends, requeues, limit, keeps_time, notice })
+    }
+
+    /// The job's timeout.
+    pub fn timeout(&self) -> Option<Duration> {
+        let margin = if self.keeps_time { GRACE_SECONDS + EXIT_SECONDS } else { 0 };
+        (self.limit > 0).then(|| Duration((self.limit + margin) * 1_000))
     }
 
     pub fn command(&self) -> Command {
-        let Self { script, output, error, umask, logs_in, appends, requeues, notice } = self;
-        let common = format!("hodei_grace={GRACE_SECONDS}\n{OUTPUT}");
+        let Self { script, output, error, umask, logs_in, appends, requeues, limit, keeps_time, notice } = self;
+        let common = format!("hodei_grace={GRACE_SECONDS} hodei_requeues={requeues}\n{OUTPUT}");
         let login = if *logs_in { &LOGIN[..] } else { &[] };
         let content = [
             // `job get` shows the first line.
@@ -90,7 +97,8 @@ impl Launcher {
             format!("hodei_interpreter=({} {})", quoted(login), quoted(&script.interpreter().unwrap_or_default())),
             format!("hodei_output={} hodei_error={}", quoted(&[output]), quoted(&[error])),
             format!("hodei_appends={appends} hodei_umask={umask:03o} hodei_notice=({})", quoted(notice)),
-            format!("hodei_requeues={requeues} hodei_requeue_code={REQUEUE_CODE}"),
+            format!("hodei_limit={limit} hodei_keeps_time={keeps_time} hodei_requeue_code={REQUEUE_CODE}"),
+            format!("hodei_commands={}", quoted(&[COMMANDS])),
             format!("hodei_header={}", quoted(&[format!("#!{INTERPRETER}\n{VERSION}\n{common}")])),
             format!("hodei_srun={} hodei_scontrol={}", quoted(&[SRUN]), quoted(&[SCONTROL])),
             format!("set -- {}\n{common}{LAUNCH}", quoted(&script.arguments)),

@@ -32,7 +32,6 @@ use hodei_proto::v1::{
     GetSchedulingDecisionRequest, Job, JobSelector, JobState, ListPoolsRequest, ListTasksRequest, QueueJobRequest,
     SubmitJobRequest,
 };
-use nix::sys::stat::{Mode, umask};
 
 use self::{
     batch::{Batch, Submitter},
@@ -144,11 +143,8 @@ fn read_script(flags: &Flags, operands: &[String]) -> Result<Script, Failure> {
 }
 
 fn submitter() -> Result<Submitter, Failure> {
-    // The mask can only be read by setting it.
-    let mask = umask(Mode::S_IRWXG | Mode::S_IRWXO);
-    umask(mask);
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned();
-    Ok(Submitter { directory: here::directory()?, host, umask: mask.bits(), variables: here::variables() })
+    Ok(Submitter { directory: here::directory()?, host, umask: here::umask(), variables: here::variables() })
 }
 
 /// Makes the batch job fail in which this command runs, as `hodei_refuse` does in the shell, unless Slurm has this error too.

@@ -16,7 +16,7 @@ use crate::{
 /// Job numbers have the eight digits that lists show of an id, and fit into 32 bits, as scripts expect of a seed.
 const NUMBERS: std::ops::Range<u32> = 10_000_000..100_000_000;
 const NUMBER_TRIES: usize = 10;
-/// The variables with a batch job's own numbers, and those with the ids that they mean. As in Slurm, one task has the array's number.
+/// The variables with a batch job's own numbers, and those with the ids that they mean. As in Slurm, the last task has the array's number.
 const OWN: [(&str, &str); 2] = [("SLURM_ARRAY_JOB_ID", "HODEI_ARRAY_ID"), ("SLURM_JOB_ID", "HODEI_JOB_ID")];
 
 pub fn is_batch_job(job: &Job) -> bool {

@@ -84,6 +84,7 @@ fn times_are_in_minutes() {
     for (text, minutes) in times {
         assert_eq!(spec(&format!("-t {text}"), "").timeout_ms, minutes * 60_000, "{text}");
     }
+    assert_eq!(spec("-t 1 --requeue", "").timeout_ms, 95_000, "the launcher ends such a job first");
 }
 
 #[test]

@@ -5,10 +5,35 @@
 hodei_path=$PATH
 PATH=/usr/bin:/bin:$PATH
 
-# hodei_refuse WHAT: ends a command that Slurm would have carried out. Scripts do not expect that, so launch.sh fails the job.
+# hodei_fail MESSAGE [CODE]: an error that Slurm has too.
+hodei_fail() {
+  echo "${0##*/}: error: $1" >&2
+  exit "${2:-1}"
+}
+
+# The rule for all of Slurm's commands: what Hodei cannot carry out is refused, unless no result can depend on it.
+# hodei_refuse WHAT: scripts do not expect the error, so launch.sh fails the job.
 hodei_refuse() {
   echo "${0##*/}: error: not available in Hodei: $1" | tee -a "$HODEI_SLURM_DIR/refused" >&2
   exit 1
+}
+hodei_ignore() {
+  echo "${0##*/}: ignored in Hodei: $1" >&2
+  exit 0
+}
+# hodei_query WHAT: ignored if the answer would only go to the job's output, or to a pipe that the script has put in its place.
+hodei_query() {
+  local log
+  for log in /dev/null "$HODEI_SLURM_DIR"/std{out,err}; do [[ ! /dev/stdout -ef $log ]] || hodei_ignore "$1"; done
+  [[ -z $SLURM_STEP_ID && -p /dev/stdout && /dev/stdout -ef /proc/$SLURM_TASK_PID/fd/1 ]] && hodei_ignore "$1"
+  hodei_refuse "$1"
+}
+hodei_is_own() { [[ $1 == "$SLURM_JOB_ID" || $1 == "${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID" ]]; }
+# hodei_end requeue|cancelled|expired: has launch.sh end the script.
+hodei_end() { : > "$HODEI_SLURM_DIR/$1" && kill -USR2 "$(< "$HODEI_SLURM_DIR/launcher")"; }
+hodei_duration() {
+  (($1 < 86400)) || printf '%d-' $(($1 / 86400))
+  printf '%02d:%02d:%02d' $(($1 / 3600 % 24)) $(($1 / 60 % 60)) $(($1 % 60))
 }
 
 # hodei_open PATTERN APPENDS: creates the file with this name, in which %j and the like are replaced, and sets $hodei_file.

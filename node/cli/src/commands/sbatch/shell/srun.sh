@@ -1,11 +1,6 @@
 # shellcheck shell=bash disable=SC2154
 # `srun` inside a batch job: starts tasks on the job's one machine, and exits with their highest exit code. Steps that run at the same
-# time share out the job's cores and GPUs through lock files.
-
-hodei_fail() {
-  echo "srun: error: $1" >&2
-  exit "${2:-1}"
-}
+# time share out the job's cores, GPUs and memory through lock files.
 
 # hodei_seconds TIME: as in Slurm, rounded up to minutes.
 hodei_seconds() {
@@ -24,14 +19,21 @@ hodei_options=$(getopt -n '' -o +n:N:c:G:J:D:o:e:w:t:W:m:p:A:q:lusvQK:: -l ntask
 eval "set -- $hodei_options"
 hodei_tasks='' hodei_per_node='' hodei_cpus='' hodei_gpus='' hodei_task_gpus=${SLURM_GPUS_PER_TASK:-0} hodei_output='' hodei_error=''
 hodei_labels=false hodei_overlaps=false hodei_kills=false hodei_export=ALL hodei_mpi=none hodei_binding=none hodei_limit=0 hodei_linger=0
+hodei_is_exact=false hodei_memory=0 hodei_memory_unit=1
 while [[ $1 != -- ]]; do
   case $1 in
     -l | --label) hodei_labels=true && shift && continue ;;
     -s | --oversubscribe | --overlap) hodei_overlaps=true && shift && continue ;;
-    -u | --unbuffered | --exact | --exclusive | -v | --verbose | -Q | --quiet) shift && continue ;;
+    --exact | --exclusive) hodei_is_exact=true && shift && continue ;;
+    -u | --unbuffered | -v | --verbose | -Q | --quiet) shift && continue ;;
     -n | --ntasks) hodei_tasks=$2 ;;
     --ntasks-per-node) hodei_per_node=$2 && export SLURM_NTASKS_PER_NODE=$2 ;;
-    -c | --cpus-per-task) hodei_cpus=$2 && export SLURM_CPUS_PER_TASK=$2 ;;
+    -c | --cpus-per-task) hodei_cpus=$2 hodei_is_exact=true && export SLURM_CPUS_PER_TASK=$2 ;;
+    --mem | --mem-per-cpu | --mem-per-gpu)
+      [[ ${2^^} =~ ^([0-9]+)([KMGT]?)B?$ ]] || hodei_fail "$1 $2: expected a size"
+      hodei_memory=$(numfmt --from=iec --to-unit=1048576 "${BASH_REMATCH[1]}${BASH_REMATCH[2]:-M}")
+      case $1 in *cpu) hodei_memory_unit=hodei_cpus ;; *gpu) hodei_memory_unit=hodei_gpus ;; *) export SLURM_MEM_PER_NODE=$hodei_memory ;; esac
+      ;;
     -G | --gpus | --gpus-per-node) hodei_gpus=$2 hodei_task_gpus=0 ;;
     --gpus-per-task) hodei_task_gpus=$2 ;;
     --gres)
@@ -60,7 +62,7 @@ done
 shift
 (($#)) || hodei_fail "expected a command"
 
-[[ ${hodei_gpus##*:} != 0 ]] || export CUDA_VISIBLE_DEVICES=
+[[ ${hodei_gpus##*:} != 0 ]] || { export CUDA_VISIBLE_DEVICES= && unset SLURM_GPUS_ON_NODE; }
 hodei_gpus=${hodei_gpus:-0}
 hodei_tasks=${hodei_tasks:-${hodei_per_node:-${SLURM_NTASKS:-1}}} hodei_gpus=${hodei_gpus##*:} hodei_task_gpus=${hodei_task_gpus##*:}
 [[ "$hodei_tasks ${hodei_cpus:-1} $hodei_gpus $hodei_task_gpus" =~ ^([1-9][0-9]*\ ){2}[0-9]+\ [0-9]+$ ]] ||
@@ -71,17 +73,37 @@ if ((hodei_tasks > 1 && hodei_task_gpus == 0 && ${#hodei_devices[@]})) && [[ $ho
   hodei_task_gpus=1
 fi
 ((hodei_task_gpus == 0)) || hodei_gpus=$((hodei_tasks * hodei_task_gpus))
-((hodei_tasks * ${hodei_cpus:-1} <= SLURM_CPUS_ON_NODE && hodei_gpus <= ${#hodei_devices[@]})) ||
+((hodei_tasks * ${hodei_cpus:-1} <= SLURM_JOB_CPUS_PER_NODE && hodei_gpus <= ${#hodei_devices[@]})) ||
   hodei_fail "Unable to create step for job $SLURM_JOB_ID: more CPUs or GPUs requested than the job has"
 hodei_cpus=$((hodei_tasks * ${SLURM_CPUS_PER_TASK:-1}))
-((hodei_cpus <= SLURM_CPUS_ON_NODE)) || hodei_cpus=$SLURM_CPUS_ON_NODE
+((hodei_cpus <= SLURM_JOB_CPUS_PER_NODE)) || hodei_cpus=$SLURM_JOB_CPUS_PER_NODE
+hodei_memory=$((HODEI_SLURM_MEMORY ? hodei_memory * hodei_memory_unit : 0))
+((hodei_memory <= HODEI_SLURM_MEMORY)) || hodei_fail "Unable to create step for job $SLURM_JOB_ID: more memory requested than the job has"
+! "$hodei_is_exact" || export SLURM_CPUS_ON_NODE=$hodei_cpus
+((hodei_gpus == 0)) || export SLURM_GPUS_ON_NODE=$hodei_gpus
 hodei_program=$(PATH=$hodei_path:. type -P -- "$1") || hodei_fail "$1: No such file or directory" 2
 # Each task would take itself for the only rank.
 ((hodei_tasks == 1)) || [[ $hodei_mpi == none && $(ldd "$hodei_program" 2> /dev/null) != *libmpi* ]] ||
   hodei_refuse "several tasks with MPI; start $1 with mpirun"
 
-# hodei_claim KIND WANTED ALL: waits for so many of the job's cores or GPUs, and sets $hodei_claimed to their positions.
 hodei_locks=() hodei_waits=false
+hodei_pause() {
+  "$hodei_waits" || echo "srun: waiting for other steps to free their CPUs, GPUs or memory; --overlap shares them" >&2
+  hodei_waits=true
+  sleep 0.2
+}
+# A step holds the lock of a file whose name ends in its memory.
+hodei_claim_memory() {
+  local file lock used=$HODEI_SLURM_MEMORY
+  while ((used + hodei_memory > HODEI_SLURM_MEMORY)); do
+    used=0
+    for file in "$HODEI_SLURM_DIR"/locks/memory-*; do flock -n "$file" rm "$file" || ((used += ${file##*-})); done
+    ((used + hodei_memory <= HODEI_SLURM_MEMORY)) || hodei_pause
+  done
+  exec {lock}> "$HODEI_SLURM_DIR/locks/memory-$$-$hodei_memory"
+  flock "$lock" && hodei_locks+=("$lock")
+}
+# hodei_claim KIND WANTED ALL: waits for so many of the job's cores or GPUs, and sets $hodei_claimed to their positions.
 hodei_claim() {
   local at=0 lock
   hodei_claimed=()
@@ -89,15 +111,15 @@ hodei_claim() {
     exec {lock}> "$HODEI_SLURM_DIR/locks/$1$at"
     if "$hodei_overlaps" || flock -n "$lock"; then hodei_claimed+=("$at") hodei_locks+=("$lock"); else exec {lock}>&-; fi
     ((++at == $3 && ${#hodei_claimed[@]} < $2)) || continue
-    "$hodei_waits" || echo "srun: waiting for other steps to free their CPUs or GPUs; --overlap shares them" >&2
-    at=0 hodei_waits=true
-    sleep 0.2
+    at=0
+    hodei_pause
   done
 }
 # One step claims at a time, so that no two wait for each other.
 exec {hodei_turn}> "$HODEI_SLURM_DIR/locks/turn"
 "$hodei_overlaps" || flock "$hodei_turn" || exit 1
-hodei_claim cpu "$hodei_cpus" "$SLURM_CPUS_ON_NODE"
+"$hodei_overlaps" || ((hodei_memory == 0)) || hodei_claim_memory
+hodei_claim cpu "$hodei_cpus" "$SLURM_JOB_CPUS_PER_NODE"
 hodei_claim gpu "$hodei_gpus" "${#hodei_devices[@]}"
 exec {hodei_turn}>&-
 
@@ -105,9 +127,10 @@ SLURM_STEP_ID=$({ flock 1 && wc -l < "$HODEI_SLURM_DIR/steps" >&3 && echo; } 3>&
 SLURM_GTIDS=$(seq -s , 0 $((hodei_tasks - 1)))
 export SLURM_STEP_ID SLURM_GTIDS SLURM_STEPID=$SLURM_STEP_ID SLURM_STEP_NODELIST=$SLURMD_NODENAME SLURM_STEP_NUM_NODES=1 \
   SLURM_{NTASKS,NPROCS,TASKS_PER_NODE,STEP_NUM_TASKS,STEP_TASKS_PER_NODE}="$hodei_tasks"
-# Every task reads all input.
+# Every task reads all input. The file exists until the step has ended.
 hodei_input=$HODEI_SLURM_DIR/input$SLURM_STEP_ID
 ((hodei_tasks == 1)) || cat > "$hodei_input"
+: >> "$hodei_input"
 
 # Each task writes its process group to this pipe. If srun is killed, the reader kills them, and holds the locks until they are gone.
 exec {hodei_lifeline}> >(
@@ -123,9 +146,37 @@ for hodei_signal in "${hodei_signals[@]}"; do trap "hodei_pending+=($hodei_signa
 
 # Closes the locks, which a leftover process must not hold.
 hodei_unlock() { for hodei_lock in "${hodei_locks[@]}"; do exec {hodei_lock}>&-; done; }
-hodei_label() {
-  local last=$((hodei_tasks - 1))
-  trap '' HUP INT TERM && hodei_unlock && exec sed -u "s/^/$(printf '%*d' "${#last}" "$SLURM_PROCID"): /"
+# Copies one stream of a task in whole lines, so that tasks and steps can share a file or a pipe. A progress bar goes out by the KiB,
+# as in Slurm, and other data without newlines by 16 MiB. After the step, only a daemon can write, so one more read is the last.
+hodei_copy_lines() {
+  local last=$((hodei_tasks - 1)) label=''
+  ! "$hodei_labels" || printf -v label '%*d: ' "${#last}" "$SLURM_PROCID"
+  trap '' "${hodei_signals[@]}" && hodei_unlock
+  type -P perl > /dev/null || exec stdbuf -oL sed "s/^/$label/"
+  exec -c perl -e '
+    ($label, $step, $locks) = @ARGV;
+    -f STDOUT or open LOCK, ">", join "-", "$locks/output", (stat STDOUT)[0, 1];
+    until ($ended) {
+      $ended = !-e $step;
+      $ended = 1 if select($ready = "\1", undef, undef, $ended ? 0 : 1) > 0 && !sysread STDIN, $held, 1 << 20, length $held;
+      $size = $ended || length $held >= 1 << 24 ? length $held : 1 + rindex $held, "\n";
+      $size ||= 1 + rindex $held, "\r", length($held) - 2 if length $held >= 1024;
+      $lines = substr $held, 0, $size, "";
+      next if !$size;
+      if ($label) { $lines =~ s/^/$label/mg; $lines .= "\n" if $lines !~ /\n\z/ }
+      flock LOCK, 2;
+      substr $lines, 0, syswrite(STDOUT, $lines) || die("srun: error: cannot write the output: $!\n"), "" while length $lines;
+      flock LOCK, 8;
+    }' "$label" "$hodei_input" "$HODEI_SLURM_DIR/locks"
+}
+# hodei_filter FD: puts hodei_copy_lines in front of this descriptor. Opened for reading and writing first, a FIFO does not block.
+hodei_filter() {
+  local fifo=$hodei_input.fifo
+  mkfifo -m 600 "$fifo" && exec 5<> "$fifo" 6< "$fifo" || exit 1
+  hodei_copy_lines <&6 >&"$1" 3>&- 4>&- 5>&- 6<&- &
+  hodei_filters+=($!)
+  eval "exec $1> \"\$fifo\" 5>&- 6<&-"
+  rm "$fifo"
 }
 # Carries out --export. Without ALL, a task keeps only the named variables and those that describe the job.
 hodei_set_variables() {
@@ -161,10 +212,8 @@ done
 for ((SLURM_PROCID = 0; SLURM_PROCID < hodei_tasks; SLURM_PROCID++)); do
   if [[ -n $hodei_output ]]; then exec 3>> "${hodei_outputs[SLURM_PROCID]}"; else exec 3>&1; fi
   if [[ -n $hodei_error$hodei_output ]]; then exec 4>> "${hodei_errors[SLURM_PROCID]}"; else exec 4>&2; fi
-  if "$hodei_labels"; then
-    exec 3> >(hodei_label >&3 4>&-) && hodei_filters+=($!)
-    exec 4> >(hodei_label >&4 3>&-) && hodei_filters+=($!)
-  fi
+  hodei_filter 3
+  hodei_filter 4
   # Each task leads a process group.
   set -m
   hodei_task "$@" >&3 2>&4 3>&- 4>&- &
@@ -177,7 +226,7 @@ echo "${hodei_groups[@]}" > "$HODEI_SLURM_DIR/tasks/$$"
 
 hodei_forward() {
   hodei_interrupted=true
-  # If the job is being stopped, the agent has sent SIGTERM to the tasks. Many programs give up their checkpoint at a second one.
+  # If the job is being stopped, the tasks have had their SIGTERM. Many programs give up their checkpoint at a second one.
   [[ $1 != TERM ]] || { sleep 0.5 && [[ ! -e $HODEI_SLURM_DIR/stopping ]]; } || return 0
   kill -s "$1" -- "${hodei_groups[@]}" 2> /dev/null
 }
@@ -185,7 +234,7 @@ hodei_forward() {
 for hodei_signal in "${hodei_signals[@]}"; do trap "hodei_forward $hodei_signal" "$hodei_signal"; done
 for hodei_signal in "${hodei_pending[@]}"; do hodei_forward "$hodei_signal"; done
 
-hodei_highest=0 hodei_deadline=$((hodei_limit ? SECONDS + hodei_limit : 0)) hodei_signal=TERM hodei_polls=$hodei_kills
+hodei_highest=0 hodei_deadline=$((hodei_limit ? SECONDS + hodei_limit : 0)) hodei_signal=TERM hodei_polls=$hodei_kills hodei_message=''
 ((hodei_limit + hodei_linger == 0)) || hodei_polls=true
 while ((${#hodei_pids[@]})); do
   for hodei_at in "${!hodei_pids[@]}"; do
@@ -197,7 +246,9 @@ while ((${#hodei_pids[@]})); do
     unset 'hodei_pids[hodei_at]'
     ((hodei_linger == 0 || (hodei_deadline && hodei_deadline < SECONDS + hodei_linger))) || hodei_deadline=$((SECONDS + hodei_linger))
     ((hodei_status)) || continue
-    echo "srun: error: $SLURMD_NODENAME: task $hodei_at: Exited with exit code $hodei_status" >&3
+    # The message for the last task follows its output.
+    hodei_message="srun: error: $SLURMD_NODENAME: task $hodei_at: Exited with exit code $hodei_status"
+    ((${#hodei_pids[@]} == 0)) || { echo "$hodei_message" >&3 && hodei_message=''; }
     ((hodei_status < hodei_highest)) || hodei_highest=$hodei_status
     ! "$hodei_kills" || [[ -e $HODEI_SLURM_DIR/stopping ]] || kill -KILL -- "${hodei_groups[@]}"
   done
@@ -210,7 +261,12 @@ while ((${#hodei_pids[@]})); do
   sleep 0.2
 done 3>&2 2> /dev/null
 { kill -KILL "$hodei_guard" && wait "$hodei_guard"; } 2> /dev/null
-rm -f "$HODEI_SLURM_DIR/tasks/$$" "$hodei_input"
-[[ -e $HODEI_SLURM_DIR/stopping ]] || kill -KILL -- "${hodei_groups[@]}" 2> /dev/null
-for hodei_filter in "${hodei_filters[@]}"; do tail -s 0.05 -f --pid "$hodei_filter" /dev/null; done
+rm -f "$HODEI_SLURM_DIR/tasks/$$"
+[[ -e $HODEI_SLURM_DIR/stopping ]] || { kill -KILL -- "${hodei_groups[@]}" 2> /dev/null; rm -f "$hodei_input"; }
+# Lost output fails the step, unless its reader has left.
+for hodei_pid in "${hodei_filters[@]}"; do
+  until hodei_interrupted=false && { wait "$hodei_pid" 2> /dev/null; hodei_status=$?; } && ! "$hodei_interrupted"; do :; done
+  ((hodei_highest || hodei_status == 0 || hodei_status == 141)) || hodei_highest=1
+done
+[[ -z $hodei_message ]] || echo "$hodei_message" >&2
 exit "$hodei_highest"
