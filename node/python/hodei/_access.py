@@ -36,18 +36,8 @@ CREATED = 1
 FILLED = 2
 
 # Functions and modules of the standard library whose look at a path decides nothing, or is judged by another event.
-INDIFFERENT = {
-    "_fill_cache",
-    "makedirs",
-    "realpath",
-    "resolve",
-    "linecache",
-    "logging.handlers",
-    "importlib.metadata",
-    "rmtree",
-    "glob",
-    "rglob",
-}
+INDIFFERENT = {"_fill_cache", "addsitedir", "makedirs", "realpath", "resolve", "rmtree", "glob", "rglob"}
+INDIFFERENT |= {"linecache", "importlib.metadata", "logging.handlers"}
 EXISTENCE_TESTS = {"exists", "lexists", "isfile", "isdir", "islink", "is_file", "is_dir", "is_symlink", "shutil"}
 # They list all of `sys.path`.
 PACKAGE_SCANNERS = {"importlib_metadata", "pkg_resources"}
@@ -100,9 +90,9 @@ class Origin:
         while (module := str(frame.f_globals.get("__name__"))).partition(".")[0] in sys.stdlib_module_names and frame.f_back:
             self.via.update((module, frame.f_code.co_name))
             frame = frame.f_back
-        self.code, self.package = frame.f_code, module.partition(".")[0]
+        self.code = frame.f_code
         self.is_package = "site-packages" in self.code.co_filename or "dist-packages" in self.code.co_filename
-        self.is_indifferent = self.package.startswith("_hodei_") or not self.via.isdisjoint(INDIFFERENT)
+        self.is_indifferent = module.startswith("_hodei_") or bool(self.via & INDIFFERENT or PACKAGE_SCANNERS & {*module.split(".")})
         self.excuse = FILLED if self.is_package else SAME_CONTENT
 
 
@@ -267,7 +257,9 @@ class Guard:
 
     def _use(self, frame: "FrameType", path: str) -> None:
         origin = Origin(frame)
-        if not (origin.is_indifferent or (origin.is_package and is_setting(os.path.basename(path)))):
+        # Packages look for their settings in the working directory, where a wildcard would match any of them.
+        is_routine = is_setting(os.path.basename(path)) or (os.path.dirname(path) == self._root and path not in self._marks)
+        if not (origin.is_indifferent or (origin.is_package and is_routine)):
             self._note(path, origin.excuse)
 
     def on_stat(self, frame: "FrameType | None", name: object) -> None:
@@ -319,7 +311,7 @@ class Guard:
         if "pkgutil" in origin.via:
             # It also lists each subdirectory, but only for `__init__.py`.
             self._list_modules(_absolute(getattr(frame.f_locals.get("importer"), "path", directory)), origin)
-        elif origin.package not in PACKAGE_SCANNERS:
+        else:
             self._probe(directory, origin.excuse)
             self._match(directory, ["*"], True, origin.excuse)
 
