@@ -10,6 +10,19 @@ need_venv "$tools" node/python/tests/requirements.txt
 [[ $* != install ]] || exit 0
 need_programs
 
+export PYTHONHASHSEED=0
+
+# The tests often wait for other processes, so the slowest files run beside the others, and both beside the lints.
+if (($# == 0)); then
+  slow=(tests/test_{failover,lifetime,map,requirements,worker}.py)
+  pytest=(env --chdir node/python --default-signal=INT "$tools/bin/pytest")
+  start slow "${pytest[@]}" "${slow[@]}"
+  start others "${pytest[@]}" "${slow[@]/#/--ignore=}"
+  # Only an interrupted pytest stops its clusters.
+  defer stop slow INT
+  defer stop others INT
+fi
+
 "$tools/bin/ruff" check
 "$tools/bin/ruff" format --check
 "$tools/bin/ruff" check deploy/secret-sources/vault cluster-tests/system/vault
@@ -22,4 +35,13 @@ scripts/sync-providers.py --check
 "$tools/bin/mypy" --strict --scripts-are-modules --ignore-missing-imports deploy/providers/cloud-run cluster-tests/system/cloud-run/cloud.py
 cd node/python
 "$tools/bin/mypy" --strict
-PYTHONHASHSEED=0 "$tools/bin/pytest" "$@"
+if (($#)); then
+  "$tools/bin/pytest" "$@"
+else
+  status=0 show_logs=no
+  for part in slow others; do
+    finish "$part" || status=$?
+    cat "$work/$part.log"
+  done
+  exit "$status"
+fi
