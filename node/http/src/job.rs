@@ -47,6 +47,7 @@ pub struct Job {
     pub attempts: Vec<Attempt>,
     /// In lists and in `GET /jobs/{id}`: the host name of its newest attempt's worker, until the cluster forgets that worker.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
     pub hostname: Option<String>,
     /// Labels by which to select jobs.
     pub labels: BTreeMap<String, String>,

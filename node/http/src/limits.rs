@@ -107,8 +107,10 @@ pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>
 #[into_params(parameter_in = Query)]
 pub struct UsageQuery {
     /// The first day, in UTC: a time ago (`30d`), a month (`2026-11`), a day (`2026-11-30`) or a time. Without this, 30 days before the last.
+    #[param(pattern = "^([0-9]|$)")]
     since: Option<String>,
     /// The last day that is included, in the same forms. Without this, today.
+    #[param(pattern = "^([0-9]|$)")]
     until: Option<String>,
     /// `user`, `team`, `queue` or `pool`. Without this, `user`.
     by: Option<String>,

@@ -26,7 +26,7 @@ pub struct RetentionSettings {
 
 /// Change how long ended jobs are kept. For administrators.
 #[utoipa::path(
-    patch, path = "/cluster/retention", tag = "cluster", request_body = RetentionSettings,
+    patch, path = "/cluster/retention", tag = "cluster", request_body = Option<RetentionSettings>,
     responses((status = 200, description = "As `hodei-node cluster retention -o json`", body = json::Retention))
 )]
 pub async fn set_retention(

@@ -57,6 +57,7 @@ pub struct Task {
     worker_id: Option<String>,
     /// In `GET /jobs/{id}/tasks`: the host name of that worker, until the cluster forgets the worker.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
     hostname: Option<String>,
     /// When its process started.
     started_at: Option<String>,
