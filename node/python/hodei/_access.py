@@ -2,9 +2,10 @@
 
 `_sent` gives each such place a mark. An audit hook sees what is opened, listed and globbed, and `os.stat` and its like are wrapped.
 
-Reading an outdated file fails at once. A path that the worker lacks is only noted, and judged after the call, because the call may
-be about to create it: `if not exists(cache): write(cache)` passes if it writes what the client has. Native code and other programs
-are not seen, but for the paths in their arguments. This module travels with the runner, and needs only the standard library.
+Reading an outdated file fails at once. A path that the worker lacks is only noted, and judged after the call. The call is refused if it
+has evidently wanted the path as input, and has not created it or its like. Any other use warns: what is in an ignored directory may be a
+cache, and whoever lists a directory may skip an entry. Of native code and other programs, only arguments and listings are seen.
+This module travels with the runner, and needs only the standard library.
 """
 
 import marshal
@@ -16,13 +17,14 @@ from os import access
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from types import FrameType
+    from types import CodeType, FrameType
     from typing import Any
 
     from ._imports import Imports
 
 # The marks. From `DIRECTORY` upwards, the worker lacks the place, and a mark from 0 on is the `fingerprint` of the client's file.
 # The name of a `FILE` may be `*.EXTENSION`, or `*` for anything at any depth.
+# `PLACE\0NAME` is a variable that an unsent .env file defines, with 1 if the client has loaded it.
 FILE, DIRECTORY, SENT, EDITED, REMOVED, REBUILT = range(-1, -7, -1)
 SAMPLE_BYTES = 4096
 # What the processes that a call has forked have noted.
@@ -34,6 +36,11 @@ SAME_CONTENT = 0
 CREATED = 1
 # A package has used it, and the call has filled the unsent directory above it, which is then the package's cache or output.
 FILLED = 2
+# It is a watched directory, and the listing was Python's.
+LISTED = 3
+
+IN_ACCESS, MAX_WATCHED, MAX_DOUBTS = 1, 64, 20
+CODE = (".py", ".so")
 
 # Functions and modules of the standard library whose look at a path decides nothing, or is judged by another event.
 INDIFFERENT = {"_fill_cache", "addsitedir", "makedirs", "realpath", "resolve", "rmtree", "glob", "rglob"}
@@ -44,9 +51,10 @@ PACKAGE_SCANNERS = {"importlib_metadata", "pkg_resources"}
 # They are imported to start a Python that has no hook.
 SPAWNERS = ("multiprocessing.popen_spawn_posix", "multiprocessing.popen_forkserver", "joblib.externals.loky.backend.popen_loky_posix")
 
-IGNORED = "the call has looked for {}, which Git ignores: to send it, add the line `!/{}` to {}; if calls do not need it, omit the `!`"
+IGNORED = "the call has looked for {}, which Git ignores: to send it, add the line {} to {}; if calls do not need it, omit the `!`"
 ADDED = "the call has looked for {}, which is newer than the executor: create a new one; if calls do not need it, add `/{}` to {}"
 OUTDATED = "{} has changed on the client since the executor read send=: create a new executor"
+UNSET = "the call has read the variable {}, which only the unsent {} defines: pass it with env= or secrets="
 RELOAD = "{} was rebuilt after the client loaded it: restart the client"
 
 
@@ -78,6 +86,17 @@ def _is_pattern(name: str) -> bool:
     return "*" in name or "?" in name or "[" in name
 
 
+def _kind(name: str) -> str:
+    return os.path.splitext(name)[1]
+
+
+def _visible(directory: str) -> "list[str]":
+    try:
+        return [name for name in os.listdir(directory) if not name.startswith((".", "_", "README"))]
+    except OSError:
+        return []
+
+
 def _is_below(path: str, directory: str) -> bool:
     return (path + "/").startswith(directory + "/")
 
@@ -94,6 +113,7 @@ class Origin:
         self.is_package = "site-packages" in self.code.co_filename or "dist-packages" in self.code.co_filename
         self.is_indifferent = module.startswith("_hodei_") or bool(self.via & INDIFFERENT or PACKAGE_SCANNERS & {*module.split(".")})
         self.excuse = FILLED if self.is_package else SAME_CONTENT
+        self.removes = not {"remove", "unlink", "rmtree"}.isdisjoint(self.code.co_names)
 
 
 class Stat:
@@ -117,12 +137,26 @@ class Stat:
                 self._guard.on_stat(sys._getframe().f_back, path)
 
 
+class Environ(dict[bytes, bytes]):
+    """Stands for the content of `os.environ`."""
+
+    on_missing: "Callable[[FrameType, str], None]"
+
+    def __missing__(self, name: bytes) -> bytes:
+        Environ.on_missing(sys._getframe(1), os.fsdecode(name))
+        raise KeyError(name)
+
+
 class Guard:
     """Watches this process from now on. `directory` has the job's inputs."""
 
     def __init__(self, directory: str, imports: "Imports") -> None:
         self._root, self._imports, self._pid = directory, imports, os.getpid()
         self._has_forked = self._has_started_program = False
+        self._above = os.path.dirname(os.path.dirname(directory)).rstrip("/") + "/"
+        # The .env files that this process has looked for, and an inotify descriptor.
+        self._sought: set[str] = set()
+        self._listings = -1
         self.update({}, {})
         self.begin_task()
         handlers: dict[str, Callable[..., None]] = {
@@ -156,6 +190,11 @@ class Guard:
     def update(self, at_start: "dict[str, int]", changes: "dict[str, int | None]") -> None:
         """In `changes`, None ends a mark."""
         marks = {f"{self._root}/{place}": mark for place, mark in {**at_start, **changes}.items() if mark is not None}
+        self._variables = {tuple(key.split("\0")): marks.pop(key) for key in list(marks) if "\0" in key}
+        environ: Any = os.environ
+        if self._variables and type(environ._data) is dict:
+            Environ.on_missing = self._on_unset
+            environ._data = vars(os.environb)["_data"] = Environ(environ._data)
         # The marks by directory, with all directories above them.
         entries: dict[str, dict[str, int]] = {}
         for path, mark in marks.items():
@@ -166,51 +205,109 @@ class Guard:
         self._marks, self._entries = marks, entries
         self._added = {f"{self._root}/{place}" for place in changes.keys() - at_start.keys()}
         self.has_outdated = any(mark <= EDITED for mark in marks.values())
+        # The sent directories that lack data, with its paths.
+        self._watched: dict[str, list[str]] = {}
+        for parent in {os.path.dirname(path) for path, mark in marks.items() if mark >= FILE} - {self._root}:
+            if sys.platform == "linux" and len(self._watched) < MAX_WATCHED and self._mark(parent) == SENT:
+                names = [name for name in self._wanted(parent) if entries[parent][name] >= FILE and _kind(name) not in (*CODE, ".log")]
+                self._watched.update({parent: [f"{parent}/{name}" for name in names]} if names else {})
 
     def begin_task(self) -> None:
-        # The paths to judge, each with what excuses it.
-        self._used: dict[str, int] = {}
+        # The paths to judge, each with what excuses it, and whether it is evidently an input.
+        self._used: set[tuple[str, int, bool]] = set()
         # What the task has overwritten or removed, has appended to, and would have removed if it had been there.
         self._replaced: set[str] = set()
         self._appended: set[str] = set()
         self._cleared: set[str] = set()
+        self._doubts: set[str] = set()
+        self._watches: dict[int, str] = {}
+        if self._watched and self._listings < 0:
+            try:
+                self._libc = __import__("ctypes").CDLL(None)
+                self._listings = self._libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
+            except (ImportError, OSError, AttributeError):
+                return
+        self._watches = {self._libc.inotify_add_watch(self._listings, os.fsencode(it), IN_ACCESS): it for it in self._watched}
+        self._listed()
 
-    def refusal(self) -> "str | None":
-        """Judges what was used since the last time."""
+    def _listed(self) -> "set[str]":
+        """The watched directories that any process has listed since the last time."""
+        found = set()
+        try:
+            while self._watches:
+                # Each event has a watch, a mask, a cookie and the size of a name, which a directory's own lacks.
+                words, at = memoryview(os.read(self._listings, 1 << 16)).cast("i"), 0
+                while at < len(words):
+                    if not words[at + 3] and words[at + 1] & IN_ACCESS and words[at] in self._watches:
+                        found.add(self._watches[words[at]])
+                    at += 4 + words[at + 3] // 4
+        except OSError:
+            pass
+        return found
+
+    def refusal(self, lacks_file: bool) -> "str | None":
+        """Judges what was used since the last time. With `lacks_file`, the call has failed for want of a file."""
         if self._has_forked and _exists(notes := f"{self._root}/{FORKED}"):
             with open(notes, "rb") as file:
                 while file.peek(1):
-                    self._used.setdefault(*marshal.load(file))
+                    self._used.add(marshal.load(file))
             os.remove(notes)
-        used, self._used = self._used, {}
-        refused = [path for path, excuse in list(used.items()) if not self._is_excused(path, excuse)]
-        for path in refused:
-            # The next item of the task must not take it for the client's.
-            if self._marks.get(path, FILE) >= 0 and _exists(path) and os.path.isfile(path):
-                os.remove(path)
-                self._replaced.discard(path)
-        return self._explained(refused[0]) if refused else None
+        for directory in [it for it in self._listed() if (it, LISTED, False) not in self._used]:
+            is_wanted = bool(_visible(directory))
+            for path in self._watched[directory]:
+                self._probe(path, CREATED, is_wanted)
+        if not self._used:
+            return None
+        used = [(path, is_wanted) for path, excuse, is_wanted in list(self._used) if not self._is_excused(path, excuse)]
+        outputs = {it for it in {(os.path.dirname(path), _kind(path)) for path, is_wanted in used if is_wanted} if self._is_output(*it)}
+        refused = set()
+        for path, is_wanted in used:
+            is_input = lacks_file or (is_wanted and (os.path.dirname(path), _kind(path)) not in outputs)
+            if self._marks.get(path, FILE) <= EDITED or (is_input and not _exists(path)):
+                refused.add(path)
+            else:
+                self._doubts.add(f"?{self._top(path)[len(self._root) + 1 :]}")
+        # The judging has listed directories, too.
+        self._listed()
+        self._used = set()
+        return self._explained(*sorted(refused)) if refused else None
 
-    def unseen(self) -> "list[str]":
-        """The lacking places, if a call has started a program that may have looked for them."""
+    def _is_output(self, directory: str, kind: str) -> bool:
+        """Whether the task has written files of a kind, and none was sent."""
+        paths = [f"{directory}/{name}" for name in _visible(directory) if kind in ("", _kind(name))]
+        return bool(paths) and all(map(self._imports.is_generated, paths))
+
+    def doubts(self) -> "list[str]":
+        """What the client warns of. A program that a call has started may have looked for any lacking place."""
+        found = sorted(self._doubts)[:MAX_DOUBTS]
+        found += [
+            f"${name}" for path, name in self._variables if path in self._sought and os.fsencode(name) not in vars(os.environ)["_data"]
+        ]
         if not (self._has_started_program or any(name in sys.modules for name in SPAWNERS)):
-            return []
+            return found
         tops = {self._top(path) for path, mark in self._marks.items() if mark >= DIRECTORY and not self._is_unlisted(*os.path.split(path))}
-        return sorted(path[len(self._root) + 1 :] for path in tops)
+        return found + [f"/{path[len(self._root) + 1 :]!a}" for path in sorted(tops)]
 
-    def _explained(self, path: str) -> str:
+    def _explained(self, path: str, *others: str) -> str:
         place, mark = path[len(self._root) + 1 :], self._marks.get(path, FILE)
         if mark <= EDITED:
             return (RELOAD if mark == REBUILT else OUTDATED).format(place)
         # No rule can include a file whose directory is ignored.
-        parent, name = os.path.split((top := self._top(path))[len(self._root) + 1 :])
-        return (ADDED if self._key(top) in self._added else IGNORED).format(place, name, os.path.join(parent, ".hodeiignore"))
+        tops = {self._top(it) for it in (path, *others) if self._marks.get(it, FILE) > EDITED}
+        parent, kinds = os.path.commonpath([os.path.dirname(top) for top in tops]), [*map(_kind, tops)]
+        file = os.path.join(parent[len(self._root) + 1 :], ".hodeiignore")
+        if self._key(top := self._top(path)) in self._added:
+            return ADDED.format(place, top[len(parent) + 1 :], file)
+        rules = {f"`!*{_kind(top)}`" if _kind(top) and kinds.count(_kind(top)) > 1 else f"`!{top[len(parent) :]}`" for top in tops}
+        return IGNORED.format(place + f" and {len(others)} more" * bool(others), " and ".join(sorted(rules)), file)
 
     def _top(self, path: str) -> str:
         """The outermost lacking directory above a path, or else the path."""
         return self._top(parent) if self._mark(parent := os.path.dirname(path)) >= DIRECTORY else path
 
     def _is_excused(self, path: str, excuse: int) -> bool:
+        if excuse == LISTED:
+            return True
         if (mark := self._marks.get(path, FILE)) <= EDITED:
             return not _exists(path) or self._imports.is_generated(path)
         if any(_is_below(path, cleared) and _exists(cleared) for cleared in self._cleared):
@@ -244,40 +341,70 @@ class Guard:
         mark = self._mark(path)
         return (mark == REMOVED or mark >= DIRECTORY) and _exists(path) == (mark == REMOVED) and not self._is_replaced(path)
 
-    def _note(self, path: str, excuse: int) -> None:
-        if excuse < self._used.get(path, FILLED + 1):
-            self._used[path] = excuse
+    def _note(self, path: str, excuse: int, is_wanted: bool) -> None:
+        if (note := (path, excuse, is_wanted)) not in self._used:
+            self._used.add(note)
             if os.getpid() != self._pid:
                 with open(f"{self._root}/{FORKED}", "ab") as file:
-                    file.write(marshal.dumps((path, excuse)))
+                    file.write(marshal.dumps(note))
 
-    def _probe(self, path: str, excuse: int) -> None:
+    def _probe(self, path: str, excuse: int, is_wanted: bool = True) -> None:
         if self._differs(path):
-            self._note(path, excuse)
+            self._note(path, excuse, is_wanted)
+
+    def _is_input(self, path: str) -> bool:
+        """Whether a lacking path is code, or a file among sent ones."""
+        return path.endswith(CODE) or (self._mark(path) != DIRECTORY and self._top(path) == path)
 
     def _use(self, frame: "FrameType", path: str) -> None:
-        origin = Origin(frame)
+        origin, is_own = Origin(frame), is_setting(os.path.basename(path)) and self._mark(path) > EDITED
+        self._sought.update([path] * is_own)
         # Packages look for their settings in the working directory, where a wildcard would match any of them.
-        is_routine = is_setting(os.path.basename(path)) or (os.path.dirname(path) == self._root and path not in self._marks)
-        if not (origin.is_indifferent or (origin.is_package and is_routine)):
-            self._note(path, origin.excuse)
+        is_routine = os.path.dirname(path) == self._root and path not in self._marks
+        if not (is_own or origin.is_indifferent or (origin.is_package and is_routine)):
+            self._note(path, origin.excuse, self._is_input(path) and not origin.removes)
+
+    def _on_unset(self, frame: "FrameType", name: str) -> None:
+        for (path, defined), is_loaded in self._variables.items():
+            if defined == name and (is_loaded or path in self._sought):
+                # Libraries look for many variables that change no result.
+                if not (origin := Origin(frame)).is_package and origin.via <= {
+                    "os",
+                    "collections.abc",
+                    "__getitem__",
+                    "get",
+                    "getenv",
+                    "__contains__",
+                }:
+                    self._imports.refuse_item(UNSET.format(name, path[len(self._root) + 1 :]))
+                self._doubts.add(f"${name}")
+
+    def _on_outside(self, frame: "FrameType", path: str) -> None:
+        """Only the client knows whether it has the path."""
+        if path.startswith(self._above) and not _is_below(path, self._root) and not _exists(path):
+            origin = Origin(frame)
+            if not (origin.is_package or origin.is_indifferent) or _is_pattern(path):
+                self._doubts.add(f"^{os.path.relpath(path, self._root)}")
 
     def on_stat(self, frame: "FrameType | None", name: object) -> None:
-        if not frame or (mark := self._mark(path := _absolute(name))) == SENT:
+        if not frame:
             return
+        if (mark := self._mark(path := _absolute(name))) == SENT:
+            return self._on_outside(frame, path)
         origin = Origin(frame)
         if mark == EDITED and origin.via.isdisjoint(EXISTENCE_TESTS) and not self._is_replaced(path):
             self._use(frame, path)
         # `shutil` looks at a target before it overwrites it.
         elif self._differs(path) and ("shutil" not in origin.via or "which" in origin.via):
-            if not {"remove", "unlink", "rmtree"}.isdisjoint(origin.code.co_names):
-                self._cleared.add(path)
+            self._cleared.update([path] * origin.removes)
             self._use(frame, path)
 
     def _on_open(self, frame: "FrameType", name: object, _mode: object = None, flags: int = os.O_RDONLY) -> None:
         mark = self._mark(path := _absolute(name))
         if flags & os.O_CREAT and self._differs(parent := os.path.dirname(path)):
             self._use(frame, parent)
+        if not flags & os.O_CREAT:
+            self._on_outside(frame, path)
         if mark == SENT or self._is_replaced(path):
             return
         if flags & (os.O_TRUNC | os.O_EXCL):
@@ -295,7 +422,7 @@ class Guard:
     def _on_remove(self, _frame: "FrameType", name: object, dir_fd: "int | None" = None) -> None:
         if dir_fd in (None, -1) and (self._key(path := _absolute(name)) or path in self._entries):
             self._replaced.add(path)
-            self._used = {used: excuse for used, excuse in list(self._used.items()) if not _is_below(used, path)}
+            self._used = {note for note in list(self._used) if not _is_below(note[0], path)}
 
     def _on_rename(self, frame: "FrameType", source: object, target: object, *_: object) -> None:
         if self._differs(path := _absolute(source)):
@@ -306,14 +433,17 @@ class Guard:
 
     def _on_list(self, frame: "FrameType", name: object) -> None:
         directory = _absolute("." if name is None else name)
+        if self._watched and (real := os.path.realpath(directory or f"/proc/self/fd/{name}")) in self._watched:
+            self._note(real, LISTED, False)
+        self._on_outside(frame, directory)
         if not (directory in self._entries or self._key(directory)) or (origin := Origin(frame)).is_indifferent:
             return
         if "pkgutil" in origin.via:
             # It also lists each subdirectory, but only for `__init__.py`.
             self._list_modules(_absolute(getattr(frame.f_locals.get("importer"), "path", directory)), origin)
         else:
-            self._probe(directory, origin.excuse)
-            self._match(directory, ["*"], True, origin.excuse)
+            self._probe(directory, origin.excuse, False)
+            self._match(directory, ["*"], True, origin, not origin.removes)
 
     def _on_path_entry(self, entry: str) -> "Any":
         """`pkgutil` does not list a directory that the import system has not found."""
@@ -324,13 +454,13 @@ class Guard:
     def _list_modules(self, directory: str, origin: Origin) -> None:
         if not (origin.is_package and directory in sys.path):
             for pattern in (["*.py"], ["*.so"], ["*", "__init__.py"]):
-                self._match(directory, pattern, False, origin.excuse)
+                self._match(directory, pattern, False, origin, True)
 
     def on_import(self, entry: object, name: str) -> None:
         """For a directory in which the client has not looked for modules."""
         if (directory := _absolute(entry or ".")) in self._entries or self._key(directory):
             for pattern in (f"{name}.py", f"{name}.*so"):
-                self._match(directory, [pattern], False, SAME_CONTENT)
+                self._match(directory, [pattern], False, None, True)
             for file in self._entries.get(package := f"{directory}/{name}", ()):
                 if file == "__init__.py" or (file.endswith(".py") and not _exists(package)):
                     self._probe(f"{package}/{file}", SAME_CONTENT)
@@ -341,32 +471,50 @@ class Guard:
             self._glob(frame, root or ".", pattern, bool(frame.f_locals.get("include_hidden")))
 
     def _glob(self, frame: "FrameType", root: object, pattern: str, with_hidden: bool) -> None:
-        self._match("/" if pattern.startswith("/") else _absolute(root), pattern.split("/"), with_hidden, Origin(frame).excuse)
+        self._on_outside(frame, _absolute(os.path.join(base := _absolute(root), pattern)))
+        origin = Origin(frame)
+        self._match("/" if pattern.startswith("/") else base, pattern.split("/"), with_hidden, origin, not origin.removes)
 
-    def _match(self, directory: str, parts: "list[str]", with_hidden: bool, excuse: int) -> None:
+    def _match(self, directory: str, parts: "list[str]", with_hidden: bool, origin: "Origin | None", is_wanted: bool) -> None:
         """Notes the paths that match a pattern on only one side."""
-        part, rest = parts[0], parts[1:]
+        part, rest, excuse = parts[0], parts[1:], origin.excuse if origin else SAME_CONTENT
         if not _is_pattern(part):
             path = os.path.normpath(os.path.join(directory, part))
-            return self._match(path, rest, with_hidden, excuse) if rest else self._probe(path, excuse)
+            return self._match(path, rest, with_hidden, origin, is_wanted) if rest else self._probe(path, excuse, is_wanted)
         if part == "**":
-            self._match(directory, rest or ["*"], with_hidden, excuse)
+            self._match(directory, rest or ["*"], with_hidden, origin, is_wanted)
             part, rest = "*", parts
         if directory not in self._entries and self._key(directory).endswith("/*"):
-            self._probe(directory, excuse)
-        for name, mark in self._entries.get(directory, {}).items():
+            self._probe(directory, excuse, is_wanted)
+        entries = self._entries.get(directory, {})
+        wanted = self._wanted(directory, origin.code if origin else None) if entries and part == "*" and not rest else entries
+        for name, mark in entries.items():
             if (with_hidden or part.startswith(".") or not name.startswith(".")) and _may_match(name, part):
                 path = os.path.join(directory, name)
                 if name == "*" or not (rest or (part == "*" and self._is_unlisted(directory, name))):
-                    self._probe(path, excuse)
+                    self._probe(path, excuse, is_wanted and name in wanted)
                 elif rest and (mark in (DIRECTORY, SENT) or path in self._entries):
-                    self._match(path, rest, with_hidden, excuse)
+                    # A search of the whole project passes through environments, builds and results.
+                    strays = mark == DIRECTORY and part == "*" and (directory == self._root or name.startswith("."))
+                    self._match(path, rest, with_hidden, origin, is_wanted and not strays)
+
+    def _wanted(self, directory: str, code: "CodeType | None" = None) -> "set[str]":
+        """The entries that a listing is evidently for: files like those that it finds, unless the lister's constants tell them apart."""
+        codes = [code, *(it for it in code.co_consts if type(it) is type(code))] if code else []
+        texts = {text for it in codes for some in it.co_consts for text in (some if type(some) is tuple else [some]) if type(text) is str}
+        present, is_root = _visible(directory), directory == self._root
+        kinds = {_kind(name) for name in present}
+        named = {text for text in texts if text[:1] == "."}
+        kinds = named if is_root or named & kinds else named | kinds
+        has_prefixes = any("startswith" in it.co_names for it in codes)
+        prefixes = tuple(text for text in texts if has_prefixes and any(name.startswith(text) for name in present))
+        takes_all = not (present or is_root)
+        names = (name for name, mark in self._entries[directory].items() if mark != DIRECTORY or self._mark(directory) == DIRECTORY)
+        return {it for it in names if takes_all or (it == "*" and not is_root) or (_kind(it) in kinds and it.startswith(prefixes or ""))}
 
     def _is_unlisted(self, directory: str, name: str) -> bool:
-        """Whether a file is the client's own, which nobody who lists its directory is after. Logs that lie together may be data."""
-        if not is_log(name) or directory == self._root:
-            return is_log(name) or is_setting(name)
-        return name[0] != "*" and "log" not in os.path.basename(directory) and sum(map(is_log, self._entries[directory])) == 1
+        """Whether a file is the client's own, which nobody who lists its directory is after."""
+        return is_setting(name) or (is_log(name) and directory == self._root)
 
     def _on_program(self, frame: "FrameType", arguments: "Any", cwd: object) -> None:
         self._has_started_program |= not ((origin := Origin(frame)).is_package or origin.via & {"platform", "ctypes.util", "uuid"})
@@ -376,7 +524,7 @@ class Guard:
         for word in (word for word in words if "/" in word or "." in word):
             path = _absolute(os.path.join(_absolute(cwd or "."), word))
             if self._differs(path) or (self._mark(path) <= EDITED and not self._is_replaced(path)):
-                self._note(path, CREATED)
+                self._note(path, CREATED, self._is_input(path) and "rm" not in words)
 
 
 def _absolute(name: object) -> str:

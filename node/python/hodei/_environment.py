@@ -5,11 +5,12 @@ code        `_sources`, `_sent`, `_modules`    the table             `_imports`
 packages    `_requirements`, `_pins`           the description       `_venvs`
 
 A copy counts as the client's code only if it was compared with it. Any other fails when it is read, or is built again. A call
-that uses a file in which the worker differs is refused (`_access`). The worker cannot see what native code and other programs read, so the
-client also warns of edits, and of unsent files once a call has started a program.
+that uses a file in which the worker differs is refused (`_access`), or warns if that may be harmless. The worker cannot see what
+other programs read, so the client also warns of edits, and of unsent files once a call has started a program.
 """
 
 import functools
+import glob
 import importlib.util
 import marshal
 import os
@@ -19,13 +20,15 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Iterable
+from contextlib import suppress
 from importlib import resources
+from pathlib import Path
 
 from . import _access, _imports, _options, _requirements, _runner, _sent, _venvs, _watch
 from ._connection import Json, log
 from ._modules import Survey, may_be_module
 from ._options import CallOptions
-from ._sources import changed, recorder
+from ._sources import Variables, recorder
 
 # The later versions depend on reference counts, and equal files must have equal bytes.
 MARSHAL_VERSION = 2
@@ -39,9 +42,15 @@ MAX_NAMED = 10
 # For the changed files of a directory that have the same extension, such as a script's results.
 MAX_WARNINGS = 3
 
-UNSEEN = "hodei: a call has started a program that lacks the unsent %s. List each in .hodeiignore, with a `!` before it to send it"
 CHANGED = "hodei: calls do not see what has changed since the executor read send=: %s. Create a new one, or add outputs to .hodeiignore"
-REASSIGNED = "hodei: workers import modules anew, so they may lack the value that you gave to %s: pass it as an argument"
+# By the first character of a line of `Imports.differences`.
+WARNINGS = {
+    "/": "hodei: a call has started a program that lacks the unsent %s. List each in .hodeiignore, with a `!` before it to send it",
+    "?": "hodei: a call has looked for the unsent %s, so results may differ. List each in .hodeiignore, after a `!` if calls need it",
+    "^": "hodei: a call has not found %s, which is outside of what send= names: send a directory above both",
+    "$": "hodei: a call lacks these variables of an unsent .env file: %s. Pass those that it needs with env= or secrets=",
+    "=": "hodei: workers import modules anew, and have other values than you for %s: pass those that matter as arguments",
+}
 
 _warned: set[str] = set()
 _warned_lock = threading.Lock()
@@ -68,9 +77,11 @@ class Environment:
                 # Only a worker knows whether a dependency is such a directory.
                 self.packages["revision"] = uuid.uuid4().hex
         self.code: Json = manifest.get("code", UNKNOWN_CODE)
+        # The variables that change here and are not carried. Following them would give each call other inputs.
+        self._volatile: set[tuple[str, str]] = set()
         if self._is_own_code:
-            self.code = {**self._read_code(), "unsent": self.sent.marks if self.sent.roots else None, "mutated": {}}
-            self._compare_constants()
+            self.code = {**self._read_code(), "unsent": self.sent.marks if self.sent.roots else None}
+            self._read_variables()
         self._sent_modules = self.code["modules"]
         self._lock, self._changes, self._check_at = threading.Lock(), 0, 0.0
         # The content of `_imports.CHANGES`, and the marks that it was made of.
@@ -94,6 +105,7 @@ class Environment:
             may_be_code = paths is None or any(may_be_module(os.path.basename(path)) for path in paths)
             if is_new := self._generation != recorder.generation or (may_be_code and self._fingerprint != self._survey.fingerprint()):
                 self._update_code()
+                self._read_variables()
                 watcher.watch(self._survey.directories)
             if is_new or paths != set():
                 outdated, directories = self.sent.compare(paths)
@@ -105,7 +117,12 @@ class Environment:
             if paths is None:
                 interval, now = CHECK_INTERVAL * watcher.watch(self.sent.directories | self._survey.directories), time.monotonic()
                 self._check_at = now + max(interval, PAUSE_FACTOR * (now - start - QUICK_CHECK))
-            self._compare_constants()
+            if changed := self._variables.changed():
+                certain = self._variables.certain
+                self._read_variables()
+                if volatile := changed - certain - self._variables.certain:
+                    self._volatile |= volatile
+                    self._read_variables()
             return self.code, self._changed_marks
 
     def _update_marks(self) -> None:
@@ -120,7 +137,7 @@ class Environment:
         self._generation, self._survey = recorder.generation, Survey(self.sent)
         code = self._survey.table()
         self._fingerprint = self._survey.fingerprint()
-        self._constants = recorder.constants(name for name, it in code["modules"].items() if it[2] == _imports.IMPORTED)
+        self._imported = {name: it[1] for name, it in code["modules"].items() if it[2] == _imports.IMPORTED}
         return code
 
     def _update_code(self) -> None:
@@ -133,12 +150,14 @@ class Environment:
         imported = ((it, self._sent_modules.get(name, [()])) for name, it in code["modules"].items() if it[2] != _imports.ON_DISK)
         return {place for it, sent in imported if {*it[0]} & {*sent[0]} for place in it[1]}
 
-    def _compare_constants(self) -> None:
-        scalars, containers = changed(self._constants)
-        if containers != self.code["mutated"]:
-            self.code = {**self.code, "mutated": containers}
-        if scalars and (new := _not_yet_warned(scalars)):
-            log.warning(REASSIGNED, _listed(new))
+    def _read_variables(self) -> None:
+        sources = recorder.sources(self._imported)
+        public = [source for name, source in sources.items() if self.sent.has(self._imported[name])]
+        with suppress(OSError):
+            public += [Path(_imports.file_of("__main__")).read_bytes()] if self.sent.has(self._script) else []
+        self._variables = found = Variables(sources, public, self._volatile)
+        if (found.carried, found.checksums) != (self.code.get("carried"), self.code.get("checksums")):
+            self.code = {**self.code, "carried": found.carried, "checksums": found.checksums}
 
     def _warn_of_changes(self, places: list[str]) -> None:
         # The code of scripts and notebooks travels with the call.
@@ -151,21 +170,17 @@ class Environment:
 
 def files(code: Json, packages: Json | None) -> list[tuple[str, bytes]]:
     """The inputs that all tasks share. `_imports` takes a file that is newer than the table for the work of a call."""
-    table = {key: value for key, value in code.items() if key not in ("metadata", "unsent")}
-    found = [
-        program("imports"),
-        *([program("mutated")] if code.get("mutated") else []),
-        (_imports.TABLE, marshal.dumps(table, MARSHAL_VERSION)),
-    ]
+    table = {key: value for key, value in code.items() if key not in ("metadata", "unsent", "checksums")}
+    found = [program("imports"), program("state"), (_imports.TABLE, marshal.dumps(table, MARSHAL_VERSION))]
     found += [(f"{_runner.HOME}/{name}", content.encode()) for name, content in code["metadata"].items()]
     return [*found, program("venvs"), (_venvs.DESCRIPTION, marshal.dumps(packages, MARSHAL_VERSION))] if packages else found
 
 
 def unsent(code: Json) -> list[tuple[str, bytes]]:
-    """More shared inputs, for calls with `send`. A warm process outlasts their change."""
-    if (marks := code.get("unsent")) is None:
-        return []
-    return [program("access"), *([(_imports.UNSENT, marshal.dumps(marks, MARSHAL_VERSION))] if marks else [])]
+    """More shared inputs. A warm process outlasts their change."""
+    marks, checksums = code.get("unsent"), code.get("checksums", {})
+    found = [(_imports.UNSENT, marshal.dumps((marks, checksums), MARSHAL_VERSION))] if marks is not None or checksums else []
+    return found if marks is None else [program("access"), *found]
 
 
 @functools.cache
@@ -189,7 +204,9 @@ def _listed(names: list[str]) -> str:
 def warn_of(differences: bytes) -> None:
     """Logs each of a worker's `Imports.differences` once."""
     lines = differences.decode().splitlines()
-    if new := _not_yet_warned(line[1:] for line in lines if line.startswith("/")):
-        log.warning(UNSEEN, _listed(new))
-    if new := _not_yet_warned("{} {} (here {})".format(*line.split()) for line in lines if not line.startswith("/")):
+    for kind, text in WARNINGS.items() if lines else ():
+        named = [line for line in lines if line[0] == kind and (kind != "^" or next(glob.iglob(line[1:], recursive=True), None))]
+        if new := _not_yet_warned(named):
+            log.warning(text, _listed([line[1:] for line in new]))
+    if new := _not_yet_warned("{} {} (here {})".format(*line.split()) for line in lines if line[0] not in WARNINGS):
         log.warning("hodei: a worker has other versions, so results may differ: %s; pin yours with requirements=", ", ".join(new))

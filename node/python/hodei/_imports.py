@@ -17,9 +17,10 @@ if TYPE_CHECKING:
     from typing import Any, NoReturn
 
     from ._access import Guard
+    from ._state import State
 
 TABLE = ".hodei-call/modules"
-# The marks of `_access` at the start, and their changes under an executor. A new table would end warm processes.
+# The marks of `_access` with the checksums of `_state`, and the marks' changes under an executor. A new table would end warm processes.
 UNSENT = ".hodei-call/unsent"
 CHANGES = ".hodei-call/changes"
 # In place of a digest: a worker may have another build of a compiled module.
@@ -104,8 +105,7 @@ class Imports:
         self._modules: dict[str, tuple[list[str], list[str], int]] = table["modules"]
         self._versions: dict[str, str] = table["versions"]
         self._failed: list[str] = table["failed"]
-        # By module and variable, the keys that the client has changed.
-        self._mutated: dict[str, dict[str, list[str]]] = table.get("mutated", {})
+        self._state: State = __import__("_hodei_state").State(table.get("carried", {}), self.refuse_item)
         self._guard: Guard | None = None
         self._marks = [b"", b""]
         self._refusal: str | None = None
@@ -121,8 +121,12 @@ class Imports:
 
     def begin_task(self) -> None:
         if (marks := [_content(os.path.join(self._directory, name)) for name in (UNSENT, CHANGES)]) != self._marks:
-            self._marks, self._guard = marks, self._guard or __import__("_hodei_access").Guard(self._directory, self)
-            self._guard.update(*(marshal.loads(content) if content else {} for content in marks))
+            self._marks, (unsent, checksums) = marks, marshal.loads(marks[0]) if marks[0] else (None, {})
+            self._state.unchecked.update(name for name, it in checksums.items() if it != self._state.checksums.get(name))
+            self._state.checksums = checksums
+            if unsent is not None or self._guard:
+                self._guard = self._guard or __import__("_hodei_access").Guard(self._directory, self)
+                self._guard.update(unsent or {}, marshal.loads(marks[1]) if marks[1] else {})
         if self._guard:
             self._guard.begin_task()
 
@@ -130,10 +134,10 @@ class Imports:
         self._refusal = text
         raise RuntimeError(text)
 
-    def refusal(self) -> "str | None":
+    def refusal(self, lacks_file: bool = False) -> "str | None":
         """Why the outcome of what has run since the last time does not count. Other items may not be affected."""
         refusal, self._refusal = self._refusal, None
-        noted = self._guard.refusal() if self._guard else None
+        noted = self._guard.refusal(lacks_file) if self._guard else None
         return refusal or noted
 
     def refuse_call(self, text: str, is_local: bool) -> "NoReturn":
@@ -161,20 +165,16 @@ class Imports:
         if spec := self._find(name, path, target):
             # The call may have extended `sys.path` after a first try.
             self.missing.discard(name)
-            if name in self._mutated and isinstance(spec.loader, SourceFileLoader):
-                self._guard_variables(spec.loader, name)
+            if (state == IMPORTED or name in self._state.checksums) and isinstance(spec.loader, SourceFileLoader):
+                self._load_with_state(spec.loader, name)
         elif state in (IMPORTED, EDITED) or sent or (state == ON_DISK and not self._has_failed_on_client(name)):
             self.missing.add(name)
         return spec
 
-    def _guard_variables(self, loader: "Any", name: str) -> None:
+    def _load_with_state(self, loader: "Any", name: str) -> None:
         def exec_module(module: "ModuleType") -> None:
             del loader.exec_module
-            loader.exec_module(module)
-            guarded = __import__("_hodei_mutated").guarded
-            for variable, keys in self._mutated[name].items():
-                if variable in vars(module):
-                    setattr(module, variable, guarded(getattr(module, variable), f"{name}.{variable}", keys, self.refuse_item))
+            self._state.execute(loader.exec_module, module, name)
 
         loader.exec_module = exec_module
 
@@ -247,7 +247,7 @@ class Imports:
     def differences(self) -> bytes:
         """A line for each package that this process has imported in another version than the client's: name, version, client's version.
 
-        A line that starts with a slash has a place of `Guard.unseen`.
+        A line that starts with a sign is one of `_environment.WARNINGS`.
         """
         new, self._new = self._new, []
         by_directory: dict[str, list[str]] = {}
@@ -258,8 +258,9 @@ class Imports:
                 by_directory.setdefault(file.rpartition(f"/{path}/__init__." if "/__init__." in file else f"/{path}.")[0], []).append(path)
         for directory, paths in by_directory.items():
             self._compare_versions(directory, paths)
-        unseen = [f"/{place!a}\n" for place in self._guard.unseen()] if self._guard else []
-        return "".join([*self._differences.values(), *unseen]).encode()
+        self._differences.update((f"={name}", f"={name}\n") for name in self._state.differences())
+        doubts = [" ".join(it.splitlines()) + "\n" for it in self._guard.doubts()] if self._guard else []
+        return "".join([*self._differences.values(), *doubts]).encode(errors="replace")
 
     def _compare_versions(self, directory: str, paths: "list[str]") -> None:
         if directory not in self._installed:

@@ -318,7 +318,7 @@ class Caller:
             self.imports.missing.clear()
 
     def end_item(self, result: ResultFile, value: object, error: "BaseException | None", is_last: bool) -> None:
-        refusal = self.imports.refusal()
+        refusal = self.imports.refusal(isinstance(error, FileNotFoundError))
         if not refusal:
             result.end_with_outcome(value, error)
             return

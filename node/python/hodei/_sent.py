@@ -26,6 +26,8 @@ LITTER = re.compile(
 )
 # What builds leave counts only if it is sent.
 BUILT = re.compile(r"^htmlcov/|(^|/)(node_modules/|\.eggs/|_version\.py$)|\.egg-info/|\.o$")
+# In a .env file. It takes a quoted value whole, so that no part of one passes for a name.
+DEFINITION = re.compile(r"""(?m)^[ \t]*(?:export +)?([A-Za-z_]\w*) *= *(?:"(?:\\.|[^"\\])*"|'[^']*'|[^=\s].*)""")
 # The files by which virtual environments are known.
 MARKERS = ("pyvenv.cfg", "conda-meta")
 # Larger files are compared by size and time.
@@ -60,6 +62,9 @@ class Sent:
     def bundles(self) -> list[Bundle]:
         return [Bundle(self._files.items())] if self.roots else []
 
+    def has(self, places: list[str]) -> bool:
+        return any(place in self._files for place in places)
+
     @functools.cached_property
     def _versions(self) -> dict[str, object]:
         return {str(path): _version(str(path)) for place, path in self._files.items() if not LITTER.search(place)}
@@ -81,6 +86,9 @@ class Sent:
                 for parent in self._places(directory) if entries else ():
                     named = ((name if parent == "." else f"{parent}/{name}", mark) for name, mark in entries.items())
                     self._marks.update((place, mark) for place, mark in named if mark == SENT or place not in self._files)
+                    for name in (name for name in entries if name.startswith(".env") and is_setting(name)):
+                        place, variables = Path(parent, name).as_posix(), current(_defined, os.path.join(directory, name))
+                        self._marks.update((f"{place}\0{it}", int(it in os.environ)) for it in variables or () if place not in self._files)
             self._marks.update((place, mark) for path, mark in self._outdated.items() for place in self._places(path))
         return self._marks
 
@@ -199,6 +207,10 @@ class Sent:
         """The file that arrives at a place."""
         found = (Path(root, os.path.relpath(place, name or ".")) for name, root in self.roots if Path(place).is_relative_to(name))
         return next((path for path in found if path.is_file()), None)
+
+
+def _defined(path: str) -> list[str]:
+    return DEFINITION.findall(Path(path).read_text("utf-8", "replace")) if os.path.isfile(path) else []
 
 
 def _replaced_libraries() -> list[str]:

@@ -8,6 +8,7 @@ compiles to the functions that are in memory, and its other statements are the s
 import ast
 import dis
 import functools
+import marshal
 import os
 import re
 import sys
@@ -19,22 +20,20 @@ from contextlib import suppress
 from importlib.machinery import PathFinder
 from importlib.util import decode_source
 from pathlib import Path
-from types import CodeType, FunctionType
+from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any, TypeVar
 
 from ._imports import digest, file_of
+from ._state import ABSENT, SCALARS, WITHHELD, Opaque, attributes, checksum, copied, lookup
 
 T = TypeVar("T")
-# A module's name, a variable and its value in the source, the module's namespace, and the source.
-Constant = tuple[str, str, object, dict[str, Any], bytes]
 
 STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 # The attributes in which decorators and descriptors keep a function.
 WRAPPED = ("__wrapped__", "__func__", "func", "fget", "fset")
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 # Of a scalar on one line, or of a list or a dict with the indented lines that follow.
-ASSIGNMENT = re.compile(r"(?m)^(\w+) *(?::[^=\n]+)?= *([-\d'\"TF][^\\\n]*$|[\[{].*(?:\n(?:[ \t\r#\]}].*)?$)*)")
-# Each call compares them.
+ASSIGNMENT = re.compile(r"(?m)^(\w+) *(?::[^=\n]+)?= *([-\d'\"TFN][^\\\n]*$|[\[{].*(?:\n(?:[ \t\r#\]}].*)?$)*)")
 MAX_LITERAL_LENGTH = 5000
 
 
@@ -117,45 +116,102 @@ class Recorder:
                 return [digest(current), *([digest(imported)] if imported and _amounts_to(namespace, imported, imported) else [])], False
         return ["unknown" if imported is None else digest(imported)], True
 
-    def constants(self, modules: Iterable[str]) -> list[Constant]:
-        found: list[Constant] = []
-        for name in modules:
-            with suppress(KeyError, AttributeError):
-                source, namespace = self._sources[name][1], object.__getattribute__(sys.modules[name], "__dict__")
-                found += ((name, variable, literal, namespace, source) for variable, literal in _constants(source))
-        return found
+    def sources(self, modules: Iterable[str]) -> dict[str, bytes]:
+        return {name: found[1] for name in modules if (found := self._sources.get(name))}
 
 
-def changed(constants: list[Constant]) -> tuple[list[str], dict[str, dict[str, list[str]]]]:
-    """Those that code outside of their module has changed: the scalars, and by module the lists and dicts, with the keys that differ."""
-    scalars, containers = [], dict[str, dict[str, list[str]]]()
-    for module, variable, literal, namespace, source in constants:
-        if not _is_same(value := namespace.get(variable, literal), literal) and _is_left_alone(source, variable):
-            if isinstance(literal, dict):
-                now = value if isinstance(value, dict) else {}
-                keys = [repr(key) for key in {**literal, **now} if not _is_same(now.get(key, ...), literal.get(key, ...))]
-                containers.setdefault(module, {})[variable] = keys
-            elif isinstance(literal, list):
-                containers.setdefault(module, {})[variable] = []
-            else:
-                scalars.append(f"{module}.{variable}")
-    return scalars, containers
+class Variables:
+    """What `_state` needs of the modules with these `sources`. `public` is source that is sent, and `volatile` is not looked at."""
+
+    def __init__(self, sources: dict[str, bytes], public: list[bytes], volatile: set[tuple[str, str]]) -> None:
+        self._public, self._namespaces = public, {module: attributes(sys.modules.get(module)) for module in sources}
+        self._values = {(name, module): copied(lookup(name, module)) for module in sources for name in self._names(module)}
+        self.checksums: dict[str, dict[str, int]] = {}
+        directory = ""
+        with suppress(OSError):
+            directory = os.getcwd()
+        for name, module in list(self._values):
+            if is_volatile := (name, module) in volatile:
+                del self._values[name, module]
+            self.checksums.setdefault(module, {})[name] = -1 if is_volatile else checksum(lookup(name, module), directory)
+        own = {module: dict(_constants(source)) for module, source in sources.items()}
+        # A module that has no such constant may have imported it.
+        origins = {variable: module for module in own for variable in own[module]}
+        changes: dict[str, list[object]] = {}
+        self.certain = set()
+        for variable, module in self._values:
+            if not (origin := module if variable in own[module] else origins.get(variable)):
+                continue
+            value, literal = lookup(variable, module), own[origin][variable]
+            # Any module may use an empty place as a cache.
+            writers = tuple(sources.values()) if literal in (None, "", [], {}) else (sources[origin],)
+            if not _is_same(value, literal) and _is_left_alone(writers, sources[origin], sources[module], variable):
+                self.certain.add((variable, module))
+                bindings = (lookup(variable, it) for it in sources if it == origin or variable not in own[it])
+                is_in_place = type(value) is type(literal) and all(it is value or it is ABSENT for it in bindings)
+                changes.setdefault(module, []).extend(self._changes(variable, literal, value, is_in_place))
+        self.carried = {module: marshal.dumps(found, 2).hex() for module, found in changes.items() if found}
+
+    def changed(self) -> set[tuple[str, str]]:
+        """Each call asks, so it takes a short way to a module's own variables."""
+        found = ((key, old, lookup(*key) if "." in key[0] else self._namespaces[key[1]].get(key[0])) for key, old in self._values.items())
+        return {key for key, old, new in found if new is not old and not _is_same(new, old)}
+
+    def _names(self, module: str) -> Iterator[str]:
+        for variable, value in list(self._namespaces[module].items()):
+            is_class = issubclass(kind := type(value), type)
+            if (
+                str(variable).startswith("__")
+                or not str(variable).isidentifier()
+                or issubclass(kind, ModuleType | FunctionType | BuiltinFunctionType)
+            ):
+                continue
+            owner = attributes(value if is_class else kind).get("__module__")
+            yield from () if is_class or owner == "typing" else (variable,)
+            if owner == module or (not is_class and (str(owner) in self._namespaces or kind.__name__.endswith("Namespace"))):
+                plain = (str(name) for name, it in list(attributes(value).items()) if type(it) in (*SCALARS, list, tuple, dict))
+                yield from (f"{variable}.{name}" for name in plain if not name.endswith("_"))
+
+    def _changes(self, variable: str, literal: Any, value: Any, is_in_place: bool) -> Iterator[object]:
+        parts: list[tuple[tuple[object, ...], Any, Any]] = [((variable,), literal, value)]
+        if is_in_place and type(value) is dict:
+            parts = [((variable, key), literal.get(key, ABSENT), value.get(key, ABSENT)) for key in {**literal, **value}]
+        elif is_in_place and type(value) is list and type(self._sendable(value)) is list:
+            parts = [((variable, ...), literal, value)]
+        for path, old, new in parts:
+            # An object in an empty place may be a cache.
+            may_be_cache = (old is ABSENT or not old) and new is not ABSENT and type(copied(new)) is Opaque
+            if not (_is_same(new, old) or may_be_cache) and all(key is ... or self._is_public(key) for key in path[1:]):
+                yield path, checksum(old), new if new is ABSENT else self._sendable(new)
+
+    def _is_public(self, value: object) -> bool:
+        """Others can read a job's files."""
+        if type(value) is str and value:
+            return any(f"{quote}{value}{quote}".encode(errors="replace") in source for quote in "'\"" for source in self._public)
+        return type(value) in SCALARS and type(value) is not bytes
+
+    def _sendable(self, value: Any) -> Any:
+        if type(value := copied(value)) is dict:
+            return {key: self._sendable(it) for key, it in value.items()} if all(map(self._is_public, value)) else WITHHELD
+        return type(value)(map(self._sendable, value)) if type(value) in (list, tuple) else value if self._is_public(value) else WITHHELD
 
 
-def _is_same(value: object, literal: object) -> bool:
+def _is_same(value: object, old: object) -> bool:
     try:
-        return type(value) is type(literal) and value == literal
+        return type(old) in (type(value), Opaque) and old == value
     except Exception:
         # It contains an array.
         return False
 
 
 @functools.lru_cache(4096)
-def _is_left_alone(source: bytes, variable: str) -> bool:
-    """Whether a module assigns a variable once, and does not change its content."""
-    mutation = rf"\b{variable}(\[.*\])?\.(append|extend|insert|update|setdefault|pop|remove|clear|sort)|\b{variable}\[.*\] *[-+*/|]?=[^=]"
+def _is_left_alone(sources: tuple[bytes, ...], origin: bytes, holder: bytes, variable: str) -> bool:
+    """Whether `origin` assigns a variable once, `holder` at most imports it, and none of `sources` changes it."""
+    mutation = rf"\b{variable}(\[.*\])?\.(append|extend|insert|update|setdefault|pop|remove|clear|sort)"
+    mutation += rf"|(\b{variable}\[.*\]|(?<!self)\.{variable}) *[-+*/|]?=[^=]"
     with suppress(SyntaxError, ValueError):
-        return not re.search(rf"import \*|{mutation}", source.decode(errors="replace")) and _stores(ast.parse(source))[variable] == 1
+        if b"import *" not in origin and not any(variable.encode() in it and re.search(mutation.encode(), it) for it in sources):
+            return _stores(ast.parse(origin))[variable] == 1 and (holder is origin or not _stores(ast.parse(holder))[variable])
     return False
 
 
@@ -164,13 +220,12 @@ _source_digest = functools.lru_cache(4096)(digest)
 
 @functools.lru_cache(4096)
 def _constants(source: bytes) -> list[tuple[str, object]]:
-    """The literals that a module assigns. Parsing all modules would delay the first call. An empty container is there to be filled."""
+    """The literals that a module assigns. Parsing all modules would delay the first call."""
     found: list[tuple[str, object]] = []
     for variable, text in ASSIGNMENT.findall(source.decode(errors="replace")):
         with suppress(SyntaxError, ValueError, TypeError):
-            literal = ast.literal_eval(text) if len(text) <= MAX_LITERAL_LENGTH else None
-            if isinstance(literal, int | float | str) or (literal and isinstance(literal, dict | list)):
-                found.append((variable, literal))
+            if len(text) <= MAX_LITERAL_LENGTH:
+                found.append((variable, ast.literal_eval(text)))
     return found
 
 

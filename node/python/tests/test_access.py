@@ -1,4 +1,4 @@
-"""A call that uses what was not sent is refused, and no other."""
+"""A call that evidently needs what was not sent is refused, and one that may need it warns."""
 
 import ctypes
 import glob
@@ -41,7 +41,7 @@ def outcomes(cluster, calls, **options):
 
 
 def named(outcome):
-    return str(outcome).split("looked for ")[1].split(",")[0] if isinstance(outcome, hodei.WorkerError) else outcome
+    return str(outcome).split("looked for ")[1].split(",")[0].split()[0] if isinstance(outcome, hodei.WorkerError) else outcome
 
 
 def test_each_use_of_an_ignored_file_is_refused(cluster):
@@ -59,18 +59,16 @@ def test_each_use_of_an_ignored_file_is_refused(cluster):
 
     calls = [
         ("tuned.ini", lambda: Path("tuned.ini").read_text()),
-        ("tuned.ini", lambda: Path("tuned.ini").exists() or Path("tuned.ini").write_text("default")),
         ("tuned.ini", lambda: os.path.isfile("tuned.ini")),
         (1, lambda: 1),
         ("tuned.ini", forking),
         ("tuned.ini", lambda: subprocess.call("test -e tuned.ini", shell=True)),
-        ("build/tool", lambda: os.access("build/tool", os.R_OK)),
-        ("build", lambda: Path("build/new").write_text("")),
+        ("build/tool", lambda: glob.glob("build/*")),
         ("steps/b.py", lambda: os.listdir("steps")),
         ("logs/a.log", lambda: os.listdir("logs")),
         ("steps/b.py", lambda: list(pkgutil.iter_modules(["steps"]))),
         ("own/deep/c.py", lambda: list(pkgutil.iter_modules(["own/deep"]))),
-        ("own/deep/c.py", lambda: list(Path().rglob("c.*"))),
+        ("own/deep/c.py", lambda: list(Path("own").rglob("c.*"))),
         ("own/deep/c.py", importing),
         ("data/a.csv", lambda: glob.glob(os.path.abspath("*/*.csv"))),
     ]
@@ -84,7 +82,7 @@ def test_each_use_of_an_ignored_file_is_refused(cluster):
 def test_other_calls_run_without_a_warning(cluster, caplog, tmp_path_factory):
     library = tmp_path_factory.mktemp("site-packages") / "library.py"
     library.write_text(LIBRARY)
-    litter = ["in/__pycache__/a.pyc", "in/.a.swp", "in/client.log", "in/env/pyvenv.cfg", ".env"]
+    litter = ["in/__pycache__/a.pyc", "in/.a.swp", "client.log", "in/env/pyvenv.cfg", ".env"]
     write(dict.fromkeys([*litter, "in/a.txt", "scratch.py", "cache/a", "out/old", "copy", "runs/0/meta", "tmp/old", "rows.csv"], "1"))
     write({f"huge/{number}": "" for number in range(_sent.MAX_ENTRIES + 1)})
     write({".gitignore": "/*\n!/in\n/in/*\n!a.txt"})
@@ -131,6 +129,32 @@ def test_other_calls_run_without_a_warning(cluster, caplog, tmp_path_factory):
     assert outcomes(cluster, [lambda: subprocess.call(["true", "out"])]) == [0] and "lacks the unsent 'cache', 'copy'" in caplog.text
 
 
+def test_a_use_that_may_be_harmless_warns(cluster, caplog, monkeypatch):
+    write(dict.fromkeys(["data/a.csv", "p/in/a.csv", "p/in/out.csv", "p/cache/a", "p/env/a.csv", "p/ck/1.pt", "p/s.db", "p/old.tmp"], "1"))
+    monkeypatch.chdir("p")
+    write({".gitignore": "out.csv\ncache\nenv\nck\ns.db\n*.tmp"})
+    calls = [
+        (False, lambda: os.path.exists("cache/a")),
+        (1, lambda: len([name for name in os.listdir("in") if name.startswith("a")])),
+        (1, lambda: len(list(Path().rglob("a.csv")))),
+        (True, lambda: "in" in os.listdir()),
+        (1, lambda: glob.glob("ck/*.pt") or os.mkdir("ck") or Path("ck/2.pt").write_text("2")),
+        (1, lambda: os.path.exists("s.db") or Path("s.db").write_text("2")),
+        ([], lambda: list(map(os.remove, glob.glob("*.tmp")))),
+        ([], lambda: glob.glob("../data/*.csv") + glob.glob("../none/*")),
+    ]
+    assert outcomes(cluster, [call for _, call in calls]) == [value for value, _ in calls]
+    assert "unsent cache, ck, env, in/out.csv, old.tmp, s.db," in caplog.text and "found ../data/*.csv, which" in caplog.text
+
+
+def test_a_listing_by_a_program_and_a_variable_of_an_unsent_file_are_refused(cluster):
+    write({"in/a.csv": "", "in/b.csv": "", "in/c.csv": "", ".env": "KEY='x\nPART=y'", ".gitignore": "[bc].csv\n.env"})
+    assert [key for key in _sent.Sent(["."]).marks if "\0" in key] == [".env\0KEY"]
+    calls = [lambda: subprocess.call(["ls", "in"]), lambda: glob.glob("in/a*"), lambda: os.path.exists(".env") or os.getenv("KEY")]
+    listing, own, variable = outcomes(cluster, calls)
+    assert "`!*.csv` to in/.hodeiignore" in str(listing) and own == ["in/a.csv"] and "variable KEY" in str(variable)
+
+
 def test_an_initializer_and_a_retry_are_refused(cluster):
     write({"tuned.ini": "", ".gitignore": "*.ini"})
     results = cluster.map(abs, [1], send=".", initializer=os.path.exists, initargs=["tuned.ini"])
@@ -169,4 +193,4 @@ def test_wildcards_stand_for_many_files(cluster, monkeypatch):
     assert set(_sent.Sent(["."]).marks) == {"in/*.csv", "huge", "huge/*", "mixed/*", "mixed/sent"}
     paths = ["in/a.txt", "mixed/sent/b", "in/8.csv", "huge/8/a", "mixed/a.8"]
     calls = [*(lambda path=path: os.path.exists(path) for path in paths), lambda: glob.glob("in/*.txt"), lambda: glob.glob("huge/8/*")]
-    assert list(map(named, outcomes(cluster, calls))) == [False, False, *paths[2:], [], "huge/8"]
+    assert list(map(named, outcomes(cluster, calls))) == [False, False, paths[2], False, paths[4], [], "huge/8"]

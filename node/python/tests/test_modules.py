@@ -354,38 +354,24 @@ def test_a_warm_process_does_not_outlast_an_edit_on_a_shared_file_system(cluster
         assert pool.submit(scoring("model"), 1).result() == 100
 
 
-def test_a_constant_that_the_client_has_changed_warns_once(on_path, caplog):
-    write({"tuned.py": "RATE = 0.1  # Of learning.\nSAME = 'a'\ncalls = 0\ndef count():\n    global calls\n    calls += 1"})
+def test_changed_constants_travel_and_other_variables_warn(cluster, on_path, caplog):
+    source = "RATE = 1\nTOKEN = 'no'\nSET = {\n    'mode': 'a',\n}\nSTEPS = [1]\nsize = 1\ndef resize():\n    global size\n    size = 2"
+    write({"options.py": source, "early.py": "from options import RATE, SET\nTWICE = 2 * RATE", "late.py": "from options import RATE"})
     on_path(".")
-    tuned = importlib.import_module("tuned")
-    tuned.count()
-    tuned.RATE = 0.5
-    _environment.Environment({})
-    environment = _environment.Environment({})
-    for tuned.SAME in "abc":
-        environment.current()
-    assert [message.split(": ")[1].split(" gave to ")[1] for message in caplog.messages] == ["tuned.RATE", "tuned.SAME"]
-
-
-def test_reading_what_the_client_has_mutated_fails(cluster, on_path):
-    write({"options.py": "SETTINGS = {\n    'rate': 1,\n    'size': 2,\n}\n\nSTEPS = [1]\nSEEN = [0]\ndef see(): SEEN.append(1)"})
-    on_path(".")
-    options = importlib.import_module("options")
-    options.see()
-
-    def overriding():
-        options.SETTINGS["rate"] = 3
-        return {**options.SETTINGS}
-
-    reads = [lambda: options.SETTINGS["rate"], lambda: json.dumps(options.SETTINGS), lambda: sum(options.STEPS)]
+    options, early = map(importlib.import_module, ("options", "early"))
     with cluster.executor(send=".", warm=True) as pool:
-        assert pool.submit(reads[0]).result() == 1
-        options.SETTINGS["rate"] = 5
-        options.STEPS.append(2)
-        refused = [pool.submit(read) for read in reads]
-        others = pool.submit(lambda given: (given["rate"], options.SETTINGS["size"], options.SEEN), options.SETTINGS)
-        assert (others.result(), pool.submit(overriding).result()) == ((5, 2, [0]), {"rate": 3, "size": 2})
-    assert [str(it.exception()).split()[4] for it in refused] == ["options.SETTINGS['rate']"] * 2 + ["options.STEPS"]
+        assert pool.submit(lambda: options.RATE).result() == 1
+        options.RATE, options.SET["mode"] = 5, 3
+        options.STEPS.append("a")
+        late = importlib.import_module("late")
+        found = pool.submit(lambda: (options.RATE, early.RATE, early.TWICE, late.RATE, early.SET, options.STEPS))
+        assert found.result() == (5, 1, 2, 5, {"mode": 3}, [1, "a"]) and not caplog.messages
+        options.resize()
+        assert pool.submit(lambda: options.size).result() == 1 and "for options.size:" in caplog.text
+        options.TOKEN = "secret"
+        assert "changed options.TOKEN" in str(pool.submit(lambda: f"{options.TOKEN}").exception())
+    assert b"secret".hex() not in str(_environment.Environment({"send": "."}).code)
+    assert cluster.map(lambda _: options.RATE, [0], send=".", initializer=lambda: setattr(options, "RATE", 7))[0] == 7
 
 
 def test_an_expected_import_keeps_the_table(on_path):
