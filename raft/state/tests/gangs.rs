@@ -188,3 +188,21 @@ fn a_gang_keeps_its_place_between_rounds() {
         assert!(world.state.round(id).all(|attempt| attempt.id.attempt == 2), "seed {seed}: the gang waits");
     }
 }
+
+#[test]
+fn a_gang_that_keeps_failing_at_once_lets_others_go_first() {
+    for (round_ms, keeps_place) in [(100, false), (5_000, true)] {
+        let (mut world, id, other) = (world(2, 1), JobId(1 << 80), JobId(2 << 80));
+        submit(&mut world, id, gang(2));
+        schedule(&mut world, 0);
+        submit(&mut world, other, More::default());
+        for _ in 0..2 {
+            schedule(&mut world, round_ms);
+            for member in members(&world, id) {
+                end(&mut world, member, Reason::Exited { code: 1 });
+            }
+            (0..=defaults::BACKOFF_INITIAL_MS / 100).for_each(|_| schedule(&mut world, 100));
+        }
+        assert_eq!(world.state.job(other).unwrap().state == JobState::Pending, keeps_place, "rounds of {round_ms} ms");
+    }
+}

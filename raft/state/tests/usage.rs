@@ -10,7 +10,7 @@ use hodei_state::{
     ids::{AttemptRef, Caller, JobId, SessionId, UserId, WallTime, WorkerId},
     invariants,
     job::{LogEnd, Reason},
-    limit::{Measure, NewJob, Queuing},
+    limit::{Group, Measure, NewJob, Queuing},
     more::More,
     outcome::Outcome,
     registry::{Capacity, SessionRef},
@@ -242,6 +242,22 @@ fn a_job_without_a_request_takes_a_whole_limit_on_memory() {
         assert_eq!(start(&mut world), []);
         end(&mut world, started[0].0, 0);
     }
+}
+
+#[test]
+fn a_job_without_a_request_takes_of_a_shared_limit_only_as_much_as_it_may_use() {
+    let mut world = world(Rights::Shared);
+    for (name, most) in [("queue:q".to_owned(), 1_000), (format!("user:{}", ANA.user().unwrap()), 100)] {
+        let more = More::default().with(PutLimit::RESOURCES, &[(Measure::Memory, Some(most))].into());
+        let put = PutLimit { name, running: None, weight: None, more };
+        world.apply(Caller::Admin(UserId(1)), Command::PutLimit(Box::new(put)));
+    }
+    submit(&mut world, JobId(1), (ANA, false, "q".to_owned()), Resources::default(), 1);
+    let started = start(&mut world);
+    let queue = Group::of_limit("queue:q").unwrap();
+    assert_eq!(world.state.counted_in(queue, Measure::Memory), 100);
+    end(&mut world, started[0].0, 0);
+    assert_eq!(world.state.counted_in(queue, Measure::Memory), 0);
 }
 
 #[test]

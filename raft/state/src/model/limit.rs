@@ -11,8 +11,8 @@
 //! that is lowered ends nothing.
 //!
 //! A limit bounds each [`Measure`] separately, and a job is subject only to the [`Bound`]s on what it needs. So a job without a
-//! GPU never waits for a bound on GPUs. A job that requests no memory may use any amount, so it takes the whole of
-//! every bound on memory, and its agent holds it to the lowest one.
+//! GPU never waits for a bound on GPUs. A job that requests no memory may use any amount, so it counts for the whole of its
+//! lowest bound on memory, to which its agent holds it.
 //!
 //! As soon as any group has a weight, jobs are taken in another order ([`crate::leader::scheduler::shares`]).
 

@@ -3,7 +3,7 @@
 use super::State;
 use crate::model::{
     ids::{JobId, UserId},
-    limit::{FullLimit, Group, Limit, Measure, NewJob},
+    limit::{FullLimit, Group, Limit, Measure, NewJob, groups_of},
     pipeline::Terms,
     provider::name_key,
     registry::Capacity,
@@ -60,8 +60,7 @@ impl State {
     /// The most memory that an attempt of a job may use if it requests none, in MiB; `None`: no limit bounds it.
     #[must_use]
     pub fn memory_limit_mb(&self, job: JobId) -> Option<u64> {
-        let bounds = self.limits_on(self.job(job)?).filter(|bound| bound.key.1 == Measure::Memory);
-        let lowest = bounds.map(|bound| bound.most).min()?;
+        let lowest = self.indexes.groups.lowest_memory_bound(groups_of(self.job(job)?.owner, self.terms(job)))?;
         Some(lowest.div_ceil(self.terms(job).and_then(Terms::machines).unwrap_or(1).into()))
     }
 

@@ -25,7 +25,7 @@ use crate::leader::memory::LeaderMemory;
 use crate::model::{
     gang::Cause,
     ids::{JobId, Now, WorkerId},
-    job::{Job, JobState},
+    job::{Attempt, Job, JobState},
     limit::{Bound, FullLimit, Group, LimitKey, Measure},
     registry::{Capacity, Worker},
     spec::defaults::BACKOFF_MAX_MS,
@@ -210,10 +210,13 @@ impl Reserved {
     }
 
     /// The reservation of a gang in its backoff. Of a longer backoff than the default maximum, only the end keeps workers idle.
-    /// A gang that was declined has none, because that may go on for ever.
+    /// A gang that was declined has none, because that may go on for ever. Nor has one that fails again sooner than its backoff lasts.
     fn in_backoff(&self, state: &State, memory: &LeaderMemory, now: Now, gang: JobId) -> Option<Reservation> {
         let job = state.job(gang)?;
-        job.not_before.filter(|at| now.stamp < *at && *at <= now.stamp.plus(BACKOFF_MAX_MS))?;
+        let until = job.not_before.filter(|at| now.stamp < *at && *at <= now.stamp.plus(BACKOFF_MAX_MS))?;
+        let ended_at = state.round(gang).filter_map(|attempt| Some(attempt.end.as_ref()?.at)).max()?;
+        let repaid_until = |attempt: &Attempt| ended_at.plus(ended_at.0.saturating_sub(attempt.assigned_at.0));
+        state.round(gang).find(|attempt| attempt.id.attempt == 1 || until <= repaid_until(attempt))?;
         let has_run = state.round(gang).all(|attempt| !attempt.is_live() && Cause::of(attempt) != Cause::Declined);
         if !has_run || state.hold(job).is_some() || state.full_limit(job).is_some() || memory.awaits_source(state, gang)
         {

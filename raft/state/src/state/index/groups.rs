@@ -19,6 +19,8 @@ pub(crate) struct Groups {
     running: OrdMap<Group, GroupUsage>,
     /// The number of live members of each gang that has any.
     members: OrdMap<JobId, u32>,
+    /// The number of running jobs that request no memory, by their queue, user and team.
+    without_memory: OrdMap<Vec<Group>, u32>,
 }
 
 /// What the row of a limit says.
@@ -37,8 +39,6 @@ struct GroupUsage {
     used: Capacity,
     /// As [`Measure::Cpu`] counts them.
     cpu_millis: u64,
-    /// The jobs that request no memory.
-    without_memory: u32,
 }
 
 impl Groups {
@@ -74,22 +74,21 @@ impl Groups {
         begins: bool,
     ) {
         let jobs = u32::from(gang.is_none_or(|gang| self.count_member(gang, begins)));
-        let (cpu_millis, without_memory) = (Measure::Cpu.of(needed), if needed.memory_mb == 0 { jobs } else { 0 });
+        let (cpu_millis, mut parties) = (Measure::Cpu.of(needed), Vec::new());
         for group in groups {
+            parties.extend(Some(group).filter(|group| !matches!(group, Group::Named(_))));
             let old = self.running.get(&group).copied().unwrap_or_default();
             let new = if begins {
                 GroupUsage {
                     jobs: old.jobs.saturating_add(jobs),
                     used: old.used.plus(needed),
                     cpu_millis: old.cpu_millis.saturating_add(cpu_millis),
-                    without_memory: old.without_memory.saturating_add(without_memory),
                 }
             } else {
                 GroupUsage {
                     jobs: old.jobs.saturating_sub(jobs),
                     used: old.used.minus(needed),
                     cpu_millis: old.cpu_millis.saturating_sub(cpu_millis),
-                    without_memory: old.without_memory.saturating_sub(without_memory),
                 }
             };
             if new.jobs == 0 {
@@ -98,6 +97,18 @@ impl Groups {
                 self.running.insert(group, new);
             }
         }
+        if needed.memory_mb == 0 {
+            let old = self.without_memory.remove(&parties).unwrap_or_default();
+            let new = if begins { old.saturating_add(jobs) } else { old.saturating_sub(jobs) };
+            if new > 0 {
+                self.without_memory.insert(parties, new);
+            }
+        }
+    }
+
+    /// What a job of these groups counts for if it requests no memory.
+    pub(crate) fn lowest_memory_bound(&self, groups: impl Iterator<Item = Group>) -> Option<u64> {
+        groups.filter_map(|group| self.bounds(group)[Measure::Memory as usize]).min()
     }
 
     /// How many jobs of a group may run at once; `None`: any number.
@@ -128,8 +139,11 @@ impl Groups {
             Measure::Cpu => running.cpu_millis,
             Measure::Gpus => running.used.gpu.into(),
             Measure::Memory => {
-                let whole = self.bounds(group)[measure as usize].unwrap_or_default();
-                running.used.memory_mb.saturating_add(whole.saturating_mul(running.without_memory.into()))
+                let own = self.without_memory.iter().filter(|(groups, _)| groups.contains(&group));
+                own.filter_map(|(groups, jobs)| {
+                    Some(self.lowest_memory_bound(groups.iter().copied())?.saturating_mul((*jobs).into()))
+                })
+                .fold(running.used.memory_mb, u64::saturating_add)
             }
         })
     }
@@ -182,7 +196,10 @@ impl State {
                 Measure::Jobs => 1,
                 measure => measure.of(each.get_or_insert_with(&capacity)).saturating_mul(at_once),
             };
-            let needed = if (key.1, needed) == (Measure::Memory, 0) { most.max(1) } else { needed };
+            let needed = match (key.1, needed) {
+                (Measure::Memory, 0) => groups.lowest_memory_bound(groups_of(owner, terms))?.max(1),
+                _ => needed,
+            };
             (needed > 0).then_some(Bound { key, most, needed })
         })
     }
