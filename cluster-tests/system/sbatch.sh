@@ -116,11 +116,14 @@ test_refusals() {
     expect_like "its cause" $'finished\nhodei: the job fails, *'": s[a-z]*: error: ?*" "$(cat refused)"
   done
   for command in 'while squeue -h -j 12345678 | grep -q .; do :; done' 'until sacct -j 12345678 | grep -q COMPLETED; do :; done' \
-    'scancel -u ana'; do
+    'scancel -u ana' 'squeue -j 12345,$SLURM_JOB_ID' 'squeue -j ""' 'seff 12345'; do
     expect "$command" 1 "$(exit_code batch --wait <<< "$command; touch ran")"
   done
   expect "what only a log would show" 0 "$(exit_code batch --wait <<< 'set -e; sinfo; squeue --me; seff $SLURM_JOB_ID > usage
     scontrol update JobId=$SLURM_JOB_ID Comment=half')"
+  batch --wait -t 90 -J own -o answers <<< 'squeue -j 12345 &> /dev/null || echo gone; scancel 99999 99999999 2> /dev/null
+    echo "$(squeue -h -j $SLURM_JOB_ID -o "%j %T %l %L")"' > /dev/null
+  expect_like "unknown jobs, and its own" 'gone own RUNNING 1:30:00 1:[23]?:??' "$(xargs < answers)"
   [[ ! -e ran ]] || die "a refused job has run"
   expect "errors that Slurm has too" 0 "$(exit_code batch --wait <<< 'sbatch no-such.sh; sbatch -d afterok:999999999 --wrap true; true')"
 }
@@ -130,15 +133,22 @@ test_steps() {
   batch --wait --gpus 1 -o out <<< 'for gres in gpu:0 none gpu; do srun --gres=$gres sh -c "echo [\$CUDA_VISIBLE_DEVICES]"; done' > /dev/null
   expect_like "steps without GPUs" '\[\] \[\] \[[01]\]' "$(xargs < out)"
   # This makes a minute pass in each round of srun's loop.
-  expect "--time" 143 "$(exit_code batch --wait -o out <<< 'sed -i "s/^  sleep 0.2$/&; SECONDS=\$((SECONDS + 61))/" "$HODEI_SLURM_DIR/bin/srun"; srun -t 0:30 sleep 1000')"
+  expect "--time" 143 "$(exit_code batch --wait -o out <<< 'sed -i "s/^  sleep .0.*/&; SECONDS=\$((SECONDS + 61))/" "$HODEI_SLURM_DIR/bin/srun"; srun -t 0:30 sleep 1000')"
   expect_in "its cause" "exceeded its --time" "$(cat out)"
   batch --wait -n 2 -o out << 'END' > /dev/null
 srun sh -c 'for line in 1 2 3; do head -c 300000 /dev/zero | tr "\0" $SLURM_PROCID; echo; done' | tr -s 01 | sort | xargs
 head -c 20M /dev/urandom > data; srun -n 1 cat data | cmp - data && echo same
 srun -n 1 echo lost > /dev/full 2>&1 || echo failed
-srun -n 1 sh -c 'setsid sleep 1000 & sleep 0.2; echo daemon'
+srun -n 1 sh -c 'setsid sleep 1000 > /dev/null 2>&1 & sleep 0.2; echo daemon'
 END
   expect "long lines, binary data, a full disk, a daemon" "0 0 0 1 1 1 same failed daemon" "$(xargs < out)"
+  batch --wait -n 2 -o out -e /dev/null << 'END' > /dev/null
+srun -n 1 bash -c 'seq 9999 | tee >(sleep 1; gzip > z) > /dev/null'; zcat z | wc -l
+srun -n 1 sh -c '(sleep 1; echo late) &'
+timeout --preserve-status 2 srun -n 1 sh -c 'setsid sleep 1000 &'; echo $?
+srun -K sh -c 'setsid sleep 1000 & sleep 0.2; exit $SLURM_PROCID' || echo killed
+END
+  expect "processes that outlive their task" "9999 late 143 killed" "$(xargs < out)"
 }
 
 # SLURM_JOB_ID means the running job, also in a retry and in a task.
@@ -204,6 +214,7 @@ test_time_limit() {
 }
 
 test_here() {
+  local script
   enter here
   here() { hodei job run --here --output quiet "$@" 2> /dev/null; }
   expect "the umask and functions" "0027 function" "$(here -- bash -c 'umask; type -t module' < /dev/null | xargs)"
@@ -211,9 +222,18 @@ test_here() {
   expect "with its own interpreter" 0027 "$(here -f - <<< 'run = "#!/bin/sh\numask"')"
   seq 3 > lines
   expect "a file" 3 "$(here -- wc -l < lines)"
-  expect "a slow pipe" 3 "$({ sleep 1 && seq 3; } | hodei-node --server "$servers" job run --here -- wc -l 2> /dev/null)"
-  expect "a loop's file" "1 2 3" "$(while read -r line; do here -- echo "$line"; done < lines | xargs)"
-  expect "an idle pipe" 0 "$(here -- wc -l < <(sleep 5))"
+  expect "a slow pipe" 3 "$({ sleep 1 && seq 3; } | here -- wc -l)"
+  expect "the rest of a file" 2 "$({ read -r _ && here -- wc -l; } < lines)"
+  mkfifo idle
+  expect "an idle pipe" ended "$(here -- echo ended <> idle)"
+  expect "a loop's pipe" 3 "$(seq 3 | while read -r _; do hodei job submit --here --output quiet -- true 2> /dev/null; done | wc -l)"
+  expect "an array that does not read" 0 "$(exit_code here --array 1-2 -- true <> idle)"
+  expect "one that does" 1 "$(exit_code here --array 1-2 -- cat /dev/stdin <> idle)"
+  for script in cat '#!/bin/sh\ncat'; do
+    echo "run = \"$script\"" > job.toml
+    expect "a script that reads" 1 "$(exit_code here --max-attempts 2 -f job.toml <> idle)"
+  done
+  expect "input for job submit" 2 "$(exit_code hodei job submit --here -- wc -l < lines)"
   expect "input for an array" 2 "$(exit_code here --array 1-2 -- wc -l < lines)"
 }
 

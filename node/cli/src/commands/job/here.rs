@@ -5,15 +5,14 @@
 
 use std::{
     collections::BTreeMap,
-    env, fs, io,
-    os::unix::{
-        fs::{FileTypeExt as _, MetadataExt as _},
-        process::parent_id,
-    },
+    env, fs,
+    io::{self, IsTerminal as _},
+    os::unix::{fs::MetadataExt as _, process::parent_id},
     path::Path,
+    sync::Once,
 };
 
-use hodei_objects::jobfile::{Command, Script, Shell};
+use hodei_objects::jobfile::{Command, JobFile, Script, Shell};
 use hodei_proto::v1::StatusRequest;
 use hodei_state::access::Rights;
 use nix::{
@@ -40,6 +39,8 @@ const SESSION: &str = "SHELL TERM* COLORTERM LS_COLORS LESS* PAGER EDITOR VISUAL
 const MAX_NAMED: usize = 8;
 /// The umask of a service, and so of a job.
 const USUAL_UMASK: u32 = 0o022;
+/// Opens stdin for writing only. Unlike /dev/null, the second file cannot be read through /dev/stdin either.
+const UNREADABLE: &str = "exec 0>/dev/null; test ! -w /proc/self/clear_refs || exec 0>/proc/self/clear_refs; ";
 
 pub type Variables = BTreeMap<String, String>;
 
@@ -125,13 +126,16 @@ pub fn umask() -> u32 {
     mask.bits()
 }
 
-/// Makes a command run with this umask. Unlike `sh`, `bash -p` passes exported functions on.
-pub fn with_umask(command: Command, mask: u32) -> Command {
+/// Makes a command run with this process' umask, and perhaps with a stdin that cannot be read. Unlike `sh`, `bash -p` passes exported
+/// functions on.
+pub fn wrap(command: Command, lacks_input: bool) -> Command {
+    let mask = umask();
+    let setup = format!("umask {mask:03o}; {}", if lacks_input { UNREADABLE } else { "" });
     match command {
-        _ if mask == USUAL_UMASK => command,
+        _ if mask == USUAL_UMASK && !lacks_input => command,
         Command::Shell(Shell { cmd, args }) => {
             let decline = r#"type -P -- "$0" > /dev/null || echo "$0: command not found" > "$HODEI_DECLINE""#;
-            let start = format!(r#"umask {mask:03o}; {decline}; exec -- "$0" "$@""#);
+            let start = format!(r#"{setup}{decline}; exec -- "$0" "$@""#);
             Command::Shell(Shell {
                 cmd: "/bin/bash".to_owned(),
                 args: [vec!["-pc".to_owned(), start, cmd], args].concat(),
@@ -140,10 +144,11 @@ pub fn with_umask(command: Command, mask: u32) -> Command {
         Command::Script(Script { interpreter, content }) => {
             let first_line = content.strip_prefix("#!").and_then(|rest| rest.lines().next());
             Command::Script(match interpreter.as_deref().or(first_line) {
-                None => Script { interpreter: None, content: format!("umask {mask:03o}; {content}") },
+                None => Script { interpreter: None, content: format!("{setup}{content}") },
                 Some(interpreter) => {
                     // An interpreter is split at spaces.
-                    let start = format!(r#"/bin/bash -pc umask${{IFS}}{mask:03o};exec${{IFS}}"$@" bash {interpreter}"#);
+                    let setup = setup.replace(' ', "${IFS::1}");
+                    let start = format!(r#"/bin/bash -pc eval${{IFS}}"{setup}";exec${{IFS}}"$@" bash {interpreter}"#);
                     Script { interpreter: Some(start), content }
                 }
             })
@@ -151,24 +156,35 @@ pub fn with_umask(command: Command, mask: u32) -> Command {
     }
 }
 
-/// Whether stdin is meant for this command: a file that nobody has read from, or a pipe that the caller does not read itself.
-pub fn has_own_input() -> bool {
-    let Ok(input) = fs::metadata("/dev/stdin") else { return false };
-    if input.is_file() {
-        return input.len() > 0 && lseek(io::stdin(), 0, Whence::SeekCur) == Ok(0);
-    }
-    let callers = fs::metadata(format!("/proc/{}/fd/0", parent_id()));
-    input.file_type().is_fifo() && callers.is_ok_and(|callers| callers.ino() != input.ino())
+/// Whether stdin is neither a terminal nor /dev/null.
+pub fn is_redirected() -> bool {
+    let device = |path| fs::metadata(path).map(|file| file.rdev()).ok();
+    !io::stdin().is_terminal() && device("/dev/stdin") != device("/dev/null")
 }
 
-/// Fails if stdin has data that may be meant for the job. A file that the caller reads line by line is the caller's.
+/// Whether the job would need its input more than once, for tasks or for retries.
+pub fn repeats(file: &JobFile) -> bool {
+    let retry = &file.retry;
+    let retries = retry.failure.max(retry.timeout).max(retry.infrastructure).max(retry.preemption);
+    file.array.is_some()
+        || file.machines > Some(0)
+        || retries > Some(0)
+        || retry.max_attempts > Some(1)
+        || file.preemptible
+}
+
+/// For a job that cannot get stdin. Fails if that is clearly meant for it: a file that nobody has read from, or a pipe with data that the
+/// caller does not read itself.
 pub fn check_unsent_input() -> Result<(), Failure> {
-    let is_stream = |input: fs::Metadata| input.file_type().is_fifo() || input.file_type().is_socket();
-    let may_be_meant = has_own_input() || fs::metadata("/dev/stdin").is_ok_and(is_stream);
-    if may_be_meant && rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|bytes| bytes > 0) {
-        let why = "stdin has data that the job does not get; add --interactive to send it, or < /dev/null";
-        return Err(Failure::bad_input(why).of("--here"));
+    static NOTE: Once = Once::new();
+    let why = "only `job run` sends stdin, and only to a single job without retries or secrets on stdin";
+    let inode = |path: &str| fs::metadata(path).map(|file| file.ino()).ok();
+    let is_shared = || inode(&format!("/proc/{}/fd/0", parent_id())).is_none_or(|it| Some(it) == inode("/dev/stdin"));
+    let is_own = lseek(io::stdin(), 0, Whence::SeekCur).map_or_else(|_| !is_shared(), |offset| offset == 0);
+    if is_own && rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|bytes| bytes > 0) {
+        return Err(Failure::bad_input(format!("{why}; let the job open a file, and add < /dev/null")).of("--here"));
     }
+    NOTE.call_once(|| output::note(format_args!("hodei: this job cannot read your input: {why}")));
     Ok(())
 }
 

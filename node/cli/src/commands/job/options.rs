@@ -18,7 +18,7 @@ use hodei_objects::{
         Secret, Shell, Size, array::BadIds, encoding, units,
     },
 };
-use hodei_proto::v1::{QueueJobRequest, SubmitJobRequest};
+use hodei_proto::v1::{Attended, QueueJobRequest, SubmitJobRequest};
 use hodei_state::ids::JobId;
 use uuid::Uuid;
 
@@ -210,6 +210,18 @@ pub struct Options {
     /// If the command fails, keep the job for this long, to inspect it with `job exec`
     #[arg(long, value_name = "TIME", value_parser = duration)]
     keep_on_failure: Option<Duration>,
+    /// What `--here` does with a redirected stdin.
+    #[arg(skip)]
+    pub stdin: Stdin,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Stdin {
+    /// Another flag says what becomes of it.
+    #[default]
+    Taken,
+    Sendable,
+    Unsendable,
 }
 
 fn start_at(text: &str) -> Result<Instant, String> {
@@ -258,7 +270,9 @@ impl Options {
     /// input is reported even if no server can be reached, and before anything is uploaded. [`attach`] adds the uploads.
     pub fn submission(self, file: JobFile, command: Vec<String>) -> Result<QueueJobRequest, Failure> {
         let (run_if, uploads) = (self.run_if.clone(), self.uploads.placeholders());
-        let umask = self.here.then(here::umask);
+        let (is_here, stdin) = (self.here, self.stdin);
+        let has_entries = self.entries.as_ref().is_some_and(|path| path.as_os_str() == "-");
+        let has_input = is_here && stdin != Stdin::Taken && !has_entries && here::is_redirected();
         let mut file = self.apply(file)?;
         let mut words = command.into_iter();
         if let Some(cmd) = words.next() {
@@ -268,12 +282,21 @@ impl Options {
             file.command = Some(Command::Shell(Shell { cmd, args: words.collect() }));
         }
         file.check().map_err(|bad| bad_file(&bad, bad.to_string()))?;
-        if let Some(mask) = umask {
-            file.command = file.command.take().map(|command| here::with_umask(command, mask));
+        let has_own_stdin = file.warm.is_some() || file.secrets.iter().any(|secret| secret.env.is_none());
+        let sends = has_input && stdin == Stdin::Sendable && !has_own_stdin && !here::repeats(&file);
+        if has_input && !sends {
+            here::check_unsent_input()?;
+        }
+        if is_here {
+            file.command =
+                file.command.take().map(|command| here::wrap(command, has_input && !sends && !has_own_stdin));
         }
         let idempotency_key = file.idempotency_key.take().unwrap_or_default();
         let id = Uuid::now_v7().to_string();
         let mut spec = file.into_spec();
+        if sends {
+            spec.attended = Some(Attended { input: true, ..spec.attended.take().unwrap_or_default() });
+        }
         spec.run_if = run_if.unwrap_or(spec.run_if);
         let request = QueueJobRequest { id, spec: Some(spec), idempotency_key };
         let mut whole = SubmitJobRequest { job: Some(request.clone()), ..SubmitJobRequest::default() };

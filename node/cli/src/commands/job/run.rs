@@ -14,8 +14,7 @@ use super::{
     ending::{self, exit_code},
     explain::waits_for,
     follow::{FollowEnd, Follower, OutputSelection},
-    here,
-    options::{Options, attach, read_file},
+    options::{Options, Stdin, attach, read_file},
     selector,
     session::{
         InputMode, Session, SessionAction,
@@ -85,19 +84,16 @@ impl Args {
         let file = self.file.as_ref().map_or_else(|| Ok(JobFile::default()), read_file)?;
         output::warn(unread_directives(&self.command).as_slice());
         self.options.inherit(global, &self.command).await?;
-        let (uploads, is_here) = (self.options.uploads.clone(), self.options.here);
+        if part == InputMode::NONE && self.file.is_none_or(|file| file.as_os_str() != "-") {
+            self.options.stdin = Stdin::Sendable;
+        }
+        let uploads = self.options.uploads.clone();
         let mut request = self.options.submission(file, self.command)?;
         request.spec.iter().for_each(|spec| output::warn(&pattern_warnings(spec)));
         self.fetch.check(request.spec.as_ref().is_some_and(has_outputs))?;
         let is_gang = request.spec.as_ref().is_some_and(|spec| spec.machines > 0);
         let has_tasks = is_gang || request.spec.as_ref().is_some_and(|spec| spec.array.is_some());
-        // Input cannot be repeated, for tasks or for retries.
-        let mut retry = request.spec.iter().flat_map(|spec| &spec.retry);
-        let repeats =
-            has_tasks || retry.any(|retry| retry.failure.max(retry.timeout).max(retry.infrastructure) > Some(0));
-        part.input |= is_here && !part.tty && !repeats && here::has_own_input();
-        let check_input = if is_here && part == InputMode::NONE { here::check_unsent_input } else { || Ok(()) };
-        check_input()?;
+        part.input |= request.spec.iter().flat_map(|spec| &spec.attended).any(|attended| attended.input);
         if let Some(spec) = request.spec.as_mut().filter(|_| part.input || part.tty) {
             let keep = spec.attended.as_ref().map_or(0, |attended| attended.keep_on_failure_ms);
             spec.attended = Some(attended(part, keep));
@@ -144,9 +140,7 @@ impl Args {
             self.fetch.skip(&Owner::Job(answer.id));
             return Ok(end.exit);
         }
-        let exit = self.fetch.after(&client, &Owner::Job(answer.id), end.exit, global.output).await?;
-        // A slow program may have written to the pipe since.
-        if exit == 0 { check_input().map(|()| 0) } else { Ok(exit) }
+        self.fetch.after(&client, &Owner::Job(answer.id), end.exit, global.output).await
     }
 }
 

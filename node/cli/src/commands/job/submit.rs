@@ -21,7 +21,7 @@ use super::{
     array::{send_entries, split_entries},
     explain::SchedulingDecision,
     get::get,
-    options::{Options, attach, read_file},
+    options::{Options, Stdin, attach, read_file},
 };
 use crate::{
     Global,
@@ -97,6 +97,9 @@ impl Args {
     pub async fn run(mut self, global: &Global) -> CommandResult {
         output::warn(unread_directives(&self.command).as_slice());
         self.options.inherit(global, &self.command).await?;
+        if self.file.iter().chain(&self.each).all(|file| file.as_os_str() != "-") {
+            self.options.stdin = Stdin::Unsendable;
+        }
         if let Some(path) = self.each {
             return each::run(global, &path, self.options).await;
         }

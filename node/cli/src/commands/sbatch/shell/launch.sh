@@ -13,7 +13,7 @@ export SLURM_JOB_ID=${hodei_id: -8}
 [[ -z $HODEI_ARRAY_ID ]] || export SLURM_ARRAY_JOB_ID=$SLURM_JOB_ID SLURM_ARRAY_TASK_ID=$HODEI_TASK_ID \
   SLURM_JOB_ID=$((SLURM_JOB_ID + SLURM_ARRAY_TASK_MAX - HODEI_TASK_ID))
 # Without a configuration, the commands of a real Slurm reach no cluster.
-export SLURM_JOBID=$SLURM_JOB_ID SLURM_CONF=/dev/null HODEI_SLURM_START
+export SLURM_JOBID=$SLURM_JOB_ID SLURM_CONF=/dev/null HODEI_SLURM_LIMIT=$hodei_limit HODEI_SLURM_START
 HODEI_SLURM_START=$(date +%s)
 export HODEI_SLURM_MEMORY=$((SLURM_MEM_PER_NODE + SLURM_MEM_PER_CPU * SLURM_CPUS_ON_NODE + SLURM_MEM_PER_GPU * SLURM_GPUS_ON_NODE))
 [[ -z $SLURM_GPUS_ON_NODE ]] || export SLURM_JOB_GPUS=$CUDA_VISIBLE_DEVICES
@@ -166,4 +166,6 @@ hodei_check_space
 [[ ! -e $HODEI_SLURM_DIR/stopped ]] || exit "$hodei_status"
 kill -KILL "$hodei_reader" 2> /dev/null
 ((${#hodei_copies[@]} == 0)) || wait "${hodei_copies[@]}" 2> /dev/null
+# After exit code 143, the agent would wait for this script's timers.
+trap '' TERM && kill -TERM -- "-$$" 2> /dev/null
 exit "$hodei_status"

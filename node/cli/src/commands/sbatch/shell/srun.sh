@@ -224,8 +224,13 @@ done
 hodei_groups=("${hodei_pids[@]/#/-}")
 echo "${hodei_groups[@]}" > "$HODEI_SLURM_DIR/tasks/$$"
 
+hodei_highest=0 hodei_is_signalled=false hodei_is_killed=false
 hodei_forward() {
   hodei_interrupted=true
+  if [[ $1 != USR? ]]; then
+    hodei_is_signalled=true
+    ((${#hodei_pids[@]} || hodei_highest)) || hodei_highest=$((128 + $(kill -l "$1")))
+  fi
   # If the job is being stopped, the tasks have had their SIGTERM. Many programs give up their checkpoint at a second one.
   [[ $1 != TERM ]] || { sleep 0.5 && [[ ! -e $HODEI_SLURM_DIR/stopping ]]; } || return 0
   kill -s "$1" -- "${hodei_groups[@]}" 2> /dev/null
@@ -234,9 +239,9 @@ hodei_forward() {
 for hodei_signal in "${hodei_signals[@]}"; do trap "hodei_forward $hodei_signal" "$hodei_signal"; done
 for hodei_signal in "${hodei_pending[@]}"; do hodei_forward "$hodei_signal"; done
 
-hodei_highest=0 hodei_deadline=$((hodei_limit ? SECONDS + hodei_limit : 0)) hodei_signal=TERM hodei_polls=$hodei_kills hodei_message=''
+hodei_deadline=$((hodei_limit ? SECONDS + hodei_limit : 0)) hodei_signal=TERM hodei_polls=$hodei_kills hodei_message=''
 ((hodei_limit + hodei_linger == 0)) || hodei_polls=true
-while ((${#hodei_pids[@]})); do
+while :; do
   for hodei_at in "${!hodei_pids[@]}"; do
     ! { "$hodei_polls" && kill -0 "${hodei_pids[hodei_at]}"; } || continue
     hodei_interrupted=false
@@ -250,15 +255,21 @@ while ((${#hodei_pids[@]})); do
     hodei_message="srun: error: $SLURMD_NODENAME: task $hodei_at: Exited with exit code $hodei_status"
     ((${#hodei_pids[@]} == 0)) || { echo "$hodei_message" >&3 && hodei_message=''; }
     ((hodei_status < hodei_highest)) || hodei_highest=$hodei_status
-    ! "$hodei_kills" || [[ -e $HODEI_SLURM_DIR/stopping ]] || kill -KILL -- "${hodei_groups[@]}"
+    ! "$hodei_kills" || [[ -e $HODEI_SLURM_DIR/stopping ]] || { hodei_is_killed=true && kill -KILL -- "${hodei_groups[@]}"; }
   done
-  ((${#hodei_pids[@]})) || break
+  # As in Slurm, the step lasts until what the tasks have left behind has closed their output.
+  if ((${#hodei_pids[@]} == 0)); then
+    kill -0 "${hodei_filters[@]}" && ! "$hodei_is_killed" && [[ ! -e $HODEI_SLURM_DIR/stopping ]] || break
+    ! "$hodei_is_signalled" || hodei_is_signalled=false hodei_deadline=$((SECONDS + 5)) hodei_signal=KILL
+  fi
   if ((hodei_deadline && SECONDS > hodei_deadline)); then
-    echo "srun: error: step $SLURM_STEP_ID has exceeded its --time or --wait, and gets SIG$hodei_signal" >&3
+    echo "srun: error: step $SLURM_STEP_ID has exceeded its --time, --wait or grace period, and gets SIG$hodei_signal" >&3
     kill -s "$hodei_signal" -- "${hodei_groups[@]}"
+    ((${#hodei_pids[@]} || hodei_highest)) || hodei_highest=143
+    [[ $hodei_signal == TERM ]] || hodei_is_killed=true
     hodei_deadline=$((SECONDS + hodei_grace)) hodei_signal=KILL
   fi
-  sleep 0.2
+  sleep "0.$((${#hodei_pids[@]} ? 2 : 0))5"
 done 3>&2 2> /dev/null
 { kill -KILL "$hodei_guard" && wait "$hodei_guard"; } 2> /dev/null
 rm -f "$HODEI_SLURM_DIR/tasks/$$"
