@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 # The marks. From `DIRECTORY` upwards, the worker lacks the place, and a mark from 0 on is the `fingerprint` of the client's file.
 # The name of a `FILE` may be `*.EXTENSION`, or `*` for anything at any depth.
-# `PLACE\0NAME` is a variable that an unsent .env file defines, with 1 if the client has loaded it.
+# `\0NAME` is a variable that an unsent .env file defines.
 FILE, DIRECTORY, SENT, EDITED, REMOVED, REBUILT = range(-1, -7, -1)
 SAMPLE_BYTES = 4096
 # What the processes that a call has forked have noted.
@@ -36,7 +36,7 @@ SAME_CONTENT = 0
 CREATED = 1
 # A package has used it, and the call has filled the unsent directory above it, which is then the package's cache or output.
 FILLED = 2
-# It is a watched directory, and the listing was Python's.
+# It is a watched directory, and the listing was Python's or for a program's pattern.
 LISTED = 3
 
 IN_ACCESS, MAX_WATCHED, MAX_DOUBTS = 1, 64, 20
@@ -54,7 +54,6 @@ SPAWNERS = ("multiprocessing.popen_spawn_posix", "multiprocessing.popen_forkserv
 IGNORED = "the call has looked for {}, which Git ignores: to send it, add the line {} to {}; if calls do not need it, omit the `!`"
 ADDED = "the call has looked for {}, which is newer than the executor: create a new one; if calls do not need it, add `/{}` to {}"
 OUTDATED = "{} has changed on the client since the executor read send=: create a new executor"
-UNSET = "the call has read the variable {}, which only the unsent {} defines: pass it with env= or secrets="
 RELOAD = "{} was rebuilt after the client loaded it: restart the client"
 
 
@@ -140,10 +139,10 @@ class Stat:
 class Environ(dict[bytes, bytes]):
     """Stands for the content of `os.environ`."""
 
-    on_missing: "Callable[[FrameType, str], None]"
+    on_missing: "Callable[[str], None]"
 
     def __missing__(self, name: bytes) -> bytes:
-        Environ.on_missing(sys._getframe(1), os.fsdecode(name))
+        Environ.on_missing(os.fsdecode(name))
         raise KeyError(name)
 
 
@@ -154,8 +153,7 @@ class Guard:
         self._root, self._imports, self._pid = directory, imports, os.getpid()
         self._has_forked = self._has_started_program = False
         self._above = os.path.dirname(os.path.dirname(directory)).rstrip("/") + "/"
-        # The .env files that this process has looked for, and an inotify descriptor.
-        self._sought: set[str] = set()
+        # An inotify descriptor.
         self._listings = -1
         self.update({}, {})
         self.begin_task()
@@ -190,7 +188,7 @@ class Guard:
     def update(self, at_start: "dict[str, int]", changes: "dict[str, int | None]") -> None:
         """In `changes`, None ends a mark."""
         marks = {f"{self._root}/{place}": mark for place, mark in {**at_start, **changes}.items() if mark is not None}
-        self._variables = {tuple(key.split("\0")): marks.pop(key) for key in list(marks) if "\0" in key}
+        self._variables = {key.partition("\0")[2]: marks.pop(key) for key in list(marks) if "\0" in key}
         environ: Any = os.environ
         if self._variables and type(environ._data) is dict:
             Environ.on_missing = self._on_unset
@@ -255,7 +253,8 @@ class Guard:
         for directory in [it for it in self._listed() if (it, LISTED, False) not in self._used]:
             is_wanted = bool(_visible(directory))
             for path in self._watched[directory]:
-                self._probe(path, CREATED, is_wanted)
+                # Readers of data sets skip such names.
+                self._probe(path, CREATED, is_wanted and not os.path.basename(path).startswith((".", "_")))
         if not self._used:
             return None
         used = [(path, is_wanted) for path, excuse, is_wanted in list(self._used) if not self._is_excused(path, excuse)]
@@ -280,9 +279,6 @@ class Guard:
     def doubts(self) -> "list[str]":
         """What the client warns of. A program that a call has started may have looked for any lacking place."""
         found = sorted(self._doubts)[:MAX_DOUBTS]
-        found += [
-            f"${name}" for path, name in self._variables if path in self._sought and os.fsencode(name) not in vars(os.environ)["_data"]
-        ]
         if not (self._has_started_program or any(name in sys.modules for name in SPAWNERS)):
             return found
         tops = {self._top(path) for path, mark in self._marks.items() if mark >= DIRECTORY and not self._is_unlisted(*os.path.split(path))}
@@ -358,26 +354,14 @@ class Guard:
 
     def _use(self, frame: "FrameType", path: str) -> None:
         origin, is_own = Origin(frame), is_setting(os.path.basename(path)) and self._mark(path) > EDITED
-        self._sought.update([path] * is_own)
         # Packages look for their settings in the working directory, where a wildcard would match any of them.
         is_routine = os.path.dirname(path) == self._root and path not in self._marks
         if not (is_own or origin.is_indifferent or (origin.is_package and is_routine)):
             self._note(path, origin.excuse, self._is_input(path) and not origin.removes)
 
-    def _on_unset(self, frame: "FrameType", name: str) -> None:
-        for (path, defined), is_loaded in self._variables.items():
-            if defined == name and (is_loaded or path in self._sought):
-                # Libraries look for many variables that change no result.
-                if not (origin := Origin(frame)).is_package and origin.via <= {
-                    "os",
-                    "collections.abc",
-                    "__getitem__",
-                    "get",
-                    "getenv",
-                    "__contains__",
-                }:
-                    self._imports.refuse_item(UNSET.format(name, path[len(self._root) + 1 :]))
-                self._doubts.add(f"${name}")
+    def _on_unset(self, name: str) -> None:
+        if name in self._variables:
+            self._doubts.add(f"${name}")
 
     def _on_outside(self, frame: "FrameType", path: str) -> None:
         """Only the client knows whether it has the path."""
@@ -525,6 +509,11 @@ class Guard:
             path = _absolute(os.path.join(_absolute(cwd or "."), word))
             if self._differs(path) or (self._mark(path) <= EDITED and not self._is_replaced(path)):
                 self._note(path, CREATED, self._is_input(path) and "rm" not in words)
+            # The pattern says what the listing is for.
+            if _is_pattern(word) and (directory := os.path.dirname(path)) in self._watched:
+                self._note(directory, LISTED, False)
+                for lacking in (it for it in self._watched[directory] if _may_match(os.path.basename(it), os.path.basename(path))):
+                    self._probe(lacking, CREATED, "rm" not in words)
 
 
 def _absolute(name: object) -> str:

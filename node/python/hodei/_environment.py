@@ -20,9 +20,7 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Iterable
-from contextlib import suppress
 from importlib import resources
-from pathlib import Path
 
 from . import _access, _imports, _options, _requirements, _runner, _sent, _venvs, _watch
 from ._connection import Json, log
@@ -48,7 +46,7 @@ WARNINGS = {
     "/": "hodei: a call has started a program that lacks the unsent %s. List each in .hodeiignore, with a `!` before it to send it",
     "?": "hodei: a call has looked for the unsent %s, so results may differ. List each in .hodeiignore, after a `!` if calls need it",
     "^": "hodei: a call has not found %s, which is outside of what send= names: send a directory above both",
-    "$": "hodei: a call lacks these variables of an unsent .env file: %s. Pass those that it needs with env= or secrets=",
+    "$": "hodei: a call has read variables that only an unsent .env file defines: %s. Pass those that it needs with env= or secrets=",
     "=": "hodei: workers import modules anew, and have other values than you for %s: pass those that matter as arguments",
 }
 
@@ -77,7 +75,7 @@ class Environment:
                 # Only a worker knows whether a dependency is such a directory.
                 self.packages["revision"] = uuid.uuid4().hex
         self.code: Json = manifest.get("code", UNKNOWN_CODE)
-        # The variables that change here and are not carried. Following them would give each call other inputs.
+        # The variables that have changed under an executor. Following them would give each call other inputs.
         self._volatile: set[tuple[str, str]] = set()
         if self._is_own_code:
             self.code = {**self._read_code(), "unsent": self.sent.marks if self.sent.roots else None}
@@ -118,11 +116,8 @@ class Environment:
                 interval, now = CHECK_INTERVAL * watcher.watch(self.sent.directories | self._survey.directories), time.monotonic()
                 self._check_at = now + max(interval, PAUSE_FACTOR * (now - start - QUICK_CHECK))
             if changed := self._variables.changed():
-                certain = self._variables.certain
+                self._volatile |= changed
                 self._read_variables()
-                if volatile := changed - certain - self._variables.certain:
-                    self._volatile |= volatile
-                    self._read_variables()
             return self.code, self._changed_marks
 
     def _update_marks(self) -> None:
@@ -137,7 +132,7 @@ class Environment:
         self._generation, self._survey = recorder.generation, Survey(self.sent)
         code = self._survey.table()
         self._fingerprint = self._survey.fingerprint()
-        self._imported = {name: it[1] for name, it in code["modules"].items() if it[2] == _imports.IMPORTED}
+        self._imported = [name for name, it in code["modules"].items() if it[2] == _imports.IMPORTED]
         return code
 
     def _update_code(self) -> None:
@@ -151,13 +146,9 @@ class Environment:
         return {place for it, sent in imported if {*it[0]} & {*sent[0]} for place in it[1]}
 
     def _read_variables(self) -> None:
-        sources = recorder.sources(self._imported)
-        public = [source for name, source in sources.items() if self.sent.has(self._imported[name])]
-        with suppress(OSError):
-            public += [Path(_imports.file_of("__main__")).read_bytes()] if self.sent.has(self._script) else []
-        self._variables = found = Variables(sources, public, self._volatile)
-        if (found.carried, found.checksums) != (self.code.get("carried"), self.code.get("checksums")):
-            self.code = {**self.code, "carried": found.carried, "checksums": found.checksums}
+        self._variables = Variables(recorder.recorded(self._imported), self._volatile)
+        if self._variables.checksums != self.code.get("checksums"):
+            self.code = {**self.code, "checksums": self._variables.checksums}
 
     def _warn_of_changes(self, places: list[str]) -> None:
         # The code of scripts and notebooks travels with the call.

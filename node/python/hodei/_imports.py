@@ -105,7 +105,7 @@ class Imports:
         self._modules: dict[str, tuple[list[str], list[str], int]] = table["modules"]
         self._versions: dict[str, str] = table["versions"]
         self._failed: list[str] = table["failed"]
-        self._state: State = __import__("_hodei_state").State(table.get("carried", {}), self.refuse_item)
+        self._state: State = __import__("_hodei_state").State()
         self._guard: Guard | None = None
         self._marks = [b"", b""]
         self._refusal: str | None = None
@@ -174,7 +174,8 @@ class Imports:
     def _load_with_state(self, loader: "Any", name: str) -> None:
         def exec_module(module: "ModuleType") -> None:
             del loader.exec_module
-            self._state.execute(loader.exec_module, module, name)
+            loader.exec_module(module)
+            self._state.note_import(name)
 
         loader.exec_module = exec_module
 

@@ -62,9 +62,6 @@ class Sent:
     def bundles(self) -> list[Bundle]:
         return [Bundle(self._files.items())] if self.roots else []
 
-    def has(self, places: list[str]) -> bool:
-        return any(place in self._files for place in places)
-
     @functools.cached_property
     def _versions(self) -> dict[str, object]:
         return {str(path): _version(str(path)) for place, path in self._files.items() if not LITTER.search(place)}
@@ -87,8 +84,8 @@ class Sent:
                     named = ((name if parent == "." else f"{parent}/{name}", mark) for name, mark in entries.items())
                     self._marks.update((place, mark) for place, mark in named if mark == SENT or place not in self._files)
                     for name in (name for name in entries if name.startswith(".env") and is_setting(name)):
-                        place, variables = Path(parent, name).as_posix(), current(_defined, os.path.join(directory, name))
-                        self._marks.update((f"{place}\0{it}", int(it in os.environ)) for it in variables or () if place not in self._files)
+                        if Path(parent, name).as_posix() not in self._files:
+                            self._marks.update((f"\0{it}", FILE) for it in current(_defined, os.path.join(directory, name)) or ())
             self._marks.update((place, mark) for path, mark in self._outdated.items() for place in self._places(path))
         return self._marks
 

@@ -8,9 +8,7 @@ compiles to the functions that are in memory, and its other statements are the s
 import ast
 import dis
 import functools
-import marshal
 import os
-import re
 import sys
 import sysconfig
 import time
@@ -24,7 +22,7 @@ from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any, TypeVar
 
 from ._imports import digest, file_of
-from ._state import ABSENT, SCALARS, WITHHELD, Opaque, attributes, checksum, copied, lookup
+from ._state import SCALARS, Opaque, attributes, checksum, copied, lookup
 
 T = TypeVar("T")
 
@@ -32,9 +30,6 @@ STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 # The attributes in which decorators and descriptors keep a function.
 WRAPPED = ("__wrapped__", "__func__", "func", "fget", "fset")
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
-# Of a scalar on one line, or of a list or a dict with the indented lines that follow.
-ASSIGNMENT = re.compile(r"(?m)^(\w+) *(?::[^=\n]+)?= *([-\d'\"TFN][^\\\n]*$|[\[{].*(?:\n(?:[ \t\r#\]}].*)?$)*)")
-MAX_LITERAL_LENGTH = 5000
 
 
 def is_installed(path: str) -> bool:
@@ -116,41 +111,25 @@ class Recorder:
                 return [digest(current), *([digest(imported)] if imported and _amounts_to(namespace, imported, imported) else [])], False
         return ["unknown" if imported is None else digest(imported)], True
 
-    def sources(self, modules: Iterable[str]) -> dict[str, bytes]:
-        return {name: found[1] for name in modules if (found := self._sources.get(name))}
+    def recorded(self, modules: Iterable[str]) -> list[str]:
+        return [name for name in modules if name in self._sources]
 
 
 class Variables:
-    """What `_state` needs of the modules with these `sources`. `public` is source that is sent, and `volatile` is not looked at."""
+    """The checksums that `_state` compares. What is `volatile` is not looked at, and differs from any value."""
 
-    def __init__(self, sources: dict[str, bytes], public: list[bytes], volatile: set[tuple[str, str]]) -> None:
-        self._public, self._namespaces = public, {module: attributes(sys.modules.get(module)) for module in sources}
-        self._values = {(name, module): copied(lookup(name, module)) for module in sources for name in self._names(module)}
+    def __init__(self, modules: list[str], volatile: set[tuple[str, str]]) -> None:
+        self._namespaces = {module: attributes(sys.modules.get(module)) for module in modules}
+        self._values: dict[tuple[str, str], object] = {}
         self.checksums: dict[str, dict[str, int]] = {}
         directory = ""
         with suppress(OSError):
             directory = os.getcwd()
-        for name, module in list(self._values):
-            if is_volatile := (name, module) in volatile:
-                del self._values[name, module]
-            self.checksums.setdefault(module, {})[name] = -1 if is_volatile else checksum(lookup(name, module), directory)
-        own = {module: dict(_constants(source)) for module, source in sources.items()}
-        # A module that has no such constant may have imported it.
-        origins = {variable: module for module in own for variable in own[module]}
-        changes: dict[str, list[object]] = {}
-        self.certain = set()
-        for variable, module in self._values:
-            if not (origin := module if variable in own[module] else origins.get(variable)):
-                continue
-            value, literal = lookup(variable, module), own[origin][variable]
-            # Any module may use an empty place as a cache.
-            writers = tuple(sources.values()) if literal in (None, "", [], {}) else (sources[origin],)
-            if not _is_same(value, literal) and _is_left_alone(writers, sources[origin], sources[module], variable):
-                self.certain.add((variable, module))
-                bindings = (lookup(variable, it) for it in sources if it == origin or variable not in own[it])
-                is_in_place = type(value) is type(literal) and all(it is value or it is ABSENT for it in bindings)
-                changes.setdefault(module, []).extend(self._changes(variable, literal, value, is_in_place))
-        self.carried = {module: marshal.dumps(found, 2).hex() for module, found in changes.items() if found}
+        for name, module in [(name, it) for it in modules for name in self._names(it)]:
+            value, is_volatile = lookup(name, module), (name, module) in volatile
+            self.checksums.setdefault(module, {})[name] = -1 if is_volatile else checksum(value, directory)
+            if not is_volatile:
+                self._values[name, module] = value if type(value) is FunctionType else copied(value)
 
     def changed(self) -> set[tuple[str, str]]:
         """Each call asks, so it takes a short way to a module's own variables."""
@@ -160,40 +139,13 @@ class Variables:
     def _names(self, module: str) -> Iterator[str]:
         for variable, value in list(self._namespaces[module].items()):
             is_class = issubclass(kind := type(value), type)
-            if (
-                str(variable).startswith("__")
-                or not str(variable).isidentifier()
-                or issubclass(kind, ModuleType | FunctionType | BuiltinFunctionType)
-            ):
+            if str(variable).startswith("__") or not str(variable).isidentifier() or issubclass(kind, ModuleType | BuiltinFunctionType):
                 continue
             owner = attributes(value if is_class else kind).get("__module__")
             yield from () if is_class or owner == "typing" else (variable,)
             if owner == module or (not is_class and (str(owner) in self._namespaces or kind.__name__.endswith("Namespace"))):
                 plain = (str(name) for name, it in list(attributes(value).items()) if type(it) in (*SCALARS, list, tuple, dict))
                 yield from (f"{variable}.{name}" for name in plain if not name.endswith("_"))
-
-    def _changes(self, variable: str, literal: Any, value: Any, is_in_place: bool) -> Iterator[object]:
-        parts: list[tuple[tuple[object, ...], Any, Any]] = [((variable,), literal, value)]
-        if is_in_place and type(value) is dict:
-            parts = [((variable, key), literal.get(key, ABSENT), value.get(key, ABSENT)) for key in {**literal, **value}]
-        elif is_in_place and type(value) is list and type(self._sendable(value)) is list:
-            parts = [((variable, ...), literal, value)]
-        for path, old, new in parts:
-            # An object in an empty place may be a cache.
-            may_be_cache = (old is ABSENT or not old) and new is not ABSENT and type(copied(new)) is Opaque
-            if not (_is_same(new, old) or may_be_cache) and all(key is ... or self._is_public(key) for key in path[1:]):
-                yield path, checksum(old), new if new is ABSENT else self._sendable(new)
-
-    def _is_public(self, value: object) -> bool:
-        """Others can read a job's files."""
-        if type(value) is str and value:
-            return any(f"{quote}{value}{quote}".encode(errors="replace") in source for quote in "'\"" for source in self._public)
-        return type(value) in SCALARS and type(value) is not bytes
-
-    def _sendable(self, value: Any) -> Any:
-        if type(value := copied(value)) is dict:
-            return {key: self._sendable(it) for key, it in value.items()} if all(map(self._is_public, value)) else WITHHELD
-        return type(value)(map(self._sendable, value)) if type(value) in (list, tuple) else value if self._is_public(value) else WITHHELD
 
 
 def _is_same(value: object, old: object) -> bool:
@@ -204,29 +156,7 @@ def _is_same(value: object, old: object) -> bool:
         return False
 
 
-@functools.lru_cache(4096)
-def _is_left_alone(sources: tuple[bytes, ...], origin: bytes, holder: bytes, variable: str) -> bool:
-    """Whether `origin` assigns a variable once, `holder` at most imports it, and none of `sources` changes it."""
-    mutation = rf"\b{variable}(\[.*\])?\.(append|extend|insert|update|setdefault|pop|remove|clear|sort)"
-    mutation += rf"|(\b{variable}\[.*\]|(?<!self)\.{variable}) *[-+*/|]?=[^=]"
-    with suppress(SyntaxError, ValueError):
-        if b"import *" not in origin and not any(variable.encode() in it and re.search(mutation.encode(), it) for it in sources):
-            return _stores(ast.parse(origin))[variable] == 1 and (holder is origin or not _stores(ast.parse(holder))[variable])
-    return False
-
-
 _source_digest = functools.lru_cache(4096)(digest)
-
-
-@functools.lru_cache(4096)
-def _constants(source: bytes) -> list[tuple[str, object]]:
-    """The literals that a module assigns. Parsing all modules would delay the first call."""
-    found: list[tuple[str, object]] = []
-    for variable, text in ASSIGNMENT.findall(source.decode(errors="replace")):
-        with suppress(SyntaxError, ValueError, TypeError):
-            if len(text) <= MAX_LITERAL_LENGTH:
-                found.append((variable, ast.literal_eval(text)))
-    return found
 
 
 def current(read: Callable[[str], T], path: str) -> T | None:
@@ -319,13 +249,9 @@ def _outline(tree: ast.Module, functions: set[str]) -> str:
     return ast.dump(tree)
 
 
-def _stores(tree: ast.Module) -> Counter[str]:
-    return Counter(node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
-
-
 def _has_literals(namespace: dict[str, Any], tree: ast.Module) -> bool:
     """Whether a module in memory has the literal constants and default arguments of a source."""
-    stores = _stores(tree)
+    stores = Counter(node.id for node in ast.walk(tree) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store))
     pairs: list[tuple[ast.expr | None, object]] = []
     for node in tree.body:
         if isinstance(node, ast.Assign | ast.AnnAssign):

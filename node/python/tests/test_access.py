@@ -147,12 +147,19 @@ def test_a_use_that_may_be_harmless_warns(cluster, caplog, monkeypatch):
     assert "unsent cache, ck, env, in/out.csv, old.tmp, s.db," in caplog.text and "found ../data/*.csv, which" in caplog.text
 
 
-def test_a_listing_by_a_program_and_a_variable_of_an_unsent_file_are_refused(cluster):
-    write({"in/a.csv": "", "in/b.csv": "", "in/c.csv": "", ".env": "KEY='x\nPART=y'", ".gitignore": "[bc].csv\n.env"})
-    assert [key for key in _sent.Sent(["."]).marks if "\0" in key] == [".env\0KEY"]
-    calls = [lambda: subprocess.call(["ls", "in"]), lambda: glob.glob("in/a*"), lambda: os.path.exists(".env") or os.getenv("KEY")]
-    listing, own, variable = outcomes(cluster, calls)
-    assert "`!*.csv` to in/.hodeiignore" in str(listing) and own == ["in/a.csv"] and "variable KEY" in str(variable)
+def test_a_listing_by_a_program_is_refused_unless_it_skips_what_is_unsent(cluster):
+    write({**dict.fromkeys(["in/a.csv", "in/b.csv", "in/c.csv", "set/a.csv", "set/_old.csv"], ""), ".gitignore": "[bc].csv\n_*"})
+    commands = ["ls in", "cat in/*.csv", "cat in/a*.csv", "ls set"]
+    calls = [*(lambda it=it: subprocess.call(it, shell=True) for it in commands), lambda: glob.glob("in/a*")]
+    found = outcomes(cluster, calls)
+    assert all("`!*.csv` to in/.hodeiignore" in str(it) for it in found[:2]) and found[2:] == [0, 0, ["in/a.csv"]]
+
+
+def test_reading_a_variable_of_an_unsent_file_warns(cluster, caplog):
+    write({".env": "KEY='x\nPART=y'\nUNREAD=1\nGIVEN=1", ".gitignore": ".env"})
+    calls = [lambda: os.path.exists(".env"), lambda: [os.getenv(name) for name in ("KEY", "PART", "GIVEN")]]
+    assert outcomes(cluster, calls, env={"GIVEN": "2"}) == [False, [None, None, "2"]]
+    assert len(caplog.messages) == 1 and "defines: KEY. " in caplog.text
 
 
 def test_an_initializer_and_a_retry_are_refused(cluster):

@@ -354,24 +354,26 @@ def test_a_warm_process_does_not_outlast_an_edit_on_a_shared_file_system(cluster
         assert pool.submit(scoring("model"), 1).result() == 100
 
 
-def test_changed_constants_travel_and_other_variables_warn(cluster, on_path, caplog):
-    source = "RATE = 1\nTOKEN = 'no'\nSET = {\n    'mode': 'a',\n}\nSTEPS = [1]\nsize = 1\ndef resize():\n    global size\n    size = 2"
-    write({"options.py": source, "early.py": "from options import RATE, SET\nTWICE = 2 * RATE", "late.py": "from options import RATE"})
+def test_a_worker_imports_modules_anew_and_other_values_warn_once(cluster, on_path, caplog):
+    source = "import numpy\nRATE = LATE = 1\nSET = {'mode': 1}\nGRID = numpy.ones(999)\nSEEN = []\nclass Net: size = 1\n"
+    write({"options.py": source + "def act(): return 1\ndef other(): return 2"})
     on_path(".")
-    options, early = map(importlib.import_module, ("options", "early"))
-    with cluster.executor(send=".", warm=True) as pool:
-        assert pool.submit(lambda: options.RATE).result() == 1
-        options.RATE, options.SET["mode"] = 5, 3
-        options.STEPS.append("a")
-        late = importlib.import_module("late")
-        found = pool.submit(lambda: (options.RATE, early.RATE, early.TWICE, late.RATE, early.SET, options.STEPS))
-        assert found.result() == (5, 1, 2, 5, {"mode": 3}, [1, "a"]) and not caplog.messages
-        options.resize()
-        assert pool.submit(lambda: options.size).result() == 1 and "for options.size:" in caplog.text
-        options.TOKEN = "secret"
-        assert "changed options.TOKEN" in str(pool.submit(lambda: f"{options.TOKEN}").exception())
-    assert b"secret".hex() not in str(_environment.Environment({"send": "."}).code)
-    assert cluster.map(lambda _: options.RATE, [0], send=".", initializer=lambda: setattr(options, "RATE", 7))[0] == 7
+    options = importlib.import_module("options")
+
+    def read():
+        options.SEEN.append(1)
+        return os.getpid(), options.RATE, options.LATE, options.SET["mode"], options.GRID[0], options.Net.size, options.act()
+
+    with cluster.executor(1, send=".", warm=True, python=sys.executable) as pool:
+        first = pool.submit(read).result()
+        assert first[1:] == (1,) * 6 and not caplog.messages
+        for options.LATE in (2, 3):
+            assert pool.submit(read).result() == first
+    options.RATE, options.SET["mode"], options.GRID[:], options.Net.size, options.act = "secret", 2, 2, 2, options.other
+    assert cluster.map(lambda _: read(), [0], send=".", python=sys.executable)[0][1:] == first[1:]
+    named = [message.split(" for ")[1].split(":")[0].replace("options.", "") for message in caplog.messages]
+    assert named == ["LATE", "GRID, Net.size, RATE, SET, act"]
+    assert "secret" not in str(_environment.Environment({"send": "."}).code["checksums"])
 
 
 def test_an_expected_import_keeps_the_table(on_path):
@@ -380,7 +382,7 @@ def test_an_expected_import_keeps_the_table(on_path):
     environment = _environment.Environment({"send": "."})
     code = environment.current()[0]
     importlib.import_module("model")
-    assert environment.current()[0] is code
+    assert _environment.files(environment.current()[0], None) == _environment.files(code, None)
 
 
 MODULE = """import functools
