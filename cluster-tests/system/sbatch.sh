@@ -226,6 +226,7 @@ test_here() {
   expect "the rest of a file" 2 "$({ read -r _ && here -- wc -l; } < lines)"
   mkfifo idle
   expect "an idle pipe" ended "$(here -- echo ended <> idle)"
+  expect_in "the note" "the job gets your stdin" "$(hodei job run --here -- true 2>&1 <> idle)"
   expect "a loop's pipe" 3 "$(seq 3 | while read -r _; do hodei job submit --here --output quiet -- true 2> /dev/null; done | wc -l)"
   expect "an array that does not read" 0 "$(exit_code here --array 1-2 -- true <> idle)"
   expect "one that does" 1 "$(exit_code here --array 1-2 -- cat /dev/stdin <> idle)"

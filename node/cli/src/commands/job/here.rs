@@ -173,6 +173,13 @@ pub fn repeats(file: &JobFile) -> bool {
         || file.preemptible
 }
 
+/// Stdin may be a loop's input, or the idle pipe of ssh or a CI runner.
+pub fn note_sent_input() {
+    output::note(format_args!(
+        "hodei: the job gets your stdin, so it has one attempt and ends with this command; < /dev/null avoids that"
+    ));
+}
+
 /// For a job that cannot get stdin. Fails if that is clearly meant for it: a file that nobody has read from, or a pipe with data that the
 /// caller does not read itself.
 pub fn check_unsent_input() -> Result<(), Failure> {

@@ -295,6 +295,7 @@ impl Options {
         let id = Uuid::now_v7().to_string();
         let mut spec = file.into_spec();
         if sends {
+            here::note_sent_input();
             spec.attended = Some(Attended { input: true, ..spec.attended.take().unwrap_or_default() });
         }
         spec.run_if = run_if.unwrap_or(spec.run_if);
