@@ -382,6 +382,7 @@ def test_an_expected_import_keeps_the_table(on_path):
     environment = _environment.Environment({"send": "."})
     code = environment.current()[0]
     importlib.import_module("model")
+    assert environment.current()[0]["modules"] is code["modules"]
     assert _environment.files(environment.current()[0], None) == _environment.files(code, None)
 
 
