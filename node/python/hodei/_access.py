@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
 # The marks. From `DIRECTORY` upwards, the worker lacks the place, and a mark from 0 on is the `fingerprint` of the client's file.
 # The name of a `FILE` may be `*.EXTENSION`, or `*` for anything at any depth.
-# `\0NAME` is a variable that an unsent .env file defines.
 FILE, DIRECTORY, SENT, EDITED, REMOVED, REBUILT = range(-1, -7, -1)
 SAMPLE_BYTES = 4096
 # What the processes that a call has forked have noted.
@@ -48,8 +47,6 @@ INDIFFERENT |= {"linecache", "importlib.metadata", "logging.handlers"}
 EXISTENCE_TESTS = {"exists", "lexists", "isfile", "isdir", "islink", "is_file", "is_dir", "is_symlink", "shutil"}
 # They list all of `sys.path`.
 PACKAGE_SCANNERS = {"importlib_metadata", "pkg_resources"}
-# They are imported to start a Python that has no hook.
-SPAWNERS = ("multiprocessing.popen_spawn_posix", "multiprocessing.popen_forkserver", "joblib.externals.loky.backend.popen_loky_posix")
 
 IGNORED = "the call has looked for {}, which Git ignores: to send it, add the line {} to {}; if calls do not need it, omit the `!`"
 ADDED = "the call has looked for {}, which is newer than the executor: create a new one; if calls do not need it, add `/{}` to {}"
@@ -136,22 +133,12 @@ class Stat:
                 self._guard.on_stat(sys._getframe().f_back, path)
 
 
-class Environ(dict[bytes, bytes]):
-    """Stands for the content of `os.environ`."""
-
-    on_missing: "Callable[[str], None]"
-
-    def __missing__(self, name: bytes) -> bytes:
-        Environ.on_missing(os.fsdecode(name))
-        raise KeyError(name)
-
-
 class Guard:
     """Watches this process from now on. `directory` has the job's inputs."""
 
     def __init__(self, directory: str, imports: "Imports") -> None:
         self._root, self._imports, self._pid = directory, imports, os.getpid()
-        self._has_forked = self._has_started_program = False
+        self._has_forked = False
         self._above = os.path.dirname(os.path.dirname(directory)).rstrip("/") + "/"
         # An inotify descriptor.
         self._listings = -1
@@ -168,8 +155,8 @@ class Guard:
             "glob.glob/2": self._on_glob,
             "pathlib.Path.glob": lambda frame, path, pattern: self._glob(frame, path, str(pattern), True),
             "pathlib.Path.rglob": lambda frame, path, pattern: self._glob(frame, path, f"**/{pattern}", True),
-            "subprocess.Popen": lambda frame, _, words, cwd, env: self._on_program(frame, words, cwd),
-            "os.system": lambda frame, command: self._on_program(frame, [command], None),
+            "subprocess.Popen": lambda frame, _, words, cwd, env: self._on_program(words, cwd),
+            "os.system": lambda frame, command: self._on_program([command], None),
             "os.fork": lambda _: setattr(self, "_has_forked", True),
         }
 
@@ -188,11 +175,6 @@ class Guard:
     def update(self, at_start: "dict[str, int]", changes: "dict[str, int | None]") -> None:
         """In `changes`, None ends a mark."""
         marks = {f"{self._root}/{place}": mark for place, mark in {**at_start, **changes}.items() if mark is not None}
-        self._variables = {key.partition("\0")[2]: marks.pop(key) for key in list(marks) if "\0" in key}
-        environ: Any = os.environ
-        if self._variables and type(environ._data) is dict:
-            Environ.on_missing = self._on_unset
-            environ._data = vars(os.environb)["_data"] = Environ(environ._data)
         # The marks by directory, with all directories above them.
         entries: dict[str, dict[str, int]] = {}
         for path, mark in marks.items():
@@ -277,12 +259,8 @@ class Guard:
         return bool(paths) and all(map(self._imports.is_generated, paths))
 
     def doubts(self) -> "list[str]":
-        """What the client warns of. A program that a call has started may have looked for any lacking place."""
-        found = sorted(self._doubts)[:MAX_DOUBTS]
-        if not (self._has_started_program or any(name in sys.modules for name in SPAWNERS)):
-            return found
-        tops = {self._top(path) for path, mark in self._marks.items() if mark >= DIRECTORY and not self._is_unlisted(*os.path.split(path))}
-        return found + [f"/{path[len(self._root) + 1 :]!a}" for path in sorted(tops)]
+        """Lines for `Imports.differences`."""
+        return sorted(self._doubts)[:MAX_DOUBTS]
 
     def _explained(self, path: str, *others: str) -> str:
         place, mark = path[len(self._root) + 1 :], self._marks.get(path, FILE)
@@ -359,15 +337,14 @@ class Guard:
         if not (is_own or origin.is_indifferent or (origin.is_package and is_routine)):
             self._note(path, origin.excuse, self._is_input(path) and not origin.removes)
 
-    def _on_unset(self, name: str) -> None:
-        if name in self._variables:
-            self._doubts.add(f"${name}")
-
-    def _on_outside(self, frame: "FrameType", path: str) -> None:
+    def _on_outside(self, frame: "FrameType", path: str, is_glob: bool = False) -> None:
         """Only the client knows whether it has the path."""
-        if path.startswith(self._above) and not _is_below(path, self._root) and not _exists(path):
+        is_inside = _is_below(path, self._root)
+        if path.startswith(self._above) and (self._imports.is_partial or not is_inside):
+            if _exists(os.path.dirname(path) if is_inside and _is_pattern(path) else path):
+                return
             origin = Origin(frame)
-            if not (origin.is_package or origin.is_indifferent) or _is_pattern(path):
+            if not (origin.is_package or origin.is_indifferent) or _is_pattern(path) or (is_glob and not origin.is_package):
                 self._doubts.add(f"^{os.path.relpath(path, self._root)}")
 
     def on_stat(self, frame: "FrameType | None", name: object) -> None:
@@ -455,7 +432,7 @@ class Guard:
             self._glob(frame, root or ".", pattern, bool(frame.f_locals.get("include_hidden")))
 
     def _glob(self, frame: "FrameType", root: object, pattern: str, with_hidden: bool) -> None:
-        self._on_outside(frame, _absolute(os.path.join(base := _absolute(root), pattern)))
+        self._on_outside(frame, _absolute(os.path.join(base := _absolute(root), pattern)), True)
         origin = Origin(frame)
         self._match("/" if pattern.startswith("/") else base, pattern.split("/"), with_hidden, origin, not origin.removes)
 
@@ -500,8 +477,7 @@ class Guard:
         """Whether a file is the client's own, which nobody who lists its directory is after."""
         return is_setting(name) or (is_log(name) and directory == self._root)
 
-    def _on_program(self, frame: "FrameType", arguments: "Any", cwd: object) -> None:
-        self._has_started_program |= not ((origin := Origin(frame)).is_package or origin.via & {"platform", "ctypes.util", "uuid"})
+    def _on_program(self, arguments: "Any", cwd: object) -> None:
         texts = [os.fsdecode(it) for it in arguments if isinstance(it, str | bytes | os.PathLike)]
         words = {*texts, *" ".join(texts).translate(dict.fromkeys(b"=<>|;&()'\"", " ")).split()}
         # Any other word may be a subcommand, as in `make build`.

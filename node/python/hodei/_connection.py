@@ -75,9 +75,7 @@ class Connection:
             params["cursor"] = page["next_cursor"]
 
     def learn(self, headers: Message) -> None:
-        """Each response names the caller and all nodes, and may have notes, such as whose job a name means."""
-        for note in headers.get_all("hodei-note", []):
-            self.warn(note, note)
+        """Each response names the caller and all nodes."""
         self.caller = headers.get("hodei-caller", self.caller)
         if self.target.reaches_nodes and (members := headers.get("hodei-servers")):
             wanted = dict.fromkeys([*self.target.servers, *members.split(",")])
@@ -157,8 +155,9 @@ class Retry:
         headers: dict[str, str] | None = None,
         json: Json | None = None,
         content: bytes | Iterable[bytes] = b"",
+        quiet: bool = False,
     ) -> Response:
-        """A successful response, whose body is not read yet."""
+        """A successful response, whose body is not read yet. Unless `quiet`, its notes are logged, such as whose job a name means."""
         headers, path = dict(headers or {}), with_query(f"/api/v1{path}", params or {})
         if json is not None:
             content, headers["Content-Type"] = _encode(json).encode(), "application/json"
@@ -168,6 +167,8 @@ class Retry:
         if not 200 <= response.status < 300:
             raise _api_error(response)
         self._connection.learn(response.headers)
+        for note in () if quiet else response.headers.get_all("hodei-note", []):
+            self._connection.warn(note, note)
         return response
 
     def __enter__(self) -> None:

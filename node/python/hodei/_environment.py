@@ -5,8 +5,8 @@ code        `_sources`, `_sent`, `_modules`    the table             `_imports`
 packages    `_requirements`, `_pins`           the description       `_venvs`
 
 A copy counts as the client's code only if it was compared with it. Any other fails when it is read, or is built again. A call
-that uses a file in which the worker differs is refused (`_access`), or warns if that may be harmless. The worker cannot see what
-other programs read, so the client also warns of edits, and of unsent files once a call has started a program.
+that evidently needs a file in which the worker differs is refused (`_access`). The worker cannot see what native code and other programs
+read, so the client also names every file that differs. What may be harmless only warns, unless the calls are `strict`.
 """
 
 import functools
@@ -24,31 +24,24 @@ from importlib import resources
 
 from . import _access, _imports, _options, _requirements, _runner, _sent, _venvs, _watch
 from ._connection import Json, log
+from ._errors import WorkerError
 from ._modules import Survey, may_be_module
 from ._options import CallOptions
-from ._sources import Variables, recorder
+from ._sources import PAUSE_FACTOR, QUICK_CHECK, Variables, recorder
 
 # The later versions depend on reference counts, and equal files must have equal bytes.
 MARSHAL_VERSION = 2
 # For the retry of a map that release 0.4.0 has started.
-UNKNOWN_CODE: Json = {"path": ["."], "modules": {}, "versions": {}, "metadata": {}, "inherited": [], "failed": []}
+UNKNOWN_CODE: Json = {"path": ["."], "modules": {}, "versions": {}, "metadata": {}, "inherited": [], "failed": [], "partial": True}
 # Seconds. No watcher sees what another machine writes to a shared file system.
 CHECK_INTERVAL = 1.0
-# A look at all files that takes more seconds than this is followed by a pause, of so many times the excess.
-QUICK_CHECK, PAUSE_FACTOR = 0.01, 20
 MAX_NAMED = 10
 # For the changed files of a directory that have the same extension, such as a script's results.
 MAX_WARNINGS = 3
 
-CHANGED = "hodei: calls do not see what has changed since the executor read send=: %s. Create a new one, or add outputs to .hodeiignore"
-# By the first character of a line of `Imports.differences`.
-WARNINGS = {
-    "/": "hodei: a call has started a program that lacks the unsent %s. List each in .hodeiignore, with a `!` before it to send it",
-    "?": "hodei: a call has looked for the unsent %s, so results may differ. List each in .hodeiignore, after a `!` if calls need it",
-    "^": "hodei: a call has not found %s, which is outside of what send= names: send a directory above both",
-    "$": "hodei: a call has read variables that only an unsent .env file defines: %s. Pass those that it needs with env= or secrets=",
-    "=": "hodei: workers import modules anew, and have other values than you for %s: pass those that matter as arguments",
-}
+IGNORED = "calls lack what Git ignores: %s. List each in .hodeiignore, after a `!` if calls need it and it is not secret"
+CHANGED = "calls do not see what has changed since the executor read send=: %s. Create a new one, or add outputs to .hodeiignore"
+PARTIAL = 'strict: relative paths would mean other files on workers. Run this in your project\'s directory, with send="."'
 
 _warned: set[str] = set()
 _warned_lock = threading.Lock()
@@ -75,17 +68,29 @@ class Environment:
                 # Only a worker knows whether a dependency is such a directory.
                 self.packages["revision"] = uuid.uuid4().hex
         self.code: Json = manifest.get("code", UNKNOWN_CODE)
+        given = {**self.code, **options}
+        self._is_strict = bool(given.get("strict"))
         # The variables that have changed under an executor. Following them would give each call other inputs.
         self._volatile: set[tuple[str, str]] = set()
         if self._is_own_code:
-            self.code = {**self._read_code(), "unsent": self.sent.marks if self.sent.roots else None}
+            self.code = {**self._read_code(), "unsent": self.sent.marks if self.sent.roots else None, "partial": self.sent.is_partial}
             self._read_variables()
+        self.code = {**self.code, "strict": self._is_strict, "may_differ": _options.as_list(given.get("may_differ"))}
+        if self._is_strict and self.code["partial"]:
+            raise WorkerError(PARTIAL)
+        ignored = _sent.lacking(self.code.get("unsent") or {})
+        if self._is_strict and ignored:
+            raise WorkerError(IGNORED % _listed(ignored))
+        if new := _not_yet_warned(ignored):
+            log.warning(f"hodei: {IGNORED}", _listed(new))
         self._sent_modules = self.code["modules"]
         self._lock, self._changes, self._check_at = threading.Lock(), 0, 0.0
         # The content of `_imports.CHANGES`, and the marks that it was made of.
         self._changed_marks, self._marks = b"", self.sent.marks
         # The places of the modules that the client has imported as they were sent. It goes on running them, whatever happens to the file.
         self._running = self._running_places(self.code)
+        # The places that calls would miss the change of.
+        self._changed: set[str] = set()
         self._warnings = Counter[tuple[str, str]]()
 
     @property
@@ -106,9 +111,7 @@ class Environment:
                 self._read_variables()
                 watcher.watch(self._survey.directories)
             if is_new or paths != set():
-                outdated, directories = self.sent.compare(paths)
-                self._warn_of_changes(outdated)
-                if not watcher.watch(directories):
+                if not watcher.watch(self.sent.compare(paths)):
                     self._check_at = 0.0
                 if is_new or self._marks is not self.sent.marks:
                     self._update_marks()
@@ -118,6 +121,8 @@ class Environment:
             if changed := self._variables.changed():
                 self._volatile |= changed
                 self._read_variables()
+            if self._is_strict and self._changed:
+                raise WorkerError(CHANGED % _listed(sorted(self._changed)))
             return self.code, self._changed_marks
 
     def _update_marks(self) -> None:
@@ -127,6 +132,13 @@ class Environment:
             if mark != at_start.get(place) and not (mark <= _access.EDITED and place in self._running):
                 changes[place] = mark
         self._changed_marks = marshal.dumps(changes, MARSHAL_VERSION) if changes else b""
+        edited = (place for place, mark in changes.items() if mark in (_access.EDITED, _access.REMOVED))
+        added = (place for place in _sent.lacking(self._marks) if place not in at_start)
+        # The code of scripts and notebooks travels with the call.
+        changed = {it for it in (*edited, *added) if not (it in self._script or it.endswith(".ipynb"))}
+        if not self._is_strict:
+            self._warn_of_changes(sorted(changed - self._changed))
+        self._changed = changed
 
     def _read_code(self) -> Json:
         self._generation, self._survey = recorder.generation, Survey(self.sent)
@@ -146,17 +158,15 @@ class Environment:
         return {place for it, sent in imported if {*it[0]} & {*sent[0]} for place in it[1]}
 
     def _read_variables(self) -> None:
-        self._variables = Variables(recorder.recorded(self._imported), self._volatile)
+        self._variables = Variables(recorder.recorded(self._imported), self._volatile, self._is_strict)
         if self._variables.checksums != self.code.get("checksums"):
-            self.code = {**self.code, "checksums": self._variables.checksums}
+            self.code = {**self.code, "checksums": self._variables.checksums, "whole": self._is_strict}
 
     def _warn_of_changes(self, places: list[str]) -> None:
-        # The code of scripts and notebooks travels with the call.
-        places = [it for it in places if not (it in self._running or it in self._script or it.endswith(".ipynb"))]
         kinds = {it: (posixpath.dirname(it), posixpath.splitext(it)[1]) for it in places}
         if named := [it for it in places if self._warnings[kinds[it]] < MAX_WARNINGS]:
             self._warnings.update(set(kinds.values()))
-            log.warning(CHANGED, _listed(named))
+            log.warning(f"hodei: {CHANGED}", _listed(named))
 
 
 def files(code: Json, packages: Json | None) -> list[tuple[str, bytes]]:
@@ -195,9 +205,7 @@ def _listed(names: list[str]) -> str:
 def warn_of(differences: bytes) -> None:
     """Logs each of a worker's `Imports.differences` once."""
     lines = differences.decode().splitlines()
-    for kind, text in WARNINGS.items() if lines else ():
+    for kind, text in _imports.DIFFERENCES.items() if lines else ():
         named = [line for line in lines if line[0] == kind and (kind != "^" or next(glob.iglob(line[1:], recursive=True), None))]
         if new := _not_yet_warned(named):
-            log.warning(text, _listed([line[1:] for line in new]))
-    if new := _not_yet_warned("{} {} (here {})".format(*line.split()) for line in lines if line[0] not in WARNINGS):
-        log.warning("hodei: a worker has other versions, so results may differ: %s; pin yours with requirements=", ", ".join(new))
+            log.warning(f"hodei: {text}", _listed([line[1:] for line in new]))

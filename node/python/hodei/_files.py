@@ -303,7 +303,7 @@ def download_file(connection: Connection, job: str, path: str, into: IO[bytes], 
             # The answer to a range states the size of the file, whatever a proxy does.
             headers = {"Range": f"bytes={into.tell()}-", **({"If-Range": etag} if etag else {})}
             try:
-                response = retry.send("GET", f"/jobs/{job}/files/download", params=params, headers=headers)
+                response = retry.send("GET", f"/jobs/{job}/files/download", params=params, headers=headers, quiet=True)
             except ApiError as error:
                 if error.field == "Range":
                     return

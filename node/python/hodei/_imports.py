@@ -41,6 +41,13 @@ ADVICE = {
 }
 SEND_ADVICE = "send the client's copy with send=; an executor, and a retry without a new function, keep the files that they started with"
 MISSING = "the worker has no module named {!r}, which the client has: pass it as send=, and check that no ignore file excludes it"
+# By the first character of a line of `Imports.differences`.
+DIFFERENCES = {
+    "?": "a call has looked for the unsent %s, so results may differ. List each in .hodeiignore, after a `!` if calls need it",
+    "^": "a call has not found %s, which is outside of what send= names: send a directory above both",
+    "=": "workers import modules anew, and have other values than you for %s: pass those that matter as arguments",
+    "@": "a worker has other versions, so results may differ: %s; pin yours with requirements=",
+}
 
 
 def digest(source: bytes) -> str:
@@ -105,7 +112,10 @@ class Imports:
         self._modules: dict[str, tuple[list[str], list[str], int]] = table["modules"]
         self._versions: dict[str, str] = table["versions"]
         self._failed: list[str] = table["failed"]
-        self._state: State = __import__("_hodei_state").State()
+        self._is_strict: bool = table["strict"]
+        self._may_differ: list[str] = table["may_differ"]
+        self.is_partial: bool = table["partial"]
+        self._state: State = __import__("_hodei_state").State(table.get("whole", False))
         self._guard: Guard | None = None
         self._marks = [b"", b""]
         self._refusal: str | None = None
@@ -116,6 +126,7 @@ class Imports:
         self._first_path = set(sys.path)
         self._new: list[str] = []
         self._installed: dict[str, dict[str, tuple[str, str]]] = {}
+        # By a sign and a name, how to show it. They last as long as the process.
         self._differences: dict[str, str] = {}
         sys.meta_path.insert(0, self)
 
@@ -139,6 +150,14 @@ class Imports:
         refusal, self._refusal = self._refusal, None
         noted = self._guard.refusal(lacks_file) if self._guard else None
         return refusal or noted
+
+    def strict_refusal(self) -> "str | None":
+        """What would otherwise be a warning."""
+        if not (self._is_strict and (found := self._unexpected())):
+            return None
+        shown = ((text, [it for key, it in found.items() if key[0] == sign]) for sign, text in DIFFERENCES.items())
+        lines = [text % ", ".join(names) for text, names in shown if names]
+        return "\n".join([*lines, f"strict=True refuses this. If it is harmless, add {[key[1:] for key in found]} to may_differ="])
 
     def refuse_call(self, text: str, is_local: bool) -> "NoReturn":
         self._refused = text, is_local
@@ -246,10 +265,11 @@ class Imports:
         self._modules = {name: entry for name, entry in self._modules.items() if not (name + ".").startswith(package + ".")}
 
     def differences(self) -> bytes:
-        """A line for each package that this process has imported in another version than the client's: name, version, client's version.
+        """What the client warns of. Each line starts with a sign of `DIFFERENCES`."""
+        found = {} if self._is_strict else self._unexpected()
+        return "".join(f"{key[0]}{' '.join(it.splitlines())}\n" for key, it in found.items()).encode(errors="replace")
 
-        A line that starts with a sign is one of `_environment.WARNINGS`.
-        """
+    def _unexpected(self) -> "dict[str, str]":
         new, self._new = self._new, []
         by_directory: dict[str, list[str]] = {}
         for name in new:
@@ -259,9 +279,13 @@ class Imports:
                 by_directory.setdefault(file.rpartition(f"/{path}/__init__." if "/__init__." in file else f"/{path}.")[0], []).append(path)
         for directory, paths in by_directory.items():
             self._compare_versions(directory, paths)
-        self._differences.update((f"={name}", f"={name}\n") for name in self._state.differences())
-        doubts = [" ".join(it.splitlines()) + "\n" for it in self._guard.doubts()] if self._guard else []
-        return "".join([*self._differences.values(), *doubts]).encode(errors="replace")
+        self._differences.update((f"={name}", name) for name in self._state.differences())
+        found = self._differences | {it: it[1:] for it in (self._guard.doubts() if self._guard else ())}
+        if found and self._may_differ:
+            from fnmatch import fnmatchcase
+
+            return {key: it for key, it in found.items() if not any(key[1:] == on or fnmatchcase(key[1:], on) for on in self._may_differ)}
+        return found
 
     def _compare_versions(self, directory: str, paths: "list[str]") -> None:
         if directory not in self._installed:
@@ -270,10 +294,10 @@ class Imports:
         # Most packages are named as their module, which saves reading lists of files.
         starts = [f"\n{path}{end}" for name, path in names.items() if name not in installed for end in "/."]
         for name, (version, metadata) in installed.items():
-            if self._versions.get(name, version) != version and name not in self._differences:
+            if self._versions.get(name, version) != version and f"@{name}" not in self._differences:
                 listed = installed_paths(metadata) if starts and name not in names else ""
                 if name in names or any(start in listed for start in starts):
-                    self._differences[name] = f"{name} {version} {self._versions[name]}\n"
+                    self._differences[f"@{name}"] = f"{name} {version} (here {self._versions[name]})"
 
 
 def _content(path: str) -> bytes:

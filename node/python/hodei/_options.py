@@ -43,6 +43,8 @@ class CallOptions(JobOptions, total=False):
     warm: bool | None
     initializer: Callable[..., object] | None
     initargs: Iterable[Any] | None
+    strict: bool | None
+    may_differ: str | Sequence[str] | None
 
 
 def check(options: Mapping[str, Any], known: type) -> None:
@@ -53,6 +55,10 @@ def check(options: Mapping[str, Any], known: type) -> None:
         raise TypeError("memory: expected a size with a unit, such as '4GiB'")
     if not isinstance(options.get("secrets") or {}, Mapping):
         raise TypeError("secrets: expected a dict from variables to the names of secrets")
+    if not isinstance(options.get("strict"), bool | None):
+        raise TypeError("strict: expected True or False")
+    if not all(isinstance(name, str) for name in as_list(options.get("may_differ"))):
+        raise TypeError("may_differ: expected a list of names, such as ['model.DEVICE']")
 
 
 def positive(name: str, value: int | None) -> int | None:

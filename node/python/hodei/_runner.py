@@ -48,7 +48,7 @@ RAISED = 2
 CRASHED = 3
 # A text, for this item and all after it.
 CANNOT_LOAD = 4
-# No more items will run. It has the packages that differ from the client's.
+# No more items will run. It has `Imports.differences`.
 FINISHED = 5
 # A text, for all items.
 INITIALIZER_FAILED = 6
@@ -318,7 +318,7 @@ class Caller:
             self.imports.missing.clear()
 
     def end_item(self, result: ResultFile, value: object, error: "BaseException | None", is_last: bool) -> None:
-        refusal = self.imports.refusal(isinstance(error, FileNotFoundError))
+        refusal = self.imports.refusal(isinstance(error, FileNotFoundError)) or self.imports.strict_refusal()
         if not refusal:
             result.end_with_outcome(value, error)
             return

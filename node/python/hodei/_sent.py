@@ -7,6 +7,7 @@ the start, and else it is new. What is below it is listed, too, as far as the li
 import functools
 import itertools
 import os
+import posixpath
 import re
 import stat
 from collections import Counter, deque
@@ -26,8 +27,6 @@ LITTER = re.compile(
 )
 # What builds leave counts only if it is sent.
 BUILT = re.compile(r"^htmlcov/|(^|/)(node_modules/|\.eggs/|_version\.py$)|\.egg-info/|\.o$")
-# In a .env file. It takes a quoted value whole, so that no part of one passes for a name.
-DEFINITION = re.compile(r"""(?m)^[ \t]*(?:export +)?([A-Za-z_]\w*) *= *(?:"(?:\\.|[^"\\])*"|'[^']*'|[^=\s].*)""")
 # The files by which virtual environments are known.
 MARKERS = ("pyvenv.cfg", "conda-meta")
 # Larger files are compared by size and time.
@@ -59,6 +58,13 @@ class Sent:
         self._rebuilt = {place: REBUILT for path in (_replaced_libraries() if roots else ()) for place in self.places(path)}
         self._marks: dict[str, int] | None = None
 
+    @property
+    def is_partial(self) -> bool:
+        """Whether a relative path may mean another file on a worker, because its working directory is no copy of this one."""
+        with suppress(OSError):
+            return "." not in self.places(os.getcwd())
+        return True
+
     def bundles(self) -> list[Bundle]:
         return [Bundle(self._files.items())] if self.roots else []
 
@@ -83,25 +89,17 @@ class Sent:
                 for parent in self._places(directory) if entries else ():
                     named = ((name if parent == "." else f"{parent}/{name}", mark) for name, mark in entries.items())
                     self._marks.update((place, mark) for place, mark in named if mark == SENT or place not in self._files)
-                    for name in (name for name in entries if name.startswith(".env") and is_setting(name)):
-                        if Path(parent, name).as_posix() not in self._files:
-                            self._marks.update((f"\0{it}", FILE) for it in current(_defined, os.path.join(directory, name)) or ())
             self._marks.update((place, mark) for path, mark in self._outdated.items() for place in self._places(path))
         return self._marks
 
-    def compare(self, paths: set[str] | None) -> tuple[list[str], list[str]]:
-        """Looks at these paths or at all. Returns the sent places that have begun to differ, and the new `directories`.
-
-        The first call must precede the packing.
-        """
-        found = []
+    def compare(self, paths: set[str] | None) -> list[str]:
+        """Looks at these paths or at all, and returns the new `directories`. The first call must precede the packing."""
         for path in self._versions if paths is None else paths & self._versions.keys():
             # A temporary directory need not outlive its packing.
             roots = (root for _, root in self.roots if (path + os.sep).startswith(root + os.sep))
             is_same = (version := _version(path)) == self._versions[path] or not any(map(os.path.exists, roots))
-            found += [] if is_same or path in self._outdated else self._places(path)
             self._set(self._outdated, path, None if is_same else REMOVED if version is None else EDITED)
-        return sorted(found), self._look_for_unsent(paths)
+        return self._look_for_unsent(paths)
 
     def _set(self, marks: dict[str, int], key: str, mark: int | None) -> None:
         if marks.get(key) != mark:
@@ -206,8 +204,10 @@ class Sent:
         return next((path for path in found if path.is_file()), None)
 
 
-def _defined(path: str) -> list[str]:
-    return DEFINITION.findall(Path(path).read_text("utf-8", "replace")) if os.path.isfile(path) else []
+def lacking(marks: dict[str, int]) -> list[str]:
+    """The outermost places that workers lack, but for the files with the rules."""
+    places = (place for place, mark in marks.items() if mark >= DIRECTORY and marks.get(posixpath.dirname(place)) != DIRECTORY)
+    return sorted(it for it in places if posixpath.basename(it) not in (".gitignore", _ignore.OWN_FILE))
 
 
 def _replaced_libraries() -> list[str]:

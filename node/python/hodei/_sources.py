@@ -30,6 +30,8 @@ STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 # The attributes in which decorators and descriptors keep a function.
 WRAPPED = ("__wrapped__", "__func__", "func", "fget", "fset")
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+# A look at files or at a value that takes more seconds than this is followed by a pause, of so many times the excess.
+QUICK_CHECK, PAUSE_FACTOR = 0.01, 20
 
 
 def is_installed(path: str) -> bool:
@@ -118,23 +120,33 @@ class Recorder:
 class Variables:
     """The checksums that `_state` compares. What is `volatile` is not looked at, and differs from any value."""
 
-    def __init__(self, modules: list[str], volatile: set[tuple[str, str]]) -> None:
+    def __init__(self, modules: list[str], volatile: set[tuple[str, str]], whole: bool) -> None:
         self._namespaces = {module: attributes(sys.modules.get(module)) for module in modules}
         self._values: dict[tuple[str, str], object] = {}
         self.checksums: dict[str, dict[str, int]] = {}
-        directory = ""
+        # When each whole value is to be read again.
+        self._due: dict[tuple[str, str], float] = {}
+        self._directory, self._whole = "", whole
         with suppress(OSError):
-            directory = os.getcwd()
+            self._directory = os.getcwd()
         for name, module in [(name, it) for it in modules for name in self._names(it)]:
             value, is_volatile = lookup(name, module), (name, module) in volatile
-            self.checksums.setdefault(module, {})[name] = -1 if is_volatile else checksum(value, directory)
+            self.checksums.setdefault(module, {})[name] = -1 if is_volatile else self._checksum(name, module)
             if not is_volatile:
                 self._values[name, module] = value if type(value) is FunctionType else copied(value)
 
     def changed(self) -> set[tuple[str, str]]:
         """Each call asks, so it takes a short way to a module's own variables."""
         found = ((key, old, lookup(*key) if "." in key[0] else self._namespaces[key[1]].get(key[0])) for key, old in self._values.items())
-        return {key for key, old, new in found if new is not old and not _is_same(new, old)}
+        changed = {key for key, old, new in found if new is not old and not _is_same(new, old)}
+        due = [key for key, at in self._due.items() if at <= time.monotonic()]
+        return changed | {(name, module) for name, module in due if self._checksum(name, module) != self.checksums[module][name]}
+
+    def _checksum(self, name: str, module: str) -> int:
+        start, found = time.thread_time(), checksum(lookup(name, module), self._directory, self._whole)
+        if self._whole:
+            self._due[name, module] = time.monotonic() + PAUSE_FACTOR * (time.thread_time() - start - QUICK_CHECK)
+        return found
 
     def _names(self, module: str) -> Iterator[str]:
         for variable, value in list(self._namespaces[module].items()):
@@ -143,7 +155,10 @@ class Variables:
                 continue
             owner = attributes(value if is_class else kind).get("__module__")
             yield from () if is_class or owner == "typing" else (variable,)
-            if owner == module or (not is_class and (str(owner) in self._namespaces or kind.__name__.endswith("Namespace"))):
+            if self._whole:
+                own = list(attributes(value).items()) if is_class and owner == module else []
+                yield from (f"{variable}.{name}" for name, it in own if not name.endswith("_"))
+            elif owner == module or (not is_class and (str(owner) in self._namespaces or kind.__name__.endswith("Namespace"))):
                 plain = (str(name) for name, it in list(attributes(value).items()) if type(it) in (*SCALARS, list, tuple, dict))
                 yield from (f"{variable}.{name}" for name in plain if not name.endswith("_"))
 

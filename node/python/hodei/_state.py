@@ -1,13 +1,15 @@
 """The variables of the user's modules, which a worker imports anew. This module travels with the runner.
 
 They are compared with the client's by digest. A difference only warns, because it may be a cache or depend on the machine. No value is
-copied to the worker: it may be secret, or stand for work that only the client has done.
+copied to the worker: it may be secret, or stand for work that only the client has done. Strict calls compare `whole` values.
 """
 
+import copyreg
 import os
+import pickle
 import sys
 import zlib
-from types import FunctionType
+from types import FunctionType, ModuleType
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -47,8 +49,45 @@ def copied(value: "Any", size: int = MAX_SIZE) -> "Any":
     return value if kind in SCALARS and sys.getsizeof(value) < (MAX_SIZE if kind is not int else 1000) else Opaque(value)
 
 
-def checksum(value: object, directory: str) -> int:
+class Digest(pickle.Pickler):
+    """Of a pickle that is the same in every process: without addresses, the order of sets, and what cannot be pickled."""
+
+    def __init__(self, value: object, directory: str) -> None:
+        super().__init__(self, 5, buffer_callback=lambda buffer: self.write(buffer.raw()))
+        self.fast, self.crc, self._directory = True, 0, directory
+        self._seen: dict[int, object] = {}
+        self.dump(value)
+
+    def write(self, data: "Any") -> None:
+        self.crc = zlib.crc32(data, self.crc)
+
+    def persistent_id(self, value: "Any") -> object:
+        if (kind := type(value)) is str or issubclass(kind, os.PathLike):
+            return os.fsencode(value).replace(os.fsencode(self._directory), b"")
+        if kind in SCALARS or kind is tuple:
+            return None
+        if issubclass(kind, (type, FunctionType, ModuleType)):
+            return kind.__name__ if issubclass(kind, ModuleType) else value.__qualname__
+        if id(value) in self._seen:
+            return 0
+        self._seen[id(value)] = value
+        return sorted(Digest(it, self._directory).crc for it in value) if kind in (set, frozenset) else None
+
+    def reducer_override(self, value: "Any") -> "Any":
+        try:
+            reduced = reduce(value) if (reduce := copyreg.dispatch_table.get(type(value))) else value.__reduce_ex__(5)
+        except Exception:
+            reduced = type(value).__name__
+        return (str, (reduced,)) if isinstance(reduced, str) else reduced
+
+
+def checksum(value: object, directory: str, whole: bool) -> int:
     """It is short, because the value may be secret. Paths count from `directory`."""
+    if whole:
+        try:
+            return Digest(value, directory).crc & 0xFFFF
+        except Exception:
+            pass
     return zlib.crc32(ascii(copied(value)).replace(directory, "").encode()) & 0xFFFF
 
 
@@ -70,8 +109,8 @@ def lookup(name: str, module: str) -> object:
 class State:
     """On the worker."""
 
-    def __init__(self) -> None:
-        self._directory = os.getcwd()
+    def __init__(self, whole: bool) -> None:
+        self._directory, self._whole = os.getcwd(), whole
         # The client's checksums by module and name, the modules that are still to be compared, and what was equal after the import.
         self.checksums: dict[str, dict[str, int]] = {}
         self.unchecked: set[str] = set()
@@ -83,7 +122,7 @@ class State:
 
     def _compared(self, module: str) -> "list[tuple[tuple[str, str, int], bool]]":
         known = self.checksums.get(module, {}).items() if module in sys.modules else ()
-        return [((module, name, it), it == checksum(lookup(name, module), self._directory)) for name, it in known]
+        return [((module, name, it), it == checksum(lookup(name, module), self._directory, self._whole)) for name, it in known]
 
     def differences(self) -> "list[str]":
         """The variables that were as on the client neither after the import nor after the task that followed."""

@@ -11,6 +11,8 @@ import pytest
 from gate import Gate
 from harness import PROGRAMS, Client, Fleet
 
+from hodei import _environment
+
 
 def pytest_addoption(parser):
     parser.addoption("--seeds", type=int, default=3, help="how many seeds each random model gets")
@@ -30,6 +32,7 @@ def _isolated(monkeypatch, tmp_path):
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/none")
     monkeypatch.setenv("PATH", f"{PROGRAMS}:/usr/bin:/bin")
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(_environment, "_warned", set())
     # A shell ignores SIGINT in background jobs, and clients would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 

@@ -79,7 +79,7 @@ def test_each_use_of_an_ignored_file_is_refused(cluster):
     assert outcomes(cluster, [lambda: os.listdir("own/deep"), lambda: os.path.exists("tuned.ini")]) == [["c.py"], False]
 
 
-def test_other_calls_run_without_a_warning(cluster, caplog, tmp_path_factory):
+def test_other_calls_run_and_what_is_ignored_is_named_once(cluster, caplog, tmp_path_factory):
     library = tmp_path_factory.mktemp("site-packages") / "library.py"
     library.write_text(LIBRARY)
     litter = ["in/__pycache__/a.pyc", "in/.a.swp", "client.log", "in/env/pyvenv.cfg", ".env"]
@@ -125,8 +125,10 @@ def test_other_calls_run_without_a_warning(cluster, caplog, tmp_path_factory):
         (True, appending),
         ("copy", lambda: shutil.copy(library, "copy")),
     ]
-    assert outcomes(cluster, [call for _, call in calls]) == [value for value, _ in calls] and not caplog.messages
-    assert outcomes(cluster, [lambda: subprocess.call(["true", "out"])]) == [0] and "lacks the unsent 'cache', 'copy'" in caplog.text
+    assert outcomes(cluster, [call for _, call in calls]) == [value for value, _ in calls]
+    assert outcomes(cluster, [lambda: subprocess.call(["true", "out"])]) == [0]
+    [warning] = caplog.messages
+    assert "Git ignores: .env, cache, client.log, copy, huge, out, rows.csv, runs, scratch.py, tmp. " in warning
 
 
 def test_a_use_that_may_be_harmless_warns(cluster, caplog, monkeypatch):
@@ -155,11 +157,10 @@ def test_a_listing_by_a_program_is_refused_unless_it_skips_what_is_unsent(cluste
     assert all("`!*.csv` to in/.hodeiignore" in str(it) for it in found[:2]) and found[2:] == [0, 0, ["in/a.csv"]]
 
 
-def test_reading_a_variable_of_an_unsent_file_warns(cluster, caplog):
-    write({".env": "KEY='x\nPART=y'\nUNREAD=1\nGIVEN=1", ".gitignore": ".env"})
-    calls = [lambda: os.path.exists(".env"), lambda: [os.getenv(name) for name in ("KEY", "PART", "GIVEN")]]
-    assert outcomes(cluster, calls, env={"GIVEN": "2"}) == [False, [None, None, "2"]]
-    assert len(caplog.messages) == 1 and "defines: KEY. " in caplog.text
+def test_a_path_beside_what_was_sent_warns(cluster, caplog):
+    write(dict.fromkeys(["src/in/a.csv", "in/a.csv", "data/a.csv", "tuned.ini"], ""))
+    results = cluster.map(glob.glob, ["in/*.csv", "data/*.csv", "tuned.ini", "none"], chunksize=4, send="src")
+    assert list(results) == [["in/a.csv"], [], [], []] and "not found data/*.csv, tuned.ini, which" in caplog.text
 
 
 def test_an_initializer_and_a_retry_are_refused(cluster):

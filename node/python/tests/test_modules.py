@@ -312,7 +312,7 @@ def test_which_changes_are_marked_and_warn(monkeypatch, caplog, is_watched):
         return sorted(marks), [message.split("send=: ")[1].split(". ")[0] for message in caplog.messages]
 
     assert after({"same.py": WRONG, "a.log": "", ".#same.py": "", "__pycache__/same.pyc": ""}) == ([], [])
-    assert after({"in/added.csv": "", "new/a.py": ""}) == (["in/added.csv", "new", "new/a.py"], [])
+    assert after({"in/added.csv": "", "new/a.py": ""}) == (["in/added.csv", "new", "new/a.py"], ["in/added.csv, new"])
     assert after({"new/b.py": ""}) == (["in/added.csv", "new", "new/a.py", "new/b.py"], [])
     shutil.rmtree("project/new")
     os.remove("project/in/added.csv")
@@ -457,7 +457,7 @@ def test_the_search_for_modules_is_bounded(on_path):
     assert "model" in modules and sum(name.startswith("loop") for name in modules) < _modules.MAX_NAMESPACE_ENTRIES
 
 
-def test_another_version_of_an_imported_package_warns_once(cluster, on_path, tmp_path, caplog):
+def test_another_version_of_an_imported_package_warns_once_or_is_refused(cluster, on_path, tmp_path, caplog):
     for directory, version in (("here/site-packages", "2.0"), ("there", "1.0")):
         installed(directory, "unit_tools", version, {"units/__init__.py": WRONG + f"# {version}"})
         installed(directory, "unused", version, {"unused.py": ""})
@@ -466,3 +466,6 @@ def test_another_version_of_an_imported_package_warns_once(cluster, on_path, tmp
     results = cluster.map(lambda call: call(1), map(scoring, ["equal", "units", "units"]), env={"PYTHONPATH": str(tmp_path / "there")})
     assert list(results) == list(results) == [1, 1, 1]
     assert [message.split(": ")[2] for message in caplog.messages] == ["unit-tools 1.0 (here 2.0); pin yours with requirements="]
+    options = {"env": {"PYTHONPATH": str(tmp_path / "there")}, "send": ".", "strict": True}
+    write({".hodeiignore": "here\nthere"})
+    assert "add ['unit-tools'] to may_differ=" in str(cluster.map(scoring("units"), [1], **options).failures()[0].exception)
