@@ -20,7 +20,7 @@ struct Life<'a> {
     whole_ns: Option<u64>,
 }
 
-/// The array of each flow, and its other jobs and tasks.
+/// The array of each flow, with the job before it, the job after it, and its tasks.
 pub(super) fn jobs(evidence: &Evidence) -> impl Iterator<Item = (&String, &[String])> {
     evidence.notes().filter_map(|(_, note)| match note {
         Note::Flow(Flow::Submitted { array, jobs, .. }) => Some((array, jobs.as_slice())),

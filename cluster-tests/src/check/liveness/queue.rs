@@ -4,6 +4,7 @@
 //!
 //! - only first attempts, since later ones may have to wait for their backoff;
 //! - only workers that are connected, not set aside and not reserved;
+//! - only times with more free slots than tasks that may run, since tasks have no events;
 //! - only times without a fault, and at least ten seconds after the last one.
 
 use std::collections::{HashMap, HashSet};
@@ -13,6 +14,7 @@ use crate::{
     check::{
         Judge,
         events::{EventLog, ReceivedEvent},
+        flows,
     },
     history::{Capacity, Note, RecordIndex, Request},
 };
@@ -36,6 +38,10 @@ struct Queue<'a> {
     set_aside: HashSet<&'a str>,
     /// Workers that get no more jobs.
     closed: HashSet<&'a str>,
+    /// The arrays that have not ended: the job that each waits for until that has ended, and the number of its tasks.
+    arrays: HashMap<&'a str, (Option<&'a str>, u64)>,
+    /// Since when tasks cannot hold all free slots.
+    spare: Option<u64>,
 }
 
 pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
@@ -86,7 +92,7 @@ fn replay<'a>(
     if !matches!(log.covered()[..], [((0, 0), _)]) {
         return None;
     }
-    let mut queue = Queue { capacities: capacities(context), ..Queue::default() };
+    let mut queue = Queue { capacities: capacities(context), arrays: arrays(context), ..Queue::default() };
     let mut clock = 0;
     for received in log.events.values() {
         // A resumed stream delivers old events late, but time must not go back.
@@ -109,11 +115,21 @@ fn capacities<'a>(context: &Context<'a>) -> HashMap<&'a str, u64> {
     context.evidence.notes().filter_map(of).collect()
 }
 
+fn arrays<'a>(context: &Context<'a>) -> HashMap<&'a str, (Option<&'a str>, u64)> {
+    let of = |(array, jobs): (&'a String, &'a [String])| match jobs {
+        [before, _after, tasks @ ..] => Some((array.as_str(), (Some(before.as_str()), tasks.len() as u64))),
+        _ => None,
+    };
+    flows::jobs(context.evidence).filter_map(of).collect()
+}
+
 /// Reports the job that has waited longest, if a slot was free for more than a second meanwhile.
 fn check_waiting_time(context: &Context<'_>, judge: &mut Judge<'_>, queue: &Queue<'_>, now: u64) {
     let longest = queue.waiting.iter().min_by_key(|(_, since)| **since);
-    let (Some((job, (waits, at))), Some(free)) = (longest, queue.free.values().min()) else { return };
-    let (from, at) = (*waits.max(free), *at);
+    let (Some((job, (waits, at))), Some(free), Some(spare)) = (longest, queue.free.values().min(), queue.spare) else {
+        return;
+    };
+    let (from, at) = (spare.max(*waits.max(free)), *at);
     // Counts only the time without faults: after the last fault has settled, and before the next one.
     let first_fault = context.faults.iter().map(|period| period.from_ns).filter(|t_ns| *t_ns >= from).min();
     let settled = context.faults.iter().filter(|period| period.from_ns < from);
@@ -131,6 +147,10 @@ fn check_waiting_time(context: &Context<'_>, judge: &mut Judge<'_>, queue: &Queu
 impl<'a> Queue<'a> {
     fn apply(&mut self, job: &'a str, event: &'a crate::history::Event) {
         let worker = event.worker.as_str();
+        if event.kind == "job_ended" {
+            self.arrays.remove(job);
+            self.arrays.values_mut().for_each(|(before, _)| _ = before.take_if(|before| *before == job));
+        }
         match event.kind.as_str() {
             "job_scheduled" => {
                 self.waiting.remove(job);
@@ -173,6 +193,9 @@ impl<'a> Queue<'a> {
             !self.set_aside.contains(*worker) && self.held.get(*worker).map_or(0, HashSet::len) < **slots as usize
         };
         let free: Vec<&str> = self.slots.iter().filter(is_free).map(|(worker, _)| *worker).collect();
+        let slots = free.iter().map(|worker| self.slots[worker] - self.held.get(worker).map_or(0, HashSet::len) as u64);
+        let tasks = self.arrays.values().filter(|(before, _)| before.is_none()).map(|(_, tasks)| tasks);
+        self.spare = (slots.sum::<u64>() > tasks.sum()).then(|| self.spare.unwrap_or(now));
         self.free.retain(|worker, _| free.contains(worker));
         free.into_iter().for_each(|worker| _ = self.free.entry(worker).or_insert(now));
     }
