@@ -45,6 +45,7 @@ CODE = (".py", ".so")
 INDIFFERENT = {"_fill_cache", "addsitedir", "makedirs", "realpath", "resolve", "rmtree", "glob", "rglob"}
 INDIFFERENT |= {"linecache", "importlib.metadata", "logging.handlers"}
 EXISTENCE_TESTS = {"exists", "lexists", "isfile", "isdir", "islink", "is_file", "is_dir", "is_symlink", "shutil"}
+ENVIRON_READERS = {"os", "_collections_abc", "collections.abc", "getenv", "get", "__getitem__", "__contains__", "posixpath", "expandvars"}
 # They list all of `sys.path`.
 PACKAGE_SCANNERS = {"importlib_metadata", "pkg_resources"}
 
@@ -133,6 +134,19 @@ class Stat:
                 self._guard.on_stat(sys._getframe().f_back, path)
 
 
+class Environ(dict[bytes, bytes]):
+    """Stands for the content of `os.environ`."""
+
+    on_missing: "Callable[[FrameType, bytes], None]"
+
+    def __missing__(self, name: bytes) -> bytes:
+        Environ.on_missing(sys._getframe(1), name)
+        raise KeyError(name)
+
+    def __reduce__(self) -> "tuple[Any, ...]":
+        return dict, (dict(self),)
+
+
 class Guard:
     """Watches this process from now on. `directory` has the job's inputs."""
 
@@ -142,7 +156,10 @@ class Guard:
         self._above = os.path.dirname(os.path.dirname(directory)).rstrip("/") + "/"
         # An inotify descriptor.
         self._listings = -1
-        self.update({}, {})
+        environ: Any = os.environ
+        Environ.on_missing = self._on_unset
+        environ._data = vars(os.environb)["_data"] = Environ(environ._data)
+        self.update({}, {}, {})
         self.begin_task()
         handlers: dict[str, Callable[..., None]] = {
             "open": self._on_open,
@@ -155,8 +172,8 @@ class Guard:
             "glob.glob/2": self._on_glob,
             "pathlib.Path.glob": lambda frame, path, pattern: self._glob(frame, path, str(pattern), True),
             "pathlib.Path.rglob": lambda frame, path, pattern: self._glob(frame, path, f"**/{pattern}", True),
-            "subprocess.Popen": lambda frame, _, words, cwd, env: self._on_program(words, cwd),
-            "os.system": lambda frame, command: self._on_program([command], None),
+            "subprocess.Popen": lambda frame, _, words, cwd, env: self._on_program(frame, words, cwd),
+            "os.system": lambda frame, command: self._on_program(frame, [command], None),
             "os.fork": lambda _: setattr(self, "_has_forked", True),
         }
 
@@ -172,8 +189,11 @@ class Guard:
         if accessor := getattr(sys.modules.get("pathlib"), "_NormalAccessor", None):
             accessor.stat = os.stat
 
-    def update(self, at_start: "dict[str, int]", changes: "dict[str, int | None]") -> None:
-        """In `changes`, None ends a mark."""
+    def update(self, at_start: "dict[str, int]", changes: "dict[str, int | None]", client: "dict[str, Any]") -> None:
+        """In `changes`, None ends a mark. `client` has the checksums of its `variables`' names, and its `excluded` places and `links`."""
+        self._variables = set(client.get("variables", ()))
+        self._excluded = [f"{self._root}/{place}" for place in client.get("excluded", ())]
+        self._broken = [f"~{place}" for place in client.get("links", ()) if not _exists(f"{self._root}/{place}")]
         marks = {f"{self._root}/{place}": mark for place, mark in {**at_start, **changes}.items() if mark is not None}
         # The marks by directory, with all directories above them.
         entries: dict[str, dict[str, int]] = {}
@@ -260,7 +280,9 @@ class Guard:
 
     def doubts(self) -> "list[str]":
         """Lines for `Imports.differences`."""
-        return sorted(self._doubts)[:MAX_DOUBTS]
+        # What the call has created is its output.
+        found = (it for it in self._doubts if not (it[0] == "!" and _exists(f"{self._root}/{it[1:]}")))
+        return sorted([*found, *self._broken])[:MAX_DOUBTS]
 
     def _explained(self, path: str, *others: str) -> str:
         place, mark = path[len(self._root) + 1 :], self._marks.get(path, FILE)
@@ -337,8 +359,18 @@ class Guard:
         if not (is_own or origin.is_indifferent or (origin.is_package and is_routine)):
             self._note(path, origin.excuse, self._is_input(path) and not origin.removes)
 
+    def _on_unset(self, frame: "FrameType", name: bytes) -> None:
+        if zlib.crc32(name) in self._variables:
+            origin = Origin(frame)
+            if not (origin.is_package or origin.is_indifferent) and origin.via <= ENVIRON_READERS:
+                self._doubts.add(f"${os.fsdecode(name)}")
+
     def _on_outside(self, frame: "FrameType", path: str, is_glob: bool = False) -> None:
         """Only the client knows whether it has the path."""
+        for excluded in self._excluded:
+            is_listed = _may_match(excluded, path) if is_glob else os.path.dirname(excluded) == path != self._root
+            if (is_listed or _is_below(path, excluded)) and not _exists(excluded) and (is_glob or not Origin(frame).is_indifferent):
+                self._doubts.add(f"!{excluded[len(self._root) + 1 :]}")
         is_inside = _is_below(path, self._root)
         if path.startswith(self._above) and (self._imports.is_partial or not is_inside):
             if _exists(os.path.dirname(path) if is_inside and _is_pattern(path) else path):
@@ -477,7 +509,7 @@ class Guard:
         """Whether a file is the client's own, which nobody who lists its directory is after."""
         return is_setting(name) or (is_log(name) and directory == self._root)
 
-    def _on_program(self, arguments: "Any", cwd: object) -> None:
+    def _on_program(self, frame: "FrameType", arguments: "Any", cwd: object) -> None:
         texts = [os.fsdecode(it) for it in arguments if isinstance(it, str | bytes | os.PathLike)]
         words = {*texts, *" ".join(texts).translate(dict.fromkeys(b"=<>|;&()'\"", " ")).split()}
         # Any other word may be a subcommand, as in `make build`.
@@ -485,6 +517,8 @@ class Guard:
             path = _absolute(os.path.join(_absolute(cwd or "."), word))
             if self._differs(path) or (self._mark(path) <= EDITED and not self._is_replaced(path)):
                 self._note(path, CREATED, self._is_input(path) and "rm" not in words)
+            if word.startswith("../") or (self._excluded and _is_below(path, self._root)):
+                self._on_outside(frame, path, True)
             # The pattern says what the listing is for.
             if _is_pattern(word) and (directory := os.path.dirname(path)) in self._watched:
                 self._note(directory, LISTED, False)

@@ -18,6 +18,7 @@ import posixpath
 import threading
 import time
 import uuid
+import zlib
 from collections import Counter
 from collections.abc import Iterable
 from importlib import resources
@@ -41,7 +42,7 @@ MAX_WARNINGS = 3
 
 IGNORED = "calls lack what Git ignores: %s. List each in .hodeiignore, after a `!` if calls need it and it is not secret"
 CHANGED = "calls do not see what has changed since the executor read send=: %s. Create a new one, or add outputs to .hodeiignore"
-PARTIAL = 'strict: relative paths would mean other files on workers. Run this in your project\'s directory, with send="."'
+PARTIAL = 'strict: relative paths would mean other files on workers. Enter your project\'s directory (os.chdir), and pass send="."'
 
 _warned: set[str] = set()
 _warned_lock = threading.Lock()
@@ -74,7 +75,9 @@ class Environment:
         self._volatile: set[tuple[str, str]] = set()
         if self._is_own_code:
             self.code = {**self._read_code(), "unsent": self.sent.marks if self.sent.roots else None, "partial": self.sent.is_partial}
+            self.code["client"] = {"links": self.sent.links(), "excluded": self.sent.excluded() if self._is_strict else []}
             self._read_variables()
+            self._read_environ()
         self.code = {**self.code, "strict": self._is_strict, "may_differ": _options.as_list(given.get("may_differ"))}
         if self._is_strict and self.code["partial"]:
             raise WorkerError(PARTIAL)
@@ -121,6 +124,8 @@ class Environment:
             if changed := self._variables.changed():
                 self._volatile |= changed
                 self._read_variables()
+            if len(os.environ) != self._environ_size:
+                self._read_environ()
             if self._is_strict and self._changed:
                 raise WorkerError(CHANGED % _listed(sorted(self._changed)))
             return self.code, self._changed_marks
@@ -162,6 +167,11 @@ class Environment:
         if self._variables.checksums != self.code.get("checksums"):
             self.code = {**self.code, "checksums": self._variables.checksums, "whole": self._is_strict}
 
+    def _read_environ(self) -> None:
+        self._environ_size, names = len(os.environ), sorted(zlib.crc32(os.fsencode(name)) for name in list(os.environ))
+        if self.sent.roots:
+            self.code = {**self.code, "client": {**self.code["client"], "variables": names}}
+
     def _warn_of_changes(self, places: list[str]) -> None:
         kinds = {it: (posixpath.dirname(it), posixpath.splitext(it)[1]) for it in places}
         if named := [it for it in places if self._warnings[kinds[it]] < MAX_WARNINGS]:
@@ -171,7 +181,7 @@ class Environment:
 
 def files(code: Json, packages: Json | None) -> list[tuple[str, bytes]]:
     """The inputs that all tasks share. `_imports` takes a file that is newer than the table for the work of a call."""
-    table = {key: value for key, value in code.items() if key not in ("metadata", "unsent", "checksums")}
+    table = {key: value for key, value in code.items() if key not in ("metadata", "unsent", "checksums", "client")}
     found = [program("imports"), program("state"), (_imports.TABLE, marshal.dumps(table, MARSHAL_VERSION))]
     found += [(f"{_runner.HOME}/{name}", content.encode()) for name, content in code["metadata"].items()]
     return [*found, program("venvs"), (_venvs.DESCRIPTION, marshal.dumps(packages, MARSHAL_VERSION))] if packages else found
@@ -180,7 +190,11 @@ def files(code: Json, packages: Json | None) -> list[tuple[str, bytes]]:
 def unsent(code: Json) -> list[tuple[str, bytes]]:
     """More shared inputs. A warm process outlasts their change."""
     marks, checksums = code.get("unsent"), code.get("checksums", {})
-    found = [(_imports.UNSENT, marshal.dumps((marks, checksums), MARSHAL_VERSION))] if marks is not None or checksums else []
+    found = (
+        [(_imports.UNSENT, marshal.dumps((marks, checksums, code.get("client", {})), MARSHAL_VERSION))]
+        if marks is not None or checksums
+        else []
+    )
     return found if marks is None else [program("access"), *found]
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from ._state import State
 
 TABLE = ".hodei-call/modules"
-# The marks of `_access` with the checksums of `_state`, and the marks' changes under an executor. A new table would end warm processes.
+# What `_access` and `_state` know of the client, and the marks' changes under an executor. A new table would end warm processes.
 UNSENT = ".hodei-call/unsent"
 CHANGES = ".hodei-call/changes"
 # In place of a digest: a worker may have another build of a compiled module.
@@ -44,7 +44,10 @@ MISSING = "the worker has no module named {!r}, which the client has: pass it as
 # By the first character of a line of `Imports.differences`.
 DIFFERENCES = {
     "?": "a call has looked for the unsent %s, so results may differ. List each in .hodeiignore, after a `!` if calls need it",
-    "^": "a call has not found %s, which is outside of what send= names: send a directory above both",
+    "^": "a call has not found %s, which is outside of what send= names: run in a directory above both, and send that",
+    "!": "a call has looked for %s, which .hodeiignore excludes",
+    "~": "the links %s lead nowhere on a worker: send what they point to in their place, or use a path that workers have",
+    "$": "a call has read variables that only your process has: %s. Pass those that it needs with env= or secrets=",
     "=": "workers import modules anew, and have other values than you for %s: pass those that matter as arguments",
     "@": "a worker has other versions, so results may differ: %s; pin yours with requirements=",
 }
@@ -132,12 +135,12 @@ class Imports:
 
     def begin_task(self) -> None:
         if (marks := [_content(os.path.join(self._directory, name)) for name in (UNSENT, CHANGES)]) != self._marks:
-            self._marks, (unsent, checksums) = marks, marshal.loads(marks[0]) if marks[0] else (None, {})
+            self._marks, (unsent, checksums, client) = marks, marshal.loads(marks[0]) if marks[0] else (None, {}, {})
             self._state.unchecked.update(name for name, it in checksums.items() if it != self._state.checksums.get(name))
             self._state.checksums = checksums
             if unsent is not None or self._guard:
                 self._guard = self._guard or __import__("_hodei_access").Guard(self._directory, self)
-                self._guard.update(unsent or {}, marshal.loads(marks[1]) if marks[1] else {})
+                self._guard.update(unsent or {}, marshal.loads(marks[1]) if marks[1] else {}, client)
         if self._guard:
             self._guard.begin_task()
 

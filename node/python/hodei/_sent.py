@@ -51,6 +51,8 @@ class Sent:
         # The unsent directories whose entries are named, with the rules of the sent one above.
         self._inner: dict[str, _ignore.Rules] = {}
         self._budget = MAX_INNER_ENTRIES
+        # What `.hodeiignore` names.
+        self._excluded: list[str] = []
         # By path, the marks of the sent files that were edited or removed.
         self._outdated: dict[str, int] = {}
         self._places = functools.cache(self.places)
@@ -64,6 +66,13 @@ class Sent:
         with suppress(OSError):
             return "." not in self.places(os.getcwd())
         return True
+
+    def excluded(self) -> list[str]:
+        return sorted(self._excluded)
+
+    def links(self) -> list[str]:
+        """The sent links that lead somewhere."""
+        return sorted(place for place, path in self._files.items() if os.path.islink(path) and os.path.exists(path))[:MAX_ENTRIES]
 
     def bundles(self) -> list[Bundle]:
         return [Bundle(self._files.items())] if self.roots else []
@@ -171,7 +180,9 @@ class Sent:
         place = places[0] + "/" * is_directory
         is_marked = any(os.path.exists(os.path.join(it, marker)) for it in (path, os.path.dirname(path)) for marker in MARKERS)
         is_excluded = rules.excludes(Path(path), is_directory and not os.path.islink(path))
-        return bool(is_marked or LITTER.search(place) or BUILT.search(place) or is_excluded)
+        is_litter = bool(is_marked or LITTER.search(place) or BUILT.search(place))
+        self._excluded += places if is_excluded and not is_litter and len(self._excluded) < MAX_ENTRIES else []
+        return is_litter or bool(is_excluded)
 
     def _summarize(self, directory: str) -> None:
         """Puts a wildcard in place of the files of the most common kind, or of all entries."""

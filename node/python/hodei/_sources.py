@@ -8,6 +8,7 @@ compiles to the functions that are in memory, and its other statements are the s
 import ast
 import dis
 import functools
+import inspect
 import os
 import sys
 import sysconfig
@@ -22,7 +23,7 @@ from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any, TypeVar
 
 from ._imports import digest, file_of
-from ._state import SCALARS, Opaque, attributes, checksum, copied, lookup
+from ._state import SCALARS, UNCACHED, Opaque, attributes, checksum, copied, lookup
 
 T = TypeVar("T")
 
@@ -113,6 +114,9 @@ class Recorder:
                 return [digest(current), *([digest(imported)] if imported and _amounts_to(namespace, imported, imported) else [])], False
         return ["unknown" if imported is None else digest(imported)], True
 
+    def source(self, module: str) -> bytes:
+        return self._sources.get(module, ("", b""))[1]
+
     def recorded(self, modules: Iterable[str]) -> list[str]:
         return [name for name in modules if name in self._sources]
 
@@ -158,9 +162,18 @@ class Variables:
             if self._whole:
                 own = list(attributes(value).items()) if is_class and owner == module else []
                 yield from (f"{variable}.{name}" for name, it in own if not name.endswith("_"))
+                if own and b"__subclasses__" in recorder.source(module):
+                    yield f"{variable}.__subclasses__"
+                wrapped = attributes(value).get("__wrapped__")
+                if type(wrapped) is FunctionType and _takes_nothing(wrapped.__code__) and lookup(f"{variable}()", module) is not UNCACHED:
+                    yield f"{variable}()"
             elif owner == module or (not is_class and (str(owner) in self._namespaces or kind.__name__.endswith("Namespace"))):
                 plain = (str(name) for name, it in list(attributes(value).items()) if type(it) in (*SCALARS, list, tuple, dict))
                 yield from (f"{variable}.{name}" for name in plain if not name.endswith("_"))
+
+
+def _takes_nothing(code: CodeType) -> bool:
+    return not (code.co_argcount or code.co_kwonlyargcount or code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS))
 
 
 def _is_same(value: object, old: object) -> bool:

@@ -9,19 +9,34 @@ import os
 import pickle
 import sys
 import zlib
-from types import FunctionType, ModuleType
+from operator import attrgetter
+from types import FunctionType, MappingProxyType, ModuleType
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from typing import Any
 
 SCALARS = (type(None), bool, int, float, str, bytes)
 MAX_SIZE, MAX_SAMPLES = 5000, 64
+UNCACHED = object()
+INSTRUCTIONS = attrgetter("co_code", "co_consts", "co_names")
+
+
+def _is_own(function: "Any") -> bool:
+    return not ("-packages" in (file := function.__code__.co_filename) or file.startswith(("<", os.path.dirname(os.__file__))))
+
+
+def _is_replaced(function: "Any") -> bool:
+    """Whether its module has other code under its name, as after a reload."""
+    current = attributes(sys.modules.get(function.__module__)).get(function.__qualname__)
+    old, new = (getattr(attributes(it).get("__wrapped__", it), "__code__", None) for it in (function, current))
+    return bool(old and new) and INSTRUCTIONS(old) != INSTRUCTIONS(new)
 
 
 def _summary(value: "Any") -> object:
     if (kind := type(value)) is FunctionType:
-        return value.__module__, value.__qualname__
+        return value.__module__, value.__qualname__, _is_replaced(value)
     if kind.__name__ == "ndarray" and kind.__module__ == "numpy":
         return value.shape, value.dtype.str, value.dtype.hasobject or value.flat[:: value.size // MAX_SAMPLES + 1].tobytes()
     return len(value) if issubclass(kind, (dict, list, set, str)) else None
@@ -66,11 +81,17 @@ class Digest(pickle.Pickler):
             return os.fsencode(value).replace(os.fsencode(self._directory), b"")
         if kind in SCALARS or kind is tuple:
             return None
-        if issubclass(kind, (type, FunctionType, ModuleType)):
+        if issubclass(kind, (type, ModuleType)):
             return kind.__name__ if issubclass(kind, ModuleType) else value.__qualname__
         if id(value) in self._seen:
             return 0
         self._seen[id(value)] = value
+        if kind is FunctionType or (callable(value) and "__wrapped__" in attributes(value)):
+            return list(_function_state(value))
+        if kind.__name__ == "ContextVar":
+            return [value.get(None)]
+        if kind is MappingProxyType:
+            return [dict(value)]
         return sorted(Digest(it, self._directory).crc for it in value) if kind in (set, frozenset) else None
 
     def reducer_override(self, value: "Any") -> "Any":
@@ -79,6 +100,16 @@ class Digest(pickle.Pickler):
         except Exception:
             reduced = type(value).__name__
         return (str, (reduced,)) if isinstance(reduced, str) else reduced
+
+
+def _function_state(value: "Any") -> "Iterator[object]":
+    """What a function keeps. Of another's decorator, only what it wraps or has registered: the rest is its caches."""
+    yield _summary(value)
+    if type(value) is FunctionType and _is_own(value):
+        yield from (value.__defaults__, value.__kwdefaults__, vars(value))
+        yield from (cell.cell_contents for cell in value.__closure__ or () if not repr(cell).endswith(": empty>"))
+    else:
+        yield from map(attributes(value).get, ("__wrapped__", "registry"))
 
 
 def checksum(value: object, directory: str, whole: bool) -> int:
@@ -100,9 +131,13 @@ def attributes(value: object) -> "Any":
 
 
 def lookup(name: str, module: str) -> object:
-    """Of `variable` or `variable.attribute`."""
-    variable, _, attribute = name.partition(".")
+    """Of `variable`, `variable.attribute`, `variable.__subclasses__`, or `variable()` for what a function has cached."""
+    variable, _, attribute = name.removesuffix("()").partition(".")
     value = attributes(sys.modules.get(module)).get(variable, ...)
+    if name.endswith("()"):
+        return value() if hasattr(value, "cache_info") and value.cache_info().currsize else UNCACHED
+    if attribute == "__subclasses__" and isinstance(value, type):
+        return sorted(map(attrgetter("__qualname__"), type.__subclasses__(value)))
     return attributes(value).get(attribute, ...) if attribute else value
 
 
@@ -111,20 +146,26 @@ class State:
 
     def __init__(self, whole: bool) -> None:
         self._directory, self._whole = os.getcwd(), whole
-        # The client's checksums by module and name, the modules that are still to be compared, and what was equal after the import.
+        # The client's checksums by module and name, the modules that are still to be compared, and what needs no further comparison.
         self.checksums: dict[str, dict[str, int]] = {}
         self.unchecked: set[str] = set()
-        self._equal: set[tuple[str, str, int]] = set()
+        self._checked: set[tuple[str, str, int]] = set()
 
     def note_import(self, module: str) -> None:
-        self._equal.update(it for it, is_equal in self._compared(module) if is_equal)
+        known = [(module, name, it) for name, it in self.checksums.get(module, {}).items() if not name.endswith("()")]
+        self._checked.update(filter(self._is_equal, known))
         self.unchecked.add(module)
 
-    def _compared(self, module: str) -> "list[tuple[tuple[str, str, int], bool]]":
-        known = self.checksums.get(module, {}).items() if module in sys.modules else ()
-        return [((module, name, it), it == checksum(lookup(name, module), self._directory, self._whole)) for name, it in known]
+    def _is_equal(self, variable: "tuple[str, str, int]") -> bool:
+        value = lookup(variable[1], variable[0])
+        return value is UNCACHED or checksum(value, self._directory, self._whole) == variable[2]
 
     def differences(self) -> "list[str]":
         """The variables that were as on the client neither after the import nor after the task that followed."""
         modules, self.unchecked = self.unchecked, set()
-        return [f"{it[0]}.{it[1]}" for name in modules for it, is_equal in self._compared(name) if not (is_equal or it in self._equal)]
+        known = [(module, *it) for module in modules & sys.modules.keys() for it in self.checksums.get(module, {}).items()]
+        # A later task may fill a cache.
+        self.unchecked = {module for module, name, _ in known if name.endswith("()") and lookup(name, module) is UNCACHED}
+        differing = [it for it in known if it not in self._checked and not self._is_equal(it)]
+        self._checked.update(it for it in known if lookup(it[1], it[0]) is not UNCACHED)
+        return [f"{module}.{name}" for module, name, _ in differing]

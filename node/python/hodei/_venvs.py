@@ -211,7 +211,9 @@ def _inputs(wanted: "dict[str, Any]", installer: str) -> "list[object]":
     files = [*SETTINGS[installer], os.environ.get(prefix + "CONFIG_FILE", "")]
     settings = [os.fsdecode(_read(os.path.expanduser(os.path.expandvars(path)))) for path in files]
     lines = [[os.path.expandvars(line) for line in step] for step in [*wanted["steps"], wanted["constraints"]]]
-    naming = [line for step in lines for line in step] + [f"{name} {value}" for name, value in variables if name.startswith(prefix)]
+    naming = [line for step in lines for line in step]
+    # The installer writes to its cache and its log.
+    naming += [f"{name} {value}" for name, value in variables if name.startswith(prefix) and not name.endswith(("_DIR", "_LOG"))]
     naming += [line for text in settings for line in text.splitlines() if line.lstrip().startswith(("find", "constraint"))]
     platform = [os.path.realpath(sys.executable), sys.version, sys.platform, os.uname().machine, _read("/etc/os-release")]
     named: dict[str, bool] = {}

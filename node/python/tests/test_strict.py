@@ -1,8 +1,10 @@
 """With `strict=True`, what would warn of a difference between client and worker is refused."""
 
+import glob
 import importlib
 import os
 import re
+import subprocess
 import sys
 
 import pytest
@@ -25,7 +27,38 @@ def test_each_ignored_file_needs_a_decision_before_a_job_is_submitted(cluster):
         with pytest.raises(hodei.WorkerError, match=r"Git ignores: \.env, data\. "):
             start(send=".", strict=True)
     write({".hodeiignore": ".env\n!data\n!data/**"})
-    assert list(cluster.map(os.path.exists, [".env", "data/deep/a.csv"], send=".", strict=True)) == [False, True]
+    assert cluster.map(os.path.exists, ["data/deep/a.csv"], send=".", strict=True)[0]
+
+
+def test_looking_for_what_is_excluded_or_outside_is_refused(cluster, monkeypatch):
+    write({**dict.fromkeys([".env", "data/a", "in/a.csv", "in/b.txt", "out/old"], ""), ".hodeiignore": ".env\ndata\n*.csv\nout"})
+    monkeypatch.setenv("SCALE", "2")
+    calls = [
+        (".env", lambda: os.path.isfile(".env")),
+        ("data", lambda: glob.glob("data/*")),
+        ("in/a.csv", lambda: glob.glob("*/*.csv")),
+        ("in/a.csv", lambda: os.listdir("in")),
+        ("data", lambda: subprocess.call("test -e data/a", shell=True)),
+        ("../up", lambda: subprocess.call("test -e ../up", shell=True)),
+        ("SCALE", lambda: os.getenv("SCALE")),
+        ("SCALE", lambda: "SCALE" in os.environ),
+        ("", lambda: (os.getenv("NOBODY_HAS_IT"), glob.glob("in/*.txt"), os.path.exists("out") or os.mkdir("out"), os.environ)),
+    ]
+    found = cluster.map(lambda call: call(), [call for _, call in calls], chunksize=len(calls), send=".", strict=True)
+    named = [str(it).partition("add ['")[2].partition("'] to")[0] for it in found.collect(return_exceptions=True)]
+    assert named == [name for name, _ in calls] and [it.index for it in found.failures()] == list(range(len(calls) - 1))
+    assert cluster.map(lambda name: os.getenv(name), ["SCALE"], send=".", strict=True, env={"SCALE": "2"})[0] == "2"
+
+
+def test_a_link_that_leads_nowhere_and_a_variable_warn_without_strict(cluster, monkeypatch, caplog, tmp_path):
+    write({"up/a": "", "project/a": ""})
+    monkeypatch.chdir("project")
+    for link, to in (("data", "../up"), ("shared", tmp_path / "up"), ("own", "a"), ("broken", "none")):
+        os.symlink(to, link)
+    with cluster.executor(send=".") as pool:
+        monkeypatch.setenv("SCALE", "2")
+        assert pool.submit(lambda: os.getenv("SCALE")).result() is None
+    assert "the links data lead" in caplog.text and "your process has: SCALE. " in caplog.text
 
 
 @pytest.mark.parametrize("send", [None, "src", ".."])
@@ -59,7 +92,7 @@ def test_another_value_is_refused_for_each_item_until_it_is_declared(cluster, se
     assert list(results) == [5, 10, 15] and not caplog.messages
 
 
-NESTED = """import abc, dataclasses, enum, functools, logging, pathlib, re, threading, numpy
+NESTED = """import abc, contextvars, dataclasses, enum, functools, logging, pathlib, re, threading, numpy
 class Mode(enum.Enum): A, B = 1, 2
 @dataclasses.dataclass
 class Part: rate: float = 1
@@ -69,6 +102,18 @@ class Config(abc.ABC):
     @property
     def rate(self): return self.part.rate
     def run(self): pass
+def counter(count=0):
+    def add(): nonlocal count; count += 1
+    return add
+@functools.cache
+def options(): return {"rate": 1}
+@functools.cache
+def unused(): return {"rate": 1}
+@functools.singledispatch
+def show(value): pass
+class Plugin:
+    def all(self): return Plugin.__subclasses__()
+add, USER = counter(), contextvars.ContextVar("user")
 CONFIG, OTHER, NAMES, GRID = Config(), Config(), set("abcdefgh"), numpy.zeros(99_999)
 SAME = pathlib.Path(__file__).parent / "data", logging.getLogger(__name__), re.compile("a"), functools.cache(abs), re, set("abc"), "\\ud800"
 """
@@ -79,12 +124,27 @@ def test_whole_values_are_compared_for_each_call(cluster, monkeypatch, tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setitem(sys.modules, "nested", nested := importlib.import_module("nested"))
     with cluster.executor(send=".", strict=True, warm=True, python=sys.executable, env={"PYTHONHASHSEED": "7"}) as pool:
+        nested.show(nested.options())
         assert pool.submit(lambda: nested.CONFIG.rate).result() == 1
+        nested.options()["rate"] = nested.unused()["rate"] = 2
+        _ = nested.add(), nested.USER.set(1), nested.show.register(int, abs), type("Own", (nested.Plugin,), {})
         nested.CONFIG.part.rate = nested.Config.shared.rate = nested.GRID[77] = 2
         nested.OTHER.mode, nested.Config.run = nested.Mode.B, lambda _: 2
         nested.NAMES ^= {"a", "z"}
-        error = str(pool.submit(lambda: nested.CONFIG.rate).exception())
-    assert set(re.findall(r"'nested\.(.*?)'", error)) == {"CONFIG", "Config.shared", "Config.run", "GRID", "OTHER", "NAMES"}
+        error = str(pool.submit(lambda: nested.options()).exception())
+    changed = "CONFIG Config.shared Config.run GRID OTHER NAMES options() add USER show Plugin.__subclasses__"
+    assert set(re.findall(r"'nested\.(.*?)'", error)) == set(changed.split())
+
+
+def test_a_function_that_a_reload_has_left_behind_is_refused(cluster, settings, monkeypatch):
+    write({"first.py": "def rate(): return 1", "second.py": "from first import rate"})
+    importlib.invalidate_caches()
+    for name in ("first", "second"):
+        monkeypatch.setitem(sys.modules, name, importlib.import_module(name))
+    write({"first.py": "def rate(): return 222"})
+    importlib.reload(sys.modules["first"])
+    with pytest.raises(hodei.WorkerError, match=r"add \['second.rate'\]"):
+        cluster.map(lambda name: importlib.import_module(name).rate(), ["second"], send=".", strict=True)[0]
 
 
 def test_a_path_outside_is_refused_unless_it_is_declared(cluster):
