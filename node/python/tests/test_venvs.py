@@ -197,3 +197,12 @@ def test_the_key_has_what_decides_the_result(monkeypatch):
         keys.append(_venvs._inputs(wanted, "pip"))
         assert keys[-1] not in keys[:-1]
     assert _venvs._inputs(wanted, "uv") not in keys
+
+
+def test_the_key_lacks_the_content_of_the_installers_cache(monkeypatch):
+    write({"cache/a": ""})
+    monkeypatch.setenv("UV_CACHE_DIR", os.path.abspath("cache"))
+    wanted = {"steps": [["tiny"]], "constraints": [], "locked": True}
+    key = _venvs._inputs(wanted, "uv")
+    write({"cache/b": ""})
+    assert _venvs._inputs(wanted, "uv") == key
