@@ -102,6 +102,7 @@ async fn a_late_extension_does_not_prolong_the_next_job() {
     assert_eq!(end(&mut reports).await, Ok(Cause::Itself));
 
     let (second, mut reports) = order(2, 3 * SHORT_LEASE, SHORT_LEASE);
+    assert!(matches!(reports.next().await, Some((Report::Launched { .. }, _))));
     first.extend(Boot::now().plus(LONG_LEASE));
     first.send(&Order::Kill(Cause::HandedBack));
     let begun = Instant::now();
