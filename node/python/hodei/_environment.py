@@ -75,7 +75,7 @@ class Environment:
         self._volatile: set[tuple[str, str]] = set()
         if self._is_own_code:
             self.code = {**self._read_code(), "unsent": self.sent.marks if self.sent.roots else None, "partial": self.sent.is_partial}
-            self.code["client"] = {"links": self.sent.links(), "excluded": self.sent.excluded() if self._is_strict else []}
+            self.code["client"] = {"links": self.sent.links(), "excluded": self.sent.excluded()}
             self._read_variables()
             self._read_environ()
         self.code = {**self.code, "strict": self._is_strict, "may_differ": _options.as_list(given.get("may_differ"))}

@@ -41,6 +41,7 @@ ADVICE = {
 }
 SEND_ADVICE = "send the client's copy with send=; an executor, and a retry without a new function, keep the files that they started with"
 MISSING = "the worker has no module named {!r}, which the client has: pass it as send=, and check that no ignore file excludes it"
+OPTIONAL = ". If calls work without it, name it in may_differ="
 # By the first character of a line of `Imports.differences`.
 DIFFERENCES = {
     "?": "a call has looked for the unsent %s, so results may differ. List each in .hodeiignore, after a `!` if calls need it",
@@ -117,10 +118,14 @@ class Imports:
         self._failed: list[str] = table["failed"]
         self._is_strict: bool = table["strict"]
         self._may_differ: list[str] = table["may_differ"]
+        if self._may_differ:
+            # Not during another import, and only if needed: it takes longer than a short call.
+            self._matches = __import__("fnmatch").fnmatchcase
         self.is_partial: bool = table["partial"]
         self._state: State = __import__("_hodei_state").State(table.get("whole", False))
         self._guard: Guard | None = None
         self._marks = [b"", b""]
+        self._excluded: list[str] = []
         self._refusal: str | None = None
         self._worker_path = list(sys.path)
         sys.path[:0] = [os.path.normpath(os.path.join(directory, entry)) for entry in table["path"]]
@@ -135,9 +140,12 @@ class Imports:
 
     def begin_task(self) -> None:
         if (marks := [_content(os.path.join(self._directory, name)) for name in (UNSENT, CHANGES)]) != self._marks:
-            self._marks, (unsent, checksums, client) = marks, marshal.loads(marks[0]) if marks[0] else (None, {}, {})
+            known: Any = marshal.loads(marks[0]) if marks[0] else (None, {}, {})
+            self._marks, (unsent, checksums, client) = marks, known
             self._state.unchecked.update(name for name, it in checksums.items() if it != self._state.checksums.get(name))
             self._state.checksums = checksums
+            # Without `strict`, a file in `.hodeiignore` is meant to be absent.
+            self._excluded = [] if self._is_strict else client.pop("excluded", [])
             if unsent is not None or self._guard:
                 self._guard = self._guard or __import__("_hodei_access").Guard(self._directory, self)
                 self._guard.update(unsent or {}, marshal.loads(marks[1]) if marks[1] else {}, client)
@@ -170,7 +178,7 @@ class Imports:
     def failure(self) -> "tuple[str, bool] | None":
         """Why no outcome counts, even if the call has caught the error, and whether another worker may do better."""
         if self.missing and not self._refused:
-            return MISSING.format(min(self.missing)), True
+            return MISSING.format(min(self.missing)) + OPTIONAL, True
         return self._refused
 
     def find_spec(self, name: str, path: "Sequence[str] | None" = None, target: "ModuleType | None" = None) -> "ModuleSpec | None":
@@ -190,7 +198,9 @@ class Imports:
             if (state == IMPORTED or name in self._state.checksums) and isinstance(spec.loader, SourceFileLoader):
                 self._load_with_state(spec.loader, name)
         elif state in (IMPORTED, EDITED) or sent or (state == ON_DISK and not self._has_failed_on_client(name)):
-            self.missing.add(name)
+            is_excluded = any((place + "/").startswith(it + "/") for place in sent for it in self._excluded)
+            if not (is_excluded or self._is_declared(name)):
+                self.missing.add(name)
         return spec
 
     def _load_with_state(self, loader: "Any", name: str) -> None:
@@ -284,11 +294,10 @@ class Imports:
             self._compare_versions(directory, paths)
         self._differences.update((f"={name}", name) for name in self._state.differences())
         found = self._differences | {it: it[1:] for it in (self._guard.doubts() if self._guard else ())}
-        if found and self._may_differ:
-            from fnmatch import fnmatchcase
+        return {key: it for key, it in found.items() if not self._is_declared(key[1:])}
 
-            return {key: it for key, it in found.items() if not any(key[1:] == on or fnmatchcase(key[1:], on) for on in self._may_differ)}
-        return found
+    def _is_declared(self, name: str) -> bool:
+        return any(name == it or self._matches(name, it) for it in self._may_differ)
 
     def _compare_versions(self, directory: str, paths: "list[str]") -> None:
         if directory not in self._installed:

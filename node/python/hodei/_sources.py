@@ -141,7 +141,9 @@ class Variables:
 
     def changed(self) -> set[tuple[str, str]]:
         """Each call asks, so it takes a short way to a module's own variables."""
-        found = ((key, old, lookup(*key) if "." in key[0] else self._namespaces[key[1]].get(key[0])) for key, old in self._values.items())
+        found = (
+            (key, old, self._namespaces[key[1]].get(key[0]) if key[0].isidentifier() else lookup(*key)) for key, old in self._values.items()
+        )
         changed = {key for key, old, new in found if new is not old and not _is_same(new, old)}
         due = [key for key, at in self._due.items() if at <= time.monotonic()]
         return changed | {(name, module) for name, module in due if self._checksum(name, module) != self.checksums[module][name]}

@@ -15,7 +15,7 @@ import hodei
 
 @pytest.fixture
 def settings(monkeypatch, tmp_path):
-    write({"settings.py": "import os\nRATE = 1\nPID = os.getpid()"})
+    write({"settings.py": "import functools, os\nRATE = 1\nPID = os.getpid()\n@functools.cache\ndef cached(): return {'rate': 1}"})
     monkeypatch.syspath_prepend(tmp_path)
     yield importlib.import_module("settings")
     del sys.modules["settings"]
@@ -151,6 +151,26 @@ def test_a_path_outside_is_refused_unless_it_is_declared(cluster):
     results = cluster.map(lambda path: os.path.exists(path), ["../data", "none"], chunksize=2, send=".", strict=True)
     assert [(it.index, "not found ../data," in str(it.exception)) for it in results.failures()] == [(0, True)]
     assert list(results.retry(may_differ=["../data"])) == [False, False]
+
+
+def test_an_equal_cached_value_passes_an_executor(cluster, settings):
+    settings.cached()
+    with cluster.executor(send=".", strict=True, may_differ="*.PID") as pool:
+        assert pool.submit(lambda: settings.cached()).result() == {"rate": 1}
+
+
+def test_an_optional_module_may_be_absent(cluster, settings):
+    def has_it(name):
+        try:
+            return bool(importlib.import_module(name))
+        except ImportError:
+            return False
+
+    write({".hodeiignore": "settings.py"})
+    for options in ({"send": "."}, {"may_differ": "settings"}, {"send": ".", "strict": True, "may_differ": "settings*"}):
+        assert cluster.map(has_it, ["settings"], **options)[0] is False
+    with pytest.raises(hodei.WorkerError, match="name it in may_differ="):
+        cluster.map(has_it, ["settings"], send=".", strict=True)[0]
 
 
 def test_may_differ_ends_a_warning(cluster, settings, caplog):
