@@ -3,6 +3,9 @@
 # takes about seven minutes. Its only network is loopback, and each execution environment has a PID namespace of its own.
 #
 # usage: cluster-tests/system/lambda.sh [STEP…]     steps: see the last line
+
+# Lambda has no /dev/shm, so the directories that a function shares cannot be there.
+export TMPDIR=/tmp
 . "$(dirname "$0")/harness.sh"
 . cluster-tests/system/provider/lib.sh
 . cluster-tests/system/provider/proof.sh
