@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 SCALARS = (type(None), bool, int, float, str, bytes)
 MAX_SIZE, MAX_SAMPLES = 5000, 64
 UNCACHED = object()
-INSTRUCTIONS = attrgetter("co_code", "co_consts", "co_names")
+INSTRUCTIONS = attrgetter("__code__.co_code", "__code__.co_consts", "__code__.co_names")
 
 
 def _is_own(function: "Any") -> bool:
@@ -30,8 +30,8 @@ def _is_own(function: "Any") -> bool:
 def _is_replaced(function: "Any") -> bool:
     """Whether its module has other code under its name, as after a reload."""
     current = attributes(sys.modules.get(function.__module__)).get(function.__qualname__)
-    old, new = (getattr(attributes(it).get("__wrapped__", it), "__code__", None) for it in (function, current))
-    return bool(old and new) and INSTRUCTIONS(old) != INSTRUCTIONS(new)
+    old, new = (attributes(it).get("__wrapped__", it) for it in (function, current))
+    return type(old) is type(new) is FunctionType and INSTRUCTIONS(old) != INSTRUCTIONS(new)
 
 
 def _summary(value: "Any") -> object:
