@@ -3,8 +3,9 @@
 `_sent` gives each such place a mark. An audit hook sees what is opened, listed and globbed, and `os.stat` and its like are wrapped.
 
 Reading an outdated file fails at once. A path that the worker lacks is only noted, and judged after the call. The call is refused if it
-has evidently wanted the path as input, and has not created it or its like. Any other use warns: what is in an ignored directory may be a
-cache, and whoever lists a directory may skip an entry. Of native code and other programs, only arguments and listings are seen.
+has evidently wanted the path as input, and has not created it or its like. Any other use is a doubt, which only `strict` refuses: what
+is in an ignored directory may be a cache, and whoever lists a directory may skip an entry. A broken link and a read of an environment
+variable that only the client has are doubts, too. Of native code and other programs, only arguments and listings are seen.
 This module travels with the runner, and needs only the standard library.
 """
 
@@ -38,7 +39,7 @@ FILLED = 2
 # It is a watched directory, and the listing was Python's or for a program's pattern.
 LISTED = 3
 
-IN_ACCESS, MAX_WATCHED, MAX_DOUBTS = 1, 64, 20
+IN_ACCESS, MAX_WATCHED = 1, 64
 CODE = (".py", ".so")
 
 # Functions and modules of the standard library whose look at a path decides nothing, or is judged by another event.
@@ -282,7 +283,7 @@ class Guard:
         """Lines for `Imports.differences`."""
         # What the call has created is its output.
         found = (it for it in self._doubts if not (it[0] == "!" and _exists(f"{self._root}/{it[1:]}")))
-        return sorted([*found, *self._broken])[:MAX_DOUBTS]
+        return sorted([*found, *self._broken])
 
     def _explained(self, path: str, *others: str) -> str:
         place, mark = path[len(self._root) + 1 :], self._marks.get(path, FILE)
@@ -366,7 +367,7 @@ class Guard:
                 self._doubts.add(f"${os.fsdecode(name)}")
 
     def _on_outside(self, frame: "FrameType", path: str, is_glob: bool = False) -> None:
-        """Only the client knows whether it has the path."""
+        """For a path without a mark: it may be excluded by `.hodeiignore`, or lie beside what was sent."""
         for excluded in self._excluded:
             is_listed = _may_match(excluded, path) if is_glob else os.path.dirname(excluded) == path != self._root
             if (is_listed or _is_below(path, excluded)) and not _exists(excluded) and (is_glob or not Origin(frame).is_indifferent):

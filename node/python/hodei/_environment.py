@@ -124,7 +124,7 @@ class Environment:
             if changed := self._variables.changed():
                 self._volatile |= changed
                 self._read_variables()
-            if len(os.environ) != self._environ_size:
+            if list(os.environ) != self._environ:
                 self._read_environ()
             if self._is_strict and self._changed:
                 raise WorkerError(CHANGED % _listed(sorted(self._changed)))
@@ -168,8 +168,9 @@ class Environment:
             self.code = {**self.code, "checksums": self._variables.checksums, "whole": self._is_strict}
 
     def _read_environ(self) -> None:
-        self._environ_size, names = len(os.environ), sorted(zlib.crc32(os.fsencode(name)) for name in list(os.environ))
+        self._environ = list(os.environ)
         if self.sent.roots:
+            names = sorted(zlib.crc32(os.fsencode(name)) for name in self._environ)
             self.code = {**self.code, "client": {**self.code["client"], "variables": names}}
 
     def _warn_of_changes(self, places: list[str]) -> None:
@@ -190,11 +191,8 @@ def files(code: Json, packages: Json | None) -> list[tuple[str, bytes]]:
 def unsent(code: Json) -> list[tuple[str, bytes]]:
     """More shared inputs. A warm process outlasts their change."""
     marks, checksums = code.get("unsent"), code.get("checksums", {})
-    found = (
-        [(_imports.UNSENT, marshal.dumps((marks, checksums, code.get("client", {})), MARSHAL_VERSION))]
-        if marks is not None or checksums
-        else []
-    )
+    content = marshal.dumps((marks, checksums, code.get("client", {})), MARSHAL_VERSION)
+    found = [(_imports.UNSENT, content)] if marks is not None or checksums else []
     return found if marks is None else [program("access"), *found]
 
 

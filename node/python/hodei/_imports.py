@@ -25,6 +25,7 @@ UNSENT = ".hodei-call/unsent"
 CHANGES = ".hodei-call/changes"
 # In place of a digest: a worker may have another build of a compiled module.
 COMPILED = "compiled"
+MAX_DOUBTS = 20
 
 # What the client knows of a module. It has imported the module:
 IMPORTED = 0
@@ -293,8 +294,9 @@ class Imports:
         for directory, paths in by_directory.items():
             self._compare_versions(directory, paths)
         self._differences.update((f"={name}", name) for name in self._state.differences())
-        found = self._differences | {it: it[1:] for it in (self._guard.doubts() if self._guard else ())}
-        return {key: it for key, it in found.items() if not self._is_declared(key[1:])}
+        doubts = [it for it in (self._guard.doubts() if self._guard else ()) if not self._is_declared(it[1:])]
+        found = {key: it for key, it in self._differences.items() if not self._is_declared(key[1:])}
+        return found | {it: it[1:] for it in doubts[:MAX_DOUBTS]}
 
     def _is_declared(self, name: str) -> bool:
         return any(name == it or self._matches(name, it) for it in self._may_differ)

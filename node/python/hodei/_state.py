@@ -1,7 +1,7 @@
 """The variables of the user's modules, which a worker imports anew. This module travels with the runner.
 
-They are compared with the client's by digest. A difference only warns, because it may be a cache or depend on the machine. No value is
-copied to the worker: it may be secret, or stand for work that only the client has done. Strict calls compare `whole` values.
+They are compared with the client's by digest. A difference may be a cache or depend on the machine, so it only warns. Strict calls
+compare `whole` values, and fail. No value is copied to the worker: it may be secret, or stand for work that only the client has done.
 """
 
 import copyreg

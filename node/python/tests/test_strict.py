@@ -55,7 +55,9 @@ def test_a_link_that_leads_nowhere_and_a_variable_warn_without_strict(cluster, m
     monkeypatch.chdir("project")
     for link, to in (("data", "../up"), ("shared", tmp_path / "up"), ("own", "a"), ("broken", "none")):
         os.symlink(to, link)
+    monkeypatch.setenv("OLD", "1")
     with cluster.executor(send=".") as pool:
+        monkeypatch.delenv("OLD")
         monkeypatch.setenv("SCALE", "2")
         assert pool.submit(lambda: os.getenv("SCALE")).result() is None
     assert "the links data lead" in caplog.text and "your process has: SCALE. " in caplog.text
@@ -171,6 +173,12 @@ def test_an_optional_module_may_be_absent(cluster, settings):
         assert cluster.map(has_it, ["settings"], **options)[0] is False
     with pytest.raises(hodei.WorkerError, match="name it in may_differ="):
         cluster.map(has_it, ["settings"], send=".", strict=True)[0]
+
+
+def test_many_declared_paths_hide_no_other(cluster):
+    paths = [*(f"../a{number}" for number in range(30)), "../z"]
+    with pytest.raises(hodei.WorkerError, match=r"add \['../z'\]"):
+        cluster.map(lambda paths: [os.path.exists(it) for it in paths], [paths], send=".", strict=True, may_differ="../a*")[0]
 
 
 def test_may_differ_ends_a_warning(cluster, settings, caplog):
