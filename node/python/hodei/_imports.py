@@ -49,6 +49,7 @@ DIFFERENCES = {
     "^": "a call has not found %s, which is outside of what send= names: run in a directory above both, and send that",
     "!": "a call has looked for %s, which .hodeiignore excludes",
     "~": "the links %s lead nowhere on a worker: send what they point to in their place, or use a path that workers have",
+    "-": "a call has gone on without your modules %s, so results may differ: pass them as send=, or name them in may_differ=",
     "$": "a call has read variables that only your process has: %s. Pass those that it needs with env= or secrets=",
     "=": "workers import modules anew, and have other values than you for %s: pass those that matter as arguments",
     "@": "a worker has other versions, so results may differ: %s; pin yours with requirements=",
@@ -176,10 +177,12 @@ class Imports:
         # An ImportError or an OSError would select the caller's fallback.
         raise RuntimeError(text)
 
-    def failure(self) -> "tuple[str, bool] | None":
+    def failure(self, cannot_load: bool) -> "tuple[str, bool] | None":
         """Why no outcome counts, even if the call has caught the error, and whether another worker may do better."""
-        if self.missing and not self._refused:
-            return MISSING.format(min(self.missing)) + OPTIONAL, True
+        if self.missing and not self._refused and (cannot_load or self._is_strict):
+            return MISSING.format(min(self.missing)) + ("" if cannot_load else OPTIONAL), True
+        # Programs of 0.4.0 rely on optional imports, such as that of local settings.
+        self._differences.update((f"-{name}", name) for name in self.missing)
         return self._refused
 
     def find_spec(self, name: str, path: "Sequence[str] | None" = None, target: "ModuleType | None" = None) -> "ModuleSpec | None":

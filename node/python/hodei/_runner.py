@@ -246,7 +246,7 @@ class Caller:
             advice = "check that it has the same versions of your modules and packages"
             raise SetupError(f"the worker cannot unpickle the call ({type(error).__name__}: {error}): {advice}") from None
         finally:
-            self.check_imports()
+            self.check_imports(cannot_load=sys.exc_info()[0] is not None)
             self.check_setup()
 
     def check_setup(self) -> None:
@@ -254,8 +254,8 @@ class Caller:
         if refusal:
             raise SetupError(refusal) from None
 
-    def check_imports(self) -> None:
-        failure = self.imports.failure()
+    def check_imports(self, cannot_load: bool = False) -> None:
+        failure = self.imports.failure(cannot_load)
         if failure:
             raise (Unfit if failure[1] else SetupError)(failure[0]) from None
 

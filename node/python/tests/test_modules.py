@@ -107,7 +107,7 @@ def test_another_copy_fails_however_it_is_imported(cluster, on_path, tmp_path):
     assert cluster.map(scoring("same"), [1], env=env)[0] == 100
 
 
-def test_a_fallback_does_not_hide_a_missing_module(cluster, on_path, tmp_path):
+def test_a_fallback_does_not_hide_a_missing_module(cluster, on_path, tmp_path, caplog):
     write({"model.py": "try: from fast import score\nexcept ImportError: score = abs", "fast.py": RIGHT})
     on_path(".")
     model, score = importlib.import_module("model"), scoring("fast")
@@ -120,12 +120,15 @@ def test_a_fallback_does_not_hide_a_missing_module(cluster, on_path, tmp_path):
             return score(n)
 
     hidden, found, plain = (cluster.map(call, [1], send=model) for call in (scoring("model"), searching, score))
-    with pytest.raises(hodei.WorkerError, match=r"no module named 'fast'.*send="):
-        hidden[0]
     assert found[0] == 100 and type(plain.failures()[0].exception) is ModuleNotFoundError
+    assert "gone on without" not in caplog.text
+    assert hidden[0] == 1 and "gone on without your modules fast, " in caplog.text
+    write({".hodeiignore": "fast.py"})
+    with pytest.raises(hodei.WorkerError, match=r"no module named 'fast'.*send="):
+        cluster.map(scoring("model"), [1], send=".", strict=True)[0]
 
 
-def test_a_module_that_the_client_would_import_is_missed(cluster, on_path):
+def test_a_module_that_the_client_would_import_is_missed(cluster, on_path, caplog):
     eager = "try: from broken import score\nexcept ImportError: score = abs"
     write({"private.py": RIGHT, "broken.py": "import absent", "tried.py": "import absent", "eager.py": eager})
     on_path(".")
@@ -141,11 +144,11 @@ def test_a_module_that_the_client_would_import_is_missed(cluster, on_path):
     _sources.recorder.tried.remove("broken")
     assert optional("tried") == 0
     assert list(cluster.map(optional, ["tried", "eager"], chunksize=2, send="eager.py")) == [0, 1]
-    with pytest.raises(hodei.WorkerError, match="no module named 'private'"):
-        cluster.map(optional, ["private"])[0]
+    assert "gone on without" not in caplog.text
+    assert cluster.map(optional, ["private"])[0] == 0 and "gone on without your modules private, " in caplog.text
 
 
-def test_an_ignored_module_is_missed_also_if_it_is_compiled(cluster, on_path):
+def test_an_ignored_module_is_missed_also_if_it_is_compiled(cluster, on_path, caplog):
     write({"tools/__init__.py": "", "tools/own.py": RIGHT, f"tools/fast{EXTENSION_SUFFIXES[0]}": "", ".gitignore": "*.so\nown.py"})
     on_path(".")
 
@@ -154,8 +157,11 @@ def test_an_ignored_module_is_missed_also_if_it_is_compiled(cluster, on_path):
             importlib.import_module(name)
 
     for name, results in [(name, cluster.map(optional, [name], send=".")) for name in ("tools.own", "tools.fast")]:
+        assert results[0] is None and f"gone on without your modules {name}, " in caplog.text
+    write({".hodeiignore": "*.so\nown.py"})
+    for name in ("tools.own", "tools.fast"):
         with pytest.raises(hodei.WorkerError, match=f"no module named '{name}'"):
-            results[0]
+            cluster.map(optional, [name], send=".", strict=True)[0]
 
 
 def loading(pattern):

@@ -161,7 +161,7 @@ def test_an_equal_cached_value_passes_an_executor(cluster, settings):
         assert pool.submit(lambda: settings.cached()).result() == {"rate": 1}
 
 
-def test_an_optional_module_may_be_absent(cluster, settings):
+def test_an_optional_module_may_be_absent(cluster, settings, caplog):
     def has_it(name):
         try:
             return bool(importlib.import_module(name))
@@ -171,8 +171,19 @@ def test_an_optional_module_may_be_absent(cluster, settings):
     write({".hodeiignore": "settings.py"})
     for options in ({"send": "."}, {"may_differ": "settings"}, {"send": ".", "strict": True, "may_differ": "settings*"}):
         assert cluster.map(has_it, ["settings"], **options)[0] is False
+    assert "gone on without" not in caplog.text
     with pytest.raises(hodei.WorkerError, match="name it in may_differ="):
         cluster.map(has_it, ["settings"], send=".", strict=True)[0]
+
+
+@pytest.mark.parametrize("send", [".", "app.py"])
+def test_local_settings_that_are_not_sent_only_warn(cluster, settings, monkeypatch, caplog, send):
+    app = "try: from settings import *\nexcept ImportError: pass\ndef invert(n): return 1 / n"
+    write({"app.py": app, ".gitignore": "settings.py"})
+    monkeypatch.setitem(sys.modules, "app", importlib.import_module("app"))
+    results = cluster.map(sys.modules["app"].invert, [2, 0], chunksize=2, send=send)
+    assert results[0] == 0.5 and type(results.failures()[0].exception) is ZeroDivisionError
+    assert "gone on without your modules settings, " in caplog.text
 
 
 def test_many_declared_paths_hide_no_other(cluster):
