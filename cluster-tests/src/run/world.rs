@@ -40,6 +40,8 @@ const SLOTS: u64 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long nodes may take to answer with their ids.
 const NODE_ID_TIMEOUT: Duration = Duration::from_secs(30);
+/// For a handshake and one `Status`, which itself waits for the node's peers.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node stays down after it has ended by itself, as in deploy/systemd.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// An address at which nobody listens.
@@ -406,7 +408,7 @@ impl World {
     /// The id with which a node answers.
     async fn id_of(&self, node: usize) -> Option<u64> {
         let mut client = self.cluster.client(node).cluster();
-        let status = tokio::time::timeout(Duration::from_secs(1), client.status(StatusRequest {})).await;
+        let status = tokio::time::timeout(STATUS_TIMEOUT, client.status(StatusRequest {})).await;
         Some(status.ok()?.ok()?.into_inner().answered_by)
     }
 
