@@ -32,7 +32,7 @@ from ._executor import Executor
 from ._jobs import Job, Pipeline
 from ._results import Failure, Results
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 # Code that is generated from the gRPC API lives in `hodei.v1`.
 __path__ = extend_path(__path__, __name__)
 
