@@ -9,4 +9,4 @@ need docker docker-cli
 need_programs
 tests=$(test_program clusters)
 cd cluster-tests
-run_ignored "$tests" --exact deployment::the_compose_file_makes_a_cluster_that_survives
+run_ignored "$tests" --exact operations::deployment::the_compose_file_makes_a_cluster_that_survives

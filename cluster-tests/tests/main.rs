@@ -1,60 +1,15 @@
-//! Tests with clusters of real processes. Each module tests one part of the product.
+//! Tests with clusters of real processes. Each directory has one topic, and `cluster-tests/gate.txt` lists the tests that
+//! CI runs.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod agents;
-mod archive;
-mod arrays;
-mod attended;
-mod audit;
-mod behind;
-mod ca;
-mod checkers;
-mod custom;
-mod cut_off;
-mod deployment;
-mod docker;
-mod docker_failures;
-mod doctor;
-mod durable_files;
-mod enroll;
-mod events;
-mod exec;
-mod failover;
+mod durability;
 mod faults;
-mod files;
-mod fleet;
-mod held;
-mod http;
-mod identity;
-mod job_user;
 mod jobs;
-mod lasting;
-mod leases;
-mod log_damage;
-mod logs;
-mod membership;
-mod memory;
-mod metrics;
-mod pipelines;
-mod privacy;
-mod quick_path;
-mod quorum;
-mod recover;
-mod released;
-mod replacement;
-mod restore;
-mod retention;
-mod rights;
-mod sbatch;
-mod schedules;
-mod scheduling;
-mod secrets;
-mod secrets_key;
-mod storage;
+mod operations;
+mod output;
+mod providers;
+mod replication;
+mod security;
 mod tidy;
-mod tokens;
-mod trust;
-mod upgrade;
-mod warm;
 mod workers;

@@ -13,7 +13,7 @@ use cluster_tests::{
     nemesis::{self, Class},
 };
 
-use crate::files;
+use crate::output::files;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_path_buf()
@@ -167,8 +167,8 @@ fn every_failpoint_is_tried() {
     assert!(tried.len() >= 30, "{} failpoints", tried.len());
     let beside_an_engine = docker_cluster::SITES.iter().map(|site| (*site).to_owned());
     let in_tests = [
-        &crate::restore::SITES[..],
-        &[crate::schedules::BETWEEN, crate::secrets_key::BEFORE_RESEAL],
+        &crate::durability::restore::SITES[..],
+        &[crate::jobs::schedules::BETWEEN, crate::security::secrets_key::BEFORE_RESEAL],
         &files::NODE_SITES,
         &files::AGENT_SITES,
     ];

@@ -1,7 +1,7 @@
 //! Every file that a node or an agent writes below its data directory, with the test that damages the file and what the
 //! product does then.
 //!
-//! `cluster-tests/tests/durable_files.rs` shows that the table is complete: it runs a cluster through everything it can
+//! `cluster-tests/tests/durability/durable_files.rs` shows that the table is complete: it runs a cluster through everything it can
 //! do and looks up each file that it finds.
 
 /// Whose data directory a file is in.

@@ -5,7 +5,7 @@ use std::{process::Output, time::Duration};
 
 use cluster_tests::{Cluster, wait};
 
-use crate::log_damage::{end_of_the_log, flip_a_bit_behind};
+use crate::durability::log_damage::{end_of_the_log, flip_a_bit_behind};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -16,7 +16,7 @@ use cluster_tests::{
 };
 
 fn known_bad() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/known_bad")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/faults/known_bad")
 }
 
 fn files(dir: &Path) -> Vec<PathBuf> {

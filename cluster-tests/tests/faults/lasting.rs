@@ -56,7 +56,7 @@ fn delay_syncs(orders: &tempfile::TempDir, node: usize, ms: u64) {
 
 async fn flows_survive(names: &[&str]) {
     let kinds: Vec<_> = nemesis::kinds().filter(|kind| names.contains(&kind.name)).collect();
-    crate::faults::pass(&Plan::of("lasting", crate::faults::seed(), 3, &kinds, 1)).await;
+    crate::faults::runs::pass(&Plan::of("lasting", crate::faults::runs::seed(), 3, &kinds, 1)).await;
 }
 
 #[tokio::test]

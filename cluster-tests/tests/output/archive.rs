@@ -8,7 +8,7 @@ use std::{
 use cluster_tests::{Cluster, Node, cli::Cli, cluster::SETTLE_TIMEOUT, wait};
 use serde_json::Value;
 
-use crate::rights::{assert_refused, enrol};
+use crate::security::rights::{assert_refused, enrol};
 
 /// What `zstd -dc | jq` reads from all finished records below a directory.
 pub fn lines(path: &Path) -> Vec<Value> {

@@ -7,7 +7,7 @@ use hodei_proto::v1::EnrollRequest;
 use rcgen::{CertificateParams, KeyPair};
 use tonic::{Code, Request};
 
-use crate::archive::lines;
+use crate::output::archive::lines;
 
 #[tokio::test]
 async fn a_node_that_lags_refuses_no_newer_token_and_shows_no_newer_job() {

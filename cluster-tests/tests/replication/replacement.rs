@@ -10,7 +10,7 @@ use std::{
 use cluster_tests::{Cluster, wait};
 use serde_json::Value;
 
-use crate::log_damage::flip_a_bit_of_the_log;
+use crate::durability::log_damage::flip_a_bit_of_the_log;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 

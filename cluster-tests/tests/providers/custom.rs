@@ -120,7 +120,7 @@ async fn new_labels_replace_workers_before_an_upgrade_is_finalized() {
     let machines = Machines(tempfile::tempdir().unwrap());
     let mut cluster = prepared_node_with(&[("ssh", SSH), ("farm", &machines.provider())]);
     assert!(cluster.nodes[0].command(&["init", "--prepare-only"]).stderr(Stdio::null()).status().unwrap().success());
-    crate::upgrade::set_level(&cluster.nodes[0].data, 4);
+    crate::operations::upgrade::set_level(&cluster.nodes[0].data, 4);
     cluster.nodes[0].start(&["init"]).await;
     assert_eq!(cluster.wait_status(0).await["feature_level"], 4);
     offer(&cluster, "farm", &["--set", "config=one two"]).await;

@@ -18,7 +18,7 @@ use tonic::{
 };
 
 use super::{client, first_bundle, selector};
-use crate::{http::Ui, rights::enrol};
+use crate::{jobs::http::Ui, security::rights::enrol};
 
 const MARKER: &str = "m4rk3r";
 const PIPELINE: &str = "name = 'work'\ndescription = 'm4rk3r'\n[params.word]\ndefault = 'm4rk3r'\n\

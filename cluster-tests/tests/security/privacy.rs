@@ -14,7 +14,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::rights::{assert_refused, enrol};
+use crate::security::rights::{assert_refused, enrol};
 
 fn client(cluster: &Cluster, user: &str) -> Client {
     Client::new(cluster.nodes[0].address, &cluster.dir().join(user)).unwrap()

@@ -1,0 +1,14 @@
+//! Jobs as users submit, schedule, follow and stop them.
+
+mod arrays;
+mod attended;
+mod events;
+mod exec;
+mod held;
+pub mod http;
+mod lifecycle;
+mod pipelines;
+mod sbatch;
+pub mod schedules;
+mod scheduling;
+mod warm;

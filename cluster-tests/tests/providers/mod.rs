@@ -1,0 +1,5 @@
+//! Workers that the cluster provisions.
+
+mod custom;
+mod docker;
+mod docker_failures;

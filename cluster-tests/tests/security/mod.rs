@@ -1,0 +1,12 @@
+//! Identities, rights and secrets.
+
+mod audit;
+mod ca;
+mod enroll;
+mod identity;
+mod privacy;
+pub mod rights;
+mod secrets;
+pub mod secrets_key;
+mod tokens;
+mod trust;

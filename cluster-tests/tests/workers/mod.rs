@@ -1,0 +1,8 @@
+//! Agents, their leases, and what operators do with workers.
+
+mod agents;
+mod cut_off;
+mod fleet;
+mod job_user;
+mod leases;
+mod maintenance;
