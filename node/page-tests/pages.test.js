@@ -1,12 +1,13 @@
 // Every page as people see it: colours, widths, assistive technology, and text from users that looks like markup.
 
 import assert from "node:assert/strict";
-import { readFile, readdir } from "node:fs/promises";
+import { readFile } from "node:fs/promises";
 import { createRequire } from "node:module";
 import { after, before, describe, test } from "node:test";
 
 import { browser, open, shows } from "./browser.js";
 import { run, things } from "./cluster.js";
+import "./sources.test.js";
 
 const AXE = await readFile(createRequire(import.meta.url).resolve("axe-core/axe.min.js"), "utf8");
 const EVIL = `<img src=x onerror="window.hacked=1"><b class=evil>`;
@@ -123,19 +124,4 @@ describe("pages", { concurrency: 2 }, () => {
       await page.context().close();
     }
   });
-});
-
-test("the page has at most 200 KB, and no file of its own loads anything from elsewhere", async () => {
-  const root = new URL("../page/", import.meta.url);
-  let size = 0;
-  for (const name of await readdir(root, { recursive: true })) {
-    if (!/\.(js|css|html|svg)$/.test(name)) continue;
-    const text = await readFile(new URL(name, root), "utf8");
-    size += Buffer.byteLength(text);
-    assert.ok(!/https?:\/\/(?!www\.w3\.org\/2000\/svg)/.test(text), `${name} names another address`);
-    assert.ok(!/innerHTML|outerHTML|insertAdjacentHTML|document\.write|\beval\(/.test(text), `${name} makes markup of text`);
-    for (const [, file] of name === "index.html" ? text.matchAll(/(?:href|src)="([\w/.-]+)"/g) : []) await readFile(new URL(file, root));
-  }
-  console.log(`the page has ${(size / 1000).toFixed(1)} KB`);
-  assert.ok(size <= 200_000, `${size} bytes`);
 });
