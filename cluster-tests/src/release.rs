@@ -17,6 +17,7 @@ mod files_and_keys;
 mod fill;
 mod groups;
 mod queueing;
+mod teams_and_gangs;
 
 use std::{
     fs,

@@ -46,6 +46,7 @@ pub async fn ask(cluster: &Cluster) -> Vec<(String, Value)> {
         "schedule list",
         "ca list",
         "job files copy",
+        "team list",
     ];
     let mut answers = answer_all(cluster, lists.map(str::to_owned).to_vec()).await;
     let all = |list: usize, key: &'static str| {
