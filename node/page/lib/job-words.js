@@ -70,7 +70,7 @@ export function verdict(worker) {
 export function pool(pool) {
   const next = pool.next_try_at ? `; next try ${exact(pool.next_try_at)}` : "";
   return {
-    serves: `${pool.provider} makes workers for it`,
+    serves: `${pool.provider} makes workers for it${pool.message ? `, but ${pool.message}` : ""}`,
     other_images: "has no workers for this image, or for jobs without one",
     unsuitable: pool.message || "its workers would be too small or not meet the constraints",
     no_provider: "none of its providers is active",

@@ -52,7 +52,11 @@ pub fn response(
         chosen_worker_id: explanation.chosen.map(|worker| worker.to_string()).unwrap_or_default(),
         workers: workers.map(|(worker, verdict)| self::verdict(state, *worker, verdict)).collect(),
         workers_left_off: explanation.workers.len().saturating_sub(MAX_WORKERS) as u64,
-        pools: explanation.pools.iter().map(|(name, standing)| pool(name, standing)).collect(),
+        pools: explanation
+            .pools
+            .iter()
+            .map(|(name, standing)| pool(name, standing, explanation.chosen_pool.as_deref()))
+            .collect(),
         making: explanation.making.and_then(|worker| state.made_worker(worker)).map(providers::made_worker),
         heard: explanation.heard,
         open: match explanation.blocker {
@@ -283,13 +287,17 @@ fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::Work
     }
 }
 
-fn pool(name: &str, standing: &PoolVerdict) -> v1::PoolVerdict {
+fn pool(name: &str, standing: &PoolVerdict, chosen: Option<&str>) -> v1::PoolVerdict {
     use PoolVerdict as S;
     let named =
         |verdict: &str| v1::PoolVerdict { pool: name.to_owned(), verdict: verdict.to_owned(), ..Default::default() };
     let unsuitable = |why: &str| v1::PoolVerdict { message: why.to_owned(), ..named("unsuitable") };
     match standing {
-        S::Serves { provider, .. } => v1::PoolVerdict { provider: provider.clone(), ..named("serves") },
+        S::Serves { provider, .. } => {
+            let better = chosen.filter(|chosen| *chosen != name);
+            let message = better.map(|better| format!("pool {better} comes first")).unwrap_or_default();
+            v1::PoolVerdict { provider: provider.clone(), message, ..named("serves") }
+        }
         S::Missing => named("missing"),
         S::OtherImages => named("other_images"),
         S::Unsuitable => named("unsuitable"),

@@ -122,7 +122,7 @@ view! {
         pub provider: Option<String> = text(&pool.provider),
         /// What failed, such as `unreachable` or `image_missing`.
         pub failure: Option<String> = text(&pool.failure),
-        /// The engine's own words about the failure.
+        /// The engine's own words about the failure. With `serves`: which other pool comes first.
         pub message: Option<String> = text(&pool.message),
         /// When it is tried again.
         pub next_try_at: Option<String> = time(pool.next_try_at_ms),

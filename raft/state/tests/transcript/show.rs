@@ -182,8 +182,21 @@ pub(super) fn query(state: &State, arguments: &Arguments<'_>) -> Result<String, 
 }
 
 pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
-    let Explanation { standing, ahead, blocker, chosen, start, workers, heard, pools, making, progress, limit, outage } =
-        explanation;
+    let Explanation {
+        standing,
+        ahead,
+        blocker,
+        chosen,
+        start,
+        workers,
+        heard,
+        pools,
+        chosen_pool,
+        making,
+        progress,
+        limit,
+        outage,
+    } = explanation;
     let span = |at: &Millis| format!("in {} ms", at.0.saturating_sub(now));
     let mut shown = match standing {
         JobStanding::Placed { attempt, worker, running, choice, .. } => {
@@ -242,7 +255,10 @@ pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
         writeln!(shown, "  {worker} {verdict}").unwrap();
     }
     for (name, standing) in pools {
-        writeln!(shown, "  pool {name} {}", pool(standing, now)).unwrap();
+        let better =
+            chosen_pool.as_ref().filter(|chosen| *chosen != name && matches!(standing, PoolVerdict::Serves { .. }));
+        let after = better.map(|better| format!(", after {better}")).unwrap_or_default();
+        writeln!(shown, "  pool {name} {}{after}", pool(standing, now)).unwrap();
     }
     names::shorten(&shown)
 }

@@ -174,6 +174,7 @@ fn pool_text(pool: &PoolVerdict) -> String {
         format!("{}: {}{next}", pool.failure, pool.message)
     };
     match pool.verdict.as_str() {
+        "serves" if !pool.message.is_empty() => format!("{} makes workers for it, but {}", pool.provider, pool.message),
         "serves" => format!("{} makes workers for it", pool.provider),
         "missing" => "there is no such pool".to_owned(),
         "other_images" => "has no workers for this image, or for jobs without one".to_owned(),

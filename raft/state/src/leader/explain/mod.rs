@@ -72,6 +72,8 @@ pub struct Explanation {
     pub workers: Vec<(WorkerId, WorkerVerdict)>,
     /// What each pool could do for the job, ordered by name. Empty if the job is not pending.
     pub pools: Vec<(String, PoolVerdict)>,
+    /// The pool that comes first for the job.
+    pub chosen_pool: Option<String>,
     /// The worker that is being made for jobs like this one, if the job waits for that. If there are several, the one
     /// that was wanted first.
     pub making: Option<WorkerId>,
@@ -155,6 +157,7 @@ pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: 
                     start: None,
                     workers: Vec::new(),
                     pools: Vec::new(),
+                    chosen_pool: None,
                     making: None,
                     limit: None,
                     outage: None,
@@ -222,6 +225,7 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
         Some(Blocker::StartAt { at }) if judge.blocker(&workers).is_none() => Start::AfterBackoff(Millis(at.0)),
         _ => start_of(blocker, ahead, &workers),
     };
+    let awaited = (blocker == Some(Blocker::Making)).then(|| pools::awaited(state, demand, now.stamp)).flatten();
     Explanation {
         standing: if job.is_some() { JobStanding::Pending } else { JobStanding::NotSubmitted },
         ahead,
@@ -230,7 +234,8 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
         start: Some(start),
         workers,
         pools: pools::verdicts(state, demand, now.stamp),
-        making: (blocker == Some(Blocker::Making)).then(|| pools::slowest(state, demand)).flatten(),
+        chosen_pool: pools::chosen(state, demand, now.stamp),
+        making: awaited.map(|made| made.id),
         progress: None,
         limit,
         outage: outage.filter(|_| blocker == Some(Blocker::SecretSource)),

@@ -6,6 +6,9 @@
 //! class if it offers the job's image, if its workers would meet the job's demand, and if one of its providers
 //! works. Jobs of later classes use the capacity that is left on the workers wanted for earlier ones.
 //!
+//! Of the pools that serve a class, it gets the one that it prefers, else the one with the fewest GPUs that it does not need, else the
+//! smallest. What that pool cannot take goes to the next.
+//!
 //! A pool that has as many workers as it may have first releases those that no job needs, then preempts jobs of lower
 //! priority.
 //!
@@ -25,11 +28,14 @@ mod ends;
 pub mod pools;
 pub(crate) mod prospect;
 
-use std::{borrow::Cow, collections::BTreeSet};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use self::{
     ends::{is_on_its_way, is_unused},
-    pools::{expiry, next_try, unwanted, verdict, warm},
+    pools::{expiry, next_try, ranked, unwanted, warm},
     prospect::{Prospect, prospect},
 };
 use super::{
@@ -127,17 +133,23 @@ struct AvailableWorker<'a> {
     jobs_left: u64,
     /// The longest timeout that it will accept, if it does not exist yet.
     max_timeout_ms: Option<u64>,
+    /// Its pool, if it does not exist yet.
+    ordered_from: Option<&'a Pool>,
 }
 
 impl<'a> AvailableWorker<'a> {
     fn new(worker: Cow<'a, Worker>, tenancy: Tenancy, made: Option<&'a MadeWorker>) -> Self {
         let image = made.and_then(|made| made.image.clone());
         let jobs_left = made.map_or(u64::MAX, |made| jobs_left(made.jobs, made.assigned));
-        Self { free: worker.free(), worker, made, image, tenancy, jobs_left, max_timeout_ms: None }
+        Self { free: worker.free(), worker, made, image, tenancy, jobs_left, max_timeout_ms: None, ordered_from: None }
     }
 
-    fn expected(Prospect { worker, tenancy, max_timeout_ms }: Prospect, made: Option<&'a MadeWorker>) -> Self {
-        Self { max_timeout_ms, ..Self::new(Cow::Owned(worker), tenancy, made) }
+    fn expected(
+        Prospect { worker, tenancy, max_timeout_ms }: Prospect,
+        pool: &'a Pool,
+        made: Option<&'a MadeWorker>,
+    ) -> Self {
+        Self { max_timeout_ms, ordered_from: Some(pool), ..Self::new(Cow::Owned(worker), tenancy, made) }
     }
 
     fn suits(&self, demand: &Demand, now: Millis) -> bool {
@@ -206,7 +218,7 @@ impl<'a> Provisioner<'a> {
             if let (true, Some(pool)) = (is_on_its_way(state, made), state.pool(&made.pool)) {
                 let prospect =
                     prospect(state, pool, state.provider(&made.provider), made.id, made.size, made.wanted_at);
-                available.push(AvailableWorker::expected(prospect, Some(made)));
+                available.push(AvailableWorker::expected(prospect, pool, Some(made)));
             }
         }
         let released = unwanted(state, now.stamp);
@@ -306,27 +318,48 @@ impl<'a> Provisioner<'a> {
         let needed = demand.needed();
         let rank = Rank::of(self.state, job, order);
         self.probes += self.available.len();
-        for available in &mut self.available {
+        for index in self.best_first(demand) {
             if left == 0 {
                 return;
             }
+            let available = &mut self.available[index];
             let free = self.reserved.left(available.worker.id, available.free, rank);
             if available.jobs_left > 0 && free.holds(&needed) && available.suits(demand, self.now) {
                 left -= available.take(demand, free.times(&needed).min(left));
                 self.needed.insert(available.worker.id);
             }
         }
-        self.want(demand, class, left);
+        if left > 0 {
+            self.want(demand, class, left);
+        }
+    }
+
+    /// The indexes of the available workers that have capacity for a job: those that exist, then the orders by the rank of their
+    /// pools. Otherwise a small job could count on the large machine of a later job, which would then order another.
+    fn best_first(&self, demand: &Demand) -> Vec<usize> {
+        let needed = demand.needed();
+        let mut indexes: Vec<_> =
+            (0..self.available.len()).filter(|index| self.available[*index].free.holds(&needed)).collect();
+        let mut ranks = BTreeMap::new();
+        indexes.sort_by_cached_key(|index| {
+            let available = &self.available[*index];
+            let pool = available.ordered_from?;
+            let provider = available.worker.provider.as_deref();
+            let rank = || pools::rank(self.state, pool, provider, demand, self.now);
+            Some(*ranks.entry((&pool.name, provider)).or_insert_with(rank))
+        });
+        indexes
     }
 
     fn want(&mut self, demand: &Demand, class: Class, mut left: u64) {
         let mut given_up = None;
+        let mut is_served = false;
         let (state, now) = (self.state, self.now);
-        for pool in state.pools() {
+        for (pool, verdict) in ranked(state, demand, now) {
             if left == 0 {
                 return;
             }
-            let (provider, size, is_try) = match verdict(state, pool, demand, now) {
+            let (provider, size, is_try) = match verdict {
                 PoolVerdict::Serves { provider, size, one: true } if self.is_trying(pool, &provider, size) => continue,
                 PoolVerdict::Serves { provider, size, one } => {
                     // One worker shows whether the next ones would be of use.
@@ -362,6 +395,7 @@ impl<'a> Provisioner<'a> {
                 jobs_left: jobs_left(pool.jobs_per_worker, 0),
                 ..AvailableWorker::expected(
                     prospect(state, pool, state.provider(&provider), WorkerId(0), size, now),
+                    pool,
                     None,
                 )
             };
@@ -375,9 +409,9 @@ impl<'a> Provisioner<'a> {
                 let per_worker = new_worker().take(demand, left).max(1);
                 self.make_room(pool, &provider, demand.spec.priority, class, left.div_ceil(per_worker), is_try);
             }
-            given_up = None;
+            is_served = true;
         }
-        if let Some((first, message)) = given_up {
+        if let Some((first, message)) = given_up.filter(|_| !is_served) {
             self.give_up(class, first, message);
         }
     }

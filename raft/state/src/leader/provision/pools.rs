@@ -1,7 +1,10 @@
 //! What each pool could do for a job: the rules by which [`crate::provision()`] chooses, and what
 //! [`crate::explain::explain`] tells people.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 pub use super::ends::exited;
 use super::{
@@ -41,6 +44,53 @@ const MAX_RETRY_DELAY_MS: u64 = 60_000;
 const MAX_WAITING: usize = 1_000;
 /// What a worker offers if neither the job nor the pool says it: two cores and 4 GiB.
 const DEFAULT_SIZE: (u64, u64) = (2_000, 4_096);
+
+/// How well a pool's machines suit a job. The least is the best, and the fields count in their order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PoolRank {
+    affinity: Reverse<i64>,
+    unneeded_gpus: u32,
+    /// Cores, memory and storage of the order.
+    size: (u64, u64, u64),
+    /// Cores, memory and slots of the pool. They decide between pools that order just what the job asks for.
+    usual_size: (u64, u64, u32),
+}
+
+pub(super) fn rank(state: &State, pool: &Pool, provider: Option<&str>, demand: &Demand, now: Millis) -> PoolRank {
+    let needed = demand.needed();
+    let size = with_default(pool.size_for(&needed));
+    let usual = with_default(pool.size);
+    let provider = provider.and_then(|name| state.provider(name));
+    let worker = prospect(state, pool, provider, WorkerId(0), size, now).worker;
+    PoolRank {
+        affinity: Reverse(fit::affinity(fit::preferences(&demand.spec), &worker)),
+        unneeded_gpus: size.gpu.max(worker.capacity.gpu).saturating_sub(needed.gpu),
+        size: (size.cpu_millis, size.memory_mb, size.storage_mb),
+        usual_size: (usual.cpu_millis, usual.memory_mb, usual.slots),
+    }
+}
+
+/// All pools with their verdicts, in the order in which a job tries them.
+pub(super) fn ranked<'a>(state: &'a State, demand: &Demand, now: Millis) -> Vec<(&'a Pool, PoolVerdict)> {
+    let mut pools: Vec<_> = state.pools().map(|pool| (pool, verdict(state, pool, demand, now))).collect();
+    pools.sort_by_cached_key(|(pool, verdict)| {
+        let provider = match verdict {
+            PoolVerdict::Serves { provider, .. } => Some(provider),
+            _ => pool.providers.first(),
+        };
+        rank(state, pool, provider.map(String::as_str), demand, now)
+    });
+    pools
+}
+
+/// The pool whose worker a job waits for, or else the one that would order a worker for it now.
+pub(crate) fn chosen(state: &State, demand: &Demand, now: Millis) -> Option<String> {
+    if let Some(made) = awaited(state, demand, now) {
+        return Some(made.pool.clone());
+    }
+    let serves = |pool: &&Pool| matches!(verdict_at_size(state, pool, demand, now), PoolVerdict::Serves { .. });
+    ranked(state, demand, now).into_iter().map(|(pool, _)| pool).find(serves).map(|pool| pool.name.clone())
+}
 
 /// What a pool could do for a job with this spec.
 pub(crate) fn verdict(state: &State, pool: &Pool, demand: &Demand, now: Millis) -> PoolVerdict {
@@ -245,9 +295,12 @@ pub(crate) fn blocker(state: &State, demand: &Demand, now: Millis) -> Option<Blo
     blockers.min()
 }
 
-/// The worker that is on its way for jobs with this spec for the longest time.
-pub(crate) fn slowest(state: &State, demand: &Demand) -> Option<WorkerId> {
-    coming(state, demand).min_by_key(|made| made.wanted_at).map(|made| made.id)
+/// Of the workers that are on their way for jobs with this spec, the oldest order of the best pool.
+pub(crate) fn awaited<'a>(state: &'a State, demand: &'a Demand, now: Millis) -> Option<&'a MadeWorker> {
+    coming(state, demand).min_by_key(|made| {
+        let rank = state.pool(&made.pool).map(|pool| rank(state, pool, Some(&made.provider), demand, now));
+        (rank, made.wanted_at)
+    })
 }
 
 /// The workers that are on their way and could take a job with this spec.
