@@ -185,7 +185,7 @@ job=$(submit db/password)
 late=$(submit db/password --start-within 1h)
 wait_for "the job to wait" is_blocked "$job"
 wait_for "the other job to wait" is_blocked "$late"
-# The cluster's time follows the wall clock only at an election.
+# A jump of the wall clocks counts towards --start-within only at an election.
 for hours in 2 4 6; do
   set_clock "$hours"
   for number in 1 2 3; do

@@ -7,7 +7,11 @@ use hodei_raft::{
     Config,
     os::{Clock, SystemClock},
 };
-use hodei_state::ids::{Millis, Mono};
+use hodei_state::{
+    command::{Command, Envelope},
+    ids::{Caller, Millis, Mono, WallTime},
+    more::More,
+};
 
 #[tokio::test]
 async fn time_stamps_never_go_back_under_a_new_leader() {
@@ -65,4 +69,23 @@ async fn a_leader_with_a_wrong_clock_does_not_change_the_time() {
         assert!(stamp_of(&cluster, 3).await > after);
         cluster.shutdown().await;
     }
+}
+
+#[tokio::test]
+async fn stamps_continue_from_a_step_under_this_leader_and_the_next() {
+    let cluster = Cluster::start(3, slow_elections).await;
+    let before = cluster.read(1).await.state;
+    let target = before.stamp().plus(HOUR_MS);
+    let command = Command::ReachTime { now: WallTime(target.0), more: More::default().with(Command::STEP_TO, &target) };
+    cluster.propose(1, Envelope { caller: Caller::Node(1), command }).await;
+    assert!(cluster.node(1).next_stamp_of(&before) < Some(target), "an older state has older timers");
+
+    tokio::time::sleep(Duration::from_millis(2)).await;
+    let stepped = stamp_of(&cluster, 1).await;
+    assert!(target < stepped);
+    cluster.hand_over(2).await;
+    let after = stamp_of(&cluster, 2).await;
+    assert!(stepped <= after && after < target.plus(HOUR_MS / 2), "from {stepped:?} to {after:?}");
+    cluster.converged().await;
+    cluster.shutdown().await;
 }

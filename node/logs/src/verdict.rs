@@ -112,7 +112,8 @@ impl MissingEntriesTimer {
 /// because it may be on its way to another gateway. Never call entries lost while this holds.
 #[must_use]
 pub fn may_come(state: &State, attempt: &Attempt, missing: &[NodeId]) -> bool {
-    let lately = |end: &AttemptEnd| end.log.is_some() && state.stamp() < end.at.plus(DELIVERY_TIMEOUT_MS);
+    let lately =
+        |end: &AttemptEnd| end.log.is_some() && state.stamp() < state.as_timer(end.at).plus(DELIVERY_TIMEOUT_MS);
     let is_there = state.worker(attempt.worker).is_some_and(|worker| worker.state != WorkerState::Terminated);
     !missing.iter().any(|holder| state.is_member(*holder)) && is_there && attempt.end.as_ref().is_some_and(lately)
 }

@@ -1,7 +1,10 @@
 //! The cluster's two clocks: the stamps of the log, and the voters' wall clocks, which one wrong clock does not change.
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use hodei_state::ids::{Millis, WallTime};
+use hodei_state::{
+    State,
+    ids::{Millis, WallTime},
+};
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::{
@@ -16,7 +19,17 @@ impl Handle {
     /// The stamp that a log entry proposed now would get. `None`: this node does not lead.
     #[must_use]
     pub fn next_stamp(&self) -> Option<Millis> {
-        self.inner.term_clock.borrow().map(|term_clock| term_clock.now(&*self.inner.config.clock))
+        self.stamp_after_steps(self.inner.replica.stepped_ms())
+    }
+
+    /// The same for comparisons with the timers of `state`, which may be from before a step of the stamp.
+    #[must_use]
+    pub fn next_stamp_of(&self, state: &State) -> Option<Millis> {
+        self.stamp_after_steps(state.stepped_ms())
+    }
+
+    fn stamp_after_steps(&self, stepped_ms: u64) -> Option<Millis> {
+        self.inner.term_clock.borrow().map(|term_clock| term_clock.now(&*self.inner.config.clock, stepped_ms))
     }
 
     /// The lower median of the voters' wall clocks. Unlike the stamps of the log, it goes back with the clocks. `None`: no

@@ -40,14 +40,16 @@ pub enum Leadership {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TermClock {
     pub(crate) term: u64,
+    /// The term's first stamp, less the steps before it.
     base: Millis,
     since: Mono,
 }
 
 impl TermClock {
-    /// Returns the time stamp for an entry that is proposed now.
-    pub(crate) fn now(&self, clock: &dyn Clock) -> Millis {
-        self.base.plus(clock.mono().0.saturating_sub(self.since.0))
+    /// Returns the time stamp for an entry that is proposed now, after steps of `stepped_ms` in total. A step counts only once
+    /// it is applied, so no entry has a stepped stamp before the timers have moved.
+    pub(crate) fn now(&self, clock: &dyn Clock, stepped_ms: u64) -> Millis {
+        self.base.plus(stepped_ms).plus(clock.mono().0.saturating_sub(self.since.0))
     }
 }
 
@@ -78,6 +80,7 @@ impl Leader {
                 tokio::select! {
                     base = prepare(&replica, &peers, &*self.clock, &voters, term) => {
                         hodei_state::failpoint!("lead::before-leading");
+                        let base = base.minus(replica.stepped_ms());
                         self.term_clock.send_replace(Some(TermClock { term, base, since: self.clock.mono() }));
                         self.publish(self.observe());
                     }

@@ -233,7 +233,8 @@ impl Coalescer {
             return;
         }
         let Some(term_clock) = term_clock else { return };
-        let (mut batch, at) = (Vec::new(), term_clock.now(&*self.clock));
+        let at = term_clock.now(&*self.clock, self.replica.stepped_ms());
+        let mut batch = Vec::new();
         self.gather(&mut batch, term_clock.term);
         if batch.is_empty() {
             return;

@@ -38,6 +38,8 @@ pub(crate) struct Replica {
     hashes: Mutex<VecDeque<(u64, u128)>>,
     /// Bytes of log applied since the last snapshot.
     log_bytes: AtomicU64,
+    /// A copy from the state, so that stamping an entry never waits for an earlier one to be applied.
+    stepped_ms: AtomicU64,
     /// A snapshot is due after this many bytes of log.
     threshold: AtomicU64,
     snapshot_floor: u64,
@@ -48,6 +50,7 @@ impl Replica {
     pub(crate) fn new(replicated: ReplicatedState, payloads: Payloads, snapshot_floor: u64) -> Self {
         let (applied, _) = watch::channel(replicated.applied);
         Self {
+            stepped_ms: AtomicU64::new(replicated.state.stepped_ms()),
             replicated: RwLock::new(replicated),
             applied,
             topics: Topics::default(),
@@ -77,7 +80,10 @@ impl Replica {
 
     /// Changes the state. Only the state machine calls this, for one entry at a time.
     pub(super) fn change<R>(&self, change: impl FnOnce(&mut ReplicatedState) -> R) -> R {
-        change(&mut self.replicated.write())
+        let mut replicated = self.replicated.write();
+        let result = change(&mut replicated);
+        self.stepped_ms.store(replicated.state.stepped_ms(), Ordering::Release);
+        result
     }
 
     /// Tells all subscribers that the entry at `log_id` is applied.
@@ -131,6 +137,11 @@ impl Replica {
     /// Hashes of the state at recent indexes, oldest first.
     pub(crate) fn hashes(&self) -> Vec<(u64, u128)> {
         self.hashes.lock().iter().copied().collect()
+    }
+
+    /// The sum of the applied steps of the stamp.
+    pub(crate) fn stepped_ms(&self) -> u64 {
+        self.stepped_ms.load(Ordering::Acquire)
     }
 
     /// The newest time stamp in the state.

@@ -164,6 +164,7 @@ fn topics_of(key: &RowKey) -> ChangedItem {
         | RowKey::Profile(_)
         | RowKey::ArchiveMark
         | RowKey::Retention
+        | RowKey::ClockSteps
         | RowKey::UsageClock
         | RowKey::Usage(..)
         | RowKey::Template(_)

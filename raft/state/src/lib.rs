@@ -99,6 +99,7 @@ pub use command::{
 pub use format::more;
 pub use hodei_common::{armed, failpoint};
 pub use leader::{
+    clock_watch::ClockWatch,
     explain::{self, backlog, verdict},
     liveness::{Grants, Liveness},
     memory::LeaderMemory,

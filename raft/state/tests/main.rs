@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod clock_watch;
 mod crowds;
 mod events;
 mod fields;
@@ -18,6 +19,8 @@ mod random;
 mod replicas;
 mod retention;
 mod rights;
+#[path = "../../../cluster-tests/sample.rs"]
+mod sample;
 mod samples;
 mod scheduler_model;
 mod schedules;

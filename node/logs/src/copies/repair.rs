@@ -184,7 +184,8 @@ fn wanted(hub: &Hub, state: &State, since: Millis, whole: &mut HashSet<LogKey>) 
             whole.extend((!may_lack).then_some(key));
         }
         // A member that was not healthy when the attempt ended cannot have got the log.
-        let age = Duration::from_millis(attempt.end.as_ref().map_or(0, |end| state.stamp().0.saturating_sub(end.at.0)));
+        let ended_at = attempt.end.as_ref().map_or(state.stamp(), |end| state.as_timer(end.at));
+        let age = Duration::from_millis(state.stamp().0.saturating_sub(ended_at.0));
         let is_gone = |node| {
             let (silent, unhealthy) = absent.get(&node).copied().unwrap_or_default();
             silent > MEMBER_SILENCE_TIMEOUT || (node != last_holder && unhealthy > STAND_IN_DELAY.max(age))

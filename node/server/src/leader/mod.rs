@@ -10,7 +10,7 @@ mod pace;
 mod retention;
 mod start_times;
 mod term;
-mod usage_clock;
+mod wall_clock;
 
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ pub async fn supervise(
         tokio::join!(
             term::Term::new(handle.clone(), key_ring.clone(), warnings.clone(), term).run(inbox),
             start_times::run(handle.clone(), term),
-            usage_clock::run(handle, term),
+            wall_clock::run(handle, term),
             reseal::run(handle, key_ring, term),
             retention::run(handle.clone(), warnings, term),
         );

@@ -196,7 +196,10 @@ impl Term {
     }
 
     fn now(&self, state: &State, at: Instant) -> Now {
-        Now { mono: self.clock.mono(at), stamp: self.handle.next_stamp().unwrap_or_default().max(state.stamp()) }
+        Now {
+            mono: self.clock.mono(at),
+            stamp: self.handle.next_stamp_of(state).unwrap_or_default().max(state.stamp()),
+        }
     }
 
     /// Starts a read index and a plan, if they are needed and none is under way.

@@ -104,7 +104,7 @@ impl State {
             iter::successors(Some(number), |ca| Some(self.ca(*ca)?.cross.as_ref()?.signed_by)).collect();
         let left_behind = self.cas().filter(|ca| ca.state == CaState::Retired && !signers.contains(&ca.number));
         if let Some(retired_at) = left_behind.map(|ca| ca.changed_at).max() {
-            self.release_coming_workers(retired_at)?;
+            self.release_coming_workers(self.as_timer(retired_at))?;
         }
         Ok(Outcome::Done)
     }

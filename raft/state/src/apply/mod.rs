@@ -224,7 +224,12 @@ impl State {
             Command::CreateKey(create) => self.create_key(context, create),
             Command::RevokeKey { key, more } => self.revoke_key(context, *key, more.has(Command::DESCENDANTS)),
 
-            Command::ReachTime { now, more: _ } => Ok(self.reach_time(*now)),
+            Command::ReachTime { now, more } => {
+                let target = more.get(Command::STEP_TO)?;
+                let outcome = self.reach_time(*now);
+                let has_stepped = target.is_some_and(|target| self.step_clock(target));
+                Ok(if has_stepped { Outcome::Done } else { outcome })
+            }
             Command::PutLimit(put) => self.put_limit(context, put),
             Command::RemoveLimit(limit) => self.remove_limit(context, limit),
             Command::SetPriority(set) => self.set_priority(context, set),

@@ -46,7 +46,7 @@ impl State {
     /// its agent has forgotten it.
     #[must_use]
     pub fn is_from_before_recovery(&self, attempt: &Attempt) -> bool {
-        let recovered = self.cluster().and_then(|cluster| cluster.recovered_at);
+        let recovered = self.recovery_timer();
         // Nothing is assigned for the length of a lease after a recovery.
         recovered.is_some_and(|at| attempt.assigned_at <= at)
     }
@@ -55,7 +55,7 @@ impl State {
     /// state does not know that it is over.
     #[must_use]
     pub fn may_have_lost(&self, on: SessionRef) -> bool {
-        let Some(recovered_at) = self.cluster().and_then(|cluster| cluster.recovered_at) else { return false };
+        let Some(recovered_at) = self.recovery_timer() else { return false };
         self.worker(on.worker)
             .is_none_or(|worker| worker.opened_at <= recovered_at && !worker.past_sessions.contains(&on.session))
     }

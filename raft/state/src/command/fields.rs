@@ -64,6 +64,8 @@ command_fields! {
         11, level 5, pub SETUP_TIMEOUT: u64;
         /// The job is a gang of so many members.
         12, level 5, pub MACHINES: u32;
+        /// See [`crate::pipeline::Terms::CAPTURED`].
+        13, level 6, pub CAPTURED: (), named("captured_env");
     };
     CreatePipeline in CreatePipeline(it) => it.more, CreatePipeline {
         /// The pipeline has a file: its jobs start when all of them are there. The value is the pipeline of which it runs
@@ -166,6 +168,10 @@ command_fields! {
         /// The field of [`Command::ReleaseWorker`] with which a worker that has live attempts gets no further jobs.
         1, level 5, pub DRAIN: ();
     };
+    ReachTime in ReachTime { more, .. } => more, Command {
+        /// The field of [`Command::ReachTime`] with which the stamp steps forward to this time ([`crate::ClockWatch`]).
+        1, level 6, pub STEP_TO: Millis;
+    };
     Pool in PutPool(it) => it.more;
     MadeWorker in WorkerStep { more, .. } => more;
 }
@@ -204,6 +210,8 @@ pub enum ProviderHealth {}
 pub enum WorkerExited {}
 #[derive(Clone, PartialEq, Eq)]
 pub enum ReleaseWorker {}
+#[derive(Clone, PartialEq, Eq)]
+pub enum ReachTime {}
 
 // Commands carry these parts of rows whole, so no level would count a field of theirs. Add the field to the command instead.
 const _: fn(Attended, AttemptUsage, CaRequest, Entries) -> [More; 4] = |a, b, c, d| [a.more, b.more, c.more, d.more];

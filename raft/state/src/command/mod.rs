@@ -415,11 +415,11 @@ pub enum Command {
     /// Removes a template with all versions.
     RemoveTemplate(RemoveByName),
 
-    /// The leader reports the time on the majority's wall clock, because jobs wait for it ([`crate::start_time`]) or
-    /// [`crate::usage`] needs it. Level 4.
+    /// The leader reports the time on the majority's wall clock, because jobs wait for it ([`crate::start_time`]),
+    /// [`crate::usage`] needs it, or the stamp is behind. Level 4.
     ReachTime {
         now: WallTime,
-        more: More,
+        more: More<fields::ReachTime>,
     },
     /// Records the ends of a schedule's runs. Level 4, like all commands below.
     SettleRuns(SettleRuns),

@@ -3,6 +3,7 @@
 //!
 //! It is no crate of its own, because its inner loops read the private indexes of the state.
 
+pub(crate) mod clock_watch;
 pub(crate) mod demand;
 pub mod explain;
 pub(crate) mod liveness;

@@ -176,7 +176,7 @@ fn unfinished(state: &State, now: Millis) -> Option<Command> {
     if state.feature_level() < UNFINISHED_LEVEL {
         return None;
     }
-    let is_late = |begun: Millis| begun.plus(SUBMISSION_TIMEOUT_MS) <= now;
+    let is_late = |begun: Millis| state.as_timer(begun).plus(SUBMISSION_TIMEOUT_MS) <= now;
     let waits = |job: &Job| !job.state.is_terminal() && job.cancel.is_none() && is_late(job.submitted_at);
     let arrays = state.arrays().filter(|array| array.missing_entries() > 0);
     if let Some(job) = arrays.filter_map(|array| state.job(array.job)).find(|job| waits(job)) {

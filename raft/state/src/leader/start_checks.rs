@@ -138,6 +138,8 @@ pub(crate) struct StartChecks {
     paused: BTreeMap<Caller, OrdSet<WorkerId>>,
     /// How many declined jobs of each class may be mistaken.
     in_doubt: BTreeMap<Class, u64>,
+    /// [`State::stepped_ms`] when the checks began.
+    stepped_ms: u64,
 }
 
 impl StartChecks {
@@ -223,6 +225,10 @@ impl StartChecks {
         now: Millis,
         was_heard: &dyn Fn(WorkerId) -> bool,
     ) -> (Vec<StartQuestion>, Option<Command>) {
+        // After a step of the stamp, the checks and their timeouts begin anew, as after an election.
+        if self.stepped_ms != state.stepped_ms() {
+            *self = Self { stepped_ms: state.stepped_ms(), ..Self::default() };
+        }
         let mut ids = state.indexes.declined.range(self.go_on.unwrap_or(JobId(0))..).copied();
         let declined: Vec<_> = ids.by_ref().take(MAX_CHECKS).filter_map(|id| self.note(state, id, now)).collect();
         self.go_on = ids.next();

@@ -140,6 +140,21 @@ impl Provider {
         provider.with(Self::UNFIT_MACHINES, Some(all).filter(|all| !all.is_empty()).as_ref())
     }
 
+    /// The row after a step of the stamp: each backoff has as long to go as before.
+    pub(crate) fn shifted(&self, step_ms: u64) -> Self {
+        let shift = |trouble: &mut Trouble| {
+            trouble.at = trouble.at.plus(step_ms);
+            trouble.next_try = trouble.next_try.plus(step_ms);
+        };
+        let mut deliveries = self.deliveries();
+        deliveries.iter_mut().for_each(|delivery| delivery.at = delivery.at.plus(step_ms));
+        let mut unfit = self.unfit_machines();
+        unfit.iter_mut().for_each(|machines| shift(&mut machines.trouble));
+        let mut provider = self.with_deliveries(&deliveries).with_unfit_machines(unfit);
+        provider.trouble.iter_mut().for_each(shift);
+        provider
+    }
+
     /// What this provider delivered for the pool's last order of this size.
     pub(crate) fn delivery(&self, pool: &Pool, ordered: Capacity) -> Option<Delivery> {
         self.deliveries().into_iter().find(|one| one.is_for(&pool.name, ordered))

@@ -20,6 +20,12 @@ impl Millis {
     pub fn plus(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
     }
+
+    /// This time minus `ms` milliseconds, saturating.
+    #[must_use]
+    pub fn minus(self, ms: u64) -> Self {
+        Self(self.0.saturating_sub(ms))
+    }
 }
 
 /// Milliseconds since the Unix epoch on a wall clock, such as a time that a user names. Unlike the stamps of the log, wall

@@ -1,7 +1,7 @@
 //! Jobs that wait for a time on the wall clock (`--start-at`).
 //!
-//! The stamp of the log cannot decide when such a job starts: it stays ahead after a wrong clock, and does not follow a clock
-//! that is corrected. So the job is *deferred*: its `not_before` is [`DEFERRED`], which no stamp reaches. The leader reads
+//! The stamp of the log cannot decide when such a job starts: it stays ahead after a wrong clock, and follows a corrected
+//! clock only late. So the job is *deferred*: its `not_before` is [`DEFERRED`], which no stamp reaches. The leader reads
 //! the majority's wall clock and proposes [`Command::ReachTime`](crate::command::Command::ReachTime), which puts the jobs
 //! that are due into the queue.
 //!

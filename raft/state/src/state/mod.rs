@@ -3,6 +3,7 @@
 mod access;
 mod arrays;
 mod cas;
+mod clock_step;
 mod files;
 mod gangs;
 pub(crate) mod index;

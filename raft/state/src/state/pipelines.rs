@@ -59,6 +59,7 @@ impl State {
             warm: terms.warm(),
             setup_timeout_ms: terms.setup_timeout(),
             machines: terms.machines().filter(|_| !terms.is_task()),
+            has_captured_env: self.has_captured_env(id),
             ..plain
         })
     }
@@ -215,8 +216,9 @@ impl State {
         index::order(job, spec, self.terms(job.id))
     }
 
-    /// When a job entered the queue: at its submission or, if it was held, at its release.
+    /// When a job entered the queue, as a timer: at its submission or, if it was held, at its release.
     pub(crate) fn queued_at(&self, job: &Job) -> Millis {
-        self.terms(job.id).and_then(|terms| terms.released).map_or(job.submitted_at, |released| released.at)
+        let released = self.terms(job.id).and_then(|terms| terms.released);
+        self.as_timer(released.map_or(job.submitted_at, |released| released.at))
     }
 }

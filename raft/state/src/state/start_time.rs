@@ -44,7 +44,7 @@ impl State {
         let outcome = if self.correct_usage_clock(now) || !due.is_empty() { Outcome::Done } else { Outcome::Unchanged };
         for (at, job, terms) in due {
             // The time counts from the start time, or from the submission if that was later.
-            let elapsed = (now.0 - at.0).min(self.stamp().0.saturating_sub(job.submitted_at.0));
+            let elapsed = (now.0 - at.0).min(self.stamp().0.saturating_sub(self.as_timer(job.submitted_at).0));
             self.update_job(Job { not_before: None, ..job });
             if let Some(within) = terms.start_within() {
                 let start_by = Some(self.stamp().plus(within.max(MIN_START_WITHIN_MS).saturating_sub(elapsed)));
@@ -85,7 +85,7 @@ impl State {
 
     /// Delays a pending job after a recovery until a lease that the lost members may have granted has expired.
     pub(super) fn held_back(&self, job: Job, spec: &JobSpec) -> Job {
-        let recovered = self.cluster().and_then(|cluster| cluster.recovered_at);
+        let recovered = self.recovery_timer();
         let until = recovered.map(|at| at.plus(lease_ms(spec.lost_after_ms))).filter(|until| *until > self.stamp());
         match until {
             Some(until) if job.state == JobState::Pending => Job { not_before: job.not_before.max(Some(until)), ..job },

@@ -136,6 +136,18 @@ impl State {
         true
     }
 
+    /// Follows a step of the stamp, after the live attempts have. Their time so far stays on its days.
+    pub(super) fn shift_usage(&mut self, step_ms: u64) {
+        let Some(mut clock) = self.usage_clock().cloned() else { return };
+        clock.settled = clock.settled.plus(step_ms);
+        for period in clock.past.iter_mut().chain([&mut clock.present]) {
+            period.from = period.from.plus(step_ms);
+            period.ahead_ms = period.ahead_ms.saturating_add_unsigned(step_ms);
+        }
+        self.put_usage_clock(clock);
+        self.rebuild_meters();
+    }
+
     fn begin_period(&mut self, period: Period) {
         let Some(mut clock) = self.usage_clock().cloned() else { return };
         clock.begin(period);

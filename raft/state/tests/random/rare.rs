@@ -5,7 +5,7 @@ use hodei_state::{
     command::{
         Command, Envelope, JobFinished, PutLimit, PutTemplate, RemoveByName, ReplaceNode, RetentionCommand, UseToken,
     },
-    ids::{Caller, JobId, PipelineId, Role, UserId, WallTime},
+    ids::{Caller, JobId, Millis, PipelineId, Role, UserId, WallTime},
     job::AttemptUsage,
     job::LogEnd,
     more::More,
@@ -53,7 +53,10 @@ impl Dice {
             1 => (ADMIN, Command::RemoveSchedule(RemoveByName { name, more: More::default() })),
             2 => {
                 let now = WallTime(self.number(9_000).saturating_add(1_000_000));
-                (node, Command::ReachTime { now, more: More::default() })
+                let target = Millis(self.number(200_000)).plus(state.stamp().0);
+                let step = More::default().with(Command::STEP_TO, &target);
+                let is_step = state.feature_level() >= 6 && self.c.is_multiple_of(2);
+                (node, Command::ReachTime { now, more: if is_step { step } else { More::default() } })
             }
             3 => {
                 let attempt = self.attempt(state, job);

@@ -22,8 +22,9 @@ use hodei_state::{
     backlog::backlog,
     command::{Command, Envelope},
     explain::{Subject, explain},
-    ids::{Caller, Millis, Mono, UserId},
+    ids::{Caller, Millis, Mono, UserId, WallTime},
     invariants,
+    more::More,
     outcome::Outcome,
     plan, provision, retention,
     score::Usage,
@@ -94,13 +95,14 @@ impl Runner {
                 self.now += arguments.number_at(0)?;
                 Ok(String::new())
             }
+            "step-clock" => self.step_clock(&arguments),
             "old-self" => {
                 let old = view.old_self(names::node(arguments.word(0)?)?);
                 Ok(old.map_or("nobody".to_string(), |old| format!("n{}", old.id)))
             }
             "connected" => {
                 let nodes = arguments.words().iter().map(|name| names::node(name)).collect::<Result<Vec<_>, _>>()?;
-                let now = Mono(self.now);
+                let now = self.mono();
                 self.liveness()?.connected(nodes.into_iter(), now);
                 Ok(String::new())
             }
@@ -134,7 +136,7 @@ impl Runner {
                 Ok(show::changes(&changes, &self.state))
             }
             "elect" => {
-                self.liveness = Some(Liveness::elected(arguments.number("term", 1)?, &self.state, Mono(self.now)));
+                self.liveness = Some(Liveness::elected(arguments.number("term", 1)?, &self.state, self.mono()));
                 Ok(String::new())
             }
             "heartbeat" => self.heartbeat(&arguments),
@@ -142,7 +144,7 @@ impl Runner {
             "detach-silent" => self.detach_silent(),
             "deadline" => {
                 let deadline = self.liveness()?.next_deadline(&view);
-                Ok(deadline.map_or("none".to_string(), |at| format!("in {} ms", at.0.saturating_sub(self.now))))
+                Ok(deadline.map_or("none".to_string(), |at| format!("in {} ms", at.0.saturating_sub(self.mono().0))))
             }
             "plan" | "schedule" => self.plan(line.name == "schedule"),
             "provision" | "decide" => self.provision(line.name == "decide"),
@@ -173,12 +175,26 @@ impl Runner {
         }
     }
 
+    fn mono(&self) -> Mono {
+        Mono(self.now - self.state.stepped_ms())
+    }
+
+    /// step-clock MS: the stamp follows a wall clock that is so far ahead.
+    fn step_clock(&mut self, arguments: &Arguments<'_>) -> Shown {
+        let target = self.now + arguments.number_at(0)?;
+        let more = More::default().with(Command::STEP_TO, &Millis(target));
+        let command = Command::ReachTime { now: WallTime(target), more };
+        let shown = self.apply(&Envelope { caller: Caller::Node(1), command });
+        self.now = self.state.stamp().0;
+        Ok(shown)
+    }
+
     fn liveness(&mut self) -> Result<&mut Liveness, Box<dyn Error>> {
         self.liveness.as_mut().ok_or_else(|| "elect a leader first".into())
     }
 
     fn detach_silent(&mut self) -> Shown {
-        let (state, now) = (self.state.clone(), Mono(self.now));
+        let (state, now) = (self.state.clone(), self.mono());
         let memory = self.liveness()?.memory().clone();
         let commands = self.streams.silent(&state, &memory, now);
         if commands.is_empty() {
@@ -233,10 +249,10 @@ impl Runner {
             let shown = self.apply(&envelope);
             assert!(!shown.starts_with("refused"), "{envelope:?}: {shown}");
         }
-        self.liveness = Some(Liveness::elected(1, &self.state, Mono(self.now)));
+        self.liveness = Some(Liveness::elected(1, &self.state, self.mono()));
         for worker in 1..=arguments.number("workers", 0)? {
             let on = names::session_ref(&format!("w{worker}/s{worker}"))?;
-            let now = Mono(self.now);
+            let now = self.mono();
             let (state, liveness) = (&self.state, self.liveness.as_mut().expect("elected above"));
             liveness.confirm(state, on, 1, &[], now, now);
         }
@@ -317,7 +333,7 @@ impl Runner {
         let outcome = self.state.restore(self.index, Millis(self.now), taken_at, &replace, admin);
         let violations = invariants::check(&self.state);
         assert!(violations.is_empty(), "{violations:?}");
-        self.liveness = Some(Liveness::elected(1, &self.state, Mono(self.now)));
+        self.liveness = Some(Liveness::elected(1, &self.state, self.mono()));
         Ok(show::outcome(&outcome))
     }
 
@@ -326,8 +342,8 @@ impl Runner {
     fn heartbeat(&mut self, arguments: &Arguments<'_>) -> Shown {
         let on = names::session_ref(arguments.word(0)?)?;
         let attempts = arguments.attempts("attempt")?;
-        let now = Mono(self.now);
-        let received = Mono(self.now - arguments.number("age", 0)?);
+        let now = self.mono();
+        let received = Mono(self.mono().0 - arguments.number("age", 0)?);
         let sequence = arguments.number("seq", 1)?;
         let liveness = self.liveness.as_mut().ok_or("elect a leader first")?;
         let grants = liveness.confirm(&self.state, on, sequence, &attempts, received, now);
@@ -344,7 +360,7 @@ impl Runner {
 
     /// expire: what has become due. lose: the same, applied.
     fn expire(&mut self, apply: bool) -> Shown {
-        let now = Mono(self.now);
+        let now = self.mono();
         let liveness = self.liveness.as_mut().ok_or("elect a leader first")?;
         let commands = liveness.expire(&self.state, now);
         if commands.is_empty() {
@@ -360,14 +376,14 @@ impl Runner {
         }
         let next = self.state.after_submissions(self.index + 1, Millis(self.now), std::slice::from_ref(envelope));
         let Some(next) = next else { return Ok("not foreseen".to_string()) };
-        let now = Now { mono: Mono(self.now), stamp: Millis(self.now) };
+        let now = Now { mono: self.mono(), stamp: Millis(self.now) };
         let planned = plan(&next, self.liveness.as_ref().ok_or("elect a leader first")?, now);
         Ok(show::commands(&planned.commands))
     }
 
     /// plan: what the scheduler would do. schedule: the same, applied.
     fn plan(&mut self, apply: bool) -> Shown {
-        let now = Now { mono: Mono(self.now), stamp: Millis(self.now) };
+        let now = Now { mono: self.mono(), stamp: Millis(self.now) };
         let planned = plan(&self.state, self.liveness.as_ref().ok_or("elect a leader first")?, now);
         let rest = show::plan_rest(&planned, self.now);
         if apply && let Some(liveness) = self.liveness.as_mut() {
@@ -380,7 +396,7 @@ impl Runner {
 
     /// provision: makes and releases workers, as the leader does. decide: the same after a plan, and applies both.
     fn provision(&mut self, with_plan: bool) -> Shown {
-        let now = Now { mono: Mono(self.now), stamp: Millis(self.now) };
+        let now = Now { mono: self.mono(), stamp: Millis(self.now) };
         let mut planned = Plan::default();
         if with_plan {
             let (state, liveness) = (&self.state, self.liveness.as_mut().ok_or("elect a leader first")?);
@@ -408,7 +424,7 @@ impl Runner {
     /// explain J: as the leader; explain J unheard: as a node that reaches no leader; explain [cpu=MILLIS]…: a spec as
     /// of `submit`, without submitting it.
     fn explain(&mut self, arguments: &Arguments<'_>) -> Shown {
-        let now = Now { mono: Mono(self.now), stamp: Millis(self.now) };
+        let now = Now { mono: self.mono(), stamp: Millis(self.now) };
         let spec = arguments.spec()?;
         let (subject, unheard) = match arguments.words() {
             [] => (Subject::Spec { spec: &spec, owner: None, team: None, machines: 1 }, false),
@@ -421,7 +437,7 @@ impl Runner {
 
     /// queue: as the leader; queue unheard: as a node that reaches no leader.
     fn queue(&self, arguments: &Arguments<'_>) -> String {
-        let now = Now { mono: Mono(self.now), stamp: Millis(self.now) };
+        let now = Now { mono: self.mono(), stamp: Millis(self.now) };
         let memory = self.liveness.as_ref().filter(|_| arguments.words().is_empty()).map(Liveness::memory);
         show::backlog(&backlog(&self.state, memory, now), self.now)
     }

@@ -9,7 +9,7 @@ use crate::model::{
     ids::{AttemptRef, Millis, Mono},
     job::lease_ms,
 };
-use crate::state::index::Live;
+use crate::state::{State, index::Live};
 
 /// If an agent does not enforce a job's time-out, the leader does so this long after the time-out and the grace period.
 const BACKSTOP_DELAY_MS: u64 = 30_000;
@@ -53,6 +53,8 @@ pub(super) struct Stamps {
     at_election: Sighting,
     /// For stamps of this term: the one that was seen with the least delay.
     best: Sighting,
+    /// [`State::stepped_ms`] of the state that was seen last. The sightings leave out all steps.
+    stepped_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -68,18 +70,22 @@ impl Sighting {
 }
 
 impl Stamps {
-    pub(super) fn elected(stamp: Millis, now: Mono) -> Self {
-        let first = Sighting { stamp, at: now };
-        Self { at_election: first, best: first }
+    pub(super) fn elected(state: &State, now: Mono) -> Self {
+        let stepped_ms = state.stepped_ms();
+        let first = Sighting { stamp: state.stamp().minus(stepped_ms), at: now };
+        Self { at_election: first, best: first, stepped_ms }
     }
 
-    pub(super) fn see(&mut self, stamp: Millis, now: Mono) {
+    pub(super) fn see(&mut self, state: &State, now: Mono) {
+        self.stepped_ms = state.stepped_ms();
+        let stamp = state.stamp().minus(self.stepped_ms);
         if now < self.best.mono(stamp) {
             self.best = Sighting { stamp, at: now };
         }
     }
 
-    fn after(self, stamp: Millis, delay_ms: u64) -> Mono {
+    fn after(self, timer: Millis, delay_ms: u64) -> Mono {
+        let stamp = timer.minus(self.stepped_ms);
         let sighting = if stamp <= self.at_election.stamp { self.at_election } else { self.best };
         sighting.mono(stamp.plus(delay_ms))
     }

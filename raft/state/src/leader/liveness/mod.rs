@@ -92,7 +92,7 @@ impl Liveness {
             memory: LeaderMemory::elected(now),
             known: state.indexes.live.clone(),
             looked_at: now,
-            stamps: Stamps::elected(state.stamp(), now),
+            stamps: Stamps::elected(state, now),
             leases: BTreeMap::new(),
             due: BTreeSet::new(),
         };
@@ -282,7 +282,7 @@ impl Liveness {
     /// Updates the leases for attempts that have started, changed or ended since the last call.
     fn look(&mut self, state: &State, now: Mono) {
         self.looked_at = now;
-        self.stamps.see(state.stamp(), now);
+        self.stamps.see(state, now);
         if self.known.ptr_eq(&state.indexes.live) {
             return;
         }

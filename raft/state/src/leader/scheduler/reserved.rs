@@ -215,7 +215,8 @@ impl Reserved {
         let job = state.job(gang)?;
         let until = job.not_before.filter(|at| now.stamp < *at && *at <= now.stamp.plus(BACKOFF_MAX_MS))?;
         let ended_at = state.round(gang).filter_map(|attempt| Some(attempt.end.as_ref()?.at)).max()?;
-        let repaid_until = |attempt: &Attempt| ended_at.plus(ended_at.0.saturating_sub(attempt.assigned_at.0));
+        let repaid_until =
+            |attempt: &Attempt| state.as_timer(ended_at).plus(ended_at.0.saturating_sub(attempt.assigned_at.0));
         state.round(gang).find(|attempt| attempt.id.attempt == 1 || until <= repaid_until(attempt))?;
         let has_run = state.round(gang).all(|attempt| !attempt.is_live() && Cause::of(attempt) != Cause::Declined);
         if !has_run || state.hold(job).is_some() || state.full_limit(job).is_some() || memory.awaits_source(state, gang)

@@ -15,7 +15,7 @@ use self::{
 use super::{CorruptRow, index::Indexes};
 use crate::format::codec;
 use crate::model::{
-    access, array, ca, files, job, limit, needs, pipeline, provider, registry, retention, schedule, secret,
+    access, array, ca, clock_step, files, job, limit, needs, pipeline, provider, registry, retention, schedule, secret,
     secret_link, secrets_key, team, template, usage,
 };
 use crate::model::{
@@ -253,4 +253,5 @@ rows! {
     /// What an account has used on a day, by its owner and its hash.
     56, level 5, Usage(day: u32, owner: Caller, account: u64) => usage: Table<usage::DailyUsage>,
         |row| row.account.owner == owner;
+    57, level 6, ClockSteps => clock_steps: Table<clock_step::ClockSteps>;
 }

@@ -1,0 +1,43 @@
+//! Tells the state the time on the majority's wall clock: when the stamp has to follow it ([`ClockWatch`]), and when
+//! [`hodei_state::usage`] needs it, because the two have drifted apart or attempts run while nothing else is written.
+
+use std::time::Duration;
+
+use hodei_raft::Handle;
+use hodei_state::{ClockWatch, State, command::Command, more::More, usage::TICK_INTERVAL_MS};
+use tokio::time::sleep;
+
+const POLL_INTERVAL_MS: u64 = 10_000;
+const POLL_INTERVAL_WHILE_BEHIND_MS: u64 = 1_000;
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs for as long as the leadership of `term` lasts.
+pub async fn run(handle: &Handle, term: u64) {
+    let mut watch = ClockWatch::default();
+    loop {
+        if let Some(command) = due(handle, &mut watch).await
+            && let Err(error) = handle.propose_in_term(term, vec![command], handle.deadline(PROPOSE_TIMEOUT)).await
+        {
+            tracing::debug!(%error, "cannot record the time yet");
+        }
+        let interval_ms = if watch.is_behind() { POLL_INTERVAL_WHILE_BEHIND_MS } else { POLL_INTERVAL_MS };
+        sleep(Duration::from_millis(interval_ms)).await;
+    }
+}
+
+async fn due(handle: &Handle, watch: &mut ClockWatch) -> Option<Command> {
+    let clock = handle.inspect(|state| state.usage_clock().cloned())?;
+    let now = handle.majority_clock().await?;
+    let stamp = handle.next_stamp()?;
+    if let Some(target) = watch.observe(handle.inspect(State::feature_level), stamp, now) {
+        tracing::warn!(
+            step_ms = target.0 - stamp.0,
+            "the cluster's time is behind the nodes' clocks; stepping forward"
+        );
+        return Some(Command::ReachTime { now, more: More::default().with(Command::STEP_TO, &target) });
+    }
+    let is_silent = handle.inspect(|state| {
+        state.counts().live_attempts > 0 && state.stamp().plus(TICK_INTERVAL_MS - POLL_INTERVAL_MS) <= stamp
+    });
+    (is_silent || !clock.is_right(stamp, now)).then(|| Command::ReachTime { now, more: More::default() })
+}

@@ -1,0 +1,135 @@
+//! Moves the stamp and all timers forward together, by the rules of [`crate::model::clock_step`].
+
+use std::collections::BTreeSet;
+
+use super::{State, rows::Meta};
+use crate::model::{
+    ids::{JobId, Millis, TokenId},
+    job::Job,
+    pipeline::Terms,
+    provider::MadeWorker,
+    registry::{Token, Worker},
+};
+
+/// No step goes beyond this stamp, so that no timer overflows.
+const MAX_STEP_TARGET: Millis = Millis(1 << 53);
+
+impl State {
+    /// The sum of all steps of the stamp.
+    #[must_use]
+    pub fn stepped_ms(&self) -> u64 {
+        self.clock_steps.get(&()).map_or(0, |steps| steps.total_ms)
+    }
+
+    /// A date plus the steps of the stamp since then. Its distance from the stamp is the time that has passed.
+    #[must_use]
+    pub fn as_timer(&self, date: Millis) -> Millis {
+        date.plus(self.clock_steps.get(&()).map_or(0, |steps| steps.ms_since(date)))
+    }
+
+    /// The time of the newest recovery, as a timer. The date itself identifies the recovery in backups and for agents.
+    pub(crate) fn recovery_timer(&self) -> Option<Millis> {
+        Some(self.as_timer(self.cluster()?.recovered_at?))
+    }
+
+    /// Returns whether the stamp was behind `target`. Costs O(timers).
+    pub(crate) fn step_clock(&mut self, target: Millis) -> bool {
+        let from = self.stamp();
+        let step_ms = target.min(MAX_STEP_TARGET).0.saturating_sub(from.0);
+        if step_ms == 0 {
+            return false;
+        }
+        // The stamp moves last, because the indexes compare each timer with it.
+        self.shift_backoffs(step_ms);
+        self.shift_start_deadlines(step_ms);
+        self.shift_attempts(step_ms);
+        self.shift_workers(step_ms);
+        self.shift_provisioning(step_ms);
+        self.shift_usage(step_ms);
+
+        let mut steps = self.clock_steps.get(&()).cloned().unwrap_or_default();
+        steps.record(from, step_ms);
+        self.clock_steps.put((), steps, &mut self.dirty);
+        let meta = self.meta.get(&()).cloned().unwrap_or_default();
+        self.meta.put((), Meta { stamp: from.plus(step_ms), ..meta }, &mut self.dirty);
+        self.advance(self.stamp());
+        true
+    }
+
+    fn shift_backoffs(&mut self, step_ms: u64) {
+        for (until, position) in self.indexes.backoff.clone() {
+            let Some(job) = self.submitted_at_position(position) else { continue };
+            // A job from before feature level 4 waits here for its start time, which is a date.
+            let start_at = self.terms(job.id).and_then(|terms| terms.start_at);
+            if start_at.is_none_or(|at| at.0 != until.0) {
+                self.update_job(Job { not_before: Some(until.plus(step_ms)), ..job.clone() });
+            }
+        }
+    }
+
+    fn shift_start_deadlines(&mut self, step_ms: u64) {
+        let waiting = self.indexes.start_by.iter().map(|&(_, job)| job);
+        // An assigned job keeps its deadline if its worker gives it back.
+        let assigned = self.indexes.live.keys().map(|&(_, job, _)| job);
+        for job in waiting.chain(assigned).collect::<BTreeSet<JobId>>() {
+            if let Some(terms) = self.terms(job)
+                && let Some(by) = terms.start_by
+            {
+                self.update_terms(Terms { start_by: Some(by.plus(step_ms)), ..terms.clone() }, None);
+            }
+        }
+    }
+
+    fn shift_attempts(&mut self, step_ms: u64) {
+        for &(_, id, number) in self.indexes.live.clone().keys() {
+            let Some(mut attempt) = self.attempt(id, number).cloned() else { continue };
+            let started_at = attempt.started_at.map(|at| at.plus(step_ms));
+            if let Some(job) = self.job(id).filter(|job| started_at.is_some() && job.started_at == attempt.started_at) {
+                self.update_job(Job { started_at, ..job.clone() });
+            }
+            attempt.started_at = started_at;
+            attempt.assigned_at = attempt.assigned_at.plus(step_ms);
+            self.put_attempt(attempt);
+        }
+    }
+
+    fn shift_workers(&mut self, step_ms: u64) {
+        let shift = |at: &mut Millis| *at = at.plus(step_ms);
+        for (_, old) in self.workers.clone().iter() {
+            let silent_since = old.silent_since().map(|at| at.plus(step_ms));
+            let mut worker = old.clone().with(Worker::SILENT_SINCE, &silent_since);
+            shift(&mut worker.opened_at);
+            // A pool's maximum age counts from the registration.
+            if self.made_worker(worker.id).is_some() {
+                shift(&mut worker.registered_at);
+            }
+            worker.drain.iter_mut().filter_map(|drain| drain.deadline.as_mut()).for_each(shift);
+            worker.set_aside.iter_mut().for_each(|set_aside| shift(&mut set_aside.until));
+            worker.flaps.recent.iter_mut().for_each(|flap| shift(&mut flap.at));
+            shift(&mut worker.flaps.spell_end);
+            // `put_worker` would take the silence from the old row.
+            self.indexes.set_worker(Some(old), &worker);
+            self.workers.put(worker.id, worker, &mut self.dirty);
+        }
+    }
+
+    fn shift_provisioning(&mut self, step_ms: u64) {
+        for (_, provider) in self.providers.clone().iter() {
+            self.write_provider(provider.shifted(step_ms));
+        }
+        self.indexes.gone.clear();
+        for (_, old) in self.made_workers.clone().iter() {
+            let gone_by = old.gone_by().map(|at| at.plus(step_ms));
+            self.put_made(MadeWorker {
+                wanted_at: old.wanted_at.plus(step_ms),
+                active_at: old.active_at.plus(step_ms),
+                gone_at: old.gone_at.map(|at| at.plus(step_ms)),
+                ..old.clone().with(MadeWorker::GONE_BY, &gone_by)
+            });
+            // The token of an order lasts as long as the order may take.
+            if let Some(token) = self.token(TokenId(old.id.0)).filter(|_| old.is_coming()) {
+                self.put_token(Token { expires_at: token.expires_at.plus(step_ms), ..token.clone() });
+            }
+        }
+    }
+}
