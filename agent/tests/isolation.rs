@@ -2,17 +2,25 @@
 
 use std::{
     fs,
-    os::unix::fs::{PermissionsExt as _, symlink},
+    os::unix::fs::{PermissionsExt as _, chown, symlink},
+    path::{Path, PathBuf},
     process::Command,
     sync::Arc,
     time::Duration,
 };
 
-use hodei_agent::store::key::AttemptKey;
+use hodei_agent::{
+    host::job_dir::{User, as_user},
+    store::key::AttemptKey,
+};
 use hodei_proto::v1::{JobOwner, JobSpec, RunJob, node_message::Kind};
+use nix::{
+    mount::{MsFlags, mount},
+    sched::{CloneFlags, unshare},
+};
 
 use crate::fake::{
-    Agent, COOPERATIVE, Cluster, Dir, Node, parent, script, shell, started, text, until_empty, until_exists,
+    Agent, COOPERATIVE, Cluster, Dir, Node, parent, script, shell, started, text, until_empty, until_exists, until_true,
 };
 
 struct Worker {
@@ -54,6 +62,12 @@ impl Worker {
         text(&log.out)
     }
 
+    /// Waits for the first line of a job.
+    async fn line(&self, key: AttemptKey) -> String {
+        let look = |seen: &crate::fake::Seen| Some(text(&seen.logs.get(&(0, key))?.out).split_once('\n')?.0.to_owned());
+        self.cluster.until("a line", look).await
+    }
+
     async fn run(&self, owner: &str, spec: JobSpec) -> String {
         self.output(self.start(owner, spec).await).await
     }
@@ -92,11 +106,11 @@ async fn a_job_cannot_read_write_see_or_signal_another_owners_job_or_the_agent()
 #[ignore = "needs root"]
 async fn an_owner_keeps_uid_home_and_running_job_when_the_agent_restarts() {
     let mut worker = Worker::new(2);
-    let gate = "echo kept >/tmp/file; id -u >~/uid; until [ -e ~/gate ]; do sleep 0.01; done; cat /tmp/file";
+    let gate = "echo kept >own; ln -s $PWD/own /tmp/file; id -u >~/uid; until [ -e ~/gate ]; do sleep 0.01; done; cat /tmp/file";
     let who = worker.run("ana", script("echo $(id -un) $(id -gn) $USER; getent passwd $USER | cut -d: -f6")).await;
     let (names, home) = who.trim().split_once('\n').unwrap();
     assert_eq!(names, "hodei-ana hodei-ana hodei-ana");
-    let (running, home) = (worker.start("ana", script(gate)).await, std::path::Path::new(home));
+    let (running, home) = (worker.start("ana", script(gate)).await, Path::new(home));
     started(&worker.cluster, running).await;
     until_exists(&home.join("uid")).await;
     worker.restart(2);
@@ -104,7 +118,9 @@ async fn an_owner_keeps_uid_home_and_running_job_when_the_agent_restarts() {
     worker.cluster.until("the next agent", is_back).await;
     fs::write(home.join("gate"), "").unwrap();
     assert_eq!(worker.output(running).await, "kept\n");
-    until_empty(&worker.dir.path().join("agent/work")).await;
+    let work = worker.dir.path().join("agent/work");
+    until_empty(&work.join(home.parent().unwrap().file_name().unwrap())).await;
+    until_true("only the gate is left", || fs::read_dir(&work).unwrap().count() == 1).await;
     assert_eq!(worker.run("ana", shell("id", &["-u"])).await, fs::read_to_string(home.join("uid")).unwrap());
 }
 
@@ -207,4 +223,87 @@ async fn a_worker_without_the_home_of_the_account_does_not_start_the_job() {
     let elsewhere = JobSpec { env: [("HOME".to_owned(), "/tmp".to_owned())].into(), ..script("echo $HOME") };
     assert_eq!(worker.run("ana=lp", elsewhere).await, "/tmp\n");
     assert_eq!(worker.run("bob=nobody", script("id -un")).await, "nobody\n");
+}
+
+/// Whether a user who is logged in on the worker can read a file.
+fn login_reads(file: &Path) -> bool {
+    as_user(Some(&User { uid: 2, gid: 2, groups: Vec::new() }), || fs::read(file).is_ok()).unwrap()
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn no_mode_that_a_job_sets_opens_its_directory_or_home() {
+    let worker = Worker::new(5);
+    for (owner, dir) in [("ana", "."), ("ana", "~"), ("eve=daemon", "."), ("admin=root", ".")] {
+        let job = format!("cd {dir}; echo mine >file; chmod 777 . file; echo $PWD/file; exec sleep 600");
+        let file = worker.line(worker.start(owner, script(&job)).await).await;
+        let read = || script(&format!("cat {file} || true"));
+        assert_eq!(worker.run("bob", read()).await, "", "{file}");
+        assert!(!login_reads(Path::new(&file)), "{file}");
+        assert_eq!(worker.run(owner, read()).await, "mine\n");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_home_of_0_5_is_closed_and_keeps_its_path_and_a_removed_home_is_created_again() {
+    let mut worker = Worker::new(1);
+    let uid: u32 = worker.run("ana", shell("id", &["-u"])).await.trim().parse().unwrap();
+    let homes = worker.dir.path().join("agent/homes");
+    let old = homes.join(uid.to_string());
+    fs::remove_dir_all(&homes).unwrap();
+    fs::create_dir_all(&old).unwrap();
+    fs::write(old.join("file"), "kept ").unwrap();
+    chown(&old, Some(uid), Some(uid)).unwrap();
+    assert!(login_reads(&old.join("file")));
+    worker.restart(1);
+    worker.cluster.until("the next agent", |seen| seen.heartbeats.iter().skip(1).position(|beat| beat.0 == 1)).await;
+    assert!(!login_reads(&old.join("file")));
+    assert_eq!(worker.run("ana", script(&format!("cat ~/file {}/file", old.display()))).await, "kept kept ");
+    for removed in [old.canonicalize().unwrap(), homes] {
+        fs::remove_dir_all(removed).unwrap();
+        assert_eq!(worker.run("ana", script("touch ~/new; ls ~")).await, "new\n");
+    }
+}
+
+/// Gives this thread, and all that it starts, an `/etc` and a `/run` that a test may change.
+fn own_machine() {
+    let none = None::<&str>;
+    unshare(CloneFlags::CLONE_NEWNS).unwrap();
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
+    mount(Some("tmpfs"), "/run", Some("tmpfs"), MsFlags::empty(), Some("mode=755")).unwrap();
+    fs::create_dir("/run/upper").unwrap();
+    fs::create_dir("/run/overlay").unwrap();
+    let layers = "lowerdir=/etc,upperdir=/run/upper,workdir=/run/overlay";
+    mount(Some("overlay"), "/etc", Some("overlay"), MsFlags::empty(), Some(layers)).unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_job_keeps_its_name_and_sees_the_changes_when_an_administrator_replaces_files() {
+    own_machine();
+    let administer = |lines: &str| assert!(Command::new("sh").args(["-ec", lines]).status().unwrap().success());
+    administer(
+        "mkdir /run/nscd /etc/tool; touch /run/nscd/socket /etc/removed
+        echo old | tee /etc/edited >/run/linked; ln -s ../../run/linked /etc/tool/link",
+    );
+    let mut worker = Worker::new(1);
+    let job = r#"cat /etc/edited /etc/tool/link >/dev/null; echo ~
+        until [ -e ~/changed ]; do sleep 0.05; done
+        echo $(id -un) $(id -gn) $(cat /etc/edited /etc/tool/link); touch ~/seen
+        until [ -e /etc/added ] && [ ! -L /etc/removed ] && grep -q ^newcomer: /etc/passwd; do sleep 0.05; done
+        id -un; [ ! -e /var/run/nscd/socket ]"#;
+    let running = worker.start("ana", script(job)).await;
+    let home = PathBuf::from(worker.line(running).await);
+    // The name and the replaced files need no agent.
+    worker.agent = None;
+    administer(
+        "sed -i '$a newcomer:x:4242:4242::/:/bin/sh' /etc/passwd; sed -i '$a newcomer:x:4242:' /etc/group
+        sed -i s/old/new/ /etc/edited /run/linked; mv /etc/removed /etc/added
+        rm -r /run/nscd; mkdir /run/nscd; touch /run/nscd/socket",
+    );
+    fs::write(home.join("changed"), "").unwrap();
+    until_exists(&home.join("seen")).await;
+    worker.restart(1);
+    assert_eq!(worker.output(running).await, format!("{}\nhodei-ana hodei-ana new new\nhodei-ana\n", home.display()));
 }

@@ -16,7 +16,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ffi::OsString,
     fs, io,
     path::{Path, PathBuf},
     thread,
@@ -36,7 +35,11 @@ use super::{
     roster::Decline,
 };
 use crate::{
-    host::{clock::Boot, disk, job_dir},
+    host::{
+        clock::Boot,
+        disk,
+        job_dir::{self, gate},
+    },
     log::{Log, mask::Mask, progress::Progress, rest, spool},
     process::notes,
     store::{
@@ -167,13 +170,8 @@ pub fn recover(dir: &DataDir) -> io::Result<Recovered> {
     }
     let intents = found.alive.iter().map(|alive| &alive.intent).chain(found.exited.iter().map(|exited| &exited.intent));
     let scratch = found.alive.iter().filter_map(|alive| alive.intent.slot()).map(scratch_name);
-    let in_use: BTreeSet<OsString> = intents.map(Intent::private).chain(scratch).map(OsString::from).collect();
-    for entry in fs::read_dir(dir.work())? {
-        let entry = entry?;
-        if !in_use.contains(&entry.file_name()) && entry.file_name() != "lost+found" {
-            remove(&entry.path());
-        }
-    }
+    let in_use: Vec<_> = intents.map(Intent::private).chain(scratch).map(|path| dir.work().join(path)).collect();
+    remove_unused(&dir.work(), &in_use)?;
     for entry in fs::read_dir(dir.slots())? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -184,6 +182,20 @@ pub fn recover(dir: &DataDir) -> io::Result<Recovered> {
         }
     }
     Ok(found)
+}
+
+/// Removes the directories of jobs from `work` or a gate, but for those in use.
+fn remove_unused(dir: &Path, in_use: &[PathBuf]) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        let is_needed = path.ends_with("lost+found") || in_use.iter().any(|used| used.starts_with(&path));
+        if !is_needed {
+            remove(&path);
+        } else if gate::is_gate(&path) {
+            remove_unused(&path, in_use)?;
+        }
+    }
+    Ok(())
 }
 
 /// Recovers the attempts of all watchdogs at the same time, so that healthy jobs do not wait for a stuck watchdog. Each
@@ -391,8 +403,7 @@ fn inherit(dir: &DataDir, left: &UnfinishedAttempt, final_report: &FinalReport) 
         AttemptOutcome::Ended(end) => outcome::reason(end.cause.clone(), end.status(), end.out_of_memory),
         AttemptOutcome::NotStarted(why) => outcome::could_not_start(why.clone()),
     };
-    let mut private = dir.of(key).private;
-    private.set_file_name(left.intent.private());
+    let private = dir.work().join(left.intent.private());
     let is_free_of_secrets = !left.intent.terms.has_secrets || final_report.values_checked;
     let values = notes::Values::read(&private, is_free_of_secrets.then(Mask::default).as_ref());
     let mut result =

@@ -5,7 +5,7 @@ use std::{
     ffi::CStr,
     fs::{self, DirBuilder, File},
     io,
-    os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _},
+    os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _},
     path::Path,
 };
 
@@ -36,6 +36,15 @@ pub fn create(path: &Path) -> io::Result<File> {
 /// Creates a directory with the given mode, and its parents. A directory that exists is left as it is.
 pub fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(mode).create(path)
+}
+
+/// Like [`make_dir`], but the directory gets this mode whatever the umask is, and also if it exists.
+pub fn ensure_dir(path: &Path, mode: u32) -> io::Result<()> {
+    make_dir(path, mode)?;
+    if fs::metadata(path)?.permissions().mode() & 0o777 == mode {
+        return Ok(());
+    }
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
 /// Writes a sealed file without a sync: it is of use only as long as the machine runs.

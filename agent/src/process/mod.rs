@@ -2,7 +2,9 @@
 
 pub mod account;
 pub mod exit;
+mod homes;
 pub mod lookup;
+pub mod mirrors;
 pub mod not_started;
 pub mod notes;
 pub mod owners;

@@ -9,7 +9,7 @@
 use std::{
     fs, io,
     ops::Range,
-    os::unix::fs::{PermissionsExt as _, lchown, symlink},
+    os::unix::fs::symlink,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -20,6 +20,8 @@ use parking_lot::Mutex;
 
 use super::{
     account::{self, Account, Accounts, Login},
+    homes,
+    mirrors::Mirrors,
     not_started::NotStarted,
 };
 use crate::host::{disk, job_dir::User, users};
@@ -39,7 +41,10 @@ const LONGEST_NAME: usize = 32;
 
 pub struct Owners {
     table: PathBuf,
-    homes: PathBuf,
+    pub homes: PathBuf,
+    pub mirrors: Mirrors,
+    /// Held while a home is created or moved.
+    providing: Mutex<()>,
     uids: Range<u32>,
     recent: Mutex<Vec<Answer>>,
 }
@@ -52,12 +57,19 @@ struct Answer {
 }
 
 impl Owners {
-    /// Keeps the table of uids and the homes in these directories.
+    /// Keeps the table of uids, the homes and the mirrors in these directories.
     #[must_use]
-    pub fn new(table: PathBuf, homes: PathBuf) -> Self {
+    pub fn new(table: PathBuf, homes: PathBuf, mirrors: PathBuf) -> Self {
         let map = fs::read_to_string("/proc/self/uid_map");
         let uids = if map.is_ok_and(|map| !is_mapped(&map, &UIDS)) { LOW_UIDS } else { UIDS };
-        Self { table, homes, uids, recent: Mutex::default() }
+        Self {
+            table,
+            homes,
+            mirrors: Mirrors::new(mirrors),
+            providing: Mutex::default(),
+            uids,
+            recent: Mutex::default(),
+        }
     }
 
     /// The user of a job that names the user `named`, or none; `None` means root. Blocking.
@@ -73,7 +85,12 @@ impl Owners {
         {
             let mut recent = self.recent.lock();
             recent.retain(|answer| answer.at.elapsed() < CACHE_LIFETIME);
-            if let Some(answer) = recent.iter().find(|answer| answer.owner.as_ref() == owner && answer.named == named) {
+            if let Some(answer) = recent.iter().find(|answer| answer.owner.as_ref() == owner && answer.named == named)
+                && answer
+                    .account
+                    .as_ref()
+                    .is_none_or(|account| !account.is_generated || Path::new(&account.home).exists())
+            {
                 return Ok(answer.account.clone());
             }
         }
@@ -109,16 +126,27 @@ impl Owners {
     }
 
     fn generated(&self, owner: &str, name: String) -> Result<Account, NotStarted> {
-        let create = || {
-            let account = self.with_uid(self.uid(owner)?, name);
-            // The operator may remove a home to free its space.
-            disk::make_dir(&self.homes, 0o711)?;
-            fs::set_permissions(&self.homes, fs::Permissions::from_mode(0o711))?;
-            disk::make_dir(Path::new(&account.home), 0o700)?;
-            lchown(&account.home, Some(account.ids.uid), Some(account.ids.gid))?;
-            Ok(account)
-        };
-        create().map_err(|error| NotStarted::lacking("cannot create an account for the job's owner", &error))
+        let account = self.uid(owner).and_then(|uid| self.with_home(uid, name));
+        account.map_err(|error| NotStarted::lacking("cannot create an account for the job's owner", &error))
+    }
+
+    fn with_home(&self, uid: u32, name: String) -> io::Result<Account> {
+        let account = self.with_uid(uid, name);
+        let _alone = self.providing.lock();
+        let home = homes::provide(&self.homes, &account.ids)?;
+        Ok(Account { home: home.to_string_lossy().into_owned(), ..account })
+    }
+
+    /// Moves the homes of version 0.5.0 behind gates, also those whose owners run no more jobs. Blocking.
+    pub fn adopt_homes(&self) {
+        let entries = fs::read_dir(&self.homes).into_iter().flatten().flatten();
+        let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        let uids: Vec<u32> = dirs.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+        for uid in uids.into_iter().filter(|uid| self.table.join(uid.to_string()).is_symlink()) {
+            if let Err(error) = self.with_home(uid, String::new()) {
+                tracing::warn!(uid, %error, "cannot close a home to other users");
+            }
+        }
     }
 
     /// An account like those of owners, which no owner gets.
@@ -129,10 +157,11 @@ impl Owners {
 
     fn with_uid(&self, uid: u32, name: String) -> Account {
         let shell = if Path::new("/bin/bash").exists() { "/bin/bash" } else { "/bin/sh" };
+        let ids = User { uid, gid: uid, groups: vec![uid] };
         Account {
             login: Login { name, shell: shell.to_owned() },
-            home: self.homes.join(uid.to_string()).to_string_lossy().into_owned(),
-            ids: User { uid, gid: uid, groups: vec![uid] },
+            home: homes::path(&self.homes, &ids).to_string_lossy().into_owned(),
+            ids,
             is_generated: true,
         }
     }
@@ -180,7 +209,7 @@ mod tests {
     use crate::process::not_started::Obstacle;
 
     fn owners(dir: &Path) -> Owners {
-        Owners::new(dir.join("users"), dir.join("homes"))
+        Owners::new(dir.join("users"), dir.join("homes"), dir.join("mirrors"))
     }
 
     #[test]

@@ -5,10 +5,13 @@
 //! | `/tmp`, `/var/tmp` | directories in the sandbox's scratch directory, so on the disk for jobs |
 //! | `/dev/shm`, `/dev/mqueue` | new file systems |
 //! | `/proc` | only the processes that the user could trace |
-//! | `/etc/passwd`, `/etc/group` | copies with one more line, if the account is [generated](super::owners) |
+//! | `/etc`, and `/run` with nscd | [mirrors], if the account is [generated](super::owners) |
 //!
 //! The rest is the machine's, and later mounts of the machine arrive. Directories that the job needs below a covered one
 //! are mounted in their places again. There is no PID namespace, so watchdog and agent treat the job like any other.
+//!
+//! **A sandbox rests only on what the agent owns.** No mode that a job can set protects anything: see [`job_dir::gate`].
+//! No mount lies on a file or on a service's directory, because Linux drops it when the machine replaces them.
 //!
 //! A thread of the agent builds the [`Sandbox`], and ends. The watchdog gets its [`Entrance`], for the job and for
 //! `job exec`. Building takes longer than a short job, so the next one may use a sandbox that [is empty](Sandbox::is_empty).
@@ -40,7 +43,9 @@ use super::{
     account::Account,
     exit::reap,
     lookup,
+    mirrors::{self, Mirrors},
     not_started::NotStarted,
+    owners::Owners,
     spawn::{Entrance, Image, Program, SpawnOptions, c_string},
 };
 use crate::host::{
@@ -53,10 +58,6 @@ const SHARED_MEMORY: &str = "/dev/shm";
 const MESSAGE_QUEUES: &str = "/dev/mqueue";
 /// Each lists the objects of the IPC namespace in which it was opened.
 const SYSTEM_V_TABLES: [&str; 3] = ["/proc/sysvipc/shm", "/proc/sysvipc/sem", "/proc/sysvipc/msg"];
-const USERS: &str = "/etc/passwd";
-const GROUPS: &str = "/etc/group";
-/// If it answers, glibc does not read `/etc/passwd`.
-const NSCD_SOCKET: &str = "/var/run/nscd/socket";
 /// An older sandbox gets no new job, because a path in its layout may lead elsewhere by now.
 const MAX_AGE: Duration = Duration::from_secs(10);
 
@@ -67,25 +68,28 @@ pub struct Layout {
     account: Option<Account>,
     /// The directories that stay visible, wherever they lie.
     visible: Vec<PathBuf>,
-    /// Tells the working directory from an earlier one with its name.
-    inode: Option<u64>,
-    /// When the files that a sandbox copies were changed.
-    changed: [Option<(i64, i64)>; 2],
+    /// They tell the directories that the sandbox mounts or covers from earlier ones with their names.
+    inodes: Vec<Option<u64>>,
+    /// The names of the directories that mirrors cover.
+    mirrored: &'static [&'static str],
 }
 
 impl Layout {
-    /// `work` has the private directories. `named` is the job's working directory, or empty. Blocking.
+    /// `work` has the private directories, and `homes` the generated homes. `named` is the job's working directory, or empty.
+    /// Blocking.
     #[must_use]
-    pub fn new(account: Option<&Account>, work: &Path, named: &Path) -> Self {
+    pub fn new(account: Option<&Account>, work: &Path, homes: &Path, named: &Path) -> Self {
+        let is_generated = account.is_some_and(|account| account.is_generated);
         let home = account.map_or_else(|| std::env::var_os("HOME"), |account| Some(account.home.clone().into()));
-        let visible = [work, Path::new(&home.unwrap_or_default()), named].map(Path::to_owned);
-        let look = || as_user(account.map(|account| &account.ids), || fs::metadata(named)).ok()?.ok();
-        Self {
-            account: account.cloned(),
-            visible: visible.into_iter().filter(|path| path.is_absolute()).collect(),
-            inode: named.is_absolute().then(look).flatten().map(|meta| meta.ino()),
-            changed: [USERS, GROUPS].map(|file| fs::metadata(file).ok().map(|meta| (meta.ctime(), meta.ctime_nsec()))),
-        }
+        let mut visible = vec![work.to_owned(), home.unwrap_or_default().into(), named.to_owned()];
+        visible.extend(is_generated.then(|| homes.to_owned()));
+        visible.retain(|path| path.is_absolute());
+        let inode = |path: &Path| fs::metadata(path).ok().map(|meta| meta.ino());
+        let as_job = |path: &PathBuf| as_user(account.map(|account| &account.ids), || inode(path)).ok()?;
+        let mounted = visible.iter().filter(|path| *path == named || covers(path));
+        let inodes = mounted.map(as_job).chain(TEMPORARY.map(Path::new).map(inode)).collect();
+        let mirrored = if is_generated { mirrors::needed() } else { &[] };
+        Self { account: account.cloned(), visible, inodes, mirrored }
     }
 }
 
@@ -103,16 +107,16 @@ pub struct Sandbox {
 
 impl Sandbox {
     /// Builds a sandbox. `scratch` must not exist. Blocking.
-    pub fn build(layout: Layout, scratch: &Path) -> Result<Self, NotStarted> {
+    pub fn build(layout: Layout, mirrors: &Mirrors, scratch: &Path) -> Result<Self, NotStarted> {
         let built = thread::scope(|scope| {
-            let builder = thread::Builder::new().spawn_scoped(scope, || Self::build_here(layout, scratch));
+            let builder = thread::Builder::new().spawn_scoped(scope, || Self::build_here(layout, mirrors, scratch));
             builder.map_err(failed("thread"))?.join().expect("building a sandbox does not panic")
         });
         built.inspect_err(|_| drop(job_dir::remove(scratch)))
     }
 
     /// Moves this thread into new namespaces for good.
-    fn build_here(layout: Layout, scratch: &Path) -> Result<Self, NotStarted> {
+    fn build_here(layout: Layout, mirrors: &Mirrors, scratch: &Path) -> Result<Self, NotStarted> {
         let mounts = open("/proc/thread-self/mountinfo")?;
         unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC).map_err(failed("new namespaces"))?;
         // The thread now has a umask of its own.
@@ -120,7 +124,7 @@ impl Sandbox {
         mount("none", "/", "none", MsFlags::MS_REC | MsFlags::MS_SLAVE, "")?;
         disk::make_dir(scratch, 0o700).map_err(failed("scratch directory"))?;
         let generated = layout.account.as_ref().filter(|account| account.is_generated);
-        generated.map(|account| add_entries(account, scratch)).transpose()?;
+        generated.map(|account| mount_mirrors(mirrors, account, layout.mirrored)).transpose()?;
         let found = find(&layout)?;
         let (covered, mut stores) = cover(scratch, |dir| found.iter().any(|(path, _)| path == dir))?;
         uncover(found, &covered)?;
@@ -167,15 +171,16 @@ pub fn covers(path: &Path) -> bool {
     TEMPORARY.iter().chain([&SHARED_MEMORY]).any(|dir| path.starts_with(dir))
 }
 
-/// Runs `program --version` in a sandbox, as a job of `account` would run. Blocking.
-pub fn try_out(program: &Program, account: &Account, work: &Path) -> Result<(), String> {
+/// Runs `program --version` in a sandbox, as a job of a generated account would run. Blocking.
+pub fn try_out(program: &Program, owners: &Owners, work: &Path) -> Result<(), String> {
+    let account = owners.sample();
     let is_closed = |dir: &&Path| !as_user(Some(&account.ids), || lookup::may_enter(dir, None)).unwrap_or(true);
     if let Some(closed) = work.ancestors().filter(is_closed).last() {
         return Err(format!("jobs cannot reach their directories; run `chmod o+x {}`", closed.display()));
     }
     let scratch = work.join(uuid::Uuid::now_v7().simple().to_string());
-    let layout = Layout::new(Some(account), work, Path::new(""));
-    let sandbox = Sandbox::build(layout, &scratch).map_err(|why| why.message)?;
+    let layout = Layout::new(Some(&account), work, &owners.homes, Path::new(""));
+    let sandbox = Sandbox::build(layout, &owners.mirrors, &scratch).map_err(|why| why.message)?;
     let run = || {
         let image = Image {
             program: c_string(&program.0)?,
@@ -191,22 +196,17 @@ pub fn try_out(program: &Program, account: &Account, work: &Path) -> Result<(), 
     run().and(job_dir::remove(&scratch)).map_err(|error| error.to_string())
 }
 
-/// The first line with a name counts, so the new one is the first.
-fn add_entries(account: &Account, scratch: &Path) -> Result<(), NotStarted> {
-    let Account { login, home, ids, .. } = account;
-    let user = format!("{}:x:{}:{}::{home}:{}\n", login.name, ids.uid, ids.gid, login.shell);
-    for (original, name, line) in
-        [(USERS, "passwd", user), (GROUPS, "group", format!("{}:x:{}:\n", login.name, ids.gid))]
-    {
-        let copy = scratch.join(name);
-        let write = || {
-            fs::write(&copy, [line.into_bytes(), fs::read(original)?].concat())?;
-            fs::set_permissions(&copy, fs::metadata(original)?.permissions())
-        };
-        write().map_err(failed(&format!("copy of {original}")))?;
-        bind(&copy, original)?;
+/// Covers directories of the machine with the account's mirrors.
+fn mount_mirrors(mirrors: &Mirrors, account: &Account, names: &[&str]) -> Result<(), NotStarted> {
+    let root = mirrors.provide(account, names).map_err(failed("mirror of /etc"))?;
+    let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
+    for name in names {
+        let original = Path::new("/").join(name);
+        let mirror = root.join(name);
+        mount(&original, mirror.join(mirrors::MACHINE).join(name), "none", flags, "")?;
+        mount(mirror, original, "none", flags, "")?;
     }
-    if Path::new(NSCD_SOCKET).exists() { bind("/dev/null", NSCD_SOCKET) } else { Ok(()) }
+    Ok(())
 }
 
 /// How a directory that stays visible gets to a path.

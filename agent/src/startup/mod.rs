@@ -137,7 +137,7 @@ fn check_accounts(config: &Config) -> Result<(), Exit> {
 fn prepare_isolation(dir: &DataDir) -> Result<(), Exit> {
     // Each sandbox takes ten descriptors.
     let _ = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
-    sandbox::try_out(&Program::default(), &dir.owners().sample(), &dir.work())
+    sandbox::try_out(&Program::default(), &dir.owners(), &dir.work())
         .map_err(|why| Exit::bad_input(format!("--isolate: {why}")))
 }
 

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    convert::Infallible,
     fs,
     sync::{Arc, atomic::AtomicU64},
     time::Duration,
@@ -40,7 +41,7 @@ use crate::{
         shortage::Shortage,
     },
     link::{Dial, VERSION, renewal::IssueTime, servers::Servers},
-    process::{account::Accounts, spawn::Program},
+    process::{account::Accounts, mirrors, spawn::Program},
     session::{Session, Shared, start_checks::StartChecks},
     store::data_dir::DataDir,
 };
@@ -114,6 +115,10 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
             "cannot create cgroups: if a job's watchdog and guardian both die, some of its processes may survive"
         );
     }
+    if options.isolates {
+        let owners = dir.owners();
+        blocking(move || owners.adopt_homes()).await;
+    }
     let id = dir.journal().session().to_string();
     let isolation = cgroups.as_ref().map_or("process-tree", CgroupRoot::kind);
     let (isolate, users) =
@@ -151,6 +156,7 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
         exit = session.run() => Err(exit),
         exit = session.abandoned(options.abandoned_after) => Err(exit),
         ending = drained => Ok(ending),
+        never = refresh_mirrors(&shared.executor.settings), if options.isolates => match never {},
     };
     // After an orderly end no job runs on. The next process reports the jobs that are killed here.
     keeper.leases().kill_all();
@@ -163,6 +169,15 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
     shared.tasks.close();
     let _ = timeout(TASK_SHUTDOWN_TIMEOUT, shared.tasks.wait()).await;
     ended.map(|_| ())
+}
+
+/// Brings changes of the machine to the running jobs of generated accounts.
+async fn refresh_mirrors(settings: &Arc<JobSettings>) -> Infallible {
+    loop {
+        let settings = Arc::clone(settings);
+        blocking(move || settings.owners.iter().for_each(|owners| owners.mirrors.refresh())).await;
+        tokio::time::sleep(mirrors::REFRESH_INTERVAL).await;
+    }
 }
 
 /// Finds the attempts of an earlier process, and the control groups and limits that this process can use. Blocking.

@@ -10,9 +10,11 @@
 //! attempts/<job>-<n>/      the stored output of an attempt, and the final report of its watchdog
 //! work/<job>-<n>/          the job's private directory; a job with files works in `files` below it
 //! work/<id>-<n>/           a private directory that several short jobs use, one after the other
+//! work/of-<uid>/           with `--isolate`: the gate that has the private directories of one user
 //! work/<id>.tmp/           with `--isolate`: the temporary files of a slot's jobs
 //! users/<uid>              with `--isolate`: a link that names the owner who has got this uid
-//! homes/<uid>/             the home of that owner
+//! homes/of-<uid>/home/     the home of that owner; `homes/<uid>` is a link to it
+//! mirrors/<uid>/           what the jobs of that owner see as `/etc`
 //! slots/<id>/              a watchdog and its guardian
 //! ```
 
@@ -144,7 +146,7 @@ impl DataDir {
     /// The accounts that an isolating agent generates.
     #[must_use]
     pub fn owners(&self) -> Owners {
-        Owners::new(self.root.join("users"), self.root.join("homes"))
+        Owners::new(self.root.join("users"), self.root.join("homes"), self.root.join("mirrors"))
     }
 
     /// Disk space for the agent's own records.

@@ -23,7 +23,7 @@ use crate::{
     host::{
         cgroup::Cgroup,
         container, disk,
-        job_dir::User,
+        job_dir::{self, User},
         procfs::{boot_id, start_time},
     },
     log::capture::WhenFull,
@@ -56,7 +56,7 @@ pub struct Intent {
     /// The slot with the attempt's watchdog. Version 0.1.0 has no slots: the watchdog is in the attempt's record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     slot: Option<String>,
-    /// The name of the private directory, if it is not that of the record.
+    /// The path of the private directory below `work`, if it is not the name of the record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     private: Option<String>,
     /// The agent's container, if the agent is its first process; see [`container::first_process`].
@@ -228,7 +228,7 @@ impl Intent {
     /// Names the private directory.
     #[must_use]
     pub fn working_in(self, private: &Path) -> Self {
-        let name = private.file_name().map(|name| name.to_string_lossy().into_owned());
+        let name = private.strip_prefix(job_dir::work_of(private)).ok().map(|name| name.to_string_lossy().into_owned());
         Self { private: name.filter(|name| *name != self.key().dir_name()), ..self }
     }
 

@@ -52,6 +52,7 @@ use crate::{
     host::{
         blocking_queue::{BlockingQueue, blocking},
         disk::make_dir,
+        job_dir,
         shortage::Shortage,
     },
     log::{capture::Captured, mask::Mask, output::Output},
@@ -130,7 +131,7 @@ impl Executor {
         let (orders, mut reports) = (watchdog.orders(name.as_deref()), watchdog.reports(name.as_deref()));
         self.leases.watch(attempt.key, Tree::new(orders.clone(), intent.cgroup()).into(), None);
         let mut dirs = self.dir.of(attempt.key);
-        dirs.private.set_file_name(intent.private());
+        dirs.private = self.dir.work().join(intent.private());
         attempt.works_in(&dirs.private);
         let job = Running {
             dirs,
@@ -525,7 +526,7 @@ impl Running {
             Supervisor::Own(_, workspace) if !self.cleared => workspace.clear(private),
             Supervisor::Own(..) => true,
             Supervisor::Inherited(_) => {
-                self.intent.slot().inspect(|slot| discard(&private.with_file_name(scratch_name(slot))));
+                self.intent.slot().inspect(|slot| discard(&job_dir::work_of(private).join(scratch_name(slot))));
                 self.cleared
             }
         };

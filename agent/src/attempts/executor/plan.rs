@@ -33,7 +33,7 @@ use crate::{
         cgroup::Cgroup,
         container::Container,
         gpu,
-        job_dir::{self, JobDir, User},
+        job_dir::{self, JobDir, User, gate},
     },
     log::capture::WhenFull,
     process::{
@@ -161,7 +161,7 @@ impl Plan {
     ///
     /// # Errors
     /// The attempt has no record on disk, and so no process.
-    pub fn prepare(&self, place: usize, journal: &Journal, slots: &Slots) -> io::Result<(Prepared, Written)> {
+    pub fn prepare(&mut self, place: usize, journal: &Journal, slots: &Slots) -> io::Result<(Prepared, Written)> {
         self.prepare_in(slots.take(place)?, journal)
     }
 
@@ -179,7 +179,7 @@ impl Plan {
     }
 
     fn prepare_in(
-        &self,
+        &mut self,
         (slot, mut workspace): (Arc<Slot>, Workspace),
         journal: &Journal,
     ) -> io::Result<(Prepared, Written)> {
@@ -193,13 +193,16 @@ impl Plan {
             }
             None => self.bounds(&self.key.full_name(), workspace.cgroup.as_ref()),
         };
+        let user = self.user();
+        if let (Some(_), Ok(user)) = (&self.settings.owners, &user) {
+            self.move_behind_gate(&mut workspace, user.as_ref());
+        }
         crate::failpoint!("agent::before-intent");
         let mut intent =
             Intent::new(self.key, &self.settings.session, self.terms(), workspace.cgroup.as_ref(), &limits)
                 .in_slot(&slot.id)
                 .working_in(&self.dirs.private)
                 .having(self.job.requested, self.gpus.as_deref().unwrap_or_default());
-        let user = self.user();
         intent.outputs =
             user.as_ref().ok().and_then(|user| Outputs::of(&self.job.spec, user.as_ref().map(|user| &user.ids)));
         let mut allocation = Allocation { slot, workspace, limits };
@@ -213,6 +216,16 @@ impl Plan {
                 Err(error)
             }
         }
+    }
+
+    /// Chooses the path of an isolated job's private directory.
+    fn move_behind_gate(&mut self, workspace: &mut Workspace, user: Option<&Account>) {
+        let mut private = gate::path(job_dir::work_of(&self.dirs.private), user.map(|user| &user.ids));
+        private.extend(self.dirs.private.file_name());
+        if self.dirs.private == workspace.spare {
+            workspace.set_spare(&private);
+        }
+        self.dirs.private = private;
     }
 
     /// Orders the watchdog to start the process, if the lease has not expired. From then on, the lease keeper guards
@@ -349,8 +362,9 @@ impl Plan {
             }
             _ => NotStarted::lacking("private directory", &error),
         })?;
-        if !is_reused {
-            workspace.sandbox = self.layout(user.as_ref()).map(|layout| slot.sandbox(layout)).transpose()?;
+        if !is_reused && let Some(owners) = &self.settings.owners {
+            workspace.sandbox =
+                self.layout(user.as_ref()).map(|layout| slot.sandbox(layout, &owners.mirrors)).transpose()?;
         }
         if files::has_inputs(&self.job.spec) {
             return Ok(Readiness::AwaitsInputs(user));
@@ -360,8 +374,9 @@ impl Plan {
 
     /// The sandbox of the job, if the agent isolates jobs.
     fn layout(&self, user: Option<&Account>) -> Option<Layout> {
-        let work = self.dirs.private.parent().expect("private directories are in the data directory");
-        self.settings.owners.is_some().then(|| Layout::new(user, work, Path::new(&self.job.spec.working_directory)))
+        let owners = self.settings.owners.as_ref()?;
+        let named = Path::new(&self.job.spec.working_directory);
+        Some(Layout::new(user, job_dir::work_of(&self.dirs.private), &owners.homes, named))
     }
 
     /// The folder for the files of a job that has some.

@@ -36,6 +36,7 @@ use crate::{
         job_dir::{Folder, JobDir, Untouched, User},
     },
     process::{
+        mirrors::Mirrors,
         not_started::NotStarted,
         sandbox::{Layout, Sandbox},
         spawn::Program,
@@ -249,7 +250,7 @@ impl Slot {
     }
 
     /// An empty sandbox for a job. Blocking.
-    pub fn sandbox(&self, layout: Layout) -> Result<Sandbox, NotStarted> {
+    pub fn sandbox(&self, layout: Layout, mirrors: &Mirrors) -> Result<Sandbox, NotStarted> {
         let mut state = self.state.lock();
         let found = state.sandboxes.iter().rposition(|sandbox| *sandbox.layout() == layout);
         let found = found.or((state.sandboxes.len() >= MAX_FREE_SANDBOXES).then_some(0));
@@ -260,7 +261,7 @@ impl Slot {
             Some(sandbox) => discard(&sandbox.scratch),
             None => {}
         }
-        Sandbox::build(layout, &self.scratch.join(uuid::Uuid::now_v7().simple().to_string()))
+        Sandbox::build(layout, mirrors, &self.scratch.join(uuid::Uuid::now_v7().simple().to_string()))
     }
 
     /// Takes a workspace back that was [cleared](Workspace::clear). Returns whether the caller must [end](Self::end) the slot now.
@@ -335,6 +336,14 @@ impl Workspace {
             Ok(cgroup) => self.cgroup = Some(cgroup),
             Err(error) => tracing::warn!(%error, "cannot create a cgroup for a job"),
         }
+    }
+
+    /// Gives the empty directory another path. Blocking.
+    pub fn set_spare(&mut self, path: &Path) {
+        if self.spare != path && self.created.take().is_some() {
+            discard(&self.spare);
+        }
+        path.clone_into(&mut self.spare);
     }
 
     /// Gives a job its private directory, which belongs to `user` and holds nothing but `folder`.

@@ -6,10 +6,12 @@
 //! - Inputs and outputs are moved by a [process of the job's user](crate::process::spawn::helper).
 //! - A directory is used again only for the same user, and only if it is [`Untouched`], or a [`Folder`] or [`Snapshot`]
 //!   that is restored.
+//! - A job decides the mode of its directories, so an isolating agent puts them behind a [gate].
 //!
 //! No other user can write to the rest of the [data directory](crate::store::data_dir). Everything here is blocking.
 
 mod folder;
+pub mod gate;
 mod removal;
 mod snapshot;
 #[cfg(test)]
@@ -53,8 +55,11 @@ pub struct User {
 pub struct JobDir(File);
 
 impl JobDir {
-    /// Creates a private directory, and `folder` in it. `user` gets the directory last.
+    /// Creates a private directory, its gate if the path has one, and `folder` in it. `user` gets the directory last.
     pub fn create(path: &Path, folder: Option<&str>, user: Option<&User>) -> io::Result<()> {
+        if path.parent().is_some_and(gate::is_gate) {
+            gate::create(work_of(path), user)?;
+        }
         let create = || DirBuilder::new().mode(0o700).create(path);
         create().or_else(|error| match path.parent() {
             Some(work) if error.kind() == io::ErrorKind::NotFound => {
@@ -106,6 +111,12 @@ impl JobDir {
         }
         Ok(Entry(entry))
     }
+}
+
+/// The directory that has this private directory, or its gate.
+#[must_use]
+pub fn work_of(private: &Path) -> &Path {
+    private.ancestors().skip(1).find(|dir| !gate::is_gate(dir)).expect("private directories are in the data directory")
 }
 
 /// A file that is held, but not opened.

@@ -131,3 +131,32 @@ fn a_change_is_seen_also_once_only_the_inode_is_compared() {
     fs::write(dir.path().join("left"), "").unwrap();
     assert!(!untouched.holds(dir.path()));
 }
+
+#[test]
+#[ignore = "needs root"]
+fn only_its_user_passes_a_gate_and_cannot_open_it() {
+    let work = tempfile::tempdir().unwrap();
+    let gate = gate::path(work.path(), Some(&NOBODY));
+    let private = gate.join("private");
+    JobDir::create(&private, None, Some(&NOBODY)).unwrap();
+    chmod(&private, 0o777);
+    let passes = |user: &User| as_user(Some(user), || fs::read_dir(&private).is_ok()).unwrap();
+    assert!(passes(&NOBODY));
+    assert!(!passes(&User { uid: 1, ..NOBODY }), "not even with the same group");
+    assert!(as_user(Some(&NOBODY), || fs::set_permissions(&gate, Permissions::from_mode(0o777))).unwrap().is_err());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn without_acls_a_gate_admits_the_primary_group() {
+    let work = tempfile::tempdir().unwrap();
+    let none = None::<&str>;
+    unshare(CloneFlags::CLONE_NEWNS).unwrap();
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
+    mount(none, work.path(), Some("ramfs"), MsFlags::empty(), none).unwrap();
+    let private = gate::path(work.path(), Some(&NOBODY)).join("private");
+    JobDir::create(&private, None, Some(&NOBODY)).unwrap();
+    let passes = |user: User| as_user(Some(&user), || private.exists()).unwrap();
+    assert_eq!([NOBODY, User { uid: 1, gid: 1, ..NOBODY }].map(passes), [true, false]);
+    umount(work.path()).unwrap();
+}

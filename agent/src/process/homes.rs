@@ -1,0 +1,58 @@
+//! The homes of [generated accounts](super::owners), each behind its [gate].
+//!
+//! Version 0.5.0 has a home at `homes/UID`. That path stays as a link: running jobs, virtual environments and a downgraded
+//! agent use it. Everything here is blocking.
+
+use std::{
+    fs, io,
+    os::unix::fs::{lchown, symlink},
+    path::{Path, PathBuf},
+};
+
+use rustix::{
+    fs::{CWD, RenameFlags, renameat_with},
+    io::Errno,
+};
+
+use crate::host::{
+    disk,
+    job_dir::{User, gate},
+};
+
+#[must_use]
+pub fn path(homes: &Path, user: &User) -> PathBuf {
+    gate::path(homes, Some(user)).join("home")
+}
+
+/// Returns the user's home, and creates what is missing: the operator may remove a home to free its space.
+pub fn provide(homes: &Path, user: &User) -> io::Result<PathBuf> {
+    gate::create(homes, Some(user))?;
+    let home = path(homes, user);
+    let old = homes.join(user.uid.to_string());
+    let target = path(Path::new(""), user);
+    if !old.is_symlink() && !old.exists() {
+        symlink(&target, &old)?;
+    }
+    let is_linked = fs::read_link(&old).is_ok_and(|found| found == target);
+    // If the operator has linked or mounted a home, it stays in its place.
+    let is_gated = is_linked || (!old.is_symlink() && relocate(&old, &home, &target).is_ok());
+    let home = if is_gated { home } else { old };
+    disk::ensure_dir(&home, 0o700)?;
+    lchown(&home, Some(user.uid), Some(user.gid))?;
+    Ok(home)
+}
+
+/// Moves `old` to `home`, and leaves a link to `target`. This is one step if the file system can do that.
+fn relocate(old: &Path, home: &Path, target: &Path) -> io::Result<()> {
+    // A crash may have left the link.
+    if !home.is_symlink() {
+        symlink(target, home)?;
+    }
+    let Err(error) = renameat_with(CWD, old, CWD, home, RenameFlags::EXCHANGE) else { return Ok(()) };
+    fs::remove_file(home)?;
+    if error != Errno::INVAL {
+        return Err(error.into());
+    }
+    fs::rename(old, home)?;
+    symlink(target, old).inspect_err(|_| drop(fs::rename(home, old)))
+}

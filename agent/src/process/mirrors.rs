@@ -1,0 +1,183 @@
+//! The directories that give a [generated account](super::owners) its name in a [sandbox](super::sandbox).
+//!
+//! A mount on `/etc/passwd` would vanish when `useradd` replaces that file. So a sandbox covers all of `/etc` with a mirror:
+//!
+//! ```text
+//! passwd, group                    copies whose first line is the account's
+//! hosts -> .machine/etc/hosts      every other file or directory, so a replacement shows at once
+//! mtab -> ../proc/self/mounts      a link, as the machine has it
+//! .machine/etc/                    here the sandbox mounts the machine's directory
+//! .machine/usr -> /usr             for relative links that leave that directory
+//! ```
+//!
+//! If nscd answers, glibc does not read `/etc/passwd`. A restart of nscd replaces its socket and the directory around it.
+//! So on a machine with nscd, `/run` has a mirror too, which lacks that directory.
+//!
+//! All sandboxes of an account share its mirrors, which outlast the agent's process. [`Mirrors::refresh`] brings new
+//! accounts and new names to running jobs. Everything here is blocking.
+
+use std::{
+    collections::BTreeMap,
+    ffi::OsString,
+    fs::{self, Permissions},
+    io,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink},
+    path::{Path, PathBuf},
+    time::{Duration, UNIX_EPOCH},
+};
+
+use parking_lot::Mutex;
+
+use super::account::Account;
+use crate::host::disk;
+
+pub const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// The directory in a mirror that stands for the machine's `/`.
+pub const MACHINE: &str = ".machine";
+const COPIED: [&str; 2] = ["/etc/passwd", "/etc/group"];
+const NSCD_DIRECTORY: &str = "/run/nscd";
+const NSCD_CONFIG: &str = "/etc/nscd.conf";
+
+/// The first line of each file in [`COPIED`].
+type Entries = [String; 2];
+/// The inodes and change times of all that mirrors are made from.
+type Version = Vec<(u64, i64, i64)>;
+
+pub struct Mirrors {
+    /// It has a directory for each uid.
+    dir: PathBuf,
+    /// What each of them was last made from. The lock is held during an update.
+    known: Mutex<BTreeMap<PathBuf, (Entries, Version)>>,
+}
+
+/// The names of the directories in `/` that a new sandbox covers with mirrors.
+#[must_use]
+pub fn needed() -> &'static [&'static str] {
+    let has_nscd = [NSCD_DIRECTORY, NSCD_CONFIG].iter().any(|path| Path::new(path).exists());
+    if has_nscd { &["etc", "run"] } else { &["etc"] }
+}
+
+impl Mirrors {
+    #[must_use]
+    pub fn new(dir: PathBuf) -> Self {
+        Self { dir, known: Mutex::default() }
+    }
+
+    /// Creates or updates the account's mirrors with these names. Returns the directory that has them.
+    pub fn provide(&self, account: &Account, names: &[&str]) -> io::Result<PathBuf> {
+        let Account { login, home, ids, .. } = account;
+        let entries = [
+            format!("{}:x:{}:{}::{home}:{}", login.name, ids.uid, ids.gid, login.shell),
+            format!("{}:x:{}:", login.name, ids.gid),
+        ];
+        let root = self.dir.join(ids.uid.to_string());
+        let mut known = self.known.lock();
+        let version = version();
+        let is_current = known.get(&root).is_some_and(|(had, at)| *had == entries && Some(at) == version.as_ref());
+        if !is_current || !names.iter().all(|name| root.join(name).exists()) {
+            known.remove(&root);
+            disk::ensure_dir(&self.dir, 0o700)?;
+            update(&root, names, &entries)?;
+            known.extend(version.map(|version| (root.clone(), (entries, version))));
+        }
+        Ok(root)
+    }
+
+    /// Updates all mirrors if the machine has changed, also those of an earlier process.
+    pub fn refresh(&self) {
+        let version = version();
+        for root in fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
+            let mut known = self.known.lock();
+            if known.get(&root).is_some_and(|(_, at)| Some(at) == version.as_ref()) {
+                continue;
+            }
+            let [Some(user), Some(group)] = COPIED.map(|file| first_line(&copy_of(file, &root))) else { continue };
+            let entries = [user, group];
+            match update(&root, needed(), &entries) {
+                Ok(()) => known.extend(version.clone().map(|version| (root, (entries, version)))),
+                Err(error) => tracing::debug!(dir = %root.display(), %error, "cannot update a mirror"),
+            }
+        }
+    }
+}
+
+/// `None` just after a change, because a second one may get the same time.
+fn version() -> Option<Version> {
+    let now = UNIX_EPOCH.elapsed().ok()?.as_secs().cast_signed();
+    let of = |name: &&str| {
+        let meta = fs::metadata(Path::new("/").join(name)).ok()?;
+        (meta.ctime().abs_diff(now) > 1).then(|| (meta.ino(), meta.ctime(), meta.ctime_nsec()))
+    };
+    needed().iter().chain(&COPIED).chain(&["/"]).map(of).collect()
+}
+
+fn copy_of(file: &str, root: &Path) -> PathBuf {
+    root.join(file.trim_start_matches('/'))
+}
+
+fn first_line(file: &Path) -> Option<String> {
+    String::from_utf8_lossy(&fs::read(file).ok()?).lines().next().map(str::to_owned)
+}
+
+/// Changes only what differs, and each entry in one step, because jobs read meanwhile.
+fn update(root: &Path, names: &[&str], entries: &Entries) -> io::Result<()> {
+    let staged = root.join("new");
+    let _ = fs::remove_file(&staged);
+    for name in names {
+        let mirror = root.join(name);
+        let mounted = Path::new(MACHINE).join(name);
+        for dir in [&mirror, &mirror.join(MACHINE), &mirror.join(&mounted)] {
+            disk::ensure_dir(dir, 0o755)?;
+        }
+        let mut beside = links_to(Path::new("/"), Path::new("/"))?;
+        beside.retain(|other, _| other != name);
+        set_links(&mirror.join(MACHINE), &beside, &staged)?;
+        set_links(&mirror, &links_to(&Path::new("/").join(name), &mounted)?, &staged)?;
+    }
+    for (file, entry) in COPIED.iter().zip(entries) {
+        // The first line with a name counts.
+        let content = [format!("{entry}\n").into_bytes(), fs::read(file)?].concat();
+        let copy = copy_of(file, root);
+        if !fs::read(&copy).is_ok_and(|found| found == content) {
+            fs::write(&staged, content)?;
+            fs::set_permissions(&staged, Permissions::from_mode(fs::metadata(file)?.mode()))?;
+            fs::rename(&staged, copy)?;
+        }
+    }
+    Ok(())
+}
+
+/// The names and targets of the links that stand for the entries of `source`, which a job reaches at `through`.
+fn links_to(source: &Path, through: &Path) -> io::Result<BTreeMap<OsString, PathBuf>> {
+    let mut links = BTreeMap::new();
+    for entry in fs::read_dir(source)? {
+        let entry = entry?;
+        let path = entry.path();
+        if path.ends_with(MACHINE) || COPIED.iter().chain([&NSCD_DIRECTORY]).any(|own| path == Path::new(own)) {
+            continue;
+        }
+        // Programs read the time zone from the target of `/etc/localtime`. Other entries are not touched: a mount may hang.
+        let is_link = entry.file_type().is_ok_and(|kind| kind.is_symlink());
+        let target = if is_link { fs::read_link(&path).ok() } else { None };
+        links.insert(entry.file_name(), target.unwrap_or_else(|| through.join(entry.file_name())));
+    }
+    Ok(links)
+}
+
+/// Makes `links` the only links in `dir`.
+fn set_links(dir: &Path, links: &BTreeMap<OsString, PathBuf>, staged: &Path) -> io::Result<()> {
+    for (name, target) in links {
+        let link = dir.join(name);
+        if !fs::read_link(&link).is_ok_and(|found| found == *target) {
+            symlink(target, staged)?;
+            fs::rename(staged, link)?;
+        }
+    }
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_type()?.is_symlink() && !links.contains_key(&entry.file_name()) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
