@@ -28,7 +28,7 @@ if [[ -z ${HODEI_BIN_DIR:-} ]]; then
   need_rust
   # Separately: binaries that are built together with the tests have failpoints.
   cargo build --profile dist --locked -p hodei-node -p hodei-agent -p hodei-fleet
-  [[ $1 == python || $1 == page ]] || cargo build --profile dist --locked -p cluster-tests --bin bench
+  [[ $1 == python || $1 == page ]] || cargo build --profile dist --locked -p hodei-tools --bin bench
   export HODEI_BIN_DIR=$target/dist
 fi
 if [[ $1 == page ]]; then HODEI_PAGE_BENCH=1 exec cluster-tests/system/page.sh log; fi

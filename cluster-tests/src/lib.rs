@@ -18,7 +18,6 @@
 //! There are no mocks and no nodes inside the test process. Tests use only the product's command line, its protocol,
 //! and the layout of its data directories.
 
-pub mod bench;
 pub mod binaries;
 pub mod check;
 pub mod cli;

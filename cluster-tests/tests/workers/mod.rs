@@ -2,7 +2,6 @@
 
 mod agents;
 mod cut_off;
-mod fleet;
 mod job_user;
 mod leases;
 mod maintenance;

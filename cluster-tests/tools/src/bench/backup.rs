@@ -6,12 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use cluster_tests::{Cli, Client, Cluster, client::shell, wait};
 use futures::FutureExt as _;
 use hdrhistogram::Histogram;
 use tokio::time::sleep;
 
 use super::load::{self, histogram, micros};
-use crate::{Cli, Client, Cluster, client::shell, wait};
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// The pause between two timed submissions.

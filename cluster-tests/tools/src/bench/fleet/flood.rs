@@ -7,11 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use cluster_tests::cli::Cli;
 use futures::future::join_all;
 use tokio::process::Command;
 
 use super::{row, seconds, testbed::write_jobs};
-use crate::cli::Cli;
 
 const JOBS_PER_FILE: u32 = 5_000;
 /// Each command, and how many processes repeat it.

@@ -3,7 +3,7 @@
 use std::{env, path::PathBuf, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
-use cluster_tests::bench::{
+use hodei_tools::bench::{
     backup, failover, files, fleet, http, images, logs, machine, nomad, noop, started, submit, table,
 };
 

@@ -2,9 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use cluster_tests::{Client, Cluster, client::shell};
 use tokio::sync::mpsc;
-
-use crate::{Client, Cluster, client::shell};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time between two writes to the same surviving node.

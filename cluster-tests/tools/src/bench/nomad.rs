@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use cluster_tests::{Cluster, client::shell, net, proc::Proc, wait};
 use hodei_proto::v1::JobState;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -20,7 +21,6 @@ use tokio::{
 };
 
 use super::{median, noop, started, table};
-use crate::{Cluster, client::shell, net, proc::Proc, wait};
 
 pub const CONCURRENCY: u32 = 16;
 /// The tasks of one round in Nomad. As many as Hodei gets would take it twenty minutes.

@@ -27,9 +27,12 @@ const POINTS_AT_ONCE: usize = 12;
     about = "Runs clusters under faults and checks the results. Exit code 0: all runs are valid, 1: at least one is not, 2: bad usage, or this machine cannot run the faults"
 )]
 struct Cli {
-    /// Starts random runs until this many hours have passed. Without this option: one run
+    /// Starts random runs until this many hours have passed. The default is one run
     #[arg(long, value_parser = hours)]
     hours: Option<Duration>,
+    /// Starts this many random runs
+    #[arg(long, conflicts_with_all = ["hours", "points", "plan"])]
+    runs: Option<usize>,
     /// The seed of the first run. Each further run has the next number
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -63,7 +66,7 @@ struct Cli {
     /// Keeps the files of each run in this folder
     #[arg(long)]
     keep: Option<PathBuf>,
-    /// Removes the files of valid runs if --hours is given. They take about 15 MB for each run
+    /// Removes the files of valid runs if --hours or --runs is given. They take about 15 MB for each run
     #[arg(long, requires = "keep")]
     forget_valid: bool,
 }
@@ -180,7 +183,7 @@ fn plans(cli: &Cli) -> Result<Plans, String> {
         if cli.hours.is_some() {
             return Ok(Box::new((seed..).map(plan)));
         }
-        vec![plan(seed)]
+        (seed..).take(cli.runs.unwrap_or(1)).map(plan).collect()
     };
     plans.iter().try_for_each(Plan::check)?;
     Ok(Box::new(plans.into_iter()))
@@ -227,7 +230,8 @@ async fn once(cli: &Cli, plan: &Plan) -> (Summary, bool) {
     };
     let judged = run_in(world, plan, keep.as_deref()).await;
     println!("{}", judged.reports);
-    if let (Some(dir), true) = (keep, judged.is_valid() && cli.hours.is_some() && cli.forget_valid) {
+    let is_series = cli.hours.is_some() || cli.runs.is_some();
+    if let (Some(dir), true) = (keep, judged.is_valid() && is_series && cli.forget_valid) {
         let _ = fs::remove_dir_all(dir);
     }
     (Summary::of(&judged.evidence, &judged.reports), true)

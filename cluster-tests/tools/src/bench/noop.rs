@@ -21,6 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use cluster_tests::{Client, Cluster};
 use hodei_proto::v1::{
     Attempt, GetQueueStatusRequest, Job, JobState, ListJobsRequest, scheduler_service_client::SchedulerServiceClient,
 };
@@ -29,7 +30,6 @@ use super::{
     cpu::{self, Meter},
     hyperqueue::HyperQueue,
 };
-use crate::{Client, Cluster};
 
 /// How many jobs run at the same time, in every system.
 pub const SLOTS: u32 = 2;

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use cluster_tests::{Client, Cluster, client::shell};
 use tonic::{
     Status,
     body::Body,
@@ -22,7 +23,6 @@ use super::{
     load::{self, Figures, Put, both, histogram, micros, to_f64},
     started::now,
 };
-use crate::{Client, Cluster, client::shell};
 
 /// Members of each cluster.
 const MEMBERS: usize = 3;

@@ -2,10 +2,10 @@
 
 use std::fs;
 
+use cluster_tests::docker_cluster::DockerCluster;
 use hodei_engine::BUSYBOX;
 
 use super::{load::millis, started::now};
-use crate::docker_cluster::DockerCluster;
 
 /// The first workers are not counted, because they bring the agent to the engine.
 const WARM_UP: usize = 2;

@@ -2,14 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use cluster_tests::Cluster;
 use tokio::time::timeout;
 use tonic::codegen::http::Request;
 
 use super::row;
-use crate::{
-    Cluster,
-    bench::{http::Api, median},
-};
+use crate::bench::{http::Api, median};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const SAMPLES: usize = 3;

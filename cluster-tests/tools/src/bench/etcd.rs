@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, process::Command, time::Duration};
 
+use cluster_tests::{net, proc::Proc, wait};
 use tempfile::TempDir;
 use tonic::{
     Status,
@@ -10,7 +11,6 @@ use tonic::{
 
 use self::wire::{PutRequest, kv_client::KvClient};
 use super::{cpu::Meter, load::Put};
-use crate::{net, proc::Proc, wait};
 
 /// The part of etcd's API that the bench uses.
 #[allow(missing_docs, unused_qualifications, clippy::all, reason = "generated code")]

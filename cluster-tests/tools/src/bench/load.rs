@@ -6,11 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use cluster_tests::{Client, client::shell};
 use hdrhistogram::Histogram;
 use tonic::Status;
 
 use super::cpu::{CpuTime, Meter};
-use crate::{Client, client::shell};
 
 /// The number of clients that fill a queue.
 const FILLING: u64 = 512;

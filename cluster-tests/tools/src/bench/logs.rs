@@ -9,16 +9,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use cluster_tests::{
+    Cli, Cluster,
+    terminal::{self, Terminal},
+};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 
 use super::{
     load::{both, histogram, micros, to_f64},
     median,
     started::now,
-};
-use crate::{
-    Cli, Cluster,
-    terminal::{self, Terminal},
 };
 
 /// Bytes of a line, with its end.

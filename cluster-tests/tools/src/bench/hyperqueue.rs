@@ -9,13 +9,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use cluster_tests::{proc::Proc, wait};
 use tempfile::TempDir;
 
 use super::{
     cpu,
     noop::{PROGRAM, Plan, Round, SLOTS, per_job},
 };
-use crate::{proc::Proc, wait};
 
 const HQ: &str = "hq";
 /// The script that runs the tasks with the Python package.

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use cluster_tests::{Agent, Cluster, Proc, cli, groups::Group, wait};
 use hodei_proto::v1::{
     GetAvailableWorkersRequest, GetQueueStatusRequest, GetQueueStatusResponse,
     scheduler_service_client::SchedulerServiceClient,
@@ -19,13 +20,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-use crate::{
-    Agent, Cluster, Proc,
-    bench::{cpu, failover},
-    cli,
-    groups::Group,
-    wait,
-};
+use crate::bench::{cpu, failover};
 
 pub const NODES: usize = 3;
 /// How long a step may take at the largest size.

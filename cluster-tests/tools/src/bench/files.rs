@@ -11,10 +11,10 @@ use std::{
     time::{Instant, SystemTime},
 };
 
+use cluster_tests::{Cluster, cluster::SETTLE_TIMEOUT, net, proc::Proc, wait};
 use nix::sys::resource::{UsageWho, getrusage};
 
 use super::{median, noop::SLOTS, table};
-use crate::{Cluster, cluster::SETTLE_TIMEOUT, net, proc::Proc, wait};
 
 const SMALL_FILES: u32 = 10_000;
 const SMALL_FILE_LEN: u64 = 10_000;

@@ -7,12 +7,12 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use cluster_tests::{Client, Cluster, client::shell};
 use hodei_proto::v1::{JobSelector, JobState, WatchJobsRequest};
 use rand::Rng as _;
 use tokio::process::Command;
 
 use super::load::{histogram, micros, millis};
-use crate::{Client, Cluster, client::shell};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first jobs are not counted, because connections are made and caches are filled.

@@ -2,10 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use cluster_tests::{
-    bench::fleet::{Counts, Testbed},
-    wait,
-};
+use cluster_tests::wait;
+use hodei_tools::bench::fleet::{Counts, Testbed};
 
 /// A node keeps so many workers for itself.
 const FEW_WORKERS: u32 = 32;

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use cluster_tests::{Client, Cluster, client::shell};
 use hodei_proto::v1::{
     JobSpec, QueueJobRequest, QueueJobsRequest, QueueJobsResponse, queue_jobs_response::Result as Answer,
 };
@@ -22,7 +23,6 @@ use super::{
     etcd::Etcd,
     load::{self, Figures, Put},
 };
-use crate::{Client, Cluster, client::shell};
 
 /// The size of a value in etcd, and of an encoded job spec.
 pub const SIZE: usize = 512;
