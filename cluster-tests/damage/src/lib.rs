@@ -12,6 +12,8 @@
 //! `HODEI_DAMAGE=all` damages a file at up to [`ALL_PLACES`] places. By default, a seed chooses [`PLACES`] of them.
 
 mod files;
+#[path = "../../sample.rs"]
+mod sample;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -144,11 +146,16 @@ pub fn everything() -> bool {
     std::env::var("HODEI_DAMAGE").is_ok_and(|wanted| wanted == "all")
 }
 
+fn wanted_places() -> usize {
+    if everything() { ALL_PLACES } else { sample::of(PLACES as u64) as usize }
+}
+
 /// The places to damage: all places of a short file; otherwise the first, the last and some between, chosen from the
 /// seed.
 #[must_use]
 pub fn places(content: &[u8], seed: u64) -> Vec<usize> {
-    let (end, wanted) = (written(content), if everything() { ALL_PLACES } else { PLACES });
+    let end = written(content);
+    let wanted = wanted_places();
     if end <= wanted {
         return (0..end).collect();
     }
@@ -314,7 +321,7 @@ mod tests {
         assert_eq!([of("flip"), of("truncate"), of("zero"), of(STALE)], [7, 7, 7, 1]);
         assert!(all.iter().all(|case| case.bytes != content));
         let long = vec![7; 3 * PAGE];
-        assert_eq!(places(&long, 1).len(), if everything() { ALL_PLACES } else { PLACES });
+        assert_eq!(places(&long, 1).len(), wanted_places());
         assert_eq!(places(&long, 1), places(&long, 1));
         let zeroed = cases(&long, &[], 1).find(|case| case.how == "zero").map(|case| case.bytes);
         assert_eq!(zeroed.map(|bytes| bytes.iter().filter(|byte| **byte == 0).count()), Some(PAGE));

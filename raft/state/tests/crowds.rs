@@ -318,7 +318,7 @@ fn wait_of_large_job(workers: u128, priority: i32, longest_ms: u64, mut seed: u6
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 4, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: crate::sample::of(4) as u32, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn small_jobs_do_not_starve_a_large_one(workers in 1_u128..4, longest in 100_u64..5_000, seed in any::<u64>()) {

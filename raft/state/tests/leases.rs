@@ -371,7 +371,7 @@ fn run(seed: u64, has_gangs: bool) -> Tally {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 40, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: crate::sample::of(40) as u32, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn attempts_never_overlap(seed in any::<u64>()) {

@@ -116,7 +116,7 @@ fn row_key() -> impl Strategy<Value = RowKey> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: crate::sample::of(48) as u32, failure_persistence: None, ..ProptestConfig::default() })]
 
     /// Every state that commands can produce keeps the invariants, and is the same after it was rebuilt from its rows.
     #[test]

@@ -167,7 +167,7 @@ fn secret(worker: WorkerId) -> [u8; 32] {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: crate::sample::of(32) as u32, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn jobs_that_fit_run_and_the_pool_comes_to_rest(

@@ -391,12 +391,12 @@ fn run(mut model: Model, has_weights: bool, has_small_jobs: bool) {
 
 #[test]
 fn nothing_is_wasted_by_priority() {
-    (0..60).for_each(|seed| run_random_jobs(seed, false, false));
+    (0..crate::sample::of(60)).for_each(|seed| run_random_jobs(seed, false, false));
 }
 
 #[test]
 fn nothing_is_wasted_by_fair_share() {
-    (0..60).for_each(|seed| run_random_jobs(seed, true, false));
+    (0..crate::sample::of(60)).for_each(|seed| run_random_jobs(seed, true, false));
 }
 
 #[test]
@@ -413,7 +413,7 @@ fn no_job_starves_by_fair_share() {
 #[test]
 #[allow(clippy::disallowed_methods, reason = "only the test reads its environment")]
 fn gangs_neither_starve_nor_deadlock() {
-    for seed in 0..std::env::var("HODEI_SIM_SEEDS").map_or(36, |seeds| seeds.parse().unwrap()) {
+    for seed in 0..std::env::var("HODEI_SIM_SEEDS").map_or(crate::sample::of(36), |seeds| seeds.parse().unwrap()) {
         let model = Model::new(seed, [&[4, 4][..], &[2, 4, 4], &[1, 3, 4]][seed as usize % 3]);
         run(Model { has_gangs: true, ..model }, seed % 2 == 1, seed % 36 < 6);
     }
@@ -421,7 +421,7 @@ fn gangs_neither_starve_nor_deadlock() {
 
 #[test]
 fn a_quota_wastes_nothing_and_starves_no_large_job() {
-    for seed in 0..40 {
+    for seed in 0..crate::sample::of(40) {
         let model = Model::new(seed, [&[4, 4][..], &[2, 4, 4], &[3]][seed as usize % 3]);
         let model = Model { has_gangs: seed % 5 < 2, ..model.with_quota(2 + u32::try_from(seed / 2 % 4).unwrap()) };
         run(model, seed % 2 == 1, seed < 8);
@@ -439,7 +439,7 @@ fn owners_and_teams_keep_to_their_workers() {
 /// Each queue has an endless array. Its tasks need one GPU or a whole worker.
 #[test]
 fn usage_approaches_the_weights() {
-    for seed in 0..8 {
+    for seed in 0..crate::sample::of(8) {
         let gpus = [&[1][..], &[2], &[4], &[2, 2]][seed as usize % 4];
         let mut model = Model::new(seed, gpus);
         let mut queues = BTreeMap::new();

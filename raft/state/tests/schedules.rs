@@ -333,7 +333,7 @@ fn run_model(level: u32, seed: u64) {
 
 #[test]
 fn each_due_time_has_one_run_or_one_reason_and_runs_overlap_only_if_allowed() {
-    for seed in 0..24 {
+    for seed in 0..crate::sample::of(24) {
         println!("seed {seed}");
         run_model(FEATURE_LEVEL, seed);
     }

@@ -48,6 +48,8 @@ mod operation;
 #[path = "../../state/tests/random/mod.rs"]
 mod random;
 mod run;
+#[path = "../../../cluster-tests/sample.rs"]
+mod sample;
 #[path = "../simulated/mod.rs"]
 mod simulated;
 mod trace;
@@ -141,7 +143,7 @@ struct Tally {
 
 #[test]
 fn replicas_keep_their_promises() {
-    let seeds = number("HODEI_SIM_SEEDS").unwrap_or(if env::var("HODEI_SEED").is_ok() { 1 } else { SEEDS });
+    let seeds = number("HODEI_SIM_SEEDS").unwrap_or(if env::var("HODEI_SEED").is_ok() { 1 } else { sample::of(SEEDS) });
     let (first, steps) = (first_seed(), number("HODEI_SIM_STEPS").unwrap_or(STEPS));
     // A run in which too little happens does not count. Another seed replaces it, but only a few times.
     let next = Mutex::new(first..first + seeds + seeds.div_ceil(2));

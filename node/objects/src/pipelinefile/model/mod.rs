@@ -12,6 +12,8 @@ mod cluster;
 mod files;
 mod generate;
 mod reference;
+#[path = "../../../../../cluster-tests/sample.rs"]
+mod sample;
 mod trial;
 mod world;
 
@@ -34,7 +36,7 @@ fn faults(setting: Setting, seeds: u64) -> impl Iterator<Item = String> {
 }
 
 fn assert_no_fault(setting: Setting) {
-    let seeds = std::env::var("HODEI_SIM_SEEDS").map_or(80, |seeds| seeds.parse().unwrap());
+    let seeds = std::env::var("HODEI_SIM_SEEDS").map_or(sample::of(80), |seeds| seeds.parse().unwrap());
     if let Some(fault) = faults(setting, seeds).next() {
         panic!("{fault}");
     }
