@@ -85,6 +85,10 @@ need_rust() {
   need cc gcc
 }
 
+# Cargo's arguments for the programs that tests start, which have failpoints. Most tests need neither the bench nor the soak.
+# shellcheck disable=SC2034
+without_tools=(--workspace --exclude hodei-tools --exclude hodei-fleet --locked)
+
 # build_programs PROFILE: sets $bin to the directory with hodei-node and hodei-agent. Builds them unless HODEI_BIN_DIR is set.
 build_programs() {
   bin=${HODEI_BIN_DIR:-${CARGO_TARGET_DIR:-$PWD/target}/${1/dev/debug}}

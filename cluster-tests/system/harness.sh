@@ -60,7 +60,10 @@ build_workspace() {
 
 # Sets $bin to the directory with hodei-node and hodei-agent, and puts it in PATH.
 need_programs() {
-  [[ -n ${HODEI_BIN_DIR:-} ]] || build_workspace
+  if [[ -z ${HODEI_BIN_DIR:-} ]]; then
+    need_rust
+    cargo build "${without_tools[@]}" --bins
+  fi
   bin=$(realpath -m "${HODEI_BIN_DIR:-$target/debug}")
   [[ -x $bin/hodei-node && -x $bin/hodei-agent ]] || die "no hodei-node and hodei-agent in $bin"
   export HODEI_BIN_DIR=$bin PATH=$bin:$PATH

@@ -5,14 +5,13 @@
 #   cluster-tests/system/mutants.sh --runs [NAME…]      all of cluster-tests/mutants-in-runs.txt, or these: in whole runs under faults
 #
 # The product and its tests are built once. Each test has to pass without a bug, and to fail with
-# the bug that it is to catch. Ends with a table and a count; exits non-zero if fewer are caught than must be.
+# the bug that it is to catch. A test that hangs catches nothing. Ends with a table and a count; exits non-zero unless all are caught.
 . "$(dirname "$0")/harness.sh"
 
-# Of all bugs at most this many may go unnoticed, and there have to be at least so many.
-unnoticed=1
+# There have to be at least so many bugs.
 least=25
 # No test takes longer, not even one that a bug has made to hang.
-patience=300
+test_timeout=300
 list=$PWD/cluster-tests/mutants.txt
 
 (($# > 0)) || need_root "because some of the tests do"
@@ -67,12 +66,13 @@ executable() {
     '$1 == dir && ($2 == of || ($2 == "test" && $3 == of)) { print $4; exit }' "$work/executables"
 }
 
-# run TESTS FILTER: runs them as cargo would. Below the limit of time a failure is a failure of the tests.
+# run TESTS FILTER: runs them as the gate does. The exit code is 124 after a timeout.
 run() {
   local program
   program=$(executable "$1")
   [[ -n $program ]] || die "there are no tests $1"
-  (cd "${1%%:*}" && PROPTEST_DISABLE_FAILURE_PERSISTENCE=true CARGO_MANIFEST_DIR=$PWD timeout "$patience" "$program" "$2" --include-ignored --test-threads 2) > "$work/output" 2>&1
+  (cd "${1%%:*}" && HODEI_SAMPLE=1 PROPTEST_RNG_SEED=1 PROPTEST_DISABLE_FAILURE_PERSISTENCE=true CARGO_MANIFEST_DIR=$PWD \
+    timeout "$test_timeout" "$program" "$2" --include-ignored --test-threads 2) > "$work/output" 2>&1
 }
 
 # The names of the tests that failed, as far as there is room.
@@ -93,12 +93,18 @@ while IFS='|' read -r bug layer tests filter _; do
     grep -q '^test result: ok. [1-9]' "$work/output" || die "$tests $filter: there is no such test"
     passes[$tests $filter]=yes
   fi
-  total=$((total + 1)) begun=$SECONDS verdict=caught
-  if FAILPOINTS="bug::$bug=return" run "$tests" "$filter"; then verdict=MISSED; else caught=$((caught + 1)); fi
+  total=$((total + 1)) begun=$SECONDS status=0
+  FAILPOINTS="bug::$bug=return" run "$tests" "$filter" || status=$?
+  case $status in
+    0) verdict=MISSED ;;
+    101) verdict=caught caught=$((caught + 1)) ;;
+    124) verdict=TIMEOUT ;;
+    *) verdict=CRASHED ;;
+  esac
   printf '%-30s %-9s %-8s %5d  %s\n' "$bug" "$layer" "$verdict" $((SECONDS - begun)) "$tests $(culprits)"
 done < "$list"
 [[ $total -gt 0 ]] || die "no such bug in cluster-tests/mutants.txt: $*"
 say "bar: deliberate bugs caught: $caught"
 say "$caught of $total deliberate bugs caught"
-[[ $((total - caught)) -le $unnoticed ]] || die "more than $unnoticed went unnoticed"
+[[ $caught == "$total" ]] || die "the tests must catch all of them"
 [[ $# -gt 0 || $total -ge $least ]] || die "expected at least $least deliberate bugs"

@@ -27,6 +27,6 @@ test_clusters() {
     leases::{a_stopped_agents,a_dead_agents,after_the_death,an_agent_that_reaches} cut_off::a_{gateway,leader}_cut_off \
     job_user::isolated_tasks
 }
-test_faults() { measure clusters faults::; }
+test_faults() { measure clusters faults::runs::; }
 
 run_steps agent raft providers clusters faults

@@ -1,5 +1,6 @@
 //! Checks rules about the repository that the compiler does not check.
 
+mod gate;
 mod imports;
 
 use std::{

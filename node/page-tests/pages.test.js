@@ -7,7 +7,6 @@ import { after, before, describe, test } from "node:test";
 
 import { browser, open, shows } from "./browser.js";
 import { run, things } from "./cluster.js";
-import "./sources.test.js";
 
 const AXE = await readFile(createRequire(import.meta.url).resolve("axe-core/axe.min.js"), "utf8");
 const EVIL = `<img src=x onerror="window.hacked=1"><b class=evil>`;

@@ -5,9 +5,7 @@ use std::{fs, time::Duration};
 use cluster_tests::{
     Cluster, Node,
     cli::Cli,
-    nemesis,
     netns::{Link, Net},
-    schedule::Plan,
     wait,
 };
 use serde_json::Value;
@@ -52,29 +50,6 @@ fn delay_syncs(orders: &tempfile::TempDir, node: usize, ms: u64) {
         (format!("wal::before-fsync=sleep({ms})\nwal::before-mark-fsync=sleep({ms})\n"), orders.path().join("new"));
     fs::write(&new, text).unwrap();
     fs::rename(new, orders.path().join(node.to_string())).unwrap();
-}
-
-async fn flows_survive(names: &[&str]) {
-    let kinds: Vec<_> = nemesis::kinds().filter(|kind| names.contains(&kind.name)).collect();
-    crate::faults::runs::pass(&Plan::of("lasting", crate::faults::runs::seed(), 3, &kinds, 1)).await;
-}
-
-#[tokio::test]
-#[ignore = "needs root"]
-async fn flows_are_exact_on_far_nodes_with_thin_links() {
-    flows_survive(&["far", "thin_links"]).await;
-}
-
-#[tokio::test]
-#[ignore = "needs root"]
-async fn flows_are_exact_with_little_space_and_a_partial_partition() {
-    flows_survive(&["little_space", "partial_partition"]).await;
-}
-
-#[tokio::test]
-#[ignore = "needs root"]
-async fn flows_are_exact_on_slow_disks() {
-    flows_survive(&["slow_syncs"]).await;
 }
 
 #[tokio::test]

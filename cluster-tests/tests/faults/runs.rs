@@ -1,7 +1,9 @@
 //! Runs a cluster under a sample of each class of fault, and judges the history with every checker. In each run,
 //! leaders are also deposed. `HODEI_SEED` chooses the sample, and is 1 by default. The soak covers all faults.
+//!
+//! A run that was slow or invalid keeps its history in `target/tmp/runs`.
 
-use std::{env, fs};
+use std::{env, fs, path::Path};
 
 use cluster_tests::{
     nemesis::{self, Class, Kind},
@@ -10,6 +12,7 @@ use cluster_tests::{
     schedule::Plan,
 };
 use rand::{SeedableRng as _, rngs::SmallRng, seq::IteratorRandom as _};
+use uuid::Uuid;
 
 /// Failpoints that runs of this length may not reach. `cluster-tests/system/soak.sh --points` covers them, and counts a
 /// fault only if a process has died. They need a follower that has missed a purge, or an agent that dies at one moment
@@ -46,8 +49,12 @@ const RARE: &[&str] = &[
     "watchdog::before-spawn",
 ];
 
-pub fn seed() -> u64 {
+fn seed() -> u64 {
     env::var("HODEI_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1)
+}
+
+fn named(names: &[&str]) -> Vec<&'static Kind> {
+    nemesis::kinds().filter(|kind| names.contains(&kind.name)).collect()
 }
 
 /// Runs some faults of each class. They overlap, unless one of them has to happen alone.
@@ -66,23 +73,28 @@ async fn survive(name: &str, nodes: usize, mut kinds: Vec<&'static Kind>) {
     pass(&Plan::of(name, seed(), nodes, &kinds, 2).deposing()).await;
 }
 
-pub async fn pass(plan: &Plan) {
+async fn pass(plan: &Plan) {
     let (seed, kinds) = (plan.seed, plan.lasting.iter().chain(plan.steps.iter().map(|step| &step.kind)));
     let kinds: Vec<_> = kinds.collect();
     println!("HODEI_SEED={seed}: {kinds:?}");
-    let judged = run(plan, None).await;
+    let name = format!("{}-{seed}-{}", plan.scenario, Uuid::now_v7());
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("runs").join(name);
+    let judged = run(plan, Some(&folder)).await;
     println!("{}", judged.reports);
     report::bars(&[report::Summary::of(&judged.evidence, &judged.reports)]).iter().for_each(|bar| println!("{bar}"));
-    assert!(
-        judged.reports.pass_a_test(),
-        "HODEI_SEED={seed} {kinds:?}\n{}\n{}",
-        judged.reports,
-        judged.folder.display()
-    );
-    if !judged.is_valid() {
-        // The run was only slow, so nobody needs the files that it has kept.
-        fs::remove_dir_all(judged.folder.parent().unwrap()).unwrap();
+    if judged.is_valid() {
+        fs::remove_dir_all(&folder).unwrap();
+    } else {
+        println!("the run's history is kept: {}", folder.display());
     }
+    assert!(judged.reports.pass_a_test(), "HODEI_SEED={seed} {kinds:?}\n{}", judged.reports);
+}
+
+/// The run of the gate. Only such faults let the checkers judge L4 and L6.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_leader_stays_dead_and_a_follower_is_deaf() {
+    pass(&Plan::of("gate", seed(), 3, &named(&["dead_leader", "follower_deaf"]), 1)).await;
 }
 
 #[tokio::test]
@@ -121,4 +133,26 @@ async fn members_move_and_are_replaced() {
 #[ignore = "needs root"]
 async fn processes_die_at_failpoints() {
     sample("points", &[(Class::Points, 5)]).await;
+}
+
+async fn flows_survive(names: &[&str]) {
+    pass(&Plan::of("lasting", seed(), 3, &named(names), 1)).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn flows_are_exact_on_far_nodes_with_thin_links() {
+    flows_survive(&["far", "thin_links"]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn flows_are_exact_with_little_space_and_a_partial_partition() {
+    flows_survive(&["little_space", "partial_partition"]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn flows_are_exact_on_slow_disks() {
+    flows_survive(&["slow_syncs"]).await;
 }

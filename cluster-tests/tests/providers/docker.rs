@@ -140,7 +140,7 @@ async fn whenever_nodes_die_each_job_runs_once_and_nothing_is_left() {
     let begun = Instant::now();
     docker.nothing_is_left().await;
     assert!(begun.elapsed() < Duration::from_secs(30), "containers were left for {:?}", begun.elapsed());
-    println!("bar: nodes killed while they made workers: {rounds}");
+    println!("nodes killed while they made workers: {rounds}");
 }
 
 /// Creates a container that the cluster has made but does not know any more. Then changes the provider's settings, so

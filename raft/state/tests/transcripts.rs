@@ -4,7 +4,7 @@
 
 use crate::transcript;
 
-use std::{fs, panic, path::Path};
+use std::{env, fs, panic, path::Path};
 
 /// Runs every script in `tests/scripts` on a state of its own.
 #[test]
@@ -15,12 +15,15 @@ fn transcripts() {
     scripts.retain(|path| path.extension().is_none());
     scripts.sort();
     assert!(scripts.len() >= 30, "only {} scripts", scripts.len());
+    // One difference is enough to catch a deliberate bug.
+    let most = if env::var_os("FAILPOINTS").is_some() { 1 } else { scripts.len() };
     let failed: Vec<_> = scripts
         .iter()
         .filter(|script| {
             let run = || goldenscript::run(&mut transcript::Runner::default(), script);
             !matches!(panic::catch_unwind(run), Ok(Ok(())))
         })
+        .take(most)
         .collect();
     for script in &failed {
         let error = panic::catch_unwind(|| goldenscript::run(&mut transcript::Runner::default(), script));
