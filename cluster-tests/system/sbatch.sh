@@ -275,7 +275,9 @@ test_privacy() {
   enter privacy
   expect_in "the warning" "uses HF_TOKEN" "$(batch --wait -o shared <<< 'echo "[$HF_TOKEN]"' 2>&1)"
   expect "shared rights" "[]" "$(cat shared)"
-  expect_like "a variable that a program may read" "*does not get *LR*" "$(LR=0.5 batch --test-only --export=ALL <<< true 2>&1)"
+  expect_like "a variable that a program may read" "*does not get *LR*" "$(LR=0.5 batch --test-only <<< true 2>&1)"
+  batch --wait --export=ALL -o all <<< 'echo "[$HF_TOKEN]"' > /dev/null
+  expect "--export=ALL" "[hidden]" "$(cat all)"
   stop agent
   start_worker isolating --isolate
   hodei cluster set --rights private &> /dev/null

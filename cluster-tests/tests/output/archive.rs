@@ -47,13 +47,16 @@ async fn logs_and_files_outlive_their_jobs_and_all_disks() {
     cluster.wait_state(&known, "Succeeded").await;
     let backup = cluster.cli().ok(&["backup", "now", "--output", "quiet"]).await;
     let job = cluster.submit(&flags, &["sh", "-c", r"echo back > copy; printf 'one\n\377two'; exit 3"]).await;
-    let flags = ["--array", "1-3", "--output-file", "n"];
+    fs::write(cluster.dir().join("job.toml"), "env.API_TOKEN = 'personal'\ncaptured_env = ['API_TOKEN']").unwrap();
+    let flags = ["-f", "job.toml", "--array", "1-3", "--output-file", "n"];
     let array = cluster.submit(&flags, &["sh", "-c", "echo task $HODEI_TASK_ID | tee n"]).await;
     let archived = wait::until("all six jobs are archived", SETTLE_TIMEOUT, || async {
         Some(lines(Path::new(&archive)))
             .filter(|lines| lines.iter().filter(|line| line["job"].is_object()).count() == 6)
     });
     let archived = archived.await;
+    let text = serde_json::to_string(&archived).unwrap();
+    assert!(text.contains("API_TOKEN") && !text.contains("personal"), "{text}");
     let of_job = &archived[archived.iter().position(|line| line["job"]["id"] == job.as_str()).unwrap()..];
     assert_eq!((&of_job[0]["job"]["exit_code"], &of_job[1]["line"]), (&3.into(), &"one".into()));
     assert!(of_job[3]["end"]["complete"] == true && of_job[3]["end"]["checksum"].is_u64(), "{}", of_job[3]);

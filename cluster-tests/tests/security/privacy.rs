@@ -143,3 +143,31 @@ async fn a_second_laptop_is_the_same_user_until_its_key_is_replaced() {
         assert_refused(user, &["job", "list"], "another one has replaced it").await;
     }
 }
+
+#[tokio::test]
+async fn a_captured_environment_reaches_the_job_and_no_other_user() {
+    let mut cluster = Cluster::one().await;
+    cluster.agent(&[0], &["--cpus", "1"]).await;
+    let admin = cluster.cli();
+    let ana = enrol(&cluster, "ana").await.env(&[("API_TOKEN".into(), "token-of-ana".into())]);
+    ana.ok(&["sbatch", "--export=ALL,RATE=given", "-J", "fit", "--array=1-2%1", "--wrap", "sleep 600"]).await;
+    let array = ana.ok(&["-o", "quiet", "job", "list"]).await;
+    let task = format!("{array}[1]");
+    cluster.wait_state(&task, "Running").await;
+    assert_eq!(ana.ok(&["job", "exec", &task, "--", "printenv", "API_TOKEN"]).await, "token-of-ana");
+    assert_refused(&admin, &["job", "exec", &task, "--", "true"], "its owner's environment").await;
+
+    let check = async |job: &str| {
+        assert_eq!(ana.json(&["job", "get", job]).await["spec"]["env"]["API_TOKEN"], "token-of-ana");
+        let shown = admin.json(&["job", "get", job]).await;
+        assert_eq!(shown["spec"]["env"]["RATE"], "given");
+        assert!(shown.to_string().contains("API_TOKEN") && !shown.to_string().contains("token-of-ana"), "{job}");
+    };
+    for job in [&array, &task, &format!("{array}[2]")] {
+        check(job).await;
+    }
+    admin.ok(&["job", "cancel", &array]).await;
+    let ended = admin.run(&["-o", "json", "job", "wait", &array]).await.text();
+    assert!(ended.contains(&array) && !ended.contains("token-of-ana"));
+    check(&admin.ok(&["-o", "quiet", "job", "retry", &array, "--memory", "64MiB"]).await).await;
+}

@@ -338,7 +338,7 @@ impl NewJob {
         if let Some(content) = command {
             file.command = Some(jobfile::Command::Script(jobfile::Script { interpreter: None, content }));
         }
-        file.env.extend(self.environment);
+        file.set_env(self.environment);
         file.labels.extend(self.labels);
         file.bundles.extend(self.bundles);
         if self.name.as_deref() == Some("") {

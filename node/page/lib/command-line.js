@@ -14,7 +14,7 @@ export function commandLine({ spec, pipeline_id: pipeline }) {
   const submit = ["hodei-node job submit", pipeline && `--pipeline ${short(pipeline)} --hold=false`].filter(Boolean).join(" ");
   const run = command(spec?.command);
   const hasFiles = spec?.bundles?.[0] || spec?.inputs?.[0] || spec?.exclude_outputs || spec?.outputs?.some(({ optional }) => optional);
-  if (!spec || !run || spec.array || spec.depends_on?.[0] || hasFiles || spec.output_policy === "drop") {
+  if (!spec || !run || spec.array || spec.captured_env || spec.depends_on?.[0] || hasFiles || spec.output_policy === "drop") {
     return `${submit} --file - <<'END'\n${JSON.stringify(given(spec), null, 2)}\nEND`;
   }
   return [pipeline ? submit : "hodei-node job run", ...flags(spec), "--", ...run].join(" ");

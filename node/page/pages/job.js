@@ -156,5 +156,6 @@ function definition(spec) {
     el("h2", script ? "Script" : "Command"),
     el("pre", { tabindex: 0 }, script ? script.content : [shell?.cmd, ...(shell?.args ?? [])].map(quote).join(" ")),
     pairs(spec.env).length > 0 && [el("h2", "Environment"), el("pre", { tabindex: 0 }, pairs(spec.env).join("\n"))],
+    spec.captured_env && el("p.quiet", `Only the owner can read these variables: ${spec.captured_env.join(", ")}`),
   ];
 }

@@ -1,4 +1,7 @@
 //! Jobs as clients see them: the rows of the state together with what the job executes, which is not in the state.
+//!
+//! A description has the values of a captured environment only if its `reader` is the job's owner. One that is stored or passed on
+//! has no reader.
 
 use std::io;
 
@@ -8,15 +11,17 @@ use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
     array::{entry_at, split_entries},
-    ids::{JobId, Millis},
+    ids::{Caller, JobId, Millis},
     retention::Shortage,
 };
 
 /// The most bytes of entries that are shown with their array.
 const MAX_SHOWN_ENTRIES: u64 = 256 << 10;
+/// The name under which captured values are in `Job.omitted`.
+const ENV: &str = "env";
 
 /// A job as clients see it. The command is absent if its payload is not on this node.
-pub async fn job(handle: &Handle, state: &State, job: JobId) -> Option<Job> {
+pub async fn job(handle: &Handle, state: &State, job: JobId, reader: Option<Caller>) -> Option<Job> {
     let row = state.job(job)?;
     let submission = state.submission(row);
     let execution = match &submission {
@@ -39,12 +44,23 @@ pub async fn job(handle: &Handle, state: &State, job: JobId) -> Option<Job> {
         state.name_of(cancel.by).unwrap_or_default().clone_into(&mut shown.by_name);
     }
     pipelines::add_terms(&mut wire, state, row);
+    if !reader.is_some_and(|reader| state.may_use_env(reader, job)) {
+        omit_captured_values(&mut wire);
+    }
     Some(wire)
 }
 
+fn omit_captured_values(job: &mut Job) {
+    let Some(spec) = job.spec.as_mut().filter(|spec| !spec.captured_env.is_empty()) else { return };
+    for name in &spec.captured_env {
+        spec.env.remove(name);
+    }
+    job.omitted.push(ENV.to_owned());
+}
+
 /// As [`job`], with the entry of a task, or the entries of an array if they are few. Lists go without entries, which can be long.
-pub async fn job_with_entry(handle: &Handle, state: &State, id: JobId) -> Option<Job> {
-    let mut wire = job(handle, state, id).await?;
+pub async fn job_with_entry(handle: &Handle, state: &State, id: JobId, reader: Option<Caller>) -> Option<Job> {
+    let mut wire = job(handle, state, id, reader).await?;
     if let Some((array, number)) = state.task(id) {
         wire.task = Some(task_of(handle, state, array, number).await);
     }
@@ -72,8 +88,8 @@ async fn few_entries(handle: &Handle, state: &State, array: JobId) -> Option<Vec
 }
 
 /// A task that has not started. It has no job yet, so its id is the selector `ARRAY[NUMBER]`.
-pub async fn open_task(handle: &Handle, state: &State, array: JobId, number: u32) -> Option<Job> {
-    let whole = job(handle, state, array).await?;
+pub async fn open_task(handle: &Handle, state: &State, array: JobId, number: u32, reader: Caller) -> Option<Job> {
+    let whole = job(handle, state, array, Some(reader)).await?;
     let never_starts = state.job(array)?.state.is_terminal() || state.array(array)?.starts_no_more();
     Some(Job {
         id: format!("{array}[{number}]"),
@@ -81,6 +97,7 @@ pub async fn open_task(handle: &Handle, state: &State, array: JobId, number: u32
         state: if never_starts { JobState::Cancelled } else { JobState::Pending }.into(),
         reason: never_starts.then(|| Reason { kind: "cancelled".into(), ..Reason::default() }),
         spec: whole.spec.map(|spec| JobSpec { array: None, ..spec }),
+        omitted: whole.omitted.into_iter().filter(|field| field == ENV).collect(),
         submitted_by: whole.submitted_by,
         submitted_at_ms: whole.submitted_at_ms,
         task: Some(task_of(handle, state, array, number).await),
@@ -109,7 +126,7 @@ pub async fn entry(handle: &Handle, state: &State, array: JobId, number: u32) ->
 /// The message at the end of a job's log stream, with the job as it is now.
 pub async fn job_end(handle: &Handle, id: JobId) -> Option<JobEnd> {
     let View { state, position } = handle.view();
-    let job = job(handle, &state, id).await?;
+    let job = job(handle, &state, id, None).await?;
     Some(JobEnd { job: Some(job), position: Some(self::position(position)) })
 }
 

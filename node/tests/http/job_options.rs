@@ -62,6 +62,7 @@ const OPTIONS: &[(&str, &str)] = &[
     ("--warm model", "warm = 'model'"),
     ("--setup-timeout 30m", "setup_timeout = '30m'"),
     ("", "run = 'make'"),
+    ("", "env.A = '1'\ncaptured_env = ['A']"),
     ("", "command.script = {interpreter = 'python3', content = 'pass'}"),
     ("", "output_policy = 'drop'"),
     ("", "array.count = 3"),

@@ -201,7 +201,7 @@ mod tests {
 
         fn submit(&mut self, job: u128, bytes: usize) {
             let action = Action::Script { interpreter: None, content: "x".repeat(bytes) };
-            let execution = Execution { action, env: BTreeMap::new(), working_directory: None };
+            let execution = Execution { action, env: BTreeMap::new(), working_directory: None, captured: [].into() };
             let spec = JobSpec {
                 lost_after_ms: defaults::LOST_AFTER_MS,
                 grace_period_ms: defaults::GRACE_PERIOD_MS,

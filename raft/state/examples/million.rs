@@ -187,6 +187,7 @@ impl Log {
             action: Action::Exec { cmd: "/usr/bin/make".to_string(), args: vec!["-j4".to_string(), "all".to_string()] },
             env: [("TARGET".to_string(), "release".to_string())].into(),
             working_directory: None,
+            captured: [].into(),
         };
         let spec = JobSpec {
             name: Some(format!("build-{job:07}")),

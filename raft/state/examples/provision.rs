@@ -79,7 +79,7 @@ fn wanted(workers: u32) -> (State, u32) {
     for number in 0..workers {
         let image = Some(format!("image:{}", number % 10));
         let action = Action::Exec { cmd: "make".to_string(), args: Vec::new() };
-        let execution = Execution { action, env: [].into(), working_directory: None };
+        let execution = Execution { action, env: [].into(), working_directory: None, captured: [].into() };
         let spec = JobSpec {
             lost_after_ms: defaults::LOST_AFTER_MS,
             grace_period_ms: defaults::GRACE_PERIOD_MS,

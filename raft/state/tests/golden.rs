@@ -18,6 +18,7 @@ use hodei_state::{
     ids::Millis,
     invariants,
     outcome::Outcome,
+    spec::Execution,
 };
 
 type History = Vec<(u64, Envelope)>;
@@ -27,7 +28,8 @@ type History = Vec<(u64, Envelope)>;
 fn commands() {
     let (released, level_2, level_3) = (samples::history(), samples::level_2::history(), samples::level_3::history());
     let (level_4, level_5) = (samples::level_4::history(), samples::level_5::history());
-    let all = released.iter().chain(&level_2).chain(&level_3).chain(&level_4).chain(&level_5);
+    let level_6 = samples::level_6::history();
+    let all = released.iter().chain(&level_2).chain(&level_3).chain(&level_4).chain(&level_5).chain(&level_6);
     let kinds: BTreeSet<_> = all.map(|(_, envelope)| kind(&envelope.command)).collect();
     assert_eq!(kinds.len(), 88, "each kind of command has a sample: {kinds:?}");
     check_commands("commands.hex", &released);
@@ -35,6 +37,7 @@ fn commands() {
     check_commands("commands_3.hex", &level_3);
     check_commands("commands_4.hex", &level_4);
     check_commands("commands_5.hex", &level_5);
+    check_commands("commands_6.hex", &level_6);
 }
 
 fn check_commands(file: &str, samples: &History) {
@@ -59,7 +62,8 @@ fn rows() {
     kinds.extend(check_rows("rows_3.hex", samples::level_3::history(), samples::level_3::HASH));
     kinds.extend(check_rows("rows_4.hex", samples::level_4::history(), samples::level_4::HASH));
     kinds.extend(check_rows("rows_5.hex", samples::level_5::history(), samples::level_5::HASH));
-    assert_eq!(kinds, (0..57).collect(), "each kind of row has a sample");
+    kinds.extend(check_rows("rows_6.hex", samples::level_6::history(), samples::level_6::HASH));
+    assert_eq!(kinds, (0..58).collect(), "each kind of row has a sample");
 }
 
 /// Returns the kinds of rows.
@@ -89,10 +93,14 @@ fn check_rows(file: &str, samples: History, expected: &str) -> BTreeSet<u8> {
 /// Every kind of body.
 #[test]
 fn executions() {
-    let samples = samples::executions();
+    check_executions("executions.hex", &samples::executions());
+    check_executions("executions_6.hex", &samples::level_6::executions());
+}
+
+fn check_executions(file: &str, samples: &[(&str, Execution)]) {
     let lines = samples.iter().map(|(name, sample)| ((*name).to_string(), codec::encode_execution(sample)));
     let lines: Vec<_> = lines.collect();
-    for ((name, bytes), (_, sample)) in golden("executions.hex", &lines).iter().zip(&samples) {
+    for ((name, bytes), (_, sample)) in golden(file, &lines).iter().zip(samples) {
         assert_eq!(codec::decode_execution(bytes).unwrap(), *sample, "{name} is read as something else");
     }
 }

@@ -99,7 +99,12 @@ fn slots(slots: u32) -> Capacity {
 /// A job that runs this program.
 fn spec(program: &str) -> JobSpec {
     let action = Action::Exec { cmd: program.into(), args: Vec::new() };
-    let body = Body::Inline(encode_execution(&Execution { action, env: [].into(), working_directory: None }));
+    let body = Body::Inline(encode_execution(&Execution {
+        action,
+        env: [].into(),
+        working_directory: None,
+        captured: [].into(),
+    }));
     JobSpec { lost_after_ms: defaults::LOST_AFTER_MS, body, ..JobSpec::default() }
 }
 

@@ -257,5 +257,10 @@ pub fn submission(job: u128, bytes: usize) -> Envelope {
 /// What the job of [`submission`] executes.
 pub fn execution(job: u128, bytes: usize) -> Execution {
     let content = format!("# {job}\n{}", "x".repeat(bytes));
-    Execution { action: Action::Script { interpreter: None, content }, env: BTreeMap::new(), working_directory: None }
+    Execution {
+        action: Action::Script { interpreter: None, content },
+        env: BTreeMap::new(),
+        working_directory: None,
+        captured: [].into(),
+    }
 }

@@ -114,3 +114,37 @@ async fn accounts_are_bound_and_work_is_transferred() {
     assert_eq!(get(admin, "/schedules/s").await["owner_name"], "ana");
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_owner_reads_captured_values() {
+    let node = Node::start().await;
+    let admin = &node.router;
+    let ana = node.enroll("ana", 11).await;
+    let bob = node.enroll("bob", 12).await;
+    ask(admin, "PUT /teams/web", json!({ "members": ["ana", "bob"] }), 200).await;
+    let spec = json!({ "run": "true", "env": { "TOKEN": "marker", "RATE": "1" }, "captured_env": ["TOKEN"] });
+    let job = ask(&ana, "POST /jobs", json!({ "spec": spec, "team": "web" }), 201).await;
+    let path = format!("/jobs/{}", job["id"].as_str().unwrap());
+    // The owner's copy is as private as the original.
+    ask(&ana, "POST /jobs", json!({ "spec": job["spec"] }), 201).await;
+    for rights in ["shared", "owners", "private"] {
+        ask(admin, "PATCH /cluster", json!({ "rights": rights }), 200).await;
+        assert_eq!(get(&ana, &path).await["spec"]["env"], spec["env"]);
+        for other in [&bob, admin] {
+            let shown = get(other, &path).await["spec"].take();
+            assert_eq!(shown["env"], json!({ "RATE": "1" }));
+            assert_eq!(shown["captured_env"], json!(["TOKEN"]));
+            assert_eq!(shown["omitted"], json!(["env"]));
+            assert!(!get(other, "/jobs").await.to_string().contains("marker"));
+        }
+    }
+    let pipeline = json!({ "name": "p", "jobs": { "a": spec } }).to_string();
+    for (line, body) in [
+        ("PUT /schedules/s", json!({ "cron": "@yearly", "file": spec.to_string() })),
+        ("PUT /templates/t", json!({ "file": pipeline })),
+        ("POST /pipelines/run", json!({ "file": pipeline })),
+    ] {
+        assert!(ask(&ana, line, body, 400).await.to_string().contains("use secrets"), "{line}");
+    }
+    node.stop().await;
+}

@@ -70,8 +70,11 @@ pub fn id<T: FromStr + Default + PartialEq>(text: &str, field: &str) -> Result<T
 /// The first field that is wrong.
 pub(super) fn submission(request: v1::QueueJobRequest) -> Result<SubmitJob, Bad> {
     let job: JobId = id(&request.id, "id")?;
-    let received = request.spec.ok_or_else(|| Bad::new("command", "a command"))?;
+    let mut received = request.spec.ok_or_else(|| Bad::new("command", "a command"))?;
+    // A client names these only from feature level 6 on, and a submission that it repeats after an upgrade is still the same.
+    let captured = std::mem::take(&mut received.captured_env);
     let digest = digest(&received);
+    received.captured_env = captured;
     let submit = SubmitJob { job, digest, idempotency_key: optional(request.idempotency_key), spec: spec(received)? };
     validate::submit(&submit)?;
     validate::supported(&submit.spec)?;
@@ -90,8 +93,12 @@ pub fn digest(spec: &v1::JobSpec) -> [u8; 32] {
 /// # Errors
 /// The first field that is wrong.
 pub fn spec(spec: v1::JobSpec) -> Result<JobSpec, Bad> {
-    let execution =
-        Execution { action: action(spec.command)?, env: spec.env, working_directory: optional(spec.working_directory) };
+    let execution = Execution {
+        action: action(spec.command)?,
+        env: spec.env,
+        working_directory: optional(spec.working_directory),
+        captured: spec.captured_env.into_iter().collect(),
+    };
     validate::execution(&execution)?;
     let output_policy = match v1::OutputPolicy::try_from(spec.output_policy) {
         Ok(v1::OutputPolicy::Block) => OutputPolicy::Block,

@@ -34,8 +34,8 @@ pub const SET_FOR_RANKS: [&str; 5] =
 const LONGEST_ENTRY: usize = 32 << 10;
 
 /// What a spec may use that earlier releases would ignore.
-pub const FEATURES: [&str; 8] =
-    ["queue", "limits", "start_time", "attended", "files", "team", "excluded_outputs", "machines"];
+pub const FEATURES: [&str; 9] =
+    ["queue", "limits", "start_time", "attended", "files", "team", "excluded_outputs", "machines", "captured_env"];
 
 /// Which of [`FEATURES`] a spec uses.
 #[must_use]
@@ -51,6 +51,7 @@ pub fn features(spec: &v1::JobSpec) -> Vec<String> {
         !spec.team.is_empty(),
         spec.files.as_ref().is_some_and(|files| !files.excluded_outputs.is_empty()),
         spec.machines > 0,
+        !spec.captured_env.is_empty(),
     ];
     let used = FEATURES.into_iter().zip(used).filter(|(_, used)| *used);
     used.map(|(feature, _)| feature.to_owned()).collect()
@@ -78,6 +79,7 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     let setup_timeout_ms = spec.map(|spec| spec.setup_timeout_ms).filter(|ms| *ms > 0);
     validate::hints(warm.as_deref(), setup_timeout_ms)?;
     let machines = spec.map(|spec| spec.machines).filter(|machines| *machines > 0);
+    let has_captured_env = spec.is_some_and(|spec| !spec.captured_env.is_empty());
     let mut job = from_proto::submission(job)?;
     validate::description(optional(description.clone()).as_deref())?;
     let terms = v1::SubmitJobRequest { job: None, pipeline: named, description: description.clone(), hold };
@@ -105,6 +107,7 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
         warm,
         setup_timeout_ms,
         machines,
+        has_captured_env,
         entries,
         ..rest
     };
@@ -137,6 +140,7 @@ pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::Job
         warm: warm.unwrap_or_default(),
         setup_timeout_ms: setup_timeout_ms.unwrap_or_default(),
         machines: machines.unwrap_or_default(),
+        captured_env: execution.iter().flat_map(|execution| &execution.captured).cloned().collect(),
         ..spec
     }
 }
@@ -147,6 +151,7 @@ pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::Job
 /// The first field that says something else.
 pub fn check_kept(new: &mut v1::JobSpec, mut old: Submission) -> Result<(), Bad> {
     let kept = old.files.take();
+    let may_capture = old.has_captured_env;
     let old = to_wire(old, None);
     let same = [
         ("spec.queue", new.queue.is_empty() || new.queue == old.queue),
@@ -161,6 +166,7 @@ pub fn check_kept(new: &mut v1::JobSpec, mut old: Submission) -> Result<(), Bad>
         ("spec.warm", new.warm.is_empty() || new.warm == old.warm),
         ("spec.setup_timeout", new.setup_timeout_ms == 0 || new.setup_timeout_ms == old.setup_timeout_ms),
         ("spec.machines", new.machines == 0 || new.machines == old.machines),
+        ("spec.captured_env", new.captured_env.is_empty() || may_capture),
     ];
     match same.into_iter().find(|(_, same)| !same) {
         Some((field, _)) => Err(Bad::new(field, "the value that the job was submitted with, which cannot be changed")),
@@ -324,6 +330,25 @@ mod tests {
             spec.env.insert("HODEI_TASK_ID".into(), "1".into());
         });
         assert_eq!(taken.unwrap_err(), "env.HODEI_TASK_ID: expected a name that Hodei does not set itself");
+    }
+
+    #[test]
+    fn captured_variables_need_values_and_level_6() {
+        let set = |spec: &mut v1::JobSpec| drop(spec.env.insert("TOKEN".into(), "mine".into()));
+        let mark = |spec: &mut v1::JobSpec| spec.captured_env.push("TOKEN".into());
+        assert_eq!(submit(mark).unwrap_err(), "captured_env: expected names that env gives a value");
+        let plain = submit(set).unwrap();
+        let captured = submit(|spec| {
+            set(spec);
+            mark(spec);
+        });
+        let captured = captured.unwrap();
+        assert_eq!(captured.job.digest, plain.job.digest);
+        let mut new = v1::JobSpec::default();
+        mark(&mut new);
+        assert!(check_kept(&mut new, plain).is_err());
+        assert!(check_kept(&mut new, captured.clone()).is_ok());
+        assert_eq!(captured.into_command().feature_level(), 6);
     }
 
     #[test]

@@ -77,6 +77,9 @@ pub struct JobFile {
     #[serde(default, deserialize_with = "unique::map")]
     #[schemars(with = "BTreeMap<String, String>")]
     pub env: BTreeMap<String, String>,
+    /// The names of the variables in `env` whose values only the job's owner may read.
+    #[serde(default)]
+    pub captured_env: Vec<String>,
     /// What the job needs on its worker, beside a slot.
     #[serde(default)]
     pub resources: Resources,
@@ -411,6 +414,12 @@ impl JobFile {
         }
     }
 
+    /// Sets variables that are content, like the command.
+    pub fn set_env(&mut self, variables: BTreeMap<String, String>) {
+        self.captured_env.retain(|name| !variables.contains_key(name));
+        self.env.extend(variables);
+    }
+
     /// Replaces the job's pool, whether `pool` or a constraint names it.
     pub fn set_pool(&mut self, name: String) {
         let new = Constraint::pool(name);
@@ -431,6 +440,7 @@ impl JobFile {
             name: self.name.unwrap_or_default(),
             command: self.command.map(Command::into_proto),
             env: self.env,
+            captured_env: self.captured_env,
             resources: Some(self.resources.into_proto()),
             timeout_ms: ms(self.timeout),
             priority: self.priority,

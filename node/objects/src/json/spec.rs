@@ -23,6 +23,11 @@ view! {
         pub command: Option<Command> = spec.command.as_ref().and_then(|it| it.kind.as_ref()).map(Command::from),
         /// Variables that are added to the job's clean environment.
         pub env: BTreeMap<String, String>,
+        /// The names of the variables that come from the submitter's own environment. Only the job's owner finds them in `env`.
+        /// Absent if there are none.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        #[schema(required = false)]
+        pub captured_env: Vec<String>,
         /// What the job needs on its worker, beside a slot.
         pub resources: Resources = Resources::from(&spec.resources.clone().unwrap_or_default()),
         /// The job is ended if it runs longer than this, such as `1h30m`; null: it may run for any time.
@@ -99,7 +104,8 @@ view! {
         #[serde(skip_serializing_if = "Vec::is_empty")]
         pub exclude_outputs: Vec<String> = spec.files.iter().flat_map(|files| &files.excluded_outputs).cloned().collect(),
         /// Fields that were submitted and are missing here: `array.entries` in lists and above 256 KiB, `depends_on` of jobs from
-        /// before feature level 4, `task` for the number and entry of a task, and `content` if the job is `redacted`.
+        /// before feature level 4, `task` for the number and entry of a task, `env` if it lacks the values of `captured_env`,
+        /// and `content` if the job is `redacted`.
         /// Such a spec would mean another job, so submitting it is refused. Absent if the spec is complete.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         #[schema(required = false)]

@@ -64,6 +64,7 @@ impl JsonSchema for Job {
         if let Some(properties) = job.get_mut("properties").and_then(Value::as_object_mut) {
             properties.remove("name");
             properties.remove("idempotency_key");
+            properties.remove("captured_env");
             properties.remove("bundles");
             properties.remove("team");
             properties.extend(own.into_iter().flatten());

@@ -169,6 +169,7 @@ pub fn spec(command: Command) -> JobSpec {
         attended: None,
         warm: String::new(),
         setup_timeout_ms: 0,
+        captured_env: Vec::new(),
         machines: 0,
         files: Some(files()),
     }

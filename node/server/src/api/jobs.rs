@@ -126,10 +126,10 @@ impl Jobs {
     pub async fn get_job(&self, call: Call, request: GetJobRequest) -> Result<GetJobResponse, Status> {
         let View { state, position } = call.view(&self.handle, request.stale).await?;
         let job = if let Some((array, number)) = find::open_task(&state, request.job.as_ref(), call.caller) {
-            describe::open_task(&self.handle, &state, array, number).await
+            describe::open_task(&self.handle, &state, array, number, call.caller).await
         } else {
             match find::job_or_archived(&state, request.job.as_ref(), call, self.archive.as_ref()).await? {
-                find::Found::Kept(id) => describe::job_with_entry(&self.handle, &state, id).await,
+                find::Found::Kept(id) => describe::job_with_entry(&self.handle, &state, id, Some(call.caller)).await,
                 // A node that lags does not know the job yet. Its answer must not be newer than its position.
                 find::Found::Archived(found)
                     if request.stale && found.job.finished_at_ms.unsigned_abs() >= state.stamp().0 =>

@@ -209,6 +209,8 @@ impl Pipelines {
             && let Some(old) = state.job(job).and_then(|job| state.submission(job))
         {
             call.check_read_job(&state, job)?;
+            // `apply` accepts an unchanged body from others, which would confirm a guess of the values.
+            state.check_env(call.caller, job).map_err(|refusal| error::refusal(&refusal))?;
             submissions::check_kept(spec, old)?;
         }
         let start = pipelines::start(request, job)?;

@@ -47,7 +47,8 @@ pub struct Terminals {
 }
 
 impl Terminals {
-    /// Runs a command inside a running job, or brings it input. Its owner and administrators may do that.
+    /// Runs a command inside a running job, or brings it input. Its owner may do that, and administrators unless the job has
+    /// a captured environment.
     ///
     /// # Errors
     /// Bad input, no such job, the job does not run or takes no input, the caller may not enter it, no quorum.
@@ -81,6 +82,7 @@ impl Terminals {
         let unknown = || error::not_found(error::code::UNKNOWN_JOB, format!("no job {id}"));
         state.job(id).ok_or_else(unknown)?;
         call.check_owner(&state, Owned::Terminal(id))?;
+        state.check_env(call.caller, id).map_err(|refusal| error::refusal(&refusal))?;
         let state = if open.attach { self.started(id).await? } else { state };
         let job = state.job(id).ok_or_else(unknown)?;
         if open.attach && job.state.is_terminal() {

@@ -93,7 +93,7 @@ impl Batch<'_> {
     /// Writes a job and its outputs. Of a task, it returns what belongs into a pack of its array.
     pub async fn job(&self, id: JobId, logs: Option<Vec<LogEvent>>) -> Result<Option<(JobId, Member)>, Interruption> {
         let state = &self.state;
-        let job = describe::job_with_entry(self.handle, state, id).await;
+        let job = describe::job_with_entry(self.handle, state, id, None).await;
         let job = job.ok_or_else(|| error::internal("an ended job is missing from the state"))?;
         // The job may have run after the backup from which the cluster was restored. Its cancellation must not erase that.
         let restored_at = state.cluster().and_then(|cluster| cluster.recovered_at);

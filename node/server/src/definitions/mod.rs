@@ -157,6 +157,12 @@ pub async fn work(handle: &Handle, state: &State, schedule: &str) -> Result<Sche
 pub fn job(id: JobId, schedule: &str, source: &Source, env: &Values) -> Result<Submission, Status> {
     let parse = if source.has_current_dialect { jobfile::parse } else { jobfile::parse_stored };
     let mut spec = parse(&source.file).map_err(bad_file)?.into_spec();
+    if !spec.captured_env.is_empty() {
+        return Err(error::invalid(
+            "captured_env",
+            "no such key here, because others may read a schedule's file: use secrets",
+        ));
+    }
     if spec.name.is_empty() {
         schedule.clone_into(&mut spec.name);
     }

@@ -66,7 +66,7 @@ fn enrolment(number: u8, role: Role) -> [Envelope; 2] {
 /// Submits [`JOB`].
 pub fn submission() -> Envelope {
     let action = Action::Exec { cmd: "true".into(), args: vec![] };
-    let execution = Execution { action, env: BTreeMap::new(), working_directory: None };
+    let execution = Execution { action, env: BTreeMap::new(), working_directory: None, captured: [].into() };
     let spec = JobSpec {
         lost_after_ms: defaults::LOST_AFTER_MS,
         grace_period_ms: defaults::GRACE_PERIOD_MS,

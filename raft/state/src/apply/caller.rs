@@ -7,7 +7,7 @@
 use std::{fmt::Display, iter};
 
 use super::Context;
-use crate::command::{Command, CreatePipeline, PutSchedule, PutTemplate, RetentionCommand, SubmitOnTerms};
+use crate::command::{Command, CreatePipeline, PutSchedule, PutTemplate, RetentionCommand, StartJob, SubmitOnTerms};
 use crate::model::{
     access::{Owned, Rights},
     ids::{Caller, PipelineId, WorkerId},
@@ -244,6 +244,9 @@ impl State {
                     job.id
                 ));
             }
+            if brings_code(command) && !self.changes_only_memory(start) {
+                self.check_env(caller, job.id)?;
+            }
         }
         if user.is_admin {
             return Ok(());
@@ -251,6 +254,13 @@ impl State {
         object.map_or(Ok(()), |object| self.check_owner(caller, object))?;
         self.team_for(command).map_or(Ok(()), |team| self.check_member(user, &team))?;
         if self.is_private() { self.check_private(user, command) } else { Ok(()) }
+    }
+
+    /// Whether a command is that of `job retry --memory`.
+    fn changes_only_memory(&self, start: &StartJob) -> bool {
+        let Some((new, mut old)) = start.spec.as_ref().zip(self.spec(start.job)) else { return false };
+        old.resources.memory_mb = new.resources.memory_mb;
+        start.constraints.is_empty() && *new == old
     }
 
     /// The team for which a command adds or changes work. Malformed fields are refused later.

@@ -70,7 +70,8 @@ impl State {
         let terms = Terms { job: id, pipeline, description, hold, priority, ..Terms::default() };
         let terms = terms.with(Terms::CONDITION, new.condition.as_ref()).with(Terms::ATTENDED, new.attended.as_ref());
         let terms = terms.with(Terms::WARM, &new.warm).with(Terms::SETUP_TIMEOUT, &new.setup_timeout_ms);
-        let terms = terms.with(Terms::MACHINES, &new.machines);
+        let terms =
+            terms.with(Terms::MACHINES, &new.machines).with(Terms::CAPTURED, new.has_captured_env.then_some(&()));
         let mut terms = self.with_queuing(terms.with(Terms::TEAM, &new.team), queuing);
         let planned = terms.pipeline.and_then(|id| self.pipeline(id)).filter(|it| it.planned().is_some());
         let has_ancestry = planned.map_or(self.feature_level() >= ANCESTRY_LEVEL, Pipeline::has_ancestry);

@@ -33,8 +33,9 @@ impl State {
     }
 
     /// A retry is the caller's. Under private rights it keeps its owner, so that no user's code runs under another's account.
+    /// So does a job with a captured environment, which a new owner could read.
     fn owner_of_retry(&self, context: Context, of: JobId) -> Caller {
-        self.job(of).filter(|_| self.is_private()).map_or(context.caller, |old| old.owner)
+        self.job(of).filter(|_| self.is_private() || self.has_captured_env(of)).map_or(context.caller, |old| old.owner)
     }
 
     /// The answer to a request for a new job that runs another one again, if the new job exists or existed.
@@ -72,6 +73,9 @@ impl State {
         self.check_id(id)?;
         self.check_pipeline(retry.pipeline)?;
         self.check_secrets(&retry.job.spec, owner)?;
+        if owner != context.caller && !self.is_private() {
+            self.check_secret_users(&retry.job.spec, context.caller)?;
+        }
         self.check_queued_bytes(&retry.job.spec)?;
         retry.needs = self.retried_needs(of, retry.needs)?;
         retry.files = self.retried_files(of);

@@ -43,6 +43,7 @@ pub struct Submission {
     pub warm: Option<String>,
     pub setup_timeout_ms: Option<u64>,
     pub machines: Option<u32>,
+    pub has_captured_env: bool,
     /// The entries of the tasks, if a request has brought them. They can be long, so they follow in commands of their own.
     pub entries: Vec<String>,
 }
@@ -65,6 +66,9 @@ impl Submission {
         more = self.warm.iter().fold(more, |more, it| more.with(SubmitOnTerms::WARM, it));
         more = self.setup_timeout_ms.iter().fold(more, |more, it| more.with(SubmitOnTerms::SETUP_TIMEOUT, it));
         more = self.machines.iter().fold(more, |more, it| more.with(SubmitOnTerms::MACHINES, it));
+        if self.has_captured_env {
+            more.set(SubmitOnTerms::CAPTURED, &());
+        }
         if pipeline.is_none() && description.is_none() && !hold && more == More::default() {
             return Command::SubmitJob(Box::new(job));
         }
@@ -130,6 +134,7 @@ impl Submission {
             warm,
             setup_timeout_ms,
             machines: more.get(SubmitOnTerms::MACHINES)?,
+            has_captured_env: more.get(SubmitOnTerms::CAPTURED)?.is_some(),
             entries,
         };
         submission.check_gang().map(|()| submission)

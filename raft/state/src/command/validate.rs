@@ -283,6 +283,8 @@ pub fn execution(execution: &Execution) -> Result<(), Invalid> {
         check(named, "env", "names that are not empty and have neither = nor NUL")?;
         check(no_nul(value), &format!("env.{}", shorten(key, MAX_NAME)), "a value without NUL")?;
     }
+    let has_values = execution.captured.iter().all(|name| execution.env.contains_key(name));
+    check(has_values, "captured_env", "names that env gives a value")?;
     let directory = execution.working_directory.as_ref().is_none_or(|text| text.starts_with('/') && no_nul(text));
     check(directory, "working_directory", "an absolute path without NUL")?;
     check(codec::encoded_len(execution) <= MAX_SPEC, "command", "at most 1 MiB for the whole job")

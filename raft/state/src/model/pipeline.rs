@@ -84,6 +84,9 @@ row_fields!(Terms {
     9, level 5, pub SETUP_TIMEOUT: u64 => setup_timeout;
     /// The job is a gang of so many members. These have a copy of it.
     10, level 5, pub MACHINES: u32 => machines;
+    /// The job has [captured variables](crate::spec::Execution::captured), which `apply` cannot see in a payload file. Tasks use the
+    /// field of their array.
+    11, level 6, pub CAPTURED: ();
 });
 
 impl Terms {

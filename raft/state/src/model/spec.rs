@@ -1,15 +1,18 @@
 //! The stored description of a job. Version 1 has fields for everything that the design names, so that later features
 //! do not change the format.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::ids::JobId;
-use crate::format::codec::{CodecError, decode, encode};
+use crate::format::codec::{CodecError, append, decode, encode};
 
 /// Maximum size in memory of a decoded body. It is above that of any spec that passes validation.
 const MAX_BODY: usize = 8 * 1024 * 1024;
+
+/// The feature level of [`Execution::captured`].
+pub const CAPTURE_LEVEL: u32 = 6;
 
 /// The spec of a job. The fields that the scheduler reads are stored directly. [`Execution`], which only the agent
 /// needs, is an encoded body; the node moves a large body to a payload file.
@@ -84,6 +87,10 @@ pub struct Execution {
     pub env: BTreeMap<String, String>,
     /// An absolute path; `None`: the attempt's private directory.
     pub working_directory: Option<String>,
+    /// The names in `env` whose values come from the submitter's own environment, and are for the job's owner alone. If there are
+    /// any, they follow the other fields in the body, and the job has [`crate::pipeline::Terms::CAPTURED`].
+    #[serde(skip)]
+    pub captured: BTreeSet<String>,
 }
 
 /// How the process is started.
@@ -216,6 +223,9 @@ pub struct SecretRef {
 #[must_use]
 pub fn encode_execution(execution: &Execution) -> Vec<u8> {
     let mut bytes = encode(execution);
+    if !execution.captured.is_empty() {
+        append(&mut bytes, &execution.captured);
+    }
     // The state keeps them.
     bytes.shrink_to_fit();
     bytes
@@ -226,5 +236,11 @@ pub fn encode_execution(execution: &Execution) -> Vec<u8> {
 /// # Errors
 /// If the bytes are not an encoded [`Execution`].
 pub fn decode_execution(bytes: &[u8]) -> Result<Execution, CodecError> {
-    decode::<_, MAX_BODY>(bytes)
+    match decode::<_, MAX_BODY>(bytes) {
+        Err(CodecError::Trailing(_)) => {
+            let (execution, captured) = decode::<(Execution, _), MAX_BODY>(bytes)?;
+            Ok(Execution { captured, ..execution })
+        }
+        plain => plain,
+    }
 }

@@ -1,6 +1,7 @@
 //! Reads teams and profiles, and decides who may read the content of an object.
 //!
 //! Under [`Rights::Private`], content is for administrators and for those who share the object ([`State::shares`]).
+//! Under all rights, a job's captured environment is for its owner alone ([`State::may_use_env`]).
 
 use std::collections::BTreeSet;
 
@@ -13,6 +14,7 @@ use crate::model::{
     files::{Bundle, Digest},
     ids::{Caller, JobId, Millis, UserId, WorkerId},
     outcome::Refusal,
+    pipeline::Terms,
     provider::MadeWorker,
     team::{Ownership, Team, Viewer, team_id},
     usage::{Account, Day, OTHER_QUEUES, start_of},
@@ -161,6 +163,28 @@ impl State {
     #[must_use]
     pub fn may_read_job(&self, viewer: Viewer, job: JobId) -> bool {
         self.may_read(viewer, || self.job_ownership(job))
+    }
+
+    pub(crate) fn has_captured_env(&self, job: JobId) -> bool {
+        self.terms(self.whole(job)).is_some_and(|terms| terms.more.has(Terms::CAPTURED))
+    }
+
+    /// Whether the caller may read the values that a job has captured, and choose what runs with them. Administrators, members of
+    /// the job's team and successors may not.
+    #[must_use]
+    pub fn may_use_env(&self, caller: Caller, job: JobId) -> bool {
+        !self.has_captured_env(job) || self.job(job).is_some_and(|job| job.owner == caller)
+    }
+
+    /// Checks [`State::may_use_env`] for a caller who wants to change or enter a job.
+    ///
+    /// # Errors
+    /// The job has the environment of another user.
+    pub fn check_env(&self, caller: Caller, job: JobId) -> Result<(), Refusal> {
+        let Some(row) = self.job(job).filter(|_| !self.may_use_env(caller, job)) else { return Ok(()) };
+        let owner = self.shown(row.owner);
+        let why = format!("only {owner} may change or enter job {job}, because it has its owner's environment");
+        Err(Refusal::Forbidden { why })
     }
 
     /// The queue of an account as the viewer may see it. The rest of usage is for every user, like the owners, teams, workers, resources

@@ -10,7 +10,7 @@ use hodei_state::{
     limit::Group,
     needs::Needs,
     registry::{AgentInfo, SessionRef},
-    spec::{Extras, SecretRef},
+    spec::{Constraint, Extras, SecretRef},
     team::{Viewer, team_id},
 };
 
@@ -345,4 +345,65 @@ fn the_largest_worker_of_a_team_can_be_loaded() {
     }
     let loaded = State::from_rows(world.state.rows()).unwrap();
     assert_eq!(loaded.worker(worker).unwrap().team(), Some(name));
+}
+
+fn capturing(mut command: Command) -> Command {
+    if let Command::SubmitOnTerms(it) = &mut command {
+        it.more = it.more.clone().with(SubmitOnTerms::CAPTURED, &());
+    }
+    of_team("web", command)
+}
+
+#[test]
+fn a_captured_environment_stays_its_owners_in_tasks_retries_and_transfers() {
+    for rights in [Rights::Shared, Rights::Owners, Rights::Private] {
+        let mut world = lab();
+        world.apply(ADMIN, set_rights(rights));
+        world.apply(ANA, capturing(job(1, "train")));
+        world.apply(BOB, cancel(1));
+        world.apply(BOB, Command::RetryJob { job: JobId(2), of: JobId(1) });
+        world.apply(ADMIN, start(1, None));
+        world.apply(ANA, capturing(array(4, plain())));
+        let one_task = More::default().with(Command::ONE_TASK, &(1, String::new()));
+        world.apply(BOB, Command::CancelTasks { array: JobId(4), more: one_task });
+        world.apply(ADMIN, AccessCommand::TransferWork { from: ANA_ID, to: EVE_ID, more: More::default() }.into());
+        let task = world.state.task_job(JobId(4), 1).unwrap().id;
+        for job in [JobId(1), JobId(2), JobId(101), JobId(4), task] {
+            let allowed = [ANA, BOB, EVE, ADMIN].map(|user| world.state.may_use_env(user, job));
+            assert_eq!(allowed, [true, false, false, false], "{job} under {rights:?}");
+        }
+        assert_eq!(invariants::check(&world.state), []);
+    }
+}
+
+#[test]
+fn only_the_owner_chooses_what_runs_with_a_captured_environment_and_where() {
+    let mut world = lab();
+    world.apply(ADMIN, set_rights(Rights::Shared));
+    world.apply(ANA, capturing(submit(SubmitOnTerms { hold: true, ..submission(1, plain()) })));
+    world.apply(ANA, capturing(submit(submission(2, plain()))));
+    world.apply(ANA, cancel(2));
+    let mut larger = plain();
+    larger.resources.memory_mb = 1_024;
+    let image = Extras { image: Some("other".to_owned()), ..Extras::default() };
+    for job in [1, 2] {
+        let mut placed = start(job, None);
+        if let Command::StartJob(start) = &mut placed {
+            start.constraints.push(Constraint {
+                attribute: "hostname".into(),
+                operator: "=".into(),
+                value: "a".into(),
+            });
+        }
+        let other_command = start(job, Some(JobSpec { body: Body::Inline(vec![2]), ..plain() }));
+        let other_image = start(job, Some(JobSpec { extras: Some(Box::new(image.clone())), ..plain() }));
+        for command in [placed, other_command, other_image] {
+            assert_eq!(denial(&world, ANA, &command), None);
+            for user in [BOB, ADMIN] {
+                assert!(refusal(&world, user, &command).ends_with("its owner's environment"), "{command:?}");
+            }
+        }
+        assert_eq!(denial(&world, BOB, &start(job, None)), None);
+        assert_eq!(denial(&world, BOB, &start(job, Some(larger.clone()))), None);
+    }
 }

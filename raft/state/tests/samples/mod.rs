@@ -5,6 +5,7 @@ pub mod level_2;
 pub mod level_3;
 pub mod level_4;
 pub mod level_5;
+pub mod level_6;
 
 use std::collections::BTreeMap;
 
@@ -291,11 +292,13 @@ pub fn executions() -> Vec<(&'static str, Execution)> {
         action: Action::Exec { cmd: "tar".to_string(), args: vec!["-c".to_string(), String::new(), "é".to_string()] },
         env: BTreeMap::from([("LANG".to_string(), "C".to_string())]),
         working_directory: Some("/srv".to_string()),
+        captured: [].into(),
     };
     let script = |interpreter: Option<&str>| Execution {
         action: Action::Script { interpreter: interpreter.map(str::to_string), content: "echo 1\n".repeat(40) },
         env: BTreeMap::new(),
         working_directory: None,
+        captured: [].into(),
     };
     vec![("exec", exec), ("script", script(None)), ("interpreter", script(Some("/usr/bin/python3")))]
 }

@@ -1,7 +1,8 @@
 //! `--here`: a job runs in the current directory, with the current environment.
 //!
-//! Environments hold tokens, and a job's variables are part of its content. So unless the cluster's rights are `private`, only
-//! variables for paths, conda and modules are sent.
+//! Environments hold tokens, so the job names what it has captured, and the cluster shows those values only to its owner. On a
+//! worker that does not isolate, other jobs can still read them. So unless the cluster's rights are `private` or the user asks for
+//! all variables, only those for paths, conda and modules are sent.
 
 use std::{
     collections::BTreeMap,
@@ -13,8 +14,8 @@ use std::{
 };
 
 use hodei_objects::jobfile::{Command, JobFile, Script, Shell};
-use hodei_proto::v1::StatusRequest;
-use hodei_state::access::Rights;
+use hodei_proto::v1::{StatusRequest, StatusResponse};
+use hodei_state::{access::Rights, spec::CAPTURE_LEVEL};
 use nix::{
     sys::stat::{self, Mode},
     unistd::{Whence, lseek},
@@ -45,27 +46,38 @@ const UNREADABLE: &str = "exec 0>/dev/null; test ! -w /proc/self/clear_refs || e
 pub type Variables = BTreeMap<String, String>;
 
 /// The current environment, divided by what a job may get.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Environment {
     pub sent: Variables,
     /// The names of the variables that other users must not read.
     pub withheld: Vec<String>,
+    /// Whether the cluster keeps captured values from other users.
+    pub is_protected: bool,
+    /// Whether all variables are sent, although the cluster does not protect them.
+    pub is_exposed: bool,
 }
 
 impl Environment {
-    pub async fn read(client: &Client) -> Result<Self, Failure> {
+    /// `wants_all`: the user has asked for every variable.
+    pub async fn read(client: &Client, wants_all: bool) -> Result<Self, Failure> {
         let status = client.read_sound(&StatusRequest {}, |status| status.quorum).await?;
-        let is_private = status.rights == Rights::Private.as_str();
-        Ok(Self::divide(variables(), is_private, |path| Path::new(path).exists()))
+        Ok(Self::for_cluster(variables(), &status, wants_all))
     }
 
-    fn divide(all: Variables, is_private: bool, exists: fn(&str) -> bool) -> Self {
+    fn for_cluster(all: Variables, status: &StatusResponse, wants_all: bool) -> Self {
+        let is_protected = status.feature_level >= CAPTURE_LEVEL;
+        let sends_all = status.rights == Rights::Private.as_str() || (wants_all && is_protected);
+        let divided = Self::divide(all, sends_all, |path| Path::new(path).exists());
+        Self { is_protected, is_exposed: sends_all && !is_protected, ..divided }
+    }
+
+    fn divide(all: Variables, sends_all: bool, exists: fn(&str) -> bool) -> Self {
         let mut divided = Self::default();
         // Inside a batch job, functions stand for Slurm's commands.
         let is_local = |name: &str, value: &str| is_among(LOCAL, name) || value.contains("$HODEI_SLURM_DIR/bin/");
         for (name, value) in all.into_iter().filter(|(name, value)| !is_local(name, value)) {
             let is_path = value.starts_with('/') && exists(&value);
-            if is_private || is_path || (is_among(PUBLIC, &name) && !is_among(SECRET, &name)) {
+            if sends_all || is_path || (is_among(PUBLIC, &name) && !is_among(SECRET, &name)) {
                 divided.sent.insert(name, value);
             } else {
                 divided.withheld.push(name);
@@ -74,14 +86,34 @@ impl Environment {
         divided
     }
 
+    /// Gives a job the variables that it does not set itself.
+    pub fn add_to(self, file: &mut JobFile) {
+        for (name, value) in self.sent {
+            let is_secret = file.secrets.iter().any(|secret| secret.env.as_ref() == Some(&name));
+            if is_secret || file.env.contains_key(&name) {
+                continue;
+            }
+            if self.is_protected {
+                file.captured_env.push(name.clone());
+            }
+            file.env.insert(name, value);
+        }
+    }
+
     /// Says that variables are withheld, and names those that the job's `command` uses or that look like the user's own, which a
-    /// program may read. `flag` is how to send one.
-    pub fn tell(&self, command: &str, flag: &str) {
+    /// program may read. `advice` says how to send them.
+    pub fn tell(&self, command: &str, advice: &str) {
+        if self.is_exposed {
+            output::warn(&[format!(
+                "administrators and the job's team can read all your variables, because the cluster is below feature level {CAPTURE_LEVEL}"
+            )]);
+        }
         if self.withheld.is_empty() {
             return;
         }
+        let readers = if self.is_protected { "other jobs on a worker may" } else { "other users can" };
         output::note(format_args!(
-            "hodei: other users can read a job's variables, so only those for paths, conda and modules are sent; {flag} adds one"
+            "hodei: {readers} read a job's variables, so only those for paths, conda and modules are sent; {advice}"
         ));
         output::warn(&self.warnings(command));
     }
@@ -228,6 +260,25 @@ mod tests {
         assert_eq!(divide(false).sent, parse(&[public]));
         assert_eq!(divide(false).withheld, parse(&[secret]).into_keys().collect::<Vec<_>>());
         assert_eq!((divide(true).sent, divide(true).withheld), (parse(&[public, secret]), vec![]));
+    }
+
+    #[test]
+    fn all_variables_are_sent_on_request_once_the_cluster_protects_them() {
+        // Whether a token is sent, is named as captured, and causes a warning.
+        for (rights, feature_level, wants_all, expected) in [
+            ("shared", 5, true, [false, false, false]),
+            ("shared", 6, false, [false, false, false]),
+            ("shared", 6, true, [true, true, false]),
+            ("private", 5, false, [true, false, true]),
+            ("private", 6, false, [true, true, false]),
+        ] {
+            let status = StatusResponse { rights: rights.to_owned(), feature_level, ..StatusResponse::default() };
+            let environment = Environment::for_cluster([("TOKEN".into(), "mine".into())].into(), &status, wants_all);
+            let mut file = JobFile::default();
+            environment.clone().add_to(&mut file);
+            let found = [file.env.contains_key("TOKEN"), file.captured_env == ["TOKEN"], environment.is_exposed];
+            assert_eq!(found, expected, "{rights} at level {feature_level}");
+        }
     }
 
     #[test]

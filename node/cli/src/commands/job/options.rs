@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use super::{
     array::read_entries,
-    here::{self, Environment, Variables},
+    here::{self, Environment},
 };
 use crate::{
     Global,
@@ -157,7 +157,7 @@ pub struct Options {
     pub here: bool,
     /// The variables of `--here`.
     #[arg(skip)]
-    inherited: Variables,
+    inherited: Environment,
     #[command(flatten)]
     pub uploads: Uploads,
     /// Keep the files that match when the job ends: 'dist/*.deb'. The job fails if there is none; may be repeated
@@ -256,11 +256,12 @@ impl Options {
     /// Carries out `--here`, which depends on the cluster's rights.
     pub async fn inherit(&mut self, global: &Global, command: &[String]) -> Result<(), Failure> {
         if self.here {
-            let (directory, mut environment) = (here::directory()?, Environment::read(&global.client()?).await?);
+            let directory = here::directory()?;
+            let mut environment = Environment::read(&global.client()?, false).await?;
             environment.withheld.retain(|name| self.env.iter().all(|pair| pair.key != *name));
-            environment.tell(&command.join(" "), "--env NAME=VALUE");
-            self.inherited = environment.sent;
-            self.inherited.insert("PWD".to_owned(), directory.clone());
+            environment.tell(&command.join(" "), "--env NAME=VALUE adds one");
+            environment.sent.insert("PWD".to_owned(), directory.clone());
+            self.inherited = environment;
             self.working_directory = Some(directory);
         }
         Ok(())
@@ -311,7 +312,7 @@ impl Options {
 
     fn apply(self, mut file: JobFile) -> Result<JobFile, Failure> {
         file.name = self.name.or(file.name);
-        file.env.extend(Pair::map(self.env));
+        file.set_env(Pair::map(self.env));
         file.resources.cpu_cores = self.cpu.or(file.resources.cpu_cores);
         file.resources.memory_mb = self.memory.or(file.resources.memory_mb);
         file.resources.storage_mb = self.storage.or(file.resources.storage_mb);
@@ -344,10 +345,7 @@ impl Options {
             Some((name, env)) => Secret { name: name.to_owned(), env: Some(env.to_owned()) },
             None => Secret { name: text, env: None },
         }));
-        let is_secret = |name: &String| file.secrets.iter().any(|secret| secret.env.as_ref() == Some(name));
-        for (name, value) in self.inherited.into_iter().filter(|(name, _)| !is_secret(name)) {
-            file.env.entry(name).or_insert(value);
-        }
+        self.inherited.add_to(&mut file);
         file.working_directory = self.working_directory.or(file.working_directory);
         file.outputs.extend(self.output_file.into_iter().map(|path| Output { path, optional: false }));
         file.outputs.extend(self.optional_output_file.into_iter().map(|path| Output { path, optional: true }));

@@ -34,10 +34,22 @@ pub struct Submitter {
     pub variables: Variables,
 }
 
+/// What `--export` says.
+#[derive(Debug, Default)]
+pub struct Exports {
+    /// It has `ALL`.
+    pub all: bool,
+    /// `NAME=VALUE`: content, as with `--env`.
+    given: Variables,
+    /// `NAME`: the value is captured from the submitter's environment.
+    named: Variables,
+}
+
 /// A batch job, as far as it is known without the cluster.
 #[derive(Debug)]
 pub struct Batch {
     pub resources: Resources,
+    pub exports: Exports,
     launcher: Launcher,
     file: JobFile,
 }
@@ -75,14 +87,15 @@ impl Batch {
         file.resources.memory_mb = (resources.memory_mb > 0).then_some(Size(resources.memory_mb));
         file.resources.storage_mb = (resources.storage_mb > 0).then_some(Size(resources.storage_mb));
         file.resources.gpu = u32::try_from(resources.gpus).unwrap_or(u32::MAX);
-        let (exports_all, exported) = exports(settings, submitter, warnings);
-        file.env = exported;
+        let exports = exports(settings, submitter, warnings);
+        file.env.clone_from(&exports.given);
         file.env.extend(slurm_variables(settings, submitter, &file));
         file.env.extend(resources.variables.clone());
         let mut launcher = Launcher::new(settings, script, minutes, warnings)?;
-        (launcher.umask, launcher.logs_in) = (submitter.umask, !exports_all);
+        launcher.umask = submitter.umask;
+        launcher.logs_in = settings.get("export").is_some() && !exports.all;
         file.timeout = launcher.timeout();
-        let batch = Self { resources, launcher, file };
+        let batch = Self { resources, exports, launcher, file };
         let is_temporary =
             |dir: &PathBuf| !dir.starts_with(&directory) && TEMPORARY.iter().any(|it| dir.starts_with(it));
         warnings.extend(batch.output_directories().into_iter().filter(is_temporary).map(|dir| {
@@ -106,15 +119,16 @@ impl Batch {
 
     /// The job, without constraints and dependencies. Says which variables it does not get.
     pub fn job_file(self, mut environment: Environment) -> JobFile {
-        let Self { launcher, mut file, .. } = self;
+        let Self { exports, launcher, mut file, .. } = self;
         if launcher.logs_in {
             environment.sent.retain(|name, _| LOGIN_VARIABLES.contains(&name.as_str()));
         } else {
-            environment.withheld.retain(|name| !file.env.contains_key(name));
-            environment.tell(&launcher.script.text, "--export=ALL,NAME");
+            environment.withheld.retain(|name| !file.env.contains_key(name) && !exports.named.contains_key(name));
+            let advice = if environment.is_protected { "--export=ALL sends all" } else { "--export=ALL,NAME adds one" };
+            environment.tell(&launcher.script.text, advice);
         }
-        environment.sent.append(&mut file.env);
-        file.env = environment.sent;
+        environment.sent.extend(exports.named);
+        environment.add_to(&mut file);
         file.command = Some(launcher.command());
         file
     }
@@ -126,20 +140,22 @@ fn queue(partitions: &str) -> Result<String, &'static str> {
     first.map(str::to_owned).ok_or("expected names of letters, digits, _, . and -")
 }
 
-/// Whether the job gets the whole environment, and the variables that `--export` names.
-fn exports(settings: &Settings, submitter: &Submitter, warnings: &mut Vec<String>) -> (bool, Variables) {
-    let Some(setting) = settings.get("export") else { return (true, Variables::new()) };
-    let (mut all, mut variables) = (false, Variables::new());
+fn exports(settings: &Settings, submitter: &Submitter, warnings: &mut Vec<String>) -> Exports {
+    let mut exports = Exports::default();
+    let Some(setting) = settings.get("export") else { return exports };
     for item in values::exports(&setting.value) {
-        let own = || Some((item.as_str(), submitter.variables.get(&item)?.as_str()));
-        match item.split_once('=').or_else(own) {
-            _ if item.eq_ignore_ascii_case("ALL") => all = true,
+        match (item.split_once('='), submitter.variables.get(&item)) {
+            _ if item.eq_ignore_ascii_case("ALL") => exports.all = true,
             _ if item.eq_ignore_ascii_case("NONE") => {}
-            Some((name, value)) => drop(variables.insert(name.to_owned(), value.to_owned())),
-            None => warnings.push(format!("--export: {item} is not set")),
+            (Some((name, value)), _) => drop(exports.given.insert(name.to_owned(), value.to_owned())),
+            (None, Some(value)) => {
+                exports.given.remove(&item);
+                exports.named.insert(item, value.clone());
+            }
+            (None, None) => warnings.push(format!("--export: {item} is not set")),
         }
     }
-    (all, variables)
+    exports
 }
 
 /// The variables that are the same on every worker, and for every task. The launcher sets the others.

@@ -97,7 +97,7 @@ impl Args {
         let batch = Batch::new(&settings, script, &submitter()?, &mut warnings)?;
         let client = global.client()?;
         let (environment, (workers, _), pools, (id, number)) = tokio::try_join!(
-            Environment::read(&client),
+            Environment::read(&client, batch.exports.all),
             read_workers(&client, false, false),
             client.read(&ListPoolsRequest {}),
             unused_id(&client),

@@ -27,7 +27,7 @@ fn translate(lines: &str, flags: &str) -> Result<(JobSpec, Vec<String>), Failure
         worker("gpu03", &[("hodei.gpu", "NVIDIA A100-SXM4-80GB + NVIDIA L40")]),
     ];
     let constraints = Fleet { workers, pools: Vec::new() }.constraints(&settings, &batch.resources, &mut warnings)?;
-    let mut file = batch.job_file(Environment::default());
+    let mut file = batch.job_file(Environment { is_protected: true, ..Environment::default() });
     file.constraints = constraints;
     Ok((checked(Uuid::now_v7().to_string(), file, false)?.job.unwrap().spec.unwrap(), warnings))
 }
@@ -112,6 +112,7 @@ fn the_job_gets_the_named_variables() {
         .map(|name| &env[name]);
     assert_eq!(values, ["mine", "1,2", "x=y", "1", "9", "4"]);
     assert!(!env.contains_key("D"));
+    assert_eq!(spec("--export=A,B=given", "A=mine B=mine").captured_env, ["A"]);
 }
 
 #[test]

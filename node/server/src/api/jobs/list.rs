@@ -154,7 +154,9 @@ pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Resu
     let mut jobs: Vec<Job> = Vec::with_capacity(rows.len());
     let mut bytes = 0;
     for id in rows {
-        let Some(job) = call.filter(&state, describe::job(handle, &state, id).await) else { continue };
+        let Some(job) = call.filter(&state, describe::job(handle, &state, id, Some(call.caller)).await) else {
+            continue;
+        };
         bytes += job.encoded_len();
         if bytes > PAGE_BYTES && !jobs.is_empty() {
             more = true;

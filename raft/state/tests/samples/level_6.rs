@@ -1,0 +1,40 @@
+//! A sample of each command, field and row that level 6 adds. Once a release writes level 6, this history is frozen, and the
+//! next level gets its own.
+
+use hodei_state::{
+    command::{Command, Envelope, NodeHello, SubmitOnTerms},
+    ids::{Caller, Millis, WallTime},
+    more::More,
+    spec::{Action, Execution},
+};
+
+use super::{ADMIN, History, NODE, level_3::submit};
+
+/// The rolling hash after the whole history.
+pub const HASH: &str = "58c4109eb58a6c977bb232d02d556af1";
+
+pub fn history() -> Vec<(u64, Envelope)> {
+    let mut history = History { entries: Vec::new() };
+    history.members();
+    for node in 1..=2 {
+        let address = format!("10.0.6.{node}:50051");
+        let hello = NodeHello { node, address, start_counter: 9, version: "0.6.0".to_string(), feature_level: 6 };
+        history.push(Caller::Node(node), Command::NodeHello(hello));
+    }
+    history.push(ADMIN, Command::SetFeatureLevel { level: 6 });
+    history.workers();
+    submit(&mut history, 0x600, None, More::default().with(SubmitOnTerms::CAPTURED, &()));
+    let step = More::default().with(Command::STEP_TO, &Millis(1_700_000_600_000));
+    history.push(NODE, Command::ReachTime { now: WallTime(1_700_000_600_000), more: step });
+    history.entries
+}
+
+pub fn executions() -> Vec<(&'static str, Execution)> {
+    let execution = Execution {
+        action: Action::Exec { cmd: "train".to_string(), args: Vec::new() },
+        env: [("RATE", "0.5"), ("TOKEN", "mine")].map(|(name, value)| (name.to_string(), value.to_string())).into(),
+        working_directory: None,
+        captured: ["TOKEN".to_string()].into(),
+    };
+    vec![("captured", execution)]
+}
