@@ -1,6 +1,12 @@
 //! The test engine can be reached from its containers only, and leaves nothing behind.
 
-use std::{fs, path::Path, process::Stdio};
+use std::{
+    fs,
+    path::Path,
+    process::Stdio,
+    thread,
+    time::{Duration, Instant},
+};
 
 use hodei_engine::{BRIDGE, BUSYBOX, Engine};
 
@@ -31,7 +37,12 @@ fn containers_reach_the_bridge_and_nothing_is_left() {
     };
     assert!(uses_engine() > 0, "a container runs");
     drop(engine);
-    assert_eq!(uses_engine(), 0);
+    // A killed process names its deleted cgroup until the kernel has reaped it.
+    let deadline = Instant::now() + Duration::from_secs(10);
+    while uses_engine() > 0 {
+        assert!(Instant::now() < deadline, "a process of the engine is left");
+        thread::sleep(Duration::from_millis(20));
+    }
     assert!(!dir.exists());
     for hierarchy in fs::read_dir("/sys/fs/cgroup").expect("there are control groups").flatten() {
         assert!(!hierarchy.path().join(&name).exists());
