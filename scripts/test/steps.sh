@@ -199,8 +199,9 @@ seeded_soak() {
 
 run_mutants-in-runs() { cluster-tests/system/mutants.sh --runs; }
 
+# Tier 2 has run these tests, but without showing their counts.
 run_damage() {
-  HODEI_DAMAGE=all cargo test "${without_clusters[@]}" --tests -- damage --show-output
+  cargo test "${without_clusters[@]}" --tests -- damage --show-output
   cargo test "${without_tools[@]}" --test clusters -- faults::checkers:: --show-output
 }
 
