@@ -31,7 +31,7 @@ fn commands() {
     let level_6 = samples::level_6::history();
     let all = released.iter().chain(&level_2).chain(&level_3).chain(&level_4).chain(&level_5).chain(&level_6);
     let kinds: BTreeSet<_> = all.map(|(_, envelope)| kind(&envelope.command)).collect();
-    assert_eq!(kinds.len(), 88, "each kind of command has a sample: {kinds:?}");
+    assert_eq!(kinds.len(), 89, "each kind of command has a sample: {kinds:?}");
     check_commands("commands.hex", &released);
     check_commands("commands_2.hex", &level_2);
     check_commands("commands_3.hex", &level_3);
@@ -221,5 +221,6 @@ fn kind(command: &Command) -> &'static str {
         Command::LinkSecret(_) => "LinkSecret",
         Command::Retention(_) => "Retention",
         Command::StartRound { .. } => "StartRound",
+        Command::ChangeScheduler(_) => "ChangeScheduler",
     }
 }

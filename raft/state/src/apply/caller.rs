@@ -90,6 +90,7 @@ fn right(command: &Command) -> Right<'_> {
         | Command::UndrainWorker { .. }
         | Command::RemoveWorker { .. }
         | Command::ConfigureScheduler { .. }
+        | Command::ChangeScheduler(_)
         | Command::RemoveSecret { .. }
         | Command::AddSecretsKey(_)
         | Command::RevokePerson { .. }

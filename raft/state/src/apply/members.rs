@@ -3,6 +3,7 @@
 use super::{Context, Result, sessions::without_stream};
 use crate::command::{Init, NodeHello, ReplaceNode, RetireNode, validate};
 use crate::format::invalid::check;
+use crate::format::more::RowMore;
 use crate::model::{
     events::Event,
     flapping::SetAsidePolicy,
@@ -46,6 +47,7 @@ impl State {
             weights: Weights::default(),
             set_aside: SetAsidePolicy::default(),
             recovered_at: None,
+            more: RowMore::default(),
         });
         self.add_member(Member {
             id: FIRST_NODE,

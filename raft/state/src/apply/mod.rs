@@ -40,7 +40,7 @@ mod workers;
 
 use serde::de::DeserializeOwned;
 
-use crate::command::{Command, Envelope, JobFinished, SubmitOnTerms};
+use crate::command::{Command, Envelope, JobFinished, SchedulerChange, SubmitOnTerms};
 use crate::format::{
     invalid::Invalid,
     more::{Field, Fields, More},
@@ -163,7 +163,12 @@ impl State {
             Command::SetAsideOver { worker } => self.set_aside_over(*worker),
             Command::UndrainWorker { worker } => self.undrain_worker(context, *worker),
             Command::RemoveWorker { worker, force } => self.remove_worker(context, *worker, *force),
-            Command::ConfigureScheduler { weights, set_aside } => self.configure_scheduler(weights, set_aside),
+            Command::ConfigureScheduler { weights, set_aside } => self.configure_scheduler(&SchedulerChange {
+                weights: *weights,
+                set_aside: *set_aside,
+                ..SchedulerChange::default()
+            }),
+            Command::ChangeScheduler(change) => self.configure_scheduler(change),
             Command::RetryJob { job, of } => self.retry_job(context, *job, *of),
             Command::Preempt { attempt, for_job } => self.preempt(*attempt, *for_job),
 

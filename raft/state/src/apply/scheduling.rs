@@ -2,16 +2,16 @@
 //! each function checks all conditions again.
 
 use super::{Context, Result};
+use crate::command::SchedulerChange;
 use crate::format::invalid::check;
 use crate::model::{
     events::Event,
-    flapping::SetAsideChange,
     ids::{AttemptRef, Caller, JobId},
     job::{Attempt, Deadline, EndedBy, Job, JobState, Reason, TakenBack},
     limit::Measure,
     outcome::{Outcome, Refusal},
     registry::{Capacity, Cluster, SessionRef, Worker, WorkerState},
-    score::{Choice, WeightsChange},
+    score::{Choice, HALF_LIVES_MS},
     spec::JobSpec,
     team::TEAMS_LEVEL,
 };
@@ -128,16 +128,21 @@ impl State {
         assigned
     }
 
-    /// Changes the scheduler's weights and the set-aside policy. Running attempts stay where they are, and workers that
-    /// are set aside stay so.
-    pub(super) fn configure_scheduler(&mut self, weights: &WeightsChange, set_aside: &SetAsideChange) -> Result {
-        check(!weights.is_empty() || !set_aside.is_empty(), "scheduler", "at least one value")?;
-        let cluster = self.cluster().ok_or(Refusal::WrongClusterState)?;
-        let (weights, set_aside) = (weights.of(cluster.weights)?, set_aside.of(cluster.set_aside)?);
-        if (weights, set_aside) == (cluster.weights, cluster.set_aside) {
+    /// Running attempts stay where they are, and workers that are set aside stay so.
+    pub(super) fn configure_scheduler(&mut self, change: &SchedulerChange) -> Result {
+        check(*change != SchedulerChange::default(), "scheduler", "at least one value")?;
+        let before = self.cluster().ok_or(Refusal::WrongClusterState)?;
+        let weights = change.weights.of(before.weights)?;
+        let set_aside = change.set_aside.of(before.set_aside)?;
+        let is_in_range = change.half_life_ms.is_none_or(|ms| HALF_LIVES_MS.contains(&ms));
+        check(is_in_range, "half_life", "1 minute to 366 days")?;
+        let cluster = Cluster { weights, set_aside, ..before.clone() }
+            .with(Cluster::BACKFILL, change.backfill.as_ref())
+            .with(Cluster::HALF_LIFE_MS, change.half_life_ms.as_ref());
+        if cluster == *before {
             return Ok(Outcome::Unchanged);
         }
-        self.put_cluster(Cluster { weights, set_aside, ..cluster.clone() });
+        self.put_cluster(cluster);
         Ok(Outcome::Done)
     }
 

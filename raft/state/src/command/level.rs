@@ -140,6 +140,7 @@ impl Command {
             | Self::ProcessEnded { .. }
             | Self::MarkArchived { .. } => 4,
             Self::StartRound { .. } => 5,
+            Self::ChangeScheduler(_) => 6,
         }
     }
 }

@@ -10,6 +10,7 @@ mod members;
 mod pipelines;
 mod providers;
 mod retention;
+mod scheduler;
 mod schedules;
 mod secrets;
 mod submission;
@@ -42,6 +43,7 @@ pub use members::{CreateToken, Init, NodeHello, ReplaceNode, RetireNode, UseToke
 pub use pipelines::{AddEntries, CreatePipeline, StartJob, StartPipeline, SubmitOnTerms};
 pub use providers::{PutPool, PutProvider, WantWorker};
 pub use retention::RetentionCommand;
+pub use scheduler::SchedulerChange;
 pub use schedules::{Fire, Fired, PauseSchedule, PutSchedule, PutTemplate, SettleRuns};
 pub use secrets::{AddSecretsKey, LinkSecret, PutSecret, Reseal};
 pub use submission::Submission;
@@ -478,6 +480,8 @@ pub enum Command {
         members: Vec<Assignment>,
         more: More,
     },
+    /// [`Command::ConfigureScheduler`] with further settings. Level 6.
+    ChangeScheduler(Box<SchedulerChange>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

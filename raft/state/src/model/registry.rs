@@ -8,7 +8,7 @@ use super::{
     access::TokenBinding,
     flapping::{Flaps, Loss, SetAside, SetAsidePolicy},
     ids::{Caller, ClusterId, Millis, NodeId, Role, SessionId, TokenId, WorkerId},
-    score::Weights,
+    score::{Backfill, Weights},
     spec::Resources,
 };
 use crate::format::more::{RowMore, row_fields, trailer};
@@ -307,7 +307,14 @@ pub struct Cluster {
     /// When the cluster last continued with one member after the others were lost
     /// ([`crate::command::Command::Recover`]).
     pub recovered_at: Option<Millis>,
+    #[serde(with = "trailer")]
+    pub more: RowMore<Self>,
 }
+
+row_fields!(Cluster {
+    1, level 6, pub(crate) BACKFILL: Backfill => backfill;
+    2, level 6, pub(crate) HALF_LIFE_MS: u64 => half_life_ms;
+});
 
 /// An enrolment token. The state stores only the hash of its secret, never the secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

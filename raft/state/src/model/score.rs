@@ -18,11 +18,18 @@
 //! The weights are part of the replicated state. With the default weights, jobs are packed onto few workers, unless a
 //! machine is busy, attempts on it have failed lately, or the job prefers another worker.
 
+use std::{ops::RangeInclusive, str::FromStr};
+
 use serde::{Deserialize, Serialize};
 
 use crate::format::invalid::{Invalid, check};
 
 const MAX_WEIGHT: u32 = 1_000;
+
+/// The half-life of fair share until an administrator sets one.
+pub const DEFAULT_HALF_LIFE_MS: u64 = 3_600_000;
+/// The half-lives that an administrator may set: one minute to 366 days.
+pub const HALF_LIVES_MS: RangeInclusive<u64> = 60_000..=366 * 24 * 3_600_000;
 
 /// The weight of each criterion, 0 to 1,000.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +90,40 @@ impl WeightsChange {
             check(weight <= MAX_WEIGHT, &format!("weights.{name}"), "0 to 1,000")?;
         }
         Ok(weights)
+    }
+}
+
+/// When a job may start on capacity that is reserved for an earlier one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Backfill {
+    /// If estimated run times or timeouts show that the earlier job is not delayed.
+    #[default]
+    Estimates,
+    /// Only if timeouts prove it.
+    Timeouts,
+    /// Never.
+    Off,
+}
+
+impl Backfill {
+    pub const ALL: [Self; 3] = [Self::Estimates, Self::Timeouts, Self::Off];
+
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Estimates => "estimates",
+            Self::Timeouts => "timeouts",
+            Self::Off => "off",
+        }
+    }
+}
+
+impl FromStr for Backfill {
+    type Err = Invalid;
+
+    fn from_str(name: &str) -> Result<Self, Invalid> {
+        let found = Self::ALL.into_iter().find(|backfill| backfill.as_str() == name);
+        found.ok_or_else(|| Invalid { field: "backfill".into(), expected: "estimates, timeouts or off".into() })
     }
 }
 

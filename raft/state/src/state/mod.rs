@@ -42,7 +42,7 @@ use crate::model::{
     ids::{JobId, Millis, WorkerId},
     job::{Attempt, AttemptUsage, Job},
     registry::{Cluster, Worker, WorkerState},
-    score::Weights,
+    score::{Backfill, DEFAULT_HALF_LIFE_MS, Weights},
     spec::{Body, JobSpec},
 };
 
@@ -113,6 +113,18 @@ impl State {
     #[must_use]
     pub fn weights(&self) -> Weights {
         self.cluster().map_or_else(Weights::default, |cluster| cluster.weights)
+    }
+
+    /// When a job may start on capacity that is reserved for an earlier one.
+    #[must_use]
+    pub fn backfill(&self) -> Backfill {
+        self.cluster().and_then(Cluster::backfill).unwrap_or_default()
+    }
+
+    /// After this time, past usage counts half for fair share.
+    #[must_use]
+    pub fn half_life_ms(&self) -> u64 {
+        self.cluster().and_then(Cluster::half_life_ms).unwrap_or(DEFAULT_HALF_LIFE_MS)
     }
 
     /// When workers are set aside because they flap.

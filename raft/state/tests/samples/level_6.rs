@@ -2,16 +2,17 @@
 //! next level gets its own.
 
 use hodei_state::{
-    command::{Command, Envelope, NodeHello, SubmitOnTerms},
+    command::{Command, Envelope, NodeHello, SchedulerChange, SubmitOnTerms},
     ids::{Caller, Millis, WallTime},
     more::More,
+    score::{Backfill, WeightsChange},
     spec::{Action, Execution},
 };
 
 use super::{ADMIN, History, NODE, level_3::submit};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "58c4109eb58a6c977bb232d02d556af1";
+pub const HASH: &str = "7b841eb3f04677a77f91c8d84062b14e";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
@@ -26,6 +27,14 @@ pub fn history() -> Vec<(u64, Envelope)> {
     submit(&mut history, 0x600, None, More::default().with(SubmitOnTerms::CAPTURED, &()));
     let step = More::default().with(Command::STEP_TO, &Millis(1_700_000_600_000));
     history.push(NODE, Command::ReachTime { now: WallTime(1_700_000_600_000), more: step });
+    let weights = WeightsChange { spread: Some(60), ..WeightsChange::default() };
+    let change = SchedulerChange {
+        weights,
+        backfill: Some(Backfill::Timeouts),
+        half_life_ms: Some(604_800_000),
+        ..SchedulerChange::default()
+    };
+    history.push(ADMIN, change.into());
     history.entries
 }
 

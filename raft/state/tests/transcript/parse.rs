@@ -7,7 +7,7 @@ use hodei_state::{
     State,
     command::{
         Command, CreateToken, DrainWorker, Envelope, Init, NodeHello, OpenSession, PlacePart, PutSecret, ReplaceNode,
-        RetireNode, SubmitJob, UseToken,
+        RetireNode, SchedulerChange, SubmitJob, UseToken,
     },
     flapping::SetAsideChange,
     ids::{AttemptRef, Caller, ClusterId, Role, UserId},
@@ -292,7 +292,10 @@ impl<'a> Arguments<'a> {
     fn configure(&self) -> Parsed<Command> {
         let weight = |key: &str| self.text(key).map(str::parse).transpose();
         let span = |key: &str| self.text(key).map(str::parse).transpose();
-        Ok(Command::ConfigureScheduler {
+        Ok(Command::from(SchedulerChange {
+            backfill: self.text("backfill").map(str::parse).transpose()?,
+            half_life_ms: span("half_life")?,
+            more: More::default(),
             set_aside: SetAsideChange {
                 flaps: weight("flaps")?,
                 window_ms: span("window")?,
@@ -306,7 +309,7 @@ impl<'a> Arguments<'a> {
                 affinity: weight("affinity")?,
                 reliability: weight("reliability")?,
             },
-        })
+        }))
     }
 
     fn open(&self) -> Parsed<Command> {

@@ -143,6 +143,7 @@ pub(super) fn query(state: &State, arguments: &Arguments<'_>) -> Result<String, 
             })
             .collect(),
         "weights" => format!("{:?}", state.weights()),
+        "scheduler-settings" => format!("backfill={} half_life={}", state.backfill().as_str(), state.half_life_ms()),
         "set-aside" => format!("{:?}", state.set_aside_policy()),
         "why" => {
             let id = arguments.attempt(arguments.word(0)?)?;
