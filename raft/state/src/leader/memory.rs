@@ -7,7 +7,8 @@ use imbl::OrdMap;
 
 use super::{
     demand::Demand,
-    scheduler::{blocked::Blocked, reserved::Reservation, short_jobs::ShortJobs, usage::RecentUsage},
+    order::usage::RecentUsage,
+    scheduler::{blocked::Blocked, reserved::Reservation, short_jobs::ShortJobs},
     start_checks::StartChecks,
 };
 use crate::model::{

@@ -8,6 +8,7 @@ pub(crate) mod demand;
 pub mod explain;
 pub(crate) mod liveness;
 pub(crate) mod memory;
+pub(crate) mod order;
 pub(crate) mod provision;
 pub(crate) mod retention;
 pub(crate) mod room;

@@ -14,7 +14,7 @@
 //! GPU never waits for a bound on GPUs. A job that requests no memory may use any amount, so it counts for the whole of its
 //! lowest bound on memory, to which its agent holds it.
 //!
-//! As soon as any group has a weight, jobs are taken in another order ([`crate::leader::scheduler::shares`]).
+//! As soon as any group has a weight, jobs are taken in another order ([`crate::leader::order::shares`]).
 
 use std::collections::BTreeMap;
 

@@ -19,10 +19,7 @@ use self::{
     verdict::{Blocker, PoolVerdict, WorkerVerdict},
 };
 use super::{
-    demand::Demand,
-    memory::LeaderMemory,
-    provision::pools,
-    scheduler::{reserved::Reserved, shares::yields},
+    demand::Demand, memory::LeaderMemory, order::yields, provision::pools, scheduler::reserved::Reserved,
     start_checks::Unfit,
 };
 use crate::model::{

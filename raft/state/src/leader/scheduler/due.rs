@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{MAX_COMMANDS, Plan, Planner, preemption::preempts_for, shares::Shares, subject};
+use super::{MAX_COMMANDS, Plan, Planner, preemption::preempts_for, subject};
 use crate::command::Command;
 use crate::format::more::More;
 use crate::model::ids::{JobId, Millis, WorkerId};
@@ -78,7 +78,7 @@ impl Planner<'_> {
             awaiting_better: self.awaiting_better,
             blocked: self.blocked.after(&self.state.indexes.queue, self.misfits, early),
             reservations: self.reserved.into_list(),
-            recent_usage: self.shares.map(Shares::into_usage).unwrap_or_default(),
+            recent_usage: self.order.into_usage(),
         }
     }
 

@@ -50,7 +50,7 @@ impl Planner<'_> {
             return Placement::OnlyUnfit { hopeful };
         }
         let reserved = with_room.len() >= machines;
-        for worker in with_room.into_iter().filter(|_| reserved && self.shares.is_some()) {
+        for worker in with_room.into_iter().filter(|_| reserved && self.order.shares().is_some()) {
             self.reserved.make_firm(Resource::Worker(worker), rank);
         }
         Placement::Nowhere { hopeful, reserved }

@@ -26,7 +26,7 @@
 //! While the nodes' memory [caps the attempts](Liveness::cap_attempts), jobs start only as others end.
 //!
 //! A job whose limits are reached is passed over, with its class ([`crate::limit`]). With weights, jobs are not taken by
-//! priority, but by fair share ([`crate::leader::scheduler::shares`]).
+//! priority, but by fair share ([`crate::leader::order::shares`]).
 //!
 //! # Cost
 //!
@@ -48,9 +48,7 @@ mod pipelines;
 pub(crate) mod preemption;
 mod ranking;
 pub(crate) mod reserved;
-pub(crate) mod shares;
 pub(crate) mod short_jobs;
-pub(crate) mod usage;
 mod waiting;
 
 use std::{
@@ -65,14 +63,13 @@ use self::{
     preemption::Victims,
     ranking::Ranking,
     reserved::{Rank, Reservation, Reserved, Resource},
-    shares::{FairShareOrder, MAX_CLASSES, Shares},
-    usage::RecentUsage,
     waiting::Rival,
 };
 use super::{
     demand::{Demand, DemandKey, key_of},
     liveness::Liveness,
     memory::LeaderMemory,
+    order::{QueueOrder, usage::RecentUsage},
 };
 use crate::command::Command;
 use crate::format::more::More;
@@ -104,11 +101,7 @@ const MAX_PASSED: u32 = 256;
 #[must_use]
 pub fn plan(state: &State, liveness: &Liveness, now: Now) -> Plan {
     let mut planner = Planner::new(state, liveness, now);
-    if planner.shares.is_some() {
-        planner.place_fairly();
-    } else {
-        planner.place_all();
-    }
+    planner.place_all();
     planner.place_ahead();
     planner.finish()
 }
@@ -168,8 +161,7 @@ struct Planner<'a> {
     blocked: Blocked,
     choice_probes: usize,
     rivals: Vec<Rival>,
-    /// `None` without weights.
-    shares: Option<Shares<'a>>,
+    order: QueueOrder<'a>,
     /// Whether there are more classes than fair share compares at once.
     has_more_classes: bool,
     /// Whether a firm reservation has ended after it may have kept jobs from starting.
@@ -214,7 +206,7 @@ impl<'a> Planner<'a> {
             blocked: memory.blocked.clone(),
             choice_probes: 0,
             rivals: Vec::new(),
-            shares: Shares::new(state, Some(memory), now),
+            order: QueueOrder::new(state, Some(memory), now, |class| memory.blocked.is_passed_over(class)),
             has_more_classes: false,
             has_released: false,
             reserved: Reserved::for_plan(state, memory, now),
@@ -229,27 +221,18 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Walks the queue, merged with the jobs whose backoff has ended since the newest stamp, as long as a job could be
-    /// placed.
+    /// Walks the queue as long as a job could be placed.
     fn place_all(&mut self) {
-        let mut walk = self.state.indexes.queue.walk();
-        let mut ended = self.state.backoff_ended(self.now.stamp);
+        let at_once = if self.order.shares().is_some() { 1 } else { u32::MAX };
         while self.may_go_on() {
-            let queued = walk.peek();
-            let first_ended = ended.first_key_value().map(|(order, class)| (*order, *class));
-            match (queued, first_ended) {
-                (None, None) => break,
-                (Some(item), other) if other.is_none_or(|other| item < other) => {
-                    walk.next();
-                    if !matches!(self.place(item, u32::MAX), Next::OtherClass) {
-                        walk.go_on(item);
-                    }
-                }
-                (_, Some(item)) => {
-                    ended.pop_first();
-                    self.place(item, u32::MAX);
-                }
-                (Some(_), None) => unreachable!("a queued item without another one is taken above"),
+            let Some(item) = self.order.next() else {
+                self.has_more_classes = self.order.is_truncated();
+                break;
+            };
+            match self.place(item, at_once) {
+                Next::Same => self.order.put(item),
+                Next::InClass => self.order.continue_class(item),
+                Next::OtherClass => {}
             }
         }
     }
@@ -263,31 +246,6 @@ impl<'a> Planner<'a> {
     /// Whether so much was looked at in vain that the next plan should go on.
     fn is_tired(&self) -> bool {
         self.probes >= MAX_PROBES || self.misses >= MAX_MISSES || self.has_more_classes
-    }
-
-    /// Gives one worker after the other to the queue and the user whose turn it is, as long as a job could be placed.
-    /// Fair share ([`shares`]) then replaces the order of the queue.
-    fn place_fairly(&mut self) {
-        let Some(shares) = self.shares.as_ref().filter(|_| self.may_go_on()) else { return };
-        let (queue, memory) = (&self.state.indexes.queue, self.memory);
-        let ended = self.state.backoff_ended(self.now.stamp);
-        let mut heads = queue.heads().filter(|(_, class)| !memory.blocked.is_passed_over(*class));
-        let mut turns = FairShareOrder::new(shares, heads.by_ref().take(MAX_CLASSES).chain(ended));
-        while self.may_go_on() {
-            let Some((party, (order, class))) = self.shares.as_ref().and_then(|shares| turns.next(shares)) else {
-                self.has_more_classes = heads.next().is_some();
-                break;
-            };
-            let next = match self.place((order, class), 1) {
-                Next::Same => Some(order),
-                // A job whose backoff has just ended is not in the queue yet. Its class has a turn of its own.
-                Next::InClass if queue.contains(class, order) => queue.after(class, Some(order)),
-                Next::InClass | Next::OtherClass => None,
-            };
-            if let Some(shares) = &self.shares {
-                turns.resume(shares, party, next.map(|order| (order, class)));
-            }
-        }
     }
 
     /// Tries to place a job, or at most so many tasks of an array.
@@ -349,7 +307,7 @@ impl<'a> Planner<'a> {
                 self.await_capacity(job, demand, class, rank, hopeful);
                 self.misfits.insert(class);
                 // With weights, a reservation that binds this job need not bind the later ones.
-                if !reserved || self.shares.is_none() {
+                if !reserved || self.order.shares().is_none() {
                     self.unfit.insert(key);
                 }
                 return Next::OtherClass;
@@ -425,7 +383,7 @@ impl<'a> Planner<'a> {
             }
             None => {
                 // Each ranked worker has room, so only reservations keep the job from it.
-                for at in ranking.best().filter(|_| self.shares.is_some()) {
+                for at in ranking.best().filter(|_| self.order.shares().is_some()) {
                     self.reserved.make_firm(Resource::Worker(self.candidates[at].worker.id), rank);
                 }
                 Placement::Nowhere { hopeful, reserved: ranking.best().next().is_some() }
@@ -480,9 +438,7 @@ impl<'a> Planner<'a> {
     fn count(&mut self, job: &Job, demand: &Demand) {
         self.planned.add(self.state, job, 1);
         self.reserved.release(job.id);
-        if let Some(shares) = &mut self.shares {
-            (0..demand.machines).for_each(|_| shares.add(self.state.queue_and_user(job), &demand.needed()));
-        }
+        self.order.charge(job, &demand.needed(), demand.machines);
     }
 
     fn assign(
@@ -510,7 +466,7 @@ impl<'a> Planner<'a> {
 
     /// Assigns further jobs ahead, to workers that end many. With weights, the next turn is known only when a job has ended.
     fn place_ahead(&mut self) {
-        if self.commands.len() < MAX_COMMANDS && self.shares.is_none() && self.memory.attempt_cap.is_none() {
+        if self.commands.len() < MAX_COMMANDS && self.order.shares().is_none() && self.memory.attempt_cap.is_none() {
             let placed = self.commands.iter().filter_map(subject).chain(self.awaiting_better.iter().copied()).collect();
             self.commands.extend(ahead::plan(self.state, self.memory, self.now, &placed));
         }

@@ -14,8 +14,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use super::shares::Party;
-use crate::leader::demand::Demand;
+use crate::leader::{demand::Demand, order::shares::Party};
 use crate::model::{
     ids::{AttemptRef, JobId, Millis, WorkerId},
     job::Job,

@@ -20,8 +20,8 @@ use std::{
     sync::Arc,
 };
 
-use super::{pipelines::claims, shares::Party, waiting::choose_workers};
-use crate::leader::memory::LeaderMemory;
+use super::{pipelines::claims, waiting::choose_workers};
+use crate::leader::{memory::LeaderMemory, order::shares::Party};
 use crate::model::{
     gang::Cause,
     ids::{JobId, Now, WorkerId},

@@ -6,10 +6,9 @@ use super::{
     limits::starts,
     preemption::Victims,
     reserved::{Rank, Reservation, Resource},
-    shares::Party,
 };
 use crate::command::Command;
-use crate::leader::{demand::Demand, memory::LeaderMemory, provision::pools};
+use crate::leader::{demand::Demand, memory::LeaderMemory, order::shares::Party, provision::pools};
 use crate::model::{
     ids::{JobId, Now, WorkerId},
     job::Job,
@@ -45,7 +44,7 @@ impl Planner<'_> {
     pub(super) fn await_limits(&mut self, job: &Job, class: Class, rank: Rank) {
         let mut full: Vec<_> = self.planned.free_for(self.state, job).collect();
         full.retain(|(bound, free)| self.reserved.left_of(bound.key, *free, rank) < bound.needed);
-        if self.shares.is_some() && full.iter().all(|(bound, free)| *free >= bound.needed) {
+        if self.order.shares().is_some() && full.iter().all(|(bound, free)| *free >= bound.needed) {
             full.iter().for_each(|(bound, _)| self.reserved.make_firm(Resource::Limit(bound.key), rank));
         }
         let is_taken = |key: LimitKey| self.planned.counts(key) || self.state.indexes.admission.is_held(key.0);
@@ -176,7 +175,7 @@ impl Planner<'_> {
         let mut victims = self.victims.take().unwrap_or_else(|| Victims::new(self.state));
         self.probes += victims.len();
         // With a better share, the victim's job would be the next to get the capacity.
-        let shares = self.shares.as_ref().zip(rank.party);
+        let shares = self.order.shares().zip(rank.party);
         let is_spared = |party, holds: &_| shares.is_some_and(|(shares, own)| shares.goes_first((party, holds), own));
         let room = |worker: &Worker| self.room_to_preempt(worker, demand, rank);
         let chosen = victims.take(self.state, job, demand, room, is_spared);
@@ -196,7 +195,7 @@ impl Planner<'_> {
         let at = self.candidates.binary_search_by_key(&worker.id, |candidate| candidate.worker.id);
         let free = at.map_or_else(|_| worker.free(), |at| self.candidates[at].free);
         let freed = free.or_more(&demand.needed());
-        let is_contested = self.shares.is_some()
+        let is_contested = self.order.shares().is_some()
             && self.rivals_on(worker).any(|(rival, wanted)| rival.party != rank.party && freed.holds(&wanted));
         let may_preempt = !is_contested && self.may_take(worker, demand);
         may_preempt.then(|| (free, self.reserved.on_worker(worker.id, rank)))

@@ -5,7 +5,7 @@ use imbl::{OrdMap, OrdSet};
 use crate::model::{
     ids::{Caller, JobId},
     job::Job,
-    limit::{Bound, FullLimit, Group, Limit, LimitKey, Measure, groups_of, queue_of, team_of},
+    limit::{Bound, FullLimit, Group, Limit, LimitKey, Measure, groups_of},
     pipeline::Terms,
     registry::Capacity,
 };
@@ -17,10 +17,35 @@ pub(crate) struct Groups {
     /// The groups that have a weight.
     weighted: OrdSet<Group>,
     running: OrdMap<Group, GroupUsage>,
+    /// What the live attempts of each payer use.
+    by_payer: OrdMap<Payer, Capacity>,
     /// The number of live members of each gang that has any.
     members: OrdMap<JobId, u32>,
     /// The number of running jobs that request no memory, by their queue, user and team.
     without_memory: OrdMap<Vec<Group>, u32>,
+}
+
+/// The groups that a job is charged to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Payer {
+    pub(crate) queue: Group,
+    pub(crate) user: Option<Group>,
+    pub(crate) team: Option<Group>,
+}
+
+impl Payer {
+    fn of(groups: impl Iterator<Item = Group>) -> Self {
+        let mut payer = Self { queue: Group::Queue(0), user: None, team: None };
+        for group in groups {
+            match group {
+                Group::Named(_) => {}
+                Group::Queue(_) => payer.queue = group,
+                Group::User(_) => payer.user = Some(group),
+                Group::Team(_) => payer.team = Some(group),
+            }
+        }
+        payer
+    }
 }
 
 /// What the row of a limit says.
@@ -97,12 +122,21 @@ impl Groups {
                 self.running.insert(group, new);
             }
         }
+        self.count_payer(Payer::of(parties.iter().copied()), needed, begins);
         if needed.memory_mb == 0 {
             let old = self.without_memory.remove(&parties).unwrap_or_default();
             let new = if begins { old.saturating_add(jobs) } else { old.saturating_sub(jobs) };
             if new > 0 {
                 self.without_memory.insert(parties, new);
             }
+        }
+    }
+
+    fn count_payer(&mut self, payer: Payer, needed: &Capacity, begins: bool) {
+        let used = self.by_payer.entry(payer).or_default();
+        *used = if begins { used.plus(needed) } else { used.minus(needed) };
+        if used.slots == 0 {
+            self.by_payer.remove(&payer);
         }
     }
 
@@ -148,14 +182,18 @@ impl Groups {
         })
     }
 
-    /// What the running jobs of a group use.
-    pub(crate) fn used(&self, group: Group) -> Capacity {
-        self.running.get(&group).map_or_else(Capacity::default, |running| running.used)
+    /// The payers that have live attempts, with what these use.
+    pub(crate) fn payers(&self) -> impl Iterator<Item = (Payer, Capacity)> + '_ {
+        self.by_payer.iter().map(|(payer, used)| (*payer, *used))
     }
 
-    /// The groups that have live attempts.
-    pub(crate) fn with_attempts(&self) -> impl Iterator<Item = Group> + '_ {
-        self.running.keys().copied()
+    /// The queue and the user of a payer. A team with a weight takes its turns as one user.
+    pub(crate) fn party(&self, payer: Payer) -> (Group, Option<Group>) {
+        (payer.queue, payer.team.filter(|team| self.has_weight(*team)).or(payer.user))
+    }
+
+    pub(crate) fn has_weight(&self, group: Group) -> bool {
+        self.weighted.contains(&group)
     }
 
     /// How much a group gets compared to others.
@@ -240,10 +278,8 @@ impl State {
         Some(FullLimit { name, measure, running: self.indexes.groups.counted(key), most, needed })
     }
 
-    /// The queue and the user of a job. A team with a weight takes its turns as one user.
+    /// The queue and the user of a job, for fair share.
     pub(crate) fn queue_and_user(&self, job: &Job) -> (Group, Option<Group>) {
-        let terms = self.terms(job.id);
-        let team = team_of(terms).filter(|team| self.indexes.groups.weighted.contains(team));
-        (queue_of(terms), team.or(job.owner.user().map(Group::User)))
+        self.indexes.groups.party(Payer::of(groups_of(job.owner, self.terms(job.id))))
     }
 }

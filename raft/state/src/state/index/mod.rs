@@ -5,7 +5,7 @@ mod admission;
 mod attempts;
 mod counts;
 mod files;
-mod groups;
+pub(crate) mod groups;
 mod meters;
 pub(crate) mod queue;
 

@@ -1,0 +1,64 @@
+//! The waiting jobs in the order of fair share: a tree with a level for each kind of account ([`Shares::accounts`]), and jobs as leaves.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Item, shares::Shares, usage::Account};
+
+/// An account's share, and its next job, which decides among equal shares.
+type Standing = (u128, Item);
+
+/// An account with all that is below it. Each operation costs O(log n).
+#[derive(Default)]
+pub(super) struct Turns {
+    /// The accounts below that have a job, with their entry in `by_share`.
+    below: BTreeMap<Account, (Standing, Turns)>,
+    by_share: BTreeSet<(Standing, Account)>,
+    /// Only on the lowest level.
+    jobs: BTreeSet<Item>,
+}
+
+impl Turns {
+    pub(super) fn put(&mut self, shares: &Shares<'_>, item: Item) {
+        if let Some(accounts) = shares.accounts_of(item) {
+            self.put_below(shares, &accounts, item);
+        }
+    }
+
+    fn put_below(&mut self, shares: &Shares<'_>, accounts: &[Account], item: Item) {
+        match accounts.split_first() {
+            Some((account, rest)) => self.change(shares, *account, |below| below.put_below(shares, rest, item)),
+            None => drop(self.jobs.insert(item)),
+        }
+    }
+
+    /// Removes the next job.
+    pub(super) fn take(&mut self, shares: &Shares<'_>) -> Option<Item> {
+        // No share shrinks within a walk, so only the first account needs to be up to date.
+        while let Some(&((known, _), account)) = self.by_share.first() {
+            if known == shares.of(account) {
+                return self.change(shares, account, |below| below.take(shares));
+            }
+            self.change(shares, account, |_| ());
+        }
+        self.jobs.pop_first()
+    }
+
+    /// Changes what is below an account, and sorts the account anew.
+    fn change<T>(&mut self, shares: &Shares<'_>, account: Account, change: impl FnOnce(&mut Self) -> T) -> T {
+        let mut below = self.below.remove(&account).map_or_else(Self::default, |(standing, below)| {
+            self.by_share.remove(&(standing, account));
+            below
+        });
+        let result = change(&mut below);
+        if let Some(first) = below.first() {
+            let standing = (shares.of(account), first);
+            self.by_share.insert((standing, account));
+            self.below.insert(account, (standing, below));
+        }
+        result
+    }
+
+    fn first(&self) -> Option<Item> {
+        self.by_share.first().map(|((_, item), _)| *item).or_else(|| self.jobs.first().copied())
+    }
+}
