@@ -181,6 +181,7 @@ pub fn start(start: Start) -> (&'static str, Option<Millis>) {
         Start::Now => ("now", None),
         Start::AfterBackoff(at) => ("after_backoff", Some(at)),
         Start::ByTimeouts(at) => ("by_timeouts", Some(at)),
+        Start::Expected(at) => ("expected", Some(at)),
         Start::Unknown => ("unknown", None),
     }
 }

@@ -189,6 +189,7 @@ pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
         blocker,
         chosen,
         start,
+        backfill_timeout_ms,
         workers,
         heard,
         pools,
@@ -227,9 +228,11 @@ pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
     match start {
         Some(Start::AfterBackoff(at)) => write!(shown, ", starts after its backoff {}", span(at)).unwrap(),
         Some(Start::ByTimeouts(at)) => write!(shown, ", starts by time-outs {}", span(at)).unwrap(),
+        Some(Start::Expected(at)) => write!(shown, ", expected to start {}", span(at)).unwrap(),
         Some(start) => write!(shown, ", starts {start:?}").unwrap(),
         None => {}
     }
+    backfill_timeout_ms.iter().for_each(|ms| write!(shown, ", or now with a timeout of {ms} ms").unwrap());
     chosen.iter().for_each(|worker| write!(shown, " on {worker}").unwrap());
     shown.push_str(if *heard { "\n" } else { ", heartbeats unknown\n" });
     for (worker, verdict) in workers {

@@ -64,6 +64,8 @@ pub struct Explanation {
     pub chosen: Option<WorkerId>,
     /// When the job is expected to be assigned; `None` if it is not pending.
     pub start: Option<Start>,
+    /// With a timeout of at most this, the job would start now, because it would end before a reservation's expected start.
+    pub backfill_timeout_ms: Option<u64>,
     /// The verdict on each worker, ordered by id. Workers that are terminated or removed are left out. Empty if the job
     /// is not pending.
     pub workers: Vec<(WorkerId, WorkerVerdict)>,
@@ -119,6 +121,8 @@ pub enum Start {
     AfterBackoff(Millis),
     /// When the attempts that hold the capacity have timed out, at the latest, unless a job of higher priority comes.
     ByTimeouts(Millis),
+    /// The expected start of the job's reservation. It is an estimate, not a promise.
+    Expected(Millis),
     Unknown,
 }
 
@@ -152,6 +156,7 @@ pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: 
                     blocker: None,
                     chosen: None,
                     start: None,
+                    backfill_timeout_ms: None,
                     workers: Vec::new(),
                     pools: Vec::new(),
                     chosen_pool: None,
@@ -229,6 +234,7 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
         blocker,
         chosen: blocker.is_none().then(|| best(&workers)).flatten(),
         start: Some(start),
+        backfill_timeout_ms: None,
         workers,
         pools: pools::verdicts(state, demand, now.stamp),
         chosen_pool: pools::chosen(state, demand, now.stamp),
