@@ -5,9 +5,11 @@
 # and is no part of `all` either. Nor are `page` and `timing`, which enforce the time limits of the dashboard's and the Rust tests.
 #
 # usage: scripts/bench.sh [all|submit|started|noop|array|print|nomad|failover|images|http|logs|files|backup|python|page|timing|fleet] [OPTION…]      see --help
+#        scripts/bench.sh replay LOG.swf[.gz|.xz] [OPTION…]      runs a cluster's log through the scheduler, beside EASY backfill
 #
 # HODEI_BIN_DIR: measure the programs in this directory, with its `bench`, instead of building them. `python` and `page` need no `bench`.
 set -euo pipefail
+if [[ ${1:-} == replay ]]; then exec "$(dirname "$0")/replay.sh" "${@:2}"; fi
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 if [[ ${1:-} == timing ]]; then exec cluster-tests/system/timing.sh "${@:2}"; fi

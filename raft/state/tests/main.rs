@@ -16,6 +16,7 @@ mod placement;
 mod properties;
 mod provisioning;
 mod random;
+mod replay;
 mod replicas;
 mod retention;
 mod rights;
