@@ -7,8 +7,8 @@ use axum::{
 };
 use hodei_objects::json;
 use hodei_proto::v1::{
-    CreateTokenRequest, ListUsersRequest, RenameUserRequest, SetAccountRequest, SetRightsRequest,
-    SetSecretUsersRequest, TransferWorkRequest, set_secret_users_request::Change,
+    CreateTokenRequest, ListUsersRequest, RenameUserRequest, SetAccountRequest, SetDefaultTeamRequest,
+    SetRightsRequest, SetSecretUsersRequest, TransferWorkRequest, set_secret_users_request::Change,
 };
 use hodei_server::api::Call;
 use hodei_web::error::Failed;
@@ -46,6 +46,16 @@ pub struct NewAccount {
     #[serde(deserialize_with = "Option::deserialize")]
     #[schema(required = true, example = "ana")]
     account: Option<String>,
+}
+
+/// A user's default team.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewDefaultTeam {
+    /// The team that the user's later jobs are charged to unless they name another; null: none.
+    #[serde(deserialize_with = "Option::deserialize")]
+    #[schema(required = true, example = "web")]
+    team: Option<String>,
 }
 
 /// Who gets a user's work.
@@ -157,6 +167,24 @@ pub async fn set_account(
     let account = json::text(&request.account);
     let answer = api.cluster.set_account(call, request).await?;
     Ok(Json(json::UserAccount { user: json::UserRef::from(&answer.user.unwrap_or_default()), account }))
+}
+
+/// Set or remove the team that a user's jobs are charged to by default. For administrators.
+#[utoipa::path(
+    put, path = "/users/{id}/team", tag = "users", request_body = NewDefaultTeam,
+    params(("id" = String, Path, description = "A name, an id, or the end of an id")),
+    responses((status = 200, description = "As `hodei-node user set --team -o json`", body = json::UserDefaultTeam))
+)]
+pub async fn set_default_team(
+    State(api): State<Api>,
+    call: Call,
+    Path(user): Path<String>,
+    Body(NewDefaultTeam { team }): Body<NewDefaultTeam>,
+) -> Result<Json<json::UserDefaultTeam>, Failed> {
+    let request = SetDefaultTeamRequest { user, team: team.unwrap_or_default() };
+    let default_team = json::text(&request.team);
+    let answer = api.cluster.set_default_team(call, request).await?;
+    Ok(Json(json::UserDefaultTeam { user: json::UserRef::from(&answer.user.unwrap_or_default()), default_team }))
 }
 
 /// Give a user's schedules and templates to another, who may also read and cancel the jobs so far. For administrators.

@@ -57,6 +57,8 @@ pub struct Job {
     pub submitted_by_name: Option<String>,
     /// The team whose members may read, cancel and retry it.
     pub team: Option<String>,
+    /// The team for whose limits, share and usage it counts.
+    pub charged_team: Option<String>,
     /// Whether its content is private to others: command, variables, labels, entries, values, messages, output and files.
     pub redacted: bool,
     /// The ended job that this one runs again.
@@ -232,6 +234,7 @@ impl From<&v1::Job> for Job {
             submitted_by: job.submitted_by.as_ref().map(json::party),
             submitted_by_name: json::name(job.submitted_by.as_ref()),
             team: shown.team,
+            charged_team: shown.charged_team,
             redacted: job.redacted,
             retry_of: shown.retry_of.as_deref().map(ids::job),
             array: shown.array,

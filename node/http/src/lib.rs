@@ -123,6 +123,7 @@ fn all() -> OpenApiRouter<Api> {
         .routes(routes!(access::users))
         .routes(routes!(access::rename))
         .routes(routes!(access::set_account))
+        .routes(routes!(access::set_default_team))
         .routes(routes!(access::transfer))
         .routes(routes!(access::create_token))
         .routes(routes!(teams::list))

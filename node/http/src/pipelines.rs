@@ -120,6 +120,9 @@ pub struct NewPipeline {
     description: Option<String>,
     /// The team of the pipeline and its jobs.
     team: Option<String>,
+    /// Without a team: the team that its jobs are charged to, if the caller is a member. That team cannot read them.
+    #[serde(default)]
+    charged_team: String,
     /// Its labels.
     #[serde(default)]
     labels: BTreeMap<String, String>,
@@ -245,11 +248,12 @@ pub async fn create(
     State(api): State<Api>,
     call: Call,
     headers: HeaderMap,
-    Body(NewPipeline { name, description, team, labels }): Body<NewPipeline>,
+    Body(NewPipeline { name, description, team, charged_team, labels }): Body<NewPipeline>,
 ) -> Result<(StatusCode, Json<Pipeline>), Failed> {
     let id = Uuid::now_v7().to_string();
     let request = CreatePipelineRequest {
         team: team.unwrap_or_default(),
+        charged_team,
         id: id.clone(),
         name,
         labels,

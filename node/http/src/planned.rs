@@ -48,6 +48,9 @@ pub struct NewRun {
     bundles: Vec<String>,
     /// The team of the pipeline and its jobs; by default that of the template.
     team: Option<String>,
+    /// Without a team: the team that its jobs are charged to, if the caller is a member. That team cannot read them.
+    #[serde(default)]
+    charged_team: String,
     /// Labels, which win over those of the file.
     #[serde(default)]
     labels: BTreeMap<String, String>,
@@ -57,8 +60,18 @@ pub struct NewRun {
 }
 
 impl From<NewRun> for RunPipelineRequest {
-    fn from(NewRun { file, template, params, bundles, team, labels, replace }: NewRun) -> Self {
-        Self { file, template, params, bundles, team: team.unwrap_or_default(), labels, replace, ..Self::default() }
+    fn from(NewRun { file, template, params, bundles, team, charged_team, labels, replace }: NewRun) -> Self {
+        Self {
+            file,
+            template,
+            params,
+            bundles,
+            team: team.unwrap_or_default(),
+            charged_team,
+            labels,
+            replace,
+            ..Self::default()
+        }
     }
 }
 

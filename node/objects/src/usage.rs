@@ -8,7 +8,7 @@ use hodei_state::{
     ids::WallTime,
     limit::Measure,
     team::Viewer,
-    usage::{Account, Amounts, Day, USAGE_LEVEL, day_of, start_of},
+    usage::{Amounts, DailyUsage, Day, USAGE_LEVEL, day_of, start_of},
 };
 use jiff::civil::Date;
 use tonic::Status;
@@ -46,11 +46,11 @@ pub fn report(
         return Err(error::invalid("since", format!("a time before the end of {}", day_text(last))));
     }
     let by = or(&request.by, "user");
-    let name: &dyn Fn(&Account, Day) -> String = match by.as_str() {
-        "user" => &|account, _| state.shown(account.owner),
-        "team" => &|account, _| account.team.clone().unwrap_or_default(),
-        "queue" => &|account, day| state.visible_queue(viewer, account, day).to_owned(),
-        "pool" => &|account, _| account.pool.clone().unwrap_or_default(),
+    let name: &dyn Fn(&DailyUsage, Day) -> String = match by.as_str() {
+        "user" => &|row, _| state.shown(row.account.owner),
+        "team" => &|row, _| row.account.team.clone().unwrap_or_default(),
+        "queue" => &|row, day| state.visible_queue(viewer, row, day).to_owned(),
+        "pool" => &|row, _| row.account.pool.clone().unwrap_or_default(),
         _ => return Err(error::invalid("by", "user, team, queue or pool")),
     };
     let ledger = state.ledger(now).ok_or_else(|| {
@@ -62,7 +62,7 @@ pub fn report(
     })?;
     let mut sums = BTreeMap::<_, Amounts>::new();
     for (day, row) in ledger.rows(first..=last) {
-        let sum = sums.entry((request.daily.then_some(day), name(&row.account, day))).or_default();
+        let sum = sums.entry((request.daily.then_some(day), name(row, day))).or_default();
         *sum = sum.plus(row.used);
         if sums.len() > MAX_ROWS {
             return Err(error::invalid("since", "fewer days, because an answer has at most 25,000 rows"));

@@ -103,7 +103,7 @@ function summary(job, said, reload) {
     ["Submitted", ago(job.created_at)],
     ["Result", ended(job.status) ? reason(job.reason) : null],
     ["Worker", workerLink(job)],
-    ["By", who(job, "submitted_by")], ["Team", job.team],
+    ["By", who(job, "submitted_by")], ["Team", job.team], ["Charged to", job.charged_team],
     ["Priority", may("user") && !job.redacted && !ended(job.status) ? [job.priority, " ", priorityButton(job, reload)] : job.priority || null],
     ["Queue", job.spec?.queue], ["Limits", job.spec?.limits?.join(", ")], ["Has to start by", waiting(job.status) && job.start_by ? exact(job.start_by) : null],
     ["Pipeline", job.pipeline_id && link("pipelines", job.pipeline_id)],

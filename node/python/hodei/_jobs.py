@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from . import _files, _options
 from ._connection import Connection, Json, Retry, cut_short, log
-from ._errors import Conflict, HodeiError, InvalidRequest, JobFailed, NotFound, Unavailable
+from ._errors import ApiError, Conflict, HodeiError, InvalidRequest, JobFailed, NotAllowed, NotFound, Unavailable
 from ._files import Bundle
 from ._http import Response
 from ._target import StrPath
@@ -359,7 +359,11 @@ def submit(
             retry.note_progress()
             try:
                 return retry.json("POST", path, **request)
-            except (NotFound, InvalidRequest) as error:
+            except (NotFound, InvalidRequest, NotAllowed) as error:
+                if _drop_refused_team(body.get("spec", body), error):
+                    continue
+                if isinstance(error, NotAllowed):
+                    raise
                 # An upload is removed with the last job that has used it.
                 removed = [bundle for bundle in uploads if bundle.digest in str(error)]
                 if files and error.field == "files":
@@ -375,6 +379,17 @@ def submit(
                 info = Retry(connection, CANCEL_TIMEOUT).json("POST", path, **request)
                 try_to_cancel(connection, "job" if path.startswith("/jobs") else "pipeline", info["id"])
         raise
+
+
+def _drop_refused_team(fields: Json, error: ApiError) -> bool:
+    """Removes the inherited team that the error is about, if any."""
+    for name in ("team", "charged_team"):
+        team = fields.get(name)
+        is_about_it = error.field in (name, f"spec.{name}") or f"not a member of team {team}" in str(error)
+        if isinstance(team, _options.Inherited) and is_about_it:
+            del fields[name]
+            return True
+    return False
 
 
 def find(connection: Connection, noun: str, name: str) -> Json:

@@ -75,9 +75,18 @@ def as_list(value: Any) -> list[Any]:
     return [] if value is None else list(value) if isinstance(value, list | tuple | set) else [value]
 
 
+class Inherited(str):
+    """A team of the job in which this program runs. It is dropped if the cluster refuses it: the job may submit as another user."""
+
+
+def charged_team() -> str:
+    """The team to charge for new work that gets no team."""
+    return Inherited(os.environ.get("HODEI_CHARGED_TEAM", ""))
+
+
 def team_of(given: str | None) -> str:
     """The team of new work. An empty text is none, whatever `HODEI_TEAM` says."""
-    return os.environ.get("HODEI_TEAM", "") if given is None else given
+    return os.environ.get("HODEI_TEAM", Inherited(os.environ.get("HODEI_JOB_TEAM", ""))) if given is None else given
 
 
 def job_file(options: JobOptions, base: Json | None = None) -> Json:
@@ -94,6 +103,8 @@ def job_file(options: JobOptions, base: Json | None = None) -> Json:
     # A retry keeps the team of its `base`, or none.
     if team := spec.pop("team", None) if base else team_of(spec.pop("team", None)):
         spec["team"] = team
+    if not base and (charged := charged_team()):
+        spec.setdefault("charged_team", charged)
     # The package shows ids with a prefix, and job files have none.
     spec["depends_on"] = [job.removeprefix("job_") if is_id(job) else job for job in as_list(spec.get("depends_on"))]
     extend(spec, "limits", as_list(options.get("limits")))

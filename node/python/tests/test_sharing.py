@@ -35,6 +35,22 @@ def test_the_option_comes_before_the_spec_and_the_variable(users, monkeypatch, t
     assert [work.info["team"] for work in (ana.run("true"), ana.map(abs, [1]).job, ana.run_pipeline("ci.toml"))] == ["web"] * 3
 
 
+def test_what_a_job_submits_inherits_its_teams(users, monkeypatch):
+    ana, _, bob = users
+
+    def teams(job):
+        return job.info["team"], job.info["charged_team"]
+
+    monkeypatch.setenv("HODEI_CHARGED_TEAM", "web")
+    assert teams(ana.run("true")) == teams(ana.map(abs, [1]).job) == (None, "web")
+    monkeypatch.setenv("HODEI_JOB_TEAM", "web")
+    assert teams(ana.run("true")) == teams(ana.map(abs, [1]).job) == ("web", "web")
+    assert teams(ana.run("true", team="")) == (None, "web")
+    assert teams(bob.run("true")) == (None, None)
+    with pytest.raises(hodei.NotAllowed):
+        bob.run("true", team="web")
+
+
 def test_a_name_means_ones_own_then_that_of_the_team(users, caplog):
     ana, ci, bob = users
     own = ana.run("true", name="build", team="web")

@@ -215,6 +215,7 @@ serve! {
         revoke_user(call; RevokeUserRequest) -> RevokeUserResponse;
         rename_user(call; RenameUserRequest) -> RenameUserResponse;
         set_account(call; SetAccountRequest) -> SetAccountResponse;
+        set_default_team(call; SetDefaultTeamRequest) -> SetDefaultTeamResponse;
         transfer_work(call; TransferWorkRequest) -> TransferWorkResponse;
         set_rights(call; SetRightsRequest) -> SetRightsResponse;
         set_retention(call; SetRetentionRequest) -> Retention;

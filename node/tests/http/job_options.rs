@@ -54,6 +54,7 @@ const OPTIONS: &[(&str, &str)] = &[
     ("--depends-on EARLIER", "depends_on = 'EARLIER'"),
     ("--depends-on EARLIER --if always", "depends_on = 'EARLIER'\nif = 'always'"),
     ("--team web", "team = 'web'"),
+    ("", "charged_team = 'web'"),
     ("--queue ci", "queue = 'ci'"),
     ("--limit deploy", "limits = 'deploy'"),
     ("--start-at 2099-01-01T00:00:00Z", "start_at = '2099-01-01T00:00:00Z'"),

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod charging;
 mod clock_watch;
 mod crowds;
 mod events;

@@ -325,7 +325,7 @@ fn under_private_rights_a_queue_is_for_the_owner_and_the_team() {
         let mut world = world(rights);
         run_for_a_second(&mut world, 1, (ANA, is_of_team, "q".to_owned()));
         let ledger = world.state.ledger(WallTime(world.now)).unwrap();
-        let account = &ledger.rows(0..=0).next().unwrap().1.account;
-        assert_eq!([ANA, BOB].map(|user| world.state.visible_queue(user.into(), account, 0)), ["q", expected]);
+        let row = ledger.rows(0..=0).next().unwrap().1;
+        assert_eq!([ANA, BOB].map(|user| world.state.visible_queue(user.into(), row, 0)), ["q", expected]);
     }
 }

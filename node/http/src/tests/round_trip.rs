@@ -97,6 +97,7 @@ impl Dice {
             warm: self.one(&["", "model"]).into(),
             setup_timeout_ms: self.one(&[0, 600_000]),
             captured_env: Vec::new(),
+            charged_team: String::new(),
             queue: self.name(),
             limits: vec![self.name()],
             start_at_ms: 4_000_000_000_000 + i64::from(self.number(9_000)),

@@ -116,6 +116,37 @@ async fn accounts_are_bound_and_work_is_transferred() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_default_team_pays_for_all_kinds_of_work_and_reads_none() {
+    let node = Node::start().await;
+    let admin = &node.router;
+    let ana = node.enroll("ana", 11).await;
+    let bob = node.enroll("bob", 12).await;
+    ask(admin, "PATCH /cluster", json!({ "rights": "private" }), 200).await;
+    ask(admin, "PUT /teams/web", json!({ "members": ["ana", "bob"] }), 200).await;
+    assert_eq!(ask(admin, "PUT /users/ana/team", json!({ "team": "wbe" }), 400).await["details"]["field"], "team");
+    ask(&ana, "PUT /users/ana/team", json!({ "team": "web" }), 403).await;
+    assert_eq!(ask(admin, "PUT /users/ana/team", json!({ "team": "web" }), 200).await["default_team"], "web");
+
+    let spec = json!({ "run": "true" });
+    let file = json!({ "name": "p", "jobs": { "a": spec } }).to_string();
+    ask(&ana, "POST /jobs", json!({ "spec": spec }), 201).await;
+    ask(&ana, "POST /pipelines/run", json!({ "file": file }), 201).await;
+    ask(&ana, "PUT /templates/t", json!({ "file": file }), 200).await;
+    ask(&ana, "POST /pipelines/run", json!({ "template": "t" }), 201).await;
+    let stray = ask(&ana, "POST /jobs", json!({ "spec": { "run": "true", "charged_team": "ops" } }), 201).await;
+    assert!(stray["warnings"].to_string().contains("not charged to ops"), "{stray}");
+    let jobs = get(&bob, "/jobs").await["items"].take();
+    assert_eq!(jobs.as_array().unwrap().len(), 4);
+    for job in jobs.as_array().unwrap() {
+        assert_eq!(json!([job["charged_team"], job["team"], job["redacted"]]), json!(["web", null, true]));
+    }
+
+    ask(admin, "PUT /users/ana/team", json!({ "team": null }), 200).await;
+    assert_eq!(ask(&ana, "POST /jobs", json!({ "spec": spec }), 201).await["charged_team"], Value::Null);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_owner_reads_captured_values() {
     let node = Node::start().await;
     let admin = &node.router;

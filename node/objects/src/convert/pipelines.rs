@@ -20,7 +20,7 @@ use super::{
     from_proto::{self, Bad, id, optional},
     submissions,
     to_proto::{self, ms, named, optional_ms},
-    users::with_team,
+    users::{with_charged_team, with_team},
 };
 
 /// The most jobs to look at for a pipeline.
@@ -36,10 +36,12 @@ pub fn create(request: v1::CreatePipelineRequest) -> Result<CreatePipeline, Bad>
         name: request.name.clone(),
         description: request.description.clone(),
         team: request.team.clone(),
+        charged_team: request.charged_team.clone(),
         labels: request.labels.clone(),
         ..v1::CreatePipelineRequest::default()
     };
     let mut more = with_team(More::default(), CreatePipeline::TEAM, &request.team)?;
+    more = with_charged_team(more, &request.charged_team)?;
     if !request.labels.is_empty() {
         more = more.with(CreatePipeline::LABELS, &request.labels);
     }

@@ -30,12 +30,26 @@ const SET_FOR_TASKS: [&str; 3] = ["HODEI_ARRAY_ID", "HODEI_TASK_ID", "HODEI_ENTR
 /// Variables that Hodei sets for the members of a gang, beside those for tasks.
 pub const SET_FOR_RANKS: [&str; 5] =
     ["HODEI_MACHINES", "HODEI_RANK", "HODEI_HOSTS", "HODEI_MAIN_ADDRESS", "HODEI_MAIN_PORT"];
+/// The variable that tells a job its team, so that what it submits inherits it.
+pub const JOB_TEAM_VARIABLE: &str = "HODEI_JOB_TEAM";
+/// The same for the team that it is charged to.
+pub const CHARGED_TEAM_VARIABLE: &str = "HODEI_CHARGED_TEAM";
 /// The size limit of an entry, in bytes. It becomes a variable of the task.
 const LONGEST_ENTRY: usize = 32 << 10;
 
 /// What a spec may use that earlier releases would ignore.
-pub const FEATURES: [&str; 9] =
-    ["queue", "limits", "start_time", "attended", "files", "team", "excluded_outputs", "machines", "captured_env"];
+pub const FEATURES: [&str; 10] = [
+    "queue",
+    "limits",
+    "start_time",
+    "attended",
+    "files",
+    "team",
+    "excluded_outputs",
+    "machines",
+    "captured_env",
+    "charged_team",
+];
 
 /// Which of [`FEATURES`] a spec uses.
 #[must_use]
@@ -52,6 +66,7 @@ pub fn features(spec: &v1::JobSpec) -> Vec<String> {
         spec.files.as_ref().is_some_and(|files| !files.excluded_outputs.is_empty()),
         spec.machines > 0,
         !spec.captured_env.is_empty(),
+        !spec.charged_team.is_empty(),
     ];
     let used = FEATURES.into_iter().zip(used).filter(|(_, used)| *used);
     used.map(|(feature, _)| feature.to_owned()).collect()
@@ -75,6 +90,8 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     let variables: BTreeSet<String> = spec.map(|spec| spec.env.keys().cloned().collect()).unwrap_or_default();
     let team = spec.and_then(|spec| optional(spec.team.clone()));
     team.iter().try_for_each(|team| check_team_name(team, "team"))?;
+    let charged_team = spec.and_then(|spec| optional(spec.charged_team.clone()));
+    charged_team.iter().try_for_each(|team| check_team_name(team, "charged_team"))?;
     let warm = spec.and_then(|spec| optional(spec.warm.clone()));
     let setup_timeout_ms = spec.map(|spec| spec.setup_timeout_ms).filter(|ms| *ms > 0);
     validate::hints(warm.as_deref(), setup_timeout_ms)?;
@@ -104,6 +121,7 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
         attended,
         files,
         team,
+        charged_team,
         warm,
         setup_timeout_ms,
         machines,
@@ -118,8 +136,20 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
 /// The spec that [`submission`] would make this submission of, without the entries. `execution` is its decoded body.
 #[must_use]
 pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::JobSpec {
-    let Submission { job, tasks, needs, queuing, attended, files, team, warm, setup_timeout_ms, machines, .. } =
-        submission;
+    let Submission {
+        job,
+        tasks,
+        needs,
+        queuing,
+        attended,
+        files,
+        team,
+        charged_team,
+        warm,
+        setup_timeout_ms,
+        machines,
+        ..
+    } = submission;
     let Needs { jobs, when, .. } = needs.filter(|needs| !needs.jobs.is_empty()).unwrap_or_default();
     let mut spec = to_proto::spec(&job.spec, execution);
     spec.depends_on.extend(jobs.iter().map(ToString::to_string));
@@ -137,6 +167,7 @@ pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::Job
         attended: attended.as_ref().map(attended::to_wire),
         files: files.map(files::to_wire),
         team: team.unwrap_or_default(),
+        charged_team: charged_team.unwrap_or_default(),
         warm: warm.unwrap_or_default(),
         setup_timeout_ms: setup_timeout_ms.unwrap_or_default(),
         machines: machines.unwrap_or_default(),
@@ -163,6 +194,7 @@ pub fn check_kept(new: &mut v1::JobSpec, mut old: Submission) -> Result<(), Bad>
         ("spec.start_within", new.start_within_ms.is_none() || new.start_within_ms == old.start_within_ms),
         ("spec.attended", new.attended.is_none() || new.attended == old.attended),
         ("spec.team", new.team.is_empty() || new.team == old.team),
+        ("spec.charged_team", new.charged_team.is_empty() || new.charged_team == old.charged_team),
         ("spec.warm", new.warm.is_empty() || new.warm == old.warm),
         ("spec.setup_timeout", new.setup_timeout_ms == 0 || new.setup_timeout_ms == old.setup_timeout_ms),
         ("spec.machines", new.machines == 0 || new.machines == old.machines),

@@ -3,6 +3,7 @@
 use hodei_proto::v1;
 use hodei_state::{
     State,
+    command::CreatePipeline,
     ids::{Caller, UserId},
     more::{Field, Fields, More},
     team::{PREFIX, Team, check_team_name},
@@ -27,6 +28,18 @@ pub fn team(state: &State, team: &Team) -> v1::Team {
     let mut members: Vec<_> = team.members.iter().map(|id| user(state, *id)).collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));
     v1::Team { name: team.name.clone(), members }
+}
+
+/// Adds the team that a request for a pipeline wants charged, unless it is empty.
+///
+/// # Errors
+/// It is no name of a team.
+pub fn with_charged_team(more: More<CreatePipeline>, team: &str) -> Result<More<CreatePipeline>, Bad> {
+    if team.is_empty() {
+        return Ok(more);
+    }
+    check_team_name(team, "charged_team")?;
+    Ok(more.with(CreatePipeline::CHARGED_TEAM, &team.to_owned()))
 }
 
 /// Adds the team of a request to a command, unless it is empty.

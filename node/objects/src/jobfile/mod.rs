@@ -138,6 +138,8 @@ pub struct JobFile {
     pub preemptible: bool,
     /// The team whose members may read, cancel and retry the job. The job's owner must be a member.
     pub team: Option<String>,
+    /// Without `team`: the team that the job is charged to, if its owner is a member. That team cannot read the job.
+    pub charged_team: Option<String>,
     /// The queue that the job is in. Queues can have limits and weights.
     pub queue: Option<String>,
     /// At most 4 limits. Each says how many jobs that name it run at once: one, unless somebody has set it.
@@ -376,6 +378,7 @@ impl JobFile {
             ("user", &self.user, "expected a user's name"),
             ("pool", &self.pool, "expected a pool's name"),
             ("team", &self.team, "expected a team's name"),
+            ("charged_team", &self.charged_team, "expected a team's name"),
             ("queue", &self.queue, "expected a queue's name"),
             ("working_directory", &self.working_directory, "expected a directory"),
         ];
@@ -407,7 +410,9 @@ impl JobFile {
         let has_exclusions = !self.exclude_outputs.is_empty();
         let has_hints = self.warm.is_some() || self.setup_timeout.is_some();
         let has_place = self.pool.is_some() || self.machines.is_some();
-        if has_place || has_hints || self.team.is_some() || self.keep_on_failure.is_some() || has_exclusions {
+        if self.charged_team.is_some() {
+            hodei_state::team::CHARGING_LEVEL
+        } else if has_place || has_hints || self.team.is_some() || self.keep_on_failure.is_some() || has_exclusions {
             LATER_KEYS_LEVEL
         } else {
             1
@@ -466,6 +471,7 @@ impl JobFile {
             queue: self.queue.unwrap_or_default(),
             limits: self.limits,
             team: self.team.unwrap_or_default(),
+            charged_team: self.charged_team.unwrap_or_default(),
             warm: self.warm.unwrap_or_default(),
             setup_timeout_ms: ms(self.setup_timeout),
             start_at_ms: self.start_at.map_or(0, |at| at.0),

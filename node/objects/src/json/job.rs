@@ -37,6 +37,8 @@ view! {
         pub submitted_by_name: Option<String> = super::name(job.submitted_by.as_ref()),
         /// The team whose members may read, cancel and retry it.
         pub team: Option<String> = job.spec.as_ref().and_then(|spec| text(&spec.team)),
+        /// The team for whose limits, share and usage it counts.
+        pub charged_team: Option<String> = job.spec.as_ref().and_then(|spec| text(&spec.team).or(text(&spec.charged_team))),
         /// Whether its content is private to others: command, variables, labels, entries, values, messages, output and files.
         pub redacted: bool,
         /// When it was submitted.

@@ -92,7 +92,7 @@ pub use self::{
     spec::Spec,
     template::{PutTemplate, Removed, Template, TemplateFile},
     token::{CreatedToken, Party, Token},
-    user::{PutTeam, Rights, SecretUsers, Team, TransferredWork, User, UserAccount, UserRef},
+    user::{PutTeam, Rights, SecretUsers, Team, TransferredWork, User, UserAccount, UserDefaultTeam, UserRef},
     worker::{Capacity, RemovedWorker, Worker, WorkerAndAttempts, attempt_state},
 };
 pub use crate::text::{name, party, role, shown, text, time};

@@ -74,6 +74,10 @@ view! {
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schema(nullable = false)]
         pub team: Option<String> = text(&spec.team),
+        /// The team that a job without `team` is charged to, and that cannot read it. Absent if there is none.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(nullable = false)]
+        pub charged_team: Option<String> = text(&spec.charged_team),
         /// The queue that the job is in; null: `default`.
         pub queue: Option<String> = text(&spec.queue),
         /// The limits that count the job.

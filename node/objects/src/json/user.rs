@@ -25,6 +25,8 @@ pub struct User {
     pub account: Option<String>,
     /// The teams of which the person is a member.
     pub teams: Vec<String>,
+    /// The team that the person's jobs are charged to unless they name another.
+    pub default_team: Option<String>,
     /// The number of the person's keys that are not revoked, without API keys.
     pub keys: u32,
 }
@@ -41,6 +43,7 @@ impl From<&v1::User> for User {
             revoked_at: time(user.revoked_at_ms),
             account: text(&user.account),
             teams: user.teams.clone(),
+            default_team: text(&user.default_team),
             keys: user.keys,
         }
     }
@@ -64,6 +67,15 @@ pub struct UserAccount {
     pub user: UserRef,
     /// The account under which isolating workers run the user's jobs; null: none.
     pub account: Option<String>,
+}
+
+/// A user and their default team.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct UserDefaultTeam {
+    /// The user.
+    pub user: UserRef,
+    /// The team that the user's jobs are charged to unless they name another; null: none.
+    pub default_team: Option<String>,
 }
 
 view! {

@@ -9,12 +9,13 @@ use super::{
 use crate::jobfile::BadJobFile;
 
 /// Keys that a job here does not have, and why.
-const NO_KEYS: [(&str, &str); 5] = [
+const NO_KEYS: [(&str, &str); 6] = [
     ("name", "expected no name: a job's key is its name"),
     ("captured_env", "expected no such key here, because others may read a pipeline's file: use secrets"),
     ("idempotency_key", "expected no such key here: it belongs to the whole pipeline"),
     ("bundles", "expected no such key here: uploads belong to a run of the pipeline, see --send"),
     ("team", "expected no such key here: the team belongs to a run of the pipeline, see --team"),
+    ("charged_team", "expected no such key here: a run of the pipeline is charged as a whole"),
 ];
 
 /// What a job or `defaults` has.

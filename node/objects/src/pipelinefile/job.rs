@@ -275,7 +275,7 @@ impl<'a> Job<'a> {
             // These jobs have other keys than job files, whose reader has made the message.
             problem = problem.replace("`name`, ", "`matrix`, `allow_failure`, `undoes`, ");
             problem = problem.replace(", `idempotency_key`", "").replace(", `bundles`", "").replace(", `team`", "");
-            problem = problem.replace(", `captured_env`", "");
+            problem = problem.replace(", `captured_env`", "").replace(", `charged_team`", "");
         }
         BadJobFile::Field { field: self.path(&field), problem }
     }

@@ -67,6 +67,7 @@ impl JsonSchema for Job {
             properties.remove("captured_env");
             properties.remove("bundles");
             properties.remove("team");
+            properties.remove("charged_team");
             properties.extend(own.into_iter().flatten());
         }
         job.insert("description".into(), "A job of a pipeline. Texts may have `${params.NAME}` and the like.".into());

@@ -80,6 +80,7 @@ pub fn user() -> User {
         revoked_at_ms: NOON + 60_000,
         account: "ana".into(),
         teams: vec!["web".into()],
+        default_team: "web".into(),
         keys: 2,
     }
 }

@@ -170,6 +170,7 @@ pub fn spec(command: Command) -> JobSpec {
         warm: String::new(),
         setup_timeout_ms: 0,
         captured_env: Vec::new(),
+        charged_team: String::new(),
         machines: 0,
         files: Some(files()),
     }

@@ -54,8 +54,13 @@ pub struct Explainer {
 /// What a question is about, after the checks.
 enum CheckedRequest {
     Job(JobId),
-    /// With its owner, if that matters, its team and its machines.
-    Spec(Box<JobSpec>, Option<Caller>, Option<String>, u32),
+    /// With its owner, if that matters, its teams and its machines.
+    Spec(Box<JobSpec>, Option<Caller>, Teams, u32),
+}
+
+struct Teams {
+    shared: Option<String>,
+    charged: Option<String>,
 }
 
 impl Explainer {
@@ -94,11 +99,15 @@ impl Explainer {
 
     async fn answer_for_now(
         &self,
-        request: GetSchedulingDecisionRequest,
+        mut request: GetSchedulingDecisionRequest,
         call: Call,
     ) -> Result<GetSchedulingDecisionResponse, Status> {
         let Call { caller, by, .. } = call;
         let view = call.view(&self.handle, false).await?;
+        let charged_team = view.state.team_to_charge(caller, teams(&request).charged, None);
+        if let Some(spec) = &mut request.spec {
+            spec.charged_team = charged_team.unwrap_or_default();
+        }
         let asked = match (&request.job, &request.spec) {
             (Some(job), None) => CheckedRequest::Job(match find::open_task(&view.state, Some(job), caller) {
                 // A task waits for whatever its array waits for.
@@ -111,11 +120,12 @@ impl Explainer {
                 let check_team = |team: String| {
                     view.state.check_team_exists(&team).and(view.state.check_member(call.viewer(), &team))
                 };
-                let accepted = team(&request).map_or(Ok(()), check_team).and(view.state.check_secrets(&spec, caller));
+                let accepted =
+                    teams(&request).shared.map_or(Ok(()), check_team).and(view.state.check_secrets(&spec, caller));
                 accepted.map_err(|refusal| error::refusal(&refusal))?;
                 self.handle.full().map_or(Ok(()), |full| Err(error::full(&full)))?;
                 let is_confined = view.state.rights() == Rights::Private && matches!(caller, Caller::User(_));
-                CheckedRequest::Spec(Box::new(spec), is_confined.then_some(caller), team(&request), machines(&request))
+                CheckedRequest::Spec(Box::new(spec), is_confined.then_some(caller), teams(&request), machines(&request))
             }
             _ => return Err(error::invalid("job", "either a job or a spec")),
         };
@@ -151,7 +161,7 @@ impl Explainer {
         self.check_leading()?;
         let asked = match &request.job {
             Some(job) => CheckedRequest::Job(from_proto::id(&job.text, "job")?),
-            None => CheckedRequest::Spec(Box::new(checked(&request)?), None, team(&request), machines(&request)),
+            None => CheckedRequest::Spec(Box::new(checked(&request)?), None, teams(&request), machines(&request)),
         };
         let view = self.handle.read(by).await.map_err(error::read)?;
         self.explain(view, asked).await
@@ -246,8 +256,10 @@ impl Explainer {
         let answer = self.compute(move || {
             let (subject, id) = match &asked {
                 CheckedRequest::Job(id) => (Subject::Job(*id), Some(*id)),
-                CheckedRequest::Spec(spec, owner, team, machines) => {
-                    (Subject::Spec { spec, owner: *owner, team: team.as_deref(), machines: *machines }, None)
+                CheckedRequest::Spec(spec, owner, teams, machines) => {
+                    let team = teams.shared.as_deref();
+                    let charged_team = teams.charged.as_deref();
+                    (Subject::Spec { spec, owner: *owner, team, charged_team, machines: *machines }, None)
                 }
             };
             let found = explain(&view.state, memory.as_ref(), now, subject)?;
@@ -269,12 +281,19 @@ fn awaited_limit(
     request: &GetSchedulingDecisionRequest,
 ) -> Result<Option<FullLimit>, Status> {
     let Some(spec) = &request.spec else { return Ok(None) };
-    let (queuing, team, resources) = (&submissions::queuing(spec)?, team(request), &checked(request)?.resources);
+    let queuing = &submissions::queuing(spec)?;
+    let resources = &checked(request)?.resources;
+    let Teams { shared, charged } = teams(request);
+    let team = shared.or_else(|| state.team_to_charge(owner, charged, None));
     Ok(state.limit_for(NewJob { owner, queuing, team: team.as_ref(), machines: Some(machines(request)), resources }))
 }
 
-fn team(request: &GetSchedulingDecisionRequest) -> Option<String> {
-    request.spec.as_ref().map(|spec| spec.team.clone()).filter(|team| !team.is_empty())
+fn teams(request: &GetSchedulingDecisionRequest) -> Teams {
+    let spec = request.spec.as_ref();
+    Teams {
+        shared: spec.map(|spec| spec.team.clone()).filter(|team| !team.is_empty()),
+        charged: spec.map(|spec| spec.charged_team.clone()).filter(|team| !team.is_empty()),
+    }
 }
 
 fn machines(request: &GetSchedulingDecisionRequest) -> u32 {

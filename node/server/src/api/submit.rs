@@ -48,7 +48,9 @@ pub(super) fn submit_with(
     let checked = handle.inspect(|state| {
         image::check_job(state, spec)?;
         check_id(state, &submission)?;
-        Ok::<_, Status>(limit_warning(state, call.caller, &submission).into_iter().collect())
+        let warnings =
+            [charge_warning(state, call.caller, &submission), limit_warning(state, call.caller, &submission)];
+        Ok::<_, Status>(warnings.into_iter().flatten().collect())
     });
     // The future holds the command, which is much smaller than the submission: thousands may wait at once.
     let (key, entries) = (idempotency_key.clone(), std::mem::take(&mut submission.entries));
@@ -85,10 +87,17 @@ pub(super) fn submit_with(
     }
 }
 
+/// A warning if the job names a team that it cannot be charged to.
+fn charge_warning(state: &hodei_state::State, owner: Caller, submission: &Submission) -> Option<String> {
+    let team = submission.charged_team.as_ref().filter(|team| !state.may_charge(owner, team))?;
+    submission.team.is_none().then(|| format!("the job is not charged to {team}, which is not one of your teams"))
+}
+
 /// A warning if the job alone exceeds a limit.
 fn limit_warning(state: &hodei_state::State, owner: Caller, submission: &Submission) -> Option<String> {
-    let Submission { job, queuing, team, machines, pipeline, .. } = submission;
+    let Submission { job, queuing, team, charged_team, machines, pipeline, .. } = submission;
     let team = team.clone().or_else(|| state.pipeline((*pipeline)?)?.team());
+    let team = team.or_else(|| state.team_to_charge(owner, charged_team.clone(), *pipeline));
     let job = NewJob { owner, queuing, team: team.as_ref(), machines: *machines, resources: &job.spec.resources };
     limits::warning(state, &state.limit_for(job)?)
 }

@@ -98,6 +98,9 @@ fn of_access(state: &State, command: &AccessCommand) -> String {
         AccessCommand::SetAccount { user, account, .. } => {
             format!("{user}, to account {}", account.as_deref().unwrap_or("-"))
         }
+        AccessCommand::SetDefaultTeam { user, team, .. } => {
+            format!("{user}, to team {}", team.as_deref().unwrap_or("-"))
+        }
         AccessCommand::TransferWork { from, to, .. } => format!("{from}, to {}", name(to)),
     }
 }

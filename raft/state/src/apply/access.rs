@@ -30,6 +30,7 @@ impl State {
             AccessCommand::RemoveTeam { name, more: _ } => self.remove_team(context, name),
             AccessCommand::SetAccount { user, account, more: _ } => self.set_account(*user, account.as_deref()),
             AccessCommand::TransferWork { from, to, more: _ } => self.transfer_work(context, *from, *to),
+            AccessCommand::SetDefaultTeam { user, team, more: _ } => self.set_default_team(*user, team.as_deref()),
         }
     }
 

@@ -129,6 +129,7 @@ impl State {
         let (queue, limits) = counted.unwrap_or_default();
         let terms = Terms { released: Some(released), queue, limits, ..Terms::of_task(id, of, position) };
         let terms = terms.with(Terms::TEAM, &self.team_of(of));
+        let terms = terms.with(Terms::CHARGED_TEAM, &self.terms(of).and_then(Terms::only_charged_team));
         let terms = terms.with(Terms::SETUP_TIMEOUT, &self.terms(of).and_then(Terms::setup_timeout));
         // A member waits for its gang, and so is never in the queue.
         let machines = self.terms(of).and_then(Terms::machines);

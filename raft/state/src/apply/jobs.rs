@@ -43,7 +43,7 @@ impl State {
         self.check_queued_bytes(&submission.spec)?;
         let idempotency_key = submission.idempotency_key.clone();
         let job = Job { idempotency_key, ..self.pending_job(context, submission.job, submission.digest) };
-        self.insert_job(job, &submission.spec, None);
+        self.insert_job(job, &submission.spec, self.plain_terms(submission.job, context.caller));
         Ok(Outcome::Submitted { job: submission.job, existing: false })
     }
 

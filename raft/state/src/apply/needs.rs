@@ -72,7 +72,11 @@ impl State {
         let terms = terms.with(Terms::WARM, &new.warm).with(Terms::SETUP_TIMEOUT, &new.setup_timeout_ms);
         let terms =
             terms.with(Terms::MACHINES, &new.machines).with(Terms::CAPTURED, new.has_captured_env.then_some(&()));
-        let mut terms = self.with_queuing(terms.with(Terms::TEAM, &new.team), queuing);
+        let terms = match &new.team {
+            Some(team) => terms.with(Terms::TEAM, team),
+            None => terms.with(Terms::CHARGED_TEAM, &self.team_to_charge(by, new.charged_team, pipeline)),
+        };
+        let mut terms = self.with_queuing(terms, queuing);
         let planned = terms.pipeline.and_then(|id| self.pipeline(id)).filter(|it| it.planned().is_some());
         let has_ancestry = planned.map_or(self.feature_level() >= ANCESTRY_LEVEL, Pipeline::has_ancestry);
         let is_planned = planned.is_some();

@@ -59,6 +59,8 @@ impl State {
         check(replace.is_none() || (has_ancestry && planned.is_some()), "replace", "a pipeline with a file")?;
         let retried = planned.flatten().and_then(|of| self.pipeline(of)).map(|of| ("pipeline", of.team()));
         let team = self.checked_team(create.more.get(CreatePipeline::TEAM)?, retried)?;
+        let charged =
+            self.team_to_charge(context.caller, create.more.get(CreatePipeline::CHARGED_TEAM)?, planned.flatten());
         let now = self.stamp();
         let mut pipeline = Pipeline {
             id: create.pipeline,
@@ -89,6 +91,7 @@ impl State {
             pipeline = pipeline.with(Pipeline::LIMITS, &limits).with(Pipeline::JOB_LIMITS, &of_jobs);
         }
         pipeline = pipeline.with(Pipeline::LABELS, &labels).with(Pipeline::REPLACE, &replace);
+        pipeline = pipeline.with(Pipeline::CHARGED_TEAM, &charged.filter(|_| team.is_none()));
         let planned = planned.map(|retry_of| Planned { retry_of, ..Planned::default() });
         self.put_pipeline(pipeline.with(Pipeline::PLANNED, &planned).with(Pipeline::TEAM, &team));
         self.take_over_run(create.pipeline, resumed);

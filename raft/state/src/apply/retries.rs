@@ -89,7 +89,7 @@ impl State {
                 let array = retry.tasks.take().map(|tasks| self.retried_array(id, of, tasks));
                 self.insert_submission(job, retry, array, priority);
             }
-            None => self.insert_job(job, &retry.job.spec, None),
+            None => self.insert_job(job, &retry.job.spec, self.plain_terms(id, owner)),
         }
         if self.feature_level() >= TRACKING_LEVEL {
             self.reopen_run(id.0);

@@ -1,11 +1,11 @@
-//! Commands for teams, for the accounts of users, and for the transfer of a user's work.
+//! Commands for teams, for the accounts and default teams of users, and for the transfer of a user's work.
 
 use std::result::Result as StdResult;
 
 use super::{Context, Result, access::distinct};
 use crate::format::{invalid::check, more::More};
 use crate::model::{
-    access::MAX_SECRET_USERS,
+    access::{MAX_SECRET_USERS, Profile},
     events::Event,
     ids::{Caller, UserId},
     limit::Group,
@@ -32,7 +32,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Removes a team with its limit and its secrets, so that a later team of this name does not get them.
+    /// Removes a team with its limit, its secrets and its place as a default team, so that a later team of this name does not get them.
     pub(super) fn remove_team(&mut self, context: Context, name: &str) -> Result {
         let id = team_id(name);
         if self.team(name).is_none() {
@@ -46,13 +46,38 @@ impl State {
         }
         self.delete_limit(Group::Team(name_key(name)), &format!("{PREFIX}{name}"));
         self.dismiss_members(name, &[]);
+        for user in self.profiles.iter().map(|(user, _)| *user).collect::<Vec<_>>() {
+            self.drop_default_team(user, name);
+        }
         self.teams.remove(&id, &mut self.dirty);
         Ok(Outcome::Done)
     }
 
     fn dismiss_members(&mut self, team: &str, staying: &[UserId]) {
         let members = self.team(team).map(|team| team.members.clone()).unwrap_or_default();
-        members.into_iter().filter(|member| !staying.contains(member)).for_each(|member| self.narrow_view(member));
+        for member in members.into_iter().filter(|member| !staying.contains(member)) {
+            self.narrow_view(member);
+            self.drop_default_team(member, team);
+        }
+    }
+
+    fn drop_default_team(&mut self, user: UserId, team: &str) {
+        if self.default_team(Caller::User(user)).as_deref() == Some(team) {
+            self.change_profile(user, |profile| profile.more.remove(Profile::TEAM));
+        }
+    }
+
+    pub(super) fn set_default_team(&mut self, user: UserId, team: Option<&str>) -> Result {
+        self.check_user_exists(user)?;
+        team.map_or(Ok(()), |team| self.check_team_exists(team))?;
+        if self.default_team(Caller::User(user)).as_deref() == team {
+            return Ok(Outcome::Unchanged);
+        }
+        self.change_profile(user, |profile| match team {
+            Some(team) => profile.more.set(Profile::TEAM, &team.to_owned()),
+            None => profile.more.remove(Profile::TEAM),
+        });
+        Ok(Outcome::Done)
     }
 
     fn narrow_view(&mut self, user: UserId) {

@@ -8,7 +8,7 @@ use crate::model::{
     access::{Rights, TokenBinding},
     ids::{KeyId, UserId},
     key::Scope,
-    team::TEAMS_LEVEL,
+    team::{CHARGING_LEVEL, TEAMS_LEVEL},
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,6 +66,12 @@ pub enum AccessCommand {
         to: UserId,
         more: More,
     },
+    /// Sets the team that a user's later jobs are charged to unless they name another.
+    SetDefaultTeam {
+        user: UserId,
+        team: Option<String>,
+        more: More,
+    },
 }
 
 impl AccessCommand {
@@ -82,6 +88,7 @@ impl AccessCommand {
             | Self::RemoveTeam { .. }
             | Self::SetAccount { .. }
             | Self::TransferWork { .. } => TEAMS_LEVEL,
+            Self::SetDefaultTeam { .. } => CHARGING_LEVEL,
         }
     }
 }

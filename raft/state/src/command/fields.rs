@@ -66,6 +66,8 @@ command_fields! {
         12, level 5, pub MACHINES: u32;
         /// See [`crate::pipeline::Terms::CAPTURED`].
         13, level 6, pub CAPTURED: (), named("captured_env");
+        /// The team to charge, if the job has no team and its owner is a member.
+        14, level 6, pub CHARGED_TEAM: String;
     };
     CreatePipeline in CreatePipeline(it) => it.more, CreatePipeline {
         /// The pipeline has a file: its jobs start when all of them are there. The value is the pipeline of which it runs
@@ -81,6 +83,8 @@ command_fields! {
         6, level 5, pub LABELS: BTreeMap<String, String>;
         /// See [`crate::pipeline::Pipeline::REPLACE`].
         7, level 5, pub REPLACE: String;
+        /// As [`SubmitOnTerms::CHARGED_TEAM`].
+        8, level 6, pub CHARGED_TEAM: String;
     };
     JobFinished in JobFinished(it) => it.more, JobFinished {
         1, level 4, pub USAGE: AttemptUsage;

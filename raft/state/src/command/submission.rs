@@ -40,6 +40,7 @@ pub struct Submission {
     /// Never `Some` without any file.
     pub files: Option<JobFiles>,
     pub team: Option<String>,
+    pub charged_team: Option<String>,
     pub warm: Option<String>,
     pub setup_timeout_ms: Option<u64>,
     pub machines: Option<u32>,
@@ -63,6 +64,7 @@ impl Submission {
         more = self.resumes.iter().fold(more, |more, it| more.with(SubmitOnTerms::RESUMES, it));
         more = self.files.iter().fold(more, |more, it| more.with(SubmitOnTerms::FILES, it));
         more = self.team.iter().fold(more, |more, it| more.with(SubmitOnTerms::TEAM, it));
+        more = self.charged_team.iter().fold(more, |more, it| more.with(SubmitOnTerms::CHARGED_TEAM, it));
         more = self.warm.iter().fold(more, |more, it| more.with(SubmitOnTerms::WARM, it));
         more = self.setup_timeout_ms.iter().fold(more, |more, it| more.with(SubmitOnTerms::SETUP_TIMEOUT, it));
         more = self.machines.iter().fold(more, |more, it| more.with(SubmitOnTerms::MACHINES, it));
@@ -131,6 +133,7 @@ impl Submission {
             resumes,
             files,
             team: more.get(SubmitOnTerms::TEAM)?,
+            charged_team: more.get(SubmitOnTerms::CHARGED_TEAM)?,
             warm,
             setup_timeout_ms,
             machines: more.get(SubmitOnTerms::MACHINES)?,

@@ -29,7 +29,7 @@ pub(crate) struct Demand {
 pub(crate) type DemandKey = (Fit, Option<Caller>);
 
 pub(crate) fn key_of(state: &State, job: &Job, class: Class) -> DemandKey {
-    (fit_of(class), (state.rights() == Rights::Private || state.team_of(job.id).is_some()).then_some(job.owner))
+    (fit_of(class), (state.rights() == Rights::Private || state.charged_team_of(job.id).is_some()).then_some(job.owner))
 }
 
 impl Demand {

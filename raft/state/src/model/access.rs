@@ -13,7 +13,7 @@ use super::{
 };
 use crate::format::{
     invalid::{Invalid, check},
-    more::More,
+    more::{More, RowMore, row_fields},
 };
 
 /// The feature level from which on the state has these rows.
@@ -49,8 +49,13 @@ pub struct Profile {
     pub successor: Option<(UserId, Millis)>,
     /// How often the user has lost the right to read something. Open streams end when this grows.
     pub losses: u32,
-    pub more: More,
+    pub more: RowMore<Self>,
 }
+
+row_fields!(Profile {
+    /// The user's default team, which exists.
+    1, level 6, pub(crate) TEAM: String => team;
+});
 
 /// A key that a user has got after the first one, or any revoked key of a user. The row's key is its SHA-256.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

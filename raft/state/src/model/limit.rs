@@ -5,7 +5,7 @@
 //! | `deploy` | the jobs that name this limit. As long as nobody has set it, one at a time runs |
 //! | `queue:ci` | the jobs in this queue. Jobs that name no queue are in `default` |
 //! | `user:ID` | the jobs of a user or an administrator |
-//! | `team:web` | the jobs of a team |
+//! | `team:web` | the jobs that are charged to a team |
 //!
 //! Live attempts count, so a job that has ended never keeps a place. `apply` checks the limits with each assignment. A limit
 //! that is lowered ends nothing.
@@ -152,7 +152,7 @@ pub(crate) fn groups_of(owner: Caller, terms: Option<&Terms>) -> impl Iterator<I
 }
 
 pub(crate) fn team_of(terms: Option<&Terms>) -> Option<Group> {
-    terms?.team().map(|team| Group::Team(name_key(&team)))
+    terms?.charged_team().map(|team| Group::Team(name_key(&team)))
 }
 
 /// The queue that a job is in.
@@ -192,6 +192,7 @@ impl Limit {
 pub struct NewJob<'a> {
     pub owner: Caller,
     pub queuing: &'a Queuing,
+    /// The team that it is charged to.
     pub team: Option<&'a String>,
     pub machines: Option<u32>,
     pub resources: &'a Resources,

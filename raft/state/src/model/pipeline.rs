@@ -87,9 +87,16 @@ row_fields!(Terms {
     /// The job has [captured variables](crate::spec::Execution::captured), which `apply` cannot see in a payload file. Tasks use the
     /// field of their array.
     11, level 6, pub CAPTURED: ();
+    /// The team that a job without [`Self::TEAM`] is charged to. It shares nothing with that team. Tasks have a copy of it.
+    12, level 6, pub CHARGED_TEAM: String => only_charged_team;
 });
 
 impl Terms {
+    /// The team that the job counts for, whether it shares its content or not.
+    pub(crate) fn charged_team(&self) -> Option<String> {
+        self.team().or_else(|| self.only_charged_team())
+    }
+
     /// The gang of which the job is a member.
     pub(crate) fn gang(&self) -> Option<JobId> {
         Some(self.more.has(Self::MACHINES).then(|| self.task())??.0)
@@ -213,6 +220,8 @@ row_fields!(Pipeline {
     8, level 5, pub LABELS: BTreeMap<String, String> => labels;
     /// The group in which it cancels the earlier pipelines of its team or owner, and waits for their end.
     9, level 5, pub REPLACE: String => replace;
+    /// As [`Terms::CHARGED_TEAM`], for its jobs.
+    10, level 6, pub CHARGED_TEAM: String => only_charged_team;
 });
 
 /// The limits that a pipeline holds as a whole, and those that its jobs need meanwhile.

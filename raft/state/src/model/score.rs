@@ -12,6 +12,9 @@
 //!
 //! For a job without GPUs, bin packing and spread are negative on a worker with a free GPU, which other jobs need.
 //!
+//! A team's worker gets more affinity than bin packing, spread and load can give together. So the team leaves shared workers to
+//! others while its own have capacity.
+//!
 //! Reliability is necessary because a worker on which every job fails is always free, and would otherwise attract all
 //! jobs.
 //!

@@ -17,6 +17,8 @@ use crate::format::{
 
 /// The feature level from which on there are teams, accounts, further keys of users, and private rights.
 pub const TEAMS_LEVEL: u32 = 5;
+/// From this feature level on, a job can be charged to a team with which it shares nothing.
+pub const CHARGING_LEVEL: u32 = 6;
 pub const MAX_TEAMS: usize = 1_000;
 /// What stands before a team's name where a user could stand, too.
 pub const PREFIX: &str = "team:";

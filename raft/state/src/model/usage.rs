@@ -12,7 +12,7 @@ use super::{
     limit::Measure,
     registry::Capacity,
 };
-use crate::format::more::More;
+use crate::format::more::{More, RowMore, row_fields};
 
 /// From this feature level on, usage is counted.
 pub const USAGE_LEVEL: u32 = 5;
@@ -51,10 +51,18 @@ pub fn start_of(day: Day) -> WallTime {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Account {
     pub owner: Caller,
+    /// The team that its job is charged to.
     pub team: Option<String>,
     pub queue: String,
     /// The pool that has created its worker.
     pub pool: Option<String>,
+}
+
+/// What has a meter, and a row for each day. Jobs that share nothing with their team count apart, because it must not see their queues.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Subaccount {
+    pub(crate) account: Account,
+    pub(crate) is_only_charged: bool,
 }
 
 /// An amount of each [`Measure`], times milliseconds.
@@ -91,8 +99,13 @@ impl Amounts {
 pub struct DailyUsage {
     pub account: Account,
     pub used: Amounts,
-    pub more: More,
+    pub more: RowMore<Self>,
 }
+
+row_fields!(DailyUsage {
+    /// The jobs have shared nothing with the account's team.
+    1, level 6, pub(crate) ONLY_CHARGED: ();
+});
 
 /// Relates the stamps to days. The leader corrects it by [`crate::command::Command::ReachTime`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

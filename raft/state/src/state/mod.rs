@@ -3,6 +3,7 @@
 mod access;
 mod arrays;
 mod cas;
+mod charging;
 mod clock_step;
 mod files;
 mod gangs;

@@ -56,6 +56,7 @@ impl State {
             queuing: Queuing::of(terms, job.submitted_at),
             attended: terms.attended(),
             team: terms.team(),
+            charged_team: terms.only_charged_team(),
             warm: terms.warm(),
             setup_timeout_ms: terms.setup_timeout(),
             machines: terms.machines().filter(|_| !terms.is_task()),

@@ -17,7 +17,7 @@ use crate::model::{
     pipeline::Terms,
     provider::MadeWorker,
     team::{Ownership, Team, Viewer, team_id},
-    usage::{Account, Day, OTHER_QUEUES, start_of},
+    usage::{DailyUsage, Day, OTHER_QUEUES, start_of},
 };
 
 pub(crate) const LESSER_KEY: &str = "under private rights, an administrator's jobs have an administrator's rights on workers: use an \
@@ -80,7 +80,7 @@ impl State {
         self.profile(who)?.account.as_deref()
     }
 
-    fn profile(&self, who: Caller) -> Option<&Profile> {
+    pub(super) fn profile(&self, who: Caller) -> Option<&Profile> {
         self.profiles.get(&who.user()?)
     }
 
@@ -187,12 +187,13 @@ impl State {
         Err(Refusal::Forbidden { why })
     }
 
-    /// The queue of an account as the viewer may see it. The rest of usage is for every user, like the owners, teams, workers, resources
+    /// The queue in a row of usage as the viewer may see it. The rest of usage is for every user, like the owners, teams, workers, resources
     /// and times of the jobs from which it follows.
     #[must_use]
-    pub fn visible_queue<'a>(&self, viewer: Viewer, account: &'a Account, day: Day) -> &'a str {
-        let ownership =
-            || Some(Ownership { owner: account.owner, team: account.team.clone(), since: Millis(start_of(day).0) });
+    pub fn visible_queue<'a>(&self, viewer: Viewer, row: &'a DailyUsage, day: Day) -> &'a str {
+        let account = &row.account;
+        let team = || account.team.clone().filter(|_| !row.more.has(DailyUsage::ONLY_CHARGED));
+        let ownership = || Some(Ownership { owner: account.owner, team: team(), since: Millis(start_of(day).0) });
         if self.may_read(viewer, ownership) { &account.queue } else { OTHER_QUEUES }
     }
 

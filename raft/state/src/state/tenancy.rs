@@ -1,6 +1,7 @@
 //! Whose jobs a worker may run. The scheduler, provisioning, explanations and `apply` all ask [`Tenancy::bar`].
 //!
-//! - A team's worker runs only the jobs of that team, and only while their owner is a member or an administrator.
+//! - A team's worker runs only the jobs that are charged to that team, and only while their owner may submit such jobs.
+//! - Under private rights, it runs a job that shares nothing with the team only if it isolates jobs.
 //! - Under private rights, any other worker runs a user's job only if it isolates jobs, or if it is a container or a
 //!   machine that serves no other owner. Administrators' jobs need neither, but stay out of a user's container.
 //! - Under private rights, a team is not enough for a worker that runs as a node's user, and so can read its keys.
@@ -19,12 +20,17 @@ use crate::model::{
 pub(crate) struct Tenant {
     /// The owner; `None`: an administrator.
     user: Option<Caller>,
+    /// The team that it is charged to.
     team: Option<String>,
+    /// Whether that team may read it.
+    is_shared: bool,
 }
 
 impl Tenant {
-    pub(crate) fn new(owner: Option<Caller>, team: Option<String>) -> Self {
-        Self { user: owner.filter(|owner| matches!(owner, Caller::User(_))), team }
+    /// `charged_team` counts only without a `team`.
+    pub(crate) fn new(owner: Option<Caller>, team: Option<String>, charged_team: Option<String>) -> Self {
+        let user = owner.filter(|owner| matches!(owner, Caller::User(_)));
+        Self { user, is_shared: team.is_some(), team: team.or(charged_team) }
     }
 }
 
@@ -32,7 +38,11 @@ impl Tenant {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Tenancy {
     Everybody,
-    Team(String),
+    Team {
+        name: String,
+        /// Its jobs can read each other, although the rights are private.
+        needs_sharing: bool,
+    },
     /// It does not keep jobs apart.
     Administrators,
     /// A container that has had no job. It belongs to the owner of the first.
@@ -55,7 +65,8 @@ impl Tenancy {
     pub(crate) fn bar(&self, tenant: &Tenant) -> Option<Bar> {
         match self {
             Self::Everybody | Self::Unused => None,
-            Self::Team(team) => (tenant.team.as_ref() != Some(team)).then_some(Bar::OtherTeam),
+            Self::Team { name, .. } if tenant.team.as_ref() != Some(name) => Some(Bar::OtherTeam),
+            Self::Team { needs_sharing, .. } => (*needs_sharing && !tenant.is_shared).then_some(Bar::NotIsolating),
             Self::Administrators => tenant.user.map(|_| Bar::NotIsolating),
             Self::Used(user) => (tenant.user != *user).then_some(Bar::OtherOwner),
         }
@@ -71,12 +82,15 @@ impl Tenancy {
 
 impl State {
     pub(crate) fn tenant(&self, job: &Job) -> Tenant {
-        Tenant::new(Some(job.owner), self.team_of(job.id).filter(|team| self.is_in_team(job.owner.into(), team)))
+        let team = self.team_of(job.id).filter(|team| self.is_in_team(job.owner.into(), team));
+        let charged_team = self.charged_team_of(job.id).filter(|team| self.may_charge(job.owner, team));
+        Tenant::new(Some(job.owner), team, charged_team)
     }
 
     pub(crate) fn tenancy(&self, worker: &Worker) -> Tenancy {
         let provider = || self.provider(&self.made_worker(worker.id)?.provider);
-        self.tenancy_or(worker.team().filter(|_| worker.isolates() || self.may_serve_team(provider())), || {
+        let team = worker.team().filter(|_| worker.isolates() || self.may_serve_team(provider()));
+        self.tenancy_or(team, || {
             if worker.isolates() {
                 return Some(Tenancy::Everybody);
             }
@@ -107,7 +121,9 @@ impl State {
     /// `if_private`: how the worker keeps jobs apart, if it does.
     fn tenancy_or(&self, team: Option<String>, if_private: impl Fn() -> Option<Tenancy>) -> Tenancy {
         match team {
-            Some(team) => Tenancy::Team(team),
+            Some(name) => {
+                Tenancy::Team { name, needs_sharing: self.is_private() && if_private() != Some(Tenancy::Everybody) }
+            }
             None if self.rights() != Rights::Private => Tenancy::Everybody,
             None => if_private().unwrap_or(Tenancy::Administrators),
         }

@@ -23,11 +23,12 @@ use crate::model::{
     ids::{Caller, Millis, WallTime},
     job::{Attempt, AttemptEnd, EndedBy, lease_ms},
     limit::DEFAULT_QUEUE,
+    pipeline::Terms,
     registry::{Capacity, Worker},
     spec::JobSpec,
     usage::{
         Account, Amounts, DAY_MS, DailyUsage, Day, MAX_DAYS, MAX_GAP_MS, MAX_ROWS_PER_USER, OTHER_QUEUES, Period,
-        USAGE_LEVEL, UsageClock, day_of, start_of,
+        Subaccount, USAGE_LEVEL, UsageClock, day_of, start_of,
     },
 };
 
@@ -53,8 +54,12 @@ fn first_key(day: Day) -> (Day, Caller, u64) {
     (day, Caller::Node(0), 0)
 }
 
-fn key_of(day: Day, account: &Account) -> (Day, Caller, u64) {
-    (day, account.owner, xxh3_64(&codec::encode_row(account)))
+fn key_of(day: Day, Subaccount { account, is_only_charged }: &Subaccount) -> (Day, Caller, u64) {
+    (day, account.owner, xxh3_64(&codec::encode_row(account)) ^ u64::from(*is_only_charged))
+}
+
+fn row_of(Subaccount { account, is_only_charged }: Subaccount, used: Amounts) -> DailyUsage {
+    DailyUsage { account, used, more: More::default() }.with(DailyUsage::ONLY_CHARGED, is_only_charged.then_some(&()))
 }
 
 impl State {
@@ -233,7 +238,7 @@ impl State {
     }
 
     /// For an attempt with a process: its account, its rate, and the time from its start that is settled.
-    fn meter_of(&self, attempt: &Attempt, spec: &JobSpec) -> Option<(Account, Amounts, Range<Millis>)> {
+    fn meter_of(&self, attempt: &Attempt, spec: &JobSpec) -> Option<(Subaccount, Amounts, Range<Millis>)> {
         let started_at = attempt.started_at?;
         let settled = self.usage_clock().map_or(started_at, |clock| clock.settled.max(started_at));
         Some((self.account(attempt)?, Amounts::rate(&Capacity::needed(&spec.resources)), started_at..settled))
@@ -248,11 +253,13 @@ impl State {
         }
     }
 
-    fn account(&self, attempt: &Attempt) -> Option<Account> {
+    fn account(&self, attempt: &Attempt) -> Option<Subaccount> {
         let job = attempt.id.job;
         let queue = self.terms(job).and_then(|terms| terms.queue.as_deref()).unwrap_or(DEFAULT_QUEUE).to_owned();
         let pool = self.made_worker(attempt.worker).map(|made| made.pool.clone());
-        Some(Account { owner: self.job(job)?.owner, team: self.team_of(job), queue, pool })
+        let account = Account { owner: self.job(job)?.owner, team: self.charged_team_of(job), queue, pool };
+        let is_only_charged = self.terms(job).is_some_and(|terms| terms.more.has(Terms::CHARGED_TEAM));
+        Some(Subaccount { account, is_only_charged })
     }
 
     /// Charges all running attempts up to `until`. They count again from `resume` on.
@@ -264,31 +271,31 @@ impl State {
         self.put_usage_clock(UsageClock { settled: resume, ..clock });
     }
 
-    fn charge(&mut self, day: Day, mut account: Account, used: Amounts) {
+    fn charge(&mut self, day: Day, mut payer: Subaccount, used: Amounts) {
         if used == Amounts::default() {
             return;
         }
-        let mut key = key_of(day, &account);
-        let rows = || self.usage.range((day, account.owner, 0)..=(day, account.owner, u64::MAX));
+        let mut key = key_of(day, &payer);
+        let rows = || self.usage.range((day, payer.account.owner, 0)..=(day, payer.account.owner, u64::MAX));
         if !self.usage.contains(&key) && rows().nth(MAX_ROWS_PER_USER - 1).is_some() {
-            OTHER_QUEUES.clone_into(&mut account.queue);
-            key = key_of(day, &account);
+            OTHER_QUEUES.clone_into(&mut payer.account.queue);
+            key = key_of(day, &payer);
         }
         let used = self.usage.get(&key).map_or(used, |row| row.used.plus(used));
-        self.usage.put(key, DailyUsage { account, used, more: More::default() }, &mut self.dirty);
+        self.usage.put(key, row_of(payer, used), &mut self.dirty);
     }
 
     /// The reverse of [`Self::charge`].
-    fn refund(&mut self, day: Day, mut account: Account, unused: Amounts) {
-        if !self.usage.contains(&key_of(day, &account)) {
-            OTHER_QUEUES.clone_into(&mut account.queue);
+    fn refund(&mut self, day: Day, mut payer: Subaccount, unused: Amounts) {
+        if !self.usage.contains(&key_of(day, &payer)) {
+            OTHER_QUEUES.clone_into(&mut payer.account.queue);
         }
-        let key = key_of(day, &account);
+        let key = key_of(day, &payer);
         let Some(used) = self.usage.get(&key).map(|row| row.used.minus(unused)) else { return };
         if used == Amounts::default() {
             self.usage.remove(&key, &mut self.dirty);
         } else {
-            self.usage.put(key, DailyUsage { account, used, more: More::default() }, &mut self.dirty);
+            self.usage.put(key, row_of(payer, used), &mut self.dirty);
         }
     }
 

@@ -2,8 +2,8 @@
 //! next level gets its own.
 
 use hodei_state::{
-    command::{Command, Envelope, NodeHello, SchedulerChange, SubmitOnTerms},
-    ids::{Caller, Millis, WallTime},
+    command::{AccessCommand, Command, CreatePipeline, Envelope, NodeHello, SchedulerChange, SubmitOnTerms},
+    ids::{Caller, Millis, PipelineId, UserId, WallTime},
     more::More,
     score::{Backfill, WeightsChange},
     spec::{Action, Execution},
@@ -35,7 +35,30 @@ pub fn history() -> Vec<(u64, Envelope)> {
         ..SchedulerChange::default()
     };
     history.push(ADMIN, change.into());
+    charged_teams(&mut history);
     history.entries
+}
+
+fn charged_teams(history: &mut History) {
+    let team = "web".to_string();
+    let members = ADMIN.user().into_iter().collect();
+    history.push(ADMIN, AccessCommand::PutTeam { name: team.clone(), members, more: More::default() }.into());
+    history.push(
+        ADMIN,
+        AccessCommand::SetDefaultTeam { user: UserId(9), team: Some(team.clone()), more: More::default() }.into(),
+    );
+    submit(history, 0x610, None, More::default().with(SubmitOnTerms::CHARGED_TEAM, &team));
+    let more = More::default().with(CreatePipeline::CHARGED_TEAM, &team);
+    let name = "ci".to_string();
+    let create = CreatePipeline {
+        pipeline: PipelineId(0x620),
+        name,
+        description: None,
+        idempotency_key: None,
+        digest: [6; 32],
+        more,
+    };
+    history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
 }
 
 pub fn executions() -> Vec<(&'static str, Execution)> {

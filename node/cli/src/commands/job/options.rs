@@ -255,6 +255,7 @@ pub fn duration(text: &str) -> Result<Duration, units::BadUnit> {
 impl Options {
     /// Carries out `--here`, which depends on the cluster's rights.
     pub async fn inherit(&mut self, global: &Global, command: &[String]) -> Result<(), Failure> {
+        self.team.inherit(global).await?;
         if self.here {
             let directory = here::directory()?;
             let mut environment = Environment::read(&global.client()?, false).await?;
@@ -352,6 +353,7 @@ impl Options {
         file.exclude_outputs.extend(self.exclude_output);
         file.user = self.user.or(file.user);
         file.team = self.team.or(file.team);
+        file.charged_team = file.charged_team.or_else(|| self.team.charged());
         file.queue = self.queue.or(file.queue);
         file.limits.extend(self.limit);
         file.start_at = self.start_at.or(file.start_at);

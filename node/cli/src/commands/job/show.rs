@@ -59,6 +59,7 @@ impl Output for JobDetails {
             ("about", job.description.clone()),
             ("owner", job.submitted_by.as_ref().map(output::party).unwrap_or_default()),
             ("team", team(job).unwrap_or_default()),
+            ("charged to", team(job).or_else(|| json::text(&job.spec.as_ref()?.charged_team)).unwrap_or_default()),
             ("submitted", time(job.submitted_at_ms)),
             ("started", time(job.started_at_ms)),
             ("finished", time(job.finished_at_ms)),

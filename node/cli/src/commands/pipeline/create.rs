@@ -34,12 +34,14 @@ pub struct Args {
 }
 
 impl Args {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub async fn run(mut self, global: &Global) -> CommandResult {
         let client = global.client()?;
         check_flags(&client, &[("--label", !self.label.is_empty())]).await?;
+        self.team.inherit(global).await?;
         let message = CreatePipelineRequest {
             labels: Pair::map(self.label),
             team: self.team.checked(&client, None).await?,
+            charged_team: self.team.charged().unwrap_or_default(),
             id: Uuid::now_v7().to_string(),
             name: self.name,
             description: self.description,

@@ -184,12 +184,15 @@ impl Args {
         plan.iter().try_for_each(|plan| self.uploads.check_plan(plan))?;
         let client = global.client()?;
         check_flags(&client, &[("--label", !self.label.is_empty()), ("--replace", self.replace.is_some())]).await?;
+        let mut flag = self.team;
+        flag.inherit(global).await?;
         let team = match &self.file.template {
-            Some(template) => self.team.for_template(&client, template).await?,
-            None => self.team.checked(&client, None).await?,
+            Some(template) => flag.for_template(&client, template).await?,
+            None => flag.checked(&client, None).await?,
         };
         let request = RunPipelineRequest {
             team,
+            charged_team: flag.charged().unwrap_or_default(),
             bundles: self.uploads.upload(&client, fetch.folder(), global.output).await?,
             id: Uuid::now_v7().to_string(),
             file: file.unwrap_or_default(),

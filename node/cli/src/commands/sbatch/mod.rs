@@ -50,7 +50,7 @@ use super::{
         submit::submit,
         wait::wait_until_ended,
     },
-    team::flag::TeamFlag,
+    team::{flag::TeamFlag, own::OwnTeams},
     worker::read_workers,
 };
 use crate::{
@@ -66,11 +66,12 @@ const JOB_DIRECTORY: &str = "HODEI_SLURM_DIR";
 const SCRIPT: &str = "script";
 
 const HELP: &str = "Options, as flags, #SBATCH lines or SBATCH_* variables:
-  -J -t -D -o -e --open-mode -a -d -H --export --signal --requeue --no-requeue
+  -J -t -D -o -e --open-mode -a -d -H -A --export --signal --requeue --no-requeue
   -N 1 -n -c --ntasks-per-node --mem --mem-per-cpu --tmp -p -w -x
   --gres -G --gpus-per-node --gpus-per-task --cpus-per-gpu --mem-per-gpu
   --wrap --parsable --wait --test-only --ignore-pbs --kill-on-invalid-dep=yes
--A, -q, --mail-type, --mail-user and --comment are ignored. Any other option is an error. Global options go before `sbatch`.
+-A charges the job to one of your teams.
+-q, --mail-type, --mail-user and --comment are ignored. Any other option is an error. Global options go before `sbatch`.
 
 Example:
   hodei-node sbatch train.sh --epochs 10
@@ -109,7 +110,7 @@ impl Args {
         }));
         let mut file = batch.job_file(environment);
         file.constraints = constraints;
-        file.team = TeamFlag::default().or(None);
+        warnings.extend(set_teams(global, settings.text("account"), &mut file).await?);
         dependency::resolve(&client, &settings, &mut file).await?;
         let message = checked(id, file, settings.has("hold"))?;
         output::warn(&warnings);
@@ -139,6 +140,26 @@ fn read_script(flags: &Flags, operands: &[String]) -> Result<Script, Failure> {
             let arguments = operands.iter().skip(1).cloned().collect();
             Ok(Script { text, source, name: name.unwrap_or("sbatch").to_owned(), arguments })
         }
+    }
+}
+
+/// Gives the job its team, and the team to charge. Returns a warning if `account` has no effect.
+async fn set_teams(global: &Global, account: Option<&str>, file: &mut JobFile) -> Result<Option<String>, Failure> {
+    let mut flag = TeamFlag::default();
+    flag.inherit(global).await?;
+    file.team = flag.or(None);
+    file.charged_team = flag.charged();
+    let Some(account) = account else { return Ok(None) };
+    if let Some(team) = &file.team {
+        return Ok((team != account).then(|| format!("ignored: --account, because the job belongs to team {team}")));
+    }
+    match OwnTeams::read(global).await? {
+        Some(own) if own.is_member(account) => {
+            file.charged_team = Some(account.to_owned());
+            Ok(None)
+        }
+        Some(_) => Ok(Some(format!("ignored: --account, because {account:?} is not one of your teams"))),
+        None => Ok(Some("ignored: --account".to_owned())),
     }
 }
 

@@ -51,7 +51,7 @@ const SWITCHES: [(&str, &str, &str); 7] = [
     ("test-only", "", ""),
     ("wait", "W", "WAIT"),
 ];
-const IGNORED: [&str; 5] = ["account", "comment", "mail-type", "mail-user", "qos"];
+const IGNORED: [&str; 4] = ["comment", "mail-type", "mail-user", "qos"];
 /// An empty value takes these back, as in `--dependency=$EARLIER`.
 const MAY_BE_EMPTY: [&str; 4] = ["dependency", "exclude", "nodelist", "partition"];
 pub const MEMORY: [&str; 3] = ["mem", "mem-per-cpu", "mem-per-gpu"];

@@ -181,7 +181,7 @@ fn what_has_no_effect_is_named() {
     let parts = [
         "SBATCH_HINT",
         "a.sh, line 3, 6: ignored",
-        "--account, --mail-type",
+        "ignored: --mail-type",
         "without --time",
         "--isolate, output in /tmp",
         "any worker",

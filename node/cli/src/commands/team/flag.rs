@@ -1,21 +1,37 @@
-//! The option `--team`. The flag comes first, then the team that the work has by itself, then `HODEI_TEAM`.
+//! The option `--team`. The flag comes first, then the team that the work has by itself, then `HODEI_TEAM`, then the team of the job
+//! in which this command runs.
 
 use hodei_proto::v1::{GetTemplateRequest, ListTeamsRequest};
 
-use crate::{client::Client, exit::Failure};
+use super::own::Inherited;
+use crate::{Global, client::Client, exit::Failure};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct TeamFlag {
     /// The team whose members share it, fixed at creation; '' for none. Default: $HODEI_TEAM
     #[arg(long, value_name = "TEAM")]
     team: Option<String>,
+    #[arg(skip)]
+    inherited: Inherited,
 }
 
 impl TeamFlag {
+    /// For a job or a pipeline. Schedules and templates outlive the job that puts them, and inherit nothing.
+    pub async fn inherit(&mut self, global: &Global) -> Result<(), Failure> {
+        self.inherited = Inherited::read(global).await?;
+        Ok(())
+    }
+
+    /// The team to charge if the work gets no team.
+    pub fn charged(&self) -> Option<String> {
+        self.inherited.charged_team.clone()
+    }
+
     /// The team of work whose file or template names `own`.
     pub fn or(&self, own: Option<String>) -> Option<String> {
         let variable = || std::env::var_os("HODEI_TEAM").map(|team| team.to_string_lossy().into_owned());
-        self.team.clone().or(own).or_else(variable).filter(|team| !team.is_empty())
+        let named = self.team.clone().or(own).or_else(variable);
+        named.or_else(|| self.inherited.team.clone()).filter(|team| !team.is_empty())
     }
 
     /// For a job that joins a pipeline: unless the flag or its file names a team, it gets the pipeline's.

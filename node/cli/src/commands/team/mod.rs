@@ -2,6 +2,7 @@
 
 pub mod flag;
 mod list;
+pub mod own;
 mod put;
 mod remove;
 

@@ -13,13 +13,14 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let users = users(&global.client()?).await?;
         let users: Vec<_> = users.iter().map(User::from).collect();
-        let header = ["ID", "ROLE", "STATE", "ENROLLED", "REVOKED", "NAME?", "ACCOUNT?", "TEAMS?", "KEYS?"];
+        let header =
+            ["ID", "ROLE", "STATE", "ENROLLED", "REVOKED", "NAME?", "ACCOUNT?", "TEAMS?", "CHARGED TO?", "KEYS?"];
         let shows_keys = users.iter().any(|user| user.keys > 1);
         output::print_list(global.output, &users, header, |user| row(user, shows_keys), |user| &user.id)
     }
 }
 
-fn row(user: &User, shows_keys: bool) -> [String; 9] {
+fn row(user: &User, shows_keys: bool) -> [String; 10] {
     let [enrolled, revoked] = [&user.enrolled_at, &user.revoked_at].map(|at| at.clone().unwrap_or_default());
     [
         output::short(&user.id),
@@ -30,6 +31,7 @@ fn row(user: &User, shows_keys: bool) -> [String; 9] {
         user.name.clone().unwrap_or_default(),
         user.account.clone().unwrap_or_default(),
         user.teams.join(","),
+        user.default_team.clone().unwrap_or_default(),
         if shows_keys { user.keys.to_string() } else { String::new() },
     ]
 }

@@ -1,34 +1,61 @@
 //! `user set USER`.
 
-use hodei_objects::json::{UserAccount, UserRef};
-use hodei_proto::v1::SetAccountRequest;
+use clap::{ArgGroup, builder::NonEmptyStringValueParser};
+use hodei_objects::json::{UserAccount, UserDefaultTeam, UserRef};
+use hodei_proto::v1::{SetAccountRequest, SetDefaultTeamRequest};
+use serde_json::{Map, Value, json};
 
 use crate::{Global, exit::CommandResult, output};
 
-/// Bind a user to a Unix account.
+/// Set a user's Unix account or default team.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Workers with --isolate run the user's jobs under this account. Attempts that have started keep theirs.\n\nExample:\n  hodei-node user set ana --account ana"
+    group = ArgGroup::new("change").required(true).multiple(true),
+    after_help = "Workers with --isolate run the user's jobs under the account. Attempts that have started keep theirs.\nThe default team counts for later jobs, and cannot read them.\n\nExample:\n  hodei-node user set ana --account ana\n  hodei-node user set ana --team vision"
 )]
 pub struct Args {
     /// The user's name or id, or at least four of the id's last digits
     user: String,
     /// The name of the account on the workers
-    #[arg(long, value_name = "NAME", required_unless_present = "no_account", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "NAME", group = "change", value_parser = NonEmptyStringValueParser::new())]
     account: Option<String>,
     /// Unbind the account: each worker then gives the user a uid of their own
-    #[arg(long, conflicts_with = "account")]
+    #[arg(long, group = "change", conflicts_with = "account")]
     no_account: bool,
+    /// The team that the user's jobs are charged to, unless they name another
+    #[arg(long, value_name = "TEAM", group = "change", value_parser = NonEmptyStringValueParser::new())]
+    team: Option<String>,
+    /// Remove the default team
+    #[arg(long, group = "change", conflicts_with = "team")]
+    no_team: bool,
 }
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let message = SetAccountRequest { user: self.user, account: self.account.clone().unwrap_or_default() };
-        let answer = global.client()?.write(&message).await?;
-        let set = UserAccount { user: UserRef::from(&answer.user.unwrap_or_default()), account: self.account };
-        let account =
-            set.account.as_ref().map_or_else(|| "no account".to_owned(), |name| format!("the account {name}"));
-        let text = format!("user {} has {account}", set.user.name.as_ref().unwrap_or(&set.user.id));
-        output::print_value(global.output, &text, &set, &set.user.id)
+        let client = global.client()?;
+        let mut identity = None;
+        let mut changes = Vec::new();
+        let mut results = Vec::new();
+        if self.team.is_some() || self.no_team {
+            let message =
+                SetDefaultTeamRequest { user: self.user.clone(), team: self.team.clone().unwrap_or_default() };
+            let user = UserRef::from(&*identity.insert(client.write(&message).await?.user.unwrap_or_default()));
+            changes.push(phrase("default team", self.team.as_deref()));
+            results.push(json!(UserDefaultTeam { user, default_team: self.team }));
+        }
+        if self.account.is_some() || self.no_account {
+            let message = SetAccountRequest { user: self.user, account: self.account.clone().unwrap_or_default() };
+            let user = UserRef::from(&*identity.insert(client.write(&message).await?.user.unwrap_or_default()));
+            changes.push(phrase("account", self.account.as_deref()));
+            results.push(json!(UserAccount { user, account: self.account }));
+        }
+        let user = UserRef::from(&identity.unwrap_or_default());
+        let text = format!("user {} has {}", user.name.as_ref().unwrap_or(&user.id), changes.join(" and "));
+        let merged: Map<_, _> = results.iter().filter_map(Value::as_object).flat_map(Map::clone).collect();
+        output::print_value(global.output, &text, &merged, &user.id)
     }
+}
+
+fn phrase(setting: &str, value: Option<&str>) -> String {
+    value.map_or_else(|| format!("no {setting}"), |name| format!("the {setting} {name}"))
 }

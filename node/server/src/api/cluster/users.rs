@@ -1,4 +1,4 @@
-//! Lists, renames and revokes users and administrators, and sets their accounts and rights.
+//! Lists, renames and revokes users and administrators, and sets their accounts, default teams and rights.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,8 @@ use hodei_objects::convert::{
 };
 use hodei_proto::v1::{
     ListUsersRequest, ListUsersResponse, RenameUserRequest, RenameUserResponse, RevokeUserRequest, RevokeUserResponse,
-    SetAccountRequest, SetAccountResponse, SetRightsRequest, SetRightsResponse, TransferWorkRequest,
-    TransferWorkResponse, User,
+    SetAccountRequest, SetAccountResponse, SetDefaultTeamRequest, SetDefaultTeamResponse, SetRightsRequest,
+    SetRightsResponse, TransferWorkRequest, TransferWorkResponse, User,
 };
 use hodei_state::{
     State,
@@ -106,6 +106,24 @@ impl Cluster {
         Ok(SetAccountResponse { user: Some(users::user(&state, user)), position: Some(position) })
     }
 
+    /// Sets or removes the team that a user's jobs are charged to by default.
+    ///
+    /// # Errors
+    /// No such user or team, no quorum.
+    #[boxed]
+    pub async fn set_default_team(
+        &self,
+        call: Call,
+        request: SetDefaultTeamRequest,
+    ) -> Result<SetDefaultTeamResponse, Status> {
+        let state = call.view(&self.handle, false).await?.state;
+        let user = find::user(&state, &request.user, "user")?;
+        let team = Some(request.team).filter(|team| !team.is_empty());
+        let command = AccessCommand::SetDefaultTeam { user, team, more: More::default() };
+        let (_, position) = self.commit(call, command.into()).await?;
+        Ok(SetDefaultTeamResponse { user: Some(users::user(&state, user)), position: Some(position) })
+    }
+
     /// Gives what a user owns to another one.
     ///
     /// # Errors
@@ -183,6 +201,7 @@ fn user(state: &State, person: &Identity) -> User {
         revoked_at_ms: person.revoked_at.map_or(0, to_proto::ms),
         account: state.account_of(person.who).unwrap_or_default().to_owned(),
         teams: sorted(state.teams().filter(|team| team.has(person.who)).map(|team| team.name.clone())),
+        default_team: state.default_team(person.who).unwrap_or_default(),
         keys: if person.revoked_at.is_some() {
             0
         } else {

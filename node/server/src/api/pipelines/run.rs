@@ -15,7 +15,7 @@ use hodei_objects::{
     convert::{
         files::{digests, of_spec},
         from_proto,
-        users::with_team,
+        users::{with_charged_team, with_team},
     },
     files::{check_available, check_taken_over},
     jobfile::Dialect,
@@ -116,6 +116,7 @@ impl Pipelines {
             mut template,
             mut bundles,
             mut team,
+            charged_team,
             labels,
             replace,
         } = request;
@@ -167,7 +168,7 @@ impl Pipelines {
         }
         let id = from_proto::id(&id, "id")?;
         let key = Some(idempotency_key).filter(|key| !key.is_empty());
-        let answer = self.start(call, (id, key), &team, run, stored).await?;
+        let answer = self.start(call, (id, key), (&team, &charged_team), run, stored).await?;
         Ok(RunPipelineResponse { warnings: [warnings, answer.warnings].concat(), ..answer })
     }
 
@@ -241,7 +242,8 @@ impl Pipelines {
             )));
         }
         let warnings = if request.force { Vec::new() } else { check_harm(&state, call.caller, old, &run)? };
-        let answer = self.start(call, (id, None), "", run, None).await.inspect(|retry| audit::created(&retry.id))?;
+        let answer =
+            self.start(call, (id, None), ("", ""), run, None).await.inspect(|retry| audit::created(&retry.id))?;
         Ok(RunPipelineResponse { warnings: [warnings, answer.warnings].concat(), ..answer })
     }
 
@@ -262,7 +264,7 @@ impl Pipelines {
         &self,
         call: Call,
         (id, key): (PipelineId, Option<String>),
-        team: &str,
+        (team, charged_team): (&str, &str),
         run: Run,
         stored: Option<Stored>,
     ) -> Result<RunPipelineResponse, Status> {
@@ -302,6 +304,7 @@ impl Pipelines {
         }
         let mut create = run.creation(id, key, digest, level);
         create.more = with_team(create.more, CreatePipeline::TEAM, team)?;
+        create.more = with_charged_team(create.more, charged_team)?;
         validate::pipeline(&create).map_err(from_proto::Bad::from)?;
         if stored.is_some_and(|stored| stored.is_rehearsal) {
             return rehearse(&self.handle, call, Some(&create), &jobs).await.map(|()| RunPipelineResponse::default());

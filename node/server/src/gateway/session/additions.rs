@@ -4,7 +4,10 @@
 use std::io;
 
 use hodei_objects::{
-    convert::{submissions::SET_FOR_RANKS, to_proto},
+    convert::{
+        submissions::{CHARGED_TEAM_VARIABLE, JOB_TEAM_VARIABLE, SET_FOR_RANKS},
+        to_proto,
+    },
     pipelinefile::fill_values,
     reason::reason_text,
 };
@@ -17,6 +20,7 @@ use hodei_state::{
     needs::planned_job,
     pipeline::Terms,
     registry::Capacity,
+    team::CHARGING_LEVEL,
 };
 
 use crate::describe;
@@ -24,13 +28,15 @@ use crate::describe;
 /// The most failed jobs that a job is told about.
 const MAX_FAILURES: usize = 50;
 
-/// Adds the variables that tell a job its pipeline, what has failed before it, and which task or rank it is.
+/// Adds the variables that tell a job its teams, its pipeline, what has failed before it, and which task or rank it is.
 ///
 /// # Errors
 /// The task's entry cannot be read.
 pub async fn add_variables(handle: &Handle, state: &State, job: JobId, spec: &mut v1::JobSpec) -> io::Result<()> {
     let task = state.task(job);
-    for (name, value) in pipeline_variables(state, task.map_or(job, |(array, _)| array)) {
+    for (name, value) in
+        team_variables(state, job).chain(pipeline_variables(state, task.map_or(job, |(array, _)| array)))
+    {
         // A job that sets such a variable itself keeps its value.
         spec.env.entry(name.to_owned()).or_insert(value);
     }
@@ -74,6 +80,12 @@ pub fn owner(state: &State, job: JobId) -> Option<v1::JobOwner> {
         account: state.account_of(owner).unwrap_or_default().to_owned(),
         is_admin: matches!(owner, Caller::Admin(_)),
     })
+}
+
+fn team_variables(state: &State, job: JobId) -> impl Iterator<Item = (&'static str, String)> + use<> {
+    let is_inherited = state.feature_level() >= CHARGING_LEVEL;
+    let teams = [(JOB_TEAM_VARIABLE, state.team_of(job)), (CHARGED_TEAM_VARIABLE, state.charged_team_of(job))];
+    teams.into_iter().filter(move |_| is_inherited).filter_map(|(name, team)| Some((name, team?)))
 }
 
 fn pipeline_variables(state: &State, job: JobId) -> Vec<(&'static str, String)> {

@@ -46,6 +46,8 @@ pub enum Subject<'a> {
         /// `None`: an administrator.
         owner: Option<Caller>,
         team: Option<&'a str>,
+        /// The team that it is charged to, if it has no `team`.
+        charged_team: Option<&'a str>,
         /// 1 unless it is a gang.
         machines: u32,
     },
@@ -131,8 +133,8 @@ pub enum Start {
 #[must_use]
 pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: Subject<'_>) -> Option<Explanation> {
     match subject {
-        Subject::Spec { spec, owner, team, machines } => {
-            let tenant = Tenant::new(owner, team.map(str::to_owned));
+        Subject::Spec { spec, owner, team, charged_team, machines } => {
+            let tenant = Tenant::new(owner, team.map(str::to_owned), charged_team.map(str::to_owned));
             let demand = Demand { spec: spec.clone(), tenant, machines: machines as usize, unfit: Unfit::default() };
             Some(pending(state, memory, now, None, &demand))
         }

@@ -38,14 +38,15 @@ impl<'a> Candidate<'a> {
     ) -> Self {
         let on = worker.session_ref();
         let usage = memory.and_then(|memory| memory.usage(on));
+        let tenancy = state.tenancy(worker);
         Self {
             worker,
             image: state.made_worker(worker.id).and_then(|made| made.image.as_deref()),
-            tenancy: state.tenancy(worker),
             free: worker.free(),
             heartbeat: memory.and_then(|memory| memory.heartbeat(on, now.mono)),
             awaited_until: memory.and_then(|memory| memory.awaited_until(on, now.mono)),
-            own_score: own_score(weights, worker, usage),
+            own_score: own_score(weights, worker, &tenancy, usage),
+            tenancy,
             now: now.stamp,
         }
     }
@@ -68,10 +69,12 @@ impl<'a> Candidate<'a> {
     }
 }
 
-/// The criteria that do not depend on the job: load and reliability.
-fn own_score(weights: &Weights, worker: &Worker, usage: Option<Usage>) -> Score {
+/// The criteria that do not depend on the job: load, reliability, and the affinity of a team's jobs, which alone suit its worker.
+fn own_score(weights: &Weights, worker: &Worker, tenancy: &Tenancy, usage: Option<Usage>) -> Score {
     let load = usage.map_or(FULL / 2, |usage| FULL - busy(usage, &worker.capacity));
+    let outweighing = weighted(weights.bin_packing + weights.spread + weights.load, FULL) + 1;
     Score {
+        affinity: if matches!(tenancy, Tenancy::Team { .. }) { outweighing } else { 0 },
         load: weighted(weights.load, load),
         reliability: weighted(weights.reliability, u64::from(worker.recent)),
         ..Score::default()
@@ -99,7 +102,7 @@ fn score(
     Score {
         bin_packing: packed(weights.bin_packing, filled(&worker.capacity, &free.minus(needed))),
         spread: packed(weights.spread, share(u64::from(free.slots), u64::from(worker.capacity.slots))),
-        affinity: i32::try_from(affinity).unwrap_or_default(),
+        affinity: own_score.affinity + i32::try_from(affinity).unwrap_or_default(),
         ..own_score
     }
 }
@@ -124,6 +127,6 @@ fn share(part: u64, all: u64) -> u64 {
 }
 
 fn weighted(weight: u32, value: u64) -> i32 {
-    // The product is at most a million, because weights are checked when they are set.
+    // The product is at most three million, because weights are checked when they are set.
     i32::try_from(u64::from(weight) * value).unwrap_or(i32::MAX)
 }

@@ -273,7 +273,7 @@ impl State {
                 format!("queue:{}", queue.unwrap_or(crate::model::limit::DEFAULT_QUEUE))
             }
             Group::User(id) => format!("user:{id}"),
-            Group::Team(_) => format!("team:{}", terms.and_then(Terms::team).unwrap_or_default()),
+            Group::Team(_) => format!("team:{}", terms.and_then(Terms::charged_team).unwrap_or_default()),
         };
         Some(FullLimit { name, measure, running: self.indexes.groups.counted(key), most, needed })
     }

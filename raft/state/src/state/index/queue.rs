@@ -29,6 +29,8 @@ pub(crate) fn class_of(spec: &JobSpec, owner: Caller, terms: Option<&Terms>) -> 
     let (image, times) = (fit::image(spec), (spec.lost_after_ms, spec.timeout_ms));
     let fit = xxh3_64(&codec::encode_row(&(&spec.resources, times, constraints, preferences, image)));
     let fit = fit ^ terms.and_then(Terms::team).map_or(0, |team| xxh3_64(team.as_bytes()));
+    // A job that is only charged to a team suits fewer of its workers.
+    let fit = fit ^ terms.and_then(Terms::only_charged_team).map_or(0, |team| !xxh3_64(team.as_bytes()));
     let fit = fit ^ terms.and_then(Terms::machines).map_or(0, |machines| xxh3_64(&machines.to_le_bytes()));
     let counted = terms.filter(|terms| terms.queue.is_some() || !terms.limits.is_empty());
     let counted = counted.map(|terms| (&terms.queue, &terms.limits));

@@ -1,0 +1,50 @@
+//! Decides which team a job is charged to: for limits, fair share, usage and the team's workers.
+//!
+//! | the job | is charged to | and shares its content |
+//! | --- | --- | --- |
+//! | has a team ([`Terms::TEAM`]) | that team | with that team |
+//! | names a team to charge, and its owner is a member | that team | with nobody |
+//! | has an owner with a default team ([`Profile::TEAM`]) | that team | with nobody |
+//!
+//! The first row that applies counts. It is decided at the submission, and stored as [`Terms::CHARGED_TEAM`] in the last two cases.
+
+use super::State;
+use crate::model::{
+    access::Profile,
+    ids::{Caller, JobId, PipelineId},
+    pipeline::Terms,
+};
+
+impl State {
+    /// The team that a job is charged to.
+    #[must_use]
+    pub fn charged_team_of(&self, job: JobId) -> Option<String> {
+        self.terms(job)?.charged_team()
+    }
+
+    /// The team that a user's jobs are charged to unless they name another. The user need not be a member.
+    #[must_use]
+    pub fn default_team(&self, user: Caller) -> Option<String> {
+        self.profile(user).and_then(Profile::team)
+    }
+
+    /// Whether a user's jobs may be charged to a team without sharing anything.
+    #[must_use]
+    pub fn may_charge(&self, user: Caller, team: &str) -> bool {
+        self.team(team).is_some_and(|team| team.has(user)) || self.default_team(user).as_deref() == Some(team)
+    }
+
+    /// The team that new work without a team of its own is charged to.
+    #[must_use]
+    pub fn team_to_charge(&self, owner: Caller, named: Option<String>, pipeline: Option<PipelineId>) -> Option<String> {
+        let of_pipeline = pipeline.and_then(|id| self.pipeline(id)?.only_charged_team());
+        let mut teams = named.into_iter().chain(of_pipeline);
+        teams.find(|team| self.may_charge(owner, team)).or_else(|| self.default_team(owner))
+    }
+
+    /// The terms of a new job without options; `None` if it is charged to no team.
+    pub(crate) fn plain_terms(&self, job: JobId, owner: Caller) -> Option<Terms> {
+        let team = self.default_team(owner)?;
+        Some(Terms { job, ..Terms::default() }.with(Terms::CHARGED_TEAM, &team))
+    }
+}
