@@ -270,7 +270,7 @@ fn an_explanation_reads_the_timeouts_of_ten_thousand_attempts_at_most() {
     let job = world.submit_spec(spec);
     let found = explain(&world.state, Some(world.liveness.memory()), world.now(), Subject::Job(job)).unwrap();
     let end = Millis(world.now + 60_000);
-    assert_eq!(found.start, Some(Start::ByTimeouts(end)));
+    assert_eq!(found.start, Some(Start::Expected(end)));
     let told = found.workers.iter().map(|(_, verdict)| match verdict {
         WorkerVerdict::NoRoom { held_by, free_by, .. } => (held_by.len(), *free_by),
         other => panic!("{other:?}"),
@@ -322,10 +322,10 @@ proptest! {
 
     #[test]
     fn small_jobs_do_not_starve_a_large_one(workers in 1_u128..4, longest in 100_u64..5_000, seed in any::<u64>()) {
-        // The time for which other jobs may pass, and then the longest job that the worker still runs.
-        prop_assert!(wait_of_large_job(workers, 1, longest, seed) <= 2_300 + longest);
+        // The jobs that are older than its reservation end, and then those that estimates have let in.
+        prop_assert!(wait_of_large_job(workers, 1, longest, seed) <= 300 + 2 * longest);
         // Jobs of the same priority that were submitted earlier go first.
         let before = 20 / 4 * longest;
-        prop_assert!(wait_of_large_job(workers, 0, longest, seed) <= 60_300 + before + longest);
+        prop_assert!(wait_of_large_job(workers, 0, longest, seed) <= 300 + before + 2 * longest);
     }
 }

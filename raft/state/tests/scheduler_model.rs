@@ -7,9 +7,13 @@
 //! - a quota of GPUs holds, and holds back no job without a GPU,
 //! - usage approaches the weights,
 //! - a gang starts as a whole, on distinct workers and with a port of its own, preempts nothing, and neither starves nor deadlocks,
+//! - with true timeouts and no estimates, backfill never delays the reserving job ([`backfill`]),
+//! - with wrong estimates or no timeouts, no job starves,
 //! - `explain` never says that a job starts now if the plan leaves it waiting.
 //!
 //! The checks know nothing of reservations. They see only what was submitted and what runs.
+
+mod backfill;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,6 +55,9 @@ struct Work {
     machines: Option<u32>,
     /// Whether it is an array that runs one task at a time.
     is_capped: bool,
+    /// `None`: each attempt runs for one to five ticks.
+    run_ticks: Option<u32>,
+    timeout_ticks: Option<u32>,
     /// The number of tasks that have not started; 1 for a job.
     waiting: u32,
 }
@@ -152,6 +159,7 @@ impl Model {
             priority: work.priority,
             resources: Resources { gpu: work.gpu, ..Resources::default() },
             preemptible: work.preemptible,
+            timeout_ms: work.timeout_ticks.map(|ticks| u64::from(ticks) * TICK_INTERVAL_MS),
             retry: Retry { preemption: 3, backoff_initial_ms: 0, ..Retry::default() },
             lost_after_ms: defaults::LOST_AFTER_MS,
             body: Body::Inline(vec![1]),
@@ -193,6 +201,8 @@ impl Model {
             machines: (self.has_gangs && waiting == 1 && self.roll(2) == 1)
                 .then(|| [2, 2, 3, 4][self.roll(4) as usize - 1]),
             is_capped,
+            run_ticks: None,
+            timeout_ticks: (self.roll(2) == 1).then(|| 4 + self.roll(8)),
             waiting: if is_capped { 4 * waiting } else { waiting },
         }
     }
@@ -231,6 +241,7 @@ impl Model {
                 self.end(attempt, Reason::Exited { code: 0 });
             }
         }
+        self.world.hear();
         let started = self.schedule();
         assert!(self.gpus_in_use() <= self.quota, "seed {}: the quota is exceeded", self.seed);
         for id in served.values() {
@@ -277,7 +288,10 @@ impl Model {
                         self.seed,
                         self.work[&id]
                     );
-                    let until = self.world.now + TICK_INTERVAL_MS * u64::from(self.roll(5));
+                    let by = worker.session_ref();
+                    self.world.apply(NODE, Command::JobStarted { attempt, by, part: None });
+                    let ticks = self.work[&id].run_ticks.unwrap_or_else(|| self.roll(5));
+                    let until = self.world.now + TICK_INTERVAL_MS * u64::from(ticks);
                     self.running.insert(attempt, (id, until));
                 }
                 self.work.get_mut(&id).unwrap().waiting -= 1;

@@ -378,12 +378,13 @@ impl Term {
         let (at, next) = (Instant::now(), upcoming.next());
         let now = self.now(next, at);
         let round = self.pace.begin();
-        let commands = plan(next, &self.liveness, now).commands;
-        self.pace.end(round, commands.len());
-        if commands.is_empty() {
+        let plan = plan(next, &self.liveness, now);
+        self.pace.end(round, plan.commands.len());
+        if plan.commands.is_empty() {
             return upcoming.add_nothing();
         }
-        self.propose(commands, at);
+        self.liveness.reserved(&plan);
+        self.propose(plan.commands, at);
     }
 
     fn propose(&mut self, commands: Vec<Command>, at: Instant) {

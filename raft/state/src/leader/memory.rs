@@ -8,7 +8,7 @@ use imbl::OrdMap;
 use super::{
     demand::Demand,
     order::usage::RecentUsage,
-    scheduler::{blocked::Blocked, reserved::Reservation, short_jobs::ShortJobs},
+    scheduler::{backfill::estimates::Estimates, blocked::Blocked, reserved::Reservation, short_jobs::ShortJobs},
     start_checks::StartChecks,
 };
 use crate::model::{
@@ -68,6 +68,8 @@ pub struct LeaderMemory {
     pub(crate) blocked: Blocked,
     /// The reservations of the last plan, in the order in which they were made.
     pub(crate) reservations: Arc<[Reservation]>,
+    /// How long the last jobs of each owner and each array ran.
+    pub(crate) estimates: Estimates,
     /// What queues and users have used, for fair share.
     pub(crate) recent_usage: RecentUsage,
     /// Where [`crate::provision()`] goes on.
@@ -91,6 +93,7 @@ impl LeaderMemory {
             nodes: OrdMap::new(),
             blocked: Blocked::default(),
             reservations: Arc::default(),
+            estimates: Estimates::default(),
             recent_usage: RecentUsage::default(),
             go_on: None,
             outages: Arc::default(),

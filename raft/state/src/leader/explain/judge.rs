@@ -1,7 +1,7 @@
 //! Judges each worker for one job, and finds what keeps the job waiting. [`crate::explain::explain`] and
 //! [`crate::backlog::backlog`] use these rules.
 
-use std::{cell::Cell, cmp::Reverse};
+use std::cell::Cell;
 
 use super::verdict::{Blocker, Shortage, WorkerVerdict};
 use crate::leader::{
@@ -59,8 +59,8 @@ impl<'a> Judge<'a> {
     ) -> Self {
         let spec = &demand.spec;
         let rank = match job {
-            Some(job) => Rank::of(state, job, state.order(job, spec)),
-            None => Rank { job: None, order: (Reverse(spec.priority), u64::MAX, u32::MAX), party: None },
+            Some(job) => reserved.rank(state, job, state.order(job, spec)),
+            None => Rank::last_of(spec.priority),
         };
         let needed = Capacity::needed(&spec.resources);
         Self {
@@ -76,6 +76,24 @@ impl<'a> Judge<'a> {
             holders,
             timeouts_left: Cell::new(MAX_TIMEOUTS),
         }
+    }
+
+    pub(crate) fn rank(&self) -> Rank {
+        self.rank
+    }
+
+    pub(crate) fn with_rank(self, rank: Rank) -> Self {
+        Self { rank, ..self }
+    }
+
+    /// Whether enough workers would have room for the job if it had this rank.
+    pub(crate) fn has_room_at(&self, rank: Rank) -> bool {
+        let judge = Self { rank, holders: false, timeouts_left: Cell::new(0), ..*self };
+        let has_room = |verdict: &WorkerVerdict| {
+            matches!(verdict, WorkerVerdict::Fits(_) | WorkerVerdict::Avoided(_) | WorkerVerdict::Unheard { .. })
+        };
+        let verdicts = self.state.known_workers().map(|worker| judge.verdict(worker));
+        verdicts.filter(has_room).nth(self.demand.machines - 1).is_some()
     }
 
     /// Judges one worker. Reasons that can never change are checked first.

@@ -2,12 +2,13 @@
 //! it judges each worker.
 //!
 //! The rules are those of [`crate::plan()`] (`fit`, `ranking`, `score`), applied to one job without changing anything.
-//! A spec that is not submitted yet is explained as if it were submitted now. An explanation costs O(workers).
-//! The number of jobs ahead in the queue is counted up to [`MAX_AHEAD`].
+//! A spec that is not submitted yet is explained as if it were submitted now. An explanation costs O(workers), and on the leader
+//! a plan of the jobs ahead, for their reservations ([`backfill`]). The number of jobs ahead is counted up to [`MAX_AHEAD`].
 //!
-//! A start time is predicted only from events that are certain (the end of a backoff, or the time-outs of the attempts
-//! that hold the capacity), and only if no other job is ahead.
+//! A start time follows from the end of a backoff, from the job's reservation, or, if no other job is ahead, from the time-outs of the
+//! attempts that hold the capacity.
 
+mod backfill;
 pub mod backlog;
 pub(crate) mod judge;
 pub mod verdict;
@@ -18,10 +19,7 @@ use self::{
     judge::Judge,
     verdict::{Blocker, PoolVerdict, WorkerVerdict},
 };
-use super::{
-    demand::Demand, memory::LeaderMemory, order::yields, provision::pools, scheduler::reserved::Reserved,
-    start_checks::Unfit,
-};
+use super::{demand::Demand, memory::LeaderMemory, order::yields, provision::pools, start_checks::Unfit};
 use crate::model::{
     array::Array,
     ids::{AttemptRef, Caller, JobId, Millis, Now, WorkerId},
@@ -136,7 +134,7 @@ pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: 
         Subject::Spec { spec, owner, team, charged_team, machines } => {
             let tenant = Tenant::new(owner, team.map(str::to_owned), charged_team.map(str::to_owned));
             let demand = Demand { spec: spec.clone(), tenant, machines: machines as usize, unfit: Unfit::default() };
-            Some(pending(state, memory, now, None, &demand))
+            Some(pending(state, memory, now, None, owner, &demand))
         }
         Subject::Job(id) => {
             let job = state.job(id)?;
@@ -144,7 +142,9 @@ pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: 
             let gang = state.gang_of(id).filter(|_| job.state == JobState::Pending);
             let job = gang.and_then(|gang| state.job(gang)).unwrap_or(job);
             Some(match standing(state, job) {
-                JobStanding::Pending => pending(state, memory, now, Some(job), &demand_of(state, memory, job)?),
+                JobStanding::Pending => {
+                    pending(state, memory, now, Some(job), Some(job.owner), &demand_of(state, memory, job)?)
+                }
                 standing => Explanation {
                     progress: match standing {
                         JobStanding::Placed { worker, attempt, .. } => {
@@ -194,18 +194,25 @@ fn standing(state: &State, job: &Job) -> JobStanding {
     }
 }
 
-fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&Job>, demand: &Demand) -> Explanation {
-    let (spec, reserved) = (&demand.spec, Reserved::new(state, memory, now));
-    let judge = Judge::new(state, memory, &reserved, now, job, demand, true);
+fn pending(
+    state: &State,
+    memory: Option<&LeaderMemory>,
+    now: Now,
+    job: Option<&Job>,
+    owner: Option<Caller>,
+    demand: &Demand,
+) -> Explanation {
+    let spec = &demand.spec;
+    let (reserved, rank) = backfill::reservations(state, memory, now, job, owner, spec);
+    let judge = Judge::new(state, memory, &reserved, now, job, demand, true).with_rank(rank);
     let workers: Vec<_> = state.known_workers().map(|worker| (worker.id, judge.verdict(worker))).collect();
     let backoff = job.and_then(|job| job.not_before).filter(|until| *until > now.stamp);
-    let order = job.map_or((Reverse(spec.priority), u64::MAX, u32::MAX), |job| state.order(job, spec));
     let held = job.is_some_and(|job| state.hold(job).is_some());
     let needs = job.and_then(|job| unmet(state, job.id));
-    let ahead = (backoff.is_none() && !held && needs.is_none()).then(|| ahead(state, order));
+    let ahead = (backoff.is_none() && !held && needs.is_none()).then(|| ahead(state, rank.order));
     let pipeline_limit = job.and_then(|job| state.pipeline_limit(job));
     let waits_as_pipeline = pipeline_limit.is_some();
-    let limit = pipeline_limit.or_else(|| reserved.full_limit(state, job?, order));
+    let limit = pipeline_limit.or_else(|| reserved.full_limit_at(state, job?, rank));
     let start_at = job.filter(|job| job.attempt == 0).and_then(|job| state.terms(job.id)?.start_at);
     let outage = memory.and_then(|memory| memory.outage(state, spec));
     let blocker = match backoff {
@@ -227,8 +234,10 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
     let start = match blocker {
         Some(Blocker::Backoff { until }) if judge.blocker(&workers).is_none() => Start::AfterBackoff(until),
         Some(Blocker::StartAt { at }) if judge.blocker(&workers).is_none() => Start::AfterBackoff(Millis(at.0)),
-        _ => start_of(blocker, ahead, &workers),
+        _ => backfill::expected_start(start_of(blocker, ahead, &workers), blocker, &reserved, rank),
     };
+    let may_be_held_back =
+        !waits_as_pipeline && matches!(blocker, Some(Blocker::NoRoom | Blocker::Share | Blocker::Limit));
     let awaited = (blocker == Some(Blocker::Making)).then(|| pools::awaited(state, demand, now.stamp)).flatten();
     Explanation {
         standing: if job.is_some() { JobStanding::Pending } else { JobStanding::NotSubmitted },
@@ -236,7 +245,9 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
         blocker,
         chosen: blocker.is_none().then(|| best(&workers)).flatten(),
         start: Some(start),
-        backfill_timeout_ms: None,
+        backfill_timeout_ms: may_be_held_back
+            .then(|| backfill::backfill_timeout_ms(state, &judge, &reserved, job, demand))
+            .flatten(),
         workers,
         pools: pools::verdicts(state, demand, now.stamp),
         chosen_pool: pools::chosen(state, demand, now.stamp),

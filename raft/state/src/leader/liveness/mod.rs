@@ -41,7 +41,7 @@ use crate::command::Command;
 use crate::format::invalid::shorten;
 use crate::model::{
     ids::{AttemptRef, Caller, JobId, Mono, NodeId, Now, WorkerId},
-    registry::{Capacity, SessionRef},
+    registry::SessionRef,
     score::Usage,
     secret_link::Outages,
 };
@@ -217,8 +217,7 @@ impl Liveness {
     /// Records what the next plan has to know of this one: which workers are asked for a heartbeat, which jobs wait for
     /// the answers, which found no room, what is reserved, and what queues and users have.
     pub fn planned(&mut self, state: &State, plan: &Plan, now: Mono) {
-        self.memory.blocked = plan.blocked.clone();
-        self.memory.reservations = Arc::clone(&plan.reservations);
+        self.reserved(plan);
         self.memory.recent_usage = plan.recent_usage.clone();
         for worker in plan.ask_heartbeat.iter().filter_map(|worker| state.worker(*worker)) {
             let since = self.memory.asked.get(&worker.id).filter(|(session, _)| *session == worker.session);
@@ -229,6 +228,13 @@ impl Liveness {
         let before = std::mem::take(&mut self.memory.awaiting_better);
         self.memory.awaiting_better =
             plan.awaiting_better.iter().map(|job| (*job, before.get(job).copied().unwrap_or(now))).collect();
+    }
+
+    /// Records only who waits and what is reserved. This is for a plan from a state that is not applied yet: if its jobs overtake
+    /// others, the reservations of these must age.
+    pub fn reserved(&mut self, plan: &Plan) {
+        self.memory.blocked = plan.blocked.clone();
+        self.memory.reservations = Arc::clone(&plan.reservations);
     }
 
     /// Records where the next decision about workers goes on.
@@ -298,13 +304,13 @@ impl Liveness {
                 DiffItem::Update { new: (&(worker, ..), _), .. } => {
                     changed.insert(worker);
                 }
-                DiffItem::Remove(&(worker, job, attempt), _) => {
+                DiffItem::Remove(&(worker, job, attempt), live) => {
                     changed.insert(worker);
-                    if let (Some(attempt), Some(spec)) = (state.attempt(job, attempt), state.spec(job))
+                    if let Some(attempt) = state.attempt(job, attempt)
                         && let Some(end) = &attempt.end
                     {
-                        let needed = Capacity::needed(&spec.resources);
-                        self.memory.short_jobs.entry(worker).or_default().count(attempt, end, needed, now);
+                        self.memory.short_jobs.entry(worker).or_default().count(attempt, end, live.needed, now);
+                        self.memory.estimates.record(state, attempt, end);
                     }
                 }
             }

@@ -42,12 +42,7 @@ use super::{
     demand::Demand,
     explain::verdict::PoolVerdict,
     memory::LeaderMemory,
-    scheduler::{
-        Plan,
-        limits::Planned,
-        preemption::preempts_for,
-        reserved::{Rank, Reserved},
-    },
+    scheduler::{Plan, limits::Planned, preemption::preempts_for, reserved::Reserved},
     start_checks::Unfit,
 };
 use crate::apply::MAX_REMOVALS;
@@ -316,7 +311,7 @@ impl<'a> Provisioner<'a> {
     /// Finds room for so many jobs of one class, and wants workers for the rest.
     fn serve(&mut self, job: &Job, demand: &Demand, (order, class): (Order, Class), mut left: u64) {
         let needed = demand.needed();
-        let rank = Rank::of(self.state, job, order);
+        let rank = self.reserved.rank(self.state, job, order);
         self.probes += self.available.len();
         for index in self.best_first(demand) {
             if left == 0 {

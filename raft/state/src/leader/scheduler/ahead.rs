@@ -17,7 +17,9 @@ use std::{
     iter,
 };
 
-use super::{candidate::Candidate, preemption::preempts_for, short_jobs::ShortJobs, waiting::exceeds_fleet};
+use super::{
+    Context, backfill::forecast::has_workers, candidate::Candidate, preemption::preempts_for, short_jobs::ShortJobs,
+};
 use crate::apply::MAX_AHEAD;
 use crate::command::Command;
 use crate::format::more::More;
@@ -49,7 +51,8 @@ struct FastWorker<'a> {
 }
 
 /// Assigns jobs ahead. `placed`: the jobs that the plan has placed, for which it makes room, or for which it waits.
-pub(crate) fn plan(state: &State, memory: &LeaderMemory, now: Now, placed: &BTreeSet<JobId>) -> Vec<Command> {
+pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
+    let Context { state, memory, now } = cx;
     let mut commands = Vec::new();
     if state.feature_level() < LEVEL {
         return commands;
@@ -68,7 +71,7 @@ pub(crate) fn plan(state: &State, memory: &LeaderMemory, now: Now, placed: &BTre
             walk.go_on(item);
             continue;
         }
-        if memory.awaits_source(state, job.id) || exceeds_fleet(state, memory, now, &demand) {
+        if memory.awaits_source(state, job.id) || (demand.machines > 1 && !has_workers(cx, &demand)) {
             continue;
         }
         let is_limited = state.limits_on(job).next().is_some() || demand.machines > 1;

@@ -1,20 +1,5 @@
 //! What the leader remembers, from one plan to the next, of the classes (`queue`) whose first job cannot start.
 //!
-//! # Large jobs
-//!
-//! Small jobs take each part of a worker as soon as it is free. A job that needs more could wait for ever. So the first
-//! job of a class gets a reservation ([`crate::leader::scheduler::reserved`]) once it has waited for a while: later jobs get only what it
-//! leaves.
-//!
-//! ```text
-//! at once       others may pass the job
-//! after 2 s     only those with the same priority; with weights, they must also be of the same queue and user
-//! after 1 min   none, on the worker that is reserved
-//! ```
-//!
-//! [`crate::leader::scheduler::waiting`] chooses the worker. If it has no room after a minute, the choice is made again, and holds for
-//! twice as long. So the job gets a worker even if all other jobs are long.
-//!
 //! # Several limits
 //!
 //! A job collects its limits one after the other. While it waits for its first limit `a`, it reserves nothing.
@@ -33,18 +18,20 @@ use std::collections::BTreeSet;
 
 use imbl::{OrdMap, OrdSet};
 
+use crate::leader::order::Item;
 use crate::model::{
-    ids::{Mono, WorkerId},
+    ids::{Millis, Mono, WorkerId},
     limit::LimitKey,
 };
 use crate::state::index::queue::{Class, Order, Queue};
 
-/// How long jobs of lower priority may pass a job that cannot start.
-const LOWER_PRIORITY_PASS_PERIOD_MS: u64 = 2_000;
-/// How long jobs of the same priority may.
-const SAME_PRIORITY_PASS_PERIOD_MS: u64 = 60_000;
-/// How long a worker is kept before the choice is made again. This doubles each time.
-const INITIAL_HOLD_DURATION_MS: u64 = 60_000;
+/// How long an earlier array that runs few tasks at a time goes before a job that cannot start.
+const CAPPED_ARRAY_PERIOD_MS: u64 = 60_000;
+/// How long a firm reservation keeps its workers before it chooses again. This doubles each time, so a job gets away from an attempt
+/// that never ends, and still gets a worker if all attempts are long.
+const INITIAL_HOLD_PERIOD_MS: u64 = 60_000;
+/// How long it is remembered that no worker can run a job, or that a pool will make one.
+const SUPPLY_CHECK_INTERVAL_MS: u64 = 2_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Blocked {
@@ -64,12 +51,11 @@ pub(crate) enum Obstacle {
     Overtaken(LimitKey),
 }
 
-/// Where a waiting job is expected to run.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Target {
-    /// One for each of its machines.
-    Workers(Vec<WorkerId>),
-    /// On a worker that a pool creates.
+/// Where a waiting job will get its workers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Supply {
+    /// Among those that exist.
+    Workers,
     Pool,
 }
 
@@ -77,39 +63,37 @@ pub(crate) enum Target {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Waiting {
     order: Order,
-    /// Until when jobs of lower priority may pass it, and those of the same.
-    lower_until: Mono,
-    same_until: Mono,
+    blocked_at: Mono,
     /// The limits that it has collected. It waits for the last one, unless it `needs_capacity`.
     pub(crate) limits: Vec<LimitKey>,
     pub(crate) needs_capacity: bool,
-    /// `None`: not chosen yet, or no worker can run the job. Nothing is reserved then.
-    pub(crate) target: Option<Target>,
-    /// When to choose the target, and for how long the choice holds.
-    pub(crate) choose_at: Mono,
-    holds_ms: u64,
+    /// Its supply, and until when that is not checked again.
+    supply: (Option<Supply>, Mono),
+    /// The age of its reservation: attempts that were assigned until then are older. It stays while other jobs go first.
+    pub(crate) since: Option<Millis>,
+    /// The workers that its firm reservation keeps, until when, and for how long it will keep the next ones.
+    pub(crate) workers: Vec<WorkerId>,
+    hold_until: Mono,
+    hold_ms: u64,
 }
 
 impl Waiting {
-    fn new(order: Order, now: Mono, may_be_passed: bool) -> Self {
-        let periods = [LOWER_PRIORITY_PASS_PERIOD_MS, SAME_PRIORITY_PASS_PERIOD_MS];
-        let [lower_until, same_until] = periods.map(|ms| if may_be_passed { now.plus(ms) } else { now });
+    fn new(order: Order, now: Mono) -> Self {
         Self {
             order,
-            lower_until,
-            same_until,
+            blocked_at: now,
             limits: Vec::new(),
             needs_capacity: false,
-            target: None,
-            choose_at: lower_until,
-            holds_ms: INITIAL_HOLD_DURATION_MS,
+            supply: (None, now),
+            since: None,
+            workers: Vec::new(),
+            hold_until: now,
+            hold_ms: INITIAL_HOLD_PERIOD_MS,
         }
     }
 
     fn meet(&mut self, obstacle: &Obstacle) {
         match obstacle {
-            // A worker that was chosen while the job waited for a limit may no longer be the best.
-            Obstacle::Capacity if !self.needs_capacity => self.choose_at = self.lower_until,
             Obstacle::Capacity => {}
             Obstacle::Limits(full) => match self.limits.iter().position(|limit| full.contains(limit)) {
                 Some(at) => self.limits.truncate(at + 1),
@@ -118,26 +102,34 @@ impl Waiting {
             Obstacle::Overtaken(limit) => self.limits = vec![*limit],
         }
         self.needs_capacity = *obstacle == Obstacle::Capacity;
+        if !self.needs_capacity {
+            self.workers.clear();
+        }
     }
 
-    /// Records the choice of a target.
-    pub(crate) fn choose(&mut self, target: Option<Target>, now: Mono) {
-        self.target = target;
-        self.choose_at = now.plus(match self.target {
-            // The pool may fail at any time.
-            Some(Target::Pool) => LOWER_PRIORITY_PASS_PERIOD_MS,
-            Some(Target::Workers(_)) if self.needs_capacity => {
-                let holds_ms = self.holds_ms;
-                self.holds_ms = holds_ms.saturating_mul(2);
-                holds_ms
-            }
-            _ => INITIAL_HOLD_DURATION_MS,
-        });
+    /// The supply as it was lately, or as `check` finds it now.
+    pub(crate) fn supply(&mut self, now: Mono, check: impl FnOnce() -> Option<Supply>) -> Option<Supply> {
+        if now >= self.supply.1 {
+            self.supply = (check(), now.plus(SUPPLY_CHECK_INTERVAL_MS));
+        }
+        self.supply.0
     }
 
-    /// Jobs after this place in the queue may not use what is reserved.
-    pub(crate) fn before(&self, now: Mono) -> Order {
-        if now >= self.same_until { self.order } else { (self.order.0, u64::MAX, u32::MAX) }
+    pub(crate) fn holds_workers(&self, now: Mono) -> bool {
+        now < self.hold_until
+    }
+
+    /// Keeps these workers to the end of the hold period, or begins the next period.
+    pub(crate) fn hold_workers(&mut self, workers: Vec<WorkerId>, now: Mono) {
+        self.workers = workers;
+        if !self.holds_workers(now) {
+            self.hold_until = now.plus(self.hold_ms);
+            self.hold_ms = self.hold_ms.saturating_mul(2);
+        }
+    }
+
+    pub(crate) fn may_pass_arrays(&self, now: Mono) -> bool {
+        now >= self.blocked_at.plus(CAPPED_ARRAY_PERIOD_MS)
     }
 }
 
@@ -147,21 +139,18 @@ impl Blocked {
         self.passed_over.contains(&class)
     }
 
+    pub(crate) fn get(&self, (order, class): Item) -> Option<Waiting> {
+        self.waiting.get(&class).filter(|waiting| waiting.order == order).cloned()
+    }
+
     /// What is known of the first job of a class, which meets an obstacle now. Pass it to [`Blocked::put`].
-    pub(crate) fn waiting(
-        &self,
-        (order, class): (Order, Class),
-        obstacle: &Obstacle,
-        now: Mono,
-        may_be_passed: bool,
-    ) -> Waiting {
-        let known = self.waiting.get(&class).filter(|waiting| waiting.order == order);
-        let mut waiting = known.cloned().unwrap_or_else(|| Waiting::new(order, now, may_be_passed));
+    pub(crate) fn meet(&self, item: Item, obstacle: &Obstacle, now: Mono) -> Waiting {
+        let mut waiting = self.get(item).unwrap_or_else(|| Waiting::new(item.0, now));
         waiting.meet(obstacle);
         waiting
     }
 
-    pub(crate) fn put(&mut self, class: Class, waiting: Waiting) {
+    pub(crate) fn put(&mut self, (_, class): Item, waiting: Waiting) {
         // A write copies nodes that the map shares with the leader's memory.
         if self.waiting.get(&class) != Some(&waiting) {
             self.waiting.insert(class, waiting);
@@ -169,7 +158,7 @@ impl Blocked {
     }
 
     /// Forgets a job that starts. An array keeps its place in the queue, but its next task begins to wait anew.
-    pub(crate) fn started(&mut self, (order, class): (Order, Class)) {
+    pub(crate) fn started(&mut self, (order, class): Item) {
         if self.waiting.get(&class).is_some_and(|waiting| waiting.order == order) {
             self.waiting.remove(&class);
         }

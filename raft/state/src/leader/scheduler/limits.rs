@@ -25,8 +25,12 @@ impl Planned {
 
     /// How much of a limit is still free.
     pub(crate) fn free(&self, state: &State, key: LimitKey, most: u64) -> u64 {
-        let planned = self.0.get(&key).copied().unwrap_or_default();
-        most.saturating_sub(state.indexes.groups.counted(key)).saturating_sub(planned)
+        most.saturating_sub(self.counted(state, key))
+    }
+
+    /// How much a limit counts after the plan.
+    pub(crate) fn counted(&self, state: &State, key: LimitKey) -> u64 {
+        state.indexes.groups.counted(key).saturating_add(self.0.get(&key).copied().unwrap_or_default())
     }
 
     /// Whether the plan starts a job that this limit counts.

@@ -5,7 +5,7 @@
 //! the limits that the jobs ahead have left and not reserved.
 //!
 //! Nobody keeps a limit while waiting for a pipeline, whose jobs may need that limit. This holds for claims, and for the reservations
-//! of jobs (`waiting`). So each wait ends at a running job.
+//! of jobs (`backfill`). So each wait ends at a running job.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -40,20 +40,25 @@ pub(super) fn claims(state: &State) -> BTreeMap<Group, Order> {
 
 impl Planner<'_> {
     /// The pipelines that get their limits after the jobs of this plan.
-    pub(super) fn admitted_pipelines(&self) -> Vec<PipelineId> {
+    pub(super) fn admitted_pipelines(&mut self) -> Vec<PipelineId> {
+        let state = self.cx.state;
+        if self.waitlist.has_claims() && in_turn(state).next().is_some() {
+            self.waitlist.settle(&self.decisions);
+        }
         let has_place = |limit: Group, order: Order| {
             let key = (limit, Measure::Jobs);
-            let free = self.state.indexes.groups.most(limit).map(|most| self.planned.free(self.state, key, most));
-            free.is_none_or(|free| free > self.reserved.before(key, order))
+            let free = state.indexes.groups.most(limit).map(|most| self.decisions.limits.free(state, key, most));
+            free.is_none_or(|free| free > self.waitlist.reserved.before(key, order))
         };
-        let free = in_turn(self.state).filter(|(it, order, _)| it.own.iter().all(|limit| has_place(*limit, *order)));
+        let free = in_turn(state).filter(|(it, order, _)| it.own.iter().all(|limit| has_place(*limit, *order)));
         free.map(|(.., id)| id).take(MAX_ADMITTED).collect()
     }
 
     /// The command for a replaced pipeline that has had too many jobs to cancel at once.
     pub(super) fn unfinished_replacement(&self) -> Option<Command> {
-        let mut replaced = self.state.indexes.admission.replaced.iter().filter_map(|id| self.state.pipeline(*id));
-        let pipeline = replaced.find(|pipeline| !self.state.to_cancel(pipeline, false, 1).is_empty())?.id;
+        let state = self.cx.state;
+        let mut replaced = state.indexes.admission.replaced.iter().filter_map(|id| state.pipeline(*id));
+        let pipeline = replaced.find(|pipeline| !state.to_cancel(pipeline, false, 1).is_empty())?.id;
         let reason = "its pipeline was cancelled or replaced".to_owned();
         Some(Command::CancelPipeline { pipeline, reason, more: More::default() })
     }

@@ -14,7 +14,18 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use crate::leader::{demand::Demand, order::shares::Party};
+use super::{
+    Context, Request,
+    backfill::forecast::has_workers,
+    fleet::Fleet,
+    reserved::{Reservation, Reserved},
+};
+use crate::command::Command;
+use crate::leader::{
+    demand::Demand,
+    order::{QueueOrder, shares::Party},
+    provision::pools,
+};
 use crate::model::{
     ids::{AttemptRef, JobId, Millis, WorkerId},
     job::Job,
@@ -24,6 +35,76 @@ use crate::state::State;
 
 /// Maximum number of attempts that one plan considers for preemption.
 const MAX_VICTIMS: usize = 2_000;
+/// Maximum number of jobs per call for which attempts are preempted.
+const MAX_PREEMPTIONS: u32 = 64;
+/// Maximum number of rivals that a plan remembers.
+const MAX_RIVALS: usize = 64;
+
+/// The preemptions of one plan.
+#[derive(Default)]
+pub(super) struct Preemption {
+    victims: Option<Victims>,
+    /// For how many jobs it has preempted.
+    served: u32,
+    /// With weights, the jobs that it has found no room for. They would take what preemption frees for a later job.
+    rivals: Vec<(Party, Demand)>,
+}
+
+impl Preemption {
+    pub(super) fn is_possible(&self, state: &State) -> bool {
+        self.served < MAX_PREEMPTIONS && !state.indexes.victims.is_empty()
+    }
+
+    /// Whether any attempt could be preempted for this job. A gang preempts nothing.
+    pub(super) fn may_serve(&self, cx: Context<'_>, Request { demand, .. }: &Request<'_>) -> bool {
+        let is_cheaper = |(priority, _): &(i32, _)| *priority < demand.spec.priority;
+        demand.machines == 1 && self.is_possible(cx.state) && cx.state.indexes.victims.get_min().is_some_and(is_cheaper)
+    }
+
+    pub(super) fn add_rival(&mut self, cx: Context<'_>, Request { job, demand, rank, .. }: &Request<'_>) {
+        let Some(party) = rank.party.filter(|_| self.is_possible(cx.state) && self.rivals.len() < MAX_RIVALS) else {
+            return;
+        };
+        if demand.machines == 1 || has_workers(cx, demand) {
+            self.rivals.extend(cx.memory.demand(cx.state, job).map(|demand| (party, demand)));
+        }
+    }
+
+    /// The commands that make room for a job, and the reservation of that room. `None`: the job would not start afterwards.
+    pub(super) fn make_room(
+        &mut self,
+        cx: Context<'_>,
+        request: &Request<'_>,
+        fleet: &mut Fleet<'_>,
+        reserved: &Reserved,
+        order: &QueueOrder<'_>,
+    ) -> Option<(Vec<Command>, Reservation)> {
+        let Context { state, memory, now } = cx;
+        let Request { job, demand, rank, .. } = request;
+        // Jobs are preempted only if no pool can make a worker.
+        if !self.may_serve(cx, request) || pools::may_serve(state, demand, now.stamp) {
+            return None;
+        }
+        let victims = self.victims.get_or_insert_with(|| Victims::new(state));
+        fleet.probes += victims.len();
+        // With a better share, the victim's job would be the next to get the capacity.
+        let shares = order.shares().zip(rank.party);
+        let is_spared = |party, holds: &_| shares.is_some_and(|(shares, own)| shares.goes_first((party, holds), own));
+        let room = |worker: &Worker| {
+            let free = fleet.free_on(worker);
+            let freed = free.or_more(&demand.needed());
+            let is_contested = self.rivals.iter().any(|(party, rival)| {
+                Some(*party) != rank.party && rival.accepts(state, worker, now.stamp) && freed.holds(&rival.needed())
+            });
+            let may_take = memory.may_take_jobs(state, worker) && demand.accepts(state, worker, now.stamp);
+            (may_take && !is_contested).then(|| (free, reserved.on_worker(worker.id, *rank)))
+        };
+        let (worker, attempts, releasing) = victims.take(state, job, demand, room, is_spared)?;
+        self.served += 1;
+        let commands = attempts.into_iter().map(|attempt| Command::Preempt { attempt, for_job: job.id }).collect();
+        Some((commands, Reservation::paid(state, job, &[worker], &releasing)?))
+    }
+}
 
 /// An attempt that may be preempted.
 #[derive(Clone, Copy, Debug)]
@@ -40,12 +121,12 @@ struct Victim {
 
 /// All attempts that may be preempted, by worker. Created once per plan, when a job first needs it.
 #[derive(Debug, Default)]
-pub(crate) struct Victims {
+struct Victims {
     by_worker: BTreeMap<WorkerId, Vec<Victim>>,
 }
 
 impl Victims {
-    pub(crate) fn new(state: &State) -> Self {
+    fn new(state: &State) -> Self {
         let mut victims = Self::default();
         for &(priority, (worker, job, attempt)) in state.indexes.victims.iter().take(MAX_VICTIMS) {
             let (Some(row), Some(spec), Some(attempt)) = (state.job(job), state.spec(job), state.attempt(job, attempt))
@@ -68,14 +149,14 @@ impl Victims {
     }
 
     /// The number of attempts that [`Victims::take`] looks at.
-    pub(crate) fn len(&self) -> usize {
+    fn len(&self) -> usize {
         self.by_worker.values().map(Vec::len).sum()
     }
 
     /// Chooses the attempts that must end so that the job fits on one of the workers, and marks them as taken. Returns
     /// the worker, the attempts and what they hold. `room` returns what is free on a worker and what is reserved there
     /// for others, or `None` if the job may not have the worker.
-    pub(crate) fn take(
+    fn take(
         &mut self,
         state: &State,
         job: &Job,

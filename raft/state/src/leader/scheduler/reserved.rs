@@ -1,33 +1,39 @@
-//! Reservations: capacity of a worker and places in limits that later jobs may not take from a waiting job.
+//! Reservations: capacity of workers and places in limits that later jobs may not take from a waiting job. [`super::backfill`] decides
+//! who has one. This module answers what they leave to another job.
 //!
-//! A plan makes a reservation when it reaches a job that has waited long enough ([`crate::leader::scheduler::blocked`]), so the
-//! reservation binds only the jobs that the plan takes afterwards. The next plan decides anew. Therefore nothing is
-//! reserved for a job that may not start, or against a job with a better fair share.
+//! A plan makes a reservation after it has reached the job, so the reservation binds only the jobs that the plan takes afterwards. The
+//! next plan decides anew. These are **carried** over instead, and hold from the beginning of each plan:
 //!
-//! A *firm* reservation holds from the beginning of each plan, until its job starts. A reservation becomes firm when
-//! something was paid for it: attempts were preempted, or, with weights, capacity stayed idle. Otherwise the order of
-//! the shares could change just before the job fits, again and again.
-//!
-//! An array that runs as many tasks as it may at once gives up nothing when a task ends, and could keep a later job waiting to its
-//! last task. So a reservation *passes* such arrays of the same priority once only they are in its way, and then holds like a firm one.
-//!
-//! A gang keeps its place between rounds: it has a reservation while its round stops, in its backoff, and at once in the queue.
+//! - One that is **paid** for: attempts were preempted, or a gang keeps its place between rounds. Nobody overtakes it.
+//! - A firm one under fair share. Otherwise the order of the shares could change just before the job fits, again and again.
+//! - One that **passes** arrays. An array that runs as many tasks as it may gives up nothing when a task ends, and could keep a later
+//!   job waiting to its last task. So a reservation binds such arrays of the same priority once only they are in its way.
 //!
 //! A reservation never binds the holder of an earlier one, so two jobs never wait for each other.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
-use super::{pipelines::claims, waiting::choose_workers};
+use super::{
+    Context,
+    backfill::{
+        estimates::{Estimates, RunTime},
+        forecast::{Forecast, able_workers},
+        timeline::Ends,
+    },
+    decisions::Decisions,
+    pipelines::claims,
+};
 use crate::leader::{memory::LeaderMemory, order::shares::Party};
 use crate::model::{
     gang::Cause,
-    ids::{JobId, Now, WorkerId},
+    ids::{JobId, Millis, Now, WorkerId},
     job::{Attempt, Job, JobState},
     limit::{Bound, FullLimit, Group, LimitKey, Measure},
-    registry::{Capacity, Worker},
+    registry::Capacity,
     spec::defaults::BACKOFF_MAX_MS,
 };
 use crate::state::{
@@ -38,8 +44,8 @@ use crate::state::{
     },
 };
 
-/// Maximum number of reservations of one worker or limit, without those of preemption. It bounds the cost of a decision.
-const MAX_PER_RESOURCE: usize = 32;
+/// Maximum number of reservations of one limit, without those of preemption. It bounds the cost of a decision.
+const MAX_PER_LIMIT: usize = 32;
 
 /// What decides which reservations bind a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,13 +55,29 @@ pub(crate) struct Rank {
     pub(crate) order: Order,
     /// `None` without weights.
     pub(crate) party: Option<Party>,
+    pub(crate) run_time: RunTime,
 }
 
 impl Rank {
+    /// The rank of a job whose run time is not known, so that it overtakes only where it may stay for ever.
     pub(crate) fn of(state: &State, job: &Job, order: Order) -> Self {
         let party = state.indexes.groups.has_weights().then(|| state.queue_and_user(job));
-        Self { job: Some(job.id), order, party }
+        Self { job: Some(job.id), order, party, run_time: RunTime::default() }
     }
+
+    /// The rank of a job that would be submitted now.
+    pub(crate) fn last_of(priority: i32) -> Self {
+        Self { job: None, order: (Reverse(priority), u64::MAX, u32::MAX), party: None, run_time: RunTime::default() }
+    }
+}
+
+/// What shows that a later job ends before the expected start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Overtaking {
+    /// The reservation is tentative.
+    ByEstimate,
+    ByTimeout,
+    Never,
 }
 
 /// What is reserved for one job.
@@ -64,35 +86,56 @@ pub(crate) struct Reservation {
     pub(crate) job: JobId,
     pub(crate) class: Class,
     pub(crate) rank: Rank,
-    /// Of the job's own party, only the jobs after this place in the queue are bound.
-    pub(crate) before: Order,
-    /// None while the job waits for a limit; several only for a gang.
-    pub(crate) workers: Vec<WorkerId>,
-    /// What is reserved on each worker.
+    /// What the job needs on each worker.
     pub(crate) needed: Capacity,
-    /// What the job needs of each is reserved.
-    pub(crate) limits: Vec<Bound>,
-    pub(crate) is_firm: bool,
+    /// Its workers, each with what it withholds of the free capacity from jobs that run past the expected start. None while the job
+    /// waits for a limit or a pool; several only for a gang.
+    pub(crate) workers: BTreeMap<WorkerId, Capacity>,
+    /// The workers among which these were chosen, in order.
+    pub(crate) able: Arc<[WorkerId]>,
+    /// Its limits, likewise with what it withholds.
+    pub(crate) limits: Vec<(Bound, u64)>,
+    pub(crate) expected_start: Option<Millis>,
+    pub(crate) overtaking: Overtaking,
+    pub(crate) is_paid: bool,
+    /// Whether it also holds against jobs with a better share.
+    pub(crate) outranks_shares: bool,
     /// The arrays that are bound although they are ahead in the queue.
     pub(crate) passes: BTreeSet<JobId>,
 }
 
 impl Reservation {
-    /// The reservation of a job for which attempts are preempted. These still hold `releasing`, which is not free yet
-    /// and needs no reservation.
-    pub(crate) fn preempting(state: &State, job: &Job, worker: WorkerId, releasing: &Capacity) -> Option<Self> {
-        let spec = state.spec(job.id)?;
-        let order = state.order(job, &spec);
-        Some(Self {
-            job: job.id,
-            class: class_of(&spec, job.owner, state.terms(job.id)),
-            rank: Rank::of(state, job, order),
-            before: order,
-            workers: vec![worker],
-            needed: Capacity::needed(&spec.resources).minus(releasing),
-            limits: state.limits_on(job).collect(),
-            is_firm: true,
+    /// A reservation of nothing yet.
+    pub(crate) fn new(job: JobId, class: Class, rank: Rank, needed: Capacity) -> Self {
+        Self {
+            job,
+            class,
+            rank,
+            needed,
+            workers: BTreeMap::new(),
+            able: Arc::default(),
+            limits: Vec::new(),
+            expected_start: None,
+            overtaking: Overtaking::Never,
+            is_paid: false,
+            outranks_shares: false,
             passes: BTreeSet::new(),
+        }
+    }
+
+    /// A paid reservation. Attempts that are being preempted still hold `releasing`, which is not free yet and is not withheld.
+    pub(crate) fn paid(state: &State, job: &Job, workers: &[WorkerId], releasing: &Capacity) -> Option<Self> {
+        let spec = state.spec(job.id)?;
+        let needed = Capacity::needed(&spec.resources);
+        let rank = Rank::of(state, job, state.order(job, &spec));
+        let workers: BTreeMap<_, _> = workers.iter().map(|worker| (*worker, needed.minus(releasing))).collect();
+        Some(Self {
+            able: workers.keys().copied().collect(),
+            workers,
+            limits: state.limits_on(job).map(|bound| (bound, bound.needed)).collect(),
+            is_paid: true,
+            outranks_shares: true,
+            ..Self::new(job.id, class_of(&spec, job.owner, state.terms(job.id)), rank, needed)
         })
     }
 
@@ -103,8 +146,12 @@ impl Reservation {
         state.round(gang).find(|attempt| attempt.taken_back.is_some())?;
         let left = state.round(gang).filter(|attempt| !attempt.is_live() && Cause::of(attempt) > Cause::Lost);
         let workers: Vec<_> = left.map(|attempt| attempt.worker).collect();
-        let on_first = Self::preempting(state, state.job(gang)?, *workers.first()?, &Capacity::default())?;
-        Some(Self { workers, limits: Vec::new(), ..on_first })
+        let on_workers = Self::paid(state, state.job(gang)?, &workers, &Capacity::default())?;
+        (!workers.is_empty()).then_some(Self { limits: Vec::new(), ..on_workers })
+    }
+
+    fn goes_before(&self, rank: Rank) -> bool {
+        self.rank.party != rank.party || self.rank.order < rank.order || self.has_passed(rank)
     }
 
     fn has_passed(&self, rank: Rank) -> bool {
@@ -112,16 +159,25 @@ impl Reservation {
     }
 
     pub(crate) fn resources(&self) -> impl Iterator<Item = Resource> {
-        self.workers
-            .iter()
-            .copied()
-            .map(Resource::Worker)
-            .chain(self.limits.iter().map(|bound| Resource::Limit(bound.key)))
+        let limits = self.limits.iter().map(|(bound, _)| Resource::Limit(bound.key));
+        self.workers.keys().copied().map(Resource::Worker).chain(limits)
     }
 
-    /// How much of a limit is reserved.
-    fn amount(&self, limit: LimitKey) -> u64 {
-        self.limits.iter().find(|bound| bound.key == limit).map_or(0, |bound| bound.needed)
+    /// How much of a limit the job needs, and how much of that is withheld.
+    fn amounts(&self, limit: LimitKey) -> (u64, u64) {
+        let found = self.limits.iter().find(|(bound, _)| bound.key == limit);
+        found.map_or((0, 0), |(bound, withheld)| (bound.needed, *withheld))
+    }
+
+    /// How long a job that overtakes may run.
+    fn time_left_ms(&self, now: Millis) -> Option<u64> {
+        self.expected_start.filter(|_| self.overtaking != Overtaking::Never)?.0.checked_sub(now.0)
+    }
+
+    /// Whether a job that starts now ends before the expected start.
+    fn is_left_in_time(&self, run_time: RunTime, now: Millis) -> bool {
+        let runs_ms = if self.overtaking == Overtaking::ByEstimate { run_time.estimate_ms } else { run_time.limit_ms };
+        runs_ms.zip(self.time_left_ms(now)).is_some_and(|(runs_ms, left_ms)| runs_ms <= left_ms)
     }
 
     /// A reservation of the last plan as it applies now; `None` if its job no longer waits for it.
@@ -135,11 +191,14 @@ impl Reservation {
         if !self.workers.is_empty() && state.full_limit(job).is_some() {
             return None;
         }
-        let needed = Capacity::needed(&state.spec(job.id)?.resources);
-        let mut renewed = Self { rank: Rank::of(state, job, self.rank.order), needed, ..self.clone() };
+        let mut renewed = Self { rank: Rank::of(state, job, self.rank.order), ..self.clone() };
+        if self.is_paid {
+            // The preempted attempts may have ended.
+            renewed.workers.values_mut().for_each(|withheld| *withheld = self.needed);
+        }
         // A plan reaches only the first job of a class that waits, so any other must not hold up those ahead.
-        renewed.passes.retain(|_| state.indexes.queue.head(self.class) == Some(self.rank.order));
-        Some(renewed)
+        let is_reached = !is_queued || state.indexes.queue.head(self.class) == Some(self.rank.order);
+        (is_reached || self.is_paid).then_some(renewed)
     }
 }
 
@@ -158,6 +217,8 @@ pub(crate) struct Reserved {
     by_resource: BTreeSet<(Resource, usize)>,
     /// The places that pipelines keep from the jobs behind them.
     claims: BTreeMap<Group, Order>,
+    estimates: Estimates,
+    now: Millis,
 }
 
 impl Reserved {
@@ -166,11 +227,11 @@ impl Reserved {
         Self::renew(state, memory, now, memory.into_iter().flat_map(|memory| memory.reservations.iter()))
     }
 
-    /// What is reserved when a plan begins: the firm reservations, and those of classes that the plan passes over. A job
+    /// What is reserved when a plan begins: the carried reservations, and those of classes that the plan passes over. A job
     /// whose secret source is down keeps none.
-    pub(crate) fn for_plan(state: &State, memory: &LeaderMemory, now: Now) -> Self {
+    pub(crate) fn for_plan(Context { state, memory, now }: Context<'_>) -> Self {
         let holds = |one: &&Reservation| {
-            (one.is_firm || !one.passes.is_empty() || memory.blocked.is_passed_over(one.class))
+            (one.outranks_shares || !one.passes.is_empty() || memory.blocked.is_passed_over(one.class))
                 && !memory.awaits_source(state, one.job)
         };
         Self::renew(state, Some(memory), now, memory.reservations.iter().filter(holds))
@@ -182,7 +243,8 @@ impl Reserved {
         now: Now,
         earlier: impl Iterator<Item = &'a Reservation>,
     ) -> Self {
-        let mut reserved = Self { claims: claims(state), ..Self::default() };
+        let estimates = memory.map(|memory| memory.estimates.clone()).unwrap_or_default();
+        let mut reserved = Self { claims: claims(state), estimates, now: now.stamp, ..Self::default() };
         earlier.filter_map(|one| one.renewed(state, now)).for_each(|one| reserved.put(one));
         // The state knows of preemptions, so their reservations survive an election.
         let mut releasing: BTreeMap<(JobId, WorkerId), Capacity> = BTreeMap::new();
@@ -195,7 +257,7 @@ impl Reserved {
             |job: &&Job| job.state == JobState::Pending && state.hold(job).is_none() && state.full_limit(job).is_none();
         for ((job, worker), releasing) in releasing {
             let job = state.job(job).filter(may_start);
-            if let Some(reservation) = job.and_then(|job| Reservation::preempting(state, job, worker, &releasing)) {
+            if let Some(reservation) = job.and_then(|job| Reservation::paid(state, job, &[worker], &releasing)) {
                 reserved.put(reservation);
             }
         }
@@ -225,9 +287,15 @@ impl Reserved {
         }
         let demand = memory.demand(state, job)?;
         let rank = Rank::of(state, job, state.order(job, &demand.spec));
-        let workers = choose_workers(state, memory, now, job, &demand, |worker| self.is_taken(worker.id, rank))?;
-        let on_first = Reservation::preempting(state, job, *workers.first()?, &Capacity::default())?;
-        Some(Reservation { workers, is_firm: rank.party.is_some(), ..on_first })
+        let cx = Context { state, memory, now };
+        let earliest = |workers| {
+            Forecast::new(cx, &demand, workers, &[], &Decisions::default()).earliest(Ends::Expected, Ends::Expected)
+        };
+        let is_untaken = |worker: WorkerId| self.ahead(Resource::Worker(worker), rank).next().is_none();
+        let untaken = able_workers(cx, &demand).filter(|worker| is_untaken(worker.id)).collect();
+        let (_, workers) = earliest(untaken).or_else(|| earliest(able_workers(cx, &demand).collect()))?;
+        let paid = Reservation::paid(state, job, &workers, &Capacity::default())?;
+        Some(Reservation { outranks_shares: rank.party.is_some(), ..paid })
     }
 
     /// Adds a reservation. It replaces an earlier one of the same job, and keeps that one's number.
@@ -240,13 +308,15 @@ impl Reserved {
         self.all.insert(number, reservation);
     }
 
-    /// Adds a reservation that also binds the later jobs of its party that have one already.
+    /// Adds a reservation that also binds the later jobs of its party that have one already. Only a paid one binds those that are paid.
     pub(crate) fn put_before_later_jobs(&mut self, reservation: Reservation) {
         let numbers = reservation.resources().flat_map(|it| self.by_resource.range((it, 0)..=(it, usize::MAX)));
         let numbers: BTreeSet<usize> = numbers.map(|(_, number)| *number).collect();
         let Rank { party, order, .. } = reservation.rank;
         let others = numbers.iter().filter_map(|number| self.all.get(number));
-        let later: Vec<_> = others.filter(|one| one.rank.party == party && one.rank.order > order).cloned().collect();
+        let later = others.filter(|one| one.rank.party == party && one.rank.order > order);
+        let yields = |one: &&Reservation| reservation.is_paid || !(one.is_paid || one.has_passed(reservation.rank));
+        let later: Vec<_> = later.filter(yields).cloned().collect();
         self.put(reservation);
         for one in later {
             self.release(one.job);
@@ -267,23 +337,28 @@ impl Reserved {
         self.all.get(self.by_job.get(&job)?)
     }
 
-    /// Makes the reservations firm that keep a job from a resource.
-    pub(crate) fn make_firm(&mut self, resource: Resource, rank: Rank) {
-        for job in self.binding(resource, rank).map(|one| one.job).collect::<Vec<_>>() {
-            if let Some(reservation) = self.by_job.get(&job).and_then(|number| self.all.get_mut(number)) {
-                reservation.is_firm = true;
-            }
-        }
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Reservation> {
+        self.all.values()
     }
 
-    /// The capacity of a worker that a job must leave to others.
+    /// The rank of a job, with its run time if a reservation could depend on that.
+    pub(crate) fn rank(&self, state: &State, job: &Job, order: Order) -> Rank {
+        let spec = (!self.is_empty()).then(|| state.spec(job.id)).flatten();
+        let run_time = spec.map(|spec| self.estimates.of(state, job, &spec)).unwrap_or_default();
+        Rank { run_time, ..Rank::of(state, job, order) }
+    }
+
+    /// The capacity of a worker that a job must leave to others if it preempts. Their forecasts may count on the same attempts.
     pub(crate) fn on_worker(&self, worker: WorkerId, rank: Rank) -> Capacity {
-        self.binding(Resource::Worker(worker), rank).fold(Capacity::default(), |sum, one| sum.plus(&one.needed))
+        self.ahead(Resource::Worker(worker), rank).fold(Capacity::default(), |sum, one| {
+            sum.plus(one.workers.get(&worker).filter(|_| one.is_paid).unwrap_or(&one.needed))
+        })
     }
 
     /// The part of a worker's free capacity that a job may use.
     pub(crate) fn left(&self, worker: WorkerId, free: Capacity, rank: Rank) -> Capacity {
-        free.minus(&self.on_worker(worker, rank))
+        let withheld = self.binding(Resource::Worker(worker), rank).filter_map(|one| one.workers.get(&worker));
+        withheld.fold(free, |free, withheld| free.minus(withheld))
     }
 
     /// The jobs for which capacity of a worker is reserved from a job.
@@ -294,7 +369,12 @@ impl Reserved {
     /// How much of what is `free` of a limit a job may use.
     pub(crate) fn left_of(&self, limit: LimitKey, free: u64, rank: Rank) -> u64 {
         let free = free.saturating_sub(self.is_claimed(limit, rank).into());
-        self.binding(Resource::Limit(limit), rank).fold(free, |free, one| free.saturating_sub(one.amount(limit)))
+        self.binding(Resource::Limit(limit), rank).fold(free, |free, one| free.saturating_sub(one.amounts(limit).1))
+    }
+
+    /// For each reservation ahead of a job, how long the job may run to overtake it.
+    pub(crate) fn times_left_ms(&self, rank: Rank) -> impl Iterator<Item = u64> {
+        self.all_ahead(rank).filter_map(|one| one.time_left_ms(self.now))
     }
 
     /// Whether a pipeline ahead of a job keeps a place in a limit.
@@ -306,34 +386,34 @@ impl Reserved {
     pub(crate) fn before(&self, limit: LimitKey, order: Order) -> u64 {
         let numbers = self.by_resource.range((Resource::Limit(limit), 0)..=(Resource::Limit(limit), usize::MAX));
         let all = numbers.filter_map(|(_, number)| self.all.get(number));
-        all.filter(|one| one.rank.order < order).map(|one| one.amount(limit)).sum()
+        all.filter(|one| one.rank.order < order).map(|one| one.amounts(limit).0).sum()
     }
 
     /// The first limit that keeps a job from starting, because its places are taken or reserved.
     pub(crate) fn full_limit(&self, state: &State, job: &Job, order: Order) -> Option<FullLimit> {
-        state.full_limit(job).or_else(|| {
-            let rank = Rank::of(state, job, order);
-            state.first_limit(job, |limit, free| self.left_of(limit, free, rank))
-        })
+        self.full_limit_at(state, job, self.rank(state, job, order))
     }
 
-    /// Whether the empty worker would hold the job beside those for which it is reserved already.
-    pub(crate) fn has_capacity(&self, worker: &Worker, needed: &Capacity, rank: Rank) -> bool {
-        let ahead = || self.ahead(Resource::Worker(worker.id), rank);
-        ahead().count() < MAX_PER_RESOURCE
-            && worker.capacity.holds(&ahead().fold(*needed, |sum, one| sum.plus(&one.needed)))
+    pub(crate) fn full_limit_at(&self, state: &State, job: &Job, rank: Rank) -> Option<FullLimit> {
+        state.full_limit(job).or_else(|| state.first_limit(job, |limit, free| self.left_of(limit, free, rank)))
     }
 
     /// Whether a limit would allow the job beside the jobs ahead for which it is reserved, if nothing ran.
     pub(crate) fn has_place(&self, Bound { key, most, needed }: Bound, rank: Rank) -> bool {
         let ahead = || self.ahead(Resource::Limit(key), rank);
-        ahead().count() < MAX_PER_RESOURCE
-            && ahead().fold(needed, |sum, one| sum.saturating_add(one.amount(key))) <= most
+        ahead().count() < MAX_PER_LIMIT
+            && ahead().fold(needed, |sum, one| sum.saturating_add(one.amounts(key).0)) <= most
     }
 
-    /// Whether anything is reserved on a worker for a job ahead.
-    pub(crate) fn is_taken(&self, worker: WorkerId, rank: Rank) -> bool {
-        self.ahead(Resource::Worker(worker), rank).next().is_some()
+    /// Whether anything of a limit is reserved for a job ahead.
+    pub(crate) fn has_any(&self, limit: LimitKey, rank: Rank) -> bool {
+        self.ahead(Resource::Limit(limit), rank).next().is_some()
+    }
+
+    /// Whether a job ahead collects this resource of a limit, and does not yet wait for workers.
+    pub(crate) fn is_awaited(&self, limit: LimitKey, rank: Rank) -> bool {
+        let collects = |one: &Reservation| one.workers.is_empty() && one.expected_start.is_some();
+        limit.1 != Measure::Jobs && self.ahead(Resource::Limit(limit), rank).any(collects)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -345,16 +425,25 @@ impl Reserved {
         self.all.into_values().collect()
     }
 
-    /// The reservations of a resource for jobs that go before this one.
-    fn ahead(&self, resource: Resource, rank: Rank) -> impl Iterator<Item = &Reservation> {
-        let own = rank.job.and_then(|job| self.by_job.get(&job)).copied().unwrap_or(usize::MAX);
-        let earlier = self.by_resource.range((resource, 0)..(resource, own)).filter_map(|(_, at)| self.all.get(at));
-        earlier.filter(move |one| one.rank.party != rank.party || one.rank.order < rank.order || one.has_passed(rank))
+    /// Reservations from this number on do not bind a job.
+    fn own_number(&self, rank: Rank) -> usize {
+        rank.job.and_then(|job| self.by_job.get(&job)).copied().unwrap_or(usize::MAX)
     }
 
-    /// Those of them that the job may not pass.
+    /// The reservations of jobs that go before this one.
+    pub(crate) fn all_ahead(&self, rank: Rank) -> impl Iterator<Item = &Reservation> {
+        self.all.range(..self.own_number(rank)).map(|(_, one)| one).filter(move |one| one.goes_before(rank))
+    }
+
+    /// Those of them that have a resource.
+    fn ahead(&self, resource: Resource, rank: Rank) -> impl Iterator<Item = &Reservation> {
+        let earlier = self.by_resource.range((resource, 0)..(resource, self.own_number(rank)));
+        earlier.filter_map(|(_, number)| self.all.get(number)).filter(move |one| one.goes_before(rank))
+    }
+
+    /// Those of them that the job would delay.
     fn binding(&self, resource: Resource, rank: Rank) -> impl Iterator<Item = &Reservation> {
-        self.ahead(resource, rank)
-            .filter(move |one| one.rank.party != rank.party || one.before < rank.order || one.has_passed(rank))
+        let keeps_order = matches!(resource, Resource::Limit((_, Measure::Jobs)));
+        self.ahead(resource, rank).filter(move |one| keeps_order || !one.is_left_in_time(rank.run_time, self.now))
     }
 }

@@ -7,21 +7,23 @@ use crate::model::{
     ids::{AttemptRef, JobId, Millis, SessionId, WorkerId},
     job::{Attempt, AttemptEnd, Job, JobState, TakenBack},
     pipeline::Terms,
-    registry::SessionRef,
+    registry::{Capacity, SessionRef},
     spec::JobSpec,
 };
 use crate::state::State;
 
-/// What the leader's lease table needs to know about a live attempt. The lease table finds changes by comparing this
+/// What the leader's lease table and its forecasts need to know about a live attempt. The lease table finds changes by comparing this
 /// index with an older copy, which is cheap because the copies share their unchanged parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Live {
     pub(crate) fence: u64,
     pub(crate) session: SessionId,
     pub(crate) lost_after_ms: u64,
-    /// The job's time-out plus its set-up and its grace period.
-    allowed_ms: Option<u64>,
-    started_at: Option<Millis>,
+    pub(crate) needed: Capacity,
+    /// See [`allowed_ms`].
+    pub(crate) allowed_ms: Option<u64>,
+    pub(crate) assigned_at: Millis,
+    pub(crate) started_at: Option<Millis>,
     pub(crate) overdue: bool,
     is_cancelled: bool,
     is_taken_back: bool,
@@ -31,14 +33,21 @@ pub(crate) struct Live {
     pub(crate) preemptible: Option<i32>,
 }
 
+/// The longest that an attempt runs: the job's time-out plus its set-up and its grace period.
+pub(crate) fn allowed_ms(spec: &JobSpec, terms: Option<&Terms>) -> Option<u64> {
+    let beyond_ms = spec.grace_period_ms.saturating_add(terms.and_then(Terms::setup_timeout).unwrap_or(0));
+    spec.timeout_ms.map(|timeout| timeout.saturating_add(beyond_ms))
+}
+
 impl Live {
     fn new(attempt: &Attempt, spec: &JobSpec, terms: Option<&Terms>) -> Self {
-        let beyond_ms = spec.grace_period_ms.saturating_add(terms.and_then(Terms::setup_timeout).unwrap_or(0));
         Self {
             fence: attempt.id.fence,
             session: attempt.session,
             lost_after_ms: spec.lost_after_ms,
-            allowed_ms: spec.timeout_ms.map(|timeout| timeout.saturating_add(beyond_ms)),
+            needed: Capacity::needed(&spec.resources),
+            allowed_ms: allowed_ms(spec, terms),
+            assigned_at: attempt.assigned_at,
             started_at: None,
             overdue: false,
             is_cancelled: false,
@@ -99,6 +108,7 @@ impl Indexes {
         let was_live = old.is_some();
         if let Some(mut live) = live.filter(|_| attempt.is_live()) {
             (live.session, live.started_at) = (attempt.session, attempt.started_at);
+            live.assigned_at = attempt.assigned_at;
             (live.overdue, live.is_taken_back) = (attempt.overdue_at.is_some(), attempt.taken_back.is_some());
             self.live.insert(key, live);
         } else {

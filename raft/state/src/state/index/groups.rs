@@ -34,7 +34,11 @@ pub(crate) struct Payer {
 }
 
 impl Payer {
-    fn of(groups: impl Iterator<Item = Group>) -> Self {
+    pub(crate) fn is_in(&self, group: Group) -> bool {
+        [Some(self.queue), self.user, self.team].contains(&Some(group))
+    }
+
+    pub(crate) fn of(groups: impl Iterator<Item = Group>) -> Self {
         let mut payer = Self { queue: Group::Queue(0), user: None, team: None };
         for group in groups {
             match group {

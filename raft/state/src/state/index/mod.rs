@@ -35,7 +35,7 @@ use crate::model::{
 
 pub use self::counts::Counts;
 pub(crate) use self::{
-    attempts::{Live, LiveKey},
+    attempts::{Live, LiveKey, allowed_ms},
     counts::body_len,
     files::{BundleUse, Owner, Taker},
 };
