@@ -13,6 +13,8 @@ mod swf;
 #[path = "../examples/replay/workload.rs"]
 mod workload;
 
+use hodei_state::score::Backfill;
+
 use self::{
     figures::Figures,
     options::Options,
@@ -191,9 +193,10 @@ fn the_header_completes_the_cluster() {
 #[test]
 fn options_are_parsed_or_named_in_the_error() {
     let parse = |text: &str| Options::parse(&text.split(' ').map(String::from).collect::<Vec<_>>());
-    let settings = Settings { no_timeouts: true, ..Settings::default() };
+    let settings = Settings { no_timeouts: true, equal_weights: false, backfill: Backfill::Off };
     let expected = Options { workers: Some(3), cores: Some(4), jobs: None, settings };
-    assert_eq!(parse("--workers 3 --no-timeouts --cores=4"), Ok(expected));
+    assert_eq!(parse("--workers 3 --no-timeouts --cores=4 --backfill off"), Ok(expected));
+    assert_eq!(parse("--backfill on").unwrap_err(), "--backfill: expected estimates, timeouts or off, found \"on\"");
     assert_eq!(parse("--cores 0").unwrap_err(), "--cores: expected a positive integer, found \"0\"");
     assert_eq!(parse("--jobs").unwrap_err(), "--jobs needs a value");
     assert_eq!(parse("--fast").unwrap_err(), "unexpected argument \"--fast\"; see --help");

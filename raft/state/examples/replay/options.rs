@@ -13,6 +13,7 @@ Options:
   --jobs N         Replay only the first N jobs
   --no-timeouts    Submit jobs without a timeout; only EASY knows the requested times
   --equal-weights  Give every user the weight 1, so that fair share orders the queue
+  --backfill MODE  As in `scheduler set`: estimates, timeouts or off [default: estimates]
 ";
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -34,6 +35,11 @@ impl Options {
                 "--jobs" => options.jobs = Some(count(word, words.next())?),
                 "--no-timeouts" => options.settings.no_timeouts = true,
                 "--equal-weights" => options.settings.equal_weights = true,
+                "--backfill" => {
+                    let mode = words.next().unwrap_or_default();
+                    options.settings.backfill =
+                        mode.parse().map_err(|invalid| format!("--{invalid}, found {mode:?}"))?;
+                }
                 _ => return Err(format!("unexpected argument {word:?}; see --help")),
             }
         }

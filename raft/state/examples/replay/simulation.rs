@@ -7,13 +7,16 @@ use std::collections::BTreeSet;
 
 use hodei_state::{
     FEATURE_LEVEL, Liveness, Now, State,
-    command::{Command, CreateToken, Envelope, Init, OpenSession, PutLimit, Submission, SubmitJob, UseToken},
+    command::{
+        Command, CreateToken, Envelope, Init, OpenSession, PutLimit, SchedulerChange, Submission, SubmitJob, UseToken,
+    },
     ids::{AttemptRef, Caller, ClusterId, JobId, Millis, Mono, Role, SessionId, TokenId, UserId, WorkerId},
     job::{LogEnd, Reason},
     more::More,
     outcome::Outcome,
     plan,
     registry::{AgentInfo, Capacity, SessionRef},
+    score::Backfill,
     spec::{Body, JobSpec, Resources, defaults},
     usage::DAY_MS,
 };
@@ -37,6 +40,7 @@ const MAX_PLANS_AT_ONCE: usize = 100_000;
 pub struct Settings {
     pub no_timeouts: bool,
     pub equal_weights: bool,
+    pub backfill: Backfill,
 }
 
 /// The start of each job, in seconds.
@@ -82,6 +86,8 @@ struct Simulation<'a> {
 impl<'a> Simulation<'a> {
     fn new(jobs: &'a [Job], cluster: Cluster, settings: Settings) -> Result<Self, String> {
         let mut replica = Replica::new()?;
+        let change = SchedulerChange { backfill: Some(settings.backfill), ..SchedulerChange::default() };
+        replica.apply(Caller::Admin(ADMIN), change.into())?;
         let workers: Vec<_> = (1..=cluster.workers as u128).map(WorkerId).collect();
         for worker in &workers {
             replica.add_worker(*worker, cluster.cores)?;
