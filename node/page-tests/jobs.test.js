@@ -9,6 +9,17 @@ import { api, cancel, eventually, run, running, things } from "./cluster.js";
 import { end, given, shownJob, use } from "./use.js";
 
 describe("jobs", { concurrency: 3 }, () => {
+  use("a waiting job shows its expected start, and the timeout that would start it now", "", async (page) => {
+    const explanation = await api(`jobs/${things.waiting}/explain`);
+    await page.route(/\/explain$/, (route) => {
+      const start = { kind: "expected", at: new Date(Date.now() + (130 * 60 + 25) * 1000).toISOString() };
+      return route.fulfill({ json: { ...explanation, start, backfill_timeout: "35m" } });
+    });
+    await page.go(`jobs/${things.waiting}`);
+    await page.getByText("in about 2 h 10 min").waitFor();
+    await page.getByText("With --timeout 35m or less, it would start now.").waitFor();
+  });
+
   use("a job from its file to its log", "submit", async (page) => {
     const content = "echo '<b>bold</b> & <img src=x>'\necho second line\n";
     await page.getByLabel("Job file").fill(JSON.stringify({ name: "by-hand", command: { script: { content } } }));

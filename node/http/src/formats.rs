@@ -27,6 +27,7 @@ const TIMES: &[&str] = &[
 ];
 /// Lengths of time, such as `1h30m`.
 const SPANS: &[&str] = &[
+    "backfill_timeout",
     "backoff_initial",
     "backoff_max",
     "grace_period",

@@ -1,7 +1,7 @@
 // What the scheduler and the attempts of a job say, in the words of the command line.
 
 import { cores, plural, size, who, words } from "./format.js";
-import { exact } from "./time.js";
+import { exact, now } from "./time.js";
 
 /** @param {Schema<"Start"> | null | undefined} start */
 export function start(start) {
@@ -9,7 +9,18 @@ export function start(start) {
   if (start?.kind === "now") return "now";
   if (start?.kind === "after_backoff") return `${at}, when its backoff or its start time has passed`;
   if (start?.kind === "by_timeouts") return `${at} at the latest, when time-outs will have made room`;
+  if (start?.kind === "expected") return `${waitText((Date.parse(start.at ?? "") - now()) / 1000)} (${at})`;
   return "not known";
+}
+
+/** An estimated wait, with at most two units. @param {number} seconds */
+function waitText(seconds) {
+  if (seconds < 60) return "within a minute";
+  const minutes = Math.round(seconds / 60);
+  const hours = Math.round(minutes / 60);
+  const parts = hours < 48 ? { h: Math.floor(minutes / 60), min: minutes % 60 } : { d: Math.floor(hours / 24), h: hours % 24 };
+  const shown = Object.entries(parts).filter(([, count]) => count > 0);
+  return `in about ${shown.map(([unit, count]) => `${count} ${unit}`).join(" ")}`;
 }
 
 /** @param {Schema<"Reason"> | null | undefined} reason */

@@ -18,6 +18,7 @@ export function placement(told, job) {
     told.making && el("p", `${told.making.provider} is creating a worker for it${told.making.message ? `: ${told.making.message}` : ""}.`),
     facts([["Limit", told.limit && (told.limit.reason ?? `${told.limit.name}: ${count(told.limit.now)} of ${plural(told.limit.running ?? 0, "job")}`)],
       ["Before it in the queue", ahead], ["Expected start", start(told.start)]]),
+    told.backfill_timeout && el("p", "With ", el("code", `--timeout ${told.backfill_timeout}`), " or less, it would start now."),
     !told.heard && el("p.quiet", "The leader was not reached. Only the leader knows which workers it has heard from lately."),
     told.workers.length ? workers(told) : !job.redacted && empty("There is no worker.", startAgent()),
     told.pools.length > 0 && table("Pools", ["Pool", "Can make workers for it.main"],

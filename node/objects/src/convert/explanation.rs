@@ -27,6 +27,7 @@ pub fn behind_limit(
         limit: Some(super::limits::full_limit(state, full)),
         start: start(Start::Unknown).0.to_owned(),
         start_at_ms: 0,
+        backfill_timeout_ms: 0,
         chosen_worker_id: String::new(),
         making: None,
         ..answer
@@ -59,6 +60,7 @@ pub fn response(
             .collect(),
         making: explanation.making.and_then(|worker| state.made_worker(worker)).map(providers::made_worker),
         heard: explanation.heard,
+        backfill_timeout_ms: explanation.backfill_timeout_ms.map_or(0, round_timeout),
         open: match explanation.blocker {
             Some(Blocker::Needs { open }) => open,
             Some(Blocker::Entries { missing }) => missing,
@@ -101,6 +103,13 @@ pub fn response(
         JobStanding::NotSubmitted | JobStanding::Pending => {}
     }
     response
+}
+
+/// A timeout as a user would type it: whole minutes, or whole seconds below a minute. It is rounded down, because a longer
+/// one would not start the job.
+fn round_timeout(ms: u64) -> u64 {
+    let unit = if ms < 60_000 { 1_000 } else { 60_000 };
+    ms - ms % unit
 }
 
 /// The workers that an answer lists. If not all fit into it, those come first that are closest to getting the job.
@@ -351,7 +360,11 @@ fn score(score: &Score) -> v1::Score {
 
 #[cfg(test)]
 mod tests {
-    use hodei_state::spec::Constraint;
+    use hodei_state::{
+        explain::{Subject, explain},
+        ids::{Mono, Now},
+        spec::{Constraint, JobSpec},
+    };
 
     use super::*;
 
@@ -366,6 +379,26 @@ mod tests {
         let ids = |workers| Vec::from_iter(listed(workers, Some(WorkerId(4_500))).iter().map(|(id, _)| id.0));
         assert_eq!(ids(&workers[..]), Vec::from_iter([4_500, 4_000, 3_000].into_iter().chain(0..997)));
         assert_eq!(ids(&workers[4_000..]), Vec::from_iter(4_000..5_000));
+    }
+
+    #[test]
+    fn the_expected_start_and_a_rounded_backfill_timeout_reach_the_json() {
+        let state = State::new();
+        let spec = JobSpec::default();
+        let subject = Subject::Spec { spec: &spec, owner: None, team: None, machines: 1 };
+        let mut explanation = explain(&state, None, Now { mono: Mono(0), stamp: Millis(0) }, subject).unwrap();
+        explanation.start = Some(Start::Expected(Millis(1_700_000_000_000)));
+        let mut json = |backfill_timeout_ms| {
+            explanation.backfill_timeout_ms = backfill_timeout_ms;
+            crate::json::Explanation::from(&response(&state, v1::Position::default(), None, &explanation))
+        };
+        let start = json(None).start.unwrap();
+        assert_eq!(start.kind, "expected");
+        assert_eq!(start.at.as_deref(), Some("2023-11-14T22:13:20Z"));
+        assert_eq!(json(None).backfill_timeout, None);
+        assert_eq!(json(Some(999)).backfill_timeout, None);
+        assert_eq!(json(Some(59_999)).backfill_timeout.as_deref(), Some("59s"));
+        assert_eq!(json(Some(5_459_999)).backfill_timeout.as_deref(), Some("1h30m"));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 use super::{
     attempt::{Attempt, Reason, Score},
     limit::Limit,
-    spec::Constraint,
+    spec::{Constraint, duration},
     worker::SetAside,
 };
 use crate::{
@@ -49,6 +49,9 @@ pub struct Explanation {
     pub chosen_worker_id: Option<String>,
     /// When it should start.
     pub start: Option<Start>,
+    /// With a timeout of at most this, such as `35m`, the job would start now, on capacity that is reserved for a later
+    /// time; null: no timeout would help.
+    pub backfill_timeout: Option<String>,
     /// How each worker suits it, for at most 1,000 workers.
     pub workers: Vec<Verdict>,
     /// The number of workers that are not in `workers`.
@@ -70,9 +73,10 @@ pub struct Explanation {
 /// When a job should start.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Start {
-    /// `now`, `after_backoff`, `by_timeouts` (when the time-outs of other jobs will have made room) or `unknown`.
+    /// `now`, `after_backoff`, `by_timeouts` (when the time-outs of other jobs will have made room), `expected` (the job
+    /// has a reservation) or `unknown`.
     pub kind: String,
-    /// The time, for `after_backoff`; the latest time, for `by_timeouts`.
+    /// The time, for `after_backoff`; the latest time, for `by_timeouts`; an estimate, for `expected`.
     pub at: Option<String>,
 }
 
@@ -190,6 +194,7 @@ impl From<&v1::GetSchedulingDecisionResponse> for Explanation {
             backoff_until: time(answer.backoff_until_ms),
             chosen_worker_id: text(&answer.chosen_worker_id),
             start: (!answer.start.is_empty()).then(start),
+            backfill_timeout: duration(answer.backfill_timeout_ms),
             workers: answer.workers.iter().map(Verdict::from).collect(),
             workers_left_off: answer.workers_left_off,
             pools: answer.pools.iter().map(PoolVerdict::from).collect(),

@@ -268,7 +268,7 @@ impl From<&v1::Array> for Array {
     }
 }
 
-fn duration(ms: u64) -> Option<String> {
+pub(super) fn duration(ms: u64) -> Option<String> {
     (ms > 0).then(|| DurationText(ms).to_string())
 }
 

@@ -270,6 +270,7 @@ pub fn explanation() -> GetSchedulingDecisionResponse {
         chosen_worker_id: WORKER.into(),
         start: "by_timeouts".into(),
         start_at_ms: NOON + 60_000,
+        backfill_timeout_ms: 2_100_000,
         workers: vec![WorkerVerdict {
             worker_id: WORKER.into(),
             hostname: "build-7".into(),

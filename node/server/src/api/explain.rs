@@ -89,9 +89,12 @@ impl Explainer {
             awaited_limit(&state, call.caller, &request)?.filter(|full| start_at_ms.is_none() || full.never_fits());
         let answer = match (limit, start_at_ms) {
             (Some(full), _) => explanation::behind_limit(&state, &full, answer),
-            (None, Some(start_at_ms)) => {
-                GetSchedulingDecisionResponse { blocker: "start_at".to_owned(), start_at_ms, ..answer }
-            }
+            (None, Some(start_at_ms)) => GetSchedulingDecisionResponse {
+                blocker: "start_at".to_owned(),
+                start_at_ms,
+                backfill_timeout_ms: 0,
+                ..answer
+            },
             (None, None) => answer,
         };
         Ok(call.filter(&state, answer))

@@ -2,7 +2,11 @@
 
 mod follow;
 
-use hodei_objects::{jobfile::Constraint, json::Explanation};
+use hodei_objects::{
+    clock,
+    jobfile::{Constraint, units::DurationText},
+    json::Explanation,
+};
 use hodei_proto::v1::{GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, PoolVerdict, Score, WorkerVerdict};
 use serde::Serialize;
 
@@ -17,7 +21,7 @@ use crate::{
 /// Explain why a job is pending, how each worker fits it and when it should start; or why its worker was chosen.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node job explain nightly\n\nIn JSON, `standing` is pending, scheduled, running or ended; `blocker` is null or one of backoff, no_worker,\nnone_suits, too_small, draining, none_takes_jobs, set_aside, lacking, no_room, preempting, heartbeat, awaits_better,\navoids, making, not_made, held, needs,\ntasks_run, entries, limit, share, secret_source, cluster_full, start_at, ends_soon, barred, checking, declined,\ntoo_few_workers;\n`start.kind` is now, after_backoff, by_timeouts or unknown; each worker has a `verdict`: fits, avoided,\nunheard, no_room, takes_none, set_aside, lacking, ends_soon, too_small, other_team, not_isolating, other_owner,\ndeclines, architecture or constraint."
+    after_help = "Example:\n  hodei-node job explain nightly\n\nIn JSON, `standing` is pending, scheduled, running or ended; `blocker` is null or one of backoff, no_worker,\nnone_suits, too_small, draining, none_takes_jobs, set_aside, lacking, no_room, preempting, heartbeat, awaits_better,\navoids, making, not_made, held, needs,\ntasks_run, entries, limit, share, secret_source, cluster_full, start_at, ends_soon, barred, checking, declined,\ntoo_few_workers;\n`start.kind` is now, after_backoff, by_timeouts, expected or unknown; each worker has a `verdict`: fits, avoided,\nunheard, no_room, takes_none, set_aside, lacking, ends_soon, too_small, other_team, not_isolating, other_owner,\ndeclines, architecture or constraint."
 )]
 pub struct Args {
     #[arg(value_name = "ID", help = job_help!())]
@@ -63,6 +67,7 @@ impl Output for SchedulingDecision {
         add("note", answer.note.clone());
         add("ahead", ahead(answer));
         add("start", start_text(&answer.start, answer.start_at_ms));
+        add("hint", backfill_hint(answer.backfill_timeout_ms));
         if let Some(attempt) = &answer.attempt {
             add("attempt", attempt.number.to_string());
             add("worker", attempt.worker_id.clone());
@@ -163,9 +168,30 @@ pub fn start_text(start: &str, at_ms: i64) -> String {
         "now" => "now".to_owned(),
         "after_backoff" => format!("{at}, when its backoff or its start time has passed"),
         "by_timeouts" => format!("{at} at the latest, when time-outs will have made room"),
+        "expected" => format!("expected {}", wait_text(at_ms / 1_000 - clock::unix_seconds())),
         "unknown" => "not known".to_owned(),
         other => other.to_owned(),
     }
+}
+
+/// An estimated wait, with at most two units. The dashboard has the same words (`node/page/lib/job-words.js`).
+fn wait_text(seconds: i64) -> String {
+    if seconds < 60 {
+        return "within a minute".to_owned();
+    }
+    let minutes = (seconds + 30) / 60;
+    let hours = (minutes + 30) / 60;
+    let parts =
+        if hours < 48 { [(minutes / 60, "h"), (minutes % 60, "min")] } else { [(hours / 24, "d"), (hours % 24, "h")] };
+    let parts = parts.iter().filter(|(count, _)| *count > 0).map(|(count, unit)| format!("{count} {unit}"));
+    format!("in about {}", parts.collect::<Vec<_>>().join(" "))
+}
+
+fn backfill_hint(timeout_ms: u64) -> String {
+    if timeout_ms == 0 {
+        return String::new();
+    }
+    format!("With --timeout {} or less, it would start now.", DurationText(timeout_ms))
 }
 
 fn pool_text(pool: &PoolVerdict) -> String {
@@ -260,5 +286,29 @@ mod tests {
         };
         assert!(shown("none_suits").contains("pool builders: has no workers for this image"));
         assert!(!shown("no_room").contains("builders"), "a worker suits");
+    }
+
+    #[test]
+    fn the_expected_start_and_the_backfill_timeout_are_shown() {
+        let mut answer = GetSchedulingDecisionResponse {
+            start: "expected".to_owned(),
+            start_at_ms: (clock::unix_seconds() + 130 * 60 + 29) * 1_000,
+            heard: true,
+            ..Default::default()
+        };
+        assert_eq!(SchedulingDecision(answer.clone()).table(), "start      expected in about 2 h 10 min");
+        answer.backfill_timeout_ms = 35 * 60_000;
+        let table = SchedulingDecision(answer).table();
+        assert!(table.ends_with("\nhint       With --timeout 35m or less, it would start now."), "{table}");
+    }
+
+    #[test]
+    fn a_wait_is_rounded_to_two_units() {
+        assert_eq!(wait_text(-5), "within a minute");
+        assert_eq!(wait_text(59), "within a minute");
+        assert_eq!(wait_text(60), "in about 1 min");
+        assert_eq!(wait_text(3_590), "in about 1 h");
+        assert_eq!(wait_text(47 * 3_600 + 40 * 60), "in about 2 d");
+        assert_eq!(wait_text(75 * 3_600), "in about 3 d 3 h");
     }
 }

@@ -17,6 +17,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// An expected start is sent again when it has moved into another interval of this length.
+const EXPECTED_START_STEP_MS: i64 = 600_000;
 /// The most answers that may wait for the client.
 const QUEUE: usize = 4;
 
@@ -77,6 +79,11 @@ impl Explainer {
 /// An explanation without what changes all the time.
 fn gist(answer: &GetSchedulingDecisionResponse) -> GetSchedulingDecisionResponse {
     let mut gist = GetSchedulingDecisionResponse { position: None, ..answer.clone() };
+    // The backfill timeout shrinks as time passes, and an expected start drifts while jobs without a timeout run.
+    gist.backfill_timeout_ms = gist.backfill_timeout_ms.min(1);
+    if gist.start == "expected" {
+        gist.start_at_ms /= EXPECTED_START_STEP_MS;
+    }
     for worker in &mut gist.workers {
         (worker.score, worker.heard_ms_ago) = (None, None);
     }
@@ -104,5 +111,16 @@ mod tests {
         };
         assert_eq!(gist(&answer("fits", 1)), gist(&answer("fits", 2)));
         assert_ne!(gist(&answer("fits", 1)), gist(&answer("no_room", 1)));
+    }
+
+    #[test]
+    fn a_drifting_estimate_changes_nothing() {
+        let gist = |start_at_ms, backfill_timeout_ms| {
+            let start = "expected".to_owned();
+            gist(&GetSchedulingDecisionResponse { start, start_at_ms, backfill_timeout_ms, ..Default::default() })
+        };
+        assert_eq!(gist(1_000, 59_000), gist(3_000, 58_000));
+        assert_ne!(gist(1_000, 59_000), gist(601_000, 59_000));
+        assert_ne!(gist(1_000, 1_000), gist(1_000, 0));
     }
 }
