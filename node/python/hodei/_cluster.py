@@ -131,7 +131,12 @@ class Cluster:
         given = {name: value for name, value in (params or {}).items() if value is not None}
         values = {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in given.items()}
         bundles = _files.sent(_options.as_list(send), keep_packages=False)
-        options = {"team": _options.team_of(team), "charged_team": _options.charged_team(), "labels": dict(labels or {}), "replace": replace}
+        options = {
+            "team": _options.team_of(team),
+            "charged_team": _options.charged_team(),
+            "labels": dict(labels or {}),
+            "replace": replace,
+        }
         body = {"file": text, "params": values, **{name: value for name, value in options.items() if value}}
         info = _jobs.submit(self._connection, "/pipelines/run", body, bundles, keep=False)
         return Pipeline(self._connection, _jobs.warned(info), cancel_on_interrupt=True)

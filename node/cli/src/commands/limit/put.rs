@@ -74,7 +74,7 @@ impl Args {
         let text = format!("{name}: {most} jobs at once{weight}; {} run now{resources}", limit.now);
         if let Some(team) = name.strip_prefix("team:").filter(|_| limit.running.is_some() || !resources.is_empty()) {
             output::note(format_args!(
-                "hodei: this counts only jobs with --team {team}; user:NAME counts all jobs of a user"
+                "hodei: this counts only jobs that are charged to {team}; `hodei-node user set USER --team {team}` charges a user's later jobs to it"
             ));
         }
         output::print_value(global.output, &text, &limit, &limit.name)
