@@ -270,7 +270,7 @@ fn an_explanation_reads_the_timeouts_of_ten_thousand_attempts_at_most() {
     let job = world.submit_spec(spec);
     let found = explain(&world.state, Some(world.liveness.memory()), world.now(), Subject::Job(job)).unwrap();
     let end = Millis(world.now + 60_000);
-    assert_eq!(found.start, Some(Start::Expected(end)));
+    assert_eq!(found.start, Some(Start::ByTimeouts(end)));
     let told = found.workers.iter().map(|(_, verdict)| match verdict {
         WorkerVerdict::NoRoom { held_by, free_by, .. } => (held_by.len(), *free_by),
         other => panic!("{other:?}"),

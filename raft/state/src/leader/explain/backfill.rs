@@ -16,6 +16,7 @@ use crate::leader::{
 use crate::model::{
     ids::{Caller, Now},
     job::Job,
+    registry::Capacity,
     spec::JobSpec,
 };
 use crate::state::{
@@ -53,8 +54,11 @@ pub(super) fn reservations(
 pub(super) fn expected_start(start: Start, blocker: Option<Blocker>, reserved: &Reserved, rank: Rank) -> Start {
     let waits_for_room = matches!(blocker, Some(Blocker::NoRoom | Blocker::Share | Blocker::Limit));
     let Some(reservation) = rank.job.and_then(|job| reserved.of(job)).filter(|_| waits_for_room) else { return start };
+    // No job can overtake one that needs nothing but a slot.
+    let needs_resources = reservation.needed != Capacity { slots: 1, ..Capacity::default() };
+    let may_be_delayed = needs_resources && reservation.overtaking == Overtaking::ByEstimate;
     match (start, reservation.expected_start) {
-        (Start::ByTimeouts(by), Some(at)) if by <= at && reservation.overtaking != Overtaking::ByEstimate => start,
+        (Start::ByTimeouts(by), Some(at)) if by <= at && !may_be_delayed => start,
         (_, Some(at)) => Start::Expected(at),
         (_, None) => start,
     }
