@@ -27,9 +27,8 @@ use crate::state::index::queue::{Class, Order, Queue};
 
 /// How long an earlier array that runs few tasks at a time goes before a job that cannot start.
 const CAPPED_ARRAY_PERIOD_MS: u64 = 60_000;
-/// How long a firm reservation keeps its workers before it chooses again. This doubles each time, so a job gets away from an attempt
-/// that never ends, and still gets a worker if all attempts are long.
-const INITIAL_HOLD_PERIOD_MS: u64 = 60_000;
+/// How long a firm reservation keeps its workers at least, before it chooses again.
+const MIN_HOLD_PERIOD_MS: u64 = 60_000;
 /// How long it is remembered that no worker can run a job, or that a pool will make one.
 const SUPPLY_CHECK_INTERVAL_MS: u64 = 2_000;
 
@@ -71,10 +70,9 @@ pub(crate) struct Waiting {
     supply: (Option<Supply>, Mono),
     /// The age of its reservation: attempts that were assigned until then are older. It stays while other jobs go first.
     pub(crate) since: Option<Millis>,
-    /// The workers that its firm reservation keeps, until when, and for how long it will keep the next ones.
+    /// The workers that its firm reservation keeps, and until when.
     pub(crate) workers: Vec<WorkerId>,
     hold_until: Mono,
-    hold_ms: u64,
 }
 
 impl Waiting {
@@ -88,7 +86,6 @@ impl Waiting {
             since: None,
             workers: Vec::new(),
             hold_until: now,
-            hold_ms: INITIAL_HOLD_PERIOD_MS,
         }
     }
 
@@ -119,12 +116,12 @@ impl Waiting {
         now < self.hold_until
     }
 
-    /// Keeps these workers to the end of the hold period, or begins the next period.
+    /// Keeps these workers to the end of the hold period, or begins the next period. That lasts as long as the job has waited, so
+    /// periods double: a job gets away from an attempt that never ends, and still gets a worker if all attempts are long.
     pub(crate) fn hold_workers(&mut self, workers: Vec<WorkerId>, now: Mono) {
         self.workers = workers;
         if !self.holds_workers(now) {
-            self.hold_until = now.plus(self.hold_ms);
-            self.hold_ms = self.hold_ms.saturating_mul(2);
+            self.hold_until = now.plus(now.0.saturating_sub(self.blocked_at.0).max(MIN_HOLD_PERIOD_MS));
         }
     }
 

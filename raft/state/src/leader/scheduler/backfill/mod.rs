@@ -162,7 +162,7 @@ impl<'a> Waitlist<'a> {
             let reservation = waiting
                 .as_mut()
                 .and_then(|waiting| self.forecasts.reserve(self.cx, job, item, waiting, &self.reserved, decisions));
-            self.replace(job.id, reservation);
+            self.replace(job.id, reservation.filter(|it| it.resources().next().is_some()));
             if let Some(waiting) = waiting {
                 self.blocked.put(item, waiting);
             }

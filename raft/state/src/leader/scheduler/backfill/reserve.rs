@@ -87,7 +87,7 @@ impl Forecasts {
             waiting.workers.clear();
             bounds.retain(|bound| matches!(bound.key.0, Group::Named(_)));
             reservation.limits = bounds.iter().map(|bound| (*bound, bound.needed)).collect();
-            return (!bounds.is_empty()).then_some(reservation);
+            return Some(reservation);
         }
         // Two reservations must not count on the end of the same attempt.
         let is_shared = |bound: &&Bound| bound.key.1 != Measure::Jobs && !reserved.has_any(bound.key, rank);
@@ -158,6 +158,9 @@ impl Forecasts {
 impl Outlook {
     /// Whether attempts that are older than the reservation would alone keep its job from starting. The first call fixes its age.
     fn is_blocked_by_older(&self, waiting: &mut Waiting) -> bool {
+        if self.workers.is_none() && self.limits.is_empty() {
+            return false;
+        }
         let limits = || self.limits.iter().map(|(_, timeline)| timeline);
         let since = *waiting.since.get_or_insert_with(|| {
             let on_workers = self.workers.iter().filter_map(Forecast::newest_attempt);
