@@ -223,3 +223,22 @@ fn every_job_of_a_busy_cluster_runs() {
         assert_possible(&jobs, &simulation::starts(&jobs, LAB, settings).unwrap(), LAB);
     }
 }
+
+#[test]
+fn jobs_wait_no_longer_than_with_easy_backfill() {
+    // One schedule is chaotic: a single decision can move its means by a tenth. So several are judged together.
+    let mut jobs = Vec::new();
+    let mut easy_starts = Vec::new();
+    let mut hodei_starts = Vec::new();
+    for seed in 1..=4 {
+        let workload = generated(seed, 300);
+        easy_starts.extend(easy::starts(&workload, LAB));
+        hodei_starts.extend(simulation::starts(&workload, LAB, Settings::default()).unwrap());
+        jobs.extend(workload);
+    }
+    let easy = Figures::new(&jobs, &easy_starts);
+    let hodei = Figures::new(&jobs, &hodei_starts);
+    assert!(easy.mean_slowdown > 5.0, "the cluster is not busy: {easy:?}");
+    assert!(hodei.mean_wait <= easy.mean_wait, "Hodei has {hodei:?}, EASY {easy:?}");
+    assert!(hodei.mean_slowdown <= easy.mean_slowdown, "Hodei has {hodei:?}, EASY {easy:?}");
+}
