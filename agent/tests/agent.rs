@@ -197,6 +197,20 @@ async fn usage_includes_a_process_that_nobody_waited_for() {
 }
 
 #[tokio::test]
+async fn a_job_without_a_request_for_memory_is_the_first_victim_of_the_kernel() {
+    let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
+    let node = Node::start(&cluster);
+    let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
+    let own: i32 = std::fs::read_to_string("/proc/self/oom_score_adj").unwrap().trim().parse().unwrap();
+    for (memory_mb, score) in [(0, 1_000), (64, (own + 500).clamp(0, 1_000))] {
+        let mut job = script(&format!("test $(cat /proc/self/oom_score_adj) = {score}"));
+        job.resources.get_or_insert_default().memory_mb = memory_mb;
+        let key = cluster.run(job).await;
+        assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0), "{memory_mb} MiB");
+    }
+}
+
+#[tokio::test]
 async fn a_job_that_cannot_start_has_a_reason() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);

@@ -66,6 +66,7 @@ pub fn launch(script: &str, lease: Duration) -> Launch {
         private: "/".into(),
         is_isolated: false,
         no_new_privs: false,
+        memory_part: None,
     }
 }
 

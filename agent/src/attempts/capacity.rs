@@ -49,6 +49,12 @@ impl WorkerCapacity {
         this
     }
 
+    /// The memory that attempts may request together, in MiB.
+    #[must_use]
+    pub fn memory_mb(&self) -> u64 {
+        self.total.memory_mb
+    }
+
     pub fn set_gpus(&mut self, gpus: Vec<String>) {
         self.total.gpu = gpus.len();
         self.gpus = gpus.into_iter().map(|id| Gpu { id, warm: None }).collect();

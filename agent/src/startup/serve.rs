@@ -220,6 +220,7 @@ fn share(
     room: WorkerCapacity,
     files: Files,
 ) -> Arc<Shared> {
+    let memory_mb = room.memory_mb();
     let roster = Arc::new(Roster::new(room));
     let (heartbeats, cache) = (Arc::clone(&roster), Arc::clone(&files.cache));
     let changed = Arc::new(move || heartbeats.heartbeat(Heartbeat::Asked));
@@ -233,6 +234,7 @@ fn share(
             owners: options.isolates.then(|| dir.owners()),
             container: options.container.clone(),
             is_alone: options.container.is_some() && options.capacity == 1,
+            memory_mb,
         }),
         slots: Arc::new(Slots::new(dir.slots(), dir.work(), options.watchdog.clone(), cgroups)),
         warm: Arc::default(),

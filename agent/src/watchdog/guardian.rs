@@ -70,8 +70,6 @@ const NOTHING_LEFT: &str = "nothing-left";
 /// The file with the attempt that the watchdog started last.
 const LAST_STARTED: &str = "last-started";
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// How much sooner the kernel kills a job than its agent when memory runs out, as an addition to `oom_score_adj`.
-const SOONER: i32 = 500;
 
 /// The main function of the process that the agent starts: of the guardian and of the watchdog.
 #[must_use]
@@ -145,8 +143,8 @@ pub struct Inherited {
     pub guardian: OwnedFd,
     /// Where the guardian finds the control group.
     pub current_job: CurrentJob,
-    /// The `oom_score_adj` for the job; `None`: the watchdog's own.
-    pub oom_score: Option<String>,
+    /// The agent's `oom_score_adj`; `None` if scores cannot be set.
+    pub oom_score: Option<i32>,
 }
 
 fn begin() -> io::Result<Role> {
@@ -200,18 +198,12 @@ fn watch(watchdog: Pid, current_job: &CurrentJob) -> ExitCode {
 }
 
 /// Makes guardian and watchdog the last processes to be killed when memory runs out, if that is permitted. Returns the
-/// `oom_score_adj` for the job.
-fn protect() -> Option<String> {
+/// agent's `oom_score_adj`.
+fn protect() -> Option<i32> {
     let path = "/proc/self/oom_score_adj";
     let before = fs::read_to_string(path).ok()?;
     let _ = File::options().write(true).open(path).ok()?.write_all(b"-1000");
-    Some(score_of_job(&before))
-}
-
-/// Jobs are killed before their agent, and before the machine's other services. The agent may be the largest process of
-/// a container, and may lack the right to protect itself. But everybody may make the kernel choose a process sooner.
-fn score_of_job(agents: &str) -> String {
-    agents.trim().parse().unwrap_or(0_i32).saturating_add(SOONER).clamp(0, 1_000).to_string()
+    Some(before.trim().parse().unwrap_or_default())
 }
 
 /// Changes the name in the list of arguments, which is the watchdog's until then. This is only for people.
@@ -297,10 +289,5 @@ mod tests {
             fs::write(&file, damaged).unwrap();
             assert_eq!(last_started(dir.path()), None);
         }
-    }
-
-    #[test]
-    fn a_job_is_killed_before_its_agent_when_memory_runs_out() {
-        assert_eq!(["-500\n", "-1000\n", "0\n", "300\n", "999\n"].map(score_of_job), ["0", "0", "500", "800", "1000"]);
     }
 }

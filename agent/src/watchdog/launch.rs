@@ -49,6 +49,8 @@ pub struct Launch {
     pub is_isolated: bool,
     /// See [`Entrance::no_new_privs`].
     pub no_new_privs: bool,
+    /// See [`super::oom_score::requested_part`].
+    pub memory_part: Option<u16>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +77,7 @@ struct Head {
     setup_timeout: Option<Duration>,
     warmth: Option<Warmth>,
     grace: Duration,
+    memory_part: Option<u16>,
 }
 
 impl Launch {
@@ -100,6 +103,7 @@ impl Launch {
             setup_timeout: self.setup_timeout,
             warmth: self.warmth,
             grace: self.grace,
+            memory_part: self.memory_part,
         };
         let mut bytes = serde_json::to_vec(&head).map_err(io::Error::other)?;
         bytes.push(0);
@@ -144,6 +148,7 @@ impl Launch {
             private,
             is_isolated,
             no_new_privs,
+            memory_part: head.memory_part,
         })
     }
 }
@@ -245,6 +250,7 @@ mod tests {
             private: "/work/1".into(),
             is_isolated: true,
             no_new_privs: true,
+            memory_part: Some(250),
         };
         let bytes = whole.to_bytes().unwrap();
         assert_eq!(Launch::read(&bytes).unwrap(), whole);

@@ -60,6 +60,7 @@ pub mod handle;
 mod job;
 pub mod launch;
 mod memory;
+pub mod oom_score;
 pub mod recovery_timeout;
 pub mod reports;
 mod run;

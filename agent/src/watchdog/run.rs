@@ -126,8 +126,8 @@ struct Watchdog {
     guardian: Option<OwnedFd>,
     signals: Signals,
     timer: Timer,
-    /// The `oom_score_adj` for the job, as the guardian has computed it.
-    oom_score: Option<String>,
+    /// See [`Inherited::oom_score`].
+    oom_score: Option<i32>,
     current_job: CurrentJob,
     groups: KnownGroups,
     /// Unused memory for the output of the next job.
@@ -423,9 +423,9 @@ impl Watchdog {
             .map_err(|error| NotStarted::lacking("cannot create a socket", &error))?;
         let socket = dialogue.as_ref().map(|dialogue| Arc::clone(&dialogue.channel.theirs));
         let cgroup = launch.cgroup.map(|dir| self.groups.at(dir));
+        let oom_score = self.oom_score.map(|agent| super::oom_score::of_job(agent, launch.memory_part).to_string());
         let Launch { limits, is_alone, .. } = launch;
-        let options =
-            SpawnOptions { cgroup, limits, is_alone, stdin, socket, oom_score: self.oom_score.clone(), sandbox };
+        let options = SpawnOptions { cgroup, limits, is_alone, stdin, socket, oom_score, sandbox };
         let memory = match self.memory.take().filter(|_| launch.masked.is_empty()) {
             Some(memory) => memory,
             None => Memory::new(&launch.masked)

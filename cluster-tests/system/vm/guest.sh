@@ -60,7 +60,8 @@ has_a_group_of_its_own() {
   agent=$(sed s/0:://p -n "/proc/$(main_pid hodei-agent)/cgroup")
   tell "INFO the job's group is $own, the agent's $agent"
   [[ $agent != "${own%/*}" ]] || { echo "the agent is in the group that hands down"; exit 1; }
-  expect "its score when memory is short" "$(run -- cat /proc/self/oom_score_adj)" 0
+  expect "its score when memory is short" "$(run --memory 64MiB -- cat /proc/self/oom_score_adj)" 0
+  expect "the same without a request" "$(run -- cat /proc/self/oom_score_adj)" 1000
   expect "the memory that it may lock" "$(run -- bash -c 'ulimit -l')" unlimited
   # The group itself may stay: the next job can get it.
   [[ $(grep -s populated "/sys/fs/cgroup$own/cgroup.events") != "populated 1" ]] || { echo "something is left in the group"; exit 1; }

@@ -55,6 +55,7 @@ use crate::{
     watchdog::{
         handle::OrderSender,
         launch::{Launch, Warmth},
+        oom_score,
         reports::Reports,
     },
 };
@@ -90,6 +91,8 @@ pub struct JobSettings {
     pub container: Option<Container>,
     /// Whether no other job runs in the agent's container at the same time.
     pub is_alone: bool,
+    /// The memory that the worker offers, in MiB.
+    pub memory_mb: u64,
 }
 
 /// Everything that is needed to start an attempt.
@@ -260,6 +263,7 @@ impl Plan {
             private: self.dirs.private.clone(),
             is_isolated: sandbox.is_some(),
             no_new_privs: sandbox.is_some_and(|sandbox| sandbox.no_new_privs),
+            memory_part: oom_score::requested_part(self.job.requested.memory_mb, self.settings.memory_mb),
         };
         let (name, watchdog) = (self.key.full_name(), &allocation.slot.watchdog);
         let reports = watchdog.reports(Some(&name));
