@@ -84,9 +84,11 @@ async fn the_weights_decide_and_only_administrators_change_them() {
         cluster.agent(&[0], &["--label", zone, "--capacity", "4"]).await;
     }
     let cli = cluster.cli();
+    cli.ok(&["scheduler", "set", "--backfill", "timeouts", "--half-life", "7d"]).await;
     let weights = cli.json(&["scheduler", "set", "--bin-packing", "0", "--load", "0", "--spread", "500"]).await;
     assert_eq!(weights, cli.json(&["scheduler", "get"]).await);
     assert_eq!((&weights["weights"]["spread"], &weights["weights"]["affinity"]), (&500.into(), &200.into()));
+    assert_eq!((&weights["backfill"], &weights["half_life_ms"]), (&"timeouts".into(), &604_800_000.into()));
     cli.run(&["scheduler", "set", "--spread", "1001"]).await.expect(2);
     cli.run(&["scheduler", "set"]).await.expect(2);
 

@@ -37,6 +37,7 @@ mod planned;
 mod providers;
 mod reply;
 mod retention;
+mod scheduler;
 mod schedules;
 mod secrets;
 mod secrets_key;
@@ -119,6 +120,7 @@ fn all() -> OpenApiRouter<Api> {
         .routes(routes!(workers::drain))
         .routes(routes!(workers::undrain))
         .routes(routes!(cluster::queue))
+        .routes(routes!(scheduler::get, scheduler::set))
         .routes(routes!(cluster::status, access::set_rights))
         .routes(routes!(access::users))
         .routes(routes!(access::rename))

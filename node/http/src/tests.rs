@@ -11,6 +11,7 @@ mod output;
 mod pipelines;
 mod providers;
 mod round_trip;
+mod scheduler;
 mod schedules;
 mod secret_links;
 mod secrets_key;

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use hodei_proto::v1;
 use hodei_state::{
     codec,
-    command::{Command, DrainWorker, OpenSession, SubmitJob},
+    command::{Command, DrainWorker, OpenSession, SchedulerChange, SubmitJob},
     flapping::SetAsideChange,
     ids::{AttemptRef, Caller, JobId, SessionId, WorkerId},
     job::{Deadline, JobState, LogEnd, Reason, StartFailure},
@@ -314,9 +314,11 @@ fn capacity(capacity: v1::Capacity) -> Capacity {
     }
 }
 
-/// The command that changes the scheduler's settings. The state checks the values.
-#[must_use]
-pub fn scheduler_change(request: &v1::ConfigureSchedulerRequest) -> Command {
+/// The command that changes the scheduler's settings. The state checks the numbers.
+///
+/// # Errors
+/// The backfill mode is unknown.
+pub fn scheduler_change(request: &v1::ConfigureSchedulerRequest) -> Result<Command, Bad> {
     let v1::ConfigureSchedulerRequest { bin_packing, spread, load, affinity, reliability, .. } = *request;
     let set_aside = SetAsideChange {
         flaps: request.set_aside_flaps,
@@ -324,10 +326,13 @@ pub fn scheduler_change(request: &v1::ConfigureSchedulerRequest) -> Command {
         first_ms: request.set_aside_first_ms,
         longest_ms: request.set_aside_longest_ms,
     };
-    Command::ConfigureScheduler {
+    Ok(Command::from(SchedulerChange {
         weights: WeightsChange { bin_packing, spread, load, affinity, reliability },
         set_aside,
-    }
+        backfill: request.backfill.as_deref().map(str::parse).transpose()?,
+        half_life_ms: request.half_life_ms,
+        ..SchedulerChange::default()
+    }))
 }
 
 /// What an agent reports about the load of its machine.

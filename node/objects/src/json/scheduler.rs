@@ -2,18 +2,41 @@
 
 use hodei_proto::v1;
 use serde::Serialize;
+use utoipa::ToSchema;
 
 /// How workers are chosen for jobs, and when they are set aside.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, ToSchema)]
 pub struct Scheduler {
     /// What counts when several workers suit a job.
     pub weights: Weights,
     /// When a worker gets no jobs for a while.
     pub set_aside: SetAsidePolicy,
+    /// When a job may start on capacity that is reserved for an earlier one: `estimates`, `timeouts` or `off`. Null from a node before 0.6.0.
+    pub backfill: Option<String>,
+    /// After this time, past usage counts half for fair share. In milliseconds; null from a node before 0.6.0.
+    pub half_life_ms: Option<u64>,
+}
+
+impl From<v1::GetSchedulerConfigResponse> for Scheduler {
+    fn from(config: v1::GetSchedulerConfigResponse) -> Self {
+        Self {
+            weights: (&config.weights.unwrap_or_default()).into(),
+            set_aside: (&config.set_aside.unwrap_or_default()).into(),
+            backfill: Some(config.backfill).filter(|name| !name.is_empty()),
+            half_life_ms: Some(config.half_life_ms).filter(|ms| *ms > 0),
+        }
+    }
+}
+
+impl From<v1::ConfigureSchedulerResponse> for Scheduler {
+    fn from(answer: v1::ConfigureSchedulerResponse) -> Self {
+        let v1::ConfigureSchedulerResponse { weights, position, set_aside, backfill, half_life_ms } = answer;
+        v1::GetSchedulerConfigResponse { weights, position, set_aside, backfill, half_life_ms }.into()
+    }
 }
 
 /// How much each thing counts when a worker is chosen: 0 (not at all) to 1000.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, ToSchema)]
 pub struct Weights {
     /// For workers that will be full, so that others stay free.
     pub bin_packing: u32,
@@ -28,7 +51,7 @@ pub struct Weights {
 }
 
 /// When a worker that loses sessions or attempts is set aside, and for how long.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, ToSchema)]
 pub struct SetAsidePolicy {
     /// How many losses set it aside; 0: it is never set aside.
     pub flaps: u32,

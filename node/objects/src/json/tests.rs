@@ -8,8 +8,12 @@ use serde_json::Value;
 use super::{attempt::Attempt, *};
 
 fn objects() -> [(&'static str, Value); 24] {
-    let scheduler =
-        Scheduler { weights: (&examples::weights()).into(), set_aside: (&examples::set_aside_policy()).into() };
+    let scheduler = Scheduler {
+        weights: (&examples::weights()).into(),
+        set_aside: (&examples::set_aside_policy()).into(),
+        backfill: Some("timeouts".to_owned()),
+        half_life_ms: Some(604_800_000),
+    };
     let events = examples::EVENTS.map(|kind| Event::from(&examples::event(kind)));
     [
         ("attempt", value(Attempt::from(&examples::attempt()))),

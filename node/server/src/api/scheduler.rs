@@ -131,6 +131,8 @@ impl Scheduler {
         Ok(GetSchedulerConfigResponse {
             weights: Some(to_proto::weights(&state.weights())),
             set_aside: Some(to_proto::set_aside_policy(&state.set_aside_policy())),
+            backfill: state.backfill().as_str().to_owned(),
+            half_life_ms: state.half_life_ms(),
             position: Some(describe::position(position)),
         })
     }
@@ -144,12 +146,14 @@ impl Scheduler {
         call: Call,
         request: ConfigureSchedulerRequest,
     ) -> Result<ConfigureSchedulerResponse, Status> {
-        call.commit(&self.handle, from_proto::scheduler_change(&request)).await?;
+        call.commit(&self.handle, from_proto::scheduler_change(&request)?).await?;
         // The change is committed, but this node may not have applied it yet.
         let View { state, position } = self.handle.read(call.by).await.map_err(error::outcome_unknown)?;
         Ok(ConfigureSchedulerResponse {
             weights: Some(to_proto::weights(&state.weights())),
             set_aside: Some(to_proto::set_aside_policy(&state.set_aside_policy())),
+            backfill: state.backfill().as_str().to_owned(),
+            half_life_ms: state.half_life_ms(),
             position: Some(describe::position(position)),
         })
     }

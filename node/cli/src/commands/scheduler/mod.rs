@@ -5,7 +5,6 @@ mod set;
 
 use clap::Subcommand;
 use hodei_objects::json::Scheduler;
-use hodei_proto::v1::{SchedulerWeights, SetAsidePolicy};
 use serde::Serialize;
 
 use crate::{
@@ -18,9 +17,9 @@ use crate::{
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  hodei-node scheduler set --bin-packing 0 --spread 100")]
 pub enum Command {
-    /// Show the scoring weights, and when unstable workers are set aside
+    /// Show the scoring weights, backfill, the half-life of fair share, and when unstable workers are set aside
     Get(get::Args),
-    /// Change the scoring weights, and when unstable workers are set aside
+    /// Change the scoring weights, backfill, the half-life of fair share, and when unstable workers are set aside
     Set(set::Args),
 }
 
@@ -33,30 +32,32 @@ impl Command {
     }
 }
 
-struct Config {
-    weights: SchedulerWeights,
-    set_aside: SetAsidePolicy,
-}
+struct Config(Scheduler);
 
 impl Config {
     fn weights(&self) -> [(&'static str, u32, &'static str); 5] {
-        let SchedulerWeights { bin_packing, spread, load, affinity, reliability } = self.weights;
+        let weights = &self.0.weights;
         [
-            ("bin_packing", bin_packing, "workers that will be full, so that others stay free"),
-            ("spread", spread, "workers with few jobs"),
-            ("load", load, "machines that have little to do"),
-            ("affinity", affinity, "workers that the job prefers"),
-            ("reliability", reliability, "workers on which jobs have succeeded lately"),
+            ("bin_packing", weights.bin_packing, "workers that will be full, so that others stay free"),
+            ("spread", weights.spread, "workers with few jobs"),
+            ("load", weights.load, "machines that have little to do"),
+            ("affinity", weights.affinity, "workers that the job prefers"),
+            ("reliability", weights.reliability, "workers on which jobs have succeeded lately"),
         ]
     }
 
     fn set_aside(&self) -> [(&'static str, u64); 4] {
-        let SetAsidePolicy { flaps, window_ms, first_ms, longest_ms } = self.set_aside;
-        [("flaps", flaps.into()), ("window_ms", window_ms), ("first_ms", first_ms), ("longest_ms", longest_ms)]
+        let it = &self.0.set_aside;
+        [
+            ("flaps", it.flaps.into()),
+            ("window_ms", it.window_ms),
+            ("first_ms", it.first_ms),
+            ("longest_ms", it.longest_ms),
+        ]
     }
 
     fn set_aside_text(&self) -> String {
-        let SetAsidePolicy { flaps, window_ms, first_ms, longest_ms } = self.set_aside;
+        let [flaps, window_ms, first_ms, longest_ms] = self.set_aside().map(|(_, value)| value);
         let [window, first, longest] = [window_ms, first_ms, longest_ms].map(output::span_text);
         match flaps {
             0 => "No worker is set aside, whatever it loses.".to_owned(),
@@ -70,16 +71,28 @@ impl Config {
 impl Output for Config {
     fn table(&self) -> String {
         let rows = self.weights().map(|(name, weight, what)| [name.to_owned(), weight.to_string(), what.to_owned()]);
-        format!("{}\n\n{}", output::table(["WEIGHT", "VALUE", "FAVOURS"], rows), self.set_aside_text())
+        let mut parts = vec![output::table(["WEIGHT", "VALUE", "FAVOURS"], rows), self.set_aside_text()];
+        if let (Some(backfill), Some(ms)) = (&self.0.backfill, self.0.half_life_ms) {
+            parts.push(format!("Backfill: {backfill}\nHalf-life of fair share: {}", half_life_text(ms)));
+        }
+        parts.join("\n\n")
     }
 
     fn json(&self) -> impl Serialize {
-        Scheduler { weights: (&self.weights).into(), set_aside: (&self.set_aside).into() }
+        &self.0
     }
 
     fn quiet(&self) -> String {
         let weights = self.weights().map(|(name, weight, _)| format!("{name}={weight}"));
         let set_aside = self.set_aside().map(|(name, value)| format!("set_aside.{name}={value}"));
-        weights.into_iter().chain(set_aside).collect::<Vec<_>>().join("\n")
+        let backfill = self.0.backfill.as_ref().map(|backfill| format!("backfill={backfill}"));
+        let half_life = self.0.half_life_ms.map(|ms| format!("half_life_ms={ms}"));
+        weights.into_iter().chain(set_aside).chain(backfill).chain(half_life).collect::<Vec<_>>().join("\n")
     }
+}
+
+/// Whole days stay days, because a month of [`output::span_text`] has 30.44.
+fn half_life_text(ms: u64) -> String {
+    const DAY_MS: u64 = 86_400_000;
+    if ms.is_multiple_of(DAY_MS) { format!("{}d", ms / DAY_MS) } else { output::span_text(ms) }
 }

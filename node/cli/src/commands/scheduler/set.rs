@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hodei_proto::v1::ConfigureSchedulerRequest;
+use hodei_state::score::Backfill;
 
 use super::Config;
 use crate::{
@@ -11,10 +12,10 @@ use crate::{
     output,
 };
 
-/// Change the scoring weights, and when unstable workers are set aside. Omitted settings keep their values.
+/// Change the scoring weights, backfill, the half-life of fair share, and when unstable workers are set aside. Omitted settings keep their values.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node scheduler set --bin-packing 0 --spread 100\n  hodei-node scheduler set --set-aside-flaps 5 --set-aside-first 30s"
+    after_help = "Example:\n  hodei-node scheduler set --bin-packing 0 --spread 100\n  hodei-node scheduler set --set-aside-flaps 5 --set-aside-first 30s\n  hodei-node scheduler set --backfill timeouts --half-life 7d"
 )]
 pub struct Args {
     /// Weight for filling up workers, so that others stay free (0 to 1,000)
@@ -44,6 +45,12 @@ pub struct Args {
     /// Never set a worker aside for longer than this (1s to 24h)
     #[arg(long, value_name = "TIME", value_parser = duration)]
     set_aside_longest: Option<Duration>,
+    /// What may show that a job does not delay an earlier one: estimates and timeouts, only timeouts, or nothing
+    #[arg(long, value_name = "MODE", value_parser = Backfill::ALL.map(Backfill::as_str))]
+    backfill: Option<String>,
+    /// After this time, past usage counts half for fair share (1m to 366d)
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    half_life: Option<Duration>,
 }
 
 fn weight() -> clap::builder::RangedI64ValueParser<u32> {
@@ -63,14 +70,20 @@ impl Args {
             set_aside_window_ms: self.set_aside_window.map(ms),
             set_aside_first_ms: self.set_aside_first.map(ms),
             set_aside_longest_ms: self.set_aside_longest.map(ms),
+            backfill: self.backfill,
+            half_life_ms: self.half_life.map(ms),
         };
         if message == ConfigureSchedulerRequest::default() {
             let expected = "nothing to set: expected at least one flag, for example --spread 100 (all with --help)";
             return Err(Failure::bad_input(expected).coded("usage"));
         }
         let answer = global.client()?.write(&message).await?;
-        let (weights, set_aside) = (answer.weights.unwrap_or_default(), answer.set_aside.unwrap_or_default());
-        output::print(global.output, &Config { weights, set_aside })?;
+        if answer.backfill.is_empty() && (message.backfill.is_some() || message.half_life_ms.is_some()) {
+            return Err(Failure::other(
+                "the node has ignored --backfill and --half-life: upgrade the cluster to 0.6.0",
+            ));
+        }
+        output::print(global.output, &Config(answer.into()))?;
         Ok(0)
     }
 }
