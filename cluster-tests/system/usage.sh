@@ -103,10 +103,10 @@ expect "the most GPUs of ana at once" 4 \
 say "==> jobs without a memory request"
 ana() { hodei --identity "$work/ana" "$@" 2>&1; }
 hodei cluster retention --age 1h > /dev/null
-hodei limit put queue:small --memory 1G > /dev/null
+hodei limit put queue:small --memory 64M > /dev/null
 ana job submit --queue small --name first -- sleep 600 > /dev/null
 ana job submit --queue small --name second -- true > /dev/null
-is_explained() { [[ $(ana job explain second) == *"a job without --memory takes the whole limit"* ]]; }
+is_explained() { [[ $(ana job explain second) == *"a job without --memory counts with its slot's part"* ]]; }
 wait_for "the explanation" is_explained
 ana job cancel first > /dev/null
 expect_in "the second job" Succeeded "$(ana job wait second --timeout 30s)"

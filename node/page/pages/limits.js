@@ -17,12 +17,13 @@ export function limits(view) {
     const { items } = await view.get("limits");
     view.show(head("Limits"),
       items.length ? table("Limits", ["Limit.main", "Run now.num", "At most.num", ...RESOURCES.map(([name]) => `${name}.num.optional`), "Weight.num", actionsColumn()], items, "name", (one) => [
-        one.user_name ? `user:${one.user_name}` : one.name, count(one.now), one.running === null ? "any number" : count(one.running),
+        one.user_name ? `user:${one.user_name}` : one.name.replace("*", "* (each user)"),
+        count(one.now), one.running === null ? "any number" : count(one.running),
         ...RESOURCES.map(([, key, write]) => one[key] !== null && share(one[`${key}_now`], one[key], write)), count(one.weight),
         may(/^(queue|team|user):/.test(one.name) ? "admin" : "user") && remove(one.name),
       ]) : empty("No limits are set.", "Jobs that name a limit run one at a time until somebody sets it: ", code("hodei-node job submit --limit deploy")),
       may("user") && rowForm("Set a limit", "Set", put,
-        input("limit", "name", { required: true, placeholder: may("admin") ? "deploy, queue:ci" : "deploy" }),
+        input("limit", "name", { required: true, placeholder: may("admin") ? "deploy, queue:ci, user:*" : "deploy" }),
         input("jobs at once", "running", { type: "number", min: 0 }),
         may("admin") && RESOURCES.map(([name, key, write]) => input(name, key, { placeholder: write && "64GiB" })),
         may("admin") && input("weight", "weight", { type: "number", min: 1, max: 1000 })));

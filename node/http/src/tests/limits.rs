@@ -53,3 +53,20 @@ async fn resources_are_set_one_by_one_and_usage_checks_its_parameters() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_limit_for_each_user_is_listed_and_named_in_explanations() {
+    let node = Node::start().await;
+    let request = Request::put("/api/v1/limits/user:*").header(header::CONTENT_TYPE, "application/json");
+    let limit = node.send(request.body(Body::from(r#"{"running": 0}"#)).unwrap()).await.1;
+    assert_eq!(json!([limit["name"], limit["running"]]), json!(["user:*", 0]));
+    assert_eq!(node.get("/api/v1/limits").await.1["items"], json!([limit]));
+
+    let job = node.post("/api/v1/jobs", "one", &json!({"spec": {"run": "true"}})).await.1;
+    let explained = node.get(&format!("/api/v1/jobs/{}/explain", job["id"].as_str().unwrap())).await.1;
+    assert_eq!(explained["limit"]["name"], "user:*", "{explained}");
+
+    let request = Request::delete("/api/v1/limits/user:%2A").body(Body::empty()).unwrap();
+    assert_eq!(node.send(request).await.0, 200);
+    node.stop().await;
+}

@@ -7,7 +7,7 @@ use hodei_state::{
     State,
     command::PutLimit,
     ids::Caller,
-    limit::{FullLimit, Group, Limit, Measure, is_name},
+    limit::{EACH_USER, FullLimit, Group, Limit, Measure, is_name},
     more::More,
     usage::USAGE_LEVEL,
 };
@@ -43,14 +43,18 @@ pub fn put_limit(name: String, request: v1::PutResourceLimitRequest, level: u32)
 
 #[must_use]
 pub fn limit(state: &State, limit: &Limit) -> v1::Limit {
-    let group = Group::of_limit(&limit.name).ok();
+    limit_of(state, limit, Group::of_limit(&limit.name).ok())
+}
+
+/// A limit with what the jobs of this group count.
+fn limit_of(state: &State, limit: &Limit, group: Option<Group>) -> v1::Limit {
     let counted = |measure| group.map_or(0, |group| state.counted_in(group, measure));
     v1::Limit {
         name: limit.name.clone(),
         running: limit.running,
         weight: limit.weight,
         now: group.map_or(0, |group| state.running_in(group)),
-        user_name: user_name(state, &limit.name),
+        user_name: group.map(|group| user_name(state, group)).unwrap_or_default(),
         cpu_millis: limit.most(Measure::Cpu),
         memory_mb: limit.most(Measure::Memory),
         gpus: limit.most(Measure::Gpus),
@@ -63,27 +67,32 @@ pub fn limit(state: &State, limit: &Limit) -> v1::Limit {
 
 /// The limit that a job waits for.
 pub(super) fn full_limit(state: &State, full: &FullLimit) -> v1::Limit {
-    let mut shown = state.limit(&full.name).map(|row| limit(state, row)).unwrap_or_default();
+    let mut shown = state.limit(&full.name).map(|row| limit_of(state, row, Some(full.group))).unwrap_or_default();
     if full.measure == Measure::Jobs {
         (shown.running, shown.now) = (full.most.try_into().ok(), full.running.try_into().unwrap_or(u32::MAX));
     }
     let reason = if (full.measure, full.needed) == (Measure::Jobs, 1) { String::new() } else { full.to_string() };
-    v1::Limit { name: full.name.clone(), weight: None, user_name: user_name(state, &full.name), reason, ..shown }
+    v1::Limit { name: full.name.clone(), weight: None, user_name: user_name(state, full.group), reason, ..shown }
 }
 
 /// What to tell the submitter of a job that alone exceeds this limit.
 #[must_use]
 pub fn warning(state: &State, full: &FullLimit) -> Option<String> {
-    full.never_fits().then(|| format!("limit {}: {full}", shown_name(state, full)))
+    full.never_fits().then(|| format!("limit {}: {full}", shown_name(&full.name, &user_name(state, full.group))))
 }
 
-fn shown_name(state: &State, full: &FullLimit) -> String {
-    let user = user_name(state, &full.name);
-    if user.is_empty() { full.name.clone() } else { format!("user:{user}") }
+/// The name of a limit for people. `user` is the name of the user whose jobs it counts, or empty.
+#[must_use]
+pub fn shown_name(name: &str, user: &str) -> String {
+    match (name, user) {
+        (_, "") => name.to_owned(),
+        (EACH_USER, _) => format!("{name} ({user})"),
+        _ => format!("user:{user}"),
+    }
 }
 
-/// The name of the user whose jobs a limit counts; empty if there is none.
-fn user_name(state: &State, limit: &str) -> String {
-    let Ok(Group::User(user)) = Group::of_limit(limit) else { return String::new() };
+/// The name of the user whose jobs a group has; empty if there is none.
+fn user_name(state: &State, group: Group) -> String {
+    let Group::User(user) = group else { return String::new() };
     state.name_of(Caller::User(user)).unwrap_or_default().to_owned()
 }

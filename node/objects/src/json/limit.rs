@@ -8,15 +8,15 @@ view! {
     /// How much the jobs of a group may take at once.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Limit from limit: &v1::Limit {
-        /// A name that jobs name, `queue:NAME` or `user:ID`.
+        /// A name that jobs name, `queue:NAME`, `team:NAME`, `user:ID`, or `user:*` for each user without a limit.
         pub name: String,
         /// The most jobs at once; null: any number.
         pub running: Option<u32>,
         /// How much a queue or a user gets compared to others; null: it was not set and counts as 1.
         pub weight: Option<u32>,
-        /// How many such jobs have a worker now.
+        /// How many such jobs have a worker now. In a list, `user:*` has the most of any one user, also of each resource.
         pub now: u32,
-        /// The name of the user whose jobs a limit `user:ID` counts.
+        /// The name of the user whose jobs a limit `user:ID` counts, or `user:*` in an explanation.
         pub user_name: Option<String> = super::text(&limit.user_name),
         /// The most cores at once; null: any number. A job that requests none counts as one.
         pub cpu_cores: Option<f64> = limit.cpu_millis.map(cores),

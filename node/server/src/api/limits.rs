@@ -12,6 +12,7 @@ use hodei_state::{
     access::Owned,
     command::{Command, RemoveByName},
     ids::{UserId, WallTime},
+    limit::EACH_USER,
     more::More,
 };
 use tokio::task::spawn_blocking;
@@ -20,7 +21,8 @@ use tonic::{Code, Status};
 use super::{Call, find};
 use crate::{describe, error};
 
-const EXPECTED_USER: &str = "user:ID with a name or an id from `user list`, or at least four of its last hex digits";
+const EXPECTED_USER: &str =
+    "user:*, or user:ID with a name or an id from `user list`, or at least four of its last hex digits";
 
 #[derive(Clone)]
 pub struct Limits {
@@ -106,7 +108,9 @@ impl Limits {
     /// The names of the rows that a request means: at least one, and the last one counts. An existing row keeps its
     /// spelling, because replicas below feature level 4 diverge over a second row for one user.
     async fn row_names(&self, call: Call, name: &str) -> Result<Vec<String>, Status> {
-        let Some(typed) = name.strip_prefix("user:") else { return Ok(vec![limits::stored_name(name)]) };
+        let Some(typed) = name.strip_prefix("user:").filter(|_| name != EACH_USER) else {
+            return Ok(vec![limits::stored_name(name)]);
+        };
         let state = call.view(&self.handle, false).await?.state;
         // Whom the text names makes no difference for the rights.
         call.check_owner(&state, Owned::Limit(&format!("user:{}", UserId::default())))?;

@@ -337,7 +337,7 @@ impl State {
             Owned::Limit(name)
                 if matches!(
                     (caller, Group::of_limit(name)),
-                    (Caller::User(_), Ok(Group::Queue(_) | Group::User(_) | Group::Team(_)))
+                    (Caller::User(_), Ok(Group::Queue(_) | Group::User(_) | Group::EachUser | Group::Team(_)))
                 ) =>
             {
                 Err(Refusal::NotAllowed { caller })

@@ -5,7 +5,7 @@ use crate::command::{PutLimit, RemoveByName, SetPriority};
 use crate::format::{invalid::check, more::More};
 use crate::model::{
     events::Event,
-    limit::{CANONICAL_NAMES_LEVEL, Group, Limit, MAX_LIMITS, MAX_WEIGHT, Measure, canonical_name},
+    limit::{CANONICAL_NAMES_LEVEL, EACH_USER_LEVEL, Group, Limit, MAX_LIMITS, MAX_WEIGHT, Measure, canonical_name},
     outcome::{Outcome, Refusal},
     pipeline::Terms,
     team,
@@ -16,6 +16,8 @@ impl State {
     /// Sets a limit, or changes it. Jobs that run go on.
     pub(super) fn put_limit(&mut self, context: Context, put: &PutLimit) -> Result {
         let group = Group::of_limit(&put.name)?;
+        let has_default = self.feature_level() >= EACH_USER_LEVEL;
+        check(has_default || group != Group::EachUser, "name", "user:* only after the upgrade is finalized")?;
         put.name.strip_prefix(team::PREFIX).map_or(Ok(()), |team| self.check_team_exists(team))?;
         let name = self.row_name(&put.name);
         let known = self.limit(&name);
@@ -34,6 +36,8 @@ impl State {
         check(!is_named || resources.is_empty(), "name", "queue:NAME, user:NAME or team:NAME to limit resources")?;
         // Without a row, a limit that jobs name allows one of them.
         let before = known.map_or(is_named.then_some(1), |known| known.running);
+        let lifts = put.running == Some(None) || changes.values().any(Option::is_none);
+        let is_lifted = lifts || known.is_some_and(Limit::replaces_default);
         let limit = Limit {
             name: name.clone(),
             running: put.running.unwrap_or(before),
@@ -41,6 +45,8 @@ impl State {
             more: More::default(),
         }
         .with(Limit::RESOURCES, Some(&resources).filter(|resources| !resources.is_empty()));
+        let needs_mark = has_default && matches!(group, Group::User(_)) && is_lifted && !limit.replaces_default();
+        let limit = limit.with(Limit::LIFTED, needs_mark.then_some(&()));
         if known == Some(&limit) {
             return Ok(Outcome::Unchanged);
         }

@@ -29,6 +29,7 @@ use crate::model::{
     files::EXCLUSIONS_LEVEL,
     ids::Role,
     job::{Deadline, Reason, StartFailure, TakenBack},
+    limit::{EACH_USER, EACH_USER_LEVEL},
     spec::{Body, Extras, JobSpec, OutputPolicy},
 };
 
@@ -56,6 +57,8 @@ impl Command {
             Self::SubmitOnTerms(submission) if has_entries_with_gaps(submission) => 4,
             Self::SubmitOnTerms(submission) => spec(&submission.job.spec).max(2),
             Self::StartJob(start) => start.spec.as_ref().map_or(2, |changed| spec(changed).max(2)),
+            Self::PutLimit(put) if put.name == EACH_USER => EACH_USER_LEVEL,
+            Self::RemoveLimit(limit) if limit.name == EACH_USER => EACH_USER_LEVEL,
             Self::JobResult { reason, .. } => self::reason(reason),
             Self::Init(_)
             | Self::NodeHello(_)

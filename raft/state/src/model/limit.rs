@@ -5,14 +5,16 @@
 //! | `deploy` | the jobs that name this limit. As long as nobody has set it, one at a time runs |
 //! | `queue:ci` | the jobs in this queue. Jobs that name no queue are in `default` |
 //! | `user:ID` | the jobs of a user or an administrator |
+//! | `user:*` | the jobs of each user separately, unless the user has a limit ([`Limit::replaces_default`]). Likewise for the weight |
 //! | `team:web` | the jobs that are charged to a team |
 //!
 //! Live attempts count, so a job that has ended never keeps a place. `apply` checks the limits with each assignment. A limit
 //! that is lowered ends nothing.
 //!
 //! A limit bounds each [`Measure`] separately, and a job is subject only to the [`Bound`]s on what it needs. So a job without a
-//! GPU never waits for a bound on GPUs. A job that requests no memory may use any amount, so it counts for the whole of its
-//! lowest bound on memory, to which its agent holds it.
+//! GPU never waits for a bound on GPUs. A job that requests no memory may use any amount, up to its lowest bound on
+//! memory, to which its agent holds it. It counts with its slot's part of the worker's memory, at most with that bound. Before
+//! feature level 6, it counts with the whole bound.
 //!
 //! As soon as any group has a weight, jobs are taken in another order ([`crate::leader::order::shares`]).
 
@@ -39,6 +41,12 @@ pub const MAX_PER_JOB: usize = 4;
 pub const MAX_WEIGHT: u32 = 1_000;
 /// The queue of jobs that name none.
 pub const DEFAULT_QUEUE: &str = "default";
+/// The name of [`Group::EachUser`].
+pub const EACH_USER: &str = "user:*";
+/// From this feature level on, [`EACH_USER`] names a limit.
+pub(crate) const EACH_USER_LEVEL: u32 = 6;
+/// From this feature level on, a job that requests no memory counts with its slot's part of the worker's memory.
+pub(crate) const SLOT_MEMORY_LEVEL: u32 = 6;
 /// A job gets at least this time to start, because a worker may have to answer first.
 pub(crate) const MIN_START_WITHIN_MS: u64 = 1_000;
 /// How long a job may be told to wait.
@@ -53,6 +61,8 @@ pub enum Group {
     /// A user or an administrator.
     User(UserId),
     Team(u128),
+    /// Stands for each user without a limit. It counts no job itself.
+    EachUser,
 }
 
 impl Group {
@@ -61,11 +71,12 @@ impl Group {
     /// # Errors
     /// The text is no such name.
     pub fn of_limit(name: &str) -> Result<Self, Invalid> {
-        const EXPECTED: &str = "a name of letters, digits, _, . and -, queue:NAME, user:ID or team:NAME";
+        const EXPECTED: &str = "a name of letters, digits, _, . and -, queue:NAME, user:ID, user:* or team:NAME";
         let group = match name.split_once(':') {
             None if is_name(name) => Some(Self::Named(name_key(name))),
             Some(("queue", queue)) if is_name(queue) => Some(Self::Queue(name_key(queue))),
             Some(("team", team)) if is_name(team) => Some(Self::Team(name_key(team))),
+            Some(("user", "*")) => Some(Self::EachUser),
             Some(("user", id)) => id.parse().ok().map(Self::User),
             _ => None,
         };
@@ -123,8 +134,10 @@ pub(crate) type LimitKey = (Group, Measure);
 pub(crate) struct Bound {
     pub(crate) key: LimitKey,
     pub(crate) most: u64,
-    /// What one start of the job takes. Never 0.
+    /// What must be free for one start of the job. Never 0.
     pub(crate) needed: u64,
+    /// What one start takes at most. It exceeds `needed` only if the amount depends on the worker.
+    pub(crate) takes: u64,
 }
 
 /// From this feature level on, a group has one row, under its [`canonical_name`].
@@ -174,9 +187,17 @@ pub struct Limit {
 row_fields!(Limit {
     /// For a queue, a user or a team: the most of each resource at once. Never empty, and without [`Measure::Jobs`].
     1, level 5, pub(crate) RESOURCES: BTreeMap<Measure, u64> => resources;
+    /// For a user with a weight and no bound: the bounds were set to `any`.
+    2, level 6, pub(crate) LIFTED: ();
 });
 
 impl Limit {
+    /// Whether this row of a user replaces the bounds of [`EACH_USER`]. It does unless nothing but a weight was set.
+    #[must_use]
+    pub fn replaces_default(&self) -> bool {
+        self.weight.is_none() || self.running.is_some() || self.more.has(Self::RESOURCES) || self.more.has(Self::LIFTED)
+    }
+
     /// `None`: any amount.
     #[must_use]
     pub fn most(&self, measure: Measure) -> Option<u64> {
@@ -202,6 +223,8 @@ pub struct NewJob<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FullLimit {
     pub name: String,
+    /// Whose jobs it counts. For [`EACH_USER`], that is the job's owner.
+    pub group: Group,
     pub measure: Measure,
     /// How much it counts now.
     pub running: u64,
@@ -209,6 +232,8 @@ pub struct FullLimit {
     pub most: u64,
     /// How much the job needs.
     pub needed: u64,
+    /// How jobs without a request count, if that may be why the job waits.
+    pub hint: Option<&'static str>,
 }
 
 impl FullLimit {
@@ -228,12 +253,7 @@ impl std::fmt::Display for FullLimit {
             Some(others) if self.running > others => write!(f, ", with {running} in use"),
             Some(_) => write!(f, ", with {running} in use and more reserved for jobs ahead"),
         }?;
-        let may_lack_request =
-            self.measure == Measure::Memory && (self.needed == self.most || self.running >= self.most);
-        if may_lack_request && !self.never_fits() {
-            write!(f, "; a job without --memory takes the whole limit")?;
-        }
-        Ok(())
+        self.hint.map_or(Ok(()), |hint| write!(f, "; {hint}"))
     }
 }
 
@@ -294,7 +314,8 @@ mod tests {
         assert_eq!(Group::of_limit("deploy"), Ok(Group::Named(name_key("deploy"))));
         assert_eq!(Group::of_limit("queue:ci"), Ok(Group::Queue(name_key("ci"))));
         assert_eq!(Group::of_limit(&format!("user:{id}")), Ok(Group::User(id)));
-        for bad in ["", "a b", "queue:", "queue:a:b", "user:ana", "team:", &"x".repeat(64)] {
+        assert_eq!(Group::of_limit(EACH_USER), Ok(Group::EachUser));
+        for bad in ["", "a b", "user:a*", "queue:*", "queue:", "queue:a:b", "user:ana", "team:", &"x".repeat(64)] {
             assert!(Group::of_limit(bad).is_err(), "{bad}");
         }
     }

@@ -31,13 +31,17 @@ impl State {
     /// How many jobs that a limit counts have a worker.
     #[must_use]
     pub fn running_in(&self, group: Group) -> u32 {
-        self.indexes.groups.running(group)
+        self.counted_in(group, Measure::Jobs).try_into().unwrap_or(u32::MAX)
     }
 
-    /// How much these jobs count.
+    /// How much these jobs count. For [`Group::EachUser`], the most of any user whom it limits.
     #[must_use]
     pub fn counted_in(&self, group: Group, measure: Measure) -> u64 {
-        self.indexes.groups.counted((group, measure))
+        let groups = &self.indexes.groups;
+        if group != Group::EachUser {
+            return groups.counted((group, measure));
+        }
+        groups.users_without_limit().map(|user| groups.counted((user, measure))).max().unwrap_or_default()
     }
 
     /// The limit that keeps a job from starting.

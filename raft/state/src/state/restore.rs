@@ -144,6 +144,7 @@ impl State {
         needed.into_iter().for_each(|earlier| self.may_settle(earlier));
         self.rebuild_files()?;
         self.rebuild_meters();
+        self.rebuild_slot_memory();
         self.check_capacity()
     }
 

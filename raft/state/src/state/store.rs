@@ -101,6 +101,7 @@ impl State {
     }
 
     pub(crate) fn put_cluster(&mut self, cluster: Cluster) {
+        self.indexes.groups.set_feature_level(cluster.feature_level);
         self.cluster.put((), cluster, &mut self.dirty);
         self.begin_usage();
     }
@@ -142,6 +143,7 @@ impl State {
 
     pub(crate) fn put_worker(&mut self, worker: Worker) {
         let worker = self.with_silence(worker);
+        self.recount_slot_memory(&worker);
         self.indexes.set_worker(self.workers.get(&worker.id), &worker);
         self.workers.put(worker.id, worker, &mut self.dirty);
     }
@@ -206,6 +208,9 @@ impl State {
             let terms = self.terms.get(&key.0);
             let (groups, gang) = (groups_of(job.owner, terms), terms.and_then(Terms::gang));
             self.indexes.groups.count(groups, &Capacity::needed(&spec.resources), gang, attempt.is_live());
+            if spec.resources.memory_mb == 0 {
+                self.count_slot_memory(key.0, attempt.worker, attempt.is_live());
+            }
         }
         if attempt.is_live() && !was_running {
             self.start_meter(&attempt);

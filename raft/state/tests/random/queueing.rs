@@ -14,7 +14,7 @@ use hodei_state::{
 
 use super::{ADMIN, Dice, pipelines::on_terms};
 
-const LIMITS: [&str; 4] = ["a", "b", "queue:q", "user:00000000-0000-0000-0000-000000000001"];
+const LIMITS: [&str; 5] = ["a", "b", "queue:q", "user:*", "user:00000000-0000-0000-0000-000000000001"];
 
 impl Dice {
     pub(super) fn queueing(&self, job: JobId) -> (Caller, Command) {
@@ -34,14 +34,14 @@ impl Dice {
             }
             5 | 6 => {
                 let running = [Some(None), Some(Some(u32::from(self.a % 3))), None][usize::from(self.a % 3)];
-                let (name, weight) = (LIMITS[usize::from(self.c % 4)].to_string(), (self.a > 99).then_some(2));
+                let (name, weight) = (LIMITS[usize::from(self.c % 5)].to_string(), (self.a > 99).then_some(2));
                 let cores = [(Measure::Cpu, (self.a > 20).then(|| self.number(4_000)))].into();
                 let more =
                     if self.c > 199 { More::default().with(PutLimit::RESOURCES, &cores) } else { More::default() };
                 (ADMIN, Command::PutLimit(Box::new(PutLimit { name, running, weight, more })))
             }
             7 => {
-                let name = LIMITS[usize::from(self.c % 4)].to_string();
+                let name = LIMITS[usize::from(self.c % 5)].to_string();
                 (ADMIN, Command::RemoveLimit(RemoveByName { name, more: more() }))
             }
             8 | 9 => (ADMIN, Command::SetPriority(SetPriority { job, priority: i32::from(self.c % 5), more: more() })),

@@ -4,10 +4,12 @@ mod follow;
 
 use hodei_objects::{
     clock,
+    convert::limits::shown_name,
     jobfile::{Constraint, units::DurationText},
     json::Explanation,
 };
 use hodei_proto::v1::{GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, PoolVerdict, Score, WorkerVerdict};
+use hodei_state::limit::EACH_USER;
 use serde::Serialize;
 
 use super::{job_help, selector, show, task_of};
@@ -122,13 +124,13 @@ fn because(answer: &GetSchedulingDecisionResponse) -> String {
 pub fn waits_for(answer: &GetSchedulingDecisionResponse) -> String {
     let why = blocker_text(&answer.blocker);
     if let Some(limit) = &answer.limit {
+        let name = shown_name(&limit.name, &limit.user_name);
         if !limit.reason.is_empty() {
-            let name =
-                if limit.user_name.is_empty() { limit.name.clone() } else { format!("user:{}", limit.user_name) };
             return format!("limit {name}: {}", limit.reason);
         }
         let why = if limit.now < limit.running() { "a limit is reserved for jobs ahead" } else { why };
-        return format!("{why}: {} of {} jobs of {} run", limit.now, limit.running(), limit.name);
+        let name = if limit.name == EACH_USER { &name } else { &limit.name };
+        return format!("{why}: {} of {} jobs of {name} run", limit.now, limit.running());
     }
     let Some(made) = &answer.making else { return why.to_owned() };
     let step = match made.phase.as_str() {

@@ -2,10 +2,11 @@
 
 use hodei_objects::json::Limit;
 use hodei_proto::v1::{self, ListLimitsRequest};
+use hodei_state::limit::EACH_USER;
 
 use crate::{Global, exit::CommandResult, output};
 
-/// List the configured limits, and how many running jobs count against each.
+/// List the configured limits, and how many running jobs count against each. user:* shows its busiest user.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node limit list")]
 pub struct Args {}
@@ -29,5 +30,6 @@ fn row(limit: &v1::Limit) -> [String; 8] {
     let most = limit.running.map_or_else(|| "any".to_owned(), |most| most.to_string());
     let weight = limit.weight.map(|weight| weight.to_string()).unwrap_or_default();
     let [cpu, memory, gpus] = super::resources(limit);
-    [limit.name.clone(), limit.now.to_string(), most, weight, limit.user_name.clone(), cpu, memory, gpus]
+    let user = if limit.name == EACH_USER { "(each)" } else { &limit.user_name };
+    [limit.name.clone(), limit.now.to_string(), most, weight, user.to_owned(), cpu, memory, gpus]
 }

@@ -51,7 +51,7 @@ fn resources(limit: &v1::Limit) -> [String; 3] {
 /// The help of every argument that names a limit.
 macro_rules! limit_help {
     () => {
-        "The name that jobs pass to --limit, or queue:NAME, team:NAME, or user:NAME with a user's name or id"
+        "The name that jobs pass to --limit, or queue:NAME, team:NAME, user:NAME with a user's name or id, or 'user:*' for each user without a limit"
     };
 }
 use limit_help;

@@ -4,6 +4,7 @@ use hodei_objects::{jobfile::units, json::Limit};
 use hodei_proto::v1::{
     PutLimitRequest, PutResourceLimitRequest, put_limit_request::Most, put_resource_limit_request::Bound,
 };
+use hodei_state::limit::EACH_USER;
 
 use super::limit_help;
 use crate::{
@@ -15,7 +16,7 @@ use crate::{
 /// Create or update a limit. Running jobs are not affected. Omitted settings keep their values.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node limit put licences --running 3\n  hodei-node limit put queue:ci --running 20 --weight 3\n  hodei-node limit put team:web --weight 2\n  hodei-node limit put user:ana --gpus 4 --memory 256G"
+    after_help = "Example:\n  hodei-node limit put licences --running 3\n  hodei-node limit put queue:ci --running 20 --weight 3\n  hodei-node limit put team:web --weight 2\n  hodei-node limit put user:ana --gpus 4 --memory 256G\n  hodei-node limit put 'user:*' --gpus 2"
 )]
 pub struct Args {
     #[arg(value_name = "NAME", help = limit_help!())]
@@ -29,7 +30,7 @@ pub struct Args {
     /// Maximum number of cores of a queue, a team or a user, or `any`; a job without --cpu counts as one
     #[arg(long, value_name = "CORES", value_parser = |text: &str| bound(text, units::cores_millis))]
     cpu: Option<Bound>,
-    /// The same for the memory that jobs request, such as 256G; a job without --memory takes all of it
+    /// The same for the memory that jobs request, such as 256G; a job without --memory counts with its slot's part of the worker's memory
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| bound(text, units::size_mb))]
     memory: Option<Bound>,
     /// The same for GPUs
@@ -71,7 +72,11 @@ impl Args {
         let most = limit.running.map_or_else(|| "any number of".to_owned(), |most| most.to_string());
         let weight = limit.weight.map(|weight| format!(", weight {weight}")).unwrap_or_default();
         let name = limit.user_name.as_ref().map_or_else(|| limit.name.clone(), |user| format!("user:{user}"));
-        let text = format!("{name}: {most} jobs at once{weight}; {} run now{resources}", limit.now);
+        let text = if name == EACH_USER {
+            format!("{name}: {most} jobs at once for each user{weight}; the busiest runs {} now{resources}", limit.now)
+        } else {
+            format!("{name}: {most} jobs at once{weight}; {} run now{resources}", limit.now)
+        };
         if let Some(team) = name.strip_prefix("team:").filter(|_| limit.running.is_some() || !resources.is_empty()) {
             output::note(format_args!(
                 "hodei: this counts only jobs that are charged to {team}; `hodei-node user set USER --team {team}` charges a user's later jobs to it"

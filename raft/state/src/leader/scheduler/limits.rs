@@ -41,12 +41,13 @@ impl Planned {
     pub(crate) fn add(&mut self, state: &State, job: &Job, jobs: u32) {
         for bound in state.limits_on(job) {
             let planned = self.0.entry(bound.key).or_default();
-            *planned = planned.saturating_add(bound.needed.saturating_mul(jobs.into()));
+            *planned = planned.saturating_add(bound.takes.saturating_mul(jobs.into()));
         }
     }
 }
 
 /// How often a job can start if so much is left of each of its bounds.
 pub(crate) fn starts(left: impl Iterator<Item = (Bound, u64)>) -> u32 {
-    left.filter_map(|(bound, left)| u32::try_from(left / bound.needed).ok()).min().unwrap_or(u32::MAX)
+    let starts = |(bound, left): (Bound, u64)| left.checked_sub(bound.needed).map_or(0, |rest| 1 + rest / bound.takes);
+    left.filter_map(|bound| u32::try_from(starts(bound)).ok()).min().unwrap_or(u32::MAX)
 }

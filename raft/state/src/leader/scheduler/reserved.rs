@@ -399,7 +399,7 @@ impl Reserved {
     }
 
     /// Whether a limit would allow the job beside the jobs ahead for which it is reserved, if nothing ran.
-    pub(crate) fn has_place(&self, Bound { key, most, needed }: Bound, rank: Rank) -> bool {
+    pub(crate) fn has_place(&self, Bound { key, most, needed, .. }: Bound, rank: Rank) -> bool {
         let ahead = || self.ahead(Resource::Limit(key), rank);
         ahead().count() < MAX_PER_LIMIT
             && ahead().fold(needed, |sum, one| sum.saturating_add(one.amounts(key).0)) <= most

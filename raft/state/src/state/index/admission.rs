@@ -138,7 +138,7 @@ impl State {
         let groups = &self.indexes.groups;
         let limits = named.chain(replaced).filter_map(|(group, name)| {
             let (running, most) = (groups.running(group?).into(), groups.most(group?)?);
-            Some(FullLimit { name, measure: Measure::Jobs, running, most, needed: 1 })
+            Some(FullLimit { name, group: group?, measure: Measure::Jobs, running, most, needed: 1, hint: None })
         });
         limits.min_by_key(|limit| limit.running < limit.most)
     }

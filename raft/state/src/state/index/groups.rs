@@ -2,10 +2,11 @@
 
 use imbl::{OrdMap, OrdSet};
 
+use super::slot_memory::SlotMemory;
 use crate::model::{
     ids::{Caller, JobId},
     job::Job,
-    limit::{Bound, FullLimit, Group, Limit, LimitKey, Measure, groups_of},
+    limit::{Bound, EACH_USER, FullLimit, Group, Limit, LimitKey, Measure, SLOT_MEMORY_LEVEL, groups_of},
     pipeline::Terms,
     registry::Capacity,
 };
@@ -23,6 +24,9 @@ pub(crate) struct Groups {
     members: OrdMap<JobId, u32>,
     /// The number of running jobs that request no memory, by their queue, user and team.
     without_memory: OrdMap<Vec<Group>, u32>,
+    pub(super) slot_memory: SlotMemory,
+    /// Whether such jobs count by `slot_memory`, and not with a whole limit each.
+    counts_slots: bool,
 }
 
 /// The groups that a job is charged to.
@@ -42,7 +46,7 @@ impl Payer {
         let mut payer = Self { queue: Group::Queue(0), user: None, team: None };
         for group in groups {
             match group {
-                Group::Named(_) => {}
+                Group::Named(_) | Group::EachUser => {}
                 Group::Queue(_) => payer.queue = group,
                 Group::User(_) => payer.user = Some(group),
                 Group::Team(_) => payer.team = Some(group),
@@ -58,6 +62,8 @@ struct Bounds {
     /// By [`Measure`].
     most: [Option<u64>; 4],
     weight: Option<u32>,
+    /// See [`Limit::replaces_default`].
+    replaces_default: bool,
 }
 
 /// The live attempts of a group.
@@ -71,11 +77,16 @@ struct GroupUsage {
 }
 
 impl Groups {
+    pub(crate) fn set_feature_level(&mut self, level: u32) {
+        self.counts_slots = level >= SLOT_MEMORY_LEVEL;
+    }
+
     pub(crate) fn set_limit(&mut self, group: Group, limit: Option<&Limit>) {
         match limit {
             Some(limit) => {
                 let most = Measure::ALL.map(|measure| limit.most(measure));
-                self.limits.insert(group, Bounds { most, weight: limit.weight });
+                self.limits
+                    .insert(group, Bounds { most, weight: limit.weight, replaces_default: limit.replaces_default() });
             }
             None => drop(self.limits.remove(&group)),
         }
@@ -144,7 +155,7 @@ impl Groups {
         }
     }
 
-    /// What a job of these groups counts for if it requests no memory.
+    /// The most that a job of these groups may use, and counts for, if it requests no memory.
     pub(crate) fn lowest_memory_bound(&self, groups: impl Iterator<Item = Group>) -> Option<u64> {
         groups.filter_map(|group| self.bounds(group)[Measure::Memory as usize]).min()
     }
@@ -157,7 +168,13 @@ impl Groups {
     fn bounds(&self, group: Group) -> [Option<u64>; 4] {
         let is_named = matches!(group, Group::Named(_));
         let unset = || Measure::ALL.map(|measure| (is_named && measure == Measure::Jobs).then_some(1));
-        self.limits.get(&group).map_or_else(unset, |bounds| bounds.most)
+        self.limits.get(&self.bounded_as(group)).map_or_else(unset, |bounds| bounds.most)
+    }
+
+    /// The group whose row has the bounds of this one.
+    fn bounded_as(&self, group: Group) -> Group {
+        let has_own = || self.limits.get(&group).is_some_and(|bounds| bounds.replaces_default);
+        if matches!(group, Group::User(_)) && !has_own() { Group::EachUser } else { group }
     }
 
     /// Whether a group's limit allows one more.
@@ -176,6 +193,10 @@ impl Groups {
             Measure::Jobs => running.jobs.into(),
             Measure::Cpu => running.cpu_millis,
             Measure::Gpus => running.used.gpu.into(),
+            Measure::Memory if self.counts_slots => {
+                let slots = self.slot_memory.counted(group, |groups| self.lowest_memory_bound(groups.iter().copied()));
+                running.used.memory_mb.saturating_add(slots)
+            }
             Measure::Memory => {
                 let own = self.without_memory.iter().filter(|(groups, _)| groups.contains(&group));
                 own.filter_map(|(groups, jobs)| {
@@ -184,6 +205,31 @@ impl Groups {
                 .fold(running.used.memory_mb, u64::saturating_add)
             }
         })
+    }
+
+    /// What one start of a job without a request for memory needs to be free, and what it takes at most.
+    fn unrequested_memory(&self, groups: impl Iterator<Item = Group>, machines: u64) -> Option<(u64, u64)> {
+        let limit_mb = self.lowest_memory_bound(groups)?.max(1);
+        let range = self.slot_memory.range(machines, limit_mb).filter(|_| self.counts_slots);
+        Some(range.unwrap_or((limit_mb, limit_mb)))
+    }
+
+    /// What to tell a job that waits for this bound about jobs without a request for memory.
+    fn hint(&self, Bound { key, most, needed, .. }: Bound) -> Option<&'static str> {
+        if key.1 != Measure::Memory || needed > most {
+            None
+        } else if self.counts_slots {
+            let requested = self.running.get(&key.0).map_or(0, |running| running.used.memory_mb);
+            (self.counted(key) > requested)
+                .then_some("a job without --memory counts with its slot's part of the worker's memory")
+        } else {
+            (needed == most || self.counted(key) >= most).then_some("a job without --memory takes the whole limit")
+        }
+    }
+
+    /// The users with live attempts whom [`Group::EachUser`] limits.
+    pub(crate) fn users_without_limit(&self) -> impl Iterator<Item = Group> + '_ {
+        self.running.keys().copied().filter(|user| self.bounded_as(*user) == Group::EachUser)
     }
 
     /// The payers that have live attempts, with what these use.
@@ -202,7 +248,9 @@ impl Groups {
 
     /// How much a group gets compared to others.
     pub(crate) fn weight(&self, group: Group) -> u32 {
-        self.limits.get(&group).and_then(|bounds| bounds.weight).unwrap_or(1).max(1)
+        let set = |group| self.limits.get(&group)?.weight;
+        let default = || matches!(group, Group::User(_)).then_some(Group::EachUser).and_then(set);
+        set(group).or_else(default).unwrap_or(1).max(1)
     }
 
     pub(crate) fn has_weights(&self) -> bool {
@@ -238,11 +286,11 @@ impl State {
                 Measure::Jobs => 1,
                 measure => measure.of(each.get_or_insert_with(&capacity)).saturating_mul(at_once),
             };
-            let needed = match (key.1, needed) {
-                (Measure::Memory, 0) => groups.lowest_memory_bound(groups_of(owner, terms))?.max(1),
-                _ => needed,
+            let (needed, takes) = match (key.1, needed) {
+                (Measure::Memory, 0) => groups.unrequested_memory(groups_of(owner, terms), at_once.max(1))?,
+                _ => (needed, needed),
             };
-            (needed > 0).then_some(Bound { key, most, needed })
+            (needed > 0).then_some(Bound { key, most, needed, takes })
         })
     }
 
@@ -265,9 +313,11 @@ impl State {
     ) -> Option<FullLimit> {
         let is_full =
             |it: &Bound| left(it.key, it.most.saturating_sub(self.indexes.groups.counted(it.key))) < it.needed;
-        let Bound { key, most, needed } = bounds.filter(is_full).min_by_key(|it| it.needed <= it.most)?;
+        let bound = bounds.filter(is_full).min_by_key(|it| it.needed <= it.most)?;
+        let Bound { key, most, needed, .. } = bound;
         let (group, measure) = key;
-        let name = match group {
+        let groups = &self.indexes.groups;
+        let name = match groups.bounded_as(group) {
             Group::Named(_) => {
                 let names = terms.map(|terms| &terms.limits[..]).unwrap_or_default();
                 names.iter().find(|name| Group::of_limit(name) == Ok(group)).cloned().unwrap_or_default()
@@ -277,9 +327,10 @@ impl State {
                 format!("queue:{}", queue.unwrap_or(crate::model::limit::DEFAULT_QUEUE))
             }
             Group::User(id) => format!("user:{id}"),
+            Group::EachUser => EACH_USER.to_owned(),
             Group::Team(_) => format!("team:{}", terms.and_then(Terms::charged_team).unwrap_or_default()),
         };
-        Some(FullLimit { name, measure, running: self.indexes.groups.counted(key), most, needed })
+        Some(FullLimit { name, group, measure, running: groups.counted(key), most, needed, hint: groups.hint(bound) })
     }
 
     /// The queue and the user of a job, for fair share.

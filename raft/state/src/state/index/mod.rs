@@ -8,6 +8,7 @@ mod files;
 pub(crate) mod groups;
 mod meters;
 pub(crate) mod queue;
+mod slot_memory;
 
 use std::sync::Arc;
 
@@ -364,6 +365,7 @@ impl Indexes {
     }
 
     pub(crate) fn set_worker(&mut self, old: Option<&Worker>, worker: &Worker) {
+        self.groups.slot_memory.set_worker(old, worker);
         if let Some(due) = old.and_then(drain_due) {
             self.drains.remove(&(due, worker.id));
         }

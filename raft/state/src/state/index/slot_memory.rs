@@ -1,0 +1,123 @@
+//! What a job without a request for memory counts against a limit: its slot's part of its worker's memory.
+//!
+//! Limits are checked before a worker is chosen. So the job needs the smallest part of any worker to be free, and a plan counts the
+//! largest for each start ([`Bound`](crate::model::limit::Bound)). `apply` therefore accepts each start of a plan. If workers differ,
+//! the last job may exceed the limit by less than its part.
+
+use imbl::{OrdMap, OrdSet};
+
+use crate::model::{
+    ids::{JobId, WorkerId},
+    job::Attempt,
+    limit::{Group, groups_of},
+    pipeline::Terms,
+    registry::{Worker, WorkerState},
+};
+use crate::state::State;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SlotMemory {
+    /// The workers that have not ended, by their part in MiB.
+    workers: OrdSet<(u64, WorkerId)>,
+    /// The number of live attempts without a request, by their groups.
+    attempts: OrdMap<Vec<Group>, OrdMap<Slot, u32>>,
+}
+
+/// A slot that one attempt uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Slot {
+    part_mb: u64,
+    /// The size of the attempt's gang, or 1.
+    machines: u64,
+}
+
+impl Slot {
+    /// What the attempt counts, so that its job counts at most `limit_mb`. Never 0, so that a limit of 0 starts no job.
+    fn counts(self, limit_mb: u64) -> u64 {
+        self.part_mb.min(limit_mb / self.machines).max(1)
+    }
+}
+
+fn part_mb(worker: &Worker) -> u64 {
+    worker.capacity.memory_mb.checked_div(worker.capacity.slots.into()).unwrap_or_default()
+}
+
+impl SlotMemory {
+    pub(super) fn set_worker(&mut self, old: Option<&Worker>, worker: &Worker) {
+        let key = |worker: &Worker| {
+            let has_slots = worker.capacity.slots > 0 && worker.state != WorkerState::Terminated;
+            has_slots.then(|| (part_mb(worker), worker.id))
+        };
+        let old = old.and_then(key);
+        if old != key(worker) {
+            if let Some(old) = old {
+                self.workers.remove(&old);
+            }
+            self.workers.extend(key(worker));
+        }
+    }
+
+    /// The least and the most that one start of a job may count, given its lowest bound. `None` if there is no worker.
+    pub(super) fn range(&self, machines: u64, limit_mb: u64) -> Option<(u64, u64)> {
+        let counts = |&(part_mb, _): &(u64, WorkerId)| Slot { part_mb, machines }.counts(limit_mb) * machines;
+        self.workers.get_min().map(counts).zip(self.workers.get_max().map(counts))
+    }
+
+    /// What the live attempts of a group count. `limit_mb` gives the lowest bound of a job with these groups.
+    pub(super) fn counted(&self, group: Group, limit_mb: impl Fn(&[Group]) -> Option<u64>) -> u64 {
+        let own = self.attempts.iter().filter(|(groups, _)| groups.contains(&group));
+        own.filter_map(|(groups, slots)| Some((limit_mb(groups)?, slots)))
+            .flat_map(|(limit_mb, slots)| {
+                slots.iter().map(move |(slot, count)| slot.counts(limit_mb).saturating_mul((*count).into()))
+            })
+            .fold(0, u64::saturating_add)
+    }
+
+    fn count(&mut self, groups: Vec<Group>, slot: Slot, begins: bool) {
+        let mut slots = self.attempts.remove(&groups).unwrap_or_default();
+        let old = slots.remove(&slot).unwrap_or_default();
+        let new = if begins { old.saturating_add(1) } else { old.saturating_sub(1) };
+        if new > 0 {
+            slots.insert(slot, new);
+        }
+        if !slots.is_empty() {
+            self.attempts.insert(groups, slots);
+        }
+    }
+}
+
+impl State {
+    /// Counts an attempt that begins or has ended on this worker, of a job that requests no memory.
+    pub(crate) fn count_slot_memory(&mut self, job: JobId, worker: WorkerId, begins: bool) {
+        self.count_part(job, self.worker(worker).map_or(0, part_mb), begins);
+    }
+
+    /// Moves the live attempts of a worker to its new part. Call this before the worker's row changes.
+    pub(crate) fn recount_slot_memory(&mut self, worker: &Worker) {
+        let Some(old_mb) = self.worker(worker.id).map(part_mb).filter(|old| *old != part_mb(worker)) else { return };
+        for (job, _) in self.without_memory(self.live_attempts(worker.id)) {
+            self.count_part(job, old_mb, false);
+            self.count_part(job, part_mb(worker), true);
+        }
+    }
+
+    pub(crate) fn rebuild_slot_memory(&mut self) {
+        self.indexes.groups.set_feature_level(self.feature_level());
+        for (job, worker) in self.without_memory(self.all_live_attempts()) {
+            self.count_slot_memory(job, worker, true);
+        }
+    }
+
+    fn without_memory<'a>(&self, attempts: impl Iterator<Item = &'a Attempt>) -> Vec<(JobId, WorkerId)> {
+        let lacks_request = |job| self.spec(job).is_some_and(|spec| spec.resources.memory_mb == 0);
+        attempts.map(|attempt| (attempt.id.job, attempt.worker)).filter(|(job, _)| lacks_request(*job)).collect()
+    }
+
+    fn count_part(&mut self, job: JobId, part_mb: u64, begins: bool) {
+        let Some(owner) = self.job(job).map(|job| job.owner) else { return };
+        let terms = self.terms(job);
+        let groups = groups_of(owner, terms).filter(|group| !matches!(group, Group::Named(_))).collect();
+        let machines = terms.and_then(Terms::machines).unwrap_or(1).max(1).into();
+        self.indexes.groups.slot_memory.count(groups, Slot { part_mb, machines }, begins);
+    }
+}
