@@ -12,7 +12,7 @@ use hodei_state::{
 use super::{ADMIN, History, NODE, level_3::submit};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "7b841eb3f04677a77f91c8d84062b14e";
+pub const HASH: &str = "f86dc586b733157c7a0d5705c47b16a0";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
