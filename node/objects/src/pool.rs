@@ -63,6 +63,8 @@ pub struct Pool {
     pub team: Option<String>,
     /// The age at which a worker drains and is replaced, in milliseconds; 0: none.
     pub max_age_ms: i64,
+    /// Whether it serves only jobs that name it.
+    pub on_request: bool,
 }
 
 /// What the workers of a pool look like.
@@ -119,6 +121,9 @@ pub struct NewPool {
     /// The age at which a worker drains and is replaced, in milliseconds; 0: none.
     #[serde(default)]
     max_age_ms: i64,
+    /// Whether it serves only jobs that name it.
+    #[serde(default)]
+    on_request: bool,
 }
 
 /// When images are pulled.
@@ -165,6 +170,7 @@ impl NewPool {
             fixed_size: self.fixed_size,
             team: self.team.unwrap_or_default(),
             max_age_ms: self.max_age_ms,
+            on_request: self.on_request,
         }
     }
 }
@@ -197,6 +203,7 @@ impl From<&v1::Pool> for Pool {
             start_within_ms: pool.start_within_ms,
             team: text(&pool.team),
             max_age_ms: pool.max_age_ms,
+            on_request: pool.on_request,
         }
     }
 }
@@ -253,6 +260,9 @@ fn later_fields(pool: &v1::Pool) -> PoolFields {
     if pool.max_age_ms != 0 {
         more = more.with(provider::Pool::MAX_AGE, &u64::try_from(pool.max_age_ms).unwrap_or_default());
     }
+    if pool.on_request {
+        more = more.with(provider::Pool::ON_REQUEST, &());
+    }
     more
 }
 
@@ -280,6 +290,7 @@ pub fn message(pool: &provider::Pool) -> v1::Pool {
         architecture: pool.architecture().unwrap_or_default(),
         fixed_size: pool.has_fixed_size(),
         team: pool.team().unwrap_or_default(),
+        on_request: pool.is_on_request(),
         max_age_ms: pool.max_age_ms().map_or(0, |ms| i64::try_from(ms).unwrap_or(i64::MAX)),
     }
 }

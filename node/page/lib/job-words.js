@@ -64,6 +64,7 @@ export function verdict(worker) {
     case "ends_soon": return `runs jobs only${until(worker.ends_at)}, which is too short for the timeout`;
     case "other_team": return "runs only the jobs of its team";
     case "not_isolating": return "the rights are private, and its agent runs without --isolate";
+    case "on_request": return "runs only jobs that name its pool";
     case "other_owner": return "the rights are private, and it has served another owner";
     case "declines": return "lacks the job's working directory, account or program";
     case "takes_none": return `takes no jobs: ${(worker.state ?? "").toLowerCase()}`;

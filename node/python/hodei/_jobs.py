@@ -44,7 +44,7 @@ BLOCKERS = {
     "secret_source": "the source of one of its secrets is down",
     "lacking": "the workers lack a feature that it needs",
     "ends_soon": "the workers end before its timeout would pass",
-    "barred": "the workers are for another team or owner, or do not isolate jobs",
+    "barred": "the workers are for another team or owner, or do not isolate jobs, or their pool is on request",
     "too_few_workers": "it needs more machines than there are workers that could run it",
     "not_made": "no worker can be provisioned",
     "held": "it is held",

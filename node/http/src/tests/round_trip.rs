@@ -215,6 +215,7 @@ async fn a_put_of_what_was_read_changes_nothing() {
             architecture: String::new(),
             fixed_size: dice.one(&[false, true]),
             max_age_ms: dice.one(&[0, 60_000]),
+            on_request: dice.one(&[false, true]),
             team: dice.one(&["", "web"]).to_owned(),
         };
         for (path, given, computed) in [

@@ -276,6 +276,7 @@ fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::Work
         WorkerVerdict::Barred(Bar::OtherTeam) => named("other_team"),
         WorkerVerdict::Barred(Bar::NotIsolating) => named("not_isolating"),
         WorkerVerdict::Barred(Bar::OtherOwner) => named("other_owner"),
+        WorkerVerdict::Barred(Bar::OnRequest) => named("on_request"),
         WorkerVerdict::Declines => named("declines"),
         WorkerVerdict::TooSmall(lacks) => {
             v1::WorkerVerdict { lacks: lacks.iter().map(lack).collect(), ..named("too_small") }
@@ -312,6 +313,7 @@ fn pool(name: &str, standing: &PoolVerdict, chosen: Option<&str>) -> v1::PoolVer
         S::OtherImages => named("other_images"),
         S::Unsuitable => named("unsuitable"),
         S::Barred(Bar::OtherTeam) => unsuitable("its workers run only the jobs of their team"),
+        S::Barred(Bar::OnRequest) => unsuitable(&format!("it serves only jobs that name it: --pool {name}")),
         S::Barred(_) => {
             unsuitable("the rights are private, and its workers are no containers or machines of their own")
         }

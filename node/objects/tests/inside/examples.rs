@@ -462,6 +462,7 @@ pub fn pool() -> Pool {
         architecture: "aarch64".into(),
         fixed_size: true,
         max_age_ms: 86_400_000,
+        on_request: true,
         team: "web".into(),
     }
 }

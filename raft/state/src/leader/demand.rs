@@ -5,15 +5,16 @@ use super::start_checks::Unfit;
 use crate::model::{
     access::Rights,
     fit,
-    ids::{Caller, Millis},
+    ids::{Caller, Millis, WorkerId},
     job::Job,
+    provider::Pool,
     registry::{Capacity, Worker},
     spec::JobSpec,
 };
 use crate::state::{
     State,
     index::queue::{Class, Fit, fit_of},
-    tenancy::{Tenancy, Tenant},
+    tenancy::{Bar, Tenancy, Tenant},
 };
 
 pub(crate) struct Demand {
@@ -23,6 +24,29 @@ pub(crate) struct Demand {
     pub(crate) machines: usize,
     /// Unlike the rest, this differs among the jobs of a class.
     pub(crate) unfit: Unfit,
+}
+
+/// What a pool has ordered a worker for. It is empty for a worker that has enrolled by itself.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Purpose<'a> {
+    /// The image that its jobs name.
+    pub(crate) image: Option<&'a str>,
+    /// The pool that its jobs must name.
+    on_request: Option<&'a str>,
+}
+
+impl<'a> Purpose<'a> {
+    pub(crate) fn of(state: &'a State, worker: WorkerId) -> Self {
+        let Some(made) = state.made_worker(worker) else { return Self::default() };
+        let image = made.image.as_deref();
+        // A removed pool may have been on request, and a plan can come before the release of its workers.
+        let orphaned = Self { image, on_request: Some(&made.pool) };
+        state.pool(&made.pool).map_or(orphaned, |pool| Self::of_order(pool, image))
+    }
+
+    pub(crate) fn of_order(pool: &'a Pool, image: Option<&'a str>) -> Self {
+        Self { image, on_request: pool.is_on_request().then_some(&pool.name) }
+    }
 }
 
 /// Jobs with the same key suit the same workers.
@@ -43,19 +67,24 @@ impl Demand {
         Capacity::needed(&self.spec.resources)
     }
 
-    /// Whether the jobs of this class may run on a worker. `image`: the one that the worker was made for, if its jobs name one.
-    pub(crate) fn suits(&self, worker: &Worker, image: Option<&str>, tenancy: &Tenancy, now: Millis) -> bool {
-        image == fit::image(&self.spec)
-            && tenancy.bar(&self.tenant).is_none()
+    /// Why a worker is kept for other jobs than those of this class.
+    pub(crate) fn bar(&self, purpose: &Purpose<'_>, tenancy: &Tenancy) -> Option<Bar> {
+        let unnamed = || purpose.on_request.filter(|pool| !fit::names_pool(&self.spec, pool));
+        tenancy.bar(&self.tenant).or_else(|| unnamed().map(|_| Bar::OnRequest))
+    }
+
+    /// Whether the jobs of this class may run on a worker.
+    pub(crate) fn suits(&self, worker: &Worker, purpose: &Purpose<'_>, tenancy: &Tenancy, now: Millis) -> bool {
+        purpose.image == fit::image(&self.spec)
+            && self.bar(purpose, tenancy).is_none()
             && fit::suits(&self.spec, worker)
             && fit::lasts(&self.spec, worker, now)
     }
 
     /// Whether this job may run on a worker once that is empty.
     pub(crate) fn accepts(&self, state: &State, worker: &Worker, now: Millis) -> bool {
-        let image = state.made_worker(worker.id).and_then(|made| made.image.as_deref());
         worker.capacity.holds(&self.needed())
             && !self.unfit.has(worker.id)
-            && self.suits(worker, image, &state.tenancy(worker), now)
+            && self.suits(worker, &Purpose::of(state, worker.id), &state.tenancy(worker), now)
     }
 }

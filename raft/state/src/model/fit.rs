@@ -85,6 +85,20 @@ pub(crate) fn pools(spec: &JobSpec) -> impl Iterator<Item = &str> {
     constraints(spec).iter().filter(is_pool).map(|constraint| constraint.value.as_str())
 }
 
+/// Whether the job demands or prefers this pool by name, alone or in a list.
+pub(crate) fn names_pool(spec: &JobSpec, pool: &str) -> bool {
+    let preferred = preferences(spec).iter().filter(|one| one.weight > 0).map(|one| &one.constraint);
+    let mut about_pools = constraints(spec)
+        .iter()
+        .chain(preferred)
+        .filter(|one| one.attribute.strip_prefix("label.") == Some(Pool::LABEL));
+    about_pools.any(|one| match one.operator.as_str() {
+        "=" => one.value == pool,
+        "in" => one.value.split(',').any(|name| name.trim() == pool),
+        _ => false,
+    })
+}
+
 /// The container image that the job names.
 pub(crate) fn image(spec: &JobSpec) -> Option<&str> {
     spec.extras.as_deref()?.image.as_deref()

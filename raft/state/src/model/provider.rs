@@ -199,6 +199,8 @@ row_fields!(Pool {
     4, level 5, pub TEAM: String => team;
     /// How long after its first session a worker drains and is replaced.
     5, level 5, pub MAX_AGE: u64 => max_age_ms;
+    /// It serves only jobs that name it.
+    6, level 6, pub ON_REQUEST: ();
 });
 
 /// When an engine pulls an image.
@@ -392,6 +394,12 @@ impl Pool {
     #[must_use]
     pub fn has_fixed_size(&self) -> bool {
         self.more.stored(Self::FIXED_SIZE).unwrap_or_default()
+    }
+
+    /// Whether it orders workers only for jobs that name it, and its workers run no others.
+    #[must_use]
+    pub fn is_on_request(&self) -> bool {
+        self.more.has(Self::ON_REQUEST)
     }
 
     /// Whether the pool has containers for jobs with this image, or without one.

@@ -59,6 +59,8 @@ pub enum Bar {
     NotIsolating,
     /// The rights are private, and the container or machine has served another owner.
     OtherOwner,
+    /// The worker's pool serves only jobs that name it.
+    OnRequest,
 }
 
 impl Tenancy {

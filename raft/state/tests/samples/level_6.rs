@@ -36,6 +36,7 @@ pub fn history() -> Vec<(u64, Envelope)> {
     };
     history.push(ADMIN, change.into());
     charged_teams(&mut history);
+    pool_on_request(&mut history);
     history.entries
 }
 
@@ -59,6 +60,34 @@ fn charged_teams(history: &mut History) {
         more,
     };
     history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
+}
+
+fn pool_on_request(history: &mut History) {
+    use hodei_state::{
+        command::{PutPool, PutProvider},
+        provider::{Pool, Pull},
+        registry::Capacity,
+    };
+
+    let name = || "lambda".to_string();
+    let kind = "custom".to_string();
+    let provider = PutProvider { name: name(), kind, settings: [].into(), node: None, more: More::default() };
+    history.push(ADMIN, Command::PutProvider(Box::new(provider)));
+    let pool = PutPool {
+        name: name(),
+        providers: vec![name()],
+        image: None,
+        allowed_images: Vec::new(),
+        size: Capacity { slots: 1, ..Capacity::default() },
+        labels: [].into(),
+        max: 1,
+        warm: 0,
+        idle_ms: 0,
+        jobs_per_worker: 0,
+        pull: Pull::Missing,
+        more: More::default().with(Pool::ON_REQUEST, &()),
+    };
+    history.push(ADMIN, Command::PutPool(Box::new(pool)));
 }
 
 pub fn executions() -> Vec<(&'static str, Execution)> {

@@ -131,7 +131,7 @@ fn provider(arguments: &Arguments<'_>) -> Parsed<Command> {
 }
 
 /// pool NAME [provider=P]… [image=I] [allow=PATTERN]… [max=N] [warm=N] [idle=MS] [jobs=N] [slots=N] [cpu=MILLIS]
-/// [memory=MB] [gpu=N] [size=fixed] [arch=A] [within=MS] [age=MS] [team=T]
+/// [memory=MB] [gpu=N] [size=fixed] [arch=A] [within=MS] [age=MS] [team=T] [storage=MB] [serves=on-request]
 fn pool(arguments: &Arguments<'_>) -> Parsed<Command> {
     let mut providers: Vec<_> = arguments.all("provider").map(str::to_string).collect();
     if providers.is_empty() {
@@ -141,6 +141,9 @@ fn pool(arguments: &Arguments<'_>) -> Parsed<Command> {
     let mut more = More::default();
     if arguments.text("size") == Some("fixed") {
         more = more.with(Pool::FIXED_SIZE, &true);
+    }
+    if arguments.text("serves") == Some("on-request") {
+        more = more.with(Pool::ON_REQUEST, &());
     }
     if let Some(name) = arguments.text("arch") {
         more = more.with(Pool::ARCHITECTURE, &name.to_string());
@@ -164,7 +167,7 @@ fn pool(arguments: &Arguments<'_>) -> Parsed<Command> {
             cpu_millis: arguments.number("cpu", 0)?,
             memory_mb: arguments.number("memory", 0)?,
             gpu: arguments.number("gpu", 0)?,
-            ..Capacity::default()
+            storage_mb: arguments.number("storage", 0)?,
         },
         labels: labels.map(|(key, value)| (key.to_string(), value.to_string())).collect(),
         max: arguments.number("max", 10)?,

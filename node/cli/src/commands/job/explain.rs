@@ -23,7 +23,7 @@ use crate::{
 /// Explain why a job is pending, how each worker fits it and when it should start; or why its worker was chosen.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node job explain nightly\n\nIn JSON, `standing` is pending, scheduled, running or ended; `blocker` is null or one of backoff, no_worker,\nnone_suits, too_small, draining, none_takes_jobs, set_aside, lacking, no_room, preempting, heartbeat, awaits_better,\navoids, making, not_made, held, needs,\ntasks_run, entries, limit, share, secret_source, cluster_full, start_at, ends_soon, barred, checking, declined,\ntoo_few_workers;\n`start.kind` is now, after_backoff, by_timeouts, expected or unknown; each worker has a `verdict`: fits, avoided,\nunheard, no_room, takes_none, set_aside, lacking, ends_soon, too_small, other_team, not_isolating, other_owner,\ndeclines, architecture or constraint."
+    after_help = "Example:\n  hodei-node job explain nightly\n\nIn JSON, `standing` is pending, scheduled, running or ended; `blocker` is null or one of backoff, no_worker,\nnone_suits, too_small, draining, none_takes_jobs, set_aside, lacking, no_room, preempting, heartbeat, awaits_better,\navoids, making, not_made, held, needs,\ntasks_run, entries, limit, share, secret_source, cluster_full, start_at, ends_soon, barred, checking, declined,\ntoo_few_workers;\n`start.kind` is now, after_backoff, by_timeouts, expected or unknown; each worker has a `verdict`: fits, avoided,\nunheard, no_room, takes_none, set_aside, lacking, ends_soon, too_small, other_team, not_isolating, other_owner,\non_request, declines, architecture or constraint."
 )]
 pub struct Args {
     #[arg(value_name = "ID", help = job_help!())]
@@ -244,6 +244,7 @@ fn verdict_text(worker: &WorkerVerdict) -> String {
         }
         "other_team" => "runs only the jobs of its team".to_owned(),
         "not_isolating" => "the rights are private, and its agent runs without --isolate".to_owned(),
+        "on_request" => "runs only jobs that name its pool".to_owned(),
         "other_owner" => "the rights are private, and it has served another owner".to_owned(),
         "declines" => "lacks the job's working directory, account or program".to_owned(),
         "takes_none" => format!("takes no jobs: {}", worker.state),

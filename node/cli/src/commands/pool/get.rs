@@ -50,6 +50,7 @@ impl Output for Pool {
             (self.gpu > 0).then(|| ("gpu", self.gpu.to_string())),
             (self.storage_mb > 0).then(|| ("storage", number(self.storage_mb, " MiB"))),
             self.fixed_size.then(|| ("size", "fixed: jobs share a worker".to_owned())),
+            self.on_request.then(|| ("serves", "only jobs that name it".to_owned())),
             self.team.clone().map(|name| ("team", name)),
             self.architecture.clone().map(|name| ("arch", name)),
             (self.start_within_ms > 0).then(|| ("start", format!("within {}", time(self.start_within_ms)))),

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use hodei_objects::jobfile::{Cores, Size};
-use hodei_proto::v1::{Capacity, Pool, PullPolicy, SetPoolRequest};
+use hodei_proto::v1::{Capacity, ListPoolsRequest, Pool, PullPolicy, SetPoolRequest};
 use hodei_providers::docker::NO_NEW_PRIVILEGES;
 
 use crate::{
     Global,
     commands::job::options::{Pair, cores, size},
-    exit::CommandResult,
+    exit::{CommandResult, Failure},
     output,
 };
 
@@ -53,6 +53,9 @@ pub struct Args {
     /// Run only the jobs of this team on the workers
     #[arg(long, value_name = "NAME")]
     team: Option<String>,
+    /// Serve only jobs that name the pool, as with --pool. Use it for costly or short-lived workers
+    #[arg(long)]
+    on_request: bool,
     /// A label of the workers; may be repeated
     #[arg(long, value_name = "K=V")]
     label: Vec<Pair>,
@@ -130,10 +133,22 @@ impl Args {
             start_within_ms: self.start_within.map_or(0, |time| ms(time).max(1)),
             architecture: self.architecture.unwrap_or_default(),
             fixed_size: self.fixed_size,
+            on_request: self.on_request,
             team: self.team.unwrap_or_default(),
             max_age_ms: self.max_age.map_or(0, |time| ms(time).max(1)),
         };
-        global.client()?.write(&SetPoolRequest { pool: Some(pool) }).await?;
+        let client = global.client()?;
+        client.write(&SetPoolRequest { pool: Some(pool) }).await?;
+        // A node of an earlier release ignores the field.
+        if self.on_request {
+            let pools = client.read(&ListPoolsRequest {}).await?.pools;
+            if pools.iter().any(|pool| pool.name == self.name && !pool.on_request) {
+                return Err(Failure::other(format!(
+                    "pool {} is set, but serves all jobs: --on-request needs an upgrade of the cluster",
+                    self.name
+                )));
+            }
+        }
         output::print_done(global.output, &self.name, "is set")
     }
 }

@@ -1,7 +1,7 @@
 //! `provider check NAME`: creates one worker, times each step, and removes it.
 //!
 //! A new pool of size one sends one job to the provider. So the check takes the same path as every job, and no worker of an earlier
-//! check can take the job.
+//! check can take the job. The pool is on request, so that no other job takes the worker.
 
 use std::time::Duration;
 
@@ -197,6 +197,11 @@ async fn set_pool(client: &Client, pool: &str, provider: &v1::Provider) -> Resul
     let size = size.map(|size| v1::Capacity { slots: 1, gpu: 0, ..size });
     let (name, providers) = (pool.to_owned(), vec![provider.name.clone()]);
     let pool = v1::Pool { name, providers, size, architecture, max: 1, ..v1::Pool::default() };
+    let on_request = v1::Pool { on_request: true, ..pool.clone() };
+    if client.write(&SetPoolRequest { pool: Some(on_request) }).await.is_ok() {
+        return Ok(());
+    }
+    // A cluster whose upgrade is not finalized has no pools on request.
     client.write(&SetPoolRequest { pool: Some(pool) }).await.map(drop)
 }
 

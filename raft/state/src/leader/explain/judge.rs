@@ -5,7 +5,7 @@ use std::cell::Cell;
 
 use super::verdict::{Blocker, Shortage, WorkerVerdict};
 use crate::leader::{
-    demand::Demand,
+    demand::{Demand, Purpose},
     memory::LeaderMemory,
     provision::pools,
     scheduler::{
@@ -113,7 +113,8 @@ impl<'a> Judge<'a> {
         {
             return WorkerVerdict::Architecture { wanted: wanted.clone(), actual: worker.architecture.clone() };
         }
-        if let Some(bar) = self.state.tenancy(worker).bar(&self.demand.tenant) {
+        let purpose = Purpose::of(self.state, worker.id);
+        if let Some(bar) = self.demand.bar(&purpose, &self.state.tenancy(worker)) {
             return WorkerVerdict::Barred(bar);
         }
         if !worker.capacity.holds(&self.needed) {

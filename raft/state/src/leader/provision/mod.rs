@@ -39,7 +39,7 @@ use self::{
     prospect::{Prospect, prospect},
 };
 use super::{
-    demand::Demand,
+    demand::{Demand, Purpose},
     explain::verdict::PoolVerdict,
     memory::LeaderMemory,
     scheduler::{Plan, limits::Planned, preemption::preempts_for, reserved::Reserved},
@@ -53,7 +53,7 @@ use crate::model::{
     ids::{Caller, JobId, Millis, Now, WorkerId},
     job::Job,
     provider::{COST_CONTROL_LEVEL, MadeWorker, Phase, Pool, Provider},
-    registry::{Capacity, Worker},
+    registry::{Capacity, Worker, WorkerState},
 };
 use crate::state::{
     State,
@@ -120,6 +120,8 @@ struct AvailableWorker<'a> {
     worker: Cow<'a, Worker>,
     /// `None` if the cluster has not made it, or if this call wants it.
     made: Option<&'a MadeWorker>,
+    /// `None` if it has enrolled by itself.
+    pool: Option<&'a Pool>,
     /// The image that its jobs name.
     image: Option<String>,
     tenancy: Tenancy,
@@ -128,15 +130,13 @@ struct AvailableWorker<'a> {
     jobs_left: u64,
     /// The longest timeout that it will accept, if it does not exist yet.
     max_timeout_ms: Option<u64>,
-    /// Its pool, if it does not exist yet.
-    ordered_from: Option<&'a Pool>,
 }
 
 impl<'a> AvailableWorker<'a> {
-    fn new(worker: Cow<'a, Worker>, tenancy: Tenancy, made: Option<&'a MadeWorker>) -> Self {
+    fn new(worker: Cow<'a, Worker>, tenancy: Tenancy, pool: Option<&'a Pool>, made: Option<&'a MadeWorker>) -> Self {
         let image = made.and_then(|made| made.image.clone());
         let jobs_left = made.map_or(u64::MAX, |made| jobs_left(made.jobs, made.assigned));
-        Self { free: worker.free(), worker, made, image, tenancy, jobs_left, max_timeout_ms: None, ordered_from: None }
+        Self { free: worker.free(), worker, made, pool, image, tenancy, jobs_left, max_timeout_ms: None }
     }
 
     fn expected(
@@ -144,11 +144,17 @@ impl<'a> AvailableWorker<'a> {
         pool: &'a Pool,
         made: Option<&'a MadeWorker>,
     ) -> Self {
-        Self { max_timeout_ms, ordered_from: Some(pool), ..Self::new(Cow::Owned(worker), tenancy, made) }
+        Self { max_timeout_ms, ..Self::new(Cow::Owned(worker), tenancy, Some(pool), made) }
+    }
+
+    /// Its pool, if it does not exist yet.
+    fn ordered_from(&self) -> Option<&'a Pool> {
+        self.pool.filter(|_| self.worker.state == WorkerState::Creating)
     }
 
     fn suits(&self, demand: &Demand, now: Millis) -> bool {
-        demand.suits(&self.worker, self.image.as_deref(), &self.tenancy, now)
+        let purpose = self.pool.map(|pool| Purpose::of_order(pool, self.image.as_deref())).unwrap_or_default();
+        demand.suits(&self.worker, &purpose, &self.tenancy, now)
             && !demand.unfit.has(self.worker.id)
             && demand.spec.timeout_ms.zip(self.max_timeout_ms).is_none_or(|(timeout, max)| timeout <= max)
     }
@@ -206,7 +212,8 @@ impl<'a> Provisioner<'a> {
                     worker.to_mut().capacity.gpu = made.size.gpu;
                 }
                 let tenancy = state.tenancy(&worker);
-                available.push(AvailableWorker::new(worker, tenancy, made));
+                let pool = made.and_then(|made| state.pool(&made.pool));
+                available.push(AvailableWorker::new(worker, tenancy, pool, made));
             }
         }
         for made in state.made_workers().filter(|made| made.gone_at.is_none()) {
@@ -338,7 +345,7 @@ impl<'a> Provisioner<'a> {
         let mut ranks = BTreeMap::new();
         indexes.sort_by_cached_key(|index| {
             let available = &self.available[*index];
-            let pool = available.ordered_from?;
+            let pool = available.ordered_from()?;
             let provider = available.worker.provider.as_deref();
             let rank = || pools::rank(self.state, pool, provider, demand, self.now);
             Some(*ranks.entry((&pool.name, provider)).or_insert_with(rank))

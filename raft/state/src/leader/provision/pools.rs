@@ -12,7 +12,7 @@ use super::{
     prospect::{Prospect, max_timeout_ms, prospect, prospect_like, with_disk},
 };
 use crate::leader::{
-    demand::Demand,
+    demand::{Demand, Purpose},
     explain::{
         judge::shortages,
         verdict::{Blocker, PoolVerdict},
@@ -105,7 +105,7 @@ pub(crate) fn verdict(state: &State, pool: &Pool, demand: &Demand, now: Millis) 
             let is_try = |made: &MadeWorker| made.size == size && is_unconnected(state, made);
             last.next_try(pool) > now || made_by(state, pool, provider).any(is_try)
         };
-        misfit(prospect(state, pool, Some(provider), WorkerId(0), size, now), size, demand)
+        misfit(prospect(state, pool, Some(provider), WorkerId(0), size, now), pool, size, demand)
             .or_else(|| {
                 misdelivery(state, pool, provider, size, demand).filter(|(last, _)| backs_off(last)).map(|(_, why)| why)
             })
@@ -126,6 +126,7 @@ pub(crate) fn verdict(state: &State, pool: &Pool, demand: &Demand, now: Millis) 
 /// Why the worker that an order of this size is expected to bring could not run the job.
 fn misfit(
     Prospect { worker, tenancy, max_timeout_ms }: Prospect,
+    pool: &Pool,
     size: Capacity,
     demand: &Demand,
 ) -> Option<PoolVerdict> {
@@ -133,7 +134,7 @@ fn misfit(
     if !fit::suits(&demand.spec, &worker) {
         return Some(PoolVerdict::Unsuitable);
     }
-    if let Some(bar) = tenancy.bar(&demand.tenant) {
+    if let Some(bar) = demand.bar(&Purpose::of_order(pool, None), &tenancy) {
         return Some(PoolVerdict::Barred(bar));
     }
     // A job that is larger than the pool's machine size is not ordered in the hope of a larger machine.
@@ -153,7 +154,7 @@ fn misdelivery(
     demand: &Demand,
 ) -> Option<(Delivery, PoolVerdict)> {
     let last = provider.delivery(pool, size)?;
-    let why = misfit(prospect_like(state, Some(&last), pool, Some(provider), WorkerId(0), size), size, demand)
+    let why = misfit(prospect_like(state, Some(&last), pool, Some(provider), WorkerId(0), size), pool, size, demand)
         .or_else(|| {
             // A delivery has no labels and no host name, but the worker's row has them for a while.
             let mut workers = made_by(state, pool, provider).filter_map(|made| state.worker(made.id));
@@ -191,7 +192,7 @@ fn made_by<'a>(state: &'a State, pool: &'a Pool, provider: &'a Provider) -> impl
 fn will_fit(state: &State, made: &MadeWorker, demand: &Demand) -> bool {
     let size = with_default(made.size);
     let fits = |pool| {
-        misfit(prospect(state, pool, state.provider(&made.provider), made.id, size, made.wanted_at), size, demand)
+        misfit(prospect(state, pool, state.provider(&made.provider), made.id, size, made.wanted_at), pool, size, demand)
             .is_none()
     };
     made.image.as_deref() == fit::image(&demand.spec)
@@ -356,7 +357,7 @@ pub fn has_alternative(state: &State, made: &MadeWorker) -> bool {
             provider.trouble.is_none()
                 && provider.unfit_troubles(&pool.name).all(|trouble| trouble.next_try <= state.stamp())
                 && provider.serves(pool, fit::image(&demand.spec))
-                && misfit(prospect(state, pool, Some(provider), WorkerId(0), size, state.stamp()), size, &demand)
+                && misfit(prospect(state, pool, Some(provider), WorkerId(0), size, state.stamp()), pool, size, &demand)
                     .is_none()
                 && no_place(state, provider, size, state.stamp()).is_none()
                 && (pool.name == made.pool || size_of(state, pool, &provider.name) < pool.max as usize)

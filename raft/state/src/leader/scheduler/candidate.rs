@@ -1,7 +1,10 @@
 //! A worker that the scheduler considers for jobs: its free capacity, its newest heartbeat and its score
 //! ([`crate::score`]).
 
-use crate::leader::{demand::Demand, memory::LeaderMemory};
+use crate::leader::{
+    demand::{Demand, Purpose},
+    memory::LeaderMemory,
+};
 use crate::model::{
     fit,
     ids::{Millis, Mono, Now},
@@ -16,7 +19,7 @@ const FULL: u64 = 1_000;
 /// A worker, with the capacity that this plan has not assigned yet.
 pub(crate) struct Candidate<'a> {
     pub(crate) worker: &'a Worker,
-    image: Option<&'a str>,
+    purpose: Purpose<'a>,
     pub(crate) tenancy: Tenancy,
     pub(crate) free: Capacity,
     /// Sequence and age of its newest confirmed heartbeat.
@@ -41,7 +44,7 @@ impl<'a> Candidate<'a> {
         let tenancy = state.tenancy(worker);
         Self {
             worker,
-            image: state.made_worker(worker.id).and_then(|made| made.image.as_deref()),
+            purpose: Purpose::of(state, worker.id),
             free: worker.free(),
             heartbeat: memory.and_then(|memory| memory.heartbeat(on, now.mono)),
             awaited_until: memory.and_then(|memory| memory.awaited_until(on, now.mono)),
@@ -60,7 +63,7 @@ impl<'a> Candidate<'a> {
 
     /// Whether the jobs of this class may run on the worker.
     pub(crate) fn suits(&self, demand: &Demand) -> bool {
-        demand.suits(self.worker, self.image, &self.tenancy, self.now)
+        demand.suits(self.worker, &self.purpose, &self.tenancy, self.now)
     }
 
     pub(crate) fn score(&self, weights: &Weights, spec: &JobSpec) -> Score {
