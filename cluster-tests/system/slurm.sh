@@ -48,6 +48,11 @@ test_requests() {
   wrap sbatch 'printf "%s\n" "$@" | grep -e --gres | tail -n 1 >&2; exit 1'
   expect_like "other resources in config" '*--gres=tmp:1,gpu:2' "$(config=--gres=tmp:1 create a 'gpus: 2')"
   expect_like "GPUs in config" '*--gres=tmp:1,gpu:a100:4' "$(config=--gres=tmp:1,gpu:a100:4 create a 'gpus: 2')"
+  wrap sbatch 'printf "%s\n" none "$@" | grep -e ^none -e ^--tmp | tail -n 1 >&2; exit 1'
+  expect_like "storage on a site that declares no disks" '*none' "$(create a 'storage_bytes: 2147483648')"
+  wrap sinfo 'echo 0; echo 4096'
+  expect_like "storage" '*--tmp=2048M' "$(create a 'storage_bytes: 2147483648')"
+  unwrap sinfo
   unwrap sbatch
   destroy huge long held either
   nothing_is_left || die "destroy has left something"

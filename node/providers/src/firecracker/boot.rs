@@ -28,6 +28,8 @@ use crate::{
 pub(super) const MAX_CORES: u64 = 32;
 /// Memory for the guest's kernel and init.
 const KERNEL_MEMORY: u64 = 64 << 20;
+/// The kernel also takes a part of all memory, of which a 64th describes its pages.
+const KERNEL_SHARE_DIVISOR: u64 = 32;
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The directory that Firecracker sees as its root, or as its working directory if there is no jailer.
 const JAIL: &str = "root";
@@ -95,7 +97,8 @@ impl Firecracker {
 
 /// The API requests that configure a machine. Paths are relative to the jail.
 fn requests(spec: &WorkerSpec, tap: &Tap) -> [(&'static str, Value); 5] {
-    let memory = spec.size.memory.saturating_add(AGENT_MEMORY + KERNEL_MEMORY);
+    let memory =
+        spec.size.memory.saturating_add(AGENT_MEMORY + KERNEL_MEMORY + spec.size.memory / KERNEL_SHARE_DIVISOR);
     [
         (
             "machine-config",

@@ -6,12 +6,12 @@ use hodei_state::registry::Capacity;
 /// What a machine must have free for a worker if nobody has said what its jobs need: half a core and 1 GiB.
 const MIN_FREE: (u64, u64) = (500, 1 << 30);
 
-/// The size for the engine. `made` is what the cluster wants. What neither the job nor the `pool` has named is only a default,
-/// which a smaller machine may undercut.
+/// The size for the engine. `made` is what the cluster wants. `named` is what its jobs or its pool have asked for. The rest is
+/// only a default, which a smaller machine may undercut.
 ///
 /// # Errors
 /// If the machine is too small.
-pub(super) fn size(made: &Capacity, pool: &Capacity, machine: &Capabilities) -> Result<Size, Failure> {
+pub(super) fn size(made: &Capacity, named: &Capacity, machine: &Capabilities) -> Result<Size, Failure> {
     let default = hodei_state::pools::with_default(Capacity::default());
     let fit = |what: &str, wanted: u64, is_default: bool, there: Option<u64>| match there {
         Some(there) if wanted > there && is_default => Ok(there),
@@ -21,8 +21,8 @@ pub(super) fn size(made: &Capacity, pool: &Capacity, machine: &Capabilities) -> 
         }
         _ => Ok(wanted),
     };
-    let cpu_is_default = pool.cpu_millis == 0 && made.cpu_millis == default.cpu_millis;
-    let memory_is_default = pool.memory_mb == 0 && made.memory_mb == default.memory_mb;
+    let cpu_is_default = named.cpu_millis == 0 && made.cpu_millis == default.cpu_millis;
+    let memory_is_default = named.memory_mb == 0 && made.memory_mb == default.memory_mb;
     let memory = machine.memory.map(|bytes| bytes >> 20);
     Ok(Size {
         cpu_millis: fit("thousandths of a core", made.cpu_millis, cpu_is_default, machine.cpu_millis)?,

@@ -34,7 +34,7 @@ impl Provisioner {
         let image = image.unwrap_or_default();
         let credential = self.credential(state, &image).await?;
         let asked = pools::asked(state, made);
-        let size = size::size(&made.size, &pool.size, &engine.capabilities().await?)?;
+        let size = size::size(&made.size, &pool.size.or_more(&asked), &engine.capabilities().await?)?;
         let addresses = addresses::for_workers(state, &self.listeners, engine).await?;
         let secret = self.key_ring.worker_secret(state, made.id);
         let secret = secret.ok_or_else(|| refused("the token of the worker has expired".to_owned()))?;

@@ -7,7 +7,7 @@ use crate::model::{
     fit,
     ids::{Caller, Millis, WorkerId},
     job::Job,
-    provider::Pool,
+    provider::{Pool, with_default},
     registry::{Capacity, Worker},
     spec::JobSpec,
 };
@@ -33,6 +33,8 @@ pub(crate) struct Purpose<'a> {
     pub(crate) image: Option<&'a str>,
     /// The pool that its jobs must name.
     on_request: Option<&'a str>,
+    /// Its pool and the size of its order, if the pool sizes each worker for a job.
+    sized: Option<(&'a Pool, Capacity)>,
 }
 
 impl<'a> Purpose<'a> {
@@ -40,12 +42,23 @@ impl<'a> Purpose<'a> {
         let Some(made) = state.made_worker(worker) else { return Self::default() };
         let image = made.image.as_deref();
         // A removed pool may have been on request, and a plan can come before the release of its workers.
-        let orphaned = Self { image, on_request: Some(&made.pool) };
-        state.pool(&made.pool).map_or(orphaned, |pool| Self::of_order(pool, image))
+        let orphaned = Self { image, on_request: Some(&made.pool), sized: None };
+        state.pool(&made.pool).map_or(orphaned, |pool| Self::of_order(pool, image, made.size))
     }
 
-    pub(crate) fn of_order(pool: &'a Pool, image: Option<&'a str>) -> Self {
-        Self { image, on_request: pool.is_on_request().then_some(&pool.name) }
+    pub(crate) fn of_order(pool: &'a Pool, image: Option<&'a str>, size: Capacity) -> Self {
+        let sized = (!pool.has_fixed_size()).then_some((pool, with_default(size)));
+        Self { image, on_request: pool.is_on_request().then_some(&pool.name), sized }
+    }
+
+    /// What a worker offers and what a job needs in its pool, if the worker was ordered for a smaller job. A job that names no
+    /// memory would otherwise run in the tiny container of another one. What a provider has made of a sufficient order is accepted.
+    pub(crate) fn shortfall(&self, worker: &Worker, asked: &Capacity) -> Option<(Capacity, Capacity)> {
+        let (pool, ordered) = self.sized?;
+        let Capacity { cpu_millis, memory_mb, .. } = pool.size_for(asked);
+        let needed = Capacity { cpu_millis, memory_mb, ..Capacity::default() };
+        let offered = ordered.or_more(&worker.capacity);
+        (!offered.holds(&needed)).then_some((offered, needed))
     }
 }
 
@@ -77,6 +90,7 @@ impl Demand {
     pub(crate) fn suits(&self, worker: &Worker, purpose: &Purpose<'_>, tenancy: &Tenancy, now: Millis) -> bool {
         purpose.image == fit::image(&self.spec)
             && self.bar(purpose, tenancy).is_none()
+            && purpose.shortfall(worker, &self.needed()).is_none()
             && fit::suits(&self.spec, worker)
             && fit::lasts(&self.spec, worker, now)
     }

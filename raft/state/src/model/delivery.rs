@@ -4,9 +4,8 @@
 //! fits the order but not the machine would order one machine after the other. So the provider's row keeps the newest
 //! [`Delivery`] for each pool and size. Setting the pool or the provider again forgets it.
 //!
-//! The next machine may differ: a pool can have several kinds, and a batch system can grant less time than usual. So for a job that
-//! does not fit the delivery, [`crate::pools`] tries one machine at a time, with a backoff. In a pool with a fixed size, that backoff
-//! is long, and jobs are packed into machines like the delivery ([`crate::leader::provision::prospect`]).
+//! `leader::provision::orders` decides what to order for a job that does not fit the delivery. In a pool with a fixed size, jobs are
+//! packed into machines like the delivery ([`crate::leader::provision::prospect`]).
 //!
 //! A machine that boots and then can run no job, or ends under its first ones, is billed in vain too. [`UnfitMachines`] has the backoff
 //! after such machines.
@@ -22,8 +21,8 @@ use crate::format::more::More;
 
 /// The first and the longest time between a machine that no job could use and the next try.
 const RETRY_BACKOFF_RANGE_MS: (u64, u64) = (1_000, 900_000);
-/// The same in a pool with a fixed size, whose machines rarely differ.
-const FIXED_SIZE_RETRY_BACKOFF_RANGE_MS: (u64, u64) = (300_000, 86_400_000);
+/// The same if the next machine will hardly differ, as in a pool with a fixed size.
+const LATE_RETRY_BACKOFF_RANGE_MS: (u64, u64) = (300_000, 86_400_000);
 /// The same after a machine that could run no job.
 const UNFIT_BACKOFF_RANGE_MS: (u64, u64) = (5_000, 3_600_000);
 /// The same after a machine that has ended under its jobs.
@@ -52,8 +51,15 @@ pub(crate) struct Delivery {
 impl Delivery {
     /// When to try another machine for a job that does not fit this one. The time doubles with each try.
     pub(crate) fn next_try(&self, pool: &Pool) -> Millis {
-        let (first, longest) =
-            if pool.has_fixed_size() { FIXED_SIZE_RETRY_BACKOFF_RANGE_MS } else { RETRY_BACKOFF_RANGE_MS };
+        if pool.has_fixed_size() { self.late_try() } else { self.after(RETRY_BACKOFF_RANGE_MS) }
+    }
+
+    /// The same if the next machine will hardly differ.
+    pub(crate) fn late_try(&self) -> Millis {
+        self.after(LATE_RETRY_BACKOFF_RANGE_MS)
+    }
+
+    fn after(&self, (first, longest): (u64, u64)) -> Millis {
         self.at.plus((first << self.unused_tries.saturating_sub(1).min(20)).min(longest))
     }
 

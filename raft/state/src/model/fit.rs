@@ -25,7 +25,7 @@ use std::{borrow::Cow, cmp::Ordering};
 use super::{
     ids::Millis,
     provider::Pool,
-    registry::Worker,
+    registry::{Worker, WorkerState},
     spec::{Constraint, JobSpec, Preference},
 };
 use crate::format::invalid::{Invalid, check};
@@ -35,9 +35,19 @@ const OPERATORS: &str = "=, !=, in, not_in, exists, not_exists, <, <=, > or >=";
 /// The largest weight of a preference. A weight counts relative to the job's other preferences.
 const MAX_WEIGHT: u32 = 100;
 
-/// Whether the worker has the architecture that the spec asks for and meets all its constraints.
+/// Whether the worker has the architecture that the spec asks for and meets all its constraints. One that is only ordered is
+/// presumed to meet those that its agent has yet to answer.
 pub(crate) fn suits(spec: &JobSpec, worker: &Worker) -> bool {
-    suits_architecture(spec, worker) && constraints(spec).iter().all(|constraint| holds(constraint, worker))
+    let is_presumed =
+        |constraint| worker.state == WorkerState::Creating && needs_report(constraint, worker.capacity.gpu);
+    suits_architecture(spec, worker)
+        && constraints(spec).iter().all(|constraint| holds(constraint, worker) || is_presumed(constraint))
+}
+
+/// Whether only the agent of a new machine with so many GPUs can tell if the constraint holds. A host name is not among these: it
+/// stands for a machine that exists.
+pub(crate) fn needs_report(constraint: &Constraint, gpus: u32) -> bool {
+    constraint.attribute == "kernel" || (constraint.attribute == "label.hodei.gpu" && gpus > 0)
 }
 
 /// Whether the job's timeout, if it has one, passes before the worker ends.

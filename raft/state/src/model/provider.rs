@@ -30,6 +30,8 @@ pub const POOL_SHAPES_LEVEL: u32 = 4;
 pub const COST_CONTROL_LEVEL: u32 = 5;
 /// The first and the longest time that an engine is left alone after a failure.
 pub(crate) const PROVIDER_BACKOFF_RANGE_MS: (u64, u64) = (1_000, 300_000);
+/// What a worker offers if neither the job nor the pool says it: two cores and 4 GiB.
+const DEFAULT_SIZE: (u64, u64) = (2_000, 4_096);
 
 /// The key of a provider's or pool's row: a hash of its name, because keys of rows have a fixed length.
 #[must_use]
@@ -385,6 +387,9 @@ impl Pool {
     pub const LABEL: &str = "hodei.pool";
     /// The most jobs that a worker runs at once.
     pub const MAX_SLOTS: u32 = 1_000;
+    /// The disk space for each slot that a worker is assumed to have if its order names none. The files that a job sends count as
+    /// storage, and must not change every order.
+    pub(crate) const ASSUMED_STORAGE_MB: u64 = 1_024;
     /// The longest [`Self::start_within_ms`]: 30 days.
     pub const MAX_START_WITHIN_MS: u64 = 30 * 86_400_000;
     /// The shortest and the longest [`Self::max_age_ms`]. A worker needs time to get its first job.
@@ -412,21 +417,39 @@ impl Pool {
         }
     }
 
-    /// The size of a worker for a job: what the job asks for, and the pool's size for what it does not say. A job
-    /// that asks for storage gets no smaller disk than others, and shares it with them.
+    /// What a job needs in this pool: what it asks for, and the pool's size for what it does not say. The pool orders this, and
+    /// its workers take the job only if they have its cores and memory. A job that asks for storage gets no smaller disk than others,
+    /// and shares it with them.
     #[must_use]
     pub fn size_for(&self, needed: &Capacity) -> Capacity {
+        let storage_mb = match self.size.storage_mb {
+            0 if needed.storage_mb < Self::ASSUMED_STORAGE_MB => 0,
+            own if own > 0 && self.has_fixed_size() => own,
+            own => needed.storage_mb.max(own),
+        };
         if self.has_fixed_size() {
-            return self.size;
+            return Capacity { storage_mb, ..self.size };
         }
         let or = |asked: u64, own: u64| if asked > 0 { asked } else { own };
-        Capacity {
+        with_default(Capacity {
             slots: self.size.slots,
             cpu_millis: or(needed.cpu_millis, self.size.cpu_millis),
             memory_mb: or(needed.memory_mb, self.size.memory_mb),
-            storage_mb: if self.size.storage_mb == 0 { 0 } else { needed.storage_mb.max(self.size.storage_mb) },
+            storage_mb,
             gpu: needed.gpu.max(self.size.gpu),
-        }
+        })
+    }
+}
+
+/// A worker's size, with the default for what is zero.
+#[must_use]
+pub fn with_default(size: Capacity) -> Capacity {
+    let or = |own: u64, default: u64| if own > 0 { own } else { default };
+    Capacity {
+        slots: size.slots.max(1),
+        cpu_millis: or(size.cpu_millis, DEFAULT_SIZE.0),
+        memory_mb: or(size.memory_mb, DEFAULT_SIZE.1),
+        ..size
     }
 }
 

@@ -221,8 +221,9 @@ pub(super) fn want(worker: WorkerId, want: Want) -> Command {
 pub(super) fn show_want(want: &Want) -> String {
     let Want { pool, number, provider, image, size } = want;
     let image = image.as_deref().unwrap_or("the pool's image");
+    let disk = if size.storage_mb > 0 { format!(", {} MB of disk", size.storage_mb) } else { String::new() };
     format!(
-        "want {pool}/{number} on {provider} of {image}: {} slots, {} millicores, {} MB",
+        "want {pool}/{number} on {provider} of {image}: {} slots, {} millicores, {} MB{disk}",
         size.slots, size.cpu_millis, size.memory_mb
     )
 }

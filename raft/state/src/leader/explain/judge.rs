@@ -120,6 +120,9 @@ impl<'a> Judge<'a> {
         if !worker.capacity.holds(&self.needed) {
             return WorkerVerdict::TooSmall(shortages(&worker.capacity, &self.needed));
         }
+        if let Some((offered, needed)) = purpose.shortfall(worker, &self.needed) {
+            return WorkerVerdict::TooSmall(shortages(&offered, &needed));
+        }
         if made.is_some_and(|made| !made.takes_jobs()) {
             return WorkerVerdict::TakesNone(WorkerState::Draining);
         }

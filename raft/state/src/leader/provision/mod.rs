@@ -25,6 +25,7 @@
 //! So is one that ends under its first jobs, if that happens again and again.
 
 mod ends;
+mod orders;
 pub mod pools;
 pub(crate) mod prospect;
 
@@ -124,6 +125,8 @@ struct AvailableWorker<'a> {
     pool: Option<&'a Pool>,
     /// The image that its jobs name.
     image: Option<String>,
+    /// The size of its order.
+    ordered: Capacity,
     tenancy: Tenancy,
     free: Capacity,
     /// How many more jobs it may run in its life.
@@ -135,8 +138,9 @@ struct AvailableWorker<'a> {
 impl<'a> AvailableWorker<'a> {
     fn new(worker: Cow<'a, Worker>, tenancy: Tenancy, pool: Option<&'a Pool>, made: Option<&'a MadeWorker>) -> Self {
         let image = made.and_then(|made| made.image.clone());
+        let ordered = made.map(|made| made.size).unwrap_or_default();
         let jobs_left = made.map_or(u64::MAX, |made| jobs_left(made.jobs, made.assigned));
-        Self { free: worker.free(), worker, made, pool, image, tenancy, jobs_left, max_timeout_ms: None }
+        Self { free: worker.free(), worker, made, pool, image, ordered, tenancy, jobs_left, max_timeout_ms: None }
     }
 
     fn expected(
@@ -152,11 +156,22 @@ impl<'a> AvailableWorker<'a> {
         self.pool.filter(|_| self.worker.state == WorkerState::Creating)
     }
 
-    fn suits(&self, demand: &Demand, now: Millis) -> bool {
-        let purpose = self.pool.map(|pool| Purpose::of_order(pool, self.image.as_deref())).unwrap_or_default();
-        demand.suits(&self.worker, &purpose, &self.tenancy, now)
+    fn purpose(&self) -> Purpose<'_> {
+        self.pool.map(|pool| Purpose::of_order(pool, self.image.as_deref(), self.ordered)).unwrap_or_default()
+    }
+
+    fn suits(&self, state: &State, demand: &Demand, now: Millis) -> bool {
+        demand.suits(&self.worker, &self.purpose(), &self.tenancy, now)
             && !demand.unfit.has(self.worker.id)
             && demand.spec.timeout_ms.zip(self.max_timeout_ms).is_none_or(|(timeout, max)| timeout <= max)
+            && !self.is_ruled_out(state, demand, now)
+    }
+
+    fn is_ruled_out(&self, state: &State, demand: &Demand, now: Millis) -> bool {
+        let Some(pool) = self.ordered_from() else { return false };
+        let provider = self.worker.provider.as_ref().and_then(|name| state.provider(name));
+        let ordered_at = self.made.map_or(now, |made| made.wanted_at);
+        provider.is_some_and(|provider| orders::is_ruled_out(state, pool, provider, self.ordered, demand, ordered_at))
     }
 
     /// Takes places for at most so many jobs. Returns how many.
@@ -326,7 +341,7 @@ impl<'a> Provisioner<'a> {
             }
             let available = &mut self.available[index];
             let free = self.reserved.left(available.worker.id, available.free, rank);
-            if available.jobs_left > 0 && free.holds(&needed) && available.suits(demand, self.now) {
+            if available.jobs_left > 0 && free.holds(&needed) && available.suits(self.state, demand, self.now) {
                 left -= available.take(demand, free.times(&needed).min(left));
                 self.needed.insert(available.worker.id);
             }
@@ -394,6 +409,7 @@ impl<'a> Provisioner<'a> {
             let image = || fit::image(&demand.spec).map(str::to_string);
             let new_worker = || AvailableWorker {
                 image: image(),
+                ordered: size,
                 jobs_left: jobs_left(pool.jobs_per_worker, 0),
                 ..AvailableWorker::expected(
                     prospect(state, pool, state.provider(&provider), WorkerId(0), size, now),
@@ -471,6 +487,8 @@ impl<'a> Provisioner<'a> {
         for pool in self.state.pools().filter(|pool| pool.warm > 0) {
             let is_own = |made: &MadeWorker| made.pool == pool.name && made.image.is_none();
             let own = self.available.iter().filter(|available| available.made.is_some_and(is_own));
+            let own = own
+                .filter(|available| available.purpose().shortfall(&available.worker, &Capacity::default()).is_none());
             let own = own.filter(|available| !matches!(available.tenancy, Tenancy::Used(_)));
             let idle = own.map(|available| available.worker.id).filter(|id| !self.needed.contains(id));
             let idle: Vec<_> = idle.take(pool.warm as usize).collect();

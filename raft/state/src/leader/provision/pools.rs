@@ -9,22 +9,20 @@ use std::{
 pub use super::ends::exited;
 use super::{
     ends::{SHORTAGE_TIMEOUT_MS, gpu_deadline, is_unused},
-    prospect::{Prospect, max_timeout_ms, prospect, prospect_like, with_disk},
+    orders::{MachineOrder, is_unconnected, made_by, will_fit},
+    prospect::prospect,
 };
 use crate::leader::{
-    demand::{Demand, Purpose},
-    explain::{
-        judge::shortages,
-        verdict::{Blocker, PoolVerdict},
-    },
+    demand::Demand,
+    explain::verdict::{Blocker, PoolVerdict},
 };
+pub use crate::model::provider::with_default;
 use crate::model::{
-    delivery::{Delivery, SHORT_ATTEMPT_MS},
+    delivery::SHORT_ATTEMPT_MS,
     fit,
     ids::{Millis, WorkerId},
     provider::{
-        Failure, MadeWorker, POOL_SHAPES_LEVEL, PROVIDER_BACKOFF_RANGE_MS, Phase, Pool, Provider, ProviderState,
-        Trouble, backoff_ms,
+        Failure, MadeWorker, PROVIDER_BACKOFF_RANGE_MS, Phase, Pool, Provider, ProviderState, Trouble, backoff_ms,
     },
     registry::Capacity,
     spec::JobSpec,
@@ -42,8 +40,6 @@ const IMAGE_RETRY_DELAYS_MS: [u64; 3] = [0, 2_000, 10_000];
 const MAX_RETRY_DELAY_MS: u64 = 60_000;
 /// The most classes of waiting jobs that are compared with a worker.
 const MAX_WAITING: usize = 1_000;
-/// What a worker offers if neither the job nor the pool says it: two cores and 4 GiB.
-const DEFAULT_SIZE: (u64, u64) = (2_000, 4_096);
 
 /// How well a pool's machines suit a job. The least is the best, and the fields count in their order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,7 +54,7 @@ pub(super) struct PoolRank {
 
 pub(super) fn rank(state: &State, pool: &Pool, provider: Option<&str>, demand: &Demand, now: Millis) -> PoolRank {
     let needed = demand.needed();
-    let size = with_default(pool.size_for(&needed));
+    let size = pool.size_for(&needed);
     let usual = with_default(pool.size);
     let provider = provider.and_then(|name| state.provider(name));
     let worker = prospect(state, pool, provider, WorkerId(0), size, now).worker;
@@ -98,24 +94,15 @@ pub(crate) fn verdict(state: &State, pool: &Pool, demand: &Demand, now: Millis) 
         return PoolVerdict::Declines;
     }
     let image = fit::image(&demand.spec);
-    let needed = demand.needed();
-    let size = with_default(pool.size_for(&needed));
-    let objection = |provider: &Provider| {
-        let backs_off = |last: &Delivery| {
-            let is_try = |made: &MadeWorker| made.size == size && is_unconnected(state, made);
-            last.next_try(pool) > now || made_by(state, pool, provider).any(is_try)
-        };
-        misfit(prospect(state, pool, Some(provider), WorkerId(0), size, now), pool, size, demand)
-            .or_else(|| {
-                misdelivery(state, pool, provider, size, demand).filter(|(last, _)| backs_off(last)).map(|(_, why)| why)
-            })
-            .or_else(|| misfit_of_recent(state, pool, provider, demand))
-    };
+    let size = |provider: &Provider| MachineOrder::new(state, pool, provider, demand).size;
+    let objection = |provider: &Provider| MachineOrder::new(state, pool, provider, demand).objection(now);
     let (provider, one) = match provider_of(state, pool, image, size, now, objection) {
         Ok(found) => found,
         Err(verdict) => return verdict,
     };
-    let one = one || misdelivery(state, pool, provider, size, demand).is_some();
+    let order = MachineOrder::new(state, pool, provider, demand);
+    let one = one || order.is_try();
+    let size = order.size;
     match tries(state, pool, image, now) {
         RetryAllowance::Now => PoolVerdict::Serves { provider: provider.name.clone(), size, one },
         RetryAllowance::One => PoolVerdict::Serves { provider: provider.name.clone(), size, one: true },
@@ -123,81 +110,13 @@ pub(crate) fn verdict(state: &State, pool: &Pool, demand: &Demand, now: Millis) 
     }
 }
 
-/// Why the worker that an order of this size is expected to bring could not run the job.
-fn misfit(
-    Prospect { worker, tenancy, max_timeout_ms }: Prospect,
-    pool: &Pool,
-    size: Capacity,
-    demand: &Demand,
-) -> Option<PoolVerdict> {
-    let needed = demand.needed();
-    if !fit::suits(&demand.spec, &worker) {
-        return Some(PoolVerdict::Unsuitable);
-    }
-    if let Some(bar) = demand.bar(&Purpose::of_order(pool, None), &tenancy) {
-        return Some(PoolVerdict::Barred(bar));
-    }
-    // A job that is larger than the pool's machine size is not ordered in the hope of a larger machine.
-    if let Some(small) = [with_disk(size), worker.capacity].iter().find(|offered| !offered.holds(&needed)) {
-        return Some(PoolVerdict::TooSmall(shortages(small, &needed)));
-    }
-    let max_timeout_ms = max_timeout_ms.filter(|max| demand.spec.timeout_ms.is_some_and(|timeout| timeout > *max))?;
-    Some(PoolVerdict::EndsTooSoon { max_timeout_ms })
-}
-
-/// The provider's last delivery for an order of this size, if it could not run the job, and why.
-fn misdelivery(
-    state: &State,
-    pool: &Pool,
-    provider: &Provider,
-    size: Capacity,
-    demand: &Demand,
-) -> Option<(Delivery, PoolVerdict)> {
-    let last = provider.delivery(pool, size)?;
-    let why = misfit(prospect_like(state, Some(&last), pool, Some(provider), WorkerId(0), size), pool, size, demand)
-        .or_else(|| {
-            // A delivery has no labels and no host name, but the worker's row has them for a while.
-            let mut workers = made_by(state, pool, provider).filter_map(|made| state.worker(made.id));
-            let worker = workers.find(|worker| worker.registered_at == last.at)?;
-            (!fit::suits(&demand.spec, worker)).then_some(PoolVerdict::Unsuitable)
-        })?;
-    Some((last, why))
-}
-
 /// When the pool tries the next machine for a job that did not fit the last one, if that is still to come.
 pub(crate) fn next_try(state: &State, pool: &Pool, demand: &Demand, now: Millis) -> Option<Millis> {
-    let size = with_default(pool.size_for(&demand.needed()));
-    let missed = pool.providers.iter().filter_map(|name| misdelivery(state, pool, state.provider(name)?, size, demand));
-    missed.map(|(last, _)| last.next_try(pool)).filter(|at| *at > now).min()
-}
-
-/// Why none of the workers that a provider has made for the pool lately could run the job. Another one could not either.
-fn misfit_of_recent(state: &State, pool: &Pool, provider: &Provider, demand: &Demand) -> Option<PoolVerdict> {
-    let recent = || made_by(state, pool, provider).filter_map(|made| state.worker(made.id));
-    let storage_mb = demand.needed().storage_mb;
-    if storage_mb > 0 && recent().map(|worker| worker.capacity.storage_mb).max().is_some_and(|most| most < storage_mb) {
-        return Some(PoolVerdict::Unsuitable);
-    }
-    // From that level on, deliveries have the lifetimes.
-    let timeout_ms = demand.spec.timeout_ms.filter(|_| state.feature_level() < POOL_SHAPES_LEVEL)?;
-    let max_timeout_ms = recent().map(|worker| worker.lifetime_ms().map_or(u64::MAX, max_timeout_ms)).max()?;
-    (timeout_ms > max_timeout_ms).then_some(PoolVerdict::EndsTooSoon { max_timeout_ms })
-}
-
-fn made_by<'a>(state: &'a State, pool: &'a Pool, provider: &'a Provider) -> impl Iterator<Item = &'a MadeWorker> {
-    state.made_workers().filter(move |made| made.pool == pool.name && made.provider == provider.name)
-}
-
-/// Whether a worker that is on its way will be able to run the job.
-fn will_fit(state: &State, made: &MadeWorker, demand: &Demand) -> bool {
-    let size = with_default(made.size);
-    let fits = |pool| {
-        misfit(prospect(state, pool, state.provider(&made.provider), made.id, size, made.wanted_at), pool, size, demand)
-            .is_none()
-    };
-    made.image.as_deref() == fit::image(&demand.spec)
-        && !demand.unfit.pools.contains(&made.pool)
-        && state.pool(&made.pool).is_some_and(fits)
+    let providers = pool.providers.iter().filter_map(|name| state.provider(name));
+    providers
+        .filter_map(|provider| MachineOrder::new(state, pool, provider, demand).next_try())
+        .filter(|at| *at > now)
+        .min()
 }
 
 /// The pools that a spec names and that do not exist.
@@ -245,7 +164,7 @@ pub(crate) fn unwanted(state: &State, now: Millis) -> BTreeSet<WorkerId> {
         let is_disabled =
             state.provider(&made.provider).is_some_and(|provider| provider.state == ProviderState::Disabled);
         let would_order = |pool: &Pool| {
-            let is_alike = (made.size == pool.size || !pool.has_fixed_size())
+            let is_alike = (sized_by_pool(pool, made.size) == pool.size || !pool.has_fixed_size())
                 && made.team() == pool.team()
                 && !made.more.has(MadeWorker::OUTDATED);
             *kept < pool.max && pool.providers.contains(&made.provider) && is_alike
@@ -258,6 +177,11 @@ pub(crate) fn unwanted(state: &State, now: Millis) -> BTreeSet<WorkerId> {
         }
     }
     unwanted
+}
+
+/// The part of an order that its pool decides. If that names no disk, the job does.
+fn sized_by_pool(pool: &Pool, order: Capacity) -> Capacity {
+    if pool.size.storage_mb == 0 { Capacity { storage_mb: 0, ..order } } else { order }
 }
 
 /// When a worker reaches its pool's maximum age, or has lacked a GPU for too long. Before its first job, that fails its order.
@@ -309,11 +233,6 @@ fn coming<'a>(state: &'a State, demand: &'a Demand) -> impl Iterator<Item = &'a 
     state.made_workers().filter(move |made| is_unconnected(state, made) && will_fit(state, made, demand))
 }
 
-/// Whether the worker is being made, or has enrolled and not connected yet.
-fn is_unconnected(state: &State, made: &MadeWorker) -> bool {
-    made.is_coming() || (made.phase == Phase::Enrolled && state.worker(made.id).is_none_or(|worker| worker.stream == 0))
-}
-
 /// The waiting jobs that could run on a worker which is being made; one of each class.
 fn waiting<'a>(state: &'a State, made: &'a MadeWorker) -> impl Iterator<Item = Demand> + 'a {
     let heads = state.indexes.queue.heads().take(MAX_WAITING);
@@ -351,15 +270,13 @@ pub fn has_alternative(state: &State, made: &MadeWorker) -> bool {
         known.filter(|(_, provider)| provider.name != made.provider && provider.state == ProviderState::Active)
     };
     waiting(state, made).any(|demand| {
-        let needed = demand.needed();
         others().any(|(pool, provider)| {
-            let size = with_default(pool.size_for(&needed));
+            let order = MachineOrder::new(state, pool, provider, &demand);
             provider.trouble.is_none()
                 && provider.unfit_troubles(&pool.name).all(|trouble| trouble.next_try <= state.stamp())
                 && provider.serves(pool, fit::image(&demand.spec))
-                && misfit(prospect(state, pool, Some(provider), WorkerId(0), size, state.stamp()), pool, size, &demand)
-                    .is_none()
-                && no_place(state, provider, size, state.stamp()).is_none()
+                && order.misfit(state.stamp()).is_none()
+                && no_place(state, provider, order.size, state.stamp()).is_none()
                 && (pool.name == made.pool || size_of(state, pool, &provider.name) < pool.max as usize)
         })
     })
@@ -368,7 +285,7 @@ pub fn has_alternative(state: &State, made: &MadeWorker) -> bool {
 /// What the pool could do for a worker of its own image that no job needs yet.
 pub(crate) fn warm(state: &State, pool: &Pool, now: Millis) -> Option<(String, Capacity)> {
     let size = with_default(pool.size);
-    let (provider, _) = provider_of(state, pool, None, size, now, |_| None).ok()?;
+    let (provider, _) = provider_of(state, pool, None, |_| size, now, |_| None).ok()?;
     let works = matches!(tries(state, pool, None, now), RetryAllowance::Now);
     works.then(|| (provider.name.clone(), size))
 }
@@ -379,7 +296,7 @@ fn provider_of<'a>(
     state: &'a State,
     pool: &Pool,
     image: Option<&str>,
-    size: Capacity,
+    size: impl Fn(&Provider) -> Capacity,
     now: Millis,
     objection: impl Fn(&Provider) -> Option<PoolVerdict>,
 ) -> Result<(&'a Provider, bool), PoolVerdict> {
@@ -399,7 +316,7 @@ fn provider_of<'a>(
         }
         let lately = [
             unfit(state, provider, pool, now),
-            no_place(state, provider, size, now),
+            no_place(state, provider, size(provider), now),
             passing(state, provider, pool, image, now),
         ];
         let lately: Vec<_> = lately.into_iter().flatten().collect();
@@ -559,16 +476,4 @@ fn tries(state: &State, pool: &Pool, image: Option<&str>, now: Millis) -> RetryA
         return fails(Some(next.max(now.plus(IMAGE_RETRY_DELAYS_MS[1]))));
     }
     if next > now { fails(Some(next)) } else { RetryAllowance::One }
-}
-
-/// A worker's size, with the default for what is zero.
-#[must_use]
-pub fn with_default(size: Capacity) -> Capacity {
-    let or = |own: u64, default: u64| if own > 0 { own } else { default };
-    Capacity {
-        slots: size.slots.max(1),
-        cpu_millis: or(size.cpu_millis, DEFAULT_SIZE.0),
-        memory_mb: or(size.memory_mb, DEFAULT_SIZE.1),
-        ..size
-    }
 }

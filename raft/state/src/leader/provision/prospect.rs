@@ -1,6 +1,5 @@
 //! Predicts the worker that an order will bring, from its pool and the last [`Delivery`].
 
-use crate::command::validate::MAX_MEMORY_MB;
 use crate::model::{
     agent,
     delivery::Delivery,
@@ -14,9 +13,10 @@ use crate::state::{State, tenancy::Tenancy};
 /// How much the lifetimes of equal workers differ, because one takes longer than another to connect.
 const LIFETIME_TOLERANCE_MS: u64 = 5_000;
 
-/// What a worker of this size is expected to offer. A disk of unknown size counts as large enough, until the agent reports it.
+/// What a worker of this size is expected to offer, until its agent reports its disk.
 pub(crate) fn with_disk(size: Capacity) -> Capacity {
-    if size.storage_mb == 0 { Capacity { storage_mb: MAX_MEMORY_MB, ..size } } else { size }
+    let assumed = Pool::ASSUMED_STORAGE_MB * u64::from(size.slots);
+    if size.storage_mb == 0 { Capacity { storage_mb: assumed, ..size } } else { size }
 }
 
 /// A worker as it will probably be, so that jobs can be compared with it before it exists.
