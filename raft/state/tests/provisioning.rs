@@ -1,9 +1,10 @@
 //! A model of a batch system behind a pool: machines are queued for random times, are smaller than ordered, end after a while,
 //! and may be taken away. Every job that fits a machine runs, and the pool rarely orders for those that do not.
 //!
-//! `bill` has the model of a cloud with lasting faults.
+//! `bill` has the model of a cloud with lasting faults, and `contention` that of a pool for which jobs compete.
 
 mod bill;
+mod contention;
 
 use std::collections::BTreeMap;
 
@@ -71,6 +72,7 @@ impl Batch {
 
     fn order(&mut self, order: Want) {
         let (ticks, is_taken_away) = self.fates.get(self.orders).copied().unwrap_or((1, false));
+        assert_eq!(order.size, ORDERED);
         self.orders += 1;
         let worker = want(&mut self.world, order);
         step(&mut self.world, worker, Phase::Created);
@@ -102,7 +104,6 @@ fn world_with_pool(level: u32, pool: PutPool) -> World {
 }
 
 fn want(world: &mut World, Want { pool, number, provider, image, size }: Want) -> WorkerId {
-    assert_eq!(size, ORDERED);
     let worker = WorkerId(u128::from(number) + 100);
     let want =
         WantWorker { worker, secret: secret(worker), pool, number, provider, image, size, more: More::default() };
@@ -121,8 +122,11 @@ fn enrol(world: &mut World, worker: WorkerId) {
 }
 
 fn connect(world: &mut World, worker: WorkerId, labels: BTreeMap<String, String>) {
+    connect_as(world, worker, AgentInfo { capacity: DELIVERED, labels, ..AgentInfo::default() });
+}
+
+fn connect_as(world: &mut World, worker: WorkerId, info: AgentInfo) {
     enrol(world, worker);
-    let info = AgentInfo { capacity: DELIVERED, labels, ..AgentInfo::default() };
     let on = SessionRef { worker, session: SessionId(1) };
     let open = OpenSession { on, previous: None, info, adopted: Vec::new(), dead: Vec::new() };
     world.apply(Caller::Agent(worker), Command::OpenSession(Box::new(open)));

@@ -8,6 +8,7 @@ use imbl::OrdMap;
 use super::{
     demand::Demand,
     order::usage::RecentUsage,
+    provision::Progress,
     scheduler::{backfill::estimates::Estimates, blocked::Blocked, reserved::Reservation, short_jobs::ShortJobs},
     start_checks::StartChecks,
 };
@@ -20,10 +21,7 @@ use crate::model::{
     secret_link::{Outage, Outages, reference_key},
     spec::JobSpec,
 };
-use crate::state::{
-    State,
-    index::queue::{Class, Order},
-};
+use crate::state::State;
 
 /// A job that could run elsewhere waits this long for a worker to answer a request for a heartbeat, and this long in
 /// total for any number of better workers. This bounds the delay that a dead worker causes.
@@ -73,7 +71,7 @@ pub struct LeaderMemory {
     /// What queues and users have used, for fair share.
     pub(crate) recent_usage: RecentUsage,
     /// Where [`crate::provision()`] goes on.
-    pub(crate) go_on: Option<(Order, Class)>,
+    pub(crate) go_on: Option<Progress>,
     /// The secret sources that are down.
     pub(crate) outages: Arc<Outages>,
     /// The most live attempts for which the nodes have memory. `None`: they are not short of it.

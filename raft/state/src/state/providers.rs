@@ -197,8 +197,8 @@ pub(crate) fn size_of(state: &State, pool: &Pool, provider: &str) -> usize {
 
 /// A worker counts from the wish to make it until nothing is left of it. One that is written off counts only for its own provider,
 /// which may be unable to confirm for a long time that nothing is left.
-pub(crate) fn counted<'a>(state: &'a State, pool: &'a Pool, provider: &'a str) -> impl Iterator<Item = &'a MadeWorker> {
-    let left = state.made_workers().filter(|made| made.pool == pool.name && made.gone_at.is_none());
+pub(crate) fn counted<'a>(state: &'a State, pool: &Pool, provider: &str) -> impl Iterator<Item = &'a MadeWorker> {
+    let left = state.made_workers().filter(move |made| made.pool == pool.name && made.gone_at.is_none());
     left.filter(move |made| made.provider == provider || !is_written_off(state, made))
 }
 

@@ -239,7 +239,7 @@ impl Liveness {
 
     /// Records where the next decision about workers goes on.
     pub fn provisioned(&mut self, provision: &Provision) {
-        self.memory.go_on = provision.go_on;
+        self.memory.go_on.clone_from(&provision.go_on);
     }
 
     /// Returns commands for the leases that are due: attempts whose lease has expired, and attempts whose time-out

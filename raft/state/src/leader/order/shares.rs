@@ -64,19 +64,20 @@ impl<'a> Shares<'a> {
         Some(self.accounts(self.state.queue_and_user(self.state.queued_job(order)?)))
     }
 
-    /// The part of the workers that an account has now, if it gives up `without`.
+    /// The part of the workers that an account has now, if it gives up `without`. With workers that drain or are only ordered, it can be
+    /// more than the whole.
     fn part(&self, account: Account, without: &Capacity) -> u128 {
         let Some(used) = self.used.get(&account).map(|used| used.minus(without)) else { return 0 };
         let parts = [
-            (u64::from(used.slots), u64::from(self.all.slots)),
+            // Shares also decide who gets the first workers of a pool.
+            (u64::from(used.slots), u64::from(self.all.slots.max(1))),
             (used.cpu_millis, self.all.cpu_millis),
             (used.memory_mb, self.all.memory_mb),
             (used.storage_mb, self.all.storage_mb),
             (u64::from(used.gpu), u64::from(self.all.gpu)),
         ];
         let part = |(used, all): (u64, u64)| (u128::from(used) * WHOLE).checked_div(all.into()).unwrap_or_default();
-        // Jobs on draining workers can make it more than the whole.
-        parts.into_iter().map(part).max().unwrap_or_default().min(WHOLE)
+        parts.into_iter().map(part).max().unwrap_or_default()
     }
 
     pub(super) fn of(&self, account: Account) -> u128 {
@@ -114,7 +115,7 @@ impl<'a> Shares<'a> {
 
     /// The usage for the next plan. Until then, accounts are charged for what they have after this one.
     pub(super) fn into_usage(mut self) -> RecentUsage {
-        let parts = self.used.keys().map(|account| (*account, self.part(*account, &Capacity::default())));
+        let parts = self.used.keys().map(|account| (*account, self.part(*account, &Capacity::default()).min(WHOLE)));
         let parts = parts.filter(|(_, part)| *part > 0).collect();
         self.usage.record(&parts, self.now);
         self.usage

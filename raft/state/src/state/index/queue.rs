@@ -95,12 +95,6 @@ impl Queue {
         self.heads.iter().copied()
     }
 
-    /// The same, from this one on.
-    pub(crate) fn heads_from(&self, from: Option<(Order, Class)>) -> impl Iterator<Item = (Order, Class)> + '_ {
-        let from = from.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Included);
-        self.heads.range((from, std::ops::Bound::Unbounded)).copied()
-    }
-
     /// Number of jobs of a class, and the highest and the lowest priority among them.
     pub(crate) fn size(&self, class: Class) -> (u64, (i32, i32)) {
         let by_priority = self.sizes.range((class, Reverse(i32::MAX))..=(class, Reverse(i32::MIN)));
