@@ -12,7 +12,7 @@ use hodei_state::{
 use super::{ADMIN, History, NODE, level_3::submit};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "f86dc586b733157c7a0d5705c47b16a0";
+pub const HASH: &str = "6878391aac29c51ddb419ff54b73527d";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
