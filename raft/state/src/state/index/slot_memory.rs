@@ -92,6 +92,13 @@ impl State {
         self.count_part(job, self.worker(worker).map_or(0, part_mb), begins);
     }
 
+    /// What such an attempt counts. `None` if no limit bounds its memory.
+    pub(crate) fn slot_memory_mb(&self, job: JobId, worker: WorkerId) -> Option<u64> {
+        let limit_mb = self.indexes.groups.lowest_memory_bound(groups_of(self.job(job)?.owner, self.terms(job)))?;
+        let slot = Slot { part_mb: part_mb(self.worker(worker)?), machines: self.machines(job).into() };
+        Some(slot.counts(limit_mb))
+    }
+
     /// Moves the live attempts of a worker to its new part. Call this before the worker's row changes.
     pub(crate) fn recount_slot_memory(&mut self, worker: &Worker) {
         let Some(old_mb) = self.worker(worker.id).map(part_mb).filter(|old| *old != part_mb(worker)) else { return };

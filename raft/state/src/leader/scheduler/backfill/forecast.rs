@@ -112,9 +112,13 @@ pub(super) struct ChargedAttempts(Vec<(Payer, Span, Capacity)>);
 
 impl ChargedAttempts {
     pub(super) fn read(Context { state, now, .. }: Context<'_>) -> Self {
-        let all = state.indexes.live.iter().take(MAX_ATTEMPTS).filter_map(|(&(_, job, _), live)| {
+        let all = state.indexes.live.iter().take(MAX_ATTEMPTS).filter_map(|(&(worker, job, _), live)| {
             let payer = Payer::of(groups_of(state.job(job)?.owner, state.terms(job)));
-            Some((payer, Span::of(live, now.stamp), live.needed))
+            let mut counted = live.needed;
+            if counted.memory_mb == 0 {
+                counted.memory_mb = state.slot_memory_mb(job, worker).unwrap_or_default();
+            }
+            Some((payer, Span::of(live, now.stamp), counted))
         });
         Self(all.collect())
     }
