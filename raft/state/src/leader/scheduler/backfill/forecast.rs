@@ -9,10 +9,9 @@ use crate::leader::{
 };
 use crate::model::{
     ids::{Millis, WorkerId},
-    limit::{Bound, groups_of},
+    limit::{Bound, Group, groups_of},
     registry::{Capacity, Worker},
 };
-use crate::state::index::groups::Payer;
 
 /// Maximum number of attempts that one forecast reads. It takes the workers with the fewest, and at least one for each machine.
 const MAX_ATTEMPTS: usize = 10_000;
@@ -107,33 +106,34 @@ impl Forecast {
     }
 }
 
-/// The live attempts with their payers, for the timelines of limits. A plan reads them once.
-pub(super) struct ChargedAttempts(Vec<(Payer, Span, Capacity)>);
+/// The live attempts of each queue, user and team, for the timelines of limits. A plan reads them once.
+pub(super) struct ChargedAttempts(BTreeMap<Group, Vec<(Span, Capacity)>>);
 
 impl ChargedAttempts {
     pub(super) fn read(Context { state, now, .. }: Context<'_>) -> Self {
-        let all = state.indexes.live.iter().take(MAX_ATTEMPTS).filter_map(|(&(worker, job, _), live)| {
-            let payer = Payer::of(groups_of(state.job(job)?.owner, state.terms(job)));
+        let mut by_group = BTreeMap::<_, Vec<_>>::new();
+        for (&(worker, job, _), live) in state.indexes.live.iter().take(MAX_ATTEMPTS) {
+            let Some(owner) = state.job(job).map(|job| job.owner) else { continue };
             let mut counted = live.needed;
             if counted.memory_mb == 0 {
                 counted.memory_mb = state.slot_memory_mb(job, worker).unwrap_or_default();
             }
-            Some((payer, Span::of(live, now.stamp), counted))
-        });
-        Self(all.collect())
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.0.len()
+            for group in groups_of(owner, state.terms(job)) {
+                by_group.entry(group).or_default().push((Span::of(live, now.stamp), counted));
+            }
+        }
+        Self(by_group)
     }
 
     /// The timeline of a bound on a resource. What the limit counts beyond the attempts that were read is never freed.
     pub(super) fn timeline(&self, cx: Context<'_>, bound: Bound, decisions: &Decisions) -> Timeline<u64> {
         let (group, measure) = bound.key;
-        let planned = decisions.started().map(|started| (started.payer, started.span, started.needed));
-        let own = self.0.iter().copied().chain(planned).filter(|(payer, ..)| payer.is_in(group));
-        let held: Vec<_> = own.map(|(_, span, needed)| (span, measure.of(&needed))).collect();
-        let unread = decisions.limits.counted(cx.state, bound.key).saturating_sub(held.iter().map(|it| it.1).sum());
+        let live = self.0.get(&group).into_iter().flatten().copied();
+        let planned = decisions.started().filter(|started| started.payer.is_in(group));
+        let all = live.chain(planned.map(|started| (started.span, started.needed)));
+        let held: Vec<_> = all.map(|(span, needed)| (span, measure.of(&needed))).collect();
+        let read: u64 = held.iter().map(|(_, amount)| amount).sum();
+        let unread = decisions.limits.counted(cx.state, bound.key).saturating_sub(read);
         Timeline::new(bound.most.saturating_sub(unread), bound.needed, held)
     }
 }

@@ -90,11 +90,12 @@ impl Forecasts {
             return Some(reservation);
         }
         // Two reservations must not count on the end of the same attempt.
-        let is_shared = |bound: &&Bound| bound.key.1 != Measure::Jobs && !reserved.has_any(bound.key, rank);
-        for bound in bounds.iter().filter(is_shared) {
+        let may_overtake = |bound: &&Bound| bound.key.1 != Measure::Jobs && !reserved.has_any(bound.key, rank);
+        for bound in bounds.iter().filter(may_overtake) {
             let charged = self.charged.get_or_insert_with(|| ChargedAttempts::read(cx));
-            self.probes += charged.len();
-            outlook.limits.push((*bound, charged.timeline(cx, *bound, decisions)));
+            let timeline = charged.timeline(cx, *bound, decisions);
+            self.probes += timeline.attempts();
+            outlook.limits.push((*bound, timeline));
         }
         // Attempts were preempted for it, or it is a gang between two rounds: no attempt counts as older.
         if earlier.is_some_and(|one| one.is_paid) || state.indexes.paused_gangs.contains(&job.id) {
