@@ -387,7 +387,7 @@ mod tests {
     fn the_expected_start_and_a_rounded_backfill_timeout_reach_the_json() {
         let state = State::new();
         let spec = JobSpec::default();
-        let subject = Subject::Spec { spec: &spec, owner: None, team: None, machines: 1 };
+        let subject = Subject::Spec { spec: &spec, owner: None, team: None, charged_team: None, machines: 1 };
         let mut explanation = explain(&state, None, Now { mono: Mono(0), stamp: Millis(0) }, subject).unwrap();
         explanation.start = Some(Start::Expected(Millis(1_700_000_000_000)));
         let mut json = |backfill_timeout_ms| {
