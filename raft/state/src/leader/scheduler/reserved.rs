@@ -289,7 +289,7 @@ impl Reserved {
         let rank = Rank::of(state, job, state.order(job, &demand.spec));
         let cx = Context { state, memory, now };
         let earliest = |workers| {
-            Forecast::new(cx, &demand, workers, &[], &Decisions::default()).earliest(Ends::Expected, Ends::Expected)
+            Forecast::new(cx, &demand, workers, None, &Decisions::default()).earliest(Ends::Expected, Ends::Expected)
         };
         let is_untaken = |worker: WorkerId| self.ahead(Resource::Worker(worker), rank).next().is_none();
         let untaken = able_workers(cx, &demand).filter(|worker| is_untaken(worker.id)).collect();

@@ -23,11 +23,23 @@ pub(crate) struct RunTime {
     pub(crate) limit_ms: Option<u64>,
 }
 
+impl RunTime {
+    fn new(mean_ms: Option<u64>, limit_ms: Option<u64>) -> Self {
+        Self { estimate_ms: mean_ms.into_iter().chain(limit_ms).min(), limit_ms }
+    }
+}
+
 /// Run times in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct LastTwo {
     older: u64,
     newer: u64,
+}
+
+impl LastTwo {
+    fn mean_ms(&self) -> u64 {
+        self.older.midpoint(self.newer).max(1)
+    }
 }
 
 /// See the module. A clone costs O(1).
@@ -67,20 +79,18 @@ impl Estimates {
     }
 
     /// Until one of its tasks has ended, an array counts as any job of its owner.
+    pub(crate) fn mean_ms(&self, state: &State, job: &Job) -> Option<u64> {
+        self.by_array.get(&state.whole(job.id)).or_else(|| self.by_owner.get(&job.owner)).map(LastTwo::mean_ms)
+    }
+
     pub(crate) fn of(&self, state: &State, job: &Job, spec: &JobSpec) -> RunTime {
-        let known = self.by_array.get(&state.whole(job.id)).or_else(|| self.by_owner.get(&job.owner));
-        run_time(known, allowed_ms(spec, state.terms(job.id)))
+        RunTime::new(self.mean_ms(state, job), allowed_ms(spec, state.terms(job.id)))
     }
 
     /// The same for a spec that is not submitted.
     pub(crate) fn of_spec(&self, owner: Option<Caller>, spec: &JobSpec) -> RunTime {
-        run_time(owner.and_then(|owner| self.by_owner.get(&owner)), allowed_ms(spec, None))
+        RunTime::new(owner.and_then(|owner| self.by_owner.get(&owner)).map(LastTwo::mean_ms), allowed_ms(spec, None))
     }
-}
-
-fn run_time(known: Option<&LastTwo>, limit_ms: Option<u64>) -> RunTime {
-    let mean_ms = known.map(|last| last.older.midpoint(last.newer).max(1));
-    RunTime { estimate_ms: mean_ms.into_iter().chain(limit_ms).min(), limit_ms }
 }
 
 fn push<K: Ord + Clone>(all: &mut OrdMap<K, LastTwo>, key: K, ran_ms: u64) {

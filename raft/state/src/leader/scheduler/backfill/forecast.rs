@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use super::timeline::{Ends, Span, Timeline};
 use crate::leader::{
     demand::Demand,
-    scheduler::{Context, decisions::Decisions},
+    scheduler::{Context, blocked::Waiting, decisions::Decisions},
 };
 use crate::model::{
-    ids::{Millis, WorkerId},
+    ids::{JobId, Millis, WorkerId},
     limit::{Bound, Group, groups_of},
     registry::{Capacity, Worker},
 };
@@ -32,6 +32,10 @@ pub(crate) fn has_workers(cx: Context<'_>, demand: &Demand) -> bool {
     able_workers(cx, demand).nth(demand.machines - 1).is_some()
 }
 
+fn with_estimate(cx: Context<'_>, job: JobId, span: Span, since: Option<Millis>) -> Span {
+    span.with_estimate(since, cx.now.stamp, || cx.memory.estimates.mean_ms(cx.state, cx.state.job(job)?))
+}
+
 /// The timelines of the workers among which a reservation chooses.
 pub(crate) struct Forecast {
     workers: BTreeMap<WorkerId, Timeline<Capacity>>,
@@ -40,15 +44,17 @@ pub(crate) struct Forecast {
 }
 
 impl Forecast {
-    /// `kept`: workers that are read in any case. `decisions`: what the plan has started so far.
+    /// The workers that a job keeps while it is `waiting` are read in any case. `decisions`: what the plan has started so far.
     pub(crate) fn new(
         cx: Context<'_>,
         demand: &Demand,
         mut workers: Vec<&Worker>,
-        kept: &[WorkerId],
+        waiting: Option<&Waiting>,
         decisions: &Decisions,
     ) -> Self {
         let mut forecast = Self { workers: BTreeMap::new(), machines: demand.machines, now: cx.now.stamp };
+        let kept = waiting.map(|waiting| &waiting.workers[..]).unwrap_or_default();
+        let since = waiting.and_then(|waiting| waiting.since);
         let mut attempts = 0;
         workers.sort_by_key(|worker| (!kept.contains(&worker.id), worker.used.slots));
         for worker in workers {
@@ -57,12 +63,18 @@ impl Forecast {
                 break;
             }
             let live = cx.state.indexes.live_on(worker.id);
-            let live = live.map(|(_, live)| (Span::of(live, cx.now.stamp), live.needed));
+            let live =
+                live.map(|(id, live)| (with_estimate(cx, id.job, Span::of(live, cx.now.stamp), since), live.needed));
             let planned = decisions.started_on(worker.id).map(|started| (started.span, started.needed));
             let timeline = Timeline::new(worker.capacity, demand.needed(), live.chain(planned).collect());
             forecast.workers.insert(worker.id, timeline);
         }
         forecast
+    }
+
+    /// See [`Timeline::trust_estimates`].
+    pub(super) fn trust_estimates(&mut self) {
+        self.workers.values_mut().for_each(Timeline::trust_estimates);
     }
 
     /// The number of attempts that were read.
@@ -107,7 +119,7 @@ impl Forecast {
 }
 
 /// The live attempts of each queue, user and team, for the timelines of limits. A plan reads them once.
-pub(super) struct ChargedAttempts(BTreeMap<Group, Vec<(Span, Capacity)>>);
+pub(super) struct ChargedAttempts(BTreeMap<Group, Vec<(JobId, Span, Capacity)>>);
 
 impl ChargedAttempts {
     pub(super) fn read(Context { state, now, .. }: Context<'_>) -> Self {
@@ -119,16 +131,23 @@ impl ChargedAttempts {
                 counted.memory_mb = state.slot_memory_mb(job, worker).unwrap_or_default();
             }
             for group in groups_of(owner, state.terms(job)) {
-                by_group.entry(group).or_default().push((Span::of(live, now.stamp), counted));
+                by_group.entry(group).or_default().push((job, Span::of(live, now.stamp), counted));
             }
         }
         Self(by_group)
     }
 
     /// The timeline of a bound on a resource. What the limit counts beyond the attempts that were read is never freed.
-    pub(super) fn timeline(&self, cx: Context<'_>, bound: Bound, decisions: &Decisions) -> Timeline<u64> {
+    pub(super) fn timeline(
+        &self,
+        cx: Context<'_>,
+        bound: Bound,
+        since: Option<Millis>,
+        decisions: &Decisions,
+    ) -> Timeline<u64> {
         let (group, measure) = bound.key;
-        let live = self.0.get(&group).into_iter().flatten().copied();
+        let live = self.0.get(&group).into_iter().flatten();
+        let live = live.map(|(job, span, counted)| (with_estimate(cx, *job, *span, since), *counted));
         let planned = decisions.started().filter(|started| started.payer.is_in(group));
         let all = live.chain(planned.map(|started| (started.span, started.needed)));
         let held: Vec<_> = all.map(|(span, needed)| (span, measure.of(&needed))).collect();

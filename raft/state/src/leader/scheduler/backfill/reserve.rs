@@ -20,7 +20,7 @@ use crate::leader::{
 };
 use crate::model::{
     array::Array,
-    ids::{JobId, Millis, Mono, WorkerId},
+    ids::{JobId, Millis, Mono},
     job::Job,
     limit::{Bound, Group, Measure},
     registry::{Capacity, Worker},
@@ -77,7 +77,7 @@ impl Forecasts {
             (true, Supply::Workers) => {
                 let workers = self.uncontested(cx, &demand, rank, reserved);
                 reservation.able = workers.iter().map(|worker| worker.id).collect();
-                outlook.workers = self.forecast(cx, job, &demand, workers, &waiting.workers, decisions);
+                outlook.workers = self.forecast(cx, job, &demand, workers, waiting, decisions);
                 outlook.workers.is_some()
             }
             (false, _) => !waiting.limits.last().is_some_and(|limit| reserved.is_awaited(*limit, rank)),
@@ -93,7 +93,7 @@ impl Forecasts {
         let may_overtake = |bound: &&Bound| bound.key.1 != Measure::Jobs && !reserved.has_any(bound.key, rank);
         for bound in bounds.iter().filter(may_overtake) {
             let charged = self.charged.get_or_insert_with(|| ChargedAttempts::read(cx));
-            let timeline = charged.timeline(cx, *bound, decisions);
+            let timeline = charged.timeline(cx, *bound, waiting.since, decisions);
             self.probes += timeline.attempts();
             outlook.limits.push((*bound, timeline));
         }
@@ -143,14 +143,14 @@ impl Forecasts {
         job: &Job,
         demand: &Demand,
         mut workers: Vec<&Worker>,
-        kept: &[WorkerId],
+        waiting: &Waiting,
         decisions: &Decisions,
     ) -> Option<Forecast> {
         if workers.len().checked_sub(demand.machines)? > 0 {
             // A job does not wait for the worker on which it has just failed.
             workers.retain(|worker| job.avoid != Some(worker.id) || worker.free().holds(&demand.needed()));
         }
-        let forecast = Forecast::new(cx, demand, workers, kept, decisions);
+        let forecast = Forecast::new(cx, demand, workers, Some(waiting), decisions);
         self.probes += forecast.attempts();
         Some(forecast)
     }
@@ -173,7 +173,7 @@ impl Outlook {
 
     /// Gives a reservation its workers, its limits and its expected start.
     fn fill(
-        &self,
+        mut self,
         Context { state, now, .. }: Context<'_>,
         reservation: &mut Reservation,
         bounds: &[Bound],
@@ -185,6 +185,10 @@ impl Outlook {
             Backfill::Off => Overtaking::Never,
         };
         let is_tentative = overtaking == Overtaking::ByEstimate;
+        if is_tentative {
+            self.workers.iter_mut().for_each(Forecast::trust_estimates);
+            self.limits.iter_mut().for_each(|(_, timeline)| timeline.trust_estimates());
+        }
         let ends = if is_tentative { Ends::Expected } else { Ends::Certain };
         let (start, workers) = match &self.workers {
             Some(forecast) if is_tentative => {

@@ -1,7 +1,8 @@
 //! When one worker or one limit will have room for a job, judged by the attempts that hold it.
 //!
 //! An attempt ends at its timeout. Without one, it is expected to run as long again as it has so far. Only the first kind of end is
-//! **certain**.
+//! **certain**. An attempt that has overtaken by its estimate is held to that, as long as it can be right. Otherwise its timeout would
+//! move the expected start, and let longer jobs in.
 
 use crate::model::{ids::Millis, registry::Capacity};
 use crate::state::index::Live;
@@ -51,25 +52,38 @@ pub(crate) struct Span {
     assigned_at: Millis,
     end: Millis,
     is_certain: bool,
+    /// When its estimate says that it ends, if it is younger than the reservation and has not run beyond that.
+    estimated_end: Option<Millis>,
 }
 
 impl Span {
     pub(crate) fn of(live: &Live, now: Millis) -> Self {
         let assigned_at = live.assigned_at;
         if live.must_stop() {
-            return Self { assigned_at, end: now, is_certain: true };
+            return Self { assigned_at, end: now, is_certain: true, estimated_end: None };
         }
         let end = match live.allowed_ms {
             Some(allowed_ms) => live.started_at.unwrap_or(now).plus(allowed_ms).max(now),
             None => now.plus(now.0.saturating_sub(assigned_at.0).max(1)),
         };
-        Self { assigned_at, end, is_certain: live.allowed_ms.is_some() }
+        Self { assigned_at, end, is_certain: live.allowed_ms.is_some(), estimated_end: None }
+    }
+
+    /// Adds the estimate of an attempt that is younger than `since`.
+    pub(crate) fn with_estimate(
+        self,
+        since: Option<Millis>,
+        now: Millis,
+        estimate_ms: impl FnOnce() -> Option<u64>,
+    ) -> Self {
+        let estimate_ms = since.filter(|since| *since < self.assigned_at).and_then(|_| estimate_ms());
+        Self { estimated_end: estimate_ms.map(|ms| self.assigned_at.plus(ms)).filter(|end| now < *end), ..self }
     }
 
     /// The span of an attempt that this plan assigns.
     pub(crate) fn planned(limit_ms: Option<u64>, now: Millis) -> Self {
         let end = now.plus(limit_ms.unwrap_or(1));
-        Self { assigned_at: now.plus(PROPOSAL_DELAY_MS), end, is_certain: limit_ms.is_some() }
+        Self { assigned_at: now.plus(PROPOSAL_DELAY_MS), end, is_certain: limit_ms.is_some(), estimated_end: None }
     }
 }
 
@@ -100,6 +114,14 @@ impl<A: Amount> Timeline<A> {
     pub(crate) fn new(total: A, needed: A, mut held: Vec<(Span, A)>) -> Self {
         held.sort_by_key(|(span, _)| span.end);
         Self { total, needed, held }
+    }
+
+    /// Lets attempts end at their estimates, for a tentative reservation.
+    pub(crate) fn trust_estimates(&mut self) {
+        for (span, _) in &mut self.held {
+            span.end = span.estimated_end.map_or(span.end, |end| end.min(span.end));
+        }
+        self.held.sort_by_key(|(span, _)| span.end);
     }
 
     pub(crate) fn attempts(&self) -> usize {
