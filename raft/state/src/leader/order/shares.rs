@@ -101,6 +101,12 @@ impl<'a> Shares<'a> {
         levels.find(|(own, other)| own != other).is_some_and(|(own, other)| self.without(own, without) < self.of(other))
     }
 
+    /// The same for a party that gives up all that it has.
+    pub(crate) fn goes_first_when_idle(&self, party: Party, other: Party) -> bool {
+        let used = self.accounts(party).map(|account| self.used.get(&account).copied().unwrap_or_default());
+        self.goes_first((party, &used.iter().fold(Capacity::default(), |most, used| most.or_more(used))), other)
+    }
+
     /// Notes that a party gets capacity.
     pub(super) fn add(&mut self, party: Party, used: &Capacity) {
         self.add_to(self.accounts(party), used);

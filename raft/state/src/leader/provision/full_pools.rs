@@ -7,6 +7,7 @@
 //! 3. a worker whose jobs all allow preemption and have a lower priority. They are preempted,
 //! 4. a worker that gets no more jobs,
 //! 5. a busy worker, which drains, if none of the pool's workers may run the job. Otherwise later jobs would keep them busy for ever.
+//!    A worker stays if its own jobs have the better share, because they would get its successor.
 //!
 //! Nothing of this is remembered: the next call finds the drained worker in step 4. Later jobs share the place that a job has claimed, so
 //! a pool gives up only as many workers as it will order anew.
@@ -131,8 +132,10 @@ impl<'a> Provisioner<'a> {
         let mut found = self.claim(&claimants, &[Self::claim_leaving, Self::release_idle]);
         if found.is_none() && !offers.is_empty() && (self.planned.contains(&job.id) || preempts_for(self.state, job.id))
         {
-            // The scheduler has a worker for it.
-            return Served { tasks: 1, is_last: self.state.array(job.id).is_some() };
+            // The scheduler has a worker for it. The other tasks of an array wait for the same workers.
+            let is_array = self.state.array(job.id).is_some();
+            claimants.iter().filter(|_| is_array).for_each(|claimant| self.keep_for(claimant));
+            return Served { tasks: 1, is_last: is_array };
         }
         found = found.or_else(|| self.claim(&claimants, &[Self::preempt, Self::claim_draining, Self::drain]));
         let Some(offer) = found else {
@@ -264,11 +267,23 @@ impl<'a> Provisioner<'a> {
             return false;
         }
         let oldest_start = |made: &MadeWorker| state.live_attempts(made.id).map(|attempt| attempt.assigned_at).min();
-        let spare = occupants.busy.iter().enumerate().filter(|(_, made)| self.is_unclaimed(made));
+        let spare = occupants
+            .busy
+            .iter()
+            .enumerate()
+            .filter(|(_, made)| self.is_unclaimed(made) && !has_better_share(state, made, claimant));
         let Some((index, _)) = spare.max_by_key(|(_, made)| oldest_start(made)) else { return false };
         self.released.insert(occupants.busy.remove(index).id);
         true
     }
+}
+
+/// Whether a job on a worker goes before the claimant once all of its party's jobs have ended. Its party would get the new worker.
+fn has_better_share(state: &State, made: &MadeWorker, claimant: &Claimant<'_, '_>) -> bool {
+    let Some(shares) = claimant.shares else { return false };
+    let own = state.queue_and_user(claimant.job);
+    let mut jobs = state.live_attempts(made.id).filter_map(|attempt| state.job(attempt.id.job));
+    jobs.any(|job| shares.goes_first_when_idle(state.queue_and_user(job), own))
 }
 
 /// The attempts of a worker that are not being stopped.
