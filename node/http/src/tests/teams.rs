@@ -134,7 +134,7 @@ async fn a_default_team_pays_for_all_kinds_of_work_and_reads_none() {
     ask(&ana, "PUT /templates/t", json!({ "file": file }), 200).await;
     ask(&ana, "POST /pipelines/run", json!({ "template": "t" }), 201).await;
     let stray = ask(&ana, "POST /jobs", json!({ "spec": { "run": "true", "charged_team": "ops" } }), 201).await;
-    assert!(stray["warnings"].to_string().contains("not charged to ops"), "{stray}");
+    assert_eq!(stray["charged_team"], "web", "ops is not her team");
     let jobs = get(&bob, "/jobs").await["items"].take();
     assert_eq!(jobs.as_array().unwrap().len(), 4);
     for job in jobs.as_array().unwrap() {

@@ -259,9 +259,10 @@ fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::Work
             awaited: *awaited,
             ..named("unheard")
         },
-        WorkerVerdict::NoRoom { lacks, held_by, free_by } => v1::WorkerVerdict {
+        WorkerVerdict::NoRoom { lacks, held_by, is_reserved, free_by } => v1::WorkerVerdict {
             lacks: lacks.iter().map(lack).collect(),
             held_by: held_by.iter().map(ToString::to_string).collect(),
+            reserved: *is_reserved,
             free_by_ms: to_proto::optional_ms(*free_by),
             ..named("no_room")
         },

@@ -96,6 +96,8 @@ pub struct Verdict {
     pub lacks: Vec<Lack>,
     /// Some of the jobs that hold its capacity, for `no_room`.
     pub held_by: Vec<String>,
+    /// Whether it has room that is reserved for the jobs in `held_by`, for `no_room`.
+    pub reserved: bool,
     /// When time-outs will have made room at the latest, for `no_room`; null if that is not certain.
     pub free_by: Option<String>,
     /// The worker's state, for `takes_none`.
@@ -214,6 +216,7 @@ impl From<&v1::WorkerVerdict> for Verdict {
             score: worker.score.as_ref().map(Score::from),
             lacks: worker.lacks.iter().map(Lack::from).collect(),
             held_by: worker.held_by.clone(),
+            reserved: worker.reserved,
             free_by: time(worker.free_by_ms),
             state: text(&worker.state),
             constraint: worker.constraint.as_ref().map(unmet),

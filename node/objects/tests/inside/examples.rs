@@ -278,6 +278,7 @@ pub fn explanation() -> GetSchedulingDecisionResponse {
             score: score(),
             lacks: vec![Lack { what: "memory_mb".into(), needed: 2_048, there: 1_024 }],
             held_by: vec![EARLIER_JOB.into()],
+            reserved: true,
             free_by_ms: NOON + 60_000,
             state: "Draining".into(),
             constraint: Some(constraint()),

@@ -243,8 +243,9 @@ pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
                 let awaited = if *awaited { ", awaited" } else { "" };
                 format!("fits, score {}, newest heartbeat {age:?}{awaited}", score.total())
             }
-            WorkerVerdict::NoRoom { lacks, held_by, free_by } => {
-                format!("{}, held by {held_by:?}, free {:?}", self::lacks(lacks), free_by.as_ref().map(span))
+            WorkerVerdict::NoRoom { lacks, held_by, is_reserved, free_by } => {
+                let held = if *is_reserved { "reserved for" } else { "held by" };
+                format!("{}, {held} {held_by:?}, free {:?}", self::lacks(lacks), free_by.as_ref().map(span))
             }
             WorkerVerdict::TooSmall(lacks) => format!("too small: {}", self::lacks(lacks)),
             WorkerVerdict::Constraint { constraint: Constraint { attribute, operator, value }, actual } => {

@@ -232,7 +232,8 @@ fn verdict_text(worker: &WorkerVerdict) -> String {
         "no_room" => {
             let held: Vec<_> = worker.held_by.iter().map(|job| output::short(job)).collect();
             let by = output::time_text(worker.free_by_ms).map(|at| format!(", free by {at}")).unwrap_or_default();
-            format!("free: {}; held by {}{by}", lacks(), held.join(" "))
+            let relation = if worker.reserved { "reserved for" } else { "held by" };
+            format!("free: {}; {relation} {}{by}", lacks(), held.join(" "))
         }
         "set_aside" => {
             let aside = worker.set_aside.as_ref().map(set_aside_text).unwrap_or_default();

@@ -8,7 +8,7 @@ use crate::leader::{
     memory::LeaderMemory,
     scheduler::{
         Context,
-        backfill::estimates::RunTime,
+        backfill::{estimates::RunTime, forecast::room_at},
         reservations_until,
         reserved::{Overtaking, Rank, Reserved},
     },
@@ -61,6 +61,14 @@ pub(super) fn expected_start(start: Start, blocker: Option<Blocker>, reserved: &
         (Start::ByTimeouts(by), Some(at)) if by <= at && !may_be_delayed => start,
         (_, Some(at)) => Start::Expected(at),
         (_, None) => start,
+    }
+}
+
+/// A job that waits for a limit has reserved no worker yet, and perhaps not its other limits. It starts when these have room too.
+pub(super) fn after_limit(start: Start, cx: Context<'_>, job: &Job, demand: &Demand) -> Start {
+    match start {
+        Start::Expected(at) => Start::Expected(room_at(cx, job, demand).map_or(at, |room| room.max(at))),
+        other => other,
     }
 }
 

@@ -146,13 +146,19 @@ impl<'a> Judge<'a> {
             return WorkerVerdict::NoRoom {
                 lacks: shortages(&worker.free(), &self.needed),
                 held_by: if self.holders { self.held_by(worker) } else { Vec::new() },
+                is_reserved: false,
                 free_by: (self.holders && self.demand.machines == 1).then(|| self.free_by(worker)).flatten(),
             };
         }
         let left = self.reserved.left(worker.id, worker.free(), self.rank);
         if !left.holds(&self.needed) {
             let held_by = self.reserved.for_jobs(worker.id, self.rank).take(MAX_HOLDERS).collect();
-            return WorkerVerdict::NoRoom { lacks: shortages(&left, &self.needed), held_by, free_by: None };
+            return WorkerVerdict::NoRoom {
+                lacks: shortages(&left, &self.needed),
+                held_by,
+                is_reserved: true,
+                free_by: None,
+            };
         }
         let candidate = Candidate::new(self.state, worker, &self.state.weights(), self.memory, self.now);
         if self.memory.is_some() && candidate.fresh(self.spec).is_none() {

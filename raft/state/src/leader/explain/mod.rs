@@ -19,7 +19,9 @@ use self::{
     judge::Judge,
     verdict::{Blocker, PoolVerdict, WorkerVerdict},
 };
-use super::{demand::Demand, memory::LeaderMemory, order::yields, provision::pools, start_checks::Unfit};
+use super::{
+    demand::Demand, memory::LeaderMemory, order::yields, provision::pools, scheduler::Context, start_checks::Unfit,
+};
 use crate::model::{
     array::Array,
     ids::{AttemptRef, Caller, JobId, Millis, Now, WorkerId},
@@ -235,6 +237,10 @@ fn pending(
         Some(Blocker::Backoff { until }) if judge.blocker(&workers).is_none() => Start::AfterBackoff(until),
         Some(Blocker::StartAt { at }) if judge.blocker(&workers).is_none() => Start::AfterBackoff(Millis(at.0)),
         _ => backfill::expected_start(start_of(blocker, ahead, &workers), blocker, &reserved, rank),
+    };
+    let start = match job.zip(memory).filter(|_| blocker == Some(Blocker::Limit)) {
+        Some((job, memory)) => backfill::after_limit(start, Context { state, memory, now }, job, demand),
+        None => start,
     };
     let may_be_held_back =
         !waits_as_pipeline && matches!(blocker, Some(Blocker::NoRoom | Blocker::Share | Blocker::Limit));

@@ -150,6 +150,8 @@ pub enum WorkerVerdict {
         lacks: Vec<Shortage>,
         /// Some of the jobs that hold the capacity.
         held_by: Vec<JobId>,
+        /// Whether they only have a reservation of it.
+        is_reserved: bool,
         /// When enough capacity will be free, at the latest, because of time-outs.
         free_by: Option<Millis>,
     },

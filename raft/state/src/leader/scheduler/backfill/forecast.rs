@@ -9,7 +9,8 @@ use crate::leader::{
 };
 use crate::model::{
     ids::{JobId, Millis, WorkerId},
-    limit::{Bound, Group, groups_of},
+    job::Job,
+    limit::{Bound, Group, Measure, groups_of},
     registry::{Capacity, Worker},
 };
 
@@ -30,6 +31,17 @@ pub(super) fn is_able(cx: Context<'_>, demand: &Demand, worker: &Worker) -> bool
 /// Whether the job has a worker for each of its machines, once these are empty.
 pub(crate) fn has_workers(cx: Context<'_>, demand: &Demand) -> bool {
     able_workers(cx, demand).nth(demand.machines - 1).is_some()
+}
+
+/// When the workers and all limits of a job are expected to have room, if no other job starts meanwhile.
+pub(crate) fn room_at(cx: Context<'_>, job: &Job, demand: &Demand) -> Option<Millis> {
+    let decisions = Decisions::default();
+    let workers = Forecast::new(cx, demand, able_workers(cx, demand).collect(), None, &decisions);
+    let charged = ChargedAttempts::read(cx);
+    let bounds = cx.state.limits_on(job).filter(|bound| bound.key.1 != Measure::Jobs);
+    let by_limits =
+        bounds.filter_map(|bound| charged.timeline(cx, bound, None, &decisions).room_at(Ends::Expected, cx.now.stamp));
+    by_limits.chain(workers.earliest(Ends::Expected, Ends::Expected).map(|(start, _)| start)).max()
 }
 
 fn with_estimate(cx: Context<'_>, job: JobId, span: Span, since: Option<Millis>) -> Span {
