@@ -12,7 +12,7 @@
 //!                        are free now. C would still hold them then, and waits. It competes with B, so it reserves nothing
 //! D    2      3 h        D may overtake, because B still fits beside it
 //! E    1      10 min     E may overtake, because it ends in time
-//!                        At the end of the queue, the overtakers start, the shortest first: E, and then D
+//!                        At the end of the queue, the overtakers start, the shortest first: E, and D beside it
 //! ```
 //!
 //! # The parts
