@@ -3,12 +3,13 @@
 //!
 //! 1. between queues. Those without a weight together count as `default`, so a new name gains nothing,
 //! 2. within a queue, between users. A team with a weight counts as one user,
-//! 3. within a user's part of `default`, between the queues that it stands for.
+//! 3. within a user's part of `default`, between the queues that it stands for. These take turns: the one that has least now goes first,
+//!    then the higher priority, then the one that has waited longest. Past usage would always favour a name that is new.
 //!
 //! Usage counts the resource of which an account's jobs have the largest part. So a job that needs half of all memory counts as half of
 //! the workers, however few cores it needs.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use super::{
     Item,
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::leader::memory::LeaderMemory;
 use crate::model::{
-    ids::{Mono, Now},
+    ids::Now,
     limit::{Group, queue_of},
     registry::Capacity,
 };
@@ -29,11 +30,21 @@ const USAGE_LOOKAHEAD_MS: u128 = 5_000;
 /// The queue and the user of a class.
 pub(crate) type Party = (Group, Option<Group>);
 
+/// An account's place among the others of its level. The smallest goes first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Standing {
+    share: u128,
+    /// On the third level: the priority of its next job, and how long it has waited for its turn.
+    turn: Option<(Reverse<i32>, Reverse<u64>)>,
+    /// Its next job.
+    pub(super) first: Item,
+}
+
 /// The share of each account.
 pub(crate) struct Shares<'a> {
     state: &'a State,
     usage: RecentUsage,
-    now: Mono,
+    now: Now,
     all: Capacity,
     /// What each account has, with what the walk has handed out.
     used: BTreeMap<Account, Capacity>,
@@ -47,7 +58,7 @@ impl<'a> Shares<'a> {
             let all = workers.fold(Capacity::default(), |all, worker| all.plus(&worker.capacity));
             let mut usage = memory.map(|memory| memory.recent_usage.clone()).unwrap_or_default();
             usage.start(state, now, |payer| charged_accounts(state, payer));
-            let mut shares = Self { state, usage, now: now.mono, all, used: BTreeMap::new() };
+            let mut shares = Self { state, usage, now, all, used: BTreeMap::new() };
             for (payer, used) in state.indexes.groups.payers() {
                 shares.add_to(charged_accounts(state, payer), &used);
             }
@@ -80,7 +91,17 @@ impl<'a> Shares<'a> {
         parts.into_iter().map(part).max().unwrap_or_default()
     }
 
-    pub(super) fn of(&self, account: Account) -> u128 {
+    pub(super) fn standing(&self, account: Account, first: Item) -> Standing {
+        let (order @ (priority, ..), _) = first;
+        let turn = matches!(account, Account::Party(..)).then(|| {
+            let queued_at = self.state.queued_job(order).map_or(self.now.stamp, |job| self.state.queued_at(job));
+            let queued_ms = self.now.stamp.0.saturating_sub(queued_at.0);
+            (priority, Reverse(self.usage.idle_ms(account, self.now.mono).min(queued_ms)))
+        });
+        Standing { share: self.of(account), turn, first }
+    }
+
+    fn of(&self, account: Account) -> u128 {
         self.without(account, &Capacity::default())
     }
 
@@ -88,10 +109,10 @@ impl<'a> Shares<'a> {
         let weight = match account {
             Account::Group(group) => self.state.indexes.groups.weight(group),
             Account::DefaultQueue => self.state.indexes.groups.weight(queue_of(None)),
-            Account::Party(..) => 1,
+            Account::Party(..) => return self.part(account, without),
             Account::NoUser => return 0,
         };
-        let usage = self.usage.of(account, self.now) + self.part(account, without) * USAGE_LOOKAHEAD_MS;
+        let usage = self.usage.of(account, self.now.mono) + self.part(account, without) * USAGE_LOOKAHEAD_MS;
         usage / u128::from(weight)
     }
 
@@ -123,7 +144,7 @@ impl<'a> Shares<'a> {
     pub(super) fn into_usage(mut self) -> RecentUsage {
         let parts = self.used.keys().map(|account| (*account, self.part(*account, &Capacity::default()).min(WHOLE)));
         let parts = parts.filter(|(_, part)| *part > 0).collect();
-        self.usage.record(&parts, self.now);
+        self.usage.record(&parts, self.now.mono);
         self.usage
     }
 }

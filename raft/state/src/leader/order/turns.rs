@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Item, shares::Shares, usage::Account};
-
-/// An account's share, and its next job, which decides among equal shares.
-type Standing = (u128, Item);
+use super::{
+    Item,
+    shares::{Shares, Standing},
+    usage::Account,
+};
 
 /// An account with all that is below it. Each operation costs O(log n).
 #[derive(Default)]
@@ -34,8 +35,8 @@ impl Turns {
     /// Removes the next job.
     pub(super) fn take(&mut self, shares: &Shares<'_>) -> Option<Item> {
         // No share shrinks within a walk, so only the first account needs to be up to date.
-        while let Some(&((known, _), account)) = self.by_share.first() {
-            if known == shares.of(account) {
+        while let Some(&(known, account)) = self.by_share.first() {
+            if known == shares.standing(account, known.first) {
                 return self.change(shares, account, |below| below.take(shares));
             }
             self.change(shares, account, |_| ());
@@ -51,7 +52,7 @@ impl Turns {
         });
         let result = change(&mut below);
         if let Some(first) = below.first() {
-            let standing = (shares.of(account), first);
+            let standing = shares.standing(account, first);
             self.by_share.insert((standing, account));
             self.below.insert(account, (standing, below));
         }
@@ -59,6 +60,6 @@ impl Turns {
     }
 
     fn first(&self) -> Option<Item> {
-        self.by_share.first().map(|((_, item), _)| *item).or_else(|| self.jobs.first().copied())
+        self.by_share.first().map(|(standing, _)| standing.first).or_else(|| self.jobs.first().copied())
     }
 }

@@ -93,6 +93,15 @@ impl RecentUsage {
         (usage * left + steady * (ONE - left)) / ONE
     }
 
+    /// For how long an account has had nothing.
+    pub(super) fn idle_ms(&self, account: Account, now: Mono) -> u64 {
+        match self.accounts.get(&account) {
+            Some(_) if self.parts.contains_key(&account) => 0,
+            Some((_, since)) => now.0.saturating_sub(since.0),
+            None => u64::MAX,
+        }
+    }
+
     /// Records the parts that accounts have from now on. All other accounts have none.
     pub(super) fn record(&mut self, parts: &BTreeMap<Account, u128>, now: Mono) {
         let ended = self.parts.keys().filter(|account| !parts.contains_key(account));
