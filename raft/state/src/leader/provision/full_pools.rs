@@ -7,7 +7,7 @@
 //! 3. a worker whose jobs all allow preemption and have a lower priority. They are preempted,
 //! 4. a worker that gets no more jobs,
 //! 5. a busy worker, which drains, if none of the pool's workers may run the job. Otherwise later jobs would keep them busy for ever.
-//!    A worker stays if its own jobs have the better share, because they would get its successor.
+//!    Under fair share, a worker stays while it is new, and if its own jobs would get its successor.
 //!
 //! Nothing of this is remembered: the next call finds the drained worker in step 4. Later jobs share the place that a job has claimed, so
 //! a pool gives up only as many workers as it will order anew.
@@ -25,7 +25,7 @@ use super::{
 use crate::command::Command;
 use crate::leader::{demand::Demand, order::shares::Shares, scheduler::preemption::preempts_for};
 use crate::model::{
-    ids::WorkerId,
+    ids::{Millis, WorkerId},
     job::{Attempt, Job},
     provider::{COST_CONTROL_LEVEL, MadeWorker},
     registry::Capacity,
@@ -39,6 +39,11 @@ use crate::state::{
 const MAX_CLAIMS: usize = 256;
 /// Maximum number of workers whose jobs are preempted per call.
 const MAX_PREEMPTIONS: usize = 16;
+
+/// Under fair share, a worker is not drained before it has served this long, and so many times as long as it took to start.
+/// Otherwise two users with equal shares would replace it whenever the lead changes.
+const MIN_SERVICE_MS: u64 = 60_000;
+const MIN_SERVICE_PER_START: u64 = 5;
 
 /// What is left to the jobs that have to wait for busy workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -271,16 +276,21 @@ impl<'a> Provisioner<'a> {
             .busy
             .iter()
             .enumerate()
-            .filter(|(_, made)| self.is_unclaimed(made) && !has_better_share(state, made, claimant));
+            .filter(|(_, made)| self.is_unclaimed(made) && !keeps_its_turn(state, made, claimant, self.now));
         let Some((index, _)) = spare.max_by_key(|(_, made)| oldest_start(made)) else { return false };
         self.released.insert(occupants.busy.remove(index).id);
         true
     }
 }
 
-/// Whether a job on a worker goes before the claimant once all of its party's jobs have ended. Its party would get the new worker.
-fn has_better_share(state: &State, made: &MadeWorker, claimant: &Claimant<'_, '_>) -> bool {
+/// Whether fair share leaves a worker to its jobs: it is new, or their party would get its successor.
+fn keeps_its_turn(state: &State, made: &MadeWorker, claimant: &Claimant<'_, '_>, now: Millis) -> bool {
     let Some(shares) = claimant.shares else { return false };
+    let registered_at = state.worker(made.id).map_or(now, |worker| worker.registered_at);
+    let start_ms = registered_at.0.saturating_sub(made.wanted_at.0);
+    if now < registered_at.plus(start_ms.saturating_mul(MIN_SERVICE_PER_START).max(MIN_SERVICE_MS)) {
+        return true;
+    }
     let own = state.queue_and_user(claimant.job);
     let mut jobs = state.live_attempts(made.id).filter_map(|attempt| state.job(attempt.id.job));
     jobs.any(|job| shares.goes_first_when_idle(state.queue_and_user(job), own))
