@@ -366,10 +366,12 @@ impl Reserved {
         self.binding(Resource::Worker(worker), rank).map(|one| one.job)
     }
 
-    /// How much of what is `free` of a limit a job may use.
-    pub(crate) fn left_of(&self, limit: LimitKey, free: u64, rank: Rank) -> u64 {
-        let free = free.saturating_sub(self.is_claimed(limit, rank).into());
-        self.binding(Resource::Limit(limit), rank).fold(free, |free, one| free.saturating_sub(one.amounts(limit).1))
+    /// How much of what is `free` of a limit a job may use. Beside a reservation, it must have room for the most that it may take.
+    pub(crate) fn left_of(&self, Bound { key, needed, takes, .. }: Bound, free: u64, rank: Rank) -> u64 {
+        let free = free.saturating_sub(self.is_claimed(key, rank).into());
+        let withheld =
+            self.binding(Resource::Limit(key), rank).map(|one| one.amounts(key).1).reduce(u64::saturating_add);
+        withheld.map_or(free, |withheld| free.saturating_sub(withheld).saturating_sub(takes - needed))
     }
 
     /// For each reservation ahead of a job, how long the job may run to overtake it.
@@ -395,7 +397,7 @@ impl Reserved {
     }
 
     pub(crate) fn full_limit_at(&self, state: &State, job: &Job, rank: Rank) -> Option<FullLimit> {
-        state.full_limit(job).or_else(|| state.first_limit(job, |limit, free| self.left_of(limit, free, rank)))
+        state.full_limit(job).or_else(|| state.first_limit(job, |bound, free| self.left_of(bound, free, rank)))
     }
 
     /// Whether a limit would allow the job beside the jobs ahead for which it is reserved, if nothing ran.

@@ -300,7 +300,7 @@ impl State {
     }
 
     /// The first limit of which too little is `left` for a job, given what is free. One that the job alone exceeds goes first.
-    pub(crate) fn first_limit(&self, job: &Job, left: impl Fn(LimitKey, u64) -> u64) -> Option<FullLimit> {
+    pub(crate) fn first_limit(&self, job: &Job, left: impl Fn(Bound, u64) -> u64) -> Option<FullLimit> {
         self.first_of(self.limits_on(job), self.terms(job.id), left)
     }
 
@@ -309,10 +309,9 @@ impl State {
         &self,
         bounds: impl Iterator<Item = Bound>,
         terms: Option<&Terms>,
-        left: impl Fn(LimitKey, u64) -> u64,
+        left: impl Fn(Bound, u64) -> u64,
     ) -> Option<FullLimit> {
-        let is_full =
-            |it: &Bound| left(it.key, it.most.saturating_sub(self.indexes.groups.counted(it.key))) < it.needed;
+        let is_full = |it: &Bound| left(*it, it.most.saturating_sub(self.indexes.groups.counted(it.key))) < it.needed;
         let bound = bounds.filter(is_full).min_by_key(|it| it.needed <= it.most)?;
         let Bound { key, most, needed, .. } = bound;
         let (group, measure) = key;

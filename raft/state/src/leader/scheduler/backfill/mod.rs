@@ -93,14 +93,14 @@ impl<'a> Waitlist<'a> {
     /// How many jobs like this one its limits let start.
     pub(super) fn places(&self, job: &Job, rank: Rank, decisions: &Decisions) -> u32 {
         let free = decisions.limits.free_for(self.cx.state, job);
-        starts(free.map(|(bound, free)| (bound, self.reserved.left_of(bound.key, free, rank))))
+        starts(free.map(|(bound, free)| (bound, self.reserved.left_of(bound, free, rank))))
     }
 
     /// Handles the first job of a class for which a limit has no place.
     pub(super) fn await_limits(&mut self, job: &Job, item: Item, rank: Rank, decisions: &Decisions) {
         let state = self.cx.state;
         let mut full: Vec<_> = decisions.limits.free_for(state, job).collect();
-        full.retain(|(bound, free)| self.reserved.left_of(bound.key, *free, rank) < bound.needed);
+        full.retain(|(bound, free)| self.reserved.left_of(*bound, *free, rank) < bound.needed);
         let is_taken = |key: LimitKey| decisions.limits.counts(key) || state.indexes.admission.is_held(key.0);
         let is_lost = |(bound, free): &&(Bound, u64)| {
             (*free < bound.needed && is_taken(bound.key)) || self.reserved.is_claimed(bound.key, rank)
@@ -144,7 +144,7 @@ impl<'a> Waitlist<'a> {
     /// Whether claims could decide if a job's limits let it start.
     pub(super) fn has_claims_on_limits(&self, job: &Job, decisions: &Decisions) -> bool {
         let is_claimed = |(bound, free): (Bound, u64)| {
-            self.claims.limits.get(&bound.key).is_some_and(|claimed| free.saturating_sub(*claimed) < bound.needed)
+            self.claims.limits.get(&bound.key).is_some_and(|claimed| free.saturating_sub(*claimed) < bound.takes)
         };
         !self.claims.limits.is_empty() && decisions.limits.free_for(self.cx.state, job).any(is_claimed)
     }
