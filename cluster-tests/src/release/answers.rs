@@ -1,8 +1,11 @@
 //! The answers of the command line, and the comparison of the answers of two builds.
 
+use std::time::Instant;
+
 use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
 
+use super::fill::WAIT_TIMEOUT;
 use crate::Cluster;
 
 /// Fields whose value changes with each start or with an upgrade. They must exist, with any value.
@@ -68,12 +71,38 @@ pub async fn ask(cluster: &Cluster) -> Vec<(String, Value)> {
 pub async fn changed(cluster: &Cluster, released: &[(String, Value)], interrupted: &str) -> Vec<String> {
     // Most commands are about other jobs. They come last, because the end of the lease changes the answers of the rest.
     let is_of_other = |command: &str, verb: &str| command.starts_with(verb) && !command.contains(interrupted);
-    let mut released: Vec<_> = released.iter().collect();
+    let mut released: Vec<_> = released.iter().map(|(command, answer)| (command.clone(), answer.clone())).collect();
     released.sort_by_key(|(command, _)| (is_of_other(command, "job logs"), is_of_other(command, "job explain")));
     let commands = released.iter().map(|(command, _)| command.clone()).collect();
-    let now = answer_all(cluster, commands).await;
+    let mut now = answer_all(cluster, commands).await;
+    for ((command, released), (_, now)) in released.iter_mut().zip(&mut now) {
+        if command == "cluster status" && released.get("findings").is_some() {
+            drop_local_findings(&mut released["findings"]);
+            await_findings(cluster, &released["findings"], &mut now["findings"]).await;
+        }
+    }
     let both = released.iter().zip(&now);
     both.flat_map(|((command, released), (_, now))| differences(command, released, now)).collect()
+}
+
+/// Removes the findings about a worker on the machine of a node. They hold only until the machine that recorded them reboots.
+fn drop_local_findings(findings: &mut Value) {
+    let is_about_worker = |finding: &Value| finding["message"].as_str().is_some_and(|text| text.contains("on worker "));
+    if let Some(all) = findings.as_array_mut() {
+        all.retain(|finding| finding["code"] != "jobs_read_keys" || !is_about_worker(finding));
+    }
+}
+
+/// Asks for the findings again until they include the released ones. Nodes report theirs a while after they start.
+async fn await_findings(cluster: &Cluster, released: &Value, findings: &mut Value) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    loop {
+        drop_local_findings(findings);
+        if differences("", released, findings).is_empty() || Instant::now() >= deadline {
+            return;
+        }
+        *findings = answer(cluster, "cluster status").await["findings"].take();
+    }
 }
 
 /// Runs several commands at the same time, because the lease of the interrupted job ends soon.
