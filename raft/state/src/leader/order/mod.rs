@@ -44,6 +44,7 @@ pub(crate) struct QueueOrder<'a> {
 }
 
 /// The policy, with the jobs that wait for their turn in it.
+#[allow(clippy::large_enum_variant, reason = "a walk has one")]
 enum Policy<'a> {
     Priority(BTreeSet<Item>),
     FairShare { shares: Shares<'a>, turns: Turns, has_begun: bool },
