@@ -14,7 +14,7 @@ use hodei_state::{
     State,
     command::{
         Command, CreateToken, DrainWorker, Envelope, Init, NodeHello, OpenSession, PlacePart, PutSecret, ReplaceNode,
-        RetireNode, SubmitJob, UseToken,
+        RetireNode, SchedulerChange, SubmitJob, UseToken,
     },
     flapping::SetAsideChange,
     ids::{AttemptRef, Caller, ClusterId, JobId, Role, SecretId, SessionId, TokenId, UserId, WorkerId},
@@ -182,7 +182,8 @@ impl Dice {
             8 => {
                 let weights = WeightsChange { spread: Some(u32::from(self.c) * 5), ..WeightsChange::default() };
                 let set_aside = SetAsideChange { flaps: Some(u32::from(self.a % 4)), ..SetAsideChange::default() };
-                (ADMIN, Command::ConfigureScheduler { weights, set_aside })
+                let half_life_ms = self.c.is_multiple_of(2).then(|| u64::from(self.a) * 60_000);
+                (ADMIN, SchedulerChange { weights, set_aside, half_life_ms, ..SchedulerChange::default() }.into())
             }
             0 => {
                 let uses = if self.c.is_multiple_of(9) { u32::MAX } else { 2 };
