@@ -2,42 +2,25 @@
 //!
 //! Storage has an [`Fs`] as type parameter. [`RealFs`] makes plain system calls. Tests use a disk in memory that can
 //! lose, tear or refuse unsynced data (`tests/simulated`). [`Clock`] and [`Entropy`] are trait objects, because they
-//! are called rarely (for a time stamp, an election or a new segment). Blocking work goes through `blocking`, and
+//! are called rarely (for a time stamp, an election or a new segment). Blocking work goes through [`hodei_common::blocking`], and
 //! simulations can run the log's threads step by step ([`crate::wal::steps`]).
 //!
 //! Deliberately missing: append mode, seeking, memory maps, directories inside a store's directory, permissions.
 
 use std::{
-    cell::Cell,
     io,
     os::unix::fs::FileExt,
     path::Path,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
+use hodei_common::blocking::spawn_blocking;
 use hodei_state::ids::{Millis, Mono};
 use tokio::sync::oneshot;
 
-thread_local! {
-    static WITHOUT_THREADS: Cell<bool> = const { Cell::new(false) };
-}
-
-/// From now on, this thread does all work itself: blocking work runs at once, and the write-behind runs as a task. So a
-/// runtime with one thread and simulated time does everything in one order.
-pub fn without_threads() {
-    WITHOUT_THREADS.set(true);
-}
-
-pub(crate) fn is_without_threads() -> bool {
-    WITHOUT_THREADS.get()
-}
-
 /// Does blocking work outside the async runtime. Fails only if the work panics or the runtime ends.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    if is_without_threads() {
-        return Ok(work());
-    }
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
+    spawn_blocking(work).await.map_err(io::Error::other)
 }
 
 /// How long a new file waits before it is tried again on a full disk.

@@ -30,15 +30,12 @@ use std::{
     time::Duration,
 };
 
-use hodei_common::{gap, retry::Rotation};
+use hodei_common::{blocking::spawn_blocking, gap, retry::Rotation};
 use hodei_objects::error;
 use hodei_proto::Rpc;
 use parking_lot::Mutex;
 use rustls::{AlertDescription, ClientConfig};
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep, timeout_at},
-};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Response, Status, metadata::MetadataMap, transport::Channel};
 
 use self::call::{AnyCall, AnyResponse, Reply, erased, typed, unary};

@@ -22,6 +22,7 @@ use std::{
 };
 
 use bytes::{Buf as _, Bytes};
+use hodei_common::blocking::spawn_blocking;
 use hodei_objects::log_entries;
 use hodei_proto::v1::LogBatch;
 use parking_lot::Mutex;
@@ -398,7 +399,7 @@ const _: () = assert!(log_entries::MAX_BATCH_BYTES < u32::MAX as usize);
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
+    spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
 /// Logs that have changed.

@@ -113,7 +113,7 @@ impl Hub {
     /// Starts the log plane with its files below `dir` and its tasks in `background`. Removes the caches of earlier processes.
     ///
     /// # Errors
-    /// The directory cannot be made, or the system gives no thread.
+    /// The directory cannot be made.
     pub fn start(
         node: NodeId,
         dir: &Path,
@@ -124,7 +124,7 @@ impl Hub {
         let (store, space) = (Arc::new(Store::open(dir)?), Arc::new(Space::new(dir)));
         let inner = Inner {
             node,
-            writer: Writer::start(store.clone(), space.clone())?,
+            writer: Writer::start(store.clone(), space.clone()),
             store,
             ledger,
             upstream,

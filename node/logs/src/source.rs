@@ -214,7 +214,7 @@ impl Task {
                 may_be_elsewhere |= self.is_unanswered;
             }
         }
-        self.may_be_elsewhere = may_be_elsewhere;
+        self.may_be_elsewhere = may_be_elsewhere && !hodei_state::armed!("bug::silent-copy-counts-as-lost");
         PullOutcome::Failed
     }
 

@@ -1,4 +1,4 @@
-//! The two threads that write log files, so that a slow disk never blocks the runtime.
+//! The two tasks that write log files. Both leave the disk to blocking threads, so that a slow one never blocks the runtime.
 //!
 //! The writer appends batches to files as they come, and readers see them at once. The syncer makes them durable. It
 //! runs at most once every [`SYNC_INTERVAL`], so that many lines share one sync. Small logs need no writer: they grow in memory,
@@ -6,15 +6,18 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    io,
     sync::Arc,
-    thread,
     time::Duration,
 };
 
+use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::LogBatch;
-use parking_lot::{Condvar, Mutex};
-use tokio::sync::mpsc;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, mpsc},
+    time::sleep,
+};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     file::{LogFile, small},
@@ -30,7 +33,7 @@ const QUEUE: usize = 64;
 /// While so many logs wait for a sync, small ones take the writer's queue, too. Otherwise a disk that hangs would fill the memory.
 const MAX_UNSYNCED: usize = 4_096;
 
-/// Hands batches to the writer thread. The threads end when the last clone is dropped and everything is synced.
+/// Hands batches to the writer. The tasks end when the last clone is dropped and everything is synced.
 #[derive(Clone)]
 pub struct Writer {
     queue: mpsc::Sender<Append>,
@@ -50,17 +53,12 @@ struct Append {
 pub struct Stopped;
 
 impl Writer {
-    /// Starts the threads.
-    ///
-    /// # Errors
-    /// The system gives no thread.
-    pub(super) fn start(store: Arc<Store>, space: Arc<Space>) -> io::Result<Self> {
+    pub(super) fn start(store: Arc<Store>, space: Arc<Space>) -> Self {
         let (queue, appends) = mpsc::channel(QUEUE);
-        let writer = Self { queue, dirty: Arc::default(), store: store.clone() };
-        let (to_sync, dirty) = (writer.dirty.clone(), writer.dirty.clone());
-        thread::Builder::new().name("log-sync".into()).spawn(move || sync(&to_sync, &store))?;
-        thread::Builder::new().name("log-write".into()).spawn(move || write(appends, &dirty, &space))?;
-        Ok(writer)
+        let dirty = Arc::<Dirty>::default();
+        tokio::spawn(sync(dirty.clone(), store.clone()));
+        tokio::spawn(write(appends, dirty.clone(), space));
+        Self { queue, dirty, store }
     }
 
     /// Queues a batch. The file's progress shows whether and when it is written.
@@ -68,7 +66,7 @@ impl Writer {
     /// # Errors
     /// The writer has stopped.
     pub async fn append(&self, file: Arc<LogFile>, batch: LogBatch, flags: u32) -> Result<(), Stopped> {
-        let has_room = self.dirty.state.lock().files.len() < MAX_UNSYNCED;
+        let has_room = self.dirty.files.lock().len() < MAX_UNSYNCED;
         let batch = match file.append_small(batch, flags, has_room) {
             Ok(has_grown) => {
                 if has_grown {
@@ -88,62 +86,72 @@ impl Writer {
 /// Files with something to sync; bounded by the number of open files.
 #[derive(Default)]
 struct Dirty {
-    state: Mutex<DirtyState>,
-    changed: Condvar,
-}
-
-#[derive(Default)]
-struct DirtyState {
-    files: HashMap<LogKey, Arc<LogFile>>,
-    ended: bool,
+    files: Mutex<HashMap<LogKey, Arc<LogFile>>>,
+    added: Notify,
+    /// Cancelled when the writer has ended.
+    ended: CancellationToken,
 }
 
 impl Dirty {
     fn add(&self, file: Arc<LogFile>) {
-        let mut state = self.state.lock();
-        if state.files.is_empty() {
-            self.changed.notify_one();
+        let mut files = self.files.lock();
+        if files.is_empty() {
+            self.added.notify_one();
         }
-        state.files.insert(file.key(), file);
+        files.insert(file.key(), file);
     }
 }
 
-fn write(mut appends: mpsc::Receiver<Append>, dirty: &Dirty, space: &Space) {
-    let mut buffer = Vec::new();
-    while let Some(Append { file, batch, flags }) = appends.blocking_recv() {
+impl Append {
+    /// Blocks.
+    fn write(self, dirty: &Dirty, space: &Space, buffer: &mut Vec<u8>) {
+        let Self { file, batch, flags } = self;
         if !space.grow(file.progress().len, batch.data.len() as u64) {
             if file.is_first_copy() {
                 space.hold(file.key().job);
             }
             file.fail();
-        } else if file.append(batch, flags, &mut buffer) {
+        } else if file.append(batch, flags, buffer) {
             dirty.add(file);
         }
     }
-    dirty.state.lock().ended = true;
-    dirty.changed.notify_one();
 }
 
-fn sync(dirty: &Dirty, store: &Store) {
+async fn write(mut appends: mpsc::Receiver<Append>, dirty: Arc<Dirty>, space: Arc<Space>) {
+    let _ending = dirty.ended.clone().drop_guard();
+    let mut buffer = Vec::new();
+    while let Some(first) = appends.recv().await {
+        let (dirty, space) = (dirty.clone(), space.clone());
+        // The thread keeps the queue until it is empty, so a steady flow of batches costs no switches between threads.
+        let writing = spawn_blocking(move || {
+            first.write(&dirty, &space, &mut buffer);
+            while let Ok(append) = appends.try_recv() {
+                append.write(&dirty, &space, &mut buffer);
+            }
+            (appends, buffer)
+        });
+        let Ok(returned) = writing.await else { return };
+        (appends, buffer) = returned;
+    }
+}
+
+async fn sync(dirty: Arc<Dirty>, store: Arc<Store>) {
     loop {
-        let (files, ended) = {
-            let mut state = dirty.state.lock();
-            while state.files.is_empty() && !state.ended {
-                dirty.changed.wait(&mut state);
-            }
-            if !state.ended {
-                let deadline = std::time::Instant::now() + SYNC_INTERVAL;
-                while !state.ended && !dirty.changed.wait_until(&mut state, deadline).timed_out() {}
-            }
-            (std::mem::take(&mut state.files), state.ended)
+        let due = async {
+            dirty.added.notified().await;
+            sleep(SYNC_INTERVAL).await;
         };
-        small::sync(files.values(), &store.segments);
-        // All logs share the directory above their own.
-        let mut directories = HashSet::new();
-        for file in files.values() {
-            file.sync(&mut directories);
-        }
-        if ended {
+        let is_last = dirty.ended.run_until_cancelled(due).await.is_none();
+        let (files, store) = (std::mem::take(&mut *dirty.files.lock()), store.clone());
+        let syncing = spawn_blocking(move || {
+            small::sync(files.values(), &store.segments);
+            // All logs share the directory above their own.
+            let mut directories = HashSet::new();
+            for file in files.values() {
+                file.sync(&mut directories);
+            }
+        });
+        if syncing.await.is_err() || is_last {
             return;
         }
     }
@@ -161,14 +169,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = Arc::new(Store::open(dir.path()).unwrap());
         let (dirty, (queue, appends)) = (Arc::default(), mpsc::channel(QUEUE));
-        // It has no threads, so nothing is ever written.
+        // It has no tasks, so nothing is ever written.
         let writer = Writer { queue, dirty, store: store.clone() };
         for job in 0..MAX_UNSYNCED + QUEUE {
             let key = LogKey { job: JobId(job as u128), attempt: 1 };
             let file = Arc::new(LogFile::small(store.path(key), key, Vec::new()));
             writer.append(file, lines(1, &["x\n"]), 0).await.unwrap();
         }
-        assert_eq!((writer.dirty.state.lock().files.len(), appends.len()), (MAX_UNSYNCED, QUEUE));
+        assert_eq!((writer.dirty.files.lock().len(), appends.len()), (MAX_UNSYNCED, QUEUE));
     }
 
     #[tokio::test]
@@ -176,8 +184,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let key = LogKey { job: JobId(1), attempt: 1 };
         let file = Arc::new(LogFile::open(&dir.path().join("log"), key, Kind::Copy).unwrap());
-        let writer =
-            Writer::start(Arc::new(Store::open(dir.path()).unwrap()), Arc::new(Space::new(dir.path()))).unwrap();
+        let writer = Writer::start(Arc::new(Store::open(dir.path()).unwrap()), Arc::new(Space::new(dir.path())));
         for sequence in 1..=100 {
             writer.append(file.clone(), lines(sequence, &["x\n"]), 0).await.unwrap();
         }

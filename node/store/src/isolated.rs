@@ -4,16 +4,21 @@
 //! runtime of its own, and the caller waits for it only until a deadline. The deadline moves while data flows.
 
 use std::{
+    fmt::Debug,
     sync::{Arc, Mutex, PoisonError},
     thread,
     time::Duration,
 };
 
+use futures::future::BoxFuture;
+use object_store::ObjectStore;
 use tokio::{
     runtime,
-    sync::{Semaphore, oneshot},
+    sync::{Semaphore, SemaphorePermit, oneshot},
     time::{Instant, timeout, timeout_at},
 };
+
+use crate::Place;
 
 /// The most calls of one process at a time, including those that hang.
 const MAX_CALLS: usize = 16;
@@ -21,6 +26,40 @@ const MAX_CALLS: usize = 16;
 const MIN_UPLOAD_RATE: u64 = 16 << 10;
 
 static CALLS: Semaphore = Semaphore::const_new(MAX_CALLS);
+
+/// Where the objects of a store are, and where its calls run. A simulation has one of its own.
+pub trait Backend: Debug + Send + Sync {
+    /// # Errors
+    /// The settings of the place are wrong.
+    fn open(&self, place: &Place) -> Result<Box<dyn ObjectStore>, String>;
+
+    /// Runs a call to its end, and keeps the permit for as long as anything of the call runs.
+    ///
+    /// # Errors
+    /// The call cannot be started.
+    fn spawn(&self, call: BoxFuture<'static, ()>, permit: SemaphorePermit<'static>) -> Result<(), String>;
+}
+
+/// Buckets and directories, with a thread for each call.
+#[derive(Debug)]
+pub struct Isolated;
+
+impl Backend for Isolated {
+    fn open(&self, place: &Place) -> Result<Box<dyn ObjectStore>, String> {
+        place.open()
+    }
+
+    fn spawn(&self, call: BoxFuture<'static, ()>, permit: SemaphorePermit<'static>) -> Result<(), String> {
+        let spawned = thread::Builder::new().name("store".to_owned()).spawn(move || {
+            // Dropping the runtime waits for its blocked threads, so the permit counts those, too.
+            let _permit = permit;
+            if let Ok(runtime) = runtime::Builder::new_current_thread().enable_all().build() {
+                runtime.block_on(call);
+            }
+        });
+        spawned.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
+    }
+}
 
 /// When the caller gives up.
 #[derive(Clone)]
@@ -43,10 +82,14 @@ impl Deadline {
 }
 
 /// Runs `call` until it ends, makes no progress for `idle`, or this future is dropped.
-pub async fn run<T, F>(idle: Duration, call: impl FnOnce(Deadline) -> F + Send + 'static) -> Result<T, String>
+pub async fn run<T, F>(
+    backend: &dyn Backend,
+    idle: Duration,
+    call: impl FnOnce(Deadline) -> F + Send + 'static,
+) -> Result<T, String>
 where
     T: Send + 'static,
-    F: Future<Output = Result<T, String>>,
+    F: Future<Output = Result<T, String>> + Send,
 {
     let Ok(Ok(permit)) = timeout(idle, CALLS.acquire()).await else {
         return Err("earlier requests to the store still hang".to_owned());
@@ -54,19 +97,14 @@ where
     let deadline = Deadline { idle, at: Arc::new(Mutex::new(Instant::now() + idle)) };
     let (mut answer, mut answered) = oneshot::channel();
     let progress = deadline.clone();
-    let spawned = thread::Builder::new().name("store".to_owned()).spawn(move || {
-        // Dropping the runtime waits for its blocked threads, so the permit counts those, too.
-        let _permit = permit;
-        let Ok(runtime) = runtime::Builder::new_current_thread().enable_all().build() else { return };
-        runtime.block_on(async {
-            let result = tokio::select! {
-                result = call(progress) => result,
-                () = answer.closed() => return,
-            };
-            let _ = answer.send(result);
-        });
-    });
-    spawned.map_err(|error| format!("cannot start a thread: {error}"))?;
+    let calling = async move {
+        let result = tokio::select! {
+            result = call(progress) => result,
+            () = answer.closed() => return,
+        };
+        let _ = answer.send(result);
+    };
+    backend.spawn(Box::pin(calling), permit)?;
     loop {
         match timeout_at(deadline.at(), &mut answered).await {
             Ok(result) => return result.unwrap_or_else(|_| Err("the store's client has crashed".to_owned())),
@@ -87,10 +125,10 @@ mod tests {
     #[tokio::test]
     async fn a_call_that_panics_or_blocks_only_fails() {
         // Printing a backtrace can take seconds.
-        let panicked: Result<(), _> = run(60 * IDLE_TIMEOUT, async |_| panic!("in a library")).await;
+        let panicked: Result<(), _> = run(&Isolated, 60 * IDLE_TIMEOUT, async |_| panic!("in a library")).await;
         assert_eq!(panicked.unwrap_err(), "the store's client has crashed");
         let (_release, blocked) = mpsc::channel::<()>();
-        let hung = run(IDLE_TIMEOUT, async move |_| blocked.recv().map_err(|error| error.to_string())).await;
+        let hung = run(&Isolated, IDLE_TIMEOUT, async move |_| blocked.recv().map_err(|error| error.to_string())).await;
         assert_eq!(hung.unwrap_err(), "no answer for 1 s");
     }
 
@@ -115,6 +153,6 @@ mod tests {
             tokio::time::resume();
             let _ = finish.send(());
         };
-        assert_eq!(tokio::join!(run(IDLE_TIMEOUT, call), steady).0, Ok(()));
+        assert_eq!(tokio::join!(run(&Isolated, IDLE_TIMEOUT, call), steady).0, Ok(()));
     }
 }

@@ -15,6 +15,7 @@ use std::{
     io::{self, Write as _},
     ops::Range,
     path::Path as FilePath,
+    sync::Arc,
     time::Duration,
 };
 
@@ -23,8 +24,11 @@ use futures::{TryStreamExt as _, future::BoxFuture, stream::BoxStream};
 use object_store::{GetOptions, ObjectStore, ObjectStoreExt as _, path::Path};
 use sha2::{Digest as _, Sha256};
 
-use self::isolated::Deadline;
-pub use self::place::{Credentials, Place, Setting};
+use self::isolated::{Deadline, Isolated};
+pub use self::{
+    isolated::Backend,
+    place::{Credentials, Place, Setting},
+};
 
 /// How long a small request may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -65,6 +69,7 @@ pub struct Sum {
 #[derive(Clone, Debug)]
 pub struct Store {
     place: Place,
+    backend: Arc<dyn Backend>,
 }
 
 impl Store {
@@ -75,7 +80,13 @@ impl Store {
     pub fn open(place: &Place) -> Result<Self, String> {
         place.check()?;
         place.check_environment()?;
-        Ok(Self { place: place.clone() })
+        Ok(Self::on(Arc::new(Isolated), place))
+    }
+
+    /// A store whose objects are wherever `backend` keeps them.
+    #[must_use]
+    pub fn on(backend: Arc<dyn Backend>, place: &Place) -> Self {
+        Self { place: place.clone(), backend }
     }
 
     /// Writes a small object.
@@ -271,13 +282,11 @@ impl Store {
     ) -> Call<'_, T>
     where
         T: Send + 'static,
-        F: Future<Output = Result<T, String>> + 'static,
+        F: Future<Output = Result<T, String>> + Send + 'static,
     {
-        let place = self.place.clone();
-        Box::pin(async move {
-            let result = isolated::run(idle, move |deadline| async move { call(place.open()?, deadline).await }).await;
-            result.map_err(|why| self.error(&why))
-        })
+        let Self { place, backend } = self.clone();
+        let call = move |deadline| async move { call(backend.open(&place)?, deadline).await };
+        Box::pin(async move { isolated::run(&*self.backend, idle, call).await.map_err(|why| self.error(&why)) })
     }
 
     fn error(&self, why: &str) -> StoreError {

@@ -51,14 +51,14 @@ pub fn relay(mut pieces: Pieces<'_>) -> (BoxFuture<'_, ()>, Pieces<'static>) {
 }
 
 /// Cuts pieces into parts of one size, as some stores demand. Only the last part is shorter.
-struct Parts<'a> {
-    pieces: stream::Fuse<Pieces<'a>>,
+struct Parts {
+    pieces: stream::Fuse<Pieces<'static>>,
     rest: Bytes,
     size: usize,
-    deadline: &'a Deadline,
+    deadline: Deadline,
 }
 
-impl Parts<'_> {
+impl Parts {
     /// Empty at the end.
     async fn next(&mut self) -> Result<Bytes, String> {
         let mut part = Vec::new();
@@ -83,7 +83,7 @@ pub async fn send(
     deadline: &Deadline,
 ) -> Result<Sum, String> {
     let size = usize::try_from(PART.max(len.div_ceil(MOST_PARTS))).map_err(|error| error.to_string())?;
-    let mut parts = Parts { pieces: pieces.fuse(), rest: Bytes::new(), size, deadline };
+    let mut parts = Parts { pieces: pieces.fuse(), rest: Bytes::new(), size, deadline: deadline.clone() };
     let (first, mut sum) = (parts.next().await?, Checksummer::default());
     if first.len() < size {
         sum.add(&first);
@@ -124,7 +124,7 @@ mod tests {
         let (objects, path) = (Arc::new(InMemory::new()), Path::from("object"));
         let (feed, received) = relay(stream::iter(pieces).boxed());
         let (to, at) = (objects.clone(), path.clone());
-        let sending = isolated::run(Duration::from_secs(600), async move |deadline| {
+        let sending = isolated::run(&isolated::Isolated, Duration::from_secs(600), async move |deadline| {
             send(&*to, &at, received, 0, &deadline).await
         });
         let sum = tokio::join!(sending, feed).0;

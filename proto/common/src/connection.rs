@@ -17,18 +17,19 @@ use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
-    net::TcpStream,
     time,
 };
 use tokio_rustls::{TlsConnector, TlsStream};
 use tonic::transport::server::Connected;
+
+use crate::net::{self, Socket};
 
 /// Enough bytes for the first frame. Later reads return the rest.
 const FIRST: usize = 256;
 
 /// A TLS connection, see the module.
 pub struct Connection<T> {
-    tls: TlsStream<TcpStream>,
+    tls: TlsStream<Socket>,
     /// The first bytes from the other side that nobody has read yet.
     first: Vec<u8>,
     /// A value that lives as long as the connection.
@@ -50,8 +51,7 @@ pub fn dial<'a>(
     let timed_out =
         |after: Duration| io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {after:?}"));
     let connecting = async move {
-        let tcp = time::timeout(to_reach, TcpStream::connect(address)).await.map_err(|_| timed_out(to_reach))??;
-        tcp.set_nodelay(true)?;
+        let tcp = time::timeout(to_reach, net::connect(address)).await.map_err(|_| timed_out(to_reach))??;
         let tls = TlsConnector::from(config).connect(name, tcp).await?;
         Connection::new(tls, ()).accepted().await
     };
@@ -61,7 +61,7 @@ pub fn dial<'a>(
 
 impl<T: Unpin> Connection<T> {
     /// Wraps a connection from which nothing was read yet.
-    pub fn new(tls: impl Into<TlsStream<TcpStream>>, with: T) -> Self {
+    pub fn new(tls: impl Into<TlsStream<Socket>>, with: T) -> Self {
         Self { tls: tls.into(), first: Vec::new(), with }
     }
 

@@ -7,6 +7,7 @@
 //! - Small files that must be complete: [`durable`], [`seal`], and [`pem`] for keys and certificates.
 //! - The default data directory in a home that machines share: [`machine_dir`].
 //! - What SIGHUP means: [`hangup`]. What a program has done to its terminal: [`screen`].
+//! - What a simulation replaces: the [`net`], and the threads for [`blocking`] work.
 //! - The [`checksum`] of a job's log, and [failpoints](mod@failpoint) for tests.
 //!
 //! The core of the state uses only [`role`], [`VALUES_REFUSED`], [`disk_for_files`] and [`mod@failpoint`].
@@ -18,6 +19,8 @@ pub mod api_key;
 pub mod background;
 #[cfg(feature = "full")]
 pub mod base32;
+#[cfg(feature = "full")]
+pub mod blocking;
 #[cfg(feature = "full")]
 pub mod certificate;
 #[cfg(feature = "full")]
@@ -33,6 +36,8 @@ pub mod gap;
 pub mod hangup;
 #[cfg(feature = "full")]
 pub mod machine_dir;
+#[cfg(feature = "full")]
+pub mod net;
 #[cfg(feature = "full")]
 pub mod pem;
 #[cfg(feature = "full")]

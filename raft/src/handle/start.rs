@@ -37,8 +37,8 @@ pub fn start(config: Config, dialer: Arc<dyn Dialer>) -> BoxFuture<'static, Resu
     })
 }
 
-/// Like [`start`], but with an open log and without sled: each start rebuilds the state from snapshot and log. Under
-/// [`crate::os::without_threads`], everything runs on the async runtime.
+/// Like [`start`], but with an open log and without sled: each start rebuilds the state from snapshot and log. It starts
+/// no thread of its own.
 pub async fn start_simulated<F: Fs>(
     config: Config,
     dialer: Arc<dyn Dialer>,

@@ -78,9 +78,15 @@ where
     let replica = Arc::new(Replica::new(replicated, payloads, options.snapshot_floor));
     replica.set_log_bytes(log_bytes);
     let snapshots = Arc::new(snapshots);
-    let write_behind =
-        WriteBehind::spawn(store, replica.clone(), snapshots.clone(), durable.clone(), options.write_interval)
-            .map_err(StartError::io("starting the write-behind thread"))?;
+    let write_behind = WriteBehind::spawn(
+        store,
+        replica.clone(),
+        snapshots.clone(),
+        durable.clone(),
+        options.write_interval,
+        options.sled_cache.is_none(),
+    )
+    .map_err(StartError::io("starting the write-behind thread"))?;
     let machine = Machine::new(replica.clone(), snapshots.clone(), write_behind.stage(), durable);
     Ok(Opened { machine, replica, snapshots, write_behind })
 }

@@ -29,7 +29,7 @@ use super::{
     sled_store::{MetaV1, SledStore},
     snapshot::Snapshots,
 };
-use crate::{codec::StoredMembershipV1, os, types::LogId};
+use crate::{codec::StoredMembershipV1, types::LogId};
 
 /// If more bytes than this are staged, the thread writes them without a rest.
 const URGENT_BYTES: u64 = 64 << 20;
@@ -90,13 +90,14 @@ struct Writer {
 }
 
 impl WriteBehind {
-    /// Starts the thread. Call it within a tokio runtime.
+    /// Starts the thread, or in a simulation a task. Call it within a tokio runtime.
     pub(crate) fn spawn(
         store: Option<SledStore>,
         replica: Arc<Replica>,
         snapshots: Arc<Snapshots>,
         log: LogDurable,
         interval: Duration,
+        is_simulated: bool,
     ) -> io::Result<Self> {
         let shared = Arc::new(Shared {
             staged: Mutex::default(),
@@ -113,7 +114,7 @@ impl WriteBehind {
             runtime: runtime::Handle::current(),
             interval,
         };
-        let thread = if os::is_without_threads() {
+        let thread = if is_simulated {
             tokio::spawn(writer.run_as_task());
             None
         } else {

@@ -37,7 +37,10 @@
 
 mod broken;
 mod check;
+#[path = "../../../cluster-tests/simulation/src/machine/clock.rs"]
+#[allow(dead_code, reason = "two simulations share it")]
 mod clock;
+#[path = "../../../cluster-tests/simulation/src/machine/entropy.rs"]
 mod entropy;
 mod faults;
 mod known_bad;

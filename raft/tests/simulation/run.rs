@@ -5,16 +5,16 @@ use std::{
     collections::BTreeMap,
     fmt,
     panic::{self, PanicHookInfo},
+    pin::Pin,
     rc::Rc,
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, SystemTime},
 };
 
-use hodei_raft::{
-    Status,
-    os::{self, Entropy},
-};
+use hodei_common::blocking::{self, Threads};
+use hodei_raft::{Status, os::Entropy};
 use hodei_state::ids::JobId;
+use tokio::runtime;
 use turmoil::{Builder, Sim};
 
 use crate::{
@@ -93,9 +93,22 @@ pub struct Run<'a> {
     voters: u64,
 }
 
+/// Does blocking work at once, on the simulation's thread.
+struct InPlace;
+
+impl Threads for InPlace {
+    fn spawn(&self, work: Box<dyn FnOnce() + Send>) {
+        work();
+    }
+
+    fn block_on(&self, _: &runtime::Handle, _: Pin<&mut dyn Future<Output = ()>>) {
+        unreachable!("the blocking work of a replica waits for no future");
+    }
+}
+
 /// Runs a simulation. The process must not run anything else.
 pub fn run(plan: &Plan) -> Result<Summary, Failed> {
-    os::without_threads();
+    blocking::replace(&InPlace);
     let usual = panic::take_hook();
     panic::set_hook(Box::new(move |info: &PanicHookInfo<'_>| {
         PANICS.fetch_add(1, Ordering::SeqCst);

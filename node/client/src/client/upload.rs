@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt as _, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
+use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::{Bundle, UploadRequest, UploadResponse, upload_response::Kind};
 use prost::bytes::Bytes;
-use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
+use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 

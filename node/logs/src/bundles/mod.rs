@@ -189,7 +189,8 @@ impl Bundles {
     }
 
     fn pin(&self, digest: Digest) -> Pin {
-        self.store.pin(digest, self.recorded_at(&self.hub.ledger().state(), &digest))
+        let earlier_upload = self.recorded_at(&self.hub.ledger().state(), &digest);
+        self.store.pin(digest, earlier_upload.filter(|_| !hodei_state::armed!("bug::pin-ends-early")))
     }
 
     /// The time of a bundle's newest upload, if the state says that this node holds it.

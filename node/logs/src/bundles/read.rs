@@ -12,6 +12,7 @@ use std::{
 
 use bytes::{Buf as _, Bytes};
 use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use hodei_common::blocking::block_on;
 use hodei_objects::{convert::files, error};
 use hodei_proto::v1::{BundleRange, PullBundlesResponse, ReadBundlesRequest, ReadBundlesResponse};
 use hodei_state::{
@@ -274,7 +275,7 @@ impl Read for BundleReader {
             let start = self.position.min(self.info.size.saturating_sub(SMALL_BYTES));
             let range = start..self.info.size.min(start + CHUNK_BYTES);
             let fetching = self.bundles.clone().fetch(vec![Span { job: self.job, digest: self.info.digest, range }]);
-            let page = self.runtime.block_on(self.bundles.hub.stop().run_until_cancelled(fetching));
+            let page = block_on(&self.runtime, self.bundles.hub.stop().run_until_cancelled(fetching));
             let page = page.unwrap_or_else(|| Err(error::unavailable("the node is stopping")));
             self.buffer = (start, page.map_err(io::Error::other)?.pop().unwrap_or_default());
         }

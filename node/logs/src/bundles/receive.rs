@@ -7,12 +7,12 @@ use futures::{
     FutureExt as _, Stream, StreamExt as _, TryStreamExt as _,
     future::{BoxFuture, OptionFuture},
 };
+use hodei_common::blocking::spawn_blocking;
 use hodei_objects::{convert::files, error};
 use hodei_proto::v1::{CopySmallBundlesRequest, UploadRequest, UploadResponse, upload_response::Kind};
 use hodei_state::files::BundleInfo;
 use tokio::{
     sync::{OwnedMutexGuard, OwnedSemaphorePermit, mpsc, watch},
-    task::{JoinHandle, spawn_blocking},
     time::{Instant, sleep, timeout},
 };
 use tonic::Status;
@@ -148,7 +148,7 @@ impl Bundles {
         let Reception { offset, source, writer, _pin } = reception;
         let Some(mut writer) = writer else { return Ok(()) };
         let failed = |error| self.disk_error(&error);
-        let (mut len, mut synced, mut sync) = (offset, offset, None::<JoinHandle<()>>);
+        let (mut len, mut synced, mut sync) = (offset, offset, None);
         while len < source.info.size {
             let bytes = writer.next(&mut chunks).await?;
             len += bytes.len() as u64;

@@ -95,7 +95,10 @@ impl Bundles {
     /// Ends the grace period of the copies that the state names. From now on, the state alone says whether they are needed.
     pub(crate) fn unpin_recorded(&self) {
         // A comparison under way may have an older state, and then only the pins keep these copies.
-        let Ok(_turn) = self.shared.tidying.try_lock() else { return };
+        let turn = self.shared.tidying.try_lock();
+        if turn.is_err() && !hodei_state::armed!("bug::pin-ends-early") {
+            return;
+        }
         let state = self.hub.ledger().state();
         self.store.unpin(|digest| self.recorded_at(&state, digest));
     }

@@ -12,6 +12,7 @@ use std::{
 
 use async_recursion::async_recursion as boxed;
 use futures::future::join_all;
+use hodei_common::blocking::spawn_blocking;
 use hodei_proto::{
     MAX_MESSAGE,
     v1::{
@@ -24,10 +25,7 @@ use hodei_state::{
     SelectError, State,
     ids::{Caller, NodeId},
 };
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
 use super::{Call, find};

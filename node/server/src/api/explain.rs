@@ -8,6 +8,7 @@ mod waits;
 
 use std::{sync::Arc, time::Duration};
 
+use hodei_common::blocking::spawn_blocking;
 use hodei_objects::convert::{self, explanation, files, from_proto, submissions};
 use hodei_proto::v1::{
     GetQueueStatusRequest, GetQueueStatusResponse, GetSchedulingDecisionRequest, GetSchedulingDecisionResponse,
@@ -28,7 +29,6 @@ use hodei_state::{
 };
 use tokio::{
     sync::Semaphore,
-    task::spawn_blocking,
     time::{Instant, timeout},
 };
 use tonic::Status;

@@ -145,7 +145,9 @@ impl Jobs {
                 find::Found::Kept(id) => describe::job_with_entry(&self.handle, &state, id, Some(call.caller)).await,
                 // A node that lags does not know the job yet. Its answer must not be newer than its position.
                 find::Found::Archived(found)
-                    if request.stale && found.job.finished_at_ms.unsigned_abs() >= state.stamp().0 =>
+                    if request.stale
+                        && found.job.finished_at_ms.unsigned_abs() >= state.stamp().0
+                        && !hodei_state::armed!("bug::stale-read-from-archive") =>
                 {
                     let message = format!("this node does not know job {} yet", found.id);
                     return Err(error::not_found(error::code::UNKNOWN_JOB, message));

@@ -1,6 +1,7 @@
 //! `LimitService`: limits and usage.
 
 use async_recursion::async_recursion as boxed;
+use hodei_common::blocking::spawn_blocking;
 use hodei_objects::{clock, convert::limits, usage};
 use hodei_proto::v1::{
     GetUsageRequest, GetUsageResponse, ListLimitsRequest, ListLimitsResponse, PutLimitRequest, PutLimitResponse,
@@ -15,7 +16,6 @@ use hodei_state::{
     limit::EACH_USER,
     more::More,
 };
-use tokio::task::spawn_blocking;
 use tonic::{Code, Status};
 
 use super::{Call, find};

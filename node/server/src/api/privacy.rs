@@ -6,6 +6,7 @@
 
 use std::mem::take;
 
+use hodei_common::blocking::spawn_blocking;
 use hodei_objects::convert::files::hex;
 use hodei_proto::v1;
 use hodei_raft::Handle;
@@ -15,7 +16,6 @@ use hodei_state::{
     ids::{Caller, JobId, Millis},
     team::{Ownership, Viewer},
 };
-use tokio::task::spawn_blocking;
 use tonic::Status;
 
 use super::Call;

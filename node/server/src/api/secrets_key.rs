@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use async_recursion::async_recursion as boxed;
+use hodei_common::blocking::spawn_blocking;
 use hodei_objects::convert::{from_proto, to_proto};
 use hodei_proto::v1::{GetSecretsKeyRequest, RotateSecretsKeyRequest, SecretsKeyStatus};
 use hodei_raft::{Handle, View};
@@ -13,7 +14,6 @@ use hodei_state::{
     more::More,
     secrets_key::{FIRST_KEY, SealedItem},
 };
-use tokio::task::spawn_blocking;
 use tonic::Status;
 
 use super::Call;

@@ -1,5 +1,6 @@
 //! Commits submissions. The entries of an array follow in further commands, because they can be long.
 
+use hodei_common::blocking::spawn_blocking;
 use hodei_objects::{
     convert::{from_proto::Bad, limits, submissions::check_entries},
     summary::misfit_warning,
@@ -21,10 +22,7 @@ use hodei_state::{
     validate::MAX_INLINE_BODY,
 };
 use sha2::{Digest as _, Sha256};
-use tokio::{
-    task::spawn_blocking,
-    time::{Duration, Instant},
-};
+use tokio::time::{Duration, Instant};
 use tonic::Status;
 
 use super::Call;

@@ -37,7 +37,7 @@ use std::{
 
 use bytes::Bytes;
 use hodei_state::ids::ClusterId;
-use hodei_store::Store;
+use hodei_store::{Place, Store};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tonic::Status;
@@ -110,10 +110,14 @@ impl Archive {
     /// `None` without settings, and for a copy of a cluster, which must not touch the original's store. This asks neither the
     /// network nor the disk.
     #[must_use]
-    pub fn new(cluster: ClusterId, config: Option<&ArchiveConfig>) -> Option<Self> {
+    pub fn new(
+        cluster: ClusterId,
+        config: Option<&ArchiveConfig>,
+        open: impl FnOnce(&Place) -> Result<Store, String>,
+    ) -> Option<Self> {
         let config = config.filter(|_| !cluster.is_copy())?.clone();
         Some(Self(Arc::new(Inner {
-            store: Store::open(&config.place),
+            store: open(&config.place),
             config,
             keys: Keys(cluster),
             blocks: Recent::new(MAX_CACHED_BYTES),

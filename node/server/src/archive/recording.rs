@@ -7,6 +7,7 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
+use hodei_common::blocking::spawn_blocking;
 use hodei_logs::{
     filter::Filter,
     hub::Hub,
@@ -17,7 +18,6 @@ use hodei_logs::{
 };
 use hodei_proto::v1::{AttemptLogEnd, LogEvent, SubscribeLogsRequest, log_event::Kind};
 use hodei_state::{State, ids::JobId};
-use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 

@@ -6,6 +6,7 @@ use futures::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
+use hodei_common::blocking::spawn_blocking;
 use hodei_logs::{
     filter::{Filter, Last, Sieve},
     tally::Tally,
@@ -13,7 +14,7 @@ use hodei_logs::{
 use hodei_objects::log_entries;
 use hodei_proto::v1::{AttemptLogEnd, AttemptRef, JobEnd, LogBatch, LogEvent, SubscribeLogsRequest, log_event::Kind};
 use hodei_state::{State, ids::JobId};
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 use tonic::Status;
 
 use super::{

@@ -14,7 +14,7 @@ use hodei_state::{
     array::task_id,
     ids::{ClusterId, JobId, Millis},
 };
-use hodei_store::Place;
+use hodei_store::{Place, Store};
 use tempfile::TempDir;
 
 use super::{
@@ -82,8 +82,8 @@ impl Fixture {
         let dir = tempfile::tempdir().unwrap();
         let place = Place { to: format!("file://{}", dir.path().display()), ..Place::default() };
         let config = ArchiveConfig { place, keep: None };
-        assert!(Archive::new(ClusterId::of_copy(1), Some(&config)).is_none());
-        Self { dir, archive: Archive::new(ClusterId(1), Some(&config)).unwrap() }
+        assert!(Archive::new(ClusterId::of_copy(1), Some(&config), Store::open).is_none());
+        Self { dir, archive: Archive::new(ClusterId(1), Some(&config), Store::open).unwrap() }
     }
 
     /// Writes an object as on a day. Returns its key.

@@ -9,12 +9,10 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use hodei_common::blocking::spawn_blocking;
 use hodei_objects::json;
 use hodei_raft::Handle;
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep, sleep_until},
-};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::{Lines, fold::Fold, line::Line};

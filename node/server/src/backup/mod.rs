@@ -25,17 +25,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use hodei_common::{background::Background, durable};
+use hodei_common::{background::Background, blocking::spawn_blocking, durable};
 use hodei_objects::clock;
 use hodei_raft::{Handle, Leadership};
 use hodei_state::ids::{ClusterId, Millis};
 use hodei_store::Store;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::{
-    task::spawn_blocking,
-    time::{MissedTickBehavior, interval, sleep},
-};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
 use self::{

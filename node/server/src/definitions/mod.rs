@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use hodei_common::blocking::spawn_blocking;
 use hodei_objects::{
     convert::{
         files::{add_bundles, digests, pattern_warnings},
@@ -215,7 +216,7 @@ pub async fn check_stored(state: &State, source: Source) -> Result<Missing, Stat
 async fn check_as(state: &State, source: Source, is_stored: bool) -> Result<Missing, Status> {
     let state = state.clone();
     // A pipeline may have 100,000 jobs.
-    tokio::task::spawn_blocking(move || check_now(&state, &source, is_stored)).await.map_err(error::internal)?
+    spawn_blocking(move || check_now(&state, &source, is_stored)).await.map_err(error::internal)?
 }
 
 fn check_now(state: &State, source: &Source, is_stored: bool) -> Result<Missing, Status> {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hodei_common::blocking::spawn_blocking;
 use hodei_logs::measure::Pressure;
 use hodei_raft::Handle;
 use hodei_state::{
@@ -14,10 +15,7 @@ use hodei_state::{
     retention,
     retention::{RETENTION_LEVEL, Shortage},
 };
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use crate::members::peers::warnings::Warnings;
 

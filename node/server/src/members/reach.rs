@@ -20,11 +20,9 @@ use hodei_client::{
     failure::Failure,
     net::local::{addresses_of, is_local},
 };
+use hodei_common::blocking::spawn_blocking;
 use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags};
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::{

@@ -21,8 +21,9 @@ use hodei_client::{
     net::{connector, local::is_local, tls},
     pki::node_files::note_address,
 };
+use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::HelloRequest;
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 use crate::{
     data_dir::DataDir,

@@ -10,6 +10,7 @@ mod since;
 
 use std::{sync::Arc, time::Duration};
 
+use hodei_common::blocking::spawn_blocking;
 use hodei_raft::{Handle, Leadership, Topic};
 use hodei_state::{
     command::Command,
@@ -105,7 +106,7 @@ impl Finalizer {
         match step {
             Step::Say(level) => {
                 let (myself, dir) = (self.myself.clone(), self.dir.clone());
-                let written = tokio::task::spawn_blocking(move || myself.own.say(&dir, level)).await;
+                let written = spawn_blocking(move || myself.own.say(&dir, level)).await;
                 written.map_err(|error| error.to_string())?.map_err(|failure| failure.to_string())?;
                 tracing::info!(level, "finalizing the upgrade: the previous release can no longer start on this node");
             }

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use hodei_common::blocking::spawn_blocking;
 use hodei_objects::convert::explanation;
 use hodei_raft::{Handle, Leadership};
 use hodei_state::{
@@ -26,10 +27,7 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
     registry::Registry,
 };
-use tokio::{
-    task::spawn_blocking,
-    time::{MissedTickBehavior, interval},
-};
+use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use super::{Registration, table};

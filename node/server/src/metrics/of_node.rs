@@ -6,6 +6,7 @@ use std::{
     sync::{Arc, atomic::AtomicU64},
 };
 
+use hodei_common::blocking::spawn_blocking;
 use hodei_objects::clock;
 use hodei_proto::v1::Finding;
 use hodei_raft::Handle;
@@ -15,7 +16,6 @@ use prometheus_client::{
     metrics::{family::Family, gauge::Gauge},
     registry::Registry,
 };
-use tokio::task::spawn_blocking;
 
 use super::{Registration, of_leader::leads, table};
 use crate::{

@@ -16,13 +16,12 @@ use hodei_client::{
     failure::Failure,
     net::tls::{self, TlsError},
 };
-use hodei_common::durable;
+use hodei_common::{blocking::spawn_blocking, durable};
 use hodei_objects::clock;
 use rcgen::KeyPair;
 use rustls::ServerConfig;
 use tokio::{
     sync::watch,
-    task::spawn_blocking,
     time::{MissedTickBehavior, interval},
 };
 use tokio_util::sync::CancellationToken;

@@ -13,11 +13,11 @@ use std::{sync::Arc, time::Duration};
 
 use hodei_client::failure::Failure;
 use hodei_client::pki::{PkiError, person::Person, person_files};
+use hodei_common::blocking::spawn_blocking;
 use hodei_raft::{Handle, Topic};
 use rustls::{ClientConfig, ServerConfig};
 use tokio::{
     sync::watch,
-    task::spawn_blocking,
     time::{MissedTickBehavior, interval},
 };
 use tokio_util::sync::CancellationToken;

@@ -14,9 +14,12 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use hodei_client::pki::subject::Certified;
-use hodei_common::connection::Connection;
+use hodei_common::{
+    connection::Connection,
+    net::{self, Socket},
+};
 use hodei_state::ids::Caller;
 use nix::sys::{
     resource::{Resource, getrlimit, setrlimit},
@@ -53,6 +56,31 @@ const PREFACE: &[u8] = b"PRI";
 /// A client's connection.
 pub type Incoming = Limited<Connection<Client>>;
 
+/// A port, or a simulated one.
+pub trait Listener: Send + Sync {
+    /// The next connection, and where it comes from. Cancel-safe.
+    fn accept(&self) -> BoxFuture<'_, io::Result<(Socket, SocketAddr)>>;
+}
+
+impl Listener for TcpListener {
+    fn accept(&self) -> BoxFuture<'_, io::Result<(Socket, SocketAddr)>> {
+        Box::pin(async move {
+            let (tcp, remote) = Self::accept(self).await?;
+            Ok((net::socket(tcp)?, remote))
+        })
+    }
+}
+
+/// Prepares a port for many agents at once.
+#[must_use]
+pub fn for_crowds(listener: TcpListener) -> Box<dyn Listener> {
+    // With the default queue of 128, the kernel drops the packets of a crowd, and each agent loses a second or more.
+    if let Err(error) = listen(&listener, Backlog::MAXCONN) {
+        tracing::warn!(%error, "cannot enlarge the queue of connections");
+    }
+    Box::new(listener)
+}
+
 /// The connections of HTTP/2, by the [server](super::transport) that takes them.
 pub struct Http2Connections {
     pub of_nodes_and_agents: ReceiverStream<io::Result<Incoming>>,
@@ -77,7 +105,7 @@ pub struct ConnInfo {
 /// HTTP/1.1 go to `http1`: clients of HTTP/2 wait for the server's first bytes, so one server cannot wait for the client to
 /// show its version. Only a client that names no protocol has to begin.
 pub fn incoming(
-    listener: TcpListener,
+    listener: Box<dyn Listener>,
     mut further: mpsc::Receiver<TcpListener>,
     mut streams: mpsc::Receiver<TcpStream>,
     http1: mpsc::Sender<Incoming>,
@@ -98,7 +126,7 @@ pub fn incoming(
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = sender.closed() => return,
-                Some(listener) = further.recv() => drop(all.spawn(accepting.clone().run(listener, sender.clone()))),
+                Some(listener) = further.recv() => drop(all.spawn(accepting.clone().run(for_crowds(listener), sender.clone()))),
                 Some(tcp) = streams.recv() => drop(all.spawn(on_http.clone().one(tcp, sender.clone()))),
                 Some(_) = all.join_next() => {}
             }
@@ -133,18 +161,14 @@ struct Acceptor {
 
 impl Acceptor {
     /// Accepts connections. Never returns. When this future is dropped, the handshakes under way end, too.
-    async fn run(self, listener: TcpListener, sender: mpsc::Sender<io::Result<Incoming>>) {
-        // With the default queue of 128, the kernel drops the packets of a crowd, and each agent loses a second or more.
-        if let Err(error) = listen(&listener, Backlog::MAXCONN) {
-            tracing::warn!(%error, "cannot enlarge the queue of connections");
-        }
+    async fn run(self, listener: Box<dyn Listener>, sender: mpsc::Sender<io::Result<Incoming>>) {
         let mut handshakes = FuturesUnordered::new();
         loop {
             tokio::select! {
                 // Handshakes that have begun come first, so that an overloaded node still completes some in time.
                 biased;
                 Some(()) = handshakes.next() => {}
-                Some((tcp, remote, permit)) = self.accept(&listener) => {
+                Some((tcp, remote, permit)) = self.accept(&*listener) => {
                     handshakes.push(self.clone().greet(tcp, remote, permit, sender.clone()));
                 }
             }
@@ -152,7 +176,7 @@ impl Acceptor {
     }
 
     /// The next connection. `None` only if the semaphore is closed, which never happens. Cancel-safe.
-    async fn accept(&self, listener: &TcpListener) -> Option<(TcpStream, SocketAddr, OwnedSemaphorePermit)> {
+    async fn accept(&self, listener: &dyn Listener) -> Option<(Socket, SocketAddr, OwnedSemaphorePermit)> {
         let permit = self.connections.clone().acquire_owned().await.ok()?;
         loop {
             match listener.accept().await {
@@ -169,19 +193,21 @@ impl Acceptor {
         let (Ok(permit), Ok(remote)) = (self.connections.clone().acquire_owned().await, tcp.peer_addr()) else {
             return;
         };
-        self.greet(tcp, remote, permit, sender).await;
+        if let Ok(tcp) = net::socket(tcp) {
+            self.greet(tcp, remote, permit, sender).await;
+        }
     }
 
     /// Makes the handshake, and hands the connection to its server.
     async fn greet(
         self,
-        tcp: TcpStream,
+        tcp: Socket,
         remote: SocketAddr,
         permit: OwnedSemaphorePermit,
         sender: mpsc::Sender<io::Result<Incoming>>,
     ) {
         let acceptor = TlsAcceptor::from(self.config.borrow().clone());
-        match time::timeout(HANDSHAKE_TIMEOUT, self.handshake(acceptor, tcp, permit)).await {
+        match time::timeout(HANDSHAKE_TIMEOUT, self.handshake(acceptor, tcp, remote, permit)).await {
             // The receivers are gone when the servers stop.
             Ok(Ok((connection, true))) => drop(self.http1.send(connection).await),
             Ok(Ok((connection, false))) if is_internal(&connection) => drop(self.internal.send(Ok(connection)).await),
@@ -195,11 +221,11 @@ impl Acceptor {
     async fn handshake(
         &self,
         acceptor: TlsAcceptor,
-        tcp: TcpStream,
+        tcp: Socket,
+        remote: SocketAddr,
         permit: OwnedSemaphorePermit,
     ) -> io::Result<(Incoming, bool)> {
-        tcp.set_nodelay(true)?;
-        let from = tcp.peer_addr().ok().map(|address| address.ip().to_canonical());
+        let from = Some(remote.ip().to_canonical());
         let tls = acceptor.accept(tcp).await?;
         let protocol = tls.get_ref().1.alpn_protocol().map(<[u8]>::to_vec);
         let chain = Chain::from(tls.get_ref().1.peer_certificates().unwrap_or_default());

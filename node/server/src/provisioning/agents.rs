@@ -15,11 +15,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use hodei_common::{durable, sha256};
+use hodei_common::{blocking::spawn_blocking, durable, sha256};
 use hodei_objects::convert::files::hex;
 use hodei_state::provider::Pool;
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
 
 /// How long a copy is kept after its last use.
 const UNUSED_COPY_RETENTION: Duration = Duration::from_millis(Pool::MAX_START_WITHIN_MS);
@@ -58,7 +57,8 @@ impl Agents {
             let path = locate(&env::current_exe()?, &architecture);
             Ok(Installed { sha256: agents.keep(&path)?, path })
         })
-        .await?
+        .await
+        .map_err(io::Error::other)?
     }
 
     /// Opens the agent with this hash; `None` if this node neither has it installed nor kept it.

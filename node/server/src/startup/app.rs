@@ -11,6 +11,7 @@
 //! its tasks fails, or when the cluster has removed it. A leader hands its leadership over first.
 
 mod founding;
+pub mod platform;
 mod registry;
 pub(crate) mod replica;
 mod tasks;
@@ -23,13 +24,10 @@ use hodei_client::{
     pki::book::Book,
     stdio,
 };
-use hodei_common::hangup;
 use hodei_logs::measure;
 use hodei_raft::{Handle, Leadership, Topic};
 use hodei_state::{State, ids::NodeId};
 use tokio::{
-    net::TcpListener,
-    signal::unix::{SignalKind, signal},
     sync::{mpsc, watch},
     time::{Instant, timeout},
 };
@@ -37,7 +35,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tower::{Layer as _, util::MapResponseLayer};
 
-use self::{registry::StateRegistry, replica::OpenReplica, tasks::Tasks};
+use self::{
+    platform::{ListenForStop, OpenStore, Platform, Ports, StartReplica},
+    registry::StateRegistry,
+    replica::OpenReplica,
+    tasks::Tasks,
+};
 use crate::{
     api::{
         self, Services,
@@ -77,7 +80,7 @@ use crate::{
     ports::{self, auth::AuthLayer, cors::Origins, drain, health, http, listener, measure::Measure, transport},
     provisioning::{self, Inspector},
     startup::{
-        opened::{Node, Sockets},
+        opened::Node,
         work::{self, Work},
     },
 };
@@ -92,6 +95,7 @@ pub enum Ready {
     Accepts,
     /// Once the node can take jobs: it is a voter and answers linearizable reads.
     TakesJobs,
+    Never,
 }
 
 /// How long a stopping leader waits for another node to take over.
@@ -108,10 +112,31 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// # Errors
 /// Why the node could not start, or why it stopped.
 #[boxed]
-pub async fn serve(node: Node, identity: Identity, ready: Ready, http_api: HttpApi) -> CommandResult {
-    let (app, tasks) = App::start(node, identity, http_api).await?;
+pub async fn serve(mut node: Node, identity: Identity, ready: Ready, http_api: HttpApi) -> CommandResult {
+    let reach = node.reach();
+    let sockets = node.sockets.take().ok_or_else(|| Failure::other("the node has no listening socket"))?;
+    let opened = Opened { config: node.config, dir: node.dir, identity, reach };
+    serve_on(Platform::of_this_machine(sockets)?, opened, ready, http_api).await
+}
+
+/// A node that has all but its [`Platform`].
+pub struct Opened {
+    pub config: Config,
+    pub dir: DataDir,
+    pub identity: Identity,
+    pub reach: Reach,
+}
+
+/// Like [`serve`], on any platform.
+///
+/// # Errors
+/// Why the node could not start, or why it stopped.
+#[boxed]
+pub async fn serve_on(platform: Platform, node: Opened, ready: Ready, http_api: HttpApi) -> CommandResult {
+    let Platform { ports, start_replica, open_archive, listen_for_stop } = platform;
+    let (app, tasks) = App::start(node, ports, &start_replica, &open_archive, http_api).await?;
     let ended = tokio::select! {
-        ended = app.run(ready) => ended,
+        ended = app.run(ready, listen_for_stop) => ended,
         failure = tasks.failed() => Err(failure),
     };
     app.drain(tasks).await;
@@ -144,15 +169,18 @@ struct App {
 }
 
 impl App {
-    async fn start(node: Node, identity: Identity, http_api: HttpApi) -> Result<(Self, Tasks), Failure> {
-        let reach = node.reach();
-        let Node { config, dir, sockets, .. } = node;
-        let sockets = sockets.ok_or_else(|| Failure::other("the node has no listening socket"))?;
+    async fn start(
+        Opened { config, dir, identity, reach }: Opened,
+        ports: Ports,
+        start_replica: &StartReplica,
+        open_archive: &OpenStore,
+        http_api: HttpApi,
+    ) -> Result<(Self, Tasks), Failure> {
         let ran_at = hodei_client::pki::node_files::noted_address(&dir);
         let advertise = address(&reach, &config, &dir, ran_at.as_deref()).await?;
         let before = identity.start_counter;
         let OpenReplica { mut identity, credentials, dialing, peers, handle } =
-            replica::open_or_replace(&config, &dir, identity, &advertise).await?;
+            replica::open_or_replace(&config, &dir, identity, &advertise, start_replica).await?;
         let broken = |error: hodei_client::pki::PkiError| Failure::other(format!("{}: {error}", dir.path().display()));
         let serving = watch::Sender::new(Arc::new(credentials.server_config().map_err(broken)?));
         if !identity.log_begun {
@@ -180,7 +208,7 @@ impl App {
             dir.path(),
             credentials.key_ring.clone(),
             peers.warnings.clone(),
-            Archive::new(identity.cluster_id, config.archive.as_ref()),
+            Archive::new(identity.cluster_id, config.archive.as_ref(), open_archive),
             stop.child_token(),
         )
         .map_err(|error| Failure::other(format!("{}: {error}", dir.join("logs").display())))?;
@@ -231,7 +259,7 @@ impl App {
             removed,
             founded,
         };
-        let mut tasks = app.spawn(sockets, http_api, serving.subscribe(), serving_http.subscribe())?;
+        let mut tasks = app.spawn(ports, http_api, serving.subscribe(), serving_http.subscribe())?;
         tasks.run(
             "HTTP certificate renewal",
             http_port.run(serving_http, app.authorities.subscribe(), own.clone(), app.stop.clone()),
@@ -253,7 +281,7 @@ impl App {
     /// Starts the servers and the loops that run beside [`App::run`].
     fn spawn(
         &self,
-        Sockets { grpc, http }: Sockets,
+        Ports { grpc, grpc_number, http }: Ports,
         http_api: HttpApi,
         tls: watch::Receiver<Arc<rustls::ServerConfig>>,
         http_tls: watch::Receiver<Arc<rustls::ServerConfig>>,
@@ -264,7 +292,6 @@ impl App {
         let services = Arc::new(self.services(inbox));
         let cluster = services.cluster.clone();
         let unready: health::Unready = Arc::new(move || cluster.unready());
-        let port = grpc.local_addr().map_err(|error| Failure::other(format!("cannot listen: {error}")))?.port();
         let (listeners, further) = mpsc::channel(4);
         let agents = provisioning::Agents::new(&self.dir.join("providers"));
         let acting = provisioning::Provisioner {
@@ -274,7 +301,7 @@ impl App {
             key_ring: self.credentials.key_ring.clone(),
             authorities: self.authorities.clone(),
             directory: self.dir.join("providers"),
-            listeners: provisioning::WorkerListeners::new(port, listeners),
+            listeners: provisioning::WorkerListeners::new(grpc_number, listeners),
             agents: agents.clone(),
             notes: self.work.peer.explainer.notes.clone(),
         };
@@ -282,7 +309,7 @@ impl App {
         tasks.run("worker provisioning", provisioning::run(acting, first, self.stop.clone()));
         let (http1, connections) = mpsc::channel(64);
         let (tls_streams, streams) = mpsc::channel(64);
-        let incoming = listener::incoming(adopt(grpc)?, further, streams, http1, tls, http_tls, self.stop.clone());
+        let incoming = listener::incoming(grpc, further, streams, http1, tls, http_tls, self.stop.clone());
         let api = http_api(services.clone());
         let rpcs = grpc::routes(&services, &self.handle, unready.clone()).into_axum_router();
         let routes = Routes::from(rpcs.merge(api).merge(ports::agents::routes(self.handle.clone(), agents))).prepare();
@@ -296,7 +323,7 @@ impl App {
         let auth = AuthLayer::new(Arc::new(known), Origins::new(&self.config.web.http_allow_origins), log);
         let service = Measure.layer(ends.layer(auth.layer(routes.clone())));
         if let Some(socket) = http {
-            let plain = http::serve(adopt(socket)?, tls_streams, unready, service.clone(), self.stop.clone());
+            let plain = http::serve(socket, tls_streams, unready, service.clone(), self.stop.clone());
             tasks.spawn("plain HTTP server", async move { plain.await.map_err(|error| error.to_string()) });
         }
         tasks.run("HTTP/1.1 server", ports::http1::serve(connections, service, self.stop.clone()));
@@ -394,10 +421,9 @@ impl App {
     }
 
     /// Prints `ready` when the node is ready, then waits for a reason to stop.
-    async fn run(&self, ready: Ready) -> CommandResult {
-        let (mut terminate, mut interrupt) =
-            (listen_for(SignalKind::terminate())?, listen_for(SignalKind::interrupt())?);
-        let terminal_closed = hangup::terminal_closed().map_err(|error| no_signals(&error))?;
+    async fn run(&self, ready: Ready, listen_for_stop: ListenForStop) -> CommandResult {
+        let told_to_stop =
+            listen_for_stop().map_err(|error| Failure::other(format!("cannot listen for signals: {error}")))?;
         let (myself, peers, dir) = (self.myself.clone(), self.peers.clone(), self.dir.clone());
         let twin = TwinDetector { myself, peers, dir };
         tracing::info!(node = self.myself.node, cluster = %self.myself.cluster, address = self.myself.address(), "serving");
@@ -414,9 +440,7 @@ impl App {
             stdio::line("ready")?;
         }
         tokio::select! {
-            _ = terminate.recv() => Ok(0),
-            _ = interrupt.recv() => Ok(0),
-            () = terminal_closed => Ok(0),
+            () = told_to_stop => Ok(0),
             other = twin.found(self.suspect.clone()) => Err(other),
             fatal = self.handle.fatal() => Err(Failure::other(fatal.to_string())),
             () = left(&self.handle, self.myself.node, &self.removed) => {
@@ -459,18 +483,6 @@ async fn address(reach: &Reach, config: &Config, dir: &DataDir, ran_at: Option<&
         }
         found => found,
     }
-}
-
-fn adopt(socket: std::net::TcpListener) -> Result<TcpListener, Failure> {
-    TcpListener::from_std(socket).map_err(|error| Failure::other(format!("cannot listen: {error}")))
-}
-
-fn listen_for(kind: SignalKind) -> Result<tokio::signal::unix::Signal, Failure> {
-    signal(kind).map_err(|error| no_signals(&error))
-}
-
-fn no_signals(error: &std::io::Error) -> Failure {
-    Failure::other(format!("cannot listen for signals: {error}"))
 }
 
 /// Resolves once this node answers linearizable reads and is a voter.

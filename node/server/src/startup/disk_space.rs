@@ -8,9 +8,10 @@ use std::{
     time::Duration,
 };
 
+use hodei_common::blocking::spawn_blocking;
 use hodei_raft::Storage;
 use nix::fcntl::{FallocateFlags, OFlag, fallocate};
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// What a start writes besides a copy of the newest segment of the write-ahead log.

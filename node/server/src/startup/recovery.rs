@@ -18,7 +18,7 @@ use hodei_client::{
     net::connector::{self, ConnectError},
     pki::book::Book,
 };
-use hodei_common::durable;
+use hodei_common::{blocking::spawn_blocking, durable};
 use hodei_objects::clock;
 use hodei_raft::{SalvagedReplica, Storage};
 use hodei_state::ids::{Millis, NodeId};
@@ -51,7 +51,7 @@ pub struct OtherMember {
 #[boxed]
 pub async fn look(dir: &DataDir) -> Result<SalvagedReplica, Failure> {
     let path = dir.path().to_owned();
-    let read = tokio::task::spawn_blocking(move || SalvagedReplica::read(&path, &Storage::default())).await;
+    let read = spawn_blocking(move || SalvagedReplica::read(&path, &Storage::default())).await;
     read.map_err(|error| Failure::other(error.to_string()))?.map_err(|error| Failure::other(error.to_string()))
 }
 
@@ -88,7 +88,7 @@ pub async fn go_on_alone(dir: &DataDir, identity: &Identity, remains: SalvagedRe
     let (into, me) = (dir.join(RECOVERING), identity.node_id);
     let wall = Millis(u64::try_from(clock::unix_seconds()).unwrap_or_default().saturating_mul(1_000));
     discard(dir)?;
-    let written = tokio::task::spawn_blocking(move || remains.write(&into, me, wall)).await;
+    let written = spawn_blocking(move || remains.write(&into, me, wall)).await;
     written.map_err(|error| Failure::other(error.to_string()))?.map_err(|error| Failure::other(error.to_string()))?;
     // No other member is left to greet, or to ask for a new id.
     replacement::forget(dir)?;

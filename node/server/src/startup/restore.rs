@@ -11,7 +11,7 @@ use hodei_client::{
     net::tls,
     pki::{book::Book, ca::Authority},
 };
-use hodei_common::{durable, request};
+use hodei_common::{blocking::spawn_blocking, durable, request};
 use hodei_raft::{Backup, SalvagedReplica};
 use hodei_state::{
     FEATURE_LEVEL, State,
@@ -22,7 +22,6 @@ use hodei_store::{Place, Setting, Store, sealed};
 use rand::RngCore as _;
 use rcgen::KeyPair;
 use rustls::ClientConfig;
-use tokio::task::spawn_blocking;
 use uuid::Uuid;
 
 use crate::{

@@ -81,7 +81,7 @@ pub struct Work {
 /// with `key_ring`. Needs a tokio runtime.
 ///
 /// # Errors
-/// The log directory cannot be made, or the system gives no thread.
+/// The log directory cannot be made.
 pub fn start(
     handle: Handle,
     members: Arc<dyn Members>,

@@ -243,9 +243,15 @@ impl StartedReplica {
         let dir = DataDir::open(&root)?;
         let tls = Credentials::load(&dir, &self.identity, None)?.client_config().unwrap();
         let (_keep, tls) = watch::channel(Arc::new(tls));
-        let opened =
-            replica::open(&config::Raft::default(), &dir, &mut self.identity, hodei_raft::Founding::default(), tls)
-                .await;
+        let opened = replica::open(
+            &config::Raft::default(),
+            &dir,
+            &mut self.identity,
+            hodei_raft::Founding::default(),
+            tls,
+            &hodei_raft::start,
+        )
+        .await;
         let (_, handle) = opened?;
         handle.initialize().await.unwrap();
         handle.shutdown().await;

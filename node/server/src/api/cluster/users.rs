@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use async_recursion::async_recursion as boxed;
+use hodei_common::blocking::spawn_blocking;
 use hodei_objects::convert::{
     to_proto,
     users::{self, id_digits},
@@ -71,7 +72,7 @@ impl Cluster {
         let has_jobs = move || {
             state.jobs_newest_first(None).any(|job| job.owner.user() == Some(person) && !job.state.is_terminal())
         };
-        if tokio::task::spawn_blocking(has_jobs).await.unwrap_or(true) {
+        if spawn_blocking(has_jobs).await.unwrap_or(true) {
             let fate = if before.feature_level() >= HANDOVER_LEVEL {
                 "running jobs continue, and waiting ones are held until you release or cancel them"
             } else {

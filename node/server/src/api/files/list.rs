@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 
 use async_recursion::async_recursion as boxed;
 use futures::stream;
+use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::{
     FileSelector, ListBundlesRequest, ListBundlesResponse, ListFilesRequest, ListFilesResponse, file_selector::Of,
 };
@@ -21,7 +22,6 @@ use hodei_state::{
     SelectError, State,
     ids::{Caller, JobId, PipelineId},
 };
-use tokio::task;
 use tonic::Status;
 
 pub use self::contents::{Contents, FilePosition, OpenBundle, bundle_error, parse_patterns};
@@ -149,7 +149,7 @@ impl Files {
                 call.check_read(&state, format_args!("pipeline {pipeline}"), Some(found.ownership()))?;
                 let archived = if inputs { BTreeMap::new() } else { self.unseen_outputs(&state, pipeline).await? };
                 // This decodes the spec of each job.
-                task::spawn_blocking(move || {
+                spawn_blocking(move || {
                     state.pipeline_jobs(pipeline, None).try_for_each(|job| call.check_read_job(&state, job.id))?;
                     Listing::of_pipeline(state, pipeline, inputs, archived)
                 })

@@ -1,10 +1,11 @@
 //! Lets a submission be repeated from a new checkout. Its files have new modification times, and so their upload has another digest.
 
 use hodei_bundle::Reader;
+use hodei_common::blocking::spawn_blocking;
 use hodei_objects::convert::files::{digests, hex};
 use hodei_proto::v1::QueueJobRequest;
 use hodei_state::files::{BundleInfo, Digest};
-use tokio::{task::spawn_blocking, time::timeout_at};
+use tokio::time::timeout_at;
 use tonic::Status;
 
 use super::{Files, bundle_error};

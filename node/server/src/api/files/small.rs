@@ -5,6 +5,7 @@ use std::{io::Cursor, ops::RangeInclusive, path::Path, time::Duration};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use hodei_bundle::{Kind, Reader};
+use hodei_common::blocking::spawn_blocking;
 use hodei_logs::bundles::{SMALL_BYTES, Span};
 use hodei_objects::convert::files::{add_bundles, hex, packed};
 use hodei_proto::v1::{QueueJobRequest, QueueJobResponse};
@@ -14,7 +15,7 @@ use hodei_state::{
     files::{BundleInfo, STORED_BUNDLE_LEVEL},
     ids::JobId,
 };
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::time::sleep;
 use tonic::Status;
 
 use super::Files;

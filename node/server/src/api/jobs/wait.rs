@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use async_recursion::async_recursion as boxed;
 use futures::{StreamExt as _, stream::FuturesUnordered};
+use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1;
 use hodei_raft::{Handle, Topic, View};
 use hodei_state::{
@@ -11,10 +12,7 @@ use hodei_state::{
     array::{Array, MAX_TASKS, TaskState},
     ids::JobId,
 };
-use tokio::{
-    task,
-    time::{Instant, timeout_at},
-};
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::{Jobs, watch::MAX_JOBS};
@@ -94,7 +92,7 @@ impl Jobs {
                 list(&state)
             } else {
                 let state = state.clone();
-                task::spawn_blocking(move || list(&state)).await.map_err(error::internal)?
+                spawn_blocking(move || list(&state)).await.map_err(error::internal)?
             };
             advances.push(Advance { id, job, tasks, files: Vec::new() });
             if listed >= MAX_TASKS {

@@ -4,10 +4,10 @@ use futures::{
     StreamExt as _, TryStreamExt as _, future,
     stream::{self, BoxStream},
 };
+use hodei_common::blocking::spawn_blocking;
 use hodei_logs::merge::{self, NamedJob};
 use hodei_proto::v1::{MergedLog, SubscribeLogsRequest, log_event::Kind};
 use hodei_state::{State, array::TaskState, ids::JobId, team::Viewer};
-use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::Finding;
 use hodei_state::ids::NodeId;
 use nix::unistd::{AccessFlags, access};
@@ -16,7 +17,6 @@ use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, copy, sink},
     process::{ChildStderr, Command},
-    task::spawn_blocking,
     time::timeout,
 };
 

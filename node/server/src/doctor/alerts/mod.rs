@@ -14,13 +14,11 @@ mod history;
 
 use std::{collections::BTreeMap, time::Instant};
 
+use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::{Finding, Warnings};
 use hodei_raft::Leadership;
 use hodei_state::ids::NodeId;
-use tokio::{
-    task::spawn_blocking,
-    time::{MissedTickBehavior, interval},
-};
+use tokio::time::{MissedTickBehavior, interval};
 
 pub use self::courier::{COMMAND_TIMEOUT, Courier};
 use self::{absence::Evidence, history::AlertHistory};

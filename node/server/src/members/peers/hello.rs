@@ -16,6 +16,7 @@ use std::{
 };
 
 use hodei_client::net::{connector, tls};
+use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::{HelloRequest, HelloResponse, peer_service_client::PeerServiceClient};
 use hodei_raft::{Founding, Handle};
 use hodei_state::{
@@ -276,7 +277,7 @@ impl Greeter {
     async fn save_book(&self) {
         let book = self.peers.book().borrow().clone();
         let dir = self.dir.clone();
-        let written = tokio::task::spawn_blocking(move || dir.write_toml("peers.toml", &book)).await;
+        let written = spawn_blocking(move || dir.write_toml("peers.toml", &book)).await;
         match written {
             Ok(Ok(())) => {}
             Ok(Err(failure)) => tracing::warn!(%failure, "cannot save the members' addresses"),

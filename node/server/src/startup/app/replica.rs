@@ -6,6 +6,7 @@ use hodei_client::{failure::Failure, pki::book::Book};
 use hodei_raft::{Founding, Handle};
 use tokio::sync::watch;
 
+use super::platform::StartReplica;
 use crate::{
     config::{self, Config},
     data_dir::{DataDir, Identity},
@@ -30,6 +31,7 @@ pub(super) async fn open_or_replace(
     dir: &DataDir,
     identity: Identity,
     advertise: &str,
+    start: &StartReplica,
 ) -> Result<OpenReplica, Failure> {
     recovery::resume(dir)?;
     let mut identity = replacement::resume(dir, identity)?;
@@ -40,7 +42,7 @@ pub(super) async fn open_or_replace(
         let tls = Arc::new(tls.map_err(|error| Failure::other(format!("{}: {error}", dir.path().display())))?);
         let dialing = watch::Sender::new(tls.clone());
         let founding = credentials.key_ring.founding();
-        let why = match open(&config.raft, dir, &mut identity, founding, dialing.subscribe()).await {
+        let why = match open(&config.raft, dir, &mut identity, founding, dialing.subscribe(), start).await {
             Ok((_, handle)) if !handle.inspect(|state| credentials.key_ring.fits(state)) => {
                 let path = dir.join(SECRETS_KEY);
                 return Err(Failure::other(format!("{} is not this cluster's secrets key", path.display())));
@@ -78,6 +80,7 @@ pub(crate) async fn open(
     identity: &mut Identity,
     founding: Founding,
     tls: watch::Receiver<Arc<rustls::ClientConfig>>,
+    start: &StartReplica,
 ) -> Result<(Arc<Peers>, Handle), OpenError> {
     log_owner::check(dir, identity).map_err(OpenError::Lost)?;
     let book = dir.read_toml::<Book>("peers.toml")?.unwrap_or_default();
@@ -92,7 +95,7 @@ pub(crate) async fn open(
     raft.timing.heartbeat = Duration::from_millis(timing.heartbeat_ms);
     raft.timing.election_min = Duration::from_millis(timing.election_min_ms);
     raft.timing.election_max = Duration::from_millis(timing.election_max_ms);
-    let handle = match hodei_raft::start(raft, peers.clone()).await {
+    let handle = match start(raft, peers.clone()).await {
         Ok(handle) => handle,
         Err(error) if error.is_loss() => return Err(OpenError::Lost(error.to_string())),
         Err(error) => return Err(OpenError::Failed(Failure::other(error.to_string()))),

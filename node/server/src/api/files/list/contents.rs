@@ -14,6 +14,7 @@ use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream, stream::BoxStream};
 use hodei_bundle::{Entry, Index, Kind, Pattern};
+use hodei_common::blocking::{block_on, spawn_blocking};
 use hodei_logs::bundles::{Bundles, Span};
 use hodei_objects::files::{describe_gone, name_of_bundle};
 use hodei_proto::v1::File;
@@ -22,7 +23,6 @@ use prost::Message as _;
 use tokio::{
     runtime,
     sync::Semaphore,
-    task,
     time::{Instant, timeout_at},
 };
 use tonic::{Code, Status};
@@ -261,7 +261,8 @@ impl Contents {
             self.small = self.bundles.read(small.map(|placed| Span::whole(placed.bundle, Some(placed.job))).collect());
         }
         let Some(placed) = self.batch.pop_front() else { return Ok(None) };
-        match is_small(&placed).then(|| runtime::Handle::current().block_on(self.small.next())).flatten().transpose() {
+        match is_small(&placed).then(|| block_on(&runtime::Handle::current(), self.small.next())).flatten().transpose()
+        {
             // It may be any bundle of the batch, so the rest is read one by one.
             Err(status) if status.code() == Code::NotFound => {
                 self.small = stream::empty().boxed();
@@ -290,7 +291,7 @@ async fn read_indexes<T: Send + 'static>(
 ) -> Result<T, Status> {
     let busy = |_| error::unavailable("this node is busy with other lists of files");
     let permit = timeout_at(by, INDEX_READERS.acquire()).await.map_err(busy)?;
-    let reading = task::spawn_blocking(move || {
+    let reading = spawn_blocking(move || {
         let _permit = permit;
         read()
     });

@@ -5,25 +5,29 @@
 
 #![allow(unsafe_code, reason = "the symbol of a C library is replaced")]
 
-use std::{
-    cell::Cell,
-    thread,
-    time::{Duration, Instant, SystemTime},
-};
+use std::{cell::Cell, time::Duration};
 
 use nix::libc::{self, c_int, clockid_t, timespec};
 
-/// What the clocks show at the beginning, in milliseconds.
+/// What wall clocks show at the beginning, in milliseconds.
 pub const BEGINNING: u64 = 1_800_000_000_000;
+/// The same for monotonic clocks.
+pub const UPTIME: u64 = 1_000_000_000;
 
 thread_local! {
-    /// `None` on threads that do not simulate.
-    static SHOWN: Cell<Option<Duration>> = const { Cell::new(None) };
+    /// Milliseconds since the beginning. `None` on threads that do not simulate.
+    static PASSED: Cell<Option<u64>> = const { Cell::new(None) };
+    static SKEW: Cell<fn() -> i64> = const { Cell::new(|| 0) };
 }
 
 /// From now on, all clocks of this thread stand still, this many milliseconds after the beginning.
 pub fn set(ms: u64) {
-    SHOWN.set(Some(Duration::from_millis(BEGINNING + ms)));
+    PASSED.set(Some(ms));
+}
+
+/// From now on, the wall clock is ahead by as many milliseconds as this function says.
+pub fn skew_by(skew: fn() -> i64) {
+    SKEW.set(skew);
 }
 
 /// As clock_gettime(2).
@@ -32,10 +36,14 @@ pub fn set(ms: u64) {
 /// `time` must be valid for writing.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
-    let Some(shown) = SHOWN.get() else {
+    let Some(passed) = PASSED.get() else {
         // SAFETY: the arguments are passed on unchanged from the caller of clock_gettime(2).
         return unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) as c_int };
     };
+    let shown = Duration::from_millis(match clock {
+        libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => (BEGINNING + passed).saturating_add_signed(SKEW.get()()),
+        _ => UPTIME + passed,
+    });
     // SAFETY: the caller provides room for the time.
     unsafe { time.write(timespec { tv_sec: shown.as_secs().cast_signed(), tv_nsec: shown.subsec_nanos().into() }) };
     0
@@ -43,6 +51,11 @@ pub unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) ->
 
 #[test]
 fn only_the_simulating_thread_sees_the_simulated_time() {
+    use std::{
+        thread,
+        time::{Instant, SystemTime},
+    };
+
     let begun = Instant::now();
     let simulating = thread::spawn(|| {
         set(0);

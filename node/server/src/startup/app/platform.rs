@@ -1,0 +1,73 @@
+//! What a node takes from its machine. A simulation brings its own, and replaces [`hodei_common::net`] and
+//! [`hodei_common::blocking`], too.
+
+use std::{io, sync::Arc};
+
+use futures::future::BoxFuture;
+use hodei_client::failure::Failure;
+use hodei_common::hangup;
+use hodei_raft::{Dialer, Handle, StartError};
+use hodei_store::{Place, Store};
+use tokio::{
+    net::TcpListener,
+    signal::unix::{SignalKind, signal},
+};
+
+use crate::{
+    ports::listener::{self, Listener},
+    startup::opened::Sockets,
+};
+
+pub type StartReplica =
+    dyn Fn(hodei_raft::Config, Arc<dyn Dialer>) -> BoxFuture<'static, Result<Handle, StartError>> + Send + Sync;
+
+pub type OpenStore = dyn Fn(&Place) -> Result<Store, String> + Send + Sync;
+
+/// Begins to listen for the order to stop. The future ends when that has come.
+pub type ListenForStop = Box<dyn FnOnce() -> io::Result<BoxFuture<'static, ()>> + Send>;
+
+pub struct Platform {
+    pub ports: Ports,
+    pub start_replica: Box<StartReplica>,
+    pub open_archive: Box<OpenStore>,
+    pub listen_for_stop: ListenForStop,
+}
+
+pub struct Ports {
+    /// For peers, agents and clients.
+    pub grpc: Box<dyn Listener>,
+    pub grpc_number: u16,
+    /// For probes.
+    pub http: Option<TcpListener>,
+}
+
+impl Platform {
+    pub(super) fn of_this_machine(Sockets { grpc, http }: Sockets) -> Result<Self, Failure> {
+        let failed = |error: io::Error| Failure::other(format!("cannot listen: {error}"));
+        let ports = Ports {
+            grpc_number: grpc.local_addr().map_err(failed)?.port(),
+            grpc: listener::for_crowds(TcpListener::from_std(grpc).map_err(failed)?),
+            http: http.map(TcpListener::from_std).transpose().map_err(failed)?,
+        };
+        Ok(Self {
+            ports,
+            start_replica: Box::new(hodei_raft::start),
+            open_archive: Box::new(Store::open),
+            listen_for_stop: Box::new(signals),
+        })
+    }
+}
+
+/// SIGTERM, SIGINT and a closed terminal stop a node.
+fn signals() -> io::Result<BoxFuture<'static, ()>> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let terminal_closed = hangup::terminal_closed()?;
+    Ok(Box::pin(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+            () = terminal_closed => {}
+        }
+    }))
+}
