@@ -246,7 +246,13 @@ pub struct Reports(pub Vec<Report>);
 /// Runs all checkers. The verdict is unknown if the run names a promise that no checker could judge.
 #[must_use]
 pub fn check_all(evidence: &Evidence) -> Reports {
-    let mut reports = Reports(CHECKERS.iter().map(|checker| checker.check(evidence)).collect());
+    check_with(evidence, CHECKERS)
+}
+
+/// Like [`check_all`], with some of the checkers.
+#[must_use]
+pub fn check_with<'a>(evidence: &Evidence, checkers: impl IntoIterator<Item = &'a Checker>) -> Reports {
+    let mut reports = Reports(checkers.into_iter().map(|checker| checker.check(evidence)).collect());
     let judged: BTreeSet<&str> = reports.0.iter().flat_map(|report| report.judged_promises.iter().copied()).collect();
     let missing = evidence.run().promises.iter().filter(|promise| !judged.contains(promise.as_str()));
     let missing = missing.map(|promise| format!("the history has nothing to judge {promise} by"));

@@ -2,19 +2,24 @@
 
 use std::{error::Error, fmt::Display, fs, io, path::Path, time::Duration};
 
+use hodei_common::net;
 use hodei_proto::v1::{
     self as wire, JobSelector, JobSpec, LogEvent, QueueJobRequest, Shell, SubscribeLogsRequest,
     cluster_service_client::ClusterServiceClient, job_execution_service_client::JobExecutionServiceClient,
     log_event::Kind, log_stream_service_client::LogStreamServiceClient,
 };
+use hyper_util::rt::TokioIo;
+use tokio::time::timeout;
 use tonic::{
     Request, Status, Streaming,
     transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity},
 };
+use tower::service_fn;
 use uuid::Uuid;
 
 /// The name under which clients connect to every node.
 const SERVER_NAME: &str = "node.hodei.internal";
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection to one node. It is opened at its first use and again after it has broken. Clones share the connection.
 #[derive(Clone, Debug)]
@@ -53,11 +58,13 @@ impl Client {
     }
 
     fn lazy(address: impl Display, tls: ClientTlsConfig) -> Result<Self, Box<dyn Error>> {
-        let endpoint = Endpoint::from_shared(format!("https://{address}"))?
-            .tls_config(tls)?
-            .tcp_nodelay(true)
-            .connect_timeout(Duration::from_secs(2));
-        Ok(Self { channel: endpoint.connect_lazy() })
+        let address = address.to_string();
+        let endpoint = Endpoint::from_shared(format!("https://{address}"))?.tls_config(tls)?;
+        let connect = service_fn(move |_| {
+            let address = address.clone();
+            async move { timeout(CONNECT_TIMEOUT, net::connect(&address)).await?.map(TokioIo::new) }
+        });
+        Ok(Self { channel: endpoint.connect_with_connector_lazy(connect) })
     }
 
     /// The connection, for services that have no method here.

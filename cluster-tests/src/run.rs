@@ -14,6 +14,7 @@
 //! If a node does not come back, a client does not end or anything panics, that is recorded as a violation. The folder
 //! is written and judged all the same.
 
+pub mod clients;
 pub(crate) mod clock;
 pub mod context;
 mod folder;
@@ -24,35 +25,29 @@ mod task;
 pub mod world;
 
 use std::{
-    collections::BTreeMap,
     path::{Path, PathBuf},
-    sync::Arc,
     time::Duration,
 };
 
-use futures::future::join_all;
-use hodei_proto::v1::Job;
+use futures::FutureExt as _;
 use rand::{SeedableRng as _, rngs::SmallRng};
 use serde_json::Value;
-use tokio::time::{Instant, sleep, sleep_until};
-use uuid::Uuid;
+use tokio::time::{Instant, sleep};
 
 use self::{
-    context::{NodeEndpoint, Pace, RunContext},
-    task::Task,
+    clients::Clients,
     world::{DRIVER, World},
 };
-pub use self::{ready::ready, task::caught};
+pub use self::{
+    ready::ready,
+    task::{Task, caught},
+};
 use crate::{
     check::{self, Reports, residue},
     history::{Body, Evidence, Note, Record, Run, now_ns},
     nemesis::{self, Active},
     schedule::{Plan, Step},
-    workload::{
-        events,
-        flows::{self, Flows},
-        identities, jobs, keys, late, planned, polls, printer, tokens, waits, witnessed,
-    },
+    workload::flows::{self, Flows},
 };
 
 const WARM_UP_PERIOD: Duration = Duration::from_secs(3);
@@ -64,25 +59,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const FAULT_TARGET_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a reinstallation waits for `doctor`.
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long clients go on as before after faults are healed.
-const COOL_DOWN_PERIOD: Duration = Duration::from_secs(2);
-/// How long all nodes may take to have the same state and to serve a new write and a new read.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long all jobs may take to end after clients have begun the last one.
-const JOBS_END_TIMEOUT: Duration = Duration::from_secs(45);
-/// How often a node is asked for its list of jobs until it answers.
-const LISTS: u32 = 3;
-const CLIENT_STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often each node must be polled after everything has ended.
-const POLLS: u32 = 5;
-/// How many clients submit jobs.
-const SUBMITTERS: usize = 3;
-/// The clients that follow all events.
-const STREAMS: [Pace; 3] = [Pace::Steady, Pace::Steady, Pace::Slow];
-/// How many clients read the jobs that have ended.
-const END_READERS: usize = 8;
-/// How many logs are read again from each node.
-const LOGS: usize = 10;
 
 /// Runs a plan in a new cluster. The folder of the run is written to `keep`. Without `keep`, it is kept in the
 /// temporary directory if the run is not valid.
@@ -109,7 +85,7 @@ pub async fn run_in(mut world: World, plan: &Plan, keep: Option<&Path>) -> RunRe
     context.end();
     world.keep(true);
     let folder = keep.map_or_else(|| world.dir().join("run"), Path::to_path_buf);
-    folder::write(&folder, plan, context.history(), [context.dir(), world.cluster.dir()])
+    folder::write(&folder, plan, context.history(), [Path::new(&context.witnesses().dir), world.cluster.dir()])
         .expect("the folder of the run can be written");
     let evidence =
         Evidence::read(&folder).unwrap_or_else(|e| panic!("the folder that was written has no valid history: {e}"));
@@ -124,10 +100,14 @@ async fn run_plan(world: &mut World, plan: &Plan) {
     if !plan.lasting.is_empty() {
         return lasting::run_plan(world, plan, &flows).await;
     }
-    let clients = Clients::start(world, plan, &flows);
+    let clients = Clients::start(&world.context);
+    let flow_clients = [
+        Task::spawn("the submitter of flows", flows.clone().submit()),
+        Task::spawn("the operator", flows.clone().operate()),
+    ];
     warm_up(world).await;
     drive(world, &plan.steps).await;
-    settle(world, plan, clients, &flows).await;
+    settle(world, plan, clients, flow_clients, &flows).await;
     if plan.has_archive() {
         flows.expire().await;
     }
@@ -179,54 +159,6 @@ fn describe(plan: &Plan) -> Run {
         inventories: residue::KINDS.into_iter().filter(|_| plan.lasting.is_empty()).map(str::to_owned).collect(),
         sealed: true,
         ..Run::default()
-    }
-}
-
-/// The clients that use the cluster during a run.
-struct Clients {
-    polls: Vec<Task<()>>,
-    events: Vec<Task<()>>,
-    submitters: Vec<Task<()>>,
-    witnessed: Task<Vec<String>>,
-    identities: Task<Vec<identities::Agent>>,
-    late: Task<()>,
-    waiter: Task<()>,
-    flows: [Task<()>; 2],
-}
-
-impl Clients {
-    fn start(world: &World, plan: &Plan, flows: &Arc<Flows>) -> Self {
-        let context = &world.context;
-        Self {
-            polls: (0..plan.nodes)
-                .map(|index| Task::spawn(format!("poll {index}"), polls::poll(context.clone(), index)))
-                .collect(),
-            events: (STREAMS.into_iter().map(|pace| (pace, [].as_slice())).chain([(Pace::Steady, events::SOME)]))
-                .enumerate()
-                .map(|(index, (pace, kinds))| {
-                    let who = format!("reader {index} of events");
-                    Task::spawn(who, events::follow(context.clone(), index, pace, kinds))
-                })
-                .collect(),
-            submitters: (0..SUBMITTERS)
-                .map(|index| Task::spawn(format!("submitter {index}"), jobs::submit(context.clone())))
-                .chain([
-                    Task::spawn("the race for tokens", tokens::race(context.clone())),
-                    Task::spawn("the race for tokens across cuts", tokens::race_across_cuts(context.clone())),
-                    Task::spawn("the race for keys", keys::race(context.clone())),
-                    Task::spawn("the submitter of planned jobs", planned::submit(context.clone())),
-                    Task::spawn("the owner of the job that prints without end", printer::run(context.clone())),
-                ])
-                .collect(),
-            witnessed: Task::spawn("the submitter of witnessed jobs", witnessed::submit(context.clone())),
-            identities: Task::spawn("the client that removes agents", identities::enroll_and_remove(context.clone())),
-            late: Task::spawn("the client that reports results too late", late::report(context.clone())),
-            waiter: Task::spawn("the client that waits for jobs", waits::for_ends(context.clone())),
-            flows: [
-                Task::spawn("the submitter of flows", flows.clone().submit()),
-                Task::spawn("the operator", flows.clone().operate()),
-            ],
-        }
     }
 }
 
@@ -315,134 +247,24 @@ fn end(world: &mut World, key: &str, fault: Active) {
 }
 
 /// After the last fault: waits until the cluster has settled, and looks at everything.
-async fn settle(world: &mut World, plan: &Plan, clients: Clients, flows: &Flows) {
+async fn settle(world: &mut World, plan: &Plan, mut clients: Clients, flow_clients: [Task<()>; 2], flows: &Flows) {
     let context = world.context.clone();
-    let healed = Instant::now();
-    context.reset_polls();
-    let calm = async {
-        sleep_until(healed + COOL_DOWN_PERIOD).await;
-        context.quieten();
-    };
-    let back = async {
-        // A node that did not come back is asked, too, because its answers are evidence.
-        let _ = world.wait_for_nodes().await;
-        join_all(
-            context.endpoints().into_iter().map(|endpoint| write_and_read(&context, endpoint, healed + SETTLE_TIMEOUT)),
-        )
-        .await;
-    };
-    tokio::join!(calm, back);
-    // Polls can find equal states only if no client changes the state. So nothing else is requested before.
-    until(healed + SETTLE_TIMEOUT, || context.have_same_state()).await;
-    for client in clients.submitters {
-        client.joined(&context, CLIENT_STOP_TIMEOUT).await;
-    }
-    for client in clients.flows {
+    // A node that did not come back is asked, too, because its answers are evidence.
+    let healed = clients::recover(&context, world.wait_for_nodes().map(drop), Some(0)).await;
+    clients.stop_submitters().await;
+    for client in flow_clients {
         client.joined(&context, flows::STOP_TIMEOUT).await;
     }
     flows.pause_schedule().await;
-    let found = jobs_end(world, &context).await;
+    let found = clients::jobs_end(&context).await;
     flows.record_scheduled().await;
     if !plan.has_archive() {
         flows.audit().await;
     }
-    let witnessed = clients
-        .witnessed
-        .joined(&context, witnessed::READERS_END_TIMEOUT + CLIENT_STOP_TIMEOUT)
-        .await
-        .unwrap_or_default();
-    clients.late.joined(&context, late::LAST_ROUNDS_TIMEOUT).await;
-    clients.waiter.joined(&context, CLIENT_STOP_TIMEOUT).await;
-    let mut removed = clients.identities.joined(&context, CLIENT_STOP_TIMEOUT).await.unwrap_or_default();
-    // Before this time, a node need not be able to deliver all logs.
-    sleep_until(healed + SETTLE_TIMEOUT).await;
-    join_all(context.endpoints().into_iter().map(|endpoint| audit(&context, endpoint, &found, &witnessed))).await;
-    let (auditor, _) = context.process();
-    identities::try_again(&context, auditor, &mut removed).await;
-    for (id, identity) in &world.removed {
-        identities::try_as_node(&context, auditor, *id, identity).await;
-    }
-    // Nothing changes any more. Polls and streams must see this last state, too.
-    context.reset_polls();
-    until(Instant::now() + SETTLE_TIMEOUT, || context.was_polled(POLLS) && context.streams_agree(STREAMS.len())).await;
-    let live = found.values().filter(|job| !is_over(job)).map(|job| format!("{}/{}", job.id, job.attempt));
+    let readers = clients.audit(healed, &found, &world.removed).await;
     if plan.small_logs {
         world.require_snapshots();
     }
-    world.inventory(&found.keys().map(String::as_str).collect(), live.collect());
-    context.end();
-    for client in clients.polls.into_iter().chain(clients.events) {
-        client.joined(&context, CLIENT_STOP_TIMEOUT).await;
-    }
-}
-
-/// Waits until `holds` is true, but not longer than until `by`.
-async fn until(by: Instant, holds: impl Fn() -> bool) {
-    while Instant::now() < by && !holds() {
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
-fn is_over(job: &Job) -> bool {
-    jobs::state(job.state).is_some_and(crate::history::JobState::is_terminal)
-}
-
-fn is_of_flow(job: &Job) -> bool {
-    !job.pipeline_id.is_empty() || job.task.is_some()
-}
-
-/// Submits and reads a job at a node, and repeats this until both have succeeded.
-async fn write_and_read(context: &RunContext, endpoint: NodeEndpoint, by: Instant) {
-    let (proc, _) = context.process();
-    while Instant::now() < by {
-        let id = Uuid::now_v7().to_string();
-        let accepted = jobs::queue(context, proc, endpoint, &id, None, jobs::nothing(), ("true", Some(0))).await;
-        if accepted.is_ok() && jobs::get(context, proc, endpoint, &id, false).await.is_ok() {
-            return;
-        }
-        sleep(Duration::from_millis(100)).await;
-    }
-}
-
-/// Waits until every job has ended, but not too long. Returns all jobs.
-async fn jobs_end(world: &World, context: &RunContext) -> BTreeMap<String, Job> {
-    let by = Instant::now() + JOBS_END_TIMEOUT;
-    let readers = [(); END_READERS].map(|()| context.process().0);
-    let mut seen = BTreeMap::new();
-    loop {
-        for endpoint in context.endpoints() {
-            let Ok((jobs, _)) = jobs::pages(&world.cluster.client_at(endpoint.address)).await else { continue };
-            // Reads each job once when it is first seen to have ended, so that the history shows when that was.
-            let is_new = |job: &&Job| is_over(job) && !is_of_flow(job) && !seen.get(&job.id).is_some_and(is_over);
-            let ended: Vec<_> = jobs.iter().filter(is_new).collect();
-            let read = async |(first, proc): (usize, u32)| {
-                for job in ended.iter().skip(first).step_by(END_READERS) {
-                    let _ = jobs::get(context, proc, endpoint, &job.id, false).await;
-                }
-            };
-            join_all(readers.into_iter().enumerate().map(read)).await;
-            seen.extend(jobs.into_iter().map(|job| (job.id.clone(), job)));
-            break;
-        }
-        if seen.values().all(is_over) && !seen.is_empty() || Instant::now() > by {
-            return seen;
-        }
-        sleep(Duration::from_millis(100)).await;
-    }
-}
-
-/// Asks a node which jobs there are, and reads some logs whole from it.
-async fn audit(context: &RunContext, endpoint: NodeEndpoint, found: &BTreeMap<String, Job>, witnessed: &[String]) {
-    let (auditor, _) = context.process();
-    for _ in 0..LISTS {
-        if jobs::list(context, auditor, endpoint).await.is_ok() {
-            break;
-        }
-    }
-    // First the jobs that ran more than once, and the newest first: those ran while there were faults.
-    let over = || witnessed.iter().rev().filter_map(|id| found.get(id)).filter(|job| is_over(job));
-    let (again, once) = (over().filter(|job| job.attempt > 1), over().filter(|job| job.attempt <= 1));
-    for job in again.chain(once).take(LOGS) {
-        witnessed::read_at(context, endpoint, &job.id, job.attempt).await;
-    }
+    world.inventory(&found.keys().map(String::as_str).collect(), clients::live_attempts(&found));
+    readers.stop().await;
 }

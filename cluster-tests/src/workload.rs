@@ -26,7 +26,7 @@ use crate::{
     Cluster, check,
     client::shell,
     history::{Capacity, History, Kind, Members, Note, Run},
-    run::context::{NodeEndpoint, RunContext},
+    run::context::{NodeEndpoint, RunContext, Witnesses},
     wait,
 };
 
@@ -45,7 +45,7 @@ impl Submitters {
     /// Starts `count` clients, spread over the nodes.
     #[must_use]
     pub fn start(cluster: &Cluster, count: usize) -> Self {
-        let context = RunContext::new(0, cluster.admin(), cluster.dir().to_path_buf(), Capacity::default());
+        let context = RunContext::new(0, cluster.admin(), Witnesses::default(), Capacity::default());
         let requires = ["set", "order"].map(str::to_owned).to_vec();
         let run = Run { scenario: "submissions".to_owned(), requires, ..Run::default() };
         context.history().note(0, "", Note::Run(run));

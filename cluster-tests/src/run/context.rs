@@ -44,6 +44,13 @@ pub struct NodeEndpoint {
     pub starts: u32,
 }
 
+/// The program of witnessed jobs, and the directory to which it writes.
+#[derive(Clone, Debug, Default)]
+pub struct Witnesses {
+    pub program: String,
+    pub dir: String,
+}
+
 /// What polls have shown of a node since [`RunContext::reset_polls`].
 #[derive(Clone, Debug, Default)]
 struct NodePolls {
@@ -66,8 +73,7 @@ struct Inner {
     clients: Mutex<HashMap<(SocketAddr, u32), Client>>,
     /// The directory of the identity that clients use.
     identity: PathBuf,
-    /// The directory to which witnesses write.
-    dir: PathBuf,
+    witnesses: Witnesses,
     seed: u64,
     /// The next number for [`RunContext::process`].
     processes: AtomicU32,
@@ -91,16 +97,15 @@ struct Inner {
 }
 
 impl RunContext {
-    /// `identity` is the directory of the identity that clients use, `dir` that to which witnesses write. `offered` is
-    /// what an agent offers to jobs.
+    /// `identity` is the directory of the identity that clients use. `offered` is what an agent offers to jobs.
     #[must_use]
-    pub fn new(seed: u64, identity: PathBuf, dir: PathBuf, offered: Capacity) -> Self {
+    pub fn new(seed: u64, identity: PathBuf, witnesses: Witnesses, offered: Capacity) -> Self {
         let inner = Inner {
             history: History::default(),
             endpoints: Mutex::default(),
             clients: Mutex::default(),
             identity,
-            dir,
+            witnesses,
             seed,
             processes: AtomicU32::new(1),
             leader: Mutex::default(),
@@ -132,10 +137,9 @@ impl RunContext {
         self.inner.offered
     }
 
-    /// The directory to which witnesses write.
     #[must_use]
-    pub fn dir(&self) -> &PathBuf {
-        &self.inner.dir
+    pub fn witnesses(&self) -> &Witnesses {
+        &self.inner.witnesses
     }
 
     pub fn set_endpoints(&self, endpoints: Vec<NodeEndpoint>) {
@@ -283,8 +287,16 @@ impl RunContext {
     #[must_use]
     pub fn client(&self, endpoint: NodeEndpoint, lane: u32) -> Client {
         let mut clients = self.inner.clients.lock().expect("making a client does not panic");
-        let made = || Client::new(endpoint.address, &self.inner.identity).expect("the identity is usable");
-        clients.entry((endpoint.address, lane % 16)).or_insert_with(made).clone()
+        clients.entry((endpoint.address, lane % 16)).or_insert_with(|| self.new_client(endpoint)).clone()
+    }
+
+    /// A client with a connection of its own.
+    ///
+    /// # Panics
+    /// If the identity cannot be used.
+    #[must_use]
+    pub fn new_client(&self, endpoint: NodeEndpoint) -> Client {
+        Client::new(endpoint.address, &self.inner.identity).expect("the identity is usable")
     }
 
     /// A client without an identity, for a node.

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 
-use super::{CLIENT_STOP_TIMEOUT, POLL_INTERVAL, begin, drive, end, task::Task, world::World};
+use super::{POLL_INTERVAL, begin, clients::CLIENT_STOP_TIMEOUT, drive, end, task::Task, world::World};
 use crate::{
     history::now_ns,
     nemesis::Active,

@@ -66,12 +66,15 @@ mod tests {
     use std::{future::pending, path::PathBuf};
 
     use super::*;
-    use crate::history::{Capacity, Note};
+    use crate::{
+        history::{Capacity, Note},
+        run::context::Witnesses,
+    };
 
     const SHORT_TIMEOUT: Duration = Duration::from_millis(10);
 
     fn context() -> RunContext {
-        RunContext::new(1, PathBuf::new(), PathBuf::new(), Capacity::default())
+        RunContext::new(1, PathBuf::new(), Witnesses::default(), Capacity::default())
     }
 
     fn violations(context: &RunContext) -> Vec<String> {

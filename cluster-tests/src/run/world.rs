@@ -15,11 +15,11 @@ use tokio::task::JoinSet;
 
 use super::{
     clock,
-    context::{NodeEndpoint, RunContext},
+    context::{NodeEndpoint, RunContext, Witnesses},
     inventory,
 };
 use crate::{
-    Cluster,
+    Cluster, binaries,
     check::residue,
     cluster::{Agent, Node},
     disk::{self, Disk},
@@ -114,7 +114,9 @@ impl World {
         // Keeps a copy of the identity, because the first node's disk may lose its power or be wiped.
         cluster.keep_admin(&dir.path().join("admin"));
         let offered = cluster.agents.first().map(|agent| agent.capacity).unwrap_or_default();
-        let context = RunContext::new(plan.seed, cluster.admin(), marks, offered);
+        let program = binaries::locate("witness").display().to_string();
+        let witnesses = Witnesses { program, dir: marks.display().to_string() };
+        let context = RunContext::new(plan.seed, cluster.admin(), witnesses, offered);
         let mut world = Self {
             cluster,
             disks,

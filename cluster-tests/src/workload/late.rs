@@ -72,29 +72,33 @@ pub fn avoid_manual_agents() -> Constraint {
 pub async fn report(context: RunContext) {
     let (proc, mut rng) = context.process();
     let (mut was_late, mut further) = (false, 0);
+    let mut uncancelled = Vec::new();
     while !context.is_quiet() || !was_late && further < FURTHER {
         further += u32::from(context.is_quiet());
         let name = Uuid::now_v7().to_string();
         let first = ManualAgent::new(&context, proc, &name, &mut rng).await;
         let second = ManualAgent::new(&context, proc, &name, &mut rng).await;
         if let (Some(mut first), Some(mut second)) = (first, second) {
-            was_late |= round(&context, proc, &mut rng, &name, [&mut first, &mut second]).await;
+            let (is_late, left) = round(&context, proc, &mut rng, &name, [&mut first, &mut second]).await;
+            was_late |= is_late;
+            uncancelled.extend(give_up(&context, proc, &mut rng, left).await);
             for manual_agent in [first, second] {
                 identities::remove(&context, proc, manual_agent.agent.key(), &mut rng).await;
             }
         }
         RunContext::pause(&mut rng, RETRY_DELAY).await;
     }
+    give_up(&context, proc, &mut rng, uncancelled).await;
 }
 
-/// Runs a round. Returns whether a late result was refused.
+/// Runs a round. Returns whether a late result was refused, and the jobs that may not have ended.
 async fn round(
     context: &RunContext,
     proc: u32,
     rng: &mut SmallRng,
     name: &str,
     [first, second]: [&mut ManualAgent; 2],
-) -> bool {
+) -> (bool, Vec<String>) {
     let submitting = async {
         let mut rng = SmallRng::from_rng(rng);
         let mut ids = Vec::new();
@@ -129,8 +133,7 @@ async fn round(
             left.push(id);
         }
     }
-    give_up(context, proc, rng, left).await;
-    was_late && are_fences_shown
+    (was_late && are_fences_shown, left)
 }
 
 fn is_newer(new: &AttemptRef, old: &AttemptRef) -> bool {
@@ -151,9 +154,9 @@ async fn submit(
         .await
 }
 
-/// Cancels jobs that no agent will run. It does not try often, because the checker `wgl` can judge only a few
-/// operations with unknown outcomes on one job.
-async fn give_up(context: &RunContext, proc: u32, rng: &mut SmallRng, mut left: Vec<String>) {
+/// Cancels jobs that no agent will run, and returns those for which that has failed. It does not try often, because
+/// the checker `wgl` can judge only a few operations with unknown outcomes on one job.
+async fn give_up(context: &RunContext, proc: u32, rng: &mut SmallRng, mut left: Vec<String>) -> Vec<String> {
     for time in 0..CANCELS {
         for id in std::mem::take(&mut left) {
             match jobs::cancel(context, proc, context.any_node(rng), &id).await {
@@ -162,10 +165,11 @@ async fn give_up(context: &RunContext, proc: u32, rng: &mut SmallRng, mut left: 
             }
         }
         if left.is_empty() {
-            return;
+            break;
         }
         sleep(FIRST_CANCEL_BACKOFF * 2_u32.pow(time)).await;
     }
+    left
 }
 
 /// An agent whose messages this module sends.

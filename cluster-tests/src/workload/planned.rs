@@ -8,10 +8,9 @@ use uuid::Uuid;
 
 use super::jobs;
 use crate::{
-    binaries,
     client::shell,
     history::{Submit, WITNESS_PREFIX},
-    run::context::RunContext,
+    run::context::{RunContext, Witnesses},
 };
 
 /// The pause between two groups of jobs: longer than a group runs, because the limit lets one job after the other run.
@@ -40,8 +39,8 @@ pub async fn submit(context: RunContext) {
 /// Submits a job with a witness. `None`: it is not known to be accepted.
 async fn submit_one(context: &RunContext, proc: u32, run_ms: u64, asked: Submit) -> Option<String> {
     let (id, run) = (Uuid::now_v7().to_string(), run_ms.to_string());
-    let program = binaries::locate("witness").display().to_string();
-    let command = shell(&program, &[&context.dir().display().to_string(), "--for-ms", &run, "--lines", "0"]);
+    let Witnesses { program, dir } = context.witnesses();
+    let command = shell(program, &[dir, "--for-ms", &run, "--lines", "0"]);
     let limits = Some(asked.limit.clone()).filter(|limit| !limit.is_empty()).into_iter().collect();
     let run_if = if asked.after.is_empty() { String::new() } else { "always".to_owned() };
     let spec = JobSpec { limits, depends_on: asked.after.clone(), run_if, ..jobs::patient(command) };

@@ -17,11 +17,10 @@ use uuid::Uuid;
 
 use super::jobs;
 use crate::{
-    binaries,
     check::logs::seeded::{Entry, Lines, PartBuilder},
     client::{GAP, shell},
     history::{Body, Capacity, LogEnd, LogFrom, LogRead, Note, Record, Submit, WITNESS_PREFIX},
-    run::context::{NodeEndpoint, Pace, RunContext},
+    run::context::{NodeEndpoint, Pace, RunContext, Witnesses},
 };
 
 const SUBMIT_INTERVAL: Duration = Duration::from_millis(1_200);
@@ -70,7 +69,7 @@ const TRIES: u32 = 3;
 /// If a reader panics.
 pub async fn submit(context: RunContext) -> Vec<String> {
     let (proc, mut rng) = context.process();
-    let program = binaries::locate("witness").display().to_string();
+    let Witnesses { program, dir } = context.witnesses();
     let mut accepted = Vec::new();
     let mut readers = JoinSet::new();
     let mut of: HashMap<task::Id, String> = HashMap::new();
@@ -81,14 +80,14 @@ pub async fn submit(context: RunContext) -> Vec<String> {
         let run_ms = if is_warm { WARM_RUN_MS } else { rng.random_range(runs) };
         let lines = if !is_warm && rng.random_ratio(1, SILENT) { 0 } else { LINES };
         let [run, lines] = [run_ms, lines].map(|number| number.to_string());
-        let args = [&context.dir().display().to_string(), "--for-ms", &run, "--lines", &lines];
+        let args = [dir, "--for-ms", &run, "--lines", &lines];
         let needs = if is_warm { Capacity::default() } else { needs(&context, &mut rng) };
         let Capacity { cpu_millis, memory_mb, .. } = needs;
         let resources = Some(Resources { cpu_millis, memory_mb, ..Resources::default() });
         let command = if !is_warm && rng.random_ratio(1, CHILDREN) {
-            shell("/bin/sh", &[&["-c", r#""$0" "$@" & wait $!"#, &program], &args[..]].concat())
+            shell("/bin/sh", &[&["-c", r#""$0" "$@" & wait $!"#, program], &args[..]].concat())
         } else {
-            shell(&program, &args)
+            shell(program, &args)
         };
         let warm = if is_warm { "witness" } else { "" }.to_owned();
         let spec = JobSpec { resources, warm, ..jobs::patient(command) };

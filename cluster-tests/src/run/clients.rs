@@ -1,0 +1,230 @@
+//! The clients of a run, and what they do after the last fault. They know only a [`RunContext`], so they serve real processes and the
+//! simulation alike.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures::future::join_all;
+use hodei_proto::v1::Job;
+use tokio::time::{Instant, sleep, sleep_until};
+use uuid::Uuid;
+
+use super::{
+    POLL_INTERVAL,
+    context::{NodeEndpoint, Pace, RunContext},
+    task::Task,
+};
+use crate::workload::{events, identities, jobs, keys, late, planned, polls, printer, tokens, waits, witnessed};
+
+/// How long clients go on as before after faults are healed.
+const COOL_DOWN_PERIOD: Duration = Duration::from_secs(2);
+/// How long all nodes may take to have the same state and to serve a new write and a new read.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long all jobs may take to end after clients have begun the last one.
+const JOBS_END_TIMEOUT: Duration = Duration::from_secs(45);
+/// How often a node is asked for its list of jobs until it answers.
+const LISTS: u32 = 3;
+pub(super) const CLIENT_STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often each node must be polled after everything has ended.
+const POLLS: u32 = 5;
+/// How many clients submit jobs.
+const SUBMITTERS: usize = 3;
+/// The clients that follow all events.
+const STREAMS: [Pace; 3] = [Pace::Steady, Pace::Steady, Pace::Slow];
+/// How many clients read the jobs that have ended.
+const END_READERS: usize = 8;
+/// How many logs are read again from each node.
+const LOGS: usize = 10;
+
+/// All clients but those of flows.
+#[derive(Debug)]
+pub struct Clients {
+    readers: Readers,
+    submitters: Vec<Task<()>>,
+    witnessed: Task<Vec<String>>,
+    identities: Task<Vec<identities::Agent>>,
+    late: Task<()>,
+    waiter: Task<()>,
+}
+
+/// The clients that follow the cluster until the run is over.
+#[derive(Debug)]
+pub struct Readers {
+    context: RunContext,
+    tasks: Vec<Task<()>>,
+}
+
+impl Readers {
+    /// Polls each node.
+    #[must_use]
+    pub fn polling(context: &RunContext) -> Self {
+        let poll = |index| Task::spawn(format!("poll {index}"), polls::poll(context.clone(), index));
+        Self { context: context.clone(), tasks: (0..context.endpoints().len()).map(poll).collect() }
+    }
+
+    /// Ends the run.
+    pub async fn stop(self) {
+        self.context.end();
+        for task in self.tasks {
+            task.joined(&self.context, CLIENT_STOP_TIMEOUT).await;
+        }
+    }
+}
+
+impl Clients {
+    #[must_use]
+    pub fn start(context: &RunContext) -> Self {
+        let mut readers = Readers::polling(context);
+        let streams = STREAMS.into_iter().map(|pace| (pace, [].as_slice())).chain([(Pace::Steady, events::SOME)]);
+        readers.tasks.extend(streams.enumerate().map(|(index, (pace, kinds))| {
+            Task::spawn(format!("reader {index} of events"), events::follow(context.clone(), index, pace, kinds))
+        }));
+        Self {
+            readers,
+            submitters: (0..SUBMITTERS)
+                .map(|index| Task::spawn(format!("submitter {index}"), jobs::submit(context.clone())))
+                .chain([
+                    Task::spawn("the race for tokens", tokens::race(context.clone())),
+                    Task::spawn("the race for tokens across cuts", tokens::race_across_cuts(context.clone())),
+                    Task::spawn("the race for keys", keys::race(context.clone())),
+                    Task::spawn("the submitter of planned jobs", planned::submit(context.clone())),
+                    Task::spawn("the owner of the job that prints without end", printer::run(context.clone())),
+                ])
+                .collect(),
+            witnessed: Task::spawn("the submitter of witnessed jobs", witnessed::submit(context.clone())),
+            identities: Task::spawn("the client that removes agents", identities::enroll_and_remove(context.clone())),
+            late: Task::spawn("the client that reports results too late", late::report(context.clone())),
+            waiter: Task::spawn("the client that waits for jobs", waits::for_ends(context.clone())),
+        }
+    }
+
+    pub async fn stop_submitters(&mut self) {
+        for client in self.submitters.drain(..) {
+            client.joined(&self.readers.context, CLIENT_STOP_TIMEOUT).await;
+        }
+    }
+
+    /// Once the `found` jobs have ended, reads lists and logs from each node, and tries the identities that were removed.
+    pub async fn audit(
+        self,
+        healed: Instant,
+        found: &BTreeMap<String, Job>,
+        removed_nodes: &[(u64, [String; 3])],
+    ) -> Readers {
+        let context = &self.readers.context;
+        let witnessed = self.witnessed.joined(context, witnessed::READERS_END_TIMEOUT + CLIENT_STOP_TIMEOUT).await;
+        let witnessed = witnessed.unwrap_or_default();
+        self.late.joined(context, late::LAST_ROUNDS_TIMEOUT).await;
+        self.waiter.joined(context, CLIENT_STOP_TIMEOUT).await;
+        let mut removed = self.identities.joined(context, CLIENT_STOP_TIMEOUT).await.unwrap_or_default();
+        // Before this time, a node need not be able to deliver all logs.
+        sleep_until(healed + SETTLE_TIMEOUT).await;
+        join_all(context.endpoints().into_iter().map(|endpoint| audit(context, endpoint, found, &witnessed))).await;
+        let (auditor, _) = context.process();
+        identities::try_again(context, auditor, &mut removed).await;
+        for (id, identity) in removed_nodes {
+            identities::try_as_node(context, auditor, *id, identity).await;
+        }
+        // Nothing changes any more. Polls and streams must see this last state, too.
+        context.reset_polls();
+        let has_seen_all = || context.was_polled(POLLS) && context.streams_agree(STREAMS.len());
+        until(Instant::now() + SETTLE_TIMEOUT, has_seen_all).await;
+        self.readers
+    }
+}
+
+/// Call this when the last fault is healed; it returns that time. Once the nodes are `back`, it submits a job at each, which the
+/// history says to take `run_ms`. Clients begin nothing new, and it waits until all nodes have the same state.
+pub async fn recover(context: &RunContext, back: impl Future<Output = ()>, run_ms: Option<u64>) -> Instant {
+    let healed = Instant::now();
+    let by = healed + SETTLE_TIMEOUT;
+    context.reset_polls();
+    let calm = async {
+        sleep_until(healed + COOL_DOWN_PERIOD).await;
+        context.quieten();
+    };
+    let served = async {
+        back.await;
+        join_all(context.endpoints().into_iter().map(|endpoint| write_and_read(context, endpoint, run_ms, by))).await;
+    };
+    tokio::join!(calm, served);
+    // Polls can find equal states only if no client changes the state. So nothing else is requested before.
+    until(by, || context.have_same_state()).await;
+    healed
+}
+
+/// The attempts of the jobs that have not ended, as an inventory names them.
+#[must_use]
+pub fn live_attempts(found: &BTreeMap<String, Job>) -> Vec<String> {
+    found.values().filter(|job| !is_over(job)).map(|job| format!("{}/{}", job.id, job.attempt)).collect()
+}
+
+/// Waits until `holds` is true, but not longer than until `by`.
+async fn until(by: Instant, holds: impl Fn() -> bool) {
+    while Instant::now() < by && !holds() {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn is_over(job: &Job) -> bool {
+    jobs::state(job.state).is_some_and(crate::history::JobState::is_terminal)
+}
+
+fn is_of_flow(job: &Job) -> bool {
+    !job.pipeline_id.is_empty() || job.task.is_some()
+}
+
+/// Submits and reads a job at a node, and repeats this until both have succeeded.
+async fn write_and_read(context: &RunContext, endpoint: NodeEndpoint, run_ms: Option<u64>, by: Instant) {
+    let (proc, _) = context.process();
+    while Instant::now() < by {
+        let id = Uuid::now_v7().to_string();
+        let accepted = jobs::queue(context, proc, endpoint, &id, None, jobs::nothing(), ("true", run_ms)).await;
+        if accepted.is_ok() && jobs::get(context, proc, endpoint, &id, false).await.is_ok() {
+            return;
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Waits until every job has ended, but not too long. Returns all jobs.
+pub async fn jobs_end(context: &RunContext) -> BTreeMap<String, Job> {
+    let by = Instant::now() + JOBS_END_TIMEOUT;
+    let readers = [(); END_READERS].map(|()| context.process().0);
+    let mut seen = BTreeMap::new();
+    loop {
+        for endpoint in context.endpoints() {
+            let Ok((jobs, _)) = jobs::pages(&context.new_client(endpoint)).await else { continue };
+            // Reads each job once when it is first seen to have ended, so that the history shows when that was.
+            let is_new = |job: &&Job| is_over(job) && !is_of_flow(job) && !seen.get(&job.id).is_some_and(is_over);
+            let ended: Vec<_> = jobs.iter().filter(is_new).collect();
+            let read = async |(first, proc): (usize, u32)| {
+                for job in ended.iter().skip(first).step_by(END_READERS) {
+                    let _ = jobs::get(context, proc, endpoint, &job.id, false).await;
+                }
+            };
+            join_all(readers.into_iter().enumerate().map(read)).await;
+            seen.extend(jobs.into_iter().map(|job| (job.id.clone(), job)));
+            break;
+        }
+        if seen.values().all(is_over) && !seen.is_empty() || Instant::now() > by {
+            return seen;
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Asks a node which jobs there are, and reads some logs whole from it.
+async fn audit(context: &RunContext, endpoint: NodeEndpoint, found: &BTreeMap<String, Job>, witnessed: &[String]) {
+    let (auditor, _) = context.process();
+    for _ in 0..LISTS {
+        if jobs::list(context, auditor, endpoint).await.is_ok() {
+            break;
+        }
+    }
+    // First the jobs that ran more than once, and the newest first: those ran while there were faults.
+    let over = || witnessed.iter().rev().filter_map(|id| found.get(id)).filter(|job| is_over(job));
+    let (again, once) = (over().filter(|job| job.attempt > 1), over().filter(|job| job.attempt <= 1));
+    for job in again.chain(once).take(LOGS) {
+        witnessed::read_at(context, endpoint, &job.id, job.attempt).await;
+    }
+}
