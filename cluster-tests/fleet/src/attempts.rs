@@ -1,6 +1,7 @@
 //! The attempts of one simulated worker, their leases, and what its node still has to be told. Nothing here waits.
 //!
-//! An attempt starts as soon as it is assigned, also one that is assigned ahead. Its process is only a time at which it ends.
+//! An attempt starts as soon as it is assigned. Without a [`Launcher`], its process is only a time at which it ends. With one, the
+//! worker takes no attempts ahead.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -14,11 +15,14 @@ use hodei_agent::{
     store::key::AttemptKey,
 };
 use hodei_proto::v1::{
-    Ack, AttemptStatus, JobDeclined, JobResult, JobSpec, JobStarted, LogEnd, Reason, RunJob, WorkerHeartbeat,
-    WorkerStats, attempt_status::Phase, command, node_message, worker_message::Kind,
+    Ack, AttemptRef, AttemptStatus, JobDeclined, JobResult, JobSpec, JobStarted, LogEnd, Reason, RunJob,
+    WorkerHeartbeat, WorkerStats, attempt_status::Phase, command, node_message, worker_message::Kind,
 };
 
-use crate::tally::{SharedTally, Tally};
+use crate::{
+    process::{Child, End, Launcher},
+    tally::{SharedTally, Tally},
+};
 
 pub struct Attempts {
     session_id: String,
@@ -27,6 +31,8 @@ pub struct Attempts {
     held: BTreeMap<AttemptKey, Attempt>,
     /// When the running attempts end, the earliest first.
     ends: BTreeSet<(Boot, AttemptKey)>,
+    pub launcher: Option<Launcher>,
+    children: BTreeMap<AttemptKey, Child>,
     unsent: VecDeque<Kind>,
     sequence: u64,
     heartbeat_at: Boot,
@@ -56,6 +62,8 @@ impl Attempts {
             leases: LeaseTable::default(),
             held: BTreeMap::new(),
             ends: BTreeSet::new(),
+            launcher: None,
+            children: BTreeMap::new(),
             unsent: VecDeque::new(),
             sequence: 0,
             heartbeat_at: Boot::now(),
@@ -68,10 +76,13 @@ impl Attempts {
         self.leases.new_stream();
         self.expire(now);
         (self.heartbeat_at, self.answered_at) = (now, now);
-        self.unsent = self.held.iter().map(|(key, attempt)| attempt.report(*key)).collect();
+        self.unsent = self.held.keys().map(|key| self.report(*key)).collect();
+        // The gateway asks for the lines that it lacks.
+        self.children.values_mut().for_each(|child| child.send_from(child.last_sequence() + 1));
         let status = |(key, attempt): (&AttemptKey, &Attempt)| {
             let phase = if attempt.outcome.is_some() { Phase::Ended } else { Phase::Running };
-            AttemptStatus { attempt: Some(key.to_wire()), phase: phase.into(), last_sequence: 0 }
+            let last_sequence = self.children.get(key).map_or(0, Child::last_sequence);
+            AttemptStatus { attempt: Some(key.to_wire()), phase: phase.into(), last_sequence }
         };
         self.held.iter().map(status).collect()
     }
@@ -88,7 +99,8 @@ impl Attempts {
     /// When [`Attempts::next`] has a message at the latest.
     pub fn due(&self, now: Boot) -> Boot {
         let next_end = self.ends.first().map_or(Boot::MAX, |(at, _)| *at);
-        if self.unsent.is_empty() { self.heartbeat_at.min(next_end) } else { now }
+        let has_news = !self.unsent.is_empty() || self.children.values().any(Child::has_news);
+        if has_news { now } else { self.heartbeat_at.min(next_end) }
     }
 
     /// The next message for the node. Heartbeats come first.
@@ -98,18 +110,38 @@ impl Attempts {
         {
             self.end(key, Outcome::Succeeded, now);
         }
-        if self.heartbeat_at <= now { Some(Kind::Heartbeat(self.heartbeat(now))) } else { self.unsent.pop_front() }
+        self.reap(now);
+        if self.heartbeat_at <= now {
+            return Some(Kind::Heartbeat(self.heartbeat(now)));
+        }
+        let lines = || self.children.iter_mut().find_map(|(key, child)| child.next_batch(*key)).map(Kind::LogBatch);
+        self.unsent.pop_front().or_else(lines)
+    }
+
+    /// Notes the processes that have ended.
+    fn reap(&mut self, now: Boot) {
+        let ends: Vec<_> = self.children.iter().filter_map(|(key, child)| Some((*key, child.take_end()?))).collect();
+        for (key, end) in ends {
+            match end {
+                End::Exited if self.held[&key].outcome.is_some() => self.unsent.push_back(self.report(key)),
+                End::Exited => self.end(key, Outcome::Succeeded, now),
+                End::LeaseExpired => self.end(key, Outcome::Expired, now),
+            }
+        }
     }
 
     pub fn obey(&mut self, order: node_message::Kind, now: Boot) {
-        use node_message::Kind::{Ack, Cancel, KeepAlive, LeaseExtended, Release, RunJob};
+        use node_message::Kind::{Ack, Cancel, KeepAlive, LeaseExtended, LogWanted, Release, RunJob, UploadOutputs};
+        self.reap(now);
         match order {
-            RunJob(run) => self.start(&run, now),
+            RunJob(run) => self.start(run, now),
             Ack(ack) => self.acknowledged(&ack, now),
             KeepAlive(_) => self.heartbeat_at = now,
             LeaseExtended(answer) => {
                 self.answered_at = now;
-                self.leases.answered(&answer, now);
+                for (key, deadline) in self.leases.answered(&answer, now) {
+                    self.children.get(&key).inspect(|child| child.extend(deadline));
+                }
                 self.end_without_lease(Outcome::Refused, now);
             }
             Cancel(cancel) => match AttemptKey::from_wire(cancel.attempt.as_ref()) {
@@ -120,30 +152,52 @@ impl Attempts {
             Release(release) => {
                 if let Some(key) = AttemptKey::from_wire(release.attempt.as_ref()) {
                     self.end(key, Outcome::Refused, now);
-                    self.forget(key, now);
+                    // The last lines of a process are still wanted.
+                    if !self.children.contains_key(&key) {
+                        self.forget(key, now);
+                    }
+                }
+            }
+            LogWanted(wanted) => {
+                if let Some(child) = self.child(wanted.attempt.as_ref()) {
+                    child.send_from(wanted.from_sequence);
+                }
+            }
+            UploadOutputs(upload) => {
+                if let Some(child) = self.child(upload.attempt.as_ref()) {
+                    child.ask_for_upload();
                 }
             }
             _ => {}
         }
     }
 
-    fn start(&mut self, run: &RunJob, now: Boot) {
+    fn child(&mut self, attempt: Option<&AttemptRef>) -> Option<&mut Child> {
+        self.children.get_mut(&AttemptKey::from_wire(attempt)?)
+    }
+
+    fn start(&mut self, run: RunJob, now: Boot) {
         let Some(key) = AttemptKey::from_wire(run.attempt.as_ref()).filter(|_| run.session_id == self.session_id)
         else {
             return;
         };
-        if let Some(attempt) = self.held.get(&key) {
-            return self.unsent.push_back(attempt.report(key));
+        if self.held.contains_key(&key) {
+            return self.unsent.push_back(self.report(key));
         }
         let lost_after = Duration::from_millis(run.lost_after_ms);
         let deadline = match self.leases.admit(key, run.heartbeat, lost_after, now) {
             Ok(deadline) => deadline,
             Err(why) => return self.decline(key, why.to_string()),
         };
-        let ends_at = now.plus(run.spec.as_ref().and_then(sleep_duration).unwrap_or_default());
-        let attempt = Attempt { ends_at, outcome: None };
-        self.unsent.push_back(attempt.report(key));
-        self.held.insert(key, attempt);
+        let ends_at = match &self.launcher {
+            Some(launcher) => {
+                self.children.insert(key, launcher.launch(run, deadline));
+                Boot::MAX
+            }
+            None => now.plus(run.spec.as_ref().and_then(sleep_duration).unwrap_or_default()),
+        };
+        self.held.insert(key, Attempt { ends_at, outcome: None });
+        self.unsent.push_back(self.report(key));
         self.ends.insert((ends_at, key));
         self.answered_at = now;
         self.heartbeat_at = self.heartbeat_at.min(now.plus(heartbeat_interval(Some(lost_after))));
@@ -172,7 +226,10 @@ impl Attempts {
         let Some(attempt) = self.held.get_mut(&key).filter(|attempt| attempt.outcome.is_none()) else { return };
         attempt.outcome = Some(outcome);
         self.ends.remove(&(attempt.ends_at, key));
-        self.unsent.push_back(attempt.report(key));
+        self.unsent.push_back(self.report(key));
+        if let Some(child) = self.children.get_mut(&key).filter(|_| !matches!(outcome, Outcome::Succeeded)) {
+            child.kill();
+        }
         self.leases.ended(key);
         self.changed(now);
         let Tally { running, expired, stopped, .. } = &mut *self.tally.borrow_mut();
@@ -185,6 +242,7 @@ impl Attempts {
     }
 
     fn expire(&mut self, now: Boot) {
+        self.reap(now);
         self.leases.expire(now);
         self.end_without_lease(Outcome::Expired, now);
     }
@@ -199,11 +257,13 @@ impl Attempts {
 
     fn forget(&mut self, key: AttemptKey, now: Boot) {
         self.held.remove(&key);
+        self.children.remove(&key);
         self.leases.forget(key);
         self.changed(now);
     }
 
     fn changed(&mut self, now: Boot) {
+        self.tally.borrow_mut().held = self.held.len();
         self.heartbeat_at = self.heartbeat_at.min(now.plus(change_delay(self.held.len())));
     }
 
@@ -215,19 +275,19 @@ impl Attempts {
             session_id: self.session_id.clone(),
             sequence: self.sequence,
             stats: Some(WorkerStats { sampled_at_ms: wall_ms(), ..WorkerStats::default() }),
-            waiting_room: u32::try_from(MAX_WAITING).expect("a small constant"),
+            waiting_room: u32::try_from(if self.launcher.is_some() { 0 } else { MAX_WAITING })
+                .expect("a small constant"),
             ..WorkerHeartbeat::default()
         };
         let attempts: Vec<_> = self.held.keys().copied().collect();
         self.leases.sign_off(&mut heartbeat, &attempts, now);
         heartbeat
     }
-}
 
-impl Attempt {
+    /// The start or the result of an attempt that is held.
     fn report(&self, key: AttemptKey) -> Kind {
         let attempt = Some(key.to_wire());
-        let Some(outcome) = self.outcome else {
+        let Some(outcome) = self.held[&key].outcome else {
             return Kind::JobStarted(JobStarted { attempt, pid: 1 });
         };
         let (kind, exit_code) = match outcome {
@@ -236,12 +296,15 @@ impl Attempt {
             Outcome::Refused | Outcome::Expired => ("worker_lost", None),
         };
         let reason = Some(Reason { kind: kind.to_owned(), exit_code, ..Reason::default() });
-        Kind::JobResult(JobResult { attempt, reason, log: Some(LogEnd::default()), ..JobResult::default() })
+        let mut result = JobResult { attempt, reason, log: Some(LogEnd::default()), ..JobResult::default() };
+        self.children.get(&key).inspect(|child| child.complete(&mut result));
+        Kind::JobResult(result)
     }
 }
 
 /// The argument of a job `sleep SECONDS`.
-fn sleep_duration(spec: &JobSpec) -> Option<Duration> {
+#[must_use]
+pub fn sleep_duration(spec: &JobSpec) -> Option<Duration> {
     let command::Kind::Shell(shell) = spec.command.as_ref()?.kind.as_ref()? else { return None };
     let seconds = shell.args.first().filter(|_| shell.cmd == "sleep")?;
     Duration::try_from_secs_f64(seconds.parse().ok()?).ok()

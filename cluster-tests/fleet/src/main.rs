@@ -1,14 +1,6 @@
 //! Simulates a fleet of workers in one process, to measure what they cost the nodes.
 //!
-//! To the cluster, each [`worker`] is an agent: it enrols, has a certificate and a TLS connection of its own, and keeps a stream with
-//! heartbeats. Enrolment, TLS, the choice of a node and the lease table are the agent's code. But its [`attempts`] have no processes,
-//! output or files, and it keeps nothing on disk.
-//!
-//! All workers share one thread. Five times a second the program prints their [`tally`] as a line of JSON.
-
-mod attempts;
-mod tally;
-mod worker;
+//! All workers share one thread, and run no processes. Five times a second the program prints their [`Report`] as a line of JSON.
 
 use std::{
     fs,
@@ -24,14 +16,13 @@ use hodei_agent::{
     host::error::Exit,
     link::{enrol::enrol, identity::Identity},
 };
+use hodei_fleet::{tally::Report, worker::Worker};
 use tokio::{
     sync::Semaphore,
     task::{JoinSet, LocalSet},
     time::sleep,
 };
 use uuid::Uuid;
-
-use crate::{tally::Report, worker::Worker};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -15,6 +15,8 @@ pub struct Tally {
     /// When it sent the heartbeat from which its oldest lease counts.
     pub extended_at: Option<Boot>,
     pub streams_lost: u64,
+    /// Attempts that run, or whose end is not acknowledged.
+    pub held: usize,
     pub running: u64,
     pub started: u64,
     pub expired: u64,
@@ -48,6 +50,7 @@ pub struct Report {
 
 impl Report {
     /// The report that follows this one.
+    #[must_use]
     pub fn next(&self, tallies: &[SharedTally]) -> Self {
         let (mut sum, now) = (Self::default(), Boot::now());
         for tally in tallies.iter().map(|tally| tally.borrow()) {

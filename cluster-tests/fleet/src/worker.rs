@@ -1,5 +1,4 @@
-//! The session of one simulated worker. It opens, serves and moves its stream as `hodei_agent::session` does with leases of
-//! the default length.
+//! The session of one simulated worker. It opens, serves and moves its stream as `hodei_agent::session` does.
 
 use std::{error::Error, future::pending, rc::Rc, time::Duration};
 
@@ -20,7 +19,7 @@ use hodei_proto::v1::{
     worker_agent_service_client::WorkerAgentServiceClient, worker_message::Kind,
 };
 use tokio::{
-    sync::{Semaphore, mpsc, watch},
+    sync::{Notify, Semaphore, mpsc, watch},
     task::JoinSet,
     time::{sleep, timeout},
 };
@@ -28,11 +27,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Streaming, transport::Channel};
 use uuid::Uuid;
 
-use crate::{attempts::Attempts, tally::SharedTally};
+use crate::{
+    attempts::Attempts,
+    process::{Launcher, Program},
+    tally::SharedTally,
+};
 
 /// For a node's answer while there are other nodes to try, and for that of the last one.
 const ATTACH_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(5)];
-/// A worker with jobs leaves a node through which the leader has not answered for so long: in a small cluster, and in a large one.
+/// A worker with jobs leaves a node through which the leader has not answered for half a lease, but at most so long: in a small
+/// cluster, and in a large one.
 const ANSWER_TIMEOUTS: [Duration; 2] = [Duration::from_secs(12), Duration::from_secs(30)];
 /// How many messages the connection takes before it has sent them.
 const AHEAD: usize = 8;
@@ -48,6 +52,9 @@ pub struct Worker {
     stream: u64,
     attempts: Attempts,
     tally: SharedTally,
+    gateway: watch::Sender<Option<Channel>>,
+    /// Notified when a process has printed or ended.
+    changed: Rc<Notify>,
     /// Keeps a stream open that the worker has moved away from, until its node ends it.
     leaving: JoinSet<()>,
 }
@@ -85,10 +92,21 @@ impl Worker {
             stream: 0,
             attempts: Attempts::new(session_id, Rc::clone(&tally)),
             tally,
+            gateway: watch::Sender::new(None),
+            changed: Rc::default(),
             leaving: JoinSet::new(),
         })
     }
 
+    /// Runs this program for each attempt.
+    #[must_use]
+    pub fn running(mut self, program: Program) -> Self {
+        let changed = Rc::clone(&self.changed);
+        self.attempts.launcher = Some(Launcher { program, gateway: self.gateway.subscribe(), changed });
+        self
+    }
+
+    #[must_use]
     pub fn tally(&self) -> SharedTally {
         Rc::clone(&self.tally)
     }
@@ -112,6 +130,7 @@ impl Worker {
                     let server = self.servers.current().unwrap_or_default();
                     eprintln!("{} is not connected to {server}: {failure}", self.registration.hostname);
                     self.tally.borrow_mut().gateway = None;
+                    self.gateway.send_replace(None);
                     sleep(self.servers.lost(self.attempts.shortest_lease())).await;
                 }
             }
@@ -124,7 +143,7 @@ impl Worker {
             Some(channel) => channel,
             None => dial(&self.dialer, &server, self.servers.is_large()).await?,
         };
-        let mut client = WorkerAgentServiceClient::new(channel).max_decoding_message_size(usize::MAX);
+        let mut client = WorkerAgentServiceClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         let patience = if self.servers.is_large() {
             PATIENT_ATTACH_TIMEOUT
         } else {
@@ -134,7 +153,9 @@ impl Worker {
             timeout(patience, client.register(self.registration.clone())).await??;
             self.is_registered = true;
         }
-        timeout(patience, self.attach(client)).await?
+        let stream = timeout(patience, self.attach(client)).await??;
+        self.gateway.send_replace(Some(channel));
+        Ok(stream)
     }
 
     async fn attach(&mut self, mut client: WorkerAgentServiceClient<Channel>) -> Result<Stream, Failure> {
@@ -167,8 +188,8 @@ impl Worker {
         let mut moving: LocalBoxFuture<'_, (String, Channel)> = Box::pin(pending());
         let channel = loop {
             let now = Boot::now();
-            let patience = ANSWER_TIMEOUTS[usize::from(self.servers.is_large())];
-            if self.attempts.silence(now) > patience && self.attempts.shortest_lease().is_some() {
+            let longest = ANSWER_TIMEOUTS[usize::from(self.servers.is_large())];
+            if self.attempts.shortest_lease().is_some_and(|lease| self.attempts.silence(now) > longest.min(lease / 2)) {
                 return Err("the leader does not answer heartbeats through this node".into());
             }
             let pause = self.attempts.due(now).until(now);
@@ -191,6 +212,7 @@ impl Worker {
                 room = room => if let (room, Some(kind)) = (room?, self.attempts.next(Boot::now())) {
                     room.send(WorkerMessage { kind: Some(kind) });
                 },
+                () = self.changed.notified() => {}
                 (address, channel) = &mut moving => {
                     if self.servers.move_to(&address) {
                         break channel;

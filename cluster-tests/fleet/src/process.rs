@@ -1,0 +1,214 @@
+//! Tasks that stand for the processes of attempts. Each has a watchdog that ends it with its lease, and a spool in memory.
+
+use std::{cell::RefCell, future::pending, rc::Rc};
+
+use futures::future::LocalBoxFuture;
+use hodei_agent::{
+    host::clock::{Boot, wall_ms},
+    store::key::AttemptKey,
+};
+use hodei_common::checksum;
+use hodei_proto::v1::{JobResult, LogBatch, LogEnd, RunJob, SmallBundle};
+use tokio::{
+    sync::{Notify, watch},
+    task::JoinSet,
+    time::sleep,
+};
+use tonic::transport::Channel;
+
+const BATCH_LINES: usize = 64;
+
+/// What a worker runs for each attempt. It is dropped when the attempt is killed or forgotten.
+pub type Program = Rc<dyn Fn(Process) -> LocalBoxFuture<'static, ()>>;
+
+/// The connection to the worker's node, while it has one.
+pub type Gateway = watch::Receiver<Option<Channel>>;
+
+/// An attempt, as its program sees it.
+pub struct Process {
+    pub run: RunJob,
+    pub gateway: Gateway,
+    shared: Rc<Shared>,
+}
+
+/// How the outputs of a process come to the cluster.
+#[derive(Clone, Default)]
+pub enum Outputs {
+    #[default]
+    None,
+    /// The digest of the bundle.
+    Uploaded(String),
+    WithResult(SmallBundle),
+}
+
+/// News of a process.
+#[derive(Clone, Copy)]
+pub(crate) enum End {
+    Exited,
+    LeaseExpired,
+}
+
+struct Shared {
+    spool: RefCell<Spool>,
+    upload_wanted: Notify,
+    changed: Rc<Notify>,
+}
+
+#[derive(Default)]
+struct Spool {
+    lines: Vec<Line>,
+    totals: LogEnd,
+    outputs: Outputs,
+    has_exited: bool,
+    untold: Option<End>,
+}
+
+struct Line {
+    stream: u8,
+    text: String,
+    at_ms: i64,
+}
+
+impl Process {
+    /// Prints a line on standard output (1) or standard error (2).
+    pub fn print(&self, stream: u8, line: &str) {
+        let text = format!("{line}\n");
+        let Spool { lines, totals, .. } = &mut *self.shared.spool.borrow_mut();
+        totals.last_sequence += 1;
+        totals.lines += 1;
+        totals.bytes += text.len() as u64;
+        totals.checksum = checksum::add(totals.checksum, totals.last_sequence, stream, text.as_bytes());
+        lines.push(Line { stream, text, at_ms: wall_ms() });
+        self.shared.changed.notify_one();
+    }
+
+    /// Reports exit code 0. A further call sends the result again, with other outputs.
+    pub fn exit(&self, outputs: Outputs) {
+        let mut spool = self.shared.spool.borrow_mut();
+        spool.outputs = outputs;
+        spool.has_exited = true;
+        spool.untold = Some(End::Exited);
+        self.shared.changed.notify_one();
+    }
+
+    /// Waits until a node cannot take the outputs that came with the result.
+    pub async fn upload_wanted(&self) {
+        self.shared.upload_wanted.notified().await;
+    }
+}
+
+/// Starts the processes of one worker.
+pub(crate) struct Launcher {
+    pub program: Program,
+    pub gateway: Gateway,
+    /// Notified when a process has printed or ended.
+    pub changed: Rc<Notify>,
+}
+
+/// A process, as its worker sees it.
+pub(crate) struct Child {
+    shared: Rc<Shared>,
+    deadline: watch::Sender<Boot>,
+    task: JoinSet<()>,
+    /// How many lines the gateway has got, or has not asked for.
+    sent: usize,
+}
+
+impl Launcher {
+    pub fn launch(&self, run: RunJob, deadline: Boot) -> Child {
+        let changed = Rc::clone(&self.changed);
+        let shared = Rc::new(Shared { spool: RefCell::default(), upload_wanted: Notify::new(), changed });
+        let running = (self.program)(Process { run, gateway: self.gateway.clone(), shared: Rc::clone(&shared) });
+        let (deadline, deadlines) = watch::channel(deadline);
+        let watchdog = watchdog(Rc::clone(&shared), deadlines);
+        let mut task = JoinSet::new();
+        task.spawn_local(async move {
+            tokio::select! {
+                biased;
+                () = watchdog => {}
+                () = running => {}
+            }
+        });
+        Child { shared, deadline, task, sent: 0 }
+    }
+}
+
+/// Ends when the lease does, unless the process has exited.
+async fn watchdog(shared: Rc<Shared>, deadline: watch::Receiver<Boot>) {
+    loop {
+        let left = deadline.borrow().until(Boot::now());
+        if left.is_zero() {
+            break;
+        }
+        sleep(left).await;
+    }
+    if shared.spool.borrow().has_exited {
+        return pending().await;
+    }
+    shared.spool.borrow_mut().untold = Some(End::LeaseExpired);
+    shared.changed.notify_one();
+}
+
+impl Child {
+    pub fn extend(&self, deadline: Boot) {
+        self.deadline.send_replace(deadline);
+    }
+
+    pub fn kill(&mut self) {
+        self.task.abort_all();
+    }
+
+    pub fn ask_for_upload(&self) {
+        self.shared.upload_wanted.notify_one();
+    }
+
+    /// How the process has ended since the last call.
+    pub fn take_end(&self) -> Option<End> {
+        self.shared.spool.borrow_mut().untold.take()
+    }
+
+    pub fn has_news(&self) -> bool {
+        let spool = self.shared.spool.borrow();
+        spool.untold.is_some() || self.sent < spool.lines.len()
+    }
+
+    pub fn last_sequence(&self) -> u64 {
+        self.shared.spool.borrow().totals.last_sequence
+    }
+
+    pub fn send_from(&mut self, sequence: u64) {
+        self.sent = usize::try_from(sequence.saturating_sub(1)).unwrap_or(usize::MAX);
+    }
+
+    pub fn next_batch(&mut self, key: AttemptKey) -> Option<LogBatch> {
+        let spool = self.shared.spool.borrow();
+        let unsent = spool.lines.get(self.sent..).filter(|lines| !lines.is_empty())?;
+        let first_sequence = self.sent as u64 + 1;
+        let mut batch = LogBatch { attempt: Some(key.to_wire()), first_sequence, ..LogBatch::default() };
+        let mut data = Vec::new();
+        let mut before_ms = 0;
+        for Line { stream, text, at_ms } in unsent.iter().take(BATCH_LINES) {
+            batch.lens.push(u32::try_from(text.len()).expect("a line is short"));
+            batch.kinds.push(u32::from(*stream));
+            batch.times_ms.push(at_ms - before_ms);
+            before_ms = *at_ms;
+            data.extend_from_slice(text.as_bytes());
+        }
+        self.sent += batch.lens.len();
+        Some(LogBatch { data: data.into(), ..batch })
+    }
+
+    /// Adds the totals of the log, and the outputs.
+    pub fn complete(&self, result: &mut JobResult) {
+        let spool = self.shared.spool.borrow();
+        result.log = Some(spool.totals);
+        match spool.outputs.clone() {
+            Outputs::None => {}
+            Outputs::Uploaded(digest) => result.outputs = digest,
+            Outputs::WithResult(small) => {
+                result.outputs = small.bundle.as_ref().map(|bundle| bundle.digest.clone()).unwrap_or_default();
+                result.bundle = Some(Box::new(small));
+            }
+        }
+    }
+}

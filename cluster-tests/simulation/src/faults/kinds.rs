@@ -1,0 +1,160 @@
+//! The kinds of fault. Where the runs of real processes have the same kind, it has the same name.
+
+use std::ops::RangeInclusive;
+
+use crate::plan::{Plan, Workload};
+
+const BRIEF: RangeInclusive<u64> = 1_000..=8_000;
+/// Longer than the seven seconds after which attempts count as lost.
+const LEASES_END: RangeInclusive<u64> = 8_000..=11_000;
+/// Longer than the minute for which nodes wait for the rest of a log, or keep a bundle that the state does not name.
+const PATIENCE_ENDS: RangeInclusive<u64> = 62_000..=70_000;
+/// Long enough for the bound of L4.
+const LONG: RangeInclusive<u64> = 13_000..=16_000;
+
+#[derive(Debug)]
+pub struct Kind {
+    pub name: &'static str,
+    pub(super) target: Target,
+    pub(super) action: Action,
+    pub lasts_ms: RangeInclusive<u64>,
+    /// How often it is chosen, compared to others.
+    pub weight: u32,
+    /// Whether its effect is judged by itself.
+    pub is_alone: bool,
+}
+
+impl Kind {
+    /// Whether it takes a disk away for good.
+    pub(super) fn erases(&self) -> bool {
+        matches!(self.action, Action::Replace | Action::Reinstall)
+    }
+
+    pub fn needs_five_nodes(&self) -> bool {
+        matches!(self.action, Action::Ring | Action::Bridge)
+    }
+
+    pub fn suits(&self, plan: &Plan) -> bool {
+        match self.action {
+            Action::ArchiveDown => plan.has_archive,
+            // L4 is judged by single jobs.
+            Action::KillForLong => plan.workload == Workload::Jobs,
+            // It would rightly end the tokens of the other workload.
+            Action::CorrectClocks => plan.workload == Workload::Batch,
+            _ => plan.nodes == 5 || !self.needs_five_nodes(),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Target {
+    Leader,
+    Follower,
+    AnyNode,
+    LeaderAndFollower,
+    TwoFollowers,
+    /// The leader, and as many others as leave a majority.
+    Minority,
+    Majority,
+    AllNodes,
+    Agent,
+    /// With an agent whose stream goes to that node, if there is one.
+    LeaderAndAgent,
+    FollowerAndAgent,
+    /// All nodes can still work, so other faults may affect them.
+    Nobody,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    Kill,
+    /// Like `Kill`, and the others must work meanwhile.
+    KillForLong,
+    /// Like `Kill`, but nobody is told that connections have ended.
+    Vanish,
+    Stop,
+    Transfer,
+    /// Cuts the targets off from the other nodes.
+    Isolate,
+    /// The same for what the targets send, or for what they receive.
+    Mute,
+    Deafen,
+    /// Cuts the targets off from each other.
+    Separate,
+    /// Each of five nodes reaches only its two neighbours.
+    Ring,
+    /// Two pairs of nodes reach only the fifth.
+    Bridge,
+    Delay,
+    SlowDisk,
+    /// Steps the clock of each target by itself, and back.
+    StepClock,
+    /// Steps all clocks alike, for good.
+    CorrectClocks,
+    /// An operator removes the node, and it joins again with an empty disk.
+    Replace,
+    /// It joins again with an empty disk, and nobody removes it.
+    Reinstall,
+    ArchiveDown,
+}
+
+const fn kind(name: &'static str, target: Target, action: Action) -> Kind {
+    Kind { name, target, action, lasts_ms: BRIEF, weight: 2, is_alone: false }
+}
+
+const fn alone(name: &'static str, target: Target, action: Action) -> Kind {
+    Kind { lasts_ms: LONG, weight: 1, is_alone: true, ..kind(name, target, action) }
+}
+
+const fn erasing(name: &'static str, action: Action) -> Kind {
+    Kind { lasts_ms: 0..=2_000, weight: 8, ..kind(name, Target::AnyNode, action) }
+}
+
+pub static KINDS: &[Kind] = &[
+    Kind { weight: 4, ..kind("kill_leader", Target::Leader, Action::Kill) },
+    kind("kill_follower", Target::Follower, Action::Kill),
+    kind("kill_majority", Target::Majority, Action::Kill),
+    kind("kill_all", Target::AllNodes, Action::Kill),
+    Kind { lasts_ms: 0..=100, ..kind("blink_leader", Target::Leader, Action::Kill) },
+    alone("dead_leader", Target::Leader, Action::KillForLong),
+    kind("vanished_leader", Target::Leader, Action::Vanish),
+    kind("stop_leader", Target::Leader, Action::Stop),
+    kind("stop_follower", Target::Follower, Action::Stop),
+    Kind { lasts_ms: 1_000..=1_000, ..kind("transfer_leader", Target::Leader, Action::Transfer) },
+    Kind { weight: 5, ..kind("isolate_leader", Target::Leader, Action::Isolate) },
+    Kind { weight: 6, ..kind("isolate_follower", Target::Follower, Action::Isolate) },
+    kind("halves", Target::Minority, Action::Isolate),
+    kind("all_cut", Target::AllNodes, Action::Separate),
+    kind("leader_and_follower_apart", Target::LeaderAndFollower, Action::Separate),
+    kind("followers_apart", Target::TwoFollowers, Action::Separate),
+    Kind { weight: 8, ..kind("majorities_ring", Target::AllNodes, Action::Ring) },
+    Kind { weight: 8, ..kind("bridge", Target::AllNodes, Action::Bridge) },
+    Kind { lasts_ms: PATIENCE_ENDS, weight: 1, ..kind("follower_long_away", Target::Follower, Action::Isolate) },
+    alone("leader_mute", Target::Leader, Action::Mute),
+    alone("leader_deaf", Target::Leader, Action::Deafen),
+    alone("follower_mute", Target::Follower, Action::Mute),
+    alone("follower_deaf", Target::Follower, Action::Deafen),
+    Kind { weight: 4, ..kind("delay", Target::Nobody, Action::Delay) },
+    Kind { lasts_ms: 5_000..=12_000, weight: 6, ..kind("slow_disk", Target::AnyNode, Action::SlowDisk) },
+    kind("slow_disks", Target::AllNodes, Action::SlowDisk),
+    kind("clock_of_leader", Target::Leader, Action::StepClock),
+    kind("clock_of_follower", Target::Follower, Action::StepClock),
+    kind("clocks_apart", Target::AllNodes, Action::StepClock),
+    Kind { lasts_ms: 0..=0, weight: 4, ..kind("clocks_corrected", Target::Nobody, Action::CorrectClocks) },
+    Kind { lasts_ms: LEASES_END, ..kind("agent_cut", Target::Agent, Action::Isolate) },
+    Kind { lasts_ms: LEASES_END, ..kind("agent_mute", Target::Agent, Action::Mute) },
+    Kind { lasts_ms: LEASES_END, ..kind("agent_deaf", Target::Agent, Action::Deafen) },
+    Kind { lasts_ms: LEASES_END, ..kind("agents_with_minority", Target::LeaderAndAgent, Action::Isolate) },
+    Kind { lasts_ms: LEASES_END, ..kind("agents_with_follower", Target::FollowerAndAgent, Action::Isolate) },
+    Kind { lasts_ms: PATIENCE_ENDS, weight: 1, ..kind("agent_long_away", Target::Agent, Action::Isolate) },
+    kind("agent_and_leader_apart", Target::LeaderAndAgent, Action::Separate),
+    kind("agent_and_follower_apart", Target::FollowerAndAgent, Action::Separate),
+    erasing("wiped_disk", Action::Replace),
+    erasing("reinstalled", Action::Reinstall),
+    kind("archive_down", Target::Nobody, Action::ArchiveDown),
+];
+
+pub fn named(name: &str) -> Result<&'static Kind, String> {
+    let names = || KINDS.iter().map(|kind| kind.name).collect::<Vec<_>>().join(", ");
+    KINDS.iter().find(|kind| kind.name == name).ok_or_else(|| format!("expected one of {}", names()))
+}

@@ -1,0 +1,330 @@
+//! Begins and heals the faults of a run, and records them as the runs of real processes do.
+//!
+//! A fault reserves the nodes and agents that it affects. One that soon finds none to affect is left out.
+
+pub mod kinds;
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    time::Duration,
+};
+
+use cluster_tests::{
+    history::{Effect, Fault, Note, Phase},
+    run::{
+        context::{RunContext, within},
+        world::DRIVER,
+    },
+};
+use futures::future::join_all;
+use hodei_proto::v1::{ListFindingsRequest, RemoveRequest, TransferLeaderRequest};
+use rand::{
+    Rng as _,
+    seq::{IteratorRandom as _, SliceRandom as _},
+};
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+
+use self::kinds::{Action, Kind, Target};
+use crate::{
+    machine::{
+        Machine,
+        network::{self, Direction},
+    },
+    plan::{Chain, Step},
+    world::{POLL_INTERVAL, World},
+};
+
+/// Of every job of the workloads.
+const LEASE: Duration = Duration::from_secs(5);
+/// The time without faults between two rounds: longer than any bound on time.
+const CALM_PERIOD: Duration = Duration::from_secs(12);
+const TARGET_TIMEOUT: Duration = Duration::from_secs(2);
+const DOCTOR_INTERVAL: Duration = Duration::from_millis(300);
+const DOCTOR_TIMEOUT: Duration = Duration::from_secs(25);
+/// How long the cluster may take to replace a node, while other faults last.
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// Begins and heals the faults of the plan.
+pub async fn drive(world: &World) {
+    let nemesis = Nemesis { world, reserved: RefCell::default(), erased: Cell::new(0) };
+    for (number, round) in world.plan.rounds.iter().enumerate() {
+        if number > 0 {
+            sleep(CALM_PERIOD).await;
+        }
+        join_all(round.iter().map(|chain| nemesis.run_chain(chain))).await;
+    }
+}
+
+struct Nemesis<'a> {
+    world: &'a World,
+    reserved: RefCell<BTreeSet<Machine>>,
+    /// How many disks were erased.
+    erased: Cell<u32>,
+}
+
+impl Nemesis<'_> {
+    async fn run_chain(&self, chain: &Chain) {
+        for step in chain {
+            sleep(step.pause).await;
+            let targets = if step.kind.erases() {
+                timeout(DOCTOR_TIMEOUT, self.wait_for_disk()).await
+            } else {
+                timeout(TARGET_TIMEOUT, self.wait_for(step.kind.target)).await
+            };
+            if let Ok(targets) = targets {
+                self.run(step, targets).await;
+            }
+        }
+    }
+
+    /// The first disk may be lost at any time, and a further one whenever `doctor` exits with 0.
+    async fn wait_for_disk(&self) -> Vec<Machine> {
+        loop {
+            let before = self.erased.get();
+            let is_safe = before == 0 || self.is_doctor_content().await && self.erased.get() == before;
+            if is_safe && let Some(targets) = self.choose(Target::AnyNode) {
+                self.erased.set(before + 1);
+                return targets;
+            }
+            sleep(DOCTOR_INTERVAL).await;
+        }
+    }
+
+    async fn is_doctor_content(&self) -> bool {
+        let endpoint = self.world.endpoint(rand::rng().random_range(0..self.world.nodes.len()));
+        let mut client = self.world.context.client(endpoint, DRIVER).cluster();
+        let Ok(answer) = within(client.list_findings(RunContext::ask(ListFindingsRequest {}))).await else {
+            return false;
+        };
+        let worst = answer.into_inner().findings.into_iter().find(|finding| finding.severity != "notice");
+        worst.inspect(|finding| tracing::info!("doctor: {}", finding.message)).is_none()
+    }
+
+    async fn wait_for(&self, target: Target) -> Vec<Machine> {
+        loop {
+            match self.choose(target) {
+                Some(targets) => return targets,
+                None => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn run(&self, &Step { kind, lasts, .. }: &Step, targets: Vec<Machine>) {
+        let minority = self.left_without_majority(kind, &targets);
+        let affected: Vec<_> = targets.iter().chain(&minority).copied().collect();
+        let fault = self.describe(kind, &targets, &minority);
+        let context = &self.world.context;
+        let key = context.process().0.to_string();
+        self.reserved.borrow_mut().extend(&affected);
+        context.part(&fault.minority);
+        context.history().note(DRIVER, &key, Note::Fault(fault.clone()));
+        tracing::info!("{} begins: {targets:?}", kind.name);
+
+        let cut_off = if kind.action == Action::Separate { &[] } else { &fault.workers[..] };
+        tokio::join!(self.inflict(kind.action, &targets, lasts), self.check_leases_end(cut_off));
+
+        tracing::info!("{} ends", kind.name);
+        self.reserved.borrow_mut().retain(|machine| !affected.contains(machine));
+        context.join(&fault.minority);
+        context.history().note(DRIVER, &key, Note::Fault(Fault { phase: Phase::End, ..fault }));
+    }
+
+    /// Nobody extends the leases of workers that are cut off from the majority.
+    async fn check_leases_end(&self, workers: &[String]) {
+        if workers.is_empty() {
+            return;
+        }
+        sleep(LEASE + POLL_INTERVAL).await;
+        for process in self.world.programs().processes().iter().filter(|process| workers.contains(&process.id)) {
+            self.world.context.violation(format!("S3: attempt {} has outlived its lease", process.owner));
+        }
+    }
+
+    fn nodes(&self) -> impl Iterator<Item = Machine> + use<> {
+        (0..self.world.nodes.len()).map(Machine::Node)
+    }
+
+    fn others(&self, than: &[Machine]) -> Vec<Machine> {
+        self.nodes().filter(|node| !than.contains(node)).collect()
+    }
+
+    fn choose(&self, target: Target) -> Option<Vec<Machine>> {
+        let is_free = |machine: &Machine| !self.reserved.borrow().contains(machine);
+        let leads = |node: &Machine| self.id(*node) == self.world.context.leader();
+        let leader = self.nodes().filter(leads).find(is_free);
+        let mut followers: Vec<_> = self.nodes().filter(|node| !leads(node) && is_free(node)).collect();
+        followers.shuffle(&mut rand::rng());
+        let mut agents: Vec<_> = (0..self.world.plan.agents).filter(|it| is_free(&Machine::Agent(*it))).collect();
+        agents.shuffle(&mut rand::rng());
+        let with_agent = |node: Machine| {
+            let gateway = Some(node.address().to_string());
+            let is_there = |agent: &&usize| self.world.agents.borrow()[**agent].tally.borrow().gateway == gateway;
+            Some(vec![node, Machine::Agent(*agents.iter().find(is_there).or(agents.first())?)])
+        };
+        let count = self.world.nodes.len();
+        let leader_and = |more: usize| {
+            let all_are_free = followers.len() + 1 == count;
+            Some([&[leader.filter(|_| all_are_free)?], &followers[..more]].concat())
+        };
+        match target {
+            Target::Leader => Some(vec![leader?]),
+            Target::Follower => Some(vec![*followers.first()?]),
+            Target::AnyNode => Some(vec![self.nodes().filter(is_free).choose(&mut rand::rng())?]),
+            Target::LeaderAndFollower => Some(vec![leader?, *followers.first()?]),
+            Target::TwoFollowers => Some(followers.get(..2)?.to_vec()),
+            Target::Minority => leader_and(count / 2 - 1),
+            Target::Majority => leader_and(count / 2),
+            Target::AllNodes => leader_and(count - 1),
+            Target::Agent => Some(vec![Machine::Agent(*agents.first()?)]),
+            Target::LeaderAndAgent => with_agent(leader?),
+            Target::FollowerAndAgent => with_agent(*followers.first()?),
+            Target::Nobody => Some(Vec::new()),
+        }
+    }
+
+    /// The nodes that run during the fault, and certainly reach no majority.
+    fn left_without_majority(&self, kind: &Kind, targets: &[Machine]) -> Vec<Machine> {
+        match (kind.action, kind.target) {
+            (Action::Isolate, _) | (Action::Separate, Target::AllNodes) => targets.to_vec(),
+            (Action::Kill, Target::Majority) => self.others(targets),
+            _ => Vec::new(),
+        }
+    }
+
+    fn id(&self, machine: Machine) -> Option<u64> {
+        if let Machine::Node(index) = machine { Some(self.world.nodes[index].id.get()) } else { None }
+    }
+
+    fn describe(&self, kind: &Kind, targets: &[Machine], minority: &[Machine]) -> Fault {
+        let ids = |machines: &[Machine]| machines.iter().filter_map(|machine| self.id(*machine)).collect::<Vec<_>>();
+        let worker = |machine: &Machine| match machine {
+            Machine::Agent(index) => Some(self.world.agents.borrow()[*index].worker.clone()),
+            _ => None,
+        };
+        let nodes = if kind.action == Action::Delay { ids(&self.others(&[])) } else { ids(targets) };
+        Fault {
+            kind: kind.name.to_owned(),
+            instead: String::new(),
+            phase: Phase::Begin,
+            effect: match kind.action {
+                Action::Mute | Action::Deafen if !nodes.is_empty() => Effect::OneWay,
+                Action::Vanish => Effect::Unplugged,
+                _ => Effect::Other,
+            },
+            nodes,
+            workers: targets.iter().filter_map(worker).collect(),
+            minority: ids(minority),
+            permanent: kind.action == Action::KillForLong,
+            missed: false,
+            may_lose: false,
+            detail: String::new(),
+        }
+    }
+
+    /// Returns when the fault is healed.
+    async fn inflict(&self, action: Action, targets: &[Machine], period: Duration) {
+        let world = self.world;
+        let index = |machine: &Machine| if let Machine::Node(index) = machine { Some(*index) } else { None };
+        let nodes: Vec<usize> = targets.iter().filter_map(index).collect();
+        let others = self.others(targets);
+        match action {
+            Action::Kill | Action::KillForLong => self.down(&nodes, World::kill, period).await,
+            Action::Stop => self.down(&nodes, World::stop, period).await,
+            Action::Vanish => {
+                let rest = others.into_iter().chain((0..world.plan.agents).map(Machine::Agent)).chain([Machine::Users]);
+                let directions = both_ways(targets, &rest.collect::<Vec<_>>());
+                tokio::join!(cut(&directions, period), self.down(&nodes, World::kill, period));
+            }
+            Action::Transfer => {
+                let mut client = world.context.client(world.endpoint(nodes[0]), DRIVER).cluster();
+                let _ = within(client.transfer_leader(RunContext::ask(TransferLeaderRequest { to: 0 }))).await;
+            }
+            Action::Isolate => cut(&both_ways(targets, &others), period).await,
+            Action::Mute => cut(&one_way(targets, &others), period).await,
+            Action::Deafen => cut(&one_way(&others, targets), period).await,
+            Action::Separate => cut(&one_way(targets, targets), period).await,
+            Action::Ring => {
+                let apart = |at: usize| both_ways(&[targets[at]], &[targets[(at + 2) % targets.len()]]);
+                cut(&(0..targets.len()).flat_map(apart).collect::<Vec<_>>(), period).await;
+            }
+            Action::Bridge => cut(&both_ways(&targets[..2], &targets[3..]), period).await,
+            Action::Delay => {
+                let (usual, slow) = (world.plan.latency, Duration::from_millis(rand::rng().random_range(40..400)));
+                world.order(move |sim| sim.set_max_message_latency(slow));
+                sleep(period).await;
+                world.order(move |sim| sim.set_max_message_latency(usual));
+            }
+            Action::SlowDisk => {
+                let delay_ms = rand::rng().random_range(50..600);
+                targets.iter().for_each(|node| node.change(|condition| condition.disk_delay_ms = delay_ms));
+                sleep(period).await;
+                targets.iter().for_each(|node| node.change(|condition| condition.disk_delay_ms = 0));
+            }
+            Action::StepClock => {
+                let steps: Vec<_> = targets.iter().map(|node| (node, clock_step_ms())).collect();
+                steps.iter().for_each(|(node, ms)| node.change(|condition| condition.skew_ms += ms));
+                sleep(period).await;
+                steps.iter().for_each(|(node, ms)| node.change(|condition| condition.skew_ms -= ms));
+            }
+            Action::CorrectClocks => {
+                let ms = clock_step_ms();
+                self.nodes().for_each(|node| node.change(|condition| condition.skew_ms += ms));
+            }
+            Action::Replace | Action::Reinstall => {
+                if timeout(REPLACE_TIMEOUT, self.replace(nodes[0], action, period)).await.is_err() {
+                    world.context.violation(format!("{} is not replaced within {REPLACE_TIMEOUT:?}", targets[0]));
+                }
+            }
+            Action::ArchiveDown => {
+                world.bucket.set_down(true);
+                sleep(period).await;
+                world.bucket.set_down(false);
+            }
+        }
+    }
+
+    async fn down(&self, nodes: &[usize], end: fn(&World, usize), period: Duration) {
+        nodes.iter().for_each(|node| end(self.world, *node));
+        sleep(period).await;
+        nodes.iter().for_each(|node| self.world.start(*node));
+    }
+
+    async fn replace(&self, node: usize, action: Action, period: Duration) {
+        let World { context, nodes, .. } = self.world;
+        let id = nodes[node].id.get();
+        self.world.wipe(node);
+        sleep(period).await;
+        let (_, mut rng) = context.process();
+        while action == Action::Replace {
+            let mut client = context.client(context.another_node(Some(id), &mut rng), DRIVER).cluster();
+            match within(client.remove(RunContext::ask(RemoveRequest { node_id: id, lose_logs: true }))).await {
+                Err(status) if status.code() != Code::NotFound => sleep(POLL_INTERVAL).await,
+                _ => break,
+            }
+        }
+        self.world.start(node);
+        self.world.learn_id(node).await;
+        self.world.note_members();
+    }
+}
+
+fn clock_step_ms() -> i64 {
+    rand::rng().random_range(-3_600_000..=3_600_000)
+}
+
+fn one_way(from: &[Machine], to: &[Machine]) -> Vec<Direction> {
+    let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to)));
+    pairs.filter(|(from, to)| from != to).collect()
+}
+
+fn both_ways(these: &[Machine], those: &[Machine]) -> Vec<Direction> {
+    [one_way(these, those), one_way(those, these)].concat()
+}
+
+async fn cut(directions: &[Direction], period: Duration) {
+    network::cut(directions);
+    sleep(period).await;
+    network::mend(directions);
+}

@@ -1,0 +1,100 @@
+//! Sends and fetches files over one connection, for clients and for the programs of jobs.
+
+use std::{collections::BTreeMap, io::Cursor, path::Path, time::Duration};
+
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use hodei_bundle::{Kind, Reader};
+use hodei_objects::convert::files;
+use hodei_proto::v1::{
+    AttemptRef, Bundle, BundleRange, FileSelector, ListBundlesRequest, PlacedBundle, ReadBundlesRequest, UploadRequest,
+    file_selector::Of, file_service_client::FileServiceClient, upload_response,
+};
+use tokio::{sync::oneshot, time::timeout};
+use tonic::{Status, transport::Channel};
+
+/// A bundle of at most this size travels in one message.
+pub const SMALL_BYTES: u64 = 64 << 10;
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Contents by path.
+pub type Files = BTreeMap<String, Vec<u8>>;
+
+#[derive(Clone)]
+pub struct Packed {
+    pub bundle: Bundle,
+    pub bytes: Bytes,
+}
+
+pub fn pack(name: &str, content: Vec<u8>) -> Packed {
+    let mut bytes = Vec::new();
+    let summary = hodei_bundle::from_contents(&[(name.to_owned(), content)], &mut bytes).expect("memory takes it");
+    Packed { bundle: files::bundle(&files::packed(summary)), bytes: bytes.into() }
+}
+
+/// `attempt`: whose outputs these are.
+pub async fn upload(channel: Channel, packed: &Packed, attempt: Option<AttemptRef>) -> Result<(), Status> {
+    let Packed { bundle, bytes } = packed.clone();
+    let data = if bundle.size <= SMALL_BYTES { bytes.clone() } else { Bytes::new() };
+    let first = UploadRequest { bundle: Some(bundle), attempt, data };
+    let (ask, asked) = oneshot::channel::<u64>();
+    let rest = stream::once(asked).filter_map(move |offset| {
+        let data = offset.ok().map(|offset| bytes.slice(offset as usize..)).filter(|data| !data.is_empty());
+        async move { Some(UploadRequest { data: data?, ..UploadRequest::default() }) }
+    });
+    in_time(async {
+        let mut answers = FileServiceClient::new(channel).upload(stream::iter([first]).chain(rest)).await?.into_inner();
+        let mut ask = Some(ask);
+        while let Some(answer) = answers.message().await? {
+            match answer.kind {
+                Some(upload_response::Kind::Stored(_)) => return Ok(()),
+                Some(upload_response::Kind::Offset(offset)) => drop(ask.take().map(|ask| ask.send(offset))),
+                None => {}
+            }
+        }
+        Err(Status::unavailable("the upload ended early"))
+    })
+    .await
+}
+
+/// The outputs of a job, or the inputs of an attempt.
+pub async fn download(channel: Channel, of: Of) -> Result<Files, Status> {
+    let attempt = if let Of::Attempt(attempt) = &of { Some(attempt.clone()) } else { None };
+    let request = ListBundlesRequest { files: Some(FileSelector { of: Some(of), inputs: attempt.is_some() }) };
+    in_time(async {
+        let mut client = FileServiceClient::new(channel);
+        let mut pages = client.list_bundles(request).await?.into_inner();
+        let mut listed = Vec::new();
+        while let Some(page) = pages.message().await? {
+            listed.extend(page.bundles);
+        }
+        let mut files = Files::new();
+        for PlacedBundle { bundle, job_id, folder, .. } in listed {
+            let range = BundleRange { digest: bundle.unwrap_or_default().digest, job_id, offset: 0, length: 0 };
+            let request = ReadBundlesRequest { ranges: vec![range], attempt: attempt.clone() };
+            let mut chunks = client.read_bundles(request).await?.into_inner();
+            let mut bytes = Vec::new();
+            while let Some(chunk) = chunks.message().await? {
+                bytes.extend_from_slice(&chunk.data);
+            }
+            unpack(&bytes, &folder, &mut files).map_err(|error| Status::data_loss(error.to_string()))?;
+        }
+        Ok(files)
+    })
+    .await
+}
+
+fn unpack(bundle: &[u8], folder: &str, files: &mut Files) -> hodei_bundle::Result<()> {
+    let mut reader = Reader::new(Cursor::new(bundle))?;
+    let index = reader.index().clone();
+    for entry in index.entries().iter().filter(|entry| entry.kind == Kind::File) {
+        let mut content = Vec::new();
+        reader.copy(entry, 0..entry.size, &mut content)?;
+        files.insert(Path::new(folder).join(&entry.path).display().to_string(), content);
+    }
+    Ok(())
+}
+
+async fn in_time<T>(transfer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    timeout(TRANSFER_TIMEOUT, transfer).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
+}

@@ -1,0 +1,111 @@
+//! The simulated machines: their clocks, randomness, network, disks and threads, and the archive that they share.
+//!
+//! Each machine is a host of turmoil, with a runtime of its own. So the current runtime says on which machine some code runs.
+
+pub mod archive;
+pub mod clock;
+pub mod entropy;
+pub mod network;
+pub mod threads;
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    fmt,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+use rand::Rng as _;
+use tokio::runtime;
+
+const PORT: u16 = 50051;
+/// The last byte of the address of the first agent, and of that of the users.
+const FIRST_AGENT: u8 = 101;
+const USERS: u8 = 200;
+const MAX_STALL_MS: u64 = 150;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Machine {
+    Node(usize),
+    Agent(usize),
+    /// Runs the clients and the faults.
+    Users,
+}
+
+/// What faults change on a machine.
+#[derive(Clone, Copy, Default)]
+pub struct Condition {
+    runtime: Option<runtime::Id>,
+    /// How far its wall clock is ahead.
+    pub skew_ms: i64,
+    /// How long its disk may take on top of the usual time.
+    pub disk_delay_ms: u64,
+}
+
+thread_local! {
+    static CONDITIONS: RefCell<BTreeMap<Machine, Condition>> = RefCell::default();
+    static STALLS: Cell<u32> = const { Cell::new(u32::MAX) };
+}
+
+/// Replaces the clocks, the network and the threads of the process. One access to a disk in `stalls` stalls.
+pub fn install(stalls: u32) {
+    STALLS.set(stalls);
+    clock::set(0);
+    clock::skew_by(|| current().map_or(0, |(_, condition)| condition.skew_ms));
+    hodei_common::net::replace(network::connect);
+    hodei_common::blocking::replace(&threads::Coroutines);
+}
+
+fn current() -> Option<(Machine, Condition)> {
+    let runtime = Some(runtime::Handle::try_current().ok()?.id());
+    CONDITIONS.with_borrow(|all| all.iter().find(|(_, it)| it.runtime == runtime).map(|(machine, it)| (*machine, *it)))
+}
+
+/// How long the next access to the disk of the current machine takes.
+pub fn disk_delay() -> Duration {
+    let usual = if rand::rng().random_ratio(1, STALLS.get()) { MAX_STALL_MS } else { 1 };
+    let longest = usual + current().map_or(0, |(_, condition)| condition.disk_delay_ms);
+    Duration::from_millis(rand::rng().random_range(0..=longest))
+}
+
+impl Machine {
+    pub fn current() -> Option<Self> {
+        current().map(|(machine, _)| machine)
+    }
+
+    /// The first call of the machine's software, after each start.
+    pub fn boot(self) {
+        let runtime = Some(runtime::Handle::current().id());
+        self.change(|condition| condition.runtime = runtime);
+    }
+
+    pub fn change(self, change: impl FnOnce(&mut Condition)) {
+        CONDITIONS.with_borrow_mut(|all| change(all.entry(self).or_default()));
+    }
+
+    /// From the range that is reserved for documentation.
+    pub fn ip(self) -> IpAddr {
+        let small = |index| u8::try_from(index).expect("there are few machines");
+        let last = match self {
+            Self::Node(index) => 1 + small(index),
+            Self::Agent(index) => FIRST_AGENT + small(index),
+            Self::Users => USERS,
+        };
+        Ipv4Addr::new(192, 0, 2, last).into()
+    }
+
+    pub fn address(self) -> SocketAddr {
+        SocketAddr::new(self.ip(), PORT)
+    }
+}
+
+impl fmt::Display for Machine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Node(index) => write!(f, "node{}", index + 1),
+            Self::Agent(index) => write!(f, "agent{}", index + 1),
+            Self::Users => f.write_str("users"),
+        }
+    }
+}

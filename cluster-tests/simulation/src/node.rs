@@ -1,0 +1,123 @@
+//! The software of a node's machine: what `hodei-node init`, `join` and `run` do, on a simulated [`Platform`].
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use futures::FutureExt as _;
+use hodei_client::failure::{CommandResult, Failure};
+use hodei_common::token::Token;
+use hodei_raft::{
+    Dialer, Handle, StartError,
+    log_store::LogStore,
+    os::{RealFs, SystemEntropy},
+    wal::steps::Steps,
+};
+use hodei_server::{
+    config::{Config, Reach, archive::ArchiveSettings, sources::Settings},
+    data_dir::{DataDir, Identity},
+    startup::{
+        app::{
+            self, Opened, Ready,
+            platform::{Platform, Ports},
+        },
+        prepare,
+    },
+};
+use hodei_store::Store;
+use tokio::{sync::Notify, time::sleep};
+
+use crate::machine::{Machine, archive::Bucket, disk_delay, network::Port};
+
+const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often the write-ahead log is asked for records.
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// What a node is started with.
+#[derive(Clone)]
+pub struct Start {
+    pub machine: Machine,
+    pub dir: PathBuf,
+    /// Without them, a node with an empty disk founds the cluster.
+    pub join: Option<Join>,
+    pub archive: Option<Arc<Bucket>>,
+    /// Whether it takes a snapshot every few seconds.
+    pub has_small_log: bool,
+    pub has_little_space: bool,
+    /// Stands for SIGTERM.
+    pub stop: Arc<Notify>,
+}
+
+#[derive(Clone)]
+pub struct Join {
+    pub servers: Vec<String>,
+    pub token: String,
+}
+
+/// Runs the node until it ends by itself.
+pub async fn run(start: Start) -> CommandResult {
+    let address = start.machine.address();
+    let dir = DataDir::open(&start.dir)?;
+    let identity = match dir.identity()? {
+        Some(identity) => identity,
+        None => enter(&dir, &start).await?,
+    };
+    let settings = Settings {
+        data_dir: Some(start.dir),
+        listen: Some(address.to_string()),
+        http: Some("off".to_owned()),
+        archive: start
+            .archive
+            .is_some()
+            .then(|| ArchiveSettings { to: "s3://archive".to_owned(), ..Default::default() }),
+        log_space: start.has_little_space.then(|| "4M".to_owned()),
+        ..Settings::default()
+    };
+    let (config, _) = Config::load(settings, None)?;
+    let port = Port::bind(address).await.map_err(|error| Failure::other(error.to_string()))?;
+    let bucket = start.archive.unwrap_or_default();
+    let platform = Platform {
+        ports: Ports { grpc: Box::new(port), grpc_number: address.port(), http: None },
+        start_replica: Box::new(move |config, dialer| start_replica(config, dialer, start.has_small_log).boxed()),
+        open_archive: Box::new(move |place| Ok(Store::on(bucket.clone(), place))),
+        listen_for_stop: Box::new(move || Ok(start.stop.notified_owned().boxed())),
+    };
+    let node = Opened { config, dir, identity, reach: Reach::At(address.to_string()) };
+    app::serve_on(platform, node, Ready::Never, |_| axum::Router::new()).await
+}
+
+async fn enter(dir: &DataDir, start: &Start) -> Result<Identity, Failure> {
+    let Some(Join { servers, token }) = &start.join else { return prepare::found(dir) };
+    let token: Token = token.parse().expect("it is a token");
+    let address = start.machine.address().to_string();
+    prepare::join(dir, servers, &token, &address, JOIN_TIMEOUT).await.map_err(|refused| refused.failure)
+}
+
+async fn start_replica(
+    mut config: hodei_raft::Config,
+    dialer: Arc<dyn Dialer>,
+    has_small_log: bool,
+) -> Result<Handle, StartError> {
+    // A segment is filled with zeros when it is made.
+    config.storage.log.wal.segment_bytes = 256 << 10;
+    if has_small_log {
+        config.storage.snapshot_log_bytes = 16 << 10;
+        config.storage.keep_entries = 20;
+        config.storage.purge_batch = 4;
+        config.storage.lag_entries = 40;
+    }
+    let entropy = Arc::new(SystemEntropy);
+    let (log, _, steps) = LogStore::open_stepped(&RealFs, &config.dir.join("wal"), &config.storage.log, entropy)?;
+    tokio::spawn(keep_log(steps));
+    hodei_raft::start_simulated(config, dialer, log).await
+}
+
+/// Does the work of the threads of the write-ahead log.
+async fn keep_log(mut steps: Steps<RealFs>) {
+    loop {
+        if steps.write().expect("the disk works").is_some() {
+            sleep(disk_delay()).await;
+            steps.mark().expect("the disk works");
+        } else {
+            sleep(LOG_POLL_INTERVAL).await;
+        }
+    }
+}

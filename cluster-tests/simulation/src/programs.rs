@@ -1,0 +1,234 @@
+//! What the jobs of the workloads do on a model agent.
+//!
+//! The programs see what really runs. So they report a worker that runs more than it has room for, and two attempts of a job at once.
+
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    time::Duration,
+};
+
+use cluster_tests::{
+    check::logs::seeded::Lines,
+    history::{Capacity, InventoryItem, Mark, MarkKind, Note},
+    run::{context::RunContext, world::DRIVER},
+};
+use futures::FutureExt as _;
+use hodei_fleet::{
+    process::{Outputs, Process, Program},
+    sleep_duration,
+};
+use hodei_proto::v1::{AttemptRef, JobSpec, SmallBundle, command::Kind, file_selector::Of};
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status, transport::Channel};
+
+use crate::files::{self, Files, Packed, SMALL_BYTES};
+
+/// The name of the program of witnessed jobs.
+pub const WITNESS: &str = "witness";
+const BEAT_INTERVAL: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+const PRINT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a job of a flow computes.
+const STEP_DURATION: Duration = Duration::from_millis(300);
+
+pub struct Programs {
+    context: RunContext,
+    /// By the id of the job.
+    running: RefCell<BTreeMap<String, Running>>,
+    /// For each round of a gang, by its array and its fence: the ranks that have arrived.
+    rounds: RefCell<BTreeMap<(String, u64), BTreeSet<String>>>,
+}
+
+struct Running {
+    attempt: u32,
+    worker: String,
+    needs: Capacity,
+}
+
+/// Counts an attempt as running, until it is dropped.
+struct Lock<'a> {
+    programs: &'a Programs,
+    job: &'a str,
+}
+
+impl Drop for Lock<'_> {
+    fn drop(&mut self) {
+        self.programs.running.borrow_mut().remove(self.job);
+    }
+}
+
+/// One attempt on a worker.
+struct Attempt {
+    programs: Rc<Programs>,
+    process: Process,
+    id: AttemptRef,
+    spec: JobSpec,
+    worker: String,
+}
+
+impl Programs {
+    pub fn new(context: RunContext) -> Rc<Self> {
+        Rc::new(Self { context, running: RefCell::default(), rounds: RefCell::default() })
+    }
+
+    pub fn on(self: &Rc<Self>, worker: &str, offered: Capacity) -> Program {
+        let (programs, worker) = (Rc::clone(self), worker.to_owned());
+        Rc::new(move |process| {
+            let id = process.run.attempt.clone().unwrap_or_default();
+            let spec = process.run.spec.clone().unwrap_or_default();
+            Attempt { programs: Rc::clone(&programs), process, id, spec, worker: worker.clone() }
+                .run(offered)
+                .boxed_local()
+        })
+    }
+
+    pub fn processes(&self) -> Vec<InventoryItem> {
+        let item = |(job, running): (&String, &Running)| InventoryItem {
+            what: "process".to_owned(),
+            id: running.worker.clone(),
+            owner: format!("{job}/{}", running.attempt),
+        };
+        self.running.borrow().iter().map(item).collect()
+    }
+}
+
+impl Attempt {
+    async fn run(self, offered: Capacity) {
+        let Some(lock) = self.lock(offered) else { return };
+        let outputs = self.execute().await;
+        drop(lock);
+        let Some(packed) = outputs else { return self.process.exit(Outputs::None) };
+        if packed.bundle.size <= SMALL_BYTES && self.process.run.takes_small_outputs {
+            let small = SmallBundle { bundle: Some(packed.bundle.clone()), data: packed.bytes.clone() };
+            self.process.exit(Outputs::WithResult(small));
+            self.process.upload_wanted().await;
+        }
+        self.insist(async |channel| files::upload(channel, &packed, Some(self.id.clone())).await).await;
+        self.process.exit(Outputs::Uploaded(packed.bundle.digest));
+    }
+
+    fn lock(&self, offered: Capacity) -> Option<Lock<'_>> {
+        let Self { programs, id: AttemptRef { job_id: job, attempt, .. }, worker, .. } = self;
+        let mut running = programs.running.borrow_mut();
+        if let Some(other) = running.get(job) {
+            programs
+                .context
+                .violation(format!("S3: attempts {} and {attempt} of job {job} run at once", other.attempt));
+            return None;
+        }
+        let resources = self.spec.resources.clone().unwrap_or_default();
+        let needs =
+            Capacity { slots: 1, cpu_millis: resources.cpu_millis, memory_mb: resources.memory_mb, reserved: false };
+        running.insert(job.clone(), Running { attempt: *attempt, worker: worker.clone(), needs });
+        let exceeds = |of: fn(&Capacity) -> u64| {
+            running.values().filter(|it| it.worker == *worker).map(|it| of(&it.needs)).sum::<u64>() > of(&offered)
+        };
+        if exceeds(|it| it.slots) || exceeds(|it| it.cpu_millis) || exceeds(|it| it.memory_mb) {
+            programs.context.violation(format!("S14: with job {job}, worker {worker} runs more than it has room for"));
+        }
+        Some(Lock { programs, job })
+    }
+
+    /// Returns the outputs.
+    async fn execute(&self) -> Option<Packed> {
+        match self.spec.command.as_ref()?.kind.as_ref()? {
+            Kind::Script(script) => return Some(self.step_of_flow(script.content.trim()).await),
+            Kind::Shell(_) if self.spec.name == "printer" => loop {
+                self.process.print(1, &"x".repeat(4_000));
+                sleep(PRINT_INTERVAL).await;
+            },
+            Kind::Shell(shell) => match (option(&shell.args, "--for-ms"), option(&shell.args, "--lines")) {
+                (Some(ms), Some(lines)) => self.witness(Duration::from_millis(ms), lines).await,
+                _ => sleep(sleep_duration(&self.spec).unwrap_or_default()).await,
+            },
+        }
+        None
+    }
+
+    /// As the program `witness` of the cluster tests.
+    async fn witness(&self, duration: Duration, lines_per_beat: u64) {
+        let AttemptRef { job_id: job, attempt, fence } = self.id.clone();
+        let mark = |mark, lines| {
+            let mark = Mark { mark, attempt, fence, worker: self.worker.clone(), lines, is_reused: false };
+            self.programs.context.history().note(DRIVER, &job, Note::Witness(mark));
+        };
+        let lines = Lines { job: job.clone(), attempt };
+        let until = Instant::now() + duration;
+        let mut printed = [0; 2];
+        mark(MarkKind::Start, None);
+        while Instant::now() < until {
+            mark(MarkKind::Beat, Some(printed.iter().sum()));
+            for line in 0..lines_per_beat {
+                let stream = 1 + u8::from(line % 3 == 2);
+                let number = &mut printed[usize::from(stream - 1)];
+                self.process.print(stream, &lines.line(stream.into(), *number));
+                *number += 1;
+            }
+            sleep(BEAT_INTERVAL.min(until - Instant::now())).await;
+        }
+        mark(MarkKind::End, Some(printed.iter().sum()));
+    }
+
+    /// See [`crate::workload::flows`].
+    async fn step_of_flow(&self, step: &str) -> Packed {
+        let inputs = self.insist(async |channel| files::download(channel, Of::Attempt(self.id.clone())).await).await;
+        let task = self.variable("HODEI_TASK_ID");
+        self.process.print(1, format!("{} {task}", self.variable("WORD")).trim_end());
+        if step == "share" {
+            self.meet_other_ranks().await;
+        }
+        sleep(STEP_DURATION).await;
+        let content = match step {
+            "made" => {
+                [named(&inputs, "sent"), self.process.run.secrets.iter().flat_map(|it| it.value.bytes()).collect()]
+            }
+            "all" => [named(&inputs, "part"), named(&inputs, "share")],
+            _ => [named(&inputs, "made"), task.into()],
+        };
+        files::pack(step, content.concat())
+    }
+
+    /// As a program with MPI, a rank waits until all ranks of its round have started.
+    async fn meet_other_ranks(&self) {
+        let round = (self.variable("HODEI_ARRAY_ID").to_owned(), self.id.fence);
+        let rank = self.variable("HODEI_RANK").to_owned();
+        let rounds = &self.programs.rounds;
+        rounds.borrow_mut().entry(round.clone()).or_default().insert(rank);
+        while rounds.borrow()[&round].len().to_string() != self.variable("HODEI_MACHINES") {
+            sleep(BEAT_INTERVAL).await;
+        }
+    }
+
+    fn variable(&self, name: &str) -> &str {
+        self.spec.env.get(name).map_or("", String::as_str)
+    }
+
+    /// Repeats a transfer at the worker's node until it succeeds.
+    async fn insist<T>(&self, transfer: impl AsyncFn(Channel) -> Result<T, Status>) -> T {
+        loop {
+            let gateway = self.process.gateway.borrow().clone();
+            if let Some(channel) = gateway {
+                match transfer(channel).await {
+                    Ok(done) => return done,
+                    Err(status) if matches!(status.code(), Code::NotFound | Code::DataLoss) => {
+                        let text = format!("S19: the files of job {}: {}", self.id.job_id, status.message());
+                        self.programs.context.violation(text);
+                    }
+                    Err(status) => tracing::info!(job = self.id.job_id, "a transfer failed: {}", status.message()),
+                }
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+fn option(arguments: &[String], name: &str) -> Option<u64> {
+    arguments.iter().skip_while(|argument| *argument != name).nth(1)?.parse().ok()
+}
+
+/// The contents of all files with this name, in the order of their folders.
+fn named(files: &Files, name: &str) -> Vec<u8> {
+    files.iter().filter(|(path, _)| path.ends_with(name)).flat_map(|(_, content)| content.clone()).collect()
+}

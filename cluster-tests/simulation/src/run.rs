@@ -1,0 +1,109 @@
+//! One run: steps the machines until the workload has ended, and judges the history.
+
+use std::{fs, path::Path, rc::Rc, thread, time::Duration};
+
+use anyhow::Context as _;
+use cluster_tests::{
+    check::{self, Reports},
+    history::{Evidence, Note, Run},
+    run::{context::REQUEST_TIMEOUT, world::DRIVER},
+};
+use turmoil::{Builder, Sim};
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::{
+    log,
+    machine::{self, Machine, clock, entropy},
+    plan::Plan,
+    workload,
+    world::World,
+};
+
+/// A run that takes longer has hung.
+const RUN_TIMEOUT: Duration = Duration::from_secs(600);
+const STACK_BYTES: usize = 64 << 20;
+
+pub struct Outcome {
+    pub reports: Reports,
+    /// A hash of the history, with all its times, ids and hashes of states.
+    pub trace: u64,
+    pub simulated: Duration,
+}
+
+/// The process must not have run anything else. The history is written to `history`, if that is named.
+pub fn run(plan: Plan, log_filter: &str, history: Option<&Path>) -> anyhow::Result<Outcome> {
+    // In memory, syncs cost nothing, and directories are listed in the same order on every machine.
+    let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
+    entropy::seed(plan.seed);
+    thread::scope(|scope| {
+        let simulate = || simulate(plan, dir.path(), log_filter, history);
+        let simulating = thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, simulate)?;
+        simulating.join().ok().context("the simulation panicked")?
+    })
+}
+
+fn simulate(plan: Plan, dir: &Path, log_filter: &str, history: Option<&Path>) -> anyhow::Result<Outcome> {
+    machine::install(plan.stalls);
+    hodei_client::install_crypto();
+    let mut sim = Builder::new()
+        .simulation_duration(RUN_TIMEOUT)
+        .tick_duration(plan.tick)
+        .min_message_latency(Duration::ZERO)
+        .max_message_latency(plan.latency)
+        .tcp_capacity(1 << 16)
+        .rng_seed(plan.seed)
+        .enable_random_order()
+        .build();
+    let world = World::new(plan, dir, &mut sim);
+    let context = &world.context;
+    log::start(context, log_filter);
+    context.history().note(DRIVER, "", Note::Run(describe(&world.plan)));
+    sim.client(Machine::Users.ip(), drive(Rc::clone(&world)));
+    if let Err(why) = step_to_end(&mut sim, &world) {
+        context.violation(why.to_string());
+    }
+    // Tokio's threads wait ten real seconds for further work, so they are still there.
+    if fs::read_dir("/proc/self/task")?.count() > 2 {
+        context.violation("a node has started a thread: use hodei_common::blocking".to_owned());
+    }
+    history.map(|file| context.history().write(file)).transpose()?;
+    let evidence = context.history().evidence()?;
+    let reports = check::check_with(&evidence, workload::checkers(world.plan.workload));
+    let simulated = sim.elapsed();
+    // Its tasks expect to be dropped within a step.
+    std::mem::forget(sim);
+    Ok(Outcome { reports, trace: trace(&evidence), simulated })
+}
+
+async fn drive(world: Rc<World>) -> turmoil::Result {
+    Machine::Users.boot();
+    world.found().await?;
+    workload::run(&world).await;
+    Ok(())
+}
+
+fn step_to_end(sim: &mut Sim<'static>, world: &World) -> turmoil::Result {
+    while !sim.step()? {
+        clock::set(u64::try_from(sim.elapsed().as_millis())?);
+        world.take_orders().into_iter().for_each(|order| order(sim));
+    }
+    Ok(())
+}
+
+fn describe(plan: &Plan) -> Run {
+    Run {
+        scenario: plan.to_string(),
+        seed: plan.seed,
+        promises: workload::promises(plan.workload).split(' ').map(str::to_owned).collect(),
+        deadline_ms: u64::try_from(REQUEST_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
+        least_faults: plan.required.clone(),
+        inventories: vec!["process".to_owned()],
+        ..Run::default()
+    }
+}
+
+fn trace(evidence: &Evidence) -> u64 {
+    let mut hash = Xxh3::new();
+    evidence.records().for_each(|(_, record)| hash.update(format!("{record:?}").as_bytes()));
+    hash.digest()
+}

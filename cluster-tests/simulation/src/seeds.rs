@@ -1,0 +1,108 @@
+//! Runs many seeds, each in a process of its own, and adds up their results.
+
+use std::{
+    env,
+    process::{Command, Output},
+    sync::Mutex,
+    thread,
+};
+
+use clap::ValueEnum as _;
+use cluster_tests::check::Verdict;
+use nix::sys::{
+    resource::{UsageWho, getrusage},
+    time::TimeValLike as _,
+};
+
+use crate::{Options, UNKNOWN};
+
+/// A run whose verdict is unknown does not count, and the next seed replaces it. At most one run in so many may be such.
+const UNKNOWN_SHARE: u64 = 20;
+/// How many lines are shown of a run that has ended without a verdict.
+const SHOWN_LINES: usize = 20;
+
+#[derive(Default)]
+struct Tally {
+    begun: u64,
+    valid: u64,
+    unknown: u64,
+    failed: Vec<u64>,
+    simulated_ms: u64,
+}
+
+pub fn run(options: &Options, count: u64) -> anyhow::Result<Verdict> {
+    let (program, tally) = (env::current_exe()?, Mutex::new(Tally::default()));
+    let tally = || tally.lock().expect("counting does not panic");
+    let next_seed = || {
+        let mut tally = tally();
+        let is_over = tally.begun == count + tally.unknown.min(count / UNKNOWN_SHARE)
+            || options.until_failure && !tally.failed.is_empty();
+        tally.begun += u64::from(!is_over);
+        (!is_over).then(|| options.seed + tally.begun - 1)
+    };
+    let work = || -> anyhow::Result<()> {
+        while let Some(seed) = next_seed() {
+            let arguments = arguments(options, seed);
+            let output = Command::new(&program).args(&arguments).output()?;
+            tally().add(seed, &output);
+            if !output.status.success() {
+                let bugs = env::var("FAILPOINTS").map(|bugs| format!("FAILPOINTS='{bugs}' ")).unwrap_or_default();
+                println!(
+                    "  repeat it: {bugs}{} {} --log hodei=info --history history.jsonl",
+                    program.display(),
+                    arguments.join(" ")
+                );
+            }
+        }
+        Ok(())
+    };
+    let jobs = options.jobs.map_or_else(|| thread::available_parallelism().map(usize::from), Ok)?;
+    thread::scope(|scope| {
+        let workers: Vec<_> = (0..jobs).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
+    })?;
+    let Tally { valid, unknown, failed, simulated_ms, .. } = &*tally();
+    let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
+    let cpu_ms = (usage.user_time() + usage.system_time()).num_milliseconds().max(1);
+    let speed = *simulated_ms as f64 / cpu_ms as f64;
+    println!("{valid} runs are valid, {unknown} unknown; invalid seeds: {failed:?}");
+    println!("{} simulated seconds, {speed:.1} for each second of CPU time", simulated_ms / 1_000);
+    println!("bar: simulated clusters: {valid}");
+    Ok(match failed.is_empty() {
+        false => Verdict::Invalid,
+        true if *valid < count => Verdict::Unknown,
+        true => Verdict::Valid,
+    })
+}
+
+fn arguments(options: &Options, seed: u64) -> Vec<String> {
+    let workload = options.workload.and_then(|workload| workload.to_possible_value());
+    let workload = workload.map(|workload| format!("--workload={}", workload.get_name()));
+    let kinds = options.kind.iter().map(|kind| format!("--kind={}", kind.name));
+    [format!("--seed={seed}")].into_iter().chain(workload).chain(kinds).collect()
+}
+
+impl Tally {
+    /// Prints the run's last line, and its findings.
+    fn add(&mut self, seed: u64, output: &Output) {
+        let printed = String::from_utf8_lossy(&output.stdout);
+        let summary = printed.lines().next_back().filter(|line| line.starts_with("seed "));
+        if let Some(summary) = summary {
+            println!("{summary}");
+            let ms = summary.split("; ").find_map(|field| field.strip_suffix(" ms")?.parse::<u64>().ok());
+            self.simulated_ms += ms.unwrap_or(0);
+            let is_finding = |line: &&str| line.starts_with(' ') || line.contains(" INVALID ");
+            printed.lines().filter(is_finding).for_each(|line| println!("  {line}"));
+        } else {
+            println!("seed {seed}: no verdict; {}", output.status);
+            let complaints = String::from_utf8_lossy(&output.stderr);
+            let skipped = complaints.lines().count().saturating_sub(SHOWN_LINES);
+            complaints.lines().skip(skipped).for_each(|line| println!("  {line}"));
+        }
+        match output.status.code() {
+            Some(0) => self.valid += 1,
+            Some(code) if code == i32::from(UNKNOWN) => self.unknown += 1,
+            _ => self.failed.push(seed),
+        }
+    }
+}

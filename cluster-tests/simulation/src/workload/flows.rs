@@ -1,0 +1,356 @@
+//! Flows: pipelines that pass a file and a secret through an array and a gang. The checker `flows` judges what is read of them.
+//!
+//! ```text
+//! sent ─► made ─┬─► part (3 tasks) ──┬─► all
+//!               └─► share (2 ranks) ─┘
+//! ```
+//!
+//! Each job is named after its output, and [`crate::programs`] computes it. Every second flow has one of a few common files, so bundles
+//! are used again while retention removes them. Some files are small enough to travel with messages, and the others are not.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use cluster_tests::{
+    Client,
+    history::{Flow, Found, Note, now_ns},
+    run::{
+        context::{RunContext, within},
+        world::DRIVER,
+    },
+    workload::late,
+};
+use futures::{StreamExt as _, stream};
+use hodei_proto::v1::{
+    CancelPipelineRequest, GetJobRequest, GetPipelineRequest, JobSelector, ListPipelinesRequest, PutSecretRequest,
+    RemovePipelineRequest, RunPipelineRequest, SubscribeLogsRequest, file_selector::Of, log_event::Kind,
+    pipeline_service_client::PipelineServiceClient, secret_service_client::SecretServiceClient,
+};
+use hodei_state::{array::task_id, ids::JobId, needs::planned_job};
+use rand::{Rng as _, RngCore as _, SeedableRng as _, rngs::SmallRng, seq::IteratorRandom as _};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Status, transport::Channel};
+use uuid::Uuid;
+
+use super::{RETRY_DELAY, any_client, insist, is_removed};
+use crate::{
+    files::{self, Files},
+    plan::{Plan, Workload},
+};
+
+const JOBS: &str = r#"
+name = "flow"
+params.word = {type = "string"}
+defaults.env.WORD = "${params.word}"
+defaults.lost_after = "5s"
+defaults.retry = {infrastructure = 100, backoff_initial = "100ms", backoff_max = "1s"}
+jobs.made = {run = "made", outputs = "made", secrets = [{name = "token", env = "TOKEN"}]}
+jobs.part = {run = "part", outputs = "part", inputs = ["made"], array.count = 3}
+"#;
+/// The checkers of single jobs do not expect the reservations that a gang makes.
+const END_WITHOUT_GANG: &str = r#"jobs.all = {run = "all", outputs = "all", inputs = ["part"]}"#;
+const END_WITH_GANG: &str = r#"
+jobs.share = {run = "share", outputs = "share", inputs = ["made"], machines = 2}
+jobs.all = {run = "all", outputs = "all", inputs = ["part", "share"]}
+"#;
+const SECRET: &str = "correct horse";
+/// The sizes of the files that go into flows. A flow's word is a number, which decides its file.
+const SENT_BYTES: [usize; 4] = [100, 2_000, 3_000, 70_000];
+/// What is read of each flow.
+const OUTPUTS: [Output; 6] = [
+    Output::State,
+    Output::Files("all"),
+    Output::Files("part"),
+    Output::Files("made"),
+    Output::Log("made", None),
+    Output::Log("part", Some(2)),
+];
+/// One flow in so many is cancelled, and one in so many removed.
+const CANCELLED: u32 = 6;
+const REMOVED: u32 = 5;
+const REREAD_INTERVAL: Duration = Duration::from_millis(600);
+const FLOW_INTERVAL: Duration = Duration::from_millis(600);
+const LOG_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long the last reads may take.
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long retention may wait for the archive, which itself waits for the rest of a log that a fault has cut.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(180);
+
+#[derive(Clone, Copy, Debug)]
+enum Output {
+    /// Of the last job.
+    State,
+    Files(&'static str),
+    /// Of a job, or of one of its tasks.
+    Log(&'static str, Option<u32>),
+}
+
+pub struct Flows {
+    context: RunContext,
+    has_gang: bool,
+    /// Whether only their owners' requests may make outputs unreadable.
+    is_kept: bool,
+    /// The word of each pipeline whose outputs were read once.
+    words: Mutex<BTreeMap<String, usize>>,
+}
+
+impl Flows {
+    /// Stores the secret.
+    pub async fn prepare(context: &RunContext, plan: &Plan) -> Arc<Self> {
+        let secret =
+            &PutSecretRequest { id: Uuid::now_v7().to_string(), name: "token".to_owned(), value: SECRET.into() };
+        let put =
+            |client: Client| async move { SecretServiceClient::new(client.channel()).put_secret(secret.clone()).await };
+        insist(context, put).await;
+        Arc::new(Self {
+            context: context.clone(),
+            has_gang: plan.workload == Workload::Batch,
+            is_kept: plan.keeps_outputs(),
+            words: Mutex::default(),
+        })
+    }
+
+    fn words(&self) -> MutexGuard<'_, BTreeMap<String, usize>> {
+        self.words.lock().expect("no holder of this lock panics")
+    }
+
+    fn note(&self, id: &str, flow: Flow) {
+        self.context.history().note(DRIVER, id, Note::Flow(flow));
+    }
+
+    /// Runs one flow after the other, until clients must begin nothing new.
+    pub async fn submit(self: Arc<Self>) {
+        let (_, mut rng) = self.context.process();
+        while !self.context.is_quiet() {
+            let words = if rng.random() { SENT_BYTES.len() } else { 1_000_000 };
+            let (word, asked_ns) = (rng.random_range(0..words), now_ns());
+            let id = self.start(word).await;
+            if self.has_gang && rng.random_ratio(1, CANCELLED) {
+                RunContext::pause(&mut rng, FLOW_INTERVAL).await;
+                self.cancel(&id).await;
+                continue;
+            }
+            let array = job_of(&id, "part");
+            let jobs =
+                [job_of(&id, "made"), job_of(&id, "all")].into_iter().chain([1, 2, 3].map(|n| task_id(array, n)));
+            let (array, jobs) = (array.to_string(), jobs.map(|job| job.to_string()).collect());
+            self.note(&id, Flow::Submitted { asked_ns, outputs: OUTPUTS.len(), is_kept: self.is_kept, array, jobs });
+            for output in OUTPUTS {
+                while self.read(&id, word, output, false).await.is_err() {
+                    sleep(RETRY_DELAY).await;
+                }
+            }
+            self.words().insert(id.clone(), word);
+            if rng.random_ratio(1, REMOVED) {
+                self.note(&id, Flow::Released);
+                let request = RunContext::ask(RemovePipelineRequest { id, from_archive: false });
+                let _ = within(pipelines(&any_client(&self.context)).remove_pipeline(request)).await;
+            }
+            RunContext::pause(&mut rng, FLOW_INTERVAL).await;
+        }
+    }
+
+    async fn start(&self, word: usize) -> String {
+        let packed = &files::pack("sent", sent(word));
+        insist(&self.context, |client| files::upload(client.channel(), packed, None)).await;
+        let avoided = late::avoid_manual_agents();
+        let constraint = format!("{{attribute = '{}', operator = '{}'}}", avoided.attribute, avoided.operator);
+        let end = if self.has_gang { END_WITH_GANG } else { END_WITHOUT_GANG };
+        let request = &RunPipelineRequest {
+            id: Uuid::now_v7().to_string(),
+            file: format!("defaults.constraints = [{constraint}]{JOBS}{end}"),
+            params: [("word".to_owned(), word.to_string())].into(),
+            bundles: vec![packed.bundle.digest.clone()],
+            ..RunPipelineRequest::default()
+        };
+        let run = |client: Client| async move {
+            match pipelines(&client).run_pipeline(RunContext::ask(request.clone())).await {
+                Err(status) if status.code() == Code::NotFound => {
+                    self.context.violation(format!("S19: an upload was acknowledged: {}", status.message()));
+                    files::upload(client.channel(), packed, None).await.and(Err(status))
+                }
+                // After a lost answer, retention may be faster than the next try.
+                Err(status) if status.message().contains("removed") => Ok(()),
+                answer => answer.map(drop),
+            }
+        };
+        insist(&self.context, run).await;
+        request.id.clone()
+    }
+
+    /// Cancels a pipeline, and waits until it has ended.
+    async fn cancel(&self, id: &str) {
+        let has_ended = |client: Client| async move {
+            let cancel = CancelPipelineRequest { pipeline: id.to_owned(), ..Default::default() };
+            let get = GetPipelineRequest { pipeline: id.to_owned(), limit: 1, ..Default::default() };
+            let asking = async {
+                pipelines(&client).cancel_pipeline(RunContext::ask(cancel)).await?;
+                pipelines(&client).get_pipeline(RunContext::ask(get)).await
+            };
+            match asking.await.map(|answer| answer.into_inner().pipeline.unwrap_or_default()) {
+                Ok(pipeline) if pipeline.jobs_ended == pipeline.jobs => Ok(()),
+                Ok(_) => Err(Status::unavailable("the cancelled pipeline has not ended")),
+                Err(status) if status.code() == Code::NotFound => Ok(()),
+                Err(status) => Err(status),
+            }
+        };
+        insist(&self.context, has_ended).await;
+    }
+
+    /// Reads outputs of earlier flows at random nodes, until clients must begin nothing new.
+    pub async fn reread(self: Arc<Self>) {
+        let (_, mut rng) = self.context.process();
+        let reads = stream::repeat_with(|| {
+            let flow = self.words().iter().map(|(id, word)| (id.clone(), *word)).choose(&mut rng);
+            flow.zip(OUTPUTS.into_iter().choose(&mut rng))
+        });
+        let read = async |chosen: Option<((String, usize), Output)>| {
+            if let Some(((id, word), output)) = chosen {
+                let _ = self.read(&id, word, output, false).await;
+            }
+            sleep(REREAD_INTERVAL).await;
+        };
+        // Several at once, so that a node which does not answer holds up no reads at the others.
+        reads.take_while(|_| std::future::ready(!self.context.is_quiet())).for_each_concurrent(4, read).await;
+    }
+
+    /// Waits until retention has removed all pipelines.
+    pub async fn wait_for_removal(&self) {
+        let by = Instant::now() + REMOVAL_TIMEOUT;
+        let list =
+            |client: Client| async move { pipelines(&client).list_pipelines(ListPipelinesRequest::default()).await };
+        while !insist(&self.context, list).await.into_inner().pipelines.is_empty() {
+            if Instant::now() > by {
+                return self.context.violation("retention has not removed all pipelines".to_owned());
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Reads every flow once more.
+    pub async fn audit(&self) {
+        let by = Instant::now() + AUDIT_TIMEOUT;
+        let read = async |(id, word): (String, usize)| {
+            for output in OUTPUTS {
+                while let Err(status) = self.read(&id, word, output, true).await {
+                    if Instant::now() > by {
+                        self.note_read(&id, word, output, Found::Error(status.message().to_owned()), true);
+                        break;
+                    }
+                    sleep(RETRY_DELAY).await;
+                }
+            }
+        };
+        let words = self.words().clone();
+        stream::iter(words).for_each_concurrent(8, read).await;
+    }
+
+    /// Reads an output at a random node, and records the answer if it is definite.
+    async fn read(&self, id: &str, word: usize, output: Output, is_last: bool) -> Result<(), Status> {
+        let client = any_client(&self.context);
+        let job = match output {
+            Output::State => job_of(id, "all").to_string(),
+            Output::Files(name) | Output::Log(name, None) => job_of(id, name).to_string(),
+            Output::Log(name, Some(task)) => format!("{}[{task}]", job_of(id, name)),
+        };
+        let selector = JobSelector { text: job };
+        let content = match output {
+            Output::State => end_state(&client, selector.clone()).await,
+            Output::Files(_) => {
+                files::download(client.channel(), Of::Job(selector.clone())).await.map(|it| summary(&it))
+            }
+            Output::Log(..) => timeout(LOG_TIMEOUT, log(&client, selector.clone()))
+                .await
+                .map_err(|_| Status::unavailable("no answer"))?,
+        };
+        let found = match content {
+            Ok(content) => Found::Content(content),
+            // Something is said to be gone for good. That is right only if its job was removed.
+            Err(status) if matches!(status.code(), Code::NotFound | Code::DataLoss) => {
+                match end_state(&client, selector).await {
+                    Ok(_) if self.is_kept && is_removed(&status) => Found::Removed,
+                    Ok(_) => Found::Content(status.message().to_owned()),
+                    Err(status) if is_removed(&status) => Found::Removed,
+                    Err(status) if status.code() == Code::NotFound => Found::Content(status.message().to_owned()),
+                    Err(status) => return Err(status),
+                }
+            }
+            Err(status) => return Err(status),
+        };
+        self.note_read(id, word, output, found, is_last);
+        Ok(())
+    }
+
+    fn note_read(&self, id: &str, word: usize, output: Output, found: Found, is_last: bool) {
+        self.note(
+            id,
+            Flow::Read { output: format!("{output:?}"), expected: self.expected(word, output), found, is_last },
+        );
+    }
+
+    fn expected(&self, word: usize, output: Output) -> String {
+        let made = [sent(word), SECRET.into()].concat();
+        let of_task = |task: u8| [&made[..], &[b'0' + task]].concat();
+        match output {
+            Output::State => "Succeeded".to_owned(),
+            Output::Log(_, None) => format!("{word}\n"),
+            Output::Log(_, Some(task)) => format!("{word} {task}\n"),
+            Output::Files("made") => summary(&[("made".to_owned(), made.clone())].into()),
+            Output::Files("part") => summary(&[1, 2, 3].map(|task| (format!("{task}/part"), of_task(task))).into()),
+            Output::Files(_) => {
+                let ranks = if self.has_gang { 0..2 } else { 0..0 };
+                summary(&[("all".to_owned(), (1..=3).chain(ranks).flat_map(of_task).collect())].into())
+            }
+        }
+    }
+}
+
+fn pipelines(client: &Client) -> PipelineServiceClient<Channel> {
+    PipelineServiceClient::new(client.channel())
+}
+
+fn job_of(pipeline: &str, name: &str) -> JobId {
+    planned_job(pipeline.parse().expect("it is the id of a pipeline"), name)
+}
+
+fn sent(word: usize) -> Vec<u8> {
+    let mut bytes = vec![0; SENT_BYTES[word % SENT_BYTES.len()]];
+    SmallRng::seed_from_u64(word as u64).fill_bytes(&mut bytes);
+    bytes
+}
+
+/// The name, the size and a hash of each file.
+fn summary(files: &Files) -> String {
+    let one =
+        |(name, bytes): (&String, &Vec<u8>)| format!("{name} {} {:x}", bytes.len(), xxhash_rust::xxh3::xxh3_64(bytes));
+    files.iter().map(one).collect::<Vec<_>>().join(", ")
+}
+
+async fn end_state(client: &Client, job: JobSelector) -> Result<String, Status> {
+    let request = RunContext::ask(GetJobRequest { job: Some(job), ..GetJobRequest::default() });
+    let job = within(client.jobs().get_job(request)).await?.into_inner().job.unwrap_or_default();
+    if job.finished_at_ms == 0 {
+        Err(Status::unavailable("it has not ended"))
+    } else {
+        Ok(format!("{:?}", job.state()))
+    }
+}
+
+/// The log of a job's last attempt. `DataLoss`: the node says that lines are gone for good.
+async fn log(client: &Client, job: JobSelector) -> Result<String, Status> {
+    let request = SubscribeLogsRequest { job: Some(job), ..SubscribeLogsRequest::default() };
+    let mut events = client.logs().subscribe_logs(request).await?.into_inner();
+    let mut text = String::new();
+    while let Some(event) = events.message().await? {
+        match event.kind {
+            Some(Kind::Batch(batch)) => text += &String::from_utf8_lossy(&batch.data),
+            Some(Kind::AttemptEnd(end)) if end.complete => return Ok(text),
+            Some(Kind::AttemptEnd(end)) if end.gone => return Err(Status::data_loss("lines are gone for good")),
+            _ => {}
+        }
+    }
+    Err(Status::unavailable("the log is not complete"))
+}

@@ -1,0 +1,154 @@
+//! What the users do during a run, and what they look at after its faults.
+
+mod backfill;
+pub mod flows;
+mod reads;
+
+use std::{sync::Arc, time::Duration};
+
+use cluster_tests::{
+    check::{CHECKERS, Checker},
+    history::{Inventory, InventoryItem, Note},
+    run::{
+        Task,
+        clients::{self, Clients, Readers},
+        context::{REQUEST_TIMEOUT, RunContext},
+        world::DRIVER,
+    },
+};
+use hodei_proto::v1::SetRetentionRequest;
+use rand::Rng as _;
+use tokio::time::{sleep, sleep_until};
+use tonic::Status;
+
+use self::flows::Flows;
+use crate::{faults, plan::Workload, world::World};
+
+const WARM_UP_PERIOD: Duration = Duration::from_secs(3);
+/// How long all work may take to end after clients have begun the last.
+const END_TIMEOUT: Duration = Duration::from_secs(45);
+/// How long the nodes are polled after the last fault at least: longer than the bound of L1.
+const POLL_PERIOD: Duration = Duration::from_millis(3_500);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+/// How many users run flows at the same time in [`Workload::Batch`].
+const FLOW_USERS: usize = 3;
+
+/// The checkers that can judge the history of this workload.
+pub fn checkers(workload: Workload) -> impl Iterator<Item = &'static Checker> {
+    // The others require that no job is removed.
+    let with_retention = ["order", "raft", "hash", "flows", "liveness", "coverage"];
+    CHECKERS.iter().filter(move |checker| workload == Workload::Jobs || with_retention.contains(&checker.name))
+}
+
+/// The promises that each run of this workload must allow checkers to judge.
+pub fn promises(workload: Workload) -> &'static str {
+    match workload {
+        Workload::Jobs => "S1 S2 S3 S5 S6 S7 S9 S10 S11 S12 S13 S14 S15 S18 S19 L1 L2 L3 L5",
+        Workload::Batch => "S11 S12 S19 L1 L3",
+    }
+}
+
+/// Runs the clients and the faults.
+pub async fn run(world: &World) {
+    match world.plan.workload {
+        Workload::Jobs => run_jobs(world).await,
+        Workload::Batch => run_batch(world).await,
+    }
+}
+
+async fn run_jobs(world: &World) {
+    let context = &world.context;
+    let flows = Flows::prepare(context, &world.plan).await;
+    let mut clients = Clients::start(context);
+    let users = start_flows(&flows, 1).chain([Task::spawn("the reader of old states", reads::stale(context.clone()))]);
+    let users: Vec<_> = users.chain(start_probes(context)).collect();
+    sleep(WARM_UP_PERIOD).await;
+    note_inventory(world, Vec::new(), true);
+    faults::drive(world).await;
+    let healed = clients::recover(context, async {}, Some(0)).await;
+    clients.stop_submitters().await;
+    join(context, users).await;
+    let found = clients::jobs_end(context).await;
+    let readers = clients.audit(healed, &found, &[]).await;
+    note_inventory(world, clients::live_attempts(&found), false);
+    readers.stop().await;
+    if world.plan.has_archive {
+        set_retention(context, 1_000).await;
+        flows.wait_for_removal().await;
+    }
+    flows.audit().await;
+}
+
+async fn run_batch(world: &World) {
+    let context = &world.context;
+    let flows = Flows::prepare(context, &world.plan).await;
+    let readers = Readers::polling(context);
+    if let Some(age_ms) = world.plan.retention_ms {
+        set_retention(context, age_ms).await;
+    }
+    let others = [
+        Task::spawn("the owner of wide jobs", backfill::submit(context.clone(), backfill::WIDE)),
+        Task::spawn("the owner of narrow jobs", backfill::submit(context.clone(), backfill::NARROW)),
+    ];
+    let users: Vec<_> = start_flows(&flows, FLOW_USERS).chain(others).chain(start_probes(context)).collect();
+    sleep(WARM_UP_PERIOD).await;
+    faults::drive(world).await;
+    let healed = clients::recover(context, async {}, None).await;
+    join(context, users).await;
+    sleep_until(healed + POLL_PERIOD).await;
+    readers.stop().await;
+    flows.audit().await;
+}
+
+fn start_flows(flows: &Arc<Flows>, users: usize) -> impl Iterator<Item = Task<()>> {
+    let submitters = (0..users).map(|user| Task::spawn(format!("submitter {user} of flows"), flows.clone().submit()));
+    submitters.chain([Task::spawn("the reader of earlier flows", flows.clone().reread())])
+}
+
+fn start_probes(context: &RunContext) -> impl Iterator<Item = Task<()>> {
+    (0..context.endpoints().len()).map(|node| Task::spawn(format!("probe {node}"), reads::probe(context.clone(), node)))
+}
+
+async fn join(context: &RunContext, users: Vec<Task<()>>) {
+    futures::future::join_all(users.into_iter().map(|user| user.joined(context, END_TIMEOUT))).await;
+}
+
+/// Records the processes, and the attempts that agents may not forget yet.
+fn note_inventory(world: &World, live: Vec<String>, busy: bool) {
+    let mut found = world.programs().processes();
+    for agent in world.agents.borrow().iter().filter(|agent| !busy && agent.tally.borrow().held > 0) {
+        found.push(InventoryItem { what: "directory".to_owned(), id: agent.worker.clone(), owner: String::new() });
+    }
+    world.context.history().note(DRIVER, "", Note::Inventory(Inventory { found, live, busy }));
+}
+
+async fn set_retention(context: &RunContext, age_ms: u64) {
+    let request = SetRetentionRequest { age_ms: Some(age_ms), count: None };
+    insist(context, |client| async move { client.cluster().set_retention(RunContext::ask(request)).await }).await;
+}
+
+/// A client of a random node.
+fn any_client(context: &RunContext) -> cluster_tests::Client {
+    let endpoints = context.endpoints();
+    context.client(endpoints[rand::rng().random_range(0..endpoints.len())], 1)
+}
+
+/// Repeats a request at random nodes until it succeeds. Whoever joins the calling task limits how long that may take.
+async fn insist<T, F>(context: &RunContext, request: impl Fn(cluster_tests::Client) -> F) -> T
+where
+    F: Future<Output = Result<T, Status>>,
+{
+    loop {
+        match tokio::time::timeout(3 * REQUEST_TIMEOUT, request(any_client(context))).await {
+            Ok(Ok(answer)) => return answer,
+            Ok(Err(status)) => tracing::info!("a request is repeated: {}", status.message()),
+            Err(_) => {}
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Whether a node says that the job or the pipeline is not there any more.
+fn is_removed(status: &Status) -> bool {
+    status.code() == tonic::Code::NotFound && status.message().contains("removed")
+}

@@ -1,0 +1,12 @@
+#!/usr/bin/env bash
+# Builds the simulation of whole nodes with optimization, and runs it. Needs no root.
+#
+#   cluster-tests/system/simulate.sh --seeds 1000 [--seed S]      many runs, from seed S on
+#   cluster-tests/system/simulate.sh --seed 7 --log hodei=info    one run, with the nodes' logs
+#   cluster-tests/system/simulate.sh --help                       all arguments
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+. scripts/lib.sh
+
+need_rust
+exec cargo run --quiet --locked --profile simulation -p hodei-simulation -- "$@"
