@@ -28,6 +28,7 @@ damages of files | 3000
 silent damages | none
 simulated seeds | 100
 simulated steps | 2000000
+simulated clusters | 1000
 jobs under faults | 5000
 further attempts witnessed | 50
 attempts in reused processes | 50
@@ -38,7 +39,7 @@ runs that were not valid | none | timed
 violations of S1-S19 | none
 known-bad histories | 54
 deliberate bugs caught | 24
-deliberate bugs caught in runs | 21
+deliberate bugs caught in runs | 24
 '
 
 sed 's/\x1b\[[0-9;]*m//g' "$@" | awk -v bars="$bars" -v release="$release" '

@@ -16,29 +16,50 @@ list=$PWD/cluster-tests/mutants.txt
 
 (($# > 0)) || need_root "because some of the tests do"
 
+# in_soak BUGS CHECKER ARGUMENT…: prints the verdict.
+in_soak() {
+  # With small logs, so that snapshots are taken and installed.
+  local run=("$target/debug/soak" --small-logs --keep "$work/run" "${@:3}")
+  FAILPOINTS=$1 "${run[@]}" > "$work/output" 2>&1 || true
+  if ! grep -qE "^$2 .* INVALID " "$work/output"; then
+    say MISSED
+  elif { [[ $2 == liveness ]] || grep -q 'INVALID: L9' "$work/output"; } && ! "${run[@]}" > /dev/null 2>&1; then
+    say unclear # It is not valid without the bug, either: this machine is too slow for it.
+  else
+    say caught
+  fi
+  rm -rf "${work:?}/run"
+}
+
+# in_simulation BUGS CHECKER ARGUMENT…: prints the verdict.
+in_simulation() {
+  local run=(cluster-tests/system/simulate.sh "${@:3}") seed
+  FAILPOINTS=$1 "${run[@]}" --seeds 1000 --until-failure > "$work/output" 2>&1 || true
+  seed=$(awk -v checker="$2" '$1 == "seed" { seed = $2 + 0 } $1 == checker && / INVALID / { print seed; exit }' "$work/output")
+  if [[ -z $seed ]]; then
+    say MISSED
+  elif ! "${run[@]}" --seed "$seed" > /dev/null 2>&1; then
+    say unclear # It is not valid without the bug, either.
+  else
+    say caught
+  fi
+}
+
 # runs [NAME…]: the checker that is named must find a violation in the run, whatever others find.
 runs() {
-  local bug checker kinds verdict run caught=0 total=0 seed=0 begun
+  local bug checker command words judge verdict caught=0 total=0 begun
   printf '%-30s %-12s %-8s %5s  %s\n' bug checker verdict s 'all that is not valid'
-  while IFS='|' read -r bug checker kinds; do
-    read -r bug checker kinds <<< "$bug $checker $kinds"
+  while IFS='|' read -r bug checker command; do
+    read -r bug checker command <<< "$bug $checker $command"
     [[ -z $bug || $bug == '#'* ]] && continue
-    seed=$((seed + 1))
     [[ $# == 0 || " $* " == *" $bug "* ]] || continue
-    total=$((total + 1)) begun=$SECONDS verdict=MISSED
-    # With small logs, so that snapshots are taken and installed.
-    run=("$target/debug/soak" --small-logs --kind "$kinds" --seed "$seed" --keep "$work/$bug")
-    FAILPOINTS="bug::${bug//+/=return;bug::}=return" "${run[@]}" > "$work/output" 2>&1 || true
-    if grep -qE "^$checker .* INVALID " "$work/output"; then
-      if { [[ $checker == liveness ]] || grep -q 'INVALID: L9' "$work/output"; } && ! "${run[@]}" > /dev/null 2>&1; then
-        verdict=unclear # It is not valid without the bug, either: this machine is too slow for it.
-      else
-        verdict=caught caught=$((caught + 1))
-      fi
-    fi
+    total=$((total + 1)) begun=$SECONDS
+    read -ra words <<< "$command"
+    if [[ ${words[0]} == soak ]]; then judge=in_soak; else judge=in_simulation; fi
+    verdict=$("$judge" "bug::${bug//+/=return;bug::}=return" "$checker" "${words[@]:1}" < /dev/null)
+    [[ $verdict != caught ]] || caught=$((caught + 1))
     printf '%-30s %-12s %-8s %5d  %s\n' "$bug" "$checker" "$verdict" $((SECONDS - begun)) \
-      "$(sed -n 's/^\([a-z]*\) .* INVALID .*/\1/p' "$work/output" | paste -sd ' ')"
-    rm -rf "${work:?}/$bug"
+      "$(sed -n 's/^ *\([a-z]*\) .* INVALID .*/\1/p' "$work/output" | sort -u | paste -sd ' ')"
   done < "$PWD/cluster-tests/mutants-in-runs.txt"
   [[ $total -gt 0 ]] || die "no such bug in cluster-tests/mutants-in-runs.txt: $*"
   say "bar: deliberate bugs caught in runs: $caught"

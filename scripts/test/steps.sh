@@ -14,7 +14,7 @@ run_step() {
 
 # --- tier 1 -----------------------------------------------------------------------------------------------------------
 
-readonly without_clusters=("${without_tools[@]}" --exclude cluster-tests)
+readonly without_clusters=("${without_tools[@]}" --exclude cluster-tests --exclude hodei-simulation)
 
 run_build() { cargo build "${without_clusters[@]}" --bins --tests; }
 
@@ -189,13 +189,13 @@ run_images() {
 }
 
 # Together these must reach the counts of a release.
-readonly counting_steps=(mutants mutants-in-runs damage power-cuts simulation failpoints soak)
+readonly counting_steps=(mutants mutants-in-runs damage power-cuts simulation simulated-clusters failpoints soak)
 
-# seeded_soak ARGUMENT…: the seed is new for each state of the checkout. So resuming repeats a failure, instead of trying other faults.
-seeded_soak() {
+# seeded SUITE ARGUMENT…: the seed is new for each state of the checkout. So resuming repeats a failure, instead of trying other faults.
+seeded() {
   [[ -s $logs/seed ]] || say "${HODEI_SEED:-$((RANDOM << 15 | RANDOM))}" > "$logs/seed"
   say "seed: HODEI_SEED=$(< "$logs/seed")"
-  cluster-tests/system/soak.sh "$@" --seed "$(< "$logs/seed")"
+  "cluster-tests/system/$1.sh" "${@:2}" --seed "$(< "$logs/seed")"
 }
 
 run_mutants-in-runs() { cluster-tests/system/mutants.sh --runs; }
@@ -208,10 +208,12 @@ run_damage() {
 
 run_power-cuts() { cluster-tests/system/soak.sh --power; }
 
-run_simulation() { seeded_soak --simulation; }
+run_simulation() { seeded soak --simulation; }
 
-run_failpoints() { seeded_soak --points; }
+run_simulated-clusters() { seeded simulate --seeds 1000; }
 
-run_soak() { seeded_soak --runs 50 --keep "$target/soak" --forget-valid; }
+run_failpoints() { seeded soak --points; }
+
+run_soak() { seeded soak --runs 50 --keep "$target/soak" --forget-valid; }
 
 run_bars() { cluster-tests/system/bars.sh --release "${counting_steps[@]/#/$logs/}"; }

@@ -57,7 +57,7 @@ fn named(names: &[&str]) -> Vec<&'static Kind> {
     nemesis::kinds().filter(|kind| names.contains(&kind.name)).collect()
 }
 
-/// Runs some faults of each class. They overlap, unless one of them has to happen alone.
+/// Runs some faults of each class. They overlap, unless one of them has to happen alone. Then deposes a leader.
 async fn sample(name: &str, classes: &[(Class, usize)]) {
     let is_sampled = |kind: &Kind| !RARE.contains(&kind.name) && kind.name != nemesis::REINSTALL;
     let fits = |kind: &Kind, class: Class| kind.class == class && kind.nodes <= 3 && is_sampled(kind);
@@ -65,13 +65,9 @@ async fn sample(name: &str, classes: &[(Class, usize)]) {
         let mut rng = SmallRng::seed_from_u64(seed() ^ class as u64);
         nemesis::kinds().filter(|kind| fits(kind, class)).choose_multiple(&mut rng, count)
     });
-    survive(name, 3, chosen.collect()).await;
-}
-
-/// Runs these faults, and deposes leaders in the same run.
-async fn survive(name: &str, nodes: usize, mut kinds: Vec<&'static Kind>) {
+    let mut kinds: Vec<_> = chosen.collect();
     kinds.sort_by_key(|kind| kind.name);
-    pass(&Plan::of(name, seed(), nodes, &kinds, 2).deposing()).await;
+    pass(&Plan::of(name, seed(), 3, &kinds, 2).deposing()).await;
 }
 
 async fn pass(plan: &Plan) {
@@ -102,14 +98,6 @@ async fn a_leader_stays_dead_and_a_follower_is_deaf() {
 #[ignore = "needs root"]
 async fn links_fail_and_clocks_jump() {
     sample("network", &[(Class::Network, 2), (Class::Clock, 1)]).await;
-}
-
-#[tokio::test]
-#[ignore = "needs root"]
-async fn five_nodes_survive_faults_that_need_five() {
-    let mut rng = SmallRng::seed_from_u64(seed());
-    let kinds = nemesis::kinds().filter(|kind| kind.nodes == 5).choose_multiple(&mut rng, 1);
-    survive("five", 5, kinds).await;
 }
 
 #[tokio::test]

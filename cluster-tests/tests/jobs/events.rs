@@ -1,116 +1,15 @@
-//! Events: every node has all events, once and in order, and a client can continue on another node.
+//! The command `events`.
 
-use std::{
-    collections::BTreeSet,
-    process::Stdio,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{process::Stdio, time::Duration};
 
-use cluster_tests::{Cluster, client::Client, wait};
-use hodei_proto::v1::{
-    EventPosition, ExecutionEvent, ExecutionEventStreamRequest, job_execution_service_client::JobExecutionServiceClient,
-};
+use cluster_tests::{Cluster, wait};
 use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
     time::timeout,
 };
-use tonic::transport::Channel;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
-
-fn place(event: &ExecutionEvent) -> (u64, u32) {
-    event.position.map_or((0, 0), |position| (position.index, position.offset))
-}
-
-/// Follows events on one node after a position, until `enough` returns true or the stream breaks.
-async fn follow(
-    client: JobExecutionServiceClient<Channel>,
-    after: Option<EventPosition>,
-    enough: impl Fn(&[ExecutionEvent]) -> bool,
-) -> Vec<ExecutionEvent> {
-    let mut seen = Vec::new();
-    let request = ExecutionEventStreamRequest { after, follow: true, ..Default::default() };
-    let mut stream = wait::until("the node serves", WAIT_TIMEOUT, || {
-        let (mut client, request) = (client.clone(), request.clone());
-        async move { client.execution_event_stream(request).await.ok() }
-    })
-    .await
-    .into_inner();
-    while !enough(&seen) {
-        match timeout(WAIT_TIMEOUT, stream.message()).await.expect("events come") {
-            Ok(Some(answer)) => seen.extend(answer.events),
-            _ => break,
-        }
-    }
-    seen
-}
-
-async fn submit_many(cluster: &Cluster, count: usize) -> BTreeSet<String> {
-    let mut jobs = BTreeSet::new();
-    for _ in 0..count {
-        jobs.insert(cluster.submit(&[], &["true"]).await);
-    }
-    jobs
-}
-
-#[tokio::test]
-async fn events_are_resumed_on_another_node_without_a_gap_or_a_repetition() {
-    let mut cluster = Cluster::start(3).await;
-    cluster.agent(&[0, 1], &[]).await;
-    let leader = cluster.leader().await;
-    let followed = (leader + 1) % 3;
-    let other = (leader + 2) % 3;
-
-    let jobs: fn(&Client) -> JobExecutionServiceClient<Channel> = Client::jobs;
-    let has_events = Arc::new(AtomicBool::new(false));
-    let noted = Arc::clone(&has_events);
-    let first = tokio::spawn(follow(jobs(&cluster.client(followed)), None, move |seen| {
-        noted.store(!seen.is_empty(), Ordering::Relaxed);
-        false
-    }));
-    let mut submitted = submit_many(&cluster, 8).await;
-    wait::until_true("the first events arrive", WAIT_TIMEOUT, async || has_events.load(Ordering::Relaxed)).await;
-    cluster.nodes[followed].kill();
-    let before = timeout(WAIT_TIMEOUT, first).await.expect("the stream breaks").unwrap();
-    assert!(!before.is_empty());
-    submitted.extend(submit_many(&cluster, 8).await);
-    for job in &submitted {
-        cluster.wait_state(job, "Succeeded").await;
-    }
-    // The leader dies, too. Both nodes restart from their disks.
-    cluster.nodes[leader].kill();
-    cluster.nodes[followed].restart().await;
-    let wanted = submitted.len();
-    let after = before.last().and_then(|event| event.position);
-    let ended = |events: &[ExecutionEvent]| events.iter().filter(|event| event.kind == "job_ended").count();
-    let missing = wanted - ended(&before);
-    let rest = follow(jobs(&cluster.client(other)), after, |seen| ended(seen) >= missing).await;
-
-    let told: Vec<_> = before.iter().chain(&rest).collect();
-    let places: Vec<_> = told.iter().map(|event| place(event)).collect();
-    assert!(places.is_sorted_by(|a, b| a < b), "repeated or out of order: {places:?}");
-    for job in &submitted {
-        let of_job: Vec<_> =
-            told.iter().filter(|event| &event.job_id == job).map(|event| event.kind.as_str()).collect();
-        assert_eq!(of_job, ["job_submitted", "job_scheduled", "job_started", "job_ended"], "{job}");
-    }
-    // Every node has the same events, whatever it has been through.
-    cluster.nodes[leader].restart().await;
-    let newest = *places.last().unwrap();
-    let reference: Vec<_> = told.iter().map(|event| (place(event), event.kind.clone())).collect();
-    for node in 0..3 {
-        let all =
-            follow(jobs(&cluster.client(node)), None, |seen| seen.last().is_some_and(|event| place(event) >= newest))
-                .await;
-        let all: Vec<_> = all.iter().map(|event| (place(event), event.kind.clone())).collect();
-        assert_eq!(all[..reference.len()], reference, "node {node}");
-    }
-}
 
 #[tokio::test]
 async fn the_events_command_filters_and_follows() {

@@ -11,13 +11,7 @@ use std::{
     time::Duration,
 };
 
-use cluster_tests::{
-    Cluster,
-    client::STDOUT,
-    history::Kind,
-    wait,
-    workload::{Submitters, check_submissions},
-};
+use cluster_tests::{Cluster, client::STDOUT, history::Kind, wait, workload::Submitters};
 use hodei_proto::v1::ListJobsRequest;
 use nix::{
     sys::{
@@ -123,22 +117,6 @@ async fn a_former_gateway_hides_no_line_of_a_lost_attempt() {
         let log = cluster.cli_at(node).run(&["job", "logs", "--attempt", "1", &job]).await.stdout;
         assert!(log.starts_with(&read), "node {node} has {} bytes of {} that were read", log.len(), read.len());
     }
-}
-
-#[tokio::test]
-async fn acknowledged_jobs_outlive_three_leaders() {
-    let mut cluster = Cluster::start(3).await;
-    let submitters = Submitters::start(&cluster, 6);
-    for _ in 0..3 {
-        submitters.wait_for(50).await;
-        let leader = cluster.leader().await;
-        cluster.nodes[leader].kill();
-        cluster.leader_other_than(Some(leader)).await;
-        cluster.nodes[leader].restart().await;
-        cluster.wait_healthy(3).await;
-    }
-    let field = submitters.stop().await;
-    check_submissions(&cluster, &field).await;
 }
 
 #[tokio::test]

@@ -24,14 +24,15 @@ fn every_line_of_the_gate_names_a_test() {
 }
 
 #[test]
-fn the_gate_has_a_test_for_every_promise() {
+fn the_gate_has_a_test_of_real_processes_for_every_promise() {
     let page = lines("docs/internals/reliability.md");
     let first_cells = page.iter().filter_map(|line| line.strip_prefix("| ")?.split(' ').next());
     let is_promise = |cell: &&str| cell.strip_prefix(['S', 'L']).is_some_and(|number| number.parse::<u8>().is_ok());
     let promised: BTreeSet<_> = first_cells.filter(is_promise).collect();
 
     let gate = lines("cluster-tests/gate.txt");
-    let tested: BTreeSet<_> = gate.iter().flat_map(|line| line.split(' ').skip(1)).collect();
+    let tested: BTreeSet<_> =
+        gate.iter().filter(|line| !line.starts_with("simulated::")).flat_map(|line| line.split(' ').skip(1)).collect();
     assert_eq!(tested, promised);
 }
 

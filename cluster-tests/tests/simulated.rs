@@ -1,0 +1,52 @@
+//! Chosen faults in the simulation of whole nodes. All checkers of the workload judge each run, and every bound on time counts.
+
+use std::process::Command;
+
+use cluster_tests::binaries;
+
+/// Returns the last line of a valid run.
+fn simulate(arguments: &str) -> String {
+    let program = binaries::locate("simulate");
+    let output = Command::new(&program).args(arguments.split(' ')).output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout);
+    let complaints = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{complaints}{printed}repeat it: {} {arguments}", program.display());
+    printed.lines().next_back().unwrap().to_owned()
+}
+
+#[test]
+fn acknowledged_jobs_and_their_events_outlive_three_leaders() {
+    simulate("--workload jobs --kind kill_leader,kill_leader,kill_leader");
+}
+
+#[test]
+fn a_leader_cut_off_with_its_agent_extends_no_lease() {
+    simulate("--workload batch --kind agents_with_minority --seed 3");
+}
+
+#[test]
+fn a_gateway_cut_off_with_its_agent_extends_no_lease() {
+    simulate("--workload jobs --kind agents_with_follower --seed 3");
+}
+
+#[test]
+fn a_node_that_lags_shows_no_newer_job_from_the_archive() {
+    let summary = simulate("--workload jobs --kind isolate_follower,isolate_leader --seed 3");
+    assert!(summary.contains("archive"), "{summary}");
+}
+
+#[test]
+fn five_nodes_survive_faults_that_need_five() {
+    simulate("--workload jobs --kind majorities_ring,bridge,halves");
+}
+
+#[test]
+fn the_same_seed_gives_the_same_history() {
+    let trace = |seed: u64| {
+        let summary = simulate(&format!("--workload batch --kind kill_leader,wiped_disk --seed {seed}"));
+        summary.split("; ").find(|field| field.starts_with("trace ")).unwrap().to_owned()
+    };
+    let first = trace(2);
+    assert_eq!(trace(2), first);
+    assert_ne!(trace(3), first, "the seed decides nothing");
+}
