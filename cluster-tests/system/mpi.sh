@@ -61,7 +61,8 @@ field() { hodei job get "$1" --output json | jq -r "$2"; }
 test_reduce() {
   local library
   for library in "${libraries[@]}"; do
-    sbatch --wait --ntasks-per-node=2 -o "$library.out" --wrap "mpirun.$library ./reduce-$library" > /dev/null || die "$(< "$library.out")"
+    sbatch --wait --time=3 --ntasks-per-node=2 -o "$library.out" --wrap "mpirun.$library ./reduce-$library" > /dev/null ||
+      die "$library: $(< "$library.out")"
     expect "$library" "$(for rank in {0..5}; do echo "$rank of 6: 15"; done)" "$(sed 's/ on n.//' "$library.out" | sort)"
     expect "its hosts" "2 n1 2 n2 2 n3" "$(grep -o 'n[0-9]' "$library.out" | sort | uniq -c | xargs)"
     expect "its owner" nobody "$(stat -c %U "$library.out")"
