@@ -27,6 +27,7 @@ case $request in
   *'"reference":"db"'*) printf '{"value": "%s"}' "$(tr A-Z a-z < upper-case)" ;;
   *'"reference":"app#a"'*) echo '{"value": "a"}' ;;
   *'"reference":"app#d"'*) echo '{"value": "d", "other_values": {"app#b": "b", "app#c": "c"}}' ;;
+  *'"reference":"slow"'*) sleep 5; echo '{"value": "slow"}' ;;
   *) echo "refused: no such path" >&2; exit 1 ;;
 esac
 "##;
@@ -104,6 +105,10 @@ async fn a_gateway_without_the_source_gets_the_value_from_another_node() {
         cli.run(&["doctor"]).await.text().contains("node 2: cannot run")
     })
     .await;
+
+    // A trial read that times out on the other node does not count as a failure of the link.
+    let slow = cluster.cli_at(1).run(&["secret", "link", "slow", "files", "slow"]).await.expect(0);
+    assert!(slow.stderr.contains("the link is not checked: source files on node 1: timed out"), "{}", slow.stderr);
 
     put(&cluster, "db", "stored again").await;
     expect_value(&cluster, &submit().await, "stored again").await;

@@ -166,7 +166,7 @@ impl Sources {
         for node in nodes {
             let read = timeout_at(deadline.end_by, self.read_on(node, request, deadline)).await;
             let on_node = |why| format!("source {source} on node {node}: {why}");
-            first_error.get_or_insert(match read.unwrap_or_else(|_| Err(SourceError::Busy("timed out".to_owned()))) {
+            first_error.get_or_insert(match read.unwrap_or_else(|_| Err(timed_out())) {
                 Ok(values) => return Ok(values),
                 Err(SourceError::Refused(why)) => return Err(SourceError::Refused(format!("source {source}: {why}"))),
                 Err(SourceError::Busy(why)) => SourceError::Busy(on_node(why)),
@@ -239,7 +239,12 @@ impl Sources {
         let mut request = tonic::Request::new(request.clone());
         request.set_timeout(within);
         let response = SecretServiceClient::new(channel).fetch_linked_secret(request).await;
-        let response = response.map_err(|status| unavailable(status.message()))?.into_inner();
+        let response = match response {
+            Ok(response) => response.into_inner(),
+            // The request's timeout can expire together with the read's, which says nothing about the source.
+            Err(_) if Instant::now() >= deadline.end_by => return Err(timed_out()),
+            Err(status) => return Err(unavailable(status.message())),
+        };
         let others = response.others.into_iter().map(|other| (other.name, other.value.into())).collect();
         match response.result {
             Some(Fetched::Value(fetched)) => Ok(Values { value: fetched.value.into(), others }),
@@ -264,6 +269,10 @@ impl Sources {
 fn request(SecretLink { source, reference, .. }: &SecretLink) -> FetchLinkedSecretRequest {
     let link = v1::SecretLink { source: source.clone(), reference: reference.clone() };
     FetchLinkedSecretRequest { link: Some(link), ..FetchLinkedSecretRequest::default() }
+}
+
+fn timed_out() -> SourceError {
+    SourceError::Busy("timed out".to_owned())
 }
 
 fn unavailable(why: &str) -> SourceError {
