@@ -24,7 +24,7 @@ test_raft() { measure raft recovery::a_single_node_is_ready replication::without
 test_providers() { measure providers docker::bad_images_are_named_soon; }
 test_clusters() {
   measure clusters quorum::{a_lone_node,an_unreachable_cluster} logs::nobody_waits_long custom::each_executable \
-    leases::{a_stopped_agents,a_dead_agents,after_the_death,an_agent_that_reaches} job_user::isolated_tasks
+    leases::{a_stopped_agents,a_dead_agents,after_the_death,an_agent_that_reaches} cut_off::a_leader_cut_off job_user::isolated_tasks
 }
 test_faults() { measure clusters faults::runs::; }
 

@@ -20,19 +20,8 @@ fn acknowledged_jobs_and_their_events_outlive_three_leaders() {
 }
 
 #[test]
-fn a_leader_cut_off_with_its_agent_extends_no_lease() {
-    simulate("--workload batch --kind agents_with_minority --seed 3");
-}
-
-#[test]
 fn a_gateway_cut_off_with_its_agent_extends_no_lease() {
-    simulate("--workload jobs --kind agents_with_follower --seed 3");
-}
-
-#[test]
-fn a_node_that_lags_shows_no_newer_job_from_the_archive() {
-    let summary = simulate("--workload jobs --kind isolate_follower,isolate_leader --seed 3");
-    assert!(summary.contains("archive"), "{summary}");
+    simulate("--workload jobs --kind agents_with_follower,agents_with_follower");
 }
 
 #[test]

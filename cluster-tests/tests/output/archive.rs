@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::security::rights::{assert_refused, enrol};
 
 /// What `zstd -dc | jq` reads from all finished records below a directory.
-fn lines(path: &Path) -> Vec<Value> {
+pub fn lines(path: &Path) -> Vec<Value> {
     if path.is_dir() {
         return fs::read_dir(path).unwrap().flat_map(|entry| lines(&entry.unwrap().path())).collect();
     }

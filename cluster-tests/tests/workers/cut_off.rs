@@ -1,9 +1,10 @@
-//! The node at which a client reads a log is cut off. Each host is a network namespace, and the links between hosts are cut.
+//! A gateway is cut off from the majority together with its agent, as when a rack loses its uplink. Each host is a
+//! network namespace, and the links between hosts are cut.
 
 use std::{
     fs,
     net::{IpAddr, SocketAddr},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -14,6 +15,7 @@ use cluster_tests::{
     witness::{check_lines, now},
 };
 
+const SHORT_LEASE: Duration = Duration::from_secs(10);
 /// A lease that does not expire during a test, however slow the machine is.
 const LONG_LEASE: Duration = Duration::from_secs(60);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,6 +40,80 @@ impl Job {
 
     fn open_gate(&self, attempt: u32) {
         fs::write(self.gate.with_extension(format!("gate.{attempt}")), "").expect("the directory can be written to");
+    }
+}
+
+fn is_empty(dir: &Path) -> bool {
+    fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none())
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_leader_cut_off_with_its_agent_extends_no_lease() {
+    let mut net = Net::new();
+    let [near, other, far, beyond] = [net.host(), net.host(), net.host(), net.host()];
+    // The agent can reach only this gateway.
+    net.part(&[&beyond], &[&near, &other]);
+    let mut cluster = Cluster::start_at(&[near.clone(), other.clone(), far.clone()]).await;
+    cluster.lead(2).await;
+    let first = cluster.agent_at(Some(&beyond), &[2], &["--capacity", "2"]).await;
+    let lasting = Job::start(&cluster, "lasting", SHORT_LEASE).await;
+    let ending = Job::start(&cluster, "ending", SHORT_LEASE).await;
+    let second = cluster.agent_at(Some(&near), &[0, 1], &["--capacity", "2"]).await;
+    let [first, second] = [first, second].map(|agent| cluster.agents[agent].worker.clone());
+    lasting.witness.beats().await;
+
+    let cut = now();
+    net.part(&[&far], &[&near, &other]);
+    // One job ends by itself, but its agent reaches nobody who could record the result.
+    ending.witness.beats().await;
+    ending.open_gate(1);
+    wait::until_true("the first attempt ends", WAIT_TIMEOUT, || async {
+        ending.witness.marks().iter().any(|mark| mark.what == "END")
+    })
+    .await;
+    assert!(
+        ending.witness.last_of(1) - cut < SHORT_LEASE.as_secs_f64(),
+        "this machine is too slow to distinguish the two ends"
+    );
+    // The other job is killed when its lease expires. The agent reaches its gateway, but nothing extends the lease.
+    wait::until_true("all processes of the job are dead", WAIT_TIMEOUT, || async {
+        cluster.job_processes_of(0).is_empty()
+    })
+    .await;
+    lasting.witness.ended_within(cut, SHORT_LEASE.as_secs_f64() + 0.5);
+    let asked = cluster.cli_at(2).request_timeout(Duration::from_secs(10)).run(&["job", "get", &lasting.id]).await;
+    assert!(asked.expect(69).stderr.contains("no quorum"));
+
+    // The majority runs both jobs again on another worker, but only after their leases have expired.
+    for job in [&lasting, &ending] {
+        job.witness.attempts(2).await;
+        let row = cluster.cli_at(0).json(&["job", "get", &job.id]).await;
+        assert_eq!(row["worker_id"], second.as_str(), "{row}");
+        assert_eq!(row["attempts"][0]["ended_by"], "expiry", "{row}");
+    }
+
+    net.join(&[&far], &[&near, &other]);
+    cluster.wait_healthy(3).await;
+    // The agent is back at its old gateway. Its reports about its attempts come too late.
+    let back = cluster.wait_worker(&first, |row| row["state"] == "Ready" && !row["gateway"].is_null()).await;
+    assert_eq!(back["gateway"], cluster.id_of(2).await, "{back}");
+    let attempts = cluster.agents[0].data.join("attempts");
+    wait::until_true("the first agent has forgotten its attempts", WAIT_TIMEOUT, || async { is_empty(&attempts) })
+        .await;
+    for job in [&lasting, &ending] {
+        let row = cluster.job(&job.id).await;
+        assert_eq!((&row["state"], &row["attempt"]), (&"Running".into(), &2.into()), "{row}");
+        job.witness.beats().await;
+        job.open_gate(2);
+        let row = cluster.wait_state(&job.id, "Succeeded").await;
+        assert_eq!((&row["attempt"], &row["worker_id"]), (&2.into(), &second.as_str().into()), "{row}");
+        assert_eq!(row["attempts"][0]["ended_by"], "expiry", "{row}");
+        job.witness.check();
+        assert_eq!(job.witness.starts(), 2);
+        for node in cluster.running() {
+            check_lines(&cluster.cli_at(node).run(&["job", "logs", &job.id]).await.expect(0).stdout);
+        }
     }
 }
 
