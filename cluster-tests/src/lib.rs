@@ -16,7 +16,7 @@
 //! records to verdicts, so `recheck` can judge the files of a run again.
 //!
 //! There are no mocks and no nodes inside the test process. Tests use only the product's command line, its protocol,
-//! and the layout of its data directories.
+//! and the layout of its data directories. The crate `hodei-simulation` uses the same clients and checkers on simulated nodes.
 
 pub mod binaries;
 pub mod check;
