@@ -137,6 +137,12 @@ END
   sacctmgr --immediate add user nobody account=users > /dev/null
 }
 
+# Without cgroups, Slurm loses a process whose parent has exited.
+slurm_kill_orphans() {
+  grep -lszxF "SLURM_CONF=$slurm_dir/slurm.conf" /proc/[0-9]*/environ | xargs -r grep -lsz '^SLURM_TASK_PID=' | cut -d / -f 3 |
+    xargs -r kill -KILL 2> /dev/null || true
+}
+
 slurm_stop() {
   [[ -n ${slurm_dir:-} ]] || return 0
   if [[ -e $slurm_dir/slurmd.started ]]; then
@@ -144,5 +150,6 @@ slurm_stop() {
     (slurm_until eval 'squeue --noheader --format %A | xargs -r scancel; slurm_is_empty') || true
   fi
   for name in n1 n2 n3 slurmd slurmctld slurmdbd mariadbd munged; do slurm_kill "$name"; done
+  slurm_kill_orphans
   slurm_dir=
 }
