@@ -21,6 +21,7 @@ use futures::future::join_all;
 use hodei_proto::v1::{ListFindingsRequest, RemoveRequest, TransferLeaderRequest};
 use rand::{
     Rng as _,
+    rngs::SmallRng,
     seq::{IteratorRandom as _, SliceRandom as _},
 };
 use tokio::time::{sleep, timeout};
@@ -292,21 +293,27 @@ impl Nemesis<'_> {
     }
 
     async fn replace(&self, node: usize, action: Action, period: Duration) {
-        let World { context, nodes, .. } = self.world;
-        let id = nodes[node].id.get();
+        let id = self.world.nodes[node].id.get();
         self.world.wipe(node);
         sleep(period).await;
-        let (_, mut rng) = context.process();
-        while action == Action::Replace {
-            let mut client = context.client(context.another_node(Some(id), &mut rng), DRIVER).cluster();
-            match within(client.remove(RunContext::ask(RemoveRequest { node_id: id, lose_logs: true }))).await {
-                Err(status) if status.code() != Code::NotFound => sleep(POLL_INTERVAL).await,
-                _ => break,
-            }
+        let (_, mut rng) = self.world.context.process();
+        if action == Action::Replace {
+            self.remove(id, &mut rng).await;
         }
         self.world.start(node);
         self.world.learn_id(node).await;
         self.world.note_members();
+    }
+
+    async fn remove(&self, id: u64, rng: &mut SmallRng) {
+        let context = &self.world.context;
+        loop {
+            let mut client = context.client(context.another_node(Some(id), rng), DRIVER).cluster();
+            match within(client.remove(RunContext::ask(RemoveRequest { node_id: id, lose_logs: true }))).await {
+                Err(status) if status.code() != Code::NotFound => sleep(POLL_INTERVAL).await,
+                _ => return,
+            }
+        }
     }
 }
 
