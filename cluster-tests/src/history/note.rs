@@ -151,6 +151,8 @@ pub enum Effect {
     OneWay,
     /// Nodes are cut off from clients, too. Connections break, and clients notice that only when they use them.
     Unplugged,
+    /// Messages of clients are delayed, too. An answer that a node sends in time may arrive after the deadline.
+    Delayed,
     /// The fault is never healed. No bound on time holds, but work must go on.
     Lasting,
 }

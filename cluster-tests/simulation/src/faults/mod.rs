@@ -212,6 +212,7 @@ impl Nemesis<'_> {
             effect: match kind.action {
                 Action::Mute | Action::Deafen if !nodes.is_empty() => Effect::OneWay,
                 Action::Vanish => Effect::Unplugged,
+                Action::Delay => Effect::Delayed,
                 _ => Effect::Other,
             },
             nodes,

@@ -41,7 +41,7 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
                     took.map(|took| took - within),
                     format!("L7: {line}: {} on a node without a majority was not answered in time", op.request.name()),
                 );
-            } else if !is_clear(context, &op) && !was_unplugged(context, &op) {
+            } else if !is_clear(context, &op) && !was_unplugged(context, &op) && !was_delayed(context, &op) {
                 judge.invalid(format!(
                     "L7: {line}: {} on a node without a majority got no clear error",
                     op.request.name()
@@ -88,6 +88,14 @@ fn was_unplugged(context: &Context<'_>, op: &Op<'_>) -> bool {
     let detected =
         |period: FaultPeriod<'_>| period.to_ns.map_or(u64::MAX, |to| to.saturating_add(DETECTION_TIMEOUT_NS));
     context.faults.iter().filter(breaks).any(|period| period.from_ns < op.from_ns && op.from_ns < detected(*period))
+}
+
+/// Whether the request or its answer may have been on its way for longer than a node allows for.
+fn was_delayed(context: &Context<'_>, op: &Op<'_>) -> bool {
+    let overlaps = |period: &FaultPeriod<'_>| {
+        op.to_ns.is_none_or(|to| period.from_ns < to) && period.to_ns.is_none_or(|to| op.from_ns < to)
+    };
+    context.faults.iter().any(|period| period.fault.effect == Effect::Delayed && overlaps(period))
 }
 
 /// Whether the answer is an error of the product, whose codes are in lower case. Errors of the transport are not clear.
