@@ -36,8 +36,10 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     }
     found.extend(members().filter_map(|member| down(facts, member)));
     found.extend(members().filter_map(|member| off(facts, member)));
-    let joining = members().filter(|member| !facts.voters.contains(&member.id));
-    let joining = joining.map(|member| (member.id, format!("node {} has joined, but does not vote yet", member.id)));
+    // A new node replays the log. Until it has come to its own enrolment, it sees the cluster as it was before.
+    let unlisted = facts.state.member(facts.me).is_none().then_some(facts.me);
+    let joining = members().map(|member| member.id).chain(unlisted).filter(|node| !facts.voters.contains(node));
+    let joining = joining.map(|node| (node, format!("node {node} has joined, but does not vote yet")));
     let leaving = facts.voters.iter().filter(|node| !facts.state.is_member(**node)).map(|node| {
         let message = facts.blocked_removal.clone();
         (*node, message.unwrap_or_else(|| format!("node {node} is removed, but still has a vote")))

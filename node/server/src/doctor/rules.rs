@@ -265,6 +265,14 @@ mod tests {
     }
 
     #[test]
+    fn a_new_node_whose_state_is_older_than_itself_finds_that_it_does_not_vote() {
+        let state = Replica::new().state();
+        let found = examine(&Facts { me: 4, ..healthy(&state) });
+        let messages: Vec<_> = found.iter().map(|found| found.message.as_str()).collect();
+        assert_eq!(messages, ["node 4 has joined, but does not vote yet"]);
+    }
+
+    #[test]
     fn each_rule_finds_its_case_alone() {
         let replica = Replica::new();
         let year = 365 * DAY_MS;
