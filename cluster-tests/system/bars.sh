@@ -39,7 +39,7 @@ runs that were not valid | none | timed
 violations of S1-S19 | none
 known-bad histories | 54
 deliberate bugs caught | 24
-deliberate bugs caught in runs | 24
+deliberate bugs caught in runs | 25
 '
 
 sed 's/\x1b\[[0-9;]*m//g' "$@" | awk -v bars="$bars" -v release="$release" '

@@ -192,7 +192,10 @@ fn every_deliberate_bug_has_a_test() {
         assert!(listed.insert(columns[0].to_owned()), "{} is listed twice", columns[0]);
     }
     assert!(listed.len() >= 25, "{} deliberate bugs", listed.len());
-    assert_eq!(named("armed", "bug::"), listed, "left: bugs in the sources; right: cluster-tests/mutants.txt");
+    let in_runs = fs::read_to_string(root().join("cluster-tests/mutants-in-runs.txt")).unwrap();
+    let in_runs = in_runs.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split(" | ").next());
+    listed.extend(in_runs.flat_map(|bugs| bugs.split('+')).map(str::to_owned));
+    assert_eq!(named("armed", "bug::"), listed, "left: bugs in the sources; right: cluster-tests/mutants*.txt");
 }
 
 #[test]

@@ -82,12 +82,15 @@ impl Samples {
 
     /// What to expect next: the median, or the newest if that is longer. So a single stall is soon forgotten.
     fn expected(&self) -> Duration {
+        self.0.back().map_or(Duration::ZERO, |(_, newest)| *newest).max(self.median())
+    }
+
+    fn median(&self) -> Duration {
         let mut all = [Duration::ZERO; SAMPLES];
         self.0.iter().zip(&mut all).for_each(|((_, took), slot)| *slot = *took);
         let all = &mut all[..self.0.len().max(1)];
-        let newest = all[all.len() - 1];
         all.sort_unstable();
-        newest.max(all[(all.len() - 1) / 2])
+        all[(all.len() - 1) / 2]
     }
 
     /// What it has taken at least, several times in a row.
@@ -147,6 +150,12 @@ impl Timeouts {
         answer.max(self.writes.lock().times.expected()).min(MAX_DELAY)
     }
 
+    /// Whether only the newest answer was late.
+    pub(crate) fn rests_on_one_answer(&self) -> bool {
+        let answers = self.answers.lock();
+        answers.expected() > answers.median() + self.usual.heartbeat
+    }
+
     pub(crate) fn timing(&self) -> Timing {
         self.usual.delayed(self.delay())
     }
@@ -179,7 +188,8 @@ mod tests {
             timeouts.delay().as_millis()
         };
         assert_eq!(timeouts.timing(), Timing::default());
-        assert_eq!([after(&[1, 1, 3_000]).await, after(&[1]).await], [3_000, 1]);
+        assert_eq!((after(&[1, 1, 3_000]).await, timeouts.rests_on_one_answer()), (3_000, true));
+        assert_eq!((after(&[1]).await, timeouts.rests_on_one_answer()), (1, false));
         assert_eq!([after(&[600; 6]).await, after(&[1]).await, after(&[1; 4]).await], [600, 600, 1]);
         assert_eq!(after(&[60_000]).await, MAX_DELAY.as_millis());
         assert_eq!(timeouts.answers.lock().lasting(), Duration::from_millis(1));

@@ -7,7 +7,7 @@ use std::{fmt, time::Duration};
 
 use tokio::time::{sleep, timeout};
 
-use super::{Handle, read};
+use super::{Handle, leadership::majority_clock, read};
 
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -58,12 +58,23 @@ async fn confirm_leader(handle: &Handle) {
     loop {
         leadership.mark_unchanged();
         let asked = timeouts.measure(read::ask(inner.raft.clone(), inner.peers.clone(), timeouts.longest())).await;
+        if asked.is_err() && timeouts.rests_on_one_answer() && !hodei_state::armed!("bug::stall-delays-election") {
+            let _ = timeout(timing.election_min, measure_majority(handle)).await;
+        }
         let pause = asked.map_or(timing.heartbeat, |_| {
             inner.quorum.confirmed();
             timing.confirm_interval()
         });
         let _ = timeout(pause, leadership.changed()).await;
     }
+}
+
+/// Without a leader, nothing else measures the delay before the next election. One answer that a partition has held up would put that
+/// election off by several times the partition's length.
+async fn measure_majority(handle: &Handle) {
+    let (peers, voters) = (&handle.inner.peers, handle.status().voters);
+    let answered = async { majority_clock(peers, &*handle.inner.config.clock, &voters).await.ok_or(()) };
+    let _ = peers.timeouts.measure(answered).await;
 }
 
 async fn check_disk(handle: &Handle) {

@@ -159,7 +159,7 @@ async fn prepare(replica: &Replica, peers: &Peers, clock: &dyn Clock, voters: &[
 }
 
 /// Returns the lower median of the first majority of clocks to answer, or `None` if no majority answers.
-async fn majority_clock(peers: &Peers, clock: &dyn Clock, voters: &[NodeId]) -> Option<Millis> {
+pub(super) async fn majority_clock(peers: &Peers, clock: &dyn Clock, voters: &[NodeId]) -> Option<Millis> {
     let needed = voters.len() / 2 + 1;
     let mut clocks = Vec::with_capacity(needed);
     if voters.contains(&peers.me) || voters.is_empty() {
