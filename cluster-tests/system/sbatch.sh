@@ -7,7 +7,7 @@
 . cluster-tests/system/slurm/slurm.sh
 
 need_root "to start Slurm and to run jobs as another user"
-need_all jq:jq python3:python3
+need_all jq:jq python3:python3 strace:strace
 need_programs
 slurm_install
 use_home
@@ -326,6 +326,15 @@ END
   hodei sbatch --wait --no-requeue -o once own.sh &> /dev/null
   expect_like "scontrol with --no-requeue" $'run 0\nscontrol: error: * has --no-requeue' "$(cat once)"
   expect "the exit code of a requeue" 1 "$(exit_code batch --wait <<< 'exit 213')"
+
+  # strace delays scontrol between the end of its connection and its exit.
+  batch --wait > /dev/null << 'END'
+[ -z "$SLURM_RESTART_COUNT" ] || exit 0
+trap : TERM
+strace --interruptible=never --output=/dev/null --inject=close:delay_exit=200ms scontrol requeue "$SLURM_JOB_ID"
+echo $? > code
+END
+  expect "scontrol outlives the SIGTERM that it causes" 0 "$(< code)"
 }
 
 test_privacy() {

@@ -6,6 +6,7 @@ use hodei_slurm::{
     getopt::{self, Opt, Until},
     hostlist, scontrol,
 };
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Call, Outcome, complain, print, queries};
 use crate::slurm::protocol::Request;
@@ -20,16 +21,14 @@ const OPTIONS: [Opt; 5] = [
 /// The fields of `update` on which no result depends.
 const HARMLESS_FIELDS: [&str; 8] = ["job", "jobid", "comment", "name", "jobname", "mailtype", "mailuser", "nice"];
 
-pub async fn run(mut call: Call) -> Outcome {
+pub async fn run(call: Call) -> Outcome {
     let Ok(parsed) = getopt::parse(&OPTIONS, &call.words, Until::End) else { return queries::ask(&call) };
     let verb = parsed.operands.first().map(|verb| verb.to_ascii_lowercase()).unwrap_or_default();
     let rest = parsed.operands.get(1..).unwrap_or_default();
     let words: Vec<_> = rest.iter().flat_map(|word| word.splitn(2, '=')).collect();
     match (verb.as_str(), &words[..]) {
         ("show", [noun, names @ ..]) => show(&call, &noun.to_ascii_lowercase(), names, parsed.has("oneliner")),
-        ("requeue", [.., id]) if call.job.has_id(id) && rest.len() == 1 => {
-            call.member.ask(Request::Requeue).await.map(|_| 0)
-        }
+        ("requeue", [.., id]) if call.job.has_id(id) && rest.len() == 1 => requeue(call).await,
         ("write", ["batch_script", id, file @ ..]) if call.job.has_id(id) => {
             let script = fs::read_to_string(call.directory.script())?;
             match file.first() {
@@ -46,6 +45,13 @@ pub async fn run(mut call: Call) -> Outcome {
         ("hold" | "uhold" | "release" | "requeue", _) => call.delegate(),
         _ => Err(call.refusal()),
     }
+}
+
+/// The job gets SIGTERM when the connection closes, which is before this process has exited. Callers such as submitit check its exit code.
+async fn requeue(mut call: Call) -> Outcome {
+    // Tokio never removes a handler.
+    drop(signal(SignalKind::terminate())?);
+    call.member.ask(Request::Requeue).await.map(|_| 0)
 }
 
 fn show(call: &Call, noun: &str, names: &[&str], is_one_line: bool) -> Outcome {
