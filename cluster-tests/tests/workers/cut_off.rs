@@ -10,7 +10,7 @@ use std::{
 
 use cluster_tests::{
     Cluster, Proc, Witness,
-    netns::Net,
+    netns::{Link, Net},
     wait,
     witness::{check_lines, now},
 };
@@ -150,6 +150,9 @@ async fn read_at_one_cut_off(leader: usize, is_alone: bool, within: f64) {
         assert!(tries < 10, "the reader never begins at the node that will be cut off");
     };
 
+    // The node that cannot serve the reader is the first to accept its connections.
+    let slow = Link { delay: Duration::from_millis(150), ..Link::GOOD };
+    net.add_faults(vec![(net.here().to(&other), slow)]);
     net.part(&[&far], &[&near, &other][..if is_alone { 2 } else { 1 }]);
     let cut = now();
     job.witness.beats().await;

@@ -35,7 +35,7 @@ use hodei_objects::error;
 use hodei_proto::Rpc;
 use parking_lot::Mutex;
 use rustls::{AlertDescription, ClientConfig};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::{Code, Response, Status, metadata::MetadataMap, transport::Channel};
 
 use self::call::{AnyCall, AnyResponse, Reply, erased, typed, unary};
@@ -57,6 +57,10 @@ const MIN_TRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// If less time than this is left, no further try begins. A try that is cut off before its answer would turn "not done"
 /// into "unknown".
 const MIN_RETRY_TIME: Duration = Duration::from_millis(500);
+
+/// How long the other servers may take to connect before the one that the client has left is tried again. Otherwise a near node
+/// that cannot serve would win every race against far ones that can.
+const RETURN_DELAY: Duration = Duration::from_secs(1);
 
 /// A connection to one server, with the time that a call on it may take.
 #[derive(Clone)]
@@ -105,6 +109,8 @@ struct Route {
     servers: Rotation,
     /// To the current server, while it works.
     channel: Option<Channel>,
+    /// The server whose channel was given up last.
+    abandoned: Option<String>,
 }
 
 impl Client {
@@ -112,7 +118,7 @@ impl Client {
     #[must_use]
     pub fn to(servers: Vec<String>, tls: Arc<ClientConfig>, request_timeout: Duration) -> Self {
         Self {
-            route: Mutex::new(Route { servers: Rotation::new(servers), channel: None }),
+            route: Mutex::new(Route { servers: Rotation::new(servers), channel: None, abandoned: None }),
             known: Mutex::new(None),
             tls,
             request_timeout,
@@ -251,8 +257,10 @@ impl Client {
     /// Goes on to the next server, for example after a stream from the current one broke.
     pub fn next_server(&self) {
         let mut route = self.route.lock();
+        if route.channel.take().is_some() {
+            route.abandoned = route.servers.current().cloned();
+        }
         route.servers.advance();
-        route.channel = None;
     }
 
     /// Goes on to the next server, and waits before the caller opens its stream again.
@@ -367,7 +375,13 @@ impl Client {
             return Ok(open);
         }
         let servers: Vec<_> = self.route.lock().servers.round().cloned().collect();
+        let abandoned = &self.route.lock().abandoned.clone().filter(|server| servers.first() != Some(server));
+        let now = Instant::now();
+        let return_at = now + RETURN_DELAY.min(until.saturating_duration_since(now) / 2);
         let ways = servers.into_iter().map(|server| async move {
+            if abandoned.as_ref() == Some(&server) {
+                sleep_until(return_at).await;
+            }
             match connector::connect_client(&server, self.tls.clone(), self.traffic).await {
                 Ok(channel) => Ok((server, channel)),
                 Err(error) => Err(unconnected(&server, error)),
