@@ -230,7 +230,7 @@ test_failed_deletion() {
   faults '{"boot": false, "deletion_fails": true, "age": 1000}'
   create stuck > /dev/null
   destroy stuck
-  wait_for "the failure" has stuck '.phase == "exited"'
+  wait_for "the failure" has stuck '.phase == "exited" and (.message | contains("InternalOperationError"))'
   faults '{}'
   call list > /dev/null
   wait_for "another deletion" nothing_is_billed
