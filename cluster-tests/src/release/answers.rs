@@ -72,7 +72,11 @@ pub async fn changed(cluster: &Cluster, released: &[(String, Value)], interrupte
     // Most commands are about other jobs. They come last, because the end of the lease changes the answers of the rest.
     let is_of_other = |command: &str, verb: &str| command.starts_with(verb) && !command.contains(interrupted);
     let mut released: Vec<_> = released.iter().map(|(command, answer)| (command.clone(), answer.clone())).collect();
-    released.sort_by_key(|(command, _)| (is_of_other(command, "job logs"), is_of_other(command, "job explain")));
+    released.sort_by_key(|(command, answer)| {
+        // The explanation of a waiting job shows the pool, which then provisions a worker.
+        let is_stable = is_of_other(command, "job explain") && answer["standing"] != "pending";
+        (is_of_other(command, "job logs"), is_stable)
+    });
     let commands = released.iter().map(|(command, _)| command.clone()).collect();
     let mut now = answer_all(cluster, commands).await;
     for ((command, released), (_, now)) in released.iter_mut().zip(&mut now) {
