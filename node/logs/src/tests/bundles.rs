@@ -425,6 +425,8 @@ async fn a_copy_stays_whenever_its_row_comes_during_a_sweep() {
 #[tokio::test(start_paused = true)]
 async fn the_row_of_an_earlier_upload_does_not_end_the_grace_period_of_a_new_copy() {
     let (cluster, packed) = (Cluster::new(), Packed::new(SMALL));
+    // The first sweep after a start keeps every copy.
+    cluster.repair(&[2]).await;
     cluster.upload(1, &packed).await.unwrap();
     cluster.node(1).store_small(packed.info, packed.bytes.clone()).await.unwrap();
     cluster.node(2).unpin_recorded();
