@@ -13,6 +13,7 @@ pub mod late;
 pub mod planned;
 pub mod polls;
 pub mod printer;
+pub mod probes;
 pub mod tokens;
 pub mod waits;
 pub mod witnessed;

@@ -12,7 +12,7 @@ use crate::{
     schedule::{Plan, Step},
     workload::{
         flows::{self, Flows},
-        polls, printer,
+        polls, printer, probes,
     },
 };
 
@@ -34,6 +34,7 @@ pub(super) async fn run_plan(world: &mut World, plan: &Plan, flows: &Arc<Flows>)
     if !until(world, |_| flows.has_progressed(begun_ns)).await {
         return;
     }
+    let probes: Vec<_> = probes::start(&context).collect();
     drive(world, &plan.steps).await;
 
     let mut death = start(world, "kill_leader", plan.seed).await;
@@ -48,8 +49,8 @@ pub(super) async fn run_plan(world: &mut World, plan: &Plan, flows: &Arc<Flows>)
     }
     operator.joined(&context, PROGRESS_TIMEOUT).await;
     context.quieten();
-    for submitter in submitters {
-        submitter.joined(&context, flows::STOP_TIMEOUT).await;
+    for client in submitters.into_iter().chain(probes) {
+        client.joined(&context, flows::STOP_TIMEOUT).await;
     }
     flows.pause_schedule().await;
     flows.record_scheduled().await;

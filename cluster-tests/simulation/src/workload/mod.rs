@@ -15,6 +15,7 @@ use cluster_tests::{
         context::{REQUEST_TIMEOUT, RunContext},
         world::DRIVER,
     },
+    workload::probes,
 };
 use hodei_proto::v1::SetRetentionRequest;
 use rand::Rng as _;
@@ -61,7 +62,7 @@ async fn run_jobs(world: &World) {
     let flows = Flows::prepare(context, &world.plan).await;
     let mut clients = Clients::start(context);
     let users = start_flows(&flows, 1).chain([Task::spawn("the reader of old states", reads::stale(context.clone()))]);
-    let users: Vec<_> = users.chain(start_probes(context)).collect();
+    let users: Vec<_> = users.chain(probes::start(context)).collect();
     sleep(WARM_UP_PERIOD).await;
     note_inventory(world, Vec::new(), true);
     faults::drive(world).await;
@@ -90,7 +91,7 @@ async fn run_batch(world: &World) {
         Task::spawn("the owner of wide jobs", backfill::submit(context.clone(), backfill::WIDE)),
         Task::spawn("the owner of narrow jobs", backfill::submit(context.clone(), backfill::NARROW)),
     ];
-    let users: Vec<_> = start_flows(&flows, FLOW_USERS).chain(others).chain(start_probes(context)).collect();
+    let users: Vec<_> = start_flows(&flows, FLOW_USERS).chain(others).chain(probes::start(context)).collect();
     sleep(WARM_UP_PERIOD).await;
     faults::drive(world).await;
     let healed = clients::recover(context, async {}, None).await;
@@ -103,10 +104,6 @@ async fn run_batch(world: &World) {
 fn start_flows(flows: &Arc<Flows>, users: usize) -> impl Iterator<Item = Task<()>> {
     let submitters = (0..users).map(|user| Task::spawn(format!("submitter {user} of flows"), flows.clone().submit()));
     submitters.chain([Task::spawn("the reader of earlier flows", flows.clone().reread())])
-}
-
-fn start_probes(context: &RunContext) -> impl Iterator<Item = Task<()>> {
-    (0..context.endpoints().len()).map(|node| Task::spawn(format!("probe {node}"), reads::probe(context.clone(), node)))
 }
 
 async fn join(context: &RunContext, users: Vec<Task<()>>) {

@@ -3,7 +3,6 @@
 use std::{collections::VecDeque, time::Duration};
 
 use cluster_tests::{run::context::RunContext, workload::jobs};
-use uuid::Uuid;
 
 const READ_INTERVAL: Duration = Duration::from_millis(400);
 /// How many later jobs are noted before a job is read.
@@ -21,15 +20,6 @@ pub async fn stale(context: RunContext) {
         {
             let _ = jobs::get(&context, proc, context.any_node(&mut rng), &job, true).await;
         }
-        RunContext::pause(&mut rng, READ_INTERVAL).await;
-    }
-}
-
-/// Asks one node again and again for a job that does not exist. It may say so only with a majority.
-pub async fn probe(context: RunContext, node: usize) {
-    let (proc, mut rng) = context.process();
-    while !context.is_quiet() {
-        let _ = jobs::get(&context, proc, context.endpoints()[node], &Uuid::now_v7().to_string(), false).await;
         RunContext::pause(&mut rng, READ_INTERVAL).await;
     }
 }
