@@ -61,7 +61,8 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
                 if end.complete && problem.is_none() {
                     complete.extend(record.node);
                 }
-                if end.gone {
+                // The log of a lost attempt is never final: its agent may return.
+                if end.gone && !end.lost {
                     losses.reported_gone(at, (&record.key, end.attempt), record.node, reader.next);
                 }
                 problem
