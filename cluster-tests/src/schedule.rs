@@ -241,7 +241,7 @@ impl Plan {
         // Scenarios with the same seed get different faults.
         let salt = self.scenario.bytes().fold(0_u64, |salt, byte| salt.rotate_left(7) ^ u64::from(byte));
         let mut rng = SmallRng::seed_from_u64(self.seed ^ salt);
-        let fits = |kind: &&Kind| DEPOSING.contains(&kind.name);
+        let fits = |kind: &&Kind| DEPOSING.contains(&kind.name) && (self.lasting.is_empty() || goes_with_lasting(kind));
         let kind = nemesis::kinds().filter(fits).choose(&mut rng).expect("some kinds depose the leader");
         let at_ms = self.steps.iter().map(|step| step.at_ms + step.for_ms + CALM_PERIOD_MS).max().unwrap_or(0);
         let for_ms = rng.random_range(kind.lasts_ms.clone());
@@ -255,10 +255,9 @@ impl Plan {
     pub fn random(seed: u64, nodes: usize, faults: usize) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed ^ 0x5eed);
         let is_lasting = seed.is_multiple_of(3);
-        let suits = |kind: &Kind| match kind.class {
-            Class::Points | Class::Lasting => false,
-            Class::Network | Class::Process | Class::Storage | Class::Agents => !is_lasting || !kind.alone,
-            Class::Clock | Class::Membership | Class::Damage => !is_lasting && kind.name != nemesis::REINSTALL,
+        let suits = |kind: &Kind| match is_lasting {
+            true => goes_with_lasting(kind),
+            false => !matches!(kind.class, Class::Points | Class::Lasting) && kind.name != nemesis::REINSTALL,
         };
         let fitting: Vec<&'static Kind> = nemesis::kinds().filter(|kind| kind.nodes <= nodes && suits(kind)).collect();
         let mut kinds: Vec<_> = (1..faults).filter_map(|_| fitting.choose(&mut rng).copied()).collect();
@@ -267,9 +266,22 @@ impl Plan {
     }
 }
 
+/// Whether a run under lasting faults can have this one, too. Its workload cannot judge a fault that must be alone.
+fn goes_with_lasting(kind: &Kind) -> bool {
+    matches!(kind.class, Class::Network | Class::Process | Class::Storage | Class::Agents) && !kind.alone
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn random_plans_with_a_lasting_fault_have_none_that_must_be_alone() {
+        for plan in (0..300).map(|seed| Plan::random(seed, 3, 6)).filter(|plan| !plan.lasting.is_empty()) {
+            let mut kinds = nemesis::kinds().filter(|kind| plan.steps.iter().any(|step| step.kind == kind.name));
+            assert!(kinds.all(|kind| !kind.alone), "{plan:?}");
+        }
+    }
 
     #[test]
     fn random_plans_depose_the_leader_and_all_named_kinds_exist() {
