@@ -61,6 +61,7 @@ pub mod watch;
 pub mod wgl;
 
 use std::{
+    cmp::Reverse,
     collections::BTreeSet,
     fmt::{self, Display},
 };
@@ -296,7 +297,9 @@ impl Display for Reports {
             let Report { name, promises, judged, findings, remark, .. } = report;
             let row = format!("{name:<12} {promises:<8} {:<8} {judged:>8}  {remark}", report.verdict());
             writeln!(f, "{}", row.trim_end())?;
-            for finding in findings.iter().take(SHOWN) {
+            let mut worst_first: Vec<_> = findings.iter().collect();
+            worst_first.sort_by_key(|finding| Reverse(finding.verdict));
+            for finding in worst_first.into_iter().take(SHOWN) {
                 writeln!(f, "    {}: {}", finding.verdict, finding.text)?;
             }
             if findings.len() > SHOWN {
@@ -324,5 +327,13 @@ mod tests {
         let reports = judge(&["S8"]);
         assert_eq!(reports.verdict(), Verdict::Unknown);
         assert!(reports.to_string().contains("nothing to judge S8 by"), "{reports}");
+    }
+
+    #[test]
+    fn unknown_findings_hide_no_invalid_one() {
+        let finding = |verdict| Finding { verdict, text: "why".to_owned(), is_delay: false };
+        let mut reports = check_all(&History::default().evidence().expect("it is a history"));
+        reports.0[0].findings = [Verdict::Unknown; SHOWN].into_iter().chain([Verdict::Invalid]).map(finding).collect();
+        assert!(reports.to_string().contains("INVALID: why"), "{reports}");
     }
 }
