@@ -2,12 +2,16 @@
 //! deadline.
 
 use std::{
+    fs,
+    io::{self, Write as _},
+    mem::take,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
 use serde_json::Value;
+use tempfile::NamedTempFile;
 
 use crate::{
     binaries,
@@ -84,6 +88,26 @@ impl Cli {
     #[must_use]
     pub fn at<S: Into<String>>(mut self, servers: impl IntoIterator<Item = S>) -> Self {
         self.servers = servers.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Writes the servers and the identity into the user's `client.toml`, instead of naming them in each command. Commands then
+    /// begin with the node that answered last.
+    ///
+    /// # Panics
+    /// If there is no identity, or the file cannot be written.
+    #[must_use]
+    pub fn saved_as_default(mut self) -> Self {
+        let (servers, identity) = (take(&mut self.servers), self.identity.take().expect("the user has an identity"));
+        let config = self.dir.join("home/.config/hodei");
+        let write = || {
+            fs::create_dir_all(&config)?;
+            // Other commands may be reading it.
+            let mut file = NamedTempFile::new_in(&config)?;
+            writeln!(file, "servers = {servers:?}\nidentity = {identity:?}")?;
+            file.persist(config.join("client.toml")).map_err(io::Error::from)
+        };
+        write().expect("the test's directory is writable");
         self
     }
 
@@ -218,7 +242,7 @@ fn alone(program: &Path, dir: &Path) -> Command {
         }
     }
     let home = dir.join("home");
-    std::fs::create_dir_all(&home).expect("the test's directory is writable");
+    fs::create_dir_all(&home).expect("the test's directory is writable");
     command.env("HOME", &home).env_remove("XDG_CONFIG_HOME").current_dir(dir);
     command
 }

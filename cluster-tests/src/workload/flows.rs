@@ -367,7 +367,9 @@ impl Flows {
         let arguments: Vec<_> = command.split(' ').collect();
         // Faults move nodes. A damaged node has an address on loopback until its id is known again.
         let nodes = self.context.endpoints().into_iter().map(|node| node.address);
-        let cli = self.cli.clone().at(nodes.filter(|node| !node.ip().is_loopback()).map(|node| node.to_string()));
+        let servers = nodes.filter(|node| !node.ip().is_loopback()).map(|node| node.to_string());
+        // With `HODEI_SERVER`, each command would wait for a first node that is cut off, and retention would overtake the readers.
+        let cli = self.cli.clone().at(servers).saved_as_default();
         let output = timeout(COMMAND_TIMEOUT, cli.run(&arguments)).await.map_err(|_| "no answer".to_owned())?;
         // A reader that says that a log lacks lines has not read it, whatever its exit code is.
         let is_whole = !["may be incomplete", "has lost"].iter().any(|note| output.stderr.contains(note));
