@@ -36,6 +36,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The exit code if a history does not show whether a promise was kept.
 const UNKNOWN: u8 = 3;
+/// Runs of real processes have too few such races for a release (`cluster-tests/system/bars.sh`).
+const RACED_TOKENS_BAR: &str = "bar: tokens raced across a cut: ";
 
 /// Simulates whole clusters under faults, and judges what happened
 ///
@@ -86,7 +88,7 @@ fn run_one(options: &Options) -> anyhow::Result<Verdict> {
     let what = plan.to_string();
     let outcome = run::run(plan, options.log.as_deref().unwrap_or("off"), options.history.as_deref())?;
     let verdict = outcome.reports.verdict();
-    println!("{}", outcome.reports);
+    println!("{}\n{RACED_TOKENS_BAR}{}", outcome.reports, outcome.raced_tokens);
     println!(
         "seed {}: {verdict}; {} ms; trace {:016x}; {what}",
         options.seed,

@@ -4,7 +4,7 @@ use std::{fs, path::Path, rc::Rc, thread, time::Duration};
 
 use anyhow::Context as _;
 use cluster_tests::{
-    check::{self, Reports},
+    check::{self, Reports, token},
     history::{Evidence, Note, Run},
     run::{context::REQUEST_TIMEOUT, world::DRIVER},
 };
@@ -28,6 +28,8 @@ pub struct Outcome {
     /// A hash of the history, with all its times, ids and hashes of states.
     pub trace: u64,
     pub simulated: Duration,
+    /// How many tokens were used at the same time on both sides of a cut.
+    pub raced_tokens: usize,
 }
 
 /// The process must not have run anything else. The history is written to `history`, if that is named.
@@ -72,7 +74,7 @@ fn simulate(plan: Plan, dir: &Path, log_filter: &str, history: Option<&Path>) ->
     let simulated = sim.elapsed();
     // Its tasks expect to be dropped within a step.
     std::mem::forget(sim);
-    Ok(Outcome { reports, trace: trace(&evidence), simulated })
+    Ok(Outcome { reports, trace: trace(&evidence), simulated, raced_tokens: token::raced_across_cuts(&evidence) })
 }
 
 async fn drive(world: Rc<World>) -> turmoil::Result {

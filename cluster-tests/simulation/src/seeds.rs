@@ -14,7 +14,7 @@ use nix::sys::{
     time::TimeValLike as _,
 };
 
-use crate::{Options, UNKNOWN};
+use crate::{Options, RACED_TOKENS_BAR, UNKNOWN};
 
 /// A run whose verdict is unknown does not count, and the next seed replaces it. At most one run in so many may be such.
 const UNKNOWN_SHARE: u64 = 20;
@@ -28,6 +28,7 @@ struct Tally {
     unknown: u64,
     failed: Vec<u64>,
     simulated_ms: u64,
+    raced_tokens: u64,
 }
 
 pub fn run(options: &Options, count: u64) -> anyhow::Result<Verdict> {
@@ -61,13 +62,13 @@ pub fn run(options: &Options, count: u64) -> anyhow::Result<Verdict> {
         let workers: Vec<_> = (0..jobs).map(|_| scope.spawn(work)).collect();
         workers.into_iter().try_for_each(|worker| worker.join().expect("a worker does not panic"))
     })?;
-    let Tally { valid, unknown, failed, simulated_ms, .. } = &*tally();
+    let Tally { valid, unknown, failed, simulated_ms, raced_tokens, .. } = &*tally();
     let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
     let cpu_ms = (usage.user_time() + usage.system_time()).num_milliseconds().max(1);
     let speed = *simulated_ms as f64 / cpu_ms as f64;
     println!("{valid} runs are valid, {unknown} unknown; invalid seeds: {failed:?}");
     println!("{} simulated seconds, {speed:.1} for each second of CPU time", simulated_ms / 1_000);
-    println!("bar: simulated clusters: {valid}");
+    println!("bar: simulated clusters: {valid}\n{RACED_TOKENS_BAR}{raced_tokens}");
     Ok(match failed.is_empty() {
         false => Verdict::Invalid,
         true if *valid < count => Verdict::Unknown,
@@ -91,6 +92,8 @@ impl Tally {
             println!("{summary}");
             let ms = summary.split("; ").find_map(|field| field.strip_suffix(" ms")?.parse::<u64>().ok());
             self.simulated_ms += ms.unwrap_or(0);
+            let raced = printed.lines().find_map(|line| line.strip_prefix(RACED_TOKENS_BAR)?.parse::<u64>().ok());
+            self.raced_tokens += raced.unwrap_or(0);
             let is_finding = |line: &&str| line.starts_with(' ') || line.contains(" INVALID ");
             printed.lines().filter(is_finding).for_each(|line| println!("  {line}"));
         } else {
