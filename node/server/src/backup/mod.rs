@@ -26,8 +26,10 @@ use std::{
 };
 
 use hodei_common::{background::Background, blocking::spawn_blocking, durable};
-use hodei_objects::clock;
-use hodei_raft::{Handle, Leadership};
+use hodei_raft::{
+    Handle, Leadership,
+    os::{Clock as _, SystemClock},
+};
 use hodei_state::ids::{ClusterId, Millis};
 use hodei_store::Store;
 use parking_lot::Mutex;
@@ -294,7 +296,19 @@ pub fn tidy(dir: &DataDir) {
     }
 }
 
-/// The present time by this machine's clock.
+/// The present time by this machine's clock. It must not be rounded down: jobs of a lost cluster count as such only if they ended
+/// before its recovery.
 pub(crate) fn now() -> Millis {
-    Millis(u64::try_from(clock::unix_seconds()).unwrap_or_default().saturating_mul(1_000))
+    SystemClock::default().wall()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::UNIX_EPOCH;
+
+    #[test]
+    fn the_time_of_a_recovery_is_not_before_what_has_just_happened() {
+        let happened = UNIX_EPOCH.elapsed().unwrap().as_millis();
+        assert!(u128::from(super::now().0) >= happened);
+    }
 }

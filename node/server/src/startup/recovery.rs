@@ -19,12 +19,12 @@ use hodei_client::{
     pki::book::Book,
 };
 use hodei_common::{blocking::spawn_blocking, durable};
-use hodei_objects::clock;
 use hodei_raft::{SalvagedReplica, Storage};
-use hodei_state::ids::{Millis, NodeId};
+use hodei_state::ids::NodeId;
 use rustls::ClientConfig;
 
 use crate::{
+    backup,
     data_dir::{DataDir, Identity},
     startup::{log_owner, replacement},
 };
@@ -86,7 +86,7 @@ pub async fn alive(others: &[OtherMember], tls: &Arc<ClientConfig>) -> Vec<Other
 #[boxed]
 pub async fn go_on_alone(dir: &DataDir, identity: &Identity, remains: SalvagedReplica) -> Result<(), Failure> {
     let (into, me) = (dir.join(RECOVERING), identity.node_id);
-    let wall = Millis(u64::try_from(clock::unix_seconds()).unwrap_or_default().saturating_mul(1_000));
+    let wall = backup::now();
     discard(dir)?;
     let written = spawn_blocking(move || remains.write(&into, me, wall)).await;
     written.map_err(|error| Failure::other(error.to_string()))?.map_err(|error| Failure::other(error.to_string()))?;
