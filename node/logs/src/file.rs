@@ -92,9 +92,9 @@ pub struct LogFile {
     index: Index,
     unread: u64,
     progress: watch::Sender<Progress>,
-    /// Woken on progress in addition to the watch. This is the gateway that appends, because it looks at many files at
-    /// once.
-    listener: Mutex<Option<Arc<Notify>>>,
+    /// Woken on progress in addition to the watch: those who append, because each looks at many files at once. When an agent
+    /// moves, its old and its new gateway may both send the log here.
+    listeners: Mutex<Vec<Weak<Notify>>>,
     /// Set once the directory entry is synced, which happens together with the first data.
     named: OnceLock<()>,
     is_cut: AtomicBool,
@@ -154,7 +154,7 @@ impl LogFile {
             index,
             unread: 0,
             progress: watch::Sender::new(progress),
-            listener: Mutex::new(None),
+            listeners: Mutex::default(),
             named: OnceLock::new(),
             is_cut: AtomicBool::new(false),
             follower: OnceLock::new(),
@@ -197,9 +197,11 @@ impl LogFile {
         self.progress.subscribe()
     }
 
-    /// Wakes `listener` on each progress from now on, in place of the listener before.
-    pub fn listen(&self, listener: Arc<Notify>) {
-        *self.listener.lock() = Some(listener);
+    /// Wakes `listener` on each progress, until it is dropped.
+    pub fn listen(&self, listener: &Arc<Notify>) {
+        let (mut listeners, listener) = (self.listeners.lock(), Arc::downgrade(listener));
+        listeners.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&listener));
+        listeners.push(listener);
     }
 
     /// Appends the new entries of `batch`. Blocking; only the writer thread calls this. Returns whether there is
@@ -366,7 +368,7 @@ impl LogFile {
 
     fn tell(&self, change: impl FnOnce(&mut Progress)) {
         self.progress.send_modify(change);
-        if let Some(listener) = &*self.listener.lock() {
+        for listener in self.listeners.lock().iter().filter_map(Weak::upgrade) {
             listener.notify_one();
         }
     }

@@ -129,7 +129,7 @@ impl Receiver {
                 Err(error) => return self.refuse(key, error.to_string()).await,
             };
             file.is_second();
-            file.listen(self.progress.clone());
+            file.listen(&self.progress);
             let handed = file.progress().tally.last_sequence;
             self.close_idle();
             self.logs.insert(key, Log { file, handed, is_awaited: false, is_lacking: false, turn: self.turn });

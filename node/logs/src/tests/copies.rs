@@ -204,3 +204,22 @@ async fn an_old_gateway_replaces_neither_the_original_nor_a_whole_copy() {
     assert!(keeps_its_copy(&partner, attempt).await);
     assert!(!keeps_its_copy(&other, attempt).await);
 }
+
+#[tokio::test]
+async fn the_old_and_the_new_gateway_both_get_answers() {
+    let nodes = Nodes::new();
+    let partner = nodes.start(3);
+    let attempt = nodes.replica.assigned();
+    let mut gateways = [(); 2].map(|()| {
+        let (requests, received) = futures::channel::mpsc::unbounded();
+        (requests, receive::serve(&partner, received))
+    });
+    for (sequence, gateway) in (1..).zip([0, 1, 0, 1]) {
+        let (requests, answers) = &mut gateways[gateway];
+        let (job_id, batch) = (attempt.job.to_string(), Some(lines(sequence, &["a\n"])));
+        let request = v1::CopyLogsRequest { job_id, attempt: attempt.attempt, batch, anew: false };
+        requests.unbounded_send(Ok(request)).unwrap();
+        let answer = timeout(Duration::from_secs(10), answers.recv()).await.expect("an answer");
+        assert_eq!(answer.unwrap().unwrap().last_sequence, sequence);
+    }
+}

@@ -459,7 +459,7 @@ impl Session {
         match self.gateway.hub.copy(key, open).await {
             Ok(Some(file)) => {
                 self.gateway.copies.follow(&file);
-                file.listen(self.log_progress.clone());
+                file.listen(&self.log_progress);
                 attempt.next = file.progress().tally.next();
                 attempt.file = Some(file);
                 attempt.cannot_open = false;
