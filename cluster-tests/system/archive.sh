@@ -97,4 +97,6 @@ wait_for "the removal" removed_task
 expect "the logs of the tasks" "$(seq "$tasks")" "$(hodei job logs "$array" --output json | jq -r .line | sort -n)"
 removed=$(removed_task)
 expect "a removed task's log" "$removed" "$(hodei job logs "$array" --task "$removed")"
-expect "findings about the archive" "" "$(hodei doctor --output quiet | grep archive_ || true)"
+# A node renews its findings only every ten seconds.
+has_no_finding() { ! grep archive_ <(hodei doctor --output quiet); }
+wait_for "the end of the findings about the archive" has_no_finding
