@@ -347,11 +347,14 @@ show_journal() { journalctl --boot --no-pager > /dev/ttyS0; }
 
 # --- phases ----------------------------------------------------------------------------------------------------------
 
+# Under load, an emulated machine stalls for seconds. Only the power cut may end these leases.
+readonly lease=$((5 * patience))s
+
 load() {
   local loop
   for loop in 1 2 3; do
     while :; do
-      id=$(submit --name "load-$loop" --lost-after 5s -- true) && tell "ACK $id"
+      id=$(submit --name "load-$loop" --lost-after "$lease" -- true) && tell "ACK $id"
     done &
   done
 }
@@ -389,7 +392,7 @@ first() {
   exposure
   mkdir -p "$jobs"
   # Its first attempt ends with the machine.
-  submit --name long --lost-after 5s -- bash -c '[[ $HODEI_ATTEMPT == 2 ]] || sleep 86341' > "$jobs/long"
+  submit --name long --lost-after "$lease" -- bash -c '[[ $HODEI_ATTEMPT == 2 ]] || sleep 86341' > "$jobs/long"
   within 10 state_is "$(cat "$jobs/long")" Running
   sync -f "$jobs/long"
   show_journal
