@@ -348,7 +348,17 @@ fn recover_ended(
     let UnfinishedAttempt { record, intent, watchdog } = left;
     let key = intent.key();
     let _span = key.span().entered();
-    let noted = || watchdog.attempt.as_ref().map_or(Ok(None), |attempt| Note::read(&watchdog.dir, attempt));
+    // A damaged journal or a copy may miss the result.
+    let mut is_traceless = dir.journal().previous().is_some() && !record.exists();
+    let noted = || match watchdog.attempt.as_ref().map_or(Ok(None), |attempt| Note::read(&watchdog.dir, attempt)) {
+        // Notes are not synced, so any power cut may tear one.
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            tracing::warn!(%error, "cannot read the preliminary report of its watchdog");
+            is_traceless = false;
+            Ok(None)
+        }
+        read => read,
+    };
     let report = FinalReport::read(record).and_then(|report| report.map_or_else(noted, |report| Ok(Some(report))));
     if let Ok(Some(FinalReport { outcome: AttemptOutcome::NotStarted(why), .. })) = &report
         && let Some(why) = Decline::of(why)
@@ -357,8 +367,6 @@ fn recover_ended(
         return Ok(declines(key, intent.slot(), why));
     }
     let inherited = report.and_then(|report| report.map(|report| inherit(dir, left, &report)).transpose());
-    // A damaged journal or a copy may miss the result.
-    let mut is_traceless = dir.journal().previous().is_some() && !record.exists();
     match inherited {
         Ok(Some(result)) => {
             intent.remove_cgroups();
