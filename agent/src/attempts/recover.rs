@@ -351,7 +351,7 @@ fn recover_ended(
     // A damaged journal or a copy may miss the result.
     let mut is_traceless = dir.journal().previous().is_some() && !record.exists();
     let noted = || match watchdog.attempt.as_ref().map_or(Ok(None), |attempt| Note::read(&watchdog.dir, attempt)) {
-        // Notes are not synced, so any power cut may tear one.
+        // Most notes are not synced, so a power cut may tear one.
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             tracing::warn!(%error, "cannot read the preliminary report of its watchdog");
             is_traceless = false;
