@@ -1,11 +1,7 @@
 //! The plan of a run: which faults begin when. It is made from a seed and written to the folder of the run, so that the
 //! run can be repeated.
 
-use rand::{
-    Rng as _, SeedableRng as _,
-    rngs::SmallRng,
-    seq::{IndexedRandom as _, IteratorRandom as _},
-};
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng, seq::IteratorRandom as _};
 use serde::{Deserialize, Serialize};
 
 use crate::nemesis::{self, Class, Kind};
@@ -249,8 +245,9 @@ impl Plan {
         self
     }
 
-    /// A plan with this number of random faults that suit the number of nodes and need no failpoints. The last one
-    /// makes another node lead. Every third seed adds a lasting fault, and leaves out those that take a disk away for good.
+    /// A plan with this number of random faults that suit the number of nodes and need no failpoints. The first one hits an agent,
+    /// because only a job that runs again can break S3. The last one makes another node lead. Every third seed adds a lasting
+    /// fault, and leaves out those that take a disk away for good.
     #[must_use]
     pub fn random(seed: u64, nodes: usize, faults: usize) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed ^ 0x5eed);
@@ -260,7 +257,8 @@ impl Plan {
             false => !matches!(kind.class, Class::Points | Class::Lasting) && kind.name != nemesis::REINSTALL,
         };
         let fitting: Vec<&'static Kind> = nemesis::kinds().filter(|kind| kind.nodes <= nodes && suits(kind)).collect();
-        let mut kinds: Vec<_> = (1..faults).filter_map(|_| fitting.choose(&mut rng).copied()).collect();
+        let choices = |number| fitting.iter().copied().filter(move |kind| number > 1 || kind.class == Class::Agents);
+        let mut kinds: Vec<_> = (1..faults).filter_map(|number| choices(number).choose(&mut rng)).collect();
         kinds.extend(nemesis::kinds().filter(|kind| is_lasting && kind.class == Class::Lasting).choose(&mut rng));
         Self::of("random", seed, nodes, &kinds, 3).deposing()
     }
@@ -290,6 +288,14 @@ mod tests {
         for seed in 0..100 {
             let plan = Plan::random(seed, 3, 6);
             assert!(plan.steps.len() == 6 && plan.changes_leader() && plan.hits_leader(), "{plan:?}");
+        }
+    }
+
+    #[test]
+    fn random_plans_hit_an_agent() {
+        for plan in (0..100).map(|seed| Plan::random(seed, 3, 6)) {
+            let mut of_agents = nemesis::kinds().filter(|kind| kind.class == Class::Agents);
+            assert!(of_agents.any(|kind| kind.name == plan.steps[0].kind), "{plan:?}");
         }
     }
 
