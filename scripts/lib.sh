@@ -89,6 +89,10 @@ need_rust() {
 # shellcheck disable=SC2034
 without_tools=(--workspace --exclude hodei-tools --exclude hodei-fleet --locked)
 
+# Cargo's arguments for soaks and simulations. With the features of the whole workspace, they all share one build.
+# shellcheck disable=SC2034
+checked_build=(--workspace --profile checked --locked)
+
 # build_programs PROFILE: sets $bin to the directory with hodei-node and hodei-agent. Builds them unless HODEI_BIN_DIR is set.
 build_programs() {
   bin=${HODEI_BIN_DIR:-${CARGO_TARGET_DIR:-$PWD/target}/${1/dev/debug}}

@@ -84,6 +84,11 @@ impl Summary {
         }
     }
 
+    #[must_use]
+    pub fn seed(&self) -> u64 {
+        self.seed
+    }
+
     /// Whether the verdict of the run was valid.
     #[must_use]
     pub fn is_valid(&self) -> bool {

@@ -58,6 +58,12 @@ build_workspace() {
   cargo build --workspace --bins --locked
 }
 
+# Builds the program `soak`, and those that it starts, in $target/checked.
+build_soak() {
+  need_rust
+  cargo build "${checked_build[@]}" --bin={soak,hodei-node,hodei-agent,witness}
+}
+
 # Sets $bin to the directory with hodei-node and hodei-agent, and puts it in PATH.
 need_programs() {
   if [[ -z ${HODEI_BIN_DIR:-} ]]; then

@@ -19,7 +19,7 @@ list=$PWD/cluster-tests/mutants.txt
 # in_soak BUGS CHECKER ARGUMENT…: prints the verdict.
 in_soak() {
   # With small logs, so that snapshots are taken and installed.
-  local run=("$target/debug/soak" --small-logs --keep "$work/run" "${@:3}")
+  local run=("$target/checked/soak" --small-logs --keep "$work/run" "${@:3}")
   FAILPOINTS=$1 "${run[@]}" > "$work/output" 2>&1 || true
   if ! grep -qE "^$2 .* INVALID " "$work/output"; then
     say MISSED
@@ -68,13 +68,14 @@ runs() {
 }
 
 say "building"
-build_workspace
 if [[ ${1-} == --runs ]]; then
   shift
+  build_soak
   runs "$@"
   exit
 fi
 
+build_workspace
 cargo test --workspace --no-run --locked --message-format json > "$work/built.json"
 
 # DIRECTORY KIND NAME EXECUTABLE of each test binary.

@@ -9,4 +9,5 @@ cd "$(dirname "$0")/../.."
 . scripts/lib.sh
 
 need_rust
-exec cargo run --quiet --locked --profile simulation -p hodei-simulation -- "$@"
+cargo build --quiet "${checked_build[@]}" --bin simulate
+exec "${CARGO_TARGET_DIR:-target}/checked/simulate" "$@"

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Runs clusters under random faults for some hours and judges everything that happened. Without arguments: one run.
 #
-#   cluster-tests/system/soak.sh --hours 2|--runs 50 [--seed S] [--nodes 3|5] [--faults N] [--keep DIR] [--forget-valid]
-#   cluster-tests/system/soak.sh --points [--seed S]        a process dies at each named place in the code
-#   cluster-tests/system/soak.sh --power [--cuts 200]       the power of a log's disk is cut, over and over
+#   cluster-tests/system/soak.sh --hours 2|--runs 50 [--seed S] [--jobs J] [--nodes 3|5] [--faults N] [--keep DIR] [--forget-valid]
+#   cluster-tests/system/soak.sh --points [--seed S] [--jobs J]   a process dies at each named place in the code
+#   cluster-tests/system/soak.sh --power [--cuts 200]             the power of a log's disk is cut, over and over
 #   cluster-tests/system/soak.sh --simulation [--seeds 100] [--steps 20000] [--seed S] [--jobs J]
 #
 # The last form simulates replicas in processes of their own, from seed S on, without touching the machine's network or
@@ -48,10 +48,8 @@ simulate() {
     esac
     shift 2
   done
-  # Optimized, because it is all computing, with the checks of arithmetic and the assertions of a debug build.
-  export CARGO_PROFILE_RELEASE_DEBUG_ASSERTIONS=true CARGO_PROFILE_RELEASE_OVERFLOW_CHECKS=true
   export HODEI_SEED=$seed HODEI_SIM_SEEDS=$seeds HODEI_SIM_STEPS=$steps HODEI_SIM_JOBS=$jobs
-  counted cargo test --locked --release -p hodei-raft --test simulation -- replicas_keep_their_promises --exact --nocapture
+  counted cargo test "${checked_build[@]}" --test simulation -- replicas_keep_their_promises --exact --nocapture
 }
 
 # power [--cuts N]
@@ -69,11 +67,10 @@ if [[ ${1-} == --simulation ]]; then
   simulate "$@"
 fi
 
-# The program of runs says itself what is bad usage, before the binaries are built. The same packages as
-# below, so that what they have in common is built once.
-soak=$target/debug/soak
+# Bad usage is reported before the product is built.
+soak=$target/checked/soak
 if [[ ${1-} != --power ]]; then
-  cargo build --quiet --locked --workspace --bin soak
+  cargo build --quiet "${checked_build[@]}" --bin soak
   for argument in "$@"; do
     case $argument in
       --list | --help | -h) "$soak" "$argument" && exit 0 || exit ;;
@@ -95,6 +92,5 @@ for argument in "$@"; do
   [[ $argument != --keep && $argument != --keep=* ]] || keep=()
 done
 
-# Built with checks of arithmetic and debug assertions, which are faults to be found, too.
-build_workspace
+build_soak
 counted "$soak" "${keep[@]}" "$@"

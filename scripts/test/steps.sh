@@ -212,8 +212,11 @@ run_simulation() { seeded soak --simulation; }
 
 run_simulated-clusters() { seeded simulate --seeds 1000; }
 
-run_failpoints() { seeded soak --points; }
+# A run mostly waits for its faults to pass, so two cores carry this many.
+readonly soak_jobs=4
 
-run_soak() { seeded soak --runs 50 --keep "$target/soak" --forget-valid; }
+run_failpoints() { seeded soak --points --jobs "$soak_jobs"; }
+
+run_soak() { seeded soak --runs 50 --jobs "$soak_jobs" --keep "$target/soak" --forget-valid; }
 
 run_bars() { cluster-tests/system/bars.sh --release "${counting_steps[@]/#/$logs/}"; }

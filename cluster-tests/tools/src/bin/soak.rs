@@ -5,8 +5,12 @@
 use std::{
     fs,
     io::{self, Write as _},
+    num::NonZeroUsize,
     path::PathBuf,
+    pin::pin,
     process::ExitCode,
+    sync::Mutex,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -33,6 +37,9 @@ struct Cli {
     /// Starts this many random runs
     #[arg(long, conflicts_with_all = ["hours", "points", "plan"])]
     runs: Option<usize>,
+    /// How many runs may be active at the same time
+    #[arg(long, default_value = "1")]
+    jobs: NonZeroUsize,
     /// The seed of the first run. Each further run has the next number
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -40,7 +47,7 @@ struct Cli {
     #[arg(long, default_value = "3", value_parser = nodes)]
     nodes: usize,
     /// The number of faults in a random run
-    #[arg(long, default_value_t = 6)]
+    #[arg(long, default_value_t = 7)]
     faults: usize,
     /// Uses these kinds of fault instead of random ones
     #[arg(long, value_delimiter = ',', value_parser = kind)]
@@ -71,8 +78,7 @@ struct Cli {
     forget_valid: bool,
 }
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> ExitCode {
+fn main() -> ExitCode {
     let cli = Cli::parse();
     if cli.list {
         let row = |kind: &Kind| format!("{:<28} {:?}, {} nodes or more\n", kind.name, kind.class, kind.nodes);
@@ -90,7 +96,7 @@ async fn main() -> ExitCode {
     if cli.check {
         return ExitCode::SUCCESS;
     }
-    let (summaries, is_able) = soak(&cli, plans).await;
+    let Progress { summaries, is_able, .. } = soak(&cli, plans);
     if cli.points {
         let struck = report::kinds(&summaries);
         println!("processes were killed at {} of {} failpoints", struck.len(), points().len());
@@ -104,43 +110,79 @@ async fn main() -> ExitCode {
     }
 }
 
-/// Runs one plan after the other. Returns the results, and whether this machine could run the plans.
-async fn soak(cli: &Cli, plans: Plans) -> (Vec<Summary>, bool) {
-    let (mut summaries, begun) = (Vec::new(), Instant::now());
-    // If the first cluster does not start, or two in a row do not, the next one would not either.
-    let mut came_up = false;
-    for plan in plans {
+/// What the threads of a soak share.
+struct Progress {
+    plans: Plans,
+    /// In the order of their seeds.
+    summaries: Vec<Summary>,
+    /// Whether the cluster of the last run has started.
+    came_up: bool,
+    /// Whether this machine can run the plans.
+    is_able: bool,
+}
+
+impl Progress {
+    fn next_plan(&mut self) -> Option<Plan> {
+        let plan = self.plans.next().filter(|_| self.is_able)?;
         if let Err(why) = ready(&plan) {
             eprintln!("soak: {why}");
-            return (summaries, false);
+            self.is_able = false;
+            return None;
         }
+        Some(plan)
+    }
+
+    fn add(&mut self, cli: &Cli, summary: Summary, is_up: bool) {
+        self.summaries.push(summary);
+        self.summaries.sort_by_key(Summary::seed);
+        if let Some(dir) = &cli.keep
+            && let Err(error) = report::write(dir, &self.summaries)
+        {
+            eprintln!("soak: {}: {error}", dir.display());
+        }
+        // If the first cluster does not start, or two in a row do not, the next one would not either.
+        self.is_able &= is_up || self.came_up;
+        self.came_up = is_up;
+    }
+}
+
+/// Runs the plans. Each active run needs a thread of its own, which it moves into its network.
+fn soak(cli: &Cli, plans: Plans) -> Progress {
+    let progress = Mutex::new(Progress { plans, summaries: Vec::new(), came_up: false, is_able: true });
+    thread::scope(|scope| {
+        for _ in 0..cli.jobs.get() {
+            scope.spawn(|| run_plans(cli, &progress));
+        }
+    });
+    progress.into_inner().expect("counting does not panic")
+}
+
+/// Runs one plan after the other, until none is left, the time is over or a signal arrives.
+#[tokio::main(flavor = "current_thread")]
+async fn run_plans(cli: &Cli, progress: &Mutex<Progress>) {
+    let progress = || progress.lock().expect("counting does not panic");
+    let next_plan = || progress().next_plan();
+    let begun = Instant::now();
+    let mut interrupted = pin!(interrupted());
+    while let Some(plan) = next_plan() {
         // A dropped run ends its processes and removes its mounts and networks.
         let ended = tokio::select! {
-            ended = caught(once(cli, &plan)) => ended,
-            signal = interrupted() => {
+            biased;
+            signal = &mut interrupted => {
                 println!("seed {} was ended by {signal} and is not checked", plan.seed);
                 break;
             }
+            ended = caught(once(cli, &plan)) => ended,
         };
         let (summary, is_up) = ended.unwrap_or_else(|words| {
             println!("seed {} could not be checked, so it is not valid: {words}", plan.seed);
             (Summary::without_evidence(plan.seed, "not judged"), true)
         });
-        summaries.push(summary);
-        if let Some(dir) = &cli.keep
-            && let Err(error) = report::write(dir, &summaries)
-        {
-            eprintln!("soak: {}: {error}", dir.display());
-        }
-        if !is_up && !came_up {
-            return (summaries, false);
-        }
-        came_up = is_up;
+        progress().add(cli, summary, is_up);
         if cli.hours.is_some_and(|hours| begun.elapsed() >= hours) {
             break;
         }
     }
-    (summaries, true)
 }
 
 /// Waits for Ctrl-C or SIGTERM.
@@ -153,8 +195,8 @@ async fn interrupted() -> &'static str {
     }
 }
 
-/// The plans to run, one after the other.
-type Plans = Box<dyn Iterator<Item = Plan>>;
+/// The plans to run, in the order in which they begin.
+type Plans = Box<dyn Iterator<Item = Plan> + Send>;
 
 fn plans(cli: &Cli) -> Result<Plans, String> {
     let (seed, nodes, faults, overlap) = (cli.seed, cli.nodes, cli.faults, cli.overlap);
@@ -229,7 +271,7 @@ async fn once(cli: &Cli, plan: &Plan) -> (Summary, bool) {
         }
     };
     let judged = run_in(world, plan, keep.as_deref()).await;
-    println!("{}", judged.reports);
+    println!("seed {} has ended:\n{}", plan.seed, judged.reports);
     let is_series = cli.hours.is_some() || cli.runs.is_some();
     if let (Some(dir), true) = (keep, judged.is_valid() && is_series && cli.forget_valid) {
         let _ = fs::remove_dir_all(dir);
