@@ -37,6 +37,7 @@ nix::ioctl_readwrite! {
 /// The flag for a shutdown that flushes neither the journal nor data.
 const WITHOUT_FLUSHING: u32 = 2;
 const DETACH_TIMEOUT: Duration = Duration::from_secs(30);
+const SHRINK_MARGIN_BYTES: u64 = 1 << 20;
 
 /// Moves this thread, and the processes that it starts, into a mount namespace of their own. Call this before the first
 /// disk is created whose power is to be cut. Other tests also create mount namespaces. Without this call, the disk
@@ -95,6 +96,10 @@ impl Disk {
     /// If the image is not in memory.
     pub fn exhaust(&self) {
         let memory = self.memory.as_ref().expect("its image is in memory");
+        // Filling all of it can take seconds, during which the clients on this thread would miss their deadlines. The kernel
+        // refuses to shrink it if the image has outgrown the margin meanwhile.
+        let used = fs::metadata(&self.image).expect("the image exists").blocks() * 512;
+        let _ = resize_memory(memory, used + SHRINK_MARGIN_BYTES);
         fill(&memory.join("filler")).expect("memory can be filled");
     }
 
@@ -105,6 +110,8 @@ impl Disk {
     pub fn replenish(&self) {
         let memory = self.memory.as_ref().expect("its image is in memory");
         fs::remove_file(memory.join("filler")).expect("the file that filled the memory exists");
+        let size = fs::metadata(&self.image).expect("the image exists").len();
+        resize_memory(memory, size).expect("the memory can get its size back");
         self.restore_power();
     }
 
@@ -267,6 +274,11 @@ pub fn empty(path: &Path) {
     }
 }
 
+/// Sets the size of the tmpfs at this mount point.
+fn resize_memory(at: &Path, bytes: u64) -> nix::Result<()> {
+    mount(None::<&str>, at, None::<&str>, MsFlags::MS_REMOUNT, Some(format!("size={bytes}").as_str()))
+}
+
 fn run(command: &mut Command) {
     let output = command.output().unwrap_or_else(|e| panic!("{command:?}: {e}"));
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
@@ -301,6 +313,24 @@ mod tests {
         let mounts = fs::read_to_string("/proc/self/mounts").expect("there are mounts");
         let is_mounted = |disk: &Disk| mounts.contains(&disk.path().display().to_string());
         assert!(!is_mounted(&left) && is_mounted(&held), "{mounts}");
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_small_filler_makes_syncs_fail_until_the_disk_is_replenished() {
+        mount_apart();
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk::in_memory(dir.path(), "disk", 64);
+        let store = |name| {
+            let mut file = File::create(disk.path().join(name))?;
+            file.write_all(&vec![1; 8 << 20])?;
+            file.sync_all()
+        };
+        disk.exhaust();
+        assert!(fs::metadata(dir.path().join("disk.memory/filler")).unwrap().len() < 8 << 20);
+        store("first").unwrap_err();
+        disk.replenish();
+        store("second").unwrap();
     }
 
     #[test]
