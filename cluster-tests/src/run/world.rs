@@ -287,13 +287,15 @@ impl World {
         }
     }
 
-    /// Restarts the agents with the current addresses of the nodes.
+    /// Gives all agents the current addresses of the nodes, and restarts those that run.
     pub fn relocate_agents(&mut self) {
         let addresses: Vec<String> = self.cluster.nodes.iter().map(|node| node.address.to_string()).collect();
-        for agent in self.cluster.agents.iter_mut().filter(|agent| agent.pid().is_some()) {
-            agent.kill();
+        for agent in &mut self.cluster.agents {
             agent.serve(&addresses);
-            agent.start();
+            if agent.pid().is_some() {
+                agent.kill();
+                agent.start();
+            }
         }
     }
 
