@@ -233,6 +233,10 @@ impl Bundles {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => return no_space(full()),
             io::ErrorKind::FileTooLarge => return error::never_fits(full()),
+            // A stop interrupts readers. No error of the operating system has this kind.
+            io::ErrorKind::Other if self.hub.stop().is_cancelled() => {
+                return error::unavailable("the node is stopping");
+            }
             _ => {}
         }
         tracing::error!(%error, "cannot read or write a bundle");

@@ -205,7 +205,7 @@ impl Bundles {
                 chunk
             });
             self.receive(reception, chunks.boxed()).await?;
-            self.check_index(info, self.open(info, None)).await
+            self.check_index(info).await
         };
         let ((), second) = futures::future::try_join(receiving, self.copy_large(&source, &accepted)).await?;
         Ok(second)
@@ -260,7 +260,9 @@ impl Bundles {
         blocking(move || Ok(batch.into_iter().filter_map(check).collect())).await.unwrap_or_default()
     }
 
-    async fn check_index(&self, info: BundleInfo, bundle: impl Read + Seek + Send + 'static) -> Result<(), Status> {
+    /// [`Self::verify_index`] for a large bundle on this disk.
+    pub(crate) async fn check_index(&self, info: BundleInfo) -> Result<(), Status> {
+        let bundle = self.open(info, None);
         let (bundles, permit) = (self.clone(), self.shared.index_checks.clone().acquire_owned().await);
         let reading = blocking(move || {
             let _permit = permit;

@@ -254,6 +254,16 @@ async fn any_member_takes_the_second_copy_and_one_copy_is_not_enough() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_that_stops_during_an_upload_does_not_blame_its_disk() {
+    let cluster = Cluster::new();
+    let packed = Packed::new(LARGE);
+    cluster.upload(1, &packed).await.unwrap();
+    cluster.0.stop.cancel();
+    let status = cluster.node(1).check_index(packed.info).await.unwrap_err();
+    assert_eq!((status.code(), status.message()), (Code::Unavailable, "the node is stopping"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn without_space_an_upload_is_refused_before_its_bytes_move() {
     let (cluster, [first, second]) = (Cluster::new(), [LARGE; 2].map(Packed::new));
     cluster.limit(2, 100_000).await;
