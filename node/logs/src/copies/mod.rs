@@ -5,7 +5,7 @@
 //!                       ◄── how far it is written, and its checksum ──
 //! ```
 //!
-//! Each node has a **partner**: the next member by id ([`partner`]), or while that is not healthy a stand-in
+//! Each node has a **partner**: the next member by id ([`partner`]), or while that is full or not healthy a stand-in
 //! ([`working_partner`]). The gateway of an attempt sends its own file there
 //! ([`send`]), and tells the agent to forget the attempt only when both copies are the same
 //! (`Attempt::acknowledgement` in the gateway). Nobody waits long for that: a partner that
@@ -27,6 +27,7 @@ use hodei_state::{
     State,
     ids::{Millis, NodeId},
 };
+use tokio::time::Instant;
 
 use crate::hub::Hub;
 
@@ -42,12 +43,14 @@ pub fn partner(state: &State, of: NodeId, skips: impl Fn(NodeId) -> bool) -> Opt
     partners(state, of).find(|id| !skips(*id))
 }
 
-/// The node to send copies to now: the first healthy partner, or else the first that is not gone.
+/// The node to send copies to now: the first healthy partner, or else the first that is not gone. Within each of these groups, those
+/// that have refused copies come last, and take turns.
 #[must_use]
-pub fn working_partner(hub: &Hub, state: &State, skips: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-    let (me, upstream) = (hub.node(), hub.upstream());
-    partner(state, me, |node| skips(node) || upstream.unhealthy_for(node) > STAND_IN_DELAY)
-        .or_else(|| partner(state, me, |node| skips(node) || upstream.silent_for(node) > MEMBER_SILENCE_TIMEOUT))
+pub fn working_partner(hub: &Hub, state: &State, refused_at: impl Fn(NodeId) -> Option<Instant>) -> Option<NodeId> {
+    let upstream = hub.upstream();
+    partners(state, hub.node())
+        .filter(|&node| upstream.silent_for(node) <= MEMBER_SILENCE_TIMEOUT)
+        .min_by_key(|&node| (upstream.unhealthy_for(node) > STAND_IN_DELAY, refused_at(node)))
 }
 
 /// All other members, in the order in which they become the partner of `of`.

@@ -35,7 +35,7 @@ const LATE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait before a broken stream is opened again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
-/// How long a member that takes no copies is not asked again.
+/// How long a member that takes no copies is asked only after the others.
 const REFUSAL_BACKOFF: Duration = Duration::from_secs(60);
 /// The most messages without an answer.
 const WINDOW: usize = 256;
@@ -79,6 +79,7 @@ impl Copies {
             ready: VecDeque::new(),
             in_flight: 0,
             unanswered: 0,
+            window: WINDOW,
             refused: HashMap::new(),
             too_long: HashMap::new(),
             broken_since: None,
@@ -137,6 +138,8 @@ struct Task {
     in_flight: usize,
     /// Messages without an answer.
     unanswered: usize,
+    /// The most messages without an answer. A partner that has refused copies gets one, until it answers otherwise.
+    window: usize,
     /// Members that took no copies, and when.
     refused: HashMap<NodeId, Instant>,
     /// Logs for which the partner had no space, and when.
@@ -188,7 +191,6 @@ impl Task {
                 Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
                     // It runs an earlier release.
                     self.refused.insert(partner, Instant::now());
-                    continue;
                 }
                 Ok(Err(status)) => tracing::debug!(partner, %status, "cannot open the log replication stream"),
                 Err(_) => tracing::debug!(partner, "timed out opening the log replication stream"),
@@ -204,7 +206,18 @@ impl Task {
     }
 
     fn partner(&self) -> Option<NodeId> {
-        working_partner(&self.hub, &self.hub.ledger().state(), |node| self.refused.contains_key(&node))
+        working_partner(&self.hub, &self.hub.ledger().state(), |node| self.refused.get(&node).copied())
+    }
+
+    /// After a first refusal, the next member is asked at once. A repeated one means that no healthy member takes copies. Retention
+    /// usually frees space within seconds, so agents wait as they do for a broken stream.
+    fn note_refusal(&mut self, partner: NodeId, why: &str) -> StreamEnd {
+        let previous = self.refused.insert(partner, Instant::now());
+        if previous.is_some_and(|at| at.elapsed() < REFUSAL_BACKOFF) {
+            return StreamEnd::Broken;
+        }
+        tracing::warn!(partner, why, "the partner node rejects log replicas");
+        StreamEnd::Moved
     }
 
     /// Forgets what the previous partner has confirmed, because its disk may be gone.
@@ -272,6 +285,7 @@ impl Task {
         mut answers: Copied,
     ) -> StreamEnd {
         (self.in_flight, self.unanswered, self.silent_since, self.is_full) = (0, 0, None, false);
+        self.window = if self.refused.contains_key(&partner) { 1 } else { WINDOW };
         self.ready.clear();
         for (key, log) in &mut self.logs {
             let progress = log.file.progress();
@@ -286,7 +300,7 @@ impl Task {
         let touched = self.touched.clone();
         loop {
             self.take_touched();
-            while self.unanswered < WINDOW && self.in_flight < WINDOW_BYTES && !self.is_full {
+            while self.unanswered < self.window && self.in_flight < WINDOW_BYTES && !self.is_full {
                 let Some(key) = self.ready.pop_front() else { break };
                 if !self.send_some(key, &requests).await {
                     return StreamEnd::Broken;
@@ -302,13 +316,12 @@ impl Task {
                 }
                 answer = answers.next() => match answer {
                     Some(Ok(answer)) => {
-                        self.broken_since = None;
                         self.silent_since = Some(Instant::now());
                         if !answer.refused.is_empty() {
-                            tracing::warn!(partner, why = answer.refused, "the partner node rejects log replicas");
-                            self.refused.insert(partner, Instant::now());
-                            return StreamEnd::Moved;
+                            return self.note_refusal(partner, &answer.refused);
                         }
+                        self.broken_since = None;
+                        self.window = WINDOW;
                         self.answered(&answer);
                     }
                     Some(Err(status)) => {
@@ -385,7 +398,7 @@ impl Task {
             log.pending.extend(batches);
         }
         let has_more = !log.pending.is_empty();
-        for _ in 0..TURN.min(WINDOW - self.unanswered) {
+        for _ in 0..TURN.min(self.window - self.unanswered) {
             let Some(batch) = log.pending.pop_front() else { break };
             let Some(batch) = log_entries::from_sequence(batch, log.next) else { continue };
             let (last, bytes) = (log_entries::last_sequence(&batch), batch.data.len());

@@ -179,6 +179,41 @@ async fn the_next_member_stands_in_for_a_full_partner() {
     assert!(full.copy(key(attempt), Open::Existing).await.unwrap().is_none());
 }
 
+/// The other nodes, which are full, and a log of two lines that they have refused for three seconds.
+async fn refused_by_all(nodes: &Nodes) -> ([Hub; 2], Arc<LogFile>) {
+    let hub = nodes.start(1);
+    let others = [2, 3].map(|node| nodes.start(node));
+    others.iter().for_each(|other| other.set_full(true));
+    let copies = Copies::start(&hub);
+    // Until the sender has chosen a partner, no log waits for its copy.
+    tokio::task::yield_now().await;
+    let own = file(&hub, nodes.replica.assigned()).await;
+    copies.follow(&own);
+    append(&hub, &own, lines(1, &["a\n", "b\n"])).await;
+    timeout(Duration::from_secs(3), copied(&own, 2)).await.expect_err("no node takes it");
+    (others, own)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_log_is_copied_as_soon_as_any_member_has_space_again() {
+    for freed in 0..2 {
+        let nodes = Nodes::new();
+        let (others, own) = refused_by_all(&nodes).await;
+        others[freed].set_full(false);
+        timeout(Duration::from_secs(2), copied(&own, 2)).await.expect("the member is asked again");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_agent_keeps_a_refused_log_for_a_bounded_time() {
+    let nodes = Nodes::new();
+    let (_others, own) = refused_by_all(&nodes).await;
+    assert!(own.progress().awaits_copy);
+    let mut progress = own.watch();
+    let released = progress.wait_for(|progress| !progress.awaits_copy);
+    timeout(Duration::from_secs(9), released).await.expect("the agent may forget it").unwrap();
+}
+
 /// Asks a node to replace its copy by another one. Returns whether it has kept its own.
 async fn keeps_its_copy(hub: &Hub, attempt: AttemptRef) -> bool {
     let before = file(hub, attempt).await.progress().tally;

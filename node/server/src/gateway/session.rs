@@ -372,7 +372,7 @@ impl Session {
         }
         (self.nodes, self.removed_cas) = (nodes, removed_cas);
         let state = self.gateway.handle.view().state;
-        let attached = self.attached(&state, working_partner(&self.gateway.hub, &state, |_| false));
+        let attached = self.attached(&state, working_partner(&self.gateway.hub, &state, |_| None));
         self.send(node_message::Kind::Attached(attached)).await
     }
 
