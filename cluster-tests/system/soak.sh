@@ -2,8 +2,8 @@
 # Runs clusters under random faults for some hours and judges everything that happened. Without arguments: one run.
 #
 #   cluster-tests/system/soak.sh --hours 2|--runs 50 [--seed S] [--jobs J] [--nodes 3|5] [--faults N] [--keep DIR] [--forget-valid]
-#   cluster-tests/system/soak.sh --points [--seed S] [--jobs J]   a process dies at each named place in the code
-#   cluster-tests/system/soak.sh --power [--cuts 200]             the power of a log's disk is cut, over and over
+#   cluster-tests/system/soak.sh --points [--seed S]        a process dies at each named place in the code
+#   cluster-tests/system/soak.sh --power [--cuts 200]       the power of a log's disk is cut, over and over
 #   cluster-tests/system/soak.sh --simulation [--seeds 100] [--steps 20000] [--seed S] [--jobs J]
 #
 # The last form simulates replicas in processes of their own, from seed S on, without touching the machine's network or

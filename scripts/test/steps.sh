@@ -212,11 +212,9 @@ run_simulation() { seeded soak --simulation; }
 
 run_simulated-clusters() { seeded simulate --seeds 1000; }
 
-# A run mostly waits for its faults to pass, so two cores carry this many.
-readonly soak_jobs=4
+run_failpoints() { seeded soak --points; }
 
-run_failpoints() { seeded soak --points --jobs "$soak_jobs"; }
-
-run_soak() { seeded soak --runs 50 --jobs "$soak_jobs" --keep "$target/soak" --forget-valid; }
+# A random run takes two fifths of a core. Busier cores would make restarted nodes miss their bounds on time.
+run_soak() { seeded soak --runs 50 --jobs 3 --keep "$target/soak" --forget-valid; }
 
 run_bars() { cluster-tests/system/bars.sh --release "${counting_steps[@]/#/$logs/}"; }
