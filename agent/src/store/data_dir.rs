@@ -20,12 +20,13 @@
 //! ```
 
 use std::{
-    fs::{self, File, OpenOptions, TryLockError},
+    fs::{self, OpenOptions, TryLockError},
     io,
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
 };
 
+use hodei_common::file_lock::FileLock;
 use serde::{Deserialize, Serialize};
 
 use super::{journal::Journal, key::AttemptKey};
@@ -51,7 +52,7 @@ pub struct DataDir {
     root: PathBuf,
     journal: Journal,
     /// The lock, which is held as long as this value exists.
-    _lock: File,
+    _lock: FileLock,
 }
 
 /// The two directories of an attempt.
@@ -81,13 +82,13 @@ impl DataDir {
         check_ours(&root)?;
         let lock = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(root.join("lock"));
         let lock = lock.map_err(|error| failed(&error))?;
-        match lock.try_lock() {
-            Ok(()) => {}
+        let lock = match FileLock::exclusive(lock) {
+            Ok(lock) => lock,
             Err(TryLockError::WouldBlock) => {
                 return Err(Exit::bad_input(format!("data directory {}: in use by another process", root.display())));
             }
             Err(TryLockError::Error(error)) => return Err(failed(&error)),
-        }
+        };
         make_private(&root).map_err(|error| failed(&error))?;
         refuse_copy(&root)?;
         let journal = Journal::open(&root).map_err(|error| failed(&error))?;

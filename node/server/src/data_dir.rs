@@ -19,7 +19,7 @@
 
 use std::{
     ffi::OsString,
-    fs::{self, File, OpenOptions, TryLockError},
+    fs::{self, OpenOptions, TryLockError},
     io,
     ops::Deref,
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _},
@@ -28,7 +28,7 @@ use std::{
 
 pub use hodei_client::pki::node_identity::{FirstToken, Founder, Identity, text};
 use hodei_client::{failure::Failure, files::Files};
-use hodei_common::durable;
+use hodei_common::{durable, file_lock::FileLock};
 use hodei_state::FEATURE_LEVEL;
 use parking_lot::Mutex;
 
@@ -78,8 +78,7 @@ pub struct DataDir {
     made: Vec<PathBuf>,
     /// Held while `identity.toml` is changed.
     changing: Mutex<()>,
-    /// The lock file. Dropping it releases the lock.
-    _lock: File,
+    _lock: FileLock,
 }
 
 impl Deref for DataDir {
@@ -108,8 +107,9 @@ impl DataDir {
                 .mode(durable::SECRET)
                 .open(path.join("lock"))
                 .map_err(fail)?;
-            match lock.try_lock() {
-                Ok(()) => {}
+            let held = lock.metadata().map_err(fail)?.ino();
+            let lock = match FileLock::exclusive(lock) {
+                Ok(lock) => lock,
                 Err(TryLockError::WouldBlock) => {
                     return Err(Failure::bad_input(format!(
                         "the data directory {} is in use by another process",
@@ -117,10 +117,9 @@ impl DataDir {
                     )));
                 }
                 Err(TryLockError::Error(error)) => return Err(fail(error)),
-            }
+            };
             // A process that gives up deletes its lock file. A lock on a deleted file keeps nobody out, so try again
             // then.
-            let held = lock.metadata().map_err(fail)?.ino();
             if fs::metadata(path.join("lock")).is_ok_and(|named| named.ino() == held) {
                 make_private(path)?;
                 return Ok(Self { files: Files::new(WHAT, path), made, changing: Mutex::new(()), _lock: lock });

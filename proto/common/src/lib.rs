@@ -5,7 +5,7 @@
 //! - Connections to nodes: [`connection`], the reason if one fails ([`refusal`]), and when and where to [`retry`].
 //! - How long a [`gap`] in a client's network may last. Who holds the [`sockets`] of this machine.
 //! - Small files that must be complete: [`durable`], [`seal`], and [`pem`] for keys and certificates.
-//! - The default data directory in a home that machines share: [`machine_dir`].
+//! - The default data directory in a home that machines share: [`machine_dir`]. The [`file_lock`] that guards it.
 //! - What SIGHUP means: [`hangup`]. What a program has done to its terminal: [`screen`].
 //! - What a simulation replaces: the [`net`], and the threads for [`blocking`] work.
 //! - The [`checksum`] of a job's log, and [failpoints](mod@failpoint) for tests.
@@ -30,6 +30,8 @@ pub mod connection;
 #[cfg(feature = "full")]
 pub mod durable;
 pub mod failpoint;
+#[cfg(feature = "full")]
+pub mod file_lock;
 #[cfg(feature = "full")]
 pub mod gap;
 #[cfg(feature = "full")]

@@ -16,7 +16,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::durable;
+use crate::{durable, file_lock::FileLock};
 
 /// This machine's directory: `usual`, or one beside it.
 #[must_use]
@@ -75,7 +75,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 }
 
 fn is_locked(dir: &Path) -> bool {
-    File::open(dir.join("lock")).is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+    File::open(dir.join("lock")).is_ok_and(|lock| matches!(FileLock::shared(lock), Err(TryLockError::WouldBlock)))
 }
 
 #[cfg(test)]

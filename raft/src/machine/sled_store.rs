@@ -17,6 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use hodei_common::file_lock::FileLock;
 use hodei_state::{RowKey, State};
 use serde::{Deserialize, Serialize};
 
@@ -191,8 +192,8 @@ fn wait_until_closed(dir: &Path) -> io::Result<()> {
     let Ok(file) = File::open(dir.join("db")) else { return Ok(()) };
     let deadline = Instant::now() + UNLOCK_TIMEOUT;
     loop {
-        match file.try_lock() {
-            Ok(()) => return Ok(()),
+        match FileLock::exclusive(file.try_clone()?) {
+            Ok(_) => return Ok(()),
             Err(TryLockError::WouldBlock) if Instant::now() < deadline => thread::sleep(Duration::from_millis(1)),
             Err(error) => return Err(error.into()),
         }

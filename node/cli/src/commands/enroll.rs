@@ -21,7 +21,7 @@ use hodei_client::{
     files::Files,
     pki::subject::Subject,
 };
-use hodei_common::{durable, token::Token};
+use hodei_common::{durable, file_lock::FileLock, token::Token};
 use hodei_objects::json;
 use hodei_state::ids::Role;
 use serde::Serialize;
@@ -143,7 +143,7 @@ struct Directory {
     /// The directories that had to be made, innermost first.
     made: Vec<PathBuf>,
     /// Released when dropped.
-    _lock: File,
+    _lock: FileLock,
 }
 
 impl Directory {
@@ -154,14 +154,14 @@ impl Directory {
         let fail = |error: io::Error| files.not_writable(&error);
         let made = durable::make_directory(path).map_err(fail)?;
         let lock = File::open(path).map_err(fail)?;
-        match lock.try_lock() {
-            Ok(()) => {}
+        let lock = match FileLock::exclusive(lock) {
+            Ok(lock) => lock,
             Err(TryLockError::WouldBlock) => {
                 let message = format!("the identity directory {} is in use by another process", path.display());
                 return Err(Failure::bad_input(message));
             }
             Err(TryLockError::Error(error)) => return Err(fail(error)),
-        }
+        };
         let parts = if files.join(FILES.memo).exists() { &[CERTIFICATE][..] } else { &[CERTIFICATE, FILES.key] };
         if let Some(part) = parts.iter().find(|part| files.join(part).exists()) {
             return Err(Failure::bad_input(format!(
