@@ -10,6 +10,7 @@ set -euo pipefail
 . "$1/scripts/lib.sh"
 . "$1/scripts/test/runner.sh"
 run_step() {
+  [[ $1 != panic-bad ]] || printf '%s\n' "thread 'a' panicked at a.rs:1:1:" "the reason" {1..20}
   [[ $1 != *bad ]]
   [[ $1 != edits ]] || echo edited > source
 }
@@ -28,6 +29,8 @@ expect "a resumed run" "ok earlier FAILED earlier 1" "$(verdicts --resume build 
 expect "a run that does not resume" "ok 0" "$(verdicts good)"
 expect "a failure in the background" "ok FAILED 1" "$(verdicts 'bad& good' bad)"
 expect "a failed build" "FAILED 1" "$(verdicts build-bad good)"
+expect "an early panic" "FAILED 1" "$(verdicts panic-bad)"
+expect "its message in the summary" 1 "$(sed -n '/^==> from the output/,$p' "$work/runner.log" | grep -c 'the reason')"
 expect "another seed" "ok 0" "$(HODEI_SEED=another verdicts --resume good)"
 expect "a step beside an edit" "ok 0" "$(verdicts --resume edits)"
 expect "other files" "ok 0" "$(verdicts --resume good)"

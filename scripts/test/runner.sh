@@ -70,6 +70,13 @@ counts() {
     END { print lines ? lines : programs ? passed " passed, " failed " failed, " skipped " skipped" : "" }'
 }
 
+# excerpt LOG: the first panics and the end. Other test programs run after a failed one, so the end alone may not say what failed.
+excerpt() {
+  grep --text --max-count=3 --after-context=3 ' panicked at ' "$1" || true
+  say ...
+  tail -n 10 "$1"
+}
+
 # finish STEP: shows its output as it comes, and adds its line to the report.
 finish() {
   local step=$1 verdict=earlier
@@ -119,7 +126,7 @@ run_lines() {
   done
 
   printf '\n'
-  for step in "${failed_steps[@]}"; do printf '==> the end of %s\n%s\n\n' "$step" "$(tail -n 10 "$logs/$step")"; done
+  for step in "${failed_steps[@]}"; do printf '==> from the output of %s\n%s\n\n' "$step" "$(excerpt "$logs/$step")"; done
   printf '%s\n' "${report[@]}"
   ((${#failed_steps[@]} == 0)) || die "not everything passed; the output of each step is in $logs"
   say "all passed in $((SECONDS / 60)) min $((SECONDS % 60)) s on $(nproc) cores"
