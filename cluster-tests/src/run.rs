@@ -100,7 +100,10 @@ async fn run_plan(world: &mut World, plan: &Plan) {
     if !plan.lasting.is_empty() {
         return lasting::run_plan(world, plan, &flows).await;
     }
-    let clients = Clients::start(&world.context);
+    let mut clients = Clients::start(&world.context);
+    if plan.needs_long_job() {
+        clients.add_long_job();
+    }
     let flow_clients = [
         Task::spawn("the submitter of flows", flows.clone().submit()),
         Task::spawn("the operator", flows.clone().operate()),

@@ -175,6 +175,12 @@ impl Plan {
         self.small_logs || self.has_points()
     }
 
+    /// Whether a fault looks for the [`long_job`](crate::workload::long_job).
+    #[must_use]
+    pub fn needs_long_job(&self) -> bool {
+        self.steps.iter().any(|step| matches!(step.kind.as_str(), "agent_paused" | "agent_killed_with_watchdogs"))
+    }
+
     /// Whether a fault kills a process at a failpoint.
     #[must_use]
     pub fn has_points(&self) -> bool {

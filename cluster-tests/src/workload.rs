@@ -10,6 +10,7 @@ pub mod identities;
 pub mod jobs;
 pub mod keys;
 pub mod late;
+pub mod long_job;
 pub mod planned;
 pub mod polls;
 pub mod printer;

@@ -12,8 +12,6 @@
 least=25
 # No test takes longer, not even one that a bug has made to hang.
 test_timeout=300
-# A seed fixes the faults of a real run, but not which jobs they hit. So a bug gets this many runs to show.
-real_runs=5
 list=$PWD/cluster-tests/mutants.txt
 
 (($# > 0)) || need_root "because some of the tests do"
@@ -21,12 +19,9 @@ list=$PWD/cluster-tests/mutants.txt
 # in_soak BUGS CHECKER ARGUMENT…: prints the verdict.
 in_soak() {
   # With small logs, so that snapshots are taken and installed.
-  local run=("$target/checked/soak" --small-logs --keep "$work/run" "${@:3}") try
-  for ((try = 0; try < real_runs; try++)); do
-    FAILPOINTS=$1 "${run[@]}" > "$work/output" 2>&1 || true
-    if grep -qE "^$2 .* INVALID " "$work/output"; then break; fi
-  done
-  if ((try == real_runs)); then
+  local run=("$target/checked/soak" --small-logs --keep "$work/run" "${@:3}")
+  FAILPOINTS=$1 "${run[@]}" > "$work/output" 2>&1 || true
+  if ! grep -qE "^$2 .* INVALID " "$work/output"; then
     say MISSED
   elif { [[ $2 == liveness ]] || grep -q 'INVALID: L9' "$work/output"; } && ! "${run[@]}" > /dev/null 2>&1; then
     say unclear # It is not valid without the bug, either: this machine is too slow for it.

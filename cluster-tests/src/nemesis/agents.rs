@@ -13,6 +13,7 @@ use crate::{
     history::Effect,
     netns::{Direction, Link},
     run::world::World,
+    workload::long_job,
 };
 
 /// Longer than the seven seconds after which attempts count as lost. Other workers then get the jobs while the first
@@ -41,12 +42,12 @@ pub(super) const KINDS: &[Kind] = &[
         Some(done)
     }),
     kind("agent_paused", |world, rng| {
-        let agent = agent(world, rng)?;
+        let agent = agent_of_long_job(world, rng)?;
         world.cluster.agents[agent].freeze();
         Some(done(world, agent, Undo::ThawAgent(agent)))
     }),
     kind("agent_killed_with_watchdogs", |world, rng| {
-        let agent = agent(world, rng)?;
+        let agent = agent_of_long_job(world, rng)?;
         let data = world.cluster.agents[agent].data.clone();
         // The agent's guardians live on, whether the agent or the watchdogs die first.
         for pid in crate::processes::named_within("hodei-watchdog", &data) {
@@ -78,6 +79,12 @@ pub(super) const KINDS: &[Kind] = &[
         Some(Active { fault, nodes: vec![leader], agents: vec![agent], undo: vec![Undo::LinkFaults(faults)] })
     }),
 ];
+
+/// The agent that runs the [`long_job`], or else any.
+fn agent_of_long_job(world: &World, rng: &mut SmallRng) -> Option<usize> {
+    let runs_it = |agent: &usize| long_job::runs_on(&world.cluster.agents[*agent].worker);
+    world.free_agents().into_iter().find(runs_it).or_else(|| agent(world, rng))
+}
 
 fn done(world: &World, agent: usize, undo: Undo) -> Active {
     let mut fault = of_nodes(world, &[]);

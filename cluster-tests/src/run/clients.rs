@@ -13,7 +13,9 @@ use super::{
     context::{NodeEndpoint, Pace, RunContext},
     task::Task,
 };
-use crate::workload::{events, identities, jobs, keys, late, planned, polls, printer, tokens, waits, witnessed};
+use crate::workload::{
+    events, identities, jobs, keys, late, long_job, planned, polls, printer, tokens, waits, witnessed,
+};
 
 /// How long clients go on as before after faults are healed.
 const COOL_DOWN_PERIOD: Duration = Duration::from_secs(2);
@@ -95,6 +97,10 @@ impl Clients {
             late: Task::spawn("the client that reports results too late", late::report(context.clone())),
             waiter: Task::spawn("the client that waits for jobs", waits::for_ends(context.clone())),
         }
+    }
+
+    pub fn add_long_job(&mut self) {
+        self.submitters.push(Task::spawn("the owner of the long job", long_job::submit(self.readers.context.clone())));
     }
 
     pub async fn stop_submitters(&mut self) {

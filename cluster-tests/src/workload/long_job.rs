@@ -1,0 +1,48 @@
+//! Keeps a job running that would outlast its lease, for the faults that leave it to the watchdog or the guardian to end a job.
+//!
+//! Its witness is the silent child of a shell, so neither the kernel nor a full pipe stops it. Few random jobs are like that.
+
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::jobs;
+use crate::{
+    client::shell,
+    history::{JobState, Submit, WITNESS_PREFIX},
+    processes,
+    run::context::{RunContext, Witnesses},
+};
+
+/// Longer than the warm-up of a run, a lease and the start of the next attempt together.
+const RUN_MS: u64 = 18_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A variable of the witness, with the id of its worker.
+const MARKER: &str = "LONG_JOB_ON";
+
+/// Submits the job again whenever it has ended, until clients must begin nothing new.
+pub async fn submit(context: RunContext) {
+    let (proc, mut rng) = context.process();
+    let Witnesses { program, dir } = context.witnesses();
+    let script = format!(r#"{MARKER}=$HODEI_WORKER_ID "$0" "$1" --for-ms {RUN_MS} --lines 0 & wait $!"#);
+    while !context.is_quiet() {
+        let id = Uuid::now_v7().to_string();
+        let spec = jobs::patient(shell("/bin/sh", &["-c", &script, program, dir]));
+        let asked = Submit { payload: format!("{WITNESS_PREFIX}{RUN_MS}"), run_ms: Some(RUN_MS), ..Submit::default() };
+        // The job may exist even after an error. The reads tell.
+        let _ = jobs::queue_as(&context, proc, context.any_node(&mut rng), &id, spec, asked).await;
+        while !context.is_quiet() {
+            RunContext::pause(&mut rng, POLL_INTERVAL).await;
+            let job = jobs::get(&context, proc, context.any_node(&mut rng), &id, false).await;
+            if job.is_ok_and(|job| job.state.is_none_or(JobState::is_terminal)) {
+                break;
+            }
+        }
+    }
+}
+
+#[must_use]
+pub fn runs_on(worker: &str) -> bool {
+    let marker = format!("{MARKER}={worker}");
+    !processes::with_variable(|variable| variable == marker.as_bytes()).is_empty()
+}
