@@ -106,7 +106,11 @@ impl Termination {
 
     /// What has to be done now.
     pub fn due(&mut self, now: Boot) -> Option<DueSignal> {
-        if now >= self.deadline && self.cause != Cause::LeaseLost && !crate::armed!("bug::deadline-passed-over") {
+        if now >= self.deadline && crate::armed!("bug::deadline-passed-over") {
+            // With a deadline in the past, the watchdog would spin.
+            self.deadline = now.plus(Duration::from_secs(1));
+        }
+        if now >= self.deadline && self.cause != Cause::LeaseLost {
             self.kill(Cause::LeaseLost, now);
         }
         if self.kill_at.is_none() && self.timeout.is_some_and(|timeout| now >= timeout) {

@@ -49,7 +49,8 @@ pub(super) const KINDS: &[Kind] = &[
     kind("agent_killed_with_watchdogs", |world, rng| {
         let agent = agent_of_long_job(world, rng)?;
         let data = world.cluster.agents[agent].data.clone();
-        // The agent's guardians live on, whether the agent or the watchdogs die first.
+        // Only the guardians must be left to end the jobs. An agent that sees a watchdog die does that itself.
+        world.cluster.agents[agent].freeze();
         for pid in crate::processes::named_within("hodei-watchdog", &data) {
             let _ = kill(pid, Signal::SIGKILL);
         }
