@@ -101,7 +101,7 @@ impl Submitter<'_> {
     }
 }
 
-fn selector(id: &str) -> JobSelector {
+pub(super) fn selector(id: &str) -> JobSelector {
     JobSelector { text: id.to_owned() }
 }
 

@@ -4,14 +4,17 @@
 
 use std::time::Duration;
 
+use hodei_proto::v1::GetJobRequest;
+use tonic::Code;
 use uuid::Uuid;
 
 use super::jobs;
 use crate::{
+    Client,
     client::shell,
     history::{JobState, Submit, WITNESS_PREFIX},
     processes,
-    run::context::{RunContext, Witnesses},
+    run::context::{RunContext, Witnesses, within},
 };
 
 /// Longer than the warm-up of a run, a lease and the start of the next attempt together.
@@ -33,11 +36,19 @@ pub async fn submit(context: RunContext) {
         let _ = jobs::queue_as(&context, proc, context.any_node(&mut rng), &id, spec, asked).await;
         while !context.is_quiet() {
             RunContext::pause(&mut rng, POLL_INTERVAL).await;
-            let job = jobs::get(&context, proc, context.any_node(&mut rng), &id, false).await;
-            if job.is_ok_and(|job| job.state.is_none_or(JobState::is_terminal)) {
+            if is_over(&context.client(context.any_node(&mut rng), proc), &id).await {
                 break;
             }
         }
+    }
+}
+
+/// Whether the job has ended or does not exist. The history leaves these reads out: `wgl` judges only a few dozen for each job.
+async fn is_over(client: &Client, id: &str) -> bool {
+    let request = GetJobRequest { job: Some(jobs::selector(id)), ..GetJobRequest::default() };
+    match within(client.jobs().get_job(RunContext::ask(request))).await {
+        Ok(got) => got.into_inner().job.and_then(|job| jobs::state(job.state)).is_some_and(JobState::is_terminal),
+        Err(status) => status.code() == Code::NotFound,
     }
 }
 
