@@ -2,13 +2,13 @@
 # Upgrades a cluster of the released binaries to this build while jobs run, node by node and agent by agent, with one return to
 # the release. Prints a line per step, and the number of steps at last.
 #
-# usage: cluster-tests/system/upgrade.sh [COMMIT]      the release; default: df56f17
+# usage: cluster-tests/system/upgrade.sh [COMMIT]      the release; default: 6b38b67
 #
 # The binaries of the release are built once and kept in target/released-COMMIT.
 . "$(dirname "$0")/harness.sh"
 
 [[ $# -le 1 ]] || die "usage: cluster-tests/system/upgrade.sh [COMMIT]"
-release=${1:-df56f17}
+release=${1:-6b38b67}
 commit=$(git rev-parse --verify --quiet --short=7 "$release^{commit}") || die "$release is not a commit of this repository"
 released=$target/released-$commit
 need_rust
