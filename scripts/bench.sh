@@ -12,7 +12,7 @@ set -euo pipefail
 if [[ ${1:-} == replay ]]; then exec "$(dirname "$0")/replay.sh" "${@:2}"; fi
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
-if [[ ${1:-} == timing ]]; then exec cluster-tests/system/timing.sh "${@:2}"; fi
+if [[ ${1:-} == timing ]]; then exec cluster-tests/system/reliability/timing.sh "${@:2}"; fi
 
 [[ ${1:-} == [a-z]* ]] || set -- all "$@"
 target=${CARGO_TARGET_DIR:-$PWD/target}
@@ -33,7 +33,7 @@ if [[ -z ${HODEI_BIN_DIR:-} ]]; then
   [[ $1 == python || $1 == page ]] || cargo build --profile dist --locked -p hodei-tools --bin bench
   export HODEI_BIN_DIR=$target/dist
 fi
-if [[ $1 == page ]]; then HODEI_PAGE_BENCH=1 exec cluster-tests/system/page.sh log; fi
+if [[ $1 == page ]]; then HODEI_PAGE_BENCH=1 exec cluster-tests/system/clients/page.sh log; fi
 
 # The same disk for all systems, and not a RAM disk as /tmp may be.
 export TMPDIR=$target/bench

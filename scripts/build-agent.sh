@@ -30,4 +30,4 @@ size=$(stat -c %s "$binary")
 limit=$((11 * 1024 * 1024 / 2))
 say "$binary: $size bytes"
 ((size <= limit)) || die "the agent must not exceed $limit bytes"
-if [[ $(id -u) == 0 ]]; then cluster-tests/system/static-agent.sh "$binary"; fi
+if [[ $(id -u) == 0 ]]; then cluster-tests/system/packaging/static-agent.sh "$binary"; fi

@@ -1,5 +1,5 @@
 //! Summarizes many runs: a page of figures (`report.md`), a picture of accepted writes and faults over time
-//! (`timeline.svg`), and the counts for `cluster-tests/system/bars.sh`.
+//! (`timeline.svg`), and the counts for `cluster-tests/system/reliability/bars.sh`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -180,7 +180,7 @@ pub fn kinds(summaries: &[Summary]) -> BTreeSet<&str> {
     summaries.iter().flat_map(|run| &run.faults).map(|span| span.kind.as_str()).collect()
 }
 
-/// The counts of these runs, as lines for `cluster-tests/system/bars.sh`.
+/// The counts of these runs, as lines for `cluster-tests/system/reliability/bars.sh`.
 #[must_use]
 pub fn bars(summaries: &[Summary]) -> Vec<String> {
     let class = |name: &str| nemesis::kinds().find(|kind| kind.name == name).map(|kind| kind.class);

@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2034
 # What all suites share. A suite sources this file first, and then runs in the repository's root until a command fails:
 #
-#   . "$(dirname "$0")/harness.sh"
+#   . "$(dirname "$0")/../harness.sh"
 #   need_programs
 #   use_home
 #   start_cluster

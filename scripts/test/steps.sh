@@ -1,14 +1,16 @@
 # shellcheck shell=bash disable=SC2154
-# The steps of scripts/test.sh. A step is a function run_STEP, or else the suite cluster-tests/system/STEP.sh.
+# The steps of scripts/test.sh. A step is a function run_STEP, or else the suite cluster-tests/system/TOPIC/STEP.sh.
+
+suite_path() { say cluster-tests/system/*/"$1.sh"; }
 
 run_step() {
   if declare -F "run_$1" > /dev/null; then
     "run_$1"
   elif [[ " ${shipped_suites[*]} " == *" $1 "* && -z ${HODEI_BIN_DIR:-} ]]; then
     run_build-shipped
-    HODEI_BIN_DIR=$target/dist "cluster-tests/system/$1.sh"
+    HODEI_BIN_DIR=$target/dist "$(suite_path "$1")"
   else
-    "cluster-tests/system/$1.sh"
+    "$(suite_path "$1")"
   fi
 }
 
@@ -57,7 +59,7 @@ readonly packages=(
 run_packages() {
   need_all "${packages[@]}"
   need docker docker-cli # a part of docker.io before Debian 13
-  cluster-tests/system/python.sh install
+  cluster-tests/system/clients/python.sh install
 }
 
 run_build-clusters() { cargo build "${without_tools[@]}" --bins --tests; }
@@ -77,7 +79,7 @@ run_scripts() {
   find scripts cluster-tests docs/examples/snakemake node/cli node/providers -name '*.sh' -exec \
     shellcheck --severity=warning -x .ci/run deploy/alerts/webhook docs/examples/post-receive {} +
   ! git grep -nE 'return e?println!|println!\("skipped' -- '*.rs' || die 'a test must not skip itself: give it #[ignore = "needs …"]'
-  cluster-tests/system/runner.sh
+  cluster-tests/system/repository/runner.sh
 }
 
 # In a directory of its own, because cargo locks the one that it builds in. A copy saves compiling macros and C libraries again.
@@ -102,7 +104,7 @@ nextest() { cargo nextest run "${without_tools[@]}" --tests --color never -E "$1
 # counted COMMAND…: also adds up what its tests have counted, and fails if they have counted a loss or a violation.
 counted() {
   "$@" 2>&1 | tee "$TMPDIR/counted-$$"
-  cluster-tests/system/bars.sh "$TMPDIR/counted-$$"
+  cluster-tests/system/reliability/bars.sh "$TMPDIR/counted-$$"
 }
 
 # The tests that tier 1 reports as ignored.
@@ -134,9 +136,9 @@ mapfile -t gate_tests < <(awk '/^[a-z]/ { print $1 }' cluster-tests/gate.txt)
 
 run_gate-clusters() { cluster_tests "${gate_tests[@]}"; }
 
-run_gate-python() { cluster-tests/system/python.sh tests/test_{connect,data,jobs,layout,sharing}.py; }
+run_gate-python() { cluster-tests/system/clients/python.sh tests/test_{connect,data,jobs,layout,sharing}.py; }
 
-run_gate-page() { cluster-tests/system/page.sh sources jobs; }
+run_gate-page() { cluster-tests/system/clients/page.sh sources jobs; }
 
 # --- tier 2 -----------------------------------------------------------------------------------------------------------
 
@@ -195,10 +197,10 @@ readonly counting_steps=(mutants mutants-in-runs damage power-cuts simulation si
 seeded() {
   [[ -s $logs/seed ]] || say "${HODEI_SEED:-$((RANDOM << 15 | RANDOM))}" > "$logs/seed"
   say "seed: HODEI_SEED=$(< "$logs/seed")"
-  "cluster-tests/system/$1.sh" "${@:2}" --seed "$(< "$logs/seed")"
+  "cluster-tests/system/reliability/$1.sh" "${@:2}" --seed "$(< "$logs/seed")"
 }
 
-run_mutants-in-runs() { cluster-tests/system/mutants.sh --runs; }
+run_mutants-in-runs() { cluster-tests/system/reliability/mutants.sh --runs; }
 
 # Tier 2 has run these tests, but without showing their counts.
 run_damage() {
@@ -206,7 +208,7 @@ run_damage() {
   cargo test "${without_tools[@]}" --test clusters -- faults::checkers:: --show-output
 }
 
-run_power-cuts() { cluster-tests/system/soak.sh --power; }
+run_power-cuts() { cluster-tests/system/reliability/soak.sh --power; }
 
 run_simulation() { seeded soak --simulation; }
 
@@ -217,4 +219,4 @@ run_failpoints() { seeded soak --points; }
 # A random run takes two fifths of a core. Busier cores would make restarted nodes miss their bounds on time.
 run_soak() { seeded soak --runs 50 --jobs 3 --keep "$target/soak" --forget-valid; }
 
-run_bars() { cluster-tests/system/bars.sh --release "${counting_steps[@]/#/$logs/}"; }
+run_bars() { cluster-tests/system/reliability/bars.sh --release "${counting_steps[@]/#/$logs/}"; }

@@ -1,6 +1,6 @@
 //! A stand-in for the API server of Kubernetes, for faults that a real one does not show on demand: writes without an answer,
 //! internal errors, overload, and what the status of a Pod says when its machine is lost.
-//! `cluster-tests/system/kubernetes.sh` tests everything else on a real Kubernetes.
+//! `cluster-tests/system/providers/kubernetes.sh` tests everything else on a real Kubernetes.
 //!
 //! It keeps the Pods and Secrets of one namespace in memory. Nothing runs: a Pod is pending when it is created, and running
 //! from then on. Selectors and preconditions are ignored.

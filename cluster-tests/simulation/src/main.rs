@@ -36,7 +36,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The exit code if a history does not show whether a promise was kept.
 const UNKNOWN: u8 = 3;
-/// Runs of real processes have too few such races for a release (`cluster-tests/system/bars.sh`).
+/// Runs of real processes have too few such races for a release (`cluster-tests/system/reliability/bars.sh`).
 const RACED_TOKENS_BAR: &str = "bar: tokens raced across a cut: ";
 
 /// Simulates whole clusters under faults, and judges what happened

@@ -19,7 +19,7 @@ struct Cli {
     #[arg(required = true, value_name = "HISTORY")]
     histories: Vec<PathBuf>,
     /// Writes report.md and timeline.svg about all histories to this folder, and prints the lines that
-    /// cluster-tests/system/bars.sh counts
+    /// cluster-tests/system/reliability/bars.sh counts
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
 }

@@ -14,7 +14,7 @@ use cluster_tests::{
 use rand::{SeedableRng as _, rngs::SmallRng, seq::IteratorRandom as _};
 use uuid::Uuid;
 
-/// Failpoints that runs of this length may not reach. `cluster-tests/system/soak.sh --points` covers them, and counts a
+/// Failpoints that runs of this length may not reach. `cluster-tests/system/reliability/soak.sh --points` covers them, and counts a
 /// fault only if a process has died. They need a follower that has missed a purge, or an agent that dies at one moment
 /// of a job.
 const RARE: &[&str] = &[

@@ -1,4 +1,4 @@
-//! A batch script, from the command line to its files. `system/sbatch.sh` compares many with a real Slurm.
+//! A batch script, from the command line to its files. `system/slurm/sbatch.sh` compares many with a real Slurm.
 
 use std::{fs, time::Duration};
 

@@ -229,7 +229,7 @@ impl ComposeStack {
 }
 
 #[tokio::test]
-#[ignore = "takes two minutes on a busy machine: cluster-tests/system/compose.sh runs it"]
+#[ignore = "takes two minutes on a busy machine: cluster-tests/system/packaging/compose.sh runs it"]
 async fn the_compose_file_makes_a_cluster_that_survives() {
     let composed = ComposeStack::new();
     composed.compose(&["up", "--detach"]);

@@ -1,4 +1,4 @@
-//! Upgrades a cluster from feature level 1. `cluster-tests/system/upgrade.sh` does this with the binaries of that release.
+//! Upgrades a cluster from feature level 1. `cluster-tests/system/operations/upgrade.sh` does this with the binaries of that release.
 //! Here, data directories of level 1 are enough.
 
 use std::{fs, path::Path, process::Stdio, time::Duration};

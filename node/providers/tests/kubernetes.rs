@@ -1,4 +1,4 @@
-//! The provider `kubernetes` on a real Kubernetes. `cluster-tests/system/kubernetes.sh` starts one, with the images
+//! The provider `kubernetes` on a real Kubernetes. `cluster-tests/system/providers/kubernetes.sh` starts one, with the images
 //! that are named here.
 
 #[path = "kubernetes/namespace.rs"]
@@ -30,7 +30,7 @@ async fn first_step(steps: &Mutex<Vec<Step>>) -> Step {
 }
 
 #[tokio::test]
-#[ignore = "needs a real Kubernetes: cluster-tests/system/kubernetes.sh runs it"]
+#[ignore = "needs a real Kubernetes: cluster-tests/system/providers/kubernetes.sh runs it"]
 async fn workers_live_and_end() {
     let namespace = Namespace::create("suite").await;
     conformance::workers_live_and_end(&namespace).await;
@@ -38,13 +38,13 @@ async fn workers_live_and_end() {
 }
 
 #[tokio::test]
-#[ignore = "needs a real Kubernetes: cluster-tests/system/kubernetes.sh runs it"]
+#[ignore = "needs a real Kubernetes: cluster-tests/system/providers/kubernetes.sh runs it"]
 async fn bad_images_are_named_soon() {
     conformance::bad_images_are_named_soon(&Namespace::create("images").await).await;
 }
 
 #[tokio::test]
-#[ignore = "needs a real Kubernetes: cluster-tests/system/kubernetes.sh runs it"]
+#[ignore = "needs a real Kubernetes: cluster-tests/system/providers/kubernetes.sh runs it"]
 async fn refusals_are_named_and_nothing_is_left() {
     let namespace = Namespace::create("refusals").await;
     let worker = spec(&namespace, "w1", "exec sleep 1000");
@@ -73,7 +73,7 @@ async fn refusals_are_named_and_nothing_is_left() {
 }
 
 #[tokio::test]
-#[ignore = "needs a real Kubernetes: cluster-tests/system/kubernetes.sh runs it"]
+#[ignore = "needs a real Kubernetes: cluster-tests/system/providers/kubernetes.sh runs it"]
 async fn a_worker_can_wait_for_quota() {
     let namespace = Namespace::create("quota").await;
     let (provider, worker) = (&namespace.provider, spec(&namespace, "w1", "exec sleep 1000"));
@@ -96,7 +96,7 @@ async fn a_worker_can_wait_for_quota() {
 }
 
 #[tokio::test]
-#[ignore = "needs a real Kubernetes: cluster-tests/system/kubernetes.sh runs it"]
+#[ignore = "needs a real Kubernetes: cluster-tests/system/providers/kubernetes.sh runs it"]
 async fn the_id_of_a_deleted_pod_does_not_harm_its_successor() {
     let namespace = Namespace::create("successor").await;
     let provider = &namespace.provider;
@@ -119,7 +119,7 @@ async fn the_id_of_a_deleted_pod_does_not_harm_its_successor() {
 }
 
 #[tokio::test]
-#[ignore = "needs a real Kubernetes: cluster-tests/system/kubernetes.sh runs it"]
+#[ignore = "needs a real Kubernetes: cluster-tests/system/providers/kubernetes.sh runs it"]
 async fn a_restricted_worker_is_admitted_and_the_template_is_merged() {
     let namespace = Namespace::create("restricted").await;
     namespace.kubectl("label namespace restricted pod-security.kubernetes.io/enforce=restricted");
@@ -155,7 +155,7 @@ async fn a_restricted_worker_is_admitted_and_the_template_is_merged() {
 }
 
 #[tokio::test]
-#[ignore = "needs a real Kubernetes: cluster-tests/system/kubernetes.sh runs it"]
+#[ignore = "needs a real Kubernetes: cluster-tests/system/providers/kubernetes.sh runs it"]
 async fn missing_rights_are_named() {
     let namespace = Namespace::create("rights").await;
     namespace.kubectl("create role reader --verb get,list --resource pods,secrets");
@@ -170,7 +170,7 @@ async fn missing_rights_are_named() {
 }
 
 #[tokio::test]
-#[ignore = "needs a real Kubernetes: cluster-tests/system/kubernetes.sh runs it"]
+#[ignore = "needs a real Kubernetes: cluster-tests/system/providers/kubernetes.sh runs it"]
 async fn a_worker_can_wait_for_a_machine() {
     let namespace = Namespace::create("machine").await;
     let cores: u64 = namespace.kubectl("get node machine -o jsonpath={.status.allocatable.cpu}").parse().unwrap();
@@ -194,7 +194,7 @@ async fn a_worker_can_wait_for_a_machine() {
 
 /// Only the Pod's events say why it does not start.
 #[tokio::test]
-#[ignore = "needs a real Kubernetes: cluster-tests/system/kubernetes.sh runs it"]
+#[ignore = "needs a real Kubernetes: cluster-tests/system/providers/kubernetes.sh runs it"]
 async fn a_secret_that_the_template_names_can_come_later() {
     let namespace = Namespace::create("later").await;
     let template = "spec: {containers: [{name: worker, volumeMounts: [{name: later, mountPath: /later}]}], \
@@ -211,7 +211,7 @@ async fn a_secret_that_the_template_names_can_come_later() {
 }
 
 #[tokio::test]
-#[ignore = "needs a real Kubernetes: cluster-tests/system/kubernetes.sh runs it"]
+#[ignore = "needs a real Kubernetes: cluster-tests/system/providers/kubernetes.sh runs it"]
 async fn an_evicted_worker_says_why_and_has_time_to_end() {
     let namespace = Namespace::create("eviction").await;
     let script = "trap 'until [ -e /tmp/go ]; do sleep 0.1; done; sleep 1; exit 0' TERM; echo ready; while :; do sleep 0.1; done";

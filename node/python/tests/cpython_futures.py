@@ -1,4 +1,4 @@
-"""Runs the executor tests of this Python's own test package on `executor(interrupt=False)`. cluster-tests/system/futures.sh starts it."""
+"""Runs the executor tests of this Python's own test package on `executor(interrupt=False)`. The suite `futures` starts it."""
 
 import contextlib
 import importlib

@@ -22,7 +22,7 @@
 //!
 //! By default, a run takes the first few seeds. `HODEI_SEED=7` runs one seed. `HODEI_SIM_SEEDS`,
 //! `HODEI_SIM_STEPS` and `HODEI_SIM_JOBS` set the number of seeds, of steps for each, and of simulations at a time.
-//! `cluster-tests/system/soak.sh --simulation` runs many. With `HODEI_SEED`, `HODEI_SIM_TRACE=FILE` and
+//! `cluster-tests/system/reliability/soak.sh --simulation` runs many. With `HODEI_SEED`, `HODEI_SIM_TRACE=FILE` and
 //! `HODEI_SIM_LOG=openraft=debug` record everything that happens.
 //!
 //! # Deliberately missing

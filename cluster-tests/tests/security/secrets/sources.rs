@@ -1,4 +1,4 @@
-//! Linked secrets, with a source that reads files. `cluster-tests/system/vault.sh` tests the source for Vault.
+//! Linked secrets, with a source that reads files. `cluster-tests/system/operations/vault.sh` tests the source for Vault.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
 

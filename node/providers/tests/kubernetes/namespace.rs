@@ -1,4 +1,4 @@
-//! A namespace for one test, in the cluster of `cluster-tests/system/kubernetes.sh`.
+//! A namespace for one test, in the cluster of `cluster-tests/system/providers/kubernetes.sh`.
 
 use std::{
     env, fs,
@@ -24,7 +24,7 @@ pub struct Namespace {
 }
 
 fn variable(name: &str) -> String {
-    env::var(name).unwrap_or_else(|_| panic!("{name} is not set: run cluster-tests/system/kubernetes.sh"))
+    env::var(name).unwrap_or_else(|_| panic!("{name} is not set: run cluster-tests/system/providers/kubernetes.sh"))
 }
 
 /// Runs `kubectl` as an administrator. The arguments are separated by spaces.

@@ -1,4 +1,4 @@
-//! Upgrades a cluster of a release to this build while jobs run; `cluster-tests/system/upgrade.sh` calls it.
+//! Upgrades a cluster of a release to this build while jobs run; `cluster-tests/system/operations/upgrade.sh` calls it.
 //!
 //! Three nodes and two agents start with the binaries of the release. [`upgrade`] replaces them one by one, returns one
 //! node to the release in between, and finalizes the upgrade. After each step every node serves requests, all nodes

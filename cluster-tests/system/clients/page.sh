@@ -1,0 +1,43 @@
+#!/usr/bin/env bash
+# Checks the dashboard: its types against docs/openapi.json, lints, and tests in a browser with a cluster and real jobs.
+#
+# usage: cluster-tests/system/clients/page.sh [TEST…]    for example: cluster-tests/system/clients/page.sh log
+#
+# HODEI_CHROMIUM: the browser, if it is not /usr/bin/chromium.
+# HODEI_PAGE_FILES=node/page: takes scripts and styles from there, which tries a changed page without a build.
+# HODEI_PAGE_BENCH=1: also checks the times of the log viewer, as `scripts/bench.sh page` does.
+. "$(dirname "$0")/../harness.sh"
+
+readonly tests=node/page-tests
+need_all pgrep:procps "${HODEI_CHROMIUM:-chromium}:chromium"
+need_npm "$PWD/$tests"
+need_programs
+# Chromium aborts its requests whenever a network interface appears, as it does in other tests.
+isolate
+mapfile -t settings < <(env | grep -E '^HODEI_(CHROMIUM|PAGE_FILES|PAGE_BENCH)=')
+use_home
+
+say "==> a cluster with jobs"
+start_dev --agents 4
+HODEI_PAGE=$(grep -oP '^dashboard: \K.*' "$work/dev.log")
+HODEI_NODE_PID=$(pgrep --parent "${pid[dev]}" --full "hodei-node init")
+export HODEI_PAGE HODEI_NODE_PID HODEI_NODE=$bin/hodei-node "${settings[@]}"
+start fill node "$tests/fill.js"
+
+say "==> types"
+openapi-typescript docs/openapi.json --output "$tests/openapi.d.ts" > "$work/types.log"
+tsc -p "$tests/tsconfig.json"
+say "==> lints"
+oxlint -c "$tests/.oxlintrc.json" node/page
+
+say "==> tests"
+finish fill || die "cannot create the jobs for the tests"
+HODEI_THINGS=$(tail -n 1 "$work/fill.log")
+export HODEI_THINGS
+(($# > 0)) || set -- sources jobs lists starts reading controls pages network log files sharing node
+together=()
+for name; do [[ $name == sharing || $name == node ]] || together+=("$tests/$name.test.js"); done
+((${#together[@]} == 0)) || node --test --test-concurrency=2 --test-reporter=spec "${together[@]}"
+[[ " $* " != *" sharing "* ]] || node --test --test-reporter=spec "$tests/sharing.test.js"
+# It kills a node, so it comes last.
+[[ " $* " != *" node "* ]] || node --test --test-reporter=spec "$tests/node.test.js"

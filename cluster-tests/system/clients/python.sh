@@ -1,0 +1,50 @@
+#!/usr/bin/env bash
+# Lints all Python of the repository, checks the types of the package in node/python, and runs its tests against real nodes.
+#
+# usage: cluster-tests/system/clients/python.sh [ARGUMENT…]      for pytest, for example: -k model --seeds 100
+#        cluster-tests/system/clients/python.sh install          only installs the tools, which needs the internet
+. "$(dirname "$0")/../harness.sh"
+
+readonly tools=$target/python-test
+need_venv "$tools" node/python/tests/requirements.txt
+[[ $* != install ]] || exit 0
+need_programs
+
+export PYTHONHASHSEED=0
+
+# The tests often wait for other processes, so the slowest files run beside the others, and both beside the lints.
+if (($# == 0)); then
+  slow=(tests/test_{failover,lifetime,map,requirements,worker}.py)
+  pytest=(env --chdir node/python --default-signal=INT "$tools/bin/pytest")
+  start slow "${pytest[@]}" "${slow[@]}"
+  start others "${pytest[@]}" "${slow[@]/#/--ignore=}"
+  # Only an interrupted pytest stops its clusters.
+  defer stop slow INT
+  defer stop others INT
+fi
+
+"$tools/bin/ruff" check
+"$tools/bin/ruff" format --check
+"$tools/bin/ruff" check deploy/secret-sources/vault cluster-tests/system/operations/vault
+scripts/sync-providers.py --check
+"$tools/bin/mypy" --strict --scripts-are-modules deploy/secret-sources/vault cluster-tests/system/operations/vault/stalling.py scripts/release/notices.py \
+  scripts/sync-providers.py deploy/providers/{common.py,conformance} cluster-tests/system/providers/common/faulty
+"$tools/bin/mypy" --strict --scripts-are-modules --ignore-missing-imports deploy/providers/{ec2,slurm} cluster-tests/system/providers/ec2/cloud.py
+"$tools/bin/mypy" --strict --scripts-are-modules --ignore-missing-imports deploy/providers/lambda cluster-tests/system/providers/lambda/*.py
+"$tools/bin/mypy" --strict --scripts-are-modules --ignore-missing-imports deploy/providers/azure-vm cluster-tests/system/providers/azure-vm/cloud.py
+"$tools/bin/mypy" --strict --scripts-are-modules --ignore-missing-imports deploy/providers/cloud-run cluster-tests/system/providers/cloud-run/cloud.py
+"$tools/bin/mypy" --strict --ignore-missing-imports --allow-subclassing-any cluster-tests/system/slurm/slurm-tools/*.py
+"$tools/bin/mypy" --strict cluster-tests/system/jobs/interactive/server.py
+"$tools/bin/mypy" --strict cluster-tests/system/docs/manual/*.py
+cd node/python
+"$tools/bin/mypy" --strict
+if (($#)); then
+  "$tools/bin/pytest" "$@"
+else
+  status=0 show_logs=no
+  for part in slow others; do
+    finish "$part" || status=$?
+    cat "$work/$part.log"
+  done
+  exit "$status"
+fi
