@@ -33,6 +33,7 @@ readonly tier_2=(
   "seeds doctests tools"
   "clusters"
   "faults"
+  "simulated-sample"
   "static-agent units monitoring webhook runbook join manual release python page"
 )
 readonly tier_3=(workflow docs conformance build-shipped images "${shipped_suites[@]}" timing fuzz "${counting_steps[@]}" bars)

@@ -161,10 +161,21 @@ run_clusters() {
 }
 
 # Each commit tries other faults, and the same ones each time.
-run_faults() {
+use_seed_of_commit() {
   export HODEI_SEED=${HODEI_SEED:-$((16#$(git rev-parse HEAD | cut -c 1-7)))}
   say "seed: HODEI_SEED=$HODEI_SEED"
+}
+
+run_faults() {
+  use_seed_of_commit
   cluster_tests faults::runs::
+}
+
+# Without optimization: for so few seeds, a second build would take longer than it saves.
+run_simulated-sample() {
+  run_build-clusters
+  use_seed_of_commit
+  "$target/debug/simulate" --seeds 20 --seed "$HODEI_SEED"
 }
 
 # --- tier 3 -----------------------------------------------------------------------------------------------------------
