@@ -5,6 +5,9 @@
 #   scripts/test.sh --gate       what .ci/run adds to tier 1: lints, tests that need root, and a part of tier 2. As root; installs programs
 #   scripts/test.sh --all        tiers 1 and 2: also all seeds, clusters, faults, Python, dashboard and packages
 #   scripts/test.sh --release    also tier 3: the shipped programs with Kubernetes, Slurm, Vault and S3; soaks. Needs micromamba
+#   scripts/test.sh --release PART
+#                                one part of --release, in at most two hours on two cores
+#   scripts/test.sh --parts      lists the parts and their steps
 #   scripts/test.sh STEP…        only these steps, for example: clippy vault
 #
 # --all and --release resume: they skip the steps that have passed with the same files. Delete target/steps to start over.
@@ -12,31 +15,9 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
+. scripts/test/tiers.sh
 . scripts/test/steps.sh
 . scripts/test/runner.sh
-
-# Lines run in order, and the steps of a line side by side. `STEP&` begins early, and gets only idle cores until its own line.
-readonly tier_1=(
-  "build"
-  "unit agent integration"
-  "quickstart"
-)
-readonly gate=(
-  "packages build-clusters format features"
-  "clippy& privileged scripts"
-  "gate-clusters"
-  "gate-python gate-page"
-  "clippy"
-)
-readonly tier_2=(
-  "build-tools"
-  "seeds doctests tools"
-  "clusters"
-  "faults"
-  "simulated-sample"
-  "static-agent units monitoring webhook runbook join manual release python page"
-)
-readonly tier_3=(workflow docs conformance build-shipped images "${shipped_suites[@]}" timing fuzz "${counting_steps[@]}" bars)
 
 announce() {
   local missing
@@ -51,18 +32,42 @@ announce() {
   fi
 }
 
+list_parts() {
+  local part
+  for part in "${parts[@]}"; do printf '%-16s %s\n' "$part" "${tier_3[$part]:-the steps of --all}"; done
+}
+
+release_part=
 case $* in
   '') order=("${tier_1[@]}") ;;
   --gate) order=("${gate[@]}") ;;
-  --all) order=(--resume "${tier_1[@]}" "${gate[@]}" "${tier_2[@]}") ;;
-  --release) order=(--resume "${tier_1[@]}" "${gate[@]}" "${tier_2[@]}" "${tier_3[@]}") ;;
-  -h | --help) exec sed -n '2,11s/^# \?//p' scripts/test.sh ;;
+  --all) mapfile -t order < <(part_lines tier-2) ;;
+  --release) mapfile -t order < <(release_lines) ;;
+  '--release '*)
+    [[ $# == 2 && " ${parts[*]} " == *" $2 "* && $2 != *' '* ]] || die "unknown part ${*:2}. The parts are: ${parts[*]}"
+    release_part=$2
+    mapfile -t order < <(part_lines "$release_part")
+    ;;
+  --parts)
+    list_parts
+    exit
+    ;;
+  -h | --help) exec sed -n '2,14s/^# \?//p' scripts/test.sh ;;
   *)
-    steps="${tier_1[*]} ${gate[*]/clippy& /} ${tier_2[*]} ${tier_3[*]}"
-    for step; do [[ " $steps " == *" $step "* ]] || die "unknown step $step; see --help. The steps are: $steps"; done
-    order=("$@")
+    steps=$(all_steps | paste -sd ' ')
+    order=()
+    for step; do
+      if [[ $step == simulated-clusters ]]; then
+        order+=(simulated-clusters-{1,2})
+      else
+        [[ " $steps " == *" $step "* ]] || die "unknown step $step; see --help. The steps are: $steps"
+        order+=("$step")
+      fi
+    done
     ;;
 esac
+if [[ $* == --all || $* == --release* ]]; then order=(--resume "${order[@]}"); fi
+
 [[ $* != --* ]] || announce "$1"
 command -v cc > /dev/null || die "cc is missing: install a C compiler"
 need_rust

@@ -80,6 +80,7 @@ run_scripts() {
     shellcheck --severity=warning -x .ci/run deploy/alerts/webhook docs/examples/post-receive {} +
   ! git grep -nE 'return e?println!|println!\("skipped' -- '*.rs' || die 'a test must not skip itself: give it #[ignore = "needs …"]'
   cluster-tests/system/repository/runner.sh
+  cluster-tests/system/repository/parts.sh
 }
 
 # In a directory of its own, because cargo locks the one that it builds in. A copy saves compiling macros and C libraries again.
@@ -202,13 +203,13 @@ run_images() {
 }
 
 # Together these must reach the counts of a release.
-readonly counting_steps=(mutants mutants-in-runs damage power-cuts simulation simulated-clusters failpoints soak)
+readonly counting_steps=(mutants mutants-in-runs damage power-cuts simulation simulated-clusters-{1,2} failpoints soak)
 
 # seeded SUITE ARGUMENT…: the seed is new for each state of the checkout. So resuming repeats a failure, instead of trying other faults.
 seeded() {
   [[ -s $logs/seed ]] || say "${HODEI_SEED:-$((RANDOM << 15 | RANDOM))}" > "$logs/seed"
   say "seed: HODEI_SEED=$(< "$logs/seed")"
-  "cluster-tests/system/reliability/$1.sh" "${@:2}" --seed "$(< "$logs/seed")"
+  "cluster-tests/system/reliability/$1.sh" "${@:2}" --seed "$(($(< "$logs/seed") + ${seed_offset:-0}))"
 }
 
 run_mutants-in-runs() { cluster-tests/system/reliability/mutants.sh --runs; }
@@ -223,11 +224,20 @@ run_power-cuts() { cluster-tests/system/reliability/soak.sh --power; }
 
 run_simulation() { seeded soak --simulation; }
 
-run_simulated-clusters() { seeded simulate --seeds 1000; }
+run_simulated-clusters-1() { seeded simulate --seeds 500; }
 
-run_failpoints() { seeded soak --points; }
+# The offset keeps the halves apart, even if the first one replaces seeds whose verdict is unknown.
+run_simulated-clusters-2() { seed_offset=1000 seeded simulate --seeds 500; }
+
+run_failpoints() { seeded soak --points --jobs 2; }
 
 # A random run takes two fifths of a core. Busier cores would make restarted nodes miss their bounds on time.
 run_soak() { seeded soak --runs 50 --jobs 3 --keep "$target/soak" --forget-valid; }
 
-run_bars() { cluster-tests/system/reliability/bars.sh --release "${counting_steps[@]/#/$logs/}"; }
+run_bars() {
+  local step files=()
+  for step in "${counting_steps[@]}"; do
+    if [[ -z $release_part || " ${tier_3[$release_part]} " == *" $step "* ]]; then files+=("$logs/$step"); fi
+  done
+  cluster-tests/system/reliability/bars.sh "--release${release_part:+=$release_part}" "${files[@]}"
+}
