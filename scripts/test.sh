@@ -28,7 +28,7 @@ announce() {
   if [[ $1 == --release ]]; then
     command -v micromamba > /dev/null || die "--release needs micromamba, to install Kubernetes, Vault and MinIO"
     say "will install with apt-get for tier 3: nginx, Compose, Slurm, MariaDB, etcd, containerd, boto3, QEMU, debootstrap, nspawn, and what they need"
-    say "will install from conda-forge: Kubernetes, CoreDNS, Vault, MinIO, PyTorch, actionlint; with cargo: cargo-fuzz"
+    say "will install from conda-forge: Kubernetes, CoreDNS, Vault, MinIO, PyTorch, actionlint, cargo-deny; with cargo: cargo-fuzz"
   fi
 }
 
@@ -54,7 +54,7 @@ case $* in
     ;;
   -h | --help) exec sed -n '2,14s/^# \?//p' scripts/test.sh ;;
   *)
-    steps=$(all_steps | paste -sd ' ')
+    steps="$(all_steps | paste -sd ' ') advisories"
     order=()
     for step; do
       if [[ $step == simulated-clusters ]]; then

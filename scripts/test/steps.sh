@@ -183,6 +183,11 @@ run_simulated-sample() {
 
 run_docs() { RUSTDOCFLAGS="-D warnings" lint_cargo doc --workspace --no-deps --document-private-items; }
 
+run_licences() { cluster-tests/system/repository/deny.sh licenses sources; }
+
+# In no tier: it downloads RustSec's database from GitHub, so its result changes without a commit. The GitHub workflow checks it.
+run_advisories() { cluster-tests/system/repository/deny.sh advisories; }
+
 # These test the programs of the tar, the packages and the wheels. The other steps need failpoints, or none of the programs.
 readonly shipped_suites=(
   api futures gangs examples compose usage upgrade vault archive kubernetes ec2 cloud-run azure-vm lambda slurm sbatch slurm-tools

@@ -27,7 +27,7 @@ readonly tier_2=(
 # The part `tier-2` is --all. The other parts are tier 3, and their steps run one after the other.
 readonly parts=(tier-2 sources images workloads providers operations installation timing mutants mutants-in-runs simulation-{1,2} soak)
 declare -rA tier_3=(
-  [sources]="workflow docs conformance fuzz"
+  [sources]="workflow licences docs conformance fuzz"
   [images]="images"
   [workloads]="build-shipped api futures gangs examples usage sbatch slurm-tools slurm-queries mpi interactive"
   [providers]="build-shipped ec2 cloud-run azure-vm lambda slurm"

@@ -2,6 +2,7 @@
 # Checks the dashboard: its types against docs/openapi.json, lints, and tests in a browser with a cluster and real jobs.
 #
 # usage: cluster-tests/system/clients/page.sh [TEST…]    for example: cluster-tests/system/clients/page.sh log
+#        cluster-tests/system/clients/page.sh lint       only lints and checks types, which needs no build and no browser
 #
 # HODEI_CHROMIUM: the browser, if it is not /usr/bin/chromium.
 # HODEI_PAGE_FILES=node/page: takes scripts and styles from there, which tries a changed page without a build.
@@ -9,8 +10,22 @@
 . "$(dirname "$0")/../harness.sh"
 
 readonly tests=node/page-tests
-need_all pgrep:procps "${HODEI_CHROMIUM:-chromium}:chromium"
+
+lint() {
+  say "==> types"
+  openapi-typescript docs/openapi.json --output "$tests/openapi.d.ts" > "$work/types.log"
+  tsc -p "$tests/tsconfig.json"
+  say "==> lints"
+  oxlint -c "$tests/.oxlintrc.json" node/page
+}
+
 need_npm "$PWD/$tests"
+if [[ $* == lint ]]; then
+  lint
+  exit
+fi
+
+need_all pgrep:procps "${HODEI_CHROMIUM:-chromium}:chromium"
 need_programs
 # Chromium aborts its requests whenever a network interface appears, as it does in other tests.
 isolate
@@ -24,11 +39,7 @@ HODEI_NODE_PID=$(pgrep --parent "${pid[dev]}" --full "hodei-node init")
 export HODEI_PAGE HODEI_NODE_PID HODEI_NODE=$bin/hodei-node "${settings[@]}"
 start fill node "$tests/fill.js"
 
-say "==> types"
-openapi-typescript docs/openapi.json --output "$tests/openapi.d.ts" > "$work/types.log"
-tsc -p "$tests/tsconfig.json"
-say "==> lints"
-oxlint -c "$tests/.oxlintrc.json" node/page
+lint
 
 say "==> tests"
 finish fill || die "cannot create the jobs for the tests"

@@ -3,12 +3,13 @@
 #
 # usage: cluster-tests/system/clients/python.sh [ARGUMENT…]      for pytest, for example: -k model --seeds 100
 #        cluster-tests/system/clients/python.sh install          only installs the tools, which needs the internet
+#        cluster-tests/system/clients/python.sh lint             only lints and checks types, which needs no build
 . "$(dirname "$0")/../harness.sh"
 
 readonly tools=$target/python-test
 need_venv "$tools" node/python/tests/requirements.txt
 [[ $* != install ]] || exit 0
-need_programs
+[[ $* == lint ]] || need_programs
 
 export PYTHONHASHSEED=0
 
@@ -38,6 +39,8 @@ scripts/sync-providers.py --check
 "$tools/bin/mypy" --strict cluster-tests/system/docs/manual/*.py
 cd node/python
 "$tools/bin/mypy" --strict
+[[ $* != lint ]] || exit 0
+
 if (($#)); then
   "$tools/bin/pytest" "$@"
 else

@@ -8,12 +8,12 @@ steps_of_parts() {
   for part in "${parts[@]}"; do part_lines "$part"; done | tr ' ' '\n' | tr -d '&' | sort -u
 }
 
-# All step functions and suites, except for the suites that a step of another name calls.
+# All step functions and suites, except for `advisories` and the suites that a step of another name calls.
 defined_steps() {
   {
     sed -n 's/^run_\([a-z0-9-]*\)().*/\1/p' scripts/test/steps.sh
     basename --suffix=.sh cluster-tests/system/*/*.sh
-  } | grep -vxE 'step|parts|runner|simulate' | sort -u
+  } | grep -vxE 'step|advisories|deny|parts|runner|simulate' | sort -u
 }
 
 # bars PART: runs the step on the logs in $work. An empty PART is the whole release.
