@@ -9,7 +9,7 @@ from harness import REPOSITORY, write
 
 import hodei
 
-RELEASES = {"0.4.0": "5ea34f0", "0.5.0": "df56f17"}
+RELEASES = {"0.4.0": "5ea34f0", "0.5.0": "df56f17", "0.6.0": "6b38b67"}
 START = """
     import os, sys
     from hodei import Job, connect
@@ -43,7 +43,15 @@ def released_env(fleet, tmp_path_factory):
 
 @pytest.mark.parametrize(
     ("version", "options"),
-    [("0.4.0", ""), ("0.5.0", ""), ("0.5.0", "initializer=load"), ("0.5.0", "strict=True, may_differ='released.PID'")],
+    [
+        ("0.4.0", ""),
+        ("0.5.0", ""),
+        ("0.5.0", "initializer=load"),
+        ("0.5.0", "strict=True, may_differ='released.PID'"),
+        ("0.6.0", ""),
+        ("0.6.0", "initializer=load"),
+        ("0.6.0", "strict=True, may_differ='released.PID'"),
+    ],
 )
 def test_a_map_of_a_release_is_read_and_retried(cluster, client, released_env, version, options):
     """Its pickles name the modules of that release, which the retry's worker does not have."""
