@@ -80,8 +80,6 @@ pub struct Storage {
     pub keep_entries: u64,
     /// Entries are purged in batches of at least this many.
     pub purge_batch: u64,
-    /// A follower that is further behind than this gets a snapshot.
-    pub lag_entries: u64,
     /// Size of sled's page cache in bytes.
     pub sled_cache: u64,
     /// Shortest pause between two passes of the write-behind thread.
@@ -95,7 +93,6 @@ impl Default for Storage {
             snapshot_log_bytes: 64 << 20,
             keep_entries: 10_000,
             purge_batch: 1_000,
-            lag_entries: 40_000,
             sled_cache: 64 << 20,
             write_interval: Duration::from_secs(1),
         }
@@ -110,7 +107,8 @@ impl Storage {
         if hodei_state::armed!("tune::small-logs") {
             storage.log.wal.segment_bytes = 64 << 10;
             storage.snapshot_log_bytes = 8 << 10;
-            (storage.keep_entries, storage.purge_batch, storage.lag_entries) = (5, 1, 10);
+            storage.keep_entries = 5;
+            storage.purge_batch = 1;
         }
         storage
     }
@@ -131,18 +129,18 @@ const INSTALL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn openraft_config(config: &Config) -> Result<Arc<openraft::Config>, StartError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    // openraft's times are fixed, and limit its calls. So it gets the longest ones, and `handle/election.rs` does its ticks' work.
+    // openraft's times are fixed, and limit its calls. So it gets the longest ones, and `handle/election.rs` does its timers' work.
     let longest = config.timing.delayed(MAX_DELAY).election_max;
     openraft::Config {
         cluster_name: config.cluster_id.to_string(),
         enable_tick: false,
+        enable_elect: false,
         heartbeat_interval: millis(longest),
         election_timeout_min: millis(longest) + 1,
         election_timeout_max: millis(2 * longest),
         install_snapshot_timeout: millis(INSTALL_SNAPSHOT_TIMEOUT),
         max_payload_entries: MAX_PAYLOAD_ENTRIES,
         max_append_entries: Some(MAX_APPEND_ENTRIES),
-        replication_lag_threshold: config.storage.lag_entries,
         // The handle triggers snapshots, by bytes of log.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: config.storage.keep_entries,

@@ -34,7 +34,6 @@ fn small(config: &mut Config) {
     config.storage.snapshot_log_bytes = 8 << 10;
     config.storage.keep_entries = 4;
     config.storage.purge_batch = 1;
-    config.storage.lag_entries = 8;
 }
 
 fn small_with_one_leader(config: &mut Config) {

@@ -412,17 +412,20 @@ async fn no_change_begins_unless_a_majority_of_the_new_voters_answers() {
     cluster.shutdown().await;
 }
 
-/// A membership change has two steps. If the leader dies between them, the next leader must be able to take the second
-/// one.
+/// A change of several voters has two steps. If the leader dies between them, the next leader must be able to take the
+/// second one.
 #[tokio::test]
 async fn the_next_leader_finishes_a_membership_change() {
     let mut cluster = Cluster::start(3, as_is).await;
-    cluster.run(4).await;
-    cluster.on_leader(async |leader| leader.add_learner(4).await).await;
-    cluster.caught_up(4).await;
+    for node in [4, 5] {
+        cluster.run(node).await;
+        cluster.on_leader(async |leader| leader.add_learner(node).await).await;
+        cluster.caught_up(node).await;
+    }
+
     // The first step takes effect on the leader as soon as it is appended. The second step waits for a majority.
     let first_step = async |leader: &Handle| {
-        let mut change = leader.promote([4]);
+        let mut change = leader.promote([4, 5]);
         while !leader.status().voters.contains(&4) {
             if let std::task::Poll::Ready(ended) = futures::poll!(&mut change) {
                 return Err(ended.expect_err("the change is dropped before its second step"));
@@ -439,7 +442,7 @@ async fn the_next_leader_finishes_a_membership_change() {
     cluster.stop(dead).await;
     until("the first step is committed", || cluster.nodes.values().all(|node| node.handle.status().half_changed)).await;
     let status = cluster.on_leader(async |leader| leader.finish_change().await.map(|()| leader.status())).await;
-    assert!(!status.half_changed && status.voters == [1, 2, 3, 4], "{status:?}");
+    assert!(!status.half_changed && status.voters == [1, 2, 3, 4, 5], "{status:?}");
     until("all of it", || cluster.nodes.values().all(|node| !node.handle.status().changing)).await;
     cluster.on_leader(async |leader| leader.remove_member(dead).await).await;
     cluster.submit(cluster.leader().await, 1).await;

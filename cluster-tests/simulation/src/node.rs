@@ -102,7 +102,6 @@ async fn start_replica(
         config.storage.snapshot_log_bytes = 16 << 10;
         config.storage.keep_entries = 20;
         config.storage.purge_batch = 4;
-        config.storage.lag_entries = 40;
     }
     let entropy = Arc::new(SystemEntropy);
     let (log, _, steps) = LogStore::open_stepped(&RealFs, &config.dir.join("wal"), &config.storage.log, entropy)?;

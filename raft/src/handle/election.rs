@@ -14,7 +14,10 @@ use openraft::{
 use tokio::time::{Instant, sleep};
 
 use super::Handle;
-use crate::types::{TypeConfig, Vote};
+use crate::{
+    network::wire::VoteRequestV1,
+    types::{LogId, TypeConfig, Vote},
+};
 
 type Stopped = Fatal<TypeConfig>;
 
@@ -91,22 +94,29 @@ impl Handle {
     }
 
     /// Whether this node would vote for a candidate. While its disk is busy it may be voting for another.
-    pub(crate) fn pre_vote(&self, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
+    pub(crate) fn pre_vote(&self, request: VoteRequestV1) -> VoteResponse<TypeConfig> {
         let (vote, last) = (self.inner.raft.server_metrics().borrow_watched().vote, self.inner.log.last());
         let is_free = !self.inner.quorum.has_lease() && !self.is_writing();
-        VoteResponse::new(vote, last, is_free && request.vote >= vote && request.last_log_id >= last)
+        VoteResponse::new(
+            vote,
+            last,
+            is_free && Vote::from(request.vote) >= vote && request.last.map(LogId::from) >= last,
+        )
     }
 
-    pub(crate) async fn vote(
-        &self,
-        mut request: VoteRequest<TypeConfig>,
-    ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
-        if self.inner.quorum.has_lease() && !request.leadership_transfer {
+    pub(crate) async fn vote(&self, request: VoteRequestV1) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
+        if self.inner.quorum.has_lease() && !request.transfer {
             let vote = self.inner.raft.server_metrics().borrow_watched().vote;
             return Ok(VoteResponse::new(vote, self.inner.log.last(), false));
         }
-        // This passes over openraft's lease, which is as long as the longest delay needs.
-        request.leadership_transfer = true;
+
+        // openraft's lease is as long as the longest delay needs. A transfer from the current leader overrides it.
+        let current = self.inner.raft.with_raft_state(|state| *state.vote_ref()).await?;
+        let request = VoteRequest {
+            vote: request.vote.into(),
+            last_log_id: request.last.map(LogId::from),
+            leadership_transfer_from: Some(current),
+        };
         self.inner.raft.vote(request).await
     }
 }

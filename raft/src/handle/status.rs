@@ -108,7 +108,7 @@ impl Handle {
             stored_index: self.inner.write_behind.written(),
             purged_index: metrics.purged.map_or(0, |id| id.index()),
             voters: membership.voter_ids().collect(),
-            learners: membership.membership().learner_ids().collect(),
+            learners: membership.membership().non_write_voter_ids().collect(),
             changing: joint || pending,
             half_changed: joint && !pending,
             quorum: leader.is_some(),

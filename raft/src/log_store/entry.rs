@@ -118,7 +118,7 @@ mod tests {
 
     use super::*;
 
-    fn entry(payload: EntryPayload<Batch, u64, ()>) -> Entry {
+    fn entry(payload: EntryPayload<Batch, Membership<u64, ()>>) -> Entry {
         Entry { log_id: log_id(EntryId { term: 3, index: 9 }), payload }
     }
 

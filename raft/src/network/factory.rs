@@ -11,8 +11,8 @@ use openraft::{
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError},
     network::{Backoff, RPCOption},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
-        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+        TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
 
@@ -47,12 +47,12 @@ impl RaftNetworkV2<TypeConfig> for Network {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         use futures::StreamExt;
         let requests = futures::stream::iter([rpc]);
         let mut responses = self.stream_append(requests, option).await?;
         match responses.next().await {
-            Some(result) => Ok(AppendEntriesResponse::from(result?)),
+            Some(result) => result,
             None => Err(RPCError::Network(NetworkError::from_string("the follower did not answer"))),
         }
     }
@@ -63,7 +63,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         option: RPCOption,
     ) -> BoxFuture<
         's,
-        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
+        Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
     >
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
@@ -149,7 +149,11 @@ impl RaftNetworkV2<TypeConfig> for Network {
 }
 
 fn vote_request(rpc: &VoteRequest<TypeConfig>) -> VoteRequestV1 {
-    VoteRequestV1 { vote: rpc.vote.into(), last: rpc.last_log_id.map(Into::into), transfer: rpc.leadership_transfer }
+    VoteRequestV1 {
+        vote: rpc.vote.into(),
+        last: rpc.last_log_id.map(Into::into),
+        transfer: rpc.leadership_transfer_from.is_some(),
+    }
 }
 
 fn vote_response(answer: VoteResponseV1) -> VoteResponse<TypeConfig> {

@@ -5,7 +5,7 @@
 
 mod receive;
 
-use std::{pin::Pin, time::Duration};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use futures::{FutureExt, Stream, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use hodei_proto::{
@@ -15,9 +15,7 @@ use hodei_proto::{
         raft_service_server::{RaftService, RaftServiceServer},
     },
 };
-use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest, VoteResponse};
 use serde::Serialize;
 use tokio::{sync::Notify, task::unconstrained, time::Instant};
 use tonic::{Request, Response, Status, Streaming};
@@ -31,7 +29,7 @@ use crate::{
         wire::{
             AppendRequestV1, AppendResponseV1, ForwardAnswerV1, ForwardRequestV1, ForwardResponseV1, ForwardedV1,
             NotDoneV1, ProbeRequestV1, ProbeResponseV1, ReadRequestV1, ReadResponseV1, TransferRequestV1,
-            TransferResponseV1, VoteRequestV1, VoteResponseV1,
+            TransferResponseV1, VoteResponseV1,
         },
     },
     types::{TypeConfig, Vote},
@@ -94,9 +92,10 @@ impl RaftService for Service {
         let mut stream = request.into_inner();
         let first = append_request(&self.first(&mut stream).await?).map_err(|error| malformed(&error))?;
         let broken = self.handle.inner.leader_stream_broken.clone();
-        let rest = futures::stream::unfold((stream, broken), |(mut stream, broken)| async move {
-            Some((next_append(&mut stream, &broken).await?, (stream, broken)))
+        let rest = futures::stream::unfold(AppendRequests { stream, broken }, |mut requests| async move {
+            Some((requests.next().await?, requests))
         });
+
         let quorum = self.handle.inner.quorum.clone();
         let requests =
             futures::stream::once(async { first }).chain(rest).inspect(move |it| quorum.heard(it.vote.leader_id.term));
@@ -105,8 +104,10 @@ impl RaftService for Service {
                 hodei_state::failpoint!("replicate::before-answer");
                 Ok(answer(&AppendResponseV1::Matched(matched.map(Into::into))))
             }
-            Ok(Err(StreamAppendError::Conflict(id))) => Ok(answer(&AppendResponseV1::Conflict(id.into()))),
-            Ok(Err(StreamAppendError::HigherVote(vote))) => Ok(answer(&AppendResponseV1::HigherVote(vote.into()))),
+            Ok(Err(AppendError::Conflict { log_id, hint: _ })) => {
+                Ok(answer(&AppendResponseV1::Conflict(log_id.into())))
+            }
+            Ok(Err(AppendError::HigherVote(vote))) => Ok(answer(&AppendResponseV1::HigherVote(vote.into()))),
             Err(_) => Err(stopping()),
         });
         Ok(Response::new(results.boxed()))
@@ -114,7 +115,7 @@ impl RaftService for Service {
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let question = self.question(&request)?;
-        let response = self.handle.vote(vote_request(question)).await.map_err(|_| stopping())?;
+        let response = self.handle.vote(question).await.map_err(|_| stopping())?;
         hodei_state::failpoint!("vote::before-answer");
         Ok(Response::new(answer(&vote_response(&response))))
     }
@@ -124,7 +125,7 @@ impl RaftService for Service {
         if self.handle.is_stopping() {
             return Err(stopping());
         }
-        let response = self.handle.pre_vote(&vote_request(question));
+        let response = self.handle.pre_vote(question);
         Ok(Response::new(answer(&vote_response(&response))))
     }
 
@@ -270,17 +271,37 @@ fn carry_out(handle: Handle, forwarded: ForwardedV1) -> BoxFuture<'static, (u64,
     async move { (id, handle.submit_forwarded(command, deadline).await.into()) }.boxed()
 }
 
-/// Returns the next request, or `None` if the stream has ended or failed.
-async fn next_append(stream: &mut Streaming<RaftMessage>, broken: &Notify) -> Option<AppendEntriesRequest<TypeConfig>> {
-    let message = match stream.message().await {
-        Ok(message) => message?,
-        Err(status) => {
-            tracing::debug!(%status, "an append stream broke off");
-            broken.notify_one();
-            return None;
+/// The leader's side of an append stream.
+struct AppendRequests {
+    stream: Streaming<RaftMessage>,
+    /// Notified if the stream fails, which is the first sign that the leader's process has died.
+    broken: Arc<Notify>,
+}
+
+impl AppendRequests {
+    /// Returns the next request, or `None` if the stream has ended or failed.
+    async fn next(&mut self) -> Option<AppendEntriesRequest<TypeConfig>> {
+        let message = self.next_message().await?;
+        append_request(&message).inspect_err(|error| tracing::warn!(%error, "an append message cannot be read")).ok()
+    }
+
+    async fn next_message(&mut self) -> Option<RaftMessage> {
+        match self.stream.message().await {
+            Ok(message) => message,
+            Err(status) => {
+                tracing::debug!(%status, "an append stream broke off");
+                self.broken.notify_one();
+                None
+            }
         }
-    };
-    append_request(&message).inspect_err(|error| tracing::warn!(%error, "an append message cannot be read")).ok()
+    }
+}
+
+impl Drop for AppendRequests {
+    /// A lost connection also drops the responses, and openraft then stops reading. So the failure may still be unread.
+    fn drop(&mut self) {
+        while let Some(Some(_)) = self.next_message().now_or_never() {}
+    }
 }
 
 fn append_request(message: &RaftMessage) -> Result<AppendEntriesRequest<TypeConfig>, DecodeError> {
@@ -292,12 +313,6 @@ fn append_request(message: &RaftMessage) -> Result<AppendEntriesRequest<TypeConf
         entries,
         leader_commit: commit.map(Into::into),
     })
-}
-
-fn vote_request(request: VoteRequestV1) -> VoteRequest<TypeConfig> {
-    let mut vote = VoteRequest::new(request.vote.into(), request.last.map(Into::into));
-    vote.leadership_transfer = request.transfer;
-    vote
 }
 
 fn vote_response(response: &VoteResponse<TypeConfig>) -> VoteResponseV1 {

@@ -296,7 +296,6 @@ pub fn config(id: NodeId, dir: &Path, clock: Arc<SkewedClock>) -> Config {
     config.storage.snapshot_log_bytes = 8 << 10;
     config.storage.keep_entries = 20;
     config.storage.purge_batch = 4;
-    config.storage.lag_entries = 40;
     config.storage.write_interval = Duration::from_millis(20);
     config
 }
