@@ -88,7 +88,23 @@ def test_a_saved_notebook_travels_and_keeps_the_process(cluster, path):
     until_reused(save_and_call)
 
 
-def test_joblib_keeps_its_processes_until_the_initializer_changes(cluster):
+@pytest.mark.parametrize("options", [{}, {"initializer": os.getpid}])
+def test_each_joblib_loop_starts_new_processes(cluster: hodei.Cluster, options: dict[str, object]) -> None:
+    calls = [joblib.delayed(os.getpid)()] * 4
+    hodei.register_joblib(cluster, python=sys.executable, **options)
+
+    with joblib.parallel_config(backend="hodei"):
+        parallel = joblib.Parallel(n_jobs=2, batch_size=1)
+        loops = [set(parallel(calls)), set(parallel(calls))]
+        with parallel:
+            loops += [set(parallel(calls)), set(parallel(calls))]
+
+    processes = set().union(*loops)
+    assert len(processes) == sum(map(len, loops)), "no process serves two loops"
+    assert len(processes) < len(loops) * len(calls), "processes stay warm within a loop"
+
+
+def test_warm_joblib_keeps_its_processes_until_the_initializer_changes(cluster):
     settings = {"rate": 1}
 
     def load(given):
@@ -98,7 +114,7 @@ def test_joblib_keeps_its_processes_until_the_initializer_changes(cluster):
         with joblib.parallel_config(backend="hodei"):
             return joblib.Parallel(**options)([joblib.delayed(lambda: (os.getpid(), getattr(sys, "settings", None)))()])[0]
 
-    hodei.register_joblib(cluster, python=sys.executable)
+    hodei.register_joblib(cluster, python=sys.executable, warm=True)
     until_reused(loop)
     until_reused(lambda: loop(initializer=load, initargs=[settings]))
     settings["rate"] = 2

@@ -1,4 +1,7 @@
-"""The joblib back end: each of joblib's batches is a call on an `Executor`. As with loky, the processes outlast a loop."""
+"""The joblib back end: each of joblib's batches is a call on an `Executor`.
+
+Each loop starts new processes, because a process may have loaded a file that has changed since. Only `warm=True` keeps them.
+"""
 
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -23,7 +26,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     default_n_jobs = -1
     supports_retrieve_callback = True
     supports_timeout = True
-    # That of the newest loop. Each `parallel_config` creates a back end.
+    # That of the newest loop with `warm=True`. Each `parallel_config` creates a back end.
     _initializer: ClassVar[Initializer | None] = None
 
     def __init__(self, connection: Connection, nesting_level: int | None = None, **options: Any) -> None:
@@ -31,6 +34,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         self._connection = connection
         self._options = cast("CallOptions", options)
         self._executor: Executor | None = None
+        self._keeps_processes = False
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
@@ -45,16 +49,25 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         # `Parallel` takes these for any back end.
         given = {name: more[name] for name in ("initializer", "initargs") if name in more}
         options = cast("CallOptions", {**self._options, **given})
+        self._keeps_processes = options.get("warm") is True
         if options.get("warm") is None:
             options["warm"] = True
         _options.check(options, CallOptions)
+
         # Tasks with secrets get a new process, and those in some pools a new worker.
         is_cheap = _runtime.is_warm(options) and not options.get("secrets")
         if is_cheap and _sizing.tasks_per_worker(self._connection, _options.job_file(options)) != 1:
             self.MIN_IDEAL_BATCH_DURATION, self.MAX_IDEAL_BATCH_DURATION = WARM_BATCH_SECONDS
+
         limit = n_jobs if n_jobs and n_jobs > 0 else None
-        self._executor = Executor(self._connection, limit, options, initializer=self._lasting_initializer(options))
+        initializer = self._lasting_initializer(options) if self._keeps_processes else None
+        self._executor = Executor(self._connection, limit, options, initializer=initializer)
         return self.effective_n_jobs(n_jobs)
+
+    def start_call(self) -> None:
+        """Begins a loop. In `with Parallel()`, several loops follow one `configure`."""
+        if self._executor and not self._keeps_processes:
+            self._executor._runtime.use_new_processes()
 
     @classmethod
     def _lasting_initializer(cls, options: CallOptions) -> Initializer | None:

@@ -59,6 +59,8 @@ class Runtime:
             options = {**options, "warm": earlier[0].warm}
         self._is_warm = is_warm(options, bool(self.version))
         self._warm = options.get("warm")
+        # Only tasks of the same scope share a warm process.
+        self._warm_scope = CLIENT_ID
         self._setup_timeout = options.get("setup_timeout")
         # What the newest bundle was made of, the bundle, and the digest of its environment.
         self._shared: tuple[object, Bundle, str] | None = None
@@ -66,6 +68,10 @@ class Runtime:
     def current(self) -> tuple[Version | None, Held | None]:
         """As `Initializer.current`."""
         return self._initializer.current() if self._initializer else (None, None)
+
+    def use_new_processes(self) -> None:
+        """Later tasks get no process that has served an earlier one."""
+        self._warm_scope = uuid.uuid4().hex
 
     def manifest(self, items: Items, chunksize: int) -> Manifest:
         return Manifest(items, chunksize, _runner.python_version(), self.environment.description, self._warm, bool(self.version))
@@ -92,5 +98,6 @@ class Runtime:
             files += [(_runner.INITIALIZER, version.content)] if version else []
             self._shared = (version, inputs, packages), Bundle([*_programs.runner(), *files, *inputs.checks]), digest
         if "warm" in spec:
-            spec["warm"] = f"python-{version.key if version else CLIENT_ID}-{self._shared[2]}"
+            identity = [self._warm_scope, version.key if version else "", self._shared[2]]
+            spec["warm"] = "python-" + hashlib.sha256("-".join(identity).encode()).hexdigest()
         return self._shared[1]
