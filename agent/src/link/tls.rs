@@ -3,7 +3,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use hodei_common::{
-    connection,
+    connection, http2,
     refusal::ConnectError,
     token::Token,
     verify::{ANY_NODE, NodeVerifier},
@@ -18,18 +18,10 @@ use tower::service_fn;
 use super::{Dial, Patience, RemovedCas, identity::Identity};
 use crate::host::error::Exit;
 
-/// A silent node is pinged after half the ping's timeout, within these bounds. The longer one is longer than the interval of
-/// heartbeats, so a node of a large cluster that answers them is never pinged.
-const MIN_PING_INTERVAL: Duration = Duration::from_secs(1);
-const MAX_PING_INTERVAL: Duration = Duration::from_secs(5);
 /// For connections that no lease depends on. A link that carries files may be slow.
 const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it may take until a node's machine answers at all.
 const MAX_REACH_TIME: Duration = Duration::from_secs(3);
-/// On a connection for files, a ping waits behind their bytes.
-const FILES_PING_TIMEOUT: Duration = Duration::from_secs(15);
-/// So large that only the windows of the streams count: a job with a slow disk must not hold up the others.
-const FILES_CONNECTION_WINDOW: u32 = 1 << 30;
 
 /// TLS with the agent's identity. The newest configuration is used for each new connection, so that a renewed
 /// certificate takes effect without a restart.
@@ -65,15 +57,12 @@ impl Dial for TlsDialer {
 
     async fn dial_patiently(&self, address: &str, patience: Patience) -> io::Result<Channel> {
         let config = Arc::clone(&self.config.borrow());
-        connect_as(address, config, endpoint(patience.ping)?, patience.connect).await
+        connect_as(address, config, http2::agent_endpoint(patience.ping)?, patience.connect).await
     }
 
     async fn dial_for_files(&self, address: &str) -> io::Result<Channel> {
         let config = Arc::clone(&self.config.borrow());
-        let endpoint =
-            endpoint(Patience::USUAL.ping)?.keep_alive_timeout(FILES_PING_TIMEOUT).keep_alive_while_idle(false);
-        let endpoint = endpoint.initial_connection_window_size(FILES_CONNECTION_WINDOW);
-        connect_as(address, config, endpoint, SLOW_CONNECT_TIMEOUT).await
+        connect_as(address, config, http2::agent_files_endpoint()?, SLOW_CONNECT_TIMEOUT).await
     }
 }
 
@@ -95,7 +84,7 @@ pub fn enrolling_config(token: &Token) -> Result<(Arc<ClientConfig>, Arc<NodeVer
 
 /// Connects to a node and waits until it has let this agent in. An error says in one line why there is no connection.
 pub async fn connect(address: &str, config: Arc<ClientConfig>) -> io::Result<Channel> {
-    connect_as(address, config, endpoint(Patience::USUAL.ping)?, SLOW_CONNECT_TIMEOUT).await
+    connect_as(address, config, http2::agent_endpoint(Patience::USUAL.ping)?, SLOW_CONNECT_TIMEOUT).await
 }
 
 async fn connect_as(
@@ -115,13 +104,7 @@ pub async fn over<S>(stream: TokioIo<S>) -> io::Result<Channel>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static,
 {
-    over_as(stream, endpoint(Patience::USUAL.ping)?).await
-}
-
-fn endpoint(ping_timeout: Duration) -> io::Result<Endpoint> {
-    let endpoint = Endpoint::from_shared(format!("http://{ANY_NODE}")).map_err(io::Error::other)?;
-    let interval = (ping_timeout / 2).clamp(MIN_PING_INTERVAL, MAX_PING_INTERVAL);
-    Ok(endpoint.http2_keep_alive_interval(interval).keep_alive_timeout(ping_timeout).keep_alive_while_idle(true))
+    over_as(stream, http2::agent_endpoint(Patience::USUAL.ping)?).await
 }
 
 async fn over_as<S>(stream: TokioIo<S>, endpoint: Endpoint) -> io::Result<Channel>

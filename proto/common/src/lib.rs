@@ -2,7 +2,7 @@
 //!
 //! - Identities: [`role`], [`token`], [`api_key`], [`certificate`], the certificate [`request`], and [`verify`] for the
 //!   certificates of nodes.
-//! - Connections to nodes: [`connection`], the reason if one fails ([`refusal`]), and when and where to [`retry`].
+//! - Connections to nodes: [`connection`], its [`http2`] settings, the reason if one fails ([`refusal`]), and when and where to [`retry`].
 //! - How long a [`gap`] in a client's network may last. Who holds the [`sockets`] of this machine.
 //! - Small files that must be complete: [`durable`], [`seal`], and [`pem`] for keys and certificates.
 //! - The default data directory in a home that machines share: [`machine_dir`]. The [`file_lock`] that guards it.
@@ -36,6 +36,8 @@ pub mod file_lock;
 pub mod gap;
 #[cfg(feature = "full")]
 pub mod hangup;
+#[cfg(feature = "full")]
+pub mod http2;
 #[cfg(feature = "full")]
 pub mod machine_dir;
 #[cfg(feature = "full")]

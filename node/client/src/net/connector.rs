@@ -12,13 +12,13 @@ use futures::future::BoxFuture;
 pub use hodei_common::refusal::{ConnectError, root_cause};
 use hodei_common::{
     connection::{self, Connection},
-    gap,
+    http2::{self, Keepalive},
 };
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::sync::watch;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tower_service::Service;
 
 use super::liveness::Watched;
@@ -27,15 +27,13 @@ use super::liveness::Watched;
 pub const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit for that and the TLS handshake together.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// So large that only the windows of the streams count: a stream that nobody reads must not hold up the others.
-const SESSION_CONNECTION_WINDOW: u32 = 1 << 30;
 
 /// What a client's connection carries. This decides when a silent node counts as dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Traffic {
     /// What another node can continue. A few seconds of silence end the connection.
     Resumable,
-    /// What would be lost with the connection, such as a shell. The connection outlasts a [`gap`].
+    /// What would be lost with the connection, such as a shell. The connection outlasts a [gap](hodei_common::gap).
     Sessions,
 }
 
@@ -97,30 +95,12 @@ impl Service<http::Uri> for WatchingConnector {
     }
 }
 
-/// The settings of every channel. Keepalives detect a dead peer, and the window sizes fit a LAN.
-///
-/// # Errors
-/// `address` cannot be part of a URI.
-pub fn endpoint(address: &str) -> io::Result<Endpoint> {
-    // The scheme is `http`, because the connector does the TLS itself.
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-    Ok(endpoint
-        .tcp_nodelay(true)
-        .http2_keep_alive_interval(Duration::from_secs(2))
-        .keep_alive_timeout(Duration::from_secs(3))
-        .keep_alive_while_idle(true)
-        .max_frame_size(128 << 10)
-        .initial_stream_window_size(1 << 20)
-        .initial_connection_window_size(4 << 20))
-}
-
 /// A channel that connects when it is first used, and again when the connection broke.
 ///
 /// # Errors
 /// The address or the name is malformed.
 pub fn lazy_channel(address: &str, name: &str, config: watch::Receiver<Arc<ClientConfig>>) -> io::Result<Channel> {
-    Ok(endpoint(address)?.connect_with_connector_lazy(Connector::new(address, name, config)?))
+    Ok(http2::endpoint(address, Keepalive::FAST)?.connect_with_connector_lazy(Connector::new(address, name, config)?))
 }
 
 /// Connects now, and returns the channel.
@@ -132,7 +112,7 @@ pub fn connect<'a>(
     Box::pin(async move {
         let other = |error: io::Error| ConnectError::Other(error.to_string());
         let connector = Connector::new(address, name, watch::channel(config).1).map_err(other)?;
-        let endpoint = endpoint(address).map_err(other)?;
+        let endpoint = http2::endpoint(address, Keepalive::FAST).map_err(other)?;
         endpoint.connect_with_connector(connector).await.map_err(|error| ConnectError::of(&error))
     })
 }
@@ -146,15 +126,15 @@ pub fn connect_client(
     Box::pin(async move {
         let other = |error: io::Error| ConnectError::Other(error.to_string());
         let connector = Connector::new(address, super::tls::ANY_NODE, watch::channel(config).1).map_err(other)?;
-        let endpoint = endpoint(address).map_err(other)?.keep_alive_timeout(gap::SILENCE_TIMEOUT);
+
         let connected = match traffic {
-            Traffic::Resumable => endpoint.connect_with_connector(WatchingConnector(connector)).await,
+            Traffic::Resumable => {
+                let endpoint = http2::endpoint(address, Keepalive::WATCHED).map_err(other)?;
+                endpoint.connect_with_connector(WatchingConnector(connector)).await
+            }
             Traffic::Sessions => {
-                let endpoint = endpoint.http2_keep_alive_interval(gap::PING_INTERVAL);
-                endpoint
-                    .initial_connection_window_size(SESSION_CONNECTION_WINDOW)
-                    .connect_with_connector(connector)
-                    .await
+                let endpoint = http2::endpoint(address, Keepalive::GAP_TOLERANT).map_err(other)?;
+                endpoint.connect_with_connector(connector).await
             }
         };
         connected.map_err(|error| ConnectError::of(&error))

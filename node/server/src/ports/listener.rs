@@ -81,7 +81,7 @@ pub fn for_crowds(listener: TcpListener) -> Box<dyn Listener> {
     Box::new(listener)
 }
 
-/// The connections of HTTP/2, by the [server](super::transport) that takes them.
+/// The connections of HTTP/2, by the [server](hodei_common::http2) that takes them.
 pub struct Http2Connections {
     pub of_nodes_and_agents: ReceiverStream<io::Result<Incoming>>,
     pub of_clients: ReceiverStream<io::Result<Incoming>>,

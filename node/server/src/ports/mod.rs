@@ -6,7 +6,7 @@
 //! pages of other sites out, unless [`cors`] allows them. [`drain`] ends open streams. Behind them, [`crate::grpc`] and
 //! `hodei-http` call the handlers.
 //!
-//! [`health`] (gRPC) and [`http`] report whether the node is ready. [`transport`] has the HTTP/2 settings, and [`http1`]
+//! [`health`] (gRPC) and [`http`] report whether the node is ready. [`hodei_common::http2`] has the HTTP/2 settings, and [`http1`]
 //! serves older clients. [`agents`] serves the agent to machines that a provider has created.
 
 pub mod agents;
@@ -23,4 +23,3 @@ pub mod keys;
 pub mod listener;
 pub mod measure;
 pub mod origin;
-pub mod transport;

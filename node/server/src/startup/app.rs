@@ -77,7 +77,7 @@ use crate::{
         http_port::HttpPort,
         renewal::Renewal,
     },
-    ports::{self, auth::AuthLayer, cors::Origins, drain, health, http, listener, measure::Measure, transport},
+    ports::{self, auth::AuthLayer, cors::Origins, drain, health, http, listener, measure::Measure},
     provisioning::{self, Inspector},
     startup::{
         opened::Node,
@@ -328,8 +328,12 @@ impl App {
         }
         tasks.run("HTTP/1.1 server", ports::http1::serve(connections, service, self.stop.clone()));
         for (name, server, incoming) in [
-            ("HTTP/2 server for nodes and agents", transport::server(), incoming.of_nodes_and_agents),
-            ("HTTP/2 server for clients", transport::client_server(), incoming.of_clients),
+            (
+                "HTTP/2 server for nodes and agents",
+                hodei_common::http2::internal_server(),
+                incoming.of_nodes_and_agents,
+            ),
+            ("HTTP/2 server for clients", hodei_common::http2::public_server(), incoming.of_clients),
         ] {
             let serving = server
                 .layer(Measure)
