@@ -47,7 +47,7 @@ fn main() -> ExitCode {
     let bootstrap_seconds = std::env::var("HODEI_BOOTSTRAP_SECONDS").ok().and_then(|seconds| seconds.parse().ok());
     config.ends_in = config.ends_in.map(|length| lifetime::after_bootstrap(length, bootstrap_seconds.unwrap_or(0)));
     log_to_stderr();
-    match rustls::crypto::ring::default_provider().install_default().map_err(|_| "another TLS provider is installed") {
+    match hodei_common::verify::crypto_provider().install_default().map_err(|_| "another TLS provider is installed") {
         Ok(()) => {}
         Err(error) => return fail(&Exit::other(error)),
     }

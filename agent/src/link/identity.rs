@@ -4,7 +4,7 @@
 use std::{io, path::Path, sync::Arc};
 
 use hodei_common::{certificate::Certificate, pem, role::Role, sha256, token::Token};
-use rustls::{CertificateError, Error, RootCertStore, crypto::ring, server::WebPkiClientVerifier, sign::CertifiedKey};
+use rustls::{CertificateError, Error, RootCertStore, server::WebPkiClientVerifier, sign::CertifiedKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::{
@@ -73,7 +73,7 @@ impl Identity {
     /// Refuses files that do not belong together, because one of them may be another agent's. Verifies the certificate
     /// as a node does, so that intermediate certificates and several authorities are allowed.
     fn check_fit(&self) -> Result<(), &'static str> {
-        let crypto = Arc::new(ring::default_provider());
+        let crypto = Arc::new(hodei_common::verify::crypto_provider());
         CertifiedKey::from_der(self.chain.clone(), self.key.clone_key(), &crypto).map_err(|error| match error {
             Error::InconsistentKeys(_) => "key.pem is not the key of cert.pem; put the right one there",
             _ => "key.pem holds a key of a kind that is not supported",

@@ -96,6 +96,7 @@ async fn serve(listener: TcpListener, authority: String, (certificate, key): (St
     let parse = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).expect("it is PEM");
     let mut roots = RootCertStore::empty();
     roots.add(parse(&authority)).expect("it is an authority");
+    #[expect(deprecated, reason = "ring is the only TLS provider in the build")]
     let ring = Arc::new(ring::default_provider());
     let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&ring)).build();
     let config = ServerConfig::builder_with_provider(ring)

@@ -34,6 +34,7 @@ fn issue(authority: &Authority, host: &str) -> (String, String) {
 
 /// Puts TLS with client certificates before the server, and returns the port.
 async fn serve(server: &Server, authority: &Authority) -> u16 {
+    #[expect(deprecated, reason = "ring is the only TLS provider in the build")]
     let provider = Arc::new(ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(authority.der().clone()).expect("it is an authority");

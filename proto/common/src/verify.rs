@@ -35,6 +35,13 @@ use crate::{certificate::Certificate, role::Role, sha256};
 /// A name under which every node can be dialled.
 pub const ANY_NODE: &str = "node.hodei.internal";
 
+/// The cryptography of TLS in nodes, agents and clients.
+#[must_use]
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but it keeps the agent small")]
+pub fn crypto_provider() -> CryptoProvider {
+    ring::default_provider()
+}
+
 /// The node belongs to another cluster than the token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the node's CA is not the one that the token names: another cluster, or a man in the middle")]
@@ -66,7 +73,7 @@ impl NodeVerifier {
     /// # Errors
     /// If there are none.
     pub fn trusting(authorities: Vec<CertificateDer<'static>>) -> Result<Arc<Self>, VerifierBuilderError> {
-        let crypto = Arc::new(ring::default_provider());
+        let crypto = Arc::new(crypto_provider());
         let known = Trust::Known(webpki(authorities, &crypto)?);
         Ok(Arc::new(Self { trust: known, crypto, mismatched: AtomicBool::new(false) }))
     }
@@ -74,7 +81,7 @@ impl NodeVerifier {
     /// For a client with only a token: trusts the authority with this SHA-256 of its DER.
     #[must_use]
     pub fn pinned(authority: [u8; 32]) -> Arc<Self> {
-        let crypto = Arc::new(ring::default_provider());
+        let crypto = Arc::new(crypto_provider());
         Arc::new(Self { trust: Trust::Pinned(authority), crypto, mismatched: AtomicBool::new(false) })
     }
 

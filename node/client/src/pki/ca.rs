@@ -15,10 +15,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,
 };
-use rustls::{
-    crypto::ring,
-    server::{WebPkiClientVerifier, danger::ClientCertVerifier},
-};
+use rustls::server::{WebPkiClientVerifier, danger::ClientCertVerifier};
 use rustls_pki_types::CertificateDer;
 use time::{Duration, OffsetDateTime};
 
@@ -85,7 +82,10 @@ impl Authority {
             return Err(OTHER_KEY.into());
         }
         let roots = tls::roots(vec![lineage.in_use.clone()]).map_err(TlsError::from)?;
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(ring::default_provider()));
+        let verifier = WebPkiClientVerifier::builder_with_provider(
+            Arc::new(roots),
+            Arc::new(hodei_common::verify::crypto_provider()),
+        );
         let mut key_pem = key.serialize_pem();
         if lineage.all.len() > 1 {
             key_pem.push_str(&pem(lineage.chain()));

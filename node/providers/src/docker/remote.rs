@@ -75,6 +75,7 @@ impl Tls {
         let certificate = certificates("the certificate", &self.certificate)?;
         let key = PrivateKeyDer::from_pem_slice(self.key.reveal().as_bytes());
         let key = key.map_err(|error| format!("the private key: {error}"))?;
+        #[expect(deprecated, reason = "ring is the only TLS provider in the build")]
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
         let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
         let config = builder.with_root_certificates(authorities).with_client_auth_cert(certificate, key);
