@@ -11,7 +11,7 @@ use tokio::{
 };
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-const SERVER: &str = include_str!("../../system/interactive/server.py");
+const SERVER: &str = include_str!("../../system/jobs/interactive/server.py");
 
 /// Starts a job whose server listens on this host, in a process that has left its parent. Returns the job and the port.
 async fn serve(cluster: &Cluster, host: &str, port: &str) -> (String, String) {
