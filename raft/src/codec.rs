@@ -192,6 +192,10 @@ impl MembershipV1 {
         if self.configs.is_empty() && self.nodes.is_empty() {
             return Ok(Membership::default());
         }
+        if self.configs.iter().any(BTreeSet::is_empty) {
+            return Err(DecodeError::Malformed("a set of voters is empty".to_owned()));
+        }
+
         let nodes: BTreeMap<u64, ()> = self.nodes.into_iter().map(|id| (id, ())).collect();
         Membership::new(self.configs, nodes).map_err(|e| DecodeError::Malformed(e.to_string()))
     }

@@ -6,14 +6,15 @@
 //! ```
 //! Term and index are in the record around the content.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bincode::{BorrowDecode, Encode, config};
 use bytes::Bytes;
 use hodei_state::ids::Millis;
-use openraft::{EntryPayload, Membership, vote::leader_id_std::CommittedLeaderId};
+use openraft::{EntryPayload, vote::leader_id_std::CommittedLeaderId};
 
 use crate::{
+    codec::MembershipV1,
     types::{Batch, Entry, LogId},
     wal::{Body, EntryId},
 };
@@ -105,8 +106,8 @@ pub fn decode(id: EntryId, body: &Bytes) -> Result<Entry, CorruptEntry> {
             EntryPayload::Normal(Batch { at: Millis(at), commands: body.slice_ref(commands) })
         }
         PayloadV1::Membership { configs, nodes } => {
-            let nodes: BTreeMap<u64, ()> = nodes.into_iter().map(|id| (id, ())).collect();
-            EntryPayload::Membership(Membership::new(configs, nodes).map_err(|error| corrupt(&error))?)
+            let membership = MembershipV1 { configs, nodes }.into_membership();
+            EntryPayload::Membership(membership.map_err(|error| corrupt(&error))?)
         }
     };
     Ok(Entry { log_id: log_id(id), payload })
@@ -114,6 +115,9 @@ pub fn decode(id: EntryId, body: &Bytes) -> Result<Entry, CorruptEntry> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use openraft::Membership;
     use proptest::{collection, prelude::*};
 
     use super::*;
