@@ -3,6 +3,8 @@
 use std::{
     collections::BTreeMap,
     ffi::OsStr,
+    fs::File,
+    io::{self, Read as _},
     net::{Ipv6Addr, SocketAddr},
     path::PathBuf,
     process,
@@ -112,8 +114,11 @@ impl Config {
     /// # Errors
     /// The file cannot be read. The text says why.
     pub fn read_token_file(&mut self) -> Result<(), String> {
+        // A token is much shorter, so its parser rejects a file that is cut here.
+        const MAX_FILE_BYTES: u64 = 64 << 10;
+
         let Some(path) = self.token.as_ref().and_then(|token| token.strip_prefix('@')) else { return Ok(()) };
-        let text = std::fs::read_to_string(path);
+        let text = File::open(path).and_then(|file| io::read_to_string(file.take(MAX_FILE_BYTES)));
         self.token = Some(text.map_err(|error| format!("--token: {path}: {error}"))?);
         Ok(())
     }

@@ -3,6 +3,7 @@
 //! [`Client`] tries all servers within one deadline; [`listing`] and [`download`] read the files of jobs with it. [`enrol`] gets an
 //! identity for a token, [`pki`] reads, checks and renews identities, and [`net`] makes the connections.
 
+pub mod bounded;
 mod client;
 pub mod enrol;
 pub mod failure;

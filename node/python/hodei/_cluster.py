@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote
 
-from ._errors import ConfigError
+from ._errors import ConfigError, InvalidRequest
 from ._local import DevCluster
 from .api import _files, _jobs, _options, _target
 from .api._connection import Connection, Retry
@@ -27,6 +27,8 @@ T = TypeVar("T")
 
 # A local cluster that stops answering does not come back.
 LOCAL_OUTAGE = 30.0
+# More than the 1 MiB that a node accepts, because UTF-16 doubles the size.
+MAX_PIPELINE_FILE_BYTES = 4 << 20
 
 # In the order in which they were opened.
 _clusters: "weakref.WeakKeyDictionary[Cluster, None]" = weakref.WeakKeyDictionary()
@@ -137,7 +139,11 @@ class Cluster:
         replace: str | None = None,
     ) -> Pipeline:
         """Starts the pipeline in a file. It cancels the earlier pipelines of the group `replace`, and waits for their end."""
-        content = Path(file).expanduser().read_bytes()
+        with Path(file).expanduser().open("rb") as opened:
+            content = opened.read(MAX_PIPELINE_FILE_BYTES + 1)
+        if len(content) > MAX_PIPELINE_FILE_BYTES:
+            raise InvalidRequest(f"{file}: expected a pipeline file of at most 1 MiB", code="invalid_argument", field="file")
+
         text = content.decode("utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
         given = {name: value for name, value in (params or {}).items() if value is not None}
         values = {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in given.items()}

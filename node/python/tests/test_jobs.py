@@ -142,3 +142,8 @@ def test_usage_and_a_limit_on_resources(cluster, caplog):
     assert "needs 2 cores, and its limit allows 1.5 cores" in caplog.text
     with pytest.raises(hodei.InvalidRequest, match="since"):
         cluster.usage("last month")
+
+
+def test_an_endless_pipeline_file_is_rejected(cluster: hodei.Cluster) -> None:
+    with pytest.raises(hodei.InvalidRequest, match="at most 1 MiB"):
+        cluster.run_pipeline("/dev/zero")

@@ -125,7 +125,8 @@ pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<BTreeMap<PathBuf
     // Keys are pasted from wherever they were kept, with blanks around them.
     let trimmed =
         |text: String| text.trim_start_matches('\u{feff}').lines().map(str::trim).collect::<Vec<_>>().join("\n");
-    let keys = fs::read_to_string(key).map(trimmed).and_then(|text| IdentityFile::from_buffer(text.as_bytes()));
+    let text = File::open(key).and_then(|file| io::read_to_string(file.take(MAX_KEY_FILE)));
+    let keys = text.map(trimmed).and_then(|text| IdentityFile::from_buffer(text.as_bytes()));
     let keys = keys.and_then(|keys| keys.into_identities().map_err(io::Error::other));
     let keys = keys.map_err(|error| wrong(format!("{}: {error}", key.display())))?;
     if keys.is_empty() {

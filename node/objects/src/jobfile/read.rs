@@ -14,6 +14,8 @@ use crate::bad_toml;
 
 /// The most tables in a text. Each takes over 1 KB while it is read, and `a.a.a` in TOML makes one of two bytes.
 pub(super) const MAX_TABLES: usize = 100_000;
+/// The most values in a TOML text, which is loaded whole before any field is checked. An array may have a million entries.
+const MAX_TOML_VALUES: usize = 1_500_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Format {
@@ -147,6 +149,10 @@ fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, BadJobFile> {
     if tables(text) > MAX_TABLES {
         return Err(BadJobFile::Syntax("expected at most 100,000 tables, lists and dots in keys".to_owned()));
     }
+    if values(text) > MAX_TOML_VALUES {
+        return Err(BadJobFile::Syntax("expected at most 1,500,000 values".to_owned()));
+    }
+
     let mut document = DeTable::parse(text).map_err(|error| BadJobFile::Syntax(bad_toml::tell(text, &error)))?;
     document.get_mut().iter_mut().for_each(|(_, value)| spell_dates(value, text));
     serde_path_to_error::deserialize(toml::Deserializer::from(document)).map_err(|error| {
@@ -160,6 +166,11 @@ fn tables(text: &str) -> usize {
     let makes_table =
         |kind| matches!(kind, TokenKind::Dot | TokenKind::LeftCurlyBracket | TokenKind::LeftSquareBracket);
     Source::new(text).lex().filter(|token| makes_table(token.kind())).count()
+}
+
+/// Roughly the number of values in a TOML text.
+fn values(text: &str) -> usize {
+    Source::new(text).lex().filter(|token| matches!(token.kind(), TokenKind::Comma | TokenKind::Equals)).count()
 }
 
 /// Replaces TOML's dates and times by strings with their spelling: no field has such a type.

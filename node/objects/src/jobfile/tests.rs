@@ -239,3 +239,9 @@ fn a_file_with_too_many_tables_is_refused_before_it_is_read() {
     }
     parse(&format!("{{\"run\": \"\\\"{tables}\"}}")).unwrap();
 }
+
+#[test]
+fn too_many_toml_values_are_rejected_before_they_are_loaded() {
+    let text = format!("limits = [{}]", "1,".repeat(1_500_000));
+    assert_eq!(parse(&text).unwrap_err().to_string(), "expected at most 1,500,000 values");
+}

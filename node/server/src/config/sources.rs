@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use hodei_client::{failure::Failure, files::Files};
+use hodei_client::{bounded, failure::Failure, files::Files};
 use hodei_objects::bad_toml::tell;
 use serde::{Deserialize, Serialize};
 
@@ -189,7 +189,8 @@ impl Settings {
 
 fn read(path: &Path) -> Result<Settings, Failure> {
     let at = path.display();
-    let text = fs::read_to_string(path).map_err(|error| Failure::bad_input(format!("cannot read {at}: {error}")))?;
+    let text =
+        bounded::read_settings(path).map_err(|error| Failure::bad_input(format!("cannot read {at}: {error}")))?;
     let deserializer = toml::Deserializer::parse(&text)
         .map_err(|error| Failure::bad_input(format!("{at}: {}", tell(&text, &error))))?;
     serde_path_to_error::deserialize(deserializer).map_err(|error| {

@@ -4,13 +4,16 @@
 //! port therefore has its own, which is renewed 30 days before its end, if it lacks a name or if another CA is in
 //! use, whereas a node's other certificate is renewed every day. `--http-cert` and `--http-key` replace it.
 
-use std::{fs, path::Path, sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
-use hodei_client::pki::{
-    ca::{self, Authority},
-    host::Host,
-    lineage::has_signed,
-    subject::{Certified, Subject},
+use hodei_client::{
+    bounded,
+    pki::{
+        ca::{self, Authority},
+        host::Host,
+        lineage::has_signed,
+        subject::{Certified, Subject},
+    },
 };
 use hodei_client::{
     failure::Failure,
@@ -172,11 +175,13 @@ impl HttpPort {
 }
 
 fn read(path: &Path, flag: &str) -> Result<String, Failure> {
-    fs::read_to_string(path).map_err(|error| Failure::bad_input(format!("--{flag}: {}: {error}", path.display())))
+    bounded::read_settings(path).map_err(|error| Failure::bad_input(format!("--{flag}: {}: {error}", path.display())))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use hodei_state::ids::{Caller, ClusterId};
 
     use super::*;

@@ -18,7 +18,7 @@
 
 use std::{collections::BTreeMap, env, fmt::Display, fs, time::Duration};
 
-use hodei_client::failure::Failure;
+use hodei_client::{bounded, failure::Failure};
 use hodei_common::{durable, retry::Backoff};
 use hodei_objects::{convert::providers::put_provider, pool};
 use hodei_proto::v1;
@@ -128,7 +128,7 @@ fn from(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<InitialProvider
 
 fn read(path: &str) -> Result<String, Failure> {
     let refused = |why: &dyn Display| Failure::bad_input(format!("HODEI_K8S_KUBECONFIG: {path}: {why}"));
-    let text = fs::read_to_string(path).map_err(|error| refused(&error))?;
+    let text = bounded::read_settings(path).map_err(|error| refused(&error))?;
     check_value(text.as_bytes()).map_err(|_| refused(&"expected up to 64 KiB of text"))?;
     Ok(text)
 }

@@ -1,11 +1,8 @@
 //! `ca add`.
 
-use std::{
-    fs::File,
-    io::{self, Read},
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
+use hodei_client::bounded;
 use hodei_objects::json::{AddedCa, CaRequest};
 use hodei_proto::v1::{AddCaRequest, RequestCaRequest};
 
@@ -15,7 +12,7 @@ use crate::{
     output,
 };
 
-const MAX_CHAIN_BYTES: usize = 64 << 10;
+const MAX_CHAIN_BYTES: u64 = 64 << 10;
 
 /// Add a CA that is not in use yet: one that the cluster creates, or an intermediate CA that your company's CA signs.
 #[derive(Debug, clap::Args)]
@@ -53,15 +50,9 @@ impl Args {
 
 fn read_chain(path: &Path) -> Result<String, Failure> {
     let bad = |why: &dyn std::fmt::Display| Failure::bad_input(format!("--signed {}: {why}", path.display()));
-    let source: Box<dyn Read> = if path.as_os_str() == "-" {
-        Box::new(io::stdin())
-    } else {
-        Box::new(File::open(path).map_err(|error| bad(&error))?)
-    };
-    let mut bytes = Vec::new();
-    source.take(MAX_CHAIN_BYTES as u64 + 1).read_to_end(&mut bytes).map_err(|error| bad(&error))?;
+    let bytes = bounded::read_file_or_stdin(path, MAX_CHAIN_BYTES).map_err(|error| bad(&error))?;
     let text = String::from_utf8_lossy(&bytes);
-    if bytes.len() > MAX_CHAIN_BYTES || !text.contains("-----BEGIN CERTIFICATE-----") {
+    if !text.contains("-----BEGIN CERTIFICATE-----") {
         return Err(bad(&"expected certificates as PEM, at most 64 KiB"));
     }
     if text.contains("PRIVATE KEY-----") {

@@ -1,9 +1,11 @@
 //! Job arrays: reading and sending their entries, and following their tasks.
 
-use std::{fs, io::Read as _, path::Path};
+use std::{io::ErrorKind, path::Path};
 
+use hodei_client::bounded;
 use hodei_objects::jobfile::{Ids, encoding};
 use hodei_proto::v1::{AddEntriesRequest, ArrayStatus, EntriesToCome, JobSpec};
+use hodei_state::array::MAX_TASKS;
 use sha2::{Digest as _, Sha256};
 
 use super::{get::get, merged::MergedLogs, selector, wait::wait_until_ended};
@@ -26,15 +28,12 @@ const MAX_FILE_BYTES: u64 = 64 << 20;
 /// The file cannot be read, is too large or is no text.
 pub fn read_entries(path: &Path) -> Result<(Vec<String>, Option<Ids>), Failure> {
     let name = path.display();
-    let cannot = |error: std::io::Error| Failure::bad_input(format!("cannot read {name}: {error}")).of("array.entries");
-    let mut bytes = Vec::new();
-    let read = if path.as_os_str() == "-" {
-        std::io::stdin().lock().take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)
-    } else {
-        fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
-    };
-    read.map_err(cannot)?;
     let wrong = |problem: String| Failure::bad_input(format!("array.entries: {problem}")).of("array.entries");
+    let bytes = bounded::read_file_or_stdin(path, MAX_FILE_BYTES).map_err(|error| match error.kind() {
+        ErrorKind::FileTooLarge => wrong(error.to_string()),
+        _ => Failure::bad_input(format!("cannot read {name}: {error}")).of("array.entries"),
+    })?;
+
     let Lines { entries, ids, blank } = Lines::of(&bytes).map_err(wrong)?;
     if blank > 0 {
         output::note(format_args!("note: skipped {blank} blank line{} in {name}", if blank == 1 { "" } else { "s" }));
@@ -50,9 +49,6 @@ struct Lines {
 
 impl Lines {
     fn of(bytes: &[u8]) -> Result<Self, String> {
-        if bytes.len() as u64 > MAX_FILE_BYTES {
-            return Err("expected at most 64 MiB".to_owned());
-        }
         let mut text = encoding::decode(bytes).map_err(|bad| bad.to_string())?;
         if !text.contains('\n') {
             // The output of `find . -print0` begins like UTF-16 without a byte order mark.
@@ -61,7 +57,13 @@ impl Lines {
             }
             text = text.replace('\r', "\n");
         }
+
+        // Count before copying: a short entry takes many times its size in memory.
         let lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty());
+        if lines.clone().nth(MAX_TASKS as usize).is_some() {
+            return Err("expected at most 1,000,000 tasks".to_owned());
+        }
+
         let (numbers, entries): (Vec<u32>, Vec<_>) = lines.map(|(number, line)| (number, line.to_owned())).unzip();
         let last = *numbers.last().ok_or("expected a file with a line for each task")?;
         let ids = (last as usize != entries.len()).then(|| Ids::of(&numbers)).transpose();
@@ -179,5 +181,12 @@ mod tests {
         let array = many.array.unwrap();
         assert!(array.entries.is_empty());
         assert_eq!(array.entries_to_come.unwrap().count, 2_000);
+    }
+
+    #[test]
+    fn too_many_lines_are_rejected_while_they_are_read() {
+        let most = "a\n".repeat(MAX_TASKS as usize);
+        assert_eq!(Lines::of(format!("{most}\n").as_bytes()).unwrap().entries.len(), MAX_TASKS as usize);
+        assert_eq!(Lines::of(format!("{most}a").as_bytes()).err().unwrap(), "expected at most 1,000,000 tasks");
     }
 }

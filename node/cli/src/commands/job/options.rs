@@ -2,12 +2,13 @@
 
 use std::{
     collections::BTreeMap,
-    io::Read as _,
-    path::PathBuf,
+    io::ErrorKind,
+    path::{Path, PathBuf},
     str::FromStr,
     time::{SystemTime, UNIX_EPOCH},
 };
 
+use hodei_client::bounded;
 use hodei_objects::{
     convert::{
         files::{add_bundles, upstream_jobs},
@@ -401,7 +402,7 @@ pub fn attach(job: &mut QueueJobRequest, digests: &[String]) {
 ///
 /// # Errors
 /// Bad input, named by file and field.
-pub fn read_file(path: &PathBuf) -> Result<JobFile, Failure> {
+pub fn read_file(path: &Path) -> Result<JobFile, Failure> {
     let (text, name) = read_text(path, "job")?;
     jobfile::parse(&text).map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))
 }
@@ -410,19 +411,13 @@ pub fn read_file(path: &PathBuf) -> Result<JobFile, Failure> {
 ///
 /// # Errors
 /// The file cannot be read, is too large or is no text.
-pub fn read_text(path: &PathBuf, what: &str) -> Result<(String, String), Failure> {
+pub fn read_text(path: &Path, what: &str) -> Result<(String, String), Failure> {
     let stdin = path.as_os_str() == "-";
     let name = if stdin { "standard input".to_owned() } else { path.display().to_string() };
-    let cannot = |error: std::io::Error| Failure::bad_input(format!("cannot read {name}: {error}"));
-    let mut bytes = Vec::new();
-    let read = if stdin {
-        std::io::stdin().lock().take(MAX_FILE + 1).read_to_end(&mut bytes)
-    } else {
-        std::fs::File::open(path).and_then(|file| file.take(MAX_FILE + 1).read_to_end(&mut bytes))
-    };
-    if read.map_err(cannot)? as u64 > MAX_FILE {
-        return Err(Failure::bad_input(format!("{name}: expected a {what} file of at most 8 MiB")));
-    }
+    let bytes = bounded::read_file_or_stdin(path, MAX_FILE).map_err(|error| match error.kind() {
+        ErrorKind::FileTooLarge => Failure::bad_input(format!("{name}: expected a {what} file of at most 8 MiB")),
+        _ => Failure::bad_input(format!("cannot read {name}: {error}")),
+    })?;
     let text = encoding::decode(&bytes).map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))?;
     Ok((text, name))
 }

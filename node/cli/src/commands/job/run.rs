@@ -81,7 +81,7 @@ impl Args {
         if part.input && self.file.as_ref().is_some_and(|file| file.as_os_str() == "-") {
             return Err(Failure::bad_input("--file: expected a path, because --interactive needs stdin").of("--file"));
         }
-        let file = self.file.as_ref().map_or_else(|| Ok(JobFile::default()), read_file)?;
+        let file = self.file.as_deref().map_or_else(|| Ok(JobFile::default()), read_file)?;
         output::warn(unread_directives(&self.command).as_slice());
         self.options.inherit(global, &self.command).await?;
         if part == InputMode::NONE && self.file.is_none_or(|file| file.as_os_str() != "-") {

@@ -3,9 +3,13 @@
 //! A single job prints a single result or error. With several jobs, one failure does not stop the others: stderr
 //! names the job, and the exit code is not 0. If the cluster does not answer, no further job is tried.
 
-use std::{collections::BTreeSet, io::Read as _};
+use std::{
+    collections::BTreeSet,
+    io::{self, Read},
+};
 
 use futures::{StreamExt as _, stream};
+use hodei_client::bounded;
 use hodei_objects::json;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
@@ -20,6 +24,8 @@ use crate::{
 const MAX_CONCURRENT_REQUESTS: usize = 64;
 /// The size limit of stdin, in bytes: more than a million ids.
 const MAX_STDIN_BYTES: u64 = 64 << 20;
+/// More than the whole ids that fit into [`MAX_STDIN_BYTES`]. Shorter lines take many times their size in memory.
+const MAX_STDIN_LINES: usize = 2_000_000;
 
 /// The jobs that a command line names.
 #[derive(Debug, clap::Args)]
@@ -51,8 +57,7 @@ impl Jobs {
     pub async fn named(self, client: &Client) -> Result<JobSelection, Failure> {
         let mut input = String::new();
         if self.jobs.iter().any(|text| text == "-") {
-            let read = std::io::stdin().lock().take(MAX_STDIN_BYTES).read_to_string(&mut input);
-            read.map_err(|error| Failure::bad_input(format!("cannot read stdin: {error}")))?;
+            input = read_ids(io::stdin().lock())?;
         }
         let is_list = !input.is_empty() || self.jobs.len() > 2;
         let named = JobSelection::of(self.jobs, &input);
@@ -61,6 +66,16 @@ impl Jobs {
         }
         Ok(JobSelection { texts: named.texts.into_iter().map(|job| task_of(&job, self.task)).collect(), ..named })
     }
+}
+
+fn read_ids(stdin: impl Read) -> Result<String, Failure> {
+    let input = bounded::read(stdin, MAX_STDIN_BYTES)
+        .and_then(|bytes| io::read_to_string(bytes.as_slice()))
+        .map_err(|error| Failure::bad_input(format!("cannot read stdin: {error}")))?;
+    if input.lines().nth(MAX_STDIN_LINES).is_some() {
+        return Err(Failure::bad_input("stdin: expected at most 2,000,000 lines"));
+    }
+    Ok(input)
 }
 
 /// `job tasks --output quiet` prints numbers, and one of four digits may be the end of any job's id. So a list of short numbers
@@ -272,5 +287,12 @@ mod tests {
         let (ended, asked) = each(vec!["silent".to_owned(); 1_000]).await;
         assert_eq!(ended, Err((code::UNREACHABLE, "done for 0 of 1000 jobs: no answer".to_owned())));
         assert!(asked <= MAX_CONCURRENT_REQUESTS + 1, "{asked}");
+    }
+
+    #[test]
+    fn too_many_ids_are_rejected_and_not_truncated() {
+        assert!(read_ids(io::repeat(b'a')).unwrap_err().message.ends_with("at most 64 MiB"));
+        let short_lines = "a\n".repeat(MAX_STDIN_LINES + 1);
+        assert!(read_ids(short_lines.as_bytes()).unwrap_err().message.ends_with("at most 2,000,000 lines"));
     }
 }

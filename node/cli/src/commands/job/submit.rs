@@ -109,7 +109,7 @@ impl Args {
         if self.file.is_none() && self.command.is_empty() {
             return Err(Failure::bad_input(NO_COMMAND).coded("usage").of("command"));
         }
-        let file = self.file.as_ref().map_or_else(|| Ok(JobFile::default()), read_file)?;
+        let file = self.file.as_deref().map_or_else(|| Ok(JobFile::default()), read_file)?;
         if self.pipeline.is_some() {
             self.options.team.ignore_variable(file.team.as_deref());
         }

@@ -10,6 +10,7 @@ use std::{
     thread,
 };
 
+use hodei_client::bounded;
 use hodei_objects::jobfile::{BadJobFile, encoding};
 use serde::de::IgnoredAny;
 use tokio::sync::mpsc;
@@ -59,10 +60,12 @@ fn pass_on(mut input: impl BufRead, parts: &mpsc::Sender<InputItem>) {
         let Some(line) = next(&mut input) else { return };
         if let Ok(bytes) = &line
             && is_first
+            // Endless blank lines must not fill the memory.
+            && before.len() as u64 <= MAX_LINE_BYTES
         {
             before.extend_from_slice(bytes);
             if begins_document(bytes) {
-                let _ = parts.blocking_send(InputItem::Whole(whole(before, input)));
+                let _ = parts.blocking_send(InputItem::Whole(whole(&before, input)));
                 return;
             }
         }
@@ -103,11 +106,11 @@ fn begins_document(line: &[u8]) -> bool {
     is_wide || text.starts_with('[') || text.starts_with('{') && is_open()
 }
 
-fn whole(mut bytes: Vec<u8>, input: impl Read) -> Result<Vec<Line>, Failure> {
-    let read = input.take(MAX_DOCUMENT_BYTES).read_to_end(&mut bytes);
-    if read.map_err(|error| Failure::other(format!("cannot be read: {error}")))? as u64 == MAX_DOCUMENT_BYTES {
-        return Err(Failure::bad_input("expected at most 256 MiB, or a file with one job on each line"));
-    }
+fn whole(start: &[u8], rest: impl Read) -> Result<Vec<Line>, Failure> {
+    let bytes = bounded::read(start.chain(rest), MAX_DOCUMENT_BYTES).map_err(|error| match error.kind() {
+        io::ErrorKind::FileTooLarge => Failure::bad_input(format!("{error}, or a file with one job on each line")),
+        _ => Failure::other(format!("cannot be read: {error}")),
+    })?;
     jobs(&encoding::decode(&bytes).map_err(|bad| Failure::bad_input(bad.to_string()))?)
 }
 
@@ -140,6 +143,9 @@ fn jobs(text: &str) -> Result<Vec<Line>, Failure> {
             return Err(wrong(line + error.line().saturating_sub(1), what));
         }
         let (this, after) = job.split_at(values.byte_offset());
+        if this.len() as u64 > MAX_LINE_BYTES {
+            return Err(wrong(line, "expected a job of at most 8 MiB"));
+        }
         jobs.push(Line { number: line as u64, text: Ok(this.to_owned()) });
         line += skipped(job, after);
         rest = after;
@@ -207,5 +213,11 @@ mod tests {
             let said = whole(text).await.unwrap_err();
             assert!(said.starts_with(expected), "{said}");
         }
+    }
+
+    #[test]
+    fn a_job_in_a_document_has_the_size_limit_of_a_line() {
+        let document = format!("[\n{{\"run\": \"{}\"}}]", "x".repeat(8 << 20));
+        assert!(jobs(&document).unwrap_err().message.starts_with("line 2: expected a job of at most 8 MiB"));
     }
 }

@@ -32,6 +32,7 @@ use std::{
 use hodei_objects::{error::code::UNKNOWN_JOB, json::SubmittedJob};
 use hodei_proto::v1::{Job, JobSelector, JobState, ListTasksRequest};
 use hodei_slurm::{VERSION, batch::REFUSED_FILE};
+use hodei_state::validate::MAX_SPEC;
 
 use self::{
     launch::{Form, Launch},
@@ -166,7 +167,12 @@ fn read_script(flags: &Flags, operands: &[String]) -> Result<Script, Failure> {
         }
         (None, _) => {
             let path = operands.first().map_or("-", String::as_str);
-            let (text, source) = read_text(&path.into(), SCRIPT).map_err(|failure| failure.of(SCRIPT))?;
+            let (text, source) = read_text(Path::new(path), SCRIPT).map_err(|failure| failure.of(SCRIPT))?;
+            // Parsed directives take many times their size in memory.
+            if text.len() > MAX_SPEC {
+                return Err(Failure::bad_input("command: expected at most 1 MiB for the whole job").of("command"));
+            }
+
             let name = Path::new(path).file_name().and_then(|name| name.to_str()).filter(|name| *name != "-");
             let arguments = operands.iter().skip(1).cloned().collect();
             Ok(Script { text, source, name: name.unwrap_or("sbatch").to_owned(), arguments })

@@ -321,3 +321,12 @@ fn tasks_that_fit_no_worker_get_the_fewest_machines_that_do() {
         assert_eq!((spec.machines, cores, spec.env["SLURM_TASKS_PER_NODE"].as_str()), expected, "{directive}");
     }
 }
+
+#[test]
+fn an_oversized_script_is_rejected_before_it_is_parsed() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, format!("#!/bin/sh\n#SBATCH{}", " -H".repeat(400_000))).unwrap();
+    let (flags, operands) = Flags::parse(&SBATCH, &[file.path().display().to_string()], "flags").unwrap();
+
+    assert!(read_script(&flags, &operands).err().unwrap().message.contains("at most 1 MiB"));
+}
