@@ -2,7 +2,10 @@
 //!
 //! A table has two forms. In a pipe it keeps the columns and the UTC times that scripts know. On a terminal it is for people
 //! ([`people`]).
+//!
+//! This module [escapes](escape) the control characters in what it prints. A job's own output does not pass through it.
 
+mod escape;
 mod people;
 
 use std::{
@@ -14,15 +17,18 @@ use std::{
 
 use clap::ValueEnum;
 use comfy_table::{Table, presets};
-use hodei_client::failure::{CommandResult, Failure};
+use hodei_client::{
+    failure::{CommandResult, Failure},
+    stdio,
+};
 use hodei_objects::json;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::Serialize;
 use tokio::time::sleep;
 
-pub use hodei_client::stdio::{line, line_to_reader};
 pub use hodei_objects::json::{role, shown as party};
 
+pub use self::escape::one_line;
 #[cfg(test)]
 pub use self::people::as_on_terminal;
 pub use self::people::{duration_between, is_terminal, local_zone, shown_time, time_text};
@@ -62,7 +68,7 @@ pub fn print(format: Format, output: &impl Output) -> Result<(), Failure> {
     match format {
         Format::Table | Format::Csv => text(&output.table()),
         Format::Json => pretty(&json::value(output.json())),
-        Format::Quiet => text(&output.quiet()),
+        Format::Quiet => data(&output.quiet()),
     }
 }
 
@@ -97,6 +103,24 @@ pub fn print_list<T: Serialize, const N: usize>(
     Ok(0)
 }
 
+/// Prints a line to stdout.
+///
+/// # Errors
+/// As [`print()`].
+pub fn line(text: &str) -> Result<(), Failure> {
+    line_to_reader(text).map(drop)
+}
+
+/// As [`line()`], for a command that has more lines to print. Returns whether anybody still reads them.
+pub fn line_to_reader(text: &str) -> Result<bool, Failure> {
+    stdio::line_to_reader(&escape::lines(text))
+}
+
+/// Prints what a program must get unchanged, such as CSV or a template's file. It is escaped only on a terminal.
+pub fn data(data: &str) -> Result<(), Failure> {
+    if data.is_empty() || is_terminal() { text(data) } else { stdio::line(data) }
+}
+
 fn text(text: &str) -> Result<(), Failure> {
     if text.is_empty() { Ok(()) } else { line(text) }
 }
@@ -126,7 +150,7 @@ static HAS_STATUS: AtomicBool = AtomicBool::new(false);
 /// Shows a line on the terminal that other output replaces.
 pub fn status(text: &str) {
     let mut err = io::stderr().lock();
-    let _ = write!(err, "\r\x1b[K{text}").and_then(|()| err.flush());
+    let _ = write!(err, "\r\x1b[K{}", one_line(text)).and_then(|()| err.flush());
     HAS_STATUS.store(true, Ordering::Relaxed);
 }
 
@@ -142,7 +166,7 @@ pub fn clear_status() {
 pub fn note(text: impl std::fmt::Display) {
     clear_status();
     // If stderr is gone, too, nobody is left to tell.
-    let _ = writeln!(io::stderr().lock(), "{text}");
+    let _ = writeln!(io::stderr().lock(), "{}", escape::lines(&text.to_string()));
 }
 
 /// Prints the warnings of an answer on stderr.
@@ -198,7 +222,7 @@ fn render_table(header: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) ->
     table.load_preset(presets::NOTHING).set_header(titles.iter().map(|title| title.unwrap_or_default()));
     for row in rows {
         is_shown.iter_mut().zip(&row).for_each(|(is_shown, cell)| *is_shown |= !cell.is_empty());
-        table.add_row(row);
+        table.add_row(row.iter().map(|cell| one_line(cell)));
     }
     for ((column, is_shown), title) in table.column_iter_mut().zip(is_shown).zip(titles) {
         column.set_padding((0, 2));
@@ -214,8 +238,14 @@ fn render_table(header: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) ->
 #[must_use]
 pub fn fields<const N: usize>(width: usize, fields: [(&str, String); N]) -> String {
     let shown = fields.into_iter().filter(|(_, value)| !value.is_empty());
-    let lines = shown.filter_map(|(name, value)| Some(format!("{:<width$}{value}", people::title(name)?)));
+    let lines = shown.filter_map(|(name, value)| Some(field(width, people::title(name)?, &value)));
     lines.collect::<Vec<_>>().join("\n")
+}
+
+/// One line of [`fields`].
+#[must_use]
+pub fn field(width: usize, name: &str, value: &str) -> String {
+    format!("{name:<width$}{}", one_line(value))
 }
 
 /// Whether a terminal would hide this character, or take it as a command.
@@ -280,5 +310,12 @@ mod tests {
         let text = |owner: &str| table(["ID", "FOR?", "OWNER?", "END"], [["1", "", owner, ""].map(str::to_owned)]);
         assert_eq!(text(""), "ID  END\n1");
         assert_eq!(text("ana"), "ID  OWNER  END\n1   ana");
+    }
+
+    #[test]
+    fn a_value_neither_controls_the_terminal_nor_adds_a_row() {
+        let value = || "\x1b[2J\nb".to_owned();
+        assert_eq!(table(["WHY", "ID"], [[value(), "1".to_owned()]]), "WHY           ID\n\\u{1b}[2J\\nb  1");
+        assert_eq!(fields(5, [("why", value())]), r"why  \u{1b}[2J\nb");
     }
 }

@@ -35,8 +35,8 @@ impl Output for Findings {
             return format!("node {} has found nothing to do", self.by);
         }
         let text = self.findings.iter().map(|Finding { severity, message, command, .. }| match command {
-            Some(command) => format!("{severity}: {message}\n  {command}"),
-            None => format!("{severity}: {message}"),
+            Some(command) => format!("{severity}: {}\n  {command}", output::one_line(message)),
+            None => format!("{severity}: {}", output::one_line(message)),
         });
         text.collect::<Vec<_>>().join("\n")
     }

@@ -123,7 +123,8 @@ fn line(event: &ExecutionEvent, format: Format) -> String {
     match format {
         Format::Table | Format::Csv => {
             let at = output::time_text(event.at_ms).unwrap_or_default();
-            format!("{:<10} {at:<24} {:<20} {}", position(event), event.kind, text(event)).trim_end().to_owned()
+            let line = format!("{:<10} {at:<24} {:<20} {}", position(event), event.kind, text(event));
+            output::one_line(line.trim_end()).into_owned()
         }
         Format::Json => json::value(json::Event::from(event)).to_string(),
         Format::Quiet => position(event),

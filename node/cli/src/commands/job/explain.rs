@@ -60,7 +60,7 @@ impl Output for SchedulingDecision {
         let mut lines = Vec::new();
         let mut add = |name: &str, value: String| {
             if !value.is_empty() {
-                lines.push(format!("{name:<11}{value}"));
+                lines.push(output::field(11, name, &value));
             }
         };
         add("id", answer.job_id.clone());
@@ -90,7 +90,7 @@ impl Output for SchedulingDecision {
         let unserved = ["no_worker", "none_suits"].contains(&answer.blocker.as_str());
         let told = answer.pools.iter().filter(|pool| pool.verdict != "other_images" || unserved);
         for pool in told {
-            lines.push(format!("pool {}: {}", pool.pool, pool_text(pool)));
+            lines.push(format!("pool {}: {}", pool.pool, output::one_line(&pool_text(pool))));
         }
         if answer.workers_left_off > 0 {
             lines.push(format!("and {} more", answer.workers_left_off));

@@ -118,7 +118,7 @@ impl Args {
             output::note(format_args!("note: the entries, values and messages of the array are {private}"));
         }
         if is_csv {
-            csv(&tasks).try_for_each(|record| output::line(&record))?;
+            csv(&tasks).try_for_each(|record| output::data(&record))?;
         } else {
             output::print(global.output, &Tasks(tasks))?;
         }

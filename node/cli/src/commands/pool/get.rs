@@ -57,7 +57,7 @@ impl Output for Pool {
             (self.max_age_ms > 0).then(|| ("max age", time(self.max_age_ms).to_string())),
         ];
         let lines = lines.into_iter().chain(if_set.into_iter().flatten());
-        lines.map(|(name, value)| format!("{name:<11}{value}")).collect::<Vec<_>>().join("\n")
+        lines.map(|(name, value)| output::field(11, name, &value)).collect::<Vec<_>>().join("\n")
     }
 
     fn json(&self) -> impl Serialize {

@@ -49,7 +49,7 @@ impl Output for Schedule {
         lines.extend(self.last_success.as_ref().map(|run| ("succeeded", output::shown_time(run.at.as_ref()))));
         let expected = |ms| ("expects", format!("a success within {}", DurationText(ms)));
         lines.extend(self.expect_success_within_ms.map(expected));
-        let mut text = lines.iter().map(|(name, value)| format!("{name:<11}{value}")).collect::<Vec<_>>().join("\n");
+        let mut text = lines.iter().map(|(name, value)| output::field(11, name, value)).collect::<Vec<_>>().join("\n");
         if !self.runs.is_empty() {
             let older = self.live_runs.iter().filter(|live| self.runs.iter().all(|run| run.id != live.id));
             let rows = self.runs.iter().chain(older).map(|run| {

@@ -1,0 +1,61 @@
+//! Escapes control characters, so that what one user has typed cannot control the terminal of another.
+//!
+//! Unlike [`super::printable`], this keeps combining marks and joiners, which ordinary text has in many languages.
+
+use std::{borrow::Cow, fmt::Write as _};
+
+/// For a cell or a field. Line ends and tabs are escaped too, because they could forge a row.
+#[must_use]
+pub fn one_line(text: &str) -> Cow<'_, str> {
+    escape(text, is_control)
+}
+
+/// For text that is laid out already: line ends and tabs stay. JSON keeps its meaning.
+pub fn lines(text: &str) -> Cow<'_, str> {
+    escape(text, |c| is_control(c) && !matches!(c, '\n' | '\t'))
+}
+
+/// Includes Unicode's line separators, and its controls that reorder text.
+fn is_control(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+fn escape(text: &str, is_escaped: fn(char) -> bool) -> Cow<'_, str> {
+    if !text.contains(is_escaped) {
+        return Cow::Borrowed(text);
+    }
+
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        if !is_escaped(c) {
+            escaped.push(c);
+        } else if c < ' ' {
+            escaped.extend(c.escape_debug());
+        } else {
+            // These characters can stand in a JSON string, so they get its notation.
+            let _ = write!(escaped, "\\u{:04x}", u32::from(c));
+        }
+    }
+    Cow::Owned(escaped)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_control_characters_are_escaped() {
+        assert_eq!(one_line("a\x1b[2J\r\n\t\u{9b}\u{202e}"), r"a\u{1b}[2J\r\n\t\u009b\u202e");
+        assert_eq!(lines("a\x07\r\n\tb"), "a\\u{7}\\r\n\tb");
+
+        let ordinary = "gru\u{308}n हिन्दी 👩\u{200d}🔬 'a' \"b\" C:\\new";
+        assert_eq!(one_line(ordinary), ordinary);
+    }
+
+    #[test]
+    fn json_keeps_its_meaning() {
+        let value = serde_json::json!({ "reason": ('\0'..'\u{2100}').collect::<String>() });
+        let printed = format!("{value:#}");
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&lines(&printed)).unwrap(), value);
+    }
+}
