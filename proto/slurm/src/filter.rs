@@ -123,7 +123,7 @@ impl Filter {
     pub fn admits(&self, row: &Row) -> bool {
         let has = |list: &[String], value: &String| list.is_empty() || list.contains(value);
         has(&self.names, &row.name)
-            && (has(&self.users, &row.user) || row.uid.is_some_and(|uid| self.users.contains(&uid.to_string())))
+            && (self.users.is_empty() || row.user_aliases.iter().any(|alias| self.users.contains(alias)))
             && (row.is_mine || !self.only_mine)
             && has(&self.partitions, &row.partition)
             && has(&self.accounts, &row.account)

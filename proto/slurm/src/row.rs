@@ -114,7 +114,9 @@ pub struct Row {
     pub name: String,
     pub user: String,
     pub uid: Option<u32>,
-    /// The job is the caller's: `--me`.
+    /// The values of `--user` that select the job.
+    pub user_aliases: Vec<String>,
+    /// The job belongs to the caller's identity: `--me`.
     pub is_mine: bool,
     pub account: String,
     pub partition: String,
@@ -267,6 +269,7 @@ pub(crate) mod tests {
             name: name.to_owned(),
             state,
             user: "ada".to_owned(),
+            user_aliases: vec!["ada".to_owned()],
             is_mine: true,
             partition: "main".to_owned(),
             nodes: 1,
@@ -290,6 +293,7 @@ pub(crate) mod tests {
             Row {
                 reason: "JobHeldUser".to_owned(),
                 user: "bob".to_owned(),
+                user_aliases: vec!["bob".to_owned()],
                 is_mine: false,
                 ..job(3, "held", State::Pending)
             },

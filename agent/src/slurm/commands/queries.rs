@@ -82,6 +82,7 @@ pub fn row(job: &Job) -> Row {
         name: text("SLURM_JOB_NAME"),
         user: text("SLURM_JOB_USER"),
         uid: job.variable("SLURM_JOB_UID").parse().ok(),
+        user_aliases: vec![text("SLURM_JOB_USER"), text("SLURM_JOB_UID")],
         is_mine: true,
         account: text("SLURM_JOB_ACCOUNT"),
         partition: text("SLURM_JOB_PARTITION"),

@@ -68,7 +68,8 @@ impl Cluster {
         let view = call.view(&self.handle, false).await?;
         let mut teams: Vec<_> = view.state.teams().map(|team| users::team(&view.state, team)).collect();
         teams.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(ListTeamsResponse { teams, position: Some(describe::position(view.position)) })
+        let caller_name = view.state.name_of(call.caller).unwrap_or_default().to_owned();
+        Ok(ListTeamsResponse { teams, caller_name, position: Some(describe::position(view.position)) })
     }
 
     /// Removes a team.

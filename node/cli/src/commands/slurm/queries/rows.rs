@@ -10,7 +10,10 @@ use hodei_slurm::{
     row::{Array, Row, State},
 };
 use jiff::Timestamp;
-use nix::{sys::signal::Signal, unistd::User};
+use nix::{
+    sys::signal::Signal,
+    unistd::{Uid, User},
+};
 
 use super::nodes::{address, short_name};
 use crate::{commands::slurm::unix_user, output::printable};
@@ -23,8 +26,8 @@ const STOP_SIGNALS: [i32; 2] = [Signal::SIGTERM as i32, Signal::SIGKILL as i32];
 pub struct Translator {
     /// The id of the caller's identity.
     caller: String,
-    /// The caller's Unix user.
-    user: String,
+    /// What names the caller in `--user`: the Unix name and uid, and the identity's name and id.
+    caller_aliases: [String; 4],
     now_ms: i64,
     uids: HashMap<String, Option<u32>>,
     pub workers: HashMap<String, Worker>,
@@ -96,9 +99,15 @@ fn seconds(ms: i64) -> Option<i64> {
 }
 
 impl Translator {
-    pub fn new(caller: String) -> Self {
-        let user = unix_user();
-        Self { caller, user, now_ms: Timestamp::now().as_millisecond(), uids: HashMap::new(), workers: HashMap::new() }
+    pub fn new(caller: String, caller_name: String) -> Self {
+        let caller_aliases = [unix_user(), Uid::current().to_string(), caller_name, caller.clone()];
+        Self {
+            caller,
+            caller_aliases,
+            now_ms: Timestamp::now().as_millisecond(),
+            uids: HashMap::new(),
+            workers: HashMap::new(),
+        }
     }
 
     /// The fields that all rows of a job share.
@@ -113,12 +122,24 @@ impl Translator {
         let cpus = resources.cpu_millis.div_ceil(1_000).max(1) * nodes;
         let tasks = spec.labels.get("slurm.tasks").and_then(|tasks| tasks.parse().ok()).unwrap_or(1).max(1);
         let partition = if job.redacted { NULL } else { DEFAULT_PARTITION };
+
+        let owner_name = first_of(&[&owner.name, &owner.id]);
+        let user = printable(submitter.map_or(owner_name, String::as_str));
+        let uid = submitter.and_then(|user| self.uid(user));
+        let is_mine = owner.id == self.caller;
+
+        // Users may share a Unix name, and anybody can set the label. So no alias of the caller selects another user's job.
+        let mut user_aliases = vec![user.clone(), owner_name.to_owned()];
+        user_aliases.extend(uid.map(|uid| uid.to_string()));
+        user_aliases.retain(|alias| is_mine || !self.caller_aliases.contains(alias));
+
         Row {
             number: of_job(&job.id).into(),
             name: printable(first_of(&[name, NULL])),
-            user: printable(submitter.map_or_else(|| first_of(&[&owner.name, &owner.id]), String::as_str)),
-            uid: submitter.and_then(|user| self.uid(user)),
-            is_mine: submitter.map_or(owner.id == self.caller, |user| *user == self.user),
+            user,
+            uid,
+            user_aliases,
+            is_mine,
             account: first_of(&[&spec.team, &spec.charged_team]).to_owned(),
             partition: first_of(&[&spec.queue, partition]).to_owned(),
             priority: spec.priority.into(),
@@ -314,13 +335,14 @@ fn add_files(row: &mut Row, spec: &JobSpec, batch: &Batch) {
 #[cfg(test)]
 mod tests {
     use hodei_proto::v1::{self, ArrayStatus};
+    use hodei_slurm::filter::Filter;
 
     use super::*;
 
     const ID: &str = "0199a1b2-c3d4-7e5f-8a9b-0c1d12345678";
 
     fn rows(job: &Job, tasks: &[Task]) -> Vec<String> {
-        let mut translator = Translator::new(String::new());
+        let mut translator = Translator::new(String::new(), String::new());
         for name in ["a", "b"] {
             translator.workers.insert(name.to_owned(), Worker { hostname: format!("{name}.lab"), ..Worker::default() });
         }
@@ -383,5 +405,27 @@ mod tests {
         assert_eq!(rows(&job, &tasks), expected);
         job.spec = Some(JobSpec { machines: 2, ..JobSpec::default() });
         assert_eq!(rows(&job, &tasks[..2]), ["12345678 12345678 R 0:0 [a,b] "]);
+    }
+
+    #[test]
+    fn a_unix_name_does_not_make_the_job_of_another_user_mine() {
+        let login = unix_user();
+        let mut translator = Translator::new("id-of-me".to_owned(), "me".to_owned());
+        let jobs = [("me", login.as_str()), ("me", "laptop"), ("other", &login), ("other", "me"), ("other", "desk")];
+        let rows = jobs.map(|(owner, submitter)| {
+            let owner = v1::Identity { id: format!("id-of-{owner}"), name: owner.to_owned(), ..Default::default() };
+            let spec =
+                JobSpec { labels: [("slurm.user".to_owned(), submitter.to_owned())].into(), ..JobSpec::default() };
+            translator.common(&Job { id: ID.to_owned(), submitted_by: Some(owner), spec: Some(spec), ..Job::default() })
+        });
+        let selected = |filter: Filter| (0..rows.len()).filter(|at| filter.admits(&rows[*at])).collect::<Vec<_>>();
+        let of_user = |user: &str| selected(Filter { users: vec![user.to_owned()], ..Filter::default() });
+
+        assert_eq!(selected(Filter { only_mine: true, ..Filter::default() }), [0, 1]);
+        assert_eq!(of_user("me"), [0, 1]);
+        assert_eq!(of_user(&login), [0]);
+        assert!(!of_user(&Uid::current().to_string()).contains(&2));
+        assert_eq!(of_user("other"), [2, 3, 4]);
+        assert_eq!(of_user("desk"), [4]);
     }
 }

@@ -9,8 +9,8 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use hodei_client::pki::person::Person;
 use hodei_objects::error::code::{AMBIGUOUS, UNKNOWN_JOB, UNKNOWN_WORKER};
 use hodei_proto::v1::{
-    GetAvailableWorkersRequest, GetJobRequest, Job, JobSelector, JobState, ListJobsRequest, ListTasksRequest, Task,
-    Worker,
+    GetAvailableWorkersRequest, GetJobRequest, Job, JobSelector, JobState, ListJobsRequest, ListTasksRequest,
+    ListTeamsRequest, Task, Worker,
 };
 use hodei_slurm::{
     filter::Filter,
@@ -19,7 +19,13 @@ use hodei_slurm::{
 };
 
 use super::rows::{Translator, is_gang, task_numbers};
-use crate::{Global, client::Client, commands::worker::read_workers, exit::Failure, identity::Target};
+use crate::{
+    Global,
+    client::Client,
+    commands::worker::read_workers,
+    exit::{Failure, code},
+    identity::Target,
+};
 
 pub const CONCURRENT_REQUESTS: usize = 32;
 /// More jobs or workers than these are listed, instead of being read one by one.
@@ -53,10 +59,13 @@ pub async fn rows(global: &Global, scope: Scope<'_>) -> Result<Vec<Row>, Failure
 pub async fn read(global: &Global, scope: Scope<'_>) -> Result<Vec<Entry>, Failure> {
     let client = &global.client()?;
     let caller = Person::read(&Target::resolve(global)?.identity)?.certificate.id().to_owned();
-    let mut translator = Translator::new(caller);
     let numbers: BTreeSet<_> = scope.filter.jobs.iter().map(|job| job.number).collect();
     let jobs =
         if numbers.is_empty() { list(client, scope, |_| true).await? } else { named(client, scope, numbers).await? };
+
+    let needs_name = !scope.filter.users.is_empty() && !jobs.is_empty();
+    let name = if needs_name { caller_name(client, &caller, &jobs).await? } else { String::new() };
+    let mut translator = Translator::new(caller, name);
     let mut jobs: Vec<_> = jobs.into_iter().map(|job| (translator.common(&job), job)).collect();
     // A named job that does not pass the filter still shows that its id is valid.
     jobs.retain(|(common, _)| !scope.filter.jobs.is_empty() || scope.filter.admits(common));
@@ -71,6 +80,19 @@ pub async fn read(global: &Global, scope: Scope<'_>) -> Result<Vec<Entry>, Failu
         id: job.id,
     };
     Ok(jobs.into_iter().zip(tasks).map(entry).collect())
+}
+
+/// The name of the caller's identity, which is not in its certificate. Empty if it is not known.
+async fn caller_name(client: &Client, caller: &str, jobs: &[Job]) -> Result<String, Failure> {
+    if let Some(owner) = jobs.iter().filter_map(|job| job.submitted_by.as_ref()).find(|owner| owner.id == caller) {
+        return Ok(owner.name.clone());
+    }
+    match client.read(&ListTeamsRequest {}).await {
+        Ok(answer) => Ok(answer.caller_name),
+        Err(failure) if failure.exit == code::UNREACHABLE => Err(failure),
+        // Releases before 0.5.0 have no teams.
+        Err(_) => Ok(String::new()),
+    }
 }
 
 /// Lists jobs from the newest on, as long as `goes_on` says so after a page. Returns the oldest first.
