@@ -227,7 +227,7 @@ pub async fn readable_job(
     match &found {
         Found::Kept(job) => call.check_read_job(state, *job)?,
         Found::Archived(it) => {
-            call.check_read(state, format_args!("job {}", it.id), privacy::ownership(state, &it.job))?;
+            call.check_read(state, "job", it.id, privacy::ownership(state, &it.job))?;
         }
     }
     Ok(found)

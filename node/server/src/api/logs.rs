@@ -118,7 +118,7 @@ impl Logs {
         }
         if !pipeline.is_empty() {
             let pipeline = find::pipeline(&state, &pipeline, call.caller)?;
-            call.check_read(&state, format_args!("pipeline {}", pipeline.id), Some(pipeline.ownership()))?;
+            call.check_read(&state, "pipeline", pipeline.id, Some(pipeline.ownership()))?;
             let of_pipeline = state.pipeline_jobs(pipeline.id, None).chain(state.jobs_before_retry(pipeline));
             let of_pipeline: Vec<_> = of_pipeline
                 .map(|job| job.id)

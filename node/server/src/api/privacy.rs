@@ -4,7 +4,7 @@
 //! [`Call::filter`]. The handler of content calls [`Call::check_read`] first. A [`Redact`] lists the fields that stay, so a new
 //! field of a job, a pipeline or a schedule is private until it is listed.
 
-use std::mem::take;
+use std::{fmt::Display, mem::take};
 
 use hodei_common::blocking::spawn_blocking;
 use hodei_objects::convert::files::hex;
@@ -19,7 +19,7 @@ use hodei_state::{
 use tonic::Status;
 
 use super::Call;
-use crate::error;
+use crate::{audit, error};
 
 impl Call {
     /// An answer without what the caller may not read.
@@ -31,22 +31,25 @@ impl Call {
         answer
     }
 
-    /// Checks that the caller may read the content of an object, which `what` names.
+    /// Checks that the caller may read the content of an object. `noun` is its kind, such as `job`.
     ///
     /// # Errors
     /// The object is private to others.
     pub fn check_read(
         self,
         state: &State,
-        what: std::fmt::Arguments<'_>,
+        noun: &str,
+        id: impl Display,
         ownership: Option<Ownership>,
     ) -> Result<(), Status> {
         if state.may_read(self.viewer(), || ownership.clone()) {
             return Ok(());
         }
+
+        audit::about(|| Some(id.to_string()));
         let owner = ownership.as_ref().map_or_else(|| "its owner".to_owned(), |it| state.shown(it.owner));
         let team = ownership.and_then(|it| it.team).map(|team| format!(" and team {team}")).unwrap_or_default();
-        Err(error::not_allowed(format!("{what} is private to {owner}{team}")))
+        Err(error::not_allowed(format!("{noun} {id} is private to {owner}{team}")))
     }
 
     /// [`Call::check_read`] for a job in the state.
@@ -54,7 +57,7 @@ impl Call {
     /// # Errors
     /// The job is private to others.
     pub fn check_read_job(self, state: &State, job: JobId) -> Result<(), Status> {
-        self.check_read(state, format_args!("job {job}"), state.job_ownership(job))
+        self.check_read(state, "job", job, state.job_ownership(job))
     }
 
     /// The bundles among these that the caller may neither read nor give to a job.

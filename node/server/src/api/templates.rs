@@ -25,6 +25,7 @@ use tonic::Status;
 
 use super::{Call, privacy::may_read_about};
 use crate::{
+    audit,
     definitions::{
         self, Remark, bad_file,
         templates::{check_read, file, find},
@@ -95,6 +96,7 @@ impl Templates {
     pub async fn get_template(&self, call: Call, request: GetTemplateRequest) -> Result<GetTemplateResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
         let (name, _) = templates::template_and_version(&request.name)?;
+        audit::about(|| Some(name.to_owned()));
         check_read(&state, call.viewer(), name)?;
         let template = templates::template(&state, name, find(&state, &request.name)?);
         let file = file(&self.handle, &state, &request.name).await?;

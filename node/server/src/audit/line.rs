@@ -37,13 +37,16 @@ pub enum Endpoint {
 }
 
 impl Endpoint {
-    /// What a request asks for, and whether the audit log follows it. `None` if there is no such operation.
+    /// What a request asks for, and whether that is a change. `None` if there is no such operation.
     #[must_use]
     pub fn of<T>(request: &http::Request<T>) -> Option<(Self, bool)> {
         let path = request.uri().path();
         if operations::is_rpc(path) {
             let operation = operations::find_rpc(path)?;
             return Some((Self::Rpc(operation.rpc?), operation.is_audited));
+        }
+        if path.starts_with(operations::AGENTS) {
+            return Some((Self::Route("GET", operations::AGENTS), false));
         }
         let (route, operation) = operations::find_route(request.method(), path).ok()??;
         Some((Self::Route(route.method, route.path), operation.is_audited))

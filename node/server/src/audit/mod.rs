@@ -9,6 +9,8 @@
 //! answer begins. Only an upload and a stream of submissions have their line at their end, the latter with their number. No
 //! line has a value, an argument or a variable. Requests never wait for the log: lines that it cannot take are counted.
 //!
+//! Reads, and the calls of agents and nodes, have an entry too, but their line is written only if they are refused.
+//!
 //! [`scan`] reads the files back.
 
 mod fold;
@@ -79,6 +81,27 @@ impl Log {
         }
     }
 
+    /// Answers a request that gets a line only if its handler refuses it.
+    ///
+    /// # Errors
+    /// Never.
+    pub async fn follow_refusal(
+        &self,
+        by: Actor,
+        did: Endpoint,
+        answering: impl Future<Output = Result<http::Response<Body>, Infallible>>,
+    ) -> Result<http::Response<Body>, Infallible> {
+        let entry = self.entry(Line::new(by, did), Recorded::IfRefused);
+        let response = CURRENT.scope(entry.clone(), answering).await?;
+        entry.end(failure(&response));
+
+        Ok(match did {
+            // A gRPC stream may be refused in its trailers.
+            Endpoint::Rpc(_) => response.map(|inner| Body::new(AuditedBody { inner, entry })),
+            Endpoint::Route(..) => response,
+        })
+    }
+
     /// Answers a request that changes something, and notes what became of it.
     ///
     /// # Errors
@@ -89,8 +112,7 @@ impl Log {
         did: Endpoint,
         answering: impl Future<Output = Result<http::Response<Body>, Infallible>>,
     ) -> Result<http::Response<Body>, Infallible> {
-        let line = Mutex::new(Some(Line::new(by, did)));
-        let entry = Arc::new(Entry { log: self.clone(), line, is_upload: AtomicBool::new(false) });
+        let entry = self.entry(Line::new(by, did), Recorded::Always);
         let response = CURRENT.scope(entry.clone(), answering).await?;
         let failure = failure(&response);
         // Over gRPC, the answer to an upload begins before the bytes have arrived.
@@ -102,6 +124,10 @@ impl Log {
             }
         }
         Ok(response.map(|inner| Body::new(AuditedBody { inner, entry })))
+    }
+
+    fn entry(&self, line: Line, recorded: Recorded) -> Arc<Entry> {
+        Arc::new(Entry { log: self.clone(), line: Mutex::new(Some(line)), recorded, is_upload: AtomicBool::new(false) })
     }
 
     fn put(&self, line: Line) {
@@ -121,7 +147,15 @@ pub struct Lines {
 struct Entry {
     log: Log,
     line: Mutex<Option<Line>>,
+    recorded: Recorded,
     is_upload: AtomicBool,
+}
+
+/// When an [`Entry`] is written to the log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Recorded {
+    Always,
+    IfRefused,
 }
 
 impl Entry {
@@ -138,7 +172,10 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        if let Some(line) = self.line.lock().take() {
+        let Some(line) = self.line.lock().take() else { return };
+        if REFUSALS.contains(&line.result.as_str()) {
+            self.log.put(Line { many: true, ..line });
+        } else if self.recorded == Recorded::Always {
             self.log.put(line);
         }
     }
@@ -152,6 +189,19 @@ pub fn about(object: impl FnOnce() -> Option<String>) {
                 line.on = object();
             }
         });
+    });
+}
+
+/// Notes that one request of the present stream has failed, while the stream continues. A refusal gets a line of its own.
+pub fn item_failed(status: &Status) {
+    let result = error_code(status);
+    if !REFUSALS.contains(&result.as_str()) {
+        return;
+    }
+    let _ = CURRENT.try_with(|entry| {
+        if let Some(stream) = entry.line.lock().as_ref() {
+            entry.log.put(Line { result, many: true, ..Line::new(stream.by, stream.did) });
+        }
     });
 }
 
@@ -203,7 +253,8 @@ pub fn created(id: &str) {
     });
 }
 
-/// The answers to an upload or a stream of submissions. The latter are made while they are read, so they need the request's entry.
+/// A body whose trailers have the request's result. The answers to a stream of submissions are made while they are read, so they
+/// need the request's entry.
 struct AuditedBody {
     inner: Body,
     entry: Arc<Entry>,
@@ -244,8 +295,12 @@ fn failure(response: &http::Response<Body>) -> Option<String> {
 /// The same for what gRPC says in headers or trailers.
 fn status(headers: &http::HeaderMap) -> Option<String> {
     let status = Status::from_header_map(headers).filter(|status| status.code() != tonic::Code::Ok)?;
-    let code = error::detail(&status).map(|detail| detail.code).filter(|code| !code.is_empty());
-    Some(code.unwrap_or_else(|| format!("{:?}", status.code()).to_lowercase()))
+    Some(error_code(&status))
+}
+
+fn error_code(status: &Status) -> String {
+    let code = error::detail(status).map(|detail| detail.code).filter(|code| !code.is_empty());
+    code.unwrap_or_else(|| format!("{:?}", status.code()).to_lowercase())
 }
 
 #[cfg(test)]

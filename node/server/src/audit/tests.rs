@@ -124,3 +124,63 @@ async fn requests_never_wait_for_the_log() {
     }
     assert_eq!(lines.missed.load(Ordering::Relaxed), 5);
 }
+
+/// The body of a gRPC stream that ends without a message.
+struct Trailers(Option<http::HeaderMap>);
+
+impl HttpBody for Trailers {
+    type Data = bytes::Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Self::Data>, Status>>> {
+        Poll::Ready(self.0.take().map(Frame::trailers).map(Ok))
+    }
+}
+
+#[tokio::test]
+async fn a_read_has_a_line_only_if_it_is_refused() {
+    const LOGS: Endpoint = Endpoint::Rpc("/hodei.v1.LogStreamService/GetLogs");
+    let in_trailers = |status: Status| {
+        let headers = status.into_http::<Body>().into_parts().0.headers;
+        http::Response::new(Body::new(Trailers(Some(headers))))
+    };
+
+    for (response, has_line) in [
+        (http::Response::new(Body::empty()), false),
+        (Status::not_found("no job").into_http(), false),
+        (in_trailers(Status::unavailable("stopping")), false),
+        (error::not_allowed("private").into_http(), true),
+        (in_trailers(error::not_allowed("private")), true),
+    ] {
+        let (log, mut lines) = Log::new();
+        let answering = async {
+            about(|| Some("job".to_owned()));
+            Ok(response)
+        };
+        let body = log.follow_refusal(admin(), LOGS, answering).await.unwrap().into_body();
+        axum::body::to_bytes(axum::body::Body::new(body), 100).await.unwrap();
+
+        let line = lines.taken.try_recv().ok();
+        let found = line.as_ref().map(|line| (line.on.as_deref(), line.result.as_str(), line.many));
+        assert_eq!(found, has_line.then_some((Some("job"), "not_allowed", true)));
+    }
+}
+
+#[tokio::test]
+async fn refused_changes_are_folded() {
+    assert!(line(|| error::not_allowed("not yours").into_http()).await.many);
+}
+
+#[tokio::test]
+async fn a_refused_submission_of_a_stream_has_its_own_line() {
+    let (log, mut lines) = Log::new();
+    let answering = async {
+        item_failed(&Status::invalid_argument("no command"));
+        item_failed(&error::not_allowed("not your secret"));
+        Ok(http::Response::new(Body::empty()))
+    };
+    log.follow(admin(), SUBMIT, answering).await.unwrap();
+
+    assert_eq!(lines.taken.try_recv().unwrap().result, "not_allowed");
+    assert_eq!(lines.taken.try_recv().unwrap().result, "done");
+}

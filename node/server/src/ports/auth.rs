@@ -306,7 +306,7 @@ where
 
 /// Open streams of people end when the caller or the API key is revoked.
 async fn serve_caller<S, R>(
-    mut inner: S,
+    inner: S,
     AuthLayer { registry, log, .. }: AuthLayer<R>,
     mut request: http::Request<Body>,
     allowed: AuthorizedCaller,
@@ -316,7 +316,7 @@ where
     R: Registry,
 {
     request.extensions_mut().insert(allowed.peer);
-    let Some(scope) = allowed.scope else { return inner.call(request).await };
+    let Some(scope) = allowed.scope else { return follow(&log, inner, request).await };
     request.extensions_mut().insert(scope);
     request.extensions_mut().insert(allowed.ground);
     let is_rpc = operations::is_rpc(request.uri().path());
@@ -337,14 +337,19 @@ where
     Ok(drain::when(revocation(registry, allowed), response))
 }
 
-/// Passes a request on. If it changes something, the audit log has a line about it.
+/// Passes a request on. The audit log gets a line if it is refused, or is a change that no agent or node has asked for.
 async fn follow<S>(log: &Log, mut inner: S, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
 {
-    let Some((did, true)) = Endpoint::of(&request) else { return inner.call(request).await };
+    let Some((did, is_change)) = Endpoint::of(&request) else { return inner.call(request).await };
     let by = actor(&request);
-    log.follow(by, did, inner.call(request)).await
+    let is_internal = request.extensions().get::<Peer>().is_some_and(|peer| peer.caller.user().is_none());
+    if is_change && !is_internal {
+        log.follow(by, did, inner.call(request)).await
+    } else {
+        log.follow_refusal(by, did, inner.call(request)).await
+    }
 }
 
 fn refused(log: &Log, request: &http::Request<Body>, answer: http::Response<Body>) -> http::Response<Body> {

@@ -146,7 +146,7 @@ impl Files {
                 let View { state, .. } = call.view(&self.handle, false).await?;
                 let found = find::pipeline(&state, &text, call.caller)?;
                 let pipeline = found.id;
-                call.check_read(&state, format_args!("pipeline {pipeline}"), Some(found.ownership()))?;
+                call.check_read(&state, "pipeline", pipeline, Some(found.ownership()))?;
                 let archived = if inputs { BTreeMap::new() } else { self.unseen_outputs(&state, pipeline).await? };
                 // This decodes the spec of each job.
                 spawn_blocking(move || {

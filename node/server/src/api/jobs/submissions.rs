@@ -31,7 +31,7 @@ use tonic::Status;
 use super::Jobs;
 use crate::{
     api::{Call, Rights, deadline},
-    error,
+    audit, error,
 };
 
 /// The most submissions of one stream that are under way. A log entry has room for as many.
@@ -124,7 +124,10 @@ impl<R> Submissions<R> {
     fn answer(&self, number: u64, outcome: Result<QueueJobResponse, Status>) -> QueueJobsResponse {
         let result = match outcome {
             Ok(job) => Answer::Job(job),
-            Err(status) => Answer::Error(error::of_one(&status)),
+            Err(status) => {
+                audit::item_failed(&status);
+                Answer::Error(error::of_one(&status))
+            }
         };
         QueueJobsResponse { number, result: Some(result), leader: (self.leader)() }
     }

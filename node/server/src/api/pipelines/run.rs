@@ -191,7 +191,7 @@ impl Pipelines {
         audit::about(|| Some(old.id.to_string()));
         if state.is_private() {
             // The code runs under no other account than its owner's.
-            call.check_read(&state, format_args!("pipeline {}", old.id), Some(old.ownership()))?;
+            call.check_read(&state, "pipeline", old.id, Some(old.ownership()))?;
             if state.is_revoked(old.owner) {
                 return Err(error::failed_precondition(format!("the owner of pipeline {} is revoked", old.id)));
             }
