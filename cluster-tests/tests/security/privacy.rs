@@ -171,3 +171,21 @@ async fn a_captured_environment_reaches_the_job_and_no_other_user() {
     assert!(ended.contains(&array) && !ended.contains("token-of-ana"));
     check(&admin.ok(&["-o", "quiet", "job", "retry", &array, "--memory", "64MiB"]).await).await;
 }
+
+#[tokio::test]
+async fn a_dry_run_gets_the_answer_of_the_leader_through_every_node() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.agent(&[0], &[]).await;
+    enrol(&cluster, "ana").await;
+    cluster.cli().ok(&["cluster", "set", "--rights", "private"]).await;
+
+    for node in 0..3 {
+        let ana = cluster.cli_at(node).with_identity(cluster.dir().join("ana"));
+        let answer = wait::until("the leader answers", SETTLE_TIMEOUT, || async {
+            let answer = ana.json(&["job", "submit", "--dry-run", "--", "true"]).await;
+            (answer["heard"] == true).then_some(answer)
+        })
+        .await;
+        assert_eq!(answer["blocker"], "barred", "the worker does not isolate jobs: {answer}");
+    }
+}

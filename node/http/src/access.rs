@@ -82,6 +82,8 @@ pub struct UserToken {
     /// For `hodei-node enroll`. It works once, and only this answer has it.
     token: String,
     expires_at: Option<String>,
+    /// With `replace`: the user's schedules and templates, which keep working.
+    warnings: Vec<String>,
 }
 
 /// The settings of the cluster.
@@ -217,7 +219,7 @@ pub async fn create_token(
 ) -> Result<(StatusCode, Json<UserToken>), Failed> {
     let issued = api.cluster.issue_token(call, CreateTokenRequest { user, replace, ..Default::default() }).await?;
     let (id, token, expires_at) = (issued.id.to_string(), issued.token.reveal(), json::time(issued.expires_at_ms));
-    Ok((StatusCode::CREATED, Json(UserToken { id, token, expires_at })))
+    Ok((StatusCode::CREATED, Json(UserToken { id, token, expires_at, warnings: issued.warnings })))
 }
 
 /// Change the settings of the cluster. For administrators.

@@ -1,7 +1,7 @@
 //! Jobs as clients see them: the rows of the state together with what the job executes, which is not in the state.
 //!
 //! A description has the values of a captured environment only if its `reader` is the job's owner. One that is stored or passed on
-//! has no reader.
+//! has no reader, nor has one for an API key of scope `read`.
 
 use std::io;
 
@@ -110,8 +110,14 @@ async fn few_entries(handle: &Handle, state: &State, array: JobId) -> Option<Vec
 }
 
 /// A task that has not started. It has no job yet, so its id is the selector `ARRAY[NUMBER]`.
-pub async fn open_task(handle: &Handle, state: &State, array: JobId, number: u32, reader: Caller) -> Option<Job> {
-    let whole = job(handle, state, array, Some(reader)).await?;
+pub async fn open_task(
+    handle: &Handle,
+    state: &State,
+    array: JobId,
+    number: u32,
+    reader: Option<Caller>,
+) -> Option<Job> {
+    let whole = job(handle, state, array, reader).await?;
     let never_starts = state.job(array)?.state.is_terminal() || state.array(array)?.starts_no_more();
     Some(Job {
         id: format!("{array}[{number}]"),

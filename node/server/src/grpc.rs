@@ -120,7 +120,7 @@ fn add_reflection(routes: &mut RoutesBuilder) {
 }
 
 fn call<T>(request: &Request<T>) -> Result<Call, Status> {
-    Ok(Call { caller: auth::peer(request)?.caller, by: deadline::of(request), limited: false })
+    Ok(Call::new(auth::peer(request)?.caller, deadline::of(request)))
 }
 
 /// SHA-256 of the key of the client's certificate.
@@ -402,6 +402,7 @@ serve! {
     PeerService for Peer {
         hello(call; HelloRequest) -> HelloResponse;
         explain(call; GetSchedulingDecisionRequest) -> GetSchedulingDecisionResponse;
+        explain_for_user(call; ExplainForUserRequest) -> GetSchedulingDecisionResponse;
         queue_status(call; GetQueueStatusRequest) -> GetQueueStatusResponse;
         waits(call; WaitsRequest) -> WaitsResponse;
         current_metrics(call; StreamMetricsRequest) -> StreamMetricsResponse;

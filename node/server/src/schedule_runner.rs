@@ -115,7 +115,7 @@ impl Tasks {
             live.extend(state.live_runs(schedule).into_iter().map(|run| (schedule.name.clone(), run)));
             let cron = Cron(Times::new(&schedule.timing.cron, &schedule.timing.timezone).ok());
             let (schedules, name) = (self.schedules.clone(), schedule.name.clone());
-            let call = Call { caller: schedule.owner, by: Instant::now() + SUBMIT_TIMEOUT, limited: false };
+            let call = Call::new(schedule.owner, Instant::now() + SUBMIT_TIMEOUT);
             match step(&state, schedule, &cron, now) {
                 Step::Wait(at) => next = next.into_iter().chain(at).min(),
                 Step::Propose(command) => commands.push(command),

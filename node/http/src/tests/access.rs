@@ -93,7 +93,7 @@ async fn a_text_that_is_neither_a_name_nor_an_id_is_bad_input_for_a_revocation()
         ("dead", Code::NotFound),
         ("01a2af31-0000-7000-8000-00000000dead", Code::NotFound),
     ] {
-        let call = Call { caller: Caller::Admin(ADMIN), by: deadline::after(None), limited: false };
+        let call = Call::new(Caller::Admin(ADMIN), deadline::after(None));
         let refused = node.api.cluster.revoke_user(call, RevokeUserRequest { id: id.to_owned() }).await.unwrap_err();
         assert_eq!(refused.code(), expected, "{id}");
     }

@@ -77,7 +77,7 @@ async fn hanging_nodes_delay_one_page_and_hide_no_line_of_the_others() {
     let audit = Audit::new(node.handle.clone(), peers, directory);
     let mut page_token = String::new();
     for reason in ["it did not answer in time", "it failed on an earlier page"] {
-        let call = Call { caller: Caller::Admin(ADMIN), by: Instant::now() + Duration::from_secs(12), limited: false };
+        let call = Call::new(Caller::Admin(ADMIN), Instant::now() + Duration::from_secs(12));
         let request = ReadAuditRequest { limit: 1, page_token, ..Default::default() };
         let page = audit.read_audit(call, request).await.unwrap();
         let silent: Vec<_> = page.silent_nodes.iter().map(|silent| (silent.node, silent.reason.as_str())).collect();

@@ -15,7 +15,7 @@ async fn an_agent_lists_nothing_without_a_live_attempt() {
     let id = job["id"].as_str().unwrap().replace("job_", "");
     let list = async |caller: Caller, of: Of| {
         let request = ListBundlesRequest { files: Some(FileSelector { of: Some(of), inputs: true }) };
-        node.api.files.list_bundles(Call { caller, by: deadline::after(None), limited: false }, request).await
+        node.api.files.list_bundles(Call::new(caller, deadline::after(None)), request).await
     };
     let by_id = Of::Job(JobSelector { text: id.clone() });
     assert!(list(Caller::Admin(ADMIN), by_id.clone()).await.unwrap().recv().await.unwrap().unwrap().bundles.is_empty());

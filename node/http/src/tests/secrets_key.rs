@@ -19,7 +19,7 @@ const SECRET: SecretId = SecretId(1);
 
 async fn node_with_secret() -> Node {
     let node = Node::start().await;
-    let call = Call { caller: Caller::Admin(ADMIN), by: Instant::now() + WAIT_TIMEOUT, limited: false };
+    let call = Call::new(Caller::Admin(ADMIN), Instant::now() + WAIT_TIMEOUT);
     let put = PutSecretRequest { id: SECRET.to_string(), name: "db".into(), value: b"hunter2".into() };
     node.api.secrets.put_secret(call, put).await.unwrap();
     node

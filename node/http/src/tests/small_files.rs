@@ -73,7 +73,7 @@ async fn small_files_travel_with_the_messages_of_their_job() {
     let job = array["id"].as_str().unwrap().replace("job_", "").parse().unwrap();
     for (rights, count) in [(Rights::Shared, 1), (Rights::Private, 0)] {
         commit(AccessCommand::SetRights { rights, more: More::default() }.into()).await;
-        let other = Call { caller: Caller::User(UserId(77)), by: deadline::after(None), limited: false };
+        let other = Call::new(Caller::User(UserId(77)), deadline::after(None));
         let file = Some(WantedFile { path: "out".to_owned(), tasks: vec![4..=4, 5..=5] });
         let advances = node.api.jobs.wait(other, vec![Awaited { job, ended_tasks: None, file }], Instant::now()).await;
         assert_eq!(advances.unwrap()[0].files.len(), count, "{rights:?}");

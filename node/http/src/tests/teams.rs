@@ -179,3 +179,43 @@ async fn only_the_owner_reads_captured_values() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_key_gets_no_captured_values_of_its_owner() {
+    let node = Node::start().await;
+    let spec = json!({ "run": "true", "env": { "TOKEN": "marker" }, "captured_env": ["TOKEN"] });
+    let job = ask(&node.router, "POST /jobs", json!({ "spec": spec }), 201).await;
+    let path = format!("/jobs/{}", job["id"].as_str().unwrap());
+
+    for (scope, has_values) in [(Scope::Read, false), (Scope::User, true), (Scope::Admin, true)] {
+        for path in ["/jobs", &path] {
+            let answer = get(&as_admin(&node.api, scope), path).await.to_string();
+            assert!(answer.contains("TOKEN"), "{answer}");
+            assert_eq!(answer.contains("marker"), has_values, "{scope:?} {path}");
+        }
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replacing_keys_names_the_schedules_and_templates_of_the_user() {
+    let node = Node::start().await;
+    let admin = &node.router;
+    let ana = node.enroll("ana", 11).await;
+    let schedule = json!({ "cron": "@yearly", "file": "run = 'true'" });
+    let template = |run: &str| json!({ "file": format!("name = 'p'\njobs.a.run = '{run}'") });
+    ask(admin, "PATCH /cluster", json!({ "rights": "shared" }), 200).await;
+    ask(admin, "PUT /schedules/other", schedule.clone(), 200).await;
+    ask(&ana, "PUT /schedules/nightly", schedule, 200).await;
+    ask(admin, "PUT /templates/other", template("true"), 200).await;
+    ask(admin, "PUT /templates/ci", template("true"), 200).await;
+    ask(&ana, "PUT /templates/ci", template("false"), 200).await;
+
+    assert_eq!(ask(admin, "POST /users/ana/tokens", json!({}), 201).await["warnings"], json!([]));
+    let expected = json!([
+        "schedule nightly of ana keeps running; if a key was stolen, review or remove it",
+        "template ci keeps what ana has put (ci@2); if a key was stolen, review or remove it",
+    ]);
+    assert_eq!(ask(admin, "POST /users/ana/tokens", json!({ "replace": true }), 201).await["warnings"], expected);
+    node.stop().await;
+}

@@ -10,6 +10,7 @@ use hodei_state::{
     access::Owned,
     command::{Command, Envelope},
     ids::Caller,
+    key::Scope,
     outcome::Outcome,
     team::Viewer,
 };
@@ -24,14 +25,20 @@ pub struct Call {
     pub caller: Caller,
     /// The time by which the request must be answered.
     pub by: Instant,
-    /// Whether an API key gives the caller less than its role does.
-    pub limited: bool,
+    /// The scope of the request's API key, if it gives the caller less than its role does.
+    pub limited_to: Option<Scope>,
 }
 
 /// The time for a further step of a request that may take any time, such as a stream.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Call {
+    /// A request with all rights of the caller's role.
+    #[must_use]
+    pub fn new(caller: Caller, by: Instant) -> Self {
+        Self { caller, by, limited_to: None }
+    }
+
     /// The same caller with a new deadline, for a further step of a stream.
     #[must_use]
     pub fn again(self) -> Self {
@@ -41,7 +48,7 @@ impl Call {
     /// Whether the caller may see what only administrators see.
     #[must_use]
     pub fn is_admin(self) -> bool {
-        matches!(self.caller, Caller::Admin(_)) && !self.limited
+        matches!(self.caller, Caller::Admin(_)) && self.limited_to.is_none()
     }
 
     #[must_use]
@@ -49,10 +56,17 @@ impl Call {
         Viewer { caller: self.caller, is_admin: self.is_admin() }
     }
 
+    /// The user whose captured values the answer may have. A key of scope `read` gets none: a captured token could give its
+    /// holder more than read access.
+    #[must_use]
+    pub fn env_reader(self) -> Option<Caller> {
+        (self.limited_to != Some(Scope::Read)).then_some(self.caller)
+    }
+
     /// The same request for the owner of what it runs again.
     #[must_use]
     pub fn on_behalf_of(self, owner: Caller) -> Self {
-        if owner == self.caller { self } else { Self { caller: owner, limited: false, ..self } }
+        if owner == self.caller { self } else { Self::new(owner, self.by) }
     }
 
     /// Checks that the caller may change an object.
@@ -87,8 +101,8 @@ impl Call {
         let envelope = Envelope { caller: self.caller, command };
         let propose = move |envelope| handle.propose(envelope, self.by).map_err(error::propose);
         // The log does not say that an API key limits an administrator, so `apply` would let the command change anything.
-        let checks_owner =
-            self.limited && (!matches!(envelope.command, Command::SubmitJob(_)) || handle.inspect(State::is_private));
+        let checks_owner = self.limited_to.is_some()
+            && (!matches!(envelope.command, Command::SubmitJob(_)) || handle.inspect(State::is_private));
         let full = handle.full().filter(|_| handle.inspect(|state| state.adds_work(&envelope)));
         let reply = if checks_owner || full.is_some() {
             let checked = async move {

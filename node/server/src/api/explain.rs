@@ -11,8 +11,8 @@ use std::{sync::Arc, time::Duration};
 use hodei_common::blocking::spawn_blocking;
 use hodei_objects::convert::{self, explanation, files, from_proto, submissions};
 use hodei_proto::v1::{
-    GetQueueStatusRequest, GetQueueStatusResponse, GetSchedulingDecisionRequest, GetSchedulingDecisionResponse,
-    JobSelector, peer_service_client::PeerServiceClient,
+    ExplainForUserRequest, GetQueueStatusRequest, GetQueueStatusResponse, GetSchedulingDecisionRequest,
+    GetSchedulingDecisionResponse, JobSelector, peer_service_client::PeerServiceClient,
 };
 use hodei_raft::{Dialer, Handle, Leadership, View};
 use hodei_state::{
@@ -22,7 +22,7 @@ use hodei_state::{
     backlog::backlog,
     explain::{Subject, explain},
     gang,
-    ids::{Caller, JobId, Mono, NodeId},
+    ids::{Caller, JobId, Mono, NodeId, UserId},
     limit::{FullLimit, NewJob},
     spec::JobSpec,
     validate,
@@ -85,7 +85,7 @@ impl Explainer {
         let start_at_ms = request.spec.as_ref().map(|spec| spec.start_at_ms).filter(|at| *at > now_ms);
         let answer = self.answer_for_now(request.clone(), call).await?;
         let state = self.handle.view().state;
-        // The leader does not know whose spec it is. Other jobs may have ended by a start time.
+        // The explanation of a spec leaves out its owner's limits. Other jobs may have ended by a start time.
         let limit =
             awaited_limit(&state, call.caller, &request)?.filter(|full| start_at_ms.is_none() || full.never_fits());
         let answer = match (limit, start_at_ms) {
@@ -140,16 +140,15 @@ impl Explainer {
             _ => return Err(error::invalid("job", "either a job or a spec")),
         };
         let leadership = *self.handle.leadership().borrow();
-        // The leader would not know whose spec it is.
-        if let Leadership::Following { leader: Some(leader) } = leadership
-            && !matches!(asked, CheckedRequest::Spec(_, Some(_), ..))
-        {
-            let job =
-                if let CheckedRequest::Job(id) = &asked { Some(JobSelector { text: id.to_string() }) } else { None };
+        if let Leadership::Following { leader: Some(leader) } = leadership {
+            let (job, owner) = match &asked {
+                CheckedRequest::Job(id) => (Some(JobSelector { text: id.to_string() }), None),
+                CheckedRequest::Spec(_, owner, ..) => (None, owner.and_then(Caller::user)),
+            };
             let request = GetSchedulingDecisionRequest { job, ..request };
             if let Ok(Some(answer)) = timeout(
                 (LEADER_TIMEOUT + self.handle.slack()).min(by.saturating_duration_since(Instant::now())),
-                self.ask(leader, request),
+                self.ask(leader, request, owner),
             )
             .await
             {
@@ -159,13 +158,14 @@ impl Explainer {
         self.explain(view, asked).await
     }
 
-    /// Answers another node, if this one leads.
+    /// Answers another node, if this one leads. `owner` is that of a spec, if private rights restrict its workers.
     ///
     /// # Errors
     /// This node does not lead; an unknown job.
     pub async fn answer_peer(
         &self,
         request: GetSchedulingDecisionRequest,
+        owner: Option<Caller>,
         by: Instant,
     ) -> Result<GetSchedulingDecisionResponse, Status> {
         self.check_leading()?;
@@ -173,7 +173,7 @@ impl Explainer {
             Some(job) => CheckedRequest::Job(from_proto::id(&job.text, "job")?),
             None => CheckedRequest::Spec(
                 Box::new(checked(&request)?),
-                None,
+                owner,
                 teams(&request),
                 machines(&request),
                 is_exclusive(&request),
@@ -256,10 +256,17 @@ impl Explainer {
         &self,
         leader: NodeId,
         request: GetSchedulingDecisionRequest,
+        owner: Option<UserId>,
     ) -> Option<GetSchedulingDecisionResponse> {
         let channel = self.dialer.channel(leader)?;
-        let limit = hodei_proto::MAX_MESSAGE;
-        let answer = PeerServiceClient::new(channel).max_decoding_message_size(limit).explain(request).await;
+        let mut peer = PeerServiceClient::new(channel).max_decoding_message_size(hodei_proto::MAX_MESSAGE);
+        let answer = match owner {
+            Some(owner) => {
+                let request = ExplainForUserRequest { request: Some(request), user_id: owner.to_string() };
+                peer.explain_for_user(request).await
+            }
+            None => peer.explain(request).await,
+        };
         answer
             .inspect_err(|status| tracing::debug!(leader, %status, "the leader returned no explanation"))
             .ok()

@@ -131,7 +131,7 @@ impl Jobs {
     pub async fn get_job(&self, call: Call, request: GetJobRequest) -> Result<GetJobResponse, Status> {
         let View { state, position } = call.view(&self.handle, request.stale).await?;
         let job = if let Some((array, number)) = find::open_task(&state, request.job.as_ref(), call.caller) {
-            describe::open_task(&self.handle, &state, array, number, call.caller).await
+            describe::open_task(&self.handle, &state, array, number, call.env_reader()).await
         } else {
             let found = match find::job_or_archived(&state, request.job.as_ref(), call, self.archive.as_ref()).await? {
                 // It may run again, so the caller must see that it is held.
@@ -142,7 +142,7 @@ impl Jobs {
             };
             match found {
                 find::Found::Kept(id) if request.brief => describe::brief_job(&state, id),
-                find::Found::Kept(id) => describe::job_with_entry(&self.handle, &state, id, Some(call.caller)).await,
+                find::Found::Kept(id) => describe::job_with_entry(&self.handle, &state, id, call.env_reader()).await,
                 // A node that lags does not know the job yet. Its answer must not be newer than its position.
                 find::Found::Archived(found)
                     if request.stale

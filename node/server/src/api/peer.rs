@@ -5,13 +5,14 @@ use std::{collections::BTreeMap, sync::Arc};
 use futures::Stream;
 use hodei_common::background::Background;
 use hodei_logs::{bulk, bundles::Bundles, copies::receive, hub::Hub, pull};
+use hodei_objects::convert::from_proto;
 use hodei_proto::v1::{
-    CopyLogsRequest, CopyLogsResponse, CopySmallBundlesRequest, CopySmallBundlesResponse, GetProviderHealthRequest,
-    GetQueueStatusRequest, GetQueueStatusResponse, GetSchedulingDecisionRequest, GetSchedulingDecisionResponse,
-    GetTimeSeriesMetricsRequest, HelloRequest, HelloResponse, LivenessRequest, LivenessResponse, MetricPartsResponse,
-    PullBundlesResponse, PullLogRequest, PullLogResponse, PullSmallLogsRequest, PullSmallLogsResponse,
-    ReadBundlesRequest, RegisterProviderResponse, StreamMetricsRequest, StreamMetricsResponse, TerminalInput,
-    TerminalOutput, UploadRequest, UploadResponse, WaitsRequest, WaitsResponse,
+    CopyLogsRequest, CopyLogsResponse, CopySmallBundlesRequest, CopySmallBundlesResponse, ExplainForUserRequest,
+    GetProviderHealthRequest, GetQueueStatusRequest, GetQueueStatusResponse, GetSchedulingDecisionRequest,
+    GetSchedulingDecisionResponse, GetTimeSeriesMetricsRequest, HelloRequest, HelloResponse, LivenessRequest,
+    LivenessResponse, MetricPartsResponse, PullBundlesResponse, PullLogRequest, PullLogResponse, PullSmallLogsRequest,
+    PullSmallLogsResponse, ReadBundlesRequest, RegisterProviderResponse, StreamMetricsRequest, StreamMetricsResponse,
+    TerminalInput, TerminalOutput, UploadRequest, UploadResponse, WaitsRequest, WaitsResponse,
 };
 use hodei_raft::Handle;
 use hodei_state::{
@@ -97,7 +98,20 @@ impl Peer {
         call: Call,
         request: GetSchedulingDecisionRequest,
     ) -> Result<GetSchedulingDecisionResponse, Status> {
-        self.jobs.explainer.answer_peer(request, call.by).await
+        self.jobs.explainer.answer_peer(request, None, call.by).await
+    }
+
+    /// Explains to another node where a user's job would run under private rights.
+    ///
+    /// # Errors
+    /// Bad input, or this node does not lead.
+    pub async fn explain_for_user(
+        &self,
+        call: Call,
+        ExplainForUserRequest { request, user_id }: ExplainForUserRequest,
+    ) -> Result<GetSchedulingDecisionResponse, Status> {
+        let owner = Caller::User(from_proto::id(&user_id, "user_id")?);
+        self.jobs.explainer.answer_peer(request.unwrap_or_default(), Some(owner), call.by).await
     }
 
     /// Tells another node what the whole queue waits for.

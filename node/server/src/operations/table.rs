@@ -166,6 +166,7 @@ pub const OPERATIONS: &[Operation] = &[
     internal("/hodei.v1.PeerService/Liveness", Peers),
     internal("/hodei.v1.PeerService/Explain", Peers),
     internal("/hodei.v1.PeerService/QueueStatus", Peers),
+    internal("/hodei.v1.PeerService/ExplainForUser", Peers),
     internal("/hodei.v1.PeerService/Waits", Peers),
     internal("/hodei.v1.PeerService/PullLog", Peers),
     internal("/hodei.v1.PeerService/PullSmallLogs", Peers),

@@ -16,7 +16,8 @@ impl<S: Sync> FromRequestParts<S> for Call {
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failed> {
         let peer = parts.extensions.get::<Peer>();
         let peer = peer.ok_or_else(|| error::unauthenticated("a client certificate is required"))?;
-        let limited = parts.extensions.get::<Scope>().copied() < Scope::widest(peer.caller);
-        Ok(Self { caller: peer.caller, by: deadline::of_headers(&parts.headers), limited })
+        let scope = parts.extensions.get::<Scope>().copied().unwrap_or(Scope::Read);
+        let limited_to = (Some(scope) < Scope::widest(peer.caller)).then_some(scope);
+        Ok(Self { caller: peer.caller, by: deadline::of_headers(&parts.headers), limited_to })
     }
 }

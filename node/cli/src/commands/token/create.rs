@@ -61,6 +61,7 @@ struct NewToken {
     expires_at_ms: i64,
     name: Option<String>,
     team: Option<String>,
+    warnings: Vec<String>,
 }
 
 impl Output for NewToken {
@@ -109,6 +110,7 @@ impl Args {
         if global.output == Format::Table {
             output::note(instructions(created.token.role, &addresses(&client).await, &created.token.reveal()));
         }
+        output::warn(&created.warnings);
         Ok(0)
     }
 }
@@ -183,6 +185,7 @@ async fn create(
         expires_at_ms: answer.expires_at_ms,
         name: json::name(answer.user.as_ref()).or_else(|| json::text(&answer.name)),
         team: json::text(&answer.team),
+        warnings: answer.warnings,
     })
 }
 

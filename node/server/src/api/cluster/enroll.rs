@@ -33,7 +33,7 @@ impl Cluster {
         if let Some(reserved) = self.reserved(&token).filter(|_| !has_wish) {
             command.id = reserved;
         }
-        let call = Call { caller: Caller::Node(self.myself.node), by, limited: false };
+        let call = Call::new(Caller::Node(self.myself.node), by);
         self.admit(call, Command::UseToken(command), &csr).await.inspect_err(|status| {
             // Not a refusal: a node offers one level after the other until it has found that of the cluster.
             if error::detail(status).is_some_and(|detail| detail.code == error::code::FEATURE_LEVEL) {

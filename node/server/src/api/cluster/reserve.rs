@@ -19,6 +19,7 @@ pub struct IssuedToken {
     pub token: Token,
     /// In Unix milliseconds.
     pub expires_at_ms: i64,
+    pub warnings: Vec<String>,
 }
 
 impl Cluster {
@@ -37,7 +38,7 @@ impl Cluster {
             None => Role::Agent,
         };
         let token = Token::new(role, self.authorities.current().hash(), secret);
-        Ok(IssuedToken { id, token, expires_at_ms: created.expires_at_ms })
+        Ok(IssuedToken { id, token, expires_at_ms: created.expires_at_ms, warnings: created.warnings })
     }
 
     /// Whether a worker that has never connected is reserved.

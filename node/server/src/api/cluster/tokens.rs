@@ -10,7 +10,7 @@ use hodei_state::{
     State,
     access::TokenBinding,
     command::{AccessCommand, Command, CreateToken},
-    ids::{Caller, Role, TokenId, WorkerId},
+    ids::{Caller, Role, TokenId, UserId, WorkerId},
     more::More,
     outcome::Outcome,
     registry,
@@ -24,6 +24,7 @@ use crate::{
 };
 
 const DEFAULT_TTL_MS: u64 = 3_600_000;
+const MAX_WARNINGS: usize = 1_000;
 
 impl Cluster {
     /// Creates a token.
@@ -51,6 +52,11 @@ impl Cluster {
             ttl_ms: if request.ttl_ms == 0 { DEFAULT_TTL_MS } else { request.ttl_ms },
             uses: if request.uses == 0 { 1 } else { request.uses },
         };
+        let replaced_user = match binding {
+            Some(TokenBinding::User { user, replace: true }) => Some(user),
+            _ => None,
+        };
+
         let command = match (binding, request.name.as_str()) {
             (None, "") => Command::CreateToken(token),
             (None, name) => {
@@ -59,10 +65,19 @@ impl Cluster {
             (Some(binding), "") => AccessCommand::CreateBoundToken { token, binding, more: More::default() }.into(),
             (Some(_), _) => return Err(error::invalid("name", "none for a token with a user or a team")),
         };
-        let Outcome::TokenCreated { expires_at } = self.commit(call, command).await?.0 else {
+        let (Outcome::TokenCreated { expires_at }, position) = self.commit(call, command).await? else {
             return Err(error::internal("unexpected outcome of creating a token"));
         };
+
+        let mut warnings = Vec::new();
+        if let Some(user) = replaced_user {
+            // The old keys could put definitions until this command.
+            self.handle.wait_applied(position.index, call.by).await.map_err(error::outcome_unknown)?;
+            warnings = remaining_definitions(&self.handle.view().state, user);
+        }
+
         Ok(CreateTokenResponse {
+            warnings,
             id: request.id,
             name: request.name,
             user,
@@ -121,6 +136,34 @@ impl Cluster {
         let (_, position) = self.commit(call, command).await?;
         Ok(RevokeTokenResponse { position: Some(position) })
     }
+}
+
+/// A warning for each schedule and template that a thief may have put with one of the user's keys.
+fn remaining_definitions(state: &State, user: UserId) -> Vec<String> {
+    const ADVICE: &str = "if a key was stolen, review or remove it";
+    let Some(user) = state.person(user) else { return Vec::new() };
+    let user_name = state.shown(user);
+    let mut warnings = Vec::new();
+
+    for schedule in state.schedules().filter(|schedule| schedule.owner == user) {
+        let status = if schedule.paused.is_some() { "can still be resumed" } else { "keeps running" };
+        warnings.push(format!("schedule {} of {user_name} {status}; {ADVICE}", schedule.name));
+    }
+
+    // A user may also add versions to the templates of others.
+    for name in state.templates().map(|template| &template.name) {
+        if let Some(newest) = state.template_versions(name).rfind(|version| version.by == user) {
+            let version = newest.version;
+            warnings.push(format!("template {name} keeps what {user_name} has put ({name}@{version}); {ADVICE}"));
+        }
+    }
+
+    warnings.sort();
+    if warnings.len() > MAX_WARNINGS {
+        let omitted = warnings.split_off(MAX_WARNINGS).len();
+        warnings.push(format!("and {omitted} more: see `hodei-node schedule list` and `hodei-node template list`"));
+    }
+    warnings
 }
 
 fn token_id(text: &str) -> Result<TokenId, Status> {

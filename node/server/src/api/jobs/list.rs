@@ -165,7 +165,7 @@ pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Resu
         let job = if query.is_brief {
             describe::brief_job(&state, id)
         } else {
-            describe::job(handle, &state, id, Some(call.caller)).await
+            describe::job(handle, &state, id, call.env_reader()).await
         };
         let Some(job) = call.filter(&state, job) else { continue };
         bytes += job.encoded_len();

@@ -77,7 +77,7 @@ impl Jobs {
         for awaited in awaited.iter().filter(|awaited| awaited.has_advanced(&state)) {
             let id = awaited.job;
             wanted.extend(awaited.file.as_ref().map(|file| (id, file)));
-            let job = match (describe::job(&self.handle, &state, id, Some(call.caller)).await, &self.archive) {
+            let job = match (describe::job(&self.handle, &state, id, call.env_reader()).await, &self.archive) {
                 (None, Some(archive)) => {
                     let archived = timeout_at(by, archive.job(id)).await;
                     archived.map_err(|_| error::unavailable("the archive does not answer in time"))??.map(|it| it.job)

@@ -57,7 +57,7 @@ async fn watch(
             return Err(StreamClosed);
         };
         if sent.as_ref() != Some(row) {
-            let job = call.filter(&state, describe::job(handle, &state, job, Some(call.caller)).await);
+            let job = call.filter(&state, describe::job(handle, &state, job, call.env_reader()).await);
             let position = Some(describe::position(position));
             answers.send(Ok(WatchJobsResponse { job, position })).await.map_err(|_| StreamClosed)?;
             sent = Some(row.clone());

@@ -255,6 +255,7 @@ const EXPECTED: &str = "\
 /hodei.v1.PeerService/Liveness: node
 /hodei.v1.PeerService/Explain: node
 /hodei.v1.PeerService/QueueStatus: node
+/hodei.v1.PeerService/ExplainForUser: node
 /hodei.v1.PeerService/Waits: node
 /hodei.v1.PeerService/PullLog: node
 /hodei.v1.PeerService/PullSmallLogs: node

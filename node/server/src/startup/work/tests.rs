@@ -233,7 +233,7 @@ async fn a_job_from_submission_to_the_end_of_its_log() {
     }
     assert_eq!(text, b"a\nb\nc\n");
 
-    let call = Call { caller: Caller::Admin(ADMIN), by: Instant::now() + TEST_TIMEOUT, limited: false };
+    let call = Call::new(Caller::Admin(ADMIN), Instant::now() + TEST_TIMEOUT);
     let request = v1::GetLogsRequest {
         job: Some(v1::JobSelector { text: JOB.to_string() }),
         from_sequence: 2,
@@ -326,7 +326,7 @@ async fn a_freed_attempt_is_released_and_its_late_lines_are_kept() {
 async fn a_job_is_submitted_watched_and_cancelled_without_a_transport() {
     let node = Node::start().await;
     let jobs = &node.work.jobs;
-    let call = || Call { caller: Caller::Admin(ADMIN), by: Instant::now() + TEST_TIMEOUT, limited: false };
+    let call = || Call::new(Caller::Admin(ADMIN), Instant::now() + TEST_TIMEOUT);
     let shell = v1::Shell { cmd: "true".into(), args: vec![] };
     let spec = v1::JobSpec {
         command: Some(v1::Command { kind: Some(v1::command::Kind::Shell(shell)) }),

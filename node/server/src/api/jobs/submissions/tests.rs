@@ -34,7 +34,7 @@ fn serve(requests: Requests, rights: Rights, stop: &CancellationToken) -> Submis
     Submissions {
         requests: Some(requests),
         end: None,
-        call: Call { caller: Caller::User(UserId(1)), by: Instant::now(), limited: false },
+        call: Call::new(Caller::User(UserId(1)), Instant::now()),
         rights,
         submit: Box::new(submit),
         leader: Box::new(|| Some(Leader { node_id: 3, address: "c:1".to_owned() })),
