@@ -36,6 +36,7 @@
 pub mod automaton;
 pub mod coverage;
 pub mod damage;
+mod early;
 mod events;
 pub mod executed;
 pub mod fence;

@@ -36,6 +36,7 @@ use tokio::time::{Instant, sleep};
 
 use self::{
     clients::Clients,
+    context::RunContext,
     world::{DRIVER, World},
 };
 pub use self::{
@@ -43,7 +44,7 @@ pub use self::{
     task::{Task, caught},
 };
 use crate::{
-    check::{self, Reports, residue},
+    check::{self, Checker, Reports, residue},
     history::{Body, Evidence, Note, Record, Run, now_ns},
     nemesis::{self, Active},
     schedule::{Plan, Step},
@@ -55,6 +56,8 @@ const WARM_UP_PERIOD: Duration = Duration::from_secs(3);
 const INVENTORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the driver looks for something to do.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often [`first_violation`] checks the history.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a fault waits until there is a node or an agent that it can affect.
 const FAULT_TARGET_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a reinstallation waits for `doctor`.
@@ -92,6 +95,29 @@ pub async fn run_in(mut world: World, plan: &Plan, keep: Option<&Path>) -> RunRe
     let reports = check::check_all(&evidence);
     world.keep(reports.verdict() != check::Verdict::Valid && keep.is_none());
     RunResult { evidence, reports, folder }
+}
+
+/// Watches a run until `checker` finds a violation. Returns `None` at once if the checker needs the whole run.
+///
+/// # Panics
+/// If the history cannot be read, or the checker panics.
+pub async fn first_violation(context: RunContext, checker: &'static Checker) -> Option<(Evidence, Reports)> {
+    if !checker.can_judge_early() {
+        return None;
+    }
+
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let context = context.clone();
+        let check = move || {
+            let marks = Path::new(&context.witnesses().dir);
+            let evidence = folder::snapshot(context.history(), marks).expect("the history can be read");
+            checker.early_violation(&evidence).map(|reports| (evidence, reports))
+        };
+        if let Some(violation) = tokio::task::spawn_blocking(check).await.expect("a checker does not panic") {
+            return Some(violation);
+        }
+    }
 }
 
 /// Runs the clients and the faults of the plan.

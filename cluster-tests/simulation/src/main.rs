@@ -24,7 +24,7 @@ mod world;
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::Parser;
-use cluster_tests::check::Verdict;
+use cluster_tests::check::{Checker, Verdict};
 
 use crate::{
     faults::kinds::{self, Kind},
@@ -56,6 +56,9 @@ struct Options {
     /// Stop after the first invalid run
     #[arg(long, requires = "seeds")]
     until_failure: bool,
+    /// Stop a run at the first violation that this checker finds, if it can judge an unfinished run
+    #[arg(long, value_name = "CHECKER", value_parser = Checker::named)]
+    until_violation: Option<&'static Checker>,
     /// [default: the seed decides]
     #[arg(long)]
     workload: Option<Workload>,
@@ -86,7 +89,7 @@ fn main() -> anyhow::Result<ExitCode> {
 fn run_one(options: &Options) -> anyhow::Result<Verdict> {
     let plan = Plan::new(options.seed, options.workload, &options.kind);
     let what = plan.to_string();
-    let outcome = run::run(plan, options.log.as_deref().unwrap_or("off"), options.history.as_deref())?;
+    let outcome = run::run(plan, options)?;
     let verdict = outcome.reports.verdict();
     println!("{}\n{RACED_TOKENS_BAR}{}", outcome.reports, outcome.raced_tokens);
     println!(

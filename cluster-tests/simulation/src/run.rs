@@ -4,7 +4,7 @@ use std::{fs, path::Path, rc::Rc, thread, time::Duration};
 
 use anyhow::Context as _;
 use cluster_tests::{
-    check::{self, Reports, token},
+    check::{self, Checker, Reports, token},
     history::{Evidence, Note, Run},
     run::{context::REQUEST_TIMEOUT, world::DRIVER},
 };
@@ -12,7 +12,7 @@ use turmoil::{Builder, Sim};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::{
-    log,
+    Options, log,
     machine::{self, Machine, clock, entropy},
     plan::Plan,
     workload,
@@ -21,6 +21,8 @@ use crate::{
 
 /// A run that takes longer has hung.
 const RUN_TIMEOUT: Duration = Duration::from_secs(600);
+/// How often `--until-violation` checks the history, in simulated time.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const STACK_BYTES: usize = 64 << 20;
 
 pub struct Outcome {
@@ -32,19 +34,19 @@ pub struct Outcome {
     pub raced_tokens: usize,
 }
 
-/// The process must not have run anything else. The history is written to `history`, if that is named.
-pub fn run(plan: Plan, log_filter: &str, history: Option<&Path>) -> anyhow::Result<Outcome> {
+/// The process must not have run anything else.
+pub fn run(plan: Plan, options: &Options) -> anyhow::Result<Outcome> {
     // In memory, syncs cost nothing, and directories are listed in the same order on every machine.
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
     entropy::seed(plan.seed);
     thread::scope(|scope| {
-        let simulate = || simulate(plan, dir.path(), log_filter, history);
+        let simulate = || simulate(plan, dir.path(), options);
         let simulating = thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, simulate)?;
         simulating.join().ok().context("the simulation panicked")?
     })
 }
 
-fn simulate(plan: Plan, dir: &Path, log_filter: &str, history: Option<&Path>) -> anyhow::Result<Outcome> {
+fn simulate(plan: Plan, dir: &Path, options: &Options) -> anyhow::Result<Outcome> {
     machine::install(plan.stalls);
     hodei_client::install_crypto();
     let mut sim = Builder::new()
@@ -58,19 +60,25 @@ fn simulate(plan: Plan, dir: &Path, log_filter: &str, history: Option<&Path>) ->
         .build();
     let world = World::new(plan, dir, &mut sim);
     let context = &world.context;
-    log::start(context, log_filter);
+    log::start(context, options.log.as_deref().unwrap_or("off"));
     context.history().note(DRIVER, "", Note::Run(describe(&world.plan)));
     sim.client(Machine::Users.ip(), drive(Rc::clone(&world)));
-    if let Err(why) = step_to_end(&mut sim, &world) {
+
+    let early_violation = step_to_end(&mut sim, &world, options.until_violation).unwrap_or_else(|why| {
         context.violation(why.to_string());
-    }
+        None
+    });
     // Tokio's threads wait ten real seconds for further work, so they are still there.
     if fs::read_dir("/proc/self/task")?.count() > 2 {
         context.violation("a node has started a thread: use hodei_common::blocking".to_owned());
     }
-    history.map(|file| context.history().write(file)).transpose()?;
+
+    if let Some(file) = &options.history {
+        context.history().write(file)?;
+    }
     let evidence = context.history().evidence()?;
-    let reports = check::check_with(&evidence, workload::checkers(world.plan.workload));
+    let reports =
+        early_violation.unwrap_or_else(|| check::check_with(&evidence, workload::checkers(world.plan.workload)));
     let simulated = sim.elapsed();
     // Its tasks expect to be dropped within a step.
     std::mem::forget(sim);
@@ -84,12 +92,26 @@ async fn drive(world: Rc<World>) -> turmoil::Result {
     Ok(())
 }
 
-fn step_to_end(sim: &mut Sim<'static>, world: &World) -> turmoil::Result {
+/// Returns the report of `checker` if that has stopped the run early.
+fn step_to_end(sim: &mut Sim<'static>, world: &World, checker: Option<&Checker>) -> turmoil::Result<Option<Reports>> {
+    let suits_workload = |name| workload::checkers(world.plan.workload).any(|other| other.name == name);
+    let checker = checker.filter(|checker| checker.can_judge_early() && suits_workload(checker.name));
+    let mut next_check = CHECK_INTERVAL;
+
     while !sim.step()? {
         clock::set(u64::try_from(sim.elapsed().as_millis())?);
         world.take_orders().into_iter().for_each(|order| order(sim));
+
+        if let Some(checker) = checker
+            && sim.elapsed() >= next_check
+        {
+            next_check += CHECK_INTERVAL;
+            if let Some(reports) = checker.early_violation(&world.context.history().evidence()?) {
+                return Ok(Some(reports));
+            }
+        }
     }
-    Ok(())
+    Ok(None)
 }
 
 fn describe(plan: &Plan) -> Run {

@@ -80,7 +80,8 @@ fn arguments(options: &Options, seed: u64) -> Vec<String> {
     let workload = options.workload.and_then(|workload| workload.to_possible_value());
     let workload = workload.map(|workload| format!("--workload={}", workload.get_name()));
     let kinds = options.kind.iter().map(|kind| format!("--kind={}", kind.name));
-    [format!("--seed={seed}")].into_iter().chain(workload).chain(kinds).collect()
+    let checker = options.until_violation.map(|checker| format!("--until-violation={}", checker.name));
+    [format!("--seed={seed}")].into_iter().chain(workload).chain(kinds).chain(checker).collect()
 }
 
 impl Tally {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    history::{History, Note, Seal},
+    history::{Evidence, History, Note, Seal},
     schedule::Plan,
 };
 
@@ -45,9 +45,7 @@ pub fn write(folder: &Path, plan: &Plan, history: &History, [marks, stderr]: [&P
     }
     for from in parts(marks, PART)? {
         let Some(name) = from.file_name() else { continue };
-        let mut lines = fs::read(&from)?;
-        // A witness may still be writing. An unfinished line is left out.
-        lines.truncate(lines.iter().rposition(|&byte| byte == b'\n').map_or(0, |last| last + 1));
+        let lines = complete_lines(&from)?;
         fs::write(folder.join(name), &lines)?;
         files.insert(name.to_string_lossy().into_owned(), lines.iter().filter(|&&byte| byte == b'\n').count());
     }
@@ -56,6 +54,32 @@ pub fn write(folder: &Path, plan: &Plan, history: &History, [marks, stderr]: [&P
         (DRIVER, Note::Seal(Seal { files }))
     });
     history.write(&folder.join(HISTORY))
+}
+
+/// The history so far, with what witnesses have written to the directory `marks`.
+///
+/// # Errors
+/// If a file cannot be read, or the history is malformed.
+pub fn snapshot(history: &History, marks: &Path) -> io::Result<Evidence> {
+    // The marks are read first, so that the history has the faults that explain them.
+    let mut records = Vec::new();
+    for file in parts(marks, PART)? {
+        let lines = complete_lines(&file)?;
+        for record in serde_json::Deserializer::from_slice(&lines).into_iter() {
+            records.push(record?);
+        }
+    }
+
+    let recorded = history.evidence().map_err(io::Error::other)?;
+    records.extend(recorded.records().map(|(_, record)| record.clone()));
+    Evidence::of(records).map_err(io::Error::other)
+}
+
+/// A witness may still be writing, so an unfinished line is left out.
+fn complete_lines(file: &Path) -> io::Result<Vec<u8>> {
+    let mut lines = fs::read(file)?;
+    lines.truncate(lines.iter().rposition(|&byte| byte == b'\n').map_or(0, |last| last + 1));
+    Ok(lines)
 }
 
 fn parts(folder: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
@@ -67,7 +91,7 @@ fn parts(folder: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::{Evidence, Run};
+    use crate::history::Run;
 
     #[test]
     fn a_folder_has_only_the_files_of_one_run() {
@@ -81,6 +105,7 @@ mod tests {
             fs::write(&file, format!("{beat}\n{beat}\n{{\"t_ns\":")).unwrap();
             let history = History::default();
             history.note(DRIVER, "", Note::Run(Run { sealed: true, ..Run::default() }));
+            assert_eq!(snapshot(&history, &marks).unwrap().len(), 3, "the run, two marks");
             write(&folder, &plan, &history, [&marks, dir.path()]).unwrap();
             let records = Evidence::read(&folder).unwrap().len();
             assert_eq!(records, 4, "the run, two marks, the seal");

@@ -19,7 +19,7 @@ list=$PWD/cluster-tests/mutants.txt
 # in_soak BUGS CHECKER ARGUMENT…: prints the verdict.
 in_soak() {
   # With small logs, so that snapshots are taken and installed.
-  local run=("$target/checked/soak" --small-logs --keep "$work/run" "${@:3}")
+  local run=("$target/checked/soak" --small-logs --keep "$work/run" --until-violation "$2" "${@:3}")
   FAILPOINTS=$1 "${run[@]}" > "$work/output" 2>&1 || true
   if ! grep -qE "^$2 .* INVALID " "$work/output"; then
     say MISSED
@@ -33,7 +33,7 @@ in_soak() {
 
 # in_simulation BUGS CHECKER ARGUMENT…: prints the verdict.
 in_simulation() {
-  local run=(cluster-tests/system/reliability/simulate.sh "${@:3}") seed
+  local run=(cluster-tests/system/reliability/simulate.sh --until-violation "$2" "${@:3}") seed
   FAILPOINTS=$1 "${run[@]}" --seeds 1000 --until-failure > "$work/output" 2>&1 || true
   seed=$(awk -v checker="$2" '$1 == "seed" { seed = $2 + 0 } $1 == checker && / INVALID / { print seed; exit }' "$work/output")
   if [[ -z $seed ]]; then

@@ -75,6 +75,24 @@ fn every_checker_rejects_bad_histories_and_accepts_good_ones() {
 }
 
 #[test]
+fn only_an_invalid_history_has_an_early_violation() {
+    for checker in CHECKERS.iter().filter(|checker| checker.can_judge_early()) {
+        let mut stopped = 0;
+        for path in files(&known_bad().join(checker.name)) {
+            let whole = Evidence::read(&path).unwrap();
+            let records: Vec<Record> = whole.records().map(|(_, record)| record.clone()).collect();
+            let mut prefixes = (1..=records.len()).map(|length| Evidence::of(records[..length].to_vec()).unwrap());
+
+            if let Some(reports) = prefixes.find_map(|prefix| checker.early_violation(&prefix)) {
+                assert_eq!(expected(&whole).0, Verdict::Invalid, "{}: {reports}", path.display());
+                stopped += 1;
+            }
+        }
+        assert!(stopped > 0, "{} stops no run", checker.name);
+    }
+}
+
+#[test]
 fn every_folder_of_histories_has_a_checker() {
     let names: Vec<_> = CHECKERS.iter().map(|checker| checker.name.to_owned()).collect();
     let folders = files(&known_bad()).into_iter().map(|path| path.file_name().unwrap().to_string_lossy().into_owned());

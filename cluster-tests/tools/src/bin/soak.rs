@@ -16,9 +16,10 @@ use std::{
 
 use clap::Parser;
 use cluster_tests::{
+    check::Checker,
     nemesis::{self, Class, Kind},
     report::{self, Summary},
-    run::{caught, ready, run_in, world::World},
+    run::{caught, first_violation, ready, run_in, world::World},
     schedule::Plan,
 };
 use tokio::signal::unix::{SignalKind, signal};
@@ -64,6 +65,9 @@ struct Cli {
     /// Repeats an earlier run: the path of its plan.json
     #[arg(long, conflicts_with_all = ["hours", "kind", "points", "seed", "nodes", "faults", "overlap", "small_logs"])]
     plan: Option<PathBuf>,
+    /// Stops a run at the first violation that this checker finds, if it can judge an unfinished run. Such a run keeps no files
+    #[arg(long, value_name = "CHECKER", value_parser = Checker::named, conflicts_with_all = ["hours", "runs", "points"])]
+    until_violation: Option<&'static Checker>,
     /// Prints the kinds of fault, and runs nothing
     #[arg(long)]
     list: bool,
@@ -270,7 +274,17 @@ async fn once(cli: &Cli, plan: &Plan) -> (Summary, bool) {
             return (Summary::without_evidence(plan.seed, "no cluster"), false);
         }
     };
-    let judged = run_in(world, plan, keep.as_deref()).await;
+
+    let context = world.context.clone();
+    let violation = async { first_violation(context, cli.until_violation?).await };
+    let judged = tokio::select! {
+        judged = run_in(world, plan, keep.as_deref()) => judged,
+        Some((evidence, reports)) = violation => {
+            println!("seed {} has stopped at its first violation:\n{reports}", plan.seed);
+            return (Summary::of(&evidence, &reports), true);
+        }
+    };
+
     println!("seed {} has ended:\n{}", plan.seed, judged.reports);
     let is_series = cli.hours.is_some() || cli.runs.is_some();
     if let (Some(dir), true) = (keep, judged.is_valid() && is_series && cli.forget_valid) {

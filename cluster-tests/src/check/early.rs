@@ -1,0 +1,38 @@
+//! Finds a violation while its run is still going on, so that a run with a deliberate bug can stop there.
+//!
+//! Most checkers cannot judge an unfinished history: they would report an event as missing that is still to come.
+
+use super::{CHECKERS, Checker, Reports, Verdict, timeline};
+use crate::history::{Effect, Evidence};
+
+/// The checkers whose violations no later record can excuse.
+const EARLY_CHECKERS: [&str; 7] = ["coverage", "flows", "idempotency", "identity", "overlap", "planned", "token"];
+
+impl Checker {
+    /// # Errors
+    /// If no checker has this name.
+    pub fn named(name: &str) -> Result<&'static Self, String> {
+        CHECKERS.iter().find(|checker| checker.name == name).ok_or_else(|| format!("there is no checker {name}"))
+    }
+
+    /// Whether [`Self::early_violation`] can ever find one.
+    #[must_use]
+    pub fn can_judge_early(&self) -> bool {
+        EARLY_CHECKERS.contains(&self.name)
+    }
+
+    /// This checker's report, if an unfinished history is invalid however the run continues.
+    #[must_use]
+    pub fn early_violation(&self, evidence: &Evidence) -> Option<Reports> {
+        // Progress under a lasting fault may still come, and the end of a freeze excuses the marks just before it.
+        let (faults, _) = timeline::faults(evidence);
+        let mut active_faults = faults.iter().filter(|period| period.to_ns.is_none());
+        let must_wait = active_faults.any(|period| matches!(period.fault.effect, Effect::Lasting | Effect::Freeze));
+        if must_wait || !self.can_judge_early() {
+            return None;
+        }
+
+        let report = self.check(evidence);
+        (report.verdict() == Verdict::Invalid).then(|| Reports(vec![report]))
+    }
+}
