@@ -13,6 +13,7 @@
 //! which the directories were packed, through libfaketime.
 
 mod answers;
+mod charges_and_rollbacks;
 mod files_and_keys;
 mod fill;
 mod groups;
