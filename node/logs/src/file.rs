@@ -359,6 +359,16 @@ impl LogFile {
         self.tell(|progress| progress.failed = true);
     }
 
+    /// Frees the disk space of a removed log. Deleting the file would not, while anybody has it open. Blocking.
+    pub(super) fn free_space(&self) {
+        let Some(file) = self.file.get() else { return };
+
+        self.abandon();
+        if let Err(error) = file.set_len(0) {
+            tracing::warn!(path = %self.path.display(), %error, "cannot truncate the log of a removed job");
+        }
+    }
+
     fn update(&self, change: impl FnOnce(&mut Progress)) {
         self.tell(change);
         if let Some(follower) = self.follower.get() {

@@ -77,6 +77,8 @@ struct Inner {
     /// One file object per copy, so that one tally decides what is appended. The inner lock is held while the file is
     /// opened.
     copies: Mutex<HashMap<LogKey, Arc<Slot>>>,
+    /// Every copy and cache that may be open, including failed ones that a slow reader still holds.
+    open_files: Mutex<Vec<Weak<LogFile>>>,
     sources: Mutex<HashMap<LogKey, Weak<Source>>>,
     alone: Alone,
     /// Second copies that came from other nodes, and how far they go.
@@ -129,6 +131,7 @@ impl Hub {
             ledger,
             upstream,
             copies: Mutex::default(),
+            open_files: Mutex::default(),
             sources: Mutex::default(),
             alone: Alone::new(None),
             received: Mutex::default(),
@@ -193,6 +196,16 @@ impl Hub {
     #[must_use]
     pub fn is_too_long(&self, file: &LogFile) -> bool {
         self.space().is_too_long(file.progress().len)
+    }
+
+    /// Holds back a job's log of `len` bytes if the disk has no space for more of it, and returns whether it does.
+    #[must_use]
+    pub fn hold_back(&self, job: JobId, len: u64) -> bool {
+        let lacks_space = self.space().is_at_last_part() || self.space().is_too_long(len);
+        if lacks_space {
+            self.space().hold(job);
+        }
+        lacks_space
     }
 
     /// The jobs whose agents deliver more output than this node has disk space for.
@@ -284,7 +297,7 @@ impl Hub {
             })
             .await?
         };
-        let file = opened.map(Arc::new);
+        let file = opened.map(|file| self.track(file));
         if let Some(file) = &file {
             let is_checked = slot.is_checked || self.check(file);
             *slot = Opened { file: Arc::downgrade(file), synced: file.progress().len, is_checked };
@@ -331,7 +344,22 @@ impl Hub {
 
     pub(super) async fn cache(&self, key: LogKey) -> io::Result<Arc<LogFile>> {
         let store = self.store().clone();
-        blocking(move || store.create_cache(key)).await.map(Arc::new)
+        blocking(move || store.create_cache(key)).await.map(|file| self.track(file))
+    }
+
+    /// Remembers an open file for [`Hub::sweep`].
+    fn track(&self, file: LogFile) -> Arc<LogFile> {
+        let mut open_files = self.inner.open_files.lock();
+        if open_files.len() == open_files.capacity() {
+            open_files.retain(|file| file.strong_count() > 0);
+            // The spare capacity keeps this pass rare.
+            let still_open = open_files.len();
+            open_files.reserve(still_open);
+        }
+
+        let file = Arc::new(file);
+        open_files.push(Arc::downgrade(&file));
+        file
     }
 
     /// Queues a batch for a file; see [`Writer::append`].
@@ -362,11 +390,22 @@ impl Hub {
     pub async fn sweep(&self) -> io::Result<Option<Millis>> {
         let (store, listed) = (self.store().clone(), self.store().clone());
         let inventory = blocking(move || listed.inventory()).await?;
+        let open_files = self.inner.open_files.lock().clone();
+
         // The state must be newer than the inventory. An older one would take the newest jobs for removed.
         if !self.inner.ledger.reaches_majority(Instant::now() + SWEEP_READ_TIMEOUT).await {
             return Ok(None);
         }
         let state = self.inner.ledger.state();
-        blocking(move || store.sweep(inventory, |job| state.job(job).is_some()).map(|()| Some(state.stamp()))).await
+
+        blocking(move || {
+            let exists = |job| state.job(job).is_some();
+            for file in open_files.iter().filter_map(Weak::upgrade).filter(|file| !exists(file.key().job)) {
+                file.free_space();
+            }
+            store.sweep(inventory, exists)?;
+            Ok(Some(state.stamp()))
+        })
+        .await
     }
 }

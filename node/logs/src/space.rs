@@ -238,6 +238,11 @@ impl Space {
         }
     }
 
+    /// Notes that a job's log has grown.
+    pub fn release(&self, job: JobId) {
+        self.held.lock().remove(&job);
+    }
+
     pub fn held(&self) -> Vec<JobId> {
         let mut held = self.held.lock();
         held.retain(|_, at| at.elapsed() < HELD_TTL);

@@ -354,6 +354,10 @@ impl Subscriber {
         let before_last = figures.map_or(u64::MAX, |figures| figures.last_sequence.saturating_sub(1));
         let unread = Tally { last_sequence: before_last.min(self.next - 1), ..Tally::default() };
         let tally = tally.unwrap_or(unread);
+        if attempt.is_none() && feed.file.as_ref().is_some_and(|file| file.is_cut()) {
+            let why = format!("the output is incomplete, because job {} was removed", self.job);
+            return self.fail(error::not_found(error::code::UNKNOWN_JOB, why)).await.and(Err(StreamClosed));
+        }
         if attempt.is_none() {
             // The job was removed while its log was read.
             return Ok(Verdict::End { complete: false, missing: Vec::new(), gone: None });

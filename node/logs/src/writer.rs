@@ -112,6 +112,7 @@ impl Append {
             }
             file.fail();
         } else if file.append(batch, flags, buffer) {
+            space.release(file.key().job);
             dirty.add(file);
         }
     }

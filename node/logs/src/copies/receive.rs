@@ -99,8 +99,8 @@ impl Receiver {
         let CopyLogsRequest { job_id, attempt, batch, anew } = request;
         let Some(key) = key(&job_id, attempt) else { return self.fail(error::invalid("job_id", "a UUID")).await };
         let state = self.hub.ledger().state();
-        if is_own(&state, key, self.hub.node()) {
-            // An old gateway still sends what has come to this node in the meantime.
+        if is_own(&state, key, self.hub.node()) || state.was_removed(key.job) {
+            // The sender is behind: the agent has moved to this node, or the job is gone. This answer stops it.
             let (job_id, attempt) = (key.job.to_string(), key.attempt);
             return self.send(CopyLogsResponse { job_id, attempt, own: true, ..CopyLogsResponse::default() }).await;
         }
@@ -191,16 +191,21 @@ impl Receiver {
                 self.answer(key, &file, false).await?;
             }
         }
+
+        // Close the files of removed jobs.
+        self.logs.retain(|_, log| log.is_awaited || !log.file.is_cut());
         Ok(())
     }
 
     /// A refusal would cost all logs of the sender their second copies here.
     async fn tell_failure(&self, key: LogKey, file: &LogFile) -> Result<(), StreamClosed> {
-        if !self.hub.is_too_long(file) {
+        let is_removed = file.is_cut() && self.hub.ledger().state().job(key.job).is_none();
+        if !is_removed && !self.hub.is_too_long(file) {
             return self.refuse(key, "it cannot write logs to its disk".to_owned()).await;
         }
         let (job_id, attempt) = (key.job.to_string(), key.attempt);
-        self.send(CopyLogsResponse { job_id, attempt, own: true, too_long: true, ..CopyLogsResponse::default() }).await
+        self.send(CopyLogsResponse { job_id, attempt, own: true, too_long: !is_removed, ..CopyLogsResponse::default() })
+            .await
     }
 
     async fn answer(&self, key: LogKey, file: &LogFile, lacks: bool) -> Result<(), StreamClosed> {

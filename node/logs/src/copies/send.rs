@@ -250,6 +250,7 @@ impl Task {
         let is_behind = |log: &&Log| !in_step || log.resends_to.is_some() || log.is_late();
         let logs = if self.sends_to.is_some() { self.logs.values().filter(is_behind).count() } else { self.open.len() };
         let state = self.hub.ledger().state();
+        self.too_long.retain(|key, _| state.job(key.job).is_some());
         let mut backlog = self.backlog.lock();
         backlog.logs = (logs + self.too_long.len()) as u64;
         if !self.too_long.is_empty() {

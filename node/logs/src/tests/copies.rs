@@ -258,3 +258,28 @@ async fn the_old_and_the_new_gateway_both_get_answers() {
         assert_eq!(answer.unwrap().unwrap().last_sequence, sequence);
     }
 }
+
+#[tokio::test]
+async fn a_removed_log_takes_no_space_although_it_is_open() {
+    let nodes = Nodes::without_segments();
+    let hub = nodes.start(1);
+    let partner = nodes.start(2);
+    let attempt = nodes.replica.assigned();
+    let batch = lines(1, &["a\n"]);
+
+    let own = file(&hub, attempt).await;
+    Copies::start(&hub).follow(&own);
+    append(&hub, &own, batch.clone()).await;
+    copied(&own, 1).await;
+    let cache = partner.cache(key(attempt)).await.unwrap();
+
+    nodes.replica.result(attempt, figures(&[batch]));
+    nodes.replica.done(Caller::Node(1), Command::RemoveJobs { jobs: vec![JOB] });
+    for hub in [&hub, &partner] {
+        let on_disk = std::fs::File::open(hub.store().path(key(attempt))).unwrap();
+        hub.sweep().await.unwrap();
+        assert_eq!(on_disk.metadata().unwrap().len(), 0, "node {}", hub.node());
+    }
+    assert!(cache.is_cut());
+    assert_eq!(partner.store().cached_bytes(), 0);
+}
