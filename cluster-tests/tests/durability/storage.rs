@@ -357,4 +357,15 @@ async fn a_log_that_would_fill_the_disk_is_held_back_and_other_jobs_keep_lines_a
     assert_eq!(fs::metadata(cluster.dir().join("out/result")).unwrap().len(), 2 << 20);
     let is_named = || async { cli.run(&["doctor"]).await.text().contains("(loop), with ") };
     wait::until_true("doctor names the job", WAIT_TIMEOUT, is_named).await;
+
+    let read = cli.run(&["job", "logs", &printer, "--tail", "1"]).await;
+    assert!(read.stderr.contains("is incomplete"), "{}", read.stderr);
+
+    // The worker cannot leave with the rest of the log.
+    let worker = &cluster.agents[0].worker;
+    cli.ok(&["job", "cancel", &printer]).await;
+    cluster.wait_state(&printer, "Cancelled").await;
+    assert!(cli.run(&["worker", "remove", worker]).await.expect(1).stderr.contains(&printer));
+    cli.ok(&["job", "remove", &printer]).await;
+    cli.ok(&["worker", "drain", worker]).await;
 }

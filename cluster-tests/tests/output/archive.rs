@@ -116,3 +116,41 @@ async fn logs_and_files_outlive_their_jobs_and_all_disks() {
     assert_eq!(lines(Path::new(&archive)), Vec::<Value>::new());
     admin.run(&["job", "logs", &known]).await.expect(1);
 }
+
+#[tokio::test]
+async fn a_removal_says_what_the_archive_keeps_and_waits_for_no_array() {
+    let dir = tempfile::tempdir().unwrap();
+    let archive = dir.path().join("archive");
+    let config = dir.path().join("node.toml").display().to_string();
+    fs::create_dir(&archive).unwrap();
+    fs::write(&config, format!("[archive]\nto = \"file://{}\"\n", archive.display())).unwrap();
+    let configure = |node: &mut Node, _| node.env.push(("HODEI_CONFIG".to_owned(), config.clone()));
+    let mut cluster = Cluster::start_with(0..3, configure).await;
+    cluster.agent(&[0], &["--capacity", "3"]).await;
+    let is_archiving = || async { fs::read_dir(&archive).unwrap().next().is_some() };
+    wait::until_true("the archive is in use", SETTLE_TIMEOUT, is_archiving).await;
+
+    // Its ended tasks wait for more to share their pack.
+    cluster.submit(&["--array", "1-10000", "--max-parallel", "1"], &["sleep", "0.2"]).await;
+    let run_and_remove = async |node: usize, flags: &[&str]| {
+        let job = cluster.submit(&[], &["sh", "-c", "sleep 1; echo password"]).await;
+        cluster.wait_state(&job, "Succeeded").await;
+        cluster.cli_at(node).run(&[&["job", "remove", &job], flags].concat()).await.expect(0).stderr
+    };
+    let has_password = || lines(&archive).iter().any(|line| line["line"] == "password");
+
+    // At least one of these nodes does not lead.
+    for node in [0, 1] {
+        let note = run_and_remove(node, &[]).await;
+        assert!(note.contains("the archive keeps its copy") && has_password(), "{note}");
+
+        let advice: Vec<_> = note.split('`').nth(1).unwrap().split(' ').skip(1).collect();
+        cluster.cli().ok(&advice).await;
+        run_and_remove(node, &["--from-archive"]).await;
+        assert!(!has_password());
+    }
+
+    fs::rename(&archive, dir.path().join("unmounted")).unwrap();
+    let note = run_and_remove(0, &[]).await;
+    assert!(note.contains("removed before it was archived"), "{note}");
+}

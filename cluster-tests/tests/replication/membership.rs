@@ -156,6 +156,24 @@ async fn a_node_is_only_removed_when_others_have_its_logs() {
 }
 
 #[tokio::test]
+async fn the_removal_of_a_dead_machine_names_only_the_interrupted_job() {
+    let mut cluster = Cluster::start(3).await;
+    let agent = cluster.agent(&[1], &[]).await;
+    cluster.cli().ok(&["job", "run", "--array", "1-5", "--", "echo", "earlier"]).await;
+    let job = cluster.submit(&[], &["sh", "-c", "echo begun; sleep 600"]).await;
+    let has_begun = async || cluster.cli_at(0).run(&["job", "logs", &job]).await.stdout == b"begun\n";
+    wait::until_true("the first line is there", WAIT_TIMEOUT, has_begun).await;
+
+    let id = cluster.id_of(1).await.to_string();
+    cluster.agents[agent].kill();
+    cluster.nodes[1].kill();
+
+    let named = format!("the only copy of the output of 1 attempt ({job}/1)");
+    let is_named = async || cluster.cli_at(0).run(&["cluster", "remove", &id]).await.stderr.contains(&named);
+    wait::until_true("the refusal names the job", WAIT_TIMEOUT, is_named).await;
+}
+
+#[tokio::test]
 async fn a_node_that_was_a_gateway_for_a_while_does_not_count_as_a_copy_of_the_log() {
     let mut cluster = Cluster::start(3).await;
     let agent = cluster.agent(&[1, 2], &[]).await;

@@ -31,6 +31,12 @@ pub struct LogKey {
     pub attempt: u32,
 }
 
+impl From<LogKey> for hodei_proto::v1::AttemptRef {
+    fn from(key: LogKey) -> Self {
+        Self { job_id: key.job.to_string(), attempt: key.attempt, fence: 0 }
+    }
+}
+
 /// The first bytes of a log's file.
 #[must_use]
 pub fn file_header(key: LogKey) -> Vec<u8> {

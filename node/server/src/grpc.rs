@@ -409,6 +409,9 @@ serve! {
         metric_parts(call; GetTimeSeriesMetricsRequest) -> MetricPartsResponse;
         inspect_provider(call; GetProviderHealthRequest) -> RegisterProviderResponse;
         pull_small_logs(call; PullSmallLogsRequest) -> PullSmallLogsResponse;
+        measure_logs(call; MeasureLogsRequest) -> MeasureLogsResponse;
+        undelivered_logs(call; UndeliveredLogsRequest) -> UndeliveredLogsResponse;
+        flush_archive(call; FlushArchiveRequest) -> FlushArchiveResponse;
         copy_small_bundles(call; CopySmallBundlesRequest) -> CopySmallBundlesResponse;
         pull_bundles(call; ReadBundlesRequest) -> PullBundlesResponse;
         [CopyBundleStream] copy_bundle(call; Streaming<UploadRequest>) -> UploadResponse;

@@ -50,6 +50,8 @@ const INTERRUPTED_RETRY_DELAY: Duration = Duration::from_secs(10);
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The same if its last holder was removed. The log is probably lost.
 const LOST_LOG_RETRY_DELAY: Duration = Duration::from_secs(600);
+/// The most missing logs that a node names to the others.
+const MAX_NAMED_LOGS: usize = 256;
 
 /// How many logs this node lacks, by their last holder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -57,6 +59,8 @@ pub struct MissingLogs {
     /// The state's time when this node looked; 0: it has not.
     pub looked_at_ms: u64,
     pub of: BTreeMap<NodeId, u64>,
+    /// The logs that `of` counts; empty if they are too many.
+    pub keys: Vec<LogKey>,
     /// This node has all logs from before this time of the state. Later ones may be on their way. 0: it lacks one that is not.
     pub complete_before: Millis,
 }
@@ -161,13 +165,18 @@ impl Repair {
 
     fn count<'a>(&self, state: &State, lacking: impl Iterator<Item = &'a ExpectedLog>) -> MissingLogs {
         let now = state.stamp();
-        let mut missing = MissingLogs { looked_at_ms: now.0, of: BTreeMap::new(), complete_before: now.plus(1) };
+        let mut missing = MissingLogs { looked_at_ms: now.0, complete_before: now.plus(1), ..MissingLogs::default() };
         for wanted in lacking {
             *missing.of.entry(wanted.last_holder).or_default() += 1;
+            missing.keys.push(wanted.key);
             // On a busy cluster, every look finds logs that their gateways are just sending.
             let is_on_its_way =
                 !self.missed.contains_key(&wanted.key) && self.since.is_some_and(|since| wanted.at > since);
             missing.complete_before = missing.complete_before.min(if is_on_its_way { wanted.at } else { Millis(0) });
+        }
+
+        if missing.keys.len() > MAX_NAMED_LOGS {
+            missing.keys = Vec::new();
         }
         missing
     }

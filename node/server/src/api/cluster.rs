@@ -5,6 +5,7 @@ mod doctor;
 mod enroll;
 pub(crate) mod renew;
 mod reserve;
+mod sole_copies;
 mod status;
 mod teams;
 mod tokens;
@@ -24,7 +25,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::Call;
+use super::{Call, log_census::LogCensus};
 use crate::{
     backup::Backups,
     doctor::Doctor,
@@ -44,6 +45,7 @@ const ENROLMENTS: usize = 32;
 /// The parts of this node that the service speaks for.
 pub struct NodeParts {
     pub backups: Arc<Backups>,
+    pub census: LogCensus,
     pub doctor: Arc<Doctor>,
     pub metrics: Arc<Metrics>,
     /// The configuration, as TOML.

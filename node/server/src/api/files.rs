@@ -28,7 +28,10 @@ pub use self::{
     small::{TaskFile, WantedFile},
 };
 use super::{Answers, Call, answers::produce, find, privacy::may_take};
-use crate::{archive::Archive, audit, error};
+use crate::{
+    archive::{Archive, Flusher},
+    audit, error,
+};
 
 /// The most ranges in a request.
 const MAX_RANGES: usize = 1_000;
@@ -38,12 +41,13 @@ pub struct Files {
     pub handle: Handle,
     pub bundles: Bundles,
     pub archive: Option<Archive>,
+    pub flusher: Flusher,
 }
 
 impl Files {
     #[must_use]
-    pub fn new(handle: Handle, bundles: Bundles, archive: Option<Archive>) -> Self {
-        Self { handle, bundles, archive }
+    pub fn new(handle: Handle, bundles: Bundles, archive: Option<Archive>, flusher: Flusher) -> Self {
+        Self { handle, bundles, archive, flusher }
     }
 
     /// Stores a bundle.

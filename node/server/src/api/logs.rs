@@ -2,7 +2,7 @@
 
 mod archived;
 
-use std::{collections::HashSet, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
@@ -28,8 +28,9 @@ use tonic::Status;
 use super::{
     Answers, Call,
     find::{self, Found},
+    notes,
 };
-use crate::{archive::Archive, error};
+use crate::{archive::Archive, error, members::peers::warnings::Warnings};
 
 /// The most entries on a page.
 const MOST: u32 = 1_000;
@@ -47,14 +48,21 @@ pub struct Logs {
     handle: Handle,
     hub: Hub,
     archive: Option<Archive>,
+    warnings: Arc<Warnings>,
     background: Background,
 }
 
 impl Logs {
     /// `handle` reads the state, and `hub` has the logs. `background` owns the tasks that read the archive.
     #[must_use]
-    pub fn new(handle: Handle, hub: Hub, archive: Option<Archive>, background: Background) -> Self {
-        Self { handle, hub, archive, background }
+    pub fn new(
+        handle: Handle,
+        hub: Hub,
+        archive: Option<Archive>,
+        warnings: Arc<Warnings>,
+        background: Background,
+    ) -> Self {
+        Self { handle, hub, archive, warnings, background }
     }
 
     /// Sends the output of a job: what there is, and with `follow` also what is still to come.
@@ -86,6 +94,7 @@ impl Logs {
             Found::Archived(archived) => *archived,
             Found::Kept(job) => {
                 exists(job, state.job(job).map_or(0, |job| job.attempt), request)?;
+                self.note_held_back(&state, |held| held == job);
                 match self.preferred(&state, job).await {
                     Some(archived) => archived,
                     None => return Ok(subscribe::serve(&self.hub, job, request, filter)),
@@ -94,6 +103,16 @@ impl Logs {
         };
         exists(archived.id, archived.job.attempt, request)?;
         Ok(self.serve(archived.events(request, filter)))
+    }
+
+    /// Tells a reader that the nodes lack output of the jobs or arrays that it reads.
+    fn note_held_back(&self, state: &State, is_read: impl Fn(JobId) -> bool) {
+        let concerns_reader = |job: &JobId| is_read(*job) || state.task(*job).is_some_and(|(array, _)| is_read(array));
+        for job in self.warnings.held_logs().into_iter().filter(concerns_reader) {
+            notes::add(&format!(
+                "the output of job {job} is incomplete: the rest is held back on its worker until the nodes have disk space"
+            ));
+        }
     }
 
     /// Sends the output of several jobs. An array stands for its tasks.
@@ -135,6 +154,7 @@ impl Logs {
         if jobs.len() > MOST_JOBS {
             return Err(error::invalid("jobs", "at most 10,000 jobs"));
         }
+        self.note_held_back(&state, |held| known.contains(&held));
         let to_come = labelled.filter(|_| follow);
         Ok(self.merge(
             state,

@@ -4,7 +4,8 @@
 //! of messages. Handlers know nothing of HTTP or gRPC: [`crate::grpc`] and `hodei-http` call them, after [`crate::ports`] has checked
 //! that the caller may make the request.
 //!
-//! The services do not use each other. What several of them need is in [`call`], [`find`], [`privacy`], [`submit`] and [`explain`].
+//! The services do not use each other. What several of them need is in [`call`], [`find`], [`privacy`], [`submit`], [`explain`]
+//! and [`log_census`].
 //!
 //! A handler that the HTTP API calls is `#[boxed]`. Otherwise that crate would compile its body a second time.
 
@@ -20,6 +21,7 @@ pub mod find;
 pub mod jobs;
 pub mod keys;
 pub mod limits;
+pub mod log_census;
 pub mod logs;
 pub mod metrics;
 pub mod notes;

@@ -8,11 +8,13 @@ use hodei_logs::{bulk, bundles::Bundles, copies::receive, hub::Hub, pull};
 use hodei_objects::convert::from_proto;
 use hodei_proto::v1::{
     CopyLogsRequest, CopyLogsResponse, CopySmallBundlesRequest, CopySmallBundlesResponse, ExplainForUserRequest,
-    GetProviderHealthRequest, GetQueueStatusRequest, GetQueueStatusResponse, GetSchedulingDecisionRequest,
-    GetSchedulingDecisionResponse, GetTimeSeriesMetricsRequest, HelloRequest, HelloResponse, LivenessRequest,
-    LivenessResponse, MetricPartsResponse, PullBundlesResponse, PullLogRequest, PullLogResponse, PullSmallLogsRequest,
-    PullSmallLogsResponse, ReadBundlesRequest, RegisterProviderResponse, StreamMetricsRequest, StreamMetricsResponse,
-    TerminalInput, TerminalOutput, UploadRequest, UploadResponse, WaitsRequest, WaitsResponse,
+    FlushArchiveRequest, FlushArchiveResponse, GetProviderHealthRequest, GetQueueStatusRequest, GetQueueStatusResponse,
+    GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, GetTimeSeriesMetricsRequest, HelloRequest,
+    HelloResponse, LivenessRequest, LivenessResponse, MeasureLogsRequest, MeasureLogsResponse, MetricPartsResponse,
+    PullBundlesResponse, PullLogRequest, PullLogResponse, PullSmallLogsRequest, PullSmallLogsResponse,
+    ReadBundlesRequest, RegisterProviderResponse, StreamMetricsRequest, StreamMetricsResponse, TerminalInput,
+    TerminalOutput, UndeliveredLogsRequest, UndeliveredLogsResponse, UploadRequest, UploadResponse, WaitsRequest,
+    WaitsResponse,
 };
 use hodei_raft::Handle;
 use hodei_state::{
@@ -22,8 +24,9 @@ use hodei_state::{
 };
 use tonic::Status;
 
-use super::{Answers, Call, explain::Explainer, metrics, terminals::Terminals};
+use super::{Answers, Call, explain::Explainer, log_census::LogCensus, metrics, terminals::Terminals};
 use crate::{
+    archive::Flusher,
     error,
     leader::client::LeaderClient,
     members::peers::{
@@ -54,6 +57,8 @@ pub struct Peer {
 pub struct JobParts {
     pub hub: Hub,
     pub bundles: Bundles,
+    pub census: LogCensus,
+    pub flusher: Flusher,
     /// Takes heartbeats if this node leads.
     pub leader: LeaderClient,
     pub explainer: Explainer,
@@ -148,6 +153,38 @@ impl Peer {
         request: PullSmallLogsRequest,
     ) -> Result<PullSmallLogsResponse, Status> {
         bulk::serve(&self.jobs.hub, request).await
+    }
+
+    /// Tells how much this node has of some logs.
+    ///
+    /// # Errors
+    /// Bad input.
+    pub async fn measure_logs(&self, _: Call, request: MeasureLogsRequest) -> Result<MeasureLogsResponse, Status> {
+        self.jobs.census.measure_here(request).await
+    }
+
+    /// Tells which logs a worker has yet to deliver.
+    ///
+    /// # Errors
+    /// The worker is not connected to this node.
+    pub async fn undelivered_logs(
+        &self,
+        _: Call,
+        request: UndeliveredLogsRequest,
+    ) -> Result<UndeliveredLogsResponse, Status> {
+        self.jobs.census.undelivered_here(request).await
+    }
+
+    /// Archives a batch of ended jobs now.
+    ///
+    /// # Errors
+    /// This node does not lead, or the batch takes too long.
+    pub async fn flush_archive(
+        &self,
+        call: Call,
+        request: FlushArchiveRequest,
+    ) -> Result<FlushArchiveResponse, Status> {
+        self.jobs.flusher.flush_here(request, call.by).await
     }
 
     /// Runs a command inside a job of this node's agents.

@@ -1,11 +1,15 @@
 //! Removes ended jobs and pipelines on request, also from the archive, and sets how long the others are kept.
+//!
+//! A removal first has the leader archive its jobs. If the archive fails, the jobs are removed all the same, because they may fill the
+//! disks. Either way, a note says what the archive has.
 
 use std::time::Duration;
 
 use async_recursion::async_recursion as boxed;
 use hodei_objects::convert::from_proto;
 use hodei_proto::v1::{
-    RemoveJobRequest, RemoveJobResponse, RemovePipelineRequest, RemovePipelineResponse, Retention, SetRetentionRequest,
+    FlushArchiveRequest, RemoveJobRequest, RemoveJobResponse, RemovePipelineRequest, RemovePipelineResponse, Retention,
+    SetRetentionRequest,
 };
 use hodei_raft::Handle;
 use hodei_state::{
@@ -16,13 +20,26 @@ use hodei_state::{
     more::More,
     outcome::{Outcome, Refusal},
 };
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Status};
 
 use super::{Call, files::Files, notes, privacy};
 use crate::{archive::ArchivedJob, audit, error};
 
 const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a completed removal looks for the archive's copy.
+const ARCHIVE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// A removal does not wait for an archive that is this far behind its jobs.
+const MAX_ARCHIVE_LAG_MS: u64 = 3_600_000;
+/// The most ids in a suggested command. Notes travel in headers.
+const MAX_SUGGESTED_IDS: usize = 50;
+
+/// Whether the archiver is done with the jobs of a removal.
+enum Archiving {
+    Done,
+    /// It is not, for this reason, and waiting would not help.
+    Stalled(&'static str),
+}
 
 /// # Errors
 /// The job is unknown, another user's, a part of other work or has not ended; the archive fails; no quorum.
@@ -32,24 +49,39 @@ pub async fn remove_job(files: &Files, call: Call, request: RemoveJobRequest) ->
     let from_archive = request.from_archive;
     if from_archive {
         audit::about(|| Some(format!("{job}, also from the archive")));
-        let state = call.view(&files.handle, false).await?.state;
-        let is_kept = state.job(job).is_some();
-        if is_kept {
-            call.check_owner(&state, Owned::JobRecord(job))?;
-            state.check_removable(job).map_err(|refusal| error::refusal(&refusal))?;
-        }
-        drop(state);
-        let was_archived = remove_archived(files, call, &[job]).await?;
-        if was_archived && !is_kept {
-            return Ok(RemoveJobResponse { from_archive });
-        }
     }
-    match remove(files, call, RetentionCommand::RemoveJob { job, more: More::default() }, from_archive).await {
-        Err(status) if status.code() == Code::NotFound && is_archived(files, call, job).await => {
-            Err(error::failed_precondition(format!("only the archive has job {job}; --from-archive deletes it there")))
-        }
-        removed => removed.map(|()| RemoveJobResponse { from_archive }),
+
+    let state = call.view(&files.handle, false).await?.state;
+    let is_kept = state.job(job).is_some();
+    let was_removed = state.was_removed(job);
+    if is_kept {
+        call.check_owner(&state, Owned::JobRecord(job))?;
     }
+    drop(state);
+
+    let command = RetentionCommand::RemoveJob { job, more: More::default() };
+    if is_kept {
+        remove_kept(files, call, command, &[job], from_archive).await?;
+    } else if from_archive {
+        if was_removed {
+            await_running_batch(files, call).await?;
+        }
+        if !remove_archived(files, call, &[job]).await? {
+            remove_from_state(files, call, command).await?;
+        }
+    } else {
+        match remove_from_state(files, call, command).await {
+            Err(status) if status.code() == Code::NotFound && is_archived(files, call, job).await => {
+                let advice = deletion_command(&[job]);
+                return Err(error::failed_precondition(format!(
+                    "only the archive has job {job}; {advice} deletes it there"
+                )));
+            }
+            removed => removed?,
+        }
+        note_archived_copy(files, call, &[job]).await;
+    }
+    Ok(RemoveJobResponse { from_archive })
 }
 
 /// # Errors
@@ -64,19 +96,124 @@ pub async fn remove_pipeline(
     let from_archive = request.from_archive;
     if from_archive {
         audit::about(|| Some(format!("{pipeline}, also from the archive")));
-        let state = call.view(&files.handle, false).await?.state;
-        call.check_owner(&state, Owned::PipelineRecord(pipeline))?;
-        state.check_pipeline_removable(pipeline).map_err(|refusal| error::refusal(&refusal))?;
-        let jobs: Vec<_> = state.pipeline_jobs(pipeline, None).map(|job| job.id).collect();
-        drop(state);
-        remove_archived(files, call, &jobs).await?;
     }
-    remove(files, call, RetentionCommand::RemovePipeline { pipeline, more: More::default() }, from_archive).await?;
+
+    let state = call.view(&files.handle, false).await?.state;
+    call.check_owner(&state, Owned::PipelineRecord(pipeline))?;
+    let jobs: Vec<_> = state.pipeline_jobs(pipeline, None).map(|job| job.id).collect();
+    drop(state);
+
+    let command = RetentionCommand::RemovePipeline { pipeline, more: More::default() };
+    remove_kept(files, call, command, &jobs, from_archive).await?;
     Ok(RemovePipelineResponse { from_archive })
 }
 
+/// Removes a job or a pipeline that the state has. `jobs` are the jobs that `command` removes.
+async fn remove_kept(
+    files: &Files,
+    call: Call,
+    command: RetentionCommand,
+    jobs: &[JobId],
+    from_archive: bool,
+) -> Result<(), Status> {
+    // Before the wait, or a job that ends during it would be removed without its copy.
+    if files.handle.inspect(|state| jobs.iter().filter_map(|job| state.job(*job)).any(|job| !job.state.is_terminal())) {
+        check_removable(files, &command)?;
+    }
+    let archiving = await_archiving(files, call, jobs, from_archive).await?;
+
+    // The archive comes first, so that the jobs' names still mean them if it fails.
+    if from_archive {
+        check_removable(files, &command)?;
+        remove_archived(files, call, jobs).await?;
+    }
+    remove_from_state(files, call, command).await?;
+
+    match archiving {
+        Archiving::Done if from_archive => {}
+        Archiving::Done => note_archived_copy(files, call, jobs).await,
+        Archiving::Stalled(_) if from_archive => remove_late_copies(files, call, jobs).await?,
+        Archiving::Stalled(why) => notes::add(&format!("removed before it was archived, because {why}")),
+    }
+    Ok(())
+}
+
+fn check_removable(files: &Files, command: &RetentionCommand) -> Result<(), Status> {
+    let checked = files.handle.inspect(|state| match command {
+        RetentionCommand::RemoveJob { job, .. } if !state.was_removed(*job) => state.check_removable(*job),
+        RetentionCommand::RemovePipeline { pipeline, .. } => state.check_pipeline_removable(*pipeline),
+        _ => Ok(()),
+    });
+    checked.map_err(|refusal| error::refusal(&refusal))
+}
+
+/// Has the leader archive these jobs now, and waits for as long as the archive works.
+async fn await_archiving(files: &Files, call: Call, jobs: &[JobId], from_archive: bool) -> Result<Archiving, Status> {
+    let mut stall = None;
+    loop {
+        let Some(lag_ms) = files.handle.inspect(|state| archive_lag_ms(state, jobs)) else {
+            return Ok(Archiving::Done);
+        };
+        if let Some(why) = stall {
+            return Ok(Archiving::Stalled(why));
+        }
+
+        stall = match files.flusher.flush(FlushArchiveRequest { fail_fast: true }, call.by).await {
+            Ok(answer) if answer.error.is_some() => Some("the archive is failing; see `hodei-node doctor`"),
+            Ok(_) if lag_ms > MAX_ARCHIVE_LAG_MS => Some("the archive is more than an hour behind"),
+            // Such a leader cannot tell whether it is writing the jobs, so a deletion has to wait for them.
+            Err(status) if status.code() == Code::Unimplemented && !from_archive => {
+                Some("the leader runs an earlier release")
+            }
+            Ok(_) | Err(_) => None,
+        };
+        wait_to_retry(call).await?;
+    }
+}
+
+/// How long after the oldest unarchived job the last of these jobs has ended; `None` if none of them awaits the archive.
+fn archive_lag_ms(state: &State, jobs: &[JobId]) -> Option<u64> {
+    let awaited = jobs.iter().filter(|job| state.awaits_archive(**job));
+    let newest = awaited.filter_map(|job| state.job(*job)?.finished_at).max()?;
+    let oldest = state.ended_after(state.archive_mark()?.through).next()?.finished_at?;
+    Some(newest.0.saturating_sub(oldest.0))
+}
+
+/// Waits for the batch that the leader is writing, which may contain jobs that were removed since it began.
+async fn await_running_batch(files: &Files, call: Call) -> Result<(), Status> {
+    loop {
+        match files.flusher.flush(FlushArchiveRequest { fail_fast: false }, call.by).await {
+            Err(status) if status.code() != Code::Unimplemented => wait_to_retry(call).await?,
+            Ok(_) | Err(_) => return Ok(()),
+        }
+    }
+}
+
+async fn wait_to_retry(call: Call) -> Result<(), Status> {
+    if Instant::now() + ARCHIVE_POLL_INTERVAL >= call.by {
+        return Err(error::unavailable("the archive is still being written; try again"));
+    }
+    sleep(ARCHIVE_POLL_INTERVAL).await;
+    Ok(())
+}
+
+/// Deletes what the leader has archived of these jobs while they were being removed.
+async fn remove_late_copies(files: &Files, call: Call, jobs: &[JobId]) -> Result<(), Status> {
+    let unfinished = |status: Status| {
+        error::done_otherwise(format!(
+            "removed from the cluster, but the archive may have a copy ({}); {} deletes it",
+            status.message(),
+            deletion_command(jobs)
+        ))
+    };
+
+    await_running_batch(files, call).await.map_err(unfinished)?;
+    remove_archived(files, call, jobs).await.map_err(unfinished)?;
+    Ok(())
+}
+
 /// Repeats a removal until nothing is left.
-async fn remove(files: &Files, call: Call, command: RetentionCommand, from_archive: bool) -> Result<(), Status> {
+async fn remove_from_state(files: &Files, call: Call, command: RetentionCommand) -> Result<(), Status> {
     let mut is_begun = false;
     loop {
         match call.propose(&files.handle, command.clone().into()).await?.0 {
@@ -86,10 +223,26 @@ async fn remove(files: &Files, call: Call, command: RetentionCommand, from_archi
             _ => is_begun = true,
         }
     }
-    if !from_archive && files.handle.inspect(|state| state.archive_mark().is_some()) {
-        notes::add("the archive keeps its copy; --from-archive deletes that, too");
-    }
     Ok(())
+}
+
+/// Says that the archive keeps removed jobs, after a look: its copy may have expired.
+async fn note_archived_copy(files: &Files, call: Call, jobs: &[JobId]) {
+    let call = Call { by: call.by.min(Instant::now() + ARCHIVE_LOOKUP_TIMEOUT), ..call };
+    if let Some(job) = jobs.first()
+        && is_archived(files, call, *job).await
+    {
+        notes::add(&format!("the archive keeps its copy; {} deletes that, too", deletion_command(jobs)));
+    }
+}
+
+/// The command that deletes removed jobs in the archive. It needs their full ids, because a name now means an older job.
+fn deletion_command(jobs: &[JobId]) -> String {
+    if jobs.len() > MAX_SUGGESTED_IDS {
+        return "`hodei-node job remove --from-archive` with the full id of each job".to_owned();
+    }
+    let ids: Vec<_> = jobs.iter().map(ToString::to_string).collect();
+    format!("`hodei-node job remove --from-archive {}`", ids.join(" "))
 }
 
 async fn is_archived(files: &Files, call: Call, job: JobId) -> bool {
@@ -97,8 +250,7 @@ async fn is_archived(files: &Files, call: Call, job: JobId) -> bool {
     matches!(timeout_at(call.by, archive.job(job)).await, Ok(Ok(Some(_))))
 }
 
-/// Deletes the records and logs of ended jobs in the archive, and returns whether it had any. This comes before their removal from
-/// the state, so that their names still mean them if it fails.
+/// Deletes the records and logs of ended jobs in the archive, and returns whether it had any.
 async fn remove_archived(files: &Files, call: Call, jobs: &[JobId]) -> Result<bool, Status> {
     let Some(archive) = &files.archive else {
         let has_archive = files.handle.inspect(|state| state.archive_mark().is_some());
@@ -108,12 +260,8 @@ async fn remove_archived(files: &Files, call: Call, jobs: &[JobId]) -> Result<bo
         archive.check_presence(&files.handle.view().state).await?;
         let mut had_any = false;
         for &job in jobs {
-            // The leader may be writing the job, and would bring it back.
-            while files.handle.inspect(|state| state.awaits_archive(job)) {
-                sleep(ARCHIVE_POLL_INTERVAL).await;
-            }
-            let Some(found) = archive.job(job).await? else { continue };
-            files.handle.inspect(|state| check_archived(state, call, &found))?;
+            let Some(found) = archive.any_record(job).await? else { continue };
+            files.handle.inspect(|state| check_archived(state, call, job, &found))?;
             archive.remove(job).await?;
             if found.has_files() {
                 notes::add(archive.fate_of_files());
@@ -122,13 +270,13 @@ async fn remove_archived(files: &Files, call: Call, jobs: &[JobId]) -> Result<bo
         }
         Ok(had_any)
     };
-    let late = |_| error::unavailable("the archive is behind or slow; try again, or see `hodei-node doctor`");
+    let late = |_| error::unavailable("timed out deleting in the archive; try again");
     timeout_at(call.by, removing).await.map_err(late)?
 }
 
 /// Checks the record itself, because the archive may have another user's job under an id of the state.
-fn check_archived(state: &State, call: Call, found: &ArchivedJob) -> Result<(), Status> {
-    if found.job.task.is_some() {
+fn check_archived(state: &State, call: Call, job: JobId, found: &ArchivedJob) -> Result<(), Status> {
+    if found.id == job && found.job.task.is_some() {
         return Err(error::invalid("job", "a whole array, not one of its tasks"));
     }
     let owner = privacy::ownership(state, &found.job).map(|it| it.owner);
@@ -136,7 +284,7 @@ fn check_archived(state: &State, call: Call, found: &ArchivedJob) -> Result<(), 
         return Ok(());
     }
     let owner = owner.map_or_else(|| "another user".to_owned(), |owner| state.shown(owner));
-    Err(error::not_allowed(format!("job {} belongs to {owner}", found.id)))
+    Err(error::not_allowed(format!("job {job} belongs to {owner}")))
 }
 
 /// # Errors

@@ -18,7 +18,7 @@ use hodei_state::{
 };
 use tonic::Status;
 
-use super::{Answers, Call, explain::Explainer, find};
+use super::{Answers, Call, explain::Explainer, find, log_census::LogCensus};
 use crate::{describe, error, members::peers::warnings::Warnings, size};
 
 /// The most attempts that are listed for one worker.
@@ -29,6 +29,7 @@ const MAX_ATTEMPTS: usize = 10_000;
 pub struct Scheduler {
     handle: Handle,
     explainer: Explainer,
+    census: LogCensus,
     warnings: Arc<Warnings>,
     background: Background,
 }
@@ -36,8 +37,14 @@ pub struct Scheduler {
 impl Scheduler {
     /// `handle` reads and changes the state, and `explainer` answers questions about scheduling.
     #[must_use]
-    pub fn new(handle: Handle, explainer: Explainer, warnings: Arc<Warnings>, background: Background) -> Self {
-        Self { handle, explainer, warnings, background }
+    pub fn new(
+        handle: Handle,
+        explainer: Explainer,
+        census: LogCensus,
+        warnings: Arc<Warnings>,
+        background: Background,
+    ) -> Self {
+        Self { handle, explainer, census, warnings, background }
     }
 
     /// What the whole queue waits for.
@@ -82,6 +89,7 @@ impl Scheduler {
         };
         let View { state, position } = call.view(&self.handle, request.stale).await?;
         let mut next_page_token = String::new();
+        let mut undelivered_logs = Vec::new();
         let workers = if request.worker.is_empty() {
             let shown = |worker: &&Worker| request.all || worker.state != WorkerState::Terminated;
             let shown = state.workers().filter(shown).filter(|worker| after.is_none_or(|after| worker.id > after));
@@ -95,6 +103,10 @@ impl Scheduler {
             }
         } else {
             let worker = find::worker(&state, &request.worker)?;
+            let is_drained = worker.drain.is_some() && state.live_attempts(worker.id).next().is_none();
+            if is_drained && !request.stale {
+                undelivered_logs = self.census.undelivered(&state, worker.id, call.by).await?;
+            }
             vec![hodei_proto::v1::Worker { attempts: attempts(&state, worker.id), ..describe(&state, worker) }]
         };
         Ok(GetAvailableWorkersResponse {
@@ -102,6 +114,7 @@ impl Scheduler {
             position: Some(describe::position(position)),
             warnings: self.warnings.of_agents(self.handle.node_id()),
             next_page_token,
+            undelivered_logs: undelivered_logs.into_iter().map(Into::into).collect(),
         })
     }
 

@@ -12,21 +12,26 @@ use hodei_state::{
     ids::{Caller, WorkerId},
     registry::SessionRef,
 };
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::{Answers, Call};
+use super::{
+    Answers, Call,
+    log_census::{self, LogCensus, SETTLE_POLL_INTERVAL, SETTLE_TIMEOUT},
+};
 use crate::{error, gateway::session::Gateway};
 
 /// Serves agents, and drains and removes workers.
 #[derive(Clone)]
 pub struct Workers {
     pub gateway: Gateway,
+    census: LogCensus,
 }
 
 impl Workers {
     #[must_use]
-    pub fn new(gateway: Gateway) -> Self {
-        Self { gateway }
+    pub fn new(gateway: Gateway, census: LogCensus) -> Self {
+        Self { gateway, census }
     }
 
     /// Opens a session of the calling agent.
@@ -108,11 +113,35 @@ impl Workers {
             }
             _ => {
                 let worker = from_proto::id(&request.worker_id, "worker_id")?;
+                if !request.force {
+                    self.await_logs(call, worker).await?;
+                }
                 Command::RemoveWorker { worker, force: request.force }
             }
         };
         let (_, position) = call.commit(&self.gateway.handle, command).await?;
         Ok(UnregisterWorkerResponse { position: Some(position) })
+    }
+
+    /// Waits a moment for the output that only this worker has, and then refuses.
+    async fn await_logs(&self, call: Call, worker: WorkerId) -> Result<(), Status> {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        loop {
+            let state = call.view(&self.gateway.handle, false).await?.state;
+            let logs = self.census.undelivered(&state, worker, call.by).await?;
+            if logs.is_empty() {
+                return Ok(());
+            }
+
+            if Instant::now() >= deadline {
+                return Err(error::failed_precondition(format!(
+                    "worker {worker} has not delivered all output of {}; while its agent runs, `worker drain` waits for that; \
+                     --force removes the worker and loses the rest",
+                    log_census::describe(&logs)
+                )));
+            }
+            sleep(SETTLE_POLL_INTERVAL).await;
+        }
     }
 }
 

@@ -157,7 +157,9 @@ struct Term<'a> {
 
 impl<'a> Term<'a> {
     async fn run(mut self) {
+        let flushes = &self.archive.0.flushes;
         loop {
+            let flush = flushes.pending();
             let trouble = match self.step().await {
                 Ok(()) | Err(Interruption::AlreadyArchived) => None,
                 Err(Interruption::Failed(status)) => Some(status.message().to_owned()),
@@ -169,8 +171,12 @@ impl<'a> Term<'a> {
             let has_failed = trouble.is_some();
             self.archive.note_trouble(trouble);
             *self.archiver.warnings.archive_fails_since.lock() = self.archive.status().trouble.map(|(_, since)| since);
+
+            if let Some(number) = flush {
+                flushes.mark_served(number);
+            }
             if has_failed {
-                sleep(RETRY_DELAY).await;
+                flushes.sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -189,8 +195,9 @@ impl<'a> Term<'a> {
                 (Instant::now(), HashSet::new(), HashSet::new());
         }
         // Removal waits for the archive.
-        let hurries =
-            handle.full().is_some() || self.archiver.warnings.pressures(handle.node_id()).values().any(Option::is_some);
+        let hurries = self.archive.0.flushes.pending().is_some()
+            || handle.full().is_some()
+            || self.archiver.warnings.pressures(handle.node_id()).values().any(Option::is_some);
         let mut jobs = due(&state, through, now, hurries);
         let is_full = jobs.len() == MAX_BATCH_JOBS;
         // Another job may still end in the millisecond of the newest stamp, and would then lie behind the mark.
@@ -211,7 +218,7 @@ impl<'a> Term<'a> {
             self.write_jobs(&batch, &jobs).await?;
         }
         if !is_full || jobs.is_empty() {
-            sleep(POLL_INTERVAL).await;
+            self.archive.0.flushes.sleep(POLL_INTERVAL).await;
         }
         if has_newest && jobs.is_empty() {
             // Any entry moves the stamp on.

@@ -105,6 +105,18 @@ impl Archive {
         Tasks::of(self, &[array], packs, number..=number).next_job().await
     }
 
+    /// As [`Archive::job`], or else the first task of an array that was removed before its own record was written.
+    ///
+    /// # Errors
+    /// As [`Archive::job`].
+    pub async fn any_record(&self, id: JobId) -> Result<Option<ArchivedJob>, Status> {
+        if let Some(job) = self.job(id).await? {
+            return Ok(Some(job));
+        }
+        let packs = self.packs_near(id).await?;
+        Tasks::of(self, &[id], packs, 0..=u32::MAX).next_job().await
+    }
+
     /// The record of a job that ran after the backup from which the cluster was restored. The state knows nothing of that run.
     /// If the archive does not answer, the state's job counts.
     pub async fn unseen_run(&self, state: &State, id: JobId) -> Option<ArchivedJob> {

@@ -17,6 +17,7 @@ mod batch;
 mod bundles;
 mod expiry;
 mod find;
+mod flush;
 mod keys;
 mod ledger;
 mod pack;
@@ -42,8 +43,8 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tonic::Status;
 
-pub use self::{archiver::Archiver, find::ArchivedJob};
-use self::{keys::Keys, pack::Pack, recent::Recent};
+pub use self::{archiver::Archiver, find::ArchivedJob, flush::Flusher};
+use self::{flush::Flushes, keys::Keys, pack::Pack, recent::Recent};
 use crate::{config::archive::ArchiveConfig, error};
 
 /// How long the archive may take before a job that the cluster still knows is read from the nodes.
@@ -73,6 +74,7 @@ struct Inner {
     /// Held while a bundle is searched, so that parallel reads of one pack list it once.
     searching: tokio::sync::Mutex<()>,
     status: Mutex<ArchiveStatus>,
+    flushes: Flushes,
     /// Held while the ledger is changed.
     ledger: tokio::sync::Mutex<()>,
 }
@@ -125,6 +127,7 @@ impl Archive {
             bundles: Recent::new(MAX_CACHED_BUNDLES),
             searching: tokio::sync::Mutex::default(),
             status: Mutex::default(),
+            flushes: Flushes::default(),
             ledger: tokio::sync::Mutex::default(),
         })))
     }

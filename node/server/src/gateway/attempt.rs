@@ -238,6 +238,13 @@ impl Attempt {
         })
     }
 
+    /// Whether the attempt has ended, and its agent has entries that are not durable here.
+    #[must_use]
+    pub fn has_undelivered_log(&self) -> bool {
+        let durable = self.file.as_ref().map_or(0, |file| file.progress().durable);
+        self.said == ReportedPhase::Ended && durable < self.known_last
+    }
+
     /// The acknowledgement was sent.
     pub fn acknowledge(&mut self, ack: &v1::Ack) {
         let v1::Ack { received, durable, started, ended, .. } = *ack;

@@ -47,9 +47,10 @@ const MAX_BATCH: usize = 4096;
 /// Most answers to start checks that a heartbeat passes on.
 const MAX_CHECKED: usize = 512;
 
-/// What the leader sends for a worker.
-#[derive(Clone, Debug, PartialEq)]
+/// What the leader or a handler asks of a worker's session.
+#[derive(Debug)]
 pub enum WorkerOrder {
+    ListUndeliveredLogs(tokio::sync::oneshot::Sender<Vec<hodei_state::ids::AttemptRef>>),
     AskHeartbeat,
     CheckStarts(Vec<CheckOrder>),
     /// Somebody runs a command inside a job.

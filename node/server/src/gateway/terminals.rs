@@ -67,6 +67,12 @@ impl Terminals {
         }
     }
 
+    /// The session of a worker that is connected to this node.
+    #[must_use]
+    pub fn session(&self, worker: WorkerId) -> Option<mpsc::Sender<WorkerOrder>> {
+        self.inner.lock().agents.get(&worker).cloned()
+    }
+
     /// Has an agent run a command.
     ///
     /// # Errors
@@ -80,7 +86,7 @@ impl Terminals {
     ) -> Result<mpsc::Receiver<Result<TerminalOutput, Status>>, Status> {
         let (outputs, answers) = mpsc::channel(QUEUE);
         let ticket = format!("{:032x}", rand::random::<u128>());
-        let agent = self.inner.lock().agents.get(&worker).cloned();
+        let agent = self.session(worker);
         let away = || error::unavailable(format!("worker {worker} is not connected now"));
         self.inner.lock().waiting.insert(ticket.clone(), Client { worker, inputs, outputs });
         let order = OpenTerminal { ticket: ticket.clone(), ..order };

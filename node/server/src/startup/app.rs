@@ -387,6 +387,7 @@ impl App {
                 self.authorities.clone(),
                 NodeParts {
                     backups: self.backups.clone(),
+                    census: self.work.peer.census.clone(),
                     doctor: self.doctor.clone(),
                     metrics: self.metrics.clone(),
                     settings: self.config.dump().unwrap_or_default(),

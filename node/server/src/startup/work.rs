@@ -41,6 +41,7 @@ use crate::{
         explain::Explainer,
         files::Files,
         jobs::{Jobs, Summaries},
+        log_census::LogCensus,
         logs::Logs,
         peer::JobParts,
         pipelines::Pipelines,
@@ -49,7 +50,7 @@ use crate::{
         terminals::Terminals,
         workers::Workers,
     },
-    archive::{Archive, Archiver},
+    archive::{Archive, Archiver, Flusher},
     describe, error,
     gateway::{
         self, Relay,
@@ -100,9 +101,10 @@ pub fn start(
         members: members.clone(),
         background: Background::new(stop.clone()),
     };
-    let dialer: Arc<dyn Dialer> = members;
+    let dialer: Arc<dyn Dialer> = members.clone();
     let background = Background::new(stop.clone());
     let hub = Hub::start(handle.node_id(), &dir.join("logs"), ledger, upstream.clone(), background.clone())?;
+    let census = LogCensus { hub: hub.clone(), members, agents: gateway_terminals.clone() };
     let bundles = Bundles::start(&hub, upstream)?;
     bundles.spawn(bundles::repair::run(bundles.clone()));
     if let Some(archive) = &archive {
@@ -117,13 +119,14 @@ pub fn start(
         warnings: warnings.clone(),
     };
     background.spawn(archiver.run(stop.clone()));
+    let flusher = Flusher { handle: handle.clone(), dialer: dialer.clone(), archive: archive.clone() };
     let leader = LeaderClient::default();
     let (relay, relaying) = Relay::new(&handle, dialer.clone(), leader.clone(), stop.clone());
     let sources = Sources::new(handle.clone(), dialer.clone(), warnings.clone(), dir)?;
     background.spawn(stop.clone().run_until_cancelled_owned(sources.clone().monitor()).map(drop));
     let explainer = Explainer::new(handle.clone(), leader.clone(), dialer);
     background.spawn(relaying);
-    let files = Files::new(handle.clone(), bundles.clone(), archive.clone());
+    let files = Files::new(handle.clone(), bundles.clone(), archive.clone(), flusher.clone());
     let schedules = Schedules::new(handle.clone(), Pipelines::new(files.clone()));
     background.spawn(schedule_runner::supervise(handle.clone(), schedules, stop.clone()));
     background.spawn(leader::supervise(
@@ -156,10 +159,10 @@ pub fn start(
     Ok(Work {
         jobs: Jobs::new(files.clone(), summaries, warnings.clone(), background.clone()),
         files,
-        logs: Logs::new(handle.clone(), hub.clone(), archive, background.clone()),
-        scheduler: Scheduler::new(handle, explainer.clone(), warnings, background.clone()),
-        workers: Workers::new(gateway),
-        peer: JobParts { hub, bundles, leader, explainer, terminals, background: background.clone() },
+        logs: Logs::new(handle.clone(), hub.clone(), archive, warnings.clone(), background.clone()),
+        scheduler: Scheduler::new(handle, explainer.clone(), census.clone(), warnings, background.clone()),
+        workers: Workers::new(gateway, census.clone()),
+        peer: JobParts { hub, bundles, census, flusher, leader, explainer, terminals, background: background.clone() },
         sources,
         background,
     })

@@ -1,6 +1,10 @@
 //! `job remove`.
 
+use std::time::Duration;
+
+use hodei_objects::error::code::UNKNOWN_JOB;
 use hodei_proto::v1::RemoveJobRequest;
+use hodei_state::ids::JobId;
 use serde::Serialize;
 
 use super::{get::get, selection::Jobs};
@@ -9,6 +13,9 @@ use crate::{
     exit::{CommandResult, Failure},
     output::Output,
 };
+
+/// The least request timeout of a removal, which may have to archive a large job first.
+pub const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Remove ended jobs with their output and files, and free the space. Only their owners and administrators may.
 #[derive(Debug, clap::Args)]
@@ -56,8 +63,14 @@ impl Args {
         let client = &global.client()?;
         let from_archive = self.from_archive;
         // Once a job is gone, its name means an older one.
-        let find = async |job: String| Ok(get(client, &job, false).await?.id);
+        let find = async |job: String| match get(client, &job, false).await {
+            // The archive may have an array's tasks without the record that a lookup needs.
+            Err(failure) if from_archive && failure.code == UNKNOWN_JOB && job.parse::<JobId>().is_ok() => Ok(job),
+            found => found.map(|job| job.id),
+        };
         let jobs = self.jobs.named(client).await?.resolve(find).await?;
+
+        let client = &global.client()?.at_least(REMOVAL_TIMEOUT);
         let one = async |id: String| {
             let answer = client.write(&RemoveJobRequest { id: id.clone(), from_archive }).await?;
             check_archive(from_archive, answer.from_archive, &format!("job {id}"))?;

@@ -5,7 +5,7 @@ use hodei_proto::v1::{GetPipelineRequest, RemovePipelineRequest};
 use super::pipeline_help;
 use crate::{
     Global,
-    commands::job::remove::check_archive,
+    commands::job::remove::{REMOVAL_TIMEOUT, check_archive},
     exit::CommandResult,
     output::{self, Format},
 };
@@ -26,6 +26,8 @@ impl Args {
         let client = global.client()?;
         let found = client.read(&GetPipelineRequest { pipeline: self.pipeline, ..Default::default() }).await?;
         let id = found.pipeline.unwrap_or_default().id;
+
+        let client = client.at_least(REMOVAL_TIMEOUT);
         let answer = client.write(&RemovePipelineRequest { id: id.clone(), from_archive: self.from_archive }).await?;
         check_archive(self.from_archive, answer.from_archive, &format!("pipeline {id}"))?;
         if global.output != Format::Quiet {

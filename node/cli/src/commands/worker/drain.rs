@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-use hodei_proto::v1::{DrainWorker, UpdateWorkerStatusRequest, Worker, update_worker_status_request::Wish};
-use tokio::time::sleep;
+use hodei_proto::v1::{
+    AttemptRef, DrainWorker, GetAvailableWorkersRequest, UpdateWorkerStatusRequest, Worker,
+    update_worker_status_request::Wish,
+};
+use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::{get::get, show::WorkerDetails, worker_help};
@@ -16,6 +19,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long to wait for output after the deadline, or while the worker is disconnected.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How many of the jobs that are waited for are named.
 const MAX_NAMED_JOBS: usize = 5;
 
@@ -51,7 +56,8 @@ impl Args {
             requeue: self.requeue,
         };
         update(&client, &id, Wish::Drain(drain)).await?;
-        let worker = if self.detach { get(&client, &id, false).await? } else { wait(&client, &id).await? };
+        let worker =
+            if self.detach { get(&client, &id, false).await? } else { wait(&client, &id, self.deadline).await? };
         output::print(global.output, &WorkerDetails(worker))?;
         Ok(0)
     }
@@ -63,16 +69,29 @@ pub async fn update(client: &Client, id: &str, wish: Wish) -> Result<(), Failure
     client.write(&message).await.map(drop)
 }
 
-/// Waits until the worker has no jobs any more, even through an outage, and prints what it waits for.
-async fn wait(client: &Client, id: &str) -> Result<Worker, Failure> {
+/// Waits until the worker has no jobs and has delivered their output, even through an outage, and prints what it waits for.
+async fn wait(client: &Client, id: &str, deadline: Option<Duration>) -> Result<Worker, Failure> {
+    let started = Instant::now();
+    let mut overdue_since: Option<Instant> = None;
     let mut told = String::new();
+
     loop {
-        let now = match get(client, id, false).await {
-            Ok(worker) if worker.running == 0 => return Ok(worker),
-            Ok(worker) if worker.drain.is_none() && worker.removed_at_ms == 0 => {
+        let now = match poll(client, id).await {
+            Ok((worker, logs)) if worker.running == 0 && logs.is_empty() => return Ok(worker),
+            Ok((worker, _)) if worker.drain.is_none() && worker.removed_at_ms == 0 => {
                 return Err(Failure::other(format!("worker {id} was undrained")));
             }
-            Ok(worker) => waiting_for(&worker),
+            Ok((worker, _)) if worker.running > 0 => waiting_for(&worker),
+            Ok((worker, logs)) => {
+                let is_overdue = worker.gateway.is_none() || deadline.is_some_and(|time| started.elapsed() > time);
+                overdue_since = is_overdue.then(|| overdue_since.unwrap_or_else(Instant::now));
+
+                let what = describe_undelivered(&worker, &logs);
+                if overdue_since.is_some_and(|since| since.elapsed() > DELIVERY_TIMEOUT) {
+                    return Err(Failure::other(format!("timed out waiting for {what}")));
+                }
+                format!("waiting for {what}")
+            }
             Err(failure) if failure.exit == code::UNREACHABLE => format!("{failure}; trying again"),
             Err(failure) => return Err(failure),
         };
@@ -82,6 +101,24 @@ async fn wait(client: &Client, id: &str) -> Result<Worker, Failure> {
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// The worker, and the ended attempts with output that only it has.
+async fn poll(client: &Client, id: &str) -> Result<(Worker, Vec<AttemptRef>), Failure> {
+    let mut answer = client.read(&GetAvailableWorkersRequest { worker: id.to_owned(), ..Default::default() }).await?;
+    let worker = answer.workers.pop().ok_or_else(|| Failure::other("invalid response from the node"))?;
+    Ok((worker, answer.undelivered_logs))
+}
+
+fn describe_undelivered(worker: &Worker, logs: &[AttemptRef]) -> String {
+    let mut jobs: Vec<_> = logs.iter().take(MAX_NAMED_JOBS).map(|log| output::short(&log.job_id)).collect();
+    if logs.len() > MAX_NAMED_JOBS {
+        jobs.push("…".to_owned());
+    }
+
+    let hint =
+        if worker.gateway.is_some() { "`job get` says if it is held back" } else { "its agent is not connected" };
+    format!("output that only the worker has: {} ({hint})", jobs.join(", "))
 }
 
 fn waiting_for(worker: &Worker) -> String {

@@ -13,7 +13,7 @@ use crate::{Global, exit::CommandResult, output};
 pub struct Args {
     #[arg(value_name = "ID", help = worker_help!())]
     worker: String,
-    /// Remove it even if it runs jobs; each job is requeued only when its lease expires
+    /// Remove it even if it runs jobs or has undelivered output; each job is requeued only when its lease expires
     #[arg(long)]
     force: bool,
 }

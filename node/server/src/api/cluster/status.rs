@@ -1,28 +1,21 @@
 //! The cluster as this node sees it, the removal of members, and the transfer of leadership.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use async_recursion::async_recursion as boxed;
-use hodei_logs::copies;
 use hodei_objects::convert::to_proto;
 use hodei_proto::v1::{
     MembersRequest, MembersResponse, NodeStatus, RemoveRequest, RemoveResponse, Retention, SetRetentionRequest,
     StatusRequest, StatusResponse, TransferLeaderRequest, TransferLeaderResponse,
 };
 use hodei_raft::MembershipError;
-use hodei_state::{
-    State,
-    command::Command,
-    ids::{JobId, NodeId},
-    job::Attempt,
-    registry::Member,
-};
+use hodei_state::{State, command::Command, ids::NodeId, registry::Member};
 use tokio::time::{sleep, timeout_at};
 use tonic::Status;
 
 use super::Cluster;
 use crate::{
-    api::{Call, privacy::Findings, retention},
+    api::{Call, log_census, privacy::Findings, retention},
     audit, describe,
     doctor::{Severity, even, orphaned_providers},
     error,
@@ -34,8 +27,6 @@ use crate::{
 
 /// How often a change of the membership is checked.
 const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How many attempts a refusal names whose output would be lost.
-const LOGS_NAMED: usize = 3;
 
 impl Cluster {
     /// The status as this node knows it. This needs no quorum, and the answer says whether there is one. Its only warnings
@@ -130,78 +121,6 @@ impl Cluster {
         self.peers.book().borrow().address(member.id).unwrap_or(&member.address).to_owned()
     }
 
-    /// Refuses to remove a node that holds the only copy of an attempt's output, which would be lost with the node.
-    fn keeps_no_log_alone(&self, state: &State, node: NodeId) -> Result<(), Status> {
-        if !state.is_member(node) {
-            return Ok(());
-        }
-        self.nobody_copies_from_removed_nodes(state)?;
-        // Nodes count the logs that they lack by last holder.
-        let mut by_holder: BTreeMap<NodeId, Vec<(JobId, u32)>> = BTreeMap::new();
-        for (job, attempt) in state.only_holder_of(node, usize::MAX).1 {
-            by_holder.entry(state.log_location(job, attempt).last.unwrap_or(node)).or_default().push((job, attempt));
-        }
-        by_holder.iter().try_for_each(|(last, logs)| self.another_has(state, node, *last, logs))
-    }
-
-    /// The same for bundles. A copy on a member that has been silent for long does not count.
-    fn keeps_no_bundle_alone(&self, state: &State, node: NodeId) -> Result<(), Status> {
-        let stays = |other: &NodeId| {
-            *other != node && self.peers.silent_since(*other).elapsed() <= copies::MEMBER_SILENCE_TIMEOUT
-        };
-        match state.count_bundles_held(|holders| holders.contains(&node) && !holders.iter().any(stays)) {
-            0 => Ok(()),
-            count => Err(error::failed_precondition(format!(
-                "node {node} holds the only copy of {count} bundle{} of files, which would be lost with it; while it runs, it makes \
-                 second copies, so try again soon; --lose-logs removes it anyway",
-                if count == 1 { "" } else { "s" }
-            ))),
-        }
-    }
-
-    /// Refuses unless a member other than `node` has said that it has these logs, whose last holder is `last`.
-    fn another_has(&self, state: &State, node: NodeId, last: NodeId, logs: &[(JobId, u32)]) -> Result<(), Status> {
-        let me = self.myself.node;
-        let is_gone = |other| self.peers.silent_since(other).elapsed() > copies::MEMBER_SILENCE_TIMEOUT;
-        let partner = copies::homes(state, last, is_gone).into_iter().find(|home| *home != node);
-        let ends = logs.iter().filter_map(|(job, attempt)| Some(state.attempt(*job, *attempt)?.end.as_ref()?.at));
-        // Before a removal, another member may have been the partner.
-        let newest = ends.chain(state.members().filter_map(|member| member.removed_at)).max().unwrap_or_default();
-        let told = |partner| Some((partner, self.peers.warnings.logs_to_copy(me, partner, last, newest)?));
-        match partner.and_then(told) {
-            Some((_, 0)) => Ok(()),
-            Some((partner, missing)) if self.peers.answers(node) => Err(error::failed_precondition(format!(
-                "node {node} still has the only copy of the output of {missing} attempt{}; node {partner} is fetching it, so \
-                     try again soon; --lose-logs does not wait",
-                if missing == 1 { "" } else { "s" }
-            ))),
-            _ => Err(keeps_logs_alone(node, logs.len(), &logs[..logs.len().min(LOGS_NAMED)])),
-        }
-    }
-
-    /// Refuses while other nodes still make second copies of the output of nodes that were removed. Any node may have the only
-    /// one.
-    fn nobody_copies_from_removed_nodes(&self, state: &State) -> Result<(), Status> {
-        let last_of = |attempt: &Attempt| state.log_location(attempt.id.job, attempt.id.attempt).last;
-        let of_removed = |last: &NodeId| !state.is_member(*last);
-        if !state.ended_logs().filter_map(|(attempt, _)| last_of(attempt)).any(|last| of_removed(&last)) {
-            return Ok(());
-        }
-        let removed_at = state.members().filter_map(|member| member.removed_at).max().unwrap_or_default();
-        let is_member = |node| state.is_member(node);
-        match self.peers.warnings.copies_of_removed(self.myself.node, is_member, removed_at) {
-            Some(0) => Ok(()),
-            missing => Err(error::failed_precondition(format!(
-                "nodes are still making second copies of the output of {} that was on removed nodes, so try again soon; \
-                 --lose-logs does not wait",
-                missing.map_or("jobs".to_owned(), |missing| format!(
-                    "{missing} attempt{}",
-                    if missing == 1 { "" } else { "s" }
-                ))
-            ))),
-        }
-    }
-
     /// Removes a member for good. The loop in `membership` then takes the member out of Raft. This returns only after
     /// that: until then the member's vote may be needed, and the administrator will probably stop the node next.
     ///
@@ -223,9 +142,8 @@ impl Cluster {
             let asked = timeout_at(call.by, self.handle.require_majority_of(voters, unhealthy)).await;
             asked.map_err(|_| error::no_quorum("the remaining voters have not answered"))?.map_err(membership)?;
         }
-        if !request.lose_logs {
-            self.keeps_no_log_alone(&state, node)?;
-            self.keeps_no_bundle_alone(&state, node)?;
+        if !request.lose_logs && state.is_member(node) {
+            timeout_at(call.by, self.check_sole_copies(&state, node)).await.map_err(|_| log_census::timed_out())??;
         }
         drop(state);
         let (_, position) = self.commit(call, Command::RemoveNode { node }).await?;
@@ -284,18 +202,6 @@ impl Cluster {
             transferred.map_err(|_| error::outcome_unknown("no other leader is known yet"))?.map_err(membership)?;
         Ok(TransferLeaderResponse { leader: led.leader, term: led.term })
     }
-}
-
-/// The error for the removal of a node that holds the only copy of the output of these attempts.
-fn keeps_logs_alone(node: NodeId, count: usize, some: &[(JobId, u32)]) -> Status {
-    let named: Vec<_> = some.iter().map(|(job, attempt)| format!("{job}/{attempt}")).collect();
-    let what = if count == 1 { "1 attempt".to_owned() } else { format!("{count} attempts") };
-    let more = if count > named.len() { ", …" } else { "" };
-    error::failed_precondition(format!(
-        "node {node} holds the only copy of the output of {what}, which would be lost with it (the newest: {}{more}); \
-         if jobs have just ended there, stop the node and try again in a minute; --lose-logs removes it anyway",
-        named.join(", ")
-    ))
 }
 
 /// The error for a change of the membership or of the leader that failed.

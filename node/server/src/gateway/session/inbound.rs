@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use hodei_logs::{frame::FLAG_LATE, hub::Open};
-use hodei_objects::{
-    convert::{from_proto, to_proto},
-    log_entries,
-};
+use hodei_objects::{convert::from_proto, log_entries};
 use hodei_proto::v1::{self, worker_message::Kind};
 use hodei_state::{State, ids::AttemptRef};
 use tokio::time::{Instant, timeout};
@@ -139,6 +136,11 @@ impl Session {
             }
             WorkerOrder::OpenTerminal(order) => self.send(v1::node_message::Kind::OpenTerminal(*order)).await,
             WorkerOrder::CheckStarts(checks) => self.check_starts(checks).await,
+            WorkerOrder::ListUndeliveredLogs(reply) => {
+                let undelivered = self.attempts.values().filter(|attempt| attempt.has_undelivered_log());
+                let _ = reply.send(undelivered.map(|attempt| attempt.id).collect());
+                Ok(())
+            }
             WorkerOrder::Grants(..) => Ok(()),
         }
     }
@@ -200,10 +202,7 @@ impl Session {
         if now < attempt.log_activity + MIN_RESEND_REQUEST_INTERVAL {
             return Ok(());
         }
-        attempt.log_activity = now;
-        let id = Some(to_proto::attempt_ref(&attempt.id));
-        let wanted = v1::LogWanted { attempt: id, from_sequence: attempt.next };
-        self.send(v1::node_message::Kind::LogWanted(wanted)).await
+        self.request_entries(attempt, now).await
     }
 
     /// The agent no longer has the entries that it was asked for. A gap record takes their place.

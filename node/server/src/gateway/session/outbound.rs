@@ -177,10 +177,9 @@ impl Session {
         }
         let Some(mut attempt) = self.attempts.remove(&id) else { return Ok(()) };
         self.open_again(&mut attempt, Open::Existing, now).await?;
-        attempt.log_activity = now;
-        let wanted = v1::LogWanted { attempt: Some(to_proto::attempt_ref(&id)), from_sequence: attempt.next };
+        self.request_entries(&mut attempt, now).await?;
         self.attempts.insert(id, attempt);
-        self.send(Kind::LogWanted(wanted)).await
+        Ok(())
     }
 
     pub(super) async fn acknowledge_all(&mut self) -> Result<(), SessionEnd> {

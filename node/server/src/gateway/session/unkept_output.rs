@@ -7,7 +7,8 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use hodei_logs::{copies::partner, hub::Open};
-use hodei_proto::v1::node_message;
+use hodei_objects::convert::to_proto;
+use hodei_proto::v1::{LogWanted, node_message};
 use hodei_state::ids::WorkerId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -81,6 +82,25 @@ impl Session {
             return Ok(());
         }
         let durable = before.map_or(0, |before| before.durable);
+        self.note_unkept(attempt, durable, now)
+    }
+
+    /// Asks the agent for the next entries of a log, unless the log is held back. The agent would send a whole window in vain.
+    pub(super) async fn request_entries(&mut self, attempt: &mut Attempt, now: Instant) -> Result<(), SessionEnd> {
+        attempt.log_activity = now;
+
+        // Only after a failed write, because small logs are kept even on a full disk.
+        let progress = attempt.file.as_ref().map(|file| file.progress()).unwrap_or_default();
+        if attempt.room.lacking.is_some() && self.gateway.hub.hold_back(attempt.id.job, progress.len) {
+            return self.note_unkept(attempt, progress.durable, now);
+        }
+
+        let wanted = LogWanted { attempt: Some(to_proto::attempt_ref(&attempt.id)), from_sequence: attempt.next };
+        self.send(node_message::Kind::LogWanted(wanted)).await
+    }
+
+    /// Notes that the entries after `durable` cannot be kept, and sends the agent away if that lasts.
+    fn note_unkept(&self, attempt: &mut Attempt, durable: u64, now: Instant) -> Result<(), SessionEnd> {
         let is_too_long = attempt.file.as_ref().is_some_and(|file| self.gateway.hub.is_too_long(file));
         if attempt.room.lacks(durable, now)
             && self.has_choice(is_too_long)

@@ -144,7 +144,7 @@ impl Warnings {
     pub fn own(&self) -> v1::Warnings {
         let own = self.own.lock().map_or(0, |dates| clock::unix_seconds().saturating_sub(dates.not_before));
         let (late_agents, lacking_agents) = (self.late.lock().fresh(), self.lacking.lock().fresh());
-        let MissingLogs { looked_at_ms, of: logs_to_copy, complete_before } = self.lacking_logs.lock().clone();
+        let MissingLogs { looked_at_ms, of: logs_to_copy, keys, complete_before } = self.lacking_logs.lock().clone();
         let backlog = self.backlog.get().map(|backlog| *backlog.lock()).unwrap_or_default();
         let sent_before = if backlog.logs == 0 { backlog.counted_at.plus(1) } else { Millis(0) };
         let certificate_age_s = u64::try_from(own).unwrap_or(0);
@@ -164,6 +164,7 @@ impl Warnings {
             late_agents,
             lacking_agents,
             logs_to_copy,
+            missing_logs: keys.into_iter().map(Into::into).collect(),
             looked_at_ms,
             copied_before_ms: Some(complete_before.min(sent_before).0),
             logs_to_send: backlog.logs,
@@ -186,26 +187,6 @@ impl Warnings {
 
     pub fn forget(&self, node: NodeId) {
         self.others.lock().remove(&node);
-    }
-
-    /// How many logs of `holder` the node `partner` should have and lacks. `None` if it has not looked since `ended`.
-    #[must_use]
-    pub fn logs_to_copy(&self, me: NodeId, partner: NodeId, holder: NodeId, ended: Millis) -> Option<u64> {
-        let told = self.all(me).remove(&partner).filter(|told| told.looked_at_ms >= ended.0.max(1))?;
-        Some(told.logs_to_copy.get(&holder).copied().unwrap_or(0))
-    }
-
-    /// How many logs of removed nodes still have no second copy. `None` if a member has not looked since the last removal.
-    #[must_use]
-    pub fn copies_of_removed(&self, me: NodeId, is_member: impl Fn(NodeId) -> bool, removed: Millis) -> Option<u64> {
-        let told = self.all(me).into_iter().filter(|(node, _)| is_member(*node)).map(|(_, told)| told);
-        let missing = |told: v1::Warnings| {
-            let of_removed = told.logs_to_copy.iter().filter(|(holder, _)| !is_member(**holder));
-            // Earlier releases never look.
-            (told.looked_at_ms == 0 || told.looked_at_ms >= removed.0)
-                .then(|| of_removed.map(|(_, count)| count).sum::<u64>())
-        };
-        told.map(missing).sum()
     }
 
     /// Why a node says that it is not healthy.

@@ -260,6 +260,9 @@ const EXPECTED: &str = "\
 /hodei.v1.PeerService/PullLog: node
 /hodei.v1.PeerService/PullSmallLogs: node
 /hodei.v1.PeerService/CopyLogs: node
+/hodei.v1.PeerService/MeasureLogs: node
+/hodei.v1.PeerService/UndeliveredLogs: node
+/hodei.v1.PeerService/FlushArchive: node
 /hodei.v1.PeerService/CopyBundle: node
 /hodei.v1.PeerService/CopySmallBundles: node
 /hodei.v1.PeerService/PullBundles: node

@@ -382,3 +382,33 @@ async fn a_session_that_a_recovery_has_lost_is_opened_again() {
     assert_eq!(attach(2, Some(2)).await, Some(2));
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_is_removed_only_after_it_has_delivered_its_output() {
+    let node = Node::start().await;
+    let mut agent = node.attach(1, vec![]).await;
+    node.propose(submission()).await;
+    let attempt = agent.run_job().await.attempt.unwrap();
+    let batches = [lines(1, &["a\n"])];
+    agent.say(result(&attempt, &batches)).await;
+    node.job(|job| job.state == JobState::Failed).await;
+
+    let remove = async || {
+        let call = Call::new(Caller::Admin(ADMIN), Instant::now() + TEST_TIMEOUT);
+        let request = v1::UnregisterWorkerRequest { worker_id: WORKER.to_string(), ..Default::default() };
+        node.work.workers.unregister_worker(call, request).await
+    };
+    let named = format!("1 attempt ({JOB}/1)");
+    assert!(remove().await.unwrap_err().message().contains(&named));
+
+    drop(agent);
+    node.worker(WorkerState::Disconnected).await;
+    assert!(remove().await.unwrap_err().message().contains(&named));
+
+    let mut agent = node.attach(2, vec![]).await;
+    agent.say(result(&attempt, &batches)).await;
+    agent.log(&attempt, batches[0].clone()).await;
+    agent.ack(|ack| ack.ended).await;
+    remove().await.unwrap();
+    node.stop().await;
+}

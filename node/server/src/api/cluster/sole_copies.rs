@@ -1,0 +1,199 @@
+//! Refuses the removal of a node that has the only copy of a log or a bundle.
+//!
+//! The state says who holds each bundle. For logs, the nodes' periodic reports of what they lack ([`RepairReport`]) clear nearly all.
+//! The rest are measured on every node ([`log_census`]).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hodei_logs::{copies, frame::LogKey};
+use hodei_proto::v1;
+use hodei_state::{
+    State,
+    ids::{Millis, NodeId},
+};
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use super::Cluster;
+use crate::{
+    api::log_census::{self, SETTLE_POLL_INTERVAL, SETTLE_TIMEOUT, final_sequence},
+    error,
+};
+
+/// Which of the logs that belong on a node it lacked when it last looked.
+struct RepairReport {
+    looked_at: Millis,
+    counts_by_holder: BTreeMap<NodeId, u64>,
+    /// Empty if the node has only counted them.
+    missing: BTreeSet<LogKey>,
+}
+
+impl RepairReport {
+    fn new(report: v1::Warnings) -> Self {
+        let missing = report.missing_logs.iter().filter_map(|attempt| log_census::log_key(attempt).ok()).collect();
+        Self { looked_at: Millis(report.looked_at_ms), counts_by_holder: report.logs_to_copy, missing }
+    }
+
+    fn may_lack(&self, key: LogKey, last_holder: NodeId, ended_at: Option<Millis>) -> bool {
+        let may_be_counted = self.missing.is_empty() || self.missing.contains(&key);
+        ended_at > Some(self.looked_at) || (may_be_counted && self.counts_by_holder.contains_key(&last_holder))
+    }
+}
+
+/// A log of which the leaving node may have the only copy.
+struct Candidate {
+    key: LogKey,
+    /// The log counts as at risk if the leaving node cannot say how much it has.
+    is_presumed_here: bool,
+    /// Its attempt runs, and no report misses it. Nodes before 0.7.0 can tell no more.
+    is_presumed_copied: bool,
+}
+
+impl Cluster {
+    /// Refuses unless other members have all logs and bundles of `node`. The refusal names everything that `--lose-logs` would lose.
+    pub(super) async fn check_sole_copies(&self, state: &State, node: NodeId) -> Result<(), Status> {
+        let logs = self.sole_logs(state, node).await;
+        let mut losses = Vec::new();
+        if !logs.is_empty() {
+            losses.push(format!("the output of {}", log_census::describe(&logs)));
+        }
+        match self.count_sole_bundles(&self.handle.view().state, node) {
+            0 => {}
+            1 => losses.push("1 bundle of files".to_owned()),
+            count => losses.push(format!("{count} bundles of files")),
+        }
+        if losses.is_empty() {
+            return Ok(());
+        }
+
+        let (holds, advice) = if self.peers.answers(node) {
+            ("holds", "keep it running and try again soon, or see `hodei-node doctor` if no node makes the copies")
+        } else {
+            ("does not answer, and may hold", "start it, so that other nodes can copy what they lack")
+        };
+        Err(error::failed_precondition(format!(
+            "node {node} {holds} the only copy of {}; {advice}; --lose-logs removes it anyway",
+            losses.join(" and of ")
+        )))
+    }
+
+    /// A copy on a silent member does not replace one that can be read.
+    fn count_sole_bundles(&self, state: &State, node: NodeId) -> usize {
+        let is_readable = self.peers.answers(node);
+        let mut keepers = log_census::member_ids(state);
+        keepers.retain(|&other| other != node && (self.peers.answers(other) || !(is_readable || self.is_gone(other))));
+
+        state.count_bundles_held(|holders| holders.contains(&node) && !holders.iter().any(|id| keepers.contains(id)))
+    }
+
+    /// The logs of which `node` has more than any other member, or may have if it does not answer. Newest first.
+    async fn sole_logs(&self, state: &State, node: NodeId) -> Vec<LogKey> {
+        let candidates = self.candidates(state, node);
+        let keys: Vec<_> = candidates.iter().map(|candidate| candidate.key).collect();
+        let own = self.this.census.longest_copies(&[node], &keys).await;
+
+        // Fix the sequence that another member must reach, because the copy of a growing log always lags.
+        let mut pending = Vec::new();
+        for (candidate, last_sequence) in candidates.into_iter().zip(own.last_sequences) {
+            if own.has_all_answers {
+                pending.push((candidate, last_sequence));
+            } else if candidate.is_presumed_here {
+                let target = final_sequence(state, candidate.key).unwrap_or(u64::MAX);
+                pending.push((candidate, target));
+            }
+        }
+
+        let mut others = log_census::member_ids(state);
+        others.retain(|other| *other != node);
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        loop {
+            let keys: Vec<_> = pending.iter().map(|(candidate, _)| candidate.key).collect();
+            let kept = self.this.census.longest_copies(&others, &keys).await;
+            let has_old_node = own.has_old_node || kept.has_old_node;
+
+            let mut sequences = kept.last_sequences.into_iter();
+            pending.retain(|(_, target)| sequences.next() < Some(*target));
+            pending.retain(|(candidate, _)| !(has_old_node && candidate.is_presumed_copied));
+            pending.retain(|(candidate, _)| own.has_all_answers || !self.is_delivered_elsewhere(candidate.key, node));
+
+            if pending.is_empty() || Instant::now() >= deadline {
+                return pending.into_iter().map(|(candidate, _)| candidate.key).collect();
+            }
+            sleep(SETTLE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// The logs that no other member is known to have, newest first.
+    fn candidates(&self, state: &State, node: NodeId) -> Vec<Candidate> {
+        let held = state.only_holder_of(node, usize::MAX).1;
+        let held: BTreeSet<_> = held.into_iter().map(|(job, attempt)| LogKey { job, attempt }).collect();
+        let reports = self.repair_reports(state);
+
+        let mut candidates = Vec::new();
+        for attempt in state.ended_logs().map(|(attempt, _)| attempt).chain(state.all_live_attempts()) {
+            let key = LogKey { job: attempt.id.job, attempt: attempt.id.attempt };
+            let Some(last_holder) = state.log_location(key.job, key.attempt).last else { continue };
+
+            // The second copy is the only one if the last holder is down or removed.
+            let is_presumed_here = held.contains(&key) || !state.is_member(last_holder);
+            if !is_presumed_here && self.peers.answers(last_holder) {
+                continue;
+            }
+
+            let ended_at = attempt.end.as_ref().map(|end| end.at);
+            let homes = copies::homes(state, last_holder, |other| self.is_gone(other));
+            let report = homes.iter().find(|home| **home != node).and_then(|home| reports.get(home));
+            let is_presumed_copied = report.is_some_and(|report| !report.may_lack(key, last_holder, ended_at));
+            if !is_presumed_copied || ended_at.is_none() {
+                candidates.push(Candidate { key, is_presumed_here, is_presumed_copied });
+            }
+        }
+
+        candidates.sort_by_key(|candidate| std::cmp::Reverse(candidate.key));
+        candidates
+    }
+
+    /// The reports of the members that answer. One from before a change of the members is about other logs.
+    fn repair_reports(&self, state: &State) -> BTreeMap<NodeId, RepairReport> {
+        let changed_at = copies::members_changed_at(state).0.max(1);
+        let mut reports = self.peers.warnings.all(self.myself.node);
+        reports.retain(|node, report| self.peers.answers(*node) && report.looked_at_ms >= changed_at);
+        reports.into_iter().map(|(node, report)| (node, RepairReport::new(report))).collect()
+    }
+
+    /// Whether an attempt runs, and its agent is connected to another live node. The agent sends each gateway what it lacks.
+    fn is_delivered_elsewhere(&self, key: LogKey, node: NodeId) -> bool {
+        let gateway = self.handle.inspect(|state| {
+            state.attempt(key.job, key.attempt).filter(|attempt| attempt.end.is_none())?;
+            state.log_location(key.job, key.attempt).gateway
+        });
+        gateway.is_some_and(|gateway| gateway != node && self.peers.answers(gateway))
+    }
+
+    fn is_gone(&self, node: NodeId) -> bool {
+        !self.peers.answers(node) && self.peers.silent_since(node).elapsed() > copies::MEMBER_SILENCE_TIMEOUT
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hodei_state::ids::JobId;
+
+    use super::*;
+
+    #[test]
+    fn a_report_clears_the_earlier_logs_that_it_does_not_name() {
+        let [missing, other] = [1, 2].map(|job| LogKey { job: JobId(job), attempt: 1 });
+        let counted = v1::Warnings { looked_at_ms: 100, logs_to_copy: [(3, 1)].into(), ..Default::default() };
+        let earlier = Some(Millis(50));
+
+        let report = RepairReport::new(v1::Warnings { missing_logs: vec![missing.into()], ..counted.clone() });
+        assert!(report.may_lack(missing, 3, earlier));
+        assert!(!report.may_lack(other, 3, earlier));
+        assert!(report.may_lack(other, 3, Some(Millis(101))));
+
+        let report = RepairReport::new(counted);
+        assert!(report.may_lack(other, 3, earlier));
+        assert!(!report.may_lack(other, 2, earlier));
+    }
+}

@@ -1,0 +1,102 @@
+//! Makes the leader archive ended jobs now, because a removal waits for them.
+//!
+//! A flush is also a barrier: once it has returned, no batch is being written that began before it.
+
+use std::{sync::Arc, time::Duration};
+
+use hodei_proto::v1::{FlushArchiveRequest, FlushArchiveResponse, peer_service_client::PeerServiceClient};
+use hodei_raft::{Dialer, Handle, Leadership};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout, timeout_at},
+};
+use tonic::Status;
+
+use super::Archive;
+use crate::error;
+
+/// How long a failing archive gets to show that it works again.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Numbers the flushes that were requested of this node's archiver. One batch serves all that came before it.
+#[derive(Default)]
+pub(super) struct Flushes {
+    requested: watch::Sender<u64>,
+    served: watch::Sender<u64>,
+}
+
+impl Flushes {
+    /// The number of the newest flush, unless it is served.
+    pub fn pending(&self) -> Option<u64> {
+        let requested = *self.requested.borrow();
+        (requested > *self.served.borrow()).then_some(requested)
+    }
+
+    pub fn mark_served(&self, number: u64) {
+        self.served.send_replace(number);
+    }
+
+    /// Sleeps for `duration`, or until a flush is pending.
+    pub async fn sleep(&self, duration: Duration) {
+        let served = *self.served.borrow();
+        let _ = timeout(duration, self.requested.subscribe().wait_for(|requested| *requested > served)).await;
+    }
+
+    /// Requests a flush, and waits until it is served.
+    async fn request(&self) {
+        self.requested.send_modify(|requested| *requested += 1);
+        let number = *self.requested.borrow();
+        let _ = self.served.subscribe().wait_for(|served| *served >= number).await;
+    }
+}
+
+/// Reaches the leader's archiver from any node. Cheap to clone.
+#[derive(Clone)]
+pub struct Flusher {
+    pub handle: Handle,
+    pub dialer: Arc<dyn Dialer>,
+    pub archive: Option<Archive>,
+}
+
+impl Flusher {
+    /// Has the leader write one batch.
+    ///
+    /// # Errors
+    /// No leader has finished it in time. `Unimplemented`: the leader runs a release before 0.7.0.
+    pub async fn flush(&self, request: FlushArchiveRequest, by: Instant) -> Result<FlushArchiveResponse, Status> {
+        let leadership = *self.handle.leadership().borrow();
+        let Leadership::Following { leader: Some(leader) } = leadership else {
+            return self.flush_here(request, by).await;
+        };
+
+        let channel = self.dialer.channel(leader).ok_or_else(|| error::unavailable("cannot reach the leader"))?;
+        let mut client = PeerServiceClient::new(channel);
+        let answer = timeout_at(by, client.flush_archive(request)).await.map_err(|_| timed_out())?;
+        Ok(answer?.into_inner())
+    }
+
+    /// The leader's part of [`Flusher::flush`].
+    ///
+    /// # Errors
+    /// This node does not lead, or the batch takes too long.
+    pub async fn flush_here(&self, request: FlushArchiveRequest, by: Instant) -> Result<FlushArchiveResponse, Status> {
+        if !matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. }) {
+            return Err(error::unavailable("this node is not the leader"));
+        }
+        let Some(archive) = &self.archive else {
+            return Ok(FlushArchiveResponse { error: Some("the leader has no [archive] table".to_owned()) });
+        };
+
+        let flush = archive.0.flushes.request();
+        if request.fail_fast && archive.status().trouble.is_some() {
+            let _ = timeout(RECOVERY_TIMEOUT, flush).await;
+        } else {
+            timeout_at(by, flush).await.map_err(|_| timed_out())?;
+        }
+        Ok(FlushArchiveResponse { error: archive.status().trouble.map(|(why, _)| why) })
+    }
+}
+
+fn timed_out() -> Status {
+    error::unavailable("timed out waiting for the archive")
+}
