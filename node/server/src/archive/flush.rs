@@ -16,7 +16,7 @@ use super::Archive;
 use crate::error;
 
 /// How long a failing archive gets to show that it works again.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Numbers the flushes that were requested of this node's archiver. One batch serves all that came before it.
 #[derive(Default)]
@@ -70,6 +70,9 @@ impl Flusher {
         };
 
         let channel = self.dialer.channel(leader).ok_or_else(|| error::unavailable("cannot reach the leader"))?;
+        let mut request = tonic::Request::new(request);
+        request.set_timeout(by.saturating_duration_since(Instant::now()));
+
         let mut client = PeerServiceClient::new(channel);
         let answer = timeout_at(by, client.flush_archive(request)).await.map_err(|_| timed_out())?;
         Ok(answer?.into_inner())
@@ -89,7 +92,9 @@ impl Flusher {
 
         let flush = archive.0.flushes.request();
         if request.fail_fast && archive.status().trouble.is_some() {
-            let _ = timeout(RECOVERY_TIMEOUT, flush).await;
+            // Leave the caller time to continue without the archive.
+            let time_left = by.saturating_duration_since(Instant::now());
+            let _ = timeout(RECOVERY_TIMEOUT.min(time_left / 2), flush).await;
         } else {
             timeout_at(by, flush).await.map_err(|_| timed_out())?;
         }
