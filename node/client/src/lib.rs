@@ -20,5 +20,5 @@ pub use net::with_default_port;
 /// Installs one cryptography provider for the whole process. Every TLS configuration uses it.
 pub fn install_crypto() {
     // Fails only if a provider is installed already, which is just as good.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = hodei_common::verify::crypto_provider().install_default();
 }
