@@ -98,7 +98,9 @@ pub fn signal(text: &str) -> Parsed<Signal> {
 
 /// The items of `--export`. Quotes protect the commas in a value.
 pub fn exports(text: &str) -> Vec<String> {
-    let (mut items, mut item, mut quote) = (Vec::new(), String::new(), None);
+    let mut items = Vec::new();
+    let mut item = String::new();
+    let mut quote = None;
     for character in text.chars().chain([',']) {
         match character {
             _ if quote == Some(character) => quote = None,

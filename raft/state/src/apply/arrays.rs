@@ -39,7 +39,8 @@ impl State {
 
     /// Takes the next entries of an array. It starts when all are there.
     pub(super) fn add_entries(&mut self, context: Context, add: &AddEntries) -> Result {
-        let (id, entries) = (add.array, &add.entries);
+        let id = add.array;
+        let entries = &add.entries;
         let (Some(job), Some(array)) = (self.job(id), self.array(id)) else {
             return Err(Refusal::UnknownJob { job: id });
         };
@@ -92,7 +93,8 @@ impl State {
         let needed = self.needed_on(of, &spec, on.worker);
         self.check_limits(job, needed, check)?;
         self.check_worker(on, &needed, &self.tenant(job), check)?;
-        let (id, position) = (task_id(of, number), array.next);
+        let id = task_id(of, number);
+        let position = array.next;
         if self.is_foreign(id) {
             self.fail_open_task(array.clone(), format!("job {id} has the id of task {number}"));
             return Ok(Outcome::Done);
@@ -195,7 +197,8 @@ impl State {
         let reason = "too many tasks of the array have failed".to_string();
         let request = CancelRequest { by: job.owner, reason, at: self.stamp() };
         let request = job.cancel.as_deref().cloned().unwrap_or(request);
-        let (mut told, until) = (array.told, array.next.min(array.told.saturating_add(MAX_LOOKED_AT)));
+        let mut told = array.told;
+        let until = array.next.min(array.told.saturating_add(MAX_LOOKED_AT));
         let mut tasks = Vec::new();
         while told < until && tasks.len() < MAX_REMOVALS {
             let is_started = self.task_state(of, told) == TaskState::Started;
@@ -243,7 +246,8 @@ impl State {
     /// Removes at most so many jobs of an ended array's tasks. Returns how many, and whether none is left.
     pub(super) fn remove_tasks(&mut self, of: JobId, most: usize) -> (usize, bool) {
         let Some(array) = self.array(of).cloned() else { return (0, true) };
-        let (mut position, mut removed) = (array.removed, 0);
+        let mut position = array.removed;
+        let mut removed = 0;
         let until = array.tasks.all.min(position.saturating_add(MAX_LOOKED_AT));
         while position < until && removed < most {
             if let Some(task) = array.number(position).map(|number| task_id(of, number))

@@ -232,7 +232,8 @@ impl State {
     /// # Errors
     /// Why the user may not give it.
     pub fn check_user(&self, user: Viewer, command: &Command) -> Result<(), Refusal> {
-        let (caller, mut object) = (user.caller, right(command).object());
+        let caller = user.caller;
+        let mut object = right(command).object();
         if let Command::StartJob(start) = command
             && let Some(job) = self.job(start.job)
         {

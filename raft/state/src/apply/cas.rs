@@ -55,7 +55,8 @@ impl State {
             check_size(&[certificate, &key.bytes])?;
             self.put_ca(ClusterCa { state: CaState::InUse, ..self.next_ca(certificate, key) });
         }
-        let (cross, external) = (Some(add.cross.clone()), add.csr.is_some());
+        let cross = Some(add.cross.clone());
+        let external = add.csr.is_some();
         let ca = ClusterCa { cross, external, ..self.next_ca(&add.certificate, &add.key) };
         self.put_ca_issuers(ca.number, &add.issuers);
         self.put_ca(ca);

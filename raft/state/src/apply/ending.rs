@@ -140,13 +140,15 @@ impl State {
                 self.fail_declined_round(gang);
                 continue;
             }
-            let (mut job, attempt, end) =
-                (job.clone(), attempt.clone(), AttemptEnd { by: EndedBy::Result, ..end.clone() });
+            let mut job = job.clone();
+            let attempt = attempt.clone();
+            let end = AttemptEnd { by: EndedBy::Result, ..end.clone() };
             // From here on, the attempt counts towards the job's maximum.
             self.put_attempt(Attempt { end: Some(end.clone()), ..attempt.clone() });
             let again = self.may_start_again(&job, &spec.retry);
             let next = settle(&mut job, &spec.retry, end.reason.clone(), attempt.worker, (again, self.stamp()));
-            let (state, told) = (job.state, End::from(&end.reason));
+            let state = job.state;
+            let told = End::from(&end.reason);
             self.put_attempt(Attempt { end: Some(AttemptEnd { next, ..end }), ..attempt });
             self.update_job(job);
             self.tell_end(attempt.id, attempt.worker, EndedBy::Result, state, told);
@@ -223,7 +225,8 @@ impl State {
 
     /// Why a job is too long for its machines: this attempt ends at a time limit, and too many have had most of such a life.
     fn outlasts_machines(&self, attempt: &Attempt, ended: &[(&Attempt, Millis)]) -> Option<String> {
-        let (worker, now) = (self.worker(attempt.worker)?, self.stamp());
+        let worker = self.worker(attempt.worker)?;
+        let now = self.stamp();
         let ends_at = worker.ends_at()?;
         let life_ms = ends_at.0.saturating_sub(worker.opened_at.0);
         let is_long = |one: &Attempt, end: Millis| one.started_at.is_some() && one.assigned_at.plus(life_ms / 2) <= end;
@@ -307,7 +310,8 @@ impl State {
     /// Releases the capacity that an attempt held on its worker. If the end says anything about the worker, this also
     /// updates its success rate and its flaps.
     fn release_capacity(&mut self, worker: WorkerId, attempt: AttemptRef, effect: WorkerEffect) -> Option<SetAside> {
-        let (worker, spec) = (self.worker(worker)?, self.spec(attempt.job)?);
+        let worker = self.worker(worker)?;
+        let spec = self.spec(attempt.job)?;
         let used = worker.used.minus(&self.needed_on(attempt.job, &spec, worker.id));
         let capacity = worker.next_capacity().unwrap_or(worker.capacity);
         let mut worker = Worker { capacity, used, ..worker.clone() };
@@ -316,7 +320,8 @@ impl State {
             worker.learn(succeeded);
         }
         let lost_since = effect.lost_since.filter(|_| worker.removed_at.is_none());
-        let (now, policy) = (self.stamp(), self.set_aside_policy());
+        let now = self.stamp();
+        let policy = self.set_aside_policy();
         let set_aside = lost_since.and_then(|began| worker.lose(Loss::Attempt, began, now, policy));
         if self.live_attempts(worker.id).next().is_none() {
             worker.state = match worker.state {

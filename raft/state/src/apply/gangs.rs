@@ -42,7 +42,8 @@ impl State {
             members.iter().map(|it| self.check_worker(it.on, &needed(it), &tenant, CapacityCheck::Free).cloned());
         let workers = workers.collect::<std::result::Result<Vec<_>, _>>()?;
         let port = self.free_port(context.index, array.port()).ok_or_else(|| out_of_date("no port is free"))?;
-        let (job, array) = (job.clone(), array.clone());
+        let job = job.clone();
+        let array = array.clone();
         if let Some(other) = (0..array.tasks.all).map(|rank| task_id(id, rank)).find(|id| self.is_foreign(*id)) {
             self.fail_open_task(Array { stopped: true, ..array }, format!("job {other} has the id of a member"));
             return Ok(Outcome::Done);
@@ -94,7 +95,8 @@ impl State {
         self.update_job(Job { retries, not_before, avoid, ..gang });
         for attempt in round {
             let (Some(job), Some(end)) = (self.job(attempt.id.job), attempt.end.clone()) else { continue };
-            let (is_cause, told) = (job.id == judged.id, End::from(&end.reason));
+            let is_cause = job.id == judged.id;
+            let told = End::from(&end.reason);
             let mut job = Job { retries, avoid, not_before: None, ..if is_cause { &judged } else { job }.clone() };
             if judged.state.is_terminal() && !is_cause {
                 // A member succeeds only with its round, so that nothing depends on a part of a failed gang.
@@ -104,7 +106,10 @@ impl State {
                 };
                 finish(&mut job, reason, self.stamp());
             }
-            let (member, worker, by, state) = (attempt.id, attempt.worker, end.by, job.state);
+            let member = attempt.id;
+            let worker = attempt.worker;
+            let by = end.by;
+            let state = job.state;
             self.put_attempt(Attempt { end: Some(AttemptEnd { next, ..end }), ..attempt });
             self.update_job(job);
             if state.is_terminal() {
@@ -118,12 +123,14 @@ impl State {
     /// What would become of the member that is the cause of a round's end, if it were a single job. Its attempt comes first.
     fn verdict(&self, round: &[Attempt]) -> Option<(Job, Next)> {
         let cause = round.first()?;
-        let (mut job, mut retry) = (self.job(cause.id.job)?.clone(), self.spec(cause.id.job)?.retry);
+        let mut job = self.job(cause.id.job)?.clone();
+        let mut retry = self.spec(cause.id.job)?.retry;
         // The member that meets an error is not always the first to exit.
         if round.iter().flat_map(|attempt| &attempt.end).any(|end| asks_for_retry(&end.reason, &retry)) {
             retry.exit_codes.clear();
         }
-        let (reason, chance) = (&cause.end.as_ref()?.reason, (self.may_start_again(&job, &retry), self.stamp()));
+        let reason = &cause.end.as_ref()?.reason;
+        let chance = (self.may_start_again(&job, &retry), self.stamp());
         let has_succeeded = round.iter().flat_map(|attempt| &attempt.end).all(|end| end.reason.is_success());
         let next = match cause.own_take_back().filter(|_| !has_succeeded) {
             why if Cause::of(cause) == Cause::Declined => self.hand_back(&mut job, why, cause.worker, reason),

@@ -65,7 +65,8 @@ impl State {
         if self.is_round_live(id) {
             return Err(Refusal::NotWaiting { job: id, state: JobState::Running });
         }
-        let (by, since) = (context.caller, self.stamp());
+        let by = context.caller;
+        let since = self.stamp();
         let terms = Terms { hold: Some(Hold { by, since, fresh: false }), ..self.terms_of(id) };
         self.update_terms(terms, None);
         self.emit(&Event::JobHeld { job: id, by });
@@ -99,7 +100,8 @@ impl State {
     /// job that is in the queue or runs has been started already. A repeated request is recognised by its id, so that
     /// it does not run a job again that has ended in the meantime.
     pub(super) fn start_job(&mut self, context: Context, start: &StartJob) -> Result {
-        let (id, request) = (start.job, start.request);
+        let id = start.job;
+        let request = start.request;
         check(request != JobId(0) && request != id, "id", "a new UUIDv7 that differs from the job's id")?;
         if let Some(known) = self.known_retry(context, request, id) {
             return known;

@@ -300,7 +300,8 @@ fn check_secrets(state: &State, found: &mut Findings) {
             format!("secret {} needs either a value or a link", secret.name)
         });
     }
-    let (named, all) = (state.secrets().count(), state.secrets.len());
+    let named = state.secrets().count();
+    let all = state.secrets.len();
     found.check(named == all, || format!("{all} secrets, {named} of them by name"));
     let orphan = state.secret_parts.iter().find(|((id, _), _)| state.secret(*id).is_none());
     found.check(orphan.is_none(), || "a part of a secret that does not exist".to_string());

@@ -170,7 +170,8 @@ impl State {
     /// Removes jobs that have ended and skips all others. The jobs of a pipeline are removed with the pipeline.
     pub(super) fn remove_jobs(&mut self, context: Context, jobs: &[JobId]) -> Result {
         check(jobs.len() <= MAX_REMOVALS, "jobs", "at most 1,000 at once")?;
-        let (mut removed, mut goes_on) = (0_usize, false);
+        let mut removed = 0_usize;
+        let mut goes_on = false;
         for id in jobs {
             // Of a task's end, its array knows enough.
             if self.terms(*id).is_some_and(Terms::is_task) {

@@ -95,7 +95,8 @@ impl State {
     /// once; only a repetition of the same request succeeds again. The old id is revoked at once. The membership loop
     /// later swaps the voters.
     pub(super) fn replace_node(&mut self, replace: &ReplaceNode) -> Result {
-        let (node, nonce) = (replace.node, replace.nonce);
+        let node = replace.node;
+        let nonce = replace.nonce;
         let cluster = self.cluster().ok_or(Refusal::WrongClusterState)?.id;
         let old = self.member(node).ok_or(Refusal::UnknownNode { node })?.clone();
         if let Some(new) = old.replaced_by.and_then(|id| self.member(id)) {
@@ -125,7 +126,8 @@ impl State {
     /// Removes the old self of a member that lost its disk and has joined again. The old self has forgotten its votes
     /// and entries. That does no harm, because nobody can speak under the old id any more.
     pub(super) fn retire_node(&mut self, retire: &RetireNode) -> Result {
-        let (node, newcomer) = (retire.node, retire.newcomer);
+        let node = retire.node;
+        let newcomer = retire.newcomer;
         // A removal, or a new address of one of both, may have been committed since the leader looked.
         let Some(old) = self.old_self(newcomer).filter(|old| old.id == node) else { return Ok(Outcome::Unchanged) };
         // Not `replaced_by`: the newcomer has none of the output that the old self held.

@@ -63,7 +63,8 @@ impl State {
             gang::keep_off_pools(&mut spec);
         }
         let spec = &spec;
-        let (id, by) = (job.id, job.owner);
+        let id = job.id;
+        let by = job.owner;
         let array = array.or_else(|| Some(Array::gang(id, new.machines?)));
         let job = Job { not_before: self.not_before_for(queuing.start_at), ..job };
         let hold = is_held.then_some(Hold { by, since: self.stamp(), fresh: true });
@@ -118,7 +119,8 @@ impl State {
     fn open_needs(&self, pipeline: Option<PipelineId>, needs: Needs) -> (Dependent, Vec<JobId>) {
         let Needs { jobs, after_rest, when, comparisons, allow_failure, uses_values } = needs;
         let planned = pipeline.filter(|_| self.planned(pipeline).is_some());
-        let (mut open, mut failed) = (Vec::new(), None);
+        let mut open = Vec::new();
+        let mut failed = None;
         for earlier in jobs.into_iter().chain(planned.filter(|_| after_rest).map(rest_of)) {
             match self.end_of(earlier) {
                 None => open.push(earlier),
@@ -245,7 +247,8 @@ impl State {
             return Err(Refusal::OutOfDate { why: format!("{there} of {} jobs have been submitted", start.jobs) });
         }
         self.put_pipeline_file(id, PipelineFile { body: start.file.clone(), more: start.more.clone() });
-        let (now, is_retry) = (self.stamp(), pipeline.has_ancestry() && planned.retry_of.is_some());
+        let now = self.stamp();
+        let is_retry = pipeline.has_ancestry() && planned.retry_of.is_some();
         let group = pipeline.replace_group();
         let pipeline =
             Pipeline { state: PipelineState::Active, started_at: Some(now), updated_at: now, ..pipeline.clone() };

@@ -55,7 +55,8 @@ impl State {
         let of_jobs = create.more.get(CreatePipeline::JOB_LIMITS)?.unwrap_or_default();
         check_job_limits(&of_jobs)?;
         check(self.pipelines.len() < MAX_PIPELINES, "pipeline", "at most 100,000 pipelines")?;
-        let (labels, replace) = (create.more.get(CreatePipeline::LABELS)?, create.more.get(CreatePipeline::REPLACE)?);
+        let labels = create.more.get(CreatePipeline::LABELS)?;
+        let replace = create.more.get(CreatePipeline::REPLACE)?;
         check(replace.is_none() || (has_ancestry && planned.is_some()), "replace", "a pipeline with a file")?;
         let retried = planned.flatten().and_then(|of| self.pipeline(of)).map(|of| ("pipeline", of.team()));
         let team = self.checked_team(create.more.get(CreatePipeline::TEAM)?, retried)?;
@@ -210,7 +211,8 @@ impl State {
     /// command, the pipeline disappears at once, and the next command removes more of its jobs.
     pub(super) fn remove_pipelines(&mut self, context: Context, pipelines: &[PipelineId]) -> Result {
         check(pipelines.len() <= MAX_REMOVALS, "pipelines", "at most 1,000 at once")?;
-        let (mut changed, mut removed) = (false, 0);
+        let mut changed = false;
+        let mut removed = 0;
         for id in pipelines {
             let Some(pipeline) = self.pipelines.get(id).filter(|pipeline| pipeline.is_at_rest()).cloned() else {
                 continue;
@@ -264,7 +266,9 @@ impl State {
     pub(super) fn started_in_pipeline(&mut self, job: JobId) {
         let pipeline = self.terms(job).and_then(|terms| terms.pipeline).and_then(|id| self.pipeline(id));
         let Some(pipeline) = pipeline.cloned() else { return };
-        let (id, now, news) = (pipeline.id, self.stamp(), pipeline.state == PipelineState::Created);
+        let id = pipeline.id;
+        let now = self.stamp();
+        let news = pipeline.state == PipelineState::Created;
         self.put_pipeline(Pipeline {
             // Some jobs run although their pipeline was cancelled.
             state: if news { PipelineState::Active } else { pipeline.state },

@@ -266,7 +266,9 @@ impl State {
         check(!self.indexes.secrets.contains_key(&want.secret), "secret", "a secret that is not already in use")?;
         let now = self.stamp();
         let expires_at = self.token_expiry(pool, provider, now);
-        let (name, jobs, team) = (pool.name.clone(), pool.jobs_per_worker, pool.team());
+        let name = pool.name.clone();
+        let jobs = pool.jobs_per_worker;
+        let team = pool.team();
         let pool = Pool { next: pool.next.saturating_add(1), ..pool.clone() };
         self.write_pool(pool);
         self.put_token(Token {
@@ -440,7 +442,8 @@ impl State {
                 continue;
             }
             finish(&mut job, reason, self.stamp());
-            let (state, attempt) = (job.state, job.attempt);
+            let state = job.state;
+            let attempt = job.attempt;
             self.update_job(job);
             self.emit(&Event::JobEnded { job: *id, attempt, worker: None, state, end });
             failed += 1;

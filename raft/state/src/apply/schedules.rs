@@ -120,7 +120,9 @@ impl State {
         } else {
             Schedule { paused: None, next: pause.next, since: now, ..schedule }
         });
-        let (name, paused, by) = (pause.name.clone(), pause.paused, context.caller);
+        let name = pause.name.clone();
+        let paused = pause.paused;
+        let by = context.caller;
         self.emit(&Event::SchedulePaused { name, paused, by });
         Ok(Outcome::Done)
     }

@@ -95,7 +95,9 @@ impl State {
         heartbeat: u64,
         choice: Choice,
     ) -> AttemptRef {
-        let (id, attempt, on) = (job.id, job.attempt.saturating_add(1), worker.session_ref());
+        let id = job.id;
+        let attempt = job.attempt.saturating_add(1);
+        let on = worker.session_ref();
         let used = worker.used.plus(&self.needed_on(id, spec, worker.id));
         let worker = Worker { used, state: WorkerState::Busy, ..worker };
         job.state = JobState::Scheduled;

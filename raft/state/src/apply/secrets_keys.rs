@@ -28,7 +28,8 @@ impl State {
         check(!was_used, "key", "a key that was not used before")?;
         let fits = [&link.new, &link.old].iter().all(|sealed| (1..=MAX_SEALED_KEY).contains(&sealed.bytes.len()));
         check(fits, "key", "a sealed key of 256 bits")?;
-        let (added_at, added_by) = (self.stamp(), context.caller);
+        let added_at = self.stamp();
+        let added_by = context.caller;
         let key =
             SecretsKey { number, request: *request, link: link.clone(), added_at, added_by, more: More::default() };
         self.secrets_keys.put(number, key, &mut self.dirty);

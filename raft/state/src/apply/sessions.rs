@@ -54,7 +54,8 @@ impl State {
         }
         let lost_since = known.filter(|worker| self.is_lost(worker, open)).map(|worker| worker.opened_at);
         let mut worker = self.succeed(known, open);
-        let (now, policy) = (self.stamp(), self.set_aside_policy());
+        let now = self.stamp();
+        let policy = self.set_aside_policy();
         let set_aside = lost_since.and_then(|began| worker.lose(Loss::Session, began, now, policy));
         self.put_worker(worker);
         self.record_delivery(id);
@@ -350,7 +351,8 @@ impl State {
             && (live.started_at.is_none() || reason.is_own_decline())
             && self.may_start_elsewhere(live)
         {
-            let (live, reason) = (live.clone(), as_reported(reason, false, None)?);
+            let live = live.clone();
+            let reason = as_reported(reason, false, None)?;
             let part = part.map(|part| self.placed(*attempt, part)).transpose()?.flatten();
             self.put_parts(part);
             self.end_attempt(live, EndedBy::Declined, reason, Some(*log));
@@ -360,7 +362,8 @@ impl State {
         let reported = more.get(JobFinished::OUTPUTS)?;
         let (reason, outputs) = self.with_outputs(attempt.job, reason, reported);
         let was_live = self.attempt(attempt.job, attempt.attempt).is_some_and(Attempt::is_live);
-        let (retry_cold, ran_ms) = (more.has(JobFinished::RETRY_COLD), more.get(JobFinished::RAN_MS)?);
+        let retry_cold = more.has(JobFinished::RETRY_COLD);
+        let ran_ms = more.get(JobFinished::RAN_MS)?;
         let outcome = self.take_result((*attempt, *by), &reason, (*log, *part), (retry_cold, ran_ms))?;
         // Without usage and outputs, the command is sent only for its values.
         let has_values = (usage.is_none() && reported.is_none()) || !values.is_empty();

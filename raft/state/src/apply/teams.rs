@@ -128,7 +128,9 @@ impl State {
         let new = self.person(to).ok_or(Refusal::UnknownPerson { person: to })?;
         check(from != to && !self.is_revoked(new), "to", "another user, who is not revoked")?;
         for schedule in self.schedules().filter(|schedule| schedule.owner == old).cloned().collect::<Vec<_>>() {
-            let (name, by, keeps_pause) = (schedule.name.clone(), context.caller, self.keeps_pause(&schedule));
+            let name = schedule.name.clone();
+            let by = context.caller;
+            let keeps_pause = self.keeps_pause(&schedule);
             let schedule = Schedule { owner: new, paused: schedule.paused.or(Some(by)), due: None, ..schedule };
             self.write_schedule(
                 schedule.with(Schedule::TRANSFERRED, &true).with(Schedule::PAUSED_ON_REQUEST, &keeps_pause),

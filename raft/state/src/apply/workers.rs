@@ -78,7 +78,8 @@ impl State {
     /// asked for the drain, because that agent is ending.
     pub(super) fn undrain_worker(&mut self, context: Context, id: WorkerId) -> Result {
         let worker = self.serving_worker(id)?;
-        let (drained, set_aside) = (worker.drain.is_some(), worker.set_aside.is_some());
+        let drained = worker.drain.is_some();
+        let set_aside = worker.set_aside.is_some();
         if worker.drain.is_some_and(|drain| matches!(drain.by, Caller::Agent(_))) {
             return Err(Refusal::WorkerEnding { worker: id });
         }

@@ -124,10 +124,14 @@ impl Submission {
         files.iter().try_for_each(JobFiles::check)?;
         tasks.iter().try_for_each(|tasks| array::check_numbers(&tasks.numbers))?;
         needs.iter().try_for_each(|needs| needs::check_needs(needs, job.job))?;
-        let (warm, setup_timeout_ms) = (more.get(SubmitOnTerms::WARM)?, more.get(SubmitOnTerms::SETUP_TIMEOUT)?);
+        let warm = more.get(SubmitOnTerms::WARM)?;
+        let setup_timeout_ms = more.get(SubmitOnTerms::SETUP_TIMEOUT)?;
         validate::hints(warm.as_deref(), setup_timeout_ms)?;
-        let (job, pipeline, description, hold, entries) =
-            (job.clone(), *pipeline, description.clone(), *hold, Vec::new());
+        let job = job.clone();
+        let pipeline = *pipeline;
+        let description = description.clone();
+        let hold = *hold;
+        let entries = Vec::new();
         let submission = Self {
             job,
             pipeline,

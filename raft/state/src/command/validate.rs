@@ -106,7 +106,8 @@ pub fn pipeline(create: &CreatePipeline) -> Result<(), Invalid> {
     check(plain_text(&create.name, MAX_NAME), "name", "1 to 128 bytes without control characters")?;
     description(create.description.as_deref())?;
     idempotency_key(create.idempotency_key.as_deref())?;
-    let (own_labels, replace) = (create.more.get(CreatePipeline::LABELS)?, create.more.get(CreatePipeline::REPLACE)?);
+    let own_labels = create.more.get(CreatePipeline::LABELS)?;
+    let replace = create.more.get(CreatePipeline::REPLACE)?;
     own_labels.iter().try_for_each(labels)?;
     let is_group = replace.as_ref().is_none_or(|group| plain_text(group, MAX_GROUP));
     check(is_group, "replace", "1 to 256 bytes without control characters")?;
