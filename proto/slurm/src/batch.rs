@@ -1,26 +1,27 @@
-//! What `sbatch` tells the agent about a batch job.
+//! The description of a batch job that `sbatch` passes to the agent.
 //!
-//! The job's command is the user's script. The variable [`VARIABLE`] holds a [`Batch`], and makes the agent run the script as Slurm
-//! would. `sbatch` sets the `SLURM_*` variables that are the same on every worker, and the agent sets the others.
+//! The job's command is the user's script. The variable [`VARIABLE`] holds a [`Batch`], and makes the agent run the
+//! script as Slurm would. `sbatch` sets the `SLURM_*` variables that are the same on every worker, and the agent sets
+//! the others.
 
 use serde::{Deserialize, Serialize};
 
 use crate::values::Notice;
 
-/// The variable with a [`Batch`], as JSON.
+/// The environment variable that holds a [`Batch`], as JSON.
 pub const VARIABLE: &str = "HODEI_SLURM_BATCH";
 /// The variable that names a directory inside a batch job. Its `bin` has the job's own `srun` and other commands.
 pub const DIRECTORY_VARIABLE: &str = "HODEI_SLURM_DIR";
-/// The file in that directory in which a command says that it has refused an action. The job then fails.
+/// The file in [`DIRECTORY_VARIABLE`]'s directory in which a command records a refused action. The job then fails.
 pub const REFUSED_FILE: &str = "refused";
-/// The first value of the label `hodei.agent` whose agents know [`VARIABLE`].
+/// The lowest agent version (label `hodei.agent`) that supports [`VARIABLE`].
 pub const AGENT_VERSION: u32 = 5;
 /// The exit code with which a job asks for another attempt, after `scontrol requeue`.
 pub const REQUEUE_CODE: i32 = 213;
 /// Slurm's default `KillWait`.
 pub const GRACE_SECONDS: u64 = 30;
 
-/// Stored in jobs, so a field can be added, but neither renamed nor removed.
+/// The settings of a batch job. They are stored in jobs, so a field can be added, but neither renamed nor removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Batch {
@@ -30,7 +31,7 @@ pub struct Batch {
     pub arguments: Vec<String>,
     /// The pattern of the file for stdout.
     pub output: String,
-    /// The pattern of the file for stderr. `None`: that for stdout.
+    /// The pattern of the file for stderr. `None`: the same file as stdout.
     #[serde(skip_serializing_if = "is_default")]
     pub error: Option<String>,
     /// The pattern of the file for stdin. `None`: no input.
@@ -39,7 +40,7 @@ pub struct Batch {
     #[serde(skip_serializing_if = "is_default")]
     pub appends: bool,
     pub umask: u32,
-    /// Whether the script gets the environment of a login, instead of the submitter's.
+    /// Whether the script gets a login environment instead of the submitter's.
     #[serde(skip_serializing_if = "is_default")]
     pub logs_in: bool,
     #[serde(skip_serializing_if = "is_default")]
@@ -49,7 +50,7 @@ pub struct Batch {
     pub limit_seconds: u64,
     #[serde(skip_serializing_if = "is_default")]
     pub notice: Option<Notice>,
-    /// What steps share out on each machine. 0: they need not wait for memory.
+    /// The memory that the steps on each machine share. 0: steps never wait for memory.
     #[serde(skip_serializing_if = "is_default")]
     pub memory_mb: u64,
     /// Whether the job has whole workers, whose size only the agent knows.
@@ -71,7 +72,7 @@ impl Batch {
     /// Reads the value of [`VARIABLE`].
     ///
     /// # Errors
-    /// It is not what [`Self::encode`] writes.
+    /// If the text is not the JSON that [`Self::encode`] writes.
     pub fn decode(text: &str) -> serde_json::Result<Self> {
         serde_json::from_str(text)
     }

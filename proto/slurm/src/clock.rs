@@ -4,9 +4,9 @@
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Civil {
     pub year: i32,
-    /// From 1.
+    /// 1 to 12.
     pub month: u8,
-    /// From 1.
+    /// 1 to 31.
     pub day: u8,
     pub hour: u8,
     pub minute: u8,
@@ -38,7 +38,7 @@ impl<'a> Clock<'a> {
         (self.local)(time)
     }
 
-    /// `2026-12-31T09:05:00`, or the word for an `absent` time.
+    /// Formats a time as `2026-12-31T09:05:00`. Returns `absent` if there is no time.
     #[must_use]
     pub fn show(&self, time: Option<i64>, absent: &str) -> String {
         let Some(time) = time else { return absent.to_owned() };
@@ -54,6 +54,7 @@ impl<'a> Clock<'a> {
     pub fn heading(&self) -> String {
         const DAYS: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
         const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
+
         let civil = self.local(self.now);
         let Civil { year, month, day, hour, minute, second } = civil;
         let weekday = DAYS[civil.days().rem_euclid(7) as usize];
@@ -65,7 +66,7 @@ impl<'a> Clock<'a> {
 impl Civil {
     /// Days since 1970-01-01.
     fn days(self) -> i64 {
-        // A year that begins in March has its leap day at the end.
+        // Count years from March, so that the leap day is the last day of a year.
         let year = i64::from(self.year) - i64::from(self.month <= 2);
         let month = (i64::from(self.month) + 9) % 12;
         let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
@@ -93,7 +94,7 @@ pub fn short_duration(seconds: u64) -> String {
     }
 }
 
-/// A zone without a calendar, for tests: the time lies in January 1970, and the zone is one hour ahead.
+/// A time zone for tests. It is one hour ahead of UTC and supports only January 1970.
 #[cfg(test)]
 pub(crate) fn test_zone(time: i64) -> Civil {
     let time = time + 3_600;

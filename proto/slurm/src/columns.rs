@@ -7,11 +7,11 @@ use crate::values::number;
 const DEFAULT_WIDTH: usize = 20;
 const MAX_WIDTH: u64 = 10_000;
 
-/// What a column can show. `V` computes the value.
+/// A field that a column can show. `V` computes its value.
 pub(crate) struct Field<V> {
-    /// Its name in `-o`; a space if it has none.
+    /// The field's letter in `-o`; a space if it has none.
     pub letter: char,
-    /// Its name in `-O`.
+    /// The field's name in `-O`.
     pub name: &'static str,
     pub title: &'static str,
     pub value: V,
@@ -19,7 +19,7 @@ pub(crate) struct Field<V> {
 
 pub(crate) struct Column<V: 'static> {
     pub field: &'static Field<V>,
-    /// 0: that of each value.
+    /// 0: as wide as each value.
     pub width: usize,
     is_right_aligned: bool,
     suffix: String,
@@ -31,12 +31,13 @@ pub(crate) struct Format<V: 'static> {
 }
 
 impl<V> Format<V> {
-    /// Reads the value of `-o`.
+    /// Parses the value of `-o`.
     pub fn of_letters(fields: &'static [Field<V>], text: &str) -> Result<Self, String> {
         if text.eq_ignore_ascii_case("%all") {
             let all: Vec<_> = fields.iter().filter(|it| it.letter != ' ').map(|it| format!("%{}", it.letter)).collect();
             return Self::of_letters(fields, &all.join("|"));
         }
+
         let mut parts = text.split('%');
         let prefix = parts.next().unwrap_or_default().to_owned();
         let column = |part: &str| {
@@ -49,7 +50,7 @@ impl<V> Format<V> {
         Ok(Self { prefix, columns: parts.filter(|part| !part.is_empty()).map(column).collect::<Result<_, String>>()? })
     }
 
-    /// Reads the value of `-O`.
+    /// Parses the value of `-O`.
     pub fn of_names(fields: &'static [Field<V>], text: &str) -> Result<Self, String> {
         let column = |part: &str| {
             let (name, (width, is_right_aligned, suffix)) = match part.split_once(':') {
@@ -65,7 +66,8 @@ impl<V> Format<V> {
         Ok(Self { prefix: String::new(), columns })
     }
 
-    /// Appends a line, with the text that `cell` has for each field. The fields with the letters `uncut` may exceed their width.
+    /// Appends a line with the text that `cell` returns for each field. Fields whose letter is in `uncut` are not
+    /// truncated.
     pub fn line(&self, output: &mut String, uncut: &str, cell: impl Fn(&Field<V>) -> String) {
         output.push_str(&self.prefix);
         for column in &self.columns {
@@ -78,17 +80,17 @@ impl<V> Format<V> {
     }
 }
 
-/// The width and the alignment at the start of `.8i`, and the rest.
+/// Parses a specification such as `.8i` into the width, whether the column is right-aligned, and the remaining text.
 fn layout(text: &str) -> Result<(usize, bool, &str), String> {
     let unsigned = text.strip_prefix(['.', '-']).unwrap_or(text);
-    let rest = unsigned.trim_start_matches(|it: char| it.is_ascii_digit());
+    let rest = unsigned.trim_start_matches(|character: char| character.is_ascii_digit());
     let digits = &unsigned[..unsigned.len() - rest.len()];
     let width = if digits.is_empty() { Some(0) } else { number(digits).filter(|width| *width <= MAX_WIDTH) };
     let width = width.ok_or_else(|| format!("{text}: expected a width of at most 10,000"))?;
     Ok((width as usize, text.starts_with('.'), rest))
 }
 
-/// Appends the text, cut or filled to `width` characters unless that is 0.
+/// Appends the text, truncated or padded to `width` characters. A width of 0 leaves the text as it is.
 pub(crate) fn pad(output: &mut String, text: &str, width: usize, is_right_aligned: bool) {
     let text = text.char_indices().nth(width).filter(|_| width > 0).map_or(text, |(end, _)| &text[..end]);
     let spaces = repeat_n(' ', width.saturating_sub(text.chars().count()));

@@ -1,4 +1,4 @@
-//! Which rows a command is about.
+//! Selects the rows that a command applies to.
 
 use crate::{
     getopt::Parsed,
@@ -11,16 +11,16 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobRef {
     pub number: u64,
-    /// The first and last number and the step of each range. Empty: the whole job.
+    /// The task ranges, each as `[first, last, step]`. Empty: the whole job.
     ranges: Vec<[u64; 3]>,
     pub step: Option<String>,
 }
 
 impl JobRef {
-    /// The jobs in a list with commas.
+    /// Parses a comma-separated list of jobs.
     ///
     /// # Errors
-    /// An item is no job id.
+    /// If an item is not a job id.
     pub fn list(text: &str) -> Result<Vec<Self>, String> {
         let mut is_inside = false;
         let items = text.split(|character| {
@@ -34,12 +34,14 @@ impl JobRef {
     fn parse(text: &str) -> Option<Self> {
         let (text, step) = text.split_once('.').map_or((text, None), |(job, step)| (job, Some(step.to_owned())));
         let (job, tasks) = text.split_once('_').unwrap_or((text, "*"));
+
         let range = |range: &str| {
             let (range, step) = range.split_once(':').unwrap_or((range, "1"));
             let (first, last) = range.split_once('-').unwrap_or((range, range));
             Some([number(first)?, number(last)?, number(step)?])
                 .filter(|[first, last, step]| first <= last && *step > 0)
         };
+
         let ranges = match tasks.strip_prefix('[') {
             _ if tasks == "*" => Vec::new(),
             // `squeue` prints the array's concurrency limit inside the brackets.
@@ -62,7 +64,7 @@ impl JobRef {
         self.is_whole_job() || self.ranges.iter().any(has)
     }
 
-    /// Whether it names the row, or a task of it.
+    /// Whether this reference matches the row or one of the row's tasks.
     #[must_use]
     pub fn names(&self, row: &Row) -> bool {
         match &row.array {
@@ -72,7 +74,7 @@ impl JobRef {
     }
 }
 
-/// An empty list selects all rows.
+/// The criteria that a row must meet. An empty list matches all rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
     pub jobs: Vec<JobRef>,
@@ -88,9 +90,10 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Reads the options that the commands share, by their long names. Only `--jobs` adds up when it is repeated.
+    /// Reads the options that the commands share, by their long names. Only a repeated `--jobs` accumulates.
     pub(crate) fn read(parsed: &Parsed) -> Result<Self, String> {
-        let jobs: Vec<_> = parsed.options.iter().filter(|it| it.0 == "jobs").map(|it| it.1.as_str()).collect();
+        let jobs: Vec<_> =
+            parsed.options.iter().filter(|(name, _)| *name == "jobs").map(|(_, ids)| ids.as_str()).collect();
         Ok(Self {
             jobs: JobRef::list(&jobs.join(","))?,
             names: list(parsed, "name"),
@@ -118,7 +121,7 @@ impl Filter {
         }
     }
 
-    /// Whether a job has the name, user, partition and account. These are the same for all its tasks.
+    /// Whether a row matches by name, user, partition and account. These are the same for all tasks of a job.
     #[must_use]
     pub fn admits(&self, row: &Row) -> bool {
         let has = |list: &[String], value: &String| list.is_empty() || list.contains(value);
@@ -131,13 +134,14 @@ impl Filter {
 
     /// The selected rows. A range keeps only its selected tasks.
     pub fn select<'a>(&self, rows: impl IntoIterator<Item = &'a Row>) -> Vec<Row> {
-        // A tool may name thousands of jobs.
+        // A tool may name thousands of jobs, so look them up by binary search.
         let mut jobs: Vec<_> = self.jobs.iter().collect();
         jobs.sort_by_key(|job| job.number);
         let numbered = |number| {
             let from = jobs.partition_point(|job| job.number < number);
             jobs[from..].iter().take_while(move |job| job.number == number)
         };
+
         let mut selected = Vec::new();
         for row in rows {
             let array = row.array.as_ref().map_or(row.number, |array| array.number);
@@ -148,6 +152,7 @@ impl Filter {
             if !is_selected {
                 continue;
             }
+
             let is_whole = jobs.is_empty() || numbered(array).any(|job| job.is_whole_job());
             let mut row = row.clone();
             if let Some(range) = row.array.as_mut().filter(|array| array.is_range && !is_whole) {
@@ -161,7 +166,7 @@ impl Filter {
     }
 }
 
-/// The items of an option's last value.
+/// The comma-separated items of an option's last value.
 pub(crate) fn list(parsed: &Parsed, option: &str) -> Vec<String> {
     parsed.get(option).unwrap_or_default().split(',').filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }

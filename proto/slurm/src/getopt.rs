@@ -1,4 +1,5 @@
-//! Splits a command line as `getopt_long` does: `-n4`, `-n 4`, `-hj7`, `--ntasks=4`, `--ntasks 4`, and abbreviations such as `--nt`.
+//! Splits a command line as `getopt_long` does: `-n4`, `-n 4`, `-hj7`, `--ntasks=4`, `--ntasks 4`, and abbreviations
+//! such as `--nt`.
 
 use std::fmt;
 
@@ -6,7 +7,7 @@ use std::fmt;
 enum Takes {
     Nothing,
     Value,
-    /// Only in the same word: `-K1`, `--kill-on-bad-exit=1`.
+    /// The value, if any, must be in the same word: `-K1`, `--kill-on-bad-exit=1`.
     OptionalValue,
 }
 
@@ -40,7 +41,7 @@ impl Opt {
         Self { letter: Some(letter), ..self }
     }
 
-    /// Another long name.
+    /// Adds a second long name.
     #[must_use]
     pub const fn or(self, alias: &'static str) -> Self {
         Self { alias: Some(alias), ..self }
@@ -96,7 +97,7 @@ impl std::error::Error for Error {}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Parsed {
-    /// The long names in their order, with their values. A missing value is empty.
+    /// The long name and the value of each option, in command-line order. A missing value is empty.
     pub options: Vec<(&'static str, String)>,
     pub operands: Vec<String>,
 }
@@ -113,7 +114,7 @@ impl Parsed {
         self.get(name).is_some()
     }
 
-    /// Reads the last value of an option.
+    /// Parses the last value of an option.
     ///
     /// # Errors
     /// A message that names the option and its value.
@@ -125,7 +126,7 @@ impl Parsed {
 /// Splits `words` into the options of `table` and operands.
 ///
 /// # Errors
-/// The first word that is wrong.
+/// Names the first invalid word.
 pub fn parse(table: &[Opt], words: &[String], until: Until) -> Result<Parsed, Error> {
     let mut parsed = Parsed::default();
     let mut words = words.iter();
@@ -137,6 +138,7 @@ pub fn parse(table: &[Opt], words: &[String], until: Until) -> Result<Parsed, Er
                 Until::End => continue,
             }
         };
+
         let error = |problem| Error { word: word.clone(), problem };
         let found = match typed.strip_prefix('-') {
             Some(typed) => long(table, typed).map(|found| vec![found]),
@@ -151,11 +153,12 @@ pub fn parse(table: &[Opt], words: &[String], until: Until) -> Result<Parsed, Er
             parsed.options.push((option.name, value.to_owned()));
         }
     }
+
     parsed.operands.extend(words.cloned());
     Ok(parsed)
 }
 
-/// An option, and the value in the same word.
+/// An option, and its value if that is attached in the same word.
 type Found<'a> = (&'a Opt, Option<&'a str>);
 
 fn long<'a>(table: &'a [Opt], word: &'a str) -> Result<Found<'a>, Problem> {

@@ -4,7 +4,7 @@ use crate::values::{Parsed, number};
 
 const MAX_HOSTS: usize = 10_000;
 
-/// The names in `a,gpu[01-03,7]`.
+/// Expands a list such as `a,gpu[01-03,7]` into host names.
 pub fn expand(text: &str) -> Parsed<Vec<String>> {
     const EXPECTED: &str = "expected at most 10,000 host names, such as a,gpu[01-03,7]";
     let mut is_inside = false;
@@ -12,6 +12,7 @@ pub fn expand(text: &str) -> Parsed<Vec<String>> {
         is_inside = (is_inside || character == '[') && character != ']';
         character == ',' && !is_inside
     });
+
     let mut hosts = Vec::new();
     for item in items.filter(|item| !item.is_empty()) {
         let Some((prefix, rest)) = item.split_once('[') else {
@@ -26,10 +27,12 @@ pub fn expand(text: &str) -> Parsed<Vec<String>> {
             hosts.extend(names.take((MAX_HOSTS + 1).saturating_sub(hosts.len())));
         }
     }
+
     (hosts.len() <= MAX_HOSTS && !text.contains('/')).then_some(hosts).ok_or(EXPECTED)
 }
 
-/// The list for these names, in their order. Addresses stay whole, because MPI libraries read no ranges in them.
+/// Compresses host names into a list with ranges, and keeps their order. Addresses are not compressed, because MPI
+/// libraries cannot parse ranges in them.
 #[must_use]
 pub fn compress(names: &[impl AsRef<str>]) -> String {
     let names: Vec<_> = names.iter().map(|name| split(name.as_ref())).collect();
@@ -48,7 +51,7 @@ pub fn order(name: &str) -> (String, usize, String) {
     (prefix.to_owned(), digits.len(), digits.to_owned())
 }
 
-/// The prefix of a name, and the digits at its end.
+/// Splits a name into its prefix and its trailing digits.
 fn split(name: &str) -> (&str, &str) {
     let (prefix, digits) = name.split_at(name.trim_end_matches(|last: char| last.is_ascii_digit()).len());
     if prefix.is_empty() || prefix.contains(['.', ':']) || number(digits).is_none() {

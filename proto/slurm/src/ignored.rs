@@ -2,7 +2,8 @@
 
 use crate::getopt::Opt;
 
-/// These label a job, tune its speed, or permit what Hodei never does. So do `--comment`, `--mail-*` and `--qos`.
+/// These options are safe to ignore: they label a job, tune its speed, or permit something that Hodei never does. The
+/// same holds for `--comment`, `--mail-*` and `--qos`, which are not listed here.
 pub const IGNORED: &[Opt] = &[
     Opt::value("acctg-freq"),
     Opt::value("clusters").short('M'),

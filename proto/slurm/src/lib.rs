@@ -1,4 +1,4 @@
-//! Slurm's notations, which the command line (`commands/slurm`) and the agent (`slurm`) both read and write. No other crate knows Slurm.
+//! Slurm's notations, which the command line (`commands/slurm`) and the agent (`slurm`) both read and write.
 //!
 //! - Input: [`getopt`] splits options, and [`values`], [`hostlist`] and [`pattern`] read their values.
 //! - From `sbatch` to the agent: [`batch`].
@@ -6,7 +6,7 @@
 //! - Output: the table of jobs is a list of [`row::Row`], a [`filter`] selects from it, and [`squeue`], [`sacct`] and
 //!   [`scontrol`] show it. [`sinfo`] shows the table of machines, [`node`].
 //!
-//! Nothing here reads a file, a clock or the network. The small agent contains this crate, so it has few dependencies.
+//! Nothing here reads a file, a clock or the network. The crate has few dependencies, to keep the agent small.
 
 pub mod batch;
 pub mod clock;
@@ -26,7 +26,7 @@ pub mod sinfo;
 pub mod squeue;
 pub mod values;
 
-/// The answer to `--version`. Tools choose their options by the number.
+/// The output of `--version`. Tools choose their options by this version number.
 pub const VERSION: &str = "slurm 23.02.0-hodei";
 /// The name of every cluster.
 pub const CLUSTER: &str = "hodei";

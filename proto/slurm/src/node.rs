@@ -4,10 +4,10 @@ use crate::hostlist;
 
 /// The label of a worker or a pool that names its partition.
 pub const PARTITION_LABEL: &str = "partition";
-/// The partition of jobs that name none. They run on any node, so it has all nodes.
+/// The partition of jobs that do not name one. Such jobs run on any node, so it contains all nodes.
 pub const DEFAULT_PARTITION: &str = "default";
 
-/// In the order in which `sinfo` lists them.
+/// The state of a node. The variants are in the order in which `sinfo` lists them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeState {
     Down,
@@ -37,7 +37,7 @@ impl NodeState {
     }
 }
 
-/// What a node has of a resource, and how much of it jobs have.
+/// A node's total amount of a resource, and the part that is allocated to jobs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Amount {
     pub total: u64,
@@ -48,10 +48,10 @@ pub struct Amount {
 pub struct Node {
     pub name: String,
     pub address: String,
-    /// Its partition beside the default one. Empty: none.
+    /// The node's partition in addition to the default one. Empty: none.
     pub partition: String,
     pub state: NodeState,
-    /// Why it takes no jobs.
+    /// Why the node accepts no jobs.
     pub reason: String,
     pub architecture: String,
     pub cpus: Amount,
@@ -68,13 +68,13 @@ impl Node {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cluster {
-    /// The default one first. A partition may have no nodes, if a pool creates them on demand.
+    /// The default partition comes first. A partition may have no nodes, if a pool creates them on demand.
     pub partitions: Vec<String>,
     pub nodes: Vec<Node>,
 }
 
 impl Cluster {
-    /// A cluster of these nodes and their partitions, and of `further` partitions.
+    /// Builds the table from nodes, their partitions, and `further`, which may have no nodes.
     #[must_use]
     pub fn new(mut nodes: Vec<Node>, further: Vec<String>) -> Self {
         nodes.sort_by_cached_key(|node| hostlist::order(&node.name));
@@ -87,7 +87,7 @@ impl Cluster {
     }
 }
 
-/// `gpu:2`.
+/// Formats a number of GPUs as a generic resource: `gpu:2`.
 pub(crate) fn gres(gpus: u64) -> String {
     if gpus == 0 { "(null)".to_owned() } else { format!("gpu:{gpus}") }
 }

@@ -2,11 +2,13 @@
 
 use std::ops::Range;
 
-/// Job numbers have the eight digits that lists show of an id, and fit into 32 bits, as scripts expect of a seed.
+/// Job numbers have eight digits, like the short ids in job lists. They fit into 32 bits, because scripts use them as
+/// random seeds.
 pub const NUMBERS: Range<u32> = 10_000_000..100_000_000;
 const DIGITS: usize = 8;
 
-/// The number of any job. If its id does not end in a number, as after a retry by another client, the number selects no job.
+/// The number of a job. If its id does not end in a number, as after a retry by another client, a number is derived
+/// for display, but cannot be used to select the job.
 #[must_use]
 pub fn of_job(id: &str) -> u32 {
     let end = id.get(id.len().saturating_sub(DIGITS)..).unwrap_or_default();
@@ -14,7 +16,7 @@ pub fn of_job(id: &str) -> u32 {
     end.parse().ok().filter(|number| NUMBERS.contains(number)).unwrap_or_else(derived)
 }
 
-/// A task has a number of its own, for `%j` and for scratch directories. As in Slurm, the last task has that of the array.
+/// The job number of a task, for `%j` and for scratch directories. As in Slurm, the last task has the array's number.
 #[must_use]
 pub fn of_task(array: u32, task: u32, last_task: u32) -> u64 {
     u64::from(array) + u64::from(last_task.saturating_sub(task))

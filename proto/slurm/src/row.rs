@@ -1,4 +1,4 @@
-//! The one table of jobs. `squeue`, `sacct` and `scontrol show job` are its views.
+//! The table of jobs. `squeue`, `sacct` and `scontrol show job` are its views.
 
 use crate::{hostlist, pattern};
 
@@ -10,7 +10,7 @@ pub enum State {
     #[default]
     Pending,
     Running,
-    /// It was cancelled, and its processes have their grace period.
+    /// The job was cancelled, and its processes are in their grace period.
     Completing,
     Completed,
     Cancelled,
@@ -55,16 +55,17 @@ impl State {
         !matches!(self, Self::Pending | Self::Running | Self::Completing)
     }
 
-    /// The states in `PD,running` or `all`.
+    /// Parses a list of states such as `PD,running` or `all`.
     ///
     /// # Errors
-    /// A word is no state of Slurm.
+    /// If a word is not a Slurm state.
     pub fn list(text: &str) -> Result<Vec<Self>, String> {
         let mut states = Vec::new();
         for word in text.split(',').filter(|word| !word.is_empty()) {
             let is_word = |name: &str| name.eq_ignore_ascii_case(word);
             let before = states.len();
-            states.extend(STATES.iter().filter(|it| is_word("all") || is_word(it.1) || is_word(it.2)).map(|it| it.0));
+            let matching = STATES.iter().filter(|(_, name, code)| is_word("all") || is_word(name) || is_word(code));
+            states.extend(matching.map(|(state, ..)| *state));
             if states.len() == before && !UNUSED_STATES.split(' ').any(is_word) {
                 return Err(format!("Invalid job state specified: {word}"));
             }
@@ -78,7 +79,7 @@ impl State {
 pub struct Array {
     /// The array's job number.
     pub number: u64,
-    /// In ascending order. One, unless `is_range`.
+    /// The task numbers in ascending order. Exactly one, unless `is_range`.
     pub tasks: Vec<u32>,
     /// The tasks have not started, and share the row: `7_[3-9]`.
     pub is_range: bool,
@@ -93,7 +94,7 @@ impl Array {
         Self { number, tasks: vec![task], ..Self::default() }
     }
 
-    /// `3` or `3-4,6-9%2`.
+    /// Formats the task numbers as `3` or `3-4,6-9%2`.
     #[must_use]
     pub fn task_list(&self) -> String {
         let range = |run: &[u32]| match run {
@@ -105,7 +106,7 @@ impl Array {
     }
 }
 
-/// A job, a task of an array, or the tasks of an array that have not started. An empty string is not known.
+/// A job, a task of an array, or the tasks of an array that have not started. An empty string means "unknown".
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Row {
     /// `SLURM_JOB_ID`.
@@ -126,23 +127,23 @@ pub struct Row {
     pub reason: String,
     pub exit_code: i32,
     pub signal: i32,
-    /// The uid of the user who has cancelled it.
+    /// The uid of the user who cancelled the job.
     pub cancelled_by: Option<u32>,
     /// How often the job was requeued.
     pub restarts: u32,
     pub submitted_at: i64,
-    /// Of the last attempt. For a pending job: the time before which it does not start.
+    /// The start of the last attempt. For a pending job: its earliest start time.
     pub started_at: Option<i64>,
     pub ended_at: Option<i64>,
     /// 0: none.
     pub limit_seconds: u64,
     pub hosts: Vec<String>,
     pub nodes: u64,
-    /// On all nodes together, like `tasks`.
+    /// The total over all nodes, like `tasks`.
     pub cpus: u64,
     pub tasks: u64,
     pub cpus_per_task: u64,
-    /// On each node, like `gpus` and `storage_mb`.
+    /// Per node, like `gpus` and `storage_mb`.
     pub memory_mb: u64,
     pub gpus: u64,
     pub storage_mb: u64,
@@ -188,14 +189,14 @@ impl Row {
         start.map_or(0, |start| u64::try_from(self.ended_at.unwrap_or(now) - start).unwrap_or(0))
     }
 
-    /// When the job has ended, or will at the latest.
+    /// When the job ended, or when it will reach its time limit.
     #[must_use]
     pub fn expected_end(&self) -> Option<i64> {
         let limit = i64::try_from(self.limit_seconds).ok().filter(|limit| *limit > 0);
         self.ended_at.or_else(|| Some(self.started_at?.saturating_add(limit?)))
     }
 
-    /// The file that a pattern such as `%x-%4a.out` means for the script. A placeholder stays until its value is known.
+    /// Expands a file name pattern such as `%x-%4a.out` for this job. A placeholder stays until its value is known.
     #[must_use]
     pub fn file_name(&self, pattern: &str) -> String {
         let task = self.array.as_ref().filter(|array| !array.is_range).and_then(|array| array.tasks.first());
@@ -237,7 +238,7 @@ impl Row {
     }
 }
 
-/// A size in the largest unit of which it is a multiple, or half a multiple: `1500M`, `2G`, `1.50G`.
+/// Formats a size in the largest unit in which it is a multiple of 0.5: `1500M`, `2G`, `1.50G`.
 pub(crate) fn size_of_kib(kib: u64) -> String {
     let mut halves = kib.saturating_mul(2);
     let mut unit = 0;
@@ -245,6 +246,7 @@ pub(crate) fn size_of_kib(kib: u64) -> String {
         halves /= 1_024;
         unit += 1;
     }
+
     let unit = if kib == 0 { "" } else { ["K", "M", "G", "T", "P"][unit] };
     format!("{}{}{unit}", halves / 2, if halves % 2 == 1 { ".50" } else { "" })
 }
@@ -253,7 +255,7 @@ pub(crate) fn size(mebibytes: u64) -> String {
     size_of_kib(mebibytes.saturating_mul(1_024))
 }
 
-/// The text, or Slurm's word for its absence.
+/// Returns `text`, or the placeholder `absent` if it is empty.
 pub(crate) fn or(text: &str, absent: &str) -> String {
     if text.is_empty() { absent } else { text }.to_owned()
 }

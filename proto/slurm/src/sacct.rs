@@ -1,4 +1,4 @@
-//! `sacct`: the jobs of a period, each with a line for its script, the step `batch`.
+//! `sacct`: the jobs of a period. Each job has a second line for its script, which is the step `batch`.
 
 use crate::{
     CLUSTER,
@@ -44,7 +44,7 @@ const BRIEF_FORMAT: &str = "jobid,state,exitcode";
 const LONG_FORMAT: &str = "jobid,jobidraw,jobname,partition,maxrss,maxrssnode,ntasks,alloccpus,elapsed,state,exitcode,reqmem,reqtres,alloctres";
 const STEP: &str = "batch";
 const MAX_WIDTH: i32 = 10_000;
-/// The reasons of jobs that cannot start yet, whatever is free.
+/// The pending reasons of jobs that could not start even if resources were free.
 const INELIGIBLE: [&str; 3] = ["JobHeldUser", "Dependency", "BeginTime"];
 
 /// A line of the output.
@@ -52,7 +52,7 @@ struct Line<'a> {
     row: &'a Row,
     is_step: bool,
     clock: &'a Clock<'a>,
-    /// The power of 1,024 KiB in which sizes are shown. `None`: the one that fits.
+    /// The unit of sizes, as an index into `KMGTP`. `None`: chosen for each size.
     unit: Option<usize>,
 }
 
@@ -76,12 +76,12 @@ const fn field(name: &'static str, width: i32, on: On, value: fn(&Line) -> Strin
     Field { name, width, on, value }
 }
 
-/// A field that Hodei does not record. It is empty, as in a Slurm that does not gather it.
+/// A field that Hodei does not record. It is empty, as on a Slurm cluster that does not gather it.
 const fn blank(name: &'static str, width: i32) -> Field {
     field(name, width, On::Both, |_| String::new())
 }
 
-/// In Slurm's order, because an abbreviation means the first field that it fits.
+/// The fields in Slurm's order, which matters because an abbreviation selects the first field that it matches.
 static FIELDS: [Field; 60] = [
     field("Account", 10, On::Both, |line| line.row.account.clone()),
     field("AllocCPUS", 10, On::Both, |line| line.cpus().to_string()),
@@ -164,7 +164,7 @@ impl Line<'_> {
         self.row.elapsed(self.clock.now)
     }
 
-    /// The script runs on the first node.
+    /// The number of nodes. The batch step runs only on the first one.
     fn nodes(&self) -> u64 {
         if self.is_step { 1 } else { self.row.nodes }
     }
@@ -242,7 +242,7 @@ fn total_cpu(line: &Line) -> String {
     }
 }
 
-/// The field and the width in `state%20`.
+/// Parses a column such as `state%20` into its field and width.
 fn column(text: &str) -> Result<(&'static Field, i32), String> {
     let invalid = || format!("Invalid field requested: \"{text}\"");
     let (name, width) = text.split_once('%').map_or((text, None), |(name, width)| (name, Some(width)));
@@ -254,11 +254,11 @@ fn column(text: &str) -> Result<(&'static Field, i32), String> {
 
 /// A command line of `sacct`.
 pub struct Query {
-    /// It has no states: a job is selected if it had one of [`Self::states`] at any time of the period.
+    /// The filter without states. [`Self::states`] replaces them, and matches any state that a job had in the period.
     pub filter: Filter,
     /// The period's start.
     pub since: i64,
-    /// `None`: now, by the cluster's clock.
+    /// The period's end. `None`: now, by the cluster's clock.
     until: Option<i64>,
     states: Option<Vec<State>>,
     columns: Vec<(&'static Field, i32)>,
@@ -267,10 +267,10 @@ pub struct Query {
 }
 
 impl Query {
-    /// Reads the words after `sacct`. `format` replaces the default one. `read_time` reads a time such as `now-2days`.
+    /// Parses the arguments of `sacct`. `format` replaces the default format. `read_time` parses times like `now-2days`.
     ///
     /// # Errors
-    /// What is wrong with the words.
+    /// If an argument is invalid.
     pub fn parse(
         words: &[String],
         format: Option<&str>,
@@ -281,12 +281,15 @@ impl Query {
         if let Some(operand) = parsed.operands.first() {
             return Err(format!("Unknown arguments: {operand}"));
         }
+
         let mut filter = Filter::read(&parsed)?;
         if parsed.has("jobs") && filter.jobs.is_empty() {
             return Err("--jobs: expected job ids".to_owned());
         }
         filter.only_mine = !parsed.has("allusers") && !parsed.has("user") && !parsed.has("jobs");
         let states = filter.states.take();
+
+        // As in Slurm, the default period depends on whether jobs or states are named.
         let time = |text| read_time(text).ok_or_else(|| format!("Invalid time specification: {text}"));
         let start = parsed.get("starttime").map(time).transpose()?;
         let end = parsed.get("endtime").map(time).transpose()?;
@@ -300,6 +303,7 @@ impl Query {
         if until.is_some_and(|until| until < since) {
             return Err("Start time is after end time".to_owned());
         }
+
         let unit = match parsed.get("units").map(str::to_ascii_uppercase) {
             Some(unit) => {
                 Some("KMGTP".find(&unit).filter(|_| unit.len() == 1).ok_or("--units: expected K, M, G, T or P")?)
@@ -307,24 +311,17 @@ impl Query {
             None => parsed.has("noconvert").then_some(1),
         };
         let until = until.filter(|until| *until != now);
-        Ok(Self {
-            filter,
-            since,
-            until,
-            states,
-            columns: columns(&parsed, format.filter(|it| !it.is_empty()).unwrap_or(DEFAULT_FORMAT))?,
-            unit,
-            parsed,
-        })
+        let columns = columns(&parsed, format.filter(|format| !format.is_empty()).unwrap_or(DEFAULT_FORMAT))?;
+        Ok(Self { filter, since, until, states, columns, unit, parsed })
     }
 
-    /// Whether it shows a field that a list of jobs lacks.
+    /// Whether the query shows a field that a job list lacks, so that each job must be fetched.
     #[must_use]
     pub fn needs_details(&self) -> bool {
         self.columns.iter().any(|(field, _)| field.name == "WorkDir")
     }
 
-    /// The answer to `--helpformat`, if that is the question.
+    /// The list of fields, if `--helpformat` was given.
     #[must_use]
     pub fn help(&self) -> Option<String> {
         let line =
@@ -332,13 +329,14 @@ impl Query {
         self.parsed.has("helpformat").then(|| FIELDS.chunks(4).map(line).collect())
     }
 
-    /// The output for a table whose rows are in the order of their submission.
+    /// Renders the output. `rows` must be in submission order.
     #[must_use]
     pub fn render(&self, rows: &[Row], clock: &Clock) -> String {
         let mut rows = self.filter.select(rows.iter().filter(|row| self.is_in_period(row)));
         if self.parsed.has("array") {
             rows = rows.into_iter().flat_map(Row::each_task).collect();
         }
+
         let mut output = String::new();
         if !self.parsed.has("noheader") {
             self.write(&mut output, "", |field, _| field.name.to_owned());
@@ -348,6 +346,7 @@ impl Query {
                 });
             }
         }
+
         let named_steps = self.filter.jobs.iter().any(|job| job.step.is_some());
         for mut row in rows {
             if self.parsed.has("truncate") {
@@ -378,6 +377,7 @@ impl Query {
             State::Running => start.is_some_and(|start| overlaps(start, row.ended_at)),
             _ => recorded_state(row) == *state && overlaps(row.ended_at.unwrap_or(row.submitted_at), row.ended_at),
         };
+
         (is_eligible(row) || !self.filter.jobs.is_empty())
             && overlaps(row.submitted_at, row.ended_at)
             && self.states.as_ref().is_none_or(|states| states.iter().any(had))
@@ -401,7 +401,7 @@ impl Query {
         self.write(output, "+", |field, _| if field.on == absent { String::new() } else { (field.value)(line) });
     }
 
-    /// Appends a line. A cell that is too long ends in `cut_mark`.
+    /// Appends a line. A cell that is too long is truncated and ends in `cut_mark`.
     fn write(&self, output: &mut String, cut_mark: &str, cell: impl Fn(&Field, usize) -> String) {
         let delimiter = self.delimiter();
         for (field, signed_width) in &self.columns {
@@ -417,6 +417,7 @@ impl Query {
             }
             output.push_str(delimiter.unwrap_or(" "));
         }
+
         if let Some(delimiter) = delimiter.filter(|_| self.parsed.has("parsable2")) {
             output.truncate(output.len() - delimiter.len());
         }
@@ -437,6 +438,7 @@ fn columns(parsed: &Parsed, default: &str) -> Result<Vec<(&'static Field, i32)>,
     if names.is_empty() {
         names.extend(default.split(','));
     }
+
     let mut columns = Vec::new();
     for name in names {
         if name.eq_ignore_ascii_case("all") {

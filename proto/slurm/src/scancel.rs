@@ -30,7 +30,7 @@ const FILTERS: [&str; 7] = ["account", "me", "name", "nodelist", "partition", "s
 /// Which processes of a job get a signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Receivers {
-    /// Those of all steps.
+    /// The processes of all steps.
     Tasks,
     /// `--batch`: only the script's own process.
     Script,
@@ -43,38 +43,42 @@ pub struct Request {
     pub filter: Filter,
     /// `None`: the jobs are cancelled.
     pub signal: Option<(Signal, Receivers)>,
-    /// Whether to name each job, also those that are unknown or have ended.
+    /// Whether to report each job, including jobs that are unknown or have ended.
     pub is_verbose: bool,
 }
 
 impl Request {
-    /// Reads the words after `scancel`.
+    /// Parses the arguments of `scancel`.
     ///
     /// # Errors
-    /// The words are wrong, or name a step.
+    /// If an argument is invalid or names a step.
     pub fn parse(words: &[String]) -> Result<Self, String> {
         let mut parsed = getopt::parse(&OPTIONS, words, Until::End).map_err(|error| error.to_string())?;
         parsed.options.extend(parsed.operands.drain(..).map(|ids| ("jobs", ids)));
+
         let signal = parsed.read("signal", values::signal)?.filter(|signal| *signal != Signal::SIGKILL);
         let receivers = match (parsed.has("full"), parsed.has("batch")) {
             (true, _) => Receivers::All,
             (false, true) => Receivers::Script,
             (false, false) => Receivers::Tasks,
         };
-        // An empty value, as of an unset variable, would select all jobs.
-        let is_empty =
-            |option: &&&str| **option != "me" && parsed.get(option).is_some_and(|it| it.split(',').all(str::is_empty));
-        if let Some(option) = FILTERS.iter().find(is_empty) {
+
+        // An empty value, such as an unset shell variable, would select all jobs.
+        let is_empty = |option: &str| parsed.get(option).is_some_and(|value| value.split(',').all(str::is_empty));
+        if let Some(option) = FILTERS.into_iter().find(|option| *option != "me" && is_empty(option)) {
             return Err(format!("--{option}: expected a value"));
         }
+
         let mut filter = Filter::read(&parsed)?;
-        if filter.jobs.is_empty() && (parsed.has("jobs") || !FILTERS.iter().any(|option| parsed.has(option))) {
+        let has_filter = FILTERS.iter().any(|option| parsed.has(option));
+        if filter.jobs.is_empty() && (parsed.has("jobs") || !has_filter) {
             return Err("No job identification provided".to_owned());
         }
         if let Some(job) = filter.jobs.iter().find(|job| job.step.is_some()) {
             return Err(format!("Hodei cannot cancel a single step of job {}", job.number));
         }
-        // Users may be allowed to cancel each other's jobs, but a name or a state should not select those.
+
+        // A user may have the right to cancel other users' jobs, but a name or a state alone should not select them.
         filter.only_mine |= filter.jobs.is_empty() && filter.users.is_empty();
         Ok(Self { filter, signal: signal.map(|signal| (signal, receivers)), is_verbose: parsed.has("verbose") })
     }

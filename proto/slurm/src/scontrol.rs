@@ -9,7 +9,7 @@ use crate::{
     sinfo::node_list,
 };
 
-/// The most tasks of an array.
+/// Maximum number of tasks in an array.
 const MAX_ARRAY_SIZE: u32 = 1_000_000;
 const NULL: &str = "(null)";
 
@@ -19,6 +19,7 @@ pub fn show_job(row: &Row, clock: &Clock) -> String {
     let array = row.array.as_ref().map(|it| format!(" ArrayJobId={} ArrayTaskId={}", it.number, it.task_list()));
     let uid = row.uid.map(|uid| format!("({uid})"));
     let time = |time| clock.show(time, "Unknown");
+
     let mut lines = vec![
         format!("JobId={}{} JobName={}", row.number, array.unwrap_or_default(), row.name),
         format!("UserId={}{}", row.user, uid.unwrap_or_default()),
@@ -40,7 +41,9 @@ pub fn show_job(row: &Row, clock: &Clock) -> String {
         format!("Partition={}", row.partition),
         format!("NodeList={}", row.node_list()),
     ];
-    lines.extend(row.hosts.first().map(|host| format!("BatchHost={host}")));
+    if let Some(host) = row.hosts.first() {
+        lines.push(format!("BatchHost={host}"));
+    }
     lines.extend([
         format!("NumNodes={} NumCPUs={} NumTasks={} CPUs/Task={}", row.nodes, row.cpus, row.tasks, row.cpus_per_task),
         format!("TRES={}", row.tres()),
@@ -53,12 +56,15 @@ pub fn show_job(row: &Row, clock: &Clock) -> String {
         format!("Command={}", or(&row.command, NULL)),
         format!("WorkDir={}", or(&row.work_dir, NULL)),
     ]);
+
     if !row.stdout.is_empty() {
         lines.push(format!("StdErr={}", or(&row.stderr, &row.stdout)));
         lines.push(format!("StdIn={}", or(&row.stdin, "/dev/null")));
         lines.push(format!("StdOut={}", row.stdout));
     }
-    lines.extend((row.gpus > 0).then(|| format!("TresPerNode=gres:gpu:{}", row.gpus)));
+    if row.gpus > 0 {
+        lines.push(format!("TresPerNode=gres:gpu:{}", row.gpus));
+    }
     record(&lines)
 }
 
@@ -75,6 +81,7 @@ pub fn show_node(node: &Node) -> String {
         own => format!("{DEFAULT_PARTITION},{own}"),
     };
     let allocated = (cpus.allocated > 0).then(|| tres(cpus.allocated, memory_mb.allocated, gpus.allocated));
+
     let mut lines = vec![
         format!("NodeName={name} Arch={} CoresPerSocket=1", node.architecture),
         format!("CPUAlloc={} CPUEfctv={1} CPUTot={1} CPULoad=N/A", cpus.allocated, cpus.total),
@@ -86,7 +93,9 @@ pub fn show_node(node: &Node) -> String {
         format!("CfgTRES={}", tres(cpus.total, memory_mb.total, gpus.total)),
         format!("AllocTRES={}", allocated.unwrap_or_default()),
     ];
-    lines.extend((!node.reason.is_empty()).then(|| format!("Reason={}", node.reason)));
+    if !node.reason.is_empty() {
+        lines.push(format!("Reason={}", node.reason));
+    }
     record(&lines)
 }
 
@@ -98,6 +107,7 @@ pub fn show_partition(cluster: &Cluster, name: &str) -> String {
     let cpus = sum(|node| node.cpus.total);
     let memory = size(sum(|node| node.memory_mb.total));
     let gpus = Some(sum(|node| node.gpus.total)).filter(|gpus| *gpus > 0).map(|gpus| format!(",gres/gpu={gpus}"));
+
     record(&[
         format!("PartitionName={name}"),
         format!("AllocNodes=ALL Default={} QoS=N/A", if name == DEFAULT_PARTITION { "YES" } else { "NO" }),
@@ -114,13 +124,13 @@ fn record(lines: &[String]) -> String {
     lines.join("\n   ") + "\n\n"
 }
 
-/// Records as `--oneliner` prints them.
+/// Joins each record into one line, for `--oneliner`.
 #[must_use]
 pub fn one_line_each(records: &str) -> String {
     records.replace("\n   ", " ").replace("\n\n", "\n")
 }
 
-/// `scontrol show config`: those of Slurm's settings that describe Hodei too.
+/// The output of `scontrol show config`: the Slurm settings that also apply to Hodei.
 #[must_use]
 pub fn config(clock: &Clock) -> String {
     let settings = [
@@ -138,6 +148,7 @@ pub fn config(clock: &Clock) -> String {
         ("SLURM_VERSION", VERSION.trim_start_matches("slurm ")),
         ("TaskPlugin", "task/none"),
     ];
+
     let lines = settings.map(|(name, value)| format!("{name:23} = {value}\n"));
     format!("Configuration data as of {}\n{}", clock.show(Some(clock.now), ""), lines.concat())
 }

@@ -49,9 +49,9 @@ struct Group<'a> {
 enum Value {
     Constant(&'static str),
     Partition(fn(&str) -> String),
-    /// Nodes that differ in it get different lines.
+    /// A value of each node. Nodes with different values get separate lines.
     Node(fn(&Node) -> String),
-    /// The least of the line's nodes, with `+` if they differ.
+    /// The minimum over the line's nodes, followed by `+` if they differ.
     Least(fn(&Node) -> u64),
     Sum(fn(&[&Node]) -> String),
 }
@@ -97,7 +97,7 @@ static FIELDS: [Field<Value>; 42] = [
     field('u', "user", "USER", Value::Constant("Unknown")),
     field('V', "cluster", "CLUSTER", Value::Constant(CLUSTER)),
     field('w', "weight", "WEIGHT", Value::Constant("1")),
-    // Like a Slurm that knows only the number of CPUs, this counts each as a socket.
+    // Each CPU counts as a socket, as on a Slurm cluster that knows only the number of CPUs.
     field('X', "sockets", "SOCKETS", Value::Least(|node| node.cpus.total)),
     field('Y', "cores", "CORES", Value::Constant("1")),
     field('z', "socketcorethread", "S:C:T", Value::Node(|node| format!("{}:1:1", node.cpus.total))),
@@ -122,14 +122,14 @@ fn joined(counts: &[u64]) -> String {
     counts.iter().map(u64::to_string).collect::<Vec<_>>().join("/")
 }
 
-/// Allocated, idle, other and total.
+/// The numbers of allocated, idle, other and all nodes.
 fn node_counts(nodes: &[&Node]) -> [u64; 4] {
     let count = |states: &[NodeState]| nodes.iter().filter(|node| states.contains(&node.state)).count() as u64;
     let allocated = count(&[NodeState::Mixed, NodeState::Allocated, NodeState::Draining]);
     [allocated, count(&[NodeState::Idle]), count(&[NodeState::Down, NodeState::Drained]), nodes.len() as u64]
 }
 
-/// As [`node_counts`].
+/// The numbers of allocated, idle, other and all CPUs.
 fn cpu_counts(nodes: &[&Node]) -> [u64; 4] {
     let free = |takes_jobs| {
         let nodes = nodes.iter().filter(|node| node.state.takes_jobs() == takes_jobs);
@@ -154,7 +154,7 @@ impl Group<'_> {
     }
 }
 
-/// The states in `idle,mix`.
+/// Parses state names such as `idle` and `mix`.
 fn states(words: &[String]) -> Result<Vec<NodeState>, String> {
     use NodeState::{Allocated, Down, Drained, Draining, Idle, Mixed};
     let mut states = Vec::new();
@@ -183,10 +183,10 @@ pub struct Query {
 }
 
 impl Query {
-    /// Reads the words after `sinfo`.
+    /// Parses the arguments of `sinfo`.
     ///
     /// # Errors
-    /// What is wrong with them.
+    /// If an argument is invalid.
     pub fn parse(words: &[String]) -> Result<Self, String> {
         let parsed = getopt::parse(&OPTIONS, words, Until::End).map_err(|error| error.to_string())?;
         if let Some(operand) = parsed.operands.first() {
@@ -197,14 +197,15 @@ impl Query {
         Ok(Self { parsed, hosts, states })
     }
 
-    /// The output.
+    /// Renders the output.
     ///
     /// # Errors
-    /// The format or the order is wrong.
+    /// If the format or the sort order is invalid.
     pub fn render(&self, cluster: &Cluster, clock: &Clock) -> Result<String, String> {
         let format = self.format(cluster)?;
         let mut groups = self.groups(cluster, &format);
-        // The sort is stable, so the first key is applied last.
+
+        // The sort is stable, so applying the keys in reverse makes the first key the most significant.
         for key in list(&self.parsed, "sort").iter().rev().filter(|key| *key != "#P") {
             let is_named = |field: &&Field<Value>| key.trim_start_matches(['+', '-']).chars().eq([field.letter]);
             let field = FIELDS.iter().find(is_named).ok_or_else(|| format!("Invalid sort specification: {key}"))?;
@@ -214,9 +215,12 @@ impl Query {
             };
             groups.sort_by(|a, b| if key.starts_with('-') { value(b).cmp(&value(a)) } else { value(a).cmp(&value(b)) });
         }
+
         let mut output = String::new();
         if !self.parsed.has("noheader") {
-            output.extend(self.parsed.has("long").then(|| clock.heading()));
+            if self.parsed.has("long") {
+                output.push_str(&clock.heading());
+            }
             format.line(&mut output, "", |field| field.title.to_owned());
         }
         for group in &groups {
@@ -238,6 +242,7 @@ impl Query {
             None if has("long") => "%#P %.5a %.10l %.10s %.4r %.8h %.10g %.6D %.11T %N",
             None => "%#P %.5a %.10l %.6D %.6t %N",
         };
+
         // `#` is the width of the longest name.
         let partitions = cluster.partitions.iter().map(String::len).fold("PARTITION".len(), usize::max);
         let nodes = cluster.nodes.iter().map(|node| node.name.len()).fold("NODELIST".len() + 1, usize::max);
@@ -260,6 +265,8 @@ impl Query {
         let partitions: Vec<_> =
             cluster.partitions.iter().filter(|it| named.is_empty() || named.contains(it)).collect();
         let nodes = || cluster.nodes.iter().filter(|node| self.selects(node));
+
+        // With `--Node`, each pair of node and partition gets a line.
         if self.parsed.has("Node") {
             let lines = |node: &'a Node| {
                 let own = partitions.iter().filter(|partition| node.is_in(partition));
@@ -267,18 +274,24 @@ impl Query {
             };
             return nodes().flat_map(lines).collect();
         }
+
+        // Without a partition column, nodes of different partitions may share a line.
         if !format.columns.iter().any(|column| matches!(column.field.value, Value::Partition(_))) {
             return self.split("", nodes().filter(|node| partitions.iter().any(|it| node.is_in(it))), format);
         }
+
         let mut groups = Vec::new();
         for partition in partitions {
             let own = self.split(partition, nodes().filter(|node| node.is_in(partition)), format);
-            groups.extend(own.is_empty().then(|| Group { partition, nodes: Vec::new() }));
+            if own.is_empty() {
+                groups.push(Group { partition, nodes: Vec::new() });
+            }
             groups.extend(own);
         }
         groups
     }
 
+    /// Groups the nodes whose shown values are equal.
     fn split<'a>(
         &self,
         partition: &'a str,
@@ -299,6 +312,7 @@ impl Query {
             }
             groups[place].nodes.push(node);
         }
+
         if format.columns.iter().any(|column| column.field.title == "STATE") {
             groups.sort_by_key(|group| group.nodes[0].state);
         }

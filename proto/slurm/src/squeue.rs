@@ -44,10 +44,10 @@ const DEFAULT_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
 const LONG_FORMAT: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";
 const START_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R";
 const DEFAULT_ORDER: &str = "P,t,-p";
-/// The letters of the fields that are never cut.
+/// The letters of the duration fields, which are never truncated.
 const DURATIONS: &str = "lLM";
 const NULL: &str = "(null)";
-/// The fields that a list of jobs lacks.
+/// The fields that a job list lacks, so that each job must be fetched.
 const DETAILS: [&str; 5] = ["command", "stderr", "stdin", "stdout", "workdir"];
 
 type Value = fn(&Row, &Clock) -> String;
@@ -143,7 +143,7 @@ fn nodes_or_reason(row: &Row, _: &Clock) -> String {
 pub struct Query {
     pub filter: Filter,
     format: Format<Value>,
-    /// The fields to sort by, and whether they descend.
+    /// The fields to sort by, each with whether its order is descending.
     order: Vec<(&'static Field<Value>, bool)>,
     has_header: bool,
     has_date: bool,
@@ -151,16 +151,17 @@ pub struct Query {
 }
 
 impl Query {
-    /// Reads the words after `squeue`.
+    /// Parses the arguments of `squeue`.
     ///
     /// # Errors
-    /// What is wrong with them.
+    /// If an argument is invalid.
     pub fn parse(words: &[String]) -> Result<Self, String> {
         let mut parsed = getopt::parse(&OPTIONS, words, Until::End).map_err(|error| error.to_string())?;
         if let Some(operand) = parsed.operands.first().filter(|_| !parsed.has("jobs")) {
             return Err(format!("Unrecognized option: {operand}"));
         }
-        // Slurm takes only one list of jobs, but a job that is left out would seem to have ended.
+
+        // Slurm reads only one list of jobs. Read all of them, because an omitted job would seem to have ended.
         parsed.options.extend(parsed.operands.drain(..).map(|ids| ("jobs", ids)));
         let mut filter = Filter::read(&parsed)?;
         let is_start = parsed.has("start");
@@ -168,6 +169,7 @@ impl Query {
             filter.states = Some(vec![State::Pending]);
         }
         filter.states.get_or_insert_with(|| vec![State::Pending, State::Running, State::Completing]);
+
         let format = match parsed.options.iter().rfind(|option| option.0.eq_ignore_ascii_case("format")) {
             Some(("format", letters)) => Format::of_letters(&FIELDS, letters),
             Some((_, names)) => Format::of_names(&FIELDS, names),
@@ -175,6 +177,7 @@ impl Query {
             None if parsed.has("long") => Format::of_letters(&FIELDS, LONG_FORMAT),
             None => Format::of_letters(&FIELDS, DEFAULT_FORMAT),
         }?;
+
         let order = parsed.get("sort").unwrap_or(if is_start { "S" } else { DEFAULT_ORDER });
         let has_header = !parsed.has("noheader");
         Ok(Self {
@@ -187,34 +190,37 @@ impl Query {
         })
     }
 
-    /// The jobs that it names. Empty: it is about all jobs.
+    /// The jobs that the query names. Empty: all jobs.
     #[must_use]
     pub fn jobs(&self) -> &[JobRef] {
         &self.filter.jobs
     }
 
-    /// Whether it shows a field that only a job's script or environment has.
+    /// Whether the query shows a field that requires a job's script or environment.
     #[must_use]
     pub fn needs_details(&self) -> bool {
         self.format.columns.iter().any(|column| DETAILS.contains(&column.field.name))
     }
 
-    /// The output for a table whose rows are in the order of their submission.
+    /// Renders the output. `rows` must be in submission order.
     ///
     /// # Errors
-    /// [`INVALID_JOB`].
+    /// [`INVALID_JOB`] if the query names a single job, and that job is unknown.
     pub fn render(&self, rows: &[Row], clock: &Clock) -> Result<String, String> {
         let known = || rows.iter().filter(|row| !row.is_forgotten(clock.now));
+        let has_number =
+            |row: &Row, number| row.number == number || row.array.as_ref().is_some_and(|array| array.number == number);
         if let [only] = self.jobs()
-            && !known()
-                .any(|row| row.number == only.number || row.array.as_ref().is_some_and(|it| it.number == only.number))
+            && !known().any(|row| has_number(row, only.number))
         {
             return Err(INVALID_JOB.to_owned());
         }
+
         let mut rows = self.filter.select(known());
         if self.splits_ranges {
             rows = rows.into_iter().flat_map(Row::each_task).collect();
         }
+
         let mut output = if self.has_date { clock.heading() } else { String::new() };
         if self.has_header {
             self.format.line(&mut output, "", |field| field.title.to_owned());
@@ -237,11 +243,11 @@ impl Query {
     }
 }
 
-/// The fields in `P,t,-p`.
+/// Parses a sort order such as `P,t,-p`.
 fn sort_keys(text: &str) -> Result<Vec<(&'static Field<Value>, bool)>, String> {
     let key = |item: &str| {
         let name = item.trim_start_matches(['+', '-']);
-        let is_named = |it: &&Field<Value>| name.chars().eq([it.letter]) || it.name.eq_ignore_ascii_case(name);
+        let is_named = |field: &&Field<Value>| name.chars().eq([field.letter]) || field.name.eq_ignore_ascii_case(name);
         let field = FIELDS.iter().find(is_named).ok_or_else(|| format!("Invalid sort specification: {item}"))?;
         Ok((field, item.starts_with('-')))
     };
@@ -251,7 +257,7 @@ fn sort_keys(text: &str) -> Result<Vec<(&'static Field<Value>, bool)>, String> {
 fn sort_key(field: &Field<Value>, row: &Row, place: usize, clock: &Clock) -> (i128, String) {
     let limit = if row.limit_seconds == 0 { u64::MAX } else { row.limit_seconds };
     let number = match field.letter {
-        // Slurm's job numbers ascend with the submissions, and Hodei's are random.
+        // Slurm's job numbers ascend in submission order. Hodei's are random, so sort by that order directly.
         'A' | 'F' | 'i' => place as i128,
         'C' => row.cpus.into(),
         'D' => row.nodes.into(),

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 pub type Parsed<T> = Result<T, &'static str>;
 
 const MAX_MINUTES: u64 = 366 * 24 * 60;
-/// A million keeps products of counts and sizes within 64 bits.
+/// The largest count. It keeps products of counts and sizes within 64 bits.
 const MAX_COUNT: u64 = 1_000_000;
 
 pub(crate) fn number(text: &str) -> Option<u64> {
@@ -17,18 +17,19 @@ pub fn count(text: &str) -> Parsed<u64> {
     number(text).filter(|count| (1..=MAX_COUNT).contains(count)).ok_or("expected a number from 1 to 1,000,000")
 }
 
-/// The least number of machines in `2` or `2-4`.
+/// Parses a node count such as `2` or `2-4`, and returns its minimum.
 pub fn nodes(text: &str) -> Parsed<u64> {
     let (least, most) = text.split_once('-').unwrap_or((text, text));
     count(most).and(count(least))
 }
 
-/// A time limit, rounded up. 0 means no limit.
+/// Parses a time limit into minutes, rounded up. 0 means no limit.
 pub fn minutes(text: &str) -> Parsed<u64> {
     const EXPECTED: &str = "expected MINUTES, MM:SS, HH:MM:SS, DAYS-HH, DAYS-HH:MM or DAYS-HH:MM:SS, up to 366 days";
     if ["unlimited", "infinite", "-1"].iter().any(|word| text.eq_ignore_ascii_case(word)) {
         return Ok(0);
     }
+
     let (days, clock) = text.split_once('-').map_or((None, text), |(days, clock)| (Some(days), clock));
     let parts: Vec<_> = clock.split(':').map(number).collect::<Option<_>>().ok_or(EXPECTED)?;
     let units: &[u64] = if days.is_some() || parts.len() == 3 { &[3_600, 60, 1] } else { &[60, 1] };
@@ -37,7 +38,7 @@ pub fn minutes(text: &str) -> Parsed<u64> {
     (parts.len() <= units.len() && minutes <= MAX_MINUTES).then_some(minutes).ok_or(EXPECTED)
 }
 
-/// A size in MiB, rounded up. All units are powers of 1,024.
+/// Parses a size into MiB, rounded up. All units are powers of 1,024.
 pub fn mebibytes(text: &str) -> Parsed<u64> {
     const EXPECTED: &str = "expected a whole number of MiB, or one with K, M, G or T";
     let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
@@ -51,7 +52,7 @@ pub fn mebibytes(text: &str) -> Parsed<u64> {
     Ok((number(digits).ok_or(EXPECTED)? * kibibytes).div_ceil(1 << 10))
 }
 
-/// The type and number in `2` or `a100:2`.
+/// Parses `2` or `a100:2` into the type and number of GPUs.
 pub fn gpus(text: &str) -> Parsed<(Option<String>, u64)> {
     let (model, count) = text.split_once(':').map_or((None, text), |(model, count)| (Some(model), count));
     let count = number(count).filter(|count| *count <= MAX_COUNT && model != Some(""));
@@ -69,10 +70,10 @@ pub fn gres(text: &str) -> Parsed<(Option<String>, u64)> {
     }
 }
 
-/// A signal before the time limit.
+/// A signal that warns a job before its time limit (`--signal`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notice {
-    /// Whether it goes to the script, and not to the tasks of `srun`.
+    /// Whether the signal goes to the script instead of the tasks of `srun`.
     pub is_for_script: bool,
     pub signal: i32,
     pub seconds_before: u64,
@@ -87,7 +88,7 @@ pub fn notice(text: &str) -> Parsed<Notice> {
     Ok(Notice { is_for_script: rest != text, signal: signal as i32, seconds_before })
 }
 
-/// The signal in `10`, `USR1` or `sigusr1`.
+/// Parses a signal such as `10`, `USR1` or `sigusr1`.
 pub fn signal(text: &str) -> Parsed<Signal> {
     let signal = match text.parse::<i32>() {
         Ok(number) => Signal::try_from(number),
@@ -96,7 +97,7 @@ pub fn signal(text: &str) -> Parsed<Signal> {
     signal.map_err(|_| "expected the name or number of a signal")
 }
 
-/// The items of `--export`. Quotes protect the commas in a value.
+/// Splits the value of `--export` at its commas, except for commas in quoted values.
 pub fn exports(text: &str) -> Vec<String> {
     let mut items = Vec::new();
     let mut item = String::new();
@@ -109,19 +110,21 @@ pub fn exports(text: &str) -> Vec<String> {
             _ => item.push(character),
         }
     }
+
     items.extend(item.strip_suffix(',').map(str::to_owned));
     items.retain(|item| !item.is_empty());
     items
 }
 
-/// The numbers for each machine, as in `SLURM_TASKS_PER_NODE`: `4(x2),3`.
+/// Formats one number per machine as in `SLURM_TASKS_PER_NODE`: `4(x2),3`.
 #[must_use]
 pub fn per_machine(numbers: &[u64]) -> String {
     let run = |run: &[u64]| if run.len() == 1 { run[0].to_string() } else { format!("{}(x{})", run[0], run.len()) };
     numbers.chunk_by(u64::eq).map(run).collect::<Vec<_>>().join(",")
 }
 
-/// How many tasks each machine gets: with `per_machine`, so many as long as enough are left for the others; else an even share.
+/// Distributes tasks over machines, evenly by default. With `per_machine`, each machine gets that many tasks, as long
+/// as one task is left for each remaining machine.
 #[must_use]
 pub fn spread(tasks: u64, machines: u64, per_machine: Option<u64>) -> Vec<u64> {
     let mut left = tasks;

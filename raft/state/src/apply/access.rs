@@ -1,6 +1,6 @@
 //! Commands for users: their names, their revocation, the secrets that they may use, and the cluster's rights.
 
-use std::{collections::BTreeSet, result::Result as StdResult};
+use std::collections::BTreeSet;
 
 use super::{Context, Result};
 use crate::command::{AccessCommand, CreateToken, PutSecret, UsersChange};
@@ -36,7 +36,8 @@ impl State {
         }
     }
 
-    /// A further token for the same name is for the same id, so the user keeps the secrets and limits that name it.
+    /// Creates the enrollment token of a named user. Another token for the same name reuses the user's id, so the user
+    /// keeps the secrets and limits that refer to that id.
     fn create_named_token(&mut self, context: Context, create: &CreateToken, name: &str) -> Result {
         check_user_name(name)?;
         check(matches!(create.role, Role::User | Role::Admin), "role", "user or admin, because the token has a name")?;
@@ -44,10 +45,12 @@ impl State {
         if self.token(create.token).is_some() {
             return self.create_token(context, create);
         }
+
         let known = self.user_named(name);
         let id = known.unwrap_or(UserId(create.token.0));
         check(known.is_some() || (id.0 != 0 && !self.is_user(id)), "id", "an id that is not already in use")?;
         check(self.person(id).is_none(), "name", UNUSED_NAME)?;
+
         let created = self.create_token(context, create)?;
         if let Some(earlier) = self.valid_token_of(id) {
             self.revoke_token(context, earlier)?;
@@ -59,11 +62,14 @@ impl State {
     fn rename_user(&mut self, context: Context, id: UserId, name: &str) -> Result {
         check_user_name(name)?;
         self.check_user_exists(id)?;
+
         let old = self.users.get(&id);
         if old.is_some_and(|old| old.name == name) {
             return Ok(Outcome::Unchanged);
         }
+
         let token = old.and_then(|old| old.token);
+        // Take the name from a user who has not enrolled and no longer can.
         if let Some(other) = self.user_named(name).filter(|other| *other != id) {
             check(self.person(other).is_none(), "name", UNUSED_NAME)?;
             check(
@@ -76,17 +82,18 @@ impl State {
         if self.person(id).is_none() {
             self.delete_user(id);
         }
+
         self.put_user(User { id, name: name.to_owned(), token, more: More::default() });
         self.emit(&Event::UserRenamed { user: id, name: name.to_owned(), by: context.caller });
         Ok(Outcome::Done)
     }
 
-    /// Whether a user has enrolled with this id, or has got a token for it.
+    /// Whether a user has enrolled with this id, or has been issued a token for it.
     fn is_user(&self, id: UserId) -> bool {
         self.users.contains(&id) || self.person(id).is_some()
     }
 
-    pub(super) fn check_user_exists(&self, id: UserId) -> StdResult<(), Refusal> {
+    pub(super) fn check_user_exists(&self, id: UserId) -> Result<()> {
         if self.is_user(id) { Ok(()) } else { Err(Refusal::UnknownPerson { person: id }) }
     }
 
@@ -98,6 +105,7 @@ impl State {
 
     fn put_restricted(&mut self, context: Context, put: &PutSecret, users: &[UserId]) -> Result {
         self.check_users(users)?;
+
         let version = |state: &Self| state.secret_named(&put.name).map(|secret| secret.id);
         let before = version(self);
         let outcome = self.put_secret(context, put)?;
@@ -112,6 +120,7 @@ impl State {
         if self.secret_named(name).is_none() {
             return Err(Refusal::Unknown { what: format!("secret {name}") });
         }
+
         let users = match (change, self.secret_users(name)) {
             (UsersChange::Everybody, _) => return Ok(self.replace_secret_users(context, name, None)),
             (UsersChange::Only(users), _) => {
@@ -127,18 +136,19 @@ impl State {
             (UsersChange::Deny(denied), Some(users)) => {
                 users.iter().copied().filter(|user| !denied.contains(user)).collect()
             }
-            // To allow one user must not lock out all others.
+            // Allowing one user must not lock out all others.
             (UsersChange::Allow(_) | UsersChange::Deny(_), None) => {
                 let expected =
                     format!("a restricted secret, and {name} is for everybody; `secret allow --only` restricts it");
                 return Err(Refusal::Invalid { field: "name".to_owned(), expected });
             }
         };
+
         Ok(self.restrict_secret(context, name, &users))
     }
 
-    /// Checks the users and teams that a command gives a secret.
-    pub(super) fn check_users(&self, users: &[UserId]) -> StdResult<(), Refusal> {
+    /// Checks the users and teams to which a command grants a secret.
+    pub(super) fn check_users(&self, users: &[UserId]) -> Result<()> {
         check_count(users)?;
         users.iter().filter(|id| self.team_with_id(**id).is_none()).try_for_each(|user| self.check_user_exists(*user))
     }
@@ -152,6 +162,7 @@ impl State {
         if self.secret_users(name) == users.as_deref() {
             return Outcome::Unchanged;
         }
+
         self.put_secret_users(name, users);
         self.emit(&Event::SecretUsersSet { name: name.to_owned(), by: context.caller });
         Outcome::Done
@@ -161,39 +172,43 @@ impl State {
         if self.rights() == rights {
             return Outcome::Unchanged;
         }
+
         self.put_rights(rights);
         self.emit(&Event::RightsSet { rights, by: context.caller });
         Outcome::Done
     }
 
-    /// Revokes a user or an administrator for good, and revokes the tokens that this person created: with a kept token,
-    /// the person could enrol again. Parties that already enrolled with one of those tokens stay. The person's
-    /// running attempts continue, and from [`HANDOVER_LEVEL`] on no further one starts.
-    pub(super) fn revoke_person(&mut self, context: Context, person: UserId) -> Result {
-        // The same id stands for the same person, as a user and as an administrator.
-        let roles = [Caller::User(person), Caller::Admin(person)];
-        if roles.iter().all(|who| self.identity(*who).is_none()) {
-            return Err(Refusal::UnknownPerson { person });
+    /// Permanently revokes a user or an administrator. The tokens that the user created are revoked too, or the user
+    /// could enroll again with one. Parties that have already enrolled with those tokens stay. The user's running
+    /// attempts continue, but from [`HANDOVER_LEVEL`] on no new attempt starts.
+    pub(super) fn revoke_person(&mut self, context: Context, user: UserId) -> Result {
+        // The id stands for the same user in both roles.
+        let roles = [Caller::User(user), Caller::Admin(user)];
+        if roles.iter().all(|role| self.identity(*role).is_none()) {
+            return Err(Refusal::UnknownPerson { person: user });
         }
-        let valid: Vec<_> = roles.into_iter().filter(|who| !self.is_revoked(*who)).collect();
-        if valid.is_empty() {
+        let active_roles: Vec<_> = roles.into_iter().filter(|role| !self.is_revoked(*role)).collect();
+        if active_roles.is_empty() {
             return Ok(Outcome::Unchanged);
         }
-        let stays = |who: Caller| matches!(who, Caller::Admin(id) if id != person) && !self.is_revoked(who);
-        if valid.contains(&Caller::Admin(person)) && !self.people().any(|identity| stays(identity.who)) {
+
+        let is_other_admin =
+            |party: Caller| matches!(party, Caller::Admin(id) if id != user) && !self.is_revoked(party);
+        if active_roles.contains(&Caller::Admin(user)) && !self.people().any(|identity| is_other_admin(identity.who)) {
             return Err(Refusal::LastAdministrator);
         }
-        for who in valid {
-            self.revoke(who, self.stamp());
-            self.emit(&Event::PersonRevoked { person: who, by: context.caller });
-            self.pause_schedules_of(who, context.caller);
+
+        for role in active_roles {
+            self.revoke(role, self.stamp());
+            self.emit(&Event::PersonRevoked { person: role, by: context.caller });
+            self.pause_schedules_of(role, context.caller);
             if self.feature_level() >= HANDOVER_LEVEL {
-                self.hold_all(context.caller, |job| job.owner == who);
+                self.hold_all(context.caller, |job| job.owner == role);
             }
         }
-        let made: Vec<_> =
-            self.tokens().filter(|token| roles.contains(&token.created_by)).map(|token| token.id).collect();
-        for token in made {
+
+        let created_tokens = self.tokens().filter(|token| roles.contains(&token.created_by));
+        for token in created_tokens.map(|token| token.id).collect::<Vec<_>>() {
             self.revoke_token(context, token)?;
         }
         Ok(Outcome::Done)
@@ -204,6 +219,6 @@ pub(super) fn distinct(users: &[UserId]) -> Vec<UserId> {
     users.iter().copied().collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-fn check_count(users: &[UserId]) -> StdResult<(), Refusal> {
+fn check_count(users: &[UserId]) -> Result<()> {
     Ok(check(users.len() <= MAX_SECRET_USERS, "users", "at most 150 users of one secret")?)
 }

@@ -1,44 +1,49 @@
-//! Which commands a full cluster refuses. Nodes ask before they propose, because only they know their memory.
+//! Which commands a full cluster refuses. Nodes check this before they propose, because the state does not know how
+//! much memory they have.
 
 use crate::command::{Command, Envelope};
 use crate::model::{ids::Millis, schedule::run_id};
 use crate::state::State;
 
-/// Roughly the memory of a job with its spec.
+/// Approximate memory of a job with its spec.
 const JOB_BYTES: u64 = 2_000;
-/// Roughly that of any other row with its indexes: attempts, dependencies, files.
+/// Approximate memory of any other row with its indexes, such as an attempt, a dependency or a file.
 const ROW_BYTES: u64 = 150;
 /// A quarter of a tombstone's memory, so that the tombstones of one full queue do not keep the cluster full.
 const TOMBSTONE_BYTES: u64 = 80;
 
 impl State {
-    /// An estimate of the memory that all tables hold. Tombstones do not count while some have expired: only further commands delete them.
+    /// Estimates the memory of all tables. Tombstones do not count while some have expired: they are deleted only when
+    /// commands are applied, so they must not cause commands to be refused.
     #[must_use]
     pub fn bytes_of_jobs(&self, now: Millis) -> u64 {
         let tombstones = &self.indexes.tombstones;
-        let lasting = tombstones.get_min().filter(|(until, _)| now < *until).map_or(0, |_| tombstones.len() as u64);
-        let rows = (self.row_count() - self.jobs.len() - self.tombstones.len()) as u64;
-        self.counts().jobs() * JOB_BYTES + rows * ROW_BYTES + self.indexes.entry_bytes + lasting * TOMBSTONE_BYTES
+        let none_expired = tombstones.get_min().is_some_and(|(until, _)| now < *until);
+        let tombstone_bytes = if none_expired { tombstones.len() as u64 * TOMBSTONE_BYTES } else { 0 };
+        let other_rows = (self.row_count() - self.jobs.len() - self.tombstones.len()) as u64;
+        self.counts().jobs() * JOB_BYTES + other_rows * ROW_BYTES + self.indexes.entry_bytes + tombstone_bytes
     }
 
-    /// Whether the command would add a job or a pipeline that the cluster has not accepted yet. It has accepted what a repeated request
-    /// asks for, the jobs of a pipeline file whose pipeline exists, and the run of a schedule that is due.
+    /// Whether the command would add a job or a pipeline that the cluster has not accepted yet. These count as accepted:
+    /// a repeated request, the jobs of a pipeline file whose pipeline exists, and the due run of a schedule.
     #[must_use]
     pub fn adds_work(&self, Envelope { caller, command }: &Envelope) -> bool {
         let (id, is_new) = match command {
-            Command::SubmitJob(it) => (it.job.0, self.known_submission(*caller, it).is_none()),
-            Command::SubmitOnTerms(it) => {
-                (it.job.job.0, self.planned(it.pipeline).is_none() && self.known_submission(*caller, &it.job).is_none())
+            Command::SubmitJob(submit) => (submit.job.0, self.known_submission(*caller, submit).is_none()),
+            Command::SubmitOnTerms(submit) => {
+                let is_from_file = self.planned(submit.pipeline).is_some();
+                (submit.job.job.0, !is_from_file && self.known_submission(*caller, &submit.job).is_none())
             }
             Command::RetryJob { job, .. } => (job.0, self.job(*job).is_none()),
-            Command::StartJob(it) => {
-                let has_ended = self.job(it.job).is_some_and(|job| job.state.is_terminal());
-                let has_started_it = self.terms(it.job).is_some_and(|terms| terms.start == Some(it.request));
-                (it.request.0, it.again && has_ended && !has_started_it && self.job(it.request).is_none())
+            Command::StartJob(start) => {
+                let has_ended = self.job(start.job).is_some_and(|job| job.state.is_terminal());
+                let is_repeated = self.terms(start.job).is_some_and(|terms| terms.start == Some(start.request));
+                (start.request.0, start.again && has_ended && !is_repeated && self.job(start.request).is_none())
             }
-            Command::CreatePipeline(it) => (it.pipeline.0, self.known_creation(*caller, it).is_none()),
+            Command::CreatePipeline(create) => (create.pipeline.0, self.known_creation(*caller, create).is_none()),
             _ => return false,
         };
+
         is_new && !self.schedules().any(|schedule| schedule.due.is_some_and(|at| run_id(&schedule.name, at) == id))
     }
 }

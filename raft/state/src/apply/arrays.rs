@@ -1,5 +1,4 @@
-//! Commands for arrays: add entries, start a task, and cancel tasks. Also what follows for an array when the job of a task
-//! changes.
+//! Commands for arrays: add entries, start a task, and cancel or remove tasks.
 
 use super::{
     Context, MAX_REMOVALS, Result,
@@ -9,22 +8,21 @@ use crate::command::{AddEntries, validate};
 use crate::format::invalid::check;
 use crate::model::{
     array::{self, Array, ArrivedEntries, DERIVED_IDS_LEVEL, PER_ROW, TaskState, task_id},
+    gang::Assignment,
     ids::JobId,
     job::{CancelRequest, Job, JobState, Reason, StartFailure},
     outcome::{Outcome, Refusal},
     pipeline::{Released, Terms},
-    registry::SessionRef,
-    score::Choice,
     spec::JobSpec,
 };
 use crate::state::State;
 
-/// The lower bits of [`Released::offset`] are the position within the log entry. The others order tasks that wait for
-/// another attempt, and their array after them.
+/// Number of low bits of [`Released::offset`] that hold the command's position within its log entry. The high bits
+/// order the jobs that come from one command: tasks that wait for another attempt first, then their array.
 pub(super) const OFFSET_BITS: u32 = 10;
 /// Maximum size of the entries of all arrays that are kept, in bytes.
 pub(crate) const MAX_ALL_ENTRIES: u64 = 8 << 30;
-/// Maximum number of tasks that one command looks at.
+/// Maximum number of tasks that one command scans.
 const MAX_LOOKED_AT: u32 = 50_000;
 
 impl State {
@@ -37,7 +35,7 @@ impl State {
         self.change_array(array);
     }
 
-    /// Takes the next entries of an array. It starts when all are there.
+    /// Appends entries to an array. The array starts when all its entries have arrived.
     pub(super) fn add_entries(&mut self, context: Context, add: &AddEntries) -> Result {
         let id = add.array;
         let entries = &add.entries;
@@ -47,6 +45,7 @@ impl State {
         if job.owner != context.caller {
             return Err(Refusal::NotAllowed { caller: context.caller });
         }
+
         check(array.entries.is_some(), "array.entries", "no entries, because the array was submitted without entries")?;
         let come = array.entries.unwrap_or_default();
         if entries.first < come.count {
@@ -61,6 +60,7 @@ impl State {
             "array.entries",
             "fewer entries, because the cluster's storage for entries is full; retry later",
         )?;
+
         let come =
             ArrivedEntries { count: come.count + entries.count, bytes: come.bytes + bytes, parts: come.parts + 1 };
         let array = Array { entries: Some(come), ..array.clone() };
@@ -69,30 +69,30 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// A place in the queue of several that follow from one command: that of an array or of one of its tasks, or of a job
-    /// whose last need this command settles.
+    /// The queue position of one of several jobs that come from the same command: an array, one of its tasks, or a job
+    /// whose last dependency the command settles. `place` orders these jobs.
     pub(super) fn released(&self, (index, offset): (u64, u32), place: u32) -> Released {
         Released { index, offset: (offset & ((1 << OFFSET_BITS) - 1)) | (place << OFFSET_BITS), at: self.stamp() }
     }
 
-    /// Makes a job of the next task, and assigns it to a worker. A late or repeated command starts another task if there
-    /// is one.
+    /// Creates the job of the next task and assigns it to a worker. A late or repeated command starts another task if
+    /// there is one.
     pub(super) fn start_task(
         &mut self,
         context: Context,
         of: JobId,
-        (on, heartbeat): (SessionRef, u64),
-        choice: Choice,
-        ahead: bool,
+        assignment: Assignment,
+        check: CapacityCheck,
     ) -> Result {
         let (job, array, spec) = self.waiting_array(of)?;
         let may_start = self.terms(of).is_some_and(|terms| terms.open_needs == 0) && !array.is_gang();
         let number = array.number(array.next).filter(|_| may_start);
         let number = number.ok_or_else(|| out_of_date("no task of the array may start now"))?;
-        let check = if ahead { CapacityCheck::Total } else { CapacityCheck::Free };
-        let needed = self.needed_on(of, &spec, on.worker);
+
+        let needed = self.needed_on(of, &spec, assignment.on.worker);
         self.check_limits(job, needed, check)?;
-        self.check_worker(on, &needed, &self.tenant(job), check)?;
+        self.check_worker(assignment.on, &needed, &self.tenant(job), check)?;
+
         let id = task_id(of, number);
         let position = array.next;
         if self.is_foreign(id) {
@@ -102,15 +102,16 @@ impl State {
         if self.job(id).is_some() {
             return Err(out_of_date("the task has a job"));
         }
+
         if job.started_at.is_none() {
             self.update_job(Job { started_at: Some(self.stamp()), ..job.clone() });
         }
         self.create_task(context, of, position);
-        self.assign_if(check, context, (id, 1), (on, heartbeat), choice)
+        self.assign(context, id, 1, assignment, check)
     }
 
-    /// An array that is pending, and waits neither for a release nor for a time.
-    pub(super) fn waiting_array(&self, of: JobId) -> std::result::Result<(&Job, &Array, JobSpec), Refusal> {
+    /// Looks up an array that is ready to start tasks: it is pending, and not cancelled, held or delayed.
+    pub(super) fn waiting_array(&self, of: JobId) -> Result<(&Job, &Array, JobSpec)> {
         let (Some(job), Some(array), Some(spec)) = (self.job(of), self.array(of), self.spec(of)) else {
             return Err(Refusal::UnknownJob { job: of });
         };
@@ -127,17 +128,21 @@ impl State {
     pub(super) fn create_task(&mut self, context: Context, of: JobId, position: u32) {
         let (Some(job), Some(array), Some(spec)) = (self.job(of), self.array(of), self.spec(of)) else { return };
         let Some(id) = array.number(position).map(|number| task_id(of, number)) else { return };
+
         let released = self.released((job.submitted_index, job.submitted_offset), position + 1);
-        let counted = self.terms(of).map(|terms| (terms.queue.clone(), terms.limits.clone()));
-        let (queue, limits) = counted.unwrap_or_default();
-        let terms = Terms { released: Some(released), queue, limits, ..Terms::of_task(id, of, position) };
-        let terms = terms.with(Terms::TEAM, &self.team_of(of));
-        let terms = terms.with(Terms::CHARGED_TEAM, &self.terms(of).and_then(Terms::only_charged_team));
-        let terms = terms.with(Terms::SETUP_TIMEOUT, &self.terms(of).and_then(Terms::setup_timeout));
-        let terms = terms.with(Terms::EXCLUSIVE, self.is_exclusive(of).then_some(&()));
-        // A member waits for its gang, and so is never in the queue.
-        let machines = self.terms(of).and_then(Terms::machines);
-        let terms = Terms { open_needs: machines.is_some().into(), ..terms }.with(Terms::MACHINES, &machines);
+        let array_options = self.terms(of);
+        let (queue, limits) =
+            array_options.map(|terms| (terms.queue.clone(), terms.limits.clone())).unwrap_or_default();
+        let machines = array_options.and_then(Terms::machines);
+        // A gang member starts only with its gang. An open dependency keeps it out of the queue.
+        let open_needs = u32::from(machines.is_some());
+        let terms = Terms { released: Some(released), queue, limits, open_needs, ..Terms::of_task(id, of, position) }
+            .with(Terms::TEAM, &self.team_of(of))
+            .with(Terms::CHARGED_TEAM, &array_options.and_then(Terms::only_charged_team))
+            .with(Terms::SETUP_TIMEOUT, &array_options.and_then(Terms::setup_timeout))
+            .with(Terms::EXCLUSIVE, self.is_exclusive(of).then_some(&()))
+            .with(Terms::MACHINES, &machines);
+
         let task = Job { owner: job.owner, ..self.pending_job(context, id, job.digest) };
         let mut array = array.clone();
         array.tasks.count(None, JobState::Pending);
@@ -147,7 +152,7 @@ impl State {
         self.insert_task(task, &spec, terms);
     }
 
-    /// Fails the next task of an array without a job.
+    /// Fails the next task of an array without creating a job for it.
     pub(super) fn fail_open_task(&mut self, mut array: Array, message: String) {
         self.note_task(array.job, array.next, TaskState::Failed);
         array.tasks.count(None, JobState::Failed);
@@ -156,7 +161,7 @@ impl State {
         self.change_array(array);
     }
 
-    /// The first position from `from` on whose task is open.
+    /// The position of the first open task at or after `from`, or the number of tasks if there is none.
     pub(super) fn next_open(&self, array: &Array, mut from: u32) -> u32 {
         let all = array.tasks.all;
         while from < all {
@@ -171,20 +176,19 @@ impl State {
         all
     }
 
-    /// Cancels an array whose tasks run: no further one starts, and [`State::cancel_tasks`] cancels these. Returns false
-    /// if there is no such array.
-    pub(super) fn stop_array(&mut self, id: JobId) -> bool {
-        let Some(array) = self.array(id).filter(|array| array.tasks.busy() > 0).cloned() else { return false };
-        self.change_array(Array { stopped: true, ..array });
-        true
+    /// Stops an array that has unfinished tasks: no new task starts, and [`State::cancel_tasks`] cancels the started ones.
+    pub(super) fn stop_array(&mut self, id: JobId) {
+        if let Some(array) = self.array(id).filter(|array| array.tasks.busy() > 0).cloned() {
+            self.change_array(Array { stopped: true, ..array });
+        }
     }
 
-    /// No worker can be made for an array: its open tasks are given up, and those that were started go on. Returns false
-    /// if there is no such array, or none was started.
-    pub(super) fn give_up_open_tasks(&mut self, id: JobId, why: &Reason) -> bool {
+    /// Abandons the open tasks of an array, for example because no worker can be provisioned. Started tasks continue.
+    /// Returns false if the job is not an array with such tasks.
+    pub(super) fn give_up_open_tasks(&mut self, id: JobId, reason: &Reason) -> bool {
         let Some(mut array) = self.array(id).filter(|array| array.tasks.busy() > 0).cloned() else { return false };
         array.next = array.tasks.all;
-        array.failure.get_or_insert_with(|| Box::new(why.clone()));
+        array.failure.get_or_insert_with(|| Box::new(reason.clone()));
         self.change_array(array);
         true
     }
@@ -194,24 +198,35 @@ impl State {
         let (Some(job), Some(array)) = (self.job(of), self.array(of).filter(|array| array.is_stopping())) else {
             return Ok(Outcome::Unchanged);
         };
-        let reason = "too many tasks of the array have failed".to_string();
-        let request = CancelRequest { by: job.owner, reason, at: self.stamp() };
-        let request = job.cancel.as_deref().cloned().unwrap_or(request);
-        let mut told = array.told;
-        let until = array.next.min(array.told.saturating_add(MAX_LOOKED_AT));
+
+        // An array without a cancel request was stopped by its failures.
+        let request = job.cancel.as_deref().cloned().unwrap_or_else(|| CancelRequest {
+            by: job.owner,
+            reason: "too many tasks of the array have failed".to_string(),
+            at: self.stamp(),
+        });
+
+        // Collect the started tasks, from where the previous command stopped.
+        let mut position = array.told;
+        let until = array.next.min(position.saturating_add(MAX_LOOKED_AT));
         let mut tasks = Vec::new();
-        while told < until && tasks.len() < MAX_REMOVALS {
-            let is_started = self.task_state(of, told) == TaskState::Started;
-            tasks.extend(array.number(told).filter(|_| is_started).map(|number| task_id(of, number)));
-            told += 1;
+        while position < until && tasks.len() < MAX_REMOVALS {
+            if self.task_state(of, position) == TaskState::Started
+                && let Some(number) = array.number(position)
+            {
+                tasks.push(task_id(of, number));
+            }
+            position += 1;
         }
+
         for task in tasks {
             if let Some(job) = self.job(task).filter(|job| job.cancel.is_none() && !job.state.is_terminal()).cloned() {
                 self.request_cancel(job, request.clone());
             }
         }
+
         if let Some(array) = self.array(of).cloned() {
-            self.put_array(Array { told, ..array });
+            self.put_array(Array { told: position, ..array });
         }
         Ok(Outcome::Done)
     }
@@ -224,6 +239,7 @@ impl State {
         if let Some(task) = self.task_job(of, number) {
             return self.cancel_job(context, task.id, reason);
         }
+
         check(reason.len() <= 256, "reason", "at most 256 bytes")?;
         let job = self.known_job(of)?;
         if job.state.is_terminal() {
@@ -234,6 +250,7 @@ impl State {
         let Some(position) = self.array(of).and_then(|array| array.position(number)).filter(is_open) else {
             return Err(Refusal::UnknownJob { job: id });
         };
+
         self.create_task(context, of, position);
         self.cancel_job(context, id, reason)
     }
@@ -243,9 +260,10 @@ impl State {
         self.feature_level() >= DERIVED_IDS_LEVEL && self.job(id).is_some() && self.task(id).is_none()
     }
 
-    /// Removes at most so many jobs of an ended array's tasks. Returns how many, and whether none is left.
+    /// Removes up to `most` task jobs of an ended array. Returns the number removed, and whether none is left.
     pub(super) fn remove_tasks(&mut self, of: JobId, most: usize) -> (usize, bool) {
         let Some(array) = self.array(of).cloned() else { return (0, true) };
+
         let mut position = array.removed;
         let mut removed = 0;
         let until = array.tasks.all.min(position.saturating_add(MAX_LOOKED_AT));
@@ -259,6 +277,7 @@ impl State {
             }
             position += 1;
         }
+
         let is_done = position >= array.tasks.all;
         self.put_array(Array { removed: position, ..array });
         (removed, is_done)

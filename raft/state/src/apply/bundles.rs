@@ -1,4 +1,4 @@
-//! Commands by which nodes record bundles and the progress of the archive, and remove what nothing needs.
+//! Commands by which nodes record bundles and the progress of the archive, and remove unused files.
 
 use super::{MAX_REMOVALS, Result};
 use crate::format::{invalid::check, more::More};
@@ -9,21 +9,23 @@ use crate::model::{
 };
 use crate::state::State;
 
-/// Maximum number of holders that are recorded of a bundle.
+/// Maximum number of holders recorded per bundle.
 const MAX_HOLDERS: usize = 16;
-/// Maximum number of uploaders that are recorded of a bundle. Earlier ones still have it through their jobs.
+/// Maximum number of uploaders recorded per bundle. Earlier uploaders keep access to it through their jobs.
 const MAX_UPLOADERS: usize = 64;
 
 impl State {
-    /// Records an upload. One without holders only renews a bundle, and is refused if no member has that any more.
+    /// Records an upload. Without `holders`, this only renews the bundle, and is refused if no member still holds it.
     pub(super) fn add_bundle(&mut self, info: &BundleInfo, holders: &[NodeId], uploader: Option<UserId>) -> Result {
         check(holders.len() <= MAX_HOLDERS, "holders", "at most 16")?;
         let known = self.bundle(&info.digest);
         check(known.is_none_or(|known| known.info == *info), "bundle", "the sizes that are recorded for this digest")?;
+
         let holders = self.merged(known.map_or(&[], |known| &known.holders), holders);
         if holders.is_empty() {
             return Err(unknown_bundle(&info.digest));
         }
+
         let unclaimed = known.map_or(0, |known| known.unclaimed).saturating_add(1);
         let earlier = known.and_then(Bundle::uploaders).into_iter().flatten().filter(|user| Some(*user) != uploader);
         let uploaders: Vec<_> = uploader.into_iter().chain(earlier).take(MAX_UPLOADERS).collect();
@@ -32,7 +34,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Applies a command that brings a bundle along. Unless a job takes the bundle, its row is afterwards as it was before.
+    /// Applies a command that carries a bundle. If no job claims the bundle, its row is rolled back afterwards.
     pub(super) fn with_bundle(
         &mut self,
         brought: Option<StoredBundle>,
@@ -41,8 +43,9 @@ impl State {
     ) -> Result {
         let Some(StoredBundle { info, holders }) = brought else { return apply(self) };
         let before = self.bundle(&info.digest).cloned();
-        // Its holders may have left the cluster. Then the command finds the bundle lost, as after an upload.
+        // This fails if all holders have left the cluster. The command then treats the bundle as lost.
         let _ = self.add_bundle(&info, &holders, uploader);
+
         let outcome = apply(self);
         let unclaimed = |bundle: Option<&Bundle>| bundle.map_or(0, |bundle| bundle.unclaimed);
         if unclaimed(self.bundle(&info.digest)) > unclaimed(before.as_ref()) {
@@ -54,25 +57,26 @@ impl State {
         outcome
     }
 
-    /// The members among both lists of holders.
+    /// Merges two lists of holders, and drops nodes that are no longer members.
     fn merged(&self, old: &[NodeId], new: &[NodeId]) -> Vec<NodeId> {
         let mut holders = self.living(&[old, new].concat());
         holders.truncate(MAX_HOLDERS);
         holders
     }
 
-    /// Records which bundles a member has got, and which it has lost. Those that were removed in the meantime are skipped.
+    /// Records which bundles a member has received, and which it has lost. Bundles that were removed are skipped.
     pub(super) fn place_bundles(&mut self, node: NodeId, added: &[Digest], lost: &[Digest]) -> Result {
         check(added.len() <= MAX_PLACED && lost.len() <= MAX_PLACED, "bundles", "at most 1,000 at once")?;
         if !self.is_member(node) {
             return Err(Refusal::UnknownNode { node });
         }
+
         let mut outcome = Outcome::Unchanged;
-        for (digest, has) in lost.iter().map(|digest| (digest, false)).chain(added.iter().map(|digest| (digest, true)))
-        {
+        let changes = lost.iter().map(|digest| (digest, false)).chain(added.iter().map(|digest| (digest, true)));
+        for (digest, is_holder) in changes {
             let Some(bundle) = self.bundle(digest) else { continue };
             let mut holders = self.merged(&bundle.holders, &[node]);
-            holders.retain(|holder| has || *holder != node);
+            holders.retain(|holder| is_holder || *holder != node);
             if holders != bundle.holders {
                 self.put_bundle(Bundle { holders, ..bundle.clone() });
                 outcome = Outcome::Done;
@@ -81,13 +85,14 @@ impl State {
         Ok(outcome)
     }
 
-    /// Deletes the next rows of bundles and outputs that nothing needs. Bundles go first, because they fill disks.
+    /// Deletes the next batch of unused bundles and outputs. Bundles go first, because they fill disks.
     pub(super) fn remove_files(&mut self) -> Outcome {
         let stamp = self.stamp();
         let outcome = if self.indexes.files.has_garbage(stamp) { Outcome::Done } else { Outcome::Unchanged };
         for _ in 0..MAX_REMOVALS {
             let index = &self.indexes.files;
-            match (index.unused.get_min().copied().filter(|(at, _)| *at <= stamp), index.orphans.get_min().copied()) {
+            let expired_bundle = index.unused.get_min().copied().filter(|(at, _)| *at <= stamp);
+            match (expired_bundle, index.orphans.get_min().copied()) {
                 (Some((_, digest)), _) => self.delete_bundle(&digest),
                 (None, Some(orphan)) => self.dismantle(orphan),
                 (None, None) => break,
@@ -96,7 +101,7 @@ impl State {
         outcome
     }
 
-    /// Records how far the archive has come. At the same place, the mark never goes back.
+    /// Records the progress of the archive. The mark never moves back unless the archive's location changes.
     pub(super) fn mark_archived(&mut self, place: u64, through: (Millis, JobId)) -> Outcome {
         let mark = match self.archive_mark() {
             _ if place == 0 => None,
@@ -105,6 +110,7 @@ impl State {
             }
             _ => Some(ArchiveMark { place, through, lost: 0, more: More::default() }),
         };
+
         if mark.as_ref() == self.archive_mark() {
             return Outcome::Unchanged;
         }

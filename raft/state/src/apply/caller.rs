@@ -1,8 +1,8 @@
 //! Authorization: which caller may propose which command.
 //!
-//! [`right`] names the roles for each command, and the object that a user's command changes. Administrators may change every
-//! object. For users, [`State::check_owner`] decides by the cluster's [`Rights`]. [`State::check_user`] adds the rules of teams and
-//! of private rights.
+//! [`right`] names the roles for each command, and the object that a user's command changes. Administrators may change
+//! every object. For users, [`State::check_owner`] decides by the cluster's [`Rights`]. [`State::check_user`] adds the
+//! rules of teams and of private rights.
 
 use std::{fmt::Display, iter};
 
@@ -11,7 +11,7 @@ use crate::command::{Command, CreatePipeline, PutSchedule, PutTemplate, Retentio
 use crate::model::{
     access::{Owned, Rights},
     ids::{Caller, PipelineId, WorkerId},
-    job::JobState,
+    job::{Job, JobState},
     limit::Group,
     outcome::Refusal,
     pipeline::Pipeline,
@@ -20,12 +20,13 @@ use crate::model::{
 };
 use crate::state::{State, sharing::LESSER_KEY};
 
-/// The feature level from which on nodes cancel what nobody finishes.
+/// From this feature level on, nodes may cancel jobs and pipelines whose submission was abandoned.
 const NODES_CANCEL_LEVEL: u32 = 3;
-/// How many retries are followed back. Clients choose ids, so a chain may be a cycle once a pipeline was removed.
+/// How many retries are traced back to the original pipeline. Clients choose ids, so the chain can become a cycle if
+/// the id of a removed pipeline is reused.
 const MAX_RETRY_CHAIN: usize = 100;
 
-/// The callers that may give a command.
+/// The callers that may propose a command.
 enum Right<'a> {
     /// Any member. These commands come from the leader's loops and from gateways.
     Node,
@@ -106,7 +107,7 @@ fn right(command: &Command) -> Right<'_> {
             RetentionCommand::RemovePipeline { pipeline, .. } => Right::Owner(Owned::PipelineRecord(pipeline)),
         },
         Command::DrainWorker(drain) => Right::AdminOrAgent(drain.worker),
-        // A node makes its first provider by itself, with the secret that it needs.
+        // A node creates its first provider itself, together with the provider's secret.
         Command::SetFeatureLevel { .. }
         | Command::RemoveJobs { .. }
         | Command::RemoveFiles { .. }
@@ -114,7 +115,7 @@ fn right(command: &Command) -> Right<'_> {
         | Command::RemovePipelines { .. }
         | Command::PutProvider(_)
         | Command::PutPool(_) => Right::NodeOrAdmin,
-        // The leader cancels what nobody finishes.
+        // The leader cancels abandoned submissions.
         Command::CancelJob { job, .. } => Right::NodeOrOwner(Owned::TeamJob(*job)),
         Command::CancelPipeline { pipeline, .. } => Right::NodeOrOwner(Owned::TeamPipeline(*pipeline)),
         // The handlers of `AddEntries` and `RevokeKey` find only the caller's own arrays and keys.
@@ -126,9 +127,10 @@ fn right(command: &Command) -> Right<'_> {
         Command::StartJob(start) => Right::Owner(Owned::Job(start.job)),
         Command::SetPriority(set) => Right::Owner(Owned::Job(set.job)),
         Command::SubmitOnTerms(submission) => of_owner(submission.pipeline.map(Owned::Pipeline)),
-        // A malformed field names no pipeline to retry, here or in the handler.
+        // A malformed field counts as "not a retry". The handler does not retry a pipeline in that case either.
         Command::CreatePipeline(create) => {
-            of_owner(create.more.get(CreatePipeline::PLANNED).ok().flatten().flatten().map(Owned::Retried))
+            let retry_of = create.more.get(CreatePipeline::PLANNED).ok().flatten().flatten();
+            of_owner(retry_of.map(Owned::Retried))
         }
         Command::StartPipeline(start) => Right::Owner(Owned::Pipeline(start.pipeline)),
         Command::PutSchedule(put) => Right::Owner(Owned::Schedule(&put.name)),
@@ -166,8 +168,8 @@ fn brings_code(command: &Command) -> bool {
     }
 }
 
-fn forbid(why: String) -> Result<(), Refusal> {
-    Err(Refusal::Forbidden { why })
+fn forbid(reason: String) -> Result<(), Refusal> {
+    Err(Refusal::Forbidden { why: reason })
 }
 
 fn of_owner(object: Option<Owned<'_>>) -> Right<'_> {
@@ -208,7 +210,7 @@ impl State {
         chain.take(MAX_RETRY_CHAIN).any(|pipeline| pipeline.owner == caller)
     }
 
-    /// Checks that the cluster exists, that the caller is not revoked, and that the caller may give this command.
+    /// Checks that the cluster exists, that the caller is not revoked, and that the caller may propose this command.
     pub(super) fn check_caller(&self, context: Context, command: &Command) -> Result<(), Refusal> {
         if self.cluster().is_none() {
             return Err(Refusal::WrongClusterState);
@@ -217,6 +219,7 @@ impl State {
         if self.is_revoked(caller) && !self.asks_again(command) && !crate::armed!("bug::revoked-obeyed") {
             return Err(Refusal::CallerRevoked { caller });
         }
+
         let right = match right(command) {
             Right::NodeOrOwner(object) if self.feature_level() < NODES_CANCEL_LEVEL => Right::Owner(object),
             right => right,
@@ -224,39 +227,51 @@ impl State {
         if !right.covers(caller) {
             return Err(Refusal::NotAllowed { caller });
         }
+
         if caller.user().is_some() { self.check_user(caller.into(), command) } else { Ok(()) }
     }
 
-    /// Checks a command that the role of a user or an administrator permits against the objects and the team that it names.
+    /// Checks a user's access to the objects and the team that a command names. The user's role is not checked here.
     ///
     /// # Errors
-    /// Why the user may not give it.
+    /// If the user may not propose the command.
     pub fn check_user(&self, user: Viewer, command: &Command) -> Result<(), Refusal> {
         let caller = user.caller;
         let mut object = right(command).object();
         if let Command::StartJob(start) = command
             && let Some(job) = self.job(start.job)
         {
-            if !brings_code(command) && job.state.is_terminal() && job.state != JobState::Succeeded {
+            if brings_code(command) {
+                self.check_spec_change(caller, job, start)?;
+            } else if job.state.is_terminal() && job.state != JobState::Succeeded {
+                // This is a plain retry, which the job's team may request too.
                 object = Some(Owned::TeamJob(job.id));
-            } else if brings_code(command) && self.is_private() && job.owner != caller {
-                return forbid(format!(
-                    "only {} may change job {}, because it runs as its owner",
-                    self.shown(job.owner),
-                    job.id
-                ));
-            }
-            if brings_code(command) && !self.changes_only_memory(start) {
-                self.check_env(caller, job.id)?;
             }
         }
         if user.is_admin {
             return Ok(());
         }
-        object.map_or(Ok(()), |object| self.check_owner(caller, object))?;
+
+        if let Some(object) = object {
+            self.check_owner(caller, object)?;
+        }
         self.check_release(command)?;
-        self.team_for(command).map_or(Ok(()), |team| self.check_member(user, &team))?;
+        if let Some(team) = self.team_for(command) {
+            self.check_member(user, &team)?;
+        }
         if self.is_private() { self.check_private(user, command) } else { Ok(()) }
+    }
+
+    /// Checks that the caller may start a job with a changed spec. This also applies to administrators.
+    fn check_spec_change(&self, caller: Caller, job: &Job, start: &StartJob) -> Result<(), Refusal> {
+        if self.is_private() && job.owner != caller {
+            let owner = self.shown(job.owner);
+            return forbid(format!("only {owner} may change job {}, because it runs as its owner", job.id));
+        }
+        if !self.changes_only_memory(start) {
+            self.check_env(caller, job.id)?;
+        }
+        Ok(())
     }
 
     /// Only administrators release the jobs of a revoked user.
@@ -273,58 +288,64 @@ impl State {
         }
     }
 
-    /// Whether a command is that of `job retry --memory`.
+    /// Whether the command changes only the job's memory, as `job retry --memory` does.
     fn changes_only_memory(&self, start: &StartJob) -> bool {
         let Some((new, mut old)) = start.spec.as_ref().zip(self.spec(start.job)) else { return false };
         old.resources.memory_mb = new.resources.memory_mb;
         start.constraints.is_empty() && *new == old
     }
 
-    /// The team for which a command adds or changes work. Malformed fields are refused later.
+    /// The team for which a command adds or changes work: the team that it names, or else the one that it inherits.
+    /// `None` for a malformed field, which is refused later.
     fn team_for(&self, command: &Command) -> Option<String> {
         match command {
-            Command::SubmitOnTerms(it) => {
-                it.more.get(SubmitOnTerms::TEAM).ok()?.or_else(|| self.pipeline(it.pipeline?)?.team())
+            Command::SubmitOnTerms(submit) => {
+                submit.more.get(SubmitOnTerms::TEAM).ok()?.or_else(|| self.pipeline(submit.pipeline?)?.team())
             }
-            Command::CreatePipeline(it) => it
-                .more
-                .get(CreatePipeline::TEAM)
-                .ok()?
-                .or_else(|| self.pipeline(it.more.get(CreatePipeline::PLANNED).ok()???)?.team()),
-            Command::PutSchedule(it) => {
-                it.more.get(PutSchedule::TEAM).ok()?.or_else(|| self.schedule(&it.name)?.team())
+            Command::CreatePipeline(create) => create.more.get(CreatePipeline::TEAM).ok()?.or_else(|| {
+                let retry_of = create.more.get(CreatePipeline::PLANNED).ok()?.flatten()?;
+                self.pipeline(retry_of)?.team()
+            }),
+            Command::PutSchedule(put) => {
+                put.more.get(PutSchedule::TEAM).ok()?.or_else(|| self.schedule(&put.name)?.team())
             }
-            Command::PutTemplate(it) => {
-                it.more.get(PutTemplate::TEAM).ok()?.or_else(|| self.template(&it.name)?.team())
+            Command::PutTemplate(put) => {
+                put.more.get(PutTemplate::TEAM).ok()?.or_else(|| self.template(&put.name)?.team())
             }
-            Command::PauseSchedule(it) => self.schedule(&it.name)?.team(),
-            Command::RemoveSchedule(it) => self.schedule(&it.name)?.team(),
-            Command::RemoveTemplate(it) => self.template(&it.name)?.team(),
+            Command::PauseSchedule(pause) => self.schedule(&pause.name)?.team(),
+            Command::RemoveSchedule(remove) => self.schedule(&remove.name)?.team(),
+            Command::RemoveTemplate(remove) => self.template(&remove.name)?.team(),
             Command::RetryJob { of, .. } => self.team_of(*of),
-            Command::StartJob(it) => self.team_of(it.job),
+            Command::StartJob(start) => self.team_of(start.job),
             _ => None,
         }
     }
 
-    /// What private rights add for a caller who does not act as an administrator.
+    /// The additional checks under private rights, for a caller who does not act as an administrator.
     fn check_private(&self, user: Viewer, command: &Command) -> Result<(), Refusal> {
         if matches!(user.caller, Caller::Admin(_)) && brings_code(command) {
             return forbid(LESSER_KEY.to_owned());
         }
+
         let started = match command {
             Command::RetryJob { of, .. } => self.job_ownership(*of),
-            Command::StartJob(it) => self.job_ownership(it.job),
-            Command::StartPipeline(it) => self.pipeline(it.pipeline).map(Pipeline::ownership),
-            Command::PauseSchedule(it) if !it.paused => self.schedule(&it.name).map(Schedule::ownership),
+            Command::StartJob(start) => self.job_ownership(start.job),
+            Command::StartPipeline(start) => self.pipeline(start.pipeline).map(Pipeline::ownership),
+            Command::PauseSchedule(pause) if !pause.paused => self.schedule(&pause.name).map(Schedule::ownership),
             _ => None,
         };
-        started.map_or(Ok(()), |it| self.check_rerun(user, &it))?;
+        if let Some(ownership) = started {
+            self.check_rerun(user, &ownership)?;
+        }
+
+        // A job may take inputs only from jobs that the user may read.
         let Command::SubmitOnTerms(submission) = command else { return Ok(()) };
         let files = submission.more.get(SubmitOnTerms::FILES).ok().flatten().unwrap_or_default();
         let mut sources = files.inputs.iter().filter_map(|input| self.job(input.job));
-        sources.find(|job| !self.may_read_job(user, job.id)).map_or(Ok(()), |job| {
-            forbid(format!("the outputs of job {} are private to {}", job.id, self.shown(job.owner)))
-        })
+        match sources.find(|job| !self.may_read_job(user, job.id)) {
+            Some(job) => forbid(format!("the outputs of job {} are private to {}", job.id, self.shown(job.owner))),
+            None => Ok(()),
+        }
     }
 
     /// Checks that a caller may change an object without the rights of an administrator. An object that does not exist
@@ -339,8 +360,9 @@ impl State {
         };
         let of_job = |job| self.job(job).map(|job| job.owner);
         let shares = |ownership: Option<Ownership>| ownership.is_some_and(|ownership| self.shares(caller, &ownership));
+
         match object {
-            // These hold with shared rights, too. Only the owners' rights keep an administrator's API key from a limit.
+            // These rules apply even under shared rights.
             Owned::JobRecord(job) => check("job", &job, of_job(job)),
             Owned::PipelineRecord(id) => check("pipeline", &id, self.pipelines.get(&id).map(|pipeline| pipeline.owner)),
             Owned::Terminal(job) => {
@@ -350,6 +372,7 @@ impl State {
                     None => Ok(()),
                 }
             }
+            // An administrator's API key with user scope passes this arm, and is refused below unless rights are shared.
             Owned::Limit(name)
                 if matches!(
                     (caller, Group::of_limit(name)),
@@ -359,6 +382,8 @@ impl State {
                 Err(Refusal::NotAllowed { caller })
             }
             _ if self.rights() == Rights::Shared => Ok(()),
+
+            // Some objects are open to users other than their owner, such as members of their team.
             Owned::TeamJob(job) if shares(self.job_ownership(job)) => Ok(()),
             Owned::TeamPipeline(id) | Owned::Retried(id) if shares(self.pipeline(id).map(Pipeline::ownership)) => {
                 Ok(())
@@ -366,6 +391,8 @@ impl State {
             Owned::TeamSchedule(name) if shares(self.schedule(name).map(Schedule::ownership)) => Ok(()),
             Owned::Schedule(name) if self.is_left_to(caller, self.schedule(name).map(Schedule::ownership)) => Ok(()),
             Owned::Template(name) if self.is_left_to(caller, self.template_ownership(name)) => Ok(()),
+
+            // Everything else requires ownership.
             Owned::Job(job) | Owned::TeamJob(job) => check("job", &job, of_job(job)),
             Owned::Retried(id) if self.has_retried_own(caller, id) => Ok(()),
             Owned::Pipeline(id) | Owned::TeamPipeline(id) | Owned::Retried(id) => {

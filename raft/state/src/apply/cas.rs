@@ -1,8 +1,8 @@
-//! Commands for the cluster's CAs: add, use and remove. Each may be repeated.
+//! Commands for the cluster's CAs: add, use and remove. All are idempotent.
 
 use std::iter;
 
-use super::Result;
+use super::{Result, providers::IfBusy};
 use crate::command::{AddCa, CaChange};
 use crate::format::{
     invalid::{Invalid, check},
@@ -16,7 +16,7 @@ use crate::model::{
 };
 use crate::state::State;
 
-/// How many workers a refusal names.
+/// Maximum number of workers that a refusal lists by name.
 const MAX_NAMED_WORKERS: usize = 10;
 
 impl State {
@@ -44,17 +44,23 @@ impl State {
         if add.cross.signed_by != self.ca_in_use().map_or(FIRST_CA, |ca| ca.number) {
             return Err(Refusal::OutOfDate { why: format!("CA {} is not in use", add.cross.signed_by) });
         }
+
         check_size(&[&add.certificate, &add.cross.certificate, &add.key.bytes])?;
         check(add.issuers.len() <= MAX_ISSUERS, "certificate", "a chain with at most 4 CAs above the intermediate")?;
-        add.issuers.iter().try_for_each(|issuer| check_size(&[issuer]))?;
+        for issuer in &add.issuers {
+            check_size(&[issuer])?;
+        }
         let trusted = self.cas().filter(|ca| ca.state != CaState::Removed).count();
         check(trusted < MAX_CAS, "ca", "at most 32 CAs; remove one first")?;
+
+        // The first CA gets its row only when a second CA is added.
         if self.ca(FIRST_CA).is_none() {
             let expected = || Invalid { field: "first".to_owned(), expected: "the CA in use".to_owned() };
             let (certificate, key) = add.first.as_ref().ok_or_else(expected)?;
             check_size(&[certificate, &key.bytes])?;
             self.put_ca(ClusterCa { state: CaState::InUse, ..self.next_ca(certificate, key) });
         }
+
         let cross = Some(add.cross.clone());
         let external = add.csr.is_some();
         let ca = ClusterCa { cross, external, ..self.next_ca(&add.certificate, &add.key) };
@@ -95,11 +101,13 @@ impl State {
             return Ok(Outcome::Unchanged);
         };
         check(ca.state != CaState::Removed, "ca", "a CA that was not removed")?;
+
         let changed_at = self.stamp();
         if let Some(former) = self.ca_in_use().cloned() {
             self.put_ca(ClusterCa { state: CaState::Retired, changed_at, ..former });
         }
         self.put_ca(ClusterCa { state: CaState::InUse, changed_at, ..ca });
+
         // A token works only if cross certificates lead from its CA to the one in use.
         let signers: Vec<_> =
             iter::successors(Some(number), |ca| Some(self.ca(*ca)?.cross.as_ref()?.signed_by)).collect();
@@ -110,12 +118,15 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Has pools replace the workers whose tokens may name a CA that retired at this time and is of no use any more. Their agents
-    /// could only fail, and their jobs with them.
-    fn release_coming_workers(&mut self, retired_at: Millis) -> std::result::Result<(), Refusal> {
+    /// Releases the workers that were ordered up to `retired_at` and have not enrolled, so that their pools replace them.
+    /// Their tokens may name a CA that no longer works, so their agents would fail, and with them their jobs.
+    fn release_coming_workers(&mut self, retired_at: Millis) -> Result<()> {
         let coming = self.made_workers().filter(|made| made.is_coming() && made.wanted_at <= retired_at);
         let coming: Vec<_> = coming.map(|made| made.id).collect();
-        coming.into_iter().try_for_each(|worker| self.release_worker(worker, false).map(drop))
+        for worker in coming {
+            self.release_worker(worker, IfBusy::Refuse)?;
+        }
+        Ok(())
     }
 
     fn remove_ca(&mut self, number: CaNumber, force: bool) -> Result {
@@ -126,7 +137,8 @@ impl State {
         if ca.state == CaState::Removed {
             return Ok(Outcome::Unchanged);
         }
-        // No token names a CA that was never in use.
+
+        // Only a retired CA matters here: no token names a CA that was never in use.
         if ca.state == CaState::Retired
             && !force
             && let Some(workers) = self.name_bound_workers()
@@ -136,6 +148,7 @@ impl State {
                  upgrade them, or use --force"
             )));
         }
+
         if ca.state == CaState::Retired {
             self.release_coming_workers(ca.changed_at)?;
         }
@@ -143,8 +156,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// `None` for the first CA while it is the only one, and therefore in use.
-    fn stored_ca(&self, number: CaNumber) -> std::result::Result<Option<ClusterCa>, Refusal> {
+    /// Looks up a CA. `None`: it is the first CA, which has no row while it is the only one and therefore in use.
+    fn stored_ca(&self, number: CaNumber) -> Result<Option<ClusterCa>> {
         match self.ca(number) {
             None if number != FIRST_CA => Err(Refusal::Unknown { what: format!("CA {number}") }),
             stored => Ok(stored.cloned()),

@@ -22,34 +22,61 @@ use crate::model::{
 };
 use crate::state::State;
 
-/// From this feature level on, an attempt that never had a process costs its job nothing.
+/// From this feature level on, an attempt that never had a process does not use up a retry.
 const FREE_LEVEL: u32 = 3;
-/// From this feature level on, a job that is kept after its failure stays a failure if it is cancelled.
+/// From this feature level on, cancelling a job that is kept for inspection after a failure ends it as failed.
 const KEPT_LEVEL: u32 = 4;
-/// How many provisioned machines may end soon after a job's start, unless it has its own maximum of attempts.
+/// How many provisioned machines may end soon after starting a job before the job fails. `max_attempts` overrides this.
 const MAX_ENDED_MACHINES: usize = 10;
-/// The same maximum for functions that reach their time limit after the job has had most of their life.
+/// How many cloud functions may reach their time limit after running a job for most of it, before the job fails.
 const MAX_OUTLASTED_MACHINES: usize = 3;
+
+/// Details that an agent may report with the result of an attempt.
+#[derive(Clone, Copy, Default)]
+pub(super) struct RunDetails {
+    /// The attempt failed in a warm process, so its job is requeued once without using a retry.
+    pub(super) retry_cold: bool,
+    /// How long the attempt ran, as measured by the agent.
+    pub(super) ran_ms: Option<u64>,
+}
+
+/// The facts about the end of an attempt that decide what happens to its job.
+struct Ending<'a> {
+    by: EndedBy,
+    reason: &'a Reason,
+    worker: WorkerId,
+    eviction: Option<TakenBack>,
+    /// Whether the job may have another attempt.
+    can_retry: bool,
+    retry_cold: bool,
+}
+
+/// The consequences for a job whose provisioned machines keep ending while it runs.
+#[derive(Default)]
+struct RequeuePenalty {
+    /// The message with which the job fails, if too many machines have ended.
+    failure: Option<String>,
+    /// The end of the job's backoff.
+    not_before: Option<Millis>,
+}
 
 impl State {
     /// Ends a live attempt, releases its capacity and decides what happens to its job.
     pub(super) fn end_attempt(&mut self, attempt: Attempt, by: EndedBy, reason: Reason, log: Option<LogEnd>) {
-        self.end_attempt_with(attempt, by, reason, log, (false, None));
+        self.end_attempt_with(attempt, by, reason, log, RunDetails::default());
     }
 
-    /// The same. With `retry_cold`, the attempt has failed in a warm process, and its job goes back to the queue for free, once.
-    /// `ran_ms`: how long it has run, if its agent has measured that.
+    /// Like [`State::end_attempt`], with the details that the agent has reported.
     pub(super) fn end_attempt_with(
         &mut self,
         mut attempt: Attempt,
         by: EndedBy,
         reason: Reason,
         log: Option<LogEnd>,
-        (retry_cold, ran_ms): (bool, Option<u64>),
+        details: RunDetails,
     ) {
         debug_assert!(attempt.is_live(), "only live attempts end");
         let id = attempt.id;
-        let now = self.stamp();
         let worker = attempt.worker;
         let (Some(job), Some(spec)) = (self.job(id.job), self.spec(id.job)) else {
             debug_assert!(false, "attempt {id:?} is of no job");
@@ -57,70 +84,58 @@ impl State {
         };
         debug_assert_eq!(job.attempt, id.attempt, "only the newest attempt is live");
         let mut job = job.clone();
-        // An attempt that was taken back is nobody's fault, whether the worker returned it or its lease expired.
-        let taken_back = match reason {
-            Reason::TakenBack { why, .. } => Some(why),
-            Reason::WorkerLost { .. } => {
-                attempt.own_take_back().or_else(|| self.is_stopped(worker).then_some(TakenBack::Drained))
-            }
-            _ => None,
-        };
-        let learnt =
-            job.cancel.is_none() && taken_back.is_none() && !matches!(reason, Reason::SecretUnavailable { .. });
-        let silent = matches!(by, EndedBy::Expiry | EndedBy::Dead) && matches!(reason, Reason::WorkerLost { .. });
-        let gang = self.gang_of(job.id).filter(|_| job.cancel.is_none());
+
+        // Work out what the end says about the worker and its pool.
+        let is_cancelled = job.cancel.is_some();
+        let eviction = self.eviction_at_end(&attempt, &reason);
+        let gang = self.gang_of(job.id).filter(|_| !is_cancelled);
         let has_succeeded = reason.is_success() || (gang.is_some() && reason.is_unmatched());
+        let is_lost = matches!(reason, Reason::WorkerLost { .. });
+        let went_silent = is_lost && matches!(by, EndedBy::Expiry | EndedBy::Dead);
+        let reflects_on_worker =
+            !is_cancelled && eviction.is_none() && !matches!(reason, Reason::SecretUnavailable { .. });
         let effect = WorkerEffect {
-            succeeded: learnt.then_some(has_succeeded),
-            lost_since: (learnt && silent).then_some(attempt.assigned_at),
+            succeeded: reflects_on_worker.then_some(has_succeeded),
+            lost_since: (reflects_on_worker && went_silent).then_some(attempt.assigned_at),
         };
-        if by != EndedBy::Declined && job.cancel.is_none() {
-            let is_cut_off = taken_back == Some(TakenBack::Drained) || matches!(reason, Reason::WorkerLost { .. });
-            self.judge_machine(&attempt, is_cut_off, learnt);
+        let mut penalty = RequeuePenalty::default();
+        if by != EndedBy::Declined && !is_cancelled {
+            let is_drained = eviction == Some(TakenBack::Drained);
+            self.judge_machine(&attempt, is_drained || is_lost, reflects_on_worker);
+            if is_drained {
+                penalty = self.ended_machines(&attempt, &spec.retry);
+            }
         }
-        let is_free = taken_back == Some(TakenBack::Drained) && by != EndedBy::Declined && job.cancel.is_none();
-        let (too_many, not_before) =
-            is_free.then(|| self.ended_machines(&attempt, &spec.retry)).flatten().unwrap_or_default();
-        let again = too_many.is_none() && gang.is_none() && self.may_start_again(&job, &spec.retry);
-        let reason = too_many.map_or(reason, |message| Reason::WorkerLost { message });
-        let end = End::from(&reason);
-        let next = match taken_back.filter(|_| job.cancel.is_none()) {
-            // `judge_round` decides, by the rows of the attempts alone.
-            why if gang.is_some() => {
-                attempt.taken_back = attempt.own_take_back().or(why).or(attempt.taken_back);
-                job.state = JobState::Pending;
-                Next::PutBack
-            }
-            _ if by == EndedBy::Declined && job.cancel.is_none() && self.feature_level() >= FREE_LEVEL => {
-                self.hand_back(&mut job, taken_back, worker, &reason)
-            }
-            None if retry_cold
-                && again
-                && job.cancel.is_none()
-                && !has_succeeded
-                && self.warm_key(job.id).is_some() =>
-            {
-                (job.state, job.not_before) = (JobState::Pending, None);
-                Next::PutBack
-            }
-            None if self.failed_before_cancel(&job, &reason) => {
-                finish(&mut job, reason.clone(), now);
-                Next::End
-            }
-            Some(why) => put_back(&mut job, &spec.retry, why, reason.clone(), (again, now)),
-            None => settle(&mut job, &spec.retry, reason.clone(), worker, (again, now)),
+
+        // Decide what happens to the job.
+        let must_fail = penalty.failure.is_some();
+        let reason = penalty.failure.map_or(reason, |message| Reason::WorkerLost { message });
+        let next = if gang.is_some() {
+            // `judge_round` decides later. It reads only the attempts' rows, so record the eviction there.
+            attempt.taken_back = attempt.own_take_back().or(eviction).or(attempt.taken_back);
+            job.state = JobState::Pending;
+            Next::PutBack
+        } else {
+            let can_retry = !must_fail && self.may_start_again(&job, &spec.retry);
+            let retry_cold = details.retry_cold && !has_succeeded;
+            let ending = Ending { by, reason: &reason, worker, eviction, can_retry, retry_cold };
+            self.decide_after_attempt(&mut job, &spec.retry, &ending)
         };
         if next == Next::PutBack {
-            job.not_before = job.not_before.max(not_before);
+            job.not_before = job.not_before.max(penalty.not_before);
         }
-        let ended = AttemptEnd { at: now, by, reason, log, next };
-        self.stop_meter(&attempt, &ended, &spec, ran_ms);
+
+        // Write the rows and emit the events.
+        let end = End::from(&reason);
+        let ended = AttemptEnd { at: self.stamp(), by, reason, log, next };
+        self.stop_meter(&attempt, &ended, &spec, details.ran_ms);
         self.put_attempt(Attempt { end: Some(ended), ..attempt });
         let set_aside = self.release_capacity(worker, id, effect);
         let state = job.state;
         self.update_job(job);
         self.tell_end(id, worker, by, state, end);
         self.tell_set_aside(worker, set_aside);
+
         if let Some(gang) = gang {
             if !has_succeeded {
                 self.end_round_of(id.job);
@@ -129,7 +144,45 @@ impl State {
         }
     }
 
-    /// Makes the declines of unfit workers the results of their jobs, because no other worker can start these either.
+    /// The eviction that ends an attempt, if any. An eviction is not the fault of the job or the worker, whether the
+    /// worker returned the attempt or its lease expired.
+    fn eviction_at_end(&self, attempt: &Attempt, reason: &Reason) -> Option<TakenBack> {
+        match *reason {
+            Reason::TakenBack { why: eviction, .. } => Some(eviction),
+            Reason::WorkerLost { .. } => {
+                attempt.own_take_back().or_else(|| self.is_stopped(attempt.worker).then_some(TakenBack::Drained))
+            }
+            _ => None,
+        }
+    }
+
+    /// Requeues or finishes a job whose attempt has ended. For gangs, [`State::judge_round`] does this.
+    fn decide_after_attempt(&self, job: &mut Job, retry: &Retry, ending: &Ending<'_>) -> Next {
+        let Ending { by, reason, worker, eviction, can_retry, retry_cold } = *ending;
+        let now = self.stamp();
+
+        if job.cancel.is_none() {
+            if by == EndedBy::Declined && self.feature_level() >= FREE_LEVEL {
+                return self.hand_back(job, eviction, worker, reason);
+            }
+            if let Some(eviction) = eviction {
+                return put_back(job, retry, eviction, reason.clone(), can_retry, now);
+            }
+            if retry_cold && can_retry && self.warm_key(job.id).is_some() {
+                job.state = JobState::Pending;
+                job.not_before = None;
+                return Next::PutBack;
+            }
+        }
+
+        if self.failed_before_cancel(job, reason) {
+            finish(job, reason.clone(), now);
+            return Next::End;
+        }
+        settle(job, retry, reason.clone(), worker, can_retry, now)
+    }
+
+    /// Turns the declines of unfit workers into the jobs' results, because no other worker can start these jobs either.
     pub(super) fn fail_declined(&mut self, jobs: &[JobId]) -> Result {
         check(jobs.len() <= MAX_REMOVALS, "jobs", "at most 1,000 at once")?;
         let mut outcome = Outcome::Unchanged;
@@ -140,13 +193,15 @@ impl State {
                 self.fail_declined_round(gang);
                 continue;
             }
+
             let mut job = job.clone();
             let attempt = attempt.clone();
             let end = AttemptEnd { by: EndedBy::Result, ..end.clone() };
             // From here on, the attempt counts towards the job's maximum.
             self.put_attempt(Attempt { end: Some(end.clone()), ..attempt.clone() });
+
             let again = self.may_start_again(&job, &spec.retry);
-            let next = settle(&mut job, &spec.retry, end.reason.clone(), attempt.worker, (again, self.stamp()));
+            let next = settle(&mut job, &spec.retry, end.reason.clone(), attempt.worker, again, self.stamp());
             let state = job.state;
             let told = End::from(&end.reason);
             self.put_attempt(Attempt { end: Some(AttemptEnd { next, ..end }), ..attempt });
@@ -156,14 +211,16 @@ impl State {
         Ok(outcome)
     }
 
-    /// Whether the worker's agent has announced its end, or its time is over. It may be killed before it has handed back its attempts.
+    /// Whether the worker's agent has announced its shutdown, or the worker has reached its time limit. In both cases,
+    /// the agent may be killed before it has returned its attempts.
     fn is_stopped(&self, worker: WorkerId) -> bool {
-        let (level, Some(worker)) = (self.feature_level(), self.worker(worker)) else { return false };
+        let Some(worker) = self.worker(worker) else { return false };
+        let level = self.feature_level();
         (level >= STOPPED_LEVEL && worker.is_ending())
             || (level >= COST_CONTROL_LEVEL && worker.ends_at().is_some_and(|end| end <= self.stamp()))
     }
 
-    /// Tells the pool whether the machine of an attempt that ends was of use.
+    /// Records for the pool whether the machine of an ending attempt did useful work or ended early.
     fn judge_machine(&mut self, attempt: &Attempt, is_cut_off: bool, has_result: bool) {
         let is_long = attempt.assigned_at.plus(SHORT_ATTEMPT_MS) <= self.stamp();
         if attempt.started_at.is_some() && (is_long || (has_result && !is_cut_off)) {
@@ -173,49 +230,57 @@ impl State {
         }
     }
 
-    /// The row of a provisioned worker that ends, unless an administrator has ended it.
+    /// The row of a provisioned worker that is ending, unless an administrator has drained or removed it.
     fn unasked_end(&self, id: WorkerId) -> Option<&MadeWorker> {
         let made = self.made_worker(id).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL)?;
         (self.may_have_ended_by_itself(id) && !self.is_revoked(Caller::Agent(id))).then_some(made)
     }
 
-    /// Bounds the free requeues of a job whose provisioned machines end under it, because each one orders another machine. Returns why
-    /// the job fails, if it does, and until when it waits otherwise. `None`: this attempt's worker is no such machine.
-    fn ended_machines(&self, attempt: &Attempt, retry: &Retry) -> Option<(Option<String>, Option<Millis>)> {
-        let made = self.unasked_end(attempt.worker)?;
+    /// Limits the free requeues of a job whose provisioned machines end while it runs, because each requeue orders
+    /// another machine. There is no penalty if the attempt's worker is not such a machine.
+    fn ended_machines(&self, attempt: &Attempt, retry: &Retry) -> RequeuePenalty {
+        let Some(made) = self.unasked_end(attempt.worker) else { return RequeuePenalty::default() };
         let now = self.stamp();
+
+        // Collect the attempts that have lost their machine, with their end times.
         let earlier = self.attempts(attempt.id.job).filter(|one| !one.was_declined()).filter_map(|one| {
             let end = one.end.as_ref().filter(|end| end.next == Next::PutBack)?;
             self.may_have_ended_by_itself(one.worker).then_some((one, end.at))
         });
         let ended: Vec<_> = earlier.chain([(attempt, now)]).collect();
         let times = ended.iter().filter(|(one, end)| *end < one.assigned_at.plus(SHORT_ATTEMPT_MS)).count();
+
         let too_often = (times >= MAX_ENDED_MACHINES).then(|| {
             format!("{times} machines have ended under it; check whether the job ends them, or set --max-attempts")
         });
         let is_function = self.provider(&made.provider).is_some_and(|provider| !provider.can_list());
         let too_long = self.outlasts_machines(attempt, &ended).filter(|_| is_function);
-        let too_many = too_long.or(too_often).filter(|_| retry.max_attempts == 0);
+        let failure = too_long.or(too_often).filter(|_| retry.max_attempts == 0);
+
         let not_before = self.next_turn(attempt, made, u32::try_from(times).unwrap_or(u32::MAX));
-        Some((too_many, not_before.filter(|at| *at > now)))
+        RequeuePenalty { failure, not_before: not_before.filter(|at| *at > now) }
     }
 
-    /// Until when a job waits after so many machines have ended under it. Its backoff follows its pool's, so that the next machine
-    /// goes to other jobs. Jobs that have shared the machine return one by one, in the opposite order each time: the one that ends
-    /// machines then also ends some without the others, and reaches the maximum first.
+    /// The end of a job's backoff after it has lost its machine `times` times.
+    ///
+    /// The backoff starts after the pool's own backoff, so that the next machine goes to other jobs. Jobs that shared
+    /// the machine return one by one, in the opposite order each time. A job that kills machines then kills some while
+    /// it runs alone, and so reaches the maximum before the innocent jobs do.
     fn next_turn(&self, attempt: &Attempt, made: &MadeWorker, times: u32) -> Option<Millis> {
         let backoff_ms = Defect::FinishedNothing.backoff_ms(times)?;
-        let of_pool =
+        let pool_errors =
             self.provider(&made.provider).into_iter().flat_map(|provider| provider.unfit_troubles(&made.pool));
-        let start = of_pool.map(|trouble| trouble.next_try).fold(attempt.assigned_at, Millis::max);
-        let later = self.live_attempts(made.id).count().saturating_sub(1) as u64;
-        let earlier = u64::from(made.assigned.min(made.size.slots)).saturating_sub(later + 1);
+        let start = pool_errors.map(|error| error.next_try).fold(attempt.assigned_at, Millis::max);
+
+        let jobs_after = self.live_attempts(made.id).count().saturating_sub(1) as u64;
+        let jobs_before = u64::from(made.assigned.min(made.size.slots)).saturating_sub(jobs_after + 1);
         let turn_ms = backoff_ms + 2 * self.stamp().0.saturating_sub(made.wanted_at.0);
-        let place = if times.is_multiple_of(2) { earlier } else { later };
+        let place = if times.is_multiple_of(2) { jobs_before } else { jobs_after };
+
         Some(start.plus((backoff_ms + place * turn_ms).min(ENDED_MACHINE_BACKOFF_RANGE_MS.1)))
     }
 
-    /// Whether a worker is a provisioned one that nobody but its agent has drained. One whose rows are gone counts as such.
+    /// Whether a worker is provisioned and was not drained, except by its own agent. True if its rows are gone.
     fn may_have_ended_by_itself(&self, id: WorkerId) -> bool {
         self.worker(id).is_none_or(|worker| {
             (self.made_worker(id).is_some() || worker.provider.is_some())
@@ -223,23 +288,26 @@ impl State {
         })
     }
 
-    /// Why a job is too long for its machines: this attempt ends at a time limit, and too many have had most of such a life.
+    /// The failure message of a job that is too long for its machines: this attempt ends near the worker's time limit,
+    /// and too many attempts have run for at least half of that limit.
     fn outlasts_machines(&self, attempt: &Attempt, ended: &[(&Attempt, Millis)]) -> Option<String> {
         let worker = self.worker(attempt.worker)?;
         let now = self.stamp();
         let ends_at = worker.ends_at()?;
         let life_ms = ends_at.0.saturating_sub(worker.opened_at.0);
+
         let is_long = |one: &Attempt, end: Millis| one.started_at.is_some() && one.assigned_at.plus(life_ms / 2) <= end;
         let times = ended.iter().filter(|(one, end)| is_long(one, *end)).count();
-        (ends_at <= now.plus(life_ms / 4) && is_long(attempt, now) && times >= MAX_OUTLASTED_MACHINES).then(|| {
+        let is_near_limit = ends_at <= now.plus(life_ms / 4);
+        (is_near_limit && is_long(attempt, now) && times >= MAX_OUTLASTED_MACHINES).then(|| {
             let limit = format!("its workers' time limit of {} s", life_ms / 1_000);
             format!("it ran into {limit} {times} times; shorten the job, or set --max-attempts")
         })
     }
 
-    /// Whether a cancel has only ended the stay of a job that was kept after its failure. The failure is then its end.
+    /// Whether the job had already failed and was only kept for inspection when it was cancelled. It then ends as failed.
     fn failed_before_cancel(&self, job: &Job, reason: &Reason) -> bool {
-        let is_kept = || self.terms(job.id).and_then(Terms::attended).is_some_and(|its| its.keep_on_failure_ms > 0);
+        let is_kept = || self.terms(job.id).and_then(Terms::attended).is_some_and(|mode| mode.keep_on_failure_ms > 0);
         let has_failed = !reason.is_success()
             && matches!(
                 reason,
@@ -252,26 +320,27 @@ impl State {
         job.cancel.is_some() && has_failed && self.feature_level() >= KEPT_LEVEL && is_kept()
     }
 
-    /// Puts a job into the queue again whose attempt was declined. If workers decline it again and again, it waits longer
-    /// each time.
+    /// Requeues a job whose attempt was declined. The backoff doubles with each consecutive decline.
     pub(super) fn hand_back(
         &self,
         job: &mut Job,
-        taken_back: Option<TakenBack>,
+        eviction: Option<TakenBack>,
         worker: WorkerId,
         reason: &Reason,
     ) -> Next {
-        let wait = match taken_back {
+        let wait = match eviction {
             Some(TakenBack::Lacking) => TURNED_AWAY_BACKOFF_MS,
             Some(_) => 0,
-            // Each worker is tried only once.
+            // No backoff is needed: a job never returns to a worker that it has declined itself.
             None if reason.is_own_decline() => 0,
             None => {
                 job.avoid = Some(worker);
-                let earlier = self.attempts(job.id).rev().skip(1).take_while(|it| self.counts_as_declined(it));
-                [0, 1, 2, 4, 8, 16, 32][earlier.take(6).count()] * TURNED_AWAY_BACKOFF_MS
+                let earlier = self.attempts(job.id).rev().skip(1);
+                let declines = earlier.take_while(|attempt| self.counts_as_declined(attempt)).take(6).count();
+                [0, 1, 2, 4, 8, 16, 32][declines] * TURNED_AWAY_BACKOFF_MS
             }
         };
+
         job.state = JobState::Pending;
         job.not_before = Some(self.stamp().plus(wait)).filter(|_| wait > 0);
         Next::PutBack
@@ -312,10 +381,12 @@ impl State {
     fn release_capacity(&mut self, worker: WorkerId, attempt: AttemptRef, effect: WorkerEffect) -> Option<SetAside> {
         let worker = self.worker(worker)?;
         let spec = self.spec(attempt.job)?;
+
         let used = worker.used.minus(&self.needed_on(attempt.job, &spec, worker.id));
         let capacity = worker.next_capacity().unwrap_or(worker.capacity);
         let mut worker = Worker { capacity, used, ..worker.clone() };
         worker.more.remove(Worker::NEXT_CAPACITY);
+
         if let Some(succeeded) = effect.succeeded {
             worker.learn(succeeded);
         }
@@ -323,6 +394,7 @@ impl State {
         let now = self.stamp();
         let policy = self.set_aside_policy();
         let set_aside = lost_since.and_then(|began| worker.lose(Loss::Attempt, began, now, policy));
+
         if self.live_attempts(worker.id).next().is_none() {
             worker.state = match worker.state {
                 WorkerState::Busy => WorkerState::Ready,
@@ -330,6 +402,7 @@ impl State {
                 state => state,
             };
         }
+
         let id = worker.id;
         self.put_worker(worker);
         self.made_worker_active(id, 0);
@@ -346,55 +419,53 @@ struct WorkerEffect {
     lost_since: Option<Millis>,
 }
 
-/// How long a job waits after a worker has turned it away. By then the leader knows what the worker lacks.
+/// How long a job waits after a worker has rejected it. By then the leader knows what the worker lacks.
 const TURNED_AWAY_BACKOFF_MS: u64 = 2_000;
 
-/// Puts a job whose attempt was taken back into the queue again, or ends the job if it may not be started again. A job
-/// that was turned away may always go back, because its process was never started.
+/// Requeues a job whose attempt was evicted, or ends the job if it may not start again. A job that its worker rejected
+/// is always requeued, because its process never started.
 pub(super) fn put_back(
     job: &mut Job,
     retry: &Retry,
-    why: TakenBack,
+    eviction: TakenBack,
     reason: Reason,
-    (again, now): (bool, Millis),
+    again: bool,
+    now: Millis,
 ) -> Next {
-    let next = match why {
+    let next = match eviction {
         TakenBack::Lacking | TakenBack::NoRoom | TakenBack::RoundEnded => Next::PutBack,
         TakenBack::Drained if again => Next::PutBack,
         TakenBack::Drained => Next::MaxAttempts,
-        TakenBack::Preempted { .. } => take(&mut job.retries, Budget::Preemption, retry, again),
+        TakenBack::Preempted { .. } => spend_retry(&mut job.retries, Budget::Preemption, retry, again),
     };
+
     match next {
         Next::PutBack | Next::Retry { .. } => {
             job.state = JobState::Pending;
-            job.not_before = (why == TakenBack::Lacking).then(|| now.plus(TURNED_AWAY_BACKOFF_MS));
+            job.not_before = (eviction == TakenBack::Lacking).then(|| now.plus(TURNED_AWAY_BACKOFF_MS));
         }
         Next::End | Next::Spent { .. } | Next::MaxAttempts => finish(job, reason, now),
     }
     next
 }
 
-/// Decides the job's next state after an attempt that was not taken back.
-pub(super) fn settle(
-    job: &mut Job,
-    retry: &Retry,
-    reason: Reason,
-    worker: WorkerId,
-    (again, now): (bool, Millis),
-) -> Next {
+/// Decides the job's next state after an attempt that was not evicted.
+pub(super) fn settle(job: &mut Job, retry: &Retry, reason: Reason, worker: WorkerId, again: bool, now: Millis) -> Next {
     if let Some(request) = job.cancel.as_ref().filter(|_| !crate::armed!("bug::cancel-lost")) {
         let reason = cancelled(request, Some(&reason));
         finish(job, reason, now);
         return Next::End;
     }
+
     let next = match budget(&reason, retry) {
-        Some(budget) => take(&mut job.retries, budget, retry, again),
+        Some(budget) => spend_retry(&mut job.retries, budget, retry, again),
         None => Next::End,
     };
     let Next::Retry { budget, .. } = next else {
         finish(job, reason, now);
         return next;
     };
+
     job.state = JobState::Pending;
     job.not_before = backoff(job, retry).map(|wait| now.plus(wait));
     job.avoid = Some(worker);
@@ -425,19 +496,21 @@ pub(super) fn budget(reason: &Reason, retry: &Retry) -> Option<Budget> {
 }
 
 /// Uses one retry of a budget, if the budget and the maximum number of attempts allow it.
-fn take(used: &mut RetriesUsed, budget: Budget, retry: &Retry, again: bool) -> Next {
+fn spend_retry(used: &mut RetriesUsed, budget: Budget, retry: &Retry, again: bool) -> Next {
     let (used, allowed) = match budget {
         Budget::Infrastructure => (&mut used.infrastructure, retry.infrastructure),
         Budget::Failure => (&mut used.failure, retry.failure),
         Budget::Timeout => (&mut used.timeout, retry.timeout),
         Budget::Preemption => (&mut used.preemption, retry.preemption),
     };
+
     if *used >= allowed {
         return Next::Spent { budget };
     }
     if !again {
         return Next::MaxAttempts;
     }
+
     *used += 1;
     Next::Retry { budget, not_before: None }
 }
@@ -448,6 +521,7 @@ fn backoff(job: &Job, retry: &Retry) -> Option<u64> {
     let retries = job.retries.infrastructure.saturating_add(job.retries.failure).saturating_add(job.retries.timeout);
     let doublings = retries.saturating_sub(1).min(63);
     let full = retry.backoff_initial_ms.saturating_mul(1 << doublings).min(retry.backoff_max_ms);
+
     let mut seed = [0; 20];
     seed[..16].copy_from_slice(&job.id.0.to_be_bytes());
     seed[16..].copy_from_slice(&job.attempt.to_be_bytes());

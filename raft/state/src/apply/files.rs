@@ -1,4 +1,4 @@
-//! What the files of a job add to its submission, its retry and its end.
+//! Handles the inputs and outputs of a job when it is submitted, is retried or ends.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use crate::model::{
 use crate::state::State;
 
 impl State {
-    /// Checks that a new job can get its files. In a planned pipeline, the jobs that it needs may come later.
+    /// Checks that a new job can get its files. In a planned pipeline, its upstream jobs may be submitted later.
     pub(super) fn check_files(
         &self,
         files: &JobFiles,
@@ -24,6 +24,7 @@ impl State {
         needs: Option<&Needs>,
     ) -> Result<(), Refusal> {
         self.check_bundles(&files.bundles)?;
+
         let is_planned = self.planned(pipeline).is_some();
         for &Input { job, .. } in &files.inputs {
             let is_needed = needs.is_some_and(|needs| needs.jobs.binary_search(&job).is_ok());
@@ -33,7 +34,7 @@ impl State {
             match (self.job(job), self.kept_outputs(job)) {
                 (Some(_), None) if self.task(job).is_some() => return refuse("a whole array or a job that is no task"),
                 (Some(_), None) => return refuse("a job that declares outputs"),
-                (Some(earlier), Some(_)) if !is_needed && !earlier.state.is_terminal() => {
+                (Some(source), Some(_)) if !is_needed && !source.state.is_terminal() => {
                     return refuse("a job that has ended or is a dependency");
                 }
                 (_, Some(_)) => {}
@@ -45,13 +46,13 @@ impl State {
         Ok(())
     }
 
-    /// Checks that the id of a new job is not that of a removed one whose outputs are still there.
+    /// Checks that a new job does not reuse the id of a removed job whose outputs are still kept.
     pub(super) fn check_no_outputs(&self, job: JobId) -> Result<(), Refusal> {
         if self.outputs.contains(&job) { Err(Refusal::JobRemoved { job }) } else { Ok(()) }
     }
 
-    /// The spec of a job with these files. It asks for an agent that knows files, and for [`State::input_bytes`] of
-    /// storage. Only whole MiB count, so that a job with a few small files needs no more than one without.
+    /// Extends a spec so that it requires an agent that supports files, and [`State::input_bytes`] of storage. Only
+    /// whole MiB count, so that a job with a few small files needs no more than a job without files.
     pub(super) fn spec_with<'a>(
         &self,
         mut spec: JobSpec,
@@ -64,42 +65,53 @@ impl State {
         spec
     }
 
-    /// [`State::spec_with`] the files of a job, if it has any.
+    /// Calls [`State::spec_with`] with the files of an existing job, if it has any.
     pub(super) fn spec_with_files_of(&self, job: JobId, spec: JobSpec) -> JobSpec {
         if self.has_files(job) { self.spec_with(spec, self.sent(job), self.inputs(job)) } else { spec }
     }
 
-    /// The spec of a job whose dependencies have ended, so that the size of its inputs is known; `None` if it has no inputs.
+    /// The spec of a job once its upstream jobs have ended and the size of its inputs is known. `None`: no inputs.
     pub(super) fn spec_with_known_inputs(&self, job: JobId) -> Option<JobSpec> {
         self.inputs(job).next()?;
         Some(self.spec_with_files_of(job, self.specs.get(&job)?))
     }
 
-    /// Gives a job that was just inserted its checked files. An array takes over the outputs of the tasks that it leaves out.
+    /// Attaches validated files to a job that was just inserted.
     pub(super) fn attach_files(&mut self, id: JobId, files: JobFiles, name: Option<&str>) {
         if !files.outputs.is_empty() {
-            let array = self.array(id);
-            let resumed = self.job(id).filter(|_| array.is_some_and(|array| array.tasks.succeeded > 0));
-            let earlier =
-                resumed.and_then(|job| job.retry_of.as_deref()).and_then(|of| Some((*of, self.outputs.get(of)?)));
-            let lost = earlier.iter().flat_map(|(of, _)| self.outputs_to_remake(*of));
-            let taken = earlier.map(|(_, outputs)| outputs.succeeded).unwrap_or_default();
-            let taken = lost.fold(taken, |taken, lost| taken.without(&lost.bundle));
-            let pipeline = self.terms(id).and_then(|terms| terms.pipeline);
-            let outputs = Outputs {
-                is_array: array.is_some(),
-                earlier: earlier.map(|(of, _)| of),
-                run: pipeline.filter(|_| self.planned(pipeline).is_some()).zip(name.map(str::to_owned)),
-                all: taken,
-                succeeded: taken,
-                more: More::default(),
-            };
+            let outputs = self.initial_outputs(id, name);
             self.insert_outputs(id, outputs);
         }
         self.put_job_files(id, files);
     }
 
-    /// The files of a retry. An input that is a dependency follows it to its newest retry.
+    /// The outputs row of a new job. The retry of an array inherits the outputs of the tasks that it skips.
+    fn initial_outputs(&self, id: JobId, name: Option<&str>) -> Outputs {
+        let array = self.array(id);
+        let mut earlier = None;
+        let mut inherited = files::Totals::default();
+        if array.is_some_and(|array| array.tasks.succeeded > 0)
+            && let Some(&original) = self.job(id).and_then(|job| job.retry_of.as_deref())
+            && let Some(outputs) = self.outputs.get(&original)
+        {
+            earlier = Some(original);
+            inherited =
+                self.outputs_to_remake(original).fold(outputs.succeeded, |totals, lost| totals.without(&lost.bundle));
+        }
+
+        let pipeline = self.terms(id).and_then(|terms| terms.pipeline);
+        let planned_pipeline = pipeline.filter(|_| self.planned(pipeline).is_some());
+        Outputs {
+            is_array: array.is_some(),
+            earlier,
+            run: planned_pipeline.zip(name.map(str::to_owned)),
+            all: inherited,
+            succeeded: inherited,
+            more: More::default(),
+        }
+    }
+
+    /// The files of a retry. An input from an upstream job is redirected to that job's newest retry.
     #[must_use]
     pub fn retried_files(&self, of: JobId) -> Option<JobFiles> {
         let mut files = self.job_files(of)?;
@@ -110,14 +122,15 @@ impl State {
         Some(files)
     }
 
-    /// Checks that a new pipeline can take over the outputs of the one that it retries, and has none of a namesake.
+    /// Checks that no outputs remain of a removed pipeline with the same id, and that the retried pipeline exists.
     pub(super) fn check_run(&self, pipeline: PipelineId, retry_of: Option<PipelineId>) -> Result<(), Refusal> {
         if self.run_outputs.contains(&pipeline) {
             return Err(Refusal::PipelineRemoved { pipeline });
         }
-        retry_of
-            .filter(|of| self.pipeline(*of).is_none())
-            .map_or(Ok(()), |of| Err(Refusal::UnknownPipeline { pipeline: of }))
+        match retry_of {
+            Some(of) if self.pipeline(of).is_none() => Err(Refusal::UnknownPipeline { pipeline: of }),
+            _ => Ok(()),
+        }
     }
 
     /// Lets a new pipeline keep the outputs of the one that it retries.
@@ -127,8 +140,8 @@ impl State {
         }
     }
 
-    /// The end of an attempt that reports these outputs, and the outputs if a member has them. A success without the outputs that
-    /// the job requires is none: an older agent may have taken the attempt over.
+    /// Verifies the outputs that an attempt reports. Returns the reason to record, and the outputs if a node holds them.
+    /// A success without the required outputs becomes a failure: an older agent may have adopted the attempt.
     pub(super) fn with_outputs(
         &self,
         job: JobId,
@@ -142,14 +155,15 @@ impl State {
             None if self.requires_outputs(job) => "its agent has reported none, and may be too old".to_owned(),
             outputs => return (reason.clone(), outputs),
         };
-        // What a member has found counts for its gang only if it is kept.
+
+        // A gang member's partial outputs count towards its gang only if they are not lost.
         let has_lost_part = outputs.is_some() && reason.is_unmatched() && self.gang_of(job).is_some();
         let code = reason.exit_code().filter(|_| reason.is_success() || has_lost_part);
         (code.map_or_else(|| reason.clone(), |code| Reason::OutputsMissing { code, message }), None)
     }
 
-    /// Records the outputs of the attempt that has just ended a job. Those of a task belong to its array. A member can
-    /// have `succeeded` before its job ends.
+    /// Records the outputs of the attempt that has just ended a job. A task's outputs belong to its array. `succeeded`
+    /// is for gang members, which succeed before their job ends.
     pub(super) fn record_outputs(&mut self, job: JobId, digest: Digest, succeeded: bool) {
         let has_succeeded = succeeded || self.job(job).is_some_and(|job| job.state == JobState::Succeeded);
         self.put_output(

@@ -1,4 +1,4 @@
-//! Starts, ends and judges the rounds of gangs ([`crate::gang`]).
+//! Starts and ends the rounds of gangs, and decides their results ([`crate::gang`]).
 
 use std::collections::BTreeSet;
 
@@ -29,30 +29,38 @@ impl State {
     pub(super) fn start_round(&mut self, context: Context, id: JobId, round: u32, members: &[Assignment]) -> Result {
         let (job, array, spec) = self.waiting_array(id)?;
         let distinct = members.iter().map(|member| member.on.worker).collect::<BTreeSet<_>>().len();
-        let is_whole = array.is_gang() && [members.len(), distinct] == [array.tasks.all as usize; 2];
+        let size = array.tasks.all as usize;
+        let is_whole = array.is_gang() && members.len() == size && distinct == size;
         check(is_whole, "members", "a worker of its own for each member of a gang")?;
         if array.startable() == 0 || self.open_dependencies(id) > 0 || round != self.next_round(id) {
             return Err(out_of_date("this round is not due"));
         }
+
+        // Check the limits and every worker before the first write.
         let needed = |member: &Assignment| self.needed_on(id, &spec, member.on.worker);
         let most = members.iter().fold(Capacity::default(), |most, member| most.or_more(&needed(member)));
         self.check_limits(job, most, CapacityCheck::Free)?;
         let tenant = self.tenant(job);
-        let workers =
-            members.iter().map(|it| self.check_worker(it.on, &needed(it), &tenant, CapacityCheck::Free).cloned());
-        let workers = workers.collect::<std::result::Result<Vec<_>, _>>()?;
+        let mut workers = Vec::new();
+        for member in members {
+            workers.push(self.check_worker(member.on, &needed(member), &tenant, CapacityCheck::Free)?.clone());
+        }
         let port = self.free_port(context.index, array.port()).ok_or_else(|| out_of_date("no port is free"))?;
+
         let job = job.clone();
         let array = array.clone();
         if let Some(other) = (0..array.tasks.all).map(|rank| task_id(id, rank)).find(|id| self.is_foreign(*id)) {
             self.fail_open_task(Array { stopped: true, ..array }, format!("job {other} has the id of a member"));
             return Ok(Outcome::Done);
         }
+
         self.update_job(Job { started_at: job.started_at.or(Some(self.stamp())), not_before: None, ..job });
         self.put_array(array.with(Array::PORT, &port));
         self.clear_outputs(id);
+
         for ((rank, member), worker) in (0..).zip(members).zip(workers) {
-            // Jobs and uses of secrets are keyed by their place in the log. The command's other effects count from 0.
+            // Jobs and uses of secrets are keyed by their log position, so each member needs its own offset. Members take
+            // the highest offsets, because the command's other effects count up from 0.
             let context =
                 Context { offset: context.offset | ((u32::MAX - MAX_MACHINES + rank) << OFFSET_BITS), ..context };
             if round == 1 {
@@ -60,12 +68,12 @@ impl State {
             }
             let Some(job) = self.job(task_id(id, rank)).cloned() else { continue };
             self.values.remove(&job.id, &mut self.dirty);
-            self.begin_attempt(context, (job, &spec, &tenant), worker, member.heartbeat, member.choice);
+            self.begin_attempt(context, job, &spec, &tenant, worker, *member);
         }
         Ok(Outcome::Assigned { attempt: AttemptRef { job: task_id(id, 0), attempt: round, fence: context.index } })
     }
 
-    /// Takes back the live attempts of the round in which this job is a member, if it is one.
+    /// If the job is a gang member, evicts all live attempts of its round.
     pub(super) fn end_round_of(&mut self, member: JobId) {
         let Some(gang) = self.gang_of(member) else { return };
         let running = self.round(gang).filter(|attempt| attempt.is_live() && attempt.taken_back.is_none());
@@ -74,10 +82,12 @@ impl State {
         }
     }
 
-    /// Makes the declines of unfit workers the results of their members, because no other worker can start these either.
+    /// Turns the declines of unfit workers into the members' results, because no other worker can start them either.
     pub(super) fn fail_declined_round(&mut self, gang: JobId) {
         for mut attempt in self.round(gang).filter(|attempt| attempt.was_unfit()).cloned().collect::<Vec<_>>() {
-            attempt.end.iter_mut().for_each(|end| end.by = EndedBy::Result);
+            if let Some(end) = &mut attempt.end {
+                end.by = EndedBy::Result;
+            }
             self.put_attempt(attempt);
         }
         self.judge_round(gang);
@@ -88,24 +98,29 @@ impl State {
         let Some(gang) = self.job(id).filter(|_| !self.is_round_live(id)).cloned() else { return };
         let mut round: Vec<Attempt> = self.round(id).cloned().collect();
         self.pool_outputs(id, &mut round);
+
         // The member that ends first gives the gang its reason.
         round.sort_by_key(Cause::of);
         let Some((judged, next)) = self.verdict(&round) else { return };
         let Job { retries, not_before, avoid, .. } = judged;
         self.update_job(Job { retries, not_before, avoid, ..gang });
+
         for attempt in round {
             let (Some(job), Some(end)) = (self.job(attempt.id.job), attempt.end.clone()) else { continue };
             let is_cause = job.id == judged.id;
             let told = End::from(&end.reason);
-            let mut job = Job { retries, avoid, not_before: None, ..if is_cause { &judged } else { job }.clone() };
+            let base = if is_cause { &judged } else { job };
+            let mut job = Job { retries, avoid, not_before: None, ..base.clone() };
             if judged.state.is_terminal() && !is_cause {
-                // A member succeeds only with its round, so that nothing depends on a part of a failed gang.
-                let reason = match end.reason.is_success() && judged.state != JobState::Succeeded {
-                    true => Reason::TakenBack { why: TakenBack::RoundEnded, exit_code: Some(0), signal: None },
-                    false => end.reason.clone(),
+                // A member succeeds only if its round does, so that no dependent starts on part of a failed gang.
+                let reason = if end.reason.is_success() && judged.state != JobState::Succeeded {
+                    Reason::TakenBack { why: TakenBack::RoundEnded, exit_code: Some(0), signal: None }
+                } else {
+                    end.reason.clone()
                 };
                 finish(&mut job, reason, self.stamp());
             }
+
             let member = attempt.id;
             let worker = attempt.worker;
             let by = end.by;
@@ -120,47 +135,56 @@ impl State {
         }
     }
 
-    /// What would become of the member that is the cause of a round's end, if it were a single job. Its attempt comes first.
+    /// Decides the next state of the member that caused the round to end, as if it were a single job. That member's
+    /// attempt must come first in `round`.
     fn verdict(&self, round: &[Attempt]) -> Option<(Job, Next)> {
         let cause = round.first()?;
         let mut job = self.job(cause.id.job)?.clone();
         let mut retry = self.spec(cause.id.job)?.retry;
-        // The member that meets an error is not always the first to exit.
+        // The member that hits a retryable error is not always the first to exit, so any member's exit code counts.
         if round.iter().flat_map(|attempt| &attempt.end).any(|end| asks_for_retry(&end.reason, &retry)) {
             retry.exit_codes.clear();
         }
+
         let reason = &cause.end.as_ref()?.reason;
-        let chance = (self.may_start_again(&job, &retry), self.stamp());
+        let again = self.may_start_again(&job, &retry);
+        let now = self.stamp();
         let has_succeeded = round.iter().flat_map(|attempt| &attempt.end).all(|end| end.reason.is_success());
         let next = match cause.own_take_back().filter(|_| !has_succeeded) {
-            why if Cause::of(cause) == Cause::Declined => self.hand_back(&mut job, why, cause.worker, reason),
-            Some(why) => {
+            eviction if Cause::of(cause) == Cause::Declined => self.hand_back(&mut job, eviction, cause.worker, reason),
+            Some(eviction) => {
                 let (exit_code, signal) = exit_of(reason);
-                put_back(&mut job, &retry, why, Reason::TakenBack { why, exit_code, signal }, chance)
+                let reason = Reason::TakenBack { why: eviction, exit_code, signal };
+                put_back(&mut job, &retry, eviction, reason, again, now)
             }
-            None => settle(&mut job, &retry, reason.clone(), cause.worker, chance),
+            None => settle(&mut job, &retry, reason.clone(), cause.worker, again, now),
         };
         Some((job, next))
     }
 
-    /// Makes successes of the members that only lack required outputs, unless no member has one of these.
+    /// Turns members that only lack required outputs into successes, if each required output was written by some member.
     fn pool_outputs(&self, gang: JobId, round: &mut [Attempt]) {
         let reasons = || round.iter().flat_map(|attempt| &attempt.end).map(|end| &end.reason);
         let outputs = self.job_files(gang).map(|files| files.outputs).unwrap_or_default();
-        let is_found = |at: usize| reasons().any(|it| it.found_outputs().and_then(|all| all.get(at)) == Some(&b'1'));
-        let lacking = outputs.iter().filter(|output| !output.optional).enumerate().find(|(at, _)| !is_found(*at));
+        let is_found =
+            |index: usize| reasons().filter_map(Reason::found_outputs).any(|digits| digits.get(index) == Some(&b'1'));
+        let lacking = outputs.iter().filter(|output| !output.optional).enumerate().find(|(index, _)| !is_found(*index));
+
         let pooled = match lacking.filter(|_| reasons().all(Reason::is_unmatched)) {
             None => Reason::Exited { code: 0 },
+            // Older agents do not report which outputs they have found.
             Some(_) if reasons().any(|reason| reason.found_outputs().is_none()) => return,
             Some((_, output)) => Reason::unmatched(&shorten(&output.path, MAX_PATTERN_SHOWN)),
         };
+
         for end in round.iter_mut().flat_map(|attempt| &mut attempt.end).filter(|end| end.reason.is_unmatched()) {
             end.reason = pooled.clone();
         }
     }
 }
 
-/// Whether a member has ended with an exit code that is retried. The signals that stop it do not count, also as a shell reports them.
+/// Whether a member has ended with a retryable exit code. For an evicted member, 137 and 143 do not count: they are how
+/// a shell reports the SIGKILL or SIGTERM that stopped it.
 fn asks_for_retry(reason: &Reason, retry: &Retry) -> bool {
     match *reason {
         Reason::TakenBack { exit_code: Some(code), .. } => {

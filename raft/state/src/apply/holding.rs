@@ -18,8 +18,8 @@ use crate::model::{
 use crate::state::State;
 
 impl State {
-    /// Submits a job that is more than a plain one: it belongs to a pipeline, is held, needs others or has tasks.
-    /// Repetitions are recognised as for plain jobs.
+    /// Submits a job with options, such as a pipeline, a hold, dependencies or tasks. Repeated submissions are
+    /// recognised as for plain jobs.
     pub(super) fn submit_on_terms(&mut self, context: Context, command: &SubmitOnTerms) -> Result {
         let submission = Submission::checked(command)?;
         let Submission { job: submitted, pipeline, tasks, needs, resumes, files, .. } = &submission;
@@ -27,18 +27,22 @@ impl State {
         if let Some(known) = self.known_submission(context.caller, submitted) {
             return known;
         }
+
         if self.planned(*pipeline).is_none() {
             self.check_id(id)?;
         } else {
             self.check_no_outputs(id)?;
         }
         self.check_pipeline(*pipeline)?;
-        let of_pipeline = pipeline.and_then(|id| self.pipeline(id)).map(|it| ("pipeline", it.team()));
-        let team = self.checked_team(submission.team.clone(), of_pipeline)?;
+        let pipeline_team = pipeline.and_then(|id| self.pipeline(id)).map(|pipeline| ("pipeline", pipeline.team()));
+        let team = self.checked_team(submission.team.clone(), pipeline_team)?;
         self.check_needs(*pipeline, needs.as_ref())?;
-        files.iter().try_for_each(|files| self.check_files(files, *pipeline, needs.as_ref()))?;
+        if let Some(files) = files {
+            self.check_files(files, *pipeline, needs.as_ref())?;
+        }
         self.check_secrets(&submitted.spec, context.caller)?;
         self.check_queued_bytes(&submitted.spec)?;
+
         let idempotency_key = submitted.idempotency_key.clone();
         let mut job = Job { idempotency_key, ..self.pending_job(context, id, submitted.digest) };
         let mut array = tasks.clone().map(|tasks| Array::new(id, tasks));
@@ -49,7 +53,7 @@ impl State {
         Ok(Outcome::Submitted { job: id, existing: false })
     }
 
-    /// Takes a pending job out of the queue until somebody starts it.
+    /// Takes a pending job out of the queue until a user starts it.
     pub(super) fn hold_job(&mut self, context: Context, id: JobId) -> Result {
         let job = self.known_job(id)?;
         if job.state.is_terminal() {
@@ -65,6 +69,7 @@ impl State {
         if self.is_round_live(id) {
             return Err(Refusal::NotWaiting { job: id, state: JobState::Running });
         }
+
         let by = context.caller;
         let since = self.stamp();
         let terms = Terms { hold: Some(Hold { by, since, fresh: false }), ..self.terms_of(id) };
@@ -73,7 +78,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Holds the selected jobs that have not ended. An attempt that runs continues, and the hold keeps the next one from starting.
+    /// Holds the selected jobs that have not ended. A running attempt continues, but no new attempt starts.
     pub(super) fn hold_all(&mut self, by: Caller, selects: impl Fn(&Job) -> bool) {
         let since = self.stamp();
         let open = self.jobs.iter().filter(|(_, job)| !job.state.is_terminal() && selects(job));
@@ -96,9 +101,9 @@ impl State {
         }
     }
 
-    /// Starts a job: a held one enters the queue, and an ended one is run again as a new job if the request says so. A
-    /// job that is in the queue or runs has been started already. A repeated request is recognised by its id, so that
-    /// it does not run a job again that has ended in the meantime.
+    /// Starts a job. A held job enters the queue. An ended job is run again as a new job if the request says so. A
+    /// queued or running job stays as it is. A repeated request is recognised by its id, so that it does not rerun a
+    /// job that has ended in the meantime.
     pub(super) fn start_job(&mut self, context: Context, start: &StartJob) -> Result {
         let id = start.job;
         let request = start.request;
@@ -107,20 +112,21 @@ impl State {
             return known;
         }
         let job = self.known_job(id)?;
-        let known = self.terms(id).is_some_and(|terms| terms.start == Some(request));
-        if known {
+        let is_repeated = self.terms(id).is_some_and(|terms| terms.start == Some(request));
+        if is_repeated {
             return Ok(Outcome::Submitted { job: id, existing: true });
         }
+
         let spec = self.changed_spec(start)?;
         let spec = spec.as_ref();
         if job.state.is_terminal() {
-            let (job, state) = (id, job.state);
             return if start.again {
                 self.run_again(context, request, id, spec)
             } else {
-                Err(Refusal::AlreadyTerminal { job, state })
+                Err(Refusal::AlreadyTerminal { job: id, state: job.state })
             };
         }
+
         let hold = self.hold(job);
         let replaceable = hold.is_some_and(|hold| hold.fresh);
         check(spec.is_none() || replaceable, "spec", "no new spec, because the job has already been queued")?;
@@ -128,13 +134,13 @@ impl State {
         // A new spec has its own priority.
         terms.priority = terms.priority.filter(|_| spec.is_none());
         if hold.is_some() {
-            // A cancel spares what always runs, so such a job must not stay held.
+            // A job that always runs survives the cancellation of its pipeline, so it can still be released.
             if self.feature_level() < ANCESTRY_LEVEL || !terms.runs_always() {
                 self.check_not_cancelled(terms.pipeline)?;
             }
             if let Some(spec) = spec {
                 self.check_secrets(spec, job.owner)?;
-                // The job stays its owner's, but runs what the caller wrote.
+                // The job keeps its owner but runs the caller's code, so the caller needs access to the secrets too.
                 if matches!(context.caller, Caller::User(_)) {
                     self.check_secret_users(spec, context.caller)?;
                 }
@@ -143,6 +149,7 @@ impl State {
             terms.hold = None;
             terms.released = Some(Released { index: context.index, offset: context.offset, at: self.stamp() });
         }
+
         self.update_terms(terms, spec);
         if hold.is_some() {
             self.emit(&Event::JobReleased { job: id, by: context.caller });
@@ -154,15 +161,17 @@ impl State {
         Ok(Outcome::Submitted { job: id, existing: true })
     }
 
-    /// The spec that a request to start a job gives it; `None` if the job keeps its own.
-    fn changed_spec(&self, start: &StartJob) -> std::result::Result<Option<JobSpec>, Refusal> {
+    /// The job's spec after the changes in a start request; `None` if there are no changes.
+    fn changed_spec(&self, start: &StartJob) -> Result<Option<JobSpec>> {
         if start.spec.is_none() && start.constraints.is_empty() {
             return Ok(None);
         }
+
         let Some(mut spec) = start.spec.clone().or_else(|| self.spec(start.job)) else { return Ok(None) };
         if !start.constraints.is_empty() {
             spec.extras.get_or_insert_default().constraints.extend_from_slice(&start.constraints);
         }
+
         validate::stored_spec(&spec)?;
         if let machines @ 2.. = self.machines(start.job) {
             gang::check_spec(machines, &spec)?;

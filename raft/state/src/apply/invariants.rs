@@ -34,8 +34,9 @@ impl fmt::Display for Violation {
 /// All violated invariants; empty for any state that `apply` can produce.
 #[must_use]
 pub fn check(state: &State) -> Vec<Violation> {
-    let mut found = Findings(Vec::new());
+    let mut found = Violations(Vec::new());
     check_rows(state, &mut found);
+
     for (_, job) in state.jobs.iter() {
         check_job(state, job, &mut found);
     }
@@ -50,6 +51,7 @@ pub fn check(state: &State) -> Vec<Violation> {
         let has_ended = state.attempt(*job, *attempt).is_some_and(|attempt| !attempt.is_live());
         found.check(has_ended, || format!("attempt {attempt} of {job} has usage, but no end"));
     }
+
     check_pipelines(state, &mut found);
     check_arrays(state, &mut found);
     check_gangs(state, &mut found);
@@ -63,9 +65,9 @@ pub fn check(state: &State) -> Vec<Violation> {
     found.0
 }
 
-struct Findings(Vec<Violation>);
+struct Violations(Vec<Violation>);
 
-impl Findings {
+impl Violations {
     fn check(&mut self, holds: bool, what: impl FnOnce() -> String) {
         if !holds {
             self.0.push(Violation(what()));
@@ -74,7 +76,7 @@ impl Findings {
 }
 
 /// Checks that rows are small, and that the hash and the indexes can be rebuilt from them.
-fn check_rows(state: &State, found: &mut Findings) {
+fn check_rows(state: &State, found: &mut Violations) {
     let rows: Vec<_> = state.rows().collect();
     found.check(rows.is_sorted_by(|a, b| a.0 < b.0), || "rows are not in key order".to_string());
     for (key, bytes) in &rows {
@@ -89,17 +91,19 @@ fn check_rows(state: &State, found: &mut Findings) {
     }
 }
 
-fn check_job(state: &State, job: &Job, found: &mut Findings) {
+fn check_job(state: &State, job: &Job, found: &mut Violations) {
     let id = job.id;
     let terminal = job.state.is_terminal();
     found.check(job.reason.is_some() == terminal, || format!("job {id} is {:?}, reason {:?}", job.state, job.reason));
     found.check(job.finished_at.is_some() == terminal, || format!("job {id}: finished_at does not fit"));
+
     let attempts: Vec<_> = state.attempts(id).collect();
     let numbers = attempts.iter().map(|attempt| attempt.id.attempt).eq(1..=job.attempt);
     found.check(numbers, || format!("job {id} has not exactly the attempts 1 to {}", job.attempt));
     // Fences must grow, so that an external system that remembers the highest fence can refuse every older attempt.
     let fences = attempts.is_sorted_by(|a, b| a.id.fence <= b.id.fence);
     found.check(fences, || format!("fences of job {id} do not grow"));
+
     let live: Vec<_> = attempts.iter().filter(|attempt| attempt.is_live()).collect();
     let placed = matches!(job.state, JobState::Scheduled | JobState::Running);
     let expected = usize::from(placed);
@@ -112,9 +116,11 @@ fn check_job(state: &State, job: &Job, found: &mut Findings) {
             format!("job {id} is {:?} unlike its attempt", job.state)
         });
     }
+
     let has_tasks = state.array(id).is_some_and(|array| array.tasks.busy() > 0);
     let cancelled = job.cancel.is_none() || job.state != JobState::Pending || has_tasks;
     found.check(cancelled, || format!("job {id} is pending although it was cancelled"));
+
     if let Some(spec) = state.spec(id) {
         let used = [
             (job.retries.infrastructure, spec.retry.infrastructure),
@@ -126,7 +132,7 @@ fn check_job(state: &State, job: &Job, found: &mut Findings) {
     }
 }
 
-fn check_attempt(state: &State, attempt: &Attempt, found: &mut Findings) {
+fn check_attempt(state: &State, attempt: &Attempt, found: &mut Violations) {
     let id = attempt.id;
     // An ended attempt may outlive the row of its worker, if the worker was removed.
     let known = state.worker(attempt.worker).is_some();
@@ -143,26 +149,29 @@ fn check_attempt(state: &State, attempt: &Attempt, found: &mut Findings) {
     }
 }
 
-/// Checks that the queue equals a sorted list of all pending jobs.
-fn check_queue(state: &State, found: &mut Findings) {
+/// Checks that the queue equals the sorted list of all pending jobs.
+fn check_queue(state: &State, found: &mut Violations) {
     let stamp = state.stamp();
     let jobs = state.jobs.iter().map(|(_, job)| job).filter(|job| job.state == JobState::Pending);
     let jobs = jobs.filter(|job| state.hold(job).is_none());
     let jobs = jobs.filter(|job| state.terms(job.id).is_none_or(|terms| terms.open_needs == 0));
     let (waiting, queued): (Vec<_>, Vec<_>) = jobs.partition(|job| job.not_before.is_some_and(|until| until > stamp));
+
     let mut orders: Vec<_> =
         queued.iter().filter_map(|job| state.spec(job.id).map(|spec| state.order(job, &spec))).collect();
     orders.sort_unstable();
+
     let expected: Vec<_> = orders.into_iter().filter_map(|order| state.queued_job(order)).map(|job| job.id).collect();
     let pending: Vec<_> = state.pending().map(|job| job.id).collect();
     found.check(pending.starts_with(&expected), || format!("the queue is {pending:?}, not {expected:?}"));
     found.check(pending.len() == expected.len() + waiting.len(), || "jobs in backoff are missing".to_string());
+
     let released = state.terms.iter().filter(|(_, terms)| terms.released.is_some()).count();
     found.check(released == state.indexes.released.len(), || "two jobs have the same place in the queue".to_string());
 }
 
-/// Checks that arrays count their tasks, and that one is in the queue exactly as long as a task may start.
-fn check_arrays(state: &State, found: &mut Findings) {
+/// Checks the task counts of arrays, and that an array is in the queue exactly as long as a task may start.
+fn check_arrays(state: &State, found: &mut Violations) {
     let mut counts: BTreeMap<_, TaskCounts> = BTreeMap::new();
     for (id, terms) in state.terms.iter() {
         if let Some(((array, position), job)) = terms.task().zip(state.job(*id)) {
@@ -171,12 +180,14 @@ fn check_arrays(state: &State, found: &mut Findings) {
             found.check(noted == job.state.into(), || format!("task {id} is {:?}, noted as {noted:?}", job.state));
         }
     }
+
     for (id, array) in state.arrays.iter() {
         let counted = counts.get(id).copied().unwrap_or_default();
         let busy = (array.tasks.waiting, array.tasks.live) == (counted.waiting, counted.live);
         found.check(busy, || format!("array {id} has {counted:?}, not {:?}", array.tasks));
         let limit = array.max_parallel == 0 || array.tasks.busy() <= array.max_parallel;
         found.check(limit, || format!("array {id} runs too many tasks: {:?}", array.tasks));
+
         let Some(job) = state.job(*id) else { continue };
         found
             .check(job.state.is_terminal() || !array.is_over(), || format!("array {id} is {:?}: {array:?}", job.state));
@@ -187,22 +198,23 @@ fn check_arrays(state: &State, found: &mut Findings) {
     }
 }
 
-/// Checks that the members of a gang are in the same round on distinct workers, and that no two live rounds share a port.
-fn check_gangs(state: &State, found: &mut Findings) {
+/// Checks that a gang's members are in the same round on distinct workers, and that no two live rounds share a port.
+fn check_gangs(state: &State, found: &mut Violations) {
     for (id, array) in state.arrays.iter().filter(|(_, array)| array.is_gang() && !array.stopped) {
         let round: Vec<_> = state.round(*id).collect();
         let workers: BTreeSet<_> = round.iter().map(|attempt| attempt.worker).collect();
         let numbers: BTreeSet<_> = round.iter().map(|attempt| (attempt.id.attempt, attempt.id.fence)).collect();
         let is_whole =
-            (workers.len(), numbers.len(), array.tasks.busy()) == (array.tasks.all as usize, 1, array.tasks.all);
+            workers.len() == array.tasks.all as usize && numbers.len() == 1 && array.tasks.busy() == array.tasks.all;
         found.check(array.tasks.busy() == 0 || is_whole, || format!("gang {id} is not whole: {round:?}"));
     }
+
     let ports: BTreeSet<_> = state.indexes.ports.iter().map(|(port, _)| port).collect();
     found.check(ports.len() == state.indexes.ports.len(), || "two rounds have the same port".to_string());
 }
 
-/// Checks that each job waits for exactly those that it needs and that have not ended, or are about to be settled.
-fn check_needs(state: &State, found: &mut Findings) {
+/// Checks that each job waits for exactly its unsettled dependencies, and that ended upstream jobs are being settled.
+fn check_needs(state: &State, found: &mut Violations) {
     let mut open: BTreeMap<_, u32> = BTreeMap::new();
     for (earlier, later) in &state.unsettled_needs().collect::<Vec<_>>() {
         *open.entry(*later).or_default() += 1;
@@ -210,6 +222,7 @@ fn check_needs(state: &State, found: &mut Findings) {
         let is_settling = state.indexes.settling.contains(earlier);
         found.check(state.end_of(*earlier).is_some() == is_settling, || format!("{earlier} is not settled as it ends"));
     }
+
     for (id, terms) in state.terms.iter() {
         let waits = state.job(*id).is_some_and(|job| job.state == JobState::Pending);
         let Some(dependent) = terms.dependent() else { continue };
@@ -223,14 +236,15 @@ fn check_needs(state: &State, found: &mut Findings) {
     }
 }
 
-/// Checks that pipelines count their jobs, and that nobody has a key that may do more than its owner.
-fn check_pipelines(state: &State, found: &mut Findings) {
+/// Checks the job counts and states of pipelines, and that no API key may do more than its owner.
+fn check_pipelines(state: &State, found: &mut Violations) {
     let mut counts: BTreeMap<_, JobCounts> = BTreeMap::new();
     for (job, terms) in state.terms.iter() {
         if let (Some(pipeline), Some(job)) = (terms.pipeline, state.job(*job)) {
             counts.entry(pipeline).or_default().add(job.state);
         }
     }
+
     for (id, pipeline) in state.pipelines.iter() {
         let counted = counts.get(id).copied().unwrap_or_default();
         found.check(pipeline.jobs == counted, || format!("pipeline {id} has {counted:?}, not {:?}", pipeline.jobs));
@@ -238,13 +252,14 @@ fn check_pipelines(state: &State, found: &mut Findings) {
         let cancelled = pipeline.state == PipelineState::Cancelled;
         found.check(started || cancelled, || format!("pipeline {id} is active, but was never started"));
     }
+
     for key in state.api_keys() {
         let fits = Some(key.scope) <= Scope::widest(key.owner);
         found.check(fits, || format!("API key {} may do more than its owner", key.id));
     }
 }
 
-fn check_workers(state: &State, found: &mut Findings) {
+fn check_workers(state: &State, found: &mut Violations) {
     for worker in state.workers() {
         let id = worker.id;
         let live = state.live_attempts(id).count();
@@ -256,6 +271,7 @@ fn check_workers(state: &State, found: &mut Findings) {
             _ => true,
         };
         found.check(fits, || format!("worker {id} is {:?} with {live} live attempts", worker.state));
+
         let attached = worker.serves() || worker.state == WorkerState::Draining;
         found.check(!attached || worker.gateway.is_some(), || format!("worker {id} is ready at no gateway"));
         let drained = worker.drain.is_none() || !worker.serves();
@@ -263,6 +279,7 @@ fn check_workers(state: &State, found: &mut Findings) {
         let gone = matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated);
         let revoked = state.is_revoked(Caller::Agent(id));
         found.check(worker.removed_at.is_none() || (gone && revoked), || format!("worker {id} is not quite removed"));
+
         found.check(worker.recent <= Worker::RECENT_BEST, || format!("worker {id} fares better than well"));
         let in_order = worker.flaps.recent.is_sorted_by(|a, b| a.at <= b.at) && worker.flaps.recent.len() <= 16;
         found.check(in_order, || format!("worker {id}: its flaps are not in order"));
@@ -272,26 +289,28 @@ fn check_workers(state: &State, found: &mut Findings) {
     }
 }
 
-/// Checks that jobs with files wait for an agent that knows them, and that totals are the sum of the outputs.
-fn check_files(state: &State, found: &mut Findings) {
+/// Checks that jobs with files require an agent that supports files, and that totals are the sum of the outputs.
+fn check_files(state: &State, found: &mut Violations) {
     for ((job, _), _) in state.job_files.iter() {
         let oldest =
             state.spec(*job).and_then(|spec| fit::constraints(&spec).iter().filter_map(agent::required_by).max());
         let asks = oldest >= Some(agent::FILES);
         found.check(asks, || format!("job {job} has files, but may run on any agent"));
     }
+
     for (owner, outputs) in state.outputs.iter().filter(|(owner, _)| state.kept_outputs(**owner).is_some()) {
         let mut sum = Totals::default();
         state.outputs(*owner, None).for_each(|output| sum.add(&output.bundle));
         found.check(sum == outputs.all, || format!("the outputs of {owner} are {sum:?}, not {:?}", outputs.all));
     }
+
     for (owner, _) in &state.indexes.files.takers {
         found
             .check(!state.indexes.files.orphans.contains(owner), || format!("{owner:?} is needed while it is removed"));
     }
 }
 
-fn check_secrets(state: &State, found: &mut Findings) {
+fn check_secrets(state: &State, found: &mut Violations) {
     for secret in state.secrets() {
         let whole = state.sealed(secret.id).len() == secret.len as usize;
         found.check(whole, || format!("secret {} is not whole", secret.name));
@@ -300,9 +319,11 @@ fn check_secrets(state: &State, found: &mut Findings) {
             format!("secret {} needs either a value or a link", secret.name)
         });
     }
+
     let named = state.secrets().count();
     let all = state.secrets.len();
     found.check(named == all, || format!("{all} secrets, {named} of them by name"));
+
     let orphan = state.secret_parts.iter().find(|((id, _), _)| state.secret(*id).is_none());
     found.check(orphan.is_none(), || "a part of a secret that does not exist".to_string());
     let orphan = state.secret_links.iter().find(|(id, _)| state.secret(**id).is_none());
@@ -310,7 +331,7 @@ fn check_secrets(state: &State, found: &mut Findings) {
 }
 
 /// Checks that the kept events are complete and in order.
-fn check_events(state: &State, found: &mut Findings) {
+fn check_events(state: &State, found: &mut Violations) {
     let all = state.events_after(state.newest_dropped_event()).map(Iterator::collect::<Vec<_>>).unwrap_or_default();
     found.check(all.len() as u64 == state.events.kept(), || "events are miscounted".to_string());
     let in_order = all.is_sorted_by(|a, b| {
@@ -320,10 +341,11 @@ fn check_events(state: &State, found: &mut Findings) {
     found.check(in_order, || "events are not at their places".to_string());
 }
 
-fn check_parties(state: &State, found: &mut Findings) {
+fn check_parties(state: &State, found: &mut Violations) {
     let Some(cluster) = state.cluster() else {
         return;
     };
+
     for member in state.members() {
         let id = member.id;
         found.check(id < cluster.next_node_id, || format!("node {id} was not handed out"));
@@ -337,11 +359,13 @@ fn check_parties(state: &State, found: &mut Findings) {
         let speaks = member.removed_at.is_some() || member.feature_level >= cluster.feature_level;
         found.check(speaks, || format!("node {id} cannot read what the cluster writes"));
     }
+
     let served = state.members().any(|member| member.removed_at.is_none());
     found.check(served, || "the cluster has no member".to_string());
     let administrator =
         state.people().any(|person| matches!(person.who, Caller::Admin(_)) && person.revoked_at.is_none());
     found.check(administrator, || "the cluster has no administrator".to_string());
+
     for token in state.tokens() {
         let used = state.token_uses(token.id).count();
         // A token that is being deleted has already lost some of its uses.

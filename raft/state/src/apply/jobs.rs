@@ -20,12 +20,12 @@ use crate::state::{State, index::body_len};
 const MAX_QUEUED_BYTES: u64 = 4 << 30;
 /// How long a removed job is still recognised by its id: one hour.
 const TOMBSTONE_TTL_MS: u64 = 3_600_000;
-/// How long it is still recognised by its idempotency key: seven days. The same holds for pipelines. Clusters below
+/// How long a removed job or pipeline is still recognised by its idempotency key: seven days. Clusters below
 /// [`KEYS_LEVEL`] forget the key of a job after an hour, and that of a pipeline at once.
 pub(crate) const IDEMPOTENCY_KEY_TTL_MS: u64 = 7 * 24 * 3_600_000;
-/// The feature level from which on every member keeps keys for so long.
+/// From this feature level on, idempotency keys are kept for [`IDEMPOTENCY_KEY_TTL_MS`].
 pub(super) const KEYS_LEVEL: u32 = 3;
-/// If the state has more keys than this, those of further jobs are forgotten after an hour. They take 300 MB.
+/// Above this number of idempotency keys (about 300 MB), the keys of newly removed jobs are kept for only an hour.
 const MAX_KEYS: usize = 1_000_000;
 /// Maximum number of jobs that one command removes, so that no command takes long.
 pub(crate) const MAX_REMOVALS: usize = 1_000;
@@ -38,9 +38,11 @@ impl State {
         if let Some(known) = self.known_submission(context.caller, submission) {
             return known;
         }
+
         self.check_id(submission.job)?;
         self.check_secrets(&submission.spec, context.caller)?;
         self.check_queued_bytes(&submission.spec)?;
+
         let idempotency_key = submission.idempotency_key.clone();
         let job = Job { idempotency_key, ..self.pending_job(context, submission.job, submission.digest) };
         self.insert_job(job, &submission.spec, self.plain_terms(submission.job, context.caller));
@@ -70,14 +72,14 @@ impl State {
         }
     }
 
-    /// A job, or why there is none.
-    pub(super) fn known_job(&self, id: JobId) -> std::result::Result<&Job, Refusal> {
+    /// Looks up a job. The refusal says whether it was removed or is unknown.
+    pub(super) fn known_job(&self, id: JobId) -> Result<&Job> {
         let removed = self.tombstones.contains(&id);
         self.job(id).ok_or(if removed { Refusal::JobRemoved { job: id } } else { Refusal::UnknownJob { job: id } })
     }
 
-    /// Checks that the id of a new job is none that the cluster derives or still uses.
-    pub(super) fn check_id(&self, id: JobId) -> std::result::Result<(), Refusal> {
+    /// Checks that the id of a new job collides with no id that the cluster derives or still uses.
+    pub(super) fn check_id(&self, id: JobId) -> Result<()> {
         if self.feature_level() >= DERIVED_IDS_LEVEL {
             self.check_not_derived(id)?;
         }
@@ -86,7 +88,7 @@ impl State {
         self.check_no_outputs(id)
     }
 
-    pub(super) fn check_queued_bytes(&self, spec: &JobSpec) -> std::result::Result<(), Refusal> {
+    pub(super) fn check_queued_bytes(&self, spec: &JobSpec) -> Result<()> {
         let queued_bytes = self.counts().queued_bytes;
         let fits = queued_bytes.saturating_add(body_len(spec)) <= MAX_QUEUED_BYTES;
         if fits { Ok(()) } else { Err(Refusal::QueueFull { queued_bytes }) }
@@ -114,6 +116,7 @@ impl State {
                 Err(Refusal::PayloadMismatch { job })
             });
         }
+
         let tombstone = self.tombstones.get(&job)?;
         (tombstone.until > self.stamp()).then(|| {
             let same = same(tombstone.owner, tombstone.digest);
@@ -123,7 +126,7 @@ impl State {
 
     /// Cancels a job. A pending job ends at once. A job with a live attempt continues until the process has ended or
     /// the lease has expired, and then always ends as cancelled. Only the first request is recorded; repeating it
-    /// changes nothing. A member stands for its gang.
+    /// changes nothing. Cancelling a gang member cancels the whole gang.
     pub(super) fn cancel_job(&mut self, context: Context, id: JobId, reason: &str) -> Result {
         check(reason.len() <= 256, "reason", "at most 256 bytes")?;
         let id = self.gang_of(id).unwrap_or(id);
@@ -134,6 +137,7 @@ impl State {
         if job.state.is_terminal() {
             return Err(Refusal::AlreadyTerminal { job: id, state: job.state });
         }
+
         let job = job.clone();
         let request = CancelRequest { by: context.caller, reason: reason.to_string(), at: self.stamp() };
         let attempt = job.attempt;
@@ -142,14 +146,14 @@ impl State {
         if state.is_terminal() {
             self.emit(&Event::JobEnded { job: id, attempt, worker: None, state, end: End::Cancelled });
         } else if self.machines(id) > 1 {
-            // At once, so that no round is judged in between.
+            // Cancel the members in the same command, so that `judge_round` cannot decide the round first.
             self.cancel_tasks(id)?;
             state = self.known_job(id)?.state;
         }
         Ok(Outcome::CancelAccepted { job: id, state })
     }
 
-    /// Notes that a job is cancelled, and ends it if nothing of it runs. Returns its state.
+    /// Records a cancel request, and ends the job if it has no live attempt or unfinished task. Returns its state.
     pub(super) fn request_cancel(&mut self, mut job: Job, request: CancelRequest) -> JobState {
         let id = job.id;
         let has_tasks = self.array(id).is_some_and(|array| array.tasks.busy() > 0);
@@ -157,6 +161,7 @@ impl State {
             let reason = cancelled(&request, None);
             finish(&mut job, reason, self.stamp());
         }
+
         job.cancel = Some(Box::new(request));
         if let Some(attempt) = self.attempts.get(&(id, job.attempt)) {
             self.indexes.set_cancelled(attempt);
@@ -170,10 +175,11 @@ impl State {
     /// Removes jobs that have ended and skips all others. The jobs of a pipeline are removed with the pipeline.
     pub(super) fn remove_jobs(&mut self, context: Context, jobs: &[JobId]) -> Result {
         check(jobs.len() <= MAX_REMOVALS, "jobs", "at most 1,000 at once")?;
+
         let mut removed = 0_usize;
         let mut goes_on = false;
         for id in jobs {
-            // Of a task's end, its array knows enough.
+            // A task needs no tombstone, because its array records how it ended.
             if self.terms(*id).is_some_and(Terms::is_task) {
                 if self.job(*id).is_some_and(|job| job.state.is_terminal()) {
                     self.remove_job(*id);
@@ -181,17 +187,19 @@ impl State {
                 }
                 continue;
             }
+
             let is_alone = self.terms(*id).is_none_or(|terms| terms.pipeline.is_none());
             if is_alone && self.job(*id).is_some_and(|job| job.state.is_terminal()) {
                 let (count, is_gone) = self.remove_with_tasks(*id, MAX_REMOVALS.saturating_sub(removed));
                 removed += count;
                 if !is_gone {
-                    // The next command goes on with this array.
+                    // The next command continues with this array.
                     goes_on = true;
                     break;
                 }
             }
         }
+
         let removed = u32::try_from(removed).unwrap_or(u32::MAX);
         if removed > 0 {
             self.emit(&Event::JobsRemoved { jobs: removed, by: context.caller });
@@ -200,28 +208,28 @@ impl State {
         }
         Ok(Outcome::Removed { jobs: removed })
     }
-}
 
-impl State {
-    /// Removes a job that has ended, after the jobs of its tasks, of which at most `most` are removed. Returns how many
-    /// jobs are gone, and whether this one is.
+    /// Removes up to `most` task jobs of an ended job, and then the job itself if no task is left. Returns the number of
+    /// removed jobs, and whether the job itself was removed.
     pub(super) fn remove_with_tasks(&mut self, id: JobId, most: usize) -> (usize, bool) {
         let (tasks, is_done) = self.remove_tasks(id, most);
         let is_gone = is_done && self.remove_ended_job(id);
         (tasks + usize::from(is_gone), is_gone)
     }
 
-    /// Removes a job that has ended and leaves a tombstone. Returns false if there is no such job.
+    /// Removes an ended job and leaves a tombstone. Returns false if there is no such job, or it is still needed.
     pub(super) fn remove_ended_job(&mut self, id: JobId) -> bool {
         let Some(job) = self.job(id).filter(|job| job.state.is_terminal()) else { return false };
         if self.is_needed(id) {
             return false;
         }
+
         let idempotency_key = job.idempotency_key.clone();
         let keeps_key =
             idempotency_key.is_some() && self.feature_level() >= KEYS_LEVEL && self.indexes.keys.len() <= MAX_KEYS;
         let until = self.stamp().plus(if keeps_key { IDEMPOTENCY_KEY_TTL_MS } else { TOMBSTONE_TTL_MS });
         let tombstone = Tombstone { owner: job.owner, idempotency_key, digest: job.digest, until };
+
         self.remove_job(id);
         self.put_tombstone(id, tombstone);
         true

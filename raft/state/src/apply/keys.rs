@@ -29,6 +29,7 @@ impl State {
             "scope",
             "read or user, because the role of its owner is user",
         )?;
+
         if let Some(key) = self.api_key(create.key) {
             let same = key.secret == create.secret
                 && key.name == create.name
@@ -37,16 +38,19 @@ impl State {
             check(same, "id", "an id that is not already in use")?;
             return Ok(Outcome::KeyCreated { expires_at: key.expires_at });
         }
+
         check(!self.indexes.key_secrets.contains_key(&create.secret), "secret", "a secret that is not already in use")?;
         let parent = create.more.get(CreateKey::PARENT)?;
-        // The node may have let the request in before the parent was revoked with its descendants.
+        // The node may have authenticated the request before the parent key and its descendants were revoked.
         let is_valid = |id| self.api_key(id).is_some_and(|parent| parent.owner == owner && parent.revoked_at.is_none());
         if !parent.is_none_or(is_valid) {
             return Err(Refusal::Forbidden { why: "this API key was revoked".to_owned() });
         }
+
         let now = self.stamp();
         let valid = self.api_keys().filter(|key| key.owner == owner && self.check_key_use(key, now).is_ok());
         check(valid.count() < MAX_KEYS, "key", "at most 100 keys per user; revoke one first")?;
+
         let expires_at = now.plus(create.ttl_ms);
         let key = ApiKey {
             id: create.key,
@@ -67,14 +71,16 @@ impl State {
     /// Revokes an API key. Users may revoke their own keys, administrators all.
     pub(super) fn revoke_key(&mut self, context: Context, id: KeyId, with_descendants: bool) -> Result {
         // To a user, the keys of others do not exist.
-        let may = |key: &&ApiKey| key.owner == context.caller || matches!(context.caller, Caller::Admin(_));
-        let key = self.api_key(id).filter(may).ok_or(Refusal::UnknownKey { key: id })?;
+        let may_revoke = |key: &&ApiKey| key.owner == context.caller || matches!(context.caller, Caller::Admin(_));
+        let key = self.api_key(id).filter(may_revoke).ok_or(Refusal::UnknownKey { key: id })?;
+
         let descendants = if with_descendants { self.key_descendants(id) } else { Vec::new() };
         let keys: Vec<_> =
             [key].into_iter().chain(descendants).filter(|key| key.revoked_at.is_none()).cloned().collect();
         if keys.is_empty() {
             return Ok(Outcome::Unchanged);
         }
+
         for key in keys {
             self.emit(&Event::KeyRevoked { key: key.id, by: context.caller });
             self.put_api_key(ApiKey { revoked_at: Some(self.stamp()), ..key });

@@ -13,15 +13,18 @@ use crate::model::{
 use crate::state::State;
 
 impl State {
-    /// Sets a limit, or changes it. Jobs that run go on.
+    /// Sets a limit, or changes it. Running jobs continue.
     pub(super) fn put_limit(&mut self, context: Context, put: &PutLimit) -> Result {
         let group = Group::of_limit(&put.name)?;
         let has_default = self.feature_level() >= EACH_USER_LEVEL;
         check(has_default || group != Group::EachUser, "name", "user:* only after the upgrade is finalized")?;
-        put.name.strip_prefix(team::PREFIX).map_or(Ok(()), |team| self.check_team_exists(team))?;
+        if let Some(team) = put.name.strip_prefix(team::PREFIX) {
+            self.check_team_exists(team)?;
+        }
         let name = self.row_name(&put.name);
         let known = self.limit(&name);
         check(known.is_some() || self.limits.len() < MAX_LIMITS, "name", "at most 10,000 limits")?;
+
         let changes = put.more.get(PutLimit::RESOURCES)?.unwrap_or_default();
         let is_empty = put.running.is_none() && put.weight.is_none() && changes.is_empty();
         check(!is_empty, "running", "a number of jobs, or a weight")?;
@@ -29,15 +32,16 @@ impl State {
         check(put.weight.is_none_or(|weight| (1..=MAX_WEIGHT).contains(&weight)), "weight", "1 to 1,000")?;
         let is_named = matches!(group, Group::Named(_));
         check(!is_named || put.weight.is_none(), "weight", "no weight: only queues, users and teams have weights")?;
+
+        // Merge the changes into the existing resource bounds. A change to `None` removes a bound.
         let mut resources = known.and_then(Limit::resources).unwrap_or_default();
         resources.retain(|measure, _| !changes.contains_key(measure));
         resources.extend(changes.iter().filter_map(|(measure, most)| Some((*measure, (*most)?))));
         // A pipeline that holds a named limit takes no resources, so such a bound would not count its jobs.
         check(!is_named || resources.is_empty(), "name", "queue:NAME, user:NAME or team:NAME to limit resources")?;
-        // Without a row, a limit that jobs name allows one of them.
+
+        // A named limit without a row allows one job at a time.
         let before = known.map_or(is_named.then_some(1), |known| known.running);
-        let lifts = put.running == Some(None) || changes.values().any(Option::is_none);
-        let is_lifted = lifts || known.is_some_and(Limit::replaces_default);
         let limit = Limit {
             name: name.clone(),
             running: put.running.unwrap_or(before),
@@ -45,8 +49,12 @@ impl State {
             more: More::default(),
         }
         .with(Limit::RESOURCES, Some(&resources).filter(|resources| !resources.is_empty()));
+        // A user whose bounds were all lifted needs a mark, or the default for all users would apply again.
+        let lifts_bound = put.running == Some(None) || changes.values().any(Option::is_none);
+        let is_lifted = lifts_bound || known.is_some_and(Limit::replaces_default);
         let needs_mark = has_default && matches!(group, Group::User(_)) && is_lifted && !limit.replaces_default();
         let limit = limit.with(Limit::LIFTED, needs_mark.then_some(&()));
+
         if known == Some(&limit) {
             return Ok(Outcome::Unchanged);
         }
@@ -55,13 +63,14 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Removes what was set. A limit that jobs name then allows one of them.
+    /// Removes the row of a limit. A named limit then allows one job at a time.
     pub(super) fn remove_limit(&mut self, context: Context, RemoveByName { name, more: _ }: &RemoveByName) -> Result {
         let group = Group::of_limit(name)?;
         let name = self.row_name(name);
         if self.limit(&name).is_none() {
             return Err(Refusal::Unknown { what: format!("limit {name}") });
         }
+
         self.delete_limit(group, &name);
         self.emit(&Event::LimitRemoved { name, by: context.caller });
         Ok(Outcome::Done)
@@ -72,8 +81,8 @@ impl State {
         if self.feature_level() >= CANONICAL_NAMES_LEVEL { canonical_name(name) } else { name.to_owned() }
     }
 
-    /// Leaves each group one row, under its canonical name. Of several rows, the last in key order stays: that one
-    /// counts on a node that has restarted.
+    /// Rewrites the limits of users so that each user has one row, under its canonical name. Of several rows, the last
+    /// in key order wins, because a restarted node uses that row too.
     pub(super) fn canonicalize_limits(&mut self) {
         let rows = self.limits().filter_map(|limit| Some((Group::of_limit(&limit.name).ok()?, limit.clone())));
         let rows: Vec<_> = rows.filter(|(group, _)| matches!(group, Group::User(_))).collect();
@@ -85,7 +94,8 @@ impl State {
         }
     }
 
-    /// Changes the priority of a job that has not ended. One that runs keeps its worker. A gang and its members have the same.
+    /// Changes the priority of a job that has not ended. A running job keeps its worker. A gang and its members share
+    /// one priority.
     pub(super) fn set_priority(&mut self, context: Context, set: &SetPriority) -> Result {
         let SetPriority { job: id, priority, more: _ } = *set;
         let id = self.gang_of(id).unwrap_or(id);
@@ -96,7 +106,9 @@ impl State {
         if self.spec(id).is_some_and(|spec| spec.priority == priority) {
             return Ok(Outcome::Unchanged);
         }
-        for (id, attempt) in self.ranks(id).chain([job]).map(|job| (job.id, job.attempt)).collect::<Vec<_>>() {
+
+        let affected: Vec<_> = self.ranks(id).chain([job]).map(|job| (job.id, job.attempt)).collect();
+        for (id, attempt) in affected {
             let attempt = self.attempt(id, attempt).filter(|attempt| attempt.is_live()).cloned();
             self.update_terms(Terms { priority: Some(priority), ..self.terms_of(id) }, None);
             if let Some(attempt) = attempt {

@@ -8,6 +8,7 @@ use crate::model::{
     events::Event,
     flapping::SetAsidePolicy,
     ids::{Caller, Millis, NodeId},
+    limit::CANONICAL_NAMES_LEVEL,
     outcome::{Outcome, Refusal},
     registry::{Cluster, Identity, Member},
     score::Weights,
@@ -39,6 +40,7 @@ impl State {
         validate::node(&init.address, &init.version)?;
         check((1..=2000).contains(&init.ca.len()), "ca", "a certificate of at most 2,000 bytes")?;
         check(init.feature_level > 0, "feature_level", "at least 1")?;
+
         self.put_cluster(Cluster {
             id: init.cluster,
             ca_bundle: vec![init.ca.clone()],
@@ -61,6 +63,7 @@ impl State {
             replaces: None,
             replaced_by: None,
         });
+
         let (admin, key) = init.admin;
         self.put_identity(Identity::new(Caller::Admin(admin), key, self.stamp()));
         self.emit(&Event::ClusterInitialised);
@@ -68,12 +71,13 @@ impl State {
     }
 
     /// Adds a member under an id that no node has had before.
-    pub(super) fn admit(&mut self, new: &NewNode<'_>) -> std::result::Result<NodeId, Refusal> {
+    pub(super) fn admit(&mut self, new: &NewNode<'_>) -> Result<NodeId> {
         let cluster = self.cluster().cloned().ok_or(Refusal::WrongClusterState)?;
         validate::node(new.address, new.version)?;
         if new.feature_level < cluster.feature_level {
             return Err(Refusal::FeatureLevel { offered: new.feature_level, required: cluster.feature_level });
         }
+
         let id = cluster.next_node_id;
         self.put_cluster(Cluster { next_node_id: id.saturating_add(1), ..cluster });
         self.add_member(Member {
@@ -99,6 +103,7 @@ impl State {
         let nonce = replace.nonce;
         let cluster = self.cluster().ok_or(Refusal::WrongClusterState)?.id;
         let old = self.member(node).ok_or(Refusal::UnknownNode { node })?.clone();
+
         if let Some(new) = old.replaced_by.and_then(|id| self.member(id)) {
             let same = new.key == replace.key && new.replaces == Some((node, nonce));
             let issued = Caller::Node(new.id);
@@ -108,6 +113,7 @@ impl State {
                 Err(Refusal::CallerRevoked { caller: Caller::Node(node) })
             };
         }
+
         // Two parties must not share a key.
         check(!self.is_key_known(replace.key), "key", "a key that is not already in use")?;
         let id = self.admit(&NewNode {
@@ -117,20 +123,22 @@ impl State {
             feature_level: replace.feature_level,
             replaces: Some((node, nonce)),
         })?;
+
         self.retire(Member { replaced_by: Some(id), ..old });
         self.emit(&Event::NodeReplaced { node, replacement: id });
         self.detach_workers_of(node);
         Ok(Outcome::Enrolled { issued: Caller::Node(id), cluster })
     }
 
-    /// Removes the old self of a member that lost its disk and has joined again. The old self has forgotten its votes
-    /// and entries. That does no harm, because nobody can speak under the old id any more.
+    /// Removes the old id of a member that lost its disk and has joined again under a new id. The votes and log entries
+    /// of the old id are lost. That is safe, because no node can use the old id any more.
     pub(super) fn retire_node(&mut self, retire: &RetireNode) -> Result {
         let node = retire.node;
         let newcomer = retire.newcomer;
-        // A removal, or a new address of one of both, may have been committed since the leader looked.
+        // Since the leader proposed this, either member may have been removed or have changed its address.
         let Some(old) = self.old_self(newcomer).filter(|old| old.id == node) else { return Ok(Outcome::Unchanged) };
-        // Not `replaced_by`: the newcomer has none of the output that the old self held.
+
+        // Do not set `replaced_by`: the new member has none of the job output that the old one held.
         self.retire(old.clone());
         self.emit(&Event::NodeReplaced { node, replacement: newcomer });
         self.detach_workers_of(node);
@@ -149,11 +157,13 @@ impl State {
         if hello.start_counter <= member.start_counter {
             return Ok(Outcome::Unchanged);
         }
+
         validate::node(&hello.address, &hello.version)?;
         let required = self.feature_level();
         if hello.feature_level < required {
             return Err(Refusal::FeatureLevel { offered: hello.feature_level, required });
         }
+
         let mut member = member.clone();
         member.address.clone_from(&hello.address);
         member.version.clone_from(&hello.version);
@@ -164,7 +174,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Removes a node for good: its requests are refused, and its id is never reused. Workers whose streams the node
+    /// Removes a node permanently: its requests are refused, and its id is never reused. Workers whose streams the node
     /// held are disconnected, because the node can no longer report that itself.
     pub(super) fn remove_node(&mut self, context: Context, node: NodeId) -> Result {
         let member = self.member(node).ok_or(Refusal::UnknownNode { node })?;
@@ -174,6 +184,7 @@ impl State {
         if self.members().filter(|member| member.removed_at.is_none()).count() <= 1 {
             return Err(Refusal::LastMember);
         }
+
         self.retire(member.clone());
         self.emit(&Event::NodeRemoved { node, by: context.caller });
         self.detach_workers_of(node);
@@ -211,19 +222,19 @@ impl State {
         }
         let lowest =
             self.members().filter(|member| member.removed_at.is_none()).map(|member| member.feature_level).min();
-        match lowest {
-            Some(offered) if offered < level => Err(Refusal::FeatureLevel { offered, required: level }),
-            _ => {
-                let renames_limits =
-                    (cluster.feature_level + 1..=level).contains(&crate::model::limit::CANONICAL_NAMES_LEVEL);
-                let cluster = Cluster { feature_level: level, ..cluster.clone() };
-                self.put_cluster(cluster);
-                if renames_limits {
-                    self.canonicalize_limits();
-                }
-                self.emit(&Event::FeatureLevelRaised { level, by: context.caller });
-                Ok(Outcome::Done)
-            }
+        if let Some(offered) = lowest
+            && offered < level
+        {
+            return Err(Refusal::FeatureLevel { offered, required: level });
         }
+
+        let renames_limits = (cluster.feature_level + 1..=level).contains(&CANONICAL_NAMES_LEVEL);
+        let cluster = Cluster { feature_level: level, ..cluster.clone() };
+        self.put_cluster(cluster);
+        if renames_limits {
+            self.canonicalize_limits();
+        }
+        self.emit(&Event::FeatureLevelRaised { level, by: context.caller });
+        Ok(Outcome::Done)
     }
 }

@@ -40,12 +40,14 @@ mod workers;
 
 use serde::de::DeserializeOwned;
 
+use self::{ending::RunDetails, providers::IfBusy, scheduling::CapacityCheck};
 use crate::command::{Command, Envelope, JobFinished, SchedulerChange, SubmitOnTerms};
 use crate::format::{
     invalid::Invalid,
     more::{Field, Fields, More},
 };
 use crate::model::{
+    gang::Assignment,
     ids::{Caller, Millis},
     outcome::{Outcome, Refusal},
 };
@@ -58,9 +60,9 @@ pub(crate) use scheduling::MAX_AHEAD;
 /// From this feature level on, every command with a malformed field is rejected.
 const STRICT_FIELDS_LEVEL: u32 = 4;
 
-type Result = std::result::Result<Outcome, Refusal>;
+type Result<T = Outcome> = std::result::Result<T, Refusal>;
 
-/// The place of a command in the log, and its caller.
+/// The position of a command in the log, and its caller.
 #[derive(Clone, Copy, Debug)]
 struct Context {
     /// Log index of the command's entry. It becomes the fence of an attempt and the age of a job.
@@ -76,11 +78,12 @@ impl State {
     pub fn apply(&mut self, index: u64, offset: u32, at: Millis, envelope: &Envelope) -> Outcome {
         self.events.begin(index);
         self.advance(at);
+
         let context = Context { index, offset, caller: envelope.caller };
         match self.dispatch(context, &envelope.command) {
             Ok(outcome) => {
                 self.admit_pipelines();
-                // `SettleNeeds` has settled its share, and has used the places in the queue that this would give.
+                // `SettleNeeds` has already settled a batch. A second batch would reuse the same queue positions.
                 if !matches!(envelope.command, Command::SettleNeeds { .. }) {
                     self.settle(context, needs::AT_ONCE);
                 }
@@ -91,8 +94,8 @@ impl State {
         }
     }
 
-    /// Reads a field that nodes of level 3 ignore if it is malformed. All replicas must agree, so it is rejected only from
-    /// [`STRICT_FIELDS_LEVEL`] on.
+    /// Reads a field that nodes of level 3 ignore if it is malformed. All replicas must agree, so a malformed value is
+    /// rejected only from [`STRICT_FIELDS_LEVEL`] on.
     fn level_3_field<F: Fields, T: DeserializeOwned>(
         &self,
         more: &More<F>,
@@ -109,6 +112,7 @@ impl State {
             return self.initialise(context, init);
         }
         self.check_caller(context, command)?;
+
         match command {
             Command::Init(_) => Err(Refusal::WrongClusterState),
             Command::NodeHello(hello) => self.node_hello(hello),
@@ -129,11 +133,11 @@ impl State {
             Command::CancelJob { job, reason } => self.cancel_job(context, *job, reason),
             Command::RemoveJobs { jobs } => self.remove_jobs(context, jobs),
 
-            Command::Assign { job, attempt, on, heartbeat, choice } => {
-                self.assign(context, (*job, *attempt), (*on, *heartbeat), *choice)
+            &Command::Assign { job, attempt, on, heartbeat, choice } => {
+                self.assign(context, job, attempt, Assignment { on, heartbeat, choice }, CapacityCheck::Free)
             }
-            Command::AssignAhead { job, attempt, on, heartbeat, choice, more: _ } => {
-                self.assign_ahead(context, (*job, *attempt), (*on, *heartbeat), *choice)
+            &Command::AssignAhead { job, attempt, on, heartbeat, choice, more: _ } => {
+                self.assign(context, job, attempt, Assignment { on, heartbeat, choice }, CapacityCheck::Total)
             }
             Command::AttemptLost { attempt } => self.attempt_lost(*attempt),
             Command::AttemptOverdue { attempt } => self.attempt_overdue(*attempt),
@@ -151,10 +155,10 @@ impl State {
             }
             Command::JobResult { attempt, by, reason, log, part } => {
                 let (reason, _) = self.with_outputs(attempt.job, reason, None);
-                self.job_result(*attempt, *by, &reason, *log, *part)
+                self.job_result(*attempt, *by, &reason, *log, *part, RunDetails::default())
             }
-            Command::JobFinished(it) => {
-                self.with_bundle(it.more.get(JobFinished::BUNDLE)?, None, |state| state.job_finished(it))
+            Command::JobFinished(finished) => {
+                self.with_bundle(finished.more.get(JobFinished::BUNDLE)?, None, |state| state.job_finished(finished))
             }
             Command::PlaceLog { attempt, part } => self.place_log(*attempt, *part),
 
@@ -196,7 +200,9 @@ impl State {
             Command::WorkerExited { worker, message, more } => {
                 self.worker_exited(*worker, message, more.has(Command::TAKEN_AWAY))
             }
-            Command::ReleaseWorker { worker, more } => self.release_worker(*worker, more.has(Command::DRAIN)),
+            Command::ReleaseWorker { worker, more } => {
+                self.release_worker(*worker, if more.has(Command::DRAIN) { IfBusy::Drain } else { IfBusy::Refuse })
+            }
             Command::WorkerGone { worker, more: _ } => self.worker_gone(*worker),
             Command::FailJobs { jobs, more, .. } if more.has(Command::ALL_UNFIT) => self.fail_declined(jobs),
             Command::FailJobs { jobs, message, more } => self.fail_jobs(jobs, message, more.has(Command::TOO_LATE)),
@@ -212,16 +218,17 @@ impl State {
             Command::StartPipeline(start) => self.start_pipeline(context, start),
             Command::SettleNeeds { more } => Ok(self.settle_needs(context, more.get(Command::ADMIT)?.as_deref())),
             Command::RemovePipelines { pipelines, more: _ } => self.remove_pipelines(context, pipelines),
-            Command::SubmitOnTerms(it) => {
-                let bundle = it.more.get(SubmitOnTerms::BUNDLE)?;
-                self.with_bundle(bundle, context.caller.user(), |state| state.submit_on_terms(context, it))
+            Command::SubmitOnTerms(submit) => {
+                let bundle = submit.more.get(SubmitOnTerms::BUNDLE)?;
+                self.with_bundle(bundle, context.caller.user(), |state| state.submit_on_terms(context, submit))
             }
             Command::HoldJob { job, more: _ } => self.hold_job(context, *job),
             Command::StartJob(start) => self.start_job(context, start),
 
             Command::AddEntries(add) => self.add_entries(context, add),
-            Command::StartTask { array, on, heartbeat, choice, ahead, more: _ } => {
-                self.start_task(context, *array, (*on, *heartbeat), *choice, *ahead)
+            &Command::StartTask { array, on, heartbeat, choice, ahead, more: _ } => {
+                let check = if ahead { CapacityCheck::Total } else { CapacityCheck::Free };
+                self.start_task(context, array, Assignment { on, heartbeat, choice }, check)
             }
             Command::StartRound { gang, round, members, more: _ } => self.start_round(context, *gang, *round, members),
             Command::CancelTasks { array, more } => match more.get(Command::ONE_TASK)? {

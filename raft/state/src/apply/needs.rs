@@ -1,35 +1,34 @@
 //! Settles a job's dependencies when its upstream jobs have ended, and starts pipelines that have a file.
 
-use super::{Context, Result};
+use super::{Context, Result, scheduling::out_of_date};
 use crate::command::{StartPipeline, Submission, validate};
 use crate::format::invalid::check;
 use crate::model::{
     agent,
     array::{Array, MAX_TASKS},
     events::{End, Event},
+    files::JobFiles,
     gang,
     ids::{JobId, PipelineId},
     job::{Job, JobState, Reason, finish},
     needs::{ANCESTRY_LEVEL, Dependent, Needs, PipelineFile, Planned, When, rest_of, start_of, undone_key},
     outcome::{Outcome, Refusal},
     pipeline::{Hold, Pipeline, PipelineState, Terms},
+    spec::JobSpec,
 };
 use crate::state::State;
 
-/// How many needs each command settles besides its own work.
+/// How many dependencies each command settles in addition to its own work.
 pub(super) const AT_ONCE: usize = 10;
-/// How many needs [`State::settle_needs`] settles.
+/// How many dependencies [`State::settle_needs`] settles.
 const PER_COMMAND: usize = 1_000;
-/// The first place in the queue ([`State::released`]) for jobs whose needs are settled. The ones before it are for tasks.
+/// The first `place` in [`State::released`] for jobs whose dependencies are settled. Lower places are for tasks.
 const FIRST_PLACE: u32 = MAX_TASKS + 1;
 
 impl State {
-    /// Checks that a job may have these needs. The jobs of a planned pipeline come before it starts, and in any order.
-    pub(super) fn check_needs(
-        &self,
-        pipeline: Option<PipelineId>,
-        needs: Option<&Needs>,
-    ) -> std::result::Result<(), Refusal> {
+    /// Checks that a job may have these dependencies. The jobs of a planned pipeline are submitted before it starts and
+    /// in any order, so their upstream jobs need not exist yet.
+    pub(super) fn check_needs(&self, pipeline: Option<PipelineId>, needs: Option<&Needs>) -> Result<()> {
         match (self.planned(pipeline), needs) {
             (Some(planned), needs) => {
                 let is_part = needs.is_some() && !planned.started;
@@ -41,40 +40,41 @@ impl State {
             }
             (None, Some(needs)) => {
                 check(!needs.after_rest, "depends_on", "jobs")?;
-                needs.jobs.iter().try_for_each(|job| self.known_job(*job).map(drop))?;
+                for job in &needs.jobs {
+                    self.known_job(*job)?;
+                }
             }
             (None, None) => {}
         }
         Ok(())
     }
 
-    /// Inserts a new job or array with its needs, and skips it if they have decided that already.
+    /// Inserts a new job or array with its dependencies. The job is skipped at once if its upstream jobs have all ended
+    /// and rule it out.
+    ///
     /// `priority` is a changed priority, which a retry inherits.
     pub(super) fn insert_submission(&mut self, job: Job, new: Submission, array: Option<Array>, priority: Option<i32>) {
         let Submission { pipeline, description, hold: is_held, needs, queuing, files, .. } = new;
-        let mut spec = new.job.spec;
-        if let Some(files) = &files {
-            spec = self.spec_with(spec, &files.bundles, files.inputs.iter());
-            if files.has_exclusions() {
-                agent::require(&mut spec.extras.get_or_insert_default().constraints, agent::EXCLUSIONS);
-            }
-        }
+        let mut spec = self.spec_for_new_job(new.job.spec, files.as_ref());
         if new.machines.is_some() {
             gang::keep_off_pools(&mut spec);
         }
-        let spec = &spec;
         let id = job.id;
         let by = job.owner;
         let array = array.or_else(|| Some(Array::gang(id, new.machines?)));
         let job = Job { not_before: self.not_before_for(queuing.start_at), ..job };
+
+        // Collect the job's options.
         let hold = is_held.then_some(Hold { by, since: self.stamp(), fresh: true });
-        let terms = Terms { job: id, pipeline, description, hold, priority, ..Terms::default() };
-        let terms = terms.with(Terms::CONDITION, new.condition.as_ref()).with(Terms::ATTENDED, new.attended.as_ref());
-        let terms = terms.with(Terms::WARM, &new.warm).with(Terms::SETUP_TIMEOUT, &new.setup_timeout_ms);
-        let terms =
-            terms.with(Terms::MACHINES, &new.machines).with(Terms::CAPTURED, new.has_captured_env.then_some(&()));
-        let terms = terms.with(Terms::EXCLUSIVE, new.is_exclusive.then_some(&()));
-        let terms = terms.with(Terms::ROLLBACK, new.undoes.as_ref().map(|undoes| &undoes.has_earlier_work));
+        let terms = Terms { job: id, pipeline, description, hold, priority, ..Terms::default() }
+            .with(Terms::CONDITION, new.condition.as_ref())
+            .with(Terms::ATTENDED, new.attended.as_ref())
+            .with(Terms::WARM, &new.warm)
+            .with(Terms::SETUP_TIMEOUT, &new.setup_timeout_ms)
+            .with(Terms::MACHINES, &new.machines)
+            .with(Terms::CAPTURED, new.has_captured_env.then_some(&()))
+            .with(Terms::EXCLUSIVE, new.is_exclusive.then_some(&()))
+            .with(Terms::ROLLBACK, new.undoes.as_ref().map(|undoes| &undoes.has_earlier_work));
         for undone in new.undoes.iter().flat_map(|undoes| &undoes.jobs) {
             self.record_dependency(*undone, undone_key(id));
         }
@@ -83,22 +83,27 @@ impl State {
             None => terms.with(Terms::CHARGED_TEAM, &self.team_to_charge(by, new.charged_team, pipeline)),
         };
         let mut terms = self.with_queuing(terms, queuing);
-        let planned = terms.pipeline.and_then(|id| self.pipeline(id)).filter(|it| it.planned().is_some());
+
+        // Record the dependencies, and find the upstream jobs that have not ended.
+        let planned = terms.pipeline.and_then(|id| self.pipeline(id)).filter(|pipeline| pipeline.planned().is_some());
         let has_ancestry = planned.map_or(self.feature_level() >= ANCESTRY_LEVEL, Pipeline::has_ancestry);
         let is_planned = planned.is_some();
         if has_ancestry && !is_planned {
-            needs.iter().flat_map(|needs| &needs.jobs).for_each(|earlier| self.record_dependency(*earlier, id));
+            for earlier in needs.iter().flat_map(|needs| &needs.jobs) {
+                self.record_dependency(*earlier, id);
+            }
         }
-        let needs = needs.map(|needs| self.open_needs(terms.pipeline, needs));
-        if let Some((dependent, _)) = &needs {
+        let waiting = needs.map(|needs| self.open_needs(terms.pipeline, needs));
+        if let Some((dependent, _)) = &waiting {
             terms = Terms { open_needs: dependent.open, ..terms }.with(Terms::DEPENDENT, dependent);
             if has_ancestry {
                 terms = terms.with(Terms::ANCESTRY, &());
             }
         }
+
         match array {
-            Some(array) => self.insert_array(job, spec, terms, array),
-            None => self.insert_job(job, spec, Some(terms)),
+            Some(array) => self.insert_array(job, &spec, terms, array),
+            None => self.insert_job(job, &spec, Some(terms)),
         }
         if let Some(files) = files {
             self.attach_files(id, files, spec.name.as_deref());
@@ -108,28 +113,48 @@ impl State {
         } else if !is_planned {
             self.started_in_pipeline(id);
         }
-        let Some((dependent, open)) = needs else { return };
-        open.into_iter().for_each(|earlier| self.put_need(earlier, id));
-        if let Some(why) = (dependent.open == 0).then(|| self.why_not_run(id, &dependent, has_ancestry)).flatten() {
+
+        // Wait for the open upstream jobs. If there are none, decide now whether the job runs.
+        let Some((dependent, open)) = waiting else { return };
+        for earlier in open {
+            self.put_need(earlier, id);
+        }
+        if dependent.open == 0
+            && let Some(why) = self.why_not_run(id, &dependent, has_ancestry)
+        {
             self.skip(id, why);
         }
     }
 
-    /// The needs of a new job: what its terms say of them, and the jobs that still have to end.
+    /// Adds the storage and the agent version that a new job's files require to its spec.
+    fn spec_for_new_job(&self, spec: JobSpec, files: Option<&JobFiles>) -> JobSpec {
+        let Some(files) = files else { return spec };
+        let mut spec = self.spec_with(spec, &files.bundles, files.inputs.iter());
+        if files.has_exclusions() {
+            agent::require(&mut spec.extras.get_or_insert_default().constraints, agent::EXCLUSIONS);
+        }
+        spec
+    }
+
+    /// Resolves the dependencies of a new job. Returns its dependency state, and the upstream jobs that have not ended.
     fn open_needs(&self, pipeline: Option<PipelineId>, needs: Needs) -> (Dependent, Vec<JobId>) {
         let Needs { jobs, after_rest, when, comparisons, allow_failure, uses_values } = needs;
         let planned = pipeline.filter(|_| self.planned(pipeline).is_some());
+
         let mut open = Vec::new();
         let mut failed = None;
-        for earlier in jobs.into_iter().chain(planned.filter(|_| after_rest).map(rest_of)) {
+        let rest_of_pipeline = planned.filter(|_| after_rest).map(rest_of);
+        for earlier in jobs.into_iter().chain(rest_of_pipeline) {
             match self.end_of(earlier) {
                 None => open.push(earlier),
                 Some(end) => failed = failed.or(end),
             }
         }
+        // No job of a planned pipeline may run before the pipeline has started.
         if let Some(pipeline) = planned.filter(|_| open.is_empty()) {
             open.push(start_of(pipeline));
         }
+
         let dependent = Dependent {
             open: u32::try_from(open.len()).unwrap_or(u32::MAX),
             failed,
@@ -142,12 +167,12 @@ impl State {
         (dependent, open)
     }
 
-    /// Whether jobs wait only for the next command, whichever it is. The leader then proposes `SettleNeeds`.
+    /// Whether settling work is left that any next command would continue. The leader then proposes `SettleNeeds`.
     pub(crate) fn is_unsettled(&self) -> bool {
         !self.indexes.settling.is_empty() || self.next_admission().is_some()
     }
 
-    /// Gives the `admitted` pipelines their limits, and settles needs of jobs that have ended.
+    /// Grants the `admitted` pipelines their limits, and settles dependencies on jobs that have ended.
     pub(super) fn settle_needs(&mut self, context: Context, admitted: Option<&[PipelineId]>) -> Outcome {
         if let Some(chosen) = admitted {
             self.admit_chosen(chosen);
@@ -157,8 +182,8 @@ impl State {
         if is_idle { Outcome::Unchanged } else { Outcome::Done }
     }
 
-    /// Settles at most so many needs. Each job that enters the queue gets a place of its own. What is skipped has ended,
-    /// too, so its needs are next.
+    /// Settles up to `most` dependencies. Each job that enters the queue gets its own position. A skipped job has ended
+    /// too, so its dependents are settled in turn.
     pub(super) fn settle(&mut self, context: Context, most: usize) {
         for place in (FIRST_PLACE..).take(most) {
             let Some(earlier) = self.indexes.settling.get_min().copied() else { return };
@@ -171,26 +196,31 @@ impl State {
         }
     }
 
+    /// Counts down the open dependencies of a job. After the last one, the job is queued or skipped.
     fn one_need_less(&mut self, context: Context, id: JobId, failed: Option<JobId>, place: u32) {
         let waits = self.job(id).is_some_and(|job| job.state == JobState::Pending);
         let Some(terms) = self.terms(id).filter(|terms| waits || terms.has_ancestry()).cloned() else { return };
         let Some(mut dependent) = terms.dependent() else { return };
+
         let before = dependent.open;
         dependent.open = if crate::armed!("bug::first-need-releases") { 0 } else { before.saturating_sub(1) };
         dependent.failed = dependent.failed.or(failed);
         let open_needs = terms.open_needs.saturating_sub(before - dependent.open);
         let terms = Terms { open_needs, ..terms }.with(Terms::DEPENDENT, &dependent);
+
         if !waits || dependent.open > 0 {
             self.update_terms(terms, None);
-            // The end of a job that was cancelled early counts when its last ancestor has ended.
+            // If the job was cancelled early, its dependents learn of that only after its last ancestor has ended.
             return self.may_settle(id);
         }
+
         if let Some(why) = self.why_not_run(id, &dependent, terms.has_ancestry()) {
             if terms.has_ancestry() {
                 self.update_terms(terms, None);
             }
             return self.skip(id, why);
         }
+
         let released = Some(self.released((context.index, context.offset), place));
         let spec = self.spec_with_known_inputs(id);
         self.update_terms(Terms { released, ..terms }, spec.as_ref());
@@ -198,7 +228,8 @@ impl State {
         self.started_in_pipeline(id);
     }
 
-    /// As [`State::why_skipped`], but no condition hides the failure of an ancestor, and a rollback needs something to undo.
+    /// Like [`State::why_skipped`], with two more rules: a skipped job always passes on the failure of an ancestor, and
+    /// a rollback is skipped if it has nothing to undo.
     fn why_not_run(&self, id: JobId, dependent: &Dependent, has_ancestry: bool) -> Option<Reason> {
         match self.why_skipped(id, dependent) {
             Some(Reason::Skipped { .. }) if has_ancestry => Some(Reason::Skipped { failed: dependent.failed }),
@@ -207,7 +238,7 @@ impl State {
         }
     }
 
-    /// Why a job does not run although all that it needs has ended; `None`: it runs.
+    /// Why a job is skipped after all its upstream jobs have ended; `None` if it runs.
     fn why_skipped(&self, id: JobId, dependent: &Dependent) -> Option<Reason> {
         let runs = match dependent.when {
             When::Success if dependent.failed.is_some() => return Some(Reason::Skipped { failed: dependent.failed }),
@@ -230,7 +261,7 @@ impl State {
         self.emit(&Event::JobEnded { job: id, attempt: 0, worker: None, state, end });
     }
 
-    /// Starts a pipeline with a file, if all of its jobs are there.
+    /// Starts a pipeline with a file, if all its jobs have been submitted.
     pub(super) fn start_pipeline(&mut self, context: Context, start: &StartPipeline) -> Result {
         let id = start.pipeline;
         self.check_not_cancelled(Some(id))?;
@@ -244,8 +275,9 @@ impl State {
         }
         let there = pipeline.jobs.all;
         if there != start.jobs {
-            return Err(Refusal::OutOfDate { why: format!("{there} of {} jobs have been submitted", start.jobs) });
+            return Err(out_of_date(&format!("{there} of {} jobs have been submitted", start.jobs)));
         }
+
         self.put_pipeline_file(id, PipelineFile { body: start.file.clone(), more: start.more.clone() });
         let now = self.stamp();
         let is_retry = pipeline.has_ancestry() && planned.retry_of.is_some();
@@ -256,8 +288,11 @@ impl State {
         if is_retry {
             self.reopen_run(id.0);
         }
+
         self.emit(&Event::PipelineStarted { pipeline: id });
-        group.into_iter().for_each(|group| self.replace_pipelines(context, group));
+        if let Some(group) = group {
+            self.replace_pipelines(context, group);
+        }
         Ok(Outcome::Done)
     }
 }

@@ -35,35 +35,64 @@ impl State {
                 Err(Refusal::PipelineMismatch { pipeline })
             };
         }
+
         self.check_id(JobId(create.pipeline.0))?;
         let planned = self.level_3_field(&create.more, CreatePipeline::PLANNED)?;
+        let retry_of = planned.flatten();
         let has_ancestry = create.more.has(CreatePipeline::ANCESTRY);
         if has_ancestry {
-            // Of two requests to retry a pipeline, the second one joins the first.
-            let retry = planned.flatten().and_then(|of| self.retry_of_pipeline(self.pipeline(of)?));
+            // An existing retry is returned, so that two requests do not retry a pipeline twice.
+            let retry = retry_of.and_then(|of| self.retry_of_pipeline(self.pipeline(of)?));
             if let Some(retry) = retry {
                 return Ok(Outcome::PipelineCreated { pipeline: retry.id, existing: true });
             }
             let is_free = [start_of, rest_of].iter().all(|part| self.job(part(create.pipeline)).is_none());
             check(is_free, "id", "a new UUIDv7")?;
         }
-        let resumed = planned.flatten().filter(|_| has_ancestry);
+        let resumed = retry_of.filter(|_| has_ancestry);
         self.check_run(create.pipeline, resumed)?;
+
+        // Validate the options.
         let limits = create.more.get(CreatePipeline::LIMITS)?.unwrap_or_default();
-        check(limits.is_empty() || (has_ancestry && planned.is_some()), "limits", "a pipeline with a file")?;
+        let is_planned_with_ancestry = has_ancestry && planned.is_some();
+        check(limits.is_empty() || is_planned_with_ancestry, "limits", "a pipeline with a file")?;
         Queuing { limits: limits.clone(), ..Queuing::default() }.check()?;
         let of_jobs = create.more.get(CreatePipeline::JOB_LIMITS)?.unwrap_or_default();
         check_job_limits(&of_jobs)?;
         check(self.pipelines.len() < MAX_PIPELINES, "pipeline", "at most 100,000 pipelines")?;
         let labels = create.more.get(CreatePipeline::LABELS)?;
         let replace = create.more.get(CreatePipeline::REPLACE)?;
-        check(replace.is_none() || (has_ancestry && planned.is_some()), "replace", "a pipeline with a file")?;
-        let retried = planned.flatten().and_then(|of| self.pipeline(of)).map(|of| ("pipeline", of.team()));
-        let team = self.checked_team(create.more.get(CreatePipeline::TEAM)?, retried)?;
-        let charged =
-            self.team_to_charge(context.caller, create.more.get(CreatePipeline::CHARGED_TEAM)?, planned.flatten());
+        check(replace.is_none() || is_planned_with_ancestry, "replace", "a pipeline with a file")?;
+
+        let retried_team = retry_of.and_then(|of| self.pipeline(of)).map(|of| ("pipeline", of.team()));
+        let team = self.checked_team(create.more.get(CreatePipeline::TEAM)?, retried_team)?;
+        let charged = self.team_to_charge(context.caller, create.more.get(CreatePipeline::CHARGED_TEAM)?, retry_of);
+
+        let has_shared_needs = is_planned_with_ancestry && self.feature_level() >= SHARED_NEEDS_LEVEL;
+        let mut pipeline = self
+            .new_pipeline_row(context, create)
+            .with(Pipeline::ANCESTRY, has_ancestry.then_some(&()))
+            .with(Pipeline::SHARED_NEEDS, has_shared_needs.then_some(&()))
+            .with(Pipeline::ROLLBACK_RULES, create.more.has(CreatePipeline::ROLLBACK_RULES).then_some(&()))
+            .with(Pipeline::LABELS, &labels)
+            .with(Pipeline::REPLACE, &replace)
+            .with(Pipeline::CHARGED_TEAM, &charged.filter(|_| team.is_none()))
+            .with(Pipeline::PLANNED, &planned.map(|retry_of| Planned { retry_of, ..Planned::default() }))
+            .with(Pipeline::TEAM, &team);
+        if !limits.is_empty() {
+            pipeline = pipeline.with(Pipeline::LIMITS, &limits).with(Pipeline::JOB_LIMITS, &of_jobs);
+        }
+
+        self.put_pipeline(pipeline);
+        self.take_over_run(create.pipeline, resumed);
+        self.emit(&Event::PipelineCreated { pipeline: create.pipeline, by: context.caller });
+        Ok(Outcome::PipelineCreated { pipeline: create.pipeline, existing: false })
+    }
+
+    /// The row of a new pipeline, without extension fields.
+    fn new_pipeline_row(&self, context: Context, create: &CreatePipeline) -> Pipeline {
         let now = self.stamp();
-        let mut pipeline = Pipeline {
+        Pipeline {
             id: create.pipeline,
             name: create.name.clone(),
             description: create.description.clone(),
@@ -81,36 +110,18 @@ impl State {
             last: None,
             removed_at: None,
             more: More::default(),
-        };
-        if has_ancestry {
-            pipeline = pipeline.with(Pipeline::ANCESTRY, &());
         }
-        if has_ancestry && planned.is_some() && self.feature_level() >= SHARED_NEEDS_LEVEL {
-            pipeline = pipeline.with(Pipeline::SHARED_NEEDS, &());
-        }
-        if create.more.has(CreatePipeline::ROLLBACK_RULES) {
-            pipeline = pipeline.with(Pipeline::ROLLBACK_RULES, &());
-        }
-        if !limits.is_empty() {
-            pipeline = pipeline.with(Pipeline::LIMITS, &limits).with(Pipeline::JOB_LIMITS, &of_jobs);
-        }
-        pipeline = pipeline.with(Pipeline::LABELS, &labels).with(Pipeline::REPLACE, &replace);
-        pipeline = pipeline.with(Pipeline::CHARGED_TEAM, &charged.filter(|_| team.is_none()));
-        let planned = planned.map(|retry_of| Planned { retry_of, ..Planned::default() });
-        self.put_pipeline(pipeline.with(Pipeline::PLANNED, &planned).with(Pipeline::TEAM, &team));
-        self.take_over_run(create.pipeline, resumed);
-        self.emit(&Event::PipelineCreated { pipeline: create.pipeline, by: context.caller });
-        Ok(Outcome::PipelineCreated { pipeline: create.pipeline, existing: false })
     }
 
-    /// The pipeline with the id of a request, or with the caller's idempotency key.
+    /// The existing pipeline that has the request's id or the caller's idempotency key.
     pub(super) fn known_creation(&self, caller: Caller, create: &CreatePipeline) -> Option<&Pipeline> {
         let by_key = || self.indexes.pipeline_keys.get(&(caller, create.idempotency_key.as_deref()?.into()));
         self.pipelines.get(&create.pipeline).or_else(|| self.pipelines.get(by_key()?))
     }
 
-    /// Cancels a pipeline, so that it gets no more jobs, and the next of its jobs that have not ended. Those that always
-    /// run are spared, and so is a rollback that is due, unless `all`. The caller repeats the command until it changes nothing.
+    /// Cancels a pipeline, so that it gets no more jobs, and the next batch of its unfinished jobs. Unless `all` is set,
+    /// this spares jobs that always run and a rollback that is due. The caller repeats the command until it changes
+    /// nothing.
     pub(super) fn cancel_pipeline(&mut self, context: Context, id: PipelineId, reason: &str, all: bool) -> Result {
         check(reason.len() <= 256, "reason", "at most 256 bytes")?;
         let pipeline = self.known_pipeline(id)?;
@@ -118,6 +129,7 @@ impl State {
         if pipeline.is_complete() && self.feature_level() >= ANCESTRY_LEVEL {
             return Ok(Outcome::Unchanged);
         }
+
         if news {
             let now = self.stamp();
             let spares = !all && pipeline.has_rollback_rules() && self.is_handling_failure(pipeline);
@@ -131,10 +143,13 @@ impl State {
             if is_abandoned {
                 // Jobs that have ended do not wait for their ancestors any more.
                 let jobs: Vec<JobId> = self.pipeline_jobs(id, None).map(|job| job.id).collect();
-                jobs.into_iter().for_each(|job| self.may_settle(job));
+                for job in jobs {
+                    self.may_settle(job);
+                }
             }
             self.emit(&Event::PipelineCancelled { pipeline: id, by: context.caller });
         }
+
         let jobs = self.to_cancel(self.known_pipeline(id)?, all, MAX_CANCELS);
         for job in &jobs {
             self.cancel_job(context, *job, reason)?;
@@ -142,11 +157,11 @@ impl State {
         Ok(if news || !jobs.is_empty() { Outcome::Done } else { Outcome::Unchanged })
     }
 
-    /// Cancels a pipeline for the sake of a later one, unless it is rolling back. Handlers that are due still run.
+    /// Cancels a pipeline that a newer one replaces, unless it is rolling back. Failure handlers that are due still run.
     pub(super) fn cancel_replaced(&mut self, context: Context, id: PipelineId, reason: &str) -> Result {
         check(reason.len() <= 256, "reason", "at most 256 bytes")?;
         let pipeline = self.known_pipeline(id)?;
-        // After the first command, the cancelled jobs would make every handler due.
+        // Only the first command may spare handlers: afterwards, the cancelled jobs would make every handler due.
         if pipeline.state != PipelineState::Cancelled {
             if self.is_handling_failure(pipeline) {
                 return Ok(Outcome::Unchanged);
@@ -156,20 +171,23 @@ impl State {
         self.cancel_pipeline(context, id, reason, false)
     }
 
-    /// Keeps a cancellation from the handlers that are due now.
+    /// Exempts the failure handlers that are due now from the pipeline's cancellation.
     fn spare_due_handlers(&mut self, id: PipelineId) {
-        let due = self.pipeline(id).filter(|it| it.has_rollback_rules()).map(|it| self.due_handlers(it));
-        for terms in due.into_iter().flatten().filter_map(|job| self.terms(job)).cloned().collect::<Vec<_>>() {
+        let Some(pipeline) = self.pipeline(id).filter(|pipeline| pipeline.has_rollback_rules()) else { return };
+        let handlers: Vec<_> =
+            self.due_handlers(pipeline).into_iter().filter_map(|job| self.terms(job)).cloned().collect();
+        for terms in handlers {
             self.update_terms(terms.with(Terms::SPARED, &()), None);
         }
     }
 
-    /// Cancels the active pipelines of a group that are older than its newest one. A retry replaces none. The scheduler goes on
-    /// with jobs for which one command is not enough.
+    /// Cancels the active pipelines of a group that are older than its newest one. A retry replaces no pipeline. If there
+    /// are too many jobs for one command, the scheduler cancels the rest later.
     pub(super) fn replace_pipelines(&mut self, context: Context, group: Group) {
         let active: Vec<_> = self.indexes.admission.replaceable(group).filter_map(|id| self.pipeline(id)).collect();
         let replaces = |pipeline: &&&Pipeline| pipeline.planned().is_some_and(|planned| planned.retry_of.is_none());
         let Some(newest) = active.iter().filter(replaces).max_by_key(|pipeline| pipeline.position()) else { return };
+
         let reason = format!("replaced by pipeline {}", newest.id);
         let older = active.iter().filter(|it| it.position() < newest.position());
         for id in older.map(|it| it.id).collect::<Vec<_>>() {
@@ -178,14 +196,14 @@ impl State {
         }
     }
 
-    /// Below [`SCHEDULED_PIPELINES_LEVEL`], pipelines take their limits after each command.
+    /// Below [`SCHEDULED_PIPELINES_LEVEL`], grants waiting pipelines their limits. Runs after each command.
     pub(super) fn admit_pipelines(&mut self) {
         while let Some(pipeline) = self.next_admission().cloned() {
             self.put_pipeline(pipeline.with(Pipeline::ADMITTED, &()));
         }
     }
 
-    /// Gives pipelines the limits that the scheduler has chosen them for, if it is still their turn.
+    /// Grants the pipelines that the scheduler has chosen their limits, if they are still next in line.
     pub(super) fn admit_chosen(&mut self, chosen: &[PipelineId]) {
         let in_turn = self.indexes.admission.in_turn().into_iter().filter(|(.., id)| chosen.contains(id));
         for pipeline in in_turn.filter_map(|(.., id)| self.pipeline(id)).cloned().collect::<Vec<_>>() {
@@ -211,6 +229,7 @@ impl State {
     /// command, the pipeline disappears at once, and the next command removes more of its jobs.
     pub(super) fn remove_pipelines(&mut self, context: Context, pipelines: &[PipelineId]) -> Result {
         check(pipelines.len() <= MAX_REMOVALS, "pipelines", "at most 1,000 at once")?;
+
         let mut changed = false;
         let mut removed = 0;
         for id in pipelines {
@@ -223,6 +242,7 @@ impl State {
             if pipeline.is_empty_shell() && self.keeps_key(&pipeline) {
                 continue;
             }
+
             changed = true;
             let keeps_key = self.keeps_key(&pipeline);
             let jobs: Vec<JobId> =
@@ -234,6 +254,7 @@ impl State {
                     break;
                 }
             }
+
             let Some(rest) = self.pipelines.get(id).cloned() else { continue };
             if rest.jobs.all == 0 && !keeps_key {
                 self.delete_pipeline(*id);
@@ -243,6 +264,7 @@ impl State {
             }
             self.may_be_orphan(Owner::Run(*id));
         }
+
         if !changed {
             return Ok(Outcome::Unchanged);
         }
@@ -253,7 +275,7 @@ impl State {
         Ok(Outcome::Removed { jobs })
     }
 
-    /// Whether the row of a removed pipeline stays, so that its idempotency key makes no other one.
+    /// Whether the row of a removed pipeline stays, so that its idempotency key cannot create a second pipeline.
     fn keeps_key(&self, pipeline: &Pipeline) -> bool {
         let until = pipeline.removed_at.unwrap_or(self.stamp()).plus(IDEMPOTENCY_KEY_TTL_MS);
         pipeline.idempotency_key.is_some()
@@ -262,10 +284,11 @@ impl State {
             && until > self.stamp()
     }
 
-    /// Records that a job was started, if it belongs to a pipeline.
+    /// Updates a job's pipeline, if it has one, after the job was started.
     pub(super) fn started_in_pipeline(&mut self, job: JobId) {
         let pipeline = self.terms(job).and_then(|terms| terms.pipeline).and_then(|id| self.pipeline(id));
         let Some(pipeline) = pipeline.cloned() else { return };
+
         let id = pipeline.id;
         let now = self.stamp();
         let news = pipeline.state == PipelineState::Created;
@@ -283,7 +306,7 @@ impl State {
     }
 
     /// Checks that a pipeline, if there is one, can get another job.
-    pub(super) fn check_pipeline(&self, pipeline: Option<PipelineId>) -> std::result::Result<(), Refusal> {
+    pub(super) fn check_pipeline(&self, pipeline: Option<PipelineId>) -> Result<()> {
         let Some(id) = pipeline else { return Ok(()) };
         self.check_not_cancelled(Some(id))?;
         let jobs = self.known_pipeline(id)?.jobs.all;
@@ -291,13 +314,13 @@ impl State {
     }
 
     /// Checks that a job of a pipeline may be started.
-    pub(super) fn check_not_cancelled(&self, pipeline: Option<PipelineId>) -> std::result::Result<(), Refusal> {
+    pub(super) fn check_not_cancelled(&self, pipeline: Option<PipelineId>) -> Result<()> {
         let Some(id) = pipeline else { return Ok(()) };
         let cancelled = self.known_pipeline(id)?.state == PipelineState::Cancelled;
         if cancelled { Err(Refusal::PipelineCancelled { pipeline: id }) } else { Ok(()) }
     }
 
-    fn known_pipeline(&self, id: PipelineId) -> std::result::Result<&Pipeline, Refusal> {
+    fn known_pipeline(&self, id: PipelineId) -> Result<&Pipeline> {
         self.pipeline(id).ok_or(Refusal::UnknownPipeline { pipeline: id })
     }
 }

@@ -1,6 +1,6 @@
 //! Commands for providers, pools and provisioned workers.
 
-use super::{Context, Result};
+use super::{Context, Result, scheduling::out_of_date};
 use crate::command::{PutPool, PutProvider, WantWorker};
 use crate::format::{
     invalid::{check, plain_text, shorten},
@@ -19,13 +19,21 @@ use crate::model::{
 };
 use crate::state::{State, providers::size_of};
 
-/// How long a worker's token lasts beyond the time that the worker may be queued: an hour, which includes the pull of its image.
+/// How long a worker's token stays valid beyond the time that the worker may be queued. Covers the image pull.
 const TOKEN_TTL_MS: u64 = 3_600_000;
 const MAX_PROVIDERS: usize = 100;
 const MAX_POOLS: usize = 100;
 const MAX_WORKERS: u32 = 10_000;
 const MAX_MESSAGE: usize = 512;
 const NAME: &str = "1 to 63 lower-case letters, digits and hyphens";
+
+/// What releasing a worker does if the worker has live attempts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfBusy {
+    Refuse,
+    /// The worker finishes its attempts, but gets no new jobs.
+    Drain,
+}
 
 impl State {
     /// Adds a provider, or replaces its settings. Its state and its workers stay.
@@ -43,10 +51,12 @@ impl State {
         if let Some(node) = put.node.filter(|node| !self.is_member(*node)) {
             return Err(Refusal::UnknownNode { node });
         }
+
         let known = self.provider(&put.name);
         check(known.is_some() || self.providers.len() < MAX_PROVIDERS, "name", "at most 100 providers")?;
         let same_kind = known.is_none_or(|known| known.kind == put.kind);
         check(same_kind, "kind", "the kind that the provider has; remove it first")?;
+
         let provider = Provider {
             name: put.name.clone(),
             kind: put.kind.clone(),
@@ -57,12 +67,15 @@ impl State {
             added_at: known.map_or(self.stamp(), |known| known.added_at),
             more: More::default(),
         };
-        let provider = match known
-            .filter(|known| known.is_custom() && known.settings.get("command") == put.settings.get("command"))
-        {
+
+        // A custom provider keeps its reported capabilities while its executable stays the same.
+        let has_same_command =
+            |known: &&Provider| known.is_custom() && known.settings.get("command") == put.settings.get("command");
+        let provider = match known.filter(has_same_command) {
             Some(same_executable) => provider.described(same_executable.has_images(), same_executable.can_list()),
             None => provider,
         };
+
         if known == Some(&provider) {
             return Ok(Outcome::Unchanged);
         }
@@ -76,6 +89,7 @@ impl State {
         if provider.state == state {
             return Ok(Outcome::Unchanged);
         }
+
         let provider = Provider { state, trouble: None, ..provider.clone() };
         self.write_provider(provider);
         self.emit(&Event::ProviderStateSet { name: name.to_string(), state, by: context.caller });
@@ -93,8 +107,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Records that an engine fails or works again. While it fails, it is left alone for longer and longer. An order from before
-    /// the last failure belongs to that failure.
+    /// Records that an engine has failed or works again. Each failure lengthens the backoff. A failed order that was
+    /// placed before the last failure is not counted again.
     pub(super) fn provider_health(
         &mut self,
         name: &str,
@@ -102,21 +116,23 @@ impl State {
         ordered_at: Option<Millis>,
     ) -> Result {
         let provider = self.known_provider(name)?;
-        let is_counted = provider.trouble.as_ref().zip(ordered_at).is_some_and(|(trouble, at)| at <= trouble.at);
+        let is_counted = provider.trouble.as_ref().zip(ordered_at).is_some_and(|(error, at)| at <= error.at);
         if is_counted || (failed.is_none() && provider.trouble.is_none()) {
             return Ok(Outcome::Unchanged);
         }
+
         let now = self.stamp();
-        let trouble = failed.map(|(failure, message)| {
-            let times = provider.trouble.as_ref().map_or(0, |trouble| trouble.times).saturating_add(1);
+        let error = failed.map(|(failure, message)| {
+            let times = provider.trouble.as_ref().map_or(0, |error| error.times).saturating_add(1);
             let message = shorten(message, MAX_MESSAGE);
             Trouble { failure: *failure, message, times, at: now, next_try: now.plus(backoff_ms(times)) }
         });
-        // Only the first failure and the recovery are news.
-        let news = provider.trouble.is_some() != trouble.is_some();
-        let provider = Provider { trouble, ..provider.clone() };
+
+        // Only the first failure and the recovery emit an event.
+        let health_changed = provider.trouble.is_some() != error.is_some();
+        let provider = Provider { trouble: error, ..provider.clone() };
         self.write_provider(provider);
-        if news {
+        if health_changed {
             self.emit(&Event::ProviderHealth { name: name.to_string(), failure: failed.map(|(failure, _)| *failure) });
         }
         Ok(Outcome::Done)
@@ -125,19 +141,20 @@ impl State {
     /// Removes a provider that no pool names and that has no workers.
     pub(super) fn remove_provider(&mut self, context: Context, name: &str) -> Result {
         self.known_provider(name)?;
-        let pool = self.pools().find(|pool| pool.providers.iter().any(|one| one == name));
+        let pool = self.pools().find(|pool| pool.providers.iter().any(|provider| provider == name));
         if let Some(pool) = pool {
             return Err(Refusal::InUse { what: format!("provider {name}"), by: format!("pool {}", pool.name) });
         }
         if let Some(worker) = self.made_workers().find(|made| made.provider == name && made.gone_at.is_none()) {
             return Err(Refusal::InUse { what: format!("provider {name}"), by: format!("worker {}", worker.id) });
         }
+
         self.delete_provider(name);
         self.emit(&Event::ProviderRemoved { name: name.to_string(), by: context.caller });
         Ok(Outcome::Done)
     }
 
-    /// Adds a pool, or changes it. The leader drains the workers that it does not want any more.
+    /// Adds a pool, or changes it. The leader later drains the workers that no longer fit the pool.
     pub(super) fn put_pool(&mut self, context: Context, put: &PutPool) -> Result {
         check(is_name(&put.name), "name", NAME)?;
         let known = self.pool(&put.name);
@@ -146,11 +163,13 @@ impl State {
         for provider in &put.providers {
             self.known_provider(provider)?;
         }
+
         check(put.image.as_ref().is_none_or(|image| plain_text(image, 512)), "image", "1 to 512 bytes")?;
         let allowed = put.allowed_images.iter().all(|image| plain_text(image, 128));
         check(allowed && put.allowed_images.len() <= 10, "allow_image", "at most 10 patterns of 1 to 128 bytes")?;
         let labels = put.labels.iter().all(|(key, value)| plain_text(key, 64) && value.len() <= 64);
         check(labels && put.labels.len() <= 10, "label", "at most 10 labels of at most 64 bytes")?;
+
         check((1..=MAX_WORKERS).contains(&put.max), "max", "1 to 10,000")?;
         check(put.warm <= put.max, "warm", "no more than the pool's max")?;
         let needs_image = put.providers.iter().filter_map(|name| self.provider(name)).any(Provider::needs_image);
@@ -161,7 +180,10 @@ impl State {
         )?;
         check((1..=Pool::MAX_SLOTS).contains(&put.size.slots), "slots", "1 to 1,000")?;
         self.check_shape(put)?;
-        put.more.get(Pool::TEAM)?.map_or(Ok(()), |team| self.check_team_exists(&team))?;
+        if let Some(team) = put.more.get(Pool::TEAM)? {
+            self.check_team_exists(&team)?;
+        }
+
         let pool = Pool {
             name: put.name.clone(),
             providers: put.providers.clone(),
@@ -177,10 +199,13 @@ impl State {
             next: known.map_or(1, |known| known.next),
             more: put.more.for_row()?,
         };
+
         let is_same = known == Some(&pool);
-        if !self.forget_deliveries(&put.name) && is_same {
+        let forgot_deliveries = self.forget_deliveries(&put.name);
+        if is_same && !forgot_deliveries {
             return Ok(Outcome::Unchanged);
         }
+
         self.extend_tokens(&pool);
         self.mark_outdated(&pool);
         self.write_pool(pool);
@@ -188,26 +213,29 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn check_shape(&self, put: &PutPool) -> std::result::Result<(), Refusal> {
+    fn check_shape(&self, put: &PutPool) -> Result<()> {
         let in_bounds = |ms| (1_000..=Pool::MAX_START_WITHIN_MS).contains(&ms);
         check(put.more.get(Pool::START_WITHIN)?.is_none_or(in_bounds), "start_within", "1 second to 30 days")?;
         let (youngest, oldest) = Pool::MAX_AGE_RANGE_MS;
         let max_age = put.more.get(Pool::MAX_AGE)?;
         check(max_age.is_none_or(|ms| (youngest..=oldest).contains(&ms)), "max_age", "10 seconds to 366 days")?;
+
         if let Some(name) = put.more.get(Pool::ARCHITECTURE)? {
-            // It becomes part of a file name and of a URL.
+            // The name becomes part of a file name and of a URL.
             let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
             check(is_plain && (1..=32).contains(&name.len()), "architecture", "a name such as x86_64 or arm64")?;
             let is_custom = put.providers.iter().filter_map(|name| self.provider(name)).all(Provider::is_custom);
             check(is_custom, "architecture", "none, because only custom providers choose an architecture")?;
         }
+
         if put.more.get(Pool::FIXED_SIZE)? == Some(true) {
             check(put.size.cpu_millis > 0 && put.size.memory_mb > 0, "fixed_size", "the cpu and memory of a machine")?;
         }
         Ok(())
     }
 
-    /// Marks the workers that the changed pool replaces. At lower feature levels, the node that has changed it drains them.
+    /// Marks the workers that a change of the pool makes outdated. Below [`COST_CONTROL_LEVEL`], the node that changes
+    /// the pool drains them instead.
     fn mark_outdated(&mut self, pool: &Pool) {
         let Some(old) = self.pool(&pool.name).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL) else { return };
         for made in self.outdated_workers(old, pool).cloned().collect::<Vec<_>>() {
@@ -215,7 +243,7 @@ impl State {
         }
     }
 
-    /// Lets the tokens of workers that are on their way last as long as the changed pool waits for them.
+    /// Extends the tokens of workers that have not enrolled yet, if the changed pool waits longer for them.
     fn extend_tokens(&mut self, pool: &Pool) {
         let coming = self.made_workers().filter(|made| made.pool == pool.name && made.is_coming());
         let extended = coming.filter_map(|made| {
@@ -243,8 +271,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Records that a worker is wanted. Only then may its provider create anything. The number makes sure that a
-    /// proposal whose answer was lost, and that was planned again, does not make two workers.
+    /// Records the order for a worker. Only then may its provider create anything. The order's number ensures that a
+    /// proposal does not create two workers if its answer is lost and it is planned again.
     pub(super) fn want_worker(&mut self, context: Context, want: &WantWorker) -> Result {
         let pool = self.known_pool(&want.pool)?;
         if pool.next != want.number {
@@ -260,10 +288,12 @@ impl State {
         if size_of(self, pool, &want.provider) >= pool.max as usize {
             return Err(out_of_date("the pool has reached its maximum size"));
         }
+
         let token = TokenId(want.worker.0);
         let taken = self.identity(Caller::Agent(want.worker)).is_some() || self.token(token).is_some();
         check(want.worker.0 != 0 && !taken, "worker", "an id that is not already in use")?;
         check(!self.indexes.secrets.contains_key(&want.secret), "secret", "a secret that is not already in use")?;
+
         let now = self.stamp();
         let expires_at = self.token_expiry(pool, provider, now);
         let name = pool.name.clone();
@@ -284,6 +314,7 @@ impl State {
             used_up_at: None,
             more: More::default(),
         });
+
         let made = MadeWorker {
             id: want.worker,
             pool: name.clone(),
@@ -304,8 +335,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The acting node reports how far a worker has come, and what it waits for. A late step is ignored. A message alone is
-    /// no progress.
+    /// Records the provisioning phase of a worker and the provider's status message. A late phase is ignored. A new
+    /// message alone does not count as progress.
     pub(super) fn worker_step(
         &mut self,
         id: WorkerId,
@@ -315,17 +346,19 @@ impl State {
     ) -> Result {
         let made = self.known_made(id)?;
         let message = more.get(MadeWorker::MESSAGE)?;
-        let said = message.as_deref().filter(|said| !said.is_empty()).map(|said| shorten(said, MAX_MESSAGE));
+        let status = message.as_deref().filter(|text| !text.is_empty()).map(|text| shorten(text, MAX_MESSAGE));
         let gone_by = more.get(MadeWorker::ENDS_IN)?.map(|ms| self.stamp().plus(ms));
-        let more = made.with_message(said.as_ref()).with(MadeWorker::GONE_BY, gone_by.as_ref()).more;
+        let more = made.with_message(status.as_ref()).with(MadeWorker::GONE_BY, gone_by.as_ref()).more;
         let engine_id = engine_id.cloned().or_else(|| made.engine_id.clone());
+
         let later = match phase {
             Phase::Enrolled | Phase::Released => return Err(out_of_date("providers do not report this phase")),
             Phase::Failed { .. } => !made.is_over(),
             step => made.is_coming() && made.phase.order() < step.order(),
         };
+
         if !later {
-            // The agent may enrol before the provider has answered.
+            // A late report can still carry details, because the agent may enroll before the provider has answered.
             let is_news = (message.is_some() && made.is_coming()) || (gone_by.is_some() && made.gone_at.is_none());
             if !is_news || made.more == more {
                 return Ok(Outcome::Unchanged);
@@ -334,6 +367,7 @@ impl State {
             self.put_made(made);
             return Ok(Outcome::Done);
         }
+
         let phase = match phase {
             Phase::Failed { failure, message } => {
                 Phase::Failed { failure: *failure, message: shorten(message, MAX_MESSAGE) }
@@ -354,21 +388,22 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Releases a worker that has no live attempts: it gets no more jobs, and its provider removes it. If it `may_drain`,
-    /// a worker with live attempts only gets no more jobs.
-    pub(super) fn release_worker(&mut self, id: WorkerId, may_drain: bool) -> Result {
+    /// Releases a worker: it gets no more jobs, and its provider deletes it.
+    pub(super) fn release_worker(&mut self, id: WorkerId, if_busy: IfBusy) -> Result {
         let made = self.known_made(id)?;
         if made.is_over() {
             return Ok(Outcome::Unchanged);
         }
+
         let live = self.live_attempts(id).count();
-        if live > 0 && may_drain {
+        if live > 0 && if_busy == IfBusy::Drain {
             self.put_made(MadeWorker { jobs: made.assigned, ..made.clone() });
             return Ok(Outcome::Done);
         }
         if live > 0 {
             return Err(Refusal::WorkerBusy { worker: id, live: u32::try_from(live).unwrap_or(u32::MAX) });
         }
+
         let made = MadeWorker { phase: Phase::Released, active_at: self.stamp(), ..made.clone() };
         self.put_made(made);
         self.void_token(id);
@@ -376,7 +411,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The engine has proved that the worker's agent ended: nothing of its attempts runs any more.
+    /// Ends the attempts of a worker and releases it, after its engine has confirmed that the agent has exited.
     pub(super) fn worker_exited(&mut self, id: WorkerId, message: &str, is_taken_away: bool) -> Result {
         self.known_made(id)?;
         let live: Vec<Attempt> = self.live_attempts(id).cloned().collect();
@@ -386,16 +421,18 @@ impl State {
             let taken_back = attempt.taken_back.or(is_taken_away.then_some(TakenBack::Drained));
             self.end_attempt(Attempt { taken_back, ..attempt }, EndedBy::Dead, reason, None);
         }
+
         if let Some(worker) = self.worker(id).filter(|worker| worker.removed_at.is_none()) {
             let worker = Worker { state: WorkerState::Terminated, gateway: None, ..worker.clone() };
             self.put_worker(worker);
         }
-        let released = self.release_worker(id, false)?;
+
+        let released = self.release_worker(id, IfBusy::Refuse)?;
         Ok(if ended { Outcome::Done } else { released })
     }
 
-    /// The provider has removed everything that the engine had of a worker. Refused while an attempt is live: only its
-    /// lease or a proven exit ends it.
+    /// Records that the provider has deleted all of a worker's resources. Refused while an attempt is live: only lease
+    /// expiry or a confirmed exit may end it.
     pub(super) fn worker_gone(&mut self, id: WorkerId) -> Result {
         let made = self.known_made(id)?;
         if made.gone_at.is_some() {
@@ -405,10 +442,12 @@ impl State {
         if live > 0 {
             return Err(Refusal::WorkerBusy { worker: id, live: u32::try_from(live).unwrap_or(u32::MAX) });
         }
+
         let now = self.stamp();
         let made = MadeWorker { gone_at: Some(now), ..made.clone() };
         self.put_made(made);
         self.void_token(id);
+
         if self.identity(Caller::Agent(id)).is_some_and(|identity| identity.revoked_at.is_none()) {
             self.revoke(Caller::Agent(id), now);
         }
@@ -420,27 +459,35 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Fails jobs for which no worker can be made. Jobs that no longer wait are skipped.
+    /// Fails jobs for which no worker can be provisioned or, if `too_late`, that have missed their start deadline. Jobs
+    /// that no longer wait are skipped.
     pub(super) fn fail_jobs(&mut self, jobs: &[JobId], message: &str, too_late: bool) -> Result {
         check(jobs.len() <= super::MAX_REMOVALS, "jobs", "at most 1,000 at once")?;
+
         let mut failed = 0;
         for id in jobs {
-            let waits = |job: &&Job| match too_late {
-                true => self.had_to_start(job),
-                false => job.state == JobState::Pending && self.hold(job).is_none() && self.machines(job.id) == 1,
+            let waits = |job: &&Job| {
+                if too_late {
+                    self.had_to_start(job)
+                } else {
+                    job.state == JobState::Pending && self.hold(job).is_none() && self.machines(job.id) == 1
+                }
             };
             let Some(mut job) = self.job(*id).filter(waits).cloned() else {
                 continue;
             };
-            let reason = match too_late {
-                true => Reason::Timeout { deadline: Deadline::Start },
-                false => Reason::NotProvisioned { message: shorten(message, MAX_MESSAGE) },
+
+            let reason = if too_late {
+                Reason::Timeout { deadline: Deadline::Start }
+            } else {
+                Reason::NotProvisioned { message: shorten(message, MAX_MESSAGE) }
             };
             let end = End::from(&reason);
             if self.give_up_open_tasks(*id, &reason) {
                 failed += 1;
                 continue;
             }
+
             finish(&mut job, reason, self.stamp());
             let state = job.state;
             let attempt = job.attempt;
@@ -451,7 +498,7 @@ impl State {
         Ok(if failed == 0 { Outcome::Unchanged } else { Outcome::Done })
     }
 
-    /// Records that a made worker did something, and how many jobs it was given.
+    /// Records activity of a provisioned worker, and adds `assigned` to its job count.
     pub(super) fn made_worker_active(&mut self, id: WorkerId, assigned: u32) {
         if let Some(made) = self.made_worker(id).cloned() {
             if made.assigned == 0 && assigned > 0 {
@@ -462,7 +509,7 @@ impl State {
         }
     }
 
-    /// A worker that the cluster wanted has enrolled with its token.
+    /// Records that a provisioned worker has enrolled with its token.
     pub(super) fn made_worker_enrolled(&mut self, id: WorkerId) {
         if let Some(made) = self.made_worker(id).filter(|made| made.is_coming()).cloned() {
             self.put_made(MadeWorker { phase: Phase::Enrolled, active_at: self.stamp(), ..made });
@@ -477,21 +524,21 @@ impl State {
         }
     }
 
-    fn known_provider(&self, name: &str) -> std::result::Result<&Provider, Refusal> {
+    fn known_provider(&self, name: &str) -> Result<&Provider> {
         self.provider(name).ok_or_else(|| Refusal::Unknown { what: format!("provider {name}") })
     }
 
-    fn known_pool(&self, name: &str) -> std::result::Result<&Pool, Refusal> {
+    fn known_pool(&self, name: &str) -> Result<&Pool> {
         self.pool(name).ok_or_else(|| Refusal::Unknown { what: format!("pool {name}") })
     }
 
-    fn known_made(&self, id: WorkerId) -> std::result::Result<&MadeWorker, Refusal> {
+    fn known_made(&self, id: WorkerId) -> Result<&MadeWorker> {
         self.made_worker(id).ok_or(Refusal::UnknownWorker { worker: id })
     }
 }
 
 impl Phase {
-    /// Steps come in this order, but some may be left out.
+    /// Phases come in this order, but some may be skipped.
     fn order(&self) -> u8 {
         match self {
             Self::Wanted => 0,
@@ -507,8 +554,4 @@ impl Phase {
 fn is_name(name: &str) -> bool {
     let plain = name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');
     plain && (1..=63).contains(&name.len()) && !name.starts_with('-') && !name.ends_with('-')
-}
-
-fn out_of_date(why: &str) -> Refusal {
-    Refusal::OutOfDate { why: why.to_string() }
 }

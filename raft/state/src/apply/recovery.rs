@@ -1,9 +1,9 @@
-//! Recovery: one member continues alone after all others were lost for good.
+//! Recovery: one member continues alone after all others were permanently lost.
 
 use super::{Context, Result};
 use crate::model::{
     events::Event,
-    ids::{Millis, NodeId},
+    ids::NodeId,
     job::{Attempt, Job},
     outcome::{Outcome, Refusal},
     registry::{Cluster, SessionRef},
@@ -24,26 +24,30 @@ impl State {
         if self.member(survivor).is_none_or(|member| member.removed_at.is_some()) {
             return Err(Refusal::UnknownNode { node: survivor });
         }
+
         self.put_cluster(Cluster {
             recovered_at: Some(self.stamp()),
             next_node_id: cluster.next_node_id.saturating_add(SKIPPED_IDS),
             ..cluster
         });
         self.emit(&Event::ClusterRecovered { survivor });
-        let gone = |id: NodeId, removed: Option<Millis>| id != survivor && removed.is_none();
-        let lost: Vec<NodeId> =
-            self.members().filter(|member| gone(member.id, member.removed_at)).map(|member| member.id).collect();
-        for node in lost {
+
+        let lost = self.members().filter(|member| member.id != survivor && member.removed_at.is_none());
+        for node in lost.map(|member| member.id).collect::<Vec<_>>() {
             self.remove_node(context, node)?;
         }
+
         self.forget_missed_runs();
+        // Rewriting a pending job applies the delay of `held_back` to it.
         let pending: Vec<Job> = self.pending().cloned().collect();
-        pending.into_iter().for_each(|job| self.update_job(job));
+        for job in pending {
+            self.update_job(job);
+        }
         Ok(Outcome::Done)
     }
 
-    /// Whether the attempt was assigned before the newest recovery. The lost members may have known its end, and then
-    /// its agent has forgotten it.
+    /// Whether the attempt was assigned before the newest recovery. The lost members may have acknowledged its result,
+    /// in which case its agent has forgotten the attempt.
     #[must_use]
     pub fn is_from_before_recovery(&self, attempt: &Attempt) -> bool {
         let recovered = self.recovery_timer();
@@ -51,8 +55,8 @@ impl State {
         recovered.is_some_and(|at| attempt.assigned_at <= at)
     }
 
-    /// Whether only the lost members may have known this session: its worker has opened none since the newest recovery, and the
-    /// state does not know that it is over.
+    /// Whether this session may have been known only to the lost members: its worker has opened no session since the
+    /// newest recovery, and the state does not record this one as ended.
     #[must_use]
     pub fn may_have_lost(&self, on: SessionRef) -> bool {
         let Some(recovered_at) = self.recovery_timer() else { return false };

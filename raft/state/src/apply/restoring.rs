@@ -1,7 +1,7 @@
 //! Turns the state of a backup into that of a new cluster with one new node.
 //!
-//! This is no command: the state changes before any node runs. Nobody is left who knows what happened after the backup. So
-//! no id that the lost nodes may have given out is given out again, and no job runs a second time before somebody wants it.
+//! This is not a command: the state changes before any node runs. No node knows what happened after the backup. So ids
+//! that the lost nodes may have issued are skipped, and no job runs a second time until a user releases it.
 
 use crate::command::{Command, Envelope, ReplaceNode};
 use crate::model::{
@@ -13,16 +13,18 @@ use crate::model::{
 };
 use crate::state::State;
 
-/// The feature level from which on jobs can be held.
+/// From this feature level on, jobs can be held.
 const HOLD_LEVEL: u32 = 2;
 
 impl State {
-    /// Makes `replace.node` the only member, under a new id and with the key of the machine that goes on. `index` is that of a
-    /// log entry that no lost node can have written, and `at` the present time. The state is that of `taken_at`. `admin` is
-    /// a new administrator with the hash of a key, because the keys of the others may be lost with the nodes.
+    /// Makes `replace.node` the only member, under a new id and with the key of the restoring machine.
     ///
-    /// All jobs that have not ended are held, because they may have run since. Those that still run go on, and are held if they
-    /// are to run again.
+    /// - `index` is a log index that no lost node can have written.
+    /// - `at` is the current time, and `taken_at` the time of the backup.
+    /// - `admin` and the hash of its `key` are a new administrator, because the keys of the others may be lost too.
+    ///
+    /// All unfinished jobs are held, because they may have run since the backup. Running attempts continue, and the
+    /// hold takes effect if their job needs another attempt.
     pub fn restore(
         &mut self,
         index: u64,
@@ -32,19 +34,22 @@ impl State {
         (admin, key): (UserId, [u8; 32]),
     ) -> Outcome {
         let Some(cluster) = self.cluster().cloned() else { return Outcome::Refused(Refusal::WrongClusterState) };
-        // One id for each second, so that a backup that is restored twice gives out none twice.
+
+        // Skip one node id per second of the backup's age, so that two restores of it never issue the same id.
         let skipped = at.0.saturating_sub(taken_at.0) / 1_000;
         self.put_cluster(Cluster {
             next_node_id: cluster.next_node_id.saturating_add(skipped),
             feature_level: cluster.feature_level.max(HOLD_LEVEL),
             ..cluster
         });
+
         let caller = Caller::Node(replace.node);
         let recover = Command::Recover { survivor: replace.node };
         let recovered = self.apply(index, 0, at, &Envelope { caller, command: recover });
         if matches!(recovered, Outcome::Refused(_)) {
             return recovered;
         }
+
         let command = Command::ReplaceNode(replace.clone());
         let replaced = self.apply(index, 1, at, &Envelope { caller, command });
         if let Outcome::Enrolled { issued, .. } = replaced {
@@ -55,12 +60,13 @@ impl State {
         replaced
     }
 
-    /// Makes the state that of another cluster, which cannot act for the original: it has no providers, pools or secrets,
+    /// Turns the state into a separate cluster that cannot act for the original: it has no providers, pools or secrets,
     /// and its schedules are paused by `admin`.
     pub fn become_copy(&mut self, id: ClusterId, admin: UserId) {
         let Some(cluster) = self.cluster().cloned() else { return };
         self.put_cluster(Cluster { id, ..cluster });
         self.delete_cas();
+
         for name in self.pools().map(|pool| pool.name.clone()).collect::<Vec<_>>() {
             self.delete_pool(&name);
         }
@@ -73,6 +79,7 @@ impl State {
             self.made_workers.remove(&worker, &mut self.dirty);
         }
         self.rebuild_meters();
+
         for (secret, name) in self.secrets().map(|secret| (secret.id, secret.name.clone())).collect::<Vec<_>>() {
             self.put_secret_users(&name, None);
             self.delete_secret(secret);
@@ -81,12 +88,14 @@ impl State {
         for key in self.api_keys().map(|key| key.id).collect::<Vec<_>>() {
             self.forget_api_key(key);
         }
+
         for schedule in self.schedules().cloned().collect::<Vec<_>>() {
             self.write_schedule(Schedule { paused: schedule.paused.or(Some(Caller::Admin(admin))), ..schedule });
         }
     }
 
-    /// The new node has neither the logs nor the engines of the lost one, so nobody must look for them there.
+    /// Unlinks the lost member from its replacement. The new node has neither its logs nor its engines, so requests for
+    /// them must not be redirected there.
     fn leave_no_heir(&mut self, lost: NodeId) {
         let Some(lost) = self.member(lost).cloned() else { return };
         if let Some(new) = lost.replaced_by.and_then(|id| self.member(id)).cloned() {

@@ -29,6 +29,7 @@ impl State {
                 return self.on_request(|state| state.remove_pipelines(context, &[pipeline]));
             }
         };
+
         self.put_retention_policy(new);
         Ok(Outcome::Done)
     }
@@ -36,8 +37,8 @@ impl State {
     /// Checks that a job can be removed now.
     ///
     /// # Errors
-    /// It is unknown, a part of other work, or has not ended.
-    pub fn check_removable(&self, id: JobId) -> std::result::Result<(), Refusal> {
+    /// If the job is unknown, belongs to an array or a pipeline, has not ended, or is still needed.
+    pub fn check_removable(&self, id: JobId) -> Result<()> {
         let job = self.known_job(id)?;
         check(self.task(id).is_none(), "job", "a whole array, not one of its tasks")?;
         let is_alone = self.terms(id).is_none_or(|terms| terms.pipeline.is_none());
@@ -50,8 +51,8 @@ impl State {
     /// Checks that a pipeline can be removed now.
     ///
     /// # Errors
-    /// It is unknown, or a job of it has not ended.
-    pub fn check_pipeline_removable(&self, id: PipelineId) -> std::result::Result<(), Refusal> {
+    /// If the pipeline is unknown, or one of its jobs has not ended or must be archived first.
+    pub fn check_pipeline_removable(&self, id: PipelineId) -> Result<()> {
         let pipeline = self.pipelines.get(&id).ok_or(Refusal::UnknownPipeline { pipeline: id })?;
         check(pipeline.is_at_rest(), "pipeline", "a pipeline whose jobs have all ended; cancel it first")?;
         let is_retried = self.indexes.files.has_takers(Owner::Run(id));
@@ -59,12 +60,13 @@ impl State {
         Ok(check(self.pipeline_jobs(id, None).all(|job| may_go(job.id)), "pipeline", USED_AND_NOT_ARCHIVED)?)
     }
 
-    /// Whether the archive has the outputs of a job, if other jobs have used them. Their records would be incomplete.
+    /// Whether a job can be removed as far as the archive is concerned. If other jobs have used its outputs, it must be
+    /// archived first, or their records would be incomplete.
     fn is_left_to_archive(&self, job: JobId) -> bool {
         !self.awaits_archive(job) || !self.indexes.files.has_takers(Owner::Job(job))
     }
 
-    /// What its owner removes is no loss of the archive.
+    /// Runs a removal that a user has requested. The archive mark is restored, so the jobs do not count as lost.
     fn on_request(&mut self, remove: impl FnOnce(&mut Self) -> Result) -> Result {
         let mark = self.archive_mark().cloned();
         let outcome = remove(self)?;

@@ -1,4 +1,4 @@
-//! Runs ended jobs again. A retry is a new job that means the same as the old one, minus the tasks that succeeded.
+//! Runs ended jobs again. A retry is a new job with the same spec and options, minus the tasks that succeeded.
 
 use super::{Context, Result};
 use crate::format::invalid::check;
@@ -16,29 +16,30 @@ use crate::model::{
 use crate::state::State;
 
 impl State {
-    /// Runs a job again that ended without success, or whose outputs are lost. This creates a new job with the same spec and a link
-    /// to the old job, which does not change. A repeated command is recognised by the new job's id as long as that job
-    /// is kept.
+    /// Retries a job that ended without success, or whose outputs are lost. This creates a new job with the same spec
+    /// and a link to the old job, which does not change. A repeated command is recognised by the new job's id as long
+    /// as that job is kept.
     pub(super) fn retry_job(&mut self, context: Context, id: JobId, of: JobId) -> Result {
         check(id != JobId(0), "id", "a UUIDv7")?;
         if let Some(known) = self.known_retry(context, id, of) {
             return known;
         }
+
         let old = self.known_job(of)?;
-        if !old.state.is_terminal() || (old.state == JobState::Succeeded && self.outputs_to_remake(of).next().is_none())
-        {
+        let is_complete = old.state == JobState::Succeeded && self.outputs_to_remake(of).next().is_none();
+        if !old.state.is_terminal() || is_complete {
             return Err(Refusal::NothingToRetry { job: of, state: old.state });
         }
         self.run_again(context, id, of, None)
     }
 
-    /// A retry is the caller's. Under private rights it keeps its owner, so that no user's code runs under another's account.
-    /// So does a job with a captured environment, which a new owner could read.
+    /// A retry belongs to the caller, with two exceptions that keep the old owner: under private rights, no user's code
+    /// may run under another user's account; and a new owner could read a captured environment.
     fn owner_of_retry(&self, context: Context, of: JobId) -> Caller {
         self.job(of).filter(|_| self.is_private() || self.has_captured_env(of)).map_or(context.caller, |old| old.owner)
     }
 
-    /// The answer to a request for a new job that runs another one again, if the new job exists or existed.
+    /// The outcome of a retry request whose new job already exists or was removed; `None` if the request is new.
     pub(super) fn known_retry(&self, context: Context, id: JobId, of: JobId) -> Option<Result> {
         if let Some(existing) = self.job(id) {
             let same = existing.owner == self.owner_of_retry(context, of) && existing.retry_of.as_deref() == Some(&of);
@@ -48,6 +49,7 @@ impl State {
                 Err(Refusal::PayloadMismatch { job: id })
             });
         }
+
         let removed = self.tombstones.get(&id).is_some_and(|tombstone| tombstone.until > self.stamp());
         removed.then_some(Err(Refusal::JobRemoved { job: id }))
     }
@@ -59,12 +61,14 @@ impl State {
         if let Some((array, _)) = self.task(of) {
             check(false, "job", &format!("a whole job, not a task: retry {array} to rerun its unsuccessful tasks"))?;
         }
+
         let mut retry = self.submission(old).ok_or(Refusal::UnknownJob { job: of })?;
         retry.job.spec = new_spec.cloned().unwrap_or(retry.job.spec);
         let owner = self.owner_of_retry(context, of);
         check(owner == context.caller || !self.is_revoked(owner), "job", "a job whose owner is not revoked")?;
         let job = Job { owner, retry_of: Some(Box::new(of)), ..self.pending_job(context, id, old.digest) };
-        check(retry.attended.as_ref().is_none_or(|it| !it.input), "job", "a job whose input can be repeated")?;
+
+        check(retry.attended.as_ref().is_none_or(|mode| !mode.input), "job", "a job whose input can be repeated")?;
         check(
             self.planned(retry.pipeline).is_none(),
             "job",
@@ -77,13 +81,17 @@ impl State {
             self.check_secret_users(&retry.job.spec, context.caller)?;
         }
         self.check_queued_bytes(&retry.job.spec)?;
+
         retry.needs = self.retried_needs(of, retry.needs)?;
         retry.files = self.retried_files(of);
-        retry.files.iter().try_for_each(|files| self.check_files(files, retry.pipeline, retry.needs.as_ref()))?;
-        // Only from this level on, a retry has the start time of the old job, and as much time to start.
+        if let Some(files) = &retry.files {
+            self.check_files(files, retry.pipeline, retry.needs.as_ref())?;
+        }
+        // Below this level, a retry inherits neither the start time nor the start deadline of the old job.
         if self.feature_level() < ANCESTRY_LEVEL {
             retry.queuing = Queuing { queue: retry.queuing.queue, limits: retry.queuing.limits, ..Queuing::default() };
         }
+
         match self.terms(of) {
             Some(&Terms { priority, .. }) => {
                 let array = retry.tasks.take().map(|tasks| self.retried_array(id, of, tasks));
@@ -97,24 +105,26 @@ impl State {
         Ok(Outcome::Submitted { job: id, existing: false })
     }
 
-    /// The needs of a retry: the newest retry of each job that the old one depended on.
-    fn retried_needs(&self, of: JobId, old: Option<Needs>) -> std::result::Result<Option<Needs>, Refusal> {
+    /// The dependencies of a retry: the newest retry of each upstream job of the old job.
+    fn retried_needs(&self, of: JobId, old: Option<Needs>) -> Result<Option<Needs>> {
         let terms = self.terms(of).filter(|terms| terms.has_ancestry());
         let Some((old, Dependent { open, failed, .. })) = old.zip(terms.and_then(Terms::dependent)) else {
-            // Of a job from an earlier level, only the dependency that stopped it is known.
+            // A job from a lower feature level records only the upstream job that caused it to be skipped.
             let failed = self.skipped_for(of).filter(|_| self.feature_level() >= ANCESTRY_LEVEL);
             let failed = failed.map(|failed| self.known_job(failed)).transpose()?;
             return Ok(failed.map(|failed| Needs { jobs: vec![failed.id], ..Needs::default() }));
         };
+
         let mut jobs = Vec::new();
         for earlier in old.jobs.iter().map(|earlier| self.newest_retry(*earlier)) {
             match self.known_job(earlier) {
                 Ok(_) => jobs.push(earlier),
-                // It was removed, but it is known to have succeeded.
+                // The upstream job was removed, but is known to have succeeded.
                 Err(_) if open == 0 && failed.is_none() => {}
                 Err(_) => return Err(Refusal::JobRemoved { job: earlier }),
             }
         }
+
         jobs.sort_unstable();
         jobs.dedup();
         Ok(Some(Needs { jobs, ..old }))
@@ -128,21 +138,25 @@ impl State {
         array
     }
 
-    /// Takes over the tasks that have succeeded in an ended array with the same numbers, unless all have or their outputs are
-    /// lost. Returns false if there is no such array.
+    /// Copies the successes of the ended array `of`, so that those tasks are skipped. Tasks whose outputs are lost run
+    /// again. If all tasks succeeded and nothing is lost, all run again. Returns false unless `of` is an ended array
+    /// with the same task numbers.
     pub(super) fn resume_array(&mut self, array: &mut Array, of: JobId) -> bool {
         let has_ended = self.job(of).is_some_and(|job| job.state.is_terminal());
         let Some(old) = self.array(of).filter(|old| has_ended && old.numbers == array.numbers) else { return false };
+
         let lost: Vec<_> = self.outputs_to_remake(of).filter_map(|output| old.position(output.task?)).collect();
         if old.tasks.succeeded < old.tasks.all || !lost.is_empty() {
             array.tasks.succeeded = self.copy_successes(of, array.job);
         }
+
         for position in lost {
             if self.task_state(array.job, position) == TaskState::Succeeded {
                 self.note_task(array.job, position, TaskState::Open);
                 array.tasks.succeeded -= 1;
             }
         }
+
         array.next = self.next_open(array, 0);
         true
     }

@@ -1,6 +1,6 @@
 //! Commands for schedules.
 
-use super::{Context, Result, templates::check_file};
+use super::{Context, Result, scheduling::out_of_date, templates::check_file};
 use crate::command::{Fire, Fired, PauseSchedule, PutSchedule, RemoveByName, SettleRuns};
 use crate::format::{
     invalid::{Invalid, check, shorten},
@@ -20,19 +20,22 @@ use crate::model::{
 use crate::state::State;
 
 impl State {
-    /// Adds a schedule, or replaces it. Its runs stay, and from [`TRACKING_LEVEL`] on also its pause and a time that is due.
+    /// Adds a schedule, or replaces it. A replaced schedule keeps its runs and, from [`TRACKING_LEVEL`] on, also its pause
+    /// and an overdue run time.
     pub(super) fn put_schedule(&mut self, context: Context, put: &PutSchedule) -> Result {
         check_name(&put.name)?;
         put.timing.check()?;
         check_file(&put.work)?;
         let known = self.schedule(&put.name).cloned();
         check(known.is_some() || self.schedules.len() < MAX_SCHEDULES, "name", "at most 10,000 schedules")?;
+
         let now = self.wall_clock(&put.more, PutSchedule::NOW)?;
         let within_ms = put.more.get(PutSchedule::EXPECT_SUCCESS_WITHIN)?;
         let bundles = put.more.get(PutSchedule::BUNDLES)?.unwrap_or_default();
         self.check_bundles(&bundles)?;
-        let team =
-            self.checked_team(put.more.get(PutSchedule::TEAM)?, known.as_ref().map(|it| ("schedule", it.team())))?;
+        let fixed_team = known.as_ref().map(|known| ("schedule", known.team()));
+        let team = self.checked_team(put.more.get(PutSchedule::TEAM)?, fixed_team)?;
+
         let (due, runs) = known.as_ref().map_or((None, Vec::new()), |known| (known.due, known.runs.clone()));
         let mut schedule = Schedule {
             name: put.name.clone(),
@@ -47,6 +50,7 @@ impl State {
             problem: None,
             more: More::default(),
         };
+
         if self.feature_level() >= TRACKING_LEVEL {
             if let Some(known) = known {
                 self.carry_over(known, &mut schedule, now);
@@ -54,23 +58,28 @@ impl State {
             let since = schedule.expectation().map_or(now, |expected| expected.since);
             schedule.more.set(Schedule::EXPECTATION, &within_ms.map(|within_ms| Expectation { within_ms, since }));
         }
-        let accepted = schedule.is_transferred().then_some(false);
-        self.write_schedule(schedule.with(Schedule::TEAM, &team).with(Schedule::TRANSFERRED, &accepted));
+
+        // Putting a transferred schedule accepts the transfer.
+        let transferred = schedule.is_transferred().then_some(false);
+        self.write_schedule(schedule.with(Schedule::TEAM, &team).with(Schedule::TRANSFERRED, &transferred));
         let dialect = put.more.has(PutSchedule::CURRENT_DIALECT).then_some(());
         let work = ScheduledWork::new(put.work.clone(), &bundles).with(ScheduledWork::CURRENT_DIALECT, &dialect);
         self.write_work(&put.name, work);
         if self.feature_level() >= RETENTION_LEVEL {
-            bundles.iter().for_each(|digest| self.claim(digest));
+            for digest in &bundles {
+                self.claim(digest);
+            }
         }
         self.emit(&Event::SchedulePut { name: put.name.clone(), by: context.caller });
         Ok(Outcome::Done)
     }
 
-    /// Copies what is not part of the definition from the old row of a schedule to the new one.
+    /// Copies the runtime state of a schedule from its old row to the new one.
     fn carry_over(&self, old: Schedule, new: &mut Schedule, now: WallTime) {
         new.paused = old.paused.filter(|_| self.keeps_pause(&old));
         if old.paused.is_none() && old.next.is_some_and(|next| next <= now) {
-            (new.next, new.since) = (old.next, old.since);
+            new.next = old.next;
+            new.since = old.since;
         }
         new.more = old.more;
     }
@@ -95,7 +104,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Pauses a schedule, or lets it go on. What was due in between is not made up for.
+    /// Pauses or resumes a schedule. Runs that were due during the pause are not caught up.
     pub(super) fn pause_schedule(&mut self, context: Context, pause: &PauseSchedule) -> Result {
         let mut schedule = self.known_schedule(&pause.name)?.clone();
         let is_tracked = self.feature_level() >= TRACKING_LEVEL;
@@ -104,6 +113,7 @@ impl State {
         if is_paused == pause.paused {
             return Ok(Outcome::Unchanged);
         }
+
         let now = self.wall_clock(&pause.more, PauseSchedule::NOW)?;
         if is_tracked {
             check(pause.paused || !self.is_revoked(schedule.owner), "name", "a schedule whose owner is not revoked")?;
@@ -115,31 +125,29 @@ impl State {
             schedule.more.set(Schedule::PAUSED_ON_REQUEST, &pause.paused);
             schedule.restart_expectation(now);
         }
+
         self.write_schedule(if pause.paused {
             Schedule { paused: Some(context.caller), ..schedule }
         } else {
             Schedule { paused: None, next: pause.next, since: now, ..schedule }
         });
-        let name = pause.name.clone();
-        let paused = pause.paused;
-        let by = context.caller;
-        self.emit(&Event::SchedulePaused { name, paused, by });
+        self.emit(&Event::SchedulePaused { name: pause.name.clone(), paused: pause.paused, by: context.caller });
         Ok(Outcome::Done)
     }
 
-    /// A schedule is due. Only one leader can say so for each time.
+    /// Records that a schedule is due. Each due time is accepted only once, even if several leaders propose it.
     pub(super) fn fire(&mut self, fire: &Fire) -> Result {
         let mut schedule = self.known_schedule(&fire.name)?.clone();
-        let out_of_date = |why: &str| Err(Refusal::OutOfDate { why: why.to_string() });
         if schedule.paused.is_some() {
-            return out_of_date("the schedule is paused");
+            return Err(out_of_date("the schedule is paused"));
         }
         if schedule.next != Some(fire.at) {
-            return out_of_date("the schedule is next due at a different time");
+            return Err(out_of_date("the schedule is next due at a different time"));
         }
         if matches!(fire.due, Due::Run(_)) && schedule.due.is_some() {
-            return out_of_date("the last run is not submitted yet");
+            return Err(out_of_date("the last run is not submitted yet"));
         }
+
         if self.feature_level() >= TRACKING_LEVEL {
             track_fire(&mut schedule, fire);
         }
@@ -150,22 +158,25 @@ impl State {
             Due::Missed => self.remember_run(&mut schedule, Run { at: fire.at, result: RunResult::Missed }),
             Due::Run(_) | Due::Moved => {}
         }
+
         schedule.next = fire.next;
         self.write_schedule(schedule);
         Ok(Outcome::Done)
     }
 
-    /// Notes what became of a run.
+    /// Records the result of submitting a run.
     pub(super) fn fired(&mut self, fired: &Fired) -> Result {
         let Fired { name, at, result, problem, more: _ } = fired;
         let mut schedule = self.known_schedule(name)?.clone();
+
         if self.feature_level() >= TRACKING_LEVEL && (Run { at: *at, result: *result }).is_started() {
-            // A submission that was under way may succeed after its time was given up.
+            // A submission in flight may succeed after its run was given up. The success replaces that record.
             schedule.runs.retain(|run| run.at != *at || run.is_started());
         }
         if schedule.due != Some(*at) && schedule.run(*at).is_some() {
             return Ok(Outcome::Unchanged);
         }
+
         schedule.due = schedule.due.filter(|due| due != at);
         self.remember_run(&mut schedule, Run { at: *at, result: *result });
         schedule.problem = problem.as_ref().map(|problem| shorten(problem, LONGEST_PROBLEM));
@@ -174,19 +185,21 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Records the ends of the open runs that have ended.
+    /// Records the results of the open runs that have ended.
     pub(super) fn settle_runs(&mut self, SettleRuns { name, now, more: _ }: &SettleRuns) -> Result {
         let mut schedule = self.known_schedule(name)?.clone();
         let ended = self.unsettled_runs(&schedule);
         if ended.is_empty() {
             return Ok(Outcome::Unchanged);
         }
+
         let outcomes = self.outcomes(&schedule);
         schedule.more.set(Schedule::SETTLED, &outcomes);
         let counts = |run: Run| self.feature_level() < NEWEST_RUN_LEVEL || outcomes.last_success == Some(run);
         if ended.iter().any(|(run, end)| *end == RunEnd::Succeeded && counts(*run)) {
             schedule.restart_expectation(*now);
         }
+
         for (run, _) in ended {
             self.delete_open_run(name, run.at);
         }
@@ -194,12 +207,12 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn known_schedule(&self, name: &str) -> std::result::Result<&Schedule, Refusal> {
+    fn known_schedule(&self, name: &str) -> Result<&Schedule> {
         self.schedule(name).ok_or_else(|| Refusal::Unknown { what: format!("schedule {name}") })
     }
 }
 
-/// Records which times a run makes up for, and corrects what a clock that was ahead left in the schedule.
+/// Records which missed times a run catches up, and resets times in the schedule that a fast clock left in the future.
 fn track_fire(schedule: &mut Schedule, fire: &Fire) {
     if let Due::Run(at) = fire.due {
         schedule.runs.retain(|run| *run != Run { at, result: RunResult::Missed });
@@ -210,6 +223,7 @@ fn track_fire(schedule: &mut Schedule, fire: &Fire) {
             schedule.more.set(Schedule::SETTLED, &outcomes);
         }
     }
+
     let Some(next) = fire.next else { return };
     if schedule.since >= next {
         schedule.since = WallTime(0);

@@ -6,18 +6,19 @@ use crate::command::SchedulerChange;
 use crate::format::invalid::check;
 use crate::model::{
     events::Event,
+    gang::Assignment,
     ids::{AttemptRef, Caller, JobId},
     job::{Attempt, Deadline, EndedBy, Job, JobState, Reason, TakenBack},
     limit::Measure,
     outcome::{Outcome, Refusal},
     registry::{Capacity, Cluster, SessionRef, Worker, WorkerState},
-    score::{Choice, HALF_LIVES_MS},
+    score::HALF_LIVES_MS,
     spec::JobSpec,
     team::TEAMS_LEVEL,
 };
 use crate::state::{State, tenancy::Tenant};
 
-/// Most attempts that a worker may have beyond its slots.
+/// Maximum number of attempts that a worker may have beyond its slots.
 pub(crate) const MAX_AHEAD: u32 = 64;
 
 /// What capacity a worker must have for another attempt.
@@ -30,35 +31,14 @@ pub(super) enum CapacityCheck {
 }
 
 impl State {
-    /// Assigns a pending job to a worker. The check for free capacity and the reservation are one atomic step.
+    /// Assigns a pending job to a worker. Checking and reserving the capacity are one atomic step.
     pub(super) fn assign(
         &mut self,
         context: Context,
-        (id, attempt): (JobId, u32),
-        (on, heartbeat): (SessionRef, u64),
-        choice: Choice,
-    ) -> Result {
-        self.assign_if(CapacityCheck::Free, context, (id, attempt), (on, heartbeat), choice)
-    }
-
-    /// Assigns a pending job to a worker that need not have room for it yet.
-    pub(super) fn assign_ahead(
-        &mut self,
-        context: Context,
-        (id, attempt): (JobId, u32),
-        (on, heartbeat): (SessionRef, u64),
-        choice: Choice,
-    ) -> Result {
-        self.assign_if(CapacityCheck::Total, context, (id, attempt), (on, heartbeat), choice)
-    }
-
-    pub(super) fn assign_if(
-        &mut self,
+        id: JobId,
+        attempt: u32,
+        assignment: Assignment,
         check: CapacityCheck,
-        context: Context,
-        (id, attempt): (JobId, u32),
-        (on, heartbeat): (SessionRef, u64),
-        choice: Choice,
     ) -> Result {
         let (Some(job), Some(spec)) = (self.job(id), self.spec(id)) else {
             return Err(Refusal::UnknownJob { job: id });
@@ -78,11 +58,13 @@ impl State {
         if job.not_before.is_some_and(|until| until > self.stamp()) {
             return Err(out_of_date("the job waits for its backoff to pass"));
         }
-        let needed = self.needed_on(id, &spec, on.worker);
+
+        let needed = self.needed_on(id, &spec, assignment.on.worker);
         self.check_limits(job, needed, check)?;
         let tenant = self.tenant(job);
-        let worker = self.check_worker(on, &needed, &tenant, check)?;
-        let attempt = self.begin_attempt(context, (job.clone(), &spec, &tenant), worker.clone(), heartbeat, choice);
+        let worker = self.check_worker(assignment.on, &needed, &tenant, check)?;
+
+        let attempt = self.begin_attempt(context, job.clone(), &spec, &tenant, worker.clone(), assignment);
         Ok(Outcome::Assigned { attempt })
     }
 
@@ -90,10 +72,11 @@ impl State {
     pub(super) fn begin_attempt(
         &mut self,
         context: Context,
-        (mut job, spec, tenant): (Job, &JobSpec, &Tenant),
+        mut job: Job,
+        spec: &JobSpec,
+        tenant: &Tenant,
         worker: Worker,
-        heartbeat: u64,
-        choice: Choice,
+        assignment: Assignment,
     ) -> AttemptRef {
         let id = job.id;
         let attempt = job.attempt.saturating_add(1);
@@ -104,24 +87,27 @@ impl State {
         job.attempt = attempt;
         job.not_before = None;
         let assigned = AttemptRef { job: id, attempt, fence: context.index };
+
         self.put_worker(worker);
         if self.feature_level() >= TEAMS_LEVEL {
             self.record_tenant(on.worker, tenant);
         }
         self.made_worker_active(on.worker, 1);
+
         let given = self.note_secrets(context, &job, spec, assigned, on.worker);
         self.put_attempt(Attempt {
             id: assigned,
             worker: on.worker,
             session: on.session,
-            heartbeat,
-            choice,
+            heartbeat: assignment.heartbeat,
+            choice: assignment.choice,
             assigned_at: self.stamp(),
             started_at: None,
             overdue_at: None,
             taken_back: None,
             end: None,
         });
+
         self.update_job(job);
         self.emit(&Event::JobScheduled { job: id, attempt, worker: on.worker });
         for (name, version) in given {
@@ -130,7 +116,7 @@ impl State {
         assigned
     }
 
-    /// Running attempts stay where they are, and workers that are set aside stay so.
+    /// Changes the scheduler's settings. This affects neither running attempts nor workers that are already set aside.
     pub(super) fn configure_scheduler(&mut self, change: &SchedulerChange) -> Result {
         check(*change != SchedulerChange::default(), "scheduler", "at least one value")?;
         let before = self.cluster().ok_or(Refusal::WrongClusterState)?;
@@ -138,6 +124,7 @@ impl State {
         let set_aside = change.set_aside.of(before.set_aside)?;
         let is_in_range = change.half_life_ms.is_none_or(|ms| HALF_LIVES_MS.contains(&ms));
         check(is_in_range, "half_life", "1 minute to 366 days")?;
+
         let cluster = Cluster { weights, set_aside, ..before.clone() }
             .with(Cluster::BACKFILL, change.backfill.as_ref())
             .with(Cluster::HALF_LIFE_MS, change.half_life_ms.as_ref());
@@ -148,14 +135,9 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Checks that no limit of the job is reached. A job with limits is not assigned ahead: it would keep a place from the
-    /// others while it does not run. `needed`: what it takes of each worker, at most.
-    pub(super) fn check_limits(
-        &self,
-        job: &Job,
-        needed: Capacity,
-        check: CapacityCheck,
-    ) -> std::result::Result<(), Refusal> {
+    /// Checks that no limit of the job is reached. `needed` is the job's largest footprint on any of its workers. A job
+    /// with limits is not assigned ahead, because it would count against them before it runs.
+    pub(super) fn check_limits(&self, job: &Job, needed: Capacity, check: CapacityCheck) -> Result<()> {
         let terms = self.terms(job.id);
         let bounds = || self.bounds_on(job.owner, terms, move || needed);
         if check == CapacityCheck::Total && self.is_exclusive(job.id) {
@@ -164,6 +146,7 @@ impl State {
         if check == CapacityCheck::Total && bounds().next().is_some() {
             return Err(out_of_date("a job with limits is not assigned ahead"));
         }
+
         match self.first_of(bounds(), terms, |_, free| free) {
             Some(full) if full.measure == Measure::Jobs => {
                 Err(out_of_date(&format!("{} of {} jobs of limit {} run", full.running, full.most, full.name)))
@@ -179,19 +162,21 @@ impl State {
         needed: &Capacity,
         tenant: &Tenant,
         check: CapacityCheck,
-    ) -> std::result::Result<&Worker, Refusal> {
+    ) -> Result<&Worker> {
         let worker = self.worker(on.worker).ok_or(Refusal::UnknownWorker { worker: on.worker })?;
         if worker.session != on.session {
             return Err(Refusal::StaleSession { session: on.session });
         }
+
         let spent = self.made_worker(on.worker).is_some_and(|made| !made.takes_jobs());
         if spent || !worker.takes_jobs() || self.is_revoked(Caller::Agent(on.worker)) {
             return Err(out_of_date("the worker takes no jobs"));
         }
-        // Only from the level of teams on can a state bar anything.
+        // No feature level check is needed: below `TEAMS_LEVEL`, the state has nothing that could bar a job.
         if self.tenancy(worker).bar(tenant).is_some() {
             return Err(out_of_date("the worker may not run the jobs of this owner or team"));
         }
+
         let fits = match check {
             CapacityCheck::Free => worker.free().holds(needed),
             CapacityCheck::Total => {
@@ -206,7 +191,7 @@ impl State {
         Ok(worker)
     }
 
-    /// Marks an attempt to make room for a job of higher priority. This frees no capacity yet: the agent stops the
+    /// Marks an attempt as preempted by a job of higher priority. This frees no capacity yet: the agent stops the
     /// attempt as for a cancel, and its job returns to the queue when the attempt has ended.
     pub(super) fn preempt(&mut self, id: AttemptRef, for_job: JobId) -> Result {
         let attempt = self.known_attempt(id)?;
@@ -216,6 +201,7 @@ impl State {
         let (Some(job), Some(wanted)) = (self.job(for_job), self.spec(for_job)) else {
             return Err(Refusal::UnknownJob { job: for_job });
         };
+
         if !attempt.is_live() || attempt.taken_back.is_some() {
             return Ok(Outcome::Unchanged);
         }
@@ -231,6 +217,7 @@ impl State {
         if !self.may_be_preempted(victim, &spec) {
             return Err(out_of_date("it is not preemptible, or has reached its preemption limit"));
         }
+
         let attempt = Attempt { taken_back: Some(TakenBack::Preempted { for_job }), ..attempt.clone() };
         let AttemptRef { job, attempt: number, .. } = id;
         let preempted = Event::JobPreempted { job, attempt: number, worker: attempt.worker, for_job };
@@ -246,6 +233,7 @@ impl State {
         if !attempt.is_live() {
             return Ok(Outcome::Unchanged);
         }
+
         let reason = if attempt.overdue_at.is_some() {
             Reason::Timeout { deadline: Deadline::Backstop }
         } else {
@@ -269,13 +257,13 @@ impl State {
     }
 
     /// The attempt with exactly this fence, whether live or not.
-    pub(super) fn known_attempt(&self, id: AttemptRef) -> std::result::Result<&Attempt, Refusal> {
+    pub(super) fn known_attempt(&self, id: AttemptRef) -> Result<&Attempt> {
         let same = |attempt: &&Attempt| attempt.id.fence == id.fence || crate::armed!("bug::fence-unchecked");
         let attempt = self.attempt(id.job, id.attempt).filter(same);
         attempt.ok_or(Refusal::StaleFence { attempt: id })
     }
 }
 
-pub(super) fn out_of_date(why: &str) -> Refusal {
-    Refusal::OutOfDate { why: why.to_string() }
+pub(super) fn out_of_date(reason: &str) -> Refusal {
+    Refusal::OutOfDate { why: reason.to_string() }
 }

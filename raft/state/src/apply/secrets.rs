@@ -1,6 +1,6 @@
 //! Commands for secrets, and the record of which attempts were given them.
 
-use std::{collections::BTreeSet, result::Result as StdResult};
+use std::collections::BTreeSet;
 
 use super::{Context, Result};
 use crate::command::{LinkSecret, PutSecret, validate};
@@ -23,9 +23,10 @@ impl State {
         validate::secret_name(&put.name, "name")?;
         check(put.secret != SecretId(0), "id", "a UUIDv7")?;
         check((1..=MAX_VALUE + MAX_SEAL).contains(&put.sealed.len()), "value", "1 byte to 64 KiB")?;
+
         let was_stored = self.secret(put.secret).is_some();
         let outcome = self.put_secret_version(context, put)?;
-        // Nodes put only the credentials of their first providers.
+        // A node stores a secret only as the credentials of its first provider, so no job may use that secret.
         let is_for_provider = matches!(context.caller, Caller::Node(_)) && self.feature_level() >= WITHHOLDING_LEVEL;
         if is_for_provider && !was_stored && self.secret(put.secret).is_some() {
             self.restrict_secret(context, &put.name, &[]);
@@ -33,7 +34,7 @@ impl State {
         Ok(outcome)
     }
 
-    /// The same after the checks of name, id and size. A linked secret has no sealed value.
+    /// Stores a version of a secret whose name, id and size are already validated. A linked secret has no sealed value.
     pub(super) fn put_secret_version(&mut self, context: Context, put: &PutSecret) -> Result {
         let len = put.sealed.len();
         let old = self.secret_named(&put.name).cloned();
@@ -42,11 +43,13 @@ impl State {
         {
             return Ok(Outcome::SecretPut { version: old.version });
         }
+
         check(self.secret(put.secret).is_none(), "id", "an id that is not already in use")?;
         check(old.is_some() || self.secrets.len() < MAX_SECRETS, "name", "at most 1,000 secrets")?;
         let others = self.secrets().filter(|secret| secret.name != put.name);
         let bytes = others.map(|secret| u64::from(secret.len)).sum::<u64>() + len as u64;
         check(bytes <= MAX_BYTES, "value", "at most 16 MiB in all secrets together")?;
+
         let now = self.stamp();
         let mut past = Vec::new();
         if let Some(old) = &old {
@@ -55,6 +58,7 @@ impl State {
             past.drain(..past.len().saturating_sub(MAX_PAST));
             self.delete_secret(old.id);
         }
+
         let version = old.as_ref().map_or(1, |old| old.version.saturating_add(1));
         let secret = Secret {
             id: put.secret,
@@ -79,17 +83,16 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Checks that all secrets that a spec names exist, and that its owner may use them: otherwise the job could only fail.
+    /// Checks that all secrets in a spec exist and that the owner may use them. Otherwise the job would only fail later.
     ///
     /// # Errors
     /// If a secret does not exist or is for other users. The error names the first one.
-    pub fn check_secrets(&self, spec: &JobSpec, owner: Caller) -> StdResult<(), Refusal> {
+    pub fn check_secrets(&self, spec: &JobSpec, owner: Caller) -> Result<()> {
         let named = spec.extras.iter().flat_map(|extras| &extras.secrets).enumerate();
         for (at, secret) in named {
-            let expected = || format!("the name of a secret, and there is none named {:?}", secret.name);
-            let field = || format!("secrets[{at}].name");
             if self.secret_named(&secret.name).is_none() {
-                return Err(Refusal::Invalid { field: field(), expected: expected() });
+                let expected = format!("the name of a secret, and there is none named {:?}", secret.name);
+                return Err(Refusal::Invalid { field: format!("secrets[{at}].name"), expected });
             }
         }
         self.check_secret_users(spec, owner)
@@ -100,17 +103,16 @@ impl State {
     ///
     /// # Errors
     /// A secret is for other users. The error names the first one.
-    pub fn check_secret_users(&self, spec: &JobSpec, user: Caller) -> StdResult<(), Refusal> {
+    pub fn check_secret_users(&self, spec: &JobSpec, user: Caller) -> Result<()> {
         let Some(extras) = spec.extras.as_ref().filter(|_| self.has_restricted_secrets()) else { return Ok(()) };
         let registry = extras.image.as_deref().map(registry_secret);
         let mut names = extras.secrets.iter().map(|secret| &secret.name).chain(&registry);
+
+        let includes_user =
+            |id: &UserId| user.user() == Some(*id) || self.team_with_id(*id).is_some_and(|team| team.has(user));
         // The jobs of a revoked user continue, and must not get the value that replaces a stolen one.
-        let is_denied = |users: &[UserId]| {
-            self.is_revoked(user)
-                || !users
-                    .iter()
-                    .any(|id| user.user() == Some(*id) || self.team_with_id(*id).is_some_and(|team| team.has(user)))
-        };
+        let is_denied = |users: &[UserId]| self.is_revoked(user) || !users.iter().any(includes_user);
+
         match names.find(|name| self.secret_users(name).is_some_and(is_denied)) {
             Some(name) => {
                 Err(Refusal::Forbidden { why: format!("{} may not use the secret {name}", self.shown(user)) })
@@ -122,8 +124,8 @@ impl State {
     /// Checks that an attempt may be given the secrets of its spec now.
     ///
     /// # Errors
-    /// A secret is for other users, or the job's owner was revoked: the values may already be those that replace stolen ones.
-    pub fn check_secret_recipient(&self, spec: &JobSpec, owner: Caller) -> StdResult<(), Refusal> {
+    /// If a secret is for other users, or the job's owner is revoked and so must not see rotated values.
+    pub fn check_secret_recipient(&self, spec: &JobSpec, owner: Caller) -> Result<()> {
         self.check_secret_users(spec, owner)?;
         if spec.extras.as_ref().is_some_and(|extras| !extras.secrets.is_empty()) && self.is_revoked(owner) {
             return Err(Refusal::Forbidden { why: format!("{} was revoked, and gets no secrets", self.shown(owner)) });
@@ -140,12 +142,13 @@ impl State {
         attempt: AttemptRef,
         worker: WorkerId,
     ) -> Vec<(String, u64)> {
-        // The gateway gives such an attempt none of its secrets.
+        // If this check fails, the gateway withholds all secrets from the attempt, so there is nothing to record.
         let is_withholding = self.feature_level() >= WITHHOLDING_LEVEL;
         let check = if is_withholding { Self::check_secret_recipient } else { Self::check_secret_users };
         if check(self, spec, job.owner).is_err() {
             return Vec::new();
         }
+
         let named = spec.extras.iter().flat_map(|extras| &extras.secrets);
         // A secret that the spec names twice is recorded once.
         let known = named.filter_map(|secret| self.secret_named(&secret.name));
@@ -158,7 +161,8 @@ impl State {
         secrets
     }
 
-    /// Creates a secret, or a new version of one, whose value is in a source. It replaces a stored value or another link.
+    /// Creates a secret, or a new version of one, whose value lives in a secret source. This replaces a stored value or
+    /// another link.
     pub(super) fn link_secret(&mut self, context: Context, link: &LinkSecret) -> Result {
         let LinkSecret { secret, name, source, reference, users, more: _ } = link;
         validate::secret_name(name, "name")?;
@@ -167,6 +171,7 @@ impl State {
         if let Some(users) = users {
             self.check_users(users)?;
         }
+
         let was_stored = self.secret(*secret).is_some();
         let version = PutSecret { secret: *secret, name: name.clone(), key: [0; 8], sealed: Vec::new() };
         let outcome = self.put_secret_version(context, &version)?;

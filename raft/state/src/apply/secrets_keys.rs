@@ -19,6 +19,7 @@ impl State {
         if self.secrets_keys().any(|key| key.request == *request) {
             return Ok(Outcome::Unchanged);
         }
+
         let newest = self.newest_secrets_key();
         let number = newest.map_or(FIRST_KEY, |key| key.number) + 1;
         check(number <= MAX_KEYS, "key", "at most 10,000 keys")?;
@@ -28,6 +29,7 @@ impl State {
         check(!was_used, "key", "a key that was not used before")?;
         let fits = [&link.new, &link.old].iter().all(|sealed| (1..=MAX_SEALED_KEY).contains(&sealed.bytes.len()));
         check(fits, "key", "a sealed key of 256 bits")?;
+
         let added_at = self.stamp();
         let added_by = context.caller;
         let key =
@@ -36,11 +38,13 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Replaces a seal and nothing else. A command that another `put`, a removal or a rotation has overtaken changes nothing.
+    /// Replaces a sealed value by the same value under the newest key. Does nothing if the value was replaced or removed,
+    /// or the key was rotated again, since the command was proposed.
     pub(super) fn reseal(&mut self, Reseal { item, sealed, more: _ }: &Reseal) -> Result {
         if self.newest_secrets_key().is_none_or(|key| key.link.new_id() != sealed.key) {
             return Ok(Outcome::Unchanged);
         }
+
         let check_length = |old: usize| check(old == sealed.bytes.len(), "sealed", "a value of the same length");
         match *item {
             SealedItem::Secret(id) => {
@@ -60,7 +64,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// For a copy of the cluster, which starts with a first key of its own.
+    /// Deletes all secrets keys. A copy of the cluster starts with its own first key.
     pub(super) fn forget_secrets_keys(&mut self) {
         for number in self.secrets_keys().map(|key| key.number).collect::<Vec<_>>() {
             self.secrets_keys.remove(&number, &mut self.dirty);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Result;
+use super::{Result, ending::RunDetails};
 use crate::command::{JobFinished, OpenSession, PlacePart, validate};
 use crate::format::{
     invalid::{check, shorten},
@@ -35,12 +35,13 @@ impl State {
     ///
     /// - Attempts that the process has adopted now belong to its session and keep their fence. They include attempts
     ///   whose result the process found on disk.
-    /// - Attempts that are reported dead may be retried at once: the process has killed all that was left of them.
+    /// - Attempts that are reported dead may be retried at once: the agent has killed their remaining processes.
     pub(super) fn open_session(&mut self, open: &OpenSession) -> Result {
         let SessionRef { worker: id, session } = open.on;
         validate::agent(&open.info)?;
         check(open.adopted.len() <= MAX_NAMED, "adopted", "at most 10,000")?;
         check(open.dead.len() <= MAX_NAMED, "dead", "at most 10,000")?;
+
         let known = self.worker(id);
         if let Some(worker) = known {
             let closed = matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated);
@@ -52,6 +53,8 @@ impl State {
                 return Ok(self.owned_by(open.on));
             }
         }
+
+        // Replace the session. Losing the old one counts as a flap of the worker.
         let lost_since = known.filter(|worker| self.is_lost(worker, open)).map(|worker| worker.opened_at);
         let mut worker = self.succeed(known, open);
         let now = self.stamp();
@@ -61,6 +64,7 @@ impl State {
         self.record_delivery(id);
         self.emit(&Event::WorkerRegistered { worker: id, session });
         self.tell_set_aside(id, set_aside);
+
         for adopted in &open.adopted {
             let attempt = self.known_attempt(*adopted).ok();
             let Some(attempt) = attempt.filter(|attempt| attempt.is_live() && attempt.worker == id) else {
@@ -96,6 +100,7 @@ impl State {
         let Some(attempt) = attempt.filter(of_an_older_session).cloned() else {
             return;
         };
+
         let reason = if attempt.overdue_at.is_some() {
             Reason::Timeout { deadline: Deadline::Backstop }
         } else {
@@ -116,6 +121,8 @@ impl State {
             }
         }
         past_sessions.drain(..past_sessions.len().saturating_sub(PAST_SESSIONS));
+
+        // An exclusive job occupies the worker's whole capacity, so a change takes effect only after that job.
         let held_whole = known.filter(|worker| self.is_held_exclusively(worker.id));
         let capacity = held_whole.map_or(info.capacity, |worker| worker.capacity);
         Worker {
@@ -136,7 +143,7 @@ impl State {
             provider: info.provider,
             registered_at: known.map_or(self.stamp(), |worker| worker.registered_at),
             opened_at: self.stamp(),
-            // The agent's own drain was for the end of the older process.
+            // A drain that the agent requested applied only to the process that was shutting down.
             drain: known.and_then(|worker| worker.drain).filter(|drain| !matches!(drain.by, Caller::Agent(_))),
             removed_at: known.and_then(|worker| worker.removed_at),
             recent: known.map_or(Worker::RECENT_BEST, |worker| worker.recent),
@@ -154,7 +161,7 @@ impl State {
     }
 
     /// The worker, if this is its current session.
-    fn worker_of(&self, on: SessionRef) -> std::result::Result<&Worker, Refusal> {
+    fn worker_of(&self, on: SessionRef) -> Result<&Worker> {
         let worker = self.worker(on.worker).ok_or(Refusal::UnknownWorker { worker: on.worker })?;
         if worker.session == on.session { Ok(worker) } else { Err(Refusal::StaleSession { session: on.session }) }
     }
@@ -174,6 +181,7 @@ impl State {
         if stream <= worker.stream && !crate::armed!("bug::older-stream-obeyed") {
             return Err(Refusal::StaleStream { stream });
         }
+
         let mut worker = worker.clone();
         worker.stream = stream;
         worker.gateway = Some(gateway);
@@ -203,6 +211,7 @@ impl State {
         if stream == worker.stream && worker.gateway.is_none() {
             return Ok(Outcome::Unchanged);
         }
+
         let had_one = worker.gateway.is_some();
         let worker = Worker { stream, ..without_stream(worker.clone()) };
         self.put_worker(worker);
@@ -212,13 +221,14 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Ends the session for good. Attempts that it still owns end as usual: by their results or when their leases
+    /// Ends the session permanently. Attempts that it still owns end as usual: by their results or when their leases
     /// expire.
     pub(super) fn close_session(&mut self, on: SessionRef) -> Result {
         let worker = self.worker_of(on)?;
         if matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated) {
             return Ok(Outcome::Unchanged);
         }
+
         let idle = self.live_attempts(on.worker).next().is_none();
         let state = if idle { WorkerState::Terminated } else { WorkerState::Terminating };
         let worker = Worker { state, gateway: None, ..worker.clone() };
@@ -227,14 +237,14 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Records that the attempt's process runs. If the report is late or repeated, only the place of the log can be
-    /// new.
+    /// Records that the attempt's process runs. A late or repeated report can only add the location of the log.
     pub(super) fn job_started(&mut self, id: AttemptRef, by: SessionRef, part: Option<PlacePart>) -> Result {
         let attempt = match self.owned_attempt(id, by, EndedBy::Result)? {
             Some(attempt) if attempt.started_at.is_none() => attempt.clone(),
             _ => return self.place_further(id, part),
         };
-        let part = part.map(|part| self.placed(id, part)).transpose()?.flatten();
+
+        let part = self.updated_part_if_any(id, part)?;
         self.begin(attempt);
         self.put_parts(part);
         Ok(Outcome::Done)
@@ -246,11 +256,13 @@ impl State {
         let attempt = Attempt { started_at: Some(now), ..attempt };
         self.put_attempt(attempt.clone());
         self.record_run(attempt.worker);
+
         if let Some(mut job) = self.job(attempt.id.job).cloned() {
             job.state = JobState::Running;
             job.started_at = job.started_at.or(Some(now));
             self.update_job(job);
         }
+
         let AttemptRef { job, attempt: number, .. } = attempt.id;
         self.emit(&Event::JobStarted { job, attempt: number, worker: attempt.worker });
         attempt
@@ -268,7 +280,7 @@ impl State {
         self.not_started(id, by, Reason::TakenBack { why: TakenBack::Lacking, exit_code: None, signal: None })
     }
 
-    /// The session has not started the attempt, because there was no room for it in time, or a secret source failed.
+    /// The session has not started the attempt, because no capacity became free in time or a secret source failed.
     pub(super) fn job_given_back(&mut self, id: AttemptRef, by: SessionRef, source_error: Option<&str>) -> Result {
         let reason = match source_error {
             Some(error) => Reason::SecretUnavailable { message: shorten(error, MAX_MESSAGE) },
@@ -284,8 +296,9 @@ impl State {
         if attempt.started_at.is_some() {
             return Err(Refusal::OutOfDate { why: "the process was reported to run".to_string() });
         }
-        let reason = match self.taken_back(attempt) {
-            Some(why) => Reason::TakenBack { why, exit_code: None, signal: None },
+
+        let reason = match self.pending_eviction(attempt) {
+            Some(eviction) => Reason::TakenBack { why: eviction, exit_code: None, signal: None },
             None => reason,
         };
         self.end_attempt(attempt.clone(), EndedBy::Declined, reason, None);
@@ -303,48 +316,44 @@ impl State {
         reason: &Reason,
         log: LogEnd,
         part: Option<PlacePart>,
-    ) -> Result {
-        self.take_result((id, by), reason, (log, part), (false, None))
-    }
-
-    fn take_result(
-        &mut self,
-        (id, by): (AttemptRef, SessionRef),
-        reason: &Reason,
-        (log, part): (LogEnd, Option<PlacePart>),
-        (retry_cold, ran_ms): (bool, Option<u64>),
+        details: RunDetails,
     ) -> Result {
         let Some(attempt) = self.owned_attempt(id, by, EndedBy::Result)? else {
             return self.place_further(id, part);
         };
         let mut attempt = attempt.clone();
+
         let cancelled = self.job(id.job).is_some_and(|job| job.cancel.is_some());
         let reason = match *reason {
-            Reason::TakenBack { why: why @ TakenBack::Drained, exit_code, signal }
+            // The agent stopped the attempt because it is shutting down. An earlier eviction takes precedence.
+            Reason::TakenBack { why: TakenBack::Drained, exit_code, signal }
                 if self.feature_level() >= STOPPED_LEVEL =>
             {
-                Reason::TakenBack { why: attempt.own_take_back().unwrap_or(why), exit_code, signal }
+                Reason::TakenBack { why: attempt.own_take_back().unwrap_or(TakenBack::Drained), exit_code, signal }
             }
-            // The end of its round hides no loss.
+            // A lost worker is recorded as such, even if the gang's round had already ended.
             Reason::WorkerLost { .. } if attempt.taken_back == Some(TakenBack::RoundEnded) => {
-                as_reported(reason, cancelled, self.taken_back(&Attempt { taken_back: None, ..attempt.clone() }))?
+                as_reported(reason, cancelled, self.pending_eviction(&Attempt { taken_back: None, ..attempt.clone() }))?
             }
-            _ => as_reported(reason, cancelled, self.taken_back(&attempt))?,
+            _ => as_reported(reason, cancelled, self.pending_eviction(&attempt))?,
         };
-        let part = part.map(|part| self.placed(id, part)).transpose()?.flatten();
+
+        let part = self.updated_part_if_any(id, part)?;
         self.put_parts(part);
         if attempt.started_at.is_none() && reason.had_process() {
             attempt = self.begin(attempt);
         }
-        self.end_attempt_with(attempt, EndedBy::Result, reason, Some(log), (retry_cold, ran_ms));
+        self.end_attempt_with(attempt, EndedBy::Result, reason, Some(log), details);
         Ok(Outcome::Done)
     }
 
-    /// The same for a job that wrote values for later jobs, or left outputs. They count if this attempt ends the job.
-    /// Those of a member count until the next round.
+    /// Like [`State::job_result`], for an attempt that also reports values, outputs or usage. Values and outputs are kept
+    /// if the attempt ends its job. Those of a gang member are kept until the next round.
     pub(super) fn job_finished(&mut self, finished: &JobFinished) -> Result {
         let JobFinished { attempt, by, reason, log, part, values, more } = finished;
         check_values(values)?;
+
+        // If only this worker is unfit for the job, treat the failure as a decline, so that another worker is tried.
         if more.has(JobFinished::UNFIT)
             && let Some(live) = self.owned_attempt(*attempt, *by, EndedBy::Result)?
             && matches!(reason, Reason::CouldNotStart { .. } | Reason::WorkerLost { .. })
@@ -353,19 +362,21 @@ impl State {
         {
             let live = live.clone();
             let reason = as_reported(reason, false, None)?;
-            let part = part.map(|part| self.placed(*attempt, part)).transpose()?.flatten();
+            let part = self.updated_part_if_any(*attempt, *part)?;
             self.put_parts(part);
             self.end_attempt(live, EndedBy::Declined, reason, Some(*log));
             return Ok(Outcome::Done);
         }
+
         let usage = more.get(JobFinished::USAGE)?;
         let reported = more.get(JobFinished::OUTPUTS)?;
         let (reason, outputs) = self.with_outputs(attempt.job, reason, reported);
         let was_live = self.attempt(attempt.job, attempt.attempt).is_some_and(Attempt::is_live);
-        let retry_cold = more.has(JobFinished::RETRY_COLD);
-        let ran_ms = more.get(JobFinished::RAN_MS)?;
-        let outcome = self.take_result((*attempt, *by), &reason, (*log, *part), (retry_cold, ran_ms))?;
-        // Without usage and outputs, the command is sent only for its values.
+        let details =
+            RunDetails { retry_cold: more.has(JobFinished::RETRY_COLD), ran_ms: more.get(JobFinished::RAN_MS)? };
+        let outcome = self.job_result(*attempt, *by, &reason, *log, *part, details)?;
+
+        // A command without usage and outputs was sent for its values, so they are stored even if they are empty.
         let has_values = (usage.is_none() && reported.is_none()) || !values.is_empty();
         if let Some(usage) = usage.filter(|_| was_live) {
             self.put_usage(attempt.job, attempt.attempt, usage);
@@ -381,14 +392,15 @@ impl State {
         Ok(outcome)
     }
 
-    /// Whether another machine may have what this attempt lacked. All containers of an image are alike.
+    /// Whether another worker may have what this attempt lacked. Not so for an image, whose containers are all alike.
     fn may_start_elsewhere(&self, attempt: &Attempt) -> bool {
         self.job(attempt.id.job).is_some_and(|job| job.cancel.is_none())
             && self.made_worker(attempt.worker).is_none_or(|made| made.image.is_none())
             && (self.workers.len() > 1 || self.pools.len() > 0)
     }
 
-    /// Records that only the upload of an attempt's outputs is left, and that it had a process if its start was not reported.
+    /// Records that an attempt's processes have ended and only the upload of its outputs remains. Also records the
+    /// start, if the agent has not reported it.
     pub(super) fn process_ended(&mut self, id: AttemptRef, by: SessionRef) -> Result {
         let attempt =
             self.owned_attempt(id, by, EndedBy::Result)?.filter(|_| !self.has_process_ended(id.job, id.attempt));
@@ -398,22 +410,17 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Why the worker may return the attempt without costing the job a retry: the attempt was taken back, or the worker
-    /// is drained.
-    fn taken_back(&self, attempt: &Attempt) -> Option<TakenBack> {
+    /// The eviction under which the worker may return the attempt without costing the job a retry: the attempt's own
+    /// eviction, or a drain of the worker.
+    fn pending_eviction(&self, attempt: &Attempt) -> Option<TakenBack> {
         let drained = || self.worker(attempt.worker).is_some_and(|worker| worker.drain.is_some());
         attempt.taken_back.or_else(|| drained().then_some(TakenBack::Drained))
     }
 
     /// The live attempt that a session owns. Returns `None` if the attempt has already ended in the way that the
     /// message reports: then the message is a repetition, and any session of the worker may repeat it. Everything else
-    /// is refused, because nobody owns an attempt that has ended.
-    fn owned_attempt(
-        &self,
-        id: AttemptRef,
-        by: SessionRef,
-        ends: EndedBy,
-    ) -> std::result::Result<Option<&Attempt>, Refusal> {
+    /// is refused, because no session owns an attempt that has ended.
+    fn owned_attempt(&self, id: AttemptRef, by: SessionRef, ends: EndedBy) -> Result<Option<&Attempt>> {
         let attempt = self.known_attempt(id)?;
         match &attempt.end {
             Some(end) if end.by == ends && attempt.worker == by.worker => Ok(None),
@@ -439,7 +446,7 @@ impl State {
         }
     }
 
-    /// Records the place of the log from a report that contains nothing else new.
+    /// Records the location of the log from a report that contains nothing else new.
     fn place_further(&mut self, id: AttemptRef, part: Option<PlacePart>) -> Result {
         part.map_or(Ok(Outcome::Unchanged), |part| self.place_log(id, part))
     }
@@ -450,18 +457,22 @@ impl State {
         }
     }
 
+    fn updated_part_if_any(&self, id: AttemptRef, place: Option<PlacePart>) -> Result<Option<LogPart>> {
+        place.map_or(Ok(None), |place| self.placed(id, place))
+    }
+
     /// The changed or new [`LogPart`] that records a placement; `None` if it is already recorded.
     ///
-    /// The new holder becomes the last one, which counts as the one with the most of the log. Exception: a holder that
-    /// the worker has left for another gateway never becomes the last one, because its report is late and the current
-    /// gateway gets everything that it has.
-    fn placed(&self, id: AttemptRef, place: PlacePart) -> std::result::Result<Option<LogPart>, Refusal> {
+    /// The new holder goes last in the list, because the last holder is assumed to have the most of the log. But if the
+    /// worker has moved to another gateway, the holder goes first: its report is late, and the current gateway receives
+    /// everything that the holder has.
+    fn placed(&self, id: AttemptRef, place: PlacePart) -> Result<Option<LogPart>> {
         if self.member(place.holder).is_none() {
             return Err(Refusal::UnknownNode { node: place.holder });
         }
-        if let Some(known) =
-            self.log_parts(id.job, id.attempt).find(|known| known.first_sequence == place.first_sequence)
-        {
+
+        let known = self.log_parts(id.job, id.attempt).find(|known| known.first_sequence == place.first_sequence);
+        if let Some(known) = known {
             if known.holders.last() == Some(&place.holder) {
                 return Ok(None);
             }
@@ -470,12 +481,14 @@ impl State {
             if has_left && known.holders.contains(&place.holder) {
                 return Ok(None);
             }
+
             let mut known = known.clone();
             known.holders.retain(|holder| *holder != place.holder);
             check(known.holders.len() < 16, "part.holder", "at most 16 holders")?;
             known.holders.insert(if has_left { 0 } else { known.holders.len() }, place.holder);
             return Ok(Some(known));
         }
+
         let newest = self.log_parts.range((id.job, id.attempt, 0)..=(id.job, id.attempt, u32::MAX)).next_back();
         let number = newest.map_or(1, |(key, _)| key.2.saturating_add(1));
         check(number <= MAX_PARTS, "part", "at most 10,000 of an attempt")?;
@@ -498,28 +511,26 @@ pub(super) fn without_stream(worker: Worker) -> Worker {
     Worker { state, gateway: None, ..worker }
 }
 
-/// The reason as it is recorded. An agent cannot report that a job was not provisioned. If it reports a cancel that
-/// nobody requested, it gave up the attempt: either because the attempt was taken back, or on its own.
-fn as_reported(
-    reason: &Reason,
-    cancel_requested: bool,
-    taken_back: Option<TakenBack>,
-) -> std::result::Result<Reason, Refusal> {
-    if let Some(why) = taken_back.filter(|_| !cancel_requested) {
+/// Converts an agent's reason into the one to record, and refuses reasons that only the cluster may give. A cancel that
+/// was never requested means that the agent gave up the attempt, either for an eviction or on its own.
+fn as_reported(reason: &Reason, cancel_requested: bool, eviction: Option<TakenBack>) -> Result<Reason> {
+    if let Some(eviction) = eviction.filter(|_| !cancel_requested) {
         match reason {
             Reason::Cancelled { exit_code, signal, .. } => {
-                return Ok(Reason::TakenBack { why, exit_code: *exit_code, signal: *signal });
+                return Ok(Reason::TakenBack { why: eviction, exit_code: *exit_code, signal: *signal });
             }
-            Reason::WorkerLost { .. } => return Ok(Reason::TakenBack { why, exit_code: None, signal: None }),
+            Reason::WorkerLost { .. } => return Ok(Reason::TakenBack { why: eviction, exit_code: None, signal: None }),
             _ => {}
         }
     }
+
     Ok(match reason {
         Reason::NotProvisioned { .. }
         | Reason::TakenBack { .. }
         | Reason::Skipped { .. }
         | Reason::SecretUnavailable { .. } => {
-            check(false, "reason", "a reason that an agent may report").map(|()| reason.clone())?
+            let expected = "a reason that an agent may report".to_owned();
+            return Err(Refusal::Invalid { field: "reason".to_owned(), expected });
         }
         Reason::Cancelled { .. } if !cancel_requested => {
             Reason::WorkerLost { message: "given up by its worker".to_string() }

@@ -1,7 +1,5 @@
 //! Commands for teams, for the accounts and default teams of users, and for the transfer of a user's work.
 
-use std::result::Result as StdResult;
-
 use super::{Context, Result, access::distinct};
 use crate::format::{invalid::check, more::More};
 use crate::model::{
@@ -21,12 +19,16 @@ impl State {
     pub(super) fn put_team(&mut self, name: &str, members: &[UserId]) -> Result {
         check_team_name(name, "name")?;
         check(members.len() <= MAX_SECRET_USERS, "members", "at most 150")?;
-        members.iter().try_for_each(|member| self.check_user_exists(*member))?;
+        for member in members {
+            self.check_user_exists(*member)?;
+        }
+
         let team = Team { name: name.to_owned(), members: distinct(members), more: More::default() };
         match self.team(name) {
             Some(old) if *old == team => return Ok(Outcome::Unchanged),
             old => check(old.is_some() || self.teams.len() < MAX_TEAMS, "name", "at most 1,000 teams")?,
         }
+
         self.dismiss_members(name, &team.members);
         self.teams.put(team_id(name), team, &mut self.dirty);
         Ok(Outcome::Done)
@@ -39,18 +41,21 @@ impl State {
         self.put_team(name, &members)
     }
 
-    /// Removes a team with its limit, its secrets and its place as a default team, so that a later team of this name does not get them.
+    /// Removes a team with its limit, its access to secrets and its use as a default team, so that a later team of the
+    /// same name does not inherit them.
     pub(super) fn remove_team(&mut self, context: Context, name: &str) -> Result {
         let id = team_id(name);
         if self.team(name).is_none() {
             return Err(Refusal::Unknown { what: format!("team {name}") });
         }
+
         for secret in self.secrets().map(|secret| secret.name.clone()).collect::<Vec<_>>() {
             if let Some(users) = self.secret_users(&secret) {
                 let others: Vec<_> = users.iter().copied().filter(|user| *user != id).collect();
                 self.restrict_secret(context, &secret, &others);
             }
         }
+
         self.delete_limit(Group::Team(name_key(name)), &format!("{PREFIX}{name}"));
         self.dismiss_members(name, &[]);
         for user in self.profiles.iter().map(|(user, _)| *user).collect::<Vec<_>>() {
@@ -76,10 +81,13 @@ impl State {
 
     pub(super) fn set_default_team(&mut self, user: UserId, team: Option<&str>) -> Result {
         self.check_user_exists(user)?;
-        team.map_or(Ok(()), |team| self.check_team_exists(team))?;
+        if let Some(team) = team {
+            self.check_team_exists(team)?;
+        }
         if self.default_team(Caller::User(user)).as_deref() == team {
             return Ok(Outcome::Unchanged);
         }
+
         self.change_profile(user, |profile| match team {
             Some(team) => profile.more.set(Profile::TEAM, &team.to_owned()),
             None => profile.more.remove(Profile::TEAM),
@@ -87,16 +95,18 @@ impl State {
         Ok(Outcome::Done)
     }
 
+    /// Records that a user has lost read access to something, which ends the user's open streams.
     fn narrow_view(&mut self, user: UserId) {
         self.change_profile(user, |profile| profile.losses = profile.losses.saturating_add(1));
     }
 
-    /// The team of a new job, or of a schedule or template that is put again. `fixed` is the team, or none, that it must keep.
+    /// Resolves the team that a command has `named`. If the team cannot change, `fixed` has the kind of object that
+    /// determines it, for the error message, and that object's team.
     pub(super) fn checked_team(
         &self,
         named: Option<String>,
         fixed: Option<(&str, Option<String>)>,
-    ) -> StdResult<Option<String>, Refusal> {
+    ) -> Result<Option<String>> {
         match (named, fixed) {
             (None, fixed) => Ok(fixed.and_then(|(_, team)| team)),
             (Some(named), None) => self.check_team_exists(&named).map(|()| Some(named)),
@@ -117,16 +127,19 @@ impl State {
         if self.account_of(Caller::User(user)) == account {
             return Ok(Outcome::Unchanged);
         }
+
         self.change_profile(user, |profile| profile.account = account.map(str::to_owned));
         Ok(Outcome::Done)
     }
 
-    /// Gives a user's schedules and templates to another. Jobs and pipelines keep their owner, under whose account they run; the
-    /// successor shares them. A schedule pauses, so that nothing runs under the successor's account unseen.
+    /// Transfers a user's schedules and templates to a successor. Jobs and pipelines keep their owner, under whose
+    /// account they run, but the successor gets access to them. Schedules are paused, so that nothing runs under the
+    /// successor's account without review.
     pub(super) fn transfer_work(&mut self, context: Context, from: UserId, to: UserId) -> Result {
         let old = self.person(from).ok_or(Refusal::UnknownPerson { person: from })?;
         let new = self.person(to).ok_or(Refusal::UnknownPerson { person: to })?;
         check(from != to && !self.is_revoked(new), "to", "another user, who is not revoked")?;
+
         for schedule in self.schedules().filter(|schedule| schedule.owner == old).cloned().collect::<Vec<_>>() {
             let name = schedule.name.clone();
             let by = context.caller;
@@ -137,10 +150,13 @@ impl State {
             );
             self.emit(&Event::SchedulePaused { name, paused: true, by });
         }
+
         let templates = self.templates().filter(|template| self.template_owner(&template.name) == Some(old));
         for template in templates.cloned().collect::<Vec<_>>() {
             self.templates.put(name_key(&template.name), template.with(Template::OWNER, &new), &mut self.dirty);
         }
+
+        // The successor also takes over the work that `from` had inherited from other users.
         let inherited = self.profiles.iter().filter_map(|(user, profile)| Some((*user, profile.successor?)));
         let inherited = inherited.filter(|(_, (successor, _))| *successor == from).map(|(user, (_, at))| (user, at));
         for (user, at) in inherited.chain([(from, self.stamp())]).collect::<Vec<_>>() {

@@ -28,9 +28,12 @@ impl State {
         check(self.template(&put.name).is_some() || has_capacity(), "name", "at most 10,000 templates")?;
         let known = self.template(&put.name).map(|template| ("template", template.team()));
         let team = self.checked_team(put.more.get(PutTemplate::TEAM)?, known)?;
-        // An administrator adopts the file of a user by putting it again.
+
+        // The same file adds no version, unless the caller does not follow the newest version. So an administrator can
+        // adopt a user's file by putting it again.
         let last = self.template_versions(&put.name).next_back();
-        let is_followed = || self.version_for(context.caller, &put.name, None).is_some_and(|it| it.version == newest);
+        let is_followed =
+            || self.version_for(context.caller, &put.name, None).is_some_and(|file| file.version == newest);
         let dialect = put.more.get(PutTemplate::CURRENT_DIALECT)?;
         if let Some(last) = last.filter(|last| last.digest == put.digest).cloned()
             && (self.feature_level() < TRACKING_LEVEL || is_followed())
@@ -40,6 +43,7 @@ impl State {
             }
             return Ok(Outcome::TemplatePut { version: newest, existing: true });
         }
+
         let version = newest.saturating_add(1);
         let file = TemplateVersion {
             version,
@@ -49,12 +53,14 @@ impl State {
             file: put.file.clone(),
             more: More::default(),
         };
+
         let mut more = More::default();
         if self.feature_level() >= ACCESS_LEVEL {
-            // An owner who has left the team must not read its later versions.
+            // An owner who has left the team loses the template, so as not to read its later versions.
             let stays = |owner: &Caller| team.as_ref().is_none_or(|team| self.is_in_team((*owner).into(), team));
             more = more.with(Template::OWNER, &self.template_owner(&put.name).filter(stays).unwrap_or(context.caller));
         }
+
         self.write_template(
             Template { name: put.name.clone(), newest: version, more }.with(Template::TEAM, &team),
             file.with(TemplateVersion::CURRENT_DIALECT, &dialect),
@@ -74,13 +80,14 @@ impl State {
         if self.template(name).is_none() {
             return Err(Refusal::Unknown { what: format!("template {name}") });
         }
+
         self.delete_template(name);
         self.emit(&Event::TemplateRemoved { name: name.clone(), by: context.caller });
         Ok(Outcome::Done)
     }
 }
 
-pub(super) fn check_file(file: &Body) -> std::result::Result<(), Refusal> {
+pub(super) fn check_file(file: &Body) -> Result<()> {
     stored_body(file, "file")?;
     let len = match file {
         Body::Inline(bytes) => bytes.len() as u64,

@@ -1,6 +1,6 @@
-//! Commands for enrolment tokens: create, revoke and use.
+//! Commands for enrollment tokens: create, revoke and use.
 
-use super::{Context, Result, members::NewNode};
+use super::{Context, Result, members::NewNode, providers::IfBusy};
 use crate::command::{CreateToken, UseToken};
 use crate::format::{invalid::check, more::More};
 use crate::model::{
@@ -22,6 +22,7 @@ impl State {
     pub(super) fn create_token(&mut self, context: Context, create: &CreateToken) -> Result {
         check((1..=MAX_USES).contains(&create.uses), "uses", "1 to 10,000")?;
         check((1..=MAX_TTL_MS).contains(&create.ttl_ms), "ttl", "1 ms to 366 days")?;
+
         if let Some(token) = self.token(create.token) {
             let same = token.role == create.role
                 && token.secret == create.secret
@@ -31,6 +32,7 @@ impl State {
             return Ok(Outcome::TokenCreated { expires_at: token.expires_at });
         }
         check(!self.indexes.secrets.contains_key(&create.secret), "secret", "a secret that is not already in use")?;
+
         let now = self.stamp();
         let expires_at = now.plus(create.ttl_ms);
         self.put_token(Token {
@@ -50,8 +52,10 @@ impl State {
         Ok(Outcome::TokenCreated { expires_at })
     }
 
-    /// Creates a token for a team's workers, or for a further key of a user. A lost key must stop working now, so `replace` does
-    /// not wait for the token's use. It does for the caller's own keys: the answer with the token may be lost.
+    /// Creates a token for a team's workers, or for an additional key of a user.
+    ///
+    /// With `replace`, the user's old keys are revoked at once, because a lost key must stop working now. The caller's
+    /// own keys are revoked only when the token is used, because the answer with the token may be lost.
     pub(super) fn create_bound_token(
         &mut self,
         context: Context,
@@ -61,6 +65,7 @@ impl State {
         if self.token(create.token).is_some() {
             return self.create_token(context, create);
         }
+
         let mut replaced = None;
         match *binding {
             TokenBinding::Team(ref team) => {
@@ -75,11 +80,14 @@ impl State {
                 replaced = Some(who).filter(|who| replace && *who != context.caller);
             }
         }
+
         let created = self.create_token(context, create)?;
         if let Some(token) = self.token(create.token).cloned() {
             self.put_token(token.with(Token::BINDING, binding));
         }
-        replaced.map_or(Ok(()), |who| self.revoke_user_keys(context, who, create.token))?;
+        if let Some(party) = replaced {
+            self.revoke_user_keys(context, party, create.token)?;
+        }
         Ok(created)
     }
 
@@ -88,13 +96,15 @@ impl State {
         if token.revoked_at.is_some() {
             return Ok(Outcome::Unchanged);
         }
+
         let token = Token { revoked_at: Some(self.stamp()), ..token.clone() };
         self.put_token(token);
         self.emit(&Event::TokenRevoked { token: id, by: context.caller });
-        // The agent of a pool's worker could only fail without its token, and its jobs with it.
+
+        // A provisioned worker cannot enroll without its token, and its jobs would fail. Let its pool replace it.
         let worker = WorkerId(id.0);
         if self.feature_level() >= POOL_SHAPES_LEVEL && self.made_worker(worker).is_some_and(MadeWorker::is_coming) {
-            self.release_worker(worker, false)?;
+            self.release_worker(worker, IfBusy::Refuse)?;
         }
         Ok(Outcome::Done)
     }
@@ -112,11 +122,13 @@ impl State {
         if token.role != used.role {
             return Err(Refusal::TokenRole);
         }
-        if let Some(before) =
-            self.token_uses.get(&(token.id, used.nonce)).filter(|_| !crate::armed!("bug::nonce-ignored"))
+
+        if let Some(before) = self.token_uses.get(&(token.id, used.nonce))
+            && !crate::armed!("bug::nonce-ignored")
         {
             return self.repeat_use(before, used, cluster);
         }
+
         if token.expires_at <= self.stamp() {
             return Err(Refusal::TokenExpired);
         }
@@ -124,6 +136,7 @@ impl State {
             return Err(Refusal::TokenUsed);
         }
         self.check_key(used.key)?;
+
         let issued = self.issue(context, &token, used)?;
         self.put_token_use(&token, TokenUse { nonce: used.nonce, key: used.key, issued });
         let used = token.used.saturating_add(1);
@@ -150,10 +163,11 @@ impl State {
     }
 
     /// A party that was removed or revoked must not return under another id with the same key.
-    fn check_key(&self, key: [u8; 32]) -> std::result::Result<(), Refusal> {
+    fn check_key(&self, key: [u8; 32]) -> Result<()> {
         if let Some(row) = self.user_keys.get(&key).filter(|row| row.revoked_at.is_some() || self.is_revoked(row.who)) {
             return Err(Refusal::CallerRevoked { caller: row.who });
         }
+
         let first = (key, Caller::Node(0));
         let mut holders = self.indexes.party_keys.range(first..).take_while(|(of, _)| *of == key);
         match holders.find(|(_, who)| self.is_revoked(*who)) {
@@ -162,7 +176,7 @@ impl State {
         }
     }
 
-    fn issue(&mut self, context: Context, token: &Token, used: &UseToken) -> std::result::Result<Caller, Refusal> {
+    fn issue(&mut self, context: Context, token: &Token, used: &UseToken) -> Result<Caller> {
         let team = match token.binding() {
             Some(TokenBinding::User { user, replace }) => {
                 let who = self.key_holder(user, replace)?;
@@ -176,21 +190,23 @@ impl State {
             Some(TokenBinding::Team(team)) => Some(team),
             None => None,
         };
+
         let user = || self.user_of_token(token.id).map_or(UserId(used.id), |named| named.id);
         let who = match token.role {
             Role::Node => return self.issue_node(used).map(Caller::Node),
-            // The token of a worker that the cluster makes is for this worker only.
+            // The token of a provisioned worker is valid only for that worker.
             Role::Agent if self.made_worker(WorkerId(token.id.0)).is_some() => Caller::Agent(WorkerId(token.id.0)),
             Role::Agent => Caller::Agent(WorkerId(used.id)),
             Role::User => Caller::User(user()),
             Role::Admin => Caller::Admin(user()),
         };
+
         check(used.id != 0 && self.identity(who).is_none(), "id", "an id that is not already in use")?;
         self.put_identity(Identity::new(who, used.key, self.stamp()).with(Identity::TEAM, &team));
         Ok(who)
     }
 
-    fn issue_node(&mut self, used: &UseToken) -> std::result::Result<NodeId, Refusal> {
+    fn issue_node(&mut self, used: &UseToken) -> Result<NodeId> {
         self.admit(&NewNode {
             key: used.key,
             address: &used.address,

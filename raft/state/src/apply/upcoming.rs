@@ -1,7 +1,8 @@
-//! The state as it will be once a submission that is about to be proposed is applied.
+//! Predicts the state after a submission that is about to be proposed.
 //!
-//! An idle cluster plans on it, so that the job's assignment goes into the same entry as its submission. The log keeps
-//! their order, and `apply` checks the assignment like any other. If the submission is refused, so is the assignment.
+//! An idle cluster schedules on this state, so that the job's assignment goes into the same log entry as its
+//! submission. The log keeps their order, and `apply` checks the assignment like any other. If the submission is
+//! refused, so is the assignment.
 
 use crate::command::{Command, Envelope};
 use crate::model::ids::Millis;
@@ -18,10 +19,12 @@ impl State {
     /// more than submit jobs.
     #[must_use]
     pub fn after_submissions(&self, index: u64, at: Millis, commands: &[Envelope]) -> Option<Self> {
-        let submits = |one: &Envelope| matches!(one.command, Command::SubmitJob(_) | Command::SubmitOnTerms(_));
+        let submits =
+            |envelope: &Envelope| matches!(envelope.command, Command::SubmitJob(_) | Command::SubmitOnTerms(_));
         if !commands.iter().all(submits) {
             return None;
         }
+
         let mut next = self.clone();
         for (offset, command) in (0..).zip(commands) {
             next.apply(index, offset, at, command);

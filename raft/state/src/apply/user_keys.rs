@@ -1,8 +1,6 @@
-//! Further keys of a user, such as that of a second laptop, and the replacement of all keys by one.
+//! Additional keys of a user, such as the key of a second laptop, and the replacement of all keys by a new one.
 
-use std::result::Result as StdResult;
-
-use super::Context;
+use super::{Context, Result};
 use crate::format::{invalid::check, more::More};
 use crate::model::{
     access::{MAX_USER_KEYS, TokenBinding, UserKey},
@@ -15,8 +13,8 @@ use crate::model::{
 use crate::state::State;
 
 impl State {
-    /// The enrolled user who is to get a further key.
-    pub(super) fn key_holder(&self, user: UserId, replace: bool) -> StdResult<Caller, Refusal> {
+    /// Checks that a user is enrolled and may get another key, and returns the user's identity.
+    pub(super) fn key_holder(&self, user: UserId, replace: bool) -> Result<Caller> {
         let who = self.person(user).ok_or(Refusal::UnknownPerson { person: user })?;
         check(!self.is_revoked(who), "user", "a user who is not revoked")?;
         check(
@@ -31,13 +29,9 @@ impl State {
         self.user_keys.put(key, UserKey { who, revoked_at: None, more: More::default() }, &mut self.dirty);
     }
 
-    /// Revokes a user's keys, and all that the holder of one could have made to get in again: API keys, and tokens but `spared`.
-    pub(super) fn revoke_user_keys(
-        &mut self,
-        context: Context,
-        who: Caller,
-        spared: TokenId,
-    ) -> StdResult<(), Refusal> {
+    /// Revokes a user's keys, and every credential with which a thief of a key could regain access: the user's API keys,
+    /// and all tokens by or for the user except `spared`.
+    pub(super) fn revoke_user_keys(&mut self, context: Context, who: Caller, spared: TokenId) -> Result<()> {
         for key in self.keys_of(who).collect::<Vec<_>>() {
             self.user_keys.put(
                 key,
@@ -45,15 +39,19 @@ impl State {
                 &mut self.dirty,
             );
         }
-        let is_for_user = |token: &Token| matches!(token.binding(), Some(TokenBinding::User { user, .. }) if who.user() == Some(user));
+
+        let is_for_user = |token: &Token| match token.binding() {
+            Some(TokenBinding::User { user, .. }) => who.user() == Some(user),
+            _ => false,
+        };
         let tokens =
             self.tokens().filter(|token| token.id != spared && (token.created_by == who || is_for_user(token)));
         for token in tokens.map(|token| token.id).collect::<Vec<_>>() {
             self.revoke_token(context, token)?;
         }
-        for key in
-            self.api_keys().filter(|key| key.owner == who && key.revoked_at.is_none()).cloned().collect::<Vec<_>>()
-        {
+
+        let api_keys = self.api_keys().filter(|key| key.owner == who && key.revoked_at.is_none());
+        for key in api_keys.cloned().collect::<Vec<_>>() {
             self.emit(&Event::KeyRevoked { key: key.id, by: context.caller });
             self.put_api_key(ApiKey { revoked_at: Some(self.stamp()), ..key });
         }

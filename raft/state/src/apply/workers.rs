@@ -19,7 +19,7 @@ const MAX_DEADLINE_MS: u64 = 366 * 24 * 3_600_000;
 
 impl State {
     /// Drains a worker: it gets no new jobs, even after it reconnects or its agent restarts. Live attempts may run to
-    /// their end, or are taken back at once or after a deadline.
+    /// their end, or are evicted at once or after a deadline.
     pub(super) fn drain_worker(&mut self, context: Context, wish: &DrainWorker) -> Result {
         let in_bounds = wish.deadline_ms.is_none_or(|ms| (1..=MAX_DEADLINE_MS).contains(&ms));
         check(in_bounds, "deadline", "1 ms to 366 days")?;
@@ -27,6 +27,7 @@ impl State {
         if worker.drain.is_some_and(|drain| drain.nonce == wish.nonce) {
             return Ok(Outcome::Unchanged);
         }
+
         if let Caller::Agent(_) = context.caller {
             // A late request must not drain the agent process that came after the one that sent it.
             let session = wish.session.unwrap_or_default();
@@ -38,6 +39,7 @@ impl State {
                 return Ok(Outcome::Unchanged);
             }
         }
+
         let at = self.stamp();
         let deadline = wish.deadline_ms.map(|ms| at.plus(ms));
         let drain = Drain { nonce: wish.nonce, by: context.caller, at, deadline, requeue: wish.requeue };
@@ -46,6 +48,7 @@ impl State {
             worker.state = WorkerState::Draining;
         }
         self.put_worker(worker);
+
         if wish.requeue {
             self.take_back(wish.worker);
         }
@@ -54,7 +57,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The deadline of a drain has passed, judged by the stamp of this command: takes back the attempts that still run.
+    /// Evicts the attempts that still run, if the drain's deadline has passed by the stamp of this command.
     pub(super) fn drain_overdue(&mut self, id: WorkerId, nonce: u128) -> Result {
         let worker = self.serving_worker(id)?;
         let stamp = self.stamp();
@@ -67,6 +70,7 @@ impl State {
         if drain.requeue {
             return Ok(Outcome::Unchanged);
         }
+
         let worker = Worker { drain: Some(Drain { requeue: true, ..drain }), ..worker.clone() };
         self.put_worker(worker);
         self.take_back(id);
@@ -86,12 +90,14 @@ impl State {
         if !drained && !set_aside {
             return Ok(Outcome::Unchanged);
         }
+
         let flaps = if set_aside { Flaps::default() } else { worker.flaps.clone() };
         let mut worker = Worker { drain: None, set_aside: None, flaps, ..worker.clone() };
         if worker.state == WorkerState::Draining {
             worker.state = self.attached(&worker);
         }
         self.put_worker(worker);
+
         if drained {
             self.emit(&Event::WorkerUndrained { worker: id, by: context.caller });
         }
@@ -112,6 +118,7 @@ impl State {
             }
             Some(_) => {}
         }
+
         let worker = Worker { set_aside: None, ..worker.clone() };
         self.put_worker(worker);
         self.emit(&Event::WorkerSetAsideEnded { worker: id, by: None });
@@ -125,7 +132,7 @@ impl State {
         }
     }
 
-    /// Removes a worker for good, even if it has enrolled but never opened a session. Refused if the worker has live
+    /// Removes a worker permanently, even if it has enrolled but never opened a session. Refused if the worker has live
     /// attempts, unless `force` is set. With `force`, their leases are no longer extended, and the attempts end when
     /// the leases expire.
     pub(super) fn remove_worker(&mut self, context: Context, id: WorkerId, force: bool) -> Result {
@@ -140,12 +147,14 @@ impl State {
         if live > 0 && !force {
             return Err(Refusal::WorkerBusy { worker: id, live: u32::try_from(live).unwrap_or(u32::MAX) });
         }
+
         let now = self.stamp();
         self.revoke(who, now);
         if let Some(worker) = self.worker(id) {
             let worker = removed(worker.clone(), live == 0, now);
             self.put_worker(worker);
         }
+
         if crate::armed!("bug::removal-frees-attempts") {
             let live: Vec<Attempt> = self.live_attempts(id).cloned().collect();
             for attempt in live {
@@ -154,7 +163,8 @@ impl State {
             }
         }
         self.take_back(id);
-        // Its provider ends it, whatever it runs, and proves that to those who wait for its attempts.
+
+        // The provider deletes a released worker even if it runs jobs. The confirmed exit then ends their attempts.
         if let Some(made) = self.made_worker(id).filter(|made| !made.is_over()) {
             let made = MadeWorker { phase: Phase::Released, active_at: now, ..made.clone() };
             self.put_made(made);
@@ -163,8 +173,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Takes back all live attempts of a worker: they are to be stopped, and their jobs go back to the queue. Those that
-    /// only upload their outputs may finish, unless the worker is removed and cannot.
+    /// Evicts all live attempts of a worker: the agent stops them, and their jobs are requeued. Attempts that are only
+    /// uploading their outputs may finish, unless the worker is removed and so cannot upload.
     fn take_back(&mut self, id: WorkerId) {
         let may_finish =
             |one: &Attempt| self.has_process_ended(one.id.job, one.id.attempt) && !self.is_revoked(Caller::Agent(id));
@@ -177,7 +187,7 @@ impl State {
         }
     }
 
-    fn serving_worker(&self, id: WorkerId) -> std::result::Result<&Worker, Refusal> {
+    fn serving_worker(&self, id: WorkerId) -> Result<&Worker> {
         let worker = self.worker(id).ok_or(Refusal::UnknownWorker { worker: id })?;
         if worker.removed_at.is_some() { Err(Refusal::WorkerRemoved { worker: id }) } else { Ok(worker) }
     }

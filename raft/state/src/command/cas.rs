@@ -12,7 +12,7 @@ use crate::model::{
 pub enum CaChange {
     /// Adds a CA that is not in use yet.
     Add(AddCa),
-    /// Stores a key that waits for its certificate. A request that is sealed with the same secrets key stays instead.
+    /// Stores a key that waits for its certificate. Ignored if a pending request is sealed with the same secrets key.
     Request(CaRequest),
     Use {
         ca: CaNumber,
@@ -30,14 +30,14 @@ pub enum CaChange {
 pub struct AddCa {
     /// The certificate and the key of the first CA. Ignored if the state has them.
     pub first: Option<(Vec<u8>, Sealed)>,
-    /// DER.
+    /// The new CA's certificate, in DER.
     pub certificate: Vec<u8>,
     /// Signed by the CA in use.
     pub cross: CrossCertificate,
     pub key: Sealed,
     /// The signing request that an external CA has answered with `certificate`.
     pub csr: Option<String>,
-    /// The certificates of that external CA and of those above it, DER.
+    /// The certificates of the external CA and of its issuers, in DER.
     pub issuers: Vec<Vec<u8>>,
     pub more: More,
 }

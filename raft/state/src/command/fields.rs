@@ -1,4 +1,4 @@
-//! The fields that were added to commands after their release ([`crate::more`]), and the feature levels that follow from them.
+//! The extension fields of commands ([`crate::more`]), and the feature levels that they require.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +19,10 @@ use crate::model::{
     provider::{MadeWorker, Pool},
 };
 
-/// Each entry has the `F` of a `More<F>`, and where a command has that `More`. The type that gets the constants and the fields follow,
-/// unless a row declares them.
+/// Declares the extension fields of all commands. An entry reads `Set in Variant(pattern) => more, Owner { fields };`.
+///
+/// `Set` is the `F` of the command's `More<F>`, and `more` is the expression that reaches that value. `Owner` gets a
+/// constant for each field. `Owner { fields }` is omitted if a row declares the fields.
 macro_rules! command_fields {
     ($($set:ident in $variant:ident $parts:tt => $more:expr $(, $owner:ident $fields:tt)?;)+) => {
         $(impl CommandFields for $set {}
@@ -43,17 +45,17 @@ command_fields! {
     SubmitOnTerms in SubmitOnTerms(it) => it.more, SubmitOnTerms {
         /// The job is an array of these tasks.
         1, level 3, pub TASKS: TaskSet, named("array");
-        /// The job needs others.
+        /// The job's dependencies.
         2, level 3, pub NEEDS: Needs, named("depends_on");
         /// When the job may start.
         3, level 3, pub QUEUING: Queuing, named("queue");
-        /// How a person takes part in the job.
+        /// The job is interactive.
         4, level 3, pub ATTENDED: Attended;
-        /// What must hold of the values of upstream jobs.
+        /// A condition on the values of upstream jobs.
         5, level 4, pub CONDITION: Condition, named("if");
-        /// The job is a retry of this ended array, and leaves out the tasks that succeeded there.
+        /// The job is a retry of this ended array, and skips the tasks that succeeded there.
         6, level 4, pub RESUMES: JobId, named("retry_of");
-        /// What goes into the job's directory, and what comes out of it.
+        /// The job's input and output files.
         7, level 4, pub FILES: JobFiles, large();
         8, level 5, pub TEAM: String;
         /// An upload of [`Self::FILES`] that came with the request.
@@ -62,7 +64,7 @@ command_fields! {
         10, level 5, pub WARM: String;
         /// See [`crate::pipeline::Terms::SETUP_TIMEOUT`].
         11, level 5, pub SETUP_TIMEOUT: u64;
-        /// The job is a gang of so many members.
+        /// The job is a gang with this number of members.
         12, level 5, pub MACHINES: u32;
         /// See [`crate::pipeline::Terms::CAPTURED`].
         13, level 6, pub CAPTURED: (), named("captured_env");
@@ -74,14 +76,14 @@ command_fields! {
         16, level 6, pub UNDOES: Undoes, large();
     };
     CreatePipeline in CreatePipeline(it) => it.more, CreatePipeline {
-        /// The pipeline has a file: its jobs start when all of them are there. The value is the pipeline of which it runs
-        /// what did not succeed.
+        /// The pipeline has a file, so its jobs start only after all of them are submitted. The value is the pipeline
+        /// that this one retries, if any.
         1, level 3, pub PLANNED: Option<PipelineId>, named("retry_of");
         /// The pipeline follows the rules of [`crate::needs::ANCESTRY_LEVEL`] for as long as it exists.
         2, level 4, pub ANCESTRY: ();
         /// The limits that a pipeline with a file holds from its start to its end.
         3, level 4, pub LIMITS: Vec<String>;
-        /// Beside [`Self::LIMITS`]: the names of the other limits that its jobs need.
+        /// The limits that the pipeline's jobs need in addition to [`Self::LIMITS`].
         4, level 4, pub JOB_LIMITS: Vec<String>, named("limits");
         5, level 5, pub TEAM: String;
         6, level 5, pub LABELS: BTreeMap<String, String>;
@@ -96,28 +98,29 @@ command_fields! {
         1, level 4, pub USAGE: AttemptUsage;
         /// The bundle of the attempt's outputs. It is recorded if the attempt ends the job.
         2, level 4, pub OUTPUTS: Digest;
-        /// The job could not start because of something that another machine may have.
+        /// The job could not start because this worker lacks something that another worker may have.
         3, level 5, pub UNFIT: ();
         /// The bundle of [`Self::OUTPUTS`], if it came with the result.
         4, level 5, pub BUNDLE: StoredBundle;
-        /// The attempt has failed in a warm process, perhaps because of earlier attempts. The job gets a free one in a new process.
+        /// The attempt failed in a warm process, perhaps because of earlier attempts. The job gets a free retry in a
+        /// new process.
         5, level 5, pub RETRY_COLD: ();
         /// How long the attempt has run, as its agent has measured it.
         6, level 5, pub RAN_MS: u64;
     };
     PutSchedule in PutSchedule(it) => it.more, PutSchedule {
-        /// The field with the wall clock of a majority, from which `next` was computed.
+        /// The majority's wall-clock time, from which `next` was computed.
         1, level 4, pub NOW: WallTime;
-        /// The field with the longest expected time without a success, in milliseconds.
+        /// The longest expected time without a success, in milliseconds.
         2, level 4, pub EXPECT_SUCCESS_WITHIN: u64;
-        /// The field with the uploads that each run gets. They stay as long as the schedule names them.
+        /// The uploads that each run gets. They are kept as long as the schedule refers to them.
         3, level 4, pub BUNDLES: Vec<Digest>;
         4, level 5, pub TEAM: String;
         /// As [`PutTemplate::CURRENT_DIALECT`].
         5, level 5, pub CURRENT_DIALECT: ();
     };
     PutLimit in PutLimit(it) => it.more, PutLimit {
-        /// The bounds on resources that change. `None`: any amount.
+        /// The resource bounds to change. `None`: unlimited.
         1, level 5, pub RESOURCES: BTreeMap<Measure, Option<u64>>;
     };
     PutTemplate in PutTemplate(it) => it.more, PutTemplate {
@@ -126,11 +129,11 @@ command_fields! {
         2, level 5, pub CURRENT_DIALECT: ();
     };
     SettleNeeds in SettleNeeds { more } => more, Command {
-        /// The field of [`Command::SettleNeeds`] with the pipelines that get their limits first.
+        /// For [`Command::SettleNeeds`]: the pipelines that are granted their limits before anything is settled.
         1, level 5, pub ADMIT: Vec<PipelineId>;
     };
     AddBundle in AddBundle { more, .. } => more, Command {
-        /// The field of [`Command::AddBundle`] with the user who has sent the bundle.
+        /// For [`Command::AddBundle`]: the user who uploaded the bundle.
         1, level 5, pub UPLOADER: UserId;
     };
     PauseSchedule in PauseSchedule(it) => it.more, PauseSchedule {
@@ -138,50 +141,51 @@ command_fields! {
         1, level 4, pub NOW: WallTime;
     };
     FailJobs in FailJobs { more, .. } => more, Command {
-        /// The field of [`Command::FailJobs`] that says why: the jobs have not started in time.
+        /// For [`Command::FailJobs`]: the jobs have missed their start deadline.
         1, level 3, pub TOO_LATE: bool;
-        /// The field of [`Command::FailJobs`] that says why: a worker was unfit for the jobs, and no other can start them.
+        /// For [`Command::FailJobs`]: a worker was unfit for the jobs, and no other worker can start them.
         2, level 5, pub ALL_UNFIT: ();
     };
     CancelTasks in CancelTasks { more, .. } => more, Command {
-        /// The field of [`Command::CancelTasks`] with which a user cancels one task, started or not: its number, and the reason.
+        /// For [`Command::CancelTasks`]: a user cancels one task, started or not. Holds its number and the reason.
         1, level 4, pub ONE_TASK: (u32, String), named("reason");
     };
     CancelPipeline in CancelPipeline { more, .. } => more, Command {
-        /// The field of [`Command::CancelPipeline`] that also cancels the jobs that always run.
+        /// For [`Command::CancelPipeline`]: also cancel the jobs that always run.
         1, level 3, pub CANCEL_ALL: bool, named("all");
-        /// The field of [`Command::CancelPipeline`] that cancels as a replacement does: not during a rollback, and no handler that is due.
+        /// For [`Command::CancelPipeline`]: a newer pipeline replaces this one. The command then does nothing during a
+        /// rollback, and spares failure handlers that are due.
         2, level 6, pub AS_REPLACED: ();
     };
     JobGivenBack in JobGivenBack { more, .. } => more, Command {
-        /// The field of [`Command::JobGivenBack`] that says which secret could not be read from its source, and why.
+        /// For [`Command::JobGivenBack`]: which secret could not be read from its source, and why.
         1, level 4, pub SOURCE_ERROR: String;
     };
     CreateKey in CreateKey(it) => it.more, CreateKey {
-        /// The key with which the caller has asked for this one.
+        /// The API key that authenticated the request.
         1, level 5, pub PARENT: KeyId;
     };
     RevokeKey in RevokeKey { more, .. } => more, Command {
-        /// The field of [`Command::RevokeKey`] that also revokes the keys that the key has created, and theirs.
+        /// For [`Command::RevokeKey`]: also revoke all keys that were created with this key, recursively.
         1, level 5, pub DESCENDANTS: ();
     };
     ProviderHealth in ProviderHealth { more, .. } => more, Command {
-        /// The field of [`Command::ProviderHealth`] with the time of the order that has failed. Orders made together count once.
+        /// For [`Command::ProviderHealth`]: when the failed order was placed. Concurrent orders count as one failure.
         1, level 5, pub ORDERED_AT: Millis;
-        /// The field of [`Command::ProviderHealth`] with which it reports no health, but whether an executable runs images and
-        /// whether it can list its workers.
+        /// For [`Command::ProviderHealth`]: instead of health, the command reports whether a custom provider runs
+        /// images, and whether it can list its workers.
         2, level 5, pub DESCRIPTION: (bool, bool);
     };
     WorkerExited in WorkerExited { more, .. } => more, Command {
-        /// The field of [`Command::WorkerExited`] for a machine that was evicted or has reached its time limit. Its jobs use no retry.
+        /// For [`Command::WorkerExited`]: the machine was reclaimed or reached its time limit. Its jobs use no retry.
         1, level 5, pub TAKEN_AWAY: ();
     };
     ReleaseWorker in ReleaseWorker { more, .. } => more, Command {
-        /// The field of [`Command::ReleaseWorker`] with which a worker that has live attempts gets no further jobs.
+        /// For [`Command::ReleaseWorker`]: if the worker has live attempts, drain it instead of refusing the command.
         1, level 5, pub DRAIN: ();
     };
     ReachTime in ReachTime { more, .. } => more, Command {
-        /// The field of [`Command::ReachTime`] with which the stamp steps forward to this time ([`crate::ClockWatch`]).
+        /// For [`Command::ReachTime`]: the stamp steps forward to this time ([`crate::ClockWatch`]).
         1, level 6, pub STEP_TO: Millis;
     };
     Pool in PutPool(it) => it.more;
@@ -189,19 +193,19 @@ command_fields! {
 }
 
 impl Command {
-    /// The submission or the result with a bundle that it uses. Other commands use none.
+    /// Attaches a bundle to a submission or a result. Other commands are returned unchanged.
     #[must_use]
     pub fn with_bundle(mut self, bundle: &StoredBundle) -> Self {
         match &mut self {
-            Self::SubmitOnTerms(it) => it.more.set(SubmitOnTerms::BUNDLE, bundle),
-            Self::JobFinished(it) => it.more.set(JobFinished::BUNDLE, bundle),
+            Self::SubmitOnTerms(submit) => submit.more.set(SubmitOnTerms::BUNDLE, bundle),
+            Self::JobFinished(finished) => finished.more.set(JobFinished::BUNDLE, bundle),
             _ => {}
         }
         self
     }
 }
 
-// These stand for variants of `Command` that have no struct.
+// Marker types for the variants of `Command` that have no struct of their own.
 #[derive(Clone, PartialEq, Eq)]
 pub enum FailJobs {}
 #[derive(Clone, PartialEq, Eq)]
@@ -225,5 +229,6 @@ pub enum ReleaseWorker {}
 #[derive(Clone, PartialEq, Eq)]
 pub enum ReachTime {}
 
-// Commands carry these parts of rows whole, so no level would count a field of theirs. Add the field to the command instead.
+// Asserts that these types have no extension fields. Commands embed them whole, so such a field would not count towards
+// the command's feature level. Add the field to the command instead.
 const _: fn(Attended, AttemptUsage, CaRequest, Entries) -> [More; 4] = |a, b, c, d| [a.more, b.more, c.more, d.more];

@@ -2,7 +2,7 @@
 //!
 //! The **feature level of the cluster** is part of the replicated state. A node proposes only commands of that level or
 //! below, so that every member can read the log. The level rises by [`Command::SetFeatureLevel`] once every member has
-//! said that it reads more, and never falls.
+//! reported that it supports a higher level, and never falls.
 //!
 //! # Rules
 //!
@@ -19,8 +19,8 @@
 //!   log of the new level has: a new command, a field in `more`, or [`crate::State::feature_level`], which rises at the
 //!   same entry on every replica. It never depends on [`FEATURE_LEVEL`].
 //!
-//! [`Command::feature_level`] has no wildcard: a new variant does not compile before somebody has chosen its level. Nor does a
-//! field or a kind of row.
+//! [`Command::feature_level`] has no wildcard, so a new variant does not compile until it is given a level. The same
+//! holds for a new field or kind of row.
 
 use super::{Command, SubmitOnTerms};
 use crate::model::{
@@ -148,14 +148,17 @@ impl Command {
     }
 }
 
-/// A leader of level 1 ignores an image, an array and dependencies: it would run the command only once, immediately and
-/// directly on the host. Nodes below level 3 refuse names of hex digits.
+/// The feature level of a spec. A leader of level 1 ignores an image, an array and dependencies: it would run the
+/// command only once, immediately and directly on the host. Nodes below level 3 refuse names of hex digits.
 fn spec(spec: &JobSpec) -> u32 {
     if spec.name.as_ref().is_some_and(|name| name.bytes().all(|byte| byte.is_ascii_hexdigit())) {
         return 3;
     }
+
+    // These patterns are exhaustive, so that a new variant does not compile until it is given a level.
     let (Body::Inline(_) | Body::Payload { .. }) = spec.body;
     let (OutputPolicy::Block | OutputPolicy::Drop) = spec.output_policy;
+
     let Some(extras) = &spec.extras else { return 1 };
     let Extras { constraints: _, preferences: _, depends_on, array, image, secrets: _, user: _ } = &**extras;
     if image.is_some() || array.is_some() || !depends_on.is_empty() { 2 } else { 1 }
@@ -183,7 +186,7 @@ fn role(role: Role) -> u32 {
 }
 
 impl Reason {
-    /// The same reason as a cluster of this level can store it.
+    /// Converts the reason into one that a cluster of this feature level can store.
     #[must_use]
     pub fn at_level(self, level: u32) -> Self {
         match self {

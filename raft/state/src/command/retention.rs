@@ -12,11 +12,11 @@ use crate::model::{
 pub enum RetentionCommand {
     /// `None` leaves a setting as it is.
     Configure { age_ms: Option<u64>, count: Option<u64>, more: More },
-    /// The leader removes jobs before their time.
+    /// Records that a shortage makes the leader remove jobs before their retention ends.
     NoteShortage { of: Shortage, more: More },
     /// Removes an ended job or array with the files that nothing else needs. A large array takes several commands.
     RemoveJob { job: JobId, more: More },
-    /// The same for a pipeline whose jobs have all ended.
+    /// Removes a pipeline whose jobs have all ended, like [`Self::RemoveJob`].
     RemovePipeline { pipeline: PipelineId, more: More },
 }
 

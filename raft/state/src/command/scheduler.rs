@@ -9,7 +9,7 @@ use crate::model::{
     score::{Backfill, WeightsChange},
 };
 
-/// Changes settings of the scheduler, all or none. A setting without a value stays as it is.
+/// Changes settings of the scheduler atomically. A setting without a value stays as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SchedulerChange {
     pub weights: WeightsChange,

@@ -14,9 +14,9 @@ use crate::model::{
 pub struct PutSchedule {
     pub name: String,
     pub timing: Timing,
-    /// When it is due next.
+    /// When the schedule is due next.
     pub next: Option<WallTime>,
-    /// What it starts ([`crate::schedule::ScheduledWork`]).
+    /// The job or pipeline that the schedule starts ([`crate::schedule::ScheduledWork`]).
     pub work: Body,
     pub more: More<Self>,
 }
@@ -25,7 +25,7 @@ pub struct PutSchedule {
 pub struct PauseSchedule {
     pub name: String,
     pub paused: bool,
-    /// If it goes on: when it is due next.
+    /// When a resumed schedule is due next.
     pub next: Option<WallTime>,
     pub more: More<Self>,
 }
@@ -33,7 +33,7 @@ pub struct PauseSchedule {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettleRuns {
     pub name: String,
-    /// The wall clock of a majority.
+    /// The majority's wall-clock time.
     pub now: WallTime,
     pub more: More,
 }
@@ -41,11 +41,11 @@ pub struct SettleRuns {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fire {
     pub name: String,
-    /// When it was due. The command is refused if that is no longer its next time.
+    /// When the schedule was due. The command is refused if this is no longer the schedule's next time.
     pub at: WallTime,
-    /// What this comes to.
+    /// Whether a run starts, the time was missed, or the time has only moved.
     pub due: Due,
-    /// When it is due next.
+    /// When the schedule is due next.
     pub next: Option<WallTime>,
     pub more: More,
 }

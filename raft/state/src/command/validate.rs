@@ -33,7 +33,7 @@ pub(crate) const MAX_MEMORY_MB: u64 = 1 << 30;
 const MAX_GPU: u32 = 1024;
 const MAX_NAME: usize = 128;
 const MAX_GROUP: usize = 256;
-/// What the creation of a pipeline may bring. Its row adds counts and times.
+/// Maximum encoded size of a [`CreatePipeline`]. The pipeline's row also needs space for counts and times.
 const MAX_PIPELINE_BYTES: usize = 2_700;
 const MAX_LABELS: usize = 64;
 const MAX_LABEL_KEY: usize = 64;
@@ -90,7 +90,7 @@ pub fn description(text: Option<&str>) -> Result<(), Invalid> {
 /// Checks the key of a warm job, and the time limit of its set-up.
 ///
 /// # Errors
-/// The first field that is wrong.
+/// If a value is out of its limits. The error names the first one.
 pub fn hints(warm: Option<&str>, setup_timeout_ms: Option<u64>) -> Result<(), Invalid> {
     let is_key = |key: &str| (1..=128).contains(&key.len()) && !key.contains(char::is_control);
     check(warm.is_none_or(is_key), "warm", "1 to 128 bytes without control characters")?;
@@ -106,9 +106,12 @@ pub fn pipeline(create: &CreatePipeline) -> Result<(), Invalid> {
     check(plain_text(&create.name, MAX_NAME), "name", "1 to 128 bytes without control characters")?;
     description(create.description.as_deref())?;
     idempotency_key(create.idempotency_key.as_deref())?;
+
     let own_labels = create.more.get(CreatePipeline::LABELS)?;
     let replace = create.more.get(CreatePipeline::REPLACE)?;
-    own_labels.iter().try_for_each(labels)?;
+    if let Some(own_labels) = &own_labels {
+        labels(own_labels)?;
+    }
     let is_group = replace.as_ref().is_none_or(|group| plain_text(group, MAX_GROUP));
     check(is_group, "replace", "1 to 256 bytes without control characters")?;
     let fits = (own_labels.is_none() && replace.is_none()) || codec::encoded_len(create) <= MAX_PIPELINE_BYTES;
@@ -130,6 +133,7 @@ pub fn spec(spec: &JobSpec) -> Result<(), Invalid> {
     }
     resources(&spec.resources)?;
     labels(&spec.labels)?;
+
     let timeout = spec.timeout_ms.is_none_or(|ms| (1..=366 * DAY_MS).contains(&ms));
     check(timeout, "timeout", "1 ms to 366 days")?;
     let lost_after = (defaults::MIN_LOST_AFTER_MS..=7 * DAY_MS).contains(&spec.lost_after_ms);
@@ -139,6 +143,7 @@ pub fn spec(spec: &JobSpec) -> Result<(), Invalid> {
     if let Some(extras) = &spec.extras {
         self::extras(extras)?;
     }
+
     let body = match &spec.body {
         Body::Inline(bytes) => bytes.len() as u64,
         Body::Payload { len, .. } => *len,
@@ -150,7 +155,7 @@ pub fn spec(spec: &JobSpec) -> Result<(), Invalid> {
     check(body <= (MAX_SPEC - rest) as u64, "command", "at most 1 MiB for the whole job")
 }
 
-/// Checks a job's name. A whole id and `last` always select another job, so they are no names.
+/// Checks a job's name. A complete job id and `last` are not allowed, because they would select another job.
 ///
 /// # Errors
 /// If the text is not a valid name.
@@ -168,10 +173,11 @@ fn resources(resources: &Resources) -> Result<(), Invalid> {
     check(architecture, "resources.architecture", "1 to 32 bytes, for example x86_64")
 }
 
-/// Checks that an agent of the pool could start and register with its labels. `apply` checks less, as old entries require.
+/// Checks that an agent could start and register with the pool's labels. `apply` is less strict, because it must still
+/// accept old log entries.
 ///
 /// # Errors
-/// The label that no agent can have.
+/// If an agent would reject a label.
 pub fn pool_labels(pool: &PutPool) -> Result<(), Invalid> {
     check(!pool.labels.keys().any(|key| key.starts_with('-')), "labels", "keys that do not start with a hyphen")?;
     let mut all = pool.labels.clone();
@@ -180,6 +186,8 @@ pub fn pool_labels(pool: &PutPool) -> Result<(), Invalid> {
     labels(&all)
 }
 
+/// Checks the number and size of labels.
+///
 /// # Errors
 /// There are too many labels, or one is too long.
 pub fn labels(labels: &BTreeMap<String, String>) -> Result<(), Invalid> {
@@ -191,6 +199,7 @@ pub fn labels(labels: &BTreeMap<String, String>) -> Result<(), Invalid> {
         check(value.len() <= MAX_LABEL_VALUE, &field(), "a value of at most 256 bytes")?;
         check(!value.chars().any(char::is_control), &field(), "a value without control characters")?;
     }
+
     let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
     check(bytes <= MAX_LABEL_BYTES, "labels", "at most 1 KiB together")
 }
@@ -205,10 +214,12 @@ fn retry(retry: &Retry) -> Result<(), Invalid> {
     ] {
         check(budget <= MAX_RETRIES, field, "at most 1,000")?;
     }
+
     check(retry.exit_codes.len() <= 64, "retry.exit_codes", "at most 64")?;
     for (at, code) in retry.exit_codes.iter().enumerate() {
         check((1..=255).contains(code), &format!("retry.exit_codes[{at}]"), "1 to 255 (0 is success)")?;
     }
+
     check(retry.backoff_initial_ms <= DAY_MS, "retry.backoff_initial", "at most 24 h")?;
     check(retry.backoff_max_ms <= DAY_MS, "retry.backoff_max", "at most 24 h")?;
     check(retry.backoff_initial_ms <= retry.backoff_max_ms, "retry.backoff_initial", "at most retry.backoff_max")
@@ -219,26 +230,28 @@ fn extras(extras: &Extras) -> Result<(), Invalid> {
     check(extras.preferences.len() <= 16, "preferences", "at most 16")?;
     check(extras.depends_on.len() <= 64, "depends_on", "at most 64")?;
     check(extras.secrets.len() <= 16, "secrets", "at most 16")?;
+
     for (at, constraint) in extras.constraints.iter().enumerate() {
         self::constraint(constraint, &format!("constraints[{at}]"))?;
     }
     for (at, preference) in extras.preferences.iter().enumerate() {
         constraint(&preference.constraint, &format!("preferences[{at}]"))?;
     }
+
     for (at, secret) in extras.secrets.iter().enumerate() {
         secret_name(&secret.name, &format!("secrets[{at}].name"))?;
         let env = secret.env.as_ref().is_none_or(|env| plain_text(env, MAX_NAME) && !env.contains('='));
         check(env, &format!("secrets[{at}].env"), "a variable's name of 1 to 128 bytes")?;
-        let own = env_once(&extras.secrets[..at], secret);
-        check(own, &format!("secrets[{at}]"), "each name and each variable once")?;
+        check(env_once(&extras.secrets[..at], secret), &format!("secrets[{at}]"), "each name and each variable once")?;
     }
+
     check(extras.array.as_ref().is_none_or(|array| array.count > 0), "array.count", "at least 1")?;
     check(extras.image.as_ref().is_none_or(|image| plain_text(image, 512)), "image", "1 to 512 bytes")?;
     check(extras.user.as_ref().is_none_or(|user| plain_text(user, 64)), "user", "1 to 64 bytes")
 }
 
 /// Whether `secret` conflicts with none of the entries before it: each variable is set once, and each secret is given
-/// on standard input at most once. A secret may be given in both ways.
+/// on stdin at most once. A secret may be given in both ways.
 fn env_once(before: &[SecretRef], secret: &SecretRef) -> bool {
     !before.iter().any(|other| match &secret.env {
         Some(env) => other.env.as_ref() == Some(env),
@@ -279,6 +292,7 @@ pub fn execution(execution: &Execution) -> Result<(), Invalid> {
             check(!content.trim().is_empty(), "command.script.content", "a script")?;
         }
     }
+
     for (key, value) in &execution.env {
         let named = !key.is_empty() && no_nul(key) && !key.contains('=');
         check(named, "env", "names that are not empty and have neither = nor NUL")?;
@@ -286,6 +300,7 @@ pub fn execution(execution: &Execution) -> Result<(), Invalid> {
     }
     let has_values = execution.captured.iter().all(|name| execution.env.contains_key(name));
     check(has_values, "captured_env", "names that env gives a value")?;
+
     let directory = execution.working_directory.as_ref().is_none_or(|text| text.starts_with('/') && no_nul(text));
     check(directory, "working_directory", "an absolute path without NUL")?;
     check(codec::encoded_len(execution) <= MAX_SPEC, "command", "at most 1 MiB for the whole job")
@@ -300,6 +315,7 @@ pub fn variables(execution: &Execution, resources: &Resources, extras: &Extras) 
     const TAKEN: &str = "a name that Hodei does not set itself";
     let gpus: &[&str] = if resources.gpu > 0 { &SET_WITH_GPUS } else { &[] };
     let taken = |name: &str| ALWAYS_SET.contains(&name) || gpus.contains(&name);
+
     for name in execution.env.keys() {
         check(!taken(name), &format!("env.{}", shorten(name, MAX_NAME)), TAKEN)?;
     }
@@ -313,7 +329,7 @@ pub fn variables(execution: &Execution, resources: &Resources, extras: &Extras) 
 }
 
 /// Checks that this release implements everything that the spec asks for. `apply` does not check this, so that later
-/// releases can carry out more of what is stored.
+/// releases can implement more of the stored format.
 ///
 /// # Errors
 /// If a part of the spec would be ignored. The error names the first one.
@@ -324,6 +340,7 @@ pub fn supported(spec: &JobSpec) -> Result<(), Invalid> {
     const LATER: &str = "nothing: this version does not support it yet";
     check(extras.depends_on.is_empty(), "depends_on", LATER)?;
     check(extras.array.is_none(), "array", LATER)?;
+
     for (at, constraint) in extras.constraints.iter().enumerate() {
         crate::model::fit::understood(constraint, &format!("constraints[{at}]"))?;
     }
@@ -341,6 +358,7 @@ pub(crate) fn agent(info: &AgentInfo) -> Result<(), Invalid> {
     check(capacity.memory_mb <= MAX_MEMORY_MB, "capacity.memory", "at most 1 PiB")?;
     check(capacity.storage_mb <= MAX_MEMORY_MB, "capacity.storage", "at most 1 PiB")?;
     check(capacity.gpu <= MAX_GPU, "capacity.gpu", "at most 1,024")?;
+
     labels(&info.labels)?;
     check(info.version.len() <= 64, "version", "at most 64 bytes")?;
     check(info.architecture.len() <= 32, "architecture", "at most 32 bytes")?;
