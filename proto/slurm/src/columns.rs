@@ -32,10 +32,11 @@ pub(crate) struct Format<V: 'static> {
 
 impl<V> Format<V> {
     /// Parses the value of `-o`.
-    pub fn of_letters(fields: &'static [Field<V>], text: &str) -> Result<Self, String> {
+    pub fn parse_letters(fields: &'static [Field<V>], text: &str) -> Result<Self, String> {
         if text.eq_ignore_ascii_case("%all") {
-            let all: Vec<_> = fields.iter().filter(|it| it.letter != ' ').map(|it| format!("%{}", it.letter)).collect();
-            return Self::of_letters(fields, &all.join("|"));
+            let all: Vec<_> =
+                fields.iter().filter(|field| field.letter != ' ').map(|field| format!("%{}", field.letter)).collect();
+            return Self::parse_letters(fields, &all.join("|"));
         }
 
         let mut parts = text.split('%');
@@ -51,7 +52,7 @@ impl<V> Format<V> {
     }
 
     /// Parses the value of `-O`.
-    pub fn of_names(fields: &'static [Field<V>], text: &str) -> Result<Self, String> {
+    pub fn parse_names(fields: &'static [Field<V>], text: &str) -> Result<Self, String> {
         let column = |part: &str| {
             let (name, (width, is_right_aligned, suffix)) = match part.split_once(':') {
                 Some((name, rest)) => (name, layout(rest)?),

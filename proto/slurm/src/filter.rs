@@ -22,10 +22,10 @@ impl JobRef {
     /// # Errors
     /// If an item is not a job id.
     pub fn list(text: &str) -> Result<Vec<Self>, String> {
-        let mut is_inside = false;
+        let mut in_brackets = false;
         let items = text.split(|character| {
-            is_inside = (is_inside || character == '[') && character != ']';
-            matches!(character, ',' | ' ') && !is_inside
+            in_brackets = (in_brackets || character == '[') && character != ']';
+            matches!(character, ',' | ' ') && !in_brackets
         });
         let parse = |item| Self::parse(item).ok_or_else(|| format!("Invalid job id: {item}"));
         items.filter(|item| !item.is_empty()).map(parse).collect()

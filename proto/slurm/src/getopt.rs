@@ -140,11 +140,11 @@ pub fn parse(table: &[Opt], words: &[String], until: Until) -> Result<Parsed, Er
         };
 
         let error = |problem| Error { word: word.clone(), problem };
-        let found = match typed.strip_prefix('-') {
-            Some(typed) => long(table, typed).map(|found| vec![found]),
-            None => letters(table, typed),
+        let matches = match typed.strip_prefix('-') {
+            Some(typed) => match_long(table, typed).map(|matches| vec![matches]),
+            None => match_short(table, typed),
         };
-        for (option, attached) in found.map_err(error)? {
+        for (option, attached) in matches.map_err(error)? {
             let value = match (option.takes, attached) {
                 (Takes::Nothing, Some(_)) => return Err(error(Problem::UnexpectedValue)),
                 (Takes::Value, None) => words.next().ok_or_else(|| error(Problem::MissingValue))?,
@@ -159,13 +159,13 @@ pub fn parse(table: &[Opt], words: &[String], until: Until) -> Result<Parsed, Er
 }
 
 /// An option, and its value if that is attached in the same word.
-type Found<'a> = (&'a Opt, Option<&'a str>);
+type OptionMatch<'a> = (&'a Opt, Option<&'a str>);
 
-fn long<'a>(table: &'a [Opt], word: &'a str) -> Result<Found<'a>, Problem> {
+fn long<'a>(table: &'a [Opt], word: &'a str) -> Result<OptionMatch<'a>, Problem> {
     let (typed, value) = word.split_once('=').map_or((word, None), |(typed, value)| (typed, Some(value)));
-    let fitting: Vec<_> = table.iter().filter(|option| option.names().any(|name| name.starts_with(typed))).collect();
-    let exact = fitting.iter().find(|option| option.names().any(|name| name == typed));
-    match (exact, &fitting[..]) {
+    let candidates: Vec<_> = table.iter().filter(|option| option.names().any(|name| name.starts_with(typed))).collect();
+    let exact = candidates.iter().find(|option| option.names().any(|name| name == typed));
+    match (exact, &candidates[..]) {
         (Some(option), _) | (None, [option]) => Ok((option, value)),
         (None, []) if typed.is_ascii() => Err(Problem::Unknown),
         (None, []) => Err(Problem::NotAscii),
@@ -173,18 +173,18 @@ fn long<'a>(table: &'a [Opt], word: &'a str) -> Result<Found<'a>, Problem> {
     }
 }
 
-fn letters<'a>(table: &'a [Opt], word: &'a str) -> Result<Vec<Found<'a>>, Problem> {
-    let mut found = Vec::new();
+fn letters<'a>(table: &'a [Opt], word: &'a str) -> Result<Vec<OptionMatch<'a>>, Problem> {
+    let mut matches = Vec::new();
     for (at, letter) in word.char_indices() {
         let unknown = if letter.is_ascii() { Problem::Unknown } else { Problem::NotAscii };
         let option = table.iter().find(|option| option.letter == Some(letter)).ok_or(unknown)?;
         if !option.is_switch() {
-            found.push((option, Some(&word[at + 1..]).filter(|value| !value.is_empty())));
+            matches.push((option, Some(&word[at + 1..]).filter(|value| !value.is_empty())));
             break;
         }
-        found.push((option, None));
+        matches.push((option, None));
     }
-    Ok(found)
+    Ok(matches)
 }
 
 #[cfg(test)]

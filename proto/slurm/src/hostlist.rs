@@ -7,10 +7,10 @@ const MAX_HOSTS: usize = 10_000;
 /// Expands a list such as `a,gpu[01-03,7]` into host names.
 pub fn expand(text: &str) -> Parsed<Vec<String>> {
     const EXPECTED: &str = "expected at most 10,000 host names, such as a,gpu[01-03,7]";
-    let mut is_inside = false;
+    let mut in_brackets = false;
     let items = text.split(|character| {
-        is_inside = (is_inside || character == '[') && character != ']';
-        character == ',' && !is_inside
+        in_brackets = (in_brackets || character == '[') && character != ']';
+        character == ',' && !in_brackets
     });
 
     let mut hosts = Vec::new();

@@ -74,11 +74,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Builds the table from nodes, their partitions, and `further`, which may have no nodes.
+    /// Builds the table from nodes, their partitions, and `extra_partitions`, which may have no nodes.
     #[must_use]
-    pub fn new(mut nodes: Vec<Node>, further: Vec<String>) -> Self {
+    pub fn new(mut nodes: Vec<Node>, extra_partitions: Vec<String>) -> Self {
         nodes.sort_by_cached_key(|node| hostlist::order(&node.name));
-        let mut partitions: Vec<_> = nodes.iter().map(|node| node.partition.clone()).chain(further).collect();
+        let mut partitions: Vec<_> = nodes.iter().map(|node| node.partition.clone()).chain(extra_partitions).collect();
         partitions.retain(|name| !name.is_empty() && name != DEFAULT_PARTITION);
         partitions.sort();
         partitions.dedup();

@@ -256,7 +256,7 @@ pub(crate) fn size(mebibytes: u64) -> String {
 }
 
 /// Returns `text`, or the placeholder `absent` if it is empty.
-pub(crate) fn or(text: &str, absent: &str) -> String {
+pub(crate) fn or_placeholder(text: &str, absent: &str) -> String {
     if text.is_empty() { absent } else { text }.to_owned()
 }
 

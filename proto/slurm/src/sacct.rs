@@ -6,7 +6,7 @@ use crate::{
     columns::pad,
     filter::Filter,
     getopt::{self, Opt, Parsed, Until},
-    row::{Row, State, or, size_of_kib},
+    row::{Row, State, or_placeholder, size_of_kib},
 };
 
 const OPTIONS: [Opt; 27] = [
@@ -58,7 +58,7 @@ struct Line<'a> {
 
 /// The lines on which a field has a value.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum On {
+enum ShownOn {
     Job,
     Step,
     Both,
@@ -68,83 +68,89 @@ struct Field {
     name: &'static str,
     /// Negative: aligned to the left.
     width: i32,
-    on: On,
+    shown_on: ShownOn,
     value: fn(&Line) -> String,
 }
 
-const fn field(name: &'static str, width: i32, on: On, value: fn(&Line) -> String) -> Field {
-    Field { name, width, on, value }
+const fn field(name: &'static str, width: i32, shown_on: ShownOn, value: fn(&Line) -> String) -> Field {
+    Field { name, width, shown_on, value }
 }
 
 /// A field that Hodei does not record. It is empty, as on a Slurm cluster that does not gather it.
 const fn blank(name: &'static str, width: i32) -> Field {
-    field(name, width, On::Both, |_| String::new())
+    field(name, width, ShownOn::Both, |_| String::new())
 }
 
 /// The fields in Slurm's order, which matters because an abbreviation selects the first field that it matches.
 static FIELDS: [Field; 60] = [
-    field("Account", 10, On::Both, |line| line.row.account.clone()),
-    field("AllocCPUS", 10, On::Both, |line| line.cpus().to_string()),
-    field("AllocNodes", 10, On::Both, |line| line.hosts().len().to_string()),
-    field("AllocTRES", 10, On::Both, |line| if line.start().is_some() { tres(line) } else { String::new() }),
+    field("Account", 10, ShownOn::Both, |line| line.row.account.clone()),
+    field("AllocCPUS", 10, ShownOn::Both, |line| line.cpus().to_string()),
+    field("AllocNodes", 10, ShownOn::Both, |line| line.hosts().len().to_string()),
+    field("AllocTRES", 10, ShownOn::Both, |line| if line.start().is_some() { tres(line) } else { String::new() }),
     blank("AveCPU", 10),
     blank("AveDiskRead", 14),
     blank("AveDiskWrite", 14),
     blank("AvePages", 10),
     blank("AveRSS", 10),
     blank("AveVMSize", 10),
-    field("Cluster", 10, On::Both, |_| CLUSTER.to_owned()),
+    field("Cluster", 10, ShownOn::Both, |_| CLUSTER.to_owned()),
     blank("Comment", 14),
     blank("Constraints", 19),
     blank("ConsumedEnergy", 14),
-    field("CPUTime", 10, On::Both, |line| duration(line.elapsed() * line.cpus())),
-    field("CPUTimeRAW", 10, On::Both, |line| (line.elapsed() * line.cpus()).to_string()),
-    field("DerivedExitCode", 15, On::Job, |_| "0:0".to_owned()),
-    field("Elapsed", 10, On::Both, |line| duration(line.elapsed())),
-    field("ElapsedRaw", 10, On::Both, |line| line.elapsed().to_string()),
-    field("Eligible", 19, On::Both, |line| line.clock.show(line.submit().filter(|_| is_eligible(line.row)), "Unknown")),
-    field("End", 19, On::Both, |line| line.clock.show(line.row.ended_at, "Unknown")),
-    field("ExitCode", 8, On::Both, exit_code),
+    field("CPUTime", 10, ShownOn::Both, |line| duration(line.elapsed() * line.cpus())),
+    field("CPUTimeRAW", 10, ShownOn::Both, |line| (line.elapsed() * line.cpus()).to_string()),
+    field("DerivedExitCode", 15, ShownOn::Job, |_| "0:0".to_owned()),
+    field("Elapsed", 10, ShownOn::Both, |line| duration(line.elapsed())),
+    field("ElapsedRaw", 10, ShownOn::Both, |line| line.elapsed().to_string()),
+    field("Eligible", 19, ShownOn::Both, |line| {
+        line.clock.show(line.submit().filter(|_| is_eligible(line.row)), "Unknown")
+    }),
+    field("End", 19, ShownOn::Both, |line| line.clock.show(line.row.ended_at, "Unknown")),
+    field("ExitCode", 8, ShownOn::Both, exit_code),
     blank("Group", 9),
-    field("JobID", -12, On::Both, |line| line.with_step(line.row.id())),
-    field("JobIDRaw", -12, On::Both, |line| line.with_step(line.row.number.to_string())),
-    field("JobName", 10, On::Both, |line| if line.is_step { STEP } else { &line.row.name }.to_owned()),
+    field("JobID", -12, ShownOn::Both, |line| line.with_step(line.row.id())),
+    field("JobIDRaw", -12, ShownOn::Both, |line| line.with_step(line.row.number.to_string())),
+    field("JobName", 10, ShownOn::Both, |line| if line.is_step { STEP } else { &line.row.name }.to_owned()),
     blank("MaxDiskRead", 12),
     blank("MaxDiskWrite", 12),
     blank("MaxPages", 8),
-    field("MaxRSS", 10, On::Step, |line| line.row.peak_memory_kib.map(|kib| line.size(kib)).unwrap_or_default()),
-    field("MaxRSSNode", 10, On::Step, |line| {
+    field("MaxRSS", 10, ShownOn::Step, |line| line.row.peak_memory_kib.map(|kib| line.size(kib)).unwrap_or_default()),
+    field("MaxRSSNode", 10, ShownOn::Step, |line| {
         line.row.peak_memory_kib.map(|_| line.hosts().concat()).unwrap_or_default()
     }),
     blank("MaxVMSize", 10),
     blank("MinCPU", 10),
-    field("NCPUS", 10, On::Both, |line| line.cpus().to_string()),
-    field("NNodes", 8, On::Both, |line| line.nodes().to_string()),
-    field("NodeList", 15, On::Both, |line| or(&crate::hostlist::compress(line.hosts()), "None assigned")),
-    field("NTasks", 8, On::Step, |_| "1".to_owned()),
-    field("Partition", 10, On::Job, |line| line.row.partition.clone()),
-    field("Planned", 10, On::Job, waited),
-    field("Priority", 10, On::Job, |line| line.row.priority.to_string()),
-    field("QOS", 10, On::Job, |_| "normal".to_owned()),
-    field("Reason", 22, On::Job, |line| or(if line.start().is_none() { &line.row.reason } else { "" }, "None")),
-    field("ReqCPUS", 8, On::Both, |line| line.cpus().to_string()),
-    field("ReqMem", 10, On::Job, |line| line.size(line.memory_kib())),
-    field("ReqNodes", 8, On::Both, |line| line.nodes().to_string()),
-    field("ReqTRES", 10, On::Job, tres),
+    field("NCPUS", 10, ShownOn::Both, |line| line.cpus().to_string()),
+    field("NNodes", 8, ShownOn::Both, |line| line.nodes().to_string()),
+    field("NodeList", 15, ShownOn::Both, |line| {
+        or_placeholder(&crate::hostlist::compress(line.hosts()), "None assigned")
+    }),
+    field("NTasks", 8, ShownOn::Step, |_| "1".to_owned()),
+    field("Partition", 10, ShownOn::Job, |line| line.row.partition.clone()),
+    field("Planned", 10, ShownOn::Job, wait_time),
+    field("Priority", 10, ShownOn::Job, |line| line.row.priority.to_string()),
+    field("QOS", 10, ShownOn::Job, |_| "normal".to_owned()),
+    field("Reason", 22, ShownOn::Job, |line| {
+        or_placeholder(if line.start().is_none() { &line.row.reason } else { "" }, "None")
+    }),
+    field("ReqCPUS", 8, ShownOn::Both, |line| line.cpus().to_string()),
+    field("ReqMem", 10, ShownOn::Job, |line| line.size(line.memory_kib())),
+    field("ReqNodes", 8, ShownOn::Both, |line| line.nodes().to_string()),
+    field("ReqTRES", 10, ShownOn::Job, tres),
     blank("Reservation", 20),
-    field("Reserved", 10, On::Job, waited),
-    field("Restarts", 8, On::Job, |line| line.row.restarts.to_string()),
-    field("Start", 19, On::Both, start),
-    field("State", 10, On::Both, state),
-    field("Submit", 19, On::Both, |line| line.clock.show(line.submit(), "Unknown")),
-    field("Suspended", 10, On::Both, |_| duration(0)),
-    field("Timelimit", 10, On::Job, |line| line.row.limit(duration)),
-    field("TimelimitRaw", 10, On::Job, |line| line.row.limit(|seconds| seconds.div_ceil(60).to_string())),
-    field("TotalCPU", 10, On::Both, total_cpu),
-    field("UID", 6, On::Job, |line| line.row.uid.map(|uid| uid.to_string()).unwrap_or_default()),
-    field("User", 9, On::Job, |line| line.row.user.clone()),
+    field("Reserved", 10, ShownOn::Job, wait_time),
+    field("Restarts", 8, ShownOn::Job, |line| line.row.restarts.to_string()),
+    field("Start", 19, ShownOn::Both, start),
+    field("State", 10, ShownOn::Both, state),
+    field("Submit", 19, ShownOn::Both, |line| line.clock.show(line.submit(), "Unknown")),
+    field("Suspended", 10, ShownOn::Both, |_| duration(0)),
+    field("Timelimit", 10, ShownOn::Job, |line| line.row.limit(duration)),
+    field("TimelimitRaw", 10, ShownOn::Job, |line| line.row.limit(|seconds| seconds.div_ceil(60).to_string())),
+    field("TotalCPU", 10, ShownOn::Both, total_cpu),
+    field("UID", 6, ShownOn::Job, |line| line.row.uid.map(|uid| uid.to_string()).unwrap_or_default()),
+    field("User", 9, ShownOn::Job, |line| line.row.user.clone()),
     blank("WCKey", 10),
-    field("WorkDir", 20, On::Job, |line| line.row.work_dir.clone()),
+    field("WorkDir", 20, ShownOn::Job, |line| line.row.work_dir.clone()),
 ];
 
 impl Line<'_> {
@@ -230,7 +236,7 @@ fn tres(line: &Line) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(",")
 }
 
-fn waited(line: &Line) -> String {
+fn wait_time(line: &Line) -> String {
     let until = line.start().or(line.row.ended_at).unwrap_or(line.clock.now);
     duration(u64::try_from(until - line.row.submitted_at).ok().filter(|_| is_eligible(line.row)).unwrap_or(0))
 }
@@ -324,8 +330,9 @@ impl Query {
     /// The list of fields, if `--helpformat` was given.
     #[must_use]
     pub fn help(&self) -> Option<String> {
-        let line =
-            |fields: &[Field]| fields.iter().map(|it| format!("{:20}", it.name)).collect::<Vec<_>>().concat() + "\n";
+        let line = |fields: &[Field]| {
+            fields.iter().map(|field| format!("{:20}", field.name)).collect::<Vec<_>>().concat() + "\n"
+        };
         self.parsed.has("helpformat").then(|| FIELDS.chunks(4).map(line).collect())
     }
 
@@ -397,8 +404,8 @@ impl Query {
     }
 
     fn write_line(&self, output: &mut String, line: &Line) {
-        let absent = if line.is_step { On::Job } else { On::Step };
-        self.write(output, "+", |field, _| if field.on == absent { String::new() } else { (field.value)(line) });
+        let absent = if line.is_step { ShownOn::Job } else { ShownOn::Step };
+        self.write(output, "+", |field, _| if field.shown_on == absent { String::new() } else { (field.value)(line) });
     }
 
     /// Appends a line. A cell that is too long is truncated and ends in `cut_mark`.

@@ -5,7 +5,7 @@ use crate::{
     batch::GRACE_SECONDS,
     clock::{Clock, duration},
     node::{Cluster, DEFAULT_PARTITION, Node, gres},
-    row::{MIN_JOB_AGE_SECONDS, Row, or, size},
+    row::{MIN_JOB_AGE_SECONDS, Row, or_placeholder, size},
     sinfo::node_list,
 };
 
@@ -16,19 +16,20 @@ const NULL: &str = "(null)";
 /// A job's record in `scontrol show job`, with the empty line after it.
 #[must_use]
 pub fn show_job(row: &Row, clock: &Clock) -> String {
-    let array = row.array.as_ref().map(|it| format!(" ArrayJobId={} ArrayTaskId={}", it.number, it.task_list()));
+    let array =
+        row.array.as_ref().map(|array| format!(" ArrayJobId={} ArrayTaskId={}", array.number, array.task_list()));
     let uid = row.uid.map(|uid| format!("({uid})"));
     let time = |time| clock.show(time, "Unknown");
 
     let mut lines = vec![
         format!("JobId={}{} JobName={}", row.number, array.unwrap_or_default(), row.name),
         format!("UserId={}{}", row.user, uid.unwrap_or_default()),
-        format!("Priority={} Account={} QOS=normal", row.priority, or(&row.account, NULL)),
+        format!("Priority={} Account={} QOS=normal", row.priority, or_placeholder(&row.account, NULL)),
         format!(
             "JobState={} Reason={} Dependency={}",
             row.state.name(),
-            or(&row.reason, "None"),
-            or(&row.dependency, NULL)
+            or_placeholder(&row.reason, "None"),
+            or_placeholder(&row.dependency, NULL)
         ),
         format!("Restarts={} BatchFlag=1 ExitCode={}", row.restarts, row.exit()),
         format!("RunTime={} TimeLimit={} TimeMin=N/A", duration(row.elapsed(clock.now)), row.limit(duration)),
@@ -53,13 +54,13 @@ pub fn show_job(row: &Row, clock: &Clock) -> String {
             size(row.memory_mb),
             size(row.storage_mb)
         ),
-        format!("Command={}", or(&row.command, NULL)),
-        format!("WorkDir={}", or(&row.work_dir, NULL)),
+        format!("Command={}", or_placeholder(&row.command, NULL)),
+        format!("WorkDir={}", or_placeholder(&row.work_dir, NULL)),
     ]);
 
     if !row.stdout.is_empty() {
-        lines.push(format!("StdErr={}", or(&row.stderr, &row.stdout)));
-        lines.push(format!("StdIn={}", or(&row.stdin, "/dev/null")));
+        lines.push(format!("StdErr={}", or_placeholder(&row.stderr, &row.stdout)));
+        lines.push(format!("StdIn={}", or_placeholder(&row.stdin, "/dev/null")));
         lines.push(format!("StdOut={}", row.stdout));
     }
     if row.gpus > 0 {
@@ -86,7 +87,7 @@ pub fn show_node(node: &Node) -> String {
         format!("NodeName={name} Arch={} CoresPerSocket=1", node.architecture),
         format!("CPUAlloc={} CPUEfctv={1} CPUTot={1} CPULoad=N/A", cpus.allocated, cpus.total),
         format!("Gres={}", gres(gpus.total)),
-        format!("NodeAddr={} NodeHostName={name}", or(&node.address, name)),
+        format!("NodeAddr={} NodeHostName={name}", or_placeholder(&node.address, name)),
         format!("RealMemory={} AllocMem={} FreeMem=N/A Sockets={}", memory_mb.total, memory_mb.allocated, cpus.total),
         format!("State={} ThreadsPerCore=1 TmpDisk={}", node.state.names()[2], node.storage_mb),
         format!("Partitions={partitions}"),
@@ -113,7 +114,7 @@ pub fn show_partition(cluster: &Cluster, name: &str) -> String {
         format!("AllocNodes=ALL Default={} QoS=N/A", if name == DEFAULT_PARTITION { "YES" } else { "NO" }),
         "DefaultTime=NONE Hidden=NO".to_owned(),
         "MaxNodes=UNLIMITED MaxTime=UNLIMITED MinNodes=0 MaxCPUsPerNode=UNLIMITED".to_owned(),
-        format!("Nodes={}", or(&node_list(&nodes), NULL)),
+        format!("Nodes={}", or_placeholder(&node_list(&nodes), NULL)),
         format!("State=UP TotalCPUs={cpus} TotalNodes={}", nodes.len()),
         "DefMemPerNode=UNLIMITED MaxMemPerNode=UNLIMITED".to_owned(),
         format!("TRES=cpu={cpus},mem={memory},node={},billing={cpus}{}", nodes.len(), gpus.unwrap_or_default()),

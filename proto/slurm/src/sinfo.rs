@@ -52,7 +52,7 @@ enum Value {
     /// A value of each node. Nodes with different values get separate lines.
     Node(fn(&Node) -> String),
     /// The minimum over the line's nodes, followed by `+` if they differ.
-    Least(fn(&Node) -> u64),
+    Minimum(fn(&Node) -> u64),
     Sum(fn(&[&Node]) -> String),
 }
 
@@ -64,12 +64,12 @@ static FIELDS: [Field<Value>; 42] = [
     field('a', "available", "AVAIL", Value::Constant("up")),
     field('A', "nodeai", "NODES(A/I)", Value::Sum(|nodes| joined(&node_counts(nodes)[..2]))),
     field('b', "features_act", "ACTIVE_FEATURES", Value::Constant("(null)")),
-    field('c', "cpus", "CPUS", Value::Least(|node| node.cpus.total)),
+    field('c', "cpus", "CPUS", Value::Minimum(|node| node.cpus.total)),
     field('C', "cpusstate", "CPUS(A/I/O/T)", Value::Sum(|nodes| joined(&cpu_counts(nodes)))),
-    field('d', "disk", "TMP_DISK", Value::Least(|node| node.storage_mb)),
+    field('d', "disk", "TMP_DISK", Value::Minimum(|node| node.storage_mb)),
     field('D', "nodes", "NODES", Value::Sum(|nodes| nodes.len().to_string())),
     field('e', "freemem", "FREE_MEM", Value::Constant("N/A")),
-    field('E', "reason", "REASON", Value::Node(|node| or(&node.reason, "none"))),
+    field('E', "reason", "REASON", Value::Node(|node| or_placeholder(&node.reason, "none"))),
     field('f', "features", "AVAIL_FEATURES", Value::Constant("(null)")),
     field('F', "nodeaiot", "NODES(A/I/O/T)", Value::Sum(|nodes| joined(&node_counts(nodes)))),
     field('g', "groups", "GROUPS", Value::Constant("all")),
@@ -80,11 +80,11 @@ static FIELDS: [Field<Value>; 42] = [
     field('I', "priorityjobfactor", "PRIO_JOB_FACTOR", Value::Constant("1")),
     field('l', "time", "TIMELIMIT", Value::Constant("infinite")),
     field('L', "defaulttime", "DEFAULTTIME", Value::Constant("n/a")),
-    field('m', "memory", "MEMORY", Value::Least(|node| node.memory_mb.total)),
+    field('m', "memory", "MEMORY", Value::Minimum(|node| node.memory_mb.total)),
     field('M', "preemptmode", "PREEMPT_MODE", Value::Constant("OFF")),
     field('n', "nodehost", "HOSTNAMES", Value::Node(|node| node.name.clone())),
     field('N', "nodelist", "NODELIST", Value::Sum(node_list)),
-    field('o', "nodeaddr", "NODE_ADDR", Value::Node(|node| or(&node.address, &node.name))),
+    field('o', "nodeaddr", "NODE_ADDR", Value::Node(|node| or_placeholder(&node.address, &node.name))),
     field('O', "cpusload", "CPU_LOAD", Value::Constant("N/A")),
     field('p', "prioritytier", "PRIO_TIER", Value::Constant("1")),
     field('P', "partition", "PARTITION", Value::Partition(starred)),
@@ -98,7 +98,7 @@ static FIELDS: [Field<Value>; 42] = [
     field('V', "cluster", "CLUSTER", Value::Constant(CLUSTER)),
     field('w', "weight", "WEIGHT", Value::Constant("1")),
     // Each CPU counts as a socket, as on a Slurm cluster that knows only the number of CPUs.
-    field('X', "sockets", "SOCKETS", Value::Least(|node| node.cpus.total)),
+    field('X', "sockets", "SOCKETS", Value::Minimum(|node| node.cpus.total)),
     field('Y', "cores", "CORES", Value::Constant("1")),
     field('z', "socketcorethread", "S:C:T", Value::Node(|node| format!("{}:1:1", node.cpus.total))),
     field('Z', "threads", "THREADS", Value::Constant("1")),
@@ -145,9 +145,9 @@ impl Group<'_> {
             Value::Constant(text) => text.to_owned(),
             Value::Partition(value) => value(self.partition),
             Value::Node(value) => self.nodes.first().map_or_else(|| "n/a".to_owned(), |node| value(node)),
-            Value::Least(value) => {
-                let least = self.nodes.iter().map(|node| value(node)).min().unwrap_or(0);
-                format!("{least}{}", if self.nodes.iter().any(|node| value(node) > least) { "+" } else { "" })
+            Value::Minimum(value) => {
+                let min = self.nodes.iter().map(|node| value(node)).min().unwrap_or(0);
+                format!("{min}{}", if self.nodes.iter().any(|node| value(node) > min) { "+" } else { "" })
             }
             Value::Sum(value) => value(&self.nodes),
         }
@@ -233,7 +233,7 @@ impl Query {
         let has = |option| self.parsed.has(option);
         let letters = match self.parsed.options.iter().rfind(|option| option.0.eq_ignore_ascii_case("format")) {
             Some(("format", letters)) => letters,
-            Some((_, names)) => return Format::of_names(&FIELDS, names),
+            Some((_, names)) => return Format::parse_names(&FIELDS, names),
             None if has("summarize") => "%#P %.5a %.10l %.16F %N",
             None if has("Node") && has("long") => "%#N %.6D %.#P %.11T %4c %.8z %.6m %.8d %.6w %.8f %20E",
             None if has("Node") => "%#N %.6D %.#P %6t",
@@ -246,7 +246,7 @@ impl Query {
         // `#` is the width of the longest name.
         let partitions = cluster.partitions.iter().map(String::len).fold("PARTITION".len(), usize::max);
         let nodes = cluster.nodes.iter().map(|node| node.name.len()).fold("NODELIST".len() + 1, usize::max);
-        Format::of_letters(
+        Format::parse_letters(
             &FIELDS,
             &letters.replace("#P", &format!("{partitions}P")).replace("#N", &format!("{nodes}N")),
         )
@@ -263,7 +263,7 @@ impl Query {
     fn groups<'a>(&self, cluster: &'a Cluster, format: &Format<Value>) -> Vec<Group<'a>> {
         let named = list(&self.parsed, "partition");
         let partitions: Vec<_> =
-            cluster.partitions.iter().filter(|it| named.is_empty() || named.contains(it)).collect();
+            cluster.partitions.iter().filter(|partition| named.is_empty() || named.contains(partition)).collect();
         let nodes = || cluster.nodes.iter().filter(|node| self.selects(node));
 
         // With `--Node`, each pair of node and partition gets a line.
@@ -277,7 +277,11 @@ impl Query {
 
         // Without a partition column, nodes of different partitions may share a line.
         if !format.columns.iter().any(|column| matches!(column.field.value, Value::Partition(_))) {
-            return self.split("", nodes().filter(|node| partitions.iter().any(|it| node.is_in(it))), format);
+            return self.split(
+                "",
+                nodes().filter(|node| partitions.iter().any(|partition| node.is_in(partition))),
+                format,
+            );
         }
 
         let mut groups = Vec::new();
@@ -299,18 +303,18 @@ impl Query {
         format: &Format<Value>,
     ) -> Vec<Group<'a>> {
         let mut groups = Vec::new();
-        let mut places = BTreeMap::new();
+        let mut group_indexes = BTreeMap::new();
         for node in nodes {
             let values = format.columns.iter().filter_map(|column| match column.field.value {
                 Value::Node(value) => Some(value(node)),
-                Value::Least(value) if self.parsed.has("exact") => Some(value(node).to_string()),
+                Value::Minimum(value) if self.parsed.has("exact") => Some(value(node).to_string()),
                 _ => None,
             });
-            let place = *places.entry(values.collect::<Vec<_>>()).or_insert(groups.len());
-            if place == groups.len() {
+            let index = *group_indexes.entry(values.collect::<Vec<_>>()).or_insert(groups.len());
+            if index == groups.len() {
                 groups.push(Group { partition, nodes: Vec::new() });
             }
-            groups[place].nodes.push(node);
+            groups[index].nodes.push(node);
         }
 
         if format.columns.iter().any(|column| column.field.title == "STATE") {
@@ -326,7 +330,8 @@ mod tests {
     use crate::{clock::test_zone, node::example, row::tests::words};
 
     fn sinfo(line: &str) -> String {
-        let output = Query::parse(&words(line)).and_then(|it| it.render(&example(), &Clock::new(0, &test_zone)));
+        let output =
+            Query::parse(&words(line)).and_then(|partition| partition.render(&example(), &Clock::new(0, &test_zone)));
         output.unwrap_or_else(|error| error)
     }
 

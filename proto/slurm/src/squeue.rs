@@ -7,7 +7,7 @@ use crate::{
     columns::{Field, Format},
     filter::{Filter, JobRef},
     getopt::{self, Opt, Until},
-    row::{Array, Row, State, or, size},
+    row::{Array, Row, State, or_placeholder, size},
 };
 
 /// The error if the only job that a command names is unknown. Tools look for these words.
@@ -57,7 +57,7 @@ const fn field(letter: char, name: &'static str, title: &'static str, value: Val
 }
 
 static FIELDS: [Field<Value>; 51] = [
-    field('a', "account", "ACCOUNT", |row, _| or(&row.account, NULL)),
+    field('a', "account", "ACCOUNT", |row, _| or_placeholder(&row.account, NULL)),
     field('A', "jobid", "JOBID", |row, _| row.number.to_string()),
     field('b', "tres-per-node", "TRES_PER_NODE", gres),
     field('B', "batchhost", "EXEC_HOST", |row, _| row.hosts.first().map_or("n/a", String::as_str).to_owned()),
@@ -66,9 +66,9 @@ static FIELDS: [Field<Value>; 51] = [
     field('d', "mintmpdisk", "MIN_TMP_DISK", |row, _| size(row.storage_mb)),
     field('D', "numnodes", "NODES", |row, _| row.nodes.to_string()),
     field('e', "endtime", "END_TIME", end_time),
-    field('E', "dependency", "DEPENDENCY", |row, _| or(&row.dependency, NULL)),
+    field('E', "dependency", "DEPENDENCY", |row, _| or_placeholder(&row.dependency, NULL)),
     field('F', "arrayjobid", "ARRAY_JOB_ID", |row, _| {
-        row.array.as_ref().map_or(row.number, |it| it.number).to_string()
+        row.array.as_ref().map_or(row.number, |array| array.number).to_string()
     }),
     field('i', "jobarrayid", "JOBID", |row, _| row.id()),
     field('j', "name", "NAME", |row, _| row.name.clone()),
@@ -79,12 +79,12 @@ static FIELDS: [Field<Value>; 51] = [
     field('m', "minmemory", "MIN_MEMORY", |row, _| size(row.memory_mb)),
     field('M', "timeused", "TIME", |row, clock| short_duration(row.elapsed(clock.now))),
     field('N', "nodelist", "NODELIST", |row, _| row.node_list()),
-    field('o', "command", "COMMAND", |row, _| or(&row.command, NULL)),
+    field('o', "command", "COMMAND", |row, _| or_placeholder(&row.command, NULL)),
     field('p', "priority", "PRIORITY", |row, _| row.priority.to_string()),
     field('P', "partition", "PARTITION", |row, _| row.partition.clone()),
     field('q', "qos", "QOS", |_, _| "normal".to_owned()),
     field('Q', "prioritylong", "PRIORITY", |row, _| row.priority.to_string()),
-    field('r', "reason", "REASON", |row, _| or(&row.reason, "None")),
+    field('r', "reason", "REASON", |row, _| or_placeholder(&row.reason, "None")),
     field('R', "reasonlist", "NODELIST(REASON)", nodes_or_reason),
     field('S', "starttime", "START_TIME", |row, clock| clock.show(row.started_at.or(row.ended_at), "N/A")),
     field('t', "statecompact", "ST", |row, _| row.state.code().to_owned()),
@@ -96,7 +96,7 @@ static FIELDS: [Field<Value>; 51] = [
     field('w', "wckey", "WCKEY", |_, _| NULL.to_owned()),
     field('W', "licenses", "LICENSES", |_, _| NULL.to_owned()),
     field('Y', "schednodes", "SCHEDNODES", |_, _| NULL.to_owned()),
-    field('Z', "workdir", "WORK_DIR", |row, _| or(&row.work_dir, NULL)),
+    field('Z', "workdir", "WORK_DIR", |row, _| or_placeholder(&row.work_dir, NULL)),
     field(' ', "cluster", "CLUSTER", |_, _| crate::CLUSTER.to_owned()),
     field(' ', "cpus-per-task", "CPUS_PER_TASK", |row, _| row.cpus_per_task.to_string()),
     field(' ', "exit_code", "EXIT_CODE", |row, _| ((row.exit_code << 8) + row.signal).to_string()),
@@ -106,7 +106,7 @@ static FIELDS: [Field<Value>; 51] = [
     field(' ', "pendingtime", "PENDING_TIME", pending_time),
     field(' ', "restartcnt", "RESTART_COUNT", |row, _| row.restarts.to_string()),
     field(' ', "stderr", "STDERR", |row, _| row.stderr.clone()),
-    field(' ', "stdin", "STDIN", |row, _| or(&row.stdin, "/dev/null")),
+    field(' ', "stdin", "STDIN", |row, _| or_placeholder(&row.stdin, "/dev/null")),
     field(' ', "stdout", "STDOUT", |row, _| row.stdout.clone()),
     field(' ', "tres", "TRES_ALLOC", |row, _| row.tres()),
     field(' ', "tres-alloc", "TRES_ALLOC", |row, _| row.tres()),
@@ -135,7 +135,7 @@ fn pending_time(row: &Row, clock: &Clock) -> String {
 fn nodes_or_reason(row: &Row, _: &Clock) -> String {
     match row.state {
         State::Running | State::Completing | State::Completed | State::Cancelled | State::NodeFail => row.node_list(),
-        _ => format!("({})", or(&row.reason, "None")),
+        _ => format!("({})", or_placeholder(&row.reason, "None")),
     }
 }
 
@@ -171,11 +171,11 @@ impl Query {
         filter.states.get_or_insert_with(|| vec![State::Pending, State::Running, State::Completing]);
 
         let format = match parsed.options.iter().rfind(|option| option.0.eq_ignore_ascii_case("format")) {
-            Some(("format", letters)) => Format::of_letters(&FIELDS, letters),
-            Some((_, names)) => Format::of_names(&FIELDS, names),
-            None if is_start => Format::of_letters(&FIELDS, START_FORMAT),
-            None if parsed.has("long") => Format::of_letters(&FIELDS, LONG_FORMAT),
-            None => Format::of_letters(&FIELDS, DEFAULT_FORMAT),
+            Some(("format", letters)) => Format::parse_letters(&FIELDS, letters),
+            Some((_, names)) => Format::parse_names(&FIELDS, names),
+            None if is_start => Format::parse_letters(&FIELDS, START_FORMAT),
+            None if parsed.has("long") => Format::parse_letters(&FIELDS, LONG_FORMAT),
+            None => Format::parse_letters(&FIELDS, DEFAULT_FORMAT),
         }?;
 
         let order = parsed.get("sort").unwrap_or(if is_start { "S" } else { DEFAULT_ORDER });
@@ -232,7 +232,7 @@ impl Query {
     }
 
     fn sorted<'a>(&self, rows: &'a [Row], clock: &Clock) -> impl Iterator<Item = &'a Row> {
-        let keys = |(place, row)| self.order.iter().map(|(field, _)| sort_key(field, row, place, clock)).collect();
+        let keys = |(index, row)| self.order.iter().map(|(field, _)| sort_key(field, row, index, clock)).collect();
         let mut keyed: Vec<(Vec<_>, _)> = rows.iter().enumerate().map(keys).zip(rows).collect();
         keyed.sort_by(|(a, _), (b, _)| {
             let keys = a.iter().zip(b).zip(&self.order);
@@ -254,11 +254,11 @@ fn sort_keys(text: &str) -> Result<Vec<(&'static Field<Value>, bool)>, String> {
     text.split(',').filter(|item| !item.is_empty()).map(key).collect()
 }
 
-fn sort_key(field: &Field<Value>, row: &Row, place: usize, clock: &Clock) -> (i128, String) {
+fn sort_key(field: &Field<Value>, row: &Row, index: usize, clock: &Clock) -> (i128, String) {
     let limit = if row.limit_seconds == 0 { u64::MAX } else { row.limit_seconds };
     let number = match field.letter {
         // Slurm's job numbers ascend in submission order. Hodei's are random, so sort by that order directly.
-        'A' | 'F' | 'i' => place as i128,
+        'A' | 'F' | 'i' => index as i128,
         'C' => row.cpus.into(),
         'D' => row.nodes.into(),
         'e' => row.expected_end().unwrap_or(i64::MAX).into(),
@@ -285,7 +285,8 @@ mod tests {
     };
 
     fn squeue(line: &str) -> String {
-        let output = Query::parse(&words(line)).and_then(|it| it.render(&examples(), &Clock::new(1_000, &test_zone)));
+        let output =
+            Query::parse(&words(line)).and_then(|array| array.render(&examples(), &Clock::new(1_000, &test_zone)));
         output.unwrap_or_else(|error| error)
     }
 

@@ -19,8 +19,8 @@ pub fn count(text: &str) -> Parsed<u64> {
 
 /// Parses a node count such as `2` or `2-4`, and returns its minimum.
 pub fn nodes(text: &str) -> Parsed<u64> {
-    let (least, most) = text.split_once('-').unwrap_or((text, text));
-    count(most).and(count(least))
+    let (min, max) = text.split_once('-').unwrap_or((text, text));
+    count(max).and(count(min))
 }
 
 /// Parses a time limit into minutes, rounded up. 0 means no limit.
@@ -130,7 +130,7 @@ pub fn spread(tasks: u64, machines: u64, per_machine: Option<u64>) -> Vec<u64> {
     let mut left = tasks;
     let share = |remaining: u64| {
         let even = left.div_ceil(remaining);
-        let share = per_machine.map_or(even, |most| most.min(left.saturating_sub(remaining - 1)).max(even));
+        let share = per_machine.map_or(even, |max| max.min(left.saturating_sub(remaining - 1)).max(even));
         left -= share;
         share
     };

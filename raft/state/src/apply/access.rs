@@ -181,7 +181,7 @@ impl State {
     /// Permanently revokes a user or an administrator. The tokens that the user created are revoked too, or the user
     /// could enroll again with one. Parties that have already enrolled with those tokens stay. The user's running
     /// attempts continue, but from [`HANDOVER_LEVEL`] on no new attempt starts.
-    pub(super) fn revoke_person(&mut self, context: Context, user: UserId) -> Result {
+    pub(super) fn revoke_user(&mut self, context: Context, user: UserId) -> Result {
         // The id stands for the same user in both roles.
         let roles = [Caller::User(user), Caller::Admin(user)];
         if roles.iter().all(|role| self.identity(*role).is_none()) {

@@ -37,7 +37,7 @@ impl State {
             Command::RetryJob { job, .. } => (job.0, self.job(*job).is_none()),
             Command::StartJob(start) => {
                 let has_ended = self.job(start.job).is_some_and(|job| job.state.is_terminal());
-                let is_repeated = self.terms(start.job).is_some_and(|terms| terms.start == Some(start.request));
+                let is_repeated = self.terms(start.job).is_some_and(|options| options.start == Some(start.request));
                 (start.request.0, start.again && has_ended && !is_repeated && self.job(start.request).is_none())
             }
             Command::CreatePipeline(create) => (create.pipeline.0, self.known_creation(*caller, create).is_none()),

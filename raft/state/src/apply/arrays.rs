@@ -23,15 +23,15 @@ pub(super) const OFFSET_BITS: u32 = 10;
 /// Maximum size of the entries of all arrays that are kept, in bytes.
 pub(crate) const MAX_ALL_ENTRIES: u64 = 8 << 30;
 /// Maximum number of tasks that one command scans.
-const MAX_LOOKED_AT: u32 = 50_000;
+const MAX_SCANNED_TASKS: u32 = 50_000;
 
 impl State {
     /// Inserts an array. It comes after its own tasks in the queue.
-    pub(super) fn insert_array(&mut self, job: Job, spec: &JobSpec, terms: Terms, array: Array) {
+    pub(super) fn insert_array(&mut self, job: Job, spec: &JobSpec, options: Terms, array: Array) {
         let last = u32::MAX >> OFFSET_BITS;
-        let released = Some(self.released((job.submitted_index, job.submitted_offset), last));
-        let open_needs = terms.open_needs + u32::from(array.startable() == 0);
-        self.insert_job(job, spec, Some(Terms { released, open_needs, ..terms }));
+        let released = Some(self.release_position((job.submitted_index, job.submitted_offset), last));
+        let open_needs = options.open_needs + u32::from(array.startable() == 0);
+        self.insert_job(job, spec, Some(Terms { released, open_needs, ..options }));
         self.change_array(array);
     }
 
@@ -47,12 +47,12 @@ impl State {
         }
 
         check(array.entries.is_some(), "array.entries", "no entries, because the array was submitted without entries")?;
-        let come = array.entries.unwrap_or_default();
-        if entries.first < come.count {
+        let arrived = array.entries.unwrap_or_default();
+        if entries.first < arrived.count {
             return Ok(Outcome::Unchanged);
         }
-        check(entries.first == come.count, "first", &format!("{}, the number of entries so far", come.count))?;
-        array::check_entries(array, come, entries)?;
+        check(entries.first == arrived.count, "first", &format!("{}, the number of entries so far", arrived.count))?;
+        array::check_entries(array, arrived, entries)?;
         validate::stored_body(&entries.body, "array.entries")?;
         let bytes = entries.bytes();
         check(
@@ -61,9 +61,12 @@ impl State {
             "fewer entries, because the cluster's storage for entries is full; retry later",
         )?;
 
-        let come =
-            ArrivedEntries { count: come.count + entries.count, bytes: come.bytes + bytes, parts: come.parts + 1 };
-        let array = Array { entries: Some(come), ..array.clone() };
+        let arrived = ArrivedEntries {
+            count: arrived.count + entries.count,
+            bytes: arrived.bytes + bytes,
+            parts: arrived.parts + 1,
+        };
+        let array = Array { entries: Some(arrived), ..array.clone() };
         self.put_entries(id, entries.clone());
         self.change_array(array);
         Ok(Outcome::Done)
@@ -71,7 +74,7 @@ impl State {
 
     /// The queue position of one of several jobs that come from the same command: an array, one of its tasks, or a job
     /// whose last dependency the command settles. `place` orders these jobs.
-    pub(super) fn released(&self, (index, offset): (u64, u32), place: u32) -> Released {
+    pub(super) fn release_position(&self, (index, offset): (u64, u32), place: u32) -> Released {
         Released { index, offset: (offset & ((1 << OFFSET_BITS) - 1)) | (place << OFFSET_BITS), at: self.stamp() }
     }
 
@@ -80,22 +83,22 @@ impl State {
     pub(super) fn start_task(
         &mut self,
         context: Context,
-        of: JobId,
+        array_id: JobId,
         assignment: Assignment,
         check: CapacityCheck,
     ) -> Result {
-        let (job, array, spec) = self.waiting_array(of)?;
-        let may_start = self.terms(of).is_some_and(|terms| terms.open_needs == 0) && !array.is_gang();
+        let (job, array, spec) = self.waiting_array(array_id)?;
+        let may_start = self.terms(array_id).is_some_and(|options| options.open_needs == 0) && !array.is_gang();
         let number = array.number(array.next).filter(|_| may_start);
         let number = number.ok_or_else(|| out_of_date("no task of the array may start now"))?;
 
-        let needed = self.needed_on(of, &spec, assignment.on.worker);
+        let needed = self.needed_on(array_id, &spec, assignment.on.worker);
         self.check_limits(job, needed, check)?;
         self.check_worker(assignment.on, &needed, &self.tenant(job), check)?;
 
-        let id = task_id(of, number);
+        let id = task_id(array_id, number);
         let position = array.next;
-        if self.is_foreign(id) {
+        if self.collides_with_task(id) {
             self.fail_open_task(array.clone(), format!("job {id} has the id of task {number}"));
             return Ok(Outcome::Done);
         }
@@ -106,14 +109,15 @@ impl State {
         if job.started_at.is_none() {
             self.update_job(Job { started_at: Some(self.stamp()), ..job.clone() });
         }
-        self.create_task(context, of, position);
+        self.create_task(context, array_id, position);
         self.assign(context, id, 1, assignment, check)
     }
 
     /// Looks up an array that is ready to start tasks: it is pending, and not cancelled, held or delayed.
-    pub(super) fn waiting_array(&self, of: JobId) -> Result<(&Job, &Array, JobSpec)> {
-        let (Some(job), Some(array), Some(spec)) = (self.job(of), self.array(of), self.spec(of)) else {
-            return Err(Refusal::UnknownJob { job: of });
+    pub(super) fn waiting_array(&self, array_id: JobId) -> Result<(&Job, &Array, JobSpec)> {
+        let (Some(job), Some(array), Some(spec)) = (self.job(array_id), self.array(array_id), self.spec(array_id))
+        else {
+            return Err(Refusal::UnknownJob { job: array_id });
         };
         if job.state != JobState::Pending || job.cancel.is_some() || self.hold(job).is_some() {
             return Err(out_of_date("the array is not pending"));
@@ -125,44 +129,48 @@ impl State {
     }
 
     /// Creates the pending job of an open task.
-    pub(super) fn create_task(&mut self, context: Context, of: JobId, position: u32) {
-        let (Some(job), Some(array), Some(spec)) = (self.job(of), self.array(of), self.spec(of)) else { return };
-        let Some(id) = array.number(position).map(|number| task_id(of, number)) else { return };
+    pub(super) fn create_task(&mut self, context: Context, array_id: JobId, position: u32) {
+        let (Some(job), Some(array), Some(spec)) = (self.job(array_id), self.array(array_id), self.spec(array_id))
+        else {
+            return;
+        };
+        let Some(id) = array.number(position).map(|number| task_id(array_id, number)) else { return };
 
-        let released = self.released((job.submitted_index, job.submitted_offset), position + 1);
-        let array_options = self.terms(of);
+        let released = self.release_position((job.submitted_index, job.submitted_offset), position + 1);
+        let array_options = self.terms(array_id);
         let (queue, limits) =
-            array_options.map(|terms| (terms.queue.clone(), terms.limits.clone())).unwrap_or_default();
+            array_options.map(|options| (options.queue.clone(), options.limits.clone())).unwrap_or_default();
         let machines = array_options.and_then(Terms::machines);
         // A gang member starts only with its gang. An open dependency keeps it out of the queue.
         let open_needs = u32::from(machines.is_some());
-        let terms = Terms { released: Some(released), queue, limits, open_needs, ..Terms::of_task(id, of, position) }
-            .with(Terms::TEAM, &self.team_of(of))
-            .with(Terms::CHARGED_TEAM, &array_options.and_then(Terms::only_charged_team))
-            .with(Terms::SETUP_TIMEOUT, &array_options.and_then(Terms::setup_timeout))
-            .with(Terms::EXCLUSIVE, self.is_exclusive(of).then_some(&()))
-            .with(Terms::MACHINES, &machines);
+        let options =
+            Terms { released: Some(released), queue, limits, open_needs, ..Terms::of_task(id, array_id, position) }
+                .with(Terms::TEAM, &self.team_of(array_id))
+                .with(Terms::CHARGED_TEAM, &array_options.and_then(Terms::only_charged_team))
+                .with(Terms::SETUP_TIMEOUT, &array_options.and_then(Terms::setup_timeout))
+                .with(Terms::EXCLUSIVE, self.is_exclusive(array_id).then_some(&()))
+                .with(Terms::MACHINES, &machines);
 
         let task = Job { owner: job.owner, ..self.pending_job(context, id, job.digest) };
         let mut array = array.clone();
         array.tasks.count(None, JobState::Pending);
-        self.note_task(of, position, TaskState::Started);
-        array.next = self.next_open(&array, array.next);
+        self.note_task(array_id, position, TaskState::Started);
+        array.next = self.next_open_task(&array, array.next);
         self.put_array(array);
-        self.insert_task(task, &spec, terms);
+        self.insert_task(task, &spec, options);
     }
 
     /// Fails the next task of an array without creating a job for it.
     pub(super) fn fail_open_task(&mut self, mut array: Array, message: String) {
         self.note_task(array.job, array.next, TaskState::Failed);
         array.tasks.count(None, JobState::Failed);
-        array.next = self.next_open(&array, array.next);
+        array.next = self.next_open_task(&array, array.next);
         array.failure.get_or_insert_with(|| Box::new(Reason::CouldNotStart { cause: StartFailure::Other, message }));
         self.change_array(array);
     }
 
     /// The position of the first open task at or after `from`, or the number of tasks if there is none.
-    pub(super) fn next_open(&self, array: &Array, mut from: u32) -> u32 {
+    pub(super) fn next_open_task(&self, array: &Array, mut from: u32) -> u32 {
         let all = array.tasks.all;
         while from < all {
             let row = from / PER_ROW;
@@ -185,7 +193,7 @@ impl State {
 
     /// Abandons the open tasks of an array, for example because no worker can be provisioned. Started tasks continue.
     /// Returns false if the job is not an array with such tasks.
-    pub(super) fn give_up_open_tasks(&mut self, id: JobId, reason: &Reason) -> bool {
+    pub(super) fn abandon_open_tasks(&mut self, id: JobId, reason: &Reason) -> bool {
         let Some(mut array) = self.array(id).filter(|array| array.tasks.busy() > 0).cloned() else { return false };
         array.next = array.tasks.all;
         array.failure.get_or_insert_with(|| Box::new(reason.clone()));
@@ -194,8 +202,9 @@ impl State {
     }
 
     /// Cancels the next 1,000 tasks of an array that is stopped.
-    pub(super) fn cancel_tasks(&mut self, of: JobId) -> Result {
-        let (Some(job), Some(array)) = (self.job(of), self.array(of).filter(|array| array.is_stopping())) else {
+    pub(super) fn cancel_tasks(&mut self, array_id: JobId) -> Result {
+        let (Some(job), Some(array)) = (self.job(array_id), self.array(array_id).filter(|array| array.is_stopping()))
+        else {
             return Ok(Outcome::Unchanged);
         };
 
@@ -208,13 +217,13 @@ impl State {
 
         // Collect the started tasks, from where the previous command stopped.
         let mut position = array.told;
-        let until = array.next.min(position.saturating_add(MAX_LOOKED_AT));
+        let until = array.next.min(position.saturating_add(MAX_SCANNED_TASKS));
         let mut tasks = Vec::new();
         while position < until && tasks.len() < MAX_REMOVALS {
-            if self.task_state(of, position) == TaskState::Started
+            if self.task_state(array_id, position) == TaskState::Started
                 && let Some(number) = array.number(position)
             {
-                tasks.push(task_id(of, number));
+                tasks.push(task_id(array_id, number));
             }
             position += 1;
         }
@@ -225,52 +234,53 @@ impl State {
             }
         }
 
-        if let Some(array) = self.array(of).cloned() {
+        if let Some(array) = self.array(array_id).cloned() {
             self.put_array(Array { told: position, ..array });
         }
         Ok(Outcome::Done)
     }
 
     /// Cancels one task. If it has not started, it gets a job that ends at once.
-    pub(super) fn cancel_task(&mut self, context: Context, of: JobId, number: u32, reason: &str) -> Result {
-        if self.array(of).is_some_and(|array| array.is_gang() && number < array.tasks.all) {
-            return self.cancel_job(context, of, reason);
+    pub(super) fn cancel_task(&mut self, context: Context, array_id: JobId, number: u32, reason: &str) -> Result {
+        if self.array(array_id).is_some_and(|array| array.is_gang() && number < array.tasks.all) {
+            return self.cancel_job(context, array_id, reason);
         }
-        if let Some(task) = self.task_job(of, number) {
+        if let Some(task) = self.task_job(array_id, number) {
             return self.cancel_job(context, task.id, reason);
         }
 
         check(reason.len() <= 256, "reason", "at most 256 bytes")?;
-        let job = self.known_job(of)?;
+        let job = self.known_job(array_id)?;
         if job.state.is_terminal() {
-            return Err(Refusal::AlreadyTerminal { job: of, state: job.state });
+            return Err(Refusal::AlreadyTerminal { job: array_id, state: job.state });
         }
-        let id = task_id(of, number);
-        let is_open = |position: &u32| self.task_state(of, *position) == TaskState::Open && self.job(id).is_none();
-        let Some(position) = self.array(of).and_then(|array| array.position(number)).filter(is_open) else {
+        let id = task_id(array_id, number);
+        let is_open =
+            |position: &u32| self.task_state(array_id, *position) == TaskState::Open && self.job(id).is_none();
+        let Some(position) = self.array(array_id).and_then(|array| array.position(number)).filter(is_open) else {
             return Err(Refusal::UnknownJob { job: id });
         };
 
-        self.create_task(context, of, position);
+        self.create_task(context, array_id, position);
         self.cancel_job(context, id, reason)
     }
 
     /// Whether a job has the id of an array's task without being that task.
-    pub(super) fn is_foreign(&self, id: JobId) -> bool {
+    pub(super) fn collides_with_task(&self, id: JobId) -> bool {
         self.feature_level() >= DERIVED_IDS_LEVEL && self.job(id).is_some() && self.task(id).is_none()
     }
 
-    /// Removes up to `most` task jobs of an ended array. Returns the number removed, and whether none is left.
-    pub(super) fn remove_tasks(&mut self, of: JobId, most: usize) -> (usize, bool) {
-        let Some(array) = self.array(of).cloned() else { return (0, true) };
+    /// Removes up to `limit` task jobs of an ended array. Returns the number removed, and whether none is left.
+    pub(super) fn remove_tasks(&mut self, array_id: JobId, limit: usize) -> (usize, bool) {
+        let Some(array) = self.array(array_id).cloned() else { return (0, true) };
 
         let mut position = array.removed;
         let mut removed = 0;
-        let until = array.tasks.all.min(position.saturating_add(MAX_LOOKED_AT));
-        while position < until && removed < most {
-            if let Some(task) = array.number(position).map(|number| task_id(of, number))
+        let until = array.tasks.all.min(position.saturating_add(MAX_SCANNED_TASKS));
+        while position < until && removed < limit {
+            if let Some(task) = array.number(position).map(|number| task_id(array_id, number))
                 && self.job(task).is_some()
-                && !self.is_foreign(task)
+                && !self.collides_with_task(task)
             {
                 self.remove_job(task);
                 removed += 1;

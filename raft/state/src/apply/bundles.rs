@@ -21,7 +21,7 @@ impl State {
         let known = self.bundle(&info.digest);
         check(known.is_none_or(|known| known.info == *info), "bundle", "the sizes that are recorded for this digest")?;
 
-        let holders = self.merged(known.map_or(&[], |known| &known.holders), holders);
+        let holders = self.merge_holders(known.map_or(&[], |known| &known.holders), holders);
         if holders.is_empty() {
             return Err(unknown_bundle(&info.digest));
         }
@@ -37,11 +37,11 @@ impl State {
     /// Applies a command that carries a bundle. If no job claims the bundle, its row is rolled back afterwards.
     pub(super) fn with_bundle(
         &mut self,
-        brought: Option<StoredBundle>,
+        attached: Option<StoredBundle>,
         uploader: Option<UserId>,
         apply: impl FnOnce(&mut Self) -> Result,
     ) -> Result {
-        let Some(StoredBundle { info, holders }) = brought else { return apply(self) };
+        let Some(StoredBundle { info, holders }) = attached else { return apply(self) };
         let before = self.bundle(&info.digest).cloned();
         // This fails if all holders have left the cluster. The command then treats the bundle as lost.
         let _ = self.add_bundle(&info, &holders, uploader);
@@ -58,7 +58,7 @@ impl State {
     }
 
     /// Merges two lists of holders, and drops nodes that are no longer members.
-    fn merged(&self, old: &[NodeId], new: &[NodeId]) -> Vec<NodeId> {
+    fn merge_holders(&self, old: &[NodeId], new: &[NodeId]) -> Vec<NodeId> {
         let mut holders = self.living(&[old, new].concat());
         holders.truncate(MAX_HOLDERS);
         holders
@@ -75,7 +75,7 @@ impl State {
         let changes = lost.iter().map(|digest| (digest, false)).chain(added.iter().map(|digest| (digest, true)));
         for (digest, is_holder) in changes {
             let Some(bundle) = self.bundle(digest) else { continue };
-            let mut holders = self.merged(&bundle.holders, &[node]);
+            let mut holders = self.merge_holders(&bundle.holders, &[node]);
             holders.retain(|holder| is_holder || *holder != node);
             if holders != bundle.holders {
                 self.put_bundle(Bundle { holders, ..bundle.clone() });

@@ -1,6 +1,6 @@
 //! Authorization: which caller may propose which command.
 //!
-//! [`right`] names the roles for each command, and the object that a user's command changes. Administrators may change
+//! [`required_right`] gives the roles for each command, and the object that a user's command changes. Administrators may change
 //! every object. For users, [`State::check_owner`] decides by the cluster's [`Rights`]. [`State::check_user`] adds the
 //! rules of teams and of private rights.
 
@@ -48,7 +48,7 @@ enum Right<'a> {
     AgentOrGateway(WorkerId),
 }
 
-fn right(command: &Command) -> Right<'_> {
+fn required_right(command: &Command) -> Right<'_> {
     match command {
         Command::NodeHello(hello) => Right::ThisNode(hello.node),
         Command::ReplaceNode(replace) => Right::ThisNode(replace.node),
@@ -126,11 +126,11 @@ fn right(command: &Command) -> Right<'_> {
         Command::HoldJob { job, .. } => Right::Owner(Owned::Job(*job)),
         Command::StartJob(start) => Right::Owner(Owned::Job(start.job)),
         Command::SetPriority(set) => Right::Owner(Owned::Job(set.job)),
-        Command::SubmitOnTerms(submission) => of_owner(submission.pipeline.map(Owned::Pipeline)),
+        Command::SubmitOnTerms(submission) => owner_or_any_user(submission.pipeline.map(Owned::Pipeline)),
         // A malformed field counts as "not a retry". The handler does not retry a pipeline in that case either.
         Command::CreatePipeline(create) => {
             let retry_of = create.more.get(CreatePipeline::PLANNED).ok().flatten().flatten();
-            of_owner(retry_of.map(Owned::Retried))
+            owner_or_any_user(retry_of.map(Owned::Retried))
         }
         Command::StartPipeline(start) => Right::Owner(Owned::Pipeline(start.pipeline)),
         Command::PutSchedule(put) => Right::Owner(Owned::Schedule(&put.name)),
@@ -155,7 +155,7 @@ fn right(command: &Command) -> Right<'_> {
 }
 
 /// Whether the caller of a command chooses what runs.
-fn brings_code(command: &Command) -> bool {
+fn supplies_code(command: &Command) -> bool {
     match command {
         Command::StartJob(start) => start.spec.is_some() || !start.constraints.is_empty(),
         Command::SubmitJob(_)
@@ -172,7 +172,7 @@ fn forbid(reason: String) -> Result<(), Refusal> {
     Err(Refusal::Forbidden { why: reason })
 }
 
-fn of_owner(object: Option<Owned<'_>>) -> Right<'_> {
+fn owner_or_any_user(object: Option<Owned<'_>>) -> Right<'_> {
     object.map_or(Right::User, Right::Owner)
 }
 
@@ -199,13 +199,13 @@ impl<'a> Right<'a> {
 impl State {
     /// Whether a replaced member repeats its request to be replaced. Its old identity is revoked, but the answer may
     /// have been lost, and only this member can ask again.
-    fn asks_again(&self, command: &Command) -> bool {
+    fn is_repeated_replacement(&self, command: &Command) -> bool {
         let Command::ReplaceNode(replace) = command else { return false };
         self.member(replace.node).is_some_and(|member| member.replaced_by.is_some())
     }
 
     /// Whether a pipeline belongs to the caller, or is a direct or later retry of one that does.
-    fn has_retried_own(&self, caller: Caller, id: PipelineId) -> bool {
+    fn owns_pipeline_or_original(&self, caller: Caller, id: PipelineId) -> bool {
         let chain = iter::successors(self.pipeline(id), |retry| self.pipeline(retry.planned()?.retry_of?));
         chain.take(MAX_RETRY_CHAIN).any(|pipeline| pipeline.owner == caller)
     }
@@ -216,11 +216,11 @@ impl State {
             return Err(Refusal::WrongClusterState);
         }
         let caller = context.caller;
-        if self.is_revoked(caller) && !self.asks_again(command) && !crate::armed!("bug::revoked-obeyed") {
+        if self.is_revoked(caller) && !self.is_repeated_replacement(command) && !crate::armed!("bug::revoked-obeyed") {
             return Err(Refusal::CallerRevoked { caller });
         }
 
-        let right = match right(command) {
+        let right = match required_right(command) {
             Right::NodeOrOwner(object) if self.feature_level() < NODES_CANCEL_LEVEL => Right::Owner(object),
             right => right,
         };
@@ -237,11 +237,11 @@ impl State {
     /// If the user may not propose the command.
     pub fn check_user(&self, user: Viewer, command: &Command) -> Result<(), Refusal> {
         let caller = user.caller;
-        let mut object = right(command).object();
+        let mut object = required_right(command).object();
         if let Command::StartJob(start) = command
             && let Some(job) = self.job(start.job)
         {
-            if brings_code(command) {
+            if supplies_code(command) {
                 self.check_spec_change(caller, job, start)?;
             } else if job.state.is_terminal() && job.state != JobState::Succeeded {
                 // This is a plain retry, which the job's team may request too.
@@ -323,7 +323,7 @@ impl State {
 
     /// The additional checks under private rights, for a caller who does not act as an administrator.
     fn check_private(&self, user: Viewer, command: &Command) -> Result<(), Refusal> {
-        if matches!(user.caller, Caller::Admin(_)) && brings_code(command) {
+        if matches!(user.caller, Caller::Admin(_)) && supplies_code(command) {
             return forbid(LESSER_KEY.to_owned());
         }
 
@@ -358,15 +358,15 @@ impl State {
             Some(owner) if owner != caller => forbid(format!("{noun} {name} belongs to {}", self.shown(owner))),
             _ => Ok(()),
         };
-        let of_job = |job| self.job(job).map(|job| job.owner);
+        let job_owner = |job| self.job(job).map(|job| job.owner);
         let shares = |ownership: Option<Ownership>| ownership.is_some_and(|ownership| self.shares(caller, &ownership));
 
         match object {
             // These rules apply even under shared rights.
-            Owned::JobRecord(job) => check("job", &job, of_job(job)),
+            Owned::JobRecord(job) => check("job", &job, job_owner(job)),
             Owned::PipelineRecord(id) => check("pipeline", &id, self.pipelines.get(&id).map(|pipeline| pipeline.owner)),
             Owned::Terminal(job) => {
-                check("job", &job, of_job(job))?;
+                check("job", &job, job_owner(job))?;
                 match self.team_of(job).filter(|team| !self.is_in_team(caller.into(), team)) {
                     Some(team) => forbid(format!("{} is not a member of team {team}", self.shown(caller))),
                     None => Ok(()),
@@ -393,8 +393,8 @@ impl State {
             Owned::Template(name) if self.is_left_to(caller, self.template_ownership(name)) => Ok(()),
 
             // Everything else requires ownership.
-            Owned::Job(job) | Owned::TeamJob(job) => check("job", &job, of_job(job)),
-            Owned::Retried(id) if self.has_retried_own(caller, id) => Ok(()),
+            Owned::Job(job) | Owned::TeamJob(job) => check("job", &job, job_owner(job)),
+            Owned::Retried(id) if self.owns_pipeline_or_original(caller, id) => Ok(()),
             Owned::Pipeline(id) | Owned::TeamPipeline(id) | Owned::Retried(id) => {
                 check("pipeline", &id, self.pipeline(id).map(|pipeline| pipeline.owner))
             }

@@ -113,17 +113,18 @@ impl State {
             iter::successors(Some(number), |ca| Some(self.ca(*ca)?.cross.as_ref()?.signed_by)).collect();
         let left_behind = self.cas().filter(|ca| ca.state == CaState::Retired && !signers.contains(&ca.number));
         if let Some(retired_at) = left_behind.map(|ca| ca.changed_at).max() {
-            self.release_coming_workers(self.as_timer(retired_at))?;
+            self.release_unenrolled_workers(self.as_timer(retired_at))?;
         }
         Ok(Outcome::Done)
     }
 
     /// Releases the workers that were ordered up to `retired_at` and have not enrolled, so that their pools replace them.
     /// Their tokens may name a CA that no longer works, so their agents would fail, and with them their jobs.
-    fn release_coming_workers(&mut self, retired_at: Millis) -> Result<()> {
-        let coming = self.made_workers().filter(|made| made.is_coming() && made.wanted_at <= retired_at);
-        let coming: Vec<_> = coming.map(|made| made.id).collect();
-        for worker in coming {
+    fn release_unenrolled_workers(&mut self, retired_at: Millis) -> Result<()> {
+        let unenrolled =
+            self.made_workers().filter(|provisioned| provisioned.is_coming() && provisioned.wanted_at <= retired_at);
+        let unenrolled: Vec<_> = unenrolled.map(|provisioned| provisioned.id).collect();
+        for worker in unenrolled {
             self.release_worker(worker, IfBusy::Refuse)?;
         }
         Ok(())
@@ -141,7 +142,7 @@ impl State {
         // Only a retired CA matters here: no token names a CA that was never in use.
         if ca.state == CaState::Retired
             && !force
-            && let Some(workers) = self.name_bound_workers()
+            && let Some(workers) = self.list_workers_bound_to_ca()
         {
             return Err(in_use(format!(
                 "agents of an earlier release, on {workers}. They do not start again with a --token that names a removed CA: \
@@ -150,7 +151,7 @@ impl State {
         }
 
         if ca.state == CaState::Retired {
-            self.release_coming_workers(ca.changed_at)?;
+            self.release_unenrolled_workers(ca.changed_at)?;
         }
         self.put_ca(ClusterCa { state: CaState::Removed, key: None, changed_at: self.stamp(), ..ca });
         Ok(Outcome::Done)
@@ -164,7 +165,7 @@ impl State {
         }
     }
 
-    fn name_bound_workers(&self) -> Option<String> {
+    fn list_workers_bound_to_ca(&self) -> Option<String> {
         let mut workers = self.workers_bound_to_token_ca();
         let named =
             workers.by_ref().take(MAX_NAMED_WORKERS).map(|worker| format!("{} ({})", worker.hostname, worker.id));

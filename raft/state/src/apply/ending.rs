@@ -23,9 +23,9 @@ use crate::model::{
 use crate::state::State;
 
 /// From this feature level on, an attempt that never had a process does not use up a retry.
-const FREE_LEVEL: u32 = 3;
+const FREE_DECLINES_LEVEL: u32 = 3;
 /// From this feature level on, cancelling a job that is kept for inspection after a failure ends it as failed.
-const KEPT_LEVEL: u32 = 4;
+const KEEP_FAILURE_LEVEL: u32 = 4;
 /// How many provisioned machines may end soon after starting a job before the job fails. `max_attempts` overrides this.
 const MAX_ENDED_MACHINES: usize = 10;
 /// How many cloud functions may reach their time limit after running a job for most of it, before the job fails.
@@ -101,9 +101,9 @@ impl State {
         let mut penalty = RequeuePenalty::default();
         if by != EndedBy::Declined && !is_cancelled {
             let is_drained = eviction == Some(TakenBack::Drained);
-            self.judge_machine(&attempt, is_drained || is_lost, reflects_on_worker);
+            self.record_machine_result(&attempt, is_drained || is_lost, reflects_on_worker);
             if is_drained {
-                penalty = self.ended_machines(&attempt, &spec.retry);
+                penalty = self.requeue_penalty(&attempt, &spec.retry);
             }
         }
 
@@ -111,7 +111,7 @@ impl State {
         let must_fail = penalty.failure.is_some();
         let reason = penalty.failure.map_or(reason, |message| Reason::WorkerLost { message });
         let next = if gang.is_some() {
-            // `judge_round` decides later. It reads only the attempts' rows, so record the eviction there.
+            // `conclude_round` decides later. It reads only the attempts' rows, so record the eviction there.
             attempt.taken_back = attempt.own_take_back().or(eviction).or(attempt.taken_back);
             job.state = JobState::Pending;
             Next::PutBack
@@ -133,14 +133,14 @@ impl State {
         let set_aside = self.release_capacity(worker, id, effect);
         let state = job.state;
         self.update_job(job);
-        self.tell_end(id, worker, by, state, end);
-        self.tell_set_aside(worker, set_aside);
+        self.emit_attempt_end(id, worker, by, state, end);
+        self.emit_set_aside(worker, set_aside);
 
         if let Some(gang) = gang {
             if !has_succeeded {
                 self.end_round_of(id.job);
             }
-            self.judge_round(gang);
+            self.conclude_round(gang);
         }
     }
 
@@ -149,24 +149,24 @@ impl State {
     fn eviction_at_end(&self, attempt: &Attempt, reason: &Reason) -> Option<TakenBack> {
         match *reason {
             Reason::TakenBack { why: eviction, .. } => Some(eviction),
-            Reason::WorkerLost { .. } => {
-                attempt.own_take_back().or_else(|| self.is_stopped(attempt.worker).then_some(TakenBack::Drained))
-            }
+            Reason::WorkerLost { .. } => attempt
+                .own_take_back()
+                .or_else(|| self.is_worker_shutting_down(attempt.worker).then_some(TakenBack::Drained)),
             _ => None,
         }
     }
 
-    /// Requeues or finishes a job whose attempt has ended. For gangs, [`State::judge_round`] does this.
+    /// Requeues or finishes a job whose attempt has ended. For gangs, [`State::conclude_round`] does this.
     fn decide_after_attempt(&self, job: &mut Job, retry: &Retry, ending: &Ending<'_>) -> Next {
         let Ending { by, reason, worker, eviction, can_retry, retry_cold } = *ending;
         let now = self.stamp();
 
         if job.cancel.is_none() {
-            if by == EndedBy::Declined && self.feature_level() >= FREE_LEVEL {
-                return self.hand_back(job, eviction, worker, reason);
+            if by == EndedBy::Declined && self.feature_level() >= FREE_DECLINES_LEVEL {
+                return self.requeue_declined(job, eviction, worker, reason);
             }
             if let Some(eviction) = eviction {
-                return put_back(job, retry, eviction, reason.clone(), can_retry, now);
+                return requeue_evicted(job, retry, eviction, reason.clone(), can_retry, now);
             }
             if retry_cold && can_retry && self.warm_key(job.id).is_some() {
                 job.state = JobState::Pending;
@@ -179,7 +179,7 @@ impl State {
             finish(job, reason.clone(), now);
             return Next::End;
         }
-        settle(job, retry, reason.clone(), worker, can_retry, now)
+        retry_or_finish(job, retry, reason.clone(), worker, can_retry, now)
     }
 
     /// Turns the declines of unfit workers into the jobs' results, because no other worker can start these jobs either.
@@ -200,20 +200,21 @@ impl State {
             // From here on, the attempt counts towards the job's maximum.
             self.put_attempt(Attempt { end: Some(end.clone()), ..attempt.clone() });
 
-            let again = self.may_start_again(&job, &spec.retry);
-            let next = settle(&mut job, &spec.retry, end.reason.clone(), attempt.worker, again, self.stamp());
+            let can_retry = self.may_start_again(&job, &spec.retry);
+            let next =
+                retry_or_finish(&mut job, &spec.retry, end.reason.clone(), attempt.worker, can_retry, self.stamp());
             let state = job.state;
-            let told = End::from(&end.reason);
+            let event_end = End::from(&end.reason);
             self.put_attempt(Attempt { end: Some(AttemptEnd { next, ..end }), ..attempt });
             self.update_job(job);
-            self.tell_end(attempt.id, attempt.worker, EndedBy::Result, state, told);
+            self.emit_attempt_end(attempt.id, attempt.worker, EndedBy::Result, state, event_end);
         }
         Ok(outcome)
     }
 
     /// Whether the worker's agent has announced its shutdown, or the worker has reached its time limit. In both cases,
     /// the agent may be killed before it has returned its attempts.
-    fn is_stopped(&self, worker: WorkerId) -> bool {
+    fn is_worker_shutting_down(&self, worker: WorkerId) -> bool {
         let Some(worker) = self.worker(worker) else { return false };
         let level = self.feature_level();
         (level >= STOPPED_LEVEL && worker.is_ending())
@@ -221,43 +222,43 @@ impl State {
     }
 
     /// Records for the pool whether the machine of an ending attempt did useful work or ended early.
-    fn judge_machine(&mut self, attempt: &Attempt, is_cut_off: bool, has_result: bool) {
+    fn record_machine_result(&mut self, attempt: &Attempt, is_cut_off: bool, has_result: bool) {
         let is_long = attempt.assigned_at.plus(SHORT_ATTEMPT_MS) <= self.stamp();
         if attempt.started_at.is_some() && (is_long || (has_result && !is_cut_off)) {
             self.record_work(attempt.worker);
-        } else if is_cut_off && self.unasked_end(attempt.worker).is_some() {
+        } else if is_cut_off && self.self_terminated_worker(attempt.worker).is_some() {
             self.record_early_end(attempt.worker);
         }
     }
 
     /// The row of a provisioned worker that is ending, unless an administrator has drained or removed it.
-    fn unasked_end(&self, id: WorkerId) -> Option<&MadeWorker> {
-        let made = self.made_worker(id).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL)?;
-        (self.may_have_ended_by_itself(id) && !self.is_revoked(Caller::Agent(id))).then_some(made)
+    fn self_terminated_worker(&self, id: WorkerId) -> Option<&MadeWorker> {
+        let provisioned = self.made_worker(id).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL)?;
+        (self.may_have_ended_by_itself(id) && !self.is_revoked(Caller::Agent(id))).then_some(provisioned)
     }
 
     /// Limits the free requeues of a job whose provisioned machines end while it runs, because each requeue orders
     /// another machine. There is no penalty if the attempt's worker is not such a machine.
-    fn ended_machines(&self, attempt: &Attempt, retry: &Retry) -> RequeuePenalty {
-        let Some(made) = self.unasked_end(attempt.worker) else { return RequeuePenalty::default() };
+    fn requeue_penalty(&self, attempt: &Attempt, retry: &Retry) -> RequeuePenalty {
+        let Some(provisioned) = self.self_terminated_worker(attempt.worker) else { return RequeuePenalty::default() };
         let now = self.stamp();
 
         // Collect the attempts that have lost their machine, with their end times.
-        let earlier = self.attempts(attempt.id.job).filter(|one| !one.was_declined()).filter_map(|one| {
-            let end = one.end.as_ref().filter(|end| end.next == Next::PutBack)?;
-            self.may_have_ended_by_itself(one.worker).then_some((one, end.at))
+        let earlier = self.attempts(attempt.id.job).filter(|attempt| !attempt.was_declined()).filter_map(|attempt| {
+            let end = attempt.end.as_ref().filter(|end| end.next == Next::PutBack)?;
+            self.may_have_ended_by_itself(attempt.worker).then_some((attempt, end.at))
         });
         let ended: Vec<_> = earlier.chain([(attempt, now)]).collect();
-        let times = ended.iter().filter(|(one, end)| *end < one.assigned_at.plus(SHORT_ATTEMPT_MS)).count();
+        let times = ended.iter().filter(|(attempt, end)| *end < attempt.assigned_at.plus(SHORT_ATTEMPT_MS)).count();
 
         let too_often = (times >= MAX_ENDED_MACHINES).then(|| {
             format!("{times} machines have ended under it; check whether the job ends them, or set --max-attempts")
         });
-        let is_function = self.provider(&made.provider).is_some_and(|provider| !provider.can_list());
-        let too_long = self.outlasts_machines(attempt, &ended).filter(|_| is_function);
+        let is_function = self.provider(&provisioned.provider).is_some_and(|provider| !provider.can_list());
+        let too_long = self.time_limit_failure(attempt, &ended).filter(|_| is_function);
         let failure = too_long.or(too_often).filter(|_| retry.max_attempts == 0);
 
-        let not_before = self.next_turn(attempt, made, u32::try_from(times).unwrap_or(u32::MAX));
+        let not_before = self.staggered_backoff_end(attempt, provisioned, u32::try_from(times).unwrap_or(u32::MAX));
         RequeuePenalty { failure, not_before: not_before.filter(|at| *at > now) }
     }
 
@@ -266,15 +267,17 @@ impl State {
     /// The backoff starts after the pool's own backoff, so that the next machine goes to other jobs. Jobs that shared
     /// the machine return one by one, in the opposite order each time. A job that kills machines then kills some while
     /// it runs alone, and so reaches the maximum before the innocent jobs do.
-    fn next_turn(&self, attempt: &Attempt, made: &MadeWorker, times: u32) -> Option<Millis> {
+    fn staggered_backoff_end(&self, attempt: &Attempt, provisioned: &MadeWorker, times: u32) -> Option<Millis> {
         let backoff_ms = Defect::FinishedNothing.backoff_ms(times)?;
-        let pool_errors =
-            self.provider(&made.provider).into_iter().flat_map(|provider| provider.unfit_troubles(&made.pool));
+        let pool_errors = self
+            .provider(&provisioned.provider)
+            .into_iter()
+            .flat_map(|provider| provider.unfit_troubles(&provisioned.pool));
         let start = pool_errors.map(|error| error.next_try).fold(attempt.assigned_at, Millis::max);
 
-        let jobs_after = self.live_attempts(made.id).count().saturating_sub(1) as u64;
-        let jobs_before = u64::from(made.assigned.min(made.size.slots)).saturating_sub(jobs_after + 1);
-        let turn_ms = backoff_ms + 2 * self.stamp().0.saturating_sub(made.wanted_at.0);
+        let jobs_after = self.live_attempts(provisioned.id).count().saturating_sub(1) as u64;
+        let jobs_before = u64::from(provisioned.assigned.min(provisioned.size.slots)).saturating_sub(jobs_after + 1);
+        let turn_ms = backoff_ms + 2 * self.stamp().0.saturating_sub(provisioned.wanted_at.0);
         let place = if times.is_multiple_of(2) { jobs_before } else { jobs_after };
 
         Some(start.plus((backoff_ms + place * turn_ms).min(ENDED_MACHINE_BACKOFF_RANGE_MS.1)))
@@ -290,14 +293,16 @@ impl State {
 
     /// The failure message of a job that is too long for its machines: this attempt ends near the worker's time limit,
     /// and too many attempts have run for at least half of that limit.
-    fn outlasts_machines(&self, attempt: &Attempt, ended: &[(&Attempt, Millis)]) -> Option<String> {
+    fn time_limit_failure(&self, attempt: &Attempt, ended: &[(&Attempt, Millis)]) -> Option<String> {
         let worker = self.worker(attempt.worker)?;
         let now = self.stamp();
         let ends_at = worker.ends_at()?;
         let life_ms = ends_at.0.saturating_sub(worker.opened_at.0);
 
-        let is_long = |one: &Attempt, end: Millis| one.started_at.is_some() && one.assigned_at.plus(life_ms / 2) <= end;
-        let times = ended.iter().filter(|(one, end)| is_long(one, *end)).count();
+        let is_long = |attempt: &Attempt, end: Millis| {
+            attempt.started_at.is_some() && attempt.assigned_at.plus(life_ms / 2) <= end
+        };
+        let times = ended.iter().filter(|(attempt, end)| is_long(attempt, *end)).count();
         let is_near_limit = ends_at <= now.plus(life_ms / 4);
         (is_near_limit && is_long(attempt, now) && times >= MAX_OUTLASTED_MACHINES).then(|| {
             let limit = format!("its workers' time limit of {} s", life_ms / 1_000);
@@ -317,11 +322,11 @@ impl State {
                     | Reason::OutOfMemory
                     | Reason::OutputsMissing { .. }
             );
-        job.cancel.is_some() && has_failed && self.feature_level() >= KEPT_LEVEL && is_kept()
+        job.cancel.is_some() && has_failed && self.feature_level() >= KEEP_FAILURE_LEVEL && is_kept()
     }
 
     /// Requeues a job whose attempt was declined. The backoff doubles with each consecutive decline.
-    pub(super) fn hand_back(
+    pub(super) fn requeue_declined(
         &self,
         job: &mut Job,
         eviction: Option<TakenBack>,
@@ -329,7 +334,7 @@ impl State {
         reason: &Reason,
     ) -> Next {
         let wait = match eviction {
-            Some(TakenBack::Lacking) => TURNED_AWAY_BACKOFF_MS,
+            Some(TakenBack::Lacking) => REJECTION_BACKOFF_MS,
             Some(_) => 0,
             // No backoff is needed: a job never returns to a worker that it has declined itself.
             None if reason.is_own_decline() => 0,
@@ -337,7 +342,7 @@ impl State {
                 job.avoid = Some(worker);
                 let earlier = self.attempts(job.id).rev().skip(1);
                 let declines = earlier.take_while(|attempt| self.counts_as_declined(attempt)).take(6).count();
-                [0, 1, 2, 4, 8, 16, 32][declines] * TURNED_AWAY_BACKOFF_MS
+                [0, 1, 2, 4, 8, 16, 32][declines] * REJECTION_BACKOFF_MS
             }
         };
 
@@ -348,12 +353,14 @@ impl State {
 
     /// Whether a job may have another attempt after its newest one.
     pub(super) fn may_start_again(&self, job: &Job, retry: &Retry) -> bool {
-        let free = || match self.feature_level() {
-            FREE_LEVEL.. => self.attempts(job.id).filter(|attempt| self.counts_as_declined(attempt)).count(),
+        let free_attempts = || match self.feature_level() {
+            FREE_DECLINES_LEVEL.. => self.attempts(job.id).filter(|attempt| self.counts_as_declined(attempt)).count(),
             _ => 0,
         };
-        let most = retry.max_attempts;
-        most == 0 || job.attempt < most || (job.attempt as usize).saturating_sub(free()) < most as usize
+        let max_attempts = retry.max_attempts;
+        max_attempts == 0
+            || job.attempt < max_attempts
+            || (job.attempt as usize).saturating_sub(free_attempts()) < max_attempts as usize
     }
 
     /// Whether a job may be preempted. It may not if it would get no further attempt afterwards.
@@ -364,7 +371,14 @@ impl State {
             && self.may_start_again(job, &spec.retry)
     }
 
-    pub(super) fn tell_end(&mut self, id: AttemptRef, worker: WorkerId, by: EndedBy, state: JobState, end: End) {
+    pub(super) fn emit_attempt_end(
+        &mut self,
+        id: AttemptRef,
+        worker: WorkerId,
+        by: EndedBy,
+        state: JobState,
+        end: End,
+    ) {
         let AttemptRef { job, attempt, .. } = id;
         if by == EndedBy::Expiry {
             self.emit(&Event::AttemptLost { job, attempt, worker });
@@ -405,7 +419,7 @@ impl State {
 
         let id = worker.id;
         self.put_worker(worker);
-        self.made_worker_active(id, 0);
+        self.record_worker_activity(id, 0);
         set_aside
     }
 }
@@ -420,29 +434,29 @@ struct WorkerEffect {
 }
 
 /// How long a job waits after a worker has rejected it. By then the leader knows what the worker lacks.
-const TURNED_AWAY_BACKOFF_MS: u64 = 2_000;
+const REJECTION_BACKOFF_MS: u64 = 2_000;
 
 /// Requeues a job whose attempt was evicted, or ends the job if it may not start again. A job that its worker rejected
 /// is always requeued, because its process never started.
-pub(super) fn put_back(
+pub(super) fn requeue_evicted(
     job: &mut Job,
     retry: &Retry,
     eviction: TakenBack,
     reason: Reason,
-    again: bool,
+    can_retry: bool,
     now: Millis,
 ) -> Next {
     let next = match eviction {
         TakenBack::Lacking | TakenBack::NoRoom | TakenBack::RoundEnded => Next::PutBack,
-        TakenBack::Drained if again => Next::PutBack,
+        TakenBack::Drained if can_retry => Next::PutBack,
         TakenBack::Drained => Next::MaxAttempts,
-        TakenBack::Preempted { .. } => spend_retry(&mut job.retries, Budget::Preemption, retry, again),
+        TakenBack::Preempted { .. } => spend_retry(&mut job.retries, Budget::Preemption, retry, can_retry),
     };
 
     match next {
         Next::PutBack | Next::Retry { .. } => {
             job.state = JobState::Pending;
-            job.not_before = (eviction == TakenBack::Lacking).then(|| now.plus(TURNED_AWAY_BACKOFF_MS));
+            job.not_before = (eviction == TakenBack::Lacking).then(|| now.plus(REJECTION_BACKOFF_MS));
         }
         Next::End | Next::Spent { .. } | Next::MaxAttempts => finish(job, reason, now),
     }
@@ -450,15 +464,22 @@ pub(super) fn put_back(
 }
 
 /// Decides the job's next state after an attempt that was not evicted.
-pub(super) fn settle(job: &mut Job, retry: &Retry, reason: Reason, worker: WorkerId, again: bool, now: Millis) -> Next {
+pub(super) fn retry_or_finish(
+    job: &mut Job,
+    retry: &Retry,
+    reason: Reason,
+    worker: WorkerId,
+    can_retry: bool,
+    now: Millis,
+) -> Next {
     if let Some(request) = job.cancel.as_ref().filter(|_| !crate::armed!("bug::cancel-lost")) {
         let reason = cancelled(request, Some(&reason));
         finish(job, reason, now);
         return Next::End;
     }
 
-    let next = match budget(&reason, retry) {
-        Some(budget) => spend_retry(&mut job.retries, budget, retry, again),
+    let next = match retry_budget(&reason, retry) {
+        Some(budget) => spend_retry(&mut job.retries, budget, retry, can_retry),
         None => Next::End,
     };
     let Next::Retry { budget, .. } = next else {
@@ -473,7 +494,7 @@ pub(super) fn settle(job: &mut Job, retry: &Retry, reason: Reason, worker: Worke
 }
 
 /// The budget that pays for a retry after this end; `None` if this end is not retried.
-pub(super) fn budget(reason: &Reason, retry: &Retry) -> Option<Budget> {
+pub(super) fn retry_budget(reason: &Reason, retry: &Retry) -> Option<Budget> {
     let failure =
         |code: i32| (retry.exit_codes.is_empty() || retry.exit_codes.contains(&code)).then_some(Budget::Failure);
     match reason {
@@ -496,7 +517,7 @@ pub(super) fn budget(reason: &Reason, retry: &Retry) -> Option<Budget> {
 }
 
 /// Uses one retry of a budget, if the budget and the maximum number of attempts allow it.
-fn spend_retry(used: &mut RetriesUsed, budget: Budget, retry: &Retry, again: bool) -> Next {
+fn spend_retry(used: &mut RetriesUsed, budget: Budget, retry: &Retry, can_retry: bool) -> Next {
     let (used, allowed) = match budget {
         Budget::Infrastructure => (&mut used.infrastructure, retry.infrastructure),
         Budget::Failure => (&mut used.failure, retry.failure),
@@ -507,7 +528,7 @@ fn spend_retry(used: &mut RetriesUsed, budget: Budget, retry: &Retry, again: boo
     if *used >= allowed {
         return Next::Spent { budget };
     }
-    if !again {
+    if !can_retry {
         return Next::MaxAttempts;
     }
 

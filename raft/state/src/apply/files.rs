@@ -21,13 +21,13 @@ impl State {
         &self,
         files: &JobFiles,
         pipeline: Option<PipelineId>,
-        needs: Option<&Needs>,
+        dependencies: Option<&Needs>,
     ) -> Result<(), Refusal> {
         self.check_bundles(&files.bundles)?;
 
         let is_planned = self.planned(pipeline).is_some();
         for &Input { job, .. } in &files.inputs {
-            let is_needed = needs.is_some_and(|needs| needs.jobs.binary_search(&job).is_ok());
+            let is_needed = dependencies.is_some_and(|dependencies| dependencies.jobs.binary_search(&job).is_ok());
             let refuse = |expected: &str| {
                 Err(Refusal::Invalid { field: "inputs".into(), expected: format!("{expected}, unlike {job}") })
             };
@@ -53,7 +53,7 @@ impl State {
 
     /// Extends a spec so that it requires an agent that supports files, and [`State::input_bytes`] of storage. Only
     /// whole MiB count, so that a job with a few small files needs no more than a job without files.
-    pub(super) fn spec_with<'a>(
+    pub(super) fn spec_with_files<'a>(
         &self,
         mut spec: JobSpec,
         sent: &[Digest],
@@ -65,9 +65,9 @@ impl State {
         spec
     }
 
-    /// Calls [`State::spec_with`] with the files of an existing job, if it has any.
+    /// Calls [`State::spec_with_files`] with the files of an existing job, if it has any.
     pub(super) fn spec_with_files_of(&self, job: JobId, spec: JobSpec) -> JobSpec {
-        if self.has_files(job) { self.spec_with(spec, self.sent(job), self.inputs(job)) } else { spec }
+        if self.has_files(job) { self.spec_with_files(spec, self.sent(job), self.inputs(job)) } else { spec }
     }
 
     /// The spec of a job once its upstream jobs have ended and the size of its inputs is known. `None`: no inputs.
@@ -99,7 +99,7 @@ impl State {
                 self.outputs_to_remake(original).fold(outputs.succeeded, |totals, lost| totals.without(&lost.bundle));
         }
 
-        let pipeline = self.terms(id).and_then(|terms| terms.pipeline);
+        let pipeline = self.terms(id).and_then(|options| options.pipeline);
         let planned_pipeline = pipeline.filter(|_| self.planned(pipeline).is_some());
         Outputs {
             is_array: array.is_some(),
@@ -123,7 +123,11 @@ impl State {
     }
 
     /// Checks that no outputs remain of a removed pipeline with the same id, and that the retried pipeline exists.
-    pub(super) fn check_run(&self, pipeline: PipelineId, retry_of: Option<PipelineId>) -> Result<(), Refusal> {
+    pub(super) fn check_pipeline_outputs(
+        &self,
+        pipeline: PipelineId,
+        retry_of: Option<PipelineId>,
+    ) -> Result<(), Refusal> {
         if self.run_outputs.contains(&pipeline) {
             return Err(Refusal::PipelineRemoved { pipeline });
         }
@@ -134,7 +138,7 @@ impl State {
     }
 
     /// Lets a new pipeline keep the outputs of the one that it retries.
-    pub(super) fn take_over_run(&mut self, pipeline: PipelineId, retry_of: Option<PipelineId>) {
+    pub(super) fn inherit_pipeline_outputs(&mut self, pipeline: PipelineId, retry_of: Option<PipelineId>) {
         if retry_of.is_some_and(|of| self.run_outputs.contains(&of)) {
             self.insert_run_outputs(pipeline, RunOutputs { earlier: retry_of, more: More::default() });
         }
@@ -142,7 +146,7 @@ impl State {
 
     /// Verifies the outputs that an attempt reports. Returns the reason to record, and the outputs if a node holds them.
     /// A success without the required outputs becomes a failure: an older agent may have adopted the attempt.
-    pub(super) fn with_outputs(
+    pub(super) fn verify_outputs(
         &self,
         job: JobId,
         reason: &Reason,

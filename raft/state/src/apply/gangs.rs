@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::{
     Context, Result,
     arrays::OFFSET_BITS,
-    ending::{budget, put_back, settle},
+    ending::{requeue_evicted, retry_budget, retry_or_finish},
     scheduling::{CapacityCheck, out_of_date},
 };
 use crate::format::invalid::{check, shorten};
@@ -38,8 +38,8 @@ impl State {
 
         // Check the limits and every worker before the first write.
         let needed = |member: &Assignment| self.needed_on(id, &spec, member.on.worker);
-        let most = members.iter().fold(Capacity::default(), |most, member| most.or_more(&needed(member)));
-        self.check_limits(job, most, CapacityCheck::Free)?;
+        let largest = members.iter().fold(Capacity::default(), |largest, member| largest.or_more(&needed(member)));
+        self.check_limits(job, largest, CapacityCheck::Free)?;
         let tenant = self.tenant(job);
         let mut workers = Vec::new();
         for member in members {
@@ -49,7 +49,8 @@ impl State {
 
         let job = job.clone();
         let array = array.clone();
-        if let Some(other) = (0..array.tasks.all).map(|rank| task_id(id, rank)).find(|id| self.is_foreign(*id)) {
+        if let Some(other) = (0..array.tasks.all).map(|rank| task_id(id, rank)).find(|id| self.collides_with_task(*id))
+        {
             self.fail_open_task(Array { stopped: true, ..array }, format!("job {other} has the id of a member"));
             return Ok(Outcome::Done);
         }
@@ -90,25 +91,25 @@ impl State {
             }
             self.put_attempt(attempt);
         }
-        self.judge_round(gang);
+        self.conclude_round(gang);
     }
 
     /// Once no member is live, ends them all or lets the gang wait for another round.
-    pub(super) fn judge_round(&mut self, id: JobId) {
+    pub(super) fn conclude_round(&mut self, id: JobId) {
         let Some(gang) = self.job(id).filter(|_| !self.is_round_live(id)).cloned() else { return };
         let mut round: Vec<Attempt> = self.round(id).cloned().collect();
-        self.pool_outputs(id, &mut round);
+        self.merge_round_outputs(id, &mut round);
 
         // The member that ends first gives the gang its reason.
         round.sort_by_key(Cause::of);
-        let Some((judged, next)) = self.verdict(&round) else { return };
+        let Some((judged, next)) = self.round_verdict(&round) else { return };
         let Job { retries, not_before, avoid, .. } = judged;
         self.update_job(Job { retries, not_before, avoid, ..gang });
 
         for attempt in round {
             let (Some(job), Some(end)) = (self.job(attempt.id.job), attempt.end.clone()) else { continue };
             let is_cause = job.id == judged.id;
-            let told = End::from(&end.reason);
+            let event_end = End::from(&end.reason);
             let base = if is_cause { &judged } else { job };
             let mut job = Job { retries, avoid, not_before: None, ..base.clone() };
             if judged.state.is_terminal() && !is_cause {
@@ -128,42 +129,44 @@ impl State {
             self.put_attempt(Attempt { end: Some(AttemptEnd { next, ..end }), ..attempt });
             self.update_job(job);
             if state.is_terminal() {
-                self.tell_end(member, worker, by, state, told);
+                self.emit_attempt_end(member, worker, by, state, event_end);
             } else if is_cause {
-                self.emit(&Event::JobRequeued { job: id, attempt: member.attempt, worker, end: told });
+                self.emit(&Event::JobRequeued { job: id, attempt: member.attempt, worker, end: event_end });
             }
         }
     }
 
     /// Decides the next state of the member that caused the round to end, as if it were a single job. That member's
     /// attempt must come first in `round`.
-    fn verdict(&self, round: &[Attempt]) -> Option<(Job, Next)> {
+    fn round_verdict(&self, round: &[Attempt]) -> Option<(Job, Next)> {
         let cause = round.first()?;
         let mut job = self.job(cause.id.job)?.clone();
         let mut retry = self.spec(cause.id.job)?.retry;
         // The member that hits a retryable error is not always the first to exit, so any member's exit code counts.
-        if round.iter().flat_map(|attempt| &attempt.end).any(|end| asks_for_retry(&end.reason, &retry)) {
+        if round.iter().flat_map(|attempt| &attempt.end).any(|end| is_retryable_exit(&end.reason, &retry)) {
             retry.exit_codes.clear();
         }
 
         let reason = &cause.end.as_ref()?.reason;
-        let again = self.may_start_again(&job, &retry);
+        let can_retry = self.may_start_again(&job, &retry);
         let now = self.stamp();
         let has_succeeded = round.iter().flat_map(|attempt| &attempt.end).all(|end| end.reason.is_success());
         let next = match cause.own_take_back().filter(|_| !has_succeeded) {
-            eviction if Cause::of(cause) == Cause::Declined => self.hand_back(&mut job, eviction, cause.worker, reason),
+            eviction if Cause::of(cause) == Cause::Declined => {
+                self.requeue_declined(&mut job, eviction, cause.worker, reason)
+            }
             Some(eviction) => {
                 let (exit_code, signal) = exit_of(reason);
                 let reason = Reason::TakenBack { why: eviction, exit_code, signal };
-                put_back(&mut job, &retry, eviction, reason, again, now)
+                requeue_evicted(&mut job, &retry, eviction, reason, can_retry, now)
             }
-            None => settle(&mut job, &retry, reason.clone(), cause.worker, again, now),
+            None => retry_or_finish(&mut job, &retry, reason.clone(), cause.worker, can_retry, now),
         };
         Some((job, next))
     }
 
     /// Turns members that only lack required outputs into successes, if each required output was written by some member.
-    fn pool_outputs(&self, gang: JobId, round: &mut [Attempt]) {
+    fn merge_round_outputs(&self, gang: JobId, round: &mut [Attempt]) {
         let reasons = || round.iter().flat_map(|attempt| &attempt.end).map(|end| &end.reason);
         let outputs = self.job_files(gang).map(|files| files.outputs).unwrap_or_default();
         let is_found =
@@ -185,11 +188,11 @@ impl State {
 
 /// Whether a member has ended with a retryable exit code. For an evicted member, 137 and 143 do not count: they are how
 /// a shell reports the SIGKILL or SIGTERM that stopped it.
-fn asks_for_retry(reason: &Reason, retry: &Retry) -> bool {
+fn is_retryable_exit(reason: &Reason, retry: &Retry) -> bool {
     match *reason {
         Reason::TakenBack { exit_code: Some(code), .. } => {
             !matches!(code, 0 | 137 | 143) && retry.exit_codes.contains(&code)
         }
-        _ => budget(reason, retry) == Some(Budget::Failure),
+        _ => retry_budget(reason, retry) == Some(Budget::Failure),
     }
 }

@@ -20,9 +20,9 @@ use crate::state::State;
 impl State {
     /// Submits a job with options, such as a pipeline, a hold, dependencies or tasks. Repeated submissions are
     /// recognised as for plain jobs.
-    pub(super) fn submit_on_terms(&mut self, context: Context, command: &SubmitOnTerms) -> Result {
+    pub(super) fn submit_with_options(&mut self, context: Context, command: &SubmitOnTerms) -> Result {
         let submission = Submission::checked(command)?;
-        let Submission { job: submitted, pipeline, tasks, needs, resumes, files, .. } = &submission;
+        let Submission { job: submitted, pipeline, tasks, needs: dependencies, resumes, files, .. } = &submission;
         let id = submitted.job;
         if let Some(known) = self.known_submission(context.caller, submitted) {
             return known;
@@ -36,9 +36,9 @@ impl State {
         self.check_pipeline(*pipeline)?;
         let pipeline_team = pipeline.and_then(|id| self.pipeline(id)).map(|pipeline| ("pipeline", pipeline.team()));
         let team = self.checked_team(submission.team.clone(), pipeline_team)?;
-        self.check_needs(*pipeline, needs.as_ref())?;
+        self.check_dependencies(*pipeline, dependencies.as_ref())?;
         if let Some(files) = files {
-            self.check_files(files, *pipeline, needs.as_ref())?;
+            self.check_files(files, *pipeline, dependencies.as_ref())?;
         }
         self.check_secrets(&submitted.spec, context.caller)?;
         self.check_queued_bytes(&submitted.spec)?;
@@ -72,8 +72,8 @@ impl State {
 
         let by = context.caller;
         let since = self.stamp();
-        let terms = Terms { hold: Some(Hold { by, since, fresh: false }), ..self.terms_of(id) };
-        self.update_terms(terms, None);
+        let options = Terms { hold: Some(Hold { by, since, fresh: false }), ..self.options_or_default(id) };
+        self.update_terms(options, None);
         self.emit(&Event::JobHeld { job: id, by });
         Ok(Outcome::Done)
     }
@@ -83,10 +83,10 @@ impl State {
         let since = self.stamp();
         let open = self.jobs.iter().filter(|(_, job)| !job.state.is_terminal() && selects(job));
         for id in open.map(|(id, _)| *id).collect::<Vec<_>>() {
-            let mut terms = self.terms_of(id);
-            if terms.hold.is_none() && self.gang_of(id).is_none() {
-                terms.hold = Some(Hold { by, since, fresh: false });
-                self.update_terms(terms, None);
+            let mut options = self.options_or_default(id);
+            if options.hold.is_none() && self.gang_of(id).is_none() {
+                options.hold = Some(Hold { by, since, fresh: false });
+                self.update_terms(options, None);
             }
         }
     }
@@ -96,8 +96,8 @@ impl State {
         let Some(array) = self.array(of).filter(|array| array.tasks.busy() > 0) else { return };
         let started = (0..array.tasks.all).filter(|position| self.task_state(of, *position) == TaskState::Started);
         let tasks = started.filter_map(|position| self.terms(task_id(of, array.number(position)?)));
-        for terms in tasks.filter(|terms| terms.hold.is_some()).cloned().collect::<Vec<_>>() {
-            self.update_terms(Terms { hold: None, ..terms }, None);
+        for options in tasks.filter(|options| options.hold.is_some()).cloned().collect::<Vec<_>>() {
+            self.update_terms(Terms { hold: None, ..options }, None);
         }
     }
 
@@ -112,7 +112,7 @@ impl State {
             return known;
         }
         let job = self.known_job(id)?;
-        let is_repeated = self.terms(id).is_some_and(|terms| terms.start == Some(request));
+        let is_repeated = self.terms(id).is_some_and(|options| options.start == Some(request));
         if is_repeated {
             return Ok(Outcome::Submitted { job: id, existing: true });
         }
@@ -121,7 +121,7 @@ impl State {
         let spec = spec.as_ref();
         if job.state.is_terminal() {
             return if start.again {
-                self.run_again(context, request, id, spec)
+                self.rerun_job(context, request, id, spec)
             } else {
                 Err(Refusal::AlreadyTerminal { job: id, state: job.state })
             };
@@ -130,13 +130,13 @@ impl State {
         let hold = self.hold(job);
         let replaceable = hold.is_some_and(|hold| hold.fresh);
         check(spec.is_none() || replaceable, "spec", "no new spec, because the job has already been queued")?;
-        let mut terms = Terms { start: Some(request), ..self.terms_of(id) };
+        let mut options = Terms { start: Some(request), ..self.options_or_default(id) };
         // A new spec has its own priority.
-        terms.priority = terms.priority.filter(|_| spec.is_none());
+        options.priority = options.priority.filter(|_| spec.is_none());
         if hold.is_some() {
             // A job that always runs survives the cancellation of its pipeline, so it can still be released.
-            if self.feature_level() < ANCESTRY_LEVEL || !terms.runs_always() {
-                self.check_not_cancelled(terms.pipeline)?;
+            if self.feature_level() < ANCESTRY_LEVEL || !options.runs_always() {
+                self.check_not_cancelled(options.pipeline)?;
             }
             if let Some(spec) = spec {
                 self.check_secrets(spec, job.owner)?;
@@ -146,14 +146,14 @@ impl State {
                 }
                 self.check_queued_bytes(spec)?;
             }
-            terms.hold = None;
-            terms.released = Some(Released { index: context.index, offset: context.offset, at: self.stamp() });
+            options.hold = None;
+            options.released = Some(Released { index: context.index, offset: context.offset, at: self.stamp() });
         }
 
-        self.update_terms(terms, spec);
+        self.update_terms(options, spec);
         if hold.is_some() {
             self.emit(&Event::JobReleased { job: id, by: context.caller });
-            self.started_in_pipeline(id);
+            self.record_pipeline_job_start(id);
             if self.feature_level() >= HANDOVER_LEVEL {
                 self.release_tasks(id);
             }
@@ -180,7 +180,7 @@ impl State {
         Ok(Some(self.spec_with_files_of(start.job, spec)))
     }
 
-    pub(super) fn terms_of(&self, job: JobId) -> Terms {
+    pub(super) fn options_or_default(&self, job: JobId) -> Terms {
         self.terms(job).cloned().unwrap_or(Terms { job, ..Terms::default() })
     }
 }

@@ -34,92 +34,95 @@ impl fmt::Display for Violation {
 /// All violated invariants; empty for any state that `apply` can produce.
 #[must_use]
 pub fn check(state: &State) -> Vec<Violation> {
-    let mut found = Violations(Vec::new());
-    check_rows(state, &mut found);
+    let mut violations = Violations(Vec::new());
+    check_rows(state, &mut violations);
 
     for (_, job) in state.jobs.iter() {
-        check_job(state, job, &mut found);
+        check_job(state, job, &mut violations);
     }
     for (_, attempt) in state.attempts.iter() {
-        check_attempt(state, attempt, &mut found);
+        check_attempt(state, attempt, &mut violations);
     }
     for (_, part) in state.log_parts.iter() {
         let known = state.attempt(part.job, part.attempt).is_some();
-        found.check(known, || format!("part {} of {} has no attempt", part.number, part.job));
+        violations.check(known, || format!("part {} of {} has no attempt", part.number, part.job));
     }
     for ((job, attempt), _) in state.attempt_usage.iter() {
         let has_ended = state.attempt(*job, *attempt).is_some_and(|attempt| !attempt.is_live());
-        found.check(has_ended, || format!("attempt {attempt} of {job} has usage, but no end"));
+        violations.check(has_ended, || format!("attempt {attempt} of {job} has usage, but no end"));
     }
 
-    check_pipelines(state, &mut found);
-    check_arrays(state, &mut found);
-    check_gangs(state, &mut found);
-    check_needs(state, &mut found);
-    check_files(state, &mut found);
-    check_secrets(state, &mut found);
-    check_queue(state, &mut found);
-    check_workers(state, &mut found);
-    check_parties(state, &mut found);
-    check_events(state, &mut found);
-    found.0
+    check_pipelines(state, &mut violations);
+    check_arrays(state, &mut violations);
+    check_gangs(state, &mut violations);
+    check_dependencies(state, &mut violations);
+    check_files(state, &mut violations);
+    check_secrets(state, &mut violations);
+    check_queue(state, &mut violations);
+    check_workers(state, &mut violations);
+    check_parties(state, &mut violations);
+    check_events(state, &mut violations);
+    violations.0
 }
 
 struct Violations(Vec<Violation>);
 
 impl Violations {
-    fn check(&mut self, holds: bool, what: impl FnOnce() -> String) {
+    fn check(&mut self, holds: bool, message: impl FnOnce() -> String) {
         if !holds {
-            self.0.push(Violation(what()));
+            self.0.push(Violation(message()));
         }
     }
 }
 
 /// Checks that rows are small, and that the hash and the indexes can be rebuilt from them.
-fn check_rows(state: &State, found: &mut Violations) {
+fn check_rows(state: &State, violations: &mut Violations) {
     let rows: Vec<_> = state.rows().collect();
-    found.check(rows.is_sorted_by(|a, b| a.0 < b.0), || "rows are not in key order".to_string());
+    violations.check(rows.is_sorted_by(|a, b| a.0 < b.0), || "rows are not in key order".to_string());
     for (key, bytes) in &rows {
-        found.check(bytes.len() <= codec::MAX_ROW, || format!("row {key:?} has {} bytes", bytes.len()));
+        violations.check(bytes.len() <= codec::MAX_ROW, || format!("row {key:?} has {} bytes", bytes.len()));
     }
     match State::from_rows(rows) {
-        Err(corrupt) => found.check(false, || format!("not rebuilt: {corrupt}")),
+        Err(corrupt) => violations.check(false, || format!("not rebuilt: {corrupt}")),
         Ok(rebuilt) => {
-            found.check(rebuilt.hash() == state.hash(), || "the rolling hash is not that of the rows".to_string());
-            found.check(rebuilt.indexes == state.indexes, || "the indexes do not follow from the rows".to_string());
+            violations.check(rebuilt.hash() == state.hash(), || "the rolling hash is not that of the rows".to_string());
+            violations
+                .check(rebuilt.indexes == state.indexes, || "the indexes do not follow from the rows".to_string());
         }
     }
 }
 
-fn check_job(state: &State, job: &Job, found: &mut Violations) {
+fn check_job(state: &State, job: &Job, violations: &mut Violations) {
     let id = job.id;
     let terminal = job.state.is_terminal();
-    found.check(job.reason.is_some() == terminal, || format!("job {id} is {:?}, reason {:?}", job.state, job.reason));
-    found.check(job.finished_at.is_some() == terminal, || format!("job {id}: finished_at does not fit"));
+    violations
+        .check(job.reason.is_some() == terminal, || format!("job {id} is {:?}, reason {:?}", job.state, job.reason));
+    violations.check(job.finished_at.is_some() == terminal, || format!("job {id}: finished_at does not fit"));
 
     let attempts: Vec<_> = state.attempts(id).collect();
     let numbers = attempts.iter().map(|attempt| attempt.id.attempt).eq(1..=job.attempt);
-    found.check(numbers, || format!("job {id} has not exactly the attempts 1 to {}", job.attempt));
+    violations.check(numbers, || format!("job {id} has not exactly the attempts 1 to {}", job.attempt));
     // Fences must grow, so that an external system that remembers the highest fence can refuse every older attempt.
     let fences = attempts.is_sorted_by(|a, b| a.id.fence <= b.id.fence);
-    found.check(fences, || format!("fences of job {id} do not grow"));
+    violations.check(fences, || format!("fences of job {id} do not grow"));
 
     let live: Vec<_> = attempts.iter().filter(|attempt| attempt.is_live()).collect();
     let placed = matches!(job.state, JobState::Scheduled | JobState::Running);
     let expected = usize::from(placed);
-    found.check(live.len() == expected, || format!("job {id} is {:?} with {} live attempts", job.state, live.len()));
+    violations
+        .check(live.len() == expected, || format!("job {id} is {:?} with {} live attempts", job.state, live.len()));
     let newest = live.iter().all(|attempt| attempt.id.attempt == job.attempt);
-    found.check(newest, || format!("an old attempt of job {id} is live"));
+    violations.check(newest, || format!("an old attempt of job {id} is live"));
     if let (JobState::Running | JobState::Scheduled, Some(attempt)) = (job.state, live.first()) {
         let running = job.state == JobState::Running;
-        found.check(attempt.started_at.is_some() == running, || {
+        violations.check(attempt.started_at.is_some() == running, || {
             format!("job {id} is {:?} unlike its attempt", job.state)
         });
     }
 
     let has_tasks = state.array(id).is_some_and(|array| array.tasks.busy() > 0);
     let cancelled = job.cancel.is_none() || job.state != JobState::Pending || has_tasks;
-    found.check(cancelled, || format!("job {id} is pending although it was cancelled"));
+    violations.check(cancelled, || format!("job {id} is pending although it was cancelled"));
 
     if let Some(spec) = state.spec(id) {
         let used = [
@@ -128,33 +131,34 @@ fn check_job(state: &State, job: &Job, found: &mut Violations) {
             (job.retries.timeout, spec.retry.timeout),
             (job.retries.preemption, spec.retry.preemption),
         ];
-        found.check(used.iter().all(|(used, budget)| used <= budget), || format!("job {id} overdrew a retry budget"));
+        violations
+            .check(used.iter().all(|(used, budget)| used <= budget), || format!("job {id} overdrew a retry budget"));
     }
 }
 
-fn check_attempt(state: &State, attempt: &Attempt, found: &mut Violations) {
+fn check_attempt(state: &State, attempt: &Attempt, violations: &mut Violations) {
     let id = attempt.id;
     // An ended attempt may outlive the row of its worker, if the worker was removed.
     let known = state.worker(attempt.worker).is_some();
     let gone = !attempt.is_live() && state.is_revoked(Caller::Agent(attempt.worker));
-    found.check(known || gone, || format!("attempt {id:?} is on no worker"));
+    violations.check(known || gone, || format!("attempt {id:?} is on no worker"));
     if let Some(end) = &attempt.end {
-        found.check(end.at >= attempt.assigned_at, || format!("attempt {id:?} ended before it was assigned"));
+        violations.check(end.at >= attempt.assigned_at, || format!("attempt {id:?} ended before it was assigned"));
         // Only a later session can report an attempt dead, and past sessions are never opened again. An engine can also
         // prove that the agent has ended.
         let session = state.worker(attempt.worker).map(|worker| worker.session);
         let proven = state.made_worker(attempt.worker).is_some_and(MadeWorker::is_over);
-        let later = end.by != EndedBy::Dead || session != Some(attempt.session) || proven;
-        found.check(later, || format!("attempt {id:?} was found dead by its own session"));
+        let dependent = end.by != EndedBy::Dead || session != Some(attempt.session) || proven;
+        violations.check(dependent, || format!("attempt {id:?} was found dead by its own session"));
     }
 }
 
 /// Checks that the queue equals the sorted list of all pending jobs.
-fn check_queue(state: &State, found: &mut Violations) {
+fn check_queue(state: &State, violations: &mut Violations) {
     let stamp = state.stamp();
     let jobs = state.jobs.iter().map(|(_, job)| job).filter(|job| job.state == JobState::Pending);
     let jobs = jobs.filter(|job| state.hold(job).is_none());
-    let jobs = jobs.filter(|job| state.terms(job.id).is_none_or(|terms| terms.open_needs == 0));
+    let jobs = jobs.filter(|job| state.terms(job.id).is_none_or(|options| options.open_needs == 0));
     let (waiting, queued): (Vec<_>, Vec<_>) = jobs.partition(|job| job.not_before.is_some_and(|until| until > stamp));
 
     let mut orders: Vec<_> =
@@ -163,215 +167,222 @@ fn check_queue(state: &State, found: &mut Violations) {
 
     let expected: Vec<_> = orders.into_iter().filter_map(|order| state.queued_job(order)).map(|job| job.id).collect();
     let pending: Vec<_> = state.pending().map(|job| job.id).collect();
-    found.check(pending.starts_with(&expected), || format!("the queue is {pending:?}, not {expected:?}"));
-    found.check(pending.len() == expected.len() + waiting.len(), || "jobs in backoff are missing".to_string());
+    violations.check(pending.starts_with(&expected), || format!("the queue is {pending:?}, not {expected:?}"));
+    violations.check(pending.len() == expected.len() + waiting.len(), || "jobs in backoff are missing".to_string());
 
-    let released = state.terms.iter().filter(|(_, terms)| terms.released.is_some()).count();
-    found.check(released == state.indexes.released.len(), || "two jobs have the same place in the queue".to_string());
+    let released = state.terms.iter().filter(|(_, options)| options.released.is_some()).count();
+    violations
+        .check(released == state.indexes.released.len(), || "two jobs have the same place in the queue".to_string());
 }
 
 /// Checks the task counts of arrays, and that an array is in the queue exactly as long as a task may start.
-fn check_arrays(state: &State, found: &mut Violations) {
+fn check_arrays(state: &State, violations: &mut Violations) {
     let mut counts: BTreeMap<_, TaskCounts> = BTreeMap::new();
-    for (id, terms) in state.terms.iter() {
-        if let Some(((array, position), job)) = terms.task().zip(state.job(*id)) {
+    for (id, options) in state.terms.iter() {
+        if let Some(((array, position), job)) = options.task().zip(state.job(*id)) {
             counts.entry(array).or_default().count(None, job.state);
             let noted = state.task_state(array, position);
-            found.check(noted == job.state.into(), || format!("task {id} is {:?}, noted as {noted:?}", job.state));
+            violations.check(noted == job.state.into(), || format!("task {id} is {:?}, noted as {noted:?}", job.state));
         }
     }
 
     for (id, array) in state.arrays.iter() {
         let counted = counts.get(id).copied().unwrap_or_default();
         let busy = (array.tasks.waiting, array.tasks.live) == (counted.waiting, counted.live);
-        found.check(busy, || format!("array {id} has {counted:?}, not {:?}", array.tasks));
+        violations.check(busy, || format!("array {id} has {counted:?}, not {:?}", array.tasks));
         let limit = array.max_parallel == 0 || array.tasks.busy() <= array.max_parallel;
-        found.check(limit, || format!("array {id} runs too many tasks: {:?}", array.tasks));
+        violations.check(limit, || format!("array {id} runs too many tasks: {:?}", array.tasks));
 
         let Some(job) = state.job(*id) else { continue };
-        found
+        violations
             .check(job.state.is_terminal() || !array.is_over(), || format!("array {id} is {:?}: {array:?}", job.state));
-        let terms = state.terms(*id).cloned().unwrap_or_default();
-        let open = terms.dependent().map_or(0, |dependent| dependent.open);
-        let fits = job.state.is_terminal() || terms.open_needs == open + u32::from(array.startable() == 0);
-        found.check(fits, || format!("array {id} does not wait as it should"));
+        let options = state.terms(*id).cloned().unwrap_or_default();
+        let open = options.dependent().map_or(0, |dependent| dependent.open);
+        let fits = job.state.is_terminal() || options.open_needs == open + u32::from(array.startable() == 0);
+        violations.check(fits, || format!("array {id} does not wait as it should"));
     }
 }
 
 /// Checks that a gang's members are in the same round on distinct workers, and that no two live rounds share a port.
-fn check_gangs(state: &State, found: &mut Violations) {
+fn check_gangs(state: &State, violations: &mut Violations) {
     for (id, array) in state.arrays.iter().filter(|(_, array)| array.is_gang() && !array.stopped) {
         let round: Vec<_> = state.round(*id).collect();
         let workers: BTreeSet<_> = round.iter().map(|attempt| attempt.worker).collect();
         let numbers: BTreeSet<_> = round.iter().map(|attempt| (attempt.id.attempt, attempt.id.fence)).collect();
         let is_whole =
             workers.len() == array.tasks.all as usize && numbers.len() == 1 && array.tasks.busy() == array.tasks.all;
-        found.check(array.tasks.busy() == 0 || is_whole, || format!("gang {id} is not whole: {round:?}"));
+        violations.check(array.tasks.busy() == 0 || is_whole, || format!("gang {id} is not whole: {round:?}"));
     }
 
     let ports: BTreeSet<_> = state.indexes.ports.iter().map(|(port, _)| port).collect();
-    found.check(ports.len() == state.indexes.ports.len(), || "two rounds have the same port".to_string());
+    violations.check(ports.len() == state.indexes.ports.len(), || "two rounds have the same port".to_string());
 }
 
 /// Checks that each job waits for exactly its unsettled dependencies, and that ended upstream jobs are being settled.
-fn check_needs(state: &State, found: &mut Violations) {
+fn check_dependencies(state: &State, violations: &mut Violations) {
     let mut open: BTreeMap<_, u32> = BTreeMap::new();
-    for (earlier, later) in &state.unsettled_needs().collect::<Vec<_>>() {
-        *open.entry(*later).or_default() += 1;
-        found.check(state.job(*later).is_some(), || format!("{later} needs {earlier}, but does not exist"));
-        let is_settling = state.indexes.settling.contains(earlier);
-        found.check(state.end_of(*earlier).is_some() == is_settling, || format!("{earlier} is not settled as it ends"));
+    for (upstream, dependent) in &state.unsettled_needs().collect::<Vec<_>>() {
+        *open.entry(*dependent).or_default() += 1;
+        violations
+            .check(state.job(*dependent).is_some(), || format!("{dependent} needs {upstream}, but does not exist"));
+        let is_settling = state.indexes.settling.contains(upstream);
+        violations.check(state.end_of(*upstream).is_some() == is_settling, || {
+            format!("{upstream} is not settled as it ends")
+        });
     }
 
-    for (id, terms) in state.terms.iter() {
+    for (id, options) in state.terms.iter() {
         let waits = state.job(*id).is_some_and(|job| job.state == JobState::Pending);
-        let Some(dependent) = terms.dependent() else { continue };
+        let Some(dependent) = options.dependent() else { continue };
         let rows = open.get(id).copied().unwrap_or_default();
-        let waits = waits || terms.has_ancestry();
+        let waits = waits || options.has_ancestry();
         let has_begun = state.job(*id).is_some_and(|job| job.attempt > 0);
-        found.check(!has_begun || rows == 0, || format!("job {id} has begun before what it needs has ended"));
-        found.check(!waits || dependent.open == rows, || {
+        violations.check(!has_begun || rows == 0, || format!("job {id} has begun before what it needs has ended"));
+        violations.check(!waits || dependent.open == rows, || {
             format!("job {id} waits for {}, not {rows} jobs", dependent.open)
         });
     }
 }
 
 /// Checks the job counts and states of pipelines, and that no API key may do more than its owner.
-fn check_pipelines(state: &State, found: &mut Violations) {
+fn check_pipelines(state: &State, violations: &mut Violations) {
     let mut counts: BTreeMap<_, JobCounts> = BTreeMap::new();
-    for (job, terms) in state.terms.iter() {
-        if let (Some(pipeline), Some(job)) = (terms.pipeline, state.job(*job)) {
+    for (job, options) in state.terms.iter() {
+        if let (Some(pipeline), Some(job)) = (options.pipeline, state.job(*job)) {
             counts.entry(pipeline).or_default().add(job.state);
         }
     }
 
     for (id, pipeline) in state.pipelines.iter() {
         let counted = counts.get(id).copied().unwrap_or_default();
-        found.check(pipeline.jobs == counted, || format!("pipeline {id} has {counted:?}, not {:?}", pipeline.jobs));
+        violations
+            .check(pipeline.jobs == counted, || format!("pipeline {id} has {counted:?}, not {:?}", pipeline.jobs));
         let started = pipeline.state == PipelineState::Created || pipeline.started_at.is_some();
         let cancelled = pipeline.state == PipelineState::Cancelled;
-        found.check(started || cancelled, || format!("pipeline {id} is active, but was never started"));
+        violations.check(started || cancelled, || format!("pipeline {id} is active, but was never started"));
     }
 
     for key in state.api_keys() {
         let fits = Some(key.scope) <= Scope::widest(key.owner);
-        found.check(fits, || format!("API key {} may do more than its owner", key.id));
+        violations.check(fits, || format!("API key {} may do more than its owner", key.id));
     }
 }
 
-fn check_workers(state: &State, found: &mut Violations) {
+fn check_workers(state: &State, violations: &mut Violations) {
     for worker in state.workers() {
         let id = worker.id;
         let live = state.live_attempts(id).count();
-        found.check(worker.used == state.taken(id), || format!("worker {id}: what is used is not what is taken"));
+        violations.check(worker.used == state.taken(id), || format!("worker {id}: what is used is not what is taken"));
         let fits = match worker.state {
             WorkerState::Ready | WorkerState::Terminated => live == 0,
             WorkerState::Busy | WorkerState::Terminating => live > 0,
             WorkerState::Draining => worker.drain.is_some(),
             _ => true,
         };
-        found.check(fits, || format!("worker {id} is {:?} with {live} live attempts", worker.state));
+        violations.check(fits, || format!("worker {id} is {:?} with {live} live attempts", worker.state));
 
         let attached = worker.serves() || worker.state == WorkerState::Draining;
-        found.check(!attached || worker.gateway.is_some(), || format!("worker {id} is ready at no gateway"));
+        violations.check(!attached || worker.gateway.is_some(), || format!("worker {id} is ready at no gateway"));
         let drained = worker.drain.is_none() || !worker.serves();
-        found.check(drained, || format!("worker {id} takes jobs although it is drained"));
+        violations.check(drained, || format!("worker {id} takes jobs although it is drained"));
         let gone = matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated);
         let revoked = state.is_revoked(Caller::Agent(id));
-        found.check(worker.removed_at.is_none() || (gone && revoked), || format!("worker {id} is not quite removed"));
+        violations
+            .check(worker.removed_at.is_none() || (gone && revoked), || format!("worker {id} is not quite removed"));
 
-        found.check(worker.recent <= Worker::RECENT_BEST, || format!("worker {id} fares better than well"));
+        violations.check(worker.recent <= Worker::RECENT_BEST, || format!("worker {id} fares better than well"));
         let in_order = worker.flaps.recent.is_sorted_by(|a, b| a.at <= b.at) && worker.flaps.recent.len() <= 16;
-        found.check(in_order, || format!("worker {id}: its flaps are not in order"));
+        violations.check(in_order, || format!("worker {id}: its flaps are not in order"));
         let reason = worker.set_aside.is_none_or(|aside| aside.until > aside.since && worker.removed_at.is_none());
-        found.check(reason, || format!("worker {id} is set aside for no time, or although it is gone"));
-        found.check(!worker.past_sessions.contains(&worker.session), || format!("worker {id}: its session is over"));
+        violations.check(reason, || format!("worker {id} is set aside for no time, or although it is gone"));
+        violations
+            .check(!worker.past_sessions.contains(&worker.session), || format!("worker {id}: its session is over"));
     }
 }
 
 /// Checks that jobs with files require an agent that supports files, and that totals are the sum of the outputs.
-fn check_files(state: &State, found: &mut Violations) {
+fn check_files(state: &State, violations: &mut Violations) {
     for ((job, _), _) in state.job_files.iter() {
         let oldest =
             state.spec(*job).and_then(|spec| fit::constraints(&spec).iter().filter_map(agent::required_by).max());
         let asks = oldest >= Some(agent::FILES);
-        found.check(asks, || format!("job {job} has files, but may run on any agent"));
+        violations.check(asks, || format!("job {job} has files, but may run on any agent"));
     }
 
     for (owner, outputs) in state.outputs.iter().filter(|(owner, _)| state.kept_outputs(**owner).is_some()) {
         let mut sum = Totals::default();
         state.outputs(*owner, None).for_each(|output| sum.add(&output.bundle));
-        found.check(sum == outputs.all, || format!("the outputs of {owner} are {sum:?}, not {:?}", outputs.all));
+        violations.check(sum == outputs.all, || format!("the outputs of {owner} are {sum:?}, not {:?}", outputs.all));
     }
 
     for (owner, _) in &state.indexes.files.takers {
-        found
+        violations
             .check(!state.indexes.files.orphans.contains(owner), || format!("{owner:?} is needed while it is removed"));
     }
 }
 
-fn check_secrets(state: &State, found: &mut Violations) {
+fn check_secrets(state: &State, violations: &mut Violations) {
     for secret in state.secrets() {
         let whole = state.sealed(secret.id).len() == secret.len as usize;
-        found.check(whole, || format!("secret {} is not whole", secret.name));
+        violations.check(whole, || format!("secret {} is not whole", secret.name));
         let is_linked = state.secret_link(secret.id).is_some();
-        found.check(is_linked == secret.is_linked(), || {
+        violations.check(is_linked == secret.is_linked(), || {
             format!("secret {} needs either a value or a link", secret.name)
         });
     }
 
     let named = state.secrets().count();
     let all = state.secrets.len();
-    found.check(named == all, || format!("{all} secrets, {named} of them by name"));
+    violations.check(named == all, || format!("{all} secrets, {named} of them by name"));
 
     let orphan = state.secret_parts.iter().find(|((id, _), _)| state.secret(*id).is_none());
-    found.check(orphan.is_none(), || "a part of a secret that does not exist".to_string());
+    violations.check(orphan.is_none(), || "a part of a secret that does not exist".to_string());
     let orphan = state.secret_links.iter().find(|(id, _)| state.secret(**id).is_none());
-    found.check(orphan.is_none(), || "a link of a secret that does not exist".to_string());
+    violations.check(orphan.is_none(), || "a link of a secret that does not exist".to_string());
 }
 
 /// Checks that the kept events are complete and in order.
-fn check_events(state: &State, found: &mut Violations) {
+fn check_events(state: &State, violations: &mut Violations) {
     let all = state.events_after(state.newest_dropped_event()).map(Iterator::collect::<Vec<_>>).unwrap_or_default();
-    found.check(all.len() as u64 == state.events.kept(), || "events are miscounted".to_string());
+    violations.check(all.len() as u64 == state.events.kept(), || "events are miscounted".to_string());
     let in_order = all.is_sorted_by(|a, b| {
         let next = a.position.index == b.position.index && a.position.offset.checked_add(1) == Some(b.position.offset);
         a.at <= b.at && (next || (a.position.index < b.position.index && b.position.offset == 0))
     });
-    found.check(in_order, || "events are not at their places".to_string());
+    violations.check(in_order, || "events are not at their places".to_string());
 }
 
-fn check_parties(state: &State, found: &mut Violations) {
+fn check_parties(state: &State, violations: &mut Violations) {
     let Some(cluster) = state.cluster() else {
         return;
     };
 
     for member in state.members() {
         let id = member.id;
-        found.check(id < cluster.next_node_id, || format!("node {id} was not handed out"));
+        violations.check(id < cluster.next_node_id, || format!("node {id} was not handed out"));
         let revoked = state.is_revoked(Caller::Node(id));
-        found.check(revoked == member.removed_at.is_some(), || format!("node {id}: revoked unlike removed"));
+        violations.check(revoked == member.removed_at.is_some(), || format!("node {id}: revoked unlike removed"));
         let replacement = member.replaced_by.and_then(|id| state.member(id));
         let taken = replacement
             .is_some_and(|replacement| replacement.replaces.is_some_and(|(node, _)| node == id) && replacement.id > id);
         let fits = member.replaced_by.is_none() || (taken && member.removed_at.is_some());
-        found.check(fits, || format!("node {id} was replaced by {:?}", member.replaced_by));
-        let speaks = member.removed_at.is_some() || member.feature_level >= cluster.feature_level;
-        found.check(speaks, || format!("node {id} cannot read what the cluster writes"));
+        violations.check(fits, || format!("node {id} was replaced by {:?}", member.replaced_by));
+        let is_compatible = member.removed_at.is_some() || member.feature_level >= cluster.feature_level;
+        violations.check(is_compatible, || format!("node {id} cannot read what the cluster writes"));
     }
 
     let served = state.members().any(|member| member.removed_at.is_none());
-    found.check(served, || "the cluster has no member".to_string());
+    violations.check(served, || "the cluster has no member".to_string());
     let administrator =
-        state.people().any(|person| matches!(person.who, Caller::Admin(_)) && person.revoked_at.is_none());
-    found.check(administrator, || "the cluster has no administrator".to_string());
+        state.people().any(|identity| matches!(identity.who, Caller::Admin(_)) && identity.revoked_at.is_none());
+    violations.check(administrator, || "the cluster has no administrator".to_string());
 
     for token in state.tokens() {
         let used = state.token_uses(token.id).count();
         // A token that is being deleted has already lost some of its uses.
         let all = used == token.used as usize || (token.forgotten_at() <= state.stamp() && used < token.used as usize);
-        found.check(all && token.used <= token.uses, || format!("token {} is overused", token.id));
+        violations.check(all && token.used <= token.uses, || format!("token {} is overused", token.id));
         let used_up = token.used_up_at.is_some() == (token.used == token.uses);
-        found.check(used_up, || format!("token {}: used up unlike its uses", token.id));
+        violations.check(used_up, || format!("token {}: used up unlike its uses", token.id));
     }
 }

@@ -95,17 +95,17 @@ impl State {
     }
 
     pub(super) fn known_submission(&self, caller: Caller, submission: &SubmitJob) -> Option<Result> {
-        if let Some(known) = self.recognise(submission.job, caller, submission) {
+        if let Some(known) = self.match_submission(submission.job, caller, submission) {
             return Some(known);
         }
         let key = submission.idempotency_key.as_deref()?;
         let job = *self.indexes.keys.get(&(caller, key.into()))?;
-        self.recognise(job, caller, submission)
+        self.match_submission(job, caller, submission)
     }
 
     /// Compares a submission with the job of this id, or with its tombstone. `None`: there is no such job, and no
     /// tombstone that is still valid.
-    fn recognise(&self, job: JobId, caller: Caller, submission: &SubmitJob) -> Option<Result> {
+    fn match_submission(&self, job: JobId, caller: Caller, submission: &SubmitJob) -> Option<Result> {
         let same = |owner: Caller, digest: [u8; 32]| {
             owner == caller && (digest == submission.digest || crate::armed!("bug::digest-not-compared"))
         };
@@ -146,7 +146,7 @@ impl State {
         if state.is_terminal() {
             self.emit(&Event::JobEnded { job: id, attempt, worker: None, state, end: End::Cancelled });
         } else if self.machines(id) > 1 {
-            // Cancel the members in the same command, so that `judge_round` cannot decide the round first.
+            // Cancel the members in the same command, so that `conclude_round` cannot decide the round first.
             self.cancel_tasks(id)?;
             state = self.known_job(id)?.state;
         }
@@ -177,7 +177,7 @@ impl State {
         check(jobs.len() <= MAX_REMOVALS, "jobs", "at most 1,000 at once")?;
 
         let mut removed = 0_usize;
-        let mut goes_on = false;
+        let mut has_more = false;
         for id in jobs {
             // A task needs no tombstone, because its array records how it ended.
             if self.terms(*id).is_some_and(Terms::is_task) {
@@ -188,13 +188,13 @@ impl State {
                 continue;
             }
 
-            let is_alone = self.terms(*id).is_none_or(|terms| terms.pipeline.is_none());
-            if is_alone && self.job(*id).is_some_and(|job| job.state.is_terminal()) {
+            let is_standalone = self.terms(*id).is_none_or(|options| options.pipeline.is_none());
+            if is_standalone && self.job(*id).is_some_and(|job| job.state.is_terminal()) {
                 let (count, is_gone) = self.remove_with_tasks(*id, MAX_REMOVALS.saturating_sub(removed));
                 removed += count;
                 if !is_gone {
                     // The next command continues with this array.
-                    goes_on = true;
+                    has_more = true;
                     break;
                 }
             }
@@ -203,16 +203,16 @@ impl State {
         let removed = u32::try_from(removed).unwrap_or(u32::MAX);
         if removed > 0 {
             self.emit(&Event::JobsRemoved { jobs: removed, by: context.caller });
-        } else if !goes_on {
+        } else if !has_more {
             return Ok(Outcome::Unchanged);
         }
         Ok(Outcome::Removed { jobs: removed })
     }
 
-    /// Removes up to `most` task jobs of an ended job, and then the job itself if no task is left. Returns the number of
+    /// Removes up to `limit` task jobs of an ended job, and then the job itself if no task is left. Returns the number of
     /// removed jobs, and whether the job itself was removed.
-    pub(super) fn remove_with_tasks(&mut self, id: JobId, most: usize) -> (usize, bool) {
-        let (tasks, is_done) = self.remove_tasks(id, most);
+    pub(super) fn remove_with_tasks(&mut self, id: JobId, limit: usize) -> (usize, bool) {
+        let (tasks, is_done) = self.remove_tasks(id, limit);
         let is_gone = is_done && self.remove_ended_job(id);
         (tasks + usize::from(is_gone), is_gone)
     }

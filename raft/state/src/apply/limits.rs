@@ -21,7 +21,7 @@ impl State {
         if let Some(team) = put.name.strip_prefix(team::PREFIX) {
             self.check_team_exists(team)?;
         }
-        let name = self.row_name(&put.name);
+        let name = self.limit_row_name(&put.name);
         let known = self.limit(&name);
         check(known.is_some() || self.limits.len() < MAX_LIMITS, "name", "at most 10,000 limits")?;
 
@@ -36,7 +36,7 @@ impl State {
         // Merge the changes into the existing resource bounds. A change to `None` removes a bound.
         let mut resources = known.and_then(Limit::resources).unwrap_or_default();
         resources.retain(|measure, _| !changes.contains_key(measure));
-        resources.extend(changes.iter().filter_map(|(measure, most)| Some((*measure, (*most)?))));
+        resources.extend(changes.iter().filter_map(|(measure, bound)| Some((*measure, (*bound)?))));
         // A pipeline that holds a named limit takes no resources, so such a bound would not count its jobs.
         check(!is_named || resources.is_empty(), "name", "queue:NAME, user:NAME or team:NAME to limit resources")?;
 
@@ -66,7 +66,7 @@ impl State {
     /// Removes the row of a limit. A named limit then allows one job at a time.
     pub(super) fn remove_limit(&mut self, context: Context, RemoveByName { name, more: _ }: &RemoveByName) -> Result {
         let group = Group::of_limit(name)?;
-        let name = self.row_name(name);
+        let name = self.limit_row_name(name);
         if self.limit(&name).is_none() {
             return Err(Refusal::Unknown { what: format!("limit {name}") });
         }
@@ -77,7 +77,7 @@ impl State {
     }
 
     /// The name under which a command's limit is stored.
-    fn row_name(&self, name: &str) -> String {
+    fn limit_row_name(&self, name: &str) -> String {
         if self.feature_level() >= CANONICAL_NAMES_LEVEL { canonical_name(name) } else { name.to_owned() }
     }
 
@@ -110,7 +110,7 @@ impl State {
         let affected: Vec<_> = self.ranks(id).chain([job]).map(|job| (job.id, job.attempt)).collect();
         for (id, attempt) in affected {
             let attempt = self.attempt(id, attempt).filter(|attempt| attempt.is_live()).cloned();
-            self.update_terms(Terms { priority: Some(priority), ..self.terms_of(id) }, None);
+            self.update_terms(Terms { priority: Some(priority), ..self.options_or_default(id) }, None);
             if let Some(attempt) = attempt {
                 self.indexes.change_priority(&attempt, priority);
             }

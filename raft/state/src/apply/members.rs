@@ -71,7 +71,7 @@ impl State {
     }
 
     /// Adds a member under an id that no node has had before.
-    pub(super) fn admit(&mut self, new: &NewNode<'_>) -> Result<NodeId> {
+    pub(super) fn admit_node(&mut self, new: &NewNode<'_>) -> Result<NodeId> {
         let cluster = self.cluster().cloned().ok_or(Refusal::WrongClusterState)?;
         validate::node(new.address, new.version)?;
         if new.feature_level < cluster.feature_level {
@@ -116,7 +116,7 @@ impl State {
 
         // Two parties must not share a key.
         check(!self.is_key_known(replace.key), "key", "a key that is not already in use")?;
-        let id = self.admit(&NewNode {
+        let id = self.admit_node(&NewNode {
             key: replace.key,
             address: &replace.address,
             version: &replace.version,
@@ -207,8 +207,8 @@ impl State {
     }
 
     /// Revokes an identity. Its requests are refused from now on, and its key cannot be registered under another id.
-    pub(super) fn revoke(&mut self, who: Caller, now: Millis) {
-        if let Some(identity) = self.identity(who) {
+    pub(super) fn revoke(&mut self, party: Caller, now: Millis) {
+        if let Some(identity) = self.identity(party) {
             let identity = Identity { revoked_at: Some(now), ..identity.clone() };
             self.put_identity(identity);
         }

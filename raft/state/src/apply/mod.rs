@@ -85,7 +85,7 @@ impl State {
                 self.admit_pipelines();
                 // `SettleNeeds` has already settled a batch. A second batch would reuse the same queue positions.
                 if !matches!(envelope.command, Command::SettleNeeds { .. }) {
-                    self.settle(context, needs::AT_ONCE);
+                    self.settle_dependencies(context, needs::SETTLED_AFTER_EACH_COMMAND);
                 }
                 self.emit_pipeline_ends();
                 outcome
@@ -125,7 +125,7 @@ impl State {
             Command::CreateToken(create) => self.create_token(context, create),
             Command::RevokeToken { token } => self.revoke_token(context, *token),
             Command::UseToken(used) => self.use_token(context, used),
-            Command::RevokePerson { person, more: _ } => self.revoke_person(context, *person),
+            Command::RevokePerson { person, more: _ } => self.revoke_user(context, *person),
             Command::Access(change) => self.change_access(context, change),
             Command::ChangeCa(change) => self.change_ca(change),
 
@@ -149,12 +149,12 @@ impl State {
 
             Command::JobStarted { attempt, by, part } => self.job_started(*attempt, *by, *part),
             Command::JobDeclined { attempt, by, reason } => self.job_declined(*attempt, *by, reason),
-            Command::JobTurnedAway { attempt, by, more: _ } => self.job_turned_away(*attempt, *by),
+            Command::JobTurnedAway { attempt, by, more: _ } => self.job_rejected(*attempt, *by),
             Command::JobGivenBack { attempt, by, more } => {
-                self.job_given_back(*attempt, *by, more.get(Command::SOURCE_ERROR)?.as_deref())
+                self.job_returned(*attempt, *by, more.get(Command::SOURCE_ERROR)?.as_deref())
             }
             Command::JobResult { attempt, by, reason, log, part } => {
-                let (reason, _) = self.with_outputs(attempt.job, reason, None);
+                let (reason, _) = self.verify_outputs(attempt.job, reason, None);
                 self.job_result(*attempt, *by, &reason, *log, *part, RunDetails::default())
             }
             Command::JobFinished(finished) => {
@@ -193,9 +193,9 @@ impl State {
             Command::RemoveProvider { provider, more: _ } => self.remove_provider(context, provider),
             Command::PutPool(put) => self.put_pool(context, put),
             Command::RemovePool { pool, more: _ } => self.remove_pool(context, pool),
-            Command::WantWorker(want) => self.want_worker(context, want),
+            Command::WantWorker(want) => self.order_worker(context, want),
             Command::WorkerStep { worker, phase, engine_id, more } => {
-                self.worker_step(*worker, phase, engine_id.as_ref(), more)
+                self.record_worker_phase(*worker, phase, engine_id.as_ref(), more)
             }
             Command::WorkerExited { worker, message, more } => {
                 self.worker_exited(*worker, message, more.has(Command::TAKEN_AWAY))
@@ -216,11 +216,11 @@ impl State {
                 self.cancel_pipeline(context, *pipeline, reason, all)
             }
             Command::StartPipeline(start) => self.start_pipeline(context, start),
-            Command::SettleNeeds { more } => Ok(self.settle_needs(context, more.get(Command::ADMIT)?.as_deref())),
+            Command::SettleNeeds { more } => Ok(self.admit_and_settle(context, more.get(Command::ADMIT)?.as_deref())),
             Command::RemovePipelines { pipelines, more: _ } => self.remove_pipelines(context, pipelines),
             Command::SubmitOnTerms(submit) => {
                 let bundle = submit.more.get(SubmitOnTerms::BUNDLE)?;
-                self.with_bundle(bundle, context.caller.user(), |state| state.submit_on_terms(context, submit))
+                self.with_bundle(bundle, context.caller.user(), |state| state.submit_with_options(context, submit))
             }
             Command::HoldJob { job, more: _ } => self.hold_job(context, *job),
             Command::StartJob(start) => self.start_job(context, start),

@@ -19,28 +19,28 @@ use crate::model::{
 use crate::state::State;
 
 /// How many dependencies each command settles in addition to its own work.
-pub(super) const AT_ONCE: usize = 10;
-/// How many dependencies [`State::settle_needs`] settles.
-const PER_COMMAND: usize = 1_000;
-/// The first `place` in [`State::released`] for jobs whose dependencies are settled. Lower places are for tasks.
+pub(super) const SETTLED_AFTER_EACH_COMMAND: usize = 10;
+/// How many dependencies [`State::admit_and_settle`] settles.
+const SETTLE_BATCH_SIZE: usize = 1_000;
+/// The first `place` in [`State::release_position`] for jobs whose dependencies are settled. Lower places are for tasks.
 const FIRST_PLACE: u32 = MAX_TASKS + 1;
 
 impl State {
     /// Checks that a job may have these dependencies. The jobs of a planned pipeline are submitted before it starts and
     /// in any order, so their upstream jobs need not exist yet.
-    pub(super) fn check_needs(&self, pipeline: Option<PipelineId>, needs: Option<&Needs>) -> Result<()> {
-        match (self.planned(pipeline), needs) {
-            (Some(planned), needs) => {
-                let is_part = needs.is_some() && !planned.started;
+    pub(super) fn check_dependencies(&self, pipeline: Option<PipelineId>, dependencies: Option<&Needs>) -> Result<()> {
+        match (self.planned(pipeline), dependencies) {
+            (Some(planned), dependencies) => {
+                let is_part = dependencies.is_some() && !planned.started;
                 check(
                     is_part,
                     "pipeline",
                     "a pipeline without a file; jobs cannot be added to a pipeline that has one",
                 )?;
             }
-            (None, Some(needs)) => {
-                check(!needs.after_rest, "depends_on", "jobs")?;
-                for job in &needs.jobs {
+            (None, Some(dependencies)) => {
+                check(!dependencies.after_rest, "depends_on", "jobs")?;
+                for job in &dependencies.jobs {
                     self.known_job(*job)?;
                 }
             }
@@ -54,7 +54,7 @@ impl State {
     ///
     /// `priority` is a changed priority, which a retry inherits.
     pub(super) fn insert_submission(&mut self, job: Job, new: Submission, array: Option<Array>, priority: Option<i32>) {
-        let Submission { pipeline, description, hold: is_held, needs, queuing, files, .. } = new;
+        let Submission { pipeline, description, hold: is_held, needs: dependencies, queuing, files, .. } = new;
         let mut spec = self.spec_for_new_job(new.job.spec, files.as_ref());
         if new.machines.is_some() {
             gang::keep_off_pools(&mut spec);
@@ -66,7 +66,7 @@ impl State {
 
         // Collect the job's options.
         let hold = is_held.then_some(Hold { by, since: self.stamp(), fresh: true });
-        let terms = Terms { job: id, pipeline, description, hold, priority, ..Terms::default() }
+        let options = Terms { job: id, pipeline, description, hold, priority, ..Terms::default() }
             .with(Terms::CONDITION, new.condition.as_ref())
             .with(Terms::ATTENDED, new.attended.as_ref())
             .with(Terms::WARM, &new.warm)
@@ -78,32 +78,32 @@ impl State {
         for undone in new.undoes.iter().flat_map(|undoes| &undoes.jobs) {
             self.record_dependency(*undone, undone_key(id));
         }
-        let terms = match &new.team {
-            Some(team) => terms.with(Terms::TEAM, team),
-            None => terms.with(Terms::CHARGED_TEAM, &self.team_to_charge(by, new.charged_team, pipeline)),
+        let options = match &new.team {
+            Some(team) => options.with(Terms::TEAM, team),
+            None => options.with(Terms::CHARGED_TEAM, &self.team_to_charge(by, new.charged_team, pipeline)),
         };
-        let mut terms = self.with_queuing(terms, queuing);
+        let mut options = self.with_queuing(options, queuing);
 
         // Record the dependencies, and find the upstream jobs that have not ended.
-        let planned = terms.pipeline.and_then(|id| self.pipeline(id)).filter(|pipeline| pipeline.planned().is_some());
+        let planned = options.pipeline.and_then(|id| self.pipeline(id)).filter(|pipeline| pipeline.planned().is_some());
         let has_ancestry = planned.map_or(self.feature_level() >= ANCESTRY_LEVEL, Pipeline::has_ancestry);
         let is_planned = planned.is_some();
         if has_ancestry && !is_planned {
-            for earlier in needs.iter().flat_map(|needs| &needs.jobs) {
-                self.record_dependency(*earlier, id);
+            for upstream in dependencies.iter().flat_map(|dependencies| &dependencies.jobs) {
+                self.record_dependency(*upstream, id);
             }
         }
-        let waiting = needs.map(|needs| self.open_needs(terms.pipeline, needs));
+        let waiting = dependencies.map(|dependencies| self.resolve_dependencies(options.pipeline, dependencies));
         if let Some((dependent, _)) = &waiting {
-            terms = Terms { open_needs: dependent.open, ..terms }.with(Terms::DEPENDENT, dependent);
+            options = Terms { open_needs: dependent.open, ..options }.with(Terms::DEPENDENT, dependent);
             if has_ancestry {
-                terms = terms.with(Terms::ANCESTRY, &());
+                options = options.with(Terms::ANCESTRY, &());
             }
         }
 
         match array {
-            Some(array) => self.insert_array(job, &spec, terms, array),
-            None => self.insert_job(job, &spec, Some(terms)),
+            Some(array) => self.insert_array(job, &spec, options, array),
+            None => self.insert_job(job, &spec, Some(options)),
         }
         if let Some(files) = files {
             self.attach_files(id, files, spec.name.as_deref());
@@ -111,25 +111,25 @@ impl State {
         if is_held {
             self.emit(&Event::JobHeld { job: id, by });
         } else if !is_planned {
-            self.started_in_pipeline(id);
+            self.record_pipeline_job_start(id);
         }
 
         // Wait for the open upstream jobs. If there are none, decide now whether the job runs.
         let Some((dependent, open)) = waiting else { return };
-        for earlier in open {
-            self.put_need(earlier, id);
+        for upstream in open {
+            self.put_need(upstream, id);
         }
         if dependent.open == 0
-            && let Some(why) = self.why_not_run(id, &dependent, has_ancestry)
+            && let Some(reason) = self.skip_reason(id, &dependent, has_ancestry)
         {
-            self.skip(id, why);
+            self.skip_job(id, reason);
         }
     }
 
     /// Adds the storage and the agent version that a new job's files require to its spec.
     fn spec_for_new_job(&self, spec: JobSpec, files: Option<&JobFiles>) -> JobSpec {
         let Some(files) = files else { return spec };
-        let mut spec = self.spec_with(spec, &files.bundles, files.inputs.iter());
+        let mut spec = self.spec_with_files(spec, &files.bundles, files.inputs.iter());
         if files.has_exclusions() {
             agent::require(&mut spec.extras.get_or_insert_default().constraints, agent::EXCLUSIONS);
         }
@@ -137,16 +137,16 @@ impl State {
     }
 
     /// Resolves the dependencies of a new job. Returns its dependency state, and the upstream jobs that have not ended.
-    fn open_needs(&self, pipeline: Option<PipelineId>, needs: Needs) -> (Dependent, Vec<JobId>) {
-        let Needs { jobs, after_rest, when, comparisons, allow_failure, uses_values } = needs;
+    fn resolve_dependencies(&self, pipeline: Option<PipelineId>, dependencies: Needs) -> (Dependent, Vec<JobId>) {
+        let Needs { jobs, after_rest, when, comparisons, allow_failure, uses_values } = dependencies;
         let planned = pipeline.filter(|_| self.planned(pipeline).is_some());
 
         let mut open = Vec::new();
         let mut failed = None;
         let rest_of_pipeline = planned.filter(|_| after_rest).map(rest_of);
-        for earlier in jobs.into_iter().chain(rest_of_pipeline) {
-            match self.end_of(earlier) {
-                None => open.push(earlier),
+        for upstream in jobs.into_iter().chain(rest_of_pipeline) {
+            match self.end_of(upstream) {
+                None => open.push(upstream),
                 Some(end) => failed = failed.or(end),
             }
         }
@@ -173,73 +173,73 @@ impl State {
     }
 
     /// Grants the `admitted` pipelines their limits, and settles dependencies on jobs that have ended.
-    pub(super) fn settle_needs(&mut self, context: Context, admitted: Option<&[PipelineId]>) -> Outcome {
+    pub(super) fn admit_and_settle(&mut self, context: Context, admitted: Option<&[PipelineId]>) -> Outcome {
         if let Some(chosen) = admitted {
             self.admit_chosen(chosen);
         }
         let is_idle = !self.is_unsettled();
-        self.settle(context, PER_COMMAND);
+        self.settle_dependencies(context, SETTLE_BATCH_SIZE);
         if is_idle { Outcome::Unchanged } else { Outcome::Done }
     }
 
-    /// Settles up to `most` dependencies. Each job that enters the queue gets its own position. A skipped job has ended
+    /// Settles up to `limit` dependencies. Each job that enters the queue gets its own position. A skipped job has ended
     /// too, so its dependents are settled in turn.
-    pub(super) fn settle(&mut self, context: Context, most: usize) {
-        for place in (FIRST_PLACE..).take(most) {
-            let Some(earlier) = self.indexes.settling.get_min().copied() else { return };
-            let Some((end, later)) = self.end_of(earlier).zip(self.needed_by(earlier)) else {
-                debug_assert!(false, "nothing of {earlier} can be settled");
+    pub(super) fn settle_dependencies(&mut self, context: Context, limit: usize) {
+        for place in (FIRST_PLACE..).take(limit) {
+            let Some(upstream) = self.indexes.settling.get_min().copied() else { return };
+            let Some((end, dependent)) = self.end_of(upstream).zip(self.needed_by(upstream)) else {
+                debug_assert!(false, "nothing of {upstream} can be settled");
                 return;
             };
-            self.remove_need(earlier, later);
-            self.one_need_less(context, later, end, place);
+            self.remove_need(upstream, dependent);
+            self.settle_dependency(context, dependent, end, place);
         }
     }
 
     /// Counts down the open dependencies of a job. After the last one, the job is queued or skipped.
-    fn one_need_less(&mut self, context: Context, id: JobId, failed: Option<JobId>, place: u32) {
+    fn settle_dependency(&mut self, context: Context, id: JobId, failed: Option<JobId>, place: u32) {
         let waits = self.job(id).is_some_and(|job| job.state == JobState::Pending);
-        let Some(terms) = self.terms(id).filter(|terms| waits || terms.has_ancestry()).cloned() else { return };
-        let Some(mut dependent) = terms.dependent() else { return };
+        let Some(options) = self.terms(id).filter(|options| waits || options.has_ancestry()).cloned() else { return };
+        let Some(mut dependent) = options.dependent() else { return };
 
         let before = dependent.open;
         dependent.open = if crate::armed!("bug::first-need-releases") { 0 } else { before.saturating_sub(1) };
         dependent.failed = dependent.failed.or(failed);
-        let open_needs = terms.open_needs.saturating_sub(before - dependent.open);
-        let terms = Terms { open_needs, ..terms }.with(Terms::DEPENDENT, &dependent);
+        let open_needs = options.open_needs.saturating_sub(before - dependent.open);
+        let options = Terms { open_needs, ..options }.with(Terms::DEPENDENT, &dependent);
 
         if !waits || dependent.open > 0 {
-            self.update_terms(terms, None);
+            self.update_terms(options, None);
             // If the job was cancelled early, its dependents learn of that only after its last ancestor has ended.
             return self.may_settle(id);
         }
 
-        if let Some(why) = self.why_not_run(id, &dependent, terms.has_ancestry()) {
-            if terms.has_ancestry() {
-                self.update_terms(terms, None);
+        if let Some(reason) = self.skip_reason(id, &dependent, options.has_ancestry()) {
+            if options.has_ancestry() {
+                self.update_terms(options, None);
             }
-            return self.skip(id, why);
+            return self.skip_job(id, reason);
         }
 
-        let released = Some(self.released((context.index, context.offset), place));
+        let released = Some(self.release_position((context.index, context.offset), place));
         let spec = self.spec_with_known_inputs(id);
-        self.update_terms(Terms { released, ..terms }, spec.as_ref());
+        self.update_terms(Terms { released, ..options }, spec.as_ref());
         self.may_settle(id);
-        self.started_in_pipeline(id);
+        self.record_pipeline_job_start(id);
     }
 
-    /// Like [`State::why_skipped`], with two more rules: a skipped job always passes on the failure of an ancestor, and
+    /// Like [`State::skip_reason_by_condition`], with two more rules: a skipped job always passes on the failure of an ancestor, and
     /// a rollback is skipped if it has nothing to undo.
-    fn why_not_run(&self, id: JobId, dependent: &Dependent, has_ancestry: bool) -> Option<Reason> {
-        match self.why_skipped(id, dependent) {
+    fn skip_reason(&self, id: JobId, dependent: &Dependent, has_ancestry: bool) -> Option<Reason> {
+        match self.skip_reason_by_condition(id, dependent) {
             Some(Reason::Skipped { .. }) if has_ancestry => Some(Reason::Skipped { failed: dependent.failed }),
             _ if self.has_work_to_undo(id) == Some(false) => Some(Reason::Skipped { failed: None }),
-            why => why,
+            reason => reason,
         }
     }
 
     /// Why a job is skipped after all its upstream jobs have ended; `None` if it runs.
-    fn why_skipped(&self, id: JobId, dependent: &Dependent) -> Option<Reason> {
+    fn skip_reason_by_condition(&self, id: JobId, dependent: &Dependent) -> Option<Reason> {
         let runs = match dependent.when {
             When::Success if dependent.failed.is_some() => return Some(Reason::Skipped { failed: dependent.failed }),
             When::Always | When::Success => true,
@@ -252,10 +252,10 @@ impl State {
         self.unmet_condition(id, &dependent.comparisons)
     }
 
-    fn skip(&mut self, id: JobId, why: Reason) {
+    fn skip_job(&mut self, id: JobId, reason: Reason) {
         let Some(mut job) = self.job(id).cloned() else { return };
-        let end = End::from(&why);
-        finish(&mut job, why, self.stamp());
+        let end = End::from(&reason);
+        finish(&mut job, reason, self.stamp());
         let state = job.state;
         self.update_job(job);
         self.emit(&Event::JobEnded { job: id, attempt: 0, worker: None, state, end });
@@ -273,9 +273,9 @@ impl State {
         if planned.started {
             return Ok(Outcome::Unchanged);
         }
-        let there = pipeline.jobs.all;
-        if there != start.jobs {
-            return Err(out_of_date(&format!("{there} of {} jobs have been submitted", start.jobs)));
+        let submitted = pipeline.jobs.all;
+        if submitted != start.jobs {
+            return Err(out_of_date(&format!("{submitted} of {} jobs have been submitted", start.jobs)));
         }
 
         self.put_pipeline_file(id, PipelineFile { body: start.file.clone(), more: start.more.clone() });

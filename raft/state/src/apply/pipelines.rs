@@ -50,15 +50,15 @@ impl State {
             check(is_free, "id", "a new UUIDv7")?;
         }
         let resumed = retry_of.filter(|_| has_ancestry);
-        self.check_run(create.pipeline, resumed)?;
+        self.check_pipeline_outputs(create.pipeline, resumed)?;
 
         // Validate the options.
         let limits = create.more.get(CreatePipeline::LIMITS)?.unwrap_or_default();
         let is_planned_with_ancestry = has_ancestry && planned.is_some();
         check(limits.is_empty() || is_planned_with_ancestry, "limits", "a pipeline with a file")?;
         Queuing { limits: limits.clone(), ..Queuing::default() }.check()?;
-        let of_jobs = create.more.get(CreatePipeline::JOB_LIMITS)?.unwrap_or_default();
-        check_job_limits(&of_jobs)?;
+        let job_limits = create.more.get(CreatePipeline::JOB_LIMITS)?.unwrap_or_default();
+        check_job_limits(&job_limits)?;
         check(self.pipelines.len() < MAX_PIPELINES, "pipeline", "at most 100,000 pipelines")?;
         let labels = create.more.get(CreatePipeline::LABELS)?;
         let replace = create.more.get(CreatePipeline::REPLACE)?;
@@ -68,11 +68,11 @@ impl State {
         let team = self.checked_team(create.more.get(CreatePipeline::TEAM)?, retried_team)?;
         let charged = self.team_to_charge(context.caller, create.more.get(CreatePipeline::CHARGED_TEAM)?, retry_of);
 
-        let has_shared_needs = is_planned_with_ancestry && self.feature_level() >= SHARED_NEEDS_LEVEL;
+        let shares_dependencies = is_planned_with_ancestry && self.feature_level() >= SHARED_NEEDS_LEVEL;
         let mut pipeline = self
             .new_pipeline_row(context, create)
             .with(Pipeline::ANCESTRY, has_ancestry.then_some(&()))
-            .with(Pipeline::SHARED_NEEDS, has_shared_needs.then_some(&()))
+            .with(Pipeline::SHARED_NEEDS, shares_dependencies.then_some(&()))
             .with(Pipeline::ROLLBACK_RULES, create.more.has(CreatePipeline::ROLLBACK_RULES).then_some(&()))
             .with(Pipeline::LABELS, &labels)
             .with(Pipeline::REPLACE, &replace)
@@ -80,11 +80,11 @@ impl State {
             .with(Pipeline::PLANNED, &planned.map(|retry_of| Planned { retry_of, ..Planned::default() }))
             .with(Pipeline::TEAM, &team);
         if !limits.is_empty() {
-            pipeline = pipeline.with(Pipeline::LIMITS, &limits).with(Pipeline::JOB_LIMITS, &of_jobs);
+            pipeline = pipeline.with(Pipeline::LIMITS, &limits).with(Pipeline::JOB_LIMITS, &job_limits);
         }
 
         self.put_pipeline(pipeline);
-        self.take_over_run(create.pipeline, resumed);
+        self.inherit_pipeline_outputs(create.pipeline, resumed);
         self.emit(&Event::PipelineCreated { pipeline: create.pipeline, by: context.caller });
         Ok(Outcome::PipelineCreated { pipeline: create.pipeline, existing: false })
     }
@@ -125,12 +125,12 @@ impl State {
     pub(super) fn cancel_pipeline(&mut self, context: Context, id: PipelineId, reason: &str, all: bool) -> Result {
         check(reason.len() <= 256, "reason", "at most 256 bytes")?;
         let pipeline = self.known_pipeline(id)?;
-        let news = pipeline.state != PipelineState::Cancelled;
+        let state_changes = pipeline.state != PipelineState::Cancelled;
         if pipeline.is_complete() && self.feature_level() >= ANCESTRY_LEVEL {
             return Ok(Outcome::Unchanged);
         }
 
-        if news {
+        if state_changes {
             let now = self.stamp();
             let spares = !all && pipeline.has_rollback_rules() && self.is_handling_failure(pipeline);
             let pipeline =
@@ -154,7 +154,7 @@ impl State {
         for job in &jobs {
             self.cancel_job(context, *job, reason)?;
         }
-        Ok(if news || !jobs.is_empty() { Outcome::Done } else { Outcome::Unchanged })
+        Ok(if state_changes || !jobs.is_empty() { Outcome::Done } else { Outcome::Unchanged })
     }
 
     /// Cancels a pipeline that a newer one replaces, unless it is rolling back. Failure handlers that are due still run.
@@ -176,8 +176,8 @@ impl State {
         let Some(pipeline) = self.pipeline(id).filter(|pipeline| pipeline.has_rollback_rules()) else { return };
         let handlers: Vec<_> =
             self.due_handlers(pipeline).into_iter().filter_map(|job| self.terms(job)).cloned().collect();
-        for terms in handlers {
-            self.update_terms(terms.with(Terms::SPARED, &()), None);
+        for options in handlers {
+            self.update_terms(options.with(Terms::SPARED, &()), None);
         }
     }
 
@@ -189,8 +189,8 @@ impl State {
         let Some(newest) = active.iter().filter(replaces).max_by_key(|pipeline| pipeline.position()) else { return };
 
         let reason = format!("replaced by pipeline {}", newest.id);
-        let older = active.iter().filter(|it| it.position() < newest.position());
-        for id in older.map(|it| it.id).collect::<Vec<_>>() {
+        let older = active.iter().filter(|pipeline| pipeline.position() < newest.position());
+        for id in older.map(|pipeline| pipeline.id).collect::<Vec<_>>() {
             let cancelled = self.cancel_replaced(context, id, &reason);
             debug_assert!(cancelled.is_ok(), "an active pipeline can be cancelled");
         }
@@ -218,8 +218,8 @@ impl State {
 
     pub(super) fn emit_pipeline_ends(&mut self) {
         for id in std::mem::take(&mut self.ending) {
-            let is_told = self.feature_level() >= SCHEDULED_PIPELINES_LEVEL;
-            if let Some(pipeline) = self.pipeline(id).filter(|pipeline| is_told && pipeline.has_ended()) {
+            let emits_ends = self.feature_level() >= SCHEDULED_PIPELINES_LEVEL;
+            if let Some(pipeline) = self.pipeline(id).filter(|pipeline| emits_ends && pipeline.has_ended()) {
                 self.emit(&Event::PipelineEnded { pipeline: id, result: self.pipeline_result(pipeline) });
             }
         }
@@ -285,22 +285,22 @@ impl State {
     }
 
     /// Updates a job's pipeline, if it has one, after the job was started.
-    pub(super) fn started_in_pipeline(&mut self, job: JobId) {
-        let pipeline = self.terms(job).and_then(|terms| terms.pipeline).and_then(|id| self.pipeline(id));
+    pub(super) fn record_pipeline_job_start(&mut self, job: JobId) {
+        let pipeline = self.terms(job).and_then(|options| options.pipeline).and_then(|id| self.pipeline(id));
         let Some(pipeline) = pipeline.cloned() else { return };
 
         let id = pipeline.id;
         let now = self.stamp();
-        let news = pipeline.state == PipelineState::Created;
+        let state_changes = pipeline.state == PipelineState::Created;
         self.put_pipeline(Pipeline {
             // Some jobs run although their pipeline was cancelled.
-            state: if news { PipelineState::Active } else { pipeline.state },
+            state: if state_changes { PipelineState::Active } else { pipeline.state },
             started_at: pipeline.started_at.or(Some(now)),
             updated_at: now,
             last: Some(job),
             ..pipeline
         });
-        if news {
+        if state_changes {
             self.emit(&Event::PipelineStarted { pipeline: id });
         }
     }

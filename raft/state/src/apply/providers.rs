@@ -25,7 +25,7 @@ const MAX_PROVIDERS: usize = 100;
 const MAX_POOLS: usize = 100;
 const MAX_WORKERS: u32 = 10_000;
 const MAX_MESSAGE: usize = 512;
-const NAME: &str = "1 to 63 lower-case letters, digits and hyphens";
+const EXPECTED_NAME: &str = "1 to 63 lower-case letters, digits and hyphens";
 
 /// What releasing a worker does if the worker has live attempts.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub(super) enum IfBusy {
 impl State {
     /// Adds a provider, or replaces its settings. Its state and its workers stay.
     pub(super) fn put_provider(&mut self, context: Context, put: &PutProvider) -> Result {
-        check(is_name(&put.name), "name", NAME)?;
+        check(is_name(&put.name), "name", EXPECTED_NAME)?;
         let kinds = ["docker", "kubernetes", "process", "firecracker", "custom"];
         check(kinds.contains(&put.kind.as_str()), "kind", "docker, kubernetes, process, firecracker or custom")?;
         let plain = |(key, value): (&String, &String)| plain_text(key, 64) && value.len() <= 16_000;
@@ -145,7 +145,9 @@ impl State {
         if let Some(pool) = pool {
             return Err(Refusal::InUse { what: format!("provider {name}"), by: format!("pool {}", pool.name) });
         }
-        if let Some(worker) = self.made_workers().find(|made| made.provider == name && made.gone_at.is_none()) {
+        if let Some(worker) =
+            self.made_workers().find(|provisioned| provisioned.provider == name && provisioned.gone_at.is_none())
+        {
             return Err(Refusal::InUse { what: format!("provider {name}"), by: format!("worker {}", worker.id) });
         }
 
@@ -156,7 +158,7 @@ impl State {
 
     /// Adds a pool, or changes it. The leader later drains the workers that no longer fit the pool.
     pub(super) fn put_pool(&mut self, context: Context, put: &PutPool) -> Result {
-        check(is_name(&put.name), "name", NAME)?;
+        check(is_name(&put.name), "name", EXPECTED_NAME)?;
         let known = self.pool(&put.name);
         check(known.is_some() || self.pools.len() < MAX_POOLS, "name", "at most 100 pools")?;
         check((1..=16).contains(&put.providers.len()), "providers", "1 to 16 providers")?;
@@ -238,17 +240,18 @@ impl State {
     /// the pool drains them instead.
     fn mark_outdated(&mut self, pool: &Pool) {
         let Some(old) = self.pool(&pool.name).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL) else { return };
-        for made in self.outdated_workers(old, pool).cloned().collect::<Vec<_>>() {
-            self.put_made(made.with(MadeWorker::OUTDATED, &()));
+        for provisioned in self.outdated_workers(old, pool).cloned().collect::<Vec<_>>() {
+            self.put_made(provisioned.with(MadeWorker::OUTDATED, &()));
         }
     }
 
     /// Extends the tokens of workers that have not enrolled yet, if the changed pool waits longer for them.
     fn extend_tokens(&mut self, pool: &Pool) {
-        let coming = self.made_workers().filter(|made| made.pool == pool.name && made.is_coming());
-        let extended = coming.filter_map(|made| {
-            let expires_at = self.token_expiry(pool, self.provider(&made.provider)?, made.wanted_at);
-            let token = self.token(TokenId(made.id.0)).filter(|token| token.expires_at < expires_at)?;
+        let unenrolled =
+            self.made_workers().filter(|provisioned| provisioned.pool == pool.name && provisioned.is_coming());
+        let extended = unenrolled.filter_map(|provisioned| {
+            let expires_at = self.token_expiry(pool, self.provider(&provisioned.provider)?, provisioned.wanted_at);
+            let token = self.token(TokenId(provisioned.id.0)).filter(|token| token.expires_at < expires_at)?;
             Some(Token { expires_at, ..token.clone() })
         });
         for token in extended.collect::<Vec<_>>() {
@@ -273,26 +276,26 @@ impl State {
 
     /// Records the order for a worker. Only then may its provider create anything. The order's number ensures that a
     /// proposal does not create two workers if its answer is lost and it is planned again.
-    pub(super) fn want_worker(&mut self, context: Context, want: &WantWorker) -> Result {
-        let pool = self.known_pool(&want.pool)?;
-        if pool.next != want.number {
+    pub(super) fn order_worker(&mut self, context: Context, order: &WantWorker) -> Result {
+        let pool = self.known_pool(&order.pool)?;
+        if pool.next != order.number {
             return Err(out_of_date("another worker of the pool is due"));
         }
-        let provider = self.known_provider(&want.provider)?;
-        if provider.state != ProviderState::Active || !pool.providers.contains(&want.provider) {
+        let provider = self.known_provider(&order.provider)?;
+        if provider.state != ProviderState::Active || !pool.providers.contains(&order.provider) {
             return Err(out_of_date("the provider does not create workers for the pool"));
         }
-        if !provider.serves(pool, want.image.as_deref()) {
+        if !provider.serves(pool, order.image.as_deref()) {
             return Err(out_of_date("the pool has no workers of this image"));
         }
-        if size_of(self, pool, &want.provider) >= pool.max as usize {
+        if size_of(self, pool, &order.provider) >= pool.max as usize {
             return Err(out_of_date("the pool has reached its maximum size"));
         }
 
-        let token = TokenId(want.worker.0);
-        let taken = self.identity(Caller::Agent(want.worker)).is_some() || self.token(token).is_some();
-        check(want.worker.0 != 0 && !taken, "worker", "an id that is not already in use")?;
-        check(!self.indexes.secrets.contains_key(&want.secret), "secret", "a secret that is not already in use")?;
+        let token = TokenId(order.worker.0);
+        let taken = self.identity(Caller::Agent(order.worker)).is_some() || self.token(token).is_some();
+        check(order.worker.0 != 0 && !taken, "worker", "an id that is not already in use")?;
+        check(!self.indexes.secrets.contains_key(&order.secret), "secret", "a secret that is not already in use")?;
 
         let now = self.stamp();
         let expires_at = self.token_expiry(pool, provider, now);
@@ -304,7 +307,7 @@ impl State {
         self.put_token(Token {
             id: token,
             role: Role::Agent,
-            secret: want.secret,
+            secret: order.secret,
             created_by: context.caller,
             created_at: now,
             expires_at,
@@ -315,12 +318,12 @@ impl State {
             more: More::default(),
         });
 
-        let made = MadeWorker {
-            id: want.worker,
+        let provisioned = MadeWorker {
+            id: order.worker,
             pool: name.clone(),
-            provider: want.provider.clone(),
-            image: want.image.clone(),
-            size: want.size,
+            provider: order.provider.clone(),
+            image: order.image.clone(),
+            size: order.size,
             jobs,
             assigned: 0,
             phase: Phase::Wanted,
@@ -330,41 +333,42 @@ impl State {
             gone_at: None,
             more: More::default(),
         };
-        self.put_made(made.with(MadeWorker::TEAM, team.as_ref()));
-        self.emit(&Event::WorkerWanted { worker: want.worker, pool: name });
+        self.put_made(provisioned.with(MadeWorker::TEAM, team.as_ref()));
+        self.emit(&Event::WorkerWanted { worker: order.worker, pool: name });
         Ok(Outcome::Done)
     }
 
     /// Records the provisioning phase of a worker and the provider's status message. A late phase is ignored. A new
     /// message alone does not count as progress.
-    pub(super) fn worker_step(
+    pub(super) fn record_worker_phase(
         &mut self,
         id: WorkerId,
         phase: &Phase,
         engine_id: Option<&String>,
         more: &More<MadeWorker>,
     ) -> Result {
-        let made = self.known_made(id)?;
+        let provisioned = self.known_provisioned_worker(id)?;
         let message = more.get(MadeWorker::MESSAGE)?;
         let status = message.as_deref().filter(|text| !text.is_empty()).map(|text| shorten(text, MAX_MESSAGE));
         let gone_by = more.get(MadeWorker::ENDS_IN)?.map(|ms| self.stamp().plus(ms));
-        let more = made.with_message(status.as_ref()).with(MadeWorker::GONE_BY, gone_by.as_ref()).more;
-        let engine_id = engine_id.cloned().or_else(|| made.engine_id.clone());
+        let more = provisioned.with_message(status.as_ref()).with(MadeWorker::GONE_BY, gone_by.as_ref()).more;
+        let engine_id = engine_id.cloned().or_else(|| provisioned.engine_id.clone());
 
-        let later = match phase {
+        let advances = match phase {
             Phase::Enrolled | Phase::Released => return Err(out_of_date("providers do not report this phase")),
-            Phase::Failed { .. } => !made.is_over(),
-            step => made.is_coming() && made.phase.order() < step.order(),
+            Phase::Failed { .. } => !provisioned.is_over(),
+            step => provisioned.is_coming() && provisioned.phase.order() < step.order(),
         };
 
-        if !later {
+        if !advances {
             // A late report can still carry details, because the agent may enroll before the provider has answered.
-            let is_news = (message.is_some() && made.is_coming()) || (gone_by.is_some() && made.gone_at.is_none());
-            if !is_news || made.more == more {
+            let has_new_details =
+                (message.is_some() && provisioned.is_coming()) || (gone_by.is_some() && provisioned.gone_at.is_none());
+            if !has_new_details || provisioned.more == more {
                 return Ok(Outcome::Unchanged);
             }
-            let made = MadeWorker { engine_id, more, ..made.clone() };
-            self.put_made(made);
+            let provisioned = MadeWorker { engine_id, more, ..provisioned.clone() };
+            self.put_made(provisioned);
             return Ok(Outcome::Done);
         }
 
@@ -375,14 +379,14 @@ impl State {
             step => step.clone(),
         };
         let failure = if let Phase::Failed { failure, .. } = &phase { Some(*failure) } else { None };
-        let made = made.clone();
+        let provisioned = provisioned.clone();
         if let Phase::Failed { failure, message } = &phase {
-            self.record_unfit(&made, *failure, message);
+            self.record_unfit(&provisioned, *failure, message);
         }
-        let made = MadeWorker { phase, engine_id, active_at: self.stamp(), more, ..made };
-        self.put_made(made);
+        let provisioned = MadeWorker { phase, engine_id, active_at: self.stamp(), more, ..provisioned };
+        self.put_made(provisioned);
         if let Some(failure) = failure {
-            self.void_token(id);
+            self.revoke_worker_token(id);
             self.emit(&Event::WorkerNotMade { worker: id, failure });
         }
         Ok(Outcome::Done)
@@ -390,36 +394,36 @@ impl State {
 
     /// Releases a worker: it gets no more jobs, and its provider deletes it.
     pub(super) fn release_worker(&mut self, id: WorkerId, if_busy: IfBusy) -> Result {
-        let made = self.known_made(id)?;
-        if made.is_over() {
+        let provisioned = self.known_provisioned_worker(id)?;
+        if provisioned.is_over() {
             return Ok(Outcome::Unchanged);
         }
 
         let live = self.live_attempts(id).count();
         if live > 0 && if_busy == IfBusy::Drain {
-            self.put_made(MadeWorker { jobs: made.assigned, ..made.clone() });
+            self.put_made(MadeWorker { jobs: provisioned.assigned, ..provisioned.clone() });
             return Ok(Outcome::Done);
         }
         if live > 0 {
             return Err(Refusal::WorkerBusy { worker: id, live: u32::try_from(live).unwrap_or(u32::MAX) });
         }
 
-        let made = MadeWorker { phase: Phase::Released, active_at: self.stamp(), ..made.clone() };
-        self.put_made(made);
-        self.void_token(id);
+        let provisioned = MadeWorker { phase: Phase::Released, active_at: self.stamp(), ..provisioned.clone() };
+        self.put_made(provisioned);
+        self.revoke_worker_token(id);
         self.emit(&Event::WorkerReleased { worker: id });
         Ok(Outcome::Done)
     }
 
     /// Ends the attempts of a worker and releases it, after its engine has confirmed that the agent has exited.
-    pub(super) fn worker_exited(&mut self, id: WorkerId, message: &str, is_taken_away: bool) -> Result {
-        self.known_made(id)?;
+    pub(super) fn worker_exited(&mut self, id: WorkerId, message: &str, is_reclaimed: bool) -> Result {
+        self.known_provisioned_worker(id)?;
         let live: Vec<Attempt> = self.live_attempts(id).cloned().collect();
         let ended = !live.is_empty();
         for attempt in live {
             let reason = Reason::WorkerLost { message: shorten(message, MAX_MESSAGE) };
-            let taken_back = attempt.taken_back.or(is_taken_away.then_some(TakenBack::Drained));
-            self.end_attempt(Attempt { taken_back, ..attempt }, EndedBy::Dead, reason, None);
+            let eviction = attempt.taken_back.or(is_reclaimed.then_some(TakenBack::Drained));
+            self.end_attempt(Attempt { taken_back: eviction, ..attempt }, EndedBy::Dead, reason, None);
         }
 
         if let Some(worker) = self.worker(id).filter(|worker| worker.removed_at.is_none()) {
@@ -434,8 +438,8 @@ impl State {
     /// Records that the provider has deleted all of a worker's resources. Refused while an attempt is live: only lease
     /// expiry or a confirmed exit may end it.
     pub(super) fn worker_gone(&mut self, id: WorkerId) -> Result {
-        let made = self.known_made(id)?;
-        if made.gone_at.is_some() {
+        let provisioned = self.known_provisioned_worker(id)?;
+        if provisioned.gone_at.is_some() {
             return Ok(Outcome::Unchanged);
         }
         let live = self.live_attempts(id).count();
@@ -444,9 +448,9 @@ impl State {
         }
 
         let now = self.stamp();
-        let made = MadeWorker { gone_at: Some(now), ..made.clone() };
-        self.put_made(made);
-        self.void_token(id);
+        let provisioned = MadeWorker { gone_at: Some(now), ..provisioned.clone() };
+        self.put_made(provisioned);
+        self.revoke_worker_token(id);
 
         if self.identity(Caller::Agent(id)).is_some_and(|identity| identity.revoked_at.is_none()) {
             self.revoke(Caller::Agent(id), now);
@@ -483,7 +487,7 @@ impl State {
                 Reason::NotProvisioned { message: shorten(message, MAX_MESSAGE) }
             };
             let end = End::from(&reason);
-            if self.give_up_open_tasks(*id, &reason) {
+            if self.abandon_open_tasks(*id, &reason) {
                 failed += 1;
                 continue;
             }
@@ -499,24 +503,24 @@ impl State {
     }
 
     /// Records activity of a provisioned worker, and adds `assigned` to its job count.
-    pub(super) fn made_worker_active(&mut self, id: WorkerId, assigned: u32) {
-        if let Some(made) = self.made_worker(id).cloned() {
-            if made.assigned == 0 && assigned > 0 {
-                self.record_use(&made);
+    pub(super) fn record_worker_activity(&mut self, id: WorkerId, assigned: u32) {
+        if let Some(provisioned) = self.made_worker(id).cloned() {
+            if provisioned.assigned == 0 && assigned > 0 {
+                self.record_use(&provisioned);
             }
-            let assigned = made.assigned.saturating_add(assigned);
-            self.put_made(MadeWorker { assigned, active_at: self.stamp(), ..made });
+            let assigned = provisioned.assigned.saturating_add(assigned);
+            self.put_made(MadeWorker { assigned, active_at: self.stamp(), ..provisioned });
         }
     }
 
     /// Records that a provisioned worker has enrolled with its token.
-    pub(super) fn made_worker_enrolled(&mut self, id: WorkerId) {
-        if let Some(made) = self.made_worker(id).filter(|made| made.is_coming()).cloned() {
-            self.put_made(MadeWorker { phase: Phase::Enrolled, active_at: self.stamp(), ..made });
+    pub(super) fn record_worker_enrollment(&mut self, id: WorkerId) {
+        if let Some(provisioned) = self.made_worker(id).filter(|provisioned| provisioned.is_coming()).cloned() {
+            self.put_made(MadeWorker { phase: Phase::Enrolled, active_at: self.stamp(), ..provisioned });
         }
     }
 
-    fn void_token(&mut self, id: WorkerId) {
+    fn revoke_worker_token(&mut self, id: WorkerId) {
         let valid = self.token(TokenId(id.0)).filter(|token| token.revoked_at.is_none());
         if let Some(token) = valid {
             let token = Token { revoked_at: Some(self.stamp()), ..token.clone() };
@@ -532,7 +536,7 @@ impl State {
         self.pool(name).ok_or_else(|| Refusal::Unknown { what: format!("pool {name}") })
     }
 
-    fn known_made(&self, id: WorkerId) -> Result<&MadeWorker> {
+    fn known_provisioned_worker(&self, id: WorkerId) -> Result<&MadeWorker> {
         self.made_worker(id).ok_or(Refusal::UnknownWorker { worker: id })
     }
 }

@@ -53,7 +53,7 @@ impl State {
         let command = Command::ReplaceNode(replace.clone());
         let replaced = self.apply(index, 1, at, &Envelope { caller, command });
         if let Outcome::Enrolled { issued, .. } = replaced {
-            self.leave_no_heir(replace.node);
+            self.unlink_replacement(replace.node);
             self.put_identity(Identity::new(Caller::Admin(admin), key, self.stamp()));
             self.hold_all(issued, |_| true);
         }
@@ -73,8 +73,9 @@ impl State {
         for name in self.providers().map(|provider| provider.name.clone()).collect::<Vec<_>>() {
             self.delete_provider(&name);
         }
-        let made = self.made_workers.iter().map(|(id, made)| (made.gone_at.unwrap_or_default(), *id));
-        for (gone_at, worker) in made.collect::<Vec<_>>() {
+        let provisioned =
+            self.made_workers.iter().map(|(id, provisioned)| (provisioned.gone_at.unwrap_or_default(), *id));
+        for (gone_at, worker) in provisioned.collect::<Vec<_>>() {
             self.indexes.gone.remove(&(gone_at, worker));
             self.made_workers.remove(&worker, &mut self.dirty);
         }
@@ -96,7 +97,7 @@ impl State {
 
     /// Unlinks the lost member from its replacement. The new node has neither its logs nor its engines, so requests for
     /// them must not be redirected there.
-    fn leave_no_heir(&mut self, lost: NodeId) {
+    fn unlink_replacement(&mut self, lost: NodeId) {
         let Some(lost) = self.member(lost).cloned() else { return };
         if let Some(new) = lost.replaced_by.and_then(|id| self.member(id)).cloned() {
             self.put_member(Member { replaces: None, ..new });
@@ -114,7 +115,7 @@ impl State {
     pub fn may_have_run_unseen(&self, id: JobId) -> bool {
         let Some(restored_at) = self.cluster().and_then(|cluster| cluster.recovered_at) else { return false };
         let was_open = self.job(id).is_some_and(|job| job.finished_at.is_none_or(|end| end > restored_at));
-        let hold = self.terms(self.whole(id)).and_then(|terms| terms.hold);
+        let hold = self.terms(self.whole(id)).and_then(|options| options.hold);
         was_open && hold.is_some_and(|hold| hold.since <= restored_at)
     }
 

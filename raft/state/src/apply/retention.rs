@@ -22,11 +22,11 @@ impl State {
             RetentionCommand::NoteShortage { of, more: _ } => Policy { early: Some((self.stamp(), of)), ..old },
             RetentionCommand::RemoveJob { job, more: _ } => {
                 self.check_removable(job)?;
-                return self.on_request(|state| state.remove_jobs(context, &[job]));
+                return self.remove_on_request(|state| state.remove_jobs(context, &[job]));
             }
             RetentionCommand::RemovePipeline { pipeline, more: _ } => {
                 self.check_pipeline_removable(pipeline)?;
-                return self.on_request(|state| state.remove_pipelines(context, &[pipeline]));
+                return self.remove_on_request(|state| state.remove_pipelines(context, &[pipeline]));
             }
         };
 
@@ -41,11 +41,11 @@ impl State {
     pub fn check_removable(&self, id: JobId) -> Result<()> {
         let job = self.known_job(id)?;
         check(self.task(id).is_none(), "job", "a whole array, not one of its tasks")?;
-        let is_alone = self.terms(id).is_none_or(|terms| terms.pipeline.is_none());
-        check(is_alone, "job", "a job outside of a pipeline; `pipeline remove` removes a pipeline with its jobs")?;
+        let is_standalone = self.terms(id).is_none_or(|options| options.pipeline.is_none());
+        check(is_standalone, "job", "a job outside of a pipeline; `pipeline remove` removes a pipeline with its jobs")?;
         check(job.state.is_terminal(), "job", "a job that has ended; cancel it first")?;
         check(self.needed_by(id).is_none(), "job", "a job whose dependents know of its end; try again")?;
-        Ok(check(self.is_left_to_archive(id), "job", USED_AND_NOT_ARCHIVED)?)
+        Ok(check(self.archive_allows_removal(id), "job", USED_AND_NOT_ARCHIVED)?)
     }
 
     /// Checks that a pipeline can be removed now.
@@ -56,18 +56,18 @@ impl State {
         let pipeline = self.pipelines.get(&id).ok_or(Refusal::UnknownPipeline { pipeline: id })?;
         check(pipeline.is_at_rest(), "pipeline", "a pipeline whose jobs have all ended; cancel it first")?;
         let is_retried = self.indexes.files.has_takers(Owner::Run(id));
-        let may_go = |job| if is_retried { !self.awaits_archive(job) } else { self.is_left_to_archive(job) };
-        Ok(check(self.pipeline_jobs(id, None).all(|job| may_go(job.id)), "pipeline", USED_AND_NOT_ARCHIVED)?)
+        let is_removable = |job| if is_retried { !self.awaits_archive(job) } else { self.archive_allows_removal(job) };
+        Ok(check(self.pipeline_jobs(id, None).all(|job| is_removable(job.id)), "pipeline", USED_AND_NOT_ARCHIVED)?)
     }
 
     /// Whether a job can be removed as far as the archive is concerned. If other jobs have used its outputs, it must be
     /// archived first, or their records would be incomplete.
-    fn is_left_to_archive(&self, job: JobId) -> bool {
+    fn archive_allows_removal(&self, job: JobId) -> bool {
         !self.awaits_archive(job) || !self.indexes.files.has_takers(Owner::Job(job))
     }
 
     /// Runs a removal that a user has requested. The archive mark is restored, so the jobs do not count as lost.
-    fn on_request(&mut self, remove: impl FnOnce(&mut Self) -> Result) -> Result {
+    fn remove_on_request(&mut self, remove: impl FnOnce(&mut Self) -> Result) -> Result {
         let mark = self.archive_mark().cloned();
         let outcome = remove(self)?;
         if self.archive_mark() != mark.as_ref() {

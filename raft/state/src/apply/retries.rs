@@ -19,30 +19,33 @@ impl State {
     /// Retries a job that ended without success, or whose outputs are lost. This creates a new job with the same spec
     /// and a link to the old job, which does not change. A repeated command is recognised by the new job's id as long
     /// as that job is kept.
-    pub(super) fn retry_job(&mut self, context: Context, id: JobId, of: JobId) -> Result {
+    pub(super) fn retry_job(&mut self, context: Context, id: JobId, original: JobId) -> Result {
         check(id != JobId(0), "id", "a UUIDv7")?;
-        if let Some(known) = self.known_retry(context, id, of) {
+        if let Some(known) = self.known_retry(context, id, original) {
             return known;
         }
 
-        let old = self.known_job(of)?;
-        let is_complete = old.state == JobState::Succeeded && self.outputs_to_remake(of).next().is_none();
+        let old = self.known_job(original)?;
+        let is_complete = old.state == JobState::Succeeded && self.outputs_to_remake(original).next().is_none();
         if !old.state.is_terminal() || is_complete {
-            return Err(Refusal::NothingToRetry { job: of, state: old.state });
+            return Err(Refusal::NothingToRetry { job: original, state: old.state });
         }
-        self.run_again(context, id, of, None)
+        self.rerun_job(context, id, original, None)
     }
 
     /// A retry belongs to the caller, with two exceptions that keep the old owner: under private rights, no user's code
     /// may run under another user's account; and a new owner could read a captured environment.
-    fn owner_of_retry(&self, context: Context, of: JobId) -> Caller {
-        self.job(of).filter(|_| self.is_private() || self.has_captured_env(of)).map_or(context.caller, |old| old.owner)
+    fn owner_of_retry(&self, context: Context, original: JobId) -> Caller {
+        self.job(original)
+            .filter(|_| self.is_private() || self.has_captured_env(original))
+            .map_or(context.caller, |old| old.owner)
     }
 
     /// The outcome of a retry request whose new job already exists or was removed; `None` if the request is new.
-    pub(super) fn known_retry(&self, context: Context, id: JobId, of: JobId) -> Option<Result> {
+    pub(super) fn known_retry(&self, context: Context, id: JobId, original: JobId) -> Option<Result> {
         if let Some(existing) = self.job(id) {
-            let same = existing.owner == self.owner_of_retry(context, of) && existing.retry_of.as_deref() == Some(&of);
+            let same = existing.owner == self.owner_of_retry(context, original)
+                && existing.retry_of.as_deref() == Some(&original);
             return Some(if same {
                 Ok(Outcome::Submitted { job: id, existing: true })
             } else {
@@ -56,17 +59,23 @@ impl State {
 
     /// Creates a job that runs an ended one again, with the same spec unless there is a new one. It belongs to the same
     /// pipeline and is not held.
-    pub(super) fn run_again(&mut self, context: Context, id: JobId, of: JobId, new_spec: Option<&JobSpec>) -> Result {
-        let old = self.known_job(of)?;
-        if let Some((array, _)) = self.task(of) {
+    pub(super) fn rerun_job(
+        &mut self,
+        context: Context,
+        id: JobId,
+        original: JobId,
+        new_spec: Option<&JobSpec>,
+    ) -> Result {
+        let old = self.known_job(original)?;
+        if let Some((array, _)) = self.task(original) {
             check(false, "job", &format!("a whole job, not a task: retry {array} to rerun its unsuccessful tasks"))?;
         }
 
-        let mut retry = self.submission(old).ok_or(Refusal::UnknownJob { job: of })?;
+        let mut retry = self.submission(old).ok_or(Refusal::UnknownJob { job: original })?;
         retry.job.spec = new_spec.cloned().unwrap_or(retry.job.spec);
-        let owner = self.owner_of_retry(context, of);
+        let owner = self.owner_of_retry(context, original);
         check(owner == context.caller || !self.is_revoked(owner), "job", "a job whose owner is not revoked")?;
-        let job = Job { owner, retry_of: Some(Box::new(of)), ..self.pending_job(context, id, old.digest) };
+        let job = Job { owner, retry_of: Some(Box::new(original)), ..self.pending_job(context, id, old.digest) };
 
         check(retry.attended.as_ref().is_none_or(|mode| !mode.input), "job", "a job whose input can be repeated")?;
         check(
@@ -82,8 +91,8 @@ impl State {
         }
         self.check_queued_bytes(&retry.job.spec)?;
 
-        retry.needs = self.retried_needs(of, retry.needs)?;
-        retry.files = self.retried_files(of);
+        retry.needs = self.retried_dependencies(original, retry.needs)?;
+        retry.files = self.retried_files(original);
         if let Some(files) = &retry.files {
             self.check_files(files, retry.pipeline, retry.needs.as_ref())?;
         }
@@ -92,9 +101,9 @@ impl State {
             retry.queuing = Queuing { queue: retry.queuing.queue, limits: retry.queuing.limits, ..Queuing::default() };
         }
 
-        match self.terms(of) {
+        match self.terms(original) {
             Some(&Terms { priority, .. }) => {
-                let array = retry.tasks.take().map(|tasks| self.retried_array(id, of, tasks));
+                let array = retry.tasks.take().map(|tasks| self.retried_array(id, original, tasks));
                 self.insert_submission(job, retry, array, priority);
             }
             None => self.insert_job(job, &retry.job.spec, self.plain_terms(id, owner)),
@@ -106,22 +115,22 @@ impl State {
     }
 
     /// The dependencies of a retry: the newest retry of each upstream job of the old job.
-    fn retried_needs(&self, of: JobId, old: Option<Needs>) -> Result<Option<Needs>> {
-        let terms = self.terms(of).filter(|terms| terms.has_ancestry());
-        let Some((old, Dependent { open, failed, .. })) = old.zip(terms.and_then(Terms::dependent)) else {
+    fn retried_dependencies(&self, original: JobId, old: Option<Needs>) -> Result<Option<Needs>> {
+        let options = self.terms(original).filter(|options| options.has_ancestry());
+        let Some((old, Dependent { open, failed, .. })) = old.zip(options.and_then(Terms::dependent)) else {
             // A job from a lower feature level records only the upstream job that caused it to be skipped.
-            let failed = self.skipped_for(of).filter(|_| self.feature_level() >= ANCESTRY_LEVEL);
+            let failed = self.skipped_for(original).filter(|_| self.feature_level() >= ANCESTRY_LEVEL);
             let failed = failed.map(|failed| self.known_job(failed)).transpose()?;
             return Ok(failed.map(|failed| Needs { jobs: vec![failed.id], ..Needs::default() }));
         };
 
         let mut jobs = Vec::new();
-        for earlier in old.jobs.iter().map(|earlier| self.newest_retry(*earlier)) {
-            match self.known_job(earlier) {
-                Ok(_) => jobs.push(earlier),
+        for upstream in old.jobs.iter().map(|upstream| self.newest_retry(*upstream)) {
+            match self.known_job(upstream) {
+                Ok(_) => jobs.push(upstream),
                 // The upstream job was removed, but is known to have succeeded.
                 Err(_) if open == 0 && failed.is_none() => {}
-                Err(_) => return Err(Refusal::JobRemoved { job: earlier }),
+                Err(_) => return Err(Refusal::JobRemoved { job: upstream }),
             }
         }
 
@@ -131,23 +140,25 @@ impl State {
     }
 
     /// The array of a retry, with the entries and the successes of the old one.
-    fn retried_array(&mut self, id: JobId, of: JobId, tasks: TaskSet) -> Array {
-        let mut array = Array { entries: self.array(of).and_then(|old| old.entries), ..Array::new(id, tasks) };
-        self.copy_entries(of, id);
-        self.resume_array(&mut array, of);
+    fn retried_array(&mut self, id: JobId, original: JobId, tasks: TaskSet) -> Array {
+        let mut array = Array { entries: self.array(original).and_then(|old| old.entries), ..Array::new(id, tasks) };
+        self.copy_entries(original, id);
+        self.resume_array(&mut array, original);
         array
     }
 
-    /// Copies the successes of the ended array `of`, so that those tasks are skipped. Tasks whose outputs are lost run
-    /// again. If all tasks succeeded and nothing is lost, all run again. Returns false unless `of` is an ended array
+    /// Copies the successes of the ended array `original`, so that those tasks are skipped. Tasks whose outputs are lost run
+    /// again. If all tasks succeeded and nothing is lost, all run again. Returns false unless `original` is an ended array
     /// with the same task numbers.
-    pub(super) fn resume_array(&mut self, array: &mut Array, of: JobId) -> bool {
-        let has_ended = self.job(of).is_some_and(|job| job.state.is_terminal());
-        let Some(old) = self.array(of).filter(|old| has_ended && old.numbers == array.numbers) else { return false };
+    pub(super) fn resume_array(&mut self, array: &mut Array, original: JobId) -> bool {
+        let has_ended = self.job(original).is_some_and(|job| job.state.is_terminal());
+        let Some(old) = self.array(original).filter(|old| has_ended && old.numbers == array.numbers) else {
+            return false;
+        };
 
-        let lost: Vec<_> = self.outputs_to_remake(of).filter_map(|output| old.position(output.task?)).collect();
+        let lost: Vec<_> = self.outputs_to_remake(original).filter_map(|output| old.position(output.task?)).collect();
         if old.tasks.succeeded < old.tasks.all || !lost.is_empty() {
-            array.tasks.succeeded = self.copy_successes(of, array.job);
+            array.tasks.succeeded = self.copy_successes(original, array.job);
         }
 
         for position in lost {
@@ -157,7 +168,7 @@ impl State {
             }
         }
 
-        array.next = self.next_open(array, 0);
+        array.next = self.next_open_task(array, 0);
         true
     }
 }

@@ -92,9 +92,9 @@ impl State {
         if self.feature_level() >= TEAMS_LEVEL {
             self.record_tenant(on.worker, tenant);
         }
-        self.made_worker_active(on.worker, 1);
+        self.record_worker_activity(on.worker, 1);
 
-        let given = self.note_secrets(context, &job, spec, assigned, on.worker);
+        let secrets = self.record_secret_uses(context, &job, spec, assigned, on.worker);
         self.put_attempt(Attempt {
             id: assigned,
             worker: on.worker,
@@ -110,7 +110,7 @@ impl State {
 
         self.update_job(job);
         self.emit(&Event::JobScheduled { job: id, attempt, worker: on.worker });
-        for (name, version) in given {
+        for (name, version) in secrets {
             self.emit(&Event::SecretUsed { job: id, attempt, worker: on.worker, name, version });
         }
         assigned
@@ -138,8 +138,8 @@ impl State {
     /// Checks that no limit of the job is reached. `needed` is the job's largest footprint on any of its workers. A job
     /// with limits is not assigned ahead, because it would count against them before it runs.
     pub(super) fn check_limits(&self, job: &Job, needed: Capacity, check: CapacityCheck) -> Result<()> {
-        let terms = self.terms(job.id);
-        let bounds = || self.bounds_on(job.owner, terms, move || needed);
+        let options = self.terms(job.id);
+        let bounds = || self.bounds_on(job.owner, options, move || needed);
         if check == CapacityCheck::Total && self.is_exclusive(job.id) {
             return Err(out_of_date("an exclusive job is not assigned ahead"));
         }
@@ -147,7 +147,7 @@ impl State {
             return Err(out_of_date("a job with limits is not assigned ahead"));
         }
 
-        match self.first_of(bounds(), terms, |_, free| free) {
+        match self.first_of(bounds(), options, |_, free| free) {
             Some(full) if full.measure == Measure::Jobs => {
                 Err(out_of_date(&format!("{} of {} jobs of limit {} run", full.running, full.most, full.name)))
             }
@@ -168,7 +168,7 @@ impl State {
             return Err(Refusal::StaleSession { session: on.session });
         }
 
-        let spent = self.made_worker(on.worker).is_some_and(|made| !made.takes_jobs());
+        let spent = self.made_worker(on.worker).is_some_and(|provisioned| !provisioned.takes_jobs());
         if spent || !worker.takes_jobs() || self.is_revoked(Caller::Agent(on.worker)) {
             return Err(out_of_date("the worker takes no jobs"));
         }
@@ -198,7 +198,7 @@ impl State {
         let (Some(victim), Some(spec)) = (self.job(id.job), self.spec(id.job)) else {
             return Err(Refusal::UnknownJob { job: id.job });
         };
-        let (Some(job), Some(wanted)) = (self.job(for_job), self.spec(for_job)) else {
+        let (Some(job), Some(preempting_spec)) = (self.job(for_job), self.spec(for_job)) else {
             return Err(Refusal::UnknownJob { job: for_job });
         };
 
@@ -211,7 +211,7 @@ impl State {
         if job.state != JobState::Pending || self.hold(job).is_some() {
             return Err(out_of_date("the preempting job is not pending"));
         }
-        if wanted.priority <= spec.priority {
+        if preempting_spec.priority <= spec.priority {
             return Err(out_of_date("its priority is not lower"));
         }
         if !self.may_be_preempted(victim, &spec) {

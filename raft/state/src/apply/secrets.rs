@@ -89,10 +89,10 @@ impl State {
     /// If a secret does not exist or is for other users. The error names the first one.
     pub fn check_secrets(&self, spec: &JobSpec, owner: Caller) -> Result<()> {
         let named = spec.extras.iter().flat_map(|extras| &extras.secrets).enumerate();
-        for (at, secret) in named {
+        for (index, secret) in named {
             if self.secret_named(&secret.name).is_none() {
                 let expected = format!("the name of a secret, and there is none named {:?}", secret.name);
-                return Err(Refusal::Invalid { field: format!("secrets[{at}].name"), expected });
+                return Err(Refusal::Invalid { field: format!("secrets[{index}].name"), expected });
             }
         }
         self.check_secret_users(spec, owner)
@@ -134,7 +134,7 @@ impl State {
     }
 
     /// Records the name and version of each secret that an attempt is given, and returns them.
-    pub(super) fn note_secrets(
+    pub(super) fn record_secret_uses(
         &mut self,
         context: Context,
         job: &Job,
@@ -155,7 +155,7 @@ impl State {
         let secrets: BTreeSet<_> = known.map(|secret| (secret.name.clone(), secret.version)).collect();
         let secrets: Vec<_> = secrets.into_iter().collect();
         if !secrets.is_empty() {
-            let used = SecretUse { attempt, worker, owner: job.owner, at: self.stamp(), secrets: secrets.clone() };
+            let used = SecretUse { attempt, worker, owner: job.owner, index: self.stamp(), secrets: secrets.clone() };
             self.put_secret_use((context.index, context.offset), used);
         }
         secrets

@@ -21,7 +21,7 @@ use crate::model::{
 use crate::state::State;
 
 /// Maximum number of adopted, and of dead, attempts in one [`OpenSession`].
-const MAX_NAMED: usize = 10_000;
+const MAX_REPORTED_ATTEMPTS: usize = 10_000;
 /// Number of past sessions that a worker's row keeps.
 const PAST_SESSIONS: usize = 16;
 /// Maximum number of parts that one attempt's log is recorded in.
@@ -39,8 +39,8 @@ impl State {
     pub(super) fn open_session(&mut self, open: &OpenSession) -> Result {
         let SessionRef { worker: id, session } = open.on;
         validate::agent(&open.info)?;
-        check(open.adopted.len() <= MAX_NAMED, "adopted", "at most 10,000")?;
-        check(open.dead.len() <= MAX_NAMED, "dead", "at most 10,000")?;
+        check(open.adopted.len() <= MAX_REPORTED_ATTEMPTS, "adopted", "at most 10,000")?;
+        check(open.dead.len() <= MAX_REPORTED_ATTEMPTS, "dead", "at most 10,000")?;
 
         let known = self.worker(id);
         if let Some(worker) = known {
@@ -50,20 +50,20 @@ impl State {
                 return Err(Refusal::StaleSession { session });
             }
             if worker.session == session {
-                return Ok(self.owned_by(open.on));
+                return Ok(self.session_opened(open.on));
             }
         }
 
         // Replace the session. Losing the old one counts as a flap of the worker.
-        let lost_since = known.filter(|worker| self.is_lost(worker, open)).map(|worker| worker.opened_at);
-        let mut worker = self.succeed(known, open);
+        let lost_since = known.filter(|worker| self.is_session_lost(worker, open)).map(|worker| worker.opened_at);
+        let mut worker = self.worker_for_new_session(known, open);
         let now = self.stamp();
         let policy = self.set_aside_policy();
         let set_aside = lost_since.and_then(|began| worker.lose(Loss::Session, began, now, policy));
         self.put_worker(worker);
         self.record_delivery(id);
         self.emit(&Event::WorkerRegistered { worker: id, session });
-        self.tell_set_aside(id, set_aside);
+        self.emit_set_aside(id, set_aside);
 
         for adopted in &open.adopted {
             let attempt = self.known_attempt(*adopted).ok();
@@ -74,15 +74,15 @@ impl State {
             self.put_attempt(attempt);
         }
         for dead in &open.dead {
-            self.free_dead(*dead, open.on);
+            self.end_dead_attempt(*dead, open.on);
         }
-        Ok(self.owned_by(open.on))
+        Ok(self.session_opened(open.on))
     }
 
     /// Whether the worker's current session counts as lost now that another one opens. It does not count if the session
     /// was closed, if its agent had announced its end, or if the session had live attempts and the new session adopts
     /// all of them.
-    fn is_lost(&self, worker: &Worker, open: &OpenSession) -> bool {
+    fn is_session_lost(&self, worker: &Worker, open: &OpenSession) -> bool {
         let closed = matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated);
         let adopted: BTreeSet<_> = open.adopted.iter().collect();
         let own = self.live_attempts(worker.id).filter(|attempt| attempt.session == worker.session);
@@ -93,7 +93,7 @@ impl State {
 
     /// Ends an attempt that the new session reports dead. Ignored if the attempt now belongs to the new session,
     /// because it was also adopted, or if it belongs to another worker.
-    fn free_dead(&mut self, dead: AttemptRef, by: SessionRef) {
+    fn end_dead_attempt(&mut self, dead: AttemptRef, by: SessionRef) {
         let attempt = self.known_attempt(dead).ok();
         let of_an_older_session =
             |attempt: &&Attempt| attempt.is_live() && attempt.worker == by.worker && attempt.session != by.session;
@@ -110,7 +110,7 @@ impl State {
     }
 
     /// The worker's row for its new session. The capacity that live attempts hold stays reserved.
-    fn succeed(&self, known: Option<&Worker>, open: &OpenSession) -> Worker {
+    fn worker_for_new_session(&self, known: Option<&Worker>, open: &OpenSession) -> Worker {
         let info = open.info.clone();
         let mut past_sessions = known.map_or_else(Vec::new, |worker| worker.past_sessions.clone());
         // The state may not know the previous session that the agent names: its `OpenSession` may be lost or still on
@@ -155,7 +155,7 @@ impl State {
         .with(Worker::NEXT_CAPACITY, (capacity != info.capacity).then_some(&info.capacity))
     }
 
-    fn owned_by(&self, on: SessionRef) -> Outcome {
+    fn session_opened(&self, on: SessionRef) -> Outcome {
         let owned = self.live_attempts(on.worker).filter(|attempt| attempt.session == on.session);
         Outcome::SessionOpened { owned: owned.map(|attempt| attempt.id).collect() }
     }
@@ -185,14 +185,14 @@ impl State {
         let mut worker = worker.clone();
         worker.stream = stream;
         worker.gateway = Some(gateway);
-        worker.state = self.attached(&worker);
+        worker.state = self.attached_state(&worker);
         self.put_worker(worker);
         self.emit(&Event::WorkerAttached { worker: on.worker, node: gateway });
         Ok(Outcome::Done)
     }
 
     /// The state of a worker that has a stream.
-    pub(super) fn attached(&self, worker: &Worker) -> WorkerState {
+    pub(super) fn attached_state(&self, worker: &Worker) -> WorkerState {
         match self.live_attempts(worker.id).next() {
             _ if worker.drain.is_some() => WorkerState::Draining,
             None => WorkerState::Ready,
@@ -212,10 +212,10 @@ impl State {
             return Ok(Outcome::Unchanged);
         }
 
-        let had_one = worker.gateway.is_some();
+        let was_attached = worker.gateway.is_some();
         let worker = Worker { stream, ..without_stream(worker.clone()) };
         self.put_worker(worker);
-        if had_one {
+        if was_attached {
             self.emit(&Event::WorkerDetached { worker: on.worker });
         }
         Ok(Outcome::Done)
@@ -241,17 +241,17 @@ impl State {
     pub(super) fn job_started(&mut self, id: AttemptRef, by: SessionRef, part: Option<PlacePart>) -> Result {
         let attempt = match self.owned_attempt(id, by, EndedBy::Result)? {
             Some(attempt) if attempt.started_at.is_none() => attempt.clone(),
-            _ => return self.place_further(id, part),
+            _ => return self.place_log_if_any(id, part),
         };
 
         let part = self.updated_part_if_any(id, part)?;
-        self.begin(attempt);
-        self.put_parts(part);
+        self.record_attempt_start(attempt);
+        self.put_part_if_any(part);
         Ok(Outcome::Done)
     }
 
     /// Records that an attempt's process runs, or ran.
-    fn begin(&mut self, attempt: Attempt) -> Attempt {
+    fn record_attempt_start(&mut self, attempt: Attempt) -> Attempt {
         let now = self.stamp();
         let attempt = Attempt { started_at: Some(now), ..attempt };
         self.put_attempt(attempt.clone());
@@ -272,24 +272,24 @@ impl State {
     /// feature level 3 count this as a fault of the infrastructure.
     pub(super) fn job_declined(&mut self, id: AttemptRef, by: SessionRef, reason: &str) -> Result {
         let message = format!("declined: {}", shorten(reason, MAX_MESSAGE));
-        self.not_started(id, by, Reason::WorkerLost { message })
+        self.end_unstarted_attempt(id, by, Reason::WorkerLost { message })
     }
 
     /// The session has not started the attempt, because its worker lacks something that every job needs.
-    pub(super) fn job_turned_away(&mut self, id: AttemptRef, by: SessionRef) -> Result {
-        self.not_started(id, by, Reason::TakenBack { why: TakenBack::Lacking, exit_code: None, signal: None })
+    pub(super) fn job_rejected(&mut self, id: AttemptRef, by: SessionRef) -> Result {
+        self.end_unstarted_attempt(id, by, Reason::TakenBack { why: TakenBack::Lacking, exit_code: None, signal: None })
     }
 
     /// The session has not started the attempt, because no capacity became free in time or a secret source failed.
-    pub(super) fn job_given_back(&mut self, id: AttemptRef, by: SessionRef, source_error: Option<&str>) -> Result {
+    pub(super) fn job_returned(&mut self, id: AttemptRef, by: SessionRef, source_error: Option<&str>) -> Result {
         let reason = match source_error {
             Some(error) => Reason::SecretUnavailable { message: shorten(error, MAX_MESSAGE) },
             None => Reason::TakenBack { why: TakenBack::NoRoom, exit_code: None, signal: None },
         };
-        self.not_started(id, by, reason)
+        self.end_unstarted_attempt(id, by, reason)
     }
 
-    fn not_started(&mut self, id: AttemptRef, by: SessionRef, reason: Reason) -> Result {
+    fn end_unstarted_attempt(&mut self, id: AttemptRef, by: SessionRef, reason: Reason) -> Result {
         let Some(attempt) = self.owned_attempt(id, by, EndedBy::Declined)? else {
             return Ok(Outcome::Unchanged);
         };
@@ -319,7 +319,7 @@ impl State {
         details: RunDetails,
     ) -> Result {
         let Some(attempt) = self.owned_attempt(id, by, EndedBy::Result)? else {
-            return self.place_further(id, part);
+            return self.place_log_if_any(id, part);
         };
         let mut attempt = attempt.clone();
 
@@ -332,16 +332,18 @@ impl State {
                 Reason::TakenBack { why: attempt.own_take_back().unwrap_or(TakenBack::Drained), exit_code, signal }
             }
             // A lost worker is recorded as such, even if the gang's round had already ended.
-            Reason::WorkerLost { .. } if attempt.taken_back == Some(TakenBack::RoundEnded) => {
-                as_reported(reason, cancelled, self.pending_eviction(&Attempt { taken_back: None, ..attempt.clone() }))?
-            }
-            _ => as_reported(reason, cancelled, self.pending_eviction(&attempt))?,
+            Reason::WorkerLost { .. } if attempt.taken_back == Some(TakenBack::RoundEnded) => reason_to_record(
+                reason,
+                cancelled,
+                self.pending_eviction(&Attempt { taken_back: None, ..attempt.clone() }),
+            )?,
+            _ => reason_to_record(reason, cancelled, self.pending_eviction(&attempt))?,
         };
 
         let part = self.updated_part_if_any(id, part)?;
-        self.put_parts(part);
+        self.put_part_if_any(part);
         if attempt.started_at.is_none() && reason.had_process() {
-            attempt = self.begin(attempt);
+            attempt = self.record_attempt_start(attempt);
         }
         self.end_attempt_with(attempt, EndedBy::Result, reason, Some(log), details);
         Ok(Outcome::Done)
@@ -361,16 +363,16 @@ impl State {
             && self.may_start_elsewhere(live)
         {
             let live = live.clone();
-            let reason = as_reported(reason, false, None)?;
+            let reason = reason_to_record(reason, false, None)?;
             let part = self.updated_part_if_any(*attempt, *part)?;
-            self.put_parts(part);
+            self.put_part_if_any(part);
             self.end_attempt(live, EndedBy::Declined, reason, Some(*log));
             return Ok(Outcome::Done);
         }
 
         let usage = more.get(JobFinished::USAGE)?;
         let reported = more.get(JobFinished::OUTPUTS)?;
-        let (reason, outputs) = self.with_outputs(attempt.job, reason, reported);
+        let (reason, outputs) = self.verify_outputs(attempt.job, reason, reported);
         let was_live = self.attempt(attempt.job, attempt.attempt).is_some_and(Attempt::is_live);
         let details =
             RunDetails { retry_cold: more.has(JobFinished::RETRY_COLD), ran_ms: more.get(JobFinished::RAN_MS)? };
@@ -395,7 +397,7 @@ impl State {
     /// Whether another worker may have what this attempt lacked. Not so for an image, whose containers are all alike.
     fn may_start_elsewhere(&self, attempt: &Attempt) -> bool {
         self.job(attempt.id.job).is_some_and(|job| job.cancel.is_none())
-            && self.made_worker(attempt.worker).is_none_or(|made| made.image.is_none())
+            && self.made_worker(attempt.worker).is_none_or(|provisioned| provisioned.image.is_none())
             && (self.workers.len() > 1 || self.pools.len() > 0)
     }
 
@@ -405,7 +407,7 @@ impl State {
         let attempt =
             self.owned_attempt(id, by, EndedBy::Result)?.filter(|_| !self.has_process_ended(id.job, id.attempt));
         let Some(attempt) = attempt.cloned() else { return Ok(Outcome::Unchanged) };
-        let attempt = if attempt.started_at.is_none() { self.begin(attempt) } else { attempt };
+        let attempt = if attempt.started_at.is_none() { self.record_attempt_start(attempt) } else { attempt };
         self.put_uploading(&attempt);
         Ok(Outcome::Done)
     }
@@ -437,28 +439,28 @@ impl State {
     /// Records where another part of an attempt's log is. The attempt may have ended.
     pub(super) fn place_log(&mut self, id: AttemptRef, part: PlacePart) -> Result {
         self.known_attempt(id)?;
-        match self.placed(id, part)? {
+        match self.updated_part(id, part)? {
             None => Ok(Outcome::Unchanged),
             placed => {
-                self.put_parts(placed);
+                self.put_part_if_any(placed);
                 Ok(Outcome::Done)
             }
         }
     }
 
     /// Records the location of the log from a report that contains nothing else new.
-    fn place_further(&mut self, id: AttemptRef, part: Option<PlacePart>) -> Result {
+    fn place_log_if_any(&mut self, id: AttemptRef, part: Option<PlacePart>) -> Result {
         part.map_or(Ok(Outcome::Unchanged), |part| self.place_log(id, part))
     }
 
-    fn put_parts(&mut self, part: Option<LogPart>) {
+    fn put_part_if_any(&mut self, part: Option<LogPart>) {
         if let Some(part) = part {
             self.put_part(part);
         }
     }
 
     fn updated_part_if_any(&self, id: AttemptRef, place: Option<PlacePart>) -> Result<Option<LogPart>> {
-        place.map_or(Ok(None), |place| self.placed(id, place))
+        place.map_or(Ok(None), |place| self.updated_part(id, place))
     }
 
     /// The changed or new [`LogPart`] that records a placement; `None` if it is already recorded.
@@ -466,7 +468,7 @@ impl State {
     /// The new holder goes last in the list, because the last holder is assumed to have the most of the log. But if the
     /// worker has moved to another gateway, the holder goes first: its report is late, and the current gateway receives
     /// everything that the holder has.
-    fn placed(&self, id: AttemptRef, place: PlacePart) -> Result<Option<LogPart>> {
+    fn updated_part(&self, id: AttemptRef, place: PlacePart) -> Result<Option<LogPart>> {
         if self.member(place.holder).is_none() {
             return Err(Refusal::UnknownNode { node: place.holder });
         }
@@ -513,7 +515,7 @@ pub(super) fn without_stream(worker: Worker) -> Worker {
 
 /// Converts an agent's reason into the one to record, and refuses reasons that only the cluster may give. A cancel that
 /// was never requested means that the agent gave up the attempt, either for an eviction or on its own.
-fn as_reported(reason: &Reason, cancel_requested: bool, eviction: Option<TakenBack>) -> Result<Reason> {
+fn reason_to_record(reason: &Reason, cancel_requested: bool, eviction: Option<TakenBack>) -> Result<Reason> {
     if let Some(eviction) = eviction.filter(|_| !cancel_requested) {
         match reason {
             Reason::Cancelled { exit_code, signal, .. } => {

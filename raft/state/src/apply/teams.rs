@@ -29,7 +29,7 @@ impl State {
             old => check(old.is_some() || self.teams.len() < MAX_TEAMS, "name", "at most 1,000 teams")?,
         }
 
-        self.dismiss_members(name, &team.members);
+        self.remove_members_except(name, &team.members);
         self.teams.put(team_id(name), team, &mut self.dirty);
         Ok(Outcome::Done)
     }
@@ -57,7 +57,7 @@ impl State {
         }
 
         self.delete_limit(Group::Team(name_key(name)), &format!("{PREFIX}{name}"));
-        self.dismiss_members(name, &[]);
+        self.remove_members_except(name, &[]);
         for user in self.profiles.iter().map(|(user, _)| *user).collect::<Vec<_>>() {
             self.drop_default_team(user, name);
         }
@@ -65,10 +65,10 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn dismiss_members(&mut self, team: &str, staying: &[UserId]) {
+    fn remove_members_except(&mut self, team: &str, staying: &[UserId]) {
         let members = self.team(team).map(|team| team.members.clone()).unwrap_or_default();
         for member in members.into_iter().filter(|member| !staying.contains(member)) {
-            self.narrow_view(member);
+            self.record_access_loss(member);
             self.drop_default_team(member, team);
         }
     }
@@ -96,7 +96,7 @@ impl State {
     }
 
     /// Records that a user has lost read access to something, which ends the user's open streams.
-    fn narrow_view(&mut self, user: UserId) {
+    fn record_access_loss(&mut self, user: UserId) {
         self.change_profile(user, |profile| profile.losses = profile.losses.saturating_add(1));
     }
 
@@ -161,7 +161,7 @@ impl State {
         let inherited = inherited.filter(|(_, (successor, _))| *successor == from).map(|(user, (_, at))| (user, at));
         for (user, at) in inherited.chain([(from, self.stamp())]).collect::<Vec<_>>() {
             let earlier = self.profiles.get(&user).and_then(|profile| profile.successor);
-            self.narrow_view(earlier.map_or(from, |(successor, _)| successor));
+            self.record_access_loss(earlier.map_or(from, |(successor, _)| successor));
             self.change_profile(user, |profile| profile.successor = Some((to, at)));
         }
         Ok(Outcome::Done)

@@ -73,11 +73,11 @@ impl State {
                 self.check_team_exists(team)?;
             }
             TokenBinding::User { user, replace } => {
-                let who = self.key_holder(user, replace)?;
-                let role = if matches!(who, Caller::Admin(_)) { Role::Admin } else { Role::User };
+                let party = self.key_holder(user, replace)?;
+                let role = if matches!(party, Caller::Admin(_)) { Role::Admin } else { Role::User };
                 check(create.role == role, "role", &format!("{}, the role of the user", role.as_str()))?;
                 check(create.uses == 1, "uses", "1, because the token is for one user")?;
-                replaced = Some(who).filter(|who| replace && *who != context.caller);
+                replaced = Some(party).filter(|party| replace && *party != context.caller);
             }
         }
 
@@ -137,7 +137,7 @@ impl State {
         }
         self.check_key(used.key)?;
 
-        let issued = self.issue(context, &token, used)?;
+        let issued = self.issue_identity(context, &token, used)?;
         self.put_token_use(&token, TokenUse { nonce: used.nonce, key: used.key, issued });
         let used = token.used.saturating_add(1);
         let used_up_at = (used >= token.uses).then(|| self.stamp());
@@ -147,7 +147,7 @@ impl State {
         }
         self.put_token(Token { used, used_up_at, ..token });
         if let Caller::Agent(worker) = issued {
-            self.made_worker_enrolled(worker);
+            self.record_worker_enrollment(worker);
         }
         Ok(Outcome::Enrolled { issued, cluster })
     }
@@ -170,29 +170,29 @@ impl State {
 
         let first = (key, Caller::Node(0));
         let mut holders = self.indexes.party_keys.range(first..).take_while(|(of, _)| *of == key);
-        match holders.find(|(_, who)| self.is_revoked(*who)) {
+        match holders.find(|(_, party)| self.is_revoked(*party)) {
             Some(&(_, caller)) => Err(Refusal::CallerRevoked { caller }),
             None => Ok(()),
         }
     }
 
-    fn issue(&mut self, context: Context, token: &Token, used: &UseToken) -> Result<Caller> {
+    fn issue_identity(&mut self, context: Context, token: &Token, used: &UseToken) -> Result<Caller> {
         let team = match token.binding() {
             Some(TokenBinding::User { user, replace }) => {
-                let who = self.key_holder(user, replace)?;
+                let party = self.key_holder(user, replace)?;
                 check(!self.is_key_known(used.key), "csr_der", "a request for a new key")?;
                 if replace {
-                    self.revoke_user_keys(context, who, token.id)?;
+                    self.revoke_user_keys(context, party, token.id)?;
                 }
-                self.add_user_key(who, used.key);
-                return Ok(who);
+                self.add_user_key(party, used.key);
+                return Ok(party);
             }
             Some(TokenBinding::Team(team)) => Some(team),
             None => None,
         };
 
         let user = || self.user_of_token(token.id).map_or(UserId(used.id), |named| named.id);
-        let who = match token.role {
+        let party = match token.role {
             Role::Node => return self.issue_node(used).map(Caller::Node),
             // The token of a provisioned worker is valid only for that worker.
             Role::Agent if self.made_worker(WorkerId(token.id.0)).is_some() => Caller::Agent(WorkerId(token.id.0)),
@@ -201,13 +201,13 @@ impl State {
             Role::Admin => Caller::Admin(user()),
         };
 
-        check(used.id != 0 && self.identity(who).is_none(), "id", "an id that is not already in use")?;
-        self.put_identity(Identity::new(who, used.key, self.stamp()).with(Identity::TEAM, &team));
-        Ok(who)
+        check(used.id != 0 && self.identity(party).is_none(), "id", "an id that is not already in use")?;
+        self.put_identity(Identity::new(party, used.key, self.stamp()).with(Identity::TEAM, &team));
+        Ok(party)
     }
 
     fn issue_node(&mut self, used: &UseToken) -> Result<NodeId> {
-        self.admit(&NewNode {
+        self.admit_node(&NewNode {
             key: used.key,
             address: &used.address,
             version: &used.version,

@@ -15,42 +15,42 @@ use crate::state::State;
 impl State {
     /// Checks that a user is enrolled and may get another key, and returns the user's identity.
     pub(super) fn key_holder(&self, user: UserId, replace: bool) -> Result<Caller> {
-        let who = self.person(user).ok_or(Refusal::UnknownPerson { person: user })?;
-        check(!self.is_revoked(who), "user", "a user who is not revoked")?;
+        let holder = self.person(user).ok_or(Refusal::UnknownPerson { person: user })?;
+        check(!self.is_revoked(holder), "user", "a user who is not revoked")?;
         check(
-            replace || self.keys_of(who).count() < MAX_USER_KEYS,
+            replace || self.keys_of(holder).count() < MAX_USER_KEYS,
             "user",
             "a user with fewer than 32 keys, or --replace",
         )?;
-        Ok(who)
+        Ok(holder)
     }
 
-    pub(super) fn add_user_key(&mut self, who: Caller, key: [u8; 32]) {
-        self.user_keys.put(key, UserKey { who, revoked_at: None, more: More::default() }, &mut self.dirty);
+    pub(super) fn add_user_key(&mut self, holder: Caller, key: [u8; 32]) {
+        self.user_keys.put(key, UserKey { who: holder, revoked_at: None, more: More::default() }, &mut self.dirty);
     }
 
     /// Revokes a user's keys, and every credential with which a thief of a key could regain access: the user's API keys,
     /// and all tokens by or for the user except `spared`.
-    pub(super) fn revoke_user_keys(&mut self, context: Context, who: Caller, spared: TokenId) -> Result<()> {
-        for key in self.keys_of(who).collect::<Vec<_>>() {
+    pub(super) fn revoke_user_keys(&mut self, context: Context, holder: Caller, spared: TokenId) -> Result<()> {
+        for key in self.keys_of(holder).collect::<Vec<_>>() {
             self.user_keys.put(
                 key,
-                UserKey { who, revoked_at: Some(self.stamp()), more: More::default() },
+                UserKey { who: holder, revoked_at: Some(self.stamp()), more: More::default() },
                 &mut self.dirty,
             );
         }
 
         let is_for_user = |token: &Token| match token.binding() {
-            Some(TokenBinding::User { user, .. }) => who.user() == Some(user),
+            Some(TokenBinding::User { user, .. }) => holder.user() == Some(user),
             _ => false,
         };
         let tokens =
-            self.tokens().filter(|token| token.id != spared && (token.created_by == who || is_for_user(token)));
+            self.tokens().filter(|token| token.id != spared && (token.created_by == holder || is_for_user(token)));
         for token in tokens.map(|token| token.id).collect::<Vec<_>>() {
             self.revoke_token(context, token)?;
         }
 
-        let api_keys = self.api_keys().filter(|key| key.owner == who && key.revoked_at.is_none());
+        let api_keys = self.api_keys().filter(|key| key.owner == holder && key.revoked_at.is_none());
         for key in api_keys.cloned().collect::<Vec<_>>() {
             self.emit(&Event::KeyRevoked { key: key.id, by: context.caller });
             self.put_api_key(ApiKey { revoked_at: Some(self.stamp()), ..key });

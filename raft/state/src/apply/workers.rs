@@ -20,17 +20,17 @@ const MAX_DEADLINE_MS: u64 = 366 * 24 * 3_600_000;
 impl State {
     /// Drains a worker: it gets no new jobs, even after it reconnects or its agent restarts. Live attempts may run to
     /// their end, or are evicted at once or after a deadline.
-    pub(super) fn drain_worker(&mut self, context: Context, wish: &DrainWorker) -> Result {
-        let in_bounds = wish.deadline_ms.is_none_or(|ms| (1..=MAX_DEADLINE_MS).contains(&ms));
+    pub(super) fn drain_worker(&mut self, context: Context, request: &DrainWorker) -> Result {
+        let in_bounds = request.deadline_ms.is_none_or(|ms| (1..=MAX_DEADLINE_MS).contains(&ms));
         check(in_bounds, "deadline", "1 ms to 366 days")?;
-        let worker = self.serving_worker(wish.worker)?;
-        if worker.drain.is_some_and(|drain| drain.nonce == wish.nonce) {
+        let worker = self.serving_worker(request.worker)?;
+        if worker.drain.is_some_and(|drain| drain.nonce == request.nonce) {
             return Ok(Outcome::Unchanged);
         }
 
         if let Caller::Agent(_) = context.caller {
             // A late request must not drain the agent process that came after the one that sent it.
-            let session = wish.session.unwrap_or_default();
+            let session = request.session.unwrap_or_default();
             if session != worker.session {
                 return Err(Refusal::StaleSession { session });
             }
@@ -41,18 +41,18 @@ impl State {
         }
 
         let at = self.stamp();
-        let deadline = wish.deadline_ms.map(|ms| at.plus(ms));
-        let drain = Drain { nonce: wish.nonce, by: context.caller, at, deadline, requeue: wish.requeue };
+        let deadline = request.deadline_ms.map(|ms| at.plus(ms));
+        let drain = Drain { nonce: request.nonce, by: context.caller, at, deadline, requeue: request.requeue };
         let mut worker = Worker { drain: Some(drain), ..worker.clone() };
         if worker.serves() {
             worker.state = WorkerState::Draining;
         }
         self.put_worker(worker);
 
-        if wish.requeue {
-            self.take_back(wish.worker);
+        if request.requeue {
+            self.evict_all(request.worker);
         }
-        let DrainWorker { worker, requeue, .. } = *wish;
+        let DrainWorker { worker, requeue, .. } = *request;
         self.emit(&Event::WorkerDrained { worker, by: context.caller, deadline, requeue });
         Ok(Outcome::Done)
     }
@@ -73,7 +73,7 @@ impl State {
 
         let worker = Worker { drain: Some(Drain { requeue: true, ..drain }), ..worker.clone() };
         self.put_worker(worker);
-        self.take_back(id);
+        self.evict_all(id);
         self.emit(&Event::WorkerDrainOverdue { worker: id });
         Ok(Outcome::Done)
     }
@@ -94,7 +94,7 @@ impl State {
         let flaps = if set_aside { Flaps::default() } else { worker.flaps.clone() };
         let mut worker = Worker { drain: None, set_aside: None, flaps, ..worker.clone() };
         if worker.state == WorkerState::Draining {
-            worker.state = self.attached(&worker);
+            worker.state = self.attached_state(&worker);
         }
         self.put_worker(worker);
 
@@ -126,7 +126,7 @@ impl State {
     }
 
     /// Emits an event if a flap caused the worker to be set aside.
-    pub(super) fn tell_set_aside(&mut self, worker: WorkerId, set_aside: Option<SetAside>) {
+    pub(super) fn emit_set_aside(&mut self, worker: WorkerId, set_aside: Option<SetAside>) {
         if let Some(SetAside { until, sessions, attempts, .. }) = set_aside {
             self.emit(&Event::WorkerSetAside { worker, until, sessions, attempts });
         }
@@ -136,8 +136,8 @@ impl State {
     /// attempts, unless `force` is set. With `force`, their leases are no longer extended, and the attempts end when
     /// the leases expire.
     pub(super) fn remove_worker(&mut self, context: Context, id: WorkerId, force: bool) -> Result {
-        let who = Caller::Agent(id);
-        let Some(identity) = self.identity(who) else {
+        let agent = Caller::Agent(id);
+        let Some(identity) = self.identity(agent) else {
             return Err(Refusal::UnknownWorker { worker: id });
         };
         if identity.revoked_at.is_some() {
@@ -149,7 +149,7 @@ impl State {
         }
 
         let now = self.stamp();
-        self.revoke(who, now);
+        self.revoke(agent, now);
         if let Some(worker) = self.worker(id) {
             let worker = removed(worker.clone(), live == 0, now);
             self.put_worker(worker);
@@ -162,12 +162,12 @@ impl State {
                 self.end_attempt(attempt, EndedBy::Expiry, reason, None);
             }
         }
-        self.take_back(id);
+        self.evict_all(id);
 
         // The provider deletes a released worker even if it runs jobs. The confirmed exit then ends their attempts.
-        if let Some(made) = self.made_worker(id).filter(|made| !made.is_over()) {
-            let made = MadeWorker { phase: Phase::Released, active_at: now, ..made.clone() };
-            self.put_made(made);
+        if let Some(provisioned) = self.made_worker(id).filter(|provisioned| !provisioned.is_over()) {
+            let provisioned = MadeWorker { phase: Phase::Released, active_at: now, ..provisioned.clone() };
+            self.put_made(provisioned);
         }
         self.emit(&Event::WorkerRemoved { worker: id, by: context.caller, force });
         Ok(Outcome::Done)
@@ -175,11 +175,15 @@ impl State {
 
     /// Evicts all live attempts of a worker: the agent stops them, and their jobs are requeued. Attempts that are only
     /// uploading their outputs may finish, unless the worker is removed and so cannot upload.
-    fn take_back(&mut self, id: WorkerId) {
-        let may_finish =
-            |one: &Attempt| self.has_process_ended(one.id.job, one.id.attempt) && !self.is_revoked(Caller::Agent(id));
-        let live: Vec<Attempt> =
-            self.live_attempts(id).filter(|one| one.taken_back.is_none() && !may_finish(one)).cloned().collect();
+    fn evict_all(&mut self, id: WorkerId) {
+        let may_finish = |attempt: &Attempt| {
+            self.has_process_ended(attempt.id.job, attempt.id.attempt) && !self.is_revoked(Caller::Agent(id))
+        };
+        let live: Vec<Attempt> = self
+            .live_attempts(id)
+            .filter(|attempt| attempt.taken_back.is_none() && !may_finish(attempt))
+            .cloned()
+            .collect();
         for attempt in live {
             let job = attempt.id.job;
             self.put_attempt(Attempt { taken_back: Some(TakenBack::Drained), ..attempt });

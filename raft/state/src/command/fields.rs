@@ -42,7 +42,7 @@ macro_rules! command_fields {
 }
 
 command_fields! {
-    SubmitOnTerms in SubmitOnTerms(it) => it.more, SubmitOnTerms {
+    SubmitOnTerms in SubmitOnTerms(command) => command.more, SubmitOnTerms {
         /// The job is an array of these tasks.
         1, level 3, pub TASKS: TaskSet, named("array");
         /// The job's dependencies.
@@ -75,7 +75,7 @@ command_fields! {
         /// The job is a rollback.
         16, level 6, pub UNDOES: Undoes, large();
     };
-    CreatePipeline in CreatePipeline(it) => it.more, CreatePipeline {
+    CreatePipeline in CreatePipeline(command) => command.more, CreatePipeline {
         /// The pipeline has a file, so its jobs start only after all of them are submitted. The value is the pipeline
         /// that this one retries, if any.
         1, level 3, pub PLANNED: Option<PipelineId>, named("retry_of");
@@ -94,7 +94,7 @@ command_fields! {
         /// The pipeline follows the rules of [`crate::needs::ROLLBACK_LEVEL`].
         9, level 6, pub ROLLBACK_RULES: ();
     };
-    JobFinished in JobFinished(it) => it.more, JobFinished {
+    JobFinished in JobFinished(command) => command.more, JobFinished {
         1, level 4, pub USAGE: AttemptUsage;
         /// The bundle of the attempt's outputs. It is recorded if the attempt ends the job.
         2, level 4, pub OUTPUTS: Digest;
@@ -108,7 +108,7 @@ command_fields! {
         /// How long the attempt has run, as its agent has measured it.
         6, level 5, pub RAN_MS: u64;
     };
-    PutSchedule in PutSchedule(it) => it.more, PutSchedule {
+    PutSchedule in PutSchedule(command) => command.more, PutSchedule {
         /// The majority's wall-clock time, from which `next` was computed.
         1, level 4, pub NOW: WallTime;
         /// The longest expected time without a success, in milliseconds.
@@ -119,11 +119,11 @@ command_fields! {
         /// As [`PutTemplate::CURRENT_DIALECT`].
         5, level 5, pub CURRENT_DIALECT: ();
     };
-    PutLimit in PutLimit(it) => it.more, PutLimit {
+    PutLimit in PutLimit(command) => command.more, PutLimit {
         /// The resource bounds to change. `None`: unlimited.
         1, level 5, pub RESOURCES: BTreeMap<Measure, Option<u64>>;
     };
-    PutTemplate in PutTemplate(it) => it.more, PutTemplate {
+    PutTemplate in PutTemplate(command) => command.more, PutTemplate {
         1, level 5, pub TEAM: String;
         /// See [`crate::template::TemplateVersion::CURRENT_DIALECT`].
         2, level 5, pub CURRENT_DIALECT: ();
@@ -136,7 +136,7 @@ command_fields! {
         /// For [`Command::AddBundle`]: the user who uploaded the bundle.
         1, level 5, pub UPLOADER: UserId;
     };
-    PauseSchedule in PauseSchedule(it) => it.more, PauseSchedule {
+    PauseSchedule in PauseSchedule(command) => command.more, PauseSchedule {
         /// As [`PutSchedule::NOW`].
         1, level 4, pub NOW: WallTime;
     };
@@ -161,7 +161,7 @@ command_fields! {
         /// For [`Command::JobGivenBack`]: which secret could not be read from its source, and why.
         1, level 4, pub SOURCE_ERROR: String;
     };
-    CreateKey in CreateKey(it) => it.more, CreateKey {
+    CreateKey in CreateKey(command) => command.more, CreateKey {
         /// The API key that authenticated the request.
         1, level 5, pub PARENT: KeyId;
     };
@@ -188,7 +188,7 @@ command_fields! {
         /// For [`Command::ReachTime`]: the stamp steps forward to this time ([`crate::ClockWatch`]).
         1, level 6, pub STEP_TO: Millis;
     };
-    Pool in PutPool(it) => it.more;
+    Pool in PutPool(command) => command.more;
     MadeWorker in WorkerStep { more, .. } => more;
 }
 

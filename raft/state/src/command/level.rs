@@ -49,17 +49,17 @@ impl Command {
 
     fn variant_level(&self) -> u32 {
         match self {
-            Self::CreateToken(create) => role(create.role),
-            Self::UseToken(used) => role(used.role),
-            Self::SubmitJob(submission) => spec(&submission.spec),
+            Self::CreateToken(create) => role_level(create.role),
+            Self::UseToken(used) => role_level(used.role),
+            Self::SubmitJob(submission) => spec_level(&submission.spec),
             Self::SubmitOnTerms(submission) if has_pattern(submission) => PATTERNS_LEVEL,
             Self::SubmitOnTerms(submission) if has_exclusions(submission) => EXCLUSIONS_LEVEL,
             Self::SubmitOnTerms(submission) if has_entries_with_gaps(submission) => 4,
-            Self::SubmitOnTerms(submission) => spec(&submission.job.spec).max(2),
-            Self::StartJob(start) => start.spec.as_ref().map_or(2, |changed| spec(changed).max(2)),
+            Self::SubmitOnTerms(submission) => spec_level(&submission.job.spec).max(2),
+            Self::StartJob(start) => start.spec.as_ref().map_or(2, |changed| spec_level(changed).max(2)),
             Self::PutLimit(put) if put.name == EACH_USER => EACH_USER_LEVEL,
             Self::RemoveLimit(limit) if limit.name == EACH_USER => EACH_USER_LEVEL,
-            Self::JobResult { reason, .. } => self::reason(reason),
+            Self::JobResult { reason, .. } => reason_level(reason),
             Self::Init(_)
             | Self::NodeHello(_)
             | Self::RemoveNode { .. }
@@ -128,7 +128,7 @@ impl Command {
             | Self::Fired(_)
             | Self::PutTemplate(_)
             | Self::RemoveTemplate(_) => 3,
-            Self::JobFinished(finished) => reason(&finished.reason).max(3),
+            Self::JobFinished(finished) => reason_level(&finished.reason).max(3),
             Self::Access(command) => command.feature_level(),
             Self::Retention(_) => crate::model::retention::RETENTION_LEVEL,
             Self::ReachTime { .. }
@@ -150,7 +150,7 @@ impl Command {
 
 /// The feature level of a spec. A leader of level 1 ignores an image, an array and dependencies: it would run the
 /// command only once, immediately and directly on the host. Nodes below level 3 refuse names of hex digits.
-fn spec(spec: &JobSpec) -> u32 {
+fn spec_level(spec: &JobSpec) -> u32 {
     if spec.name.as_ref().is_some_and(|name| name.bytes().all(|byte| byte.is_ascii_hexdigit())) {
         return 3;
     }
@@ -179,7 +179,7 @@ fn has_exclusions(submission: &SubmitOnTerms) -> bool {
     matches!(submission.more.get(SubmitOnTerms::FILES), Ok(Some(files)) if files.has_exclusions())
 }
 
-fn role(role: Role) -> u32 {
+fn role_level(role: Role) -> u32 {
     match role {
         Role::Node | Role::Agent | Role::User | Role::Admin => 1,
     }
@@ -190,8 +190,8 @@ impl Reason {
     #[must_use]
     pub fn at_level(self, level: u32) -> Self {
         match self {
-            Self::ExitedAfterKill { code } if level < reason(&self) => Self::Exited { code },
-            Self::CouldNotStart { cause: StartFailure::Declined, message } if level < reason(&self) => {
+            Self::ExitedAfterKill { code } if level < reason_level(&self) => Self::Exited { code },
+            Self::CouldNotStart { cause: StartFailure::Declined, message } if level < reason_level(&self) => {
                 Self::CouldNotStart { cause: StartFailure::Other, message }
             }
             other => other,
@@ -199,7 +199,7 @@ impl Reason {
     }
 }
 
-fn reason(reason: &Reason) -> u32 {
+fn reason_level(reason: &Reason) -> u32 {
     match reason {
         Reason::Exited { .. }
         | Reason::Signaled { .. }

@@ -83,8 +83,8 @@ pub(crate) fn stored_body(body: &Body, field: &str) -> Result<(), Invalid> {
 /// If the text is too long or has control characters other than line breaks and tabs.
 pub fn description(text: Option<&str>) -> Result<(), Invalid> {
     let plain = |text: &str| text.chars().all(|char| !char.is_control() || char == '\n' || char == '\t');
-    let good = text.is_none_or(|text| (1..=1_024).contains(&text.len()) && plain(text));
-    check(good, "description", "1 to 1,024 bytes without control characters except line breaks")
+    let is_valid = text.is_none_or(|text| (1..=1_024).contains(&text.len()) && plain(text));
+    check(is_valid, "description", "1 to 1,024 bytes without control characters except line breaks")
 }
 
 /// Checks the key of a warm job, and the time limit of its set-up.
@@ -119,8 +119,8 @@ pub fn pipeline(create: &CreatePipeline) -> Result<(), Invalid> {
 }
 
 fn idempotency_key(key: Option<&str>) -> Result<(), Invalid> {
-    let good = key.is_none_or(|key| plain_text(key, MAX_NAME));
-    check(good, "idempotency_key", "1 to 128 bytes without control characters")
+    let is_valid = key.is_none_or(|key| plain_text(key, MAX_NAME));
+    check(is_valid, "idempotency_key", "1 to 128 bytes without control characters")
 }
 
 /// Checks a spec, except the contents of its body (see [`execution`]).
@@ -216,8 +216,8 @@ fn retry(retry: &Retry) -> Result<(), Invalid> {
     }
 
     check(retry.exit_codes.len() <= 64, "retry.exit_codes", "at most 64")?;
-    for (at, code) in retry.exit_codes.iter().enumerate() {
-        check((1..=255).contains(code), &format!("retry.exit_codes[{at}]"), "1 to 255 (0 is success)")?;
+    for (index, code) in retry.exit_codes.iter().enumerate() {
+        check((1..=255).contains(code), &format!("retry.exit_codes[{index}]"), "1 to 255 (0 is success)")?;
     }
 
     check(retry.backoff_initial_ms <= DAY_MS, "retry.backoff_initial", "at most 24 h")?;
@@ -231,18 +231,22 @@ fn extras(extras: &Extras) -> Result<(), Invalid> {
     check(extras.depends_on.len() <= 64, "depends_on", "at most 64")?;
     check(extras.secrets.len() <= 16, "secrets", "at most 16")?;
 
-    for (at, constraint) in extras.constraints.iter().enumerate() {
-        self::constraint(constraint, &format!("constraints[{at}]"))?;
+    for (index, constraint) in extras.constraints.iter().enumerate() {
+        self::constraint(constraint, &format!("constraints[{index}]"))?;
     }
-    for (at, preference) in extras.preferences.iter().enumerate() {
-        constraint(&preference.constraint, &format!("preferences[{at}]"))?;
+    for (index, preference) in extras.preferences.iter().enumerate() {
+        constraint(&preference.constraint, &format!("preferences[{index}]"))?;
     }
 
-    for (at, secret) in extras.secrets.iter().enumerate() {
-        secret_name(&secret.name, &format!("secrets[{at}].name"))?;
+    for (index, secret) in extras.secrets.iter().enumerate() {
+        secret_name(&secret.name, &format!("secrets[{index}].name"))?;
         let env = secret.env.as_ref().is_none_or(|env| plain_text(env, MAX_NAME) && !env.contains('='));
-        check(env, &format!("secrets[{at}].env"), "a variable's name of 1 to 128 bytes")?;
-        check(env_once(&extras.secrets[..at], secret), &format!("secrets[{at}]"), "each name and each variable once")?;
+        check(env, &format!("secrets[{index}].env"), "a variable's name of 1 to 128 bytes")?;
+        check(
+            is_unique_secret(&extras.secrets[..index], secret),
+            &format!("secrets[{index}]"),
+            "each name and each variable once",
+        )?;
     }
 
     check(extras.array.as_ref().is_none_or(|array| array.count > 0), "array.count", "at least 1")?;
@@ -252,7 +256,7 @@ fn extras(extras: &Extras) -> Result<(), Invalid> {
 
 /// Whether `secret` conflicts with none of the entries before it: each variable is set once, and each secret is given
 /// on stdin at most once. A secret may be given in both ways.
-fn env_once(before: &[SecretRef], secret: &SecretRef) -> bool {
+fn is_unique_secret(before: &[SecretRef], secret: &SecretRef) -> bool {
     !before.iter().any(|other| match &secret.env {
         Some(env) => other.env.as_ref() == Some(env),
         None => other.env.is_none() && other.name == secret.name,
@@ -266,8 +270,8 @@ fn env_once(before: &[SecretRef], secret: &SecretRef) -> bool {
 /// If the text is not a valid name. `field` is its path.
 pub fn secret_name(name: &str, field: &str) -> Result<(), Invalid> {
     let known = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-/".contains(&byte);
-    let good = (1..=MAX_NAME).contains(&name.len()) && name.bytes().all(known);
-    check(good, field, "1 to 128 letters, digits, _, ., - or /")
+    let is_valid = (1..=MAX_NAME).contains(&name.len()) && name.bytes().all(known);
+    check(is_valid, field, "1 to 128 letters, digits, _, ., - or /")
 }
 
 fn constraint(constraint: &Constraint, field: &str) -> Result<(), Invalid> {
@@ -319,11 +323,11 @@ pub fn variables(execution: &Execution, resources: &Resources, extras: &Extras) 
     for name in execution.env.keys() {
         check(!taken(name), &format!("env.{}", shorten(name, MAX_NAME)), TAKEN)?;
     }
-    for (at, secret) in extras.secrets.iter().enumerate() {
+    for (index, secret) in extras.secrets.iter().enumerate() {
         let Some(name) = &secret.env else { continue };
-        check(!taken(name), &format!("secrets[{at}].env"), TAKEN)?;
+        check(!taken(name), &format!("secrets[{index}].env"), TAKEN)?;
         let once = !execution.env.contains_key(name);
-        check(once, &format!("secrets[{at}].env"), "a name that env does not give a value as well")?;
+        check(once, &format!("secrets[{index}].env"), "a name that env does not give a value as well")?;
     }
     Ok(())
 }
@@ -337,15 +341,15 @@ pub fn supported(spec: &JobSpec) -> Result<(), Invalid> {
     let Some(extras) = &spec.extras else {
         return Ok(());
     };
-    const LATER: &str = "nothing: this version does not support it yet";
-    check(extras.depends_on.is_empty(), "depends_on", LATER)?;
-    check(extras.array.is_none(), "array", LATER)?;
+    const UNSUPPORTED: &str = "nothing: this version does not support it yet";
+    check(extras.depends_on.is_empty(), "depends_on", UNSUPPORTED)?;
+    check(extras.array.is_none(), "array", UNSUPPORTED)?;
 
-    for (at, constraint) in extras.constraints.iter().enumerate() {
-        crate::model::fit::understood(constraint, &format!("constraints[{at}]"))?;
+    for (index, constraint) in extras.constraints.iter().enumerate() {
+        crate::model::fit::understood(constraint, &format!("constraints[{index}]"))?;
     }
-    for (at, preference) in extras.preferences.iter().enumerate() {
-        crate::model::fit::understood_preference(preference, &format!("preferences[{at}]"))?;
+    for (index, preference) in extras.preferences.iter().enumerate() {
+        crate::model::fit::understood_preference(preference, &format!("preferences[{index}]"))?;
     }
     Ok(())
 }
