@@ -264,7 +264,8 @@ pub(crate) fn or_placeholder(text: &str, absent: &str) -> String {
 pub(crate) mod tests {
     use super::*;
 
-    /// At the time 1,000: a running, a failed and a held job, one that `squeue` has forgotten, and an array with one running task.
+    /// At the time 1,000: a running, a failed and a held job, one that `squeue` has forgotten, and an array with one
+    /// running task.
     pub(crate) fn examples() -> Vec<Row> {
         let job = |number, name: &str, state| Row {
             number,

@@ -273,7 +273,8 @@ pub struct Query {
 }
 
 impl Query {
-    /// Parses the arguments of `sacct`. `format` replaces the default format. `read_time` parses times like `now-2days`.
+    /// Parses the arguments of `sacct`. `format` replaces the default format. `read_time` parses times like
+    /// `now-2days`.
     ///
     /// # Errors
     /// If an argument is invalid.

@@ -24,8 +24,8 @@ impl State {
         self.counts().jobs() * JOB_BYTES + other_rows * ROW_BYTES + self.indexes.entry_bytes + tombstone_bytes
     }
 
-    /// Whether the command would add a job or a pipeline that the cluster has not accepted yet. These count as accepted:
-    /// a repeated request, the jobs of a pipeline file whose pipeline exists, and the due run of a schedule.
+    /// Whether the command would add a job or a pipeline that the cluster has not accepted yet. These count as
+    /// accepted: a repeated request, the jobs of a pipeline file whose pipeline exists, and the due run of a schedule.
     #[must_use]
     pub fn adds_work(&self, Envelope { caller, command }: &Envelope) -> bool {
         let (id, is_new) = match command {

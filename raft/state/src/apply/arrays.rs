@@ -184,7 +184,8 @@ impl State {
         all
     }
 
-    /// Stops an array that has unfinished tasks: no new task starts, and [`State::cancel_tasks`] cancels the started ones.
+    /// Stops an array that has unfinished tasks: no new task starts, and [`State::cancel_tasks`] cancels the started
+    /// ones.
     pub(super) fn stop_array(&mut self, id: JobId) {
         if let Some(array) = self.array(id).filter(|array| array.tasks.busy() > 0).cloned() {
             self.change_array(Array { stopped: true, ..array });

@@ -1,8 +1,8 @@
 //! Authorization: which caller may propose which command.
 //!
-//! [`required_right`] gives the roles for each command, and the object that a user's command changes. Administrators may change
-//! every object. For users, [`State::check_owner`] decides by the cluster's [`Rights`]. [`State::check_user`] adds the
-//! rules of teams and of private rights.
+//! [`required_right`] gives the roles for each command, and the object that a user's command changes. Administrators
+//! may change every object. For users, [`State::check_owner`] decides by the cluster's [`Rights`].
+//! [`State::check_user`] adds the rules of teams and of private rights.
 
 use std::{fmt::Display, iter};
 
@@ -372,7 +372,8 @@ impl State {
                     None => Ok(()),
                 }
             }
-            // An administrator's API key with user scope passes this arm, and is refused below unless rights are shared.
+            // An administrator's API key with user scope passes this arm, and is refused below unless rights are
+            // shared.
             Owned::Limit(name)
                 if matches!(
                     (caller, Group::of_limit(name)),

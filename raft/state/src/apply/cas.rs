@@ -118,8 +118,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Releases the workers that were ordered up to `retired_at` and have not enrolled, so that their pools replace them.
-    /// Their tokens may name a CA that no longer works, so their agents would fail, and with them their jobs.
+    /// Releases the workers that were ordered up to `retired_at` and have not enrolled, so that their pools replace
+    /// them. Their tokens may name a CA that no longer works, so their agents would fail, and with them their jobs.
     fn release_unenrolled_workers(&mut self, retired_at: Millis) -> Result<()> {
         let unenrolled =
             self.made_workers().filter(|provisioned| provisioned.is_coming() && provisioned.wanted_at <= retired_at);

@@ -310,7 +310,8 @@ impl State {
         })
     }
 
-    /// Whether the job had already failed and was only kept for inspection when it was cancelled. It then ends as failed.
+    /// Whether the job had already failed and was only kept for inspection when it was cancelled. It then ends as
+    /// failed.
     fn failed_before_cancel(&self, job: &Job, reason: &Reason) -> bool {
         let is_kept = || self.terms(job.id).and_then(Terms::attended).is_some_and(|mode| mode.keep_on_failure_ms > 0);
         let has_failed = !reason.is_success()

@@ -144,8 +144,8 @@ impl State {
         }
     }
 
-    /// Verifies the outputs that an attempt reports. Returns the reason to record, and the outputs if a node holds them.
-    /// A success without the required outputs becomes a failure: an older agent may have adopted the attempt.
+    /// Verifies the outputs that an attempt reports. Returns the reason to record, and the outputs if a node holds
+    /// them. A success without the required outputs becomes a failure: an older agent may have adopted the attempt.
     pub(super) fn verify_outputs(
         &self,
         job: JobId,

@@ -60,8 +60,8 @@ impl State {
         self.clear_outputs(id);
 
         for ((rank, member), worker) in (0..).zip(members).zip(workers) {
-            // Jobs and uses of secrets are keyed by their log position, so each member needs its own offset. Members take
-            // the highest offsets, because the command's other effects count up from 0.
+            // Jobs and uses of secrets are keyed by their log position, so each member needs its own offset. Members
+            // take the highest offsets, because the command's other effects count up from 0.
             let context =
                 Context { offset: context.offset | ((u32::MAX - MAX_MACHINES + rank) << OFFSET_BITS), ..context };
             if round == 1 {
@@ -165,7 +165,8 @@ impl State {
         Some((job, next))
     }
 
-    /// Turns members that only lack required outputs into successes, if each required output was written by some member.
+    /// Turns members that only lack required outputs into successes, if each required output was written by some
+    /// member.
     fn merge_round_outputs(&self, gang: JobId, round: &mut [Attempt]) {
         let reasons = || round.iter().flat_map(|attempt| &attempt.end).map(|end| &end.reason);
         let outputs = self.job_files(gang).map(|files| files.outputs).unwrap_or_default();

@@ -209,8 +209,8 @@ impl State {
         Ok(Outcome::Removed { jobs: removed })
     }
 
-    /// Removes up to `limit` task jobs of an ended job, and then the job itself if no task is left. Returns the number of
-    /// removed jobs, and whether the job itself was removed.
+    /// Removes up to `limit` task jobs of an ended job, and then the job itself if no task is left. Returns the number
+    /// of removed jobs, and whether the job itself was removed.
     pub(super) fn remove_with_tasks(&mut self, id: JobId, limit: usize) -> (usize, bool) {
         let (tasks, is_done) = self.remove_tasks(id, limit);
         let is_gone = is_done && self.remove_ended_job(id);

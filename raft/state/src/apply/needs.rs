@@ -22,7 +22,8 @@ use crate::state::State;
 pub(super) const SETTLED_AFTER_EACH_COMMAND: usize = 10;
 /// How many dependencies [`State::admit_and_settle`] settles.
 const SETTLE_BATCH_SIZE: usize = 1_000;
-/// The first `place` in [`State::release_position`] for jobs whose dependencies are settled. Lower places are for tasks.
+/// The first `place` in [`State::release_position`] for jobs whose dependencies are settled. Lower places are for
+/// tasks.
 const FIRST_PLACE: u32 = MAX_TASKS + 1;
 
 impl State {
@@ -182,8 +183,8 @@ impl State {
         if is_idle { Outcome::Unchanged } else { Outcome::Done }
     }
 
-    /// Settles up to `limit` dependencies. Each job that enters the queue gets its own position. A skipped job has ended
-    /// too, so its dependents are settled in turn.
+    /// Settles up to `limit` dependencies. Each job that enters the queue gets its own position. A skipped job has
+    /// ended too, so its dependents are settled in turn.
     pub(super) fn settle_dependencies(&mut self, context: Context, limit: usize) {
         for place in (FIRST_PLACE..).take(limit) {
             let Some(upstream) = self.indexes.settling.get_min().copied() else { return };
@@ -228,8 +229,8 @@ impl State {
         self.record_pipeline_job_start(id);
     }
 
-    /// Like [`State::skip_reason_by_condition`], with two more rules: a skipped job always passes on the failure of an ancestor, and
-    /// a rollback is skipped if it has nothing to undo.
+    /// Like [`State::skip_reason_by_condition`], with two more rules: a skipped job always passes on the failure of an
+    /// ancestor, and a rollback is skipped if it has nothing to undo.
     fn skip_reason(&self, id: JobId, dependent: &Dependent, has_ancestry: bool) -> Option<Reason> {
         match self.skip_reason_by_condition(id, dependent) {
             Some(Reason::Skipped { .. }) if has_ancestry => Some(Reason::Skipped { failed: dependent.failed }),

@@ -119,9 +119,9 @@ impl State {
         self.pipelines.get(&create.pipeline).or_else(|| self.pipelines.get(by_key()?))
     }
 
-    /// Cancels a pipeline, so that it gets no more jobs, and the next batch of its unfinished jobs. Unless `all` is set,
-    /// this spares jobs that always run and a rollback that is due. The caller repeats the command until it changes
-    /// nothing.
+    /// Cancels a pipeline, so that it gets no more jobs, and the next batch of its unfinished jobs. Unless `all` is
+    /// set, this spares jobs that always run and a rollback that is due. The caller repeats the command until it
+    /// changes nothing.
     pub(super) fn cancel_pipeline(&mut self, context: Context, id: PipelineId, reason: &str, all: bool) -> Result {
         check(reason.len() <= 256, "reason", "at most 256 bytes")?;
         let pipeline = self.known_pipeline(id)?;
@@ -157,7 +157,8 @@ impl State {
         Ok(if state_changes || !jobs.is_empty() { Outcome::Done } else { Outcome::Unchanged })
     }
 
-    /// Cancels a pipeline that a newer one replaces, unless it is rolling back. Failure handlers that are due still run.
+    /// Cancels a pipeline that a newer one replaces, unless it is rolling back. Failure handlers that are due still
+    /// run.
     pub(super) fn cancel_replaced(&mut self, context: Context, id: PipelineId, reason: &str) -> Result {
         check(reason.len() <= 256, "reason", "at most 256 bytes")?;
         let pipeline = self.known_pipeline(id)?;
@@ -181,8 +182,8 @@ impl State {
         }
     }
 
-    /// Cancels the active pipelines of a group that are older than its newest one. A retry replaces no pipeline. If there
-    /// are too many jobs for one command, the scheduler cancels the rest later.
+    /// Cancels the active pipelines of a group that are older than its newest one. A retry replaces no pipeline. If
+    /// there are too many jobs for one command, the scheduler cancels the rest later.
     pub(super) fn replace_pipelines(&mut self, context: Context, group: Group) {
         let active: Vec<_> = self.indexes.admission.replaceable(group).filter_map(|id| self.pipeline(id)).collect();
         let replaces = |pipeline: &&&Pipeline| pipeline.planned().is_some_and(|planned| planned.retry_of.is_none());

@@ -158,34 +158,9 @@ impl State {
 
     /// Adds a pool, or changes it. The leader later drains the workers that no longer fit the pool.
     pub(super) fn put_pool(&mut self, context: Context, put: &PutPool) -> Result {
-        check(is_name(&put.name), "name", EXPECTED_NAME)?;
+        self.check_put_pool(put)?;
+
         let known = self.pool(&put.name);
-        check(known.is_some() || self.pools.len() < MAX_POOLS, "name", "at most 100 pools")?;
-        check((1..=16).contains(&put.providers.len()), "providers", "1 to 16 providers")?;
-        for provider in &put.providers {
-            self.known_provider(provider)?;
-        }
-
-        check(put.image.as_ref().is_none_or(|image| plain_text(image, 512)), "image", "1 to 512 bytes")?;
-        let allowed = put.allowed_images.iter().all(|image| plain_text(image, 128));
-        check(allowed && put.allowed_images.len() <= 10, "allow_image", "at most 10 patterns of 1 to 128 bytes")?;
-        let labels = put.labels.iter().all(|(key, value)| plain_text(key, 64) && value.len() <= 64);
-        check(labels && put.labels.len() <= 10, "label", "at most 10 labels of at most 64 bytes")?;
-
-        check((1..=MAX_WORKERS).contains(&put.max), "max", "1 to 10,000")?;
-        check(put.warm <= put.max, "warm", "no more than the pool's max")?;
-        let needs_image = put.providers.iter().filter_map(|name| self.provider(name)).any(Provider::needs_image);
-        check(
-            put.warm == 0 || put.image.is_some() || !needs_image,
-            "warm",
-            "0, because warm workers need an image and the pool has none",
-        )?;
-        check((1..=Pool::MAX_SLOTS).contains(&put.size.slots), "slots", "1 to 1,000")?;
-        self.check_shape(put)?;
-        if let Some(team) = put.more.get(Pool::TEAM)? {
-            self.check_team_exists(&team)?;
-        }
-
         let pool = Pool {
             name: put.name.clone(),
             providers: put.providers.clone(),
@@ -213,6 +188,37 @@ impl State {
         self.write_pool(pool);
         self.emit(&Event::PoolPut { name: put.name.clone(), by: context.caller });
         Ok(Outcome::Done)
+    }
+
+    fn check_put_pool(&self, put: &PutPool) -> Result<()> {
+        check(is_name(&put.name), "name", EXPECTED_NAME)?;
+        let known = self.pool(&put.name);
+        check(known.is_some() || self.pools.len() < MAX_POOLS, "name", "at most 100 pools")?;
+        check((1..=16).contains(&put.providers.len()), "providers", "1 to 16 providers")?;
+        for provider in &put.providers {
+            self.known_provider(provider)?;
+        }
+
+        check(put.image.as_ref().is_none_or(|image| plain_text(image, 512)), "image", "1 to 512 bytes")?;
+        let allowed = put.allowed_images.iter().all(|image| plain_text(image, 128));
+        check(allowed && put.allowed_images.len() <= 10, "allow_image", "at most 10 patterns of 1 to 128 bytes")?;
+        let labels = put.labels.iter().all(|(key, value)| plain_text(key, 64) && value.len() <= 64);
+        check(labels && put.labels.len() <= 10, "label", "at most 10 labels of at most 64 bytes")?;
+
+        check((1..=MAX_WORKERS).contains(&put.max), "max", "1 to 10,000")?;
+        check(put.warm <= put.max, "warm", "no more than the pool's max")?;
+        let needs_image = put.providers.iter().filter_map(|name| self.provider(name)).any(Provider::needs_image);
+        check(
+            put.warm == 0 || put.image.is_some() || !needs_image,
+            "warm",
+            "0, because warm workers need an image and the pool has none",
+        )?;
+        check((1..=Pool::MAX_SLOTS).contains(&put.size.slots), "slots", "1 to 1,000")?;
+        self.check_shape(put)?;
+        if let Some(team) = put.more.get(Pool::TEAM)? {
+            self.check_team_exists(&team)?;
+        }
+        Ok(())
     }
 
     fn check_shape(&self, put: &PutPool) -> Result<()> {

@@ -147,9 +147,9 @@ impl State {
         array
     }
 
-    /// Copies the successes of the ended array `original`, so that those tasks are skipped. Tasks whose outputs are lost run
-    /// again. If all tasks succeeded and nothing is lost, all run again. Returns false unless `original` is an ended array
-    /// with the same task numbers.
+    /// Copies the successes of the ended array `original`, so that those tasks are skipped. Tasks whose outputs are
+    /// lost run again. If all tasks succeeded and nothing is lost, all run again. Returns false unless `original` is an
+    /// ended array with the same task numbers.
     pub(super) fn resume_array(&mut self, array: &mut Array, original: JobId) -> bool {
         let has_ended = self.job(original).is_some_and(|job| job.state.is_terminal());
         let Some(old) = self.array(original).filter(|old| has_ended && old.numbers == array.numbers) else {

@@ -20,8 +20,8 @@ use crate::model::{
 use crate::state::State;
 
 impl State {
-    /// Adds a schedule, or replaces it. A replaced schedule keeps its runs and, from [`TRACKING_LEVEL`] on, also its pause
-    /// and an overdue run time.
+    /// Adds a schedule, or replaces it. A replaced schedule keeps its runs and, from [`TRACKING_LEVEL`] on, also its
+    /// pause and an overdue run time.
     pub(super) fn put_schedule(&mut self, context: Context, put: &PutSchedule) -> Result {
         check_name(&put.name)?;
         put.timing.check()?;

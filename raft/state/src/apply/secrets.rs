@@ -83,7 +83,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Checks that all secrets in a spec exist and that the owner may use them. Otherwise the job would only fail later.
+    /// Checks that all secrets in a spec exist and that the owner may use them. Otherwise the job would only fail
+    /// later.
     ///
     /// # Errors
     /// If a secret does not exist or is for other users. The error names the first one.

@@ -38,8 +38,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Replaces a sealed value by the same value under the newest key. Does nothing if the value was replaced or removed,
-    /// or the key was rotated again, since the command was proposed.
+    /// Replaces a sealed value by the same value under the newest key. Does nothing if the value was replaced or
+    /// removed, or the key was rotated again, since the command was proposed.
     pub(super) fn reseal(&mut self, Reseal { item, sealed, more: _ }: &Reseal) -> Result {
         if self.newest_secrets_key().is_none_or(|key| key.link.new_id() != sealed.key) {
             return Ok(Outcome::Unchanged);

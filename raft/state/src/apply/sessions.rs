@@ -349,8 +349,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Like [`State::job_result`], for an attempt that also reports values, outputs or usage. Values and outputs are kept
-    /// if the attempt ends its job. Those of a gang member are kept until the next round.
+    /// Like [`State::job_result`], for an attempt that also reports values, outputs or usage. Values and outputs are
+    /// kept if the attempt ends its job. Those of a gang member are kept until the next round.
     pub(super) fn job_finished(&mut self, finished: &JobFinished) -> Result {
         let JobFinished { attempt, by, reason, log, part, values, more } = finished;
         check_values(values)?;

@@ -29,8 +29,8 @@ impl State {
         self.user_keys.put(key, UserKey { who: holder, revoked_at: None, more: More::default() }, &mut self.dirty);
     }
 
-    /// Revokes a user's keys, and every credential with which a thief of a key could regain access: the user's API keys,
-    /// and all tokens by or for the user except `spared`.
+    /// Revokes a user's keys, and every credential with which a thief of a key could regain access: the user's API
+    /// keys, and all tokens by or for the user except `spared`.
     pub(super) fn revoke_user_keys(&mut self, context: Context, holder: Caller, spared: TokenId) -> Result<()> {
         for key in self.keys_of(holder).collect::<Vec<_>>() {
             self.user_keys.put(

@@ -429,7 +429,8 @@ pub enum Command {
     /// Records an uploaded bundle, which is kept for a day. For a known digest, this restarts the day and adds holders.
     AddBundle {
         info: BundleInfo,
-        /// The members that store the bundle durably. If empty, the command is refused unless a recorded holder is left.
+        /// The members that store the bundle durably. If empty, the command is refused unless a recorded holder is
+        /// left.
         holders: Vec<NodeId>,
         more: More<fields::AddBundle>,
     },
