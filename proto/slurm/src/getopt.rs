@@ -161,7 +161,7 @@ pub fn parse(table: &[Opt], words: &[String], until: Until) -> Result<Parsed, Er
 /// An option, and its value if that is attached in the same word.
 type OptionMatch<'a> = (&'a Opt, Option<&'a str>);
 
-fn long<'a>(table: &'a [Opt], word: &'a str) -> Result<OptionMatch<'a>, Problem> {
+fn match_long<'a>(table: &'a [Opt], word: &'a str) -> Result<OptionMatch<'a>, Problem> {
     let (typed, value) = word.split_once('=').map_or((word, None), |(typed, value)| (typed, Some(value)));
     let candidates: Vec<_> = table.iter().filter(|option| option.names().any(|name| name.starts_with(typed))).collect();
     let exact = candidates.iter().find(|option| option.names().any(|name| name == typed));
@@ -173,7 +173,7 @@ fn long<'a>(table: &'a [Opt], word: &'a str) -> Result<OptionMatch<'a>, Problem>
     }
 }
 
-fn letters<'a>(table: &'a [Opt], word: &'a str) -> Result<Vec<OptionMatch<'a>>, Problem> {
+fn match_short<'a>(table: &'a [Opt], word: &'a str) -> Result<Vec<OptionMatch<'a>>, Problem> {
     let mut matches = Vec::new();
     for (at, letter) in word.char_indices() {
         let unknown = if letter.is_ascii() { Problem::Unknown } else { Problem::NotAscii };

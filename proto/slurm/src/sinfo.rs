@@ -10,7 +10,7 @@ use crate::{
     getopt::{self, Opt, Parsed, Until},
     hostlist,
     node::{Cluster, DEFAULT_PARTITION, Node, NodeState, gres},
-    row::or,
+    row::or_placeholder,
 };
 
 const OPTIONS: [Opt; 19] = [

@@ -83,7 +83,7 @@ fn chained(jobs: u128) {
     for job in 0..jobs {
         let job = log.submission(job, 0, 0);
         let needs = Needs { jobs: std::mem::replace(&mut earlier, vec![job.job]), ..Needs::default() };
-        let more = More::default().with(SubmitOnTerms::NEEDS, &needs);
+        let more = More::default().with(SubmitOnTerms::DEPENDENCIES, &needs);
         let (pipeline, description, hold) = (Some(pipeline), None, false);
         let submit = SubmitOnTerms { job, pipeline, description, hold, more };
         log.apply(ADMIN, Command::SubmitOnTerms(Box::new(submit)));

@@ -156,7 +156,7 @@ impl State {
         let secrets: BTreeSet<_> = known.map(|secret| (secret.name.clone(), secret.version)).collect();
         let secrets: Vec<_> = secrets.into_iter().collect();
         if !secrets.is_empty() {
-            let used = SecretUse { attempt, worker, owner: job.owner, index: self.stamp(), secrets: secrets.clone() };
+            let used = SecretUse { attempt, worker, owner: job.owner, at: self.stamp(), secrets: secrets.clone() };
             self.put_secret_use((context.index, context.offset), used);
         }
         secrets

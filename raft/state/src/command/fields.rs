@@ -46,11 +46,11 @@ command_fields! {
         /// The job is an array of these tasks.
         1, level 3, pub TASKS: TaskSet, named("array");
         /// The job's dependencies.
-        2, level 3, pub NEEDS: Needs, named("depends_on");
+        2, level 3, pub DEPENDENCIES: Needs, named("depends_on");
         /// When the job may start.
         3, level 3, pub QUEUING: Queuing, named("queue");
         /// The job is interactive.
-        4, level 3, pub ATTENDED: Attended;
+        4, level 3, pub INTERACTIVE: Attended, named("attended");
         /// A condition on the values of upstream jobs.
         5, level 4, pub CONDITION: Condition, named("if");
         /// The job is a retry of this ended array, and skips the tasks that succeeded there.

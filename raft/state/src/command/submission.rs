@@ -63,9 +63,9 @@ impl Submission {
 
         let mut more = More::default();
         set_if_some(&mut more, SubmitOnTerms::TASKS, self.tasks);
-        set_if_some(&mut more, SubmitOnTerms::NEEDS, self.needs);
+        set_if_some(&mut more, SubmitOnTerms::DEPENDENCIES, self.needs);
         set_if_some(&mut more, SubmitOnTerms::QUEUING, queuing);
-        set_if_some(&mut more, SubmitOnTerms::ATTENDED, self.attended);
+        set_if_some(&mut more, SubmitOnTerms::INTERACTIVE, self.attended);
         set_if_some(&mut more, SubmitOnTerms::CONDITION, self.condition);
         set_if_some(&mut more, SubmitOnTerms::UNDOES, self.undoes);
         set_if_some(&mut more, SubmitOnTerms::RESUMES, self.resumes);
@@ -113,10 +113,10 @@ impl Submission {
         validate::description(description.as_deref())?;
 
         let tasks = more.get(SubmitOnTerms::TASKS)?;
-        let needs = more.get(SubmitOnTerms::NEEDS)?;
+        let needs = more.get(SubmitOnTerms::DEPENDENCIES)?;
         let queuing = more.get(SubmitOnTerms::QUEUING)?.unwrap_or_default();
         queuing.check()?;
-        let attended = more.get(SubmitOnTerms::ATTENDED)?;
+        let attended = more.get(SubmitOnTerms::INTERACTIVE)?;
         if let Some(mode) = &attended {
             mode.check()?;
         }

@@ -99,7 +99,7 @@ impl Dice {
         };
         let needs =
             Needs { jobs: earlier.filter(|_| self.x.is_multiple_of(5)).into_iter().collect(), ..Needs::default() };
-        let mut more = More::default().with(SubmitOnTerms::FILES, &files).with(SubmitOnTerms::NEEDS, &needs);
+        let mut more = More::default().with(SubmitOnTerms::FILES, &files).with(SubmitOnTerms::DEPENDENCIES, &needs);
         if self.b % 16 == 12 {
             let tasks = TaskSet { numbers: vec![TaskNumbers { first: 0, step: 1, count: 2 }], ..TaskSet::default() };
             more = more.with(SubmitOnTerms::TASKS, &tasks).with(SubmitOnTerms::RESUMES, &earlier.unwrap_or(job));

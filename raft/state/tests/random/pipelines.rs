@@ -129,7 +129,7 @@ impl Dice {
                     allow_failure: self.a.is_multiple_of(5),
                     uses_values: false,
                 };
-                let more = More::default().with(SubmitOnTerms::NEEDS, &needs);
+                let more = More::default().with(SubmitOnTerms::DEPENDENCIES, &needs);
                 (ADMIN, on_terms(*submitted, self.x.is_multiple_of(2).then_some(pipeline), more))
             }
         }

@@ -54,7 +54,7 @@ fn job(id: u128, name: &str) -> Command {
 fn with_files(id: u128, files: &JobFiles) -> Command {
     let needs = Needs { jobs: files.inputs.iter().map(|input| input.job).collect(), ..Needs::default() };
     let more = More::default().with(SubmitOnTerms::FILES, files);
-    let more = if needs.jobs.is_empty() { more } else { more.with(SubmitOnTerms::NEEDS, &needs) };
+    let more = if needs.jobs.is_empty() { more } else { more.with(SubmitOnTerms::DEPENDENCIES, &needs) };
     submit(SubmitOnTerms { more, ..submission(id, plain()) })
 }
 

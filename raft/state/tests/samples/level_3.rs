@@ -71,7 +71,7 @@ fn pipeline(history: &mut History) {
     };
     history.push(super::ADMIN, Command::CreatePipeline(Box::new(create)));
     let first = Needs { allow_failure: true, ..Needs::default() };
-    submit(history, 51, Some(id), More::default().with(SubmitOnTerms::NEEDS, &first));
+    submit(history, 51, Some(id), More::default().with(SubmitOnTerms::DEPENDENCIES, &first));
     let comparison = Comparison {
         job: JobId(51),
         key: "version".to_string(),
@@ -80,9 +80,9 @@ fn pipeline(history: &mut History) {
         other: "2".to_string(),
     };
     let second = Needs { jobs: vec![JobId(51)], comparisons: vec![comparison], uses_values: true, ..Needs::default() };
-    submit(history, 52, Some(id), More::default().with(SubmitOnTerms::NEEDS, &second));
+    submit(history, 52, Some(id), More::default().with(SubmitOnTerms::DEPENDENCIES, &second));
     let last = Needs { after_rest: true, when: When::Failure, ..Needs::default() };
-    submit(history, 53, Some(id), More::default().with(SubmitOnTerms::NEEDS, &last));
+    submit(history, 53, Some(id), More::default().with(SubmitOnTerms::DEPENDENCIES, &last));
     let start = StartPipeline { pipeline: id, jobs: 3, file: Body::Inline(b"file".to_vec()), more: More::default() };
     history.push(super::ADMIN, Command::StartPipeline(Box::new(start)));
     history.push(NODE, Command::SettleNeeds { more: More::default() });
@@ -104,7 +104,7 @@ fn pipeline(history: &mut History) {
     // One need stays open.
     submit(history, 60, None, More::default());
     let needs = Needs { jobs: vec![JobId(60)], ..Needs::default() };
-    submit(history, 61, None, More::default().with(SubmitOnTerms::NEEDS, &needs));
+    submit(history, 61, None, More::default().with(SubmitOnTerms::DEPENDENCIES, &needs));
 }
 
 /// Jobs in which a person takes part.
@@ -112,7 +112,7 @@ fn attended(history: &mut History) {
     let terminal = Terminal { kind: "xterm".to_string(), rows: 24, columns: 80 };
     let attended =
         Attended { input: true, terminal: Some(terminal), keep_on_failure_ms: 60_000, more: More::default() };
-    submit(history, 80, None, More::default().with(SubmitOnTerms::ATTENDED, &attended));
+    submit(history, 80, None, More::default().with(SubmitOnTerms::INTERACTIVE, &attended));
 }
 
 /// Limits, schedules and templates.

@@ -156,7 +156,8 @@ fn files(history: &mut History) {
         let (pipeline, name) = (PipelineId(id), "ci".to_string());
         let create = CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], more };
         history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
-        let more = More::default().with(SubmitOnTerms::NEEDS, &Needs::default()).with(SubmitOnTerms::FILES, &files);
+        let more =
+            More::default().with(SubmitOnTerms::DEPENDENCIES, &Needs::default()).with(SubmitOnTerms::FILES, &files);
         submit(history, id + 1, Some(pipeline), more);
     }
     history.push(NODE, Command::MarkArchived { place: 0xa2c, through: (Millis(9), JobId(70)), more: more() });
@@ -180,13 +181,13 @@ fn pipeline(history: &mut History) {
     let name = "etl".to_string();
     let create = CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], more };
     history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
-    let first = array().with(SubmitOnTerms::NEEDS, &Needs::default()).with(SubmitOnTerms::RESUMES, &JobId(40));
+    let first = array().with(SubmitOnTerms::DEPENDENCIES, &Needs::default()).with(SubmitOnTerms::RESUMES, &JobId(40));
     submit(history, 51, Some(pipeline), first);
     let value = |test| Condition::Value { job: Some(JobId(51)), key: "n".to_string(), default: None, test };
     let order = [Test::Less(1), Test::AtMost(2), Test::Greater(3), Test::AtLeast(4)].map(value);
     let equality = [Test::Equal("a".to_string()), Test::NotEqual("b".to_string())].map(value);
     let condition = Condition::Any(vec![Condition::All(order.into()), Condition::All(equality.into())]);
-    let needs = More::default().with(SubmitOnTerms::NEEDS, &Needs { jobs: vec![JobId(51)], ..Needs::default() });
+    let needs = More::default().with(SubmitOnTerms::DEPENDENCIES, &Needs { jobs: vec![JobId(51)], ..Needs::default() });
     submit(history, 52, Some(pipeline), needs.with(SubmitOnTerms::CONDITION, &condition));
     let start = StartPipeline { pipeline, jobs: 2, file: Body::Inline(b"file".to_vec()), more: More::default() };
     history.push(ADMIN, Command::StartPipeline(Box::new(start)));

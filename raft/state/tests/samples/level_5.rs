@@ -75,7 +75,7 @@ fn shared_needs(history: &mut History) {
     let create = CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], more };
     history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
     for (job, jobs) in [(0x511, Vec::new()), (0x512, vec![JobId(0x511)]), (0x513, vec![ancestors_of(JobId(0x512))])] {
-        let needs = More::default().with(SubmitOnTerms::NEEDS, &Needs { jobs, ..Needs::default() });
+        let needs = More::default().with(SubmitOnTerms::DEPENDENCIES, &Needs { jobs, ..Needs::default() });
         submit(history, job, Some(pipeline), needs);
     }
 }
@@ -88,7 +88,7 @@ fn replaced_pipeline(history: &mut History) {
             .with(CreatePipeline::REPLACE, &"app/main".to_string());
         let create = CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], more };
         history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
-        submit(history, id + 1, Some(pipeline), More::default().with(SubmitOnTerms::NEEDS, &Needs::default()));
+        submit(history, id + 1, Some(pipeline), More::default().with(SubmitOnTerms::DEPENDENCIES, &Needs::default()));
         let start = StartPipeline { pipeline, jobs: 1, file: Body::Inline(b"file".to_vec()), more: More::default() };
         history.push(ADMIN, Command::StartPipeline(Box::new(start)));
     }

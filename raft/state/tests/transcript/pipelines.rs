@@ -120,7 +120,7 @@ fn submit(arguments: &Arguments<'_>) -> Parsed<Command> {
         more = more.with(SubmitOnTerms::TASKS, &tasks);
     }
     if let Some(needs) = needs(arguments)? {
-        more = more.with(SubmitOnTerms::NEEDS, &needs);
+        more = more.with(SubmitOnTerms::DEPENDENCIES, &needs);
     }
     if let Some(condition) = condition(arguments)? {
         more = more.with(SubmitOnTerms::CONDITION, &condition);
@@ -135,7 +135,7 @@ fn submit(arguments: &Arguments<'_>) -> Parsed<Command> {
         more = more.with(SubmitOnTerms::EXCLUSIVE, &());
     }
     if let Some(attended) = attended(arguments)? {
-        more = more.with(SubmitOnTerms::ATTENDED, &attended);
+        more = more.with(SubmitOnTerms::INTERACTIVE, &attended);
     }
     Ok(Command::SubmitOnTerms(Box::new(SubmitOnTerms {
         job: arguments.submission()?,

@@ -72,7 +72,7 @@ fn mistakes_name_their_field() {
 #[test]
 fn an_input_is_a_dependency() {
     let command = command("inputs = [{job = 'EARLIER', to = './debs//'}, 'EARLIER']\nif = 'failure'");
-    let needs = command.more.get(SubmitOnTerms::NEEDS).unwrap().unwrap();
+    let needs = command.more.get(SubmitOnTerms::DEPENDENCIES).unwrap().unwrap();
     assert_eq!((needs.jobs, needs.when), (vec![EARLIER.parse().unwrap()], hodei_state::needs::When::Failure));
     assert_eq!(command.more.get(SubmitOnTerms::FILES).unwrap().unwrap().inputs[0].to, "debs");
 }
