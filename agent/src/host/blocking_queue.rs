@@ -81,7 +81,8 @@ mod tests {
 
     #[tokio::test]
     async fn tasks_run_in_order_also_after_a_pause() {
-        let (queue, done) = (BlockingQueue::default(), Arc::new(Mutex::new(Vec::new())));
+        let queue = BlockingQueue::default();
+        let done = Arc::new(Mutex::new(Vec::new()));
         for round in 0..3 {
             let tasks = (0..50).map(|at| {
                 let done = Arc::clone(&done);

@@ -215,7 +215,9 @@ impl Mounts {
     fn own_in(&self, wanted: &str) -> Option<PathBuf> {
         let path = self.own.lines().find_map(|line| {
             let mut fields = line.splitn(3, ':');
-            let (_, controllers, path) = (fields.next()?, fields.next()?, fields.next()?);
+            let _ = fields.next()?;
+            let controllers = fields.next()?;
+            let path = fields.next()?;
             controllers.split(',').any(|controller| controller == wanted).then_some(path)
         })?;
         let (root, point) = self.mount(wanted)?;
@@ -229,10 +231,12 @@ impl Mounts {
         self.mounts.lines().find_map(|line| {
             let (left, right) = line.split_once(" - ")?;
             let mut right = right.split(' ');
-            let (kind, options) = (right.next()?, right.nth(1)?);
+            let kind = right.next()?;
+            let options = right.nth(1)?;
             let fits = if wanted.is_empty() { kind == "cgroup2" } else { options.split(',').any(|o| o == wanted) };
             let mut left = left.split(' ').skip(3);
-            let (root, point) = (left.next()?, left.next()?);
+            let root = left.next()?;
+            let point = left.next()?;
             (fits && kind.starts_with("cgroup")).then_some((root, point))
         })
     }

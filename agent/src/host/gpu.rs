@@ -92,7 +92,8 @@ impl Choice {
     /// The GPUs that jobs get. Blocking.
     #[must_use]
     pub fn resolve(&self) -> Gpus {
-        let (root, visible) = (Path::new("/"), env::var(VISIBLE).ok());
+        let root = Path::new("/");
+        let visible = env::var(VISIBLE).ok();
         let ids = match self {
             Self::These(ids) => ids.clone(),
             Self::Auto => detect(root, visible.as_deref()),
@@ -112,7 +113,8 @@ impl Choice {
 async fn poll(root: &Path, may_grow: bool, gpus: &watch::Sender<Gpus>) -> Infallible {
     let mut before = Gpus::default();
     loop {
-        let (root, known) = (root.to_owned(), gpus.borrow().clone());
+        let root = root.to_owned();
+        let known = gpus.borrow().clone();
         if !may_grow && (known.ids.is_empty() || known.model.is_some()) {
             return pending().await;
         }

@@ -50,7 +50,8 @@ impl Metrics {
     }
 
     fn refresh(&self) {
-        let (now, cpu) = (Instant::now(), cpu_micros());
+        let now = Instant::now();
+        let cpu = cpu_micros();
         let before = cpu.and_then(|cpu| self.cached.lock().cpu.replace((now, cpu)));
         let stats =
             sample(&self.dir, before.zip(cpu).map(|((at, before), cpu)| (now - at, cpu.saturating_sub(before))));

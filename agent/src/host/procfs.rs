@@ -36,7 +36,8 @@ impl KernelFile {
 }
 
 fn read(file: &File) -> io::Result<String> {
-    let (mut text, mut end) = (vec![0; PART], 0);
+    let mut text = vec![0; PART];
+    let mut end = 0;
     loop {
         let len = file.read_at(&mut text[end..], end as u64)?;
         end += len;

@@ -321,7 +321,8 @@ mod tests {
     #[test]
     fn the_largest_home_or_job_is_named_and_no_link_is_followed() {
         let root = tempfile::tempdir().unwrap();
-        let (work, homes) = (root.path().join("work"), root.path().join("homes"));
+        let work = root.path().join("work");
+        let homes = root.path().join("homes");
         for (file, mib) in
             [("work/job/a", 2), ("work/job/b", 0), ("work/job/c", 0), ("homes/of-7/home/.cache/a", 3), ("other/a", 5)]
         {

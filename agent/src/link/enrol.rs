@@ -90,7 +90,8 @@ fn unwritable(pki: &Path, error: &std::io::Error) -> Exit {
 /// Reads the key and the nonce of an earlier try, or creates them. Both are durable before this returns.
 fn prepare(pki: &Path, token: &Token, worker_id: &str) -> std::io::Result<Pending> {
     disk::make_dir(pki, 0o700)?;
-    let (key_path, nonce_path) = (pki.join(KEY), pki.join(NONCE));
+    let key_path = pki.join(KEY);
+    let nonce_path = pki.join(NONCE);
     let known = disk::read_if_there(&key_path)?.zip(disk::read_if_there(&nonce_path)?);
     let known = known.and_then(|(key, nonce)| Some((KeyPair::from_pem(std::str::from_utf8(&key).ok()?).ok()?, nonce)));
     let (key, nonce) = match known {
@@ -119,7 +120,8 @@ fn prepare(pki: &Path, token: &Token, worker_id: &str) -> std::io::Result<Pendin
 
 async fn ask_all(token: &Token, request: &EnrollRequest, servers: &[String]) -> Result<EnrollResponse, Exit> {
     let until = Instant::now() + ENROL_TIMEOUT;
-    let (mut backoff, mut crowd) = (RECONNECT_BACKOFF, CROWD_BACKOFF);
+    let mut backoff = RECONNECT_BACKOFF;
+    let mut crowd = CROWD_BACKOFF;
     let mut last = "no server named".to_owned();
     while !servers.is_empty() && Instant::now() < until {
         for server in servers {
@@ -173,7 +175,8 @@ fn judge(status: &Status) -> EnrolError {
 
 fn store(pki: &Path, token: &Token, key: &KeyPair, response: &EnrollResponse) -> Result<Identity, Exit> {
     let key_pem = key.serialize_pem();
-    let (ca, cert) = (response.ca_bundle_pem.as_bytes(), response.certificate_pem.as_bytes());
+    let ca = response.ca_bundle_pem.as_bytes();
+    let cert = response.certificate_pem.as_bytes();
     let identity = Identity::from_pem(ca, cert, key_pem.as_bytes())
         .map_err(|what| Exit::other(format!("the node's answer cannot be used: {what}")))?;
     let written = disk::write_durably(&pki.join(TOKEN), &token.secret_hash())

@@ -27,7 +27,9 @@ pub struct Identity {
 impl Clone for Identity {
     fn clone(&self) -> Self {
         let Self { ca, chain, key, certificate, worker_id } = self;
-        let (ca, chain, certificate) = (ca.clone(), chain.clone(), certificate.clone());
+        let ca = ca.clone();
+        let chain = chain.clone();
+        let certificate = certificate.clone();
         Self { ca, chain, key: key.clone_key(), certificate, worker_id: worker_id.clone() }
     }
 }
@@ -45,7 +47,8 @@ impl Identity {
         let Some(cert) = read(CERT)? else { return Ok(None) };
         let needed = |name: &str| {
             read(name)?.ok_or_else(|| {
-                let (missing, cert) = (pki.join(name), pki.join(CERT));
+                let missing = pki.join(name);
+                let cert = pki.join(CERT);
                 Exit::bad_input(format!(
                     "{} is missing, but {} is there; put it back",
                     missing.display(),
@@ -53,7 +56,8 @@ impl Identity {
                 ))
             })
         };
-        let (ca, key) = (needed(CA)?, needed(KEY)?);
+        let ca = needed(CA)?;
+        let key = needed(KEY)?;
         Self::from_pem(&ca, &cert, &key).map(Some).map_err(|what| Exit::bad_input(format!("{}: {what}", pki.display())))
     }
 
@@ -112,7 +116,8 @@ mod tests {
 
     /// The certificate of an authority, and the certificate and key of an agent that the authority has signed.
     fn agent_of(authority: &str) -> [String; 3] {
-        let (key, its_key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+        let key = KeyPair::generate().unwrap();
+        let its_key = KeyPair::generate().unwrap();
         let mut its = CertificateParams::default();
         its.distinguished_name.push(DnType::CommonName, authority);
         let ca = its.self_signed(&its_key).unwrap().pem();

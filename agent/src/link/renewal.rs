@@ -103,7 +103,8 @@ impl Renewal {
     pub async fn run(mut self) {
         let mut look = interval(EXPIRY_CHECK_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut not_before, mut backoff) = (Instant::now(), RENEWAL_BACKOFF);
+        let mut not_before = Instant::now();
+        let mut backoff = RENEWAL_BACKOFF;
         loop {
             tokio::select! {
                 _ = look.tick() => {}
@@ -166,7 +167,8 @@ impl Renewal {
 
     /// Checks, stores and uses an answer.
     async fn take(&mut self, answer: RenewResponse, key: &[u8]) -> Result<(), String> {
-        let (ca, cert) = (answer.ca_bundle_pem.into_bytes(), answer.certificate_pem.into_bytes());
+        let ca = answer.ca_bundle_pem.into_bytes();
+        let cert = answer.certificate_pem.into_bytes();
         let identity = Identity::from_pem(&ca, &cert, key).map_err(str::to_owned)?;
         let renewed = identity.certificate.clone();
         if (&renewed.uri, renewed.key) != (&self.current.uri, self.current.key) {

@@ -76,7 +76,8 @@ impl Servers {
     /// Takes the gateway's advice. Returns the addresses to try for a move, the best one first. If the cluster has turned out to be
     /// large, the current node is one of them, for a [patient](super::Dial::dial_patiently) connection.
     pub fn spread(&mut self, Spread { move_to, reconnect_window_ms }: Spread) -> Vec<String> {
-        let (was_large, current) = (self.is_large(), self.current());
+        let was_large = self.is_large();
+        let current = self.current();
         self.reconnect_window = Duration::from_millis(reconnect_window_ms.into());
         let other = Some(move_to).filter(|address| !address.is_empty() && Some(address) != current.as_ref());
         other.into_iter().chain(current.filter(|_| self.is_large() && !was_large)).collect()
@@ -128,7 +129,8 @@ impl Servers {
     /// Like [`Servers::failed`], for the stream of a session. When a node dies, all its agents lose their streams at once. So the
     /// pause after that, and after each round over all nodes, includes a random part of the reconnect window.
     pub fn lost(&mut self, shortest_lease: Option<Duration>) -> Duration {
-        let (was_attached, pause) = (std::mem::take(&mut self.is_attached), self.failed());
+        let was_attached = std::mem::take(&mut self.is_attached);
+        let pause = self.failed();
         if !was_attached && !self.failed.is_multiple_of(self.rotation.all().len()) {
             return pause;
         }
@@ -184,7 +186,8 @@ mod tests {
             std::iter::repeat_with(pause).take(200).collect()
         };
         for (lease, window) in [(None, 4), (Some(120), 4), (Some(8), 1)] {
-            let (pauses, window) = (first_pauses(lease.map(Duration::from_secs)), Duration::from_secs(window));
+            let pauses = first_pauses(lease.map(Duration::from_secs));
+            let window = Duration::from_secs(window);
             assert!(pauses.iter().all(|pause| *pause <= window));
             assert!(
                 pauses.iter().any(|pause| *pause < window / 4) && pauses.iter().any(|pause| *pause > window * 3 / 4)

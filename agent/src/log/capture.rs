@@ -146,7 +146,8 @@ impl<F: Fn() + Send> Capture<F> {
         let mut batcher = Batcher::resume(&begun);
         let begun = if crate::armed!("bug::handed-over-lines-doubled") { Progress::default() } else { begun };
         let stream = |kind: u32, store: io::Result<StreamBuffer>| {
-            let (masker, splitter) = (Masker::new(mask.clone()), Splitter::default());
+            let masker = Masker::new(mask.clone());
+            let splitter = Splitter::default();
             let patience = if self.has_terminal { TERMINAL_PARTIAL_LINE_DELAY } else { PARTIAL_LINE_DELAY };
             io::Result::Ok(Stream {
                 kind,

@@ -67,7 +67,9 @@ impl Needle {
 /// The texts by which secrets are found in the output.
 #[must_use]
 pub fn texts<'a>(values: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> {
-    let (mut literal, mut derived, mut marked) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+    let mut literal = BTreeSet::new();
+    let mut derived = BTreeSet::new();
+    let mut marked = Vec::new();
     for value in values {
         literal.extend(value.lines().map(str::to_owned));
         literal.insert(json_escaped(value));
@@ -114,7 +116,8 @@ fn json_strings(value: &str) -> Vec<&str> {
     if serde_json::from_slice::<IgnoredAny>(value.as_bytes()).is_err() {
         return strings;
     }
-    let (mut bytes, mut opened) = (value.bytes().enumerate(), None);
+    let mut bytes = value.bytes().enumerate();
+    let mut opened = None;
     while let Some((at, byte)) = bytes.next() {
         if byte == b'\\' {
             bytes.next();
@@ -393,7 +396,8 @@ mod tests {
 
     #[test]
     fn lines_that_are_longer_than_an_entry_are_masked_across_their_pieces() {
-        let (secret, long) = ("0123456789".repeat(10), "x".repeat(MAX_ENTRY - 50));
+        let secret = "0123456789".repeat(10);
+        let long = "x".repeat(MAX_ENTRY - 50);
         let text = format!("{long}{secret}{long}{secret}{long}\n");
         for size in [1000, 4096, MAX_ENTRY, text.len()] {
             let chunks: Vec<_> = text.as_bytes().chunks(size).collect();
@@ -429,7 +433,8 @@ mod tests {
         for texts in (2..64).map(|bits| [word(bits), b"aba".to_vec()]) {
             let needles = Mask::of(texts.iter().map(Vec::as_slice)).unwrap().0.unwrap();
             for raw in (1..256).map(word) {
-                let (mut masked, mut expected) = (raw.clone(), raw.clone());
+                let mut masked = raw.clone();
+                let mut expected = raw.clone();
                 needles.star(&raw, &mut masked);
                 for text in &texts {
                     let starts = (0..raw.len()).filter(|at| raw[*at..].starts_with(text));

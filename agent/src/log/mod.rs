@@ -179,7 +179,8 @@ impl Log {
             debug_assert_eq!(batch.first_sequence, inner.last + 1, "batches are contiguous");
             inner.last = last_of(&batch);
             inner.index.note(place);
-            let (last, bytes) = (inner.last, weight(&batch));
+            let last = inner.last;
+            let bytes = weight(&batch);
             inner.undurable.add(last, bytes);
             inner.recent_bytes += bytes;
             inner.recent.push_back(batch);
@@ -210,7 +211,8 @@ impl Log {
         let mut inner = self.inner.lock();
         inner.received = inner.received.max(received);
         inner.durable = inner.durable.max(durable);
-        let (received, durable) = (inner.received, inner.durable);
+        let received = inner.received;
+        let durable = inner.durable;
         inner.flight.acknowledge(received);
         inner.undurable.acknowledge(durable);
         while inner.recent.front().is_some_and(|batch| last_of(batch) <= received) {

@@ -95,9 +95,11 @@ impl Output {
     /// Writes the output that no agent has put into the spool to files in `dir`. The job must have ended, and no agent
     /// may read the output any more. Returns how far the spool goes. May be repeated.
     pub fn leave(&self, dir: &Path) -> io::Result<Progress> {
-        let (progress, mask) = (Progress::read(&self.progress)?, Mask::read(&self.mask)?);
+        let progress = Progress::read(&self.progress)?;
+        let mask = Mask::read(&self.mask)?;
         for (at, name) in REST_FILES.into_iter().enumerate() {
-            let (store, taken) = (&self.buffers[at], progress.taken[at]);
+            let store = &self.buffers[at];
+            let taken = progress.taken[at];
             drain(&self.pipes[at], store)?;
             let mut rest = vec![0; usize::try_from(store.metadata()?.len().saturating_sub(taken)).unwrap_or_default()];
             store.read_exact_at(&mut rest, taken)?;

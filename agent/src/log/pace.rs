@@ -65,7 +65,8 @@ mod tests {
 
     /// How many milliseconds each line waits, if they come at these times.
     fn waits(has_terminal: bool, lines: &[u64]) -> Vec<u128> {
-        let (mut pace, begun) = (Pace::new(has_terminal), Instant::now());
+        let mut pace = Pace::new(has_terminal);
+        let begun = Instant::now();
         let wait = |ms: &u64| {
             let now = begun + Duration::from_millis(*ms);
             if let Some(due) = pace.due().filter(|due| *due <= now) {

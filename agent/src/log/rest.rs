@@ -80,7 +80,8 @@ impl Remarked {
 
 /// The figures of a spool as far as it can be read, and whether it ends with a gap record without a count.
 fn figures(index: &Index, last: u64) -> io::Result<(Figures, bool)> {
-    let (mut figures, mut told) = (Figures::default(), false);
+    let mut figures = Figures::default();
+    let mut told = false;
     let mut from = index.first_available().unwrap_or(last + 1);
     while from <= last {
         let Some(place) = index.locate(from) else { break };

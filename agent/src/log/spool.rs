@@ -219,7 +219,8 @@ pub fn read(place: &Location, from: u64, budget: u64) -> io::Result<Vec<LogBatch
     let mut file = File::open(&place.path)?;
     file.seek(SeekFrom::Start(place.offset))?;
     let mut reader = BufReader::with_capacity(64 << 10, file.take(place.end - place.offset));
-    let (mut batches, mut taken) = (Vec::new(), 0);
+    let mut batches = Vec::new();
+    let mut taken = 0;
     while taken < budget {
         let Some((batch, len)) = next_frame(&mut reader)? else { break };
         if last_of(&batch) >= from {
@@ -237,7 +238,8 @@ fn next_frame(reader: &mut impl io::Read) -> io::Result<Option<(LogBatch, u64)>>
         return Ok(None);
     }
     let word = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-    let (len, crc) = (word(0), word(4));
+    let len = word(0);
+    let crc = word(4);
     if len == 0 || len > MAX_FRAME {
         return Ok(None);
     }

@@ -168,8 +168,10 @@ mod tests {
     #[tokio::test]
     async fn a_new_reader_continues_at_the_end_of_the_spool() {
         let (pipe, end) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK).unwrap();
-        let (file, mut end) = (memory().unwrap(), File::from(end));
-        let (again, kept) = (pipe.try_clone().unwrap(), file.try_clone().unwrap());
+        let file = memory().unwrap();
+        let mut end = File::from(end);
+        let again = pipe.try_clone().unwrap();
+        let kept = file.try_clone().unwrap();
         let mut first = StreamBuffer::open(pipe, file, 0, CancellationToken::new()).unwrap();
         end.write_all(b"onetwo").unwrap();
         assert_eq!(read(&mut first, 6).await, b"onetwo");
@@ -187,7 +189,8 @@ mod tests {
         let (pipe, end) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK).unwrap();
         let mut store = StreamBuffer::open(pipe, memory().unwrap(), 0, CancellationToken::new()).unwrap();
         let mut end = File::from(end);
-        let (chunk, mut total) = (vec![7; 60_000], 0);
+        let chunk = vec![7; 60_000];
+        let mut total = 0;
         for _ in 0..100 {
             end.write_all(&chunk).unwrap();
             total += read(&mut store, chunk.len()).await.len() as u64;

@@ -30,7 +30,8 @@ pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Resul
             Err(why) => Err(why.naming(name)),
         };
     }
-    let (mut refused, mut doubtful) = (None, None);
+    let mut refused = None;
+    let mut doubtful = None;
     for entry in path.split(':') {
         let found = dir.join(entry).join(name);
         match check(&found) {

@@ -95,7 +95,8 @@ impl Owners {
             }
         }
         let account = owner.map_or_else(|| self.without_owner(named, listed), |owner| self.of(owner, named, listed))?;
-        let (owner, named) = (owner.cloned(), named.to_owned());
+        let owner = owner.cloned();
+        let named = named.to_owned();
         self.recent.lock().push(Answer { owner, named, account: account.clone(), at: Instant::now() });
         Ok(account)
     }
@@ -169,7 +170,8 @@ impl Owners {
 
     /// The owner's uid, which is also its gid. It is durable before anything can belong to it.
     fn uid(&self, owner: &str) -> io::Result<u32> {
-        let (start, end) = (self.uids.start + 1, self.uids.end);
+        let start = self.uids.start + 1;
+        let end = self.uids.end;
         let first = start + crc32c::crc32c(owner.as_bytes()) % (end - start);
         for uid in (first..end).chain(start..first).take(MAX_PROBES) {
             let link = self.table.join(uid.to_string());
@@ -239,7 +241,8 @@ mod tests {
         let owner = |account: &str, is_admin| {
             Some(JobOwner { id: "1".into(), name: "ana".into(), account: account.into(), is_admin })
         };
-        let (any, listed) = (Accounts::default(), Accounts { by_default: Some("nobody".into()), allowed: Vec::new() });
+        let any = Accounts::default();
+        let listed = Accounts { by_default: Some("nobody".into()), allowed: Vec::new() };
         let root = Accounts { by_default: Some("root".into()), allowed: Vec::new() };
         for (owner, named, listed, expected) in [
             (owner("", false), "", &any, Ok("hodei-ana")),

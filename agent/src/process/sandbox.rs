@@ -241,7 +241,9 @@ fn cover(scratch: &Path, stays: impl Fn(&PathBuf) -> bool) -> Result<(Vec<PathBu
         disk::make_dir(&source, 0o1777).map_err(failed("scratch directory"))?;
         temporary.push((open(&source)?, target));
     }
-    let (mut covered, mut stores, flags) = (Vec::new(), Vec::new(), MsFlags::MS_NOSUID | MsFlags::MS_NODEV);
+    let mut covered = Vec::new();
+    let mut stores = Vec::new();
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     // Queues can be created without a mount, but not counted.
     if Path::new("/proc/sys/fs/mqueue").exists() {
         let target = Some(Path::new(MESSAGE_QUEUES)).filter(|target| target.is_dir()).unwrap_or(scratch);
@@ -301,7 +303,8 @@ impl Store {
             Self::Table(table) => table.read_at(&mut [0; ENOUGH], 0),
             Self::Directory(dir) => {
                 (&*dir).rewind()?;
-                let (mut buffer, mut count) = ([MaybeUninit::uninit(); ENOUGH], 0);
+                let mut buffer = [MaybeUninit::uninit(); ENOUGH];
+                let mut count = 0;
                 let mut entries = RawDir::new(dir, &mut buffer);
                 while count < ENOUGH && entries.next().transpose()?.is_some() {
                     count += 1;
@@ -335,7 +338,8 @@ fn mount(
     flags: MsFlags,
     options: &str,
 ) -> Result<(), NotStarted> {
-    let (source, target) = (source.as_ref(), target.as_ref());
+    let source = source.as_ref();
+    let target = target.as_ref();
     nix::mount::mount(Some(source), target, Some(kind), flags, Some(options))
         .map_err(failed(format!("mount {} {options}", target.display()).trim_end()))
 }

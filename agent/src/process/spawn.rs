@@ -155,7 +155,8 @@ impl Image {
         let streams = [stdin, stdout_end.as_raw_fd(), stderr_end.as_raw_fd()];
         // Descriptors 0 to 2 are open in every watchdog. So no source of a dup2 is also a target.
         assert!(streams.iter().all(|fd| *fd > libc::STDERR_FILENO), "standard streams are open");
-        let (arguments, environment) = (pointers(&self.arguments), pointers(&self.environment));
+        let arguments = pointers(&self.arguments);
+        let environment = pointers(&self.environment);
         let limits = options.limits.iter().map(|dir| Cgroup::at(dir.clone()).entrance());
         let recipe = ChildSetup {
             image: self,
@@ -415,7 +416,8 @@ impl ChildSetup<'_> {
             let mut none = std::mem::MaybeUninit::uninit();
             libc::sigemptyset(none.as_mut_ptr());
             done(Step::Other, libc::sigprocmask(libc::SIG_SETMASK, none.as_ptr(), ptr::null_mut()).into())?;
-            let (arguments, environment) = (self.arguments.as_ptr(), self.environment.as_ptr());
+            let arguments = self.arguments.as_ptr();
+            let environment = self.environment.as_ptr();
             libc::execve(self.image.program.as_ptr(), arguments, environment);
             Err(Failed(Step::Exec))
         }

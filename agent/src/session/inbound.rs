@@ -137,7 +137,8 @@ fn upload_outputs(shared: &Shared, order: &UploadOutputs) {
     if let Some(attempt) = AttemptKey::from_wire(order.attempt.as_ref()).and_then(|key| shared.roster.get(key))
         && let Some(result) = attempt.take_result()
     {
-        let (executor, span) = (Arc::clone(&shared.executor), attempt.key.span());
+        let executor = Arc::clone(&shared.executor);
+        let span = attempt.key.span();
         shared.tasks.spawn(async move { executor.upload_outputs(attempt, result).await }.instrument(span));
     }
 }

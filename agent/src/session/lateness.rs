@@ -51,7 +51,8 @@ mod tests {
     #[test]
     fn the_ping_timeout_doubles_up_to_a_part_of_the_lease_and_a_good_stream_resets_it() {
         for (lease, expected) in [(None, [1, 2, 4, 8, 16, 20]), (Some(20), [1, 2, 4, 5, 5, 5]), (Some(2), [1; 6])] {
-            let (mut lateness, lease) = (Lateness::default(), lease.map(Duration::from_secs));
+            let mut lateness = Lateness::default();
+            let lease = lease.map(Duration::from_secs);
             let timeouts = expected.map(|_| {
                 let ping = lateness.patience(Patience::USUAL, lease).ping;
                 lateness.stream_ended(Duration::from_secs(3), Some(ping));

@@ -177,7 +177,8 @@ struct Progress {
 impl<D: Dial> Session<D> {
     #[must_use]
     pub fn new(shared: Arc<Shared>, dialer: Arc<D>, servers: Servers, registration: RegisterRequest) -> Self {
-        let (connected, left) = (Mutex::new(None), Mutex::new(Instant::now()));
+        let connected = Mutex::new(None);
+        let left = Mutex::new(Instant::now());
         let cluster = Mutex::new(shared.dir.remembered());
         let registration = Mutex::new(registration);
         let gpus = Mutex::new(shared.gpus.borrow().clone());
@@ -196,7 +197,8 @@ impl<D: Dial> Session<D> {
 
     /// Keeps a stream until the cluster refuses this agent for good.
     pub async fn run(&self) -> Exit {
-        let (mut progress, mut dialed) = (Progress::default(), None);
+        let mut progress = Progress::default();
+        let mut dialed = None;
         loop {
             let Some(server) = self.servers.lock().current() else {
                 return Exit::bad_input("no server to connect to");
@@ -231,7 +233,8 @@ impl<D: Dial> Session<D> {
         let Some((channel, span)) = self.connected.lock().clone() else { return };
         let deadline_ms = u64::try_from(patience.min(MAX_DRAIN_TIMEOUT).as_millis()).unwrap_or(u64::MAX).max(1);
         let drain = DrainWorker { request_id: uuid::Uuid::now_v7().to_string(), deadline_ms, requeue: false };
-        let (session_id, wish) = (self.shared.id(), Some(Wish::Drain(drain)));
+        let session_id = self.shared.id();
+        let wish = Some(Wish::Drain(drain));
         let request = UpdateWorkerStatusRequest { session_id, wish, ..Default::default() };
         match timeout(
             self.farewell(ANNOUNCE_TIMEOUT),
@@ -297,7 +300,8 @@ impl<D: Dial> Session<D> {
 
     /// Opens a stream and serves it until it is lost.
     async fn stream(&self, server: &str, dialed: Option<Channel>, progress: &mut Progress) -> StreamEnd {
-        let (patience, begun) = (self.link_patience(), Instant::now());
+        let patience = self.link_patience();
+        let begun = Instant::now();
         let dialed = match dialed {
             Some(channel) => Ok(channel),
             None => self.dial(server).await,
@@ -329,7 +333,8 @@ impl<D: Dial> Session<D> {
 
     /// Waits for an answer that needs a majority.
     async fn in_time<T, E>(&self, call: impl Future<Output = Result<T, E>>) -> Option<Result<T, E>> {
-        let (patience, begun) = (self.patience(), Instant::now());
+        let patience = self.patience();
+        let begun = Instant::now();
         let answer = timeout(patience, call).await.ok();
         match answer {
             Some(Ok(_)) => self.lateness.lock().attach_took(begun.elapsed()),
@@ -385,7 +390,8 @@ impl<D: Dial> Session<D> {
         match self.in_time(rpc::unary(channel, rpc::REGISTER, self.registration().encode_to_vec())).await {
             Some(Ok(_)) => {
                 // From now on, no agent process has to report the attempts that an earlier one has declined.
-                let (dir, declined) = (Arc::clone(&self.shared.dir), self.shared.roster.declined());
+                let dir = Arc::clone(&self.shared.dir);
+                let declined = self.shared.roster.declined();
                 self.shared.tasks.spawn_blocking(move || {
                     match dir.reserve().retry_when_full(|| dir.journal().registered()) {
                         Ok(()) => declined.into_iter().for_each(|key| {
@@ -555,7 +561,8 @@ impl<D: Dial> Session<D> {
     /// gateway without a majority extends no lease, so the agent must leave it while its leases still last.
     fn is_cut_off(&self) -> bool {
         let Some(shortest) = self.shared.leases.shortest() else { return false };
-        let (ping, servers) = (self.link_patience().ping, self.servers.lock());
+        let ping = self.link_patience().ping;
+        let servers = self.servers.lock();
         // If a large cluster is merely slow, thousands of new connections would make it slower.
         let longest = Duration::from_secs(if servers.is_large() { 30 } else { 12 }).max(3 * ping);
         let patience = (shortest / 2).clamp(Duration::from_secs(2), longest);

@@ -38,7 +38,8 @@ impl<D: Dial> Session<D> {
         open: mpsc::Sender<WorkerMessage>,
         mut incoming: Streaming<NodeMessage>,
     ) {
-        let (dialer, shared) = (Arc::clone(&self.dialer), Arc::clone(&self.shared));
+        let dialer = Arc::clone(&self.dialer);
+        let shared = Arc::clone(&self.shared);
         let reading = async move {
             let _open = open;
             while let Ok(Some(message)) = incoming.message().await {

@@ -11,13 +11,15 @@ use crate::link::Dial;
 impl<D: Dial> Session<D> {
     /// A draining agent keeps its session, because the cluster's drain would end with it.
     pub(super) fn has_new_gpus(&self) -> bool {
-        let (roster, gpus) = (&self.shared.roster, self.shared.gpus.borrow());
+        let roster = &self.shared.roster;
+        let gpus = self.shared.gpus.borrow();
         (gpus.ids.len() > roster.gpu_count() || gpus.model != self.gpus.lock().model) && !roster.is_draining()
     }
 
     /// Prepares the registration of the next session. No stream may be served, so that the list of attempts is complete.
     pub(super) fn replace_for_new_gpus(&self) {
-        let (roster, gpus) = (&self.shared.roster, self.shared.gpus.borrow().clone());
+        let roster = &self.shared.roster;
+        let gpus = self.shared.gpus.borrow().clone();
         tracing::info!(gpus = gpus.ids.len(), "GPUs have appeared; registering again");
         let mut registration = self.registration.lock();
         registration.capacity.get_or_insert_default().gpu = u32::try_from(gpus.ids.len()).expect("a bounded number");

@@ -38,7 +38,8 @@ impl StartChecks {
 
 pub(super) fn check(shared: &Arc<Shared>, CheckStart { key, round, job }: CheckStart) {
     let Some(RunJob { spec: Some(spec), owner, secrets, missing_secret, cannot_start, .. }) = job else { return };
-    let (requested, secrets) = (Needs::of(spec.resources.as_ref()), Secrets::new(secrets, missing_secret));
+    let requested = Needs::of(spec.resources.as_ref());
+    let secrets = Secrets::new(secrets, missing_secret);
     let job = Job { spec, requested, owner, secrets, cannot_start, lost_after: Duration::ZERO };
     let Ok(turn) = Arc::clone(&shared.start_checks.running).try_acquire_owned() else { return };
     let shared = Arc::clone(shared);

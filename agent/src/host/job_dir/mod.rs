@@ -103,7 +103,8 @@ impl JobDir {
     /// number of links alone proves nothing, because a job can remove its hard link once the agent has opened it.
     fn entry(&self, name: &str, is_kind: fn(&fs::FileType) -> bool, public: u32) -> io::Result<Entry> {
         let entry = open(&self.0, name, OFlags::PATH)?;
-        let (meta, user) = (entry.metadata()?, self.0.metadata()?.uid());
+        let meta = entry.metadata()?;
+        let user = self.0.metadata()?.uid();
         if !is_kind(&meta.file_type()) || meta.nlink() != 1 {
             return Err(io::Error::other("it is not a plain file"));
         }
@@ -200,7 +201,8 @@ pub fn as_user<T>(user: Option<&User>, look: impl FnOnce() -> T) -> io::Result<T
     let Some(user) = user else { return Ok(look()) };
     let groups: Vec<_> = getgroups()?.into_iter().map(Gid::as_raw).collect();
     set_thread_groups(&user.groups)?;
-    let (gid, uid) = (setfsgid(user.gid.into()), setfsuid(user.uid.into()));
+    let gid = setfsgid(user.gid.into());
+    let uid = setfsuid(user.uid.into());
     // These calls report no error. Each returns the previous id.
     let has_changed = (setfsgid(user.gid.into()), setfsuid(user.uid.into())) == (user.gid.into(), user.uid.into());
     let seen = has_changed.then(look);

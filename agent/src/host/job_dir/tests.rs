@@ -20,7 +20,8 @@ const NOBODY: User = User { uid: 65_534, gid: 65_534, groups: Vec::new() };
 /// A private directory, and a file in a directory beside it.
 fn setup(user: Option<&User>) -> (TempDir, PathBuf, PathBuf) {
     let root = tempfile::tempdir().unwrap();
-    let (private, foreign) = (root.path().join("private"), root.path().join("other/file"));
+    let private = root.path().join("private");
+    let foreign = root.path().join("other/file");
     JobDir::create(&private, None, user).unwrap();
     fs::create_dir(foreign.parent().unwrap()).unwrap();
     fs::write(&foreign, "foreign").unwrap();
@@ -70,7 +71,8 @@ fn a_socket_is_not_reached_through_a_link() {
 #[ignore = "needs root"]
 fn a_file_that_the_job_may_not_read_is_not_read_for_it() {
     let (_root, private, foreign) = setup(Some(&NOBODY));
-    let (dir, file) = (JobDir::open(&private).unwrap(), private.join("file"));
+    let dir = JobDir::open(&private).unwrap();
+    let file = private.join("file");
     fs::rename(foreign, &file).unwrap();
     for (owner, mode, is_read) in [(0, 0o640, false), (0, 0o644, true), (NOBODY.uid, 0o600, true)] {
         chown(&file, Some(owner), None).unwrap();
@@ -99,7 +101,8 @@ fn a_deep_and_locked_tree_is_removed_without_the_targets_of_its_links() {
 #[ignore = "needs root"]
 fn a_removal_enters_no_mount() {
     let (_root, private, foreign) = setup(None);
-    let (point, none) = (private.join("mount"), None::<&str>);
+    let point = private.join("mount");
+    let none = None::<&str>;
     fs::create_dir(&point).unwrap();
     fs::write(private.join("own"), "").unwrap();
     unshare(CloneFlags::CLONE_NEWNS).unwrap();
@@ -116,7 +119,8 @@ fn a_thread_has_the_permissions_of_a_user_and_then_its_own() {
     let (root, _, foreign) = setup(None);
     chown(root.path(), None, Some(4_242)).unwrap();
     chmod(root.path(), 0o710);
-    let (sees, groups) = (|| root.path().join("other").exists(), getgroups().unwrap());
+    let sees = || root.path().join("other").exists();
+    let groups = getgroups().unwrap();
     assert!(!as_user(Some(&NOBODY), sees).unwrap());
     assert!(as_user(Some(&User { groups: vec![4_242], ..NOBODY }), sees).unwrap());
     assert!(foreign.exists() && getgroups().unwrap() == groups);

@@ -54,7 +54,8 @@ fn a_process_is_in_its_control_group_from_the_first_instruction() {
 
 /// Creates a process inside a group, without the fallback that would hide a failure.
 fn clone_into(cgroup: &Cgroup) -> ExitStatus {
-    let (image, null) = (image("/bin/true", &[]), File::open("/dev/null").unwrap());
+    let image = image("/bin/true", &[]);
+    let null = File::open("/dev/null").unwrap();
     let arguments = pointers(&image.arguments);
     let recipe = ChildSetup {
         image: &image,

@@ -97,7 +97,8 @@ pub fn main() -> ExitCode {
 }
 
 async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitStatus> {
-    let (begun, job) = (Instant::now(), env::var("HODEI_JOB_ID").unwrap_or_default());
+    let begun = Instant::now();
+    let job = env::var("HODEI_JOB_ID").unwrap_or_default();
     let mut terminate = signal(SignalKind::terminate())?;
     let takes_input = settings.input || settings.terminal.is_some();
     let listener = takes_input.then(|| UnixListener::bind(input::address(process::id(), &job))).transpose()?;
@@ -110,8 +111,11 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
         Some(screen) if settings.input => Some(Box::new(screen.terminal.file()?)),
         _ => child.stdin.take().map(|pipe| Box::new(pipe) as _),
     };
-    let (exited, mut is_told, mut has_all) = (CancellationToken::new(), false, false);
-    let (showing, mut server) = (show(screen, &exited), InputServer::new(screen, input));
+    let exited = CancellationToken::new();
+    let mut is_told = false;
+    let mut has_all = false;
+    let showing = show(screen, &exited);
+    let mut server = InputServer::new(screen, input);
     tokio::pin!(showing);
     let status = {
         let serving = server.serve(listener, settings.agent);
@@ -205,7 +209,8 @@ fn spawn(settings: &Settings, screen: Option<&Screen>, words: Vec<OsString>) -> 
 /// Copies what the program writes to its terminal into the job's output.
 async fn show(screen: Option<&Screen>, exited: &CancellationToken) -> io::Result<()> {
     let Some(screen) = screen else { return Ok(()) };
-    let (mut output, mut to) = (Output::new(Box::new(screen.terminal.file()?), exited), tokio::io::stdout());
+    let mut output = Output::new(Box::new(screen.terminal.file()?), exited);
+    let mut to = tokio::io::stdout();
     while let Some(bytes) = output.next().await {
         to.write_all(bytes).await?;
         to.flush().await?;

@@ -103,7 +103,8 @@ impl<'a> InputServer<'a> {
     /// not come.
     pub async fn serve(&mut self, listener: Option<UnixListener>, agent: u32) {
         let Some(listener) = listener else { return std::future::pending().await };
-        let (mut client, mut gone_at) = (None::<Connection>, Instant::now());
+        let mut client = None::<Connection>;
+        let mut gone_at = Instant::now();
         loop {
             let is_missed = client.is_none() && self.input.is_some() && self.screen.is_none();
             tokio::select! {

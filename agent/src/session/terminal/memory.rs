@@ -98,7 +98,8 @@ mod tests {
         fs::write(&other, "0\n").unwrap();
         let switches = || [limited.clone(), other.clone(), dir.path().join("none")].into_iter();
         let is = |text: &str| fs::read_to_string(&limited).unwrap().trim() == text;
-        let (first, second) = (GroupOomKillPause::switch(switches()), GroupOomKillPause::switch(switches()));
+        let first = GroupOomKillPause::switch(switches());
+        let second = GroupOomKillPause::switch(switches());
         assert!(is("0"));
         drop(first);
         assert!(is("0"), "the second one still runs");

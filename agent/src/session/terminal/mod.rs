@@ -107,7 +107,8 @@ async fn run(
 ) -> io::Result<TerminalEnd> {
     let is_running = || attempt.phase() == Phase::Running;
     let pid = attempt.pid().filter(|_| is_running()).ok_or_else(job_has_ended)?;
-    let (_spared, kills) = (GroupOomKillPause::job_of(pid), KillsBefore::job_of(pid));
+    let _spared = GroupOomKillPause::job_of(pid);
+    let kills = KillsBefore::job_of(pid);
     let (mut connection, _own_child) = reach::command(attempt, pid).await?;
     let order = OpenTerminal { ticket: String::new(), ..order };
     send(&mut connection, TerminalInput { kind: Some(terminal_input::Kind::Open(order)) }).await;

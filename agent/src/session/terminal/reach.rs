@@ -72,7 +72,8 @@ pub async fn command(attempt: &Attempt, pid: u32) -> io::Result<(Connection, Opt
     attempt.orders().ok_or_else(job_has_ended)?.enter(theirs.as_fd())?;
     drop(theirs);
     // The process says nothing until it has its command, so the reader takes no more than this line.
-    let (mut reader, mut answer) = (BufReader::new(ours), String::new());
+    let mut reader = BufReader::new(ours);
+    let mut answer = String::new();
     let silent = |_| io::Error::other("the job's watchdog does not answer");
     timeout(CONNECT_TIMEOUT, reader.read_line(&mut answer)).await.map_err(silent)??;
     match answer.as_str() {

@@ -48,7 +48,8 @@ pub fn listen(place: &Place, agent_user: u32, wakes: &Wakes) -> io::Result<()> {
     if place.machines > 1 {
         let job = place.given.text("HODEI_JOB_ID").unwrap_or_default();
         let members = UnixListener::bind(input::address(std::process::id(), job))?;
-        let (wakes, own_rank) = (wakes.clone(), place.rank);
+        let wakes = wakes.clone();
+        let own_rank = place.rank;
         spawn_local(async move {
             loop {
                 let stream = accept(&members).await;
