@@ -9,7 +9,7 @@ use tracing::Span;
 
 type Task = Box<dyn FnOnce() + Send>;
 
-/// The tasks that wait; `None` if no thread works on them.
+/// The queued tasks; `None` while no thread is draining the queue.
 type Tasks = Mutex<Option<VecDeque<Task>>>;
 
 /// A queue of short blocking tasks. Cheap to clone.
@@ -17,8 +17,7 @@ type Tasks = Mutex<Option<VecDeque<Task>>>;
 pub struct BlockingQueue(Arc<Tasks>);
 
 impl BlockingQueue {
-    /// Runs `act` after all tasks that were added before, and returns its result. `act` runs even if this future is
-    /// dropped.
+    /// Runs `act` after all earlier tasks, and returns its result. `act` runs even if this future is dropped.
     ///
     /// # Panics
     /// If `act` panics.
@@ -32,8 +31,10 @@ impl BlockingQueue {
     fn push(&self, task: Task) {
         let mut tasks = self.0.lock();
         if let Some(waiting) = &mut *tasks {
-            return waiting.push_back(task);
+            waiting.push_back(task);
+            return;
         }
+
         *tasks = Some(VecDeque::from([task]));
         drop(tasks);
         let tasks = Arc::clone(&self.0);
@@ -60,6 +61,7 @@ fn run_all(tasks: &Arc<Tasks>) {
             drop(spawn_blocking(move || run_all(&tasks)));
         }
     }
+
     let next = || {
         let mut tasks = tasks.lock();
         let task = tasks.as_mut().and_then(VecDeque::pop_front);
@@ -68,6 +70,7 @@ fn run_all(tasks: &Arc<Tasks>) {
         }
         task
     };
+
     let on_panic = ContinueOnPanic(tasks);
     while let Some(task) = next() {
         task();

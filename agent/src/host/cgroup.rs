@@ -1,5 +1,5 @@
-//! Control groups. They are the only way to reach every descendant of a job, even one that has detached itself. The
-//! agent uses them if it is permitted to.
+//! Control groups (cgroups). They are the only way to reach every descendant of a job, even a daemonized one. The
+//! agent uses them if it has permission.
 //!
 //! Each attempt gets its own group below the agent's. With cgroup v2, `cgroup.kill` kills the group as a whole. With
 //! v1, the agent kills the listed processes until the list is empty, and freezes the group meanwhile if it can.
@@ -31,15 +31,15 @@ const EMPTY_GROUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// An empty group that is older than this is abandoned. An agent needs only moments between creating a group and
 /// starting its first process, and between the end of its last process and removing it.
 const ABANDONED_GROUP_AGE: Duration = Duration::from_secs(600);
-/// The names of groups begin with this.
+/// The name prefix of every cgroup that an agent creates.
 const GROUP: &str = "hodei-";
-/// The group that the agent's own processes move to if the agent's group must not have any. The groups of attempts lie
-/// beside it.
+/// The cgroup that the agent moves itself into when its original cgroup must have no processes, as cgroup v2 demands
+/// of a cgroup that delegates controllers. The cgroups of attempts are its siblings.
 pub const LEAF: &str = "hodei-agent";
 /// The extended attribute of a group that [`Cgroup::excuse_oom_kills`] writes.
 const EXCUSED: &str = "user.hodei.excused";
 
-/// The directory below which attempts get their groups.
+/// The directory in which the cgroups of attempts are created.
 #[derive(Clone, Debug)]
 pub struct CgroupRoot {
     dir: PathBuf,
@@ -52,13 +52,13 @@ impl CgroupRoot {
         Self::best_of(&Mounts::read())
     }
 
-    /// The best place in which this process may create groups.
+    /// The preferred directory in which this process may create cgroups.
     #[must_use]
     pub fn best_of(mounts: &Mounts) -> Option<Self> {
         Self::usable_in(mounts).next()
     }
 
-    /// All such places, the best one first. Panics if there is none.
+    /// All directories in which this process may create cgroups, in order of preference. Panics if there is none.
     #[cfg(test)]
     pub(crate) fn usable_ones() -> Vec<Self> {
         let roots: Vec<_> = Self::usable_in(&Mounts::read()).collect();
@@ -82,23 +82,26 @@ impl CgroupRoot {
 
     /// Removes empty groups that no attempt needs any more:
     ///
-    /// - The groups of `unbegun` attempts and of abandoned slots of this agent, which are given by the beginnings of
-    ///   their names. A group is created before the intent is written, so an agent that dies in between leaves a group
-    ///   that no record names.
-    /// - Old groups of any agent. Their watchdog and their agent have died for good.
+    /// - The groups of this agent's attempts that never started, and of its abandoned slots. `unbegun` has their name
+    ///   prefixes. A group is created before the intent is written, so an agent that dies in between leaves a group
+    ///   that no record refers to.
+    /// - Old groups of any agent, which were left behind by a watchdog and an agent that never came back.
     pub fn sweep(&self, unbegun: &[String]) {
         let now = self.now();
         let Ok(entries) = fs::read_dir(&self.dir) else { return };
+
         for entry in entries.flatten() {
             let name = entry.file_name();
             let Some(attempt) = name.to_str().and_then(|name| name.strip_prefix(GROUP)).filter(|_| name != LEAF) else {
                 continue;
             };
-            // The fence of the attempt follows, or the number of the slot's group.
+
+            // After the prefix comes a dash, and then the attempt's fence or the number of the slot's group.
             let is_unbegun =
-                unbegun.iter().any(|of| attempt.strip_prefix(of).is_some_and(|rest| rest.starts_with('-')));
-            let made = entry.metadata().and_then(|meta| meta.modified()).ok();
-            let is_old = made.zip(now).is_some_and(|(made, now)| made + ABANDONED_GROUP_AGE < now);
+                unbegun.iter().any(|prefix| attempt.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('-')));
+            let created = entry.metadata().and_then(|meta| meta.modified()).ok();
+            let is_old = created.zip(now).is_some_and(|(created, now)| created + ABANDONED_GROUP_AGE < now);
+
             let group = Cgroup::at(entry.path());
             // A frozen process in an abandoned slot has lost its watchdog and its guardian.
             let is_emptied = is_unbegun && group.is_frozen() && group.kill_until_empty();
@@ -108,15 +111,16 @@ impl CgroupRoot {
         }
     }
 
-    /// The time by the clock that dates groups. If this process' clock is ahead, the groups of living agents look old by it.
+    /// The current time according to the cgroup file system, read from a new group. This process's clock may be ahead,
+    /// which would make the groups of running agents look abandoned.
     fn now(&self) -> Option<SystemTime> {
-        let new = self.create(&format!("now-{}", uuid::Uuid::now_v7().simple())).ok()?;
-        let now = fs::metadata(new.dir()).and_then(|meta| meta.modified());
-        new.remove();
+        let probe = self.create(&format!("now-{}", uuid::Uuid::now_v7().simple())).ok()?;
+        let now = fs::metadata(probe.dir()).and_then(|meta| meta.modified());
+        probe.remove();
         now.ok()
     }
 
-    /// The version of the control groups: `cgroup2` or `cgroup1`.
+    /// The cgroup version: `cgroup2` or `cgroup1`.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         if self.dir.join("cgroup.controllers").exists() { "cgroup2" } else { "cgroup1" }
@@ -139,6 +143,7 @@ impl CgroupRoot {
         let domain = fs::read_to_string(probe.dir.join("cgroup.type")).map_or(true, |kind| kind.trim() == "domain");
         let writable = |dir: &Path| access(&dir.join("cgroup.procs"), AccessFlags::W_OK).is_ok();
         let usable = domain && writable(&probe.dir) && writable(&self.dir);
+
         let removed = fs::remove_dir(&probe.dir).is_ok();
         usable && removed
     }
@@ -147,10 +152,12 @@ impl CgroupRoot {
 /// The groups that this process is in, and where they are mounted.
 #[derive(Default)]
 pub struct Mounts {
+    /// The content of `/proc/self/mountinfo`.
     mounts: String,
+    /// The content of `/proc/PID/cgroup`.
     own: String,
-    /// The group made for jobs, as a path from the top of a hierarchy. It replaces the own group in each hierarchy that
-    /// has it.
+    /// The cgroup that `--cgroup` names, relative to the root of a hierarchy. It is used instead of the process's own
+    /// cgroup in each hierarchy where it exists.
     given: Option<String>,
 }
 
@@ -167,19 +174,19 @@ impl Mounts {
         Ok(Self { own: fs::read_to_string(format!("/proc/{pid}/cgroup"))?, ..Self::read() })
     }
 
-    /// The files through which a process joins all of these groups.
+    /// The `cgroup.procs` files that a process writes to in order to join all of these groups.
     #[must_use]
     pub fn entrances(&self) -> Vec<PathBuf> {
         let controllers = self.own.lines().filter_map(|line| line.split(':').nth(1)?.split(',').next());
         controllers.filter_map(|wanted| self.own_in(wanted)).map(|group| group.join("cgroup.procs")).collect()
     }
 
-    /// Uses `given`, a group that was made for the jobs, if one is named. In the agent's own group, controllers would
-    /// have to be handed down to the groups below it. The kernel then lets no process into the own group, not even the
-    /// next agent process.
+    /// Puts jobs below the cgroup `given`, if there is one. Otherwise the agent's own cgroup has to delegate its
+    /// controllers to its children. The kernel then lets no process join that cgroup, not even a restarted agent.
     pub fn with(mut self, given: Option<&str>) -> io::Result<Self> {
         let Some(given) = given else { return Ok(self) };
         self.given = Some(given.trim_start_matches('/').to_owned());
+
         let exists =
             ["", "freezer", "memory", "name=systemd"].into_iter().any(|wanted| self.given_in(wanted).is_some());
         let missing = || io::Error::new(io::ErrorKind::NotFound, format!("--cgroup {given}: no such cgroup"));
@@ -192,14 +199,14 @@ impl Mounts {
         ["", "freezer", "pids", "name=systemd"].into_iter().filter_map(|wanted| self.group(wanted)).collect()
     }
 
-    /// The group below which jobs get theirs, in the hierarchy of the v1 controller `wanted`; if `wanted` is empty, in
-    /// that of v2.
+    /// The parent of the jobs' cgroups in the hierarchy of the v1 controller `wanted`. An empty string selects cgroup
+    /// v2.
     #[must_use]
     pub fn group(&self, wanted: &str) -> Option<PathBuf> {
         self.given_in(wanted).or_else(|| self.own_in(wanted))
     }
 
-    /// Whether `dir` is the group that was made for the jobs, in the hierarchy of v2.
+    /// Whether `dir` is the v2 cgroup that `--cgroup` names.
     #[must_use]
     pub fn is_given(&self, dir: &Path) -> bool {
         self.given_in("").is_some_and(|given| given == dir)
@@ -215,29 +222,32 @@ impl Mounts {
     fn own_in(&self, wanted: &str) -> Option<PathBuf> {
         let path = self.own.lines().find_map(|line| {
             let mut fields = line.splitn(3, ':');
-            let _ = fields.next()?;
+            let _hierarchy_id = fields.next()?;
             let controllers = fields.next()?;
             let path = fields.next()?;
             controllers.split(',').any(|controller| controller == wanted).then_some(path)
         })?;
+
         let (root, point) = self.mount(wanted)?;
         let below = path.strip_prefix(root.trim_end_matches('/')).unwrap_or(path).trim_start_matches('/');
+        // If the agent has moved itself into the leaf, use the cgroup that it came from.
         let own = if below == LEAF { "" } else { below.strip_suffix(&format!("/{LEAF}")).unwrap_or(below) };
         Some(Path::new(point).join(own))
     }
 
-    /// Which part of a hierarchy is mounted, and where.
+    /// The mounted subtree of a hierarchy, and its mount point.
     fn mount(&self, wanted: &str) -> Option<(&str, &str)> {
         self.mounts.lines().find_map(|line| {
-            let (left, right) = line.split_once(" - ")?;
-            let mut right = right.split(' ');
-            let kind = right.next()?;
-            let options = right.nth(1)?;
-            let fits = if wanted.is_empty() { kind == "cgroup2" } else { options.split(',').any(|o| o == wanted) };
-            let mut left = left.split(' ').skip(3);
-            let root = left.next()?;
-            let point = left.next()?;
-            (fits && kind.starts_with("cgroup")).then_some((root, point))
+            let (mount, file_system) = line.split_once(" - ")?;
+            let mut fields = file_system.split(' ');
+            let kind = fields.next()?;
+            let mut options = fields.nth(1)?.split(',');
+            let matches = if wanted.is_empty() { kind == "cgroup2" } else { options.any(|option| option == wanted) };
+
+            let mut fields = mount.split(' ').skip(3);
+            let root = fields.next()?;
+            let point = fields.next()?;
+            (matches && kind.starts_with("cgroup")).then_some((root, point))
         })
     }
 }
@@ -249,12 +259,12 @@ pub struct Cgroup {
     shared: Arc<Shared>,
 }
 
-/// What all clones share.
+/// The state that all clones of a [`Cgroup`] share.
 #[derive(Debug, Default)]
 struct Shared {
     was_killed: AtomicBool,
     events: KernelFile,
-    /// Version 2 and version 1 count in different files.
+    /// The files that count OOM kills in cgroup v2 and in v1.
     oom_kills: [KernelFile; 2],
 }
 
@@ -264,8 +274,8 @@ impl Cgroup {
         Self { dir, shared: Arc::default() }
     }
 
-    /// Whether the group was killed through this value or a clone of it. Some kernels kill every process that is then
-    /// made inside (seen with Linux 6.18), so such a group is of no use to another job.
+    /// Whether the group was killed through this value or a clone of it. Some kernels also kill every process that is
+    /// later created in such a group (seen with Linux 6.18), so it cannot be reused for another job.
     #[must_use]
     pub fn was_killed(&self) -> bool {
         self.shared.was_killed.load(Ordering::Relaxed)
@@ -276,8 +286,7 @@ impl Cgroup {
         &self.dir
     }
 
-    /// The file through which a process joins the group: the process writes `0` to it. For a process that cannot be
-    /// created inside.
+    /// Opens `cgroup.procs`. A process that cannot be created inside the group joins it by writing `0` to this file.
     pub fn entrance(&self) -> io::Result<File> {
         OpenOptions::new().write(true).open(self.dir.join("cgroup.procs"))
     }
@@ -289,19 +298,21 @@ impl Cgroup {
         if switch.and_then(|mut file| file.write_all(b"1")).is_ok() {
             return;
         }
-        // A frozen group cannot create processes meanwhile. Killed processes end when the group thaws.
+
+        // Without `cgroup.kill`, freeze the group so that it cannot fork. Killed processes exit when it thaws.
         let freezer = self.dir.join("freezer.state");
         let frozen = freezer.exists() && fs::write(&freezer, "FROZEN").is_ok();
         for pid in groups_of(&self.dir).iter().flat_map(|dir| members(dir)) {
-            // The process may have ended in between. The next round looks again.
+            // The process may already have exited. `kill_until_empty` checks for survivors.
             let _ = kill(pid, Signal::SIGKILL);
         }
+
         if frozen && let Err(error) = fs::write(&freezer, "THAWED") {
             tracing::error!(%error, "cannot thaw a frozen cgroup");
         }
     }
 
-    /// Starts to freeze the group, or thaws it. Only cgroup v2 can.
+    /// Starts to freeze the group, or thaws it. Requires cgroup v2.
     pub fn set_frozen(&self, frozen: bool) -> io::Result<()> {
         OpenOptions::new().write(true).open(self.dir.join("cgroup.freeze"))?.write_all(if frozen { b"1" } else { b"0" })
     }
@@ -312,7 +323,7 @@ impl Cgroup {
         events.is_some_and(|events| events.lines().any(|line| line == "frozen 1"))
     }
 
-    /// Kills processes until the group is empty. False if the group was not seen to be empty in time.
+    /// Kills processes until the group is empty. Returns false on a timeout, or if the group cannot be read.
     #[must_use]
     pub fn kill_until_empty(&self) -> bool {
         let deadline = Instant::now() + EMPTY_GROUP_TIMEOUT;
@@ -327,7 +338,7 @@ impl Cgroup {
         }
     }
 
-    /// Whether no process is in the group; `None` if this cannot be seen.
+    /// Whether the group has no processes; `None` if it cannot be read.
     #[must_use]
     pub fn is_empty(&self) -> Option<bool> {
         match self.shared.events.text(self.dir.join("cgroup.events")) {
@@ -339,14 +350,15 @@ impl Cgroup {
         }
     }
 
-    /// How many processes in the group the kernel has killed because memory had run out, without those that are excused;
-    /// `None` if the group does not count them.
+    /// The number of OOM kills in the group, minus the [excused](Self::excuse_oom_kills) ones; `None` if the group has
+    /// no such counter.
     #[must_use]
     pub fn oom_kills(&self) -> Option<u64> {
         self.all_oom_kills().map(|kills| if kills == 0 { 0 } else { kills.saturating_sub(self.excused()) })
     }
 
-    /// Notes that so many of these kills have not hit a job. The group itself keeps the note, for all processes that look.
+    /// Records that `kills` of the group's OOM kills did not hit a job. The count is stored in an extended attribute of
+    /// the group, so that every process sees it.
     pub fn excuse_oom_kills(&self, kills: u64) -> io::Result<()> {
         let excused = self.excused().saturating_add(kills);
         Ok(setxattr(&self.dir, EXCUSED, &excused.to_le_bytes(), XattrFlags::empty())?)
@@ -377,10 +389,10 @@ impl Cgroup {
     }
 }
 
-/// How many groups are [kept](KnownGroups). Jobs that follow each other use the same few groups.
+/// The capacity of [`KnownGroups`]. Consecutive jobs use the same few groups.
 const KNOWN: usize = 16;
 
-/// The groups that earlier jobs have used, with their open files.
+/// A cache of the groups that earlier jobs have used, which keeps their files open.
 #[derive(Default)]
 pub struct KnownGroups(BTreeMap<PathBuf, Cgroup>);
 
@@ -395,16 +407,16 @@ impl KnownGroups {
 
 /// The group and all groups below it. Each one comes after its parent.
 fn groups_of(dir: &Path) -> Vec<PathBuf> {
-    let mut found = vec![dir.to_owned()];
-    let mut at = 0;
-    while let Some(dir) = found.get(at) {
+    let mut groups = vec![dir.to_owned()];
+    let mut next = 0;
+    while let Some(dir) = groups.get(next) {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        let below = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        let below: Vec<_> = below.map(|entry| entry.path()).collect();
-        found.extend(below);
-        at += 1;
+        let children = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        let children: Vec<_> = children.map(|entry| entry.path()).collect();
+        groups.extend(children);
+        next += 1;
     }
-    found
+    groups
 }
 
 fn members(dir: &Path) -> Vec<Pid> {

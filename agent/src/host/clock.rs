@@ -32,8 +32,8 @@ impl Boot {
     }
 }
 
-/// Notices that this machine has stood still. While a virtual machine is paused, its boot-time clock stands still too,
-/// and leases seem to last longer than they do. Afterwards the wall clock is set and jumps ahead.
+/// Detects that this machine was paused. While a virtual machine is paused, its boot-time clock stops too, so leases
+/// seem to last longer than they do. The pause shows afterwards, when the wall clock is corrected and jumps ahead.
 #[derive(Debug)]
 pub struct Jumps {
     /// How far the wall clock is ahead of the boot-time clock.
@@ -44,7 +44,6 @@ pub struct Jumps {
 const MIN_JUMP_MS: i64 = 2_000;
 
 impl Jumps {
-    /// Watches from now on.
     #[must_use]
     pub fn new() -> Self {
         Self { ahead_ms: ahead_ms() }
@@ -71,8 +70,8 @@ fn ahead_ms() -> i64 {
     wall_ms() - i64::try_from(Boot::now().0.as_millis()).unwrap_or_default()
 }
 
-/// Sleeps until `moment`. The runtime's timer stands still while the machine is suspended, so the boot-time clock is
-/// read every second.
+/// Sleeps until `moment`. The runtime's timer stops while the machine is suspended, so this checks the boot-time clock
+/// every second.
 pub async fn sleep_until(moment: Boot) {
     loop {
         let left = moment.until(Boot::now());

@@ -1,10 +1,10 @@
-//! What differs if this agent is the first process of a container.
+//! Support for an agent that is the first process of a container.
 //!
 //! All processes of the container end with the agent, because the kernel kills them when process 1 ends. The next agent
 //! knows this from the record of each attempt ([`crate::store::intent::Intent::ended_with_its_container`]).
 //!
-//! If a provider has made the container from a job's image, jobs also get the environment and the working directory of
-//! the image ([`Container`]), as with `docker run`. If somebody else runs an agent in a container, its jobs get the
+//! If a provider has created the container from a job's image, jobs also get the environment and the working directory
+//! of the image ([`Container`]), as with `docker run`. If an operator runs an agent in a container, its jobs get the
 //! same environment as on a machine.
 //!
 //! An engine may start an init process before the agent (`docker run --init`), and the containers of a Pod may share
@@ -19,14 +19,14 @@ use nix::unistd::getppid;
 
 use super::procfs::start_time;
 
-/// The inode of the PID namespace that a machine starts with. It is the same on every Linux (`PID_NS_INIT_INO`).
+/// The inode of the initial PID namespace. It is the same on every Linux (`PID_NS_INIT_INO`).
 const NAMESPACE_OF_MACHINE: u64 = 0xEFFF_FFFC;
 
-/// Variables that are about the agent and not about the image. So are all that begin with [`OWN_PREFIX`].
+/// Variables that belong to the agent and not to the image, besides those that start with [`OWN_PREFIX`].
 const OWN: [&str; 5] = ["WORKER_ID", "PWD", "OLDPWD", "SHLVL", "_"];
 const OWN_PREFIX: &str = "HODEI_";
 
-/// What the image of the agent's container sets for its processes.
+/// The environment and working directory that the image of the agent's container defines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Container {
     pub environment: BTreeMap<String, String>,
@@ -34,16 +34,17 @@ pub struct Container {
 }
 
 impl Container {
-    /// Reads what this process was started with; `None` if no engine has started it in a container.
+    /// Reads this process's environment and directory; `None` unless a container engine has started it.
     #[must_use]
     pub fn of_this_process() -> Option<Self> {
-        // The parent is the engine's init, or outside (0).
+        // The parent is either the engine's init (pid 1) or outside the namespace (pid 0).
         let is_first = std::process::id() == 1 || getppid().as_raw() <= 1;
         let read = || Self { environment: of_image(env::vars_os()), directory: env::current_dir().ok() };
         (is_first && is_in_container()).then(read)
     }
 
-    /// What the handler of a function has passed on. The function's own directory is read-only, so jobs do not work there.
+    /// The environment that the handler of an AWS Lambda function has passed on. Jobs do not use the function's
+    /// directory, because it is read-only.
     #[must_use]
     pub fn of_function() -> Self {
         Self { environment: of_image(env::vars_os()), directory: None }

@@ -1,5 +1,5 @@
-//! Files that must be whole or absent after a crash. They are sealed ([`hodei_common::seal`]), so that a damaged file
-//! is recognized, and other users cannot read them. Also files in memory.
+//! Files that must be complete or absent after a crash. They are sealed ([`hodei_common::seal`]), so that corruption is
+//! detected, and other users cannot read them. This module also creates in-memory files.
 
 use std::{
     ffi::CStr,
@@ -23,12 +23,12 @@ pub fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     seal::write(path, bytes, SECRET)
 }
 
-/// Like [`write_durably`], for [`read_json`].
+/// Writes `value` as JSON, with the guarantees of [`write_durably`].
 pub fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
     write_durably(path, &serde_json::to_vec(value)?)
 }
 
-/// Creates or empties a file that other users cannot read.
+/// Creates or truncates a file that other users cannot read.
 pub fn create(path: &Path) -> io::Result<File> {
     File::options().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
@@ -47,7 +47,7 @@ pub fn ensure_dir(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
-/// Writes a sealed file without a sync: it is of use only as long as the machine runs.
+/// Writes a sealed file without fsync, for data that is useless after a reboot.
 pub fn write_for_now(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("new");
     fs::write(&temporary, seal::seal(bytes))?;
@@ -60,13 +60,13 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     text.map(|text| serde_json::from_slice(&text).map_err(|error| damaged(path, &error.to_string()))).transpose()
 }
 
-/// A file in memory with this content, for another process. Its position is at the beginning.
+/// Creates an in-memory file with `content`, to be passed to another process. The file offset is 0.
 pub fn memory_file(name: &CStr, content: &[u8]) -> io::Result<File> {
     let file = File::from(memfd_create(name, MFdFlags::MFD_CLOEXEC)?);
     file.write_all_at(content, 0).map(|()| file)
 }
 
-/// Reads a whole file without moving its position, which other processes may share.
+/// Reads a whole file without moving its offset, which other processes may share.
 pub fn read_all(file: &File) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
     file.read_exact_at(&mut bytes, 0).map(|()| bytes)

@@ -1,4 +1,4 @@
-//! The reason why the agent ends: a message of one line for the operator, and an exit code.
+//! Fatal errors of the agent: a one-line message for the operator, and an exit code.
 
 /// Bad usage or bad input.
 pub const BAD_INPUT: u8 = 2;
@@ -7,7 +7,7 @@ pub const UNREACHABLE: u8 = 69;
 /// The cluster refuses this agent.
 pub const NOT_ALLOWED: u8 = 77;
 
-/// Why the process ends, and with which code.
+/// An error that makes the process exit with `code`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Exit {

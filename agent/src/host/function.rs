@@ -1,11 +1,12 @@
-//! What differs in a function of AWS Lambda (`--function`), where `prctl` fails with EPERM.
+//! Support for running in an AWS Lambda function (`--function`), where `prctl` fails with EPERM.
 //!
 //! Without `prctl` there is no subreaper and no death signal: a process whose parent has ended becomes a child of
-//! process 1. The agent runs one job at a time there, so every such *orphan* belongs to that job, and the watchdog treats
-//! it as its own child.
+//! process 1. The agent runs one job at a time there, so every such *orphan* belongs to that job, and the watchdog
+//! treats it as its own child.
 //!
-//! On a shared machine that would kill the processes of others. So nothing is an orphan if `prctl` works, and the agent
-//! does not start as root or in the machine's PID namespace. A process that cannot descend from a job is never an orphan.
+//! On a shared machine this would kill unrelated processes. So no process counts as an orphan if `prctl` works, and
+//! without `prctl` the agent refuses to start as root or in the machine's PID namespace. A process that cannot be a
+//! job's descendant never counts as an orphan.
 
 use std::{collections::BTreeSet, fs, io, iter::successors, sync::OnceLock, thread, time::Duration};
 
@@ -23,7 +24,7 @@ use super::{
     procfs::{processes, start_time, stat_field},
 };
 
-/// The variable in which the agent tells a guardian its pid, if `prctl` is denied.
+/// The variable in which the agent passes its pid to a guardian, if `prctl` is denied.
 pub const AGENT_VARIABLE: &str = "HODEI_FUNCTION_AGENT";
 const KILL_ROUNDS: usize = 500;
 const KILL_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -36,20 +37,20 @@ const THREADS: usize = 20;
 
 static INVOCATION: OnceLock<Invocation> = OnceLock::new();
 
-/// What tells the orphans of jobs from all other processes.
+/// The facts that distinguish the orphans of jobs from all other processes.
 struct Invocation {
-    /// The start of the agent's process, which was the bootstrap script before.
+    /// The start time of the agent's process, which began as the bootstrap script.
     started: u64,
     /// The agent's ancestors. Only they can adopt an orphan.
     adopters: Vec<Pid>,
     /// The sessions of the agent and of all older processes. A job has a new session, and cannot join another.
     sessions: BTreeSet<i32>,
-    /// A guardian becomes an orphan if its agent dies.
+    /// The process that called [`enter`]. It is exempt, because a guardian looks like an orphan once its agent dies.
     own: Pid,
     confinement: Vec<String>,
 }
 
-/// Continues without `prctl` if it is denied. The agent calls this, and each of its guardians.
+/// Switches to orphan detection if `prctl` is denied. Called by the agent and by each of its guardians.
 pub fn enter(agent: Pid) -> io::Result<()> {
     let is_denied = |result: nix::Result<()>| result == Err(Errno::EPERM);
     if !is_denied(prctl::set_child_subreaper(false)) && !is_denied(prctl::set_pdeathsig(None)) {
@@ -58,12 +59,14 @@ pub fn enter(agent: Pid) -> io::Result<()> {
     if getuid().is_root() || !is_in_container() {
         return Err(io::Error::other("without prctl, the agent needs its own PID namespace and must not run as root"));
     }
+
     let started = start_time(agent.as_raw()).ok_or_else(|| io::Error::other("cannot read /proc"))?;
     let older = processes().filter(|pid| *pid == agent || start_time(pid.as_raw()).is_some_and(|at| at < started));
     // Process 1 adopts orphans even if /proc hides it.
     let adopters = successors(parent(agent), |pid| parent(*pid)).chain([Pid::from_raw(1)]).collect();
-    // Session 0 has begun outside the namespace.
+    // A session that was created outside the PID namespace has the id 0.
     let sessions = older.filter_map(|pid| stat_field(pid, SESSION)).chain([0]).collect();
+
     let own = Pid::this();
     INVOCATION.get_or_init(|| Invocation { started, adopters, sessions, own, confinement: confinement(own) });
     Ok(())
@@ -80,12 +83,13 @@ pub fn become_subreaper() -> nix::Result<()> {
     if lacks_prctl() { Ok(()) } else { prctl::set_child_subreaper(true) }
 }
 
-/// The living orphans. Their children are the next ones.
+/// The orphans that are still alive. Their children become orphans when they exit.
 #[must_use]
 pub fn orphans() -> Vec<Pid> {
     let Some(invocation) = INVOCATION.get() else { return Vec::new() };
     let mut seen = BTreeSet::from([Pid::this(), invocation.own]);
-    // A process may fork and exit while the list is read, so "none" needs a list without new processes.
+
+    // A process may fork and exit during a scan. So an empty result counts only if the scan found no new process.
     loop {
         let mut new: Vec<Pid> = processes().filter(|pid| seen.insert(*pid)).collect();
         let is_complete = new.is_empty();
@@ -99,14 +103,18 @@ pub fn orphans() -> Vec<Pid> {
 /// Kills all processes of a job that has lost its watchdog. Returns whether none is left. Blocking.
 #[must_use]
 pub fn kill_orphans() -> bool {
-    (0..KILL_ROUNDS).any(|_| {
+    for _ in 0..KILL_ROUNDS {
         let orphans = orphans();
         for orphan in &orphans {
             let _ = kill(*orphan, Signal::SIGKILL);
         }
+
         thread::sleep(KILL_POLL_INTERVAL);
-        orphans.is_empty()
-    })
+        if orphans.is_empty() {
+            return true;
+        }
+    }
+    false
 }
 
 impl Invocation {
@@ -125,11 +133,12 @@ fn parent(pid: Pid) -> Option<Pid> {
     stat_field(pid, PARENT).filter(|parent| *parent > 0).map(Pid::from_raw)
 }
 
-/// What the processes of a job inherit and cannot drop: the real user, and the mode of seccomp.
+/// The real uid and the seccomp mode of a process. A job's processes inherit both and cannot change them.
 fn confinement(pid: Pid) -> Vec<String> {
     let status = fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
     let value = |line: &str| {
         let values = line.strip_prefix("Uid:").or_else(|| line.strip_prefix("Seccomp:"))?;
+
         values.split_whitespace().next().map(str::to_owned)
     };
     String::from_utf8_lossy(&status).lines().filter_map(value).collect()

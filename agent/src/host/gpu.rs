@@ -1,13 +1,13 @@
 //! The GPUs of this machine, and what jobs see of them.
 //!
 //! The leader only counts GPUs. The agent decides which ones an attempt gets when it admits the attempt
-//! ([`crate::attempts::roster`]): GPUs that no other live attempt has. The attempt's intent names them, so that the next agent
-//! process knows them too.
+//! ([`crate::attempts::roster`]): GPUs that no other live attempt has. The attempt's intent names them, so that the
+//! next agent process knows them too.
 //!
-//! **Late GPUs.** Device files may appear long after a boot, so the agent keeps [looking](Choice::watch). GPUs that
-//! disappear stay in the list: they come back when their driver is loaded again.
+//! **Late GPUs.** Device files may appear long after boot, so the agent keeps [polling](Choice::watch). GPUs that
+//! disappear stay in the list: they come back when their driver is reloaded.
 //!
-//! **The model.** The driver names it below `/proc`. It becomes the worker's label [`LABEL`].
+//! **The model.** The driver reports it in `/proc`. It becomes the worker's label [`LABEL`].
 //!
 //! **What a job sees.** The agent sets environment variables that CUDA, and everything built on it, follows:
 //! `CUDA_VISIBLE_DEVICES` (HIP reads it as well) and `NVIDIA_VISIBLE_DEVICES`. A job that asked for no GPU sees none.
@@ -25,29 +25,30 @@ use std::{
 use hodei_proto::GPU_LABEL as LABEL;
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 
-/// The most GPUs that the cluster accepts from one worker.
+/// The maximum number of GPUs that the cluster accepts from one worker.
 const MOST: u32 = 1_024;
 /// The variable that tells a process which GPUs it may use. The agent reads its own, and sets that of its jobs.
 const VISIBLE: &str = "CUDA_VISIBLE_DEVICES";
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Has a directory for each GPU, named after its place on the PCI bus.
+/// The driver's directory, which has a subdirectory for each GPU, named after its PCI address.
 const DRIVER: &str = "proc/driver/nvidia/gpus";
-/// What the cluster accepts from one worker: labels, the bytes of one value, and the bytes of all keys and values.
+/// The cluster's limits on a worker's labels: their number, the bytes of one value, and the total bytes.
 const MAX_LABELS: usize = 64;
 const MAX_LABEL_VALUE: usize = 256;
 const MAX_LABEL_BYTES: usize = 1_024;
 
-/// The GPUs for jobs.
+/// The GPUs that the agent offers to jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Gpus {
-    /// The names that CUDA has for them; at most 1,024.
+    /// Their CUDA device ids; at most 1,024.
     pub ids: Vec<String>,
     /// Such as `NVIDIA A100-SXM4-80GB`. Different models are joined by ` + `.
     pub model: Option<String>,
 }
 
 impl Gpus {
-    /// Adds the model to a worker's labels, unless the operator has set that label, or the cluster would then reject the worker.
+    /// Adds the model to a worker's labels, unless the operator has set that label, or the cluster would then reject
+    /// the worker.
     pub fn label(&self, labels: &mut BTreeMap<String, String>) {
         let Some(model) = &self.model else { return };
         let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
@@ -60,7 +61,7 @@ impl Gpus {
     }
 }
 
-/// Which GPUs are for jobs.
+/// The value of `--gpus`: which GPUs the agent offers to jobs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Choice {
     /// The GPUs that the agent finds.
@@ -75,12 +76,14 @@ pub fn parse(text: &str) -> Result<Choice, String> {
             "expected auto, a count (at most {MOST}), or a list such as 0,1 or GPU-…; a list of one ends with a comma: 1,"
         )
     };
+
     if text == "auto" {
         return Ok(Choice::Auto);
     }
     if let Ok(count) = text.parse::<u32>() {
         return if count <= MOST { Ok(Choice::These(first(count as usize))) } else { Err(expected()) };
     }
+
     let list = text.strip_suffix(',').unwrap_or(text);
     let ids: Vec<String> = list.split(',').map(|id| id.trim().to_owned()).collect();
     let distinct: BTreeSet<_> = ids.iter().collect();
@@ -98,7 +101,9 @@ impl Choice {
             Self::These(ids) => ids.clone(),
             Self::Auto => detect(root, visible.as_deref()),
         };
-        if *self == Self::Auto && ids.is_empty() && visible.is_none() && !names(&root.join(DRIVER)).is_empty() {
+
+        let detected_none = *self == Self::Auto && ids.is_empty() && visible.is_none();
+        if detected_none && !names(&root.join(DRIVER)).is_empty() {
             tracing::warn!("the driver reports GPUs without device files: `nvidia-smi` creates them");
         }
         Gpus { model: model(root, &ids), ids }
@@ -118,6 +123,7 @@ async fn poll(root: &Path, may_grow: bool, gpus: &watch::Sender<Gpus>) -> Infall
         if !may_grow && (known.ids.is_empty() || known.model.is_some()) {
             return pending().await;
         }
+
         sleep(POLL_INTERVAL).await;
         let look = move || {
             let ids = if may_grow { detect(&root, None) } else { Vec::new() };
@@ -128,7 +134,9 @@ async fn poll(root: &Path, may_grow: bool, gpus: &watch::Sender<Gpus>) -> Infall
             }
         };
         let Ok(found) = spawn_blocking(look).await else { continue };
-        // The driver creates the files one by one, and each change costs a session. So wait until they are complete.
+
+        // The driver creates the device files one by one, and each change needs a new session. So publish a change only
+        // after two scans agree.
         if found == before {
             gpus.send_replace(found.clone());
         }
@@ -136,26 +144,31 @@ async fn poll(root: &Path, may_grow: bool, gpus: &watch::Sender<Gpus>) -> Infall
     }
 }
 
-/// The model of these GPUs; `None` unless the driver knows that of each.
+/// The model of these GPUs; `None` unless the driver reports a model for every one of them.
 fn model(root: &Path, ids: &[String]) -> Option<String> {
     if ids.is_empty() {
         return None;
     }
     let mut cards = BTreeMap::new();
-    for place in names(&root.join(DRIVER)) {
-        let information = fs::read_to_string(root.join(DRIVER).join(&place).join("information")).unwrap_or_default();
-        // The driver also lists the GPUs that a container does not have.
+    for pci_address in names(&root.join(DRIVER)) {
+        let path = root.join(DRIVER).join(&pci_address).join("information");
+        let information = fs::read_to_string(path).unwrap_or_default();
+        // In a container, the driver also lists the host's other GPUs, which have no device file here.
         if value(&information, "Device Minor:").is_some_and(|minor| root.join(format!("dev/nvidia{minor}")).exists()) {
-            cards.insert(place, information);
+            cards.insert(pci_address, information);
         }
     }
+
     let mut models = Vec::new();
     for id in ids {
         let has_id = |card: &&String| value(card, "GPU UUID:").is_some_and(|uuid| uuid.starts_with(id));
-        let card = id.parse().map_or_else(|_| cards.values().find(has_id), |number| cards.values().nth(number));
-        let model = value(card?, "Model:").filter(|model| *model != "Unknown")?;
-        if let Err(place) = models.binary_search(&model) {
-            models.insert(place, model);
+        let card = match id.parse() {
+            Ok(index) => cards.values().nth(index)?,
+            Err(_) => cards.values().find(has_id)?,
+        };
+        let model = value(card, "Model:").filter(|model| *model != "Unknown")?;
+        if let Err(position) = models.binary_search(&model) {
+            models.insert(position, model);
         }
     }
     Some(models.join(" + "))
@@ -165,7 +178,7 @@ fn value<'a>(information: &'a str, name: &str) -> Option<&'a str> {
     information.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
 }
 
-/// The environment variables that show a job the GPUs that it `has`, and no others.
+/// The environment variables that restrict a job to its `assigned` GPUs.
 #[must_use]
 pub fn environment(has: &[String]) -> Vec<(String, String)> {
     let ids = has.join(",");
@@ -182,17 +195,18 @@ pub fn environment(has: &[String]) -> Vec<(String, String)> {
 /// Finds NVIDIA's GPUs. `visible` is the value of this process' own [`VISIBLE`], if it has one.
 fn detect(root: &Path, visible: Option<&str>) -> Vec<String> {
     if let Some(visible) = visible {
-        // CUDA does the same: the list ends at the first entry that is invalid or repeated.
+        // As in CUDA, the list ends at the first invalid or repeated entry.
         let mut seen = BTreeSet::new();
         let ids = visible.split(',').map(str::trim).take_while(|id| is_id(id) && seen.insert(*id));
         return ids.map(str::to_owned).collect();
     }
+
     let devices = names(&root.join("dev"));
     // A container has device files only for the GPUs that it may use. CUDA counts these from zero.
-    let number = |name: &String| name.strip_prefix("nvidia").is_some_and(|number| number.parse::<u32>().is_ok());
-    let count = devices.iter().filter(|name| number(name)).count();
+    let is_gpu = |name: &String| name.strip_prefix("nvidia").is_some_and(|number| number.parse::<u32>().is_ok());
+    let count = devices.iter().filter(|name| is_gpu(name)).count();
     if count == 0 && devices.iter().any(|name| name == "dxg") {
-        // Windows' subsystem for Linux has one device file for all GPUs. `--gpus` can name more.
+        // WSL has one device file for all GPUs, so assume one GPU. `--gpus` can specify more.
         return first(1);
     }
     first(count.min(MOST as usize))
@@ -207,12 +221,12 @@ fn first(count: usize) -> Vec<String> {
     (0..count).map(|id| id.to_string()).collect()
 }
 
-/// Whether the text is the number of a GPU, or the id of a GPU or of a part of one.
+/// Whether `text` is a GPU index, or the UUID of a GPU or of a MIG partition.
 fn is_id(text: &str) -> bool {
-    let named = text.starts_with("GPU-") || text.starts_with("MIG-");
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'/';
-    (named && text.len() <= 100 && text.bytes().all(plain))
-        || text.parse::<u32>().is_ok_and(|id| id.to_string() == text)
+    let has_prefix = text.starts_with("GPU-") || text.starts_with("MIG-");
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'/';
+    let is_uuid = has_prefix && text.len() <= 100 && text.bytes().all(is_allowed);
+    is_uuid || text.parse::<u32>().is_ok_and(|index| index.to_string() == text)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Asks `nvidia-smi` what the GPUs do.
+//! Reads GPU utilization and memory usage from `nvidia-smi`.
 
 use std::{
     io::Read as _,
@@ -12,21 +12,22 @@ use parking_lot::Mutex;
 
 const QUERY: [&str; 2] =
     ["--query-gpu=index,uuid,utilization.gpu,memory.used,memory.total", "--format=csv,noheader,nounits"];
-/// The node waits only a little longer for the whole answer.
+/// Slightly shorter than the node's timeout for the whole usage request.
 pub const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long one report serves all who ask.
+/// How long a report is cached.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
-/// The newest report. It is locked during a query, so a driver that hangs holds only one process.
+/// The cached report. It stays locked during a query, so at most one `nvidia-smi` can hang on a stuck driver.
 static REPORT: Mutex<Option<(Instant, String)>> = Mutex::new(None);
 
-/// The usage of those of these GPUs that `nvidia-smi` reports. Blocking.
+/// The usage of these GPUs. Omits any that `nvidia-smi` does not report. Blocking.
 #[must_use]
 pub fn of(ids: &[String]) -> Vec<GpuUsage> {
     if ids.is_empty() {
         return Vec::new();
     }
+
     let Some(mut newest) = REPORT.try_lock_for(QUERY_TIMEOUT) else { return Vec::new() };
     newest.take_if(|(at, _)| at.elapsed() > MAX_AGE);
     let (_, report) = newest.get_or_insert_with(|| {
@@ -41,6 +42,7 @@ fn query() -> Option<String> {
     let mut command = Command::new("nvidia-smi");
     let mut child =
         command.args(QUERY).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
+
     while child.try_wait().ok()?.is_none() {
         if Instant::now() >= deadline {
             let _ = child.kill();
@@ -49,17 +51,19 @@ fn query() -> Option<String> {
         }
         thread::sleep(POLL_INTERVAL);
     }
-    // If one GPU has failed, so does the program, but it still reports the others.
+
+    // Ignore the exit code: `nvidia-smi` fails if one GPU has failed, but still reports the others.
     let mut report = String::new();
     child.stdout?.read_to_string(&mut report).ok()?;
     Some(report)
 }
 
-/// Reads a line of the report, if it is about the GPU with this index or this start of a UUID.
+/// Parses a line of the report; `None` unless `id` is the GPU's index or a prefix of its UUID.
 fn parse(line: &str, id: &str) -> Option<GpuUsage> {
     let mut fields = line.split(',').map(str::trim);
     let index = fields.next()?;
     let uuid = fields.next()?;
+
     let mut number = || fields.next()?.parse().ok();
     (index == id || uuid.starts_with(id)).then(|| GpuUsage {
         utilization_percent: number(),

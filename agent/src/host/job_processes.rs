@@ -1,6 +1,6 @@
-//! The processes of a running job, and what they use together. Everything here blocks.
+//! The processes of a running job, and their total resource usage. All functions are blocking.
 //!
-//! The numbers come from `/proc`, because many workers have no control groups, and those count the page cache as memory.
+//! The numbers come from `/proc`, because many workers have no cgroups, and cgroups count the page cache as memory.
 
 use std::{ffi::CStr, fs};
 
@@ -14,7 +14,7 @@ pub const WATCHDOG_NAME: &CStr = c"hodei-watchdog";
 pub struct JobProcesses {
     /// One process for each address space.
     pids: Vec<Pid>,
-    /// With that of the children that they have waited for.
+    /// The total CPU time of the processes, including that of their reaped children.
     pub cpu_ms: u64,
 }
 
@@ -24,6 +24,7 @@ impl JobProcesses {
     pub fn of(main: u32) -> Self {
         let main = Pid::from_raw(main.cast_signed());
         let mut found = Self { pids: Vec::new(), cpu_ms: 0 };
+
         let mut open: Vec<_> = roots(main).into_iter().map(|pid| (pid, None)).collect();
         while let Some((pid, sizes_of_parent)) = open.pop() {
             let Some(stat) = Stat::of(pid) else { continue };
@@ -49,13 +50,13 @@ impl JobProcesses {
         self.pids.iter().copied().filter_map(procfs::resident_kib).sum()
     }
 
-    /// The highest peak of any one of them.
+    /// The highest peak memory of any single process.
     #[must_use]
     pub fn largest_peak_kib(&self) -> u64 {
         self.pids.iter().copied().filter_map(procfs::peak_memory_kib).max().unwrap_or(0)
     }
 
-    /// Their resident memory. A page that they share, as forked workers do, counts once if the kernel tells of it.
+    /// The total resident memory. Shared pages, such as those of forked workers, count once if the PSS is readable.
     #[must_use]
     pub fn memory_kib(&self) -> u64 {
         if !self.are_several() {
@@ -65,13 +66,13 @@ impl JobProcesses {
     }
 }
 
-/// The processes from which all others of the job with this main process descend.
+/// The roots of the job's process trees: its main process, and the other children of its watchdog.
 #[must_use]
 pub fn roots(main: Pid) -> Vec<Pid> {
     watchdog_of(main).map_or_else(|| vec![main], procfs::children_of_threads)
 }
 
-/// After the death of its watchdog, a process has a parent whose other children are not the job's.
+/// The parent of `main`, if that is still a watchdog. Any other parent has children that are not part of the job.
 fn watchdog_of(main: Pid) -> Option<Pid> {
     let parent = procfs::stat_field(main, 4)?;
     let name = fs::read(format!("/proc/{parent}/comm")).ok()?;

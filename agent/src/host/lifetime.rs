@@ -6,13 +6,14 @@
 //!                              └── --drain-timeout ──┴──────── margin ───────────┘
 //! ```
 //!
-//! The drain takes at most a quarter of the whole time, and the margin a tenth. So a worker of one minute takes jobs for 44 s.
+//! The drain takes at most a quarter of the whole time, and the margin a tenth. So a worker of one minute takes jobs
+//! for 44 s.
 
 use std::time::Duration;
 
 use super::clock::Boot;
 
-/// The label that says for how many seconds after its registration the session runs jobs.
+/// The worker label that gives the number of seconds, counted from registration, for which the session runs jobs.
 pub const LABEL: &str = "hodei.lifetime";
 const MAX_MARGIN: Duration = Duration::from_secs(60);
 
@@ -20,7 +21,7 @@ const MAX_MARGIN: Duration = Duration::from_secs(60);
 pub struct Lifetime {
     pub drain_at: Boot,
     pub hand_back_at: Boot,
-    /// By then the process has to be gone.
+    /// When the agent must have exited.
     pub end: Boot,
 }
 
@@ -42,7 +43,8 @@ impl Lifetime {
     }
 }
 
-/// What is left of `--ends-in` after a provider's bootstrap script has taken so long to download the agent. It is never used up.
+/// Subtracts from `--ends-in` the `seconds` that a provider's bootstrap script took to download the agent. This never
+/// reduces the lifetime to zero.
 #[must_use]
 pub fn after_bootstrap(length: Duration, seconds: u64) -> Duration {
     length.saturating_sub(Duration::from_secs(seconds.min(length.as_secs().saturating_sub(1))))

@@ -1,5 +1,5 @@
-//! What the machine, or the container that the agent is in, uses at the moment. A blocking task reads the figures,
-//! which are kept for 35 seconds. Heartbeats carry the newest figures and never wait for them.
+//! The current resource usage of the machine, or of the agent's container. A blocking task takes a sample, which is
+//! cached for 35 seconds. Heartbeats carry the latest sample and never wait for a new one.
 
 use std::{
     fs,
@@ -20,10 +20,11 @@ const SAMPLE_MAX_AGE: Duration = Duration::from_secs(35);
 struct StatsCache {
     stats: Option<WorkerStats>,
     asked: Option<Instant>,
+    /// The time of the previous sample, and the CPU microseconds used until then.
     cpu: Option<(Instant, u64)>,
 }
 
-/// What the machine uses. Cheap to clone.
+/// The machine's resource usage. Cheap to clone.
 #[derive(Clone)]
 pub struct Metrics {
     cached: Arc<Mutex<StatsCache>>,
@@ -31,13 +32,13 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Metrics that include the free space of the file system with `dir`.
+    /// Free disk space is measured on the file system that contains `dir`.
     #[must_use]
     pub fn new(dir: PathBuf) -> Self {
         Self { cached: Arc::default(), dir }
     }
 
-    /// The newest figures. If they are old, newer ones are read in the background.
+    /// The latest sample. If it is stale, a new one is taken in the background.
     #[must_use]
     pub fn current(&self) -> Option<WorkerStats> {
         let mut cached = self.cached.lock();
@@ -52,9 +53,10 @@ impl Metrics {
     fn refresh(&self) {
         let now = Instant::now();
         let cpu = cpu_micros();
-        let before = cpu.and_then(|cpu| self.cached.lock().cpu.replace((now, cpu)));
-        let stats =
-            sample(&self.dir, before.zip(cpu).map(|((at, before), cpu)| (now - at, cpu.saturating_sub(before))));
+        let previous = cpu.and_then(|cpu| self.cached.lock().cpu.replace((now, cpu)));
+        let cpu_delta = previous.zip(cpu).map(|((at, before), cpu)| (now - at, cpu.saturating_sub(before)));
+
+        let stats = sample(&self.dir, cpu_delta);
         self.cached.lock().stats = Some(stats);
     }
 }
@@ -78,34 +80,36 @@ fn sample(dir: &Path, cpu: Option<(Duration, u64)>) -> WorkerStats {
     }
 }
 
-/// How many bytes of memory are free, and how many there are; `None` if this is not known.
+/// The free and the total bytes of memory; `None` if unknown.
 #[must_use]
 pub fn free_memory() -> Option<(u64, u64)> {
     let (total, used) = memory();
     (total > 0).then(|| (total.saturating_sub(used), total))
 }
 
-/// Total and used bytes of memory: of the control group if it has a limit, else of the machine.
+/// The total and the used bytes of memory: of the cgroup if it has a limit, otherwise of the machine.
 fn memory() -> (u64, u64) {
-    let v2 = Path::new("/sys/fs/cgroup");
-    let v1 = Path::new("/sys/fs/cgroup/memory");
-    // Inactive file cache does not count as used, because the kernel frees it when memory is needed.
-    let limited = |limit: PathBuf, usage: PathBuf, stat: PathBuf, idle: &str| {
-        let limit = number(limit).filter(|limit| *limit < 1 << 50)?;
-        let stat = fs::read_to_string(stat).unwrap_or_default();
-        let idle = stat.lines().find_map(|line| line.strip_prefix(idle)?.trim().parse::<u64>().ok());
-        Some((limit, number(usage)?.saturating_sub(idle.unwrap_or_default())))
+    let v2 = cgroup_memory("/sys/fs/cgroup", "memory.max", "memory.current", "inactive_file ");
+    let v1 = || {
+        cgroup_memory("/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file ")
     };
-    let stat = "memory.stat";
-    limited(v2.join("memory.max"), v2.join("memory.current"), v2.join(stat), "inactive_file ")
-        .or_else(|| {
-            let usage = v1.join("memory.usage_in_bytes");
-            limited(v1.join("memory.limit_in_bytes"), usage, v1.join(stat), "total_inactive_file ")
-        })
-        .unwrap_or_else(|| {
-            let total = meminfo("MemTotal:");
-            (total, total.saturating_sub(meminfo("MemAvailable:")))
-        })
+
+    v2.or_else(v1).unwrap_or_else(|| {
+        let total = meminfo("MemTotal:");
+        (total, total.saturating_sub(meminfo("MemAvailable:")))
+    })
+}
+
+/// The memory limit and usage of a cgroup in bytes; `None` if it has no limit.
+fn cgroup_memory(dir: &str, limit_file: &str, usage_file: &str, inactive_key: &str) -> Option<(u64, u64)> {
+    let dir = Path::new(dir);
+    let limit = number(dir.join(limit_file)).filter(|limit| *limit < 1 << 50)?;
+
+    // Inactive file cache does not count as used, because the kernel frees it when memory is needed.
+    let stat = fs::read_to_string(dir.join("memory.stat")).unwrap_or_default();
+    let inactive = stat.lines().find_map(|line| line.strip_prefix(inactive_key)?.trim().parse::<u64>().ok());
+    let used = number(dir.join(usage_file))?.saturating_sub(inactive.unwrap_or_default());
+    Some((limit, used))
 }
 
 fn meminfo(field: &str) -> u64 {
@@ -114,7 +118,7 @@ fn meminfo(field: &str) -> u64 {
     line.split_whitespace().next().and_then(|kib| kib.parse::<u64>().ok()).unwrap_or_default() << 10
 }
 
-/// The CPU time used so far, in microseconds: of the control group if it is known, else of the machine.
+/// The CPU time used so far, in microseconds: of the cgroup if available, otherwise of the machine.
 fn cpu_micros() -> Option<u64> {
     if let Ok(text) = fs::read_to_string("/sys/fs/cgroup/cpu.stat")
         && let Some(micros) = text.lines().find_map(|line| line.strip_prefix("usage_usec ")?.trim().parse().ok())
@@ -124,10 +128,11 @@ fn cpu_micros() -> Option<u64> {
     if let Some(nanos) = number("/sys/fs/cgroup/cpuacct/cpuacct.usage") {
         return Some(nanos / 1_000);
     }
+
     let text = fs::read_to_string("/proc/stat").ok()?;
     let fields = text.lines().next()?.split_whitespace().skip(1).map_while(|field| field.parse::<u64>().ok());
-    // user nice system idle iowait irq softirq steal guest guest_nice, in hundredths of a second. Idle time and waiting
-    // are no use, and guest time is already part of user and nice.
+    // The fields are user, nice, system, idle, iowait, irq, softirq, steal, guest and guest_nice, in hundredths of a
+    // second. Skip idle and iowait, and also the guest times, which user and nice already include.
     let busy: u64 = fields.enumerate().filter(|(at, _)| !matches!(at, 3 | 4 | 8 | 9)).map(|(_, ticks)| ticks).sum();
     Some(busy * 10_000)
 }

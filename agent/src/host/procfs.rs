@@ -1,4 +1,4 @@
-//! Reads the files of the kernel, such as those in `/proc`.
+//! Reads the kernel's virtual files, such as those in `/proc`.
 
 use std::{
     fmt::Display,
@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 
 /// How many bytes are read at a time.
 const PART: usize = 1 << 10;
-/// The unit of times in `/proc`, whatever tick the kernel has.
+/// The unit of times in `/proc`. It does not depend on the kernel's tick rate.
 const TICK_MS: u64 = 10;
 
 /// A file that is read repeatedly, such as a counter. It stays open, because opening it costs more than reading it.
@@ -49,18 +49,18 @@ fn read(file: &File) -> io::Result<String> {
     }
 }
 
-/// The first 4 KiB of a file that the kernel returns in one read. `fs::read` would take six.
+/// Reads up to 4 KiB of a kernel file with a single `read` call. `fs::read` would make six calls.
 fn read_record(path: String) -> Option<String> {
     let mut text = [0; 4 * PART];
     let len = File::open(path).ok()?.read_at(&mut text, 0).ok()?;
     Some(String::from_utf8_lossy(&text[..len]).into_owned())
 }
 
-/// The fields of `/proc/<pid>/stat` behind the second one, which is in parentheses and may contain anything.
+/// The fields of `/proc/<pid>/stat` after the command name, which is in parentheses and may contain any character.
 pub struct Stat(String);
 
 impl Stat {
-    /// `pid` may also be what [`threads`] returns.
+    /// `pid` may also be a thread's directory, as returned by [`threads`].
     pub fn of(pid: impl Display) -> Option<Self> {
         Some(Self(read_record(format!("/proc/{pid}/stat"))?.rsplit_once(')')?.1.to_owned()))
     }
@@ -70,13 +70,13 @@ impl Stat {
         self.0.split_whitespace().nth(field - 3)?.parse().ok()
     }
 
-    /// Whether the thread is stopped or has ended.
+    /// Whether the thread is stopped or has exited.
     #[must_use]
     pub fn is_halted(&self) -> bool {
         matches!(self.field(3), Some('T' | 'Z' | 'X'))
     }
 
-    /// Whether all threads of the process have ended.
+    /// Whether all threads of the process have exited.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         matches!(self.field(3), Some('Z' | 'X')) && self.field::<u32>(20) <= Some(1)
@@ -88,7 +88,7 @@ impl Stat {
         [23, 24].map(|field| self.field(field).unwrap_or(0))
     }
 
-    /// The user and the system time, with those of the children that were waited for.
+    /// The user and the system CPU time, including that of reaped children.
     #[must_use]
     pub fn cpu_ms(&self) -> [u64; 2] {
         let ticks = |field| self.field::<u64>(field).unwrap_or(0);
@@ -107,15 +107,15 @@ pub fn threads(pid: Pid) -> impl Iterator<Item = String> {
     entries.map(move |entry| format!("{pid}/task/{}", entry.file_name().display()))
 }
 
-/// As [`children_of`], from the lists that most kernels have.
+/// Like [`children_of`], but faster: it reads each thread's `children` file if the kernel provides it.
 #[must_use]
 pub fn children_of_threads(pid: Pid) -> Vec<Pid> {
     let lists: io::Result<String> =
         threads(pid).map(|thread| fs::read_to_string(format!("/proc/{thread}/children"))).collect();
-    lists.map_or_else(
-        |_| children_of(pid),
-        |lists| lists.split_whitespace().flat_map(str::parse).map(Pid::from_raw).collect(),
-    )
+    match lists {
+        Ok(lists) => lists.split_whitespace().flat_map(str::parse).map(Pid::from_raw).collect(),
+        Err(_) => children_of(pid),
+    }
 }
 
 #[must_use]
@@ -128,18 +128,20 @@ pub fn resident_kib(pid: Pid) -> Option<u64> {
     amount(pid, "status", "\nVmRSS:")
 }
 
-/// As [`resident_kib`], but a shared page counts in equal parts for its processes. This walks the page tables, may wait
-/// for the process, and needs the right to trace it.
+/// The proportional set size (PSS), in which a shared page is divided among its processes. Reading it walks the page
+/// tables, may block on the process, and requires ptrace permission.
 #[must_use]
 pub fn proportional_kib(pid: Pid) -> Option<u64> {
     amount(pid, "smaps_rollup", "\nPss:")
 }
 
 fn amount(pid: Pid, file: &str, key: &str) -> Option<u64> {
-    read_record(format!("/proc/{pid}/{file}"))?.split_once(key)?.1.split_whitespace().next()?.parse().ok()
+    let record = read_record(format!("/proc/{pid}/{file}"))?;
+    let (_, after_key) = record.split_once(key)?;
+    after_key.split_whitespace().next()?.parse().ok()
 }
 
-/// Lowers the peak to the present size, if the kernel permits it.
+/// Resets the process's peak memory to its current size, if the kernel permits it.
 pub fn reset_peak_memory(pid: Pid) {
     let _ = fs::write(format!("/proc/{pid}/clear_refs"), "5");
 }

@@ -1,8 +1,8 @@
 //! Disk space and inodes that the agent keeps for its own records.
 //!
-//! A job can fill the disk that its agent works on. The agent still has to record how the job ended. So it holds a few
-//! files that contain nothing ([`Reserve::take`]). If one of its own writes finds no space, it removes these files and
-//! writes again ([`Reserve::retry_when_full`]). [`crate::host::shortage`] takes the reserve again when there is room.
+//! A job can fill the disk that its agent works on. The agent still has to record how the job ended. So it allocates a
+//! few placeholder files ([`Reserve::take`]). If one of its own writes finds no space, it removes these files and
+//! retries ([`Reserve::retry_when_full`]). [`crate::host::shortage`] restores the reserve once there is space again.
 
 use std::{
     fs, io,
@@ -16,15 +16,15 @@ use nix::{
 
 use super::disk;
 
-/// The directory with the files.
+/// The directory of the placeholder files.
 const NAME: &str = "reserve";
-/// Each file also holds an inode. A result and a part of a log need one each, and one more while they are written.
+/// Each file also reserves an inode. A result and a spool file need one each, and one more while they are written.
 const FILES: u64 = 4;
-/// The size of the whole reserve, in bytes.
+/// The maximum size of the whole reserve, in bytes.
 const LARGEST: u64 = 8 << 20;
 /// On a small disk the reserve is the size of the disk divided by this.
 const PART: u64 = 32;
-/// The reserve is taken only if this many times its size is free.
+/// The reserve is allocated only if the free space is at least this multiple of its size.
 const ROOM: u64 = 3;
 
 /// The agent's reserve of disk space and inodes.
@@ -44,11 +44,13 @@ impl Reserve {
         if self.dir.exists() {
             return Ok(());
         }
+
         let disk = statvfs(self.dir.parent().unwrap_or(&self.dir))?;
         let size = (disk.blocks() * disk.fragment_size() / PART).min(LARGEST);
         if disk.blocks_available() * disk.fragment_size() < size * ROOM {
             return Ok(());
         }
+
         disk::make_dir(&self.dir, 0o700)?;
         let taken = (0..FILES).try_for_each(|file| allocate(&self.dir.join(file.to_string()), size / FILES));
         if taken.is_err() {

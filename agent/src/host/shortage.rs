@@ -1,12 +1,12 @@
 //! Watches what jobs need from the machine: disk space, inodes, file descriptors, process ids, memory, and a writable
 //! disk.
 //!
-//! While one of these stocks is short, the agent takes no jobs, and each heartbeat names it ([`Shortage::current`]). A
-//! stock becomes short when less than its floor is left, and stays short until twice the floor is left
-//! (`Stock::is_short`). So the worker does not change its state all the time.
+//! While one of these resources is short, the agent accepts no jobs, and each heartbeat names the resource
+//! ([`Shortage::current`]). A resource becomes short when less than its floor is free, and stays short until twice the
+//! floor is free (`Stock::is_short`). This hysteresis keeps the worker from flapping.
 //!
-//! A blocking task reads the stocks, at most once a second. Heartbeats never wait for it. The agent tries to write to
-//! the disk only if there is a reason to doubt that it can, because each try costs a write.
+//! A blocking task measures the resources, at most once a second. Heartbeats never wait for it. The agent tests whether
+//! the disk is writable only if it has reason to doubt it, because each test costs a write.
 
 use std::{
     collections::BTreeSet,
@@ -32,22 +32,20 @@ use super::{
     reserve::{Reserve, is_full},
 };
 
-/// How often the stocks are read at most.
+/// The minimum time between two measurements.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the agent takes no jobs after one could not be started because the machine lacks something, even if no
-/// stock is short.
+/// How long the agent accepts no jobs after a start has failed for lack of a resource, even if it measures no shortage.
 const START_FAILURE_BACKOFF: Duration = Duration::from_secs(10);
-/// How often the largest directory is looked for while the disk is short.
+/// How often the agent searches for the largest directory while the disk is nearly full.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The amount that is left of one resource.
+/// How much of one resource is free.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Stock {
     what: &'static str,
     left: u64,
-    /// The total, used and free.
     of: u64,
-    /// The floor. On a small machine it is the total divided by `part`.
+    /// The minimum that must be free. On a small machine, it is lowered to the total divided by `part`.
     floor: u64,
     part: u64,
     in_mib: bool,
@@ -75,17 +73,18 @@ impl Stock {
 
 const DISK: &str = "disk space";
 const INODES: &str = "inodes";
-/// The name of the shortage if the disk is not writable. It is not a stock.
+/// The name of the shortage if the disk is not writable. It has no [`Stock`].
 const WRITABLE: &str = "a writable disk";
-/// The directory that is created and removed as a test. It is hidden, and a starting agent removes it.
+/// The hidden directory that is created and removed to test the disk. The agent removes a leftover one at startup.
 const PROBE: &str = ".writable";
 
 #[derive(Default)]
 struct ShortageState {
-    /// The names of the stocks that are short, and a message about them.
+    /// The names of the resources that are short.
     short: BTreeSet<&'static str>,
+    /// Describes the shortage; empty if there is none.
     text: String,
-    /// What takes the most of a disk that is short, as the end of that message, and when it was found.
+    /// A suffix for the message that names the largest directory on a full disk, and the time of that scan.
     largest: Option<(String, Instant)>,
     looked: Option<Instant>,
     looking: bool,
@@ -95,22 +94,22 @@ struct ShortageState {
 
 type Callback<T> = Arc<dyn Fn() -> T + Send + Sync>;
 
-/// What the machine lacks. Cheap to clone.
+/// Tracks which resources the machine is short of. Cheap to clone.
 #[derive(Clone)]
 pub struct Shortage {
     known: Arc<Mutex<ShortageState>>,
-    /// Where jobs work.
+    /// The parent of the jobs' directories.
     dir: PathBuf,
     homes: PathBuf,
     reserve: Reserve,
-    /// Called before the disk counts as short. Returns whether it has freed anything.
+    /// Called to free disk space before a shortage is reported. Returns whether it has freed anything.
     clear_cache: Callback<bool>,
-    /// Called when the agent begins to take jobs again, or to take none.
+    /// Called when the agent stops or resumes accepting jobs.
     changed: Callback<()>,
 }
 
 impl Shortage {
-    /// Reads the stocks for the first time. `dir` is the directory in which jobs work.
+    /// Takes the first measurement. `dir` is the parent of the jobs' directories.
     #[must_use]
     pub fn new(
         dir: PathBuf,
@@ -124,7 +123,7 @@ impl Shortage {
         this
     }
 
-    /// A message that names what is short; empty if nothing is. Starts to read the stocks again if the values are old.
+    /// Describes the current shortage; empty if there is none. Starts a new measurement if the last one is stale.
     #[must_use]
     pub fn current(&self) -> String {
         let mut known = self.known.lock();
@@ -136,6 +135,7 @@ impl Shortage {
                 this.find_largest();
             }));
         }
+
         let failed = known.failed.as_ref().filter(|(_, at)| at.elapsed() < START_FAILURE_BACKOFF);
         if known.text.is_empty() {
             return failed.map(|(why, _)| why.clone()).unwrap_or_default();
@@ -143,7 +143,7 @@ impl Shortage {
         known.text.clone() + known.largest.as_ref().map_or("", |(text, _)| text)
     }
 
-    /// A job could not be started because the machine lacks something.
+    /// Records that a job could not be started because the machine lacks a resource.
     pub fn failed(&self, why: &str) {
         self.known.lock().failed = Some((why.to_owned(), Instant::now()));
         (self.changed)();
@@ -167,26 +167,37 @@ impl Shortage {
 
     fn look(&self) {
         let mut stocks = stocks(&self.dir);
-        if stocks.iter().any(|stock| stock.what == DISK && stock.is_short(true)) && (self.clear_cache)() {
+        let is_disk_low = stocks.iter().any(|stock| stock.what == DISK && stock.is_short(true));
+        if is_disk_low && (self.clear_cache)() {
             stocks = self::stocks(&self.dir);
         }
-        let unwritable = if self.is_doubtful() { try_to_write(&self.dir).err() } else { None };
+        let write_error = if self.is_doubtful() { try_to_write(&self.dir).err() } else { None };
+
+        // Find the resources that are short, and describe each.
         let mut known = self.known.lock();
+        let low = stocks.iter().filter(|stock| stock.is_short(known.short.contains(stock.what)));
+        let (mut short, mut descriptions): (BTreeSet<_>, Vec<_>) =
+            low.map(|stock| (stock.what, stock.text(&self.dir))).unzip();
+        if let Some(error) = write_error {
+            short.insert(WRITABLE);
+            descriptions.push(format!("{WRITABLE}: {}: {error}", self.dir.display()));
+        }
+        let text = descriptions.join("; ");
+        let has_changed = known.text.is_empty() != text.is_empty();
+        let is_disk_usable = ![DISK, INODES, WRITABLE].iter().any(|what| short.contains(what));
+
         known.failed.take_if(|(_, at)| at.elapsed() >= START_FAILURE_BACKOFF);
-        let short: Vec<_> = stocks.iter().filter(|stock| stock.is_short(known.short.contains(stock.what))).collect();
-        let unwritable = unwritable.map(|error| (WRITABLE, format!("{WRITABLE}: {}: {error}", self.dir.display())));
-        let lacks = || short.iter().map(|stock| (stock.what, stock.text(&self.dir))).chain(unwritable.clone());
-        let text = lacks().map(|(_, text)| text).collect::<Vec<_>>().join("; ");
-        let changed = known.text.is_empty() != text.is_empty();
-        known.short = lacks().map(|(what, _)| what).collect();
+        known.short = short;
         known.text.clone_from(&text);
-        (known.looked, known.looking) = (Some(Instant::now()), false);
-        let has_disk = ![DISK, INODES, WRITABLE].iter().any(|what| known.short.contains(what));
+        known.looked = Some(Instant::now());
+        known.looking = false;
         drop(known);
-        if has_disk && let Err(error) = self.reserve.take() {
+
+        if is_disk_usable && let Err(error) = self.reserve.take() {
             tracing::debug!(%error, "cannot reserve disk space");
         }
-        if changed {
+
+        if has_changed {
             if text.is_empty() {
                 tracing::info!("resources are available again: the agent takes jobs again");
             } else {
@@ -196,7 +207,8 @@ impl Shortage {
         }
     }
 
-    /// Names the home or the job that fills the disk. This may take seconds, so the shortage is known before.
+    /// Finds the home or job directory that fills the disk. The scan may take seconds, so it runs only after the
+    /// shortage has been published.
     fn find_largest(&self) {
         let mut known = self.known.lock();
         let lacks_bytes = known.short.contains(DISK);
@@ -204,18 +216,21 @@ impl Shortage {
             known.largest = None;
             return;
         }
+
+        // Record the time before scanning, so that no second scan starts meanwhile.
         let (_, scanned) = match &mut known.largest {
             Some((_, scanned)) if scanned.elapsed() < SCAN_INTERVAL => return,
             largest => largest.get_or_insert_with(|| (String::new(), Instant::now())),
         };
         *scanned = Instant::now();
         drop(known);
+
         let text = describe_largest(&self.dir, &self.homes, lacks_bytes).unwrap_or_default();
         self.known.lock().largest = Some((text, Instant::now()));
     }
 }
 
-/// By bytes, or else by inodes. Blocking.
+/// Describes the directory that uses the most bytes, or the most inodes if `by_bytes` is false. Blocking.
 fn describe_largest(work: &Path, homes: &Path, by_bytes: bool) -> Option<String> {
     let (dir, size) = size::largest(&[work, homes], if by_bytes { |it| it.bytes >> 20 } else { |it| it.entries })?;
     let size = if by_bytes { format!("{} MiB", size.bytes >> 20) } else { format!("{} files", size.entries) };
@@ -228,7 +243,7 @@ fn describe_largest(work: &Path, homes: &Path, by_bytes: bool) -> Option<String>
 }
 
 /// Tests whether the disk is writable, by creating and removing a directory. A full disk counts as writable, because
-/// disk space is a stock.
+/// disk space is checked separately.
 fn try_to_write(dir: &Path) -> io::Result<()> {
     let probe = dir.join(PROBE);
     match fs::create_dir(&probe) {
@@ -237,15 +252,15 @@ fn try_to_write(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// The stocks of this machine. Stocks that cannot be read are left out.
+/// Measures the resources of this machine. Omits those that cannot be read.
 fn stocks(dir: &Path) -> Vec<Stock> {
     let stock = |what, (left, of): (u64, u64), floor, part| Stock { what, left, of, floor, part, in_mib: false };
     let in_mib = |stock: Stock| Stock { in_mib: true, ..stock };
     let disk = statvfs(dir).ok();
-    let space = disk.map(|disk| (disk.blocks_available(), disk.blocks())).zip(disk.map(|disk| disk.fragment_size()));
-    let space = space.map(|((left, of), size)| (left * size, of * size));
+    let space = disk.map(|disk| (disk.blocks_available() * disk.fragment_size(), disk.blocks() * disk.fragment_size()));
     // Some file systems do not count inodes.
     let inodes = disk.map(|disk| (disk.files_available(), disk.files())).filter(|(_, of)| *of > 0);
+
     let stocks = [
         space.map(|space| in_mib(stock(DISK, space, 100 << 20, 20))),
         inodes.map(|inodes| stock(INODES, inodes, 1_000, 20)),
@@ -256,7 +271,7 @@ fn stocks(dir: &Path) -> Vec<Stock> {
     stocks.into_iter().flatten().collect()
 }
 
-/// The bytes that the agent may write to the disk of `dir` without making it short. Blocking.
+/// How many bytes the agent may write to the disk of `dir` without causing a shortage. Blocking.
 #[must_use]
 pub fn spare_disk_space(dir: &Path) -> u64 {
     let disk = stocks(dir).into_iter().find(|stock| stock.what == DISK);
@@ -279,6 +294,7 @@ fn process_ids() -> Option<(u64, u64)> {
         // The fourth field is `runnable/all` threads.
         Some((limit, load.split_whitespace().nth(3)?.split_once('/')?.1.parse().ok()?))
     };
+
     let (limit, used) = group("/sys/fs/cgroup").or_else(|| group("/sys/fs/cgroup/pids")).or_else(machine)?;
     Some((limit.saturating_sub(used), limit))
 }

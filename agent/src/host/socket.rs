@@ -1,5 +1,5 @@
 //! Messages between processes, with file descriptors if needed: `SOCK_SEQPACKET` on a Unix socket. A message arrives
-//! whole or not at all. Nothing here waits unless its comment says so.
+//! whole or not at all. Functions do not block unless their comment says so.
 
 #![allow(unsafe_code, reason = "a descriptor that arrives is a number without an owner")]
 
@@ -23,7 +23,7 @@ use nix::{
 };
 use tokio::io::{Interest, unix::AsyncFd};
 
-/// The longest message. Data that may be longer is sent as a file.
+/// The maximum size of a message. Data that may be larger is sent as a file.
 const MAX_MESSAGE: usize = 16 << 10;
 /// How many descriptors one message can carry.
 const MAX_DESCRIPTORS: usize = 8;
@@ -77,11 +77,11 @@ impl Socket {
     /// The next connection, if one is waiting.
     pub fn accept(&self) -> io::Result<Self> {
         let raw = accept4(self.0.as_raw_fd(), flags())?;
-        // SAFETY: a new descriptor that nobody else owns.
+        // SAFETY: the descriptor is new and has no other owner.
         Ok(Self(unsafe { OwnedFd::from_raw_fd(raw) }))
     }
 
-    /// The process on the other side, as it was when it began to listen.
+    /// The credentials that the peer had when it started listening.
     pub fn peer(&self) -> io::Result<UnixCredentials> {
         Ok(getsockopt(&self.0, PeerCredentials)?)
     }
@@ -93,7 +93,7 @@ impl Socket {
         matches!(poll(&mut sources, PollTimeout::ZERO), Ok(0))
     }
 
-    /// Ends the connection, even if other processes have this end of it open.
+    /// Shuts the connection down, even if other processes have this end of it open.
     pub fn end(&self) {
         // This fails if the other side has already closed the connection.
         let _ = shutdown(self.0.as_raw_fd(), Shutdown::Both);
@@ -103,9 +103,9 @@ impl Socket {
     pub fn send(&self, bytes: &[u8], descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
         let raw: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
         let rights = [ControlMessage::ScmRights(&raw)];
-        let along = if raw.is_empty() { &[][..] } else { &rights[..] };
-        let how = MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT;
-        sendmsg::<()>(self.0.as_raw_fd(), &[IoSlice::new(bytes)], along, how, None)?;
+        let control = if raw.is_empty() { &[][..] } else { &rights[..] };
+        let flags = MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT;
+        sendmsg::<()>(self.0.as_raw_fd(), &[IoSlice::new(bytes)], control, flags, None)?;
         Ok(())
     }
 
@@ -115,23 +115,25 @@ impl Socket {
         let mut buffer = vec![0; MAX_MESSAGE];
         let mut space = nix::cmsg_space!([RawFd; MAX_DESCRIPTORS]);
         let mut descriptors = Vec::new();
+
         let len = {
             let mut parts = [IoSliceMut::new(&mut buffer)];
             let how = MsgFlags::MSG_CMSG_CLOEXEC | MsgFlags::MSG_DONTWAIT;
             let message = match recvmsg::<()>(self.0.as_raw_fd(), &mut parts, Some(&mut space), how) {
-                // The other side has closed the connection without reading all messages. The kernel reports this error
-                // once, before the messages from the other side.
+                // The peer has closed the connection with messages unread. The kernel reports this once, and then still
+                // delivers the messages that the peer has sent.
                 Err(Errno::ECONNRESET) => return self.receive(),
                 message => message?,
             };
             for control in message.cmsgs()? {
                 if let ControlMessageOwned::ScmRights(arrived) = control {
-                    // SAFETY: new descriptors that nobody else owns.
+                    // SAFETY: the descriptors are new and have no other owner.
                     descriptors.extend(arrived.into_iter().map(|raw| unsafe { OwnedFd::from_raw_fd(raw) }));
                 }
             }
             message.bytes
         };
+
         buffer.truncate(len);
         Ok((len > 0).then_some(Received { bytes: buffer, descriptors }))
     }
@@ -144,6 +146,7 @@ impl Socket {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 received => return received,
             }
+
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return Err(io::ErrorKind::TimedOut.into());
@@ -169,7 +172,7 @@ impl AsRawFd for Socket {
     }
 }
 
-/// Registers a descriptor with the runtime, which then tells when there is something to read.
+/// Registers a descriptor with the runtime for read readiness.
 pub fn readable<T: AsRawFd + Owned>(descriptor: T) -> io::Result<AsyncFd<T>> {
     // SAFETY: the value owns its descriptor, so the descriptor is open, and the same one, for as long as the value
     // lives.
@@ -181,9 +184,9 @@ pub fn readable<T: AsRawFd + Owned>(descriptor: T) -> io::Result<AsyncFd<T>> {
 /// # Safety
 /// Implementations must keep this promise.
 pub unsafe trait Owned {}
-// SAFETY: this is what the type is for.
+// SAFETY: `OwnedFd` guarantees exactly this.
 unsafe impl Owned for OwnedFd {}
-// SAFETY: this is a shared owner, and nobody can take the descriptor out of a socket.
+// SAFETY: the `Arc` keeps the socket alive, and a `Socket` never gives up its descriptor.
 unsafe impl Owned for Arc<Socket> {}
 
 fn flags() -> SockFlag {

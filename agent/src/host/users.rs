@@ -15,18 +15,18 @@ use std::{
 
 use nix::unistd::{Gid, Uid, User, getgrouplist};
 
-/// Whether this program is linked statically: the kernel then has loaded no interpreter for it.
+/// Whether this program is statically linked, in which case the kernel has loaded no ELF interpreter for it.
 fn is_static() -> bool {
-    // SAFETY: it only reads what the kernel has told this process.
+    // SAFETY: `getauxval` only reads this process's auxiliary vector.
     #[expect(unsafe_code, reason = "a C function that no crate has")]
     let interpreter = unsafe { nix::libc::getauxval(nix::libc::AT_BASE) };
     interpreter == 0
 }
 
-/// How long `getent` and `id` may take. A directory may be far away.
+/// How long `getent` and `id` may take. They may query a remote directory service.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Makes a static glibc load no shared library when it looks up a user or a host. Call this before the first such
+/// Prevents a static glibc from loading shared libraries to look up users or hosts. Call this before the first such
 /// lookup. Does nothing in a dynamic build.
 pub fn use_built_in_services() {
     #[cfg(target_env = "gnu")]
@@ -35,10 +35,11 @@ pub fn use_built_in_services() {
         unsafe extern "C" {
             fn __nss_configure_lookup(database: *const c_char, services: *const c_char) -> c_int;
         }
+
         let services =
             [(c"passwd", c"files"), (c"group", c"files"), (c"initgroups", c"files"), (c"hosts", c"files dns")];
         for (database, services) in services {
-            // SAFETY: both are strings that end with a zero byte and live as long as the process.
+            // SAFETY: both arguments are static, NUL-terminated strings.
             #[expect(unsafe_code, reason = "see above")]
             let refused = unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) } != 0;
             assert!(!refused, "glibc has these services built in");
@@ -70,20 +71,21 @@ pub fn groups(user: &User) -> io::Result<Vec<u32>> {
         let groups = groups.split_whitespace().map(str::parse).collect::<Result<_, _>>();
         return groups.map_err(io::Error::other);
     }
+
     let name = CString::new(user.name.as_str())?;
     Ok(getgrouplist(&name, user.gid)?.into_iter().map(Gid::as_raw).collect())
 }
 
-/// What the machine knows of a user, by name or by id.
+/// Looks up a user by name or by id with the machine's `getent`.
 fn getent(user: &str) -> io::Result<Option<User>> {
-    // `getent` would take the text for an option.
+    // `getent` would parse the name as an option.
     if user.starts_with('-') {
         return Ok(None);
     }
     Ok(ask("getent", &["passwd", user])?.as_deref().and_then(parse))
 }
 
-/// A line of `/etc/passwd`.
+/// Parses a line in the format of `/etc/passwd`.
 fn parse(line: &str) -> Option<User> {
     let fields: Vec<_> = line.trim_end().split(':').collect();
     let [name, password, uid, gid, gecos, dir, shell] = fields[..] else { return None };
@@ -98,7 +100,7 @@ fn parse(line: &str) -> Option<User> {
     })
 }
 
-/// What a program prints; `None` if it fails or if there is no such program.
+/// Runs a program and returns its stdout; `None` if it fails or does not exist.
 fn ask(program: &str, arguments: &[&str]) -> io::Result<Option<String>> {
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -106,6 +108,7 @@ fn ask(program: &str, arguments: &[&str]) -> io::Result<Option<String>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         child => child?,
     };
+
     let by = Instant::now() + LOOKUP_TIMEOUT;
     let ended = loop {
         if let Some(ended) = child.try_wait()? {
@@ -119,7 +122,9 @@ fn ask(program: &str, arguments: &[&str]) -> io::Result<Option<String>> {
         thread::sleep(Duration::from_millis(5));
     };
     let mut text = String::new();
-    child.stdout.take().map(|mut output| output.read_to_string(&mut text)).transpose()?;
+    if let Some(mut stdout) = child.stdout.take() {
+        stdout.read_to_string(&mut text)?;
+    }
     Ok(ended.success().then_some(text))
 }
 

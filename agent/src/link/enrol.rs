@@ -1,4 +1,4 @@
-//! Enrolment: the agent exchanges a token for a certificate, once.
+//! Enrollment: the agent exchanges a token for a certificate, once.
 //!
 //! Before the agent sends anything, its key and a nonce are on disk. It sends the same request until it gets an answer.
 //! The node ties token, nonce and key together, so if an answer was lost, the same request succeeds again. The token is
@@ -27,16 +27,16 @@ use crate::{
 };
 
 const NONCE: &str = "nonce";
-/// The file with the SHA-256 of the token that let this agent in. If the agent is removed, another token lets it in
-/// again.
+/// The file with the SHA-256 of the token that this agent enrolled with. A removed agent can enroll again only with a
+/// different token.
 const TOKEN: &str = "token";
-/// How long the agent asks the nodes before it gives up.
+/// How long the agent retries before it gives up.
 const ENROL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one request may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// A node drops requests if too many agents enrol at once. An agent then waits for a random part of these delays.
+/// A node drops requests if too many agents enroll at once. The agent then backs off with full jitter.
 const CROWD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(16));
-/// The highest feature level that this binary speaks.
+/// The highest feature level that this binary supports.
 const FEATURE_LEVEL: u32 = 1;
 
 /// The key, and the request that is sent on each try.
@@ -45,10 +45,11 @@ struct Pending {
     request: EnrollRequest,
 }
 
-/// Enrols with any of `servers`, and stores the new identity in `pki`.
+/// Enrolls with any of `servers`, and stores the new identity in `pki`.
 pub async fn enrol(pki: &Path, token: &str, servers: &[String], worker_id: &str) -> Result<Identity, Exit> {
     let token = parse_token(token)?;
     let pending = prepare(pki, &token, worker_id).map_err(|error| unwritable(pki, &error))?;
+
     match ask_all(&token, &pending.request, servers).await {
         Ok(response) => store(pki, &token, &pending.key, &response),
         Err(exit) => {
@@ -62,21 +63,20 @@ pub async fn enrol(pki: &Path, token: &str, servers: &[String], worker_id: &str)
     }
 }
 
-/// Whether `token` is another one than the token that let this agent in. The same token does not mean that a removed
-/// agent is wanted back: it may have many uses, and may still be in a unit file. False for agents of version 0.1.0,
-/// which did not record their token.
+/// Whether `token` differs from the token that this agent enrolled with. Only a new token shows that the operator
+/// wants a removed agent back: the old one may be reusable, and may still be in a unit file. False for agents of
+/// version 0.1.0, which did not record their token.
 #[must_use]
 pub fn is_new(pki: &Path, token: &Token) -> bool {
     let known = disk::read_if_there(&pki.join(TOKEN)).ok().flatten();
     known.is_some_and(|known| known != token.secret_hash())
 }
 
-/// Parses a token, which must let agents in.
+/// Parses a token, which must have the agent role.
 pub fn parse_token(text: &str) -> Result<Token, Exit> {
     let token: Token = text.parse().map_err(|error| Exit::bad_input(format!("token: {error}")))?;
     match token.role {
         Role::Agent => Ok(token),
-        // The token is valid, but for another role.
         role => Err(Exit::not_allowed(format!(
             "the token is for the role {role}; create one for an agent with `token create --role agent`"
         ))),
@@ -92,10 +92,12 @@ fn prepare(pki: &Path, token: &Token, worker_id: &str) -> std::io::Result<Pendin
     disk::make_dir(pki, 0o700)?;
     let key_path = pki.join(KEY);
     let nonce_path = pki.join(NONCE);
-    let known = disk::read_if_there(&key_path)?.zip(disk::read_if_there(&nonce_path)?);
-    let known = known.and_then(|(key, nonce)| Some((KeyPair::from_pem(std::str::from_utf8(&key).ok()?).ok()?, nonce)));
-    let (key, nonce) = match known {
-        Some(known) => known,
+
+    let parse_key = |pem: &[u8]| KeyPair::from_pem(std::str::from_utf8(pem).ok()?).ok();
+    let stored_key = disk::read_if_there(&key_path)?.and_then(|pem| parse_key(&pem));
+    let stored_nonce = disk::read_if_there(&nonce_path)?;
+    let (key, nonce) = match stored_key.zip(stored_nonce) {
+        Some(stored) => stored,
         None => {
             let key = KeyPair::generate().map_err(std::io::Error::other)?;
             let mut nonce = vec![0; 16];
@@ -106,6 +108,7 @@ fn prepare(pki: &Path, token: &Token, worker_id: &str) -> std::io::Result<Pendin
             (key, nonce)
         }
     };
+
     let request = EnrollRequest {
         token: token.reveal(),
         nonce,
@@ -123,6 +126,7 @@ async fn ask_all(token: &Token, request: &EnrollRequest, servers: &[String]) -> 
     let mut backoff = RECONNECT_BACKOFF;
     let mut crowd = CROWD_BACKOFF;
     let mut last = "no server named".to_owned();
+
     while !servers.is_empty() && Instant::now() < until {
         for server in servers {
             match ask(token, request, server).await {
@@ -135,6 +139,7 @@ async fn ask_all(token: &Token, request: &EnrollRequest, servers: &[String]) -> 
                 }
             }
         }
+
         tracing::info!(reason = last, "not enrolled yet; retrying");
         tokio::time::sleep(backoff.next_jittered(MIN_DELAY_SHARE)).await;
     }
@@ -154,12 +159,13 @@ async fn ask(token: &Token, request: &EnrollRequest, server: &str) -> Result<Enr
         true => EnrolError::Definitely(Exit::bad_input(format!("{server}: {OtherAuthority}"))),
         false => EnrolError::TryAgain(error.to_string()),
     })?;
+
     let answer = timeout(REQUEST_TIMEOUT, rpc::unary(channel, rpc::ENROLL, request.encode_to_vec())).await;
     let answer = answer.map_err(|_| EnrolError::TryAgain("no answer in time".to_owned()))?;
     answer.and_then(rpc::decode).map_err(|status| judge(&status))
 }
 
-/// What a refusal means. If the outcome is unknown or may change, the agent asks again.
+/// Classifies a failed request. The agent retries if the outcome is unknown or may change.
 fn judge(status: &Status) -> EnrolError {
     let message = format!("enrolment refused: {}", status.message());
     match status.code() {
@@ -179,10 +185,12 @@ fn store(pki: &Path, token: &Token, key: &KeyPair, response: &EnrollResponse) ->
     let cert = response.certificate_pem.as_bytes();
     let identity = Identity::from_pem(ca, cert, key_pem.as_bytes())
         .map_err(|what| Exit::other(format!("the node's answer cannot be used: {what}")))?;
+
     let written = disk::write_durably(&pki.join(TOKEN), &token.secret_hash())
         .and_then(|()| disk::write_durably(&pki.join(CA), ca))
         .and_then(|()| disk::write_durably(&pki.join(CERT), cert));
     written.map_err(|error| unwritable(pki, &error))?;
+
     // The nonce is of no further use, and does no harm if it stays.
     let _ = fs::remove_file(pki.join(NONCE));
     Ok(identity)

@@ -15,9 +15,9 @@ use crate::{
 /// The identity of an agent that has enrolled.
 #[derive(Debug)]
 pub struct Identity {
-    /// The authorities that the agent trusts.
+    /// The CAs that the agent trusts.
     pub ca: Vec<CertificateDer<'static>>,
-    /// The agent's certificate and those above it, leaf first.
+    /// The agent's certificate chain, leaf first.
     pub chain: Vec<CertificateDer<'static>>,
     pub key: PrivateKeyDer<'static>,
     pub certificate: Certificate,
@@ -45,6 +45,7 @@ impl Identity {
             })
         };
         let Some(cert) = read(CERT)? else { return Ok(None) };
+
         let needed = |name: &str| {
             read(name)?.ok_or_else(|| {
                 let missing = pki.join(name);
@@ -56,16 +57,18 @@ impl Identity {
                 ))
             })
         };
+
         let ca = needed(CA)?;
         let key = needed(KEY)?;
         Self::from_pem(&ca, &cert, &key).map(Some).map_err(|what| Exit::bad_input(format!("{}: {what}", pki.display())))
     }
 
-    /// Makes an identity from files or from a node's answer, and checks it.
+    /// Parses and validates an identity, which comes from files or from a node's response.
     pub fn from_pem(ca: &[u8], cert: &[u8], key: &[u8]) -> Result<Self, &'static str> {
         let ca = pem::certificates("", ca).map_err(|_| "no CA certificate in PEM")?;
         let chain = pem::certificates("", cert).map_err(|_| "no certificate in PEM")?;
         let key = pem::private_key(key).map_err(|_| "no private key in PEM")?;
+
         let certificate = Certificate::read(&chain[0]).ok().filter(|found| found.dates.role == Role::Agent);
         let certificate = certificate.ok_or("the certificate is not an agent's")?;
         let worker_id = certificate.id().to_owned();
@@ -74,18 +77,20 @@ impl Identity {
         Ok(identity)
     }
 
-    /// Refuses files that do not belong together, because one of them may be another agent's. Verifies the certificate
-    /// as a node does, so that intermediate certificates and several authorities are allowed.
+    /// Rejects files that do not belong together, such as another agent's key. Verifies the certificate as a node does,
+    /// so that intermediate certificates and several CAs are allowed.
     fn check_fit(&self) -> Result<(), &'static str> {
         let crypto = Arc::new(hodei_common::verify::crypto_provider());
         CertifiedKey::from_der(self.chain.clone(), self.key.clone_key(), &crypto).map_err(|error| match error {
             Error::InconsistentKeys(_) => "key.pem is not the key of cert.pem; put the right one there",
             _ => "key.pem holds a key of a kind that is not supported",
         })?;
+
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(self.ca.iter().cloned());
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crypto).build();
         let verifier = verifier.map_err(|_| "no CA certificate in ca.pem")?;
+
         match verifier.verify_client_cert(&self.chain[0], &self.chain[1..], self.certificate.dates.within()) {
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) => {
                 Err("ca.pem does not hold the CA of cert.pem; put the right one there")
@@ -95,8 +100,8 @@ impl Identity {
         }
     }
 
-    /// Refuses a token for another cluster, which is a mistake. An agent that has enrolled does not use its token
-    /// otherwise. The chain also has the CAs that were removed.
+    /// Rejects a token of another cluster, which indicates a mistake. An enrolled agent has no other use for its token.
+    /// The token may name a CA that has since been removed, so this also searches the chain, which still has that CA.
     pub fn check_token(&self, text: &str) -> Result<(), Exit> {
         match text.parse::<Token>() {
             Ok(token) if !self.ca.iter().chain(&self.chain).any(|der| sha256(der) == token.authority) => {

@@ -1,4 +1,4 @@
-//! The way to the nodes: the agent's identity, how the agent gets and renews it, TLS, and which node is next.
+//! Connections to the nodes: the agent's identity, its enrollment and renewal, TLS, and the choice of the next node.
 
 pub mod enrol;
 pub mod identity;
@@ -17,18 +17,18 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The SHA-256 of the certificate of each CA that the cluster has removed.
 pub type RemovedCas = Vec<Vec<u8>>;
 
-/// How long a node may take before the agent gives the connection up.
+/// How long the agent waits for a node before it drops the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Patience {
-    /// To be reached, for the handshake, and to let the agent in.
+    /// Covers the TCP connection, the TLS handshake, and the node's acceptance of the agent.
     pub connect: Duration,
-    /// To answer a ping.
+    /// The timeout of a keep-alive ping.
     pub ping: Duration,
 }
 
 impl Patience {
     pub const USUAL: Self = Self { connect: Duration::from_secs(2), ping: Duration::from_secs(1) };
-    /// So long that a busy node does not lose thousands of agents at once.
+    /// Long enough that a busy node does not lose thousands of agents at once.
     pub const LARGE_CLUSTER: Self = Self { connect: Duration::from_secs(10), ping: Duration::from_secs(10) };
 }
 
@@ -47,6 +47,6 @@ pub trait Dial: Send + Sync + 'static {
         self.dial(address)
     }
 
-    /// Takes a node's word that these CAs are removed.
+    /// Called when a node reports that the cluster has removed these CAs.
     fn distrust(&self, _: RemovedCas) {}
 }

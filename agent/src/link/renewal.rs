@@ -1,11 +1,12 @@
 //! Renews the agent's certificate while the agent runs.
 //!
-//! Any node can renew it. The new authorities are written before the new certificate, because the old certificate works
-//! with the new authorities, but not the other way round. The whole TLS configuration is replaced for later
-//! connections; open streams stay open.
+//! Any node can renew it. The new CAs are written before the new certificate, because the old certificate works with
+//! the new CAs, but not the other way round. The whole TLS configuration is replaced for later connections; open
+//! streams stay open.
 //!
-//! A renewal is also how the agent drops a CA that the cluster has removed. If that CA has issued the present certificate, it takes two:
-//! the first replaces the certificate, and only the second can take the CA out of `ca.pem`.
+//! A renewal is also how the agent drops a CA that the cluster has removed. If that CA has issued the current
+//! certificate, two renewals are needed: the first replaces the certificate, and the second removes the CA from
+//! `ca.pem`.
 
 use std::{
     io,
@@ -38,7 +39,7 @@ use crate::{
     store::data_dir::{CA, CERT, DataDir, KEY},
 };
 
-/// How often the dates are compared. The agent does not sleep until a date, because the wall clock may jump.
+/// How often the agent checks whether a renewal is due. It cannot sleep until then, because the wall clock may jump.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long one node may take to answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,7 +47,7 @@ const RENEWAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration:
 
 pub struct Renewal {
     dir: Arc<DataDir>,
-    /// Nodes that the operator named. The others are remembered in the directory.
+    /// The nodes that the operator has configured. The data directory has the addresses of the others.
     servers: Vec<String>,
     current: Certificate,
     /// The SHA-256 of each CA in `ca.pem`.
@@ -56,7 +57,7 @@ pub struct Renewal {
     issued: IssueTime,
 }
 
-/// When the certificate in use was issued: heartbeats tell its age.
+/// When the current certificate was issued. Heartbeats report its age.
 #[derive(Clone, Debug, Default)]
 pub struct IssueTime(Arc<AtomicI64>);
 
@@ -78,7 +79,7 @@ impl IssueTime {
 }
 
 impl Renewal {
-    /// `config` is how the agent connects to nodes. `issued` is updated with each renewal.
+    /// Each renewal updates `config`, the TLS configuration for new connections, and `issued`.
     #[must_use]
     pub fn new(
         dir: Arc<DataDir>,
@@ -99,29 +100,36 @@ impl Renewal {
         }
     }
 
-    /// Renews the certificate whenever that is due, for ever.
+    /// Renews the certificate whenever it is due. Never returns.
     pub async fn run(mut self) {
         let mut look = interval(EXPIRY_CHECK_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut not_before = Instant::now();
         let mut backoff = RENEWAL_BACKOFF;
+
         loop {
             tokio::select! {
                 _ = look.tick() => {}
                 Ok(()) = self.removed.changed() => if self.trusts_removed_ca() {
-                    (not_before, backoff) = (Instant::now(), RENEWAL_BACKOFF);
+                    not_before = Instant::now();
+                    backoff = RENEWAL_BACKOFF;
                 },
             }
+
             if !self.is_due() || Instant::now() < not_before {
                 continue;
             }
-            let Err(why) = self.renew().await else {
-                tracing::info!("renewed this agent's certificate");
-                backoff = RENEWAL_BACKOFF;
-                continue;
-            };
-            tracing::warn!(why, again_in = ?backoff.peek(), "cannot renew this agent's certificate");
-            not_before = Instant::now() + backoff.next_delay();
+
+            match self.renew().await {
+                Ok(()) => {
+                    tracing::info!("renewed this agent's certificate");
+                    backoff = RENEWAL_BACKOFF;
+                }
+                Err(error) => {
+                    tracing::warn!(why = error, again_in = ?backoff.peek(), "cannot renew this agent's certificate");
+                    not_before = Instant::now() + backoff.next_delay();
+                }
+            }
         }
     }
 
@@ -133,24 +141,26 @@ impl Renewal {
         self.removed.borrow().iter().any(|removed| self.trusted.iter().any(|trusted| trusted[..] == removed[..]))
     }
 
-    /// Asks one node after the other. Returns the error of the last one.
+    /// Tries each node in turn. If all fail, returns the last error.
     async fn renew(&mut self) -> Result<(), String> {
         let dir = self.dir.clone();
         let prepared = spawn_blocking(move || prepare(&dir)).await.map_err(|error| error.to_string())?;
-        let (key, csr_der, remembered) = prepared.map_err(|error| error.to_string())?;
+        let RenewalInputs { key, csr_der, remembered } = prepared.map_err(|error| error.to_string())?;
+
         let mut servers = Rotation::new(self.servers.clone());
         servers.add(&remembered);
         let mut last = "no node is known".to_owned();
         for server in servers.all() {
             match self.renew_at(server, &key, &csr_der).await {
                 Ok(()) => return Ok(()),
-                Err(why) => last = format!("{server}: {why}"),
+                Err(error) => last = format!("{server}: {error}"),
             }
         }
         Err(last)
     }
 
     async fn renew_at(&mut self, server: &str, key: &[u8], csr_der: &[u8]) -> Result<(), String> {
+        // Dropping the CA that has issued the current certificate takes two renewals.
         for _ in 0..2 {
             let config = self.config.borrow().clone();
             let answer = ask(server, config, csr_der.to_owned()).await.map_err(|status| match status.code() {
@@ -165,26 +175,29 @@ impl Renewal {
         Err("the node still trusts a CA that was removed".to_owned())
     }
 
-    /// Checks, stores and uses an answer.
+    /// Validates a renewed certificate, stores it, and starts to use it.
     async fn take(&mut self, answer: RenewResponse, key: &[u8]) -> Result<(), String> {
         let ca = answer.ca_bundle_pem.into_bytes();
         let cert = answer.certificate_pem.into_bytes();
         let identity = Identity::from_pem(&ca, &cert, key).map_err(str::to_owned)?;
+
         let renewed = identity.certificate.clone();
         if (&renewed.uri, renewed.key) != (&self.current.uri, self.current.key) {
             return Err("the node returned another agent's certificate".to_owned());
         }
         if renewed.dates.is_due(now()) && !self.trusts_removed_ca() {
-            // Keep the old certificate, which is as good. Nodes of version 0.1.0 would refuse one that is dated in the
-            // future.
+            // The new certificate is already due, so the old one is as good. Keep it, because nodes of version 0.1.0
+            // would reject a certificate that is dated in the future.
             return Err(format!(
                 "the new certificate is dated {} and this machine's clock says {}: check both clocks",
                 date(renewed.dates.not_before),
                 date(now())
             ));
         }
+
         let cas = trusted(&identity);
         let config = tls::client_config(identity).map_err(|exit| exit.message)?;
+
         let pki = self.dir.pki();
         let write = move || -> io::Result<()> {
             disk::write_durably(&pki.join(CA), &ca)?;
@@ -192,9 +205,11 @@ impl Renewal {
         };
         let written = spawn_blocking(write).await.map_err(|error| error.to_string())?;
         written.map_err(|error| format!("{}: {error}", self.dir.pki().display()))?;
+
         self.config.send_replace(config);
         self.issued.0.store(renewed.dates.not_before, Ordering::Relaxed);
-        (self.current, self.trusted) = (renewed, cas);
+        self.current = renewed;
+        self.trusted = cas;
         Ok(())
     }
 }
@@ -203,15 +218,17 @@ fn trusted(identity: &Identity) -> Vec<[u8; 32]> {
     identity.ca.iter().map(|ca| sha256(ca)).collect()
 }
 
-/// Whether the cluster has removed this agent. `false` if no node can say.
+/// Whether the cluster has removed this agent. `false` if no node gives a definite answer.
 pub async fn is_removed(dir: &Arc<DataDir>, identity: &Identity, servers: &[String]) -> bool {
     let Ok(config) = tls::client_config(identity.clone()) else { return false };
-    let preparing = dir.clone();
-    let Ok(Ok((_, csr_der, _))) = spawn_blocking(move || prepare(&preparing)).await else { return false };
+    let dir = dir.clone();
+    let Ok(Ok(RenewalInputs { csr_der, .. })) = spawn_blocking(move || prepare(&dir)).await else { return false };
+
     for server in servers {
         match ask(server, config.clone(), csr_der.clone()).await {
-            Err(status) if status.code() != Code::Unauthenticated => {}
-            answer => return answer.is_err(),
+            Ok(_) => return false,
+            Err(status) if status.code() == Code::Unauthenticated => return true,
+            Err(_) => {}
         }
     }
     false
@@ -225,12 +242,21 @@ async fn ask(server: &str, config: Arc<ClientConfig>, csr_der: Vec<u8>) -> Resul
     timeout(REQUEST_TIMEOUT, asking).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
 }
 
-/// The agent's key, a certificate request for the key, and the remembered nodes. Blocking.
-fn prepare(dir: &DataDir) -> io::Result<(Vec<u8>, Vec<u8>, Vec<String>)> {
+struct RenewalInputs {
+    /// The agent's private key, in PEM.
+    key: Vec<u8>,
+    csr_der: Vec<u8>,
+    /// The node addresses that are stored in the data directory.
+    remembered: Vec<String>,
+}
+
+/// Reads the agent's key, and creates a certificate request for it. Blocking.
+fn prepare(dir: &DataDir) -> io::Result<RenewalInputs> {
     let path = dir.pki().join(KEY);
     let key = pem::read(&path)?.ok_or_else(|| io::Error::other(format!("{} is missing", path.display())))?;
     let csr = pem::key_pair(&key).and_then(|key| Ok(request::create(&key)?));
-    Ok((key, csr.map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?, dir.remembered().peers))
+    let csr_der = csr.map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?;
+    Ok(RenewalInputs { key, csr_der, remembered: dir.remembered().peers })
 }
 
 fn now() -> i64 {

@@ -1,4 +1,4 @@
-//! Calls that pass encoded messages. A generated client has a copy of its large code for each type of message.
+//! gRPC calls on already encoded messages. A generated client would duplicate a lot of code for each message type.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use prost::Message;
@@ -17,7 +17,7 @@ pub const UPDATE_WORKER_STATUS: &str = "/hodei.v1.WorkerAgentService/UpdateWorke
 pub const UNREGISTER_WORKER: &str = "/hodei.v1.WorkerAgentService/UnregisterWorker";
 pub const ATTACH_TO_ROUND: &str = "/hodei.v1.TerminalService/AttachToRound";
 
-/// Calls a method that takes one request and gives one answer.
+/// Calls a unary RPC with an encoded request, and returns the encoded response.
 pub async fn unary(channel: Channel, path: &'static str, request: Vec<u8>) -> Result<Bytes, Status> {
     let mut client = Grpc::new(channel);
     client.ready().await.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;

@@ -1,4 +1,4 @@
-//! Which node to connect to next, and how long to wait before.
+//! Chooses the node to connect to next, and the delay before connecting.
 
 use std::time::Duration;
 
@@ -9,9 +9,9 @@ use rand::Rng as _;
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(50);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
 pub const RECONNECT_BACKOFF: Backoff = Backoff::new(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY);
-/// A pause is at least this part of its delay. The rest is random, so that agents do not reconnect in step.
+/// The fixed fraction of a backoff delay. The rest is random, so that agents do not reconnect in lockstep.
 pub const MIN_DELAY_SHARE: f64 = 0.5;
-/// To spare the nodes, an agent waits for at most this part of its shortest lease.
+/// The reconnect window is at most the agent's shortest lease divided by this.
 const LEASE_SHARE: u32 = 8;
 /// The reconnect window doubles with each round in which no node has served the agent, up to this.
 const MAX_RECONNECT_WINDOW: Duration = Duration::from_secs(30);
@@ -21,9 +21,9 @@ const MAX_RECONNECT_WINDOW: Duration = Duration::from_secs(30);
 pub struct Servers {
     given: Vec<String>,
     rotation: Rotation,
-    /// The node that can go on best if the current one fails.
+    /// The node to try first if the current one fails.
     next: String,
-    /// Failures since the last success. The first round over all nodes has no pauses.
+    /// Failures since the last success. The first round over all nodes has no backoff.
     failed: usize,
     backoff: Backoff,
     /// Whether the current node has served the agent.
@@ -48,7 +48,7 @@ impl Servers {
         servers
     }
 
-    /// Takes the members of the cluster, as a node has named them. Returns whether the list has changed.
+    /// Updates the list with the members that a node has reported. Returns whether the list has changed.
     pub fn learn(&mut self, members: &[String]) -> bool {
         let before = std::mem::replace(&mut self.rotation, Rotation::new(self.given.clone()));
         self.rotation.add(members);
@@ -58,7 +58,7 @@ impl Servers {
         self.rotation.all() != before.all()
     }
 
-    /// The current node has named the one that can go on best with the agent's logs.
+    /// Sets the node to fail over to. The gateway picks the node that can best continue the agent's logs.
     pub fn go_on_at(&mut self, next: String) {
         self.next = next;
     }
@@ -68,22 +68,26 @@ impl Servers {
         let current = self.current().unwrap_or_default();
         let is_known = self.rotation.move_to(address);
         if is_known {
-            (self.next, self.is_attached) = (current, false);
+            self.next = current;
+            self.is_attached = false;
         }
         is_known
     }
 
-    /// Takes the gateway's advice. Returns the addresses to try for a move, the best one first. If the cluster has turned out to be
-    /// large, the current node is one of them, for a [patient](super::Dial::dial_patiently) connection.
+    /// Applies the gateway's load-balancing advice. Returns the addresses to move to, in order of preference. If the
+    /// cluster has just become large, they include the current node, so that the agent reconnects to it with
+    /// [longer timeouts](super::Dial::dial_patiently).
     pub fn spread(&mut self, Spread { move_to, reconnect_window_ms }: Spread) -> Vec<String> {
         let was_large = self.is_large();
         let current = self.current();
         self.reconnect_window = Duration::from_millis(reconnect_window_ms.into());
+
         let other = Some(move_to).filter(|address| !address.is_empty() && Some(address) != current.as_ref());
-        other.into_iter().chain(current.filter(|_| self.is_large() && !was_large)).collect()
+        let has_become_large = self.is_large() && !was_large;
+        other.into_iter().chain(current.filter(|_| has_become_large)).collect()
     }
 
-    /// Whether the cluster has so many workers that they must spare its nodes.
+    /// Whether the cluster has so many workers that they must avoid overloading its nodes.
     #[must_use]
     pub fn is_large(&self) -> bool {
         !self.reconnect_window.is_zero()
@@ -106,15 +110,14 @@ impl Servers {
         self.rotation.current().cloned()
     }
 
-    /// The current node serves this agent.
+    /// Records that the current node has accepted this agent.
     pub fn succeeded(&mut self) {
         self.failed = 0;
         self.is_attached = true;
         self.backoff = RECONNECT_BACKOFF;
     }
 
-    /// The current node does not serve this agent, or not any more. Moves on to the next node and returns how long to
-    /// wait before.
+    /// Records that the current node has failed, and advances to the next one. Returns the delay before connecting.
     pub fn failed(&mut self) -> Duration {
         self.rotation.put_next(&std::mem::take(&mut self.next));
         self.rotation.advance();
@@ -126,14 +129,17 @@ impl Servers {
         }
     }
 
-    /// Like [`Servers::failed`], for the stream of a session. When a node dies, all its agents lose their streams at once. So the
-    /// pause after that, and after each round over all nodes, includes a random part of the reconnect window.
+    /// Like [`Servers::failed`], for the stream of a session. When a node dies, all its agents lose their streams at
+    /// once. So the first delay, and the one after each round over all nodes, includes a random part of the reconnect
+    /// window.
     pub fn lost(&mut self, shortest_lease: Option<Duration>) -> Duration {
         let was_attached = std::mem::take(&mut self.is_attached);
         let pause = self.failed();
-        if !was_attached && !self.failed.is_multiple_of(self.rotation.all().len()) {
+        let is_round_complete = self.failed.is_multiple_of(self.rotation.all().len());
+        if !was_attached && !is_round_complete {
             return pause;
         }
+
         let rounds = (self.failed / self.rotation.all().len().max(1)).min(16);
         let longest =
             shortest_lease.map_or(MAX_RECONNECT_WINDOW, |lease| MAX_RECONNECT_WINDOW.min(lease / LEASE_SHARE));

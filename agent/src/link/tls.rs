@@ -18,9 +18,9 @@ use tower::service_fn;
 use super::{Dial, Patience, RemovedCas, identity::Identity};
 use crate::host::error::Exit;
 
-/// For connections that no lease depends on. A link that carries files may be slow.
+/// The timeout for connections that no lease depends on. A link that carries files may be slow.
 const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long it may take until a node's machine answers at all.
+/// The maximum time to establish the TCP connection.
 const MAX_REACH_TIME: Duration = Duration::from_secs(3);
 
 /// TLS with the agent's identity. The newest configuration is used for each new connection, so that a renewed
@@ -38,7 +38,7 @@ impl TlsDialer {
         Self { config, removed_cas: watch::Sender::new(Vec::new()) }
     }
 
-    /// What nodes say of removed CAs. The renewal acts on it.
+    /// The CAs that nodes have reported as removed. A change triggers a certificate renewal if the agent trusts one.
     #[must_use]
     pub fn removed_cas(&self) -> watch::Receiver<RemovedCas> {
         self.removed_cas.subscribe()
@@ -74,15 +74,15 @@ pub fn client_config(identity: Identity) -> Result<Arc<ClientConfig>, Exit> {
     verifier.client_config(own).map(Arc::new).map_err(|error| failed(error.to_string()))
 }
 
-/// The TLS configuration of an agent that has only a token. Afterwards the verifier tells whether the node's authority
-/// was another one than the token's.
+/// The TLS configuration of an agent that has only a token. After a failed handshake, the verifier reports whether
+/// the node's CA differed from the token's.
 pub fn enrolling_config(token: &Token) -> Result<(Arc<ClientConfig>, Arc<NodeVerifier>), Exit> {
     let verifier = NodeVerifier::pinned(token.authority);
     let config = verifier.client_config(None).map_err(|error| Exit::other(error.to_string()))?;
     Ok((Arc::new(config), verifier))
 }
 
-/// Connects to a node and waits until it has let this agent in. An error says in one line why there is no connection.
+/// Connects to a node and waits until it has accepted this agent. Errors have a one-line message.
 pub async fn connect(address: &str, config: Arc<ClientConfig>) -> io::Result<Channel> {
     connect_as(address, config, http2::agent_endpoint(Patience::USUAL.ping)?, SLOW_CONNECT_TIMEOUT).await
 }
@@ -98,8 +98,7 @@ async fn connect_as(
     over_as(TokioIo::new(connected.map_err(|error| ConnectError::of(&error))?), endpoint).await
 }
 
-/// HTTP/2 over an established connection. The channel never reconnects, so that its user learns when the connection has
-/// ended.
+/// Runs HTTP/2 over an established connection. The channel never reconnects, so the caller notices a disconnect.
 pub async fn over<S>(stream: TokioIo<S>) -> io::Result<Channel>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static,

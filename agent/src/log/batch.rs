@@ -6,26 +6,27 @@ use hodei_proto::v1::{LogBatch, LogEnd};
 
 use super::{Figures, progress::Progress};
 
-/// `LogBatch.kinds`: the job's standard output.
+/// `LogBatch.kinds`: the job's stdout.
 pub const STDOUT: u32 = 1;
-/// `LogBatch.kinds`: the job's standard error.
+/// `LogBatch.kinds`: the job's stderr.
 pub const STDERR: u32 = 2;
 /// `LogBatch.kinds`: lines were dropped.
 pub const GAP: u32 = 3;
 
-/// The content of a gap record if nobody knows how many lines are missing.
+/// The content of a gap record if the number of missing lines is unknown.
 pub const UNCOUNTED: [u8; 8] = 0_u64.to_le_bytes();
 
-/// A batch is full at this many entries …
+/// The maximum number of entries in a batch.
 pub const MAX_ENTRIES: usize = 3_000;
-/// … or at this many bytes. With its columns, it fits into the 256 KiB that a node reads at once.
+/// The maximum bytes of output in a batch. With its columns, it fits into the 256 KiB that a node reads at once.
 pub const MAX_BYTES: usize = 240 << 10;
 
-/// Builds the batches of one attempt, with one sequence for both streams, and keeps the figures of the log.
+/// Builds the batches of one attempt, with one sequence for both streams, and keeps the totals of the log.
 #[derive(Debug, Default)]
 pub struct Batcher {
     open: LogBatch,
     data: BytesMut,
+    /// The time of the previous entry in the open batch. Each entry's time is stored as a delta.
     stamped: i64,
     figures: Figures,
     dropped: u64,
@@ -37,7 +38,7 @@ pub struct Batcher {
 }
 
 impl Batcher {
-    /// Continues after an earlier process.
+    /// Continues from the progress that an earlier agent process has recorded.
     #[must_use]
     pub fn resume(from: &Progress) -> Self {
         Self { figures: from.figures(), dropped: from.owed, taken: from.taken, closed: *from, ..Self::default() }
@@ -55,7 +56,7 @@ impl Batcher {
         self.close_if_full();
     }
 
-    /// Drops an entry. The entry gets no number, and a gap record will stand for it.
+    /// Drops an entry. It gets no sequence number, and the next gap record counts it.
     pub fn drop_entry(&mut self, kind: u32, entry: &[u8]) {
         self.dropped += 1;
         self.count(kind, entry);
@@ -79,24 +80,24 @@ impl Batcher {
         !self.open.lens.is_empty()
     }
 
-    /// The closed batches.
+    /// Removes and returns the closed batches.
     pub fn take_full(&mut self) -> Vec<LogBatch> {
         std::mem::take(&mut self.full)
     }
 
-    /// The closed batch, if it has all entries of the log.
+    /// Removes and returns the only batch, if it is closed and contains the whole log.
     pub fn take_whole(&mut self) -> Option<LogBatch> {
         let is_whole = !self.is_open() && matches!(&self.full[..], [only] if only.first_sequence == 1);
         self.full.pop_if(|_| is_whole)
     }
 
-    /// The figures over everything numbered so far.
+    /// The totals of all entries so far.
     #[must_use]
     pub fn figures(&self) -> LogEnd {
         self.figures.end
     }
 
-    /// How far the closed batches go.
+    /// The progress up to the end of the last closed batch.
     #[must_use]
     pub fn progress(&self) -> Progress {
         self.closed
@@ -121,6 +122,7 @@ impl Batcher {
         if self.open.lens.len() >= MAX_ENTRIES || self.data.len() + entry.len() > MAX_BYTES {
             self.close_full();
         }
+
         let sequence = self.figures.end.last_sequence + 1;
         self.figures.add(sequence, kind, entry);
         if !self.is_open() {
@@ -128,6 +130,7 @@ impl Batcher {
             self.stamped = 0;
             self.data.reserve(entry.len());
         }
+
         self.open.lens.push(u32::try_from(entry.len()).expect("an entry is at most 64 KiB"));
         self.open.kinds.push(kind);
         self.open.times_ms.push(now_ms - self.stamped);
@@ -141,7 +144,7 @@ impl Batcher {
         }
     }
 
-    /// Closes a batch that is full. The next one probably gets as large, so it has its memory from the start.
+    /// Closes a full batch, and preallocates the next one, which will probably be as large.
     fn close_full(&mut self) {
         let entries = self.open.lens.len();
         self.close();

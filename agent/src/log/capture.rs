@@ -1,7 +1,7 @@
 //! Reads the output of a job into its spool.
 //!
-//! If a job has ended before anything was written, and has printed little, it gets no spool: making and syncing the file
-//! would cost more than the job. Its output goes into the [journal](crate::store::journal) with its result.
+//! A job that exits before the first write to the spool, and has printed little, gets no spool: creating and syncing
+//! the file would cost more than the job. Its output goes into the [journal](crate::store::journal) with its result.
 
 use std::{
     fs::{self, File},
@@ -23,27 +23,27 @@ use super::{
     pace::Pace,
     progress::Progress,
     split::Splitter,
-    spool::Writer,
+    spool::{FramePosition, Writer},
     stream_buffer::StreamBuffer,
 };
 use crate::host::{blocking_queue::blocking, clock::wall_ms, reserve::Reserve};
 
-/// An unfinished line, such as a prompt, is sent after this.
+/// How long a partial line, such as a prompt, is held back before it is sent.
 const PARTIAL_LINE_DELAY: Duration = Duration::from_millis(500);
-/// The same for a terminal, where somebody types.
+/// How long a partial line is held back on a terminal, where a user waits for the echo.
 const TERMINAL_PARTIAL_LINE_DELAY: Duration = Duration::from_millis(2);
-/// The pause before the next try if the disk refuses output.
+/// The delay before a failed write to the spool is retried.
 const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long the disk may refuse output after the job's end. Then the rest of the output is lost.
+/// How long failed writes are retried after the job has exited. After that, the remaining output is lost.
 const DISK_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most bytes of a log that needs no spool.
+/// The maximum size of a log that needs no spool, in bytes.
 const SHORT: u64 = 4 << 10;
 
 /// A log whose capture has ended.
 #[derive(Debug, Default)]
 pub struct Captured {
-    /// Its figures.
+    /// The totals and the checksum of the log.
     pub end: LogEnd,
     /// The whole log, if it has no spool. It is not published yet: until it is durable, the next agent process would
     /// read the output again, and might give the same sequences to other lines.
@@ -72,7 +72,7 @@ pub struct Capture<F> {
     pub ended: CancellationToken,
     /// Cancelled when a warm process is frozen. Its pipes stay open, and hold the rest of the attempt's output.
     pub frozen: CancellationToken,
-    /// Cancelled when the pipes are to be given up, even if a process still holds them.
+    /// Cancelled to stop reading the pipes, even if a process still holds them open.
     pub give_up: CancellationToken,
     /// Disk space for the output that is left after the job's end. A running job must not use it up.
     pub reserve: Reserve,
@@ -81,11 +81,11 @@ pub struct Capture<F> {
 /// What happened to the closed batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WriteOutcome {
-    /// There were none.
+    /// No batch was closed.
     Nothing,
-    /// They are in the spool.
+    /// The batches are in the spool.
     Kept,
-    /// The disk has refused them.
+    /// The batches could not be written.
     Lost,
 }
 
@@ -99,9 +99,9 @@ struct Stream {
 struct Cutter {
     masker: Masker,
     splitter: Splitter,
-    /// When the unfinished line began.
+    /// When the current partial line started.
     unfinished: Option<Instant>,
-    /// How long an unfinished line waits.
+    /// How long a partial line is held back.
     patience: Duration,
 }
 
@@ -116,12 +116,12 @@ impl Cutter {
         }
     }
 
-    /// When the unfinished line is to be sent.
+    /// When the partial line must be sent.
     fn due(&self) -> Option<Instant> {
         self.unfinished.map(|since| since + self.patience)
     }
 
-    /// Passes on the unfinished line as far as it has come.
+    /// Emits the partial line without waiting for its end.
     fn release(&mut self, mut emit: impl FnMut(&[u8])) {
         let Self { masker, splitter, unfinished, .. } = self;
         *unfinished = None;
@@ -137,34 +137,29 @@ impl Cutter {
 }
 
 impl<F: Fn() + Send> Capture<F> {
-    /// Runs until both streams have ended or are given up. Then makes the spool durable. Continues where an earlier agent
-    /// process has stopped.
+    /// Runs until both streams have ended or `give_up` is cancelled, then syncs the spool. Resumes where an earlier
+    /// agent process has stopped.
     pub async fn run(mut self, output: Output) -> io::Result<Captured> {
-        let Output { pipes: [out, err], buffers: [kept_out, kept_err], progress: file, mask } = output;
+        let Output { pipes: [out_pipe, err_pipe], buffers: [out_buffer, err_buffer], progress: file, mask } = output;
         let mask = Mask::read(&mask)?;
-        let begun = Progress::read(&file)?;
-        let mut batcher = Batcher::resume(&begun);
-        let begun = if crate::armed!("bug::handed-over-lines-doubled") { Progress::default() } else { begun };
-        let stream = |kind: u32, store: io::Result<StreamBuffer>| {
-            let masker = Masker::new(mask.clone());
-            let splitter = Splitter::default();
-            let patience = if self.has_terminal { TERMINAL_PARTIAL_LINE_DELAY } else { PARTIAL_LINE_DELAY };
-            io::Result::Ok(Stream {
-                kind,
-                store: store?,
-                cutter: Cutter { masker, splitter, unfinished: None, patience },
-            })
-        };
-        let mut out = stream(STDOUT, StreamBuffer::open(out, kept_out, begun.taken[0], self.frozen.clone()))?;
-        let mut err = stream(STDERR, StreamBuffer::open(err, kept_err, begun.taken[1], self.frozen.clone()))?;
+        let start = Progress::read(&file)?;
+        let mut batcher = Batcher::resume(&start);
+        let start = if crate::armed!("bug::handed-over-lines-doubled") { Progress::default() } else { start };
+
+        let out_buffer = StreamBuffer::open(out_pipe, out_buffer, start.taken[0], self.frozen.clone())?;
+        let err_buffer = StreamBuffer::open(err_pipe, err_buffer, start.taken[1], self.frozen.clone())?;
+        let mut out = Stream { kind: STDOUT, store: out_buffer, cutter: self.new_cutter(&mask) };
+        let mut err = Stream { kind: STDERR, store: err_buffer, cutter: self.new_cutter(&mask) };
         let mut pace = Pace::new(self.has_terminal);
+
         while out.store.is_open() || err.store.is_open() {
             self.wait_for_space().await;
-            let release = out.cutter.due().into_iter().chain(err.cutter.due()).min();
+            // Wait for output, or until a partial line or the open batch is due.
+            let line_due = out.cutter.due().into_iter().chain(err.cutter.due()).min();
             tokio::select! {
                 chunk = out.store.next() => self.take(&mut batcher, out.kind, &mut out.cutter, chunk),
                 chunk = err.store.next() => self.take(&mut batcher, err.kind, &mut err.cutter, chunk),
-                () = tokio::time::sleep_until(release.unwrap_or_else(Instant::now)), if release.is_some() => {
+                () = tokio::time::sleep_until(line_due.unwrap_or_else(Instant::now)), if line_due.is_some() => {
                     for stream in [&mut out, &mut err] {
                         if stream.cutter.due().is_some_and(|due| due <= Instant::now()) {
                             stream.cutter.release(self.emitter(&mut batcher, stream.kind));
@@ -176,6 +171,8 @@ impl<F: Fn() + Send> Capture<F> {
                 }
                 () = self.give_up.cancelled() => break,
             }
+
+            // Spool the closed batches, and free the memory of their bytes.
             match self.write(&mut batcher, &file).await? {
                 WriteOutcome::Nothing => {}
                 WriteOutcome::Kept => {
@@ -189,11 +186,17 @@ impl<F: Fn() + Send> Capture<F> {
                 pace.gathered(Instant::now(), self.ended.is_cancelled());
             }
         }
+
         for stream in [&mut out, &mut err] {
             let kind = stream.kind;
             stream.cutter.finish(|entry| batcher.push(kind, entry, wall_ms()));
         }
         self.close(batcher, &file).await
+    }
+
+    fn new_cutter(&self, mask: &Mask) -> Cutter {
+        let patience = if self.has_terminal { TERMINAL_PARTIAL_LINE_DELAY } else { PARTIAL_LINE_DELAY };
+        Cutter { masker: Masker::new(mask.clone()), splitter: Splitter::default(), unfinished: None, patience }
     }
 
     /// Writes the last entries and makes the spool durable, unless the log needs none.
@@ -206,17 +209,19 @@ impl<F: Fn() + Send> Capture<F> {
         {
             return Ok(Captured { end, short: Some(whole) });
         }
+
         if self.write(&mut batcher, progress).await? == WriteOutcome::Lost {
             return Ok(self.lose_rest(batcher));
         }
+
         crate::failpoint!("spool::before-fsync");
         let mut writer = self.writer;
         blocking(move || writer.sync()).await?;
         Ok(Captured { end, short: None })
     }
 
-    /// The figures of a log whose end is not in the spool. They name one entry more than there is, so that the gateway
-    /// records a gap.
+    /// Ends a log whose last entries could not be spooled. Its totals claim one more entry than exists, so that the
+    /// gateway records a gap.
     fn lose_rest(&self, mut batcher: Batcher) -> Captured {
         batcher.lose(wall_ms());
         let end = batcher.figures();
@@ -248,57 +253,84 @@ impl<F: Fn() + Send> Capture<F> {
         move |entry| if drops { batcher.drop_entry(kind, entry) } else { batcher.push(kind, entry, now) }
     }
 
-    /// Writes the closed batches to disk, records how far they go, and then offers them to the session. This order must
+    /// Writes the closed batches to disk, records the progress, and then offers them to the session. This order must
     /// hold.
     async fn write(&mut self, batcher: &mut Batcher, progress: &File) -> io::Result<WriteOutcome> {
         let batches = batcher.take_full();
         if batches.is_empty() {
             return Ok(WriteOutcome::Nothing);
         }
+
         crate::failpoint!("spool::before-write");
         let batches = Arc::new(batches);
-        let mut patience = None;
-        let placed = loop {
-            let mut writer = std::mem::replace(&mut self.writer, Writer::new("".as_ref()).0);
-            let mine = Arc::clone(&batches);
-            let has_ended = self.ended.is_cancelled();
-            let reserve = has_ended.then(|| self.reserve.clone());
-            let (writer, result) = blocking(move || {
-                let append = || writer.append(&mine);
-                let result = match reserve {
-                    Some(reserve) => reserve.retry_when_full(append),
-                    None => writer.append(&mine),
-                };
-                (writer, result)
-            })
-            .await;
-            self.writer = writer;
-            match result {
-                Ok(placed) => break placed,
-                Err(error) => {
-                    if has_ended
-                        && *patience.get_or_insert_with(|| Instant::now() + DISK_RETRY_TIMEOUT) <= Instant::now()
-                    {
-                        tracing::error!(%error, "cannot write the end of a job's output to disk; it is lost");
-                        return Ok(WriteOutcome::Lost);
-                    }
-                    tracing::error!(%error, "cannot write a job's output to disk; retrying");
-                    tokio::select! {
-                        () = tokio::time::sleep(DISK_RETRY_DELAY) => {}
-                        () = self.ended.cancelled(), if !has_ended => {}
-                    }
-                }
-            }
-        };
-        let batches = Arc::try_unwrap(batches).expect("the writer has given its share back");
+        let Some(placed) = self.append_with_retries(&batches).await else { return Ok(WriteOutcome::Lost) };
+        let batches = Arc::try_unwrap(batches).expect("the blocking task has dropped its reference");
+
         crate::failpoint!("spool::after-write");
         batcher.progress().write(progress)?;
+
         crate::failpoint!("spool::before-publish");
-        let gone = self.log.publish(batches, placed);
+        let obsolete_files = self.log.publish(batches, placed);
         (self.published)();
-        if !gone.is_empty() {
-            blocking(move || gone.iter().for_each(|path| drop(fs::remove_file(path)))).await;
+
+        if !obsolete_files.is_empty() {
+            blocking(move || {
+                for path in obsolete_files {
+                    let _ = fs::remove_file(path);
+                }
+            })
+            .await;
         }
         Ok(WriteOutcome::Kept)
+    }
+
+    /// Appends batches to the spool. Retries while the job runs, and for [`DISK_RETRY_TIMEOUT`] after it has exited.
+    /// Returns `None` if the batches are lost.
+    async fn append_with_retries(&mut self, batches: &Arc<Vec<LogBatch>>) -> Option<Vec<FramePosition>> {
+        let mut deadline = None;
+        loop {
+            let has_ended = self.ended.is_cancelled();
+            let reserve = has_ended.then(|| self.reserve.clone());
+            let error = match self.append(Arc::clone(batches), reserve).await {
+                Ok(placed) => return Some(placed),
+                Err(error) => error,
+            };
+
+            if has_ended {
+                let deadline = *deadline.get_or_insert_with(|| Instant::now() + DISK_RETRY_TIMEOUT);
+                if deadline <= Instant::now() {
+                    tracing::error!(%error, "cannot write the end of a job's output to disk; it is lost");
+                    return None;
+                }
+            }
+
+            tracing::error!(%error, "cannot write a job's output to disk; retrying");
+            tokio::select! {
+                () = tokio::time::sleep(DISK_RETRY_DELAY) => {}
+                () = self.ended.cancelled(), if !has_ended => {}
+            }
+        }
+    }
+
+    async fn append(
+        &mut self,
+        batches: Arc<Vec<LogBatch>>,
+        reserve: Option<Reserve>,
+    ) -> io::Result<Vec<FramePosition>> {
+        // The blocking task must own the writer, so leave a placeholder until it returns.
+        let (placeholder, _) = Writer::new("".as_ref());
+        let mut writer = std::mem::replace(&mut self.writer, placeholder);
+
+        let (writer, result) = blocking(move || {
+            let result = match reserve {
+                Some(reserve) => reserve.retry_when_full(|| writer.append(&batches)),
+                None => writer.append(&batches),
+            };
+            (writer, result)
+        })
+        .await;
+
+        self.writer = writer;
+        result
     }
 }

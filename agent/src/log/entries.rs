@@ -11,7 +11,7 @@ pub fn last_of(batch: &LogBatch) -> u64 {
     batch.first_sequence + batch.lens.len() as u64 - 1
 }
 
-/// How many bytes a batch counts for in the bounds: its data and its columns.
+/// The size with which a batch counts against the log's limits: its data plus its columns.
 pub(super) fn weight(batch: &LogBatch) -> u64 {
     (batch.data.len() + 16 * batch.lens.len()) as u64
 }
@@ -24,9 +24,12 @@ pub(super) fn starting_at(mut batch: LogBatch, from: u64) -> Option<LogBatch> {
     if from < batch.first_sequence || from > last_of(&batch) {
         return None;
     }
+
     let skip = usize::try_from(from - batch.first_sequence).ok()?;
     let bytes: usize = batch.lens[..skip].iter().map(|len| *len as usize).sum();
+    // Times are deltas, so the new first entry needs the sum of all times up to its own.
     let elapsed: i64 = batch.times_ms[..=skip].iter().sum();
+
     batch.first_sequence = from;
     batch.lens.drain(..skip);
     batch.kinds.drain(..skip);
@@ -38,7 +41,7 @@ pub(super) fn starting_at(mut batch: LogBatch, from: u64) -> Option<LogBatch> {
     Some(batch)
 }
 
-/// The batch with its attempt, as it is sent.
+/// Sets the attempt of a batch before it is sent.
 #[must_use]
 pub fn addressed(mut batch: LogBatch, attempt: &AttemptRef) -> LogBatch {
     batch.attempt = Some(attempt.clone());
@@ -49,9 +52,8 @@ pub fn addressed(mut batch: LogBatch, attempt: &AttemptRef) -> LogBatch {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Entry {
     pub sequence: u64,
-    /// 1: standard output, 2: standard error, 3: gap record.
+    /// 1: stdout, 2: stderr, 3: gap record.
     pub kind: u32,
-    /// Its bytes.
     pub data: Bytes,
 }
 
@@ -62,6 +64,7 @@ pub fn entries(batch: &LogBatch) -> Option<Vec<Entry>> {
     if batch.lens.len() != batch.kinds.len() || total != batch.data.len() as u64 {
         return None;
     }
+
     let mut at = 0;
     let pairs = batch.lens.iter().zip(&batch.kinds).zip(batch.first_sequence..);
     let entries = pairs.map(|((len, kind), sequence)| {
@@ -73,12 +76,12 @@ pub fn entries(batch: &LogBatch) -> Option<Vec<Entry>> {
     Some(entries.collect())
 }
 
-/// The figures of a log so far.
+/// The running totals of a log.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Figures {
-    /// As `job.proto` defines them.
+    /// The counts and the checksum, as `job.proto` defines them.
     pub end: LogEnd,
-    /// Whether standard output and standard error end in the middle of a line.
+    /// Whether stdout and stderr end in the middle of a line.
     pub unfinished: [bool; 2],
 }
 
@@ -87,12 +90,14 @@ impl Figures {
         let Self { end, unfinished } = self;
         end.checksum = checksum::add(end.checksum, sequence, u8::try_from(kind).unwrap_or(u8::MAX), data);
         end.last_sequence = sequence;
+
         if kind == GAP {
             let count = data.try_into().map_or(0, u64::from_le_bytes);
             end.dropped += count;
             *unfinished = [false; 2];
             return;
         }
+
         let unfinished = &mut unfinished[usize::from(kind == STDERR)];
         end.lines += u64::from(!*unfinished);
         end.bytes += data.len() as u64;

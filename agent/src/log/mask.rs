@@ -1,17 +1,17 @@
 //! Masks secrets in a job's output before the output reaches a disk.
 //!
 //! Every byte of a secret becomes a `*`. The length must stay the same, because [`super::progress`] counts the bytes of
-//! the stream, masked or not. The module looks for two kinds of texts:
+//! the stream, masked or not. The module searches for two kinds of patterns:
 //!
-//! - **Literal** texts are each line of a secret, and the secret as JSON writes it, since a job can get its secrets as JSON.
-//!   Only these make a job fail if it writes them as values for later jobs ([`Mask::matches`]).
-//! - **Derived** texts are what scripts commonly make of a secret: trimmed lines, lines as shells quote them, and the
-//!   strings inside a JSON secret. They may be harmless, such as the name of a region, so they are only masked.
+//! - **Literal** patterns are each line of a secret, and its JSON-escaped form, since a job can get its secrets as
+//!   JSON. Only these make a job fail if it writes them as values for later jobs ([`Mask::matches`]).
+//! - **Derived** patterns are the forms in which scripts commonly print a secret: trimmed lines, shell-quoted lines,
+//!   and the strings inside a JSON secret. They may be harmless, such as the name of a region, so they are only masked.
 //!
-//! Texts that are shorter than [`SHORTEST`] or mere punctuation are not masked, because they would be found everywhere. A
-//! secret that a job writes in another form, such as base64, is not masked either.
+//! Patterns that are shorter than [`SHORTEST`] or mere punctuation are not masked, because they would match everywhere.
+//! A secret that a job writes in another form, such as base64, is not masked either.
 //!
-//! The watchdog keeps the list of these texts in memory, beside the output, for the next agent process.
+//! The watchdog keeps the list of patterns in memory, beside the output, for the next agent process.
 
 use std::{
     collections::BTreeSet,
@@ -26,15 +26,17 @@ use serde::de::IgnoredAny;
 use super::{split::MAX_ENTRY, stream_buffer::memory};
 use crate::host::disk;
 
-/// Shorter texts are not masked.
+/// Shorter patterns are not masked.
 pub const SHORTEST: usize = 4;
 /// Shorter strings inside a JSON secret are not masked.
 const SHORTEST_JSON_STRING: usize = 8;
-/// Comes before a derived text in the list. No text contains it, and agents of earlier releases can still read the list.
+/// The prefix that marks a derived pattern in the list. No pattern contains a newline, and agents of earlier releases
+/// can still read the list.
 const DERIVED: char = '\n';
-/// What lines consist of that only structure a file.
+/// A line with only these characters, such as `},`, is a file's structure and not a secret.
 const PUNCTUATION: &[u8] = b"{}[]()<>,.;:\"'-=_*#+~|/\\";
-/// Longer texts get an NFA. A DFA searches faster, but takes quadratic time to build for a text that repeats itself.
+/// Above this total size of the patterns, an NFA is used. A DFA searches faster, but takes quadratic time to build for
+/// a repetitive pattern.
 const MAX_DFA_BYTES: usize = 1_024;
 
 #[derive(Clone, Debug, Default)]
@@ -64,21 +66,23 @@ impl Needle {
     }
 }
 
-/// The texts by which secrets are found in the output.
+/// The patterns to search the output for, given the values of a job's secrets.
 #[must_use]
 pub fn texts<'a>(values: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> {
     let mut literal = BTreeSet::new();
     let mut derived = BTreeSet::new();
     let mut marked = Vec::new();
+
     for value in values {
         literal.extend(value.lines().map(str::to_owned));
         literal.insert(json_escaped(value));
         derive(value, &mut derived);
-        // A password may have no letter or digit at all.
+        // A password may consist only of punctuation. Marking it as derived gets it masked anyway.
         if is_punctuation(value.as_bytes()) {
             marked.extend(value.lines().map(|line| line.trim().to_owned()));
         }
     }
+
     marked.extend(derived.into_iter().filter(|text| !literal.contains(text) && !is_punctuation(text.as_bytes())));
     literal.retain(|text| text.len() >= SHORTEST);
     literal.extend(marked.iter().filter(|text| text.len() >= SHORTEST).map(|text| format!("{DERIVED}{text}")));
@@ -87,11 +91,12 @@ pub fn texts<'a>(values: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> 
 
 fn derive(value: &str, texts: &mut BTreeSet<String>) {
     texts.insert(json_escaped(value.trim()));
-    // A string inside JSON may contain a zero byte, which ends a text in the list.
+    // Also split at NUL: a JSON string may contain it, but it terminates a pattern in the list.
     for line in value.split(['\n', '\0']).map(str::trim).filter(|line| line.len() >= SHORTEST) {
         texts.insert(line.to_owned());
         texts.extend(shell_quoted(line));
     }
+
     for quoted in json_strings(value) {
         let string = serde_json::from_slice::<String>(quoted.as_bytes());
         if let Some(string) = string.ok().filter(|string| string.len() >= SHORTEST_JSON_STRING) {
@@ -110,12 +115,13 @@ fn json_escaped(value: &str) -> String {
     json[1..json.len() - 1].to_owned()
 }
 
-/// The strings of a JSON document that are not keys, as they are written there; none if `value` is not JSON.
+/// The string values of a JSON document, with their quotes and escapes. Empty if `value` is not JSON.
 fn json_strings(value: &str) -> Vec<&str> {
     let mut strings = Vec::new();
     if serde_json::from_slice::<IgnoredAny>(value.as_bytes()).is_err() {
         return strings;
     }
+
     let mut bytes = value.bytes().enumerate();
     let mut opened = None;
     while let Some((at, byte)) = bytes.next() {
@@ -132,7 +138,7 @@ fn json_strings(value: &str) -> Vec<&str> {
     strings
 }
 
-/// A line as shells write it, without the quotes around it.
+/// The ways in which shells escape a line, without the surrounding quotes.
 fn shell_quoted(line: &str) -> [String; 7] {
     let in_double_quotes = line.replace('\'', r#"'"'"'"#);
     let escaped =
@@ -146,7 +152,7 @@ fn shell_quoted(line: &str) -> [String; 7] {
         escaped("\\\"$`"),
         // `printf %q`.
         escaped("\\ !\"$&'()*,;<>?[]^`{|}").replace("=~", r"=\~").replace(":~", r":\~"),
-        // Both write `$'…'` if a character is not printable. In the C locale, only ASCII is.
+        // These two commands write `$'…'` if a character is not printable. In the C locale, only ASCII is printable.
         ansi_c_quoted(line, |char| !char.is_control()),
         ansi_c_quoted(line, |char| char.is_ascii() && !char.is_control()),
     ]
@@ -164,7 +170,7 @@ fn ansi_c_quoted(line: &str, is_printable: fn(char) -> bool) -> String {
     quoted
 }
 
-/// Writes texts to a file in memory that can be passed to another process. A zero byte follows each text.
+/// Writes NUL-terminated patterns to an in-memory file that can be passed to another process.
 pub fn write<T: AsRef<[u8]>>(texts: impl IntoIterator<Item = T>) -> io::Result<File> {
     let mut file = memory()?;
     for text in texts {
@@ -174,17 +180,18 @@ pub fn write<T: AsRef<[u8]>>(texts: impl IntoIterator<Item = T>) -> io::Result<F
 }
 
 impl Mask {
-    /// Reads what [`write()`] has written.
+    /// Builds the mask from a file that [`write()`] has written.
     pub fn read(file: &File) -> io::Result<Self> {
         Self::of(disk::read_all(file)?.split(|byte| *byte == 0))
     }
 
-    /// The mask for these [`texts`].
+    /// Builds the mask from the result of [`texts`].
     pub fn of<'a>(texts: impl Iterator<Item = &'a [u8]>) -> io::Result<Self> {
         let texts: Vec<_> = texts.map(Needle::of).filter(|needle| !needle.text.is_empty()).collect();
         if texts.is_empty() {
             return Ok(Self(None));
         }
+
         let patterns: Vec<&[u8]> = texts.iter().map(|needle| needle.text.as_slice()).collect();
         let longest = patterns.iter().map(|text| text.len()).max().unwrap_or_default();
         let is_large = patterns.iter().map(|text| text.len()).sum::<usize>() > MAX_DFA_BYTES;
@@ -193,15 +200,12 @@ impl Mask {
         Ok(Self(Some(Arc::new(Needles { automaton, longest, texts }))))
     }
 
-    /// Whether the bytes contain a literal text of a secret.
+    /// Whether the bytes contain a literal pattern of a secret.
     #[must_use]
     pub fn matches(&self, bytes: &[u8]) -> bool {
-        self.0.as_ref().is_some_and(|needles| {
-            needles
-                .automaton
-                .find_overlapping_iter(bytes)
-                .any(|found| needles.texts[found.pattern().as_usize()].is_literal)
-        })
+        let Some(needles) = &self.0 else { return false };
+        let mut matches = needles.automaton.find_overlapping_iter(bytes);
+        matches.any(|found| needles.texts[found.pattern().as_usize()].is_literal)
     }
 
     /// Masks secrets in bytes that are complete: no secret continues before or after them.
@@ -216,7 +220,8 @@ impl Mask {
 impl Needles {
     /// Masks all matches, even if they overlap.
     fn star(&self, raw: &[u8], masked: &mut [u8]) {
-        // Matches come in the order of their ends. A text that repeats itself matches at each byte, and must not be filled each time.
+        // Matches are ordered by their ends. A repetitive pattern matches at every byte, so track the range that is
+        // already masked instead of filling it again each time.
         let mut filled = 0..0;
         let found = self.automaton.find_overlapping_iter(raw);
         for found in found.filter(|found| self.texts[found.pattern().as_usize()].is_masked) {
@@ -228,14 +233,14 @@ impl Needles {
         }
     }
 
-    /// How many of the last bytes may be the beginning of a text to mask.
+    /// How many bytes at the end of `raw` could be the start of a pattern.
     fn begun(&self, raw: &[u8]) -> usize {
         let masked = self.texts.iter().filter(|needle| needle.is_masked);
         masked.map(|Needle { text, .. }| overlap(raw, &text[..text.len() - 1])).max().unwrap_or(0)
     }
 }
 
-/// The length of the longest end of `raw` with which `text` begins, in linear time (Knuth, Morris and Pratt).
+/// The length of the longest suffix of `raw` that is a prefix of `text`, in linear time (Knuth-Morris-Pratt).
 fn overlap(raw: &[u8], text: &[u8]) -> usize {
     let text = &text[..text.len().min(raw.len())];
     let step = |borders: &[usize], mut length: usize, byte: u8| {
@@ -244,63 +249,69 @@ fn overlap(raw: &[u8], text: &[u8]) -> usize {
         }
         length + usize::from(text[length] == byte)
     };
-    // For each beginning of the text, the length of its longest proper end that is a beginning, too.
+
+    // For each prefix of `text`, the length of its longest proper suffix that is also a prefix.
     let mut borders = vec![0; text.len()];
     for at in 1..text.len() {
         borders[at] = step(&borders, borders[at - 1], text[at]);
     }
+
     raw[raw.len() - text.len()..].iter().fold(0, |length, byte| step(&borders, length, *byte))
 }
 
 /// Masks one stream that comes in chunks.
 ///
-/// No text to mask contains a newline, so whole lines can be passed on. If a line is longer than an entry, all of it
-/// but its end can be passed on.
+/// No pattern contains a newline, so complete lines can be emitted at once. A line that is longer than an entry is
+/// emitted too, except for a tail in which a pattern could start.
 #[derive(Debug, Default)]
 pub struct Masker {
     mask: Mask,
-    /// The bytes as they came, from the beginning of an unfinished line.
+    /// The unmasked bytes of the current partial line.
     raw: Vec<u8>,
-    /// The same bytes, with the secrets masked that were found so far.
+    /// A copy of `raw` in which the secrets found so far are masked.
     masked: Vec<u8>,
 }
 
 impl Masker {
-    /// A masker that has seen no bytes yet.
     #[must_use]
     pub fn new(mask: Mask) -> Self {
         Self { mask, ..Self::default() }
     }
 
-    /// Takes bytes, and passes those to `emit` that cannot be part of a secret any more.
+    /// Adds a chunk, and emits the bytes that later input can no longer turn into a match.
     pub fn feed(&mut self, chunk: &[u8], emit: impl FnOnce(&[u8])) {
         let Some(needles) = self.mask.0.clone().filter(|_| !crate::armed!("bug::secret-shown")) else {
             return emit(chunk);
         };
         self.raw.extend_from_slice(chunk);
         self.masked.extend_from_slice(chunk);
-        let lines = memchr::memrchr(b'\n', chunk).map_or(0, |at| self.raw.len() - chunk.len() + at + 1);
+
+        let lines_end = memchr::memrchr(b'\n', chunk).map_or(0, |at| self.raw.len() - chunk.len() + at + 1);
         let tail = needles.longest - 1;
-        let ready = if self.raw.len() - lines > MAX_ENTRY + tail { self.raw.len() - tail } else { lines };
+        let is_line_too_long = self.raw.len() - lines_end > MAX_ENTRY + tail;
+        let ready = if is_line_too_long { self.raw.len() - tail } else { lines_end };
+
         if ready > 0 {
             needles.star(&self.raw, &mut self.masked);
-            self.raw.drain(..ready);
-            let rest = self.masked.split_off(ready);
-            emit(&std::mem::replace(&mut self.masked, rest));
+            self.emit_prefix(ready, emit);
         }
     }
 
-    /// No bytes have come for a while: passes everything to `emit` that cannot be the beginning of a secret.
+    /// Emits everything that cannot be the start of a secret. Called when a partial line has waited long enough.
     pub fn release(&mut self, emit: impl FnOnce(&[u8])) {
         let Some(needles) = self.mask.0.clone() else { return };
         needles.star(&self.raw, &mut self.masked);
         let ready = self.raw.len() - needles.begun(&self.raw);
-        self.raw.drain(..ready);
-        let rest = self.masked.split_off(ready);
+        self.emit_prefix(ready, emit);
+    }
+
+    fn emit_prefix(&mut self, len: usize, emit: impl FnOnce(&[u8])) {
+        self.raw.drain(..len);
+        let rest = self.masked.split_off(len);
         emit(&std::mem::replace(&mut self.masked, rest));
     }
 
-    /// The stream has ended or is given up: passes the rest to `emit`.
+    /// Emits all remaining bytes at the end of the stream.
     pub fn finish(&mut self, emit: impl FnOnce(&[u8])) {
         if let Some(needles) = self.mask.0.clone() {
             needles.star(&self.raw, &mut self.masked);

@@ -1,10 +1,9 @@
 //! The output of an attempt, from its pipes to the node.
 //!
-//! 1. [`capture`] reads standard output and standard error as bytes, through memory that the job's watchdog keeps
-//!    ([`stream_buffer`]).
+//! 1. [`capture`] reads stdout and stderr as bytes, through memory that the job's watchdog keeps ([`stream_buffer`]).
 //! 2. [`mask`] hides the secrets that the job was given, and [`split`] cuts the bytes into lines.
 //! 3. [`batch`] numbers the lines in one sequence for both streams and gathers them into batches. It also keeps the
-//!    figures and the checksum that the end of the log is checked against.
+//!    totals and the checksum that the end of the log is checked against.
 //! 4. Each batch is written to the [`spool`] on disk. [`progress`] then records how far the spool goes, so that the
 //!    next agent process can continue from there.
 //! 5. [`Log::publish`] offers the batch to the session, which takes the next one with [`Log::take`]. New batches are in
@@ -44,9 +43,9 @@ use self::{
     spool::{FramePosition, Index},
 };
 
-/// How many bytes may wait to become durable on the nodes. With more than that the spool is full.
+/// The spool is full when this many bytes are not yet durable on the nodes.
 pub const SPOOL_BOUND: u64 = 64 << 20;
-/// How many bytes may be sent and not received yet.
+/// The maximum number of bytes that are sent but not yet acknowledged as received.
 pub const WINDOW: u64 = 4 << 20;
 /// How many bytes of new batches are kept in memory for the session.
 const RECENT_BOUND: u64 = 2 << 20;
@@ -80,12 +79,12 @@ struct Inner {
     durable: u64,
     /// Where the cursor has to continue, because the entries before this cannot be read.
     skip: Option<u64>,
-    /// The last sequence that the job's result names. It is larger than `last` only if a crash or a full disk has taken
-    /// the end of the spool.
+    /// The last sequence according to the job's result. It exceeds `last` only if the end of the spool was lost to a
+    /// crash or a full disk.
     promised: u64,
 }
 
-/// What [`Log::take`] found.
+/// The result of [`Log::take`].
 #[derive(Debug)]
 pub enum NextOutput {
     Batch(LogBatch),
@@ -131,20 +130,20 @@ impl Log {
         self.inner.lock().index = index;
     }
 
-    /// The sequence of the newest entry: in the spool, or as the job's result names it.
+    /// The sequence of the newest entry, in the spool or according to the job's result.
     #[must_use]
     pub fn last_sequence(&self) -> u64 {
         let inner = self.inner.lock();
         inner.last.max(inner.promised)
     }
 
-    /// Whether this is the newest entry that has been published.
+    /// Whether `last` is the sequence of the newest published entry.
     #[must_use]
     pub fn ends_at(&self, last: u64) -> bool {
         self.inner.lock().last == last
     }
 
-    /// Notes that the job's result names `last` as the newest entry, although the spool does not go that far.
+    /// Records that the job's result gives `last` as the final sequence, although the spool ends earlier.
     pub fn promise(&self, last: u64) {
         self.inner.lock().promised = last;
     }
@@ -161,7 +160,7 @@ impl Log {
         self.inner.lock().undurable.total() < SPOOL_BOUND
     }
 
-    /// Waits until the spool has room.
+    /// Waits until the spool has space.
     pub async fn space(&self) {
         loop {
             let notified = self.space.notified();
@@ -179,38 +178,41 @@ impl Log {
             debug_assert_eq!(batch.first_sequence, inner.last + 1, "batches are contiguous");
             inner.last = last_of(&batch);
             inner.index.note(place);
+
             let last = inner.last;
             let bytes = weight(&batch);
             inner.undurable.add(last, bytes);
             inner.recent_bytes += bytes;
             inner.recent.push_back(batch);
         }
+
         inner.trim_recent();
         inner.index.over_bound()
     }
 
-    /// Takes a whole log that has no spool. It stays in memory, because the next gateway may ask for it again.
+    /// Publishes a complete log that has no spool. It stays in memory, because the next gateway may ask for it again.
     pub fn keep(&self, whole: LogBatch) {
         let mut inner = self.inner.lock();
         inner.last = last_of(&whole);
         inner.short = Some(whole);
     }
 
-    /// A new stream has opened. Nothing is sent until the gateway has named the first sequence that it needs.
+    /// Pauses sending when a new stream opens, until the gateway has named the first sequence that it needs.
     pub fn detach(&self) {
         self.inner.lock().restart(None);
     }
 
-    /// The gateway wants the entries from `from` on.
+    /// Resumes sending at the sequence `from`, as the gateway has requested.
     pub fn wanted(&self, from: u64) {
         self.inner.lock().restart(Some(from.max(1)));
     }
 
-    /// Notes how much of the log the nodes have received, and how much of it is durable there.
+    /// Records how much of the log the nodes have received, and how much of it is durable there.
     pub fn acknowledged(&self, received: u64, durable: u64) {
         let mut inner = self.inner.lock();
         inner.received = inner.received.max(received);
         inner.durable = inner.durable.max(durable);
+
         let received = inner.received;
         let durable = inner.durable;
         inner.flight.acknowledge(received);
@@ -218,6 +220,7 @@ impl Log {
         while inner.recent.front().is_some_and(|batch| last_of(batch) <= received) {
             inner.pop_recent();
         }
+
         drop(inner);
         self.space.notify_waiters();
     }
@@ -227,13 +230,14 @@ impl Log {
         self.inner.lock().take()
     }
 
-    /// Takes the answer to [`NextOutput::Read`]. Batches that do not fit the cursor any more are thrown away.
+    /// Accepts the batches that were read for [`NextOutput::Read`]. Discards them if the cursor has moved meanwhile.
     pub fn replayed(&self, from: u64, batches: Vec<LogBatch>) {
         let mut inner = self.inner.lock();
         inner.reading = false;
         if inner.cursor != Some(from) {
             return;
         }
+
         if batches.is_empty() {
             // This place in the spool is damaged. Continue with the next entry that can be read; the gateway records a
             // gap.
@@ -288,6 +292,7 @@ impl Inner {
         if self.flight.total() >= WINDOW {
             return NextOutput::Nothing;
         }
+
         let found = self.take_from_replay(cursor).or_else(|| self.take_from_recent(cursor));
         if let Some(batch) = found {
             let next = last_of(&batch) + 1;
@@ -298,8 +303,7 @@ impl Inner {
         self.take_from_disk(cursor)
     }
 
-    /// A crash may have taken the end of a spool after the result has named its last entry. The gateway then records a
-    /// gap.
+    /// Skips entries that the job's result counts but that a crash has cut from the spool. The gateway records a gap.
     fn take_past_the_end(&mut self, cursor: u64) -> NextOutput {
         if cursor > self.promised {
             return NextOutput::Nothing;
@@ -328,6 +332,7 @@ impl Inner {
             self.cursor = Some(first);
             return NextOutput::Resume(first);
         }
+
         if self.reading {
             return NextOutput::Nothing;
         }

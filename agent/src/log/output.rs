@@ -20,11 +20,11 @@ use super::{
 };
 use crate::{host::disk, seal};
 
-/// How much output is still read after the process tree has ended. A process outside the tree may hold the pipe and
-/// write on.
+/// How much output is still read after the process tree has exited. A process outside the tree may hold the pipe and
+/// keep writing.
 const REST: u64 = 4 << 20;
 
-/// Standard output and standard error. Each has a pipe, and a file with the bytes that were moved out of the pipe.
+/// A job's stdout and stderr. Each has a pipe, and a file with the bytes that were moved out of the pipe.
 /// `progress` says how far the agent has read.
 #[derive(Debug)]
 pub struct Output {
@@ -34,7 +34,7 @@ pub struct Output {
     pub buffers: [File; 2],
     /// A file in memory; see [`super::progress`].
     pub progress: File,
-    /// A file in memory with the texts to mask; see [`super::mask`].
+    /// A file in memory with the patterns to mask; see [`super::mask`].
     pub mask: File,
 }
 
@@ -46,7 +46,7 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Empty files, and the texts to mask.
+    /// Creates empty buffers, and the file with the patterns to mask.
     pub fn new(masked: &[CString]) -> io::Result<Self> {
         let mask = mask::write(masked.iter().map(CString::as_bytes))?;
         Ok(Self {
@@ -56,7 +56,7 @@ impl Memory {
         })
     }
 
-    /// The output of a process, with the read ends of its pipes.
+    /// Combines the files with the read ends of a process's pipes.
     #[must_use]
     pub fn of(self, stdout: OwnedFd, stderr: OwnedFd) -> Output {
         Output { pipes: [stdout, stderr], buffers: self.buffers, progress: self.progress, mask: self.mask }
@@ -64,13 +64,14 @@ impl Memory {
 }
 
 impl Output {
-    /// The files in memory for the next job. Only if no agent has had the output, and there were no texts to mask.
+    /// Returns the in-memory files for reuse by the next job. This is allowed only if they were never passed to an
+    /// agent and there were no patterns to mask.
     #[must_use]
     pub fn into_memory(self) -> Memory {
         Memory { buffers: self.buffers, progress: self.progress, mask: self.mask }
     }
 
-    /// Takes new files for the next attempt of the same process.
+    /// Replaces the buffers and the progress record, for the next attempt of a warm process.
     pub fn start_over(&mut self) -> io::Result<()> {
         self.buffers = [stream_buffer::memory()?, stream_buffer::memory()?];
         self.progress = stream_buffer::memory()?;
@@ -80,7 +81,8 @@ impl Output {
     /// The descriptors to send to an agent.
     #[must_use]
     pub fn descriptors(&self) -> [BorrowedFd<'_>; 6] {
-        let ([out, err], [kept_out, kept_err]) = (&self.pipes, &self.buffers);
+        let [out, err] = &self.pipes;
+        let [kept_out, kept_err] = &self.buffers;
         [out.as_fd(), err.as_fd(), kept_out.as_fd(), kept_err.as_fd(), self.progress.as_fd(), self.mask.as_fd()]
     }
 
@@ -92,18 +94,21 @@ impl Output {
         Some(Self { pipes: [out, err], buffers, progress: progress.into(), mask: mask.into() })
     }
 
-    /// Writes the output that no agent has put into the spool to files in `dir`. The job must have ended, and no agent
-    /// may read the output any more. Returns how far the spool goes. May be repeated.
+    /// Saves the output that is not yet in the spool to files in `dir`, and returns the spool's progress. The job must
+    /// have exited, and no agent may be reading the output. Idempotent.
     pub fn leave(&self, dir: &Path) -> io::Result<Progress> {
         let progress = Progress::read(&self.progress)?;
         let mask = Mask::read(&self.mask)?;
+
         for (at, name) in REST_FILES.into_iter().enumerate() {
             let store = &self.buffers[at];
             let taken = progress.taken[at];
             drain(&self.pipes[at], store)?;
+
             let mut rest = vec![0; usize::try_from(store.metadata()?.len().saturating_sub(taken)).unwrap_or_default()];
             store.read_exact_at(&mut rest, taken)?;
             mask.apply(&mut rest);
+
             if !rest.is_empty() {
                 let file = disk::create(&dir.join(name))?;
                 file.write_all_at(&seal::seal(&rest), 0)?;
@@ -129,10 +134,10 @@ fn drain(pipe: &OwnedFd, store: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// The files with the rest of standard output and of standard error.
+/// The files with the unspooled remainder of stdout and stderr.
 const REST_FILES: [&str; 2] = ["rest-out", "rest-err"];
 
-/// Reads what [`Output::leave`] has written. The error is of kind `InvalidData` if it is damaged.
+/// Reads the files that [`Output::leave`] has written. Fails with `InvalidData` if they are damaged.
 pub fn left(dir: &Path) -> io::Result<[Vec<u8>; 2]> {
     let read = |name: &str| Ok::<_, io::Error>(disk::read_if_there(&dir.join(name))?.unwrap_or_default());
     let [out, err] = REST_FILES;

@@ -1,5 +1,5 @@
-//! Decides when a batch that is not full is sent. Lines that follow each other closely share a batch. A line after a pause
-//! is sent at once, because somebody may be waiting for it.
+//! Decides when a batch that is not full is sent. Lines that follow each other closely share a batch. A line after a
+//! pause is sent at once, because a user may be waiting for it.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use tokio::time::Instant;
 
 /// A line waits at most this long for others to share its batch.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
-/// The same for a terminal, and for the rest of what is printed right after a pause. Also for the first line of all: a
-/// short job ends meanwhile, and needs no spool then.
+/// The batch delay for terminals, and for output that directly follows a batch that was sent at once. It also applies
+/// to the very first line: a short job exits within this time, and then needs no spool.
 const SHORT_BATCH_DELAY: Duration = Duration::from_millis(2);
 
-/// The times of one log.
+/// The flush timer of one log.
 pub struct Pace {
     has_terminal: bool,
     /// When a batch was last sent.
     sent: Option<Instant>,
-    /// When the newest line of an open batch came.
+    /// When a line was last added to an open batch.
     heard: Option<Instant>,
     due: Option<Instant>,
     /// Whether the last batch was sent at once.
@@ -33,20 +33,23 @@ impl Pace {
         self.due
     }
 
-    /// All closed batches were sent.
+    /// Records that all closed batches were sent.
     pub fn sent(&mut self, now: Instant) {
-        (self.sent, self.due) = (Some(now), None);
+        self.sent = Some(now);
+        self.due = None;
     }
 
-    /// Lines have come, and wait in the open batch. If the job has ended, the end of its output is about to close it.
+    /// Records that lines were added to the open batch, and schedules its flush.
     pub fn gathered(&mut self, now: Instant, has_ended: bool) {
         let is_long_ago = |at: Option<Instant>| at.is_none_or(|at| now >= at + BATCH_DELAY);
-        // The time of the last batch alone does not show a pause: that batch may have waited for most of it.
+        // Also check the time of the last line: its batch may have been held back for most of the pause.
         let is_after_pause = is_long_ago(self.heard.replace(now)) || is_long_ago(self.sent);
         if self.due.is_some() {
             return;
         }
+
         let wait = if has_ended {
+            // The end of the output is about to close the batch anyway.
             BATCH_DELAY
         } else if is_after_pause && self.sent.is_some() {
             Duration::ZERO
@@ -55,7 +58,8 @@ impl Pace {
         } else {
             BATCH_DELAY
         };
-        (self.due, self.was_hasty) = (Some(now + wait), wait.is_zero());
+        self.due = Some(now + wait);
+        self.was_hasty = wait.is_zero();
     }
 }
 

@@ -9,6 +9,7 @@ const GRAIN: u64 = 64 << 10;
 /// low.
 #[derive(Debug, Default)]
 pub struct PendingBytes {
+    /// The last sequence and the number of bytes of each record.
     records: VecDeque<(u64, u64)>,
     total: u64,
 }
@@ -26,7 +27,7 @@ impl PendingBytes {
         }
     }
 
-    /// Everything up to `sequence` was acknowledged.
+    /// Removes the records that end at or before `sequence`.
     pub fn acknowledge(&mut self, sequence: u64) {
         while let Some((_, bytes)) = self.records.pop_front_if(|(last, _)| *last <= sequence) {
             self.total -= bytes;

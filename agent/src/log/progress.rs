@@ -1,4 +1,4 @@
-//! Records how far the capture of an attempt's output has come. The record is in memory that the watchdog keeps, so
+//! Records how much of an attempt's output has been captured. The record is in memory that the watchdog keeps, so
 //! that the next agent process can continue exactly there.
 //!
 //! The record is written after each append to the spool, and before the new entries are published. If the spool has
@@ -16,22 +16,22 @@ const LEN: usize = 72;
 /// The length of a record from version 0.1.0, which lacks the last word.
 const OLD_LEN: usize = 64;
 
-/// A record of how far the capture has come.
+/// How much of an attempt's output has been captured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// The newest entry in the spool.
     pub last_sequence: u64,
     pub lines: u64,
-    /// The number of lines that gap records stand for.
+    /// The number of dropped lines that gap records report.
     pub dropped: u64,
     /// The number of bytes of output in the spool.
     pub bytes: u64,
     pub checksum: u32,
     /// The number of dropped lines that have no gap record yet.
     pub owed: u64,
-    /// How many bytes of standard output and of standard error are in the spool or dropped.
+    /// How many bytes of stdout and of stderr are in the spool or were dropped.
     pub taken: [u64; 2],
-    /// Whether standard output and standard error end in the middle of a line there.
+    /// Whether the captured stdout and stderr end in the middle of a line.
     #[serde(default)]
     pub unfinished: [bool; 2],
 }
@@ -49,7 +49,7 @@ impl Progress {
         Self { last_sequence, lines, dropped, bytes, checksum, owed, taken, unfinished: figures.unfinished }
     }
 
-    /// Replaces the record in the file. One short write to memory is never half done.
+    /// Replaces the record in the file. A single small write to an in-memory file is atomic.
     pub fn write(&self, file: &File) -> io::Result<()> {
         let [out, err] = self.taken;
         let unfinished = u64::from(self.unfinished[0]) | u64::from(self.unfinished[1]) << 1;
@@ -68,6 +68,7 @@ impl Progress {
             return Ok(Self::default());
         }
         file.read_exact_at(&mut bytes[..written], 0)?;
+
         let mut words = bytes.chunks_exact(8).map(|word| word.try_into().map_or(0, u64::from_le_bytes));
         let mut next = || words.next().unwrap_or_default();
         let mut progress = Self {
@@ -80,6 +81,7 @@ impl Progress {
             taken: [next(), next()],
             unfinished: [false; 2],
         };
+
         let flags = next();
         progress.unfinished = [flags & 1 != 0, flags & 2 != 0];
         Ok(progress)

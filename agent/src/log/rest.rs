@@ -1,5 +1,5 @@
-//! Completes the log of a job that ended without an agent. The output that the watchdog has left goes into the spool.
-//! Also adds a line of the agent to a log that has ended. Blocking.
+//! Completes the log of a job that exited while no agent was running: the output that the watchdog has saved goes into
+//! the spool. Also appends the agent's own remarks to finished logs. All functions are blocking.
 
 use std::{io, path::Path};
 
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::host::{clock::wall_ms, disk::damaged};
 
-/// Completes a spool that goes as far as `from` with the rest of standard output and standard error. May be repeated.
+/// Appends the `rest` of stdout and stderr to a spool that ends at `from`. Idempotent.
 ///
 /// # Errors
 /// Of kind `InvalidData` if the spool lacks entries.
@@ -24,24 +24,27 @@ pub fn complete(dir: &Path, from: &Progress, rest: [Vec<u8>; 2]) -> io::Result<(
     if last != from.last_sequence {
         return Err(damaged(dir, &format!("the spool ends at {last} instead of {}", from.last_sequence)));
     }
+
     let mut batcher = Batcher::resume(from);
     for (kind, bytes) in [STDOUT, STDERR].into_iter().zip(rest) {
         let mut splitter = Splitter::default();
         splitter.feed(&bytes, |entry| batcher.push(kind, entry, wall_ms()));
         splitter.finish(|entry| batcher.push(kind, entry, wall_ms()));
     }
+
     let end = append(dir, &mut index, batcher)?;
     Ok((index, end))
 }
 
-/// Completes a spool if nobody knows how much output is missing after its end, by adding a gap record without a count.
-/// A guess, such as one line, would hide the loss of hundreds of lines. May be repeated.
+/// Completes a spool that lacks an unknown amount of output, by appending a gap record without a count. A guess, such
+/// as one line, could hide the loss of hundreds. Idempotent.
 pub fn incomplete(dir: &Path) -> io::Result<(Index, LogEnd)> {
     let (mut index, last) = spool::recover(dir, u64::MAX)?;
     let (figures, told) = figures(&index, last)?;
     if told {
         return Ok((index, figures.end));
     }
+
     let mut batcher = Batcher::resume(&Progress::of(&figures, 0, [0; 2]));
     batcher.lose(wall_ms());
     let end = append(dir, &mut index, batcher)?;
@@ -56,12 +59,13 @@ pub struct Remarked {
     index: Index,
 }
 
-/// Adds a line to the standard error of a log that has ended with these figures. A `short` log gets a spool for this.
+/// Appends a line to the stderr of a finished log whose totals are `end`. A `short` log is moved to a new spool.
 pub fn remark(dir: &Path, end: LogEnd, short: Option<LogBatch>, line: &str) -> io::Result<Remarked> {
     let mut batcher = Batcher::resume(&Progress::of(&Figures { end, ..Figures::default() }, 0, [0; 2]));
     batcher.push(STDERR, line.as_bytes(), wall_ms());
     batcher.flush(wall_ms());
     let batches: Vec<_> = short.into_iter().chain(batcher.take_full()).collect();
+
     let (mut writer, index) = Writer::new(dir);
     let placed = writer.append(&batches)?;
     writer.sync()?;
@@ -73,16 +77,17 @@ impl Remarked {
         if log.ends_at(0) {
             log.begin(self.index);
         }
-        // Files that the spool has outgrown go with the record.
+        // Obsolete spool files need no removal here: they are deleted with the attempt's record.
         log.publish(self.batches, self.placed);
     }
 }
 
-/// The figures of a spool as far as it can be read, and whether it ends with a gap record without a count.
+/// The totals of the readable part of a spool, and whether it ends with a gap record without a count.
 fn figures(index: &Index, last: u64) -> io::Result<(Figures, bool)> {
     let mut figures = Figures::default();
     let mut told = false;
     let mut from = index.first_available().unwrap_or(last + 1);
+
     while from <= last {
         let Some(place) = index.locate(from) else { break };
         let batches = spool::read(&place, from, u64::MAX)?;
@@ -97,14 +102,17 @@ fn figures(index: &Index, last: u64) -> io::Result<(Figures, bool)> {
             None => break,
         }
     }
+
     figures.end.last_sequence = last;
     Ok((figures, told))
 }
 
 fn append(dir: &Path, index: &mut Index, mut batcher: Batcher) -> io::Result<LogEnd> {
     batcher.flush(wall_ms());
-    let mut writer = Writer::new(dir).0;
-    writer.append(&batcher.take_full())?.into_iter().for_each(|placed| index.note(placed));
+    let (mut writer, _) = Writer::new(dir);
+    for position in writer.append(&batcher.take_full())? {
+        index.note(position);
+    }
     writer.sync()?;
     Ok(batcher.figures())
 }

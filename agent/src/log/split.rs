@@ -1,7 +1,7 @@
 //! Cuts a stream of bytes into entries. An entry is a line with its newline, a piece of a line that is too long, or the
 //! unfinished line at the end. All entries together are the stream, byte for byte.
 //!
-//! An entry keeps its newline. Otherwise nobody could tell whether the last line of a log had one.
+//! An entry keeps its newline. Otherwise a reader could not tell whether the last line of a log had one.
 
 /// The longest entry, in bytes.
 pub const MAX_ENTRY: usize = 64 << 10;
@@ -26,6 +26,7 @@ impl Splitter {
                     return;
                 }
             };
+
             if self.carry.is_empty() {
                 emit(&chunk[..end]);
             } else {

@@ -28,16 +28,16 @@ use crate::host::disk;
 const HEAD: usize = 8;
 /// A frame that claims to be larger than this is damaged.
 const MAX_FRAME: u32 = 1 << 20;
-/// A new file is begun at this size.
+/// A new file is started at this size.
 const CHUNK_BYTES: u64 = 32 << 20;
-/// If a spool is larger than this, its oldest file is given up.
+/// If a spool is larger than this, its oldest file is deleted.
 const KEEP_BYTES: u64 = 1 << 30;
-/// So many full files stay in the kernel's cache. The nodes have all before them, which are read only after a failover.
+/// How many full files stay in the page cache. Older ones are durable on the nodes, and are read only after a failover.
 const CACHED_FILES: usize = (SPOOL_BOUND / CHUNK_BYTES) as usize;
-/// The index has a point at least this many bytes after the one before.
+/// The minimum distance between two points of the sparse index, in bytes.
 const INDEX_SPACING_BYTES: u64 = 256 << 10;
 
-/// Where a frame was put.
+/// The position of a frame in the spool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FramePosition {
     /// The file, by its first sequence.
@@ -47,7 +47,7 @@ pub struct FramePosition {
     len: u64,
 }
 
-/// Where to begin reading, and where to stop.
+/// A byte range of a spool file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Location {
     path: PathBuf,
@@ -59,10 +59,11 @@ pub struct Location {
 struct Chunk {
     first: u64,
     len: u64,
+    /// A sparse index: the first sequence and the offset of some frames.
     points: Vec<(u64, u64)>,
 }
 
-/// Which sequence is in which file, and where.
+/// Maps sequences to files and offsets.
 #[derive(Debug, Default)]
 pub struct Index {
     dir: PathBuf,
@@ -81,6 +82,7 @@ impl Index {
         if self.chunks.back().is_none_or(|last| last.first != chunk) {
             self.chunks.push_back(Chunk { first: chunk, len: 0, points: Vec::new() });
         }
+
         let Some(last) = self.chunks.back_mut() else { return };
         last.len = offset + len;
         if last.points.last().is_none_or(|(_, point)| offset >= point + INDEX_SPACING_BYTES) {
@@ -105,7 +107,7 @@ impl Index {
         self.chunks.get(at).map(|chunk| chunk.first)
     }
 
-    /// Gives up the oldest files while the spool is too large. Returns these files, to be removed.
+    /// Drops the oldest files from the index while the spool is too large. The caller must delete the returned files.
     pub fn over_bound(&mut self) -> Vec<PathBuf> {
         let mut total: u64 = self.chunks.iter().map(|chunk| chunk.len).sum();
         let mut gone = Vec::new();
@@ -150,6 +152,7 @@ impl Writer {
         if self.file.is_none() || self.len >= CHUNK_BYTES {
             self.begin(first.first_sequence)?;
         }
+
         self.buffer.clear();
         let mut placed = Vec::with_capacity(batches.len());
         for batch in batches {
@@ -157,13 +160,15 @@ impl Writer {
             let len = frame(batch, &mut self.buffer);
             placed.push(FramePosition { chunk: self.chunk, first: batch.first_sequence, offset, len });
         }
-        let file = self.file.as_mut().expect("begun above");
+
+        let file = self.file.as_mut().expect("opened above");
         if let Err(error) = file.write_all(&self.buffer) {
             // Cut off what was written of the batches, so that the next try continues at the boundary of a frame.
             file.set_len(self.len)?;
             file.seek(SeekFrom::Start(self.len))?;
             return Err(error);
         }
+
         self.len += self.buffer.len() as u64;
         self.buffer.shrink_to(256 << 10);
         Ok(placed)
@@ -186,12 +191,14 @@ impl Writer {
             file.sync_all()?;
             self.cached.push_back(file);
         }
+
         if self.cached.len() > CACHED_FILES
             && let Some(old) = self.cached.pop_front()
         {
-            // Only advice: without it, the output pushes the job's own files out of the cache.
+            // Keep the output from pushing the job's own files out of the page cache. A failure is harmless.
             let _ = fadvise(old, 0, None, Advice::DontNeed);
         }
+
         disk::make_dir(&self.dir, 0o700)?;
         let path = chunk_path(&self.dir, first);
         let file = disk::create(&path)?;
@@ -206,6 +213,7 @@ fn frame(batch: &LogBatch, out: &mut Vec<u8>) -> u64 {
     let start = out.len();
     out.extend_from_slice(&[0; HEAD]);
     batch.encode_raw(out);
+
     let payload = &out[start + HEAD..];
     let len = u32::try_from(payload.len()).expect("batches are bounded");
     let crc = crc32c::crc32c(payload);
@@ -219,6 +227,7 @@ pub fn read(place: &Location, from: u64, budget: u64) -> io::Result<Vec<LogBatch
     let mut file = File::open(&place.path)?;
     file.seek(SeekFrom::Start(place.offset))?;
     let mut reader = BufReader::with_capacity(64 << 10, file.take(place.end - place.offset));
+
     let mut batches = Vec::new();
     let mut taken = 0;
     while taken < budget {
@@ -237,16 +246,19 @@ fn next_frame(reader: &mut impl io::Read) -> io::Result<Option<(LogBatch, u64)>>
     if !filled(reader, &mut head)? {
         return Ok(None);
     }
+
     let word = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
     let len = word(0);
     let crc = word(4);
     if len == 0 || len > MAX_FRAME {
         return Ok(None);
     }
+
     let mut payload = vec![0; len as usize];
     if !filled(reader, &mut payload)? || (crc32c::crc32c(&payload) != crc && !crate::armed!("bug::spool-unchecked")) {
         return Ok(None);
     }
+
     let batch = LogBatch::decode(bytes::Bytes::from(payload)).ok().filter(|batch| !batch.lens.is_empty());
     Ok(batch.map(|batch| (batch, (HEAD as u64) + u64::from(len))))
 }
@@ -262,26 +274,13 @@ fn filled(reader: &mut impl io::Read, into: &mut [u8]) -> io::Result<bool> {
 /// Opens a spool that another process has left. Returns its index and its last sequence. Cuts off a damaged end, and
 /// everything after `upto`. Blocking.
 pub fn recover(dir: &Path, upto: u64) -> io::Result<(Index, u64)> {
-    let mut firsts = Vec::new();
-    let entries = match fs::read_dir(dir) {
-        // There was no output.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Ok((Index { dir: dir.to_owned(), chunks: VecDeque::new() }, 0));
-        }
-        entries => entries?,
-    };
-    for entry in entries {
-        let name = entry?.file_name();
-        if let Some(first) = name.to_str().and_then(|name| name.strip_prefix("spool-")).and_then(|n| n.parse().ok()) {
-            firsts.push(first);
-        }
-    }
-    firsts.sort_unstable();
+    let firsts = list_chunks(dir)?;
     let mut index = Index { dir: dir.to_owned(), chunks: VecDeque::new() };
     let mut last = firsts.first().map_or(0, |first: &u64| first - 1);
+
     for chunk in firsts {
         if chunk != last + 1 || chunk > upto {
-            // Remove this file: whoever continues the spool may begin a file of the same name.
+            // Remove the file, because the next writer may create one of the same name.
             fs::remove_file(chunk_path(dir, chunk))?;
             continue;
         }
@@ -290,10 +289,29 @@ pub fn recover(dir: &Path, upto: u64) -> io::Result<(Index, u64)> {
     Ok((index, last))
 }
 
+/// The first sequence of each spool file in `dir`, in ascending order.
+fn list_chunks(dir: &Path) -> io::Result<Vec<u64>> {
+    let entries = match fs::read_dir(dir) {
+        // There was no output.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+
+    let mut firsts = Vec::new();
+    for entry in entries {
+        let name = entry?.file_name();
+        if let Some(first) = name.to_str().and_then(|name| name.strip_prefix("spool-")?.parse().ok()) {
+            firsts.push(first);
+        }
+    }
+    firsts.sort_unstable();
+    Ok(firsts)
+}
 fn recover_chunk(dir: &Path, chunk: u64, mut last: u64, upto: u64, index: &mut Index) -> io::Result<u64> {
     let file = OpenOptions::new().read(true).write(true).open(chunk_path(dir, chunk))?;
     let mut reader = BufReader::with_capacity(256 << 10, &file);
     let mut offset = 0;
+
     while let Some((batch, len)) = next_frame(&mut reader)? {
         if batch.first_sequence != last + 1 || last_of(&batch) > upto {
             break;
@@ -302,6 +320,7 @@ fn recover_chunk(dir: &Path, chunk: u64, mut last: u64, upto: u64, index: &mut I
         index.note(FramePosition { chunk, first: batch.first_sequence, offset, len });
         offset += len;
     }
+
     file.set_len(offset)?;
     Ok(last)
 }

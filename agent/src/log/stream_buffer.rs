@@ -24,9 +24,9 @@ use crate::host::{disk, socket};
 
 /// How many bytes are moved or read at a time.
 const CHUNK: usize = 256 << 10;
-/// The size of a pipe that was once found full. New ones have 64 KiB.
+/// The capacity to which a pipe is enlarged once it has been found full.
 const LARGE_PIPE: i32 = 1 << 20;
-/// What a new pipe holds.
+/// The capacity of a new pipe.
 const FULL: u64 = 64 << 10;
 /// The memory of bytes that are in the spool is released in pieces of this size.
 const GIVE_UP: u64 = 1 << 20;
@@ -52,7 +52,7 @@ pub struct StreamBuffer {
 }
 
 impl StreamBuffer {
-    /// The rest of a stream whose first `taken` bytes are in the spool. The pipe must not block.
+    /// Opens a stream whose first `taken` bytes are already in the spool. The pipe must be non-blocking.
     pub fn open(pipe: OwnedFd, file: File, taken: u64, frozen: CancellationToken) -> io::Result<Self> {
         let moved = file.metadata()?.len();
         let pipe = Some(socket::readable(pipe)?);
@@ -65,9 +65,9 @@ impl StreamBuffer {
         self.pipe.is_some() || self.read < self.moved
     }
 
-    /// The next bytes; `None` when the stream has ended. Later calls never return. No bytes are lost if the future is
-    /// dropped.
+    /// The next bytes; `None` at the end of the stream, after which further calls never return. Cancel-safe.
     pub async fn next(&mut self) -> Option<&[u8]> {
+        // If all buffered bytes have been read, move more from the pipe into the file.
         while self.read == self.moved {
             let Some(pipe) = &mut self.pipe else { return std::future::pending().await };
             let filled = tokio::select! {
@@ -78,6 +78,7 @@ impl StreamBuffer {
                     moved => moved.map_err(io::Error::from),
                 },
             };
+
             match filled {
                 Ok(0) => {
                     self.pipe = None;
@@ -85,8 +86,9 @@ impl StreamBuffer {
                 }
                 Ok(moved) => {
                     self.moved += moved;
-                    if moved >= FULL && !std::mem::replace(&mut self.is_large, true) {
-                        // Fewer and longer turns. The system may refuse this to a user with many pipes.
+                    if moved >= FULL && !self.is_large {
+                        self.is_large = true;
+                        // A larger pipe needs fewer wakeups. The kernel may refuse if the user has many pipes.
                         let _ = fcntl(pipe.get_ref(), FcntlArg::F_SETPIPE_SZ(LARGE_PIPE));
                     }
                 }
@@ -97,8 +99,9 @@ impl StreamBuffer {
                 }
             }
         }
+
         let wanted = usize::try_from(self.moved - self.read).unwrap_or(CHUNK).min(CHUNK);
-        // The buffer grows with the need, because most jobs print little.
+        // The buffer grows on demand, because most jobs print little.
         self.buffer.resize(wanted.max(self.buffer.len()), 0);
         let chunk = &mut self.buffer[..wanted];
         if let Err(error) = self.file.read_exact_at(chunk, self.read) {
@@ -107,15 +110,17 @@ impl StreamBuffer {
             self.read = self.moved;
             return None;
         }
+
         self.read += wanted as u64;
         Some(chunk)
     }
 
-    /// The first `taken` bytes are in the spool: their memory can be released.
+    /// Releases the memory of the first `taken` bytes, which are now in the spool.
     pub fn taken(&mut self, taken: u64) {
         let upto = taken - taken % GIVE_UP;
         let Ok(len) = i64::try_from(upto.saturating_sub(self.given_up)) else { return };
         let Ok(from) = i64::try_from(self.given_up) else { return };
+
         if len > 0 {
             let how = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
             if let Err(error) = fallocate(&self.file, how, from, len) {

@@ -16,11 +16,11 @@ pub struct Account {
     pub home: String,
     /// The ids with which the process runs.
     pub ids: job_dir::User,
-    /// Whether the agent has [made it up](super::owners) for an owner without an account.
+    /// Whether the agent has [generated](super::owners) the account for an owner who has none.
     pub is_generated: bool,
 }
 
-/// What a login shell tells its programs about the user.
+/// The user's name and shell, as a login shell exports them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Login {
     pub name: String,
@@ -29,7 +29,7 @@ pub struct Login {
 
 impl Login {
     fn of(user: &User) -> Self {
-        // Tools run commands with this shell. That of a service account refuses them.
+        // Tools run commands with `$SHELL`, so replace the shell of a service account, which rejects all commands.
         let refuses = |name: &std::ffi::OsStr| name == "nologin" || name == "false";
         let shell = if user.shell.file_name().is_none_or(refuses) { Path::new("/bin/sh") } else { &user.shell };
         Self { name: user.name.clone(), shell: shell.to_string_lossy().into_owned() }
@@ -50,7 +50,7 @@ impl Login {
 /// The users that jobs may run as.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Accounts {
-    /// The user of jobs that name none. If absent, jobs run as the agent's user and may name any user.
+    /// The user for jobs that specify none. If absent, jobs run as the agent's user and may specify any user.
     pub by_default: Option<String>,
     /// The other users that jobs may name. Only used together with `by_default`.
     pub allowed: Vec<String>,
@@ -64,12 +64,14 @@ impl Accounts {
     pub fn of(&self, named: &str) -> Result<Option<Account>, NotStarted> {
         let account = of(named, self.by_default.as_deref())?;
         let Some(by_default) = &self.by_default else { return Ok(account) };
+
         // Several names may stand for the same user, so compare the ids.
         let wanted = account.as_ref().map_or_else(|| geteuid().as_raw(), |account| account.ids.uid);
-        let listed = self.allowed.iter().chain([by_default]).filter_map(|name| users::by_name(name).ok().flatten());
-        if named.is_empty() || listed.into_iter().any(|user| user.uid.as_raw() == wanted) {
+        let mut listed = self.allowed.iter().chain([by_default]).filter_map(|name| users::by_name(name).ok().flatten());
+        if named.is_empty() || listed.any(|user| user.uid.as_raw() == wanted) {
             return Ok(account);
         }
+
         let names = self.names().join(", ");
         Err(NotStarted::not_permitted(format!("user {named}: on this worker jobs run as {names} only")))
     }
@@ -81,15 +83,15 @@ impl Accounts {
         [by_default].into_iter().chain(&self.allowed).map(String::as_str).collect()
     }
 
-    /// The users that are not known here or that this agent cannot start a process as, each with the flag that names it.
-    /// Blocking.
+    /// An error for each configured user that is unknown or that the agent cannot switch to, with the flag that names
+    /// the user. Blocking.
     pub fn unusable(&self) -> impl Iterator<Item = (&'static str, NotStarted)> {
         let default = self.by_default.iter().map(|name| ("--job-user", name));
         let all = default.chain(self.allowed.iter().map(|name| ("--allow-user", name)));
         all.filter_map(|(flag, name)| Some((flag, of(name, None).err()?)))
     }
 
-    /// The uids that every job can get, in order. Root stands for all others. Blocking.
+    /// The uids that any job may run as. A job that may run as root can also become every other user. Blocking.
     #[must_use]
     pub fn uids(&self) -> BTreeSet<u32> {
         if self.by_default.is_none() {
@@ -102,6 +104,7 @@ impl Accounts {
 pub(super) fn of(named: &str, by_default: Option<&str>) -> Result<Option<Account>, NotStarted> {
     let name = Some(named).filter(|named| !named.is_empty()).or(by_default);
     let Some(name) = name else { return Ok(None) };
+
     let user = match users::by_name(name) {
         Ok(Some(user)) => user,
         found if named.is_empty() => {
@@ -112,6 +115,7 @@ pub(super) fn of(named: &str, by_default: Option<&str>) -> Result<Option<Account
         Ok(None) => return Err(NotStarted::no_account(name)),
         Err(error) => return Err(NotStarted::other(format!("user {name}: {error}"))),
     };
+
     let own = geteuid();
     if user.uid == own {
         return Ok(None);
@@ -119,6 +123,7 @@ pub(super) fn of(named: &str, by_default: Option<&str>) -> Result<Option<Account
     if !own.is_root() {
         return Err(NotStarted::not_permitted(format!("user {name}: this agent does not run as root")));
     }
+
     let groups = users::groups(&user).map_err(|error| NotStarted::other(format!("groups of user {name}: {error}")))?;
     let ids = job_dir::User { uid: user.uid.as_raw(), gid: user.gid.as_raw(), groups };
     Ok(Some(Account {

@@ -1,7 +1,7 @@
 //! The homes of [generated accounts](super::owners), each behind its [gate].
 //!
-//! Version 0.5.0 has a home at `homes/UID`. That path stays as a link: running jobs, virtual environments and a downgraded
-//! agent use it. Everything here is blocking.
+//! Version 0.5.0 kept homes at `homes/UID`. That path remains as a symlink: running jobs, virtual environments and a
+//! downgraded agent use it. Everything here is blocking.
 
 use std::{
     fs, io,
@@ -30,35 +30,39 @@ pub fn provide(homes: &Path, user: &User) -> io::Result<PathBuf> {
     let home = path(homes, user);
     let old = homes.join(user.uid.to_string());
     let target = path(Path::new(""), user);
+
     if !old.is_symlink() && !old.exists() {
         symlink(&target, &old)?;
     }
+
     let is_linked = fs::read_link(&old).is_ok_and(|found| found == target);
     // If the operator has linked or mounted a home, it stays in its place.
     let is_gated = is_linked || (!old.is_symlink() && relocate(&old, &home, &target).is_ok());
     let home = if is_gated { home } else { old };
+
     disk::ensure_dir(&home, 0o700)?;
     lchown(&home, Some(user.uid), Some(user.gid))?;
     Ok(home)
 }
 
-/// Notes whose home it is, so that the agent can say who has filled the disk.
+/// Records the account name of a home, so that the agent can report which user has filled the disk.
 pub fn label(homes: &Path, user: &User, name: &str) {
     let link = gate::path(homes, Some(user)).join(gate::ACCOUNT);
     if !name.is_empty() && !fs::read_link(&link).is_ok_and(|found| found.as_os_str() == name) {
-        // Without it, the message has only the path.
+        // Errors are harmless: without the label, the report shows only the path.
         let _ = fs::remove_file(&link);
         let _ = symlink(name, &link);
     }
 }
 
-/// Moves `old` to `home`, and leaves a link to `target`. This is one step if the file system can do that.
+/// Moves `old` to `home`, and leaves a symlink to `target` in its place. Atomic if the file system supports it.
 fn relocate(old: &Path, home: &Path, target: &Path) -> io::Result<()> {
     // A crash may have left the link.
     if !home.is_symlink() {
         symlink(target, home)?;
     }
     let Err(error) = renameat_with(CWD, old, CWD, home, RenameFlags::EXCHANGE) else { return Ok(()) };
+    // Fall back to two steps if the file system lacks `RENAME_EXCHANGE`.
     fs::remove_file(home)?;
     if error != Errno::INVAL {
         return Err(error.into());

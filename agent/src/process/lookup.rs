@@ -1,4 +1,5 @@
-//! Finds the program that a job names, in the job's own PATH. Callers act [as the job's user](crate::host::job_dir::as_user).
+//! Finds the program that a job names, in the job's own PATH. Callers act [as the job's
+//! user](crate::host::job_dir::as_user).
 
 use std::{
     fs, io,
@@ -17,10 +18,13 @@ use crate::host::job_dir::User;
 /// Finds the program `name` as execvp does, but distinguishes "not found" from "not permitted", and never falls back to
 /// a shell. A name with a slash is taken as it is, relative to `dir`.
 ///
-/// Only a process of `user` can tell whether it may execute a program against the modes, by an access control list. The
-/// same holds for a program that this process cannot see although the modes permit it: FUSE shows files only to its
-/// owner's processes. If such a program comes before another one, the result is `name` alone: the job's process
-/// [searches by itself](super::terminal::program::searching).
+/// In two cases, only a process of `user` can determine whether it may execute a candidate:
+///
+/// - The mode bits deny it, but an ACL may allow it.
+/// - The mode bits allow it, but this process cannot see the file. FUSE shows files only to its owner's processes.
+///
+/// If such a doubtful candidate is followed by another one, the result is just `name`, and the job's process
+/// [searches PATH itself](super::terminal::program::searching).
 pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Result<PathBuf, NotStarted> {
     if name.contains('/') {
         let found = dir.join(name);
@@ -30,14 +34,16 @@ pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Resul
             Err(why) => Err(why.naming(name)),
         };
     }
+
     let mut refused = None;
     let mut doubtful = None;
     for entry in path.split(':') {
         let found = dir.join(entry).join(name);
         match check(&found) {
             Err(Unusable::Nothing) => {}
-            // The agent's PATH may have directories that are closed to the user.
+            // The agent's PATH may have directories that the user cannot access.
             Err(Unusable::Hidden) if user.is_some_and(|user| !may_execute(user, &dir.join(entry))) => {}
+            // A second candidate after a doubtful one: leave the choice to the job's process.
             Ok(()) | Err(Unusable::Hidden) if doubtful.is_some() => return Ok(name.into()),
             Ok(()) if user.is_none_or(|user| may_execute(user, &found)) => return Ok(found),
             Ok(()) => doubtful = Some(found),
@@ -45,15 +51,17 @@ pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Resul
             Err(why) => refused = Some(why),
         }
     }
+
     doubtful.ok_or_else(|| refused.unwrap_or(Unusable::Nothing).naming(name))
 }
 
-/// Whether a job of this user, or of the agent's, can work in a directory.
+/// Whether `user` may enter a directory. `None` stands for the agent's user.
 pub fn may_enter(dir: &Path, user: Option<&User>) -> bool {
     is_executable(dir) && user.is_none_or(|user| may_execute(user, dir))
 }
 
-/// Asks the kernel. Without `EACCESS` it would answer for root. Old container runtimes forbid the call with `EPERM`.
+/// Asks the kernel for execute permission. `EACCESS` makes it check the current file system user instead of root. Old
+/// container runtimes reject that call with `EPERM`, so this falls back to `access`.
 fn is_executable(path: &Path) -> bool {
     match accessat(CWD, path, Access::EXEC_OK, AtFlags::EACCESS) {
         Err(Errno::PERM) => rustix::fs::access(path, Access::EXEC_OK).is_ok(),
@@ -61,7 +69,7 @@ fn is_executable(path: &Path) -> bool {
     }
 }
 
-/// Whether the modes permit it, as far as they can be seen.
+/// Whether the mode bits of `path` and its ancestors give `user` execute permission. Skips those that cannot be read.
 fn may_execute(user: &User, path: &Path) -> bool {
     let permits = |meta: &fs::Metadata| {
         let class = match meta {
@@ -77,7 +85,7 @@ fn may_execute(user: &User, path: &Path) -> bool {
 enum Unusable {
     Nothing,
     NotExecutable,
-    /// This process may not look at it, or not execute it.
+    /// This process may not stat or execute the file.
     Hidden,
     /// The file system does not answer.
     Unreachable(io::Error),

@@ -1,6 +1,7 @@
 //! The directories that give a [generated account](super::owners) its name in a [sandbox](super::sandbox).
 //!
-//! A mount on `/etc/passwd` would vanish when `useradd` replaces that file. So a sandbox covers all of `/etc` with a mirror:
+//! A mount on `/etc/passwd` would vanish when `useradd` replaces that file. So a sandbox covers all of `/etc` with a
+//! mirror:
 //!
 //! ```text
 //! passwd, group                    copies whose first line is the account's
@@ -10,11 +11,11 @@
 //! .machine/usr -> /usr             for relative links that leave that directory
 //! ```
 //!
-//! If nscd answers, glibc does not read `/etc/passwd`. A restart of nscd replaces its socket and the directory around it.
-//! So on a machine with nscd, `/run` has a mirror too, which lacks that directory.
+//! If nscd is running, glibc asks it instead of reading `/etc/passwd`. A mount over nscd's socket or its directory
+//! would vanish when nscd restarts. So on a machine with nscd, `/run` has a mirror too, which omits that directory.
 //!
-//! All sandboxes of an account share its mirrors, which outlast the agent's process. [`Mirrors::refresh`] brings new
-//! accounts and new names to running jobs. Everything here is blocking.
+//! All sandboxes of an account share its mirrors, which outlive the agent's process. [`Mirrors::refresh`] makes the
+//! machine's new accounts and files visible to running jobs. All functions are blocking.
 
 use std::{
     collections::BTreeMap,
@@ -40,13 +41,13 @@ const NSCD_CONFIG: &str = "/etc/nscd.conf";
 
 /// The first line of each file in [`COPIED`].
 type Entries = [String; 2];
-/// The inodes and change times of all that mirrors are made from.
+/// The inode number and ctime of each file and directory that mirrors are built from.
 type Version = Vec<(u64, i64, i64)>;
 
 pub struct Mirrors {
-    /// It has a directory for each uid.
+    /// Contains a subdirectory for each uid.
     dir: PathBuf,
-    /// What each of them was last made from. The lock is held during an update.
+    /// The inputs from which each subdirectory was last built. The lock is held during an update.
     known: Mutex<BTreeMap<PathBuf, (Entries, Version)>>,
 }
 
@@ -63,7 +64,7 @@ impl Mirrors {
         Self { dir, known: Mutex::default() }
     }
 
-    /// Creates or updates the account's mirrors with these names. Returns the directory that has them.
+    /// Creates or updates the account's mirrors of the directories `names`. Returns the parent of the mirrors.
     pub fn provide(&self, account: &Account, names: &[&str]) -> io::Result<PathBuf> {
         let Account { login, home, ids, .. } = account;
         let entries = [
@@ -71,37 +72,45 @@ impl Mirrors {
             format!("{}:x:{}:", login.name, ids.gid),
         ];
         let root = self.dir.join(ids.uid.to_string());
+
         let mut known = self.known.lock();
         let version = version();
-        let is_current = known.get(&root).is_some_and(|(had, at)| *had == entries && Some(at) == version.as_ref());
+        let is_current = known
+            .get(&root)
+            .is_some_and(|(old_entries, old_version)| *old_entries == entries && Some(old_version) == version.as_ref());
         if !is_current || !names.iter().all(|name| root.join(name).exists()) {
             known.remove(&root);
             disk::ensure_dir(&self.dir, 0o700)?;
             update(&root, names, &entries)?;
-            known.extend(version.map(|version| (root.clone(), (entries, version))));
+            if let Some(version) = version {
+                known.insert(root.clone(), (entries, version));
+            }
         }
         Ok(root)
     }
 
-    /// Updates all mirrors if the machine has changed, also those of an earlier process.
+    /// Updates all mirrors whose sources have changed, including those that an earlier agent process has created.
     pub fn refresh(&self) {
         let version = version();
         for root in fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
             let mut known = self.known.lock();
-            if known.get(&root).is_some_and(|(_, at)| Some(at) == version.as_ref()) {
+            if known.get(&root).is_some_and(|(_, old_version)| Some(old_version) == version.as_ref()) {
                 continue;
             }
+
             let [Some(user), Some(group)] = COPIED.map(|file| first_line(&copy_of(file, &root))) else { continue };
             let entries = [user, group];
-            match update(&root, needed(), &entries) {
-                Ok(()) => known.extend(version.clone().map(|version| (root, (entries, version)))),
-                Err(error) => tracing::debug!(dir = %root.display(), %error, "cannot update a mirror"),
+            if let Err(error) = update(&root, needed(), &entries) {
+                tracing::debug!(dir = %root.display(), %error, "cannot update a mirror");
+            } else if let Some(version) = &version {
+                known.insert(root, (entries, version.clone()));
             }
         }
     }
 }
 
-/// `None` just after a change, because a second one may get the same time.
+/// The current version of the mirrors' sources. `None` just after a change, because a second change could get the
+/// same ctime.
 fn version() -> Option<Version> {
     let now = UNIX_EPOCH.elapsed().ok()?.as_secs().cast_signed();
     let of = |name: &&str| {
@@ -119,23 +128,27 @@ fn first_line(file: &Path) -> Option<String> {
     String::from_utf8_lossy(&fs::read(file).ok()?).lines().next().map(str::to_owned)
 }
 
-/// Changes only what differs, and each entry in one step, because jobs read meanwhile.
+/// Updates the mirrors in `root`. Running jobs read them, so only entries that differ are replaced, each atomically.
 fn update(root: &Path, names: &[&str], entries: &Entries) -> io::Result<()> {
     let staged = root.join("new");
     let _ = fs::remove_file(&staged);
+
     for name in names {
         let mirror = root.join(name);
         let mounted = Path::new(MACHINE).join(name);
         for dir in [&mirror, &mirror.join(MACHINE), &mirror.join(&mounted)] {
             disk::ensure_dir(dir, 0o755)?;
         }
+
+        // Link the other top-level directories into `.machine`, and the mirrored entries into the mirror.
         let mut beside = links_to(Path::new("/"), Path::new("/"))?;
         beside.retain(|other, _| other != name);
         set_links(&mirror.join(MACHINE), &beside, &staged)?;
         set_links(&mirror, &links_to(&Path::new("/").join(name), &mounted)?, &staged)?;
     }
+
     for (file, entry) in COPIED.iter().zip(entries) {
-        // The first line with a name counts.
+        // Put the account's line first, because lookups use the first match.
         let content = [format!("{entry}\n").into_bytes(), fs::read(file)?].concat();
         let copy = copy_of(file, root);
         if !fs::read(&copy).is_ok_and(|found| found == content) {
@@ -147,7 +160,7 @@ fn update(root: &Path, names: &[&str], entries: &Entries) -> io::Result<()> {
     Ok(())
 }
 
-/// The names and targets of the links that stand for the entries of `source`, which a job reaches at `through`.
+/// The name and target of a symlink for each entry of `source`. In the sandbox, `source` is visible at `through`.
 fn links_to(source: &Path, through: &Path) -> io::Result<BTreeMap<OsString, PathBuf>> {
     let mut links = BTreeMap::new();
     for entry in fs::read_dir(source)? {
@@ -156,7 +169,9 @@ fn links_to(source: &Path, through: &Path) -> io::Result<BTreeMap<OsString, Path
         if path.ends_with(MACHINE) || COPIED.iter().chain([&NSCD_DIRECTORY]).any(|own| path == Path::new(own)) {
             continue;
         }
-        // Programs read the time zone from the target of `/etc/localtime`. Other entries are not touched: a mount may hang.
+
+        // Copy symlinks as they are: programs read the time zone from the target of `/etc/localtime`. Do not access
+        // other entries, because a mount may hang.
         let is_link = entry.file_type().is_ok_and(|kind| kind.is_symlink());
         let target = if is_link { fs::read_link(&path).ok() } else { None };
         links.insert(entry.file_name(), target.unwrap_or_else(|| through.join(entry.file_name())));
@@ -173,6 +188,7 @@ fn set_links(dir: &Path, links: &BTreeMap<OsString, PathBuf>, staged: &Path) -> 
             fs::rename(staged, link)?;
         }
     }
+
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_type()?.is_symlink() && !links.contains_key(&entry.file_name()) {

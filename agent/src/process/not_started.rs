@@ -1,4 +1,5 @@
-//! Why a job has no process. Watchdogs of other releases send and store these types, so their JSON must not change.
+//! Errors that prevent a job from starting. Watchdogs of other releases send and store these types, so their JSON must
+//! not change.
 
 use std::io;
 
@@ -14,40 +15,40 @@ pub struct NotStarted {
     pub message: String,
 }
 
-/// The kinds of obstacles. [`crate::attempts::executor::outcome::could_not_start`] translates them for the cluster.
+/// The kind of a start failure. [`crate::attempts::executor::outcome::could_not_start`] translates it for the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Obstacle {
     /// No such command or interpreter.
     NotFound,
-    /// Not executable, no permission.
+    /// The program is not executable, or permission was denied.
     NotPermitted,
     /// The job's user is not known on this machine. Watchdogs never report this.
     NoAccount,
     Other,
-    /// The lease ran out before the start.
+    /// The lease expired before the start.
     TooLate,
-    /// The watchdog was told to end the job, or ended itself, before it was the job's turn. Or the agent has given up
-    /// fetching the inputs, and another worker may get them.
+    /// The job was stopped, or its watchdog exited, while the job was still queued. Also used if the agent has given up
+    /// fetching the inputs, which another worker may be able to get.
     Withdrawn,
     /// A secret that the job names does not exist any more.
     NoSecret,
-    /// The working directory does not exist, or is no directory.
+    /// The working directory does not exist, or is not a directory.
     NoDirectory,
     /// An input is gone, matches nothing, or cannot be unpacked.
     NoInput,
     /// It is not known whether the attempt has a process. Only watchdogs of version 0.1.0 report this.
     Unclear,
-    /// The watchdog did not start, has died, or takes no further job. It is not known whether the attempt has a
+    /// The watchdog did not start, has died, or accepts no more jobs. It is not known whether the attempt has a
     /// process.
     NoWatchdog,
-    /// The machine lacks something that every process needs. This is not the job's fault.
+    /// The machine lacks a resource that every process needs. This is not the job's fault.
     Lacking,
-    /// Something that the job names is on a file system that does not answer here. It may answer elsewhere.
+    /// A path of the job is on a file system that does not respond. It may work on another machine.
     Unreachable,
 }
 
 impl Obstacle {
-    /// Whether a job could meet this on one machine and not on another.
+    /// Whether the failure may be specific to this machine.
     #[must_use]
     pub fn may_be_of_machine(self) -> bool {
         matches!(self, Self::NotFound | Self::NotPermitted | Self::NoAccount | Self::NoDirectory | Self::Unreachable)
@@ -80,7 +81,7 @@ impl NotStarted {
         Self { obstacle: Obstacle::TooLate, message: "its lease had already run out".to_owned() }
     }
 
-    /// The order was withdrawn before it was the job's turn.
+    /// The start was cancelled while the job was still queued.
     #[must_use]
     pub fn withdrawn() -> Self {
         Self { obstacle: Obstacle::Withdrawn, message: "its watchdog did not start it in time".to_owned() }
@@ -96,7 +97,7 @@ impl NotStarted {
         Self { obstacle: Obstacle::Other, message: message.into() }
     }
 
-    /// An error from the system about something that the job names.
+    /// Classifies an I/O error on a path that the job specifies.
     #[must_use]
     pub fn io(what: &str, error: &io::Error) -> Self {
         let obstacle = match error.kind() {
@@ -109,15 +110,15 @@ impl NotStarted {
         Self { obstacle, message: format!("{what}: {error}") }
     }
 
-    /// An error of the system about something that every job needs. It must not depend on what the job names, or one
-    /// job could stop all workers.
+    /// An I/O error on a resource that every job needs, which makes the worker pause. The error must not depend on the
+    /// job's spec, or one job could stop all workers.
     #[must_use]
     pub fn lacking(what: &str, error: &io::Error) -> Self {
         Self { obstacle: Obstacle::Lacking, message: format!("{what}: {error}") }
     }
 }
 
-/// Whether a file system does not answer: a server is gone, a disk is broken.
+/// Whether the error means that a file system is unavailable, as with a dead server or a broken disk.
 #[must_use]
 pub fn is_unreachable(error: &io::Error) -> bool {
     let silent = [

@@ -1,7 +1,8 @@
-//! Reads what a job writes for the cluster: values for later jobs, how far it is, and why it declines its worker. All are files
-//! in the job's private directory, which only the job creates. So a job that writes nothing costs nothing.
+//! Reads what a job writes for the cluster: values for later jobs, its progress, and why it declines its worker. All
+//! are files in the job's private directory, which only the job creates. So a job that writes nothing costs nothing.
 //!
-//! A value is delivered as it was written, or it is refused and the job fails. No secret leaves any of the files.
+//! A value is either delivered unchanged, or rejected, which fails the job. Secrets in these files never leave the
+//! agent.
 
 use std::{
     collections::BTreeMap,
@@ -13,18 +14,18 @@ use crate::{host::job_dir::JobDir, log::mask::Mask};
 
 /// The file with values for later jobs: a line `name=value` for each. Its path is in `HODEI_VALUES`.
 pub const VALUES: &str = ".hodei-values";
-/// The file that says how far the job is. Its path is in `HODEI_PROGRESS`.
+/// The file in which the job reports its progress. Its path is in `HODEI_PROGRESS`.
 pub const PROGRESS: &str = ".hodei-progress";
 /// The file that says why the worker is unfit for the job. Its path is in `HODEI_DECLINE`.
 pub const DECLINE: &str = ".hodei-decline";
 
-/// The most bytes of values that count. The cluster refuses more.
+/// The maximum total size of a job's values, in bytes. The cluster rejects more.
 pub const MOST_VALUES: usize = 2_000;
 /// The size limit of the file with values, in bytes. A job may write the same name many times.
 const LONGEST_FILE: u64 = 1 << 20;
-/// The most bytes of a name in a message.
+/// A value's name is truncated to this many bytes in error messages.
 const LONGEST_NAME: usize = 64;
-/// The longest text about the progress, in bytes.
+/// The maximum length of a progress message, in bytes.
 const LONGEST_PROGRESS: usize = 128;
 const LONGEST_DECLINE: usize = 1_000;
 
@@ -38,15 +39,18 @@ pub struct Values {
 }
 
 impl Values {
-    /// Reads the values. A later line replaces an earlier one with the same name. `mask` has the job's secrets; it is `None`
-    /// if the job had secrets that are no longer known.
+    /// Reads the values. A later line replaces an earlier one with the same name. `mask` has the job's secrets; it is
+    /// `None` if the job had secrets that are no longer known.
     #[must_use]
     pub fn read(private: &Path, mask: Option<&Mask>) -> Self {
         let mut values = Self { decline: decline(private, mask), ..Self::default() };
         let text = read(private, VALUES, LONGEST_FILE).and_then(|(bytes, is_whole)| {
-            let bytes = is_whole.then_some(bytes).ok_or_else(|| io::Error::other("it is larger than 1 MiB"))?;
+            if !is_whole {
+                return Err(io::Error::other("it is larger than 1 MiB"));
+            }
             String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8"))
         });
+
         match (text, mask) {
             (Ok(text), Some(mask)) => values.parse(&text, mask),
             (Ok(text), None) if text.trim().is_empty() => {}
@@ -61,12 +65,15 @@ impl Values {
         let mut last = BTreeMap::new();
         for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
             match line.split_once('=') {
-                // The name may be a part of the secret, so the message has only the number.
+                // The name may be part of the secret, so the message has only the line number.
                 _ if mask.matches(line.as_bytes()) => self.refuse(format!("line {number} contains a secret")),
-                Some((name, value)) => drop(last.insert(name.trim(), value)),
+                Some((name, value)) => {
+                    last.insert(name.trim(), value);
+                }
                 None => self.refuse(format!("line {number} is not name=value")),
             }
         }
+
         let mut bytes = 0;
         for (name, value) in last {
             let len = name.len() + value.len() + 2;
@@ -84,20 +91,21 @@ impl Values {
         self.refusal.get_or_insert(why);
     }
 
-    /// Whether nothing was refused.
+    /// Whether no value was rejected.
     #[must_use]
     pub fn are_accepted(&self) -> bool {
         self.refusal.is_none()
     }
 }
 
-/// The beginning of what a job wrote to decline its worker, with its secrets masked.
+/// The job's reason for declining its worker, truncated and with secrets masked.
 fn decline(private: &Path, mask: Option<&Mask>) -> Option<String> {
     let (mut bytes, is_whole) = read(private, DECLINE, LONGEST_FILE).ok()?;
     match mask.filter(|_| is_whole) {
         Some(mask) => mask.apply(&mut bytes),
         None => bytes.clear(),
     }
+
     let text = String::from_utf8_lossy(&bytes).trim().replace(char::is_control, " ");
     let text = if text.is_empty() { "the job has declined its worker" } else { &text };
     Some(text[..text.floor_char_boundary(LONGEST_DECLINE)].to_owned())
@@ -109,13 +117,13 @@ pub fn progress(private: &Path, mask: &Mask) -> Option<String> {
     let (mut bytes, is_whole) = read(private, PROGRESS, 4 << 10).ok()?;
     mask.apply(&mut bytes);
     let text = String::from_utf8_lossy(&bytes);
-    // A line that is cut may begin with the end of a secret.
+    // Skip a truncated first line: it may start with the tail of a secret, which the mask would not match.
     let line = text.lines().skip(usize::from(!is_whole)).filter(|line| !line.trim().is_empty()).last()?;
     let line: String = line.trim().chars().filter(|char| !char.is_control()).collect();
     Some(line[..line.floor_char_boundary(LONGEST_PROGRESS)].to_owned())
 }
 
-/// The last bytes of a file, at most `most`, and whether that is all of it.
+/// Reads at most `most` bytes from the end of a file. Also returns whether that is the whole file.
 fn read(private: &Path, name: &str, most: u64) -> io::Result<(Vec<u8>, bool)> {
     let file = JobDir::open(private)?.file(name)?;
     let mut bytes = Vec::new();

@@ -1,10 +1,10 @@
 //! The user that a job of an isolating agent runs as: its owner's account, or one that the agent generates.
 //!
-//! A generated account is in no file of the machine; only its jobs' [sandboxes](super::sandbox) have an entry for it. Its
-//! uid follows from a hash of the owner's id. So it is the same on most workers, which matters on a shared file system,
-//! and two agents on one machine do not give their first owners the same uid.
+//! A generated account is in no file of the machine; only its jobs' [sandboxes](super::sandbox) have an entry for it.
+//! Its uid follows from a hash of the owner's id. So it is the same on most workers, which matters on a shared file
+//! system, and two agents on one machine do not give their first owners the same uid.
 //!
-//! The table of uids is a directory of links, `UID -> OWNER`. A link is created at once or not at all, and never removed.
+//! The uid table is a directory of symlinks, `UID -> OWNER`. A link is created atomically and never removed.
 
 use std::{
     fs, io,
@@ -26,15 +26,15 @@ use super::{
 };
 use crate::host::{disk, job_dir::User, users};
 
-/// Above the ranges of systemd, of `/etc/subuid` and of SSSD, and below 2³¹.
+/// The uids of generated accounts: above the ranges of systemd, `/etc/subuid` and SSSD, and below 2³¹.
 const UIDS: Range<u32> = 2_001_000_000..2_147_000_000;
-/// For a user namespace with 65,536 ids: systemd and Debian leave these unused.
+/// The fallback range in a user namespace with only 65,536 ids. systemd and Debian leave it unused.
 const LOW_UIDS: Range<u32> = 60_706..61_184;
 /// How many uids are tried for one owner.
 const MAX_PROBES: usize = 500;
-/// The owner of all jobs from nodes that name none.
+/// The owner of jobs from older nodes, which do not send one.
 const UNKNOWN_OWNER: &str = "unknown";
-/// How long an answer is used again. Asking for an account may take longer than a short job.
+/// How long an account is cached. A lookup may take longer than a short job.
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 /// The longest name that `useradd` accepts.
 const LONGEST_NAME: usize = 32;
@@ -72,7 +72,7 @@ impl Owners {
         }
     }
 
-    /// The user of a job that names the user `named`, or none; `None` means root. Blocking.
+    /// The account that a job runs as; `None` means root. `named` is the user in the job's spec, or empty. Blocking.
     ///
     /// # Errors
     /// The owner may not name this user, or the account is not known on this machine.
@@ -82,23 +82,29 @@ impl Owners {
         named: &str,
         listed: &Accounts,
     ) -> Result<Option<Account>, NotStarted> {
-        {
-            let mut recent = self.recent.lock();
-            recent.retain(|answer| answer.at.elapsed() < CACHE_LIFETIME);
-            if let Some(answer) = recent.iter().find(|answer| answer.owner.as_ref() == owner && answer.named == named)
-                && answer
-                    .account
-                    .as_ref()
-                    .is_none_or(|account| !account.is_generated || Path::new(&account.home).exists())
-            {
-                return Ok(answer.account.clone());
-            }
+        if let Some(cached) = self.cached(owner, named) {
+            return Ok(cached);
         }
-        let account = owner.map_or_else(|| self.without_owner(named, listed), |owner| self.of(owner, named, listed))?;
+
+        let account = match owner {
+            Some(owner) => self.of(owner, named, listed)?,
+            None => self.without_owner(named, listed)?,
+        };
+
         let owner = owner.cloned();
         let named = named.to_owned();
         self.recent.lock().push(Answer { owner, named, account: account.clone(), at: Instant::now() });
         Ok(account)
+    }
+
+    /// The cached result of [`Self::account`], unless it has expired or the generated home has been deleted.
+    fn cached(&self, owner: Option<&JobOwner>, named: &str) -> Option<Option<Account>> {
+        let mut recent = self.recent.lock();
+        recent.retain(|answer| answer.at.elapsed() < CACHE_LIFETIME);
+
+        let answer = recent.iter().find(|answer| answer.owner.as_ref() == owner && answer.named == named)?;
+        let is_usable = |account: &Account| !account.is_generated || Path::new(&account.home).exists();
+        answer.account.as_ref().is_none_or(is_usable).then(|| answer.account.clone())
     }
 
     fn of(&self, owner: &JobOwner, named: &str, listed: &Accounts) -> Result<Option<Account>, NotStarted> {
@@ -107,20 +113,25 @@ impl Owners {
             let refusal = format!("user {named}: only administrators may name another user; this job can run as {own}");
             return if owner.is_admin { listed.of(named) } else { Err(NotStarted::not_permitted(refusal)) };
         }
+
         if owner.account.is_empty() {
             return self.generated(&owner.id, own).map(Some);
         }
-        // A worker that lists its users runs jobs as root only if root is among them.
-        account::of(&own, None)?.map_or_else(|| listed.of(&own), |account| Ok(Some(account)))
+        match account::of(&own, None)? {
+            Some(account) => Ok(Some(account)),
+            // The account is root. A worker that lists its users allows that only if root is among them.
+            None => listed.of(&own),
+        }
     }
 
-    /// A node of an earlier release does not say whose job it is. Anybody may have submitted it.
+    /// The account for a job from an older node, which does not send the owner. Any user may have submitted the job.
     fn without_owner(&self, named: &str, listed: &Accounts) -> Result<Option<Account>, NotStarted> {
         let account = match (&listed.by_default, named) {
             (Some(_), _) => listed.of(named)?,
             (None, "") => Some(self.generated(UNKNOWN_OWNER, login_name(UNKNOWN_OWNER))?),
             (None, _) => None,
         };
+
         let why = "this worker isolates jobs, and cannot check the job's owner until the nodes are upgraded";
         let named = if named.is_empty() { "root" } else { named };
         account.map(Some).ok_or_else(|| NotStarted::not_permitted(format!("user {named}: {why}")))
@@ -151,7 +162,7 @@ impl Owners {
         }
     }
 
-    /// An account like those of owners, which no owner gets.
+    /// A generated account for testing the sandbox. Its uid is never given to an owner.
     #[must_use]
     pub fn sample(&self) -> Account {
         self.with_uid(self.uids.start, login_name(""))
@@ -168,22 +179,30 @@ impl Owners {
         }
     }
 
-    /// The owner's uid, which is also its gid. It is durable before anything can belong to it.
+    /// Finds or allocates the owner's uid, which is also its gid. The allocation is durable before any file gets the
+    /// uid.
     fn uid(&self, owner: &str) -> io::Result<u32> {
         let start = self.uids.start + 1;
         let end = self.uids.end;
         let first = start + crc32c::crc32c(owner.as_bytes()) % (end - start);
+
         for uid in (first..end).chain(start..first).take(MAX_PROBES) {
             let link = self.table.join(uid.to_string());
             if fs::symlink_metadata(&link).is_err() {
                 if users::by_id(uid.into())?.is_some() || Group::from_gid(uid.into())?.is_some() {
                     continue;
                 }
+
                 hodei_common::durable::make_directory(&self.table)?;
-                // Another thread may have been faster.
-                symlink(owner, &link).or_else(|error| fs::symlink_metadata(&link).map(drop).map_err(|_| error))?;
+                // Another thread may have created the link first.
+                if let Err(error) = symlink(owner, &link)
+                    && fs::symlink_metadata(&link).is_err()
+                {
+                    return Err(error);
+                }
                 disk::sync_dir(&self.table)?;
             }
+
             if fs::read_link(&link)?.as_os_str() == owner {
                 return Ok(uid);
             }

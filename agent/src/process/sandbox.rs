@@ -7,14 +7,16 @@
 //! | `/proc` | only the processes that the user could trace |
 //! | `/etc`, and `/run` with nscd | [mirrors], if the account is [generated](super::owners) |
 //!
-//! The rest is the machine's, and later mounts of the machine arrive. Directories that the job needs below a covered one
-//! are mounted in their places again. There is no PID namespace, so watchdog and agent treat the job like any other.
+//! All other paths are the machine's, and its later mounts propagate. If the job needs a directory below a covered one,
+//! that directory is bind-mounted back. There is no PID namespace, so watchdog and agent treat the job like any other.
 //!
-//! **A sandbox rests only on what the agent owns.** No mode that a job can set protects anything: see [`job_dir::gate`].
-//! No mount lies on a file or on a service's directory, because Linux drops it when the machine replaces them.
+//! **A sandbox relies only on directories that the agent owns.** It does not depend on any mode that a job can set: see
+//! [`job_dir::gate`]. Nothing is mounted on a file or on a service's directory, because Linux drops such a mount when
+//! the machine replaces the mount point.
 //!
-//! A thread of the agent builds the [`Sandbox`], and ends. The watchdog gets its [`Entrance`], for the job and for
-//! `job exec`. Building takes longer than a short job, so the next one may use a sandbox that [is empty](Sandbox::is_empty).
+//! A short-lived thread of the agent builds the [`Sandbox`]. The watchdog gets its [`Entrance`], for the job and for
+//! `job exec`. Building takes longer than a short job, so the next job may reuse a sandbox that
+//! [is empty](Sandbox::is_empty).
 
 use std::{
     ffi::OsStr,
@@ -56,9 +58,9 @@ use crate::host::{
 const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
 const SHARED_MEMORY: &str = "/dev/shm";
 const MESSAGE_QUEUES: &str = "/dev/mqueue";
-/// Each lists the objects of the IPC namespace in which it was opened.
+/// Each of these files lists the System V objects of the IPC namespace in which it was opened.
 const SYSTEM_V_TABLES: [&str; 3] = ["/proc/sysvipc/shm", "/proc/sysvipc/sem", "/proc/sysvipc/msg"];
-/// An older sandbox gets no new job, because a path in its layout may lead elsewhere by now.
+/// An older sandbox is not reused, because a path in its layout may resolve differently by now.
 const MAX_AGE: Duration = Duration::from_secs(10);
 
 /// What a sandbox is built from.
@@ -66,28 +68,32 @@ const MAX_AGE: Duration = Duration::from_secs(10);
 pub struct Layout {
     /// `None`: the agent's user.
     account: Option<Account>,
-    /// The directories that stay visible, wherever they lie.
+    /// The directories that stay visible, even if they are below a covered one such as `/tmp`.
     visible: Vec<PathBuf>,
-    /// They tell the directories that the sandbox mounts or covers from earlier ones with their names.
+    /// The inodes of the directories that the sandbox mounts or covers. They reveal that one was replaced.
     inodes: Vec<Option<u64>>,
     /// The names of the directories that mirrors cover.
     mirrored: &'static [&'static str],
 }
 
 impl Layout {
-    /// `work` has the private directories, and `homes` the generated homes. `named` is the job's working directory, or empty.
-    /// Blocking.
+    /// `work` has the private directories, and `homes` the generated homes. `named` is the job's working directory, or
+    /// empty. Blocking.
     #[must_use]
     pub fn new(account: Option<&Account>, work: &Path, homes: &Path, named: &Path) -> Self {
         let is_generated = account.is_some_and(|account| account.is_generated);
         let home = account.map_or_else(|| std::env::var_os("HOME"), |account| Some(account.home.clone().into()));
         let mut visible = vec![work.to_owned(), home.unwrap_or_default().into(), named.to_owned()];
-        visible.extend(is_generated.then(|| homes.to_owned()));
+        if is_generated {
+            visible.push(homes.to_owned());
+        }
         visible.retain(|path| path.is_absolute());
+
         let inode = |path: &Path| fs::metadata(path).ok().map(|meta| meta.ino());
         let as_job = |path: &PathBuf| as_user(account.map(|account| &account.ids), || inode(path)).ok()?;
         let mounted = visible.iter().filter(|path| *path == named || covers(path));
         let inodes = mounted.map(as_job).chain(TEMPORARY.map(Path::new).map(inode)).collect();
+
         let mirrored = if is_generated { mirrors::needed() } else { &[] };
         Self { account: account.cloned(), visible, inodes, mirrored }
     }
@@ -95,13 +101,13 @@ impl Layout {
 
 pub struct Sandbox {
     pub entrance: Entrance,
-    /// It belongs to the agent. The job reaches only the directories in it, through their mounts.
+    /// The directory behind the job's `/tmp` and `/var/tmp`. The agent owns it, and the job sees only those mounts.
     pub scratch: PathBuf,
     layout: Layout,
     built: Instant,
-    /// The machine's table of mounts. Not every machine propagates its changes.
+    /// The machine's mount table, which is polled for changes, because not every machine propagates mounts.
     mounts: File,
-    /// Everything in which a job can leave something, with its size when it was new.
+    /// Every place where a job can leave files or IPC objects, with its initial size.
     stores: Vec<(Store, usize)>,
 }
 
@@ -115,25 +121,33 @@ impl Sandbox {
         built.inspect_err(|_| drop(job_dir::remove(scratch)))
     }
 
-    /// Moves this thread into new namespaces for good.
+    /// Builds the sandbox on the calling thread, which stays in the new namespaces permanently.
     fn build_here(layout: Layout, mirrors: &Mirrors, scratch: &Path) -> Result<Self, NotStarted> {
         let mounts = open("/proc/thread-self/mountinfo")?;
         unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC).map_err(failed("new namespaces"))?;
-        // The thread now has a umask of its own.
+        // After `unshare`, the umask affects only this thread.
         umask(Mode::empty());
         mount("none", "/", "none", MsFlags::MS_REC | MsFlags::MS_SLAVE, "")?;
         disk::make_dir(scratch, 0o700).map_err(failed("scratch directory"))?;
+
         let generated = layout.account.as_ref().filter(|account| account.is_generated);
-        generated.map(|account| mount_mirrors(mirrors, account, layout.mirrored)).transpose()?;
+        if let Some(account) = generated {
+            mount_mirrors(mirrors, account, layout.mirrored)?;
+        }
+
+        // Cover the temporary directories, and mount back the directories below them that the job needs.
         let found = find(&layout)?;
         let (covered, mut stores) = cover(scratch, |dir| found.iter().any(|(path, _)| path == dir))?;
         uncover(found, &covered)?;
-        // `invisible` would spare the members of group 0.
+
+        // Hide other users' processes. `hidepid=invisible` would exempt the members of group 0.
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         mount("proc", "/proc", "proc", flags, "hidepid=ptraceable")?;
+
         for table in SYSTEM_V_TABLES.into_iter().filter(|table| Path::new(table).exists()) {
             stores.push(Store::Table(open(table)?));
         }
+
         let measure = |store: Store| store.size().map(|size| (store, size));
         let namespaces = [open("/proc/thread-self/ns/mnt")?.into(), open("/proc/thread-self/ns/ipc")?.into()];
         Ok(Self {
@@ -146,7 +160,8 @@ impl Sandbox {
         })
     }
 
-    /// Whether the jobs that have run here have left nothing. The first entries are root's, so no other job can remove them.
+    /// Whether earlier jobs have left nothing behind. Comparing sizes is enough, because root owns the initial entries,
+    /// so other users cannot remove them.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.stores.iter().all(|(store, size)| store.size().is_ok_and(|now| now == *size))
@@ -157,7 +172,8 @@ impl Sandbox {
         &self.layout
     }
 
-    /// Whether a new sandbox with the same layout would look the same. It says no only once for a change of the mounts.
+    /// Whether a new sandbox with the same layout would be identical. A change of the machine's mounts is reported only
+    /// once, so the caller must discard the sandbox when this returns false.
     #[must_use]
     pub fn is_current(&self) -> bool {
         let changes = poll(&mut [PollFd::new(self.mounts.as_fd(), PollFlags::POLLPRI)], PollTimeout::ZERO);
@@ -165,7 +181,7 @@ impl Sandbox {
     }
 }
 
-/// Whether a path is in a directory of which a sandbox has its own.
+/// Whether `path` is in a directory that a sandbox replaces with a private one.
 #[must_use]
 pub fn covers(path: &Path) -> bool {
     TEMPORARY.iter().chain([&SHARED_MEMORY]).any(|dir| path.starts_with(dir))
@@ -178,9 +194,11 @@ pub fn try_out(program: &Program, owners: &Owners, work: &Path) -> Result<(), St
     if let Some(closed) = work.ancestors().filter(is_closed).last() {
         return Err(format!("jobs cannot reach their directories; run `chmod o+x {}`", closed.display()));
     }
+
     let scratch = work.join(uuid::Uuid::now_v7().simple().to_string());
     let layout = Layout::new(Some(&account), work, &owners.homes, Path::new(""));
     let sandbox = Sandbox::build(layout, &owners.mirrors, &scratch).map_err(|why| why.message)?;
+
     let run = || {
         let image = Image {
             program: c_string(&program.0)?,
@@ -209,14 +227,14 @@ fn mount_mirrors(mirrors: &Mirrors, account: &Account, names: &[&str]) -> Result
     Ok(())
 }
 
-/// How a directory that stays visible gets to a path.
+/// How a directory is made visible at a path in the sandbox.
 enum Way {
     Mount(File),
-    /// The path leads there through a link.
+    /// The path is a symlink to the directory's real path.
     Link(PathBuf),
 }
 
-/// The ways to the directories that stay visible, as far as the user can reach them now. Parents come first.
+/// Resolves the directories that stay visible, omitting those that the user cannot reach. Parents come first.
 fn find(layout: &Layout) -> Result<Vec<(PathBuf, Way)>, NotStarted> {
     let user = layout.account.as_ref().map(|account| &account.ids);
     let mut found = Vec::new();
@@ -232,29 +250,34 @@ fn find(layout: &Layout) -> Result<Vec<(PathBuf, Way)>, NotStarted> {
     Ok(found)
 }
 
-/// Gives the sandbox its own places for temporary files, but for those that stay visible. Returns the paths that they cover.
+/// Mounts private directories for temporary files, except on paths that stay visible. Returns the covered paths, and
+/// the places where a job can leave data.
 fn cover(scratch: &Path, stays: impl Fn(&PathBuf) -> bool) -> Result<(Vec<PathBuf>, Vec<Store>), NotStarted> {
     let mut temporary = Vec::new();
-    // Before any mount, because the scratch directory may lie below one.
+    // Open the sources before mounting anything, because a mount may hide the scratch directory.
     for (name, target) in TEMPORARY.iter().flat_map(fs::canonicalize).filter(|target| !stays(target)).enumerate() {
         let source = scratch.join(name.to_string());
         disk::make_dir(&source, 0o1777).map_err(failed("scratch directory"))?;
         temporary.push((open(&source)?, target));
     }
+
     let mut covered = Vec::new();
     let mut stores = Vec::new();
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    // Queues can be created without a mount, but not counted.
+
+    // A job can create message queues without this mount, but the agent needs it to count them.
     if Path::new("/proc/sys/fs/mqueue").exists() {
         let target = Some(Path::new(MESSAGE_QUEUES)).filter(|target| target.is_dir()).unwrap_or(scratch);
         mount("mqueue", target, "mqueue", flags, "")?;
         stores.push(Store::Directory(open(target)?));
     }
+
     if let Some(target) = fs::canonicalize(SHARED_MEMORY).ok().filter(|target| !stays(target)) {
         mount("tmpfs", &target, "tmpfs", flags, "mode=1777")?;
         stores.push(Store::Directory(open(&target)?));
         covered.push(target);
     }
+
     for (source, target) in temporary {
         bind(path_of(&source), &target)?;
         stores.push(Store::Directory(source));
@@ -263,8 +286,8 @@ fn cover(scratch: &Path, stays: impl Fn(&PathBuf) -> bool) -> Result<(Vec<PathBu
     Ok((covered, stores))
 }
 
-/// Restores the ways that were covered. Nothing is created below a restored one, so root follows no path that a job
-/// could write.
+/// Makes the needed directories below `covered` visible again. Nothing is created below a restored directory, so root
+/// follows no path that a job could write.
 fn uncover(found: Vec<(PathBuf, Way)>, covered: &[PathBuf]) -> Result<(), NotStarted> {
     let mut restored: Vec<PathBuf> = Vec::new();
     for (path, way) in found {
@@ -272,6 +295,7 @@ fn uncover(found: Vec<(PathBuf, Way)>, covered: &[PathBuf]) -> Result<(), NotSta
         if !is_covered || restored.iter().any(|dir| path.starts_with(dir)) {
             continue;
         }
+
         let restore = || match way {
             Way::Mount(dir) => {
                 disk::make_dir(&path, 0o755)?;
@@ -282,21 +306,23 @@ fn uncover(found: Vec<(PathBuf, Way)>, covered: &[PathBuf]) -> Result<(), NotSta
                 disk::make_dir(path.parent().unwrap_or(&path), 0o755).and_then(|()| symlink(real, &path))
             }
         };
-        // The job has named the path, so this must not stop the worker.
+
+        // The path comes from the job, so a failure must fail the job and not pause the worker.
         restore().map_err(|error| NotStarted::io(&format!("directory {}", path.display()), &error))?;
         restored.push(path);
     }
     Ok(())
 }
 
+/// A place where a job can leave files or IPC objects.
 enum Store {
     Directory(File),
-    /// A heading, and a line for each object.
+    /// A file in `/proc/sysvipc`, which has a heading and a line for each object.
     Table(File),
 }
 
 impl Store {
-    /// A number that grows when something is added to a new store.
+    /// The number of entries, or of a table's bytes. It is capped, because it only has to reveal additions.
     fn size(&self) -> io::Result<usize> {
         const ENOUGH: usize = 1 << 10;
         match self {

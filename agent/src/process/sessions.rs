@@ -1,9 +1,9 @@
 //! Signals the sessions of a job's processes, and decides which ones get SIGTERM when the job is stopped.
 //!
-//! SIGTERM goes to the session of the main process, which includes process groups such as that of `timeout`. A process in another
-//! session is left to its parent, and a daemon to the main process, which may still need it. Once the main process has exited, each
-//! such process without a parent in the job is a *stray*, and its session gets SIGTERM. No session gets it twice, because many
-//! programs give up their checkpoint at the second one.
+//! SIGTERM goes to the session of the main process, which includes process groups such as that of `timeout`. A process
+//! in another session is left to its parent, and a daemon to the main process, which may still need it. Once the main
+//! process has exited, each such process without a parent in the job is a *stray*, and its session gets SIGTERM. No
+//! session gets it twice, because many programs give up their checkpoint at the second one.
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
@@ -14,19 +14,20 @@ use nix::{
 
 use crate::host::procfs::processes;
 
-/// A process may fork while the list is read.
+/// How often a session is scanned and killed at most. A process may fork during a scan.
 const ROUNDS: usize = 10;
-/// No signal announces a new stray.
+/// Strays must be polled for, because no signal announces them.
 pub const STRAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Sends SIGTERM to each process group of a session. Groups that a signal handler creates are spared.
 pub fn terminate_session(session: Pid) {
     let members = processes().filter(|pid| getsid(Some(*pid)) == Ok(session));
     let others: BTreeSet<Pid> = members.flat_map(|pid| getpgid(Some(pid))).filter(|group| *group != session).collect();
-    // The leader first: a shell that loses its child would start its next command.
+
+    // Signal the leader first: a shell whose child dies would start its next command.
     for group in [session].into_iter().chain(others) {
         let _ = killpg(group, Signal::SIGTERM);
-        // A suspended process could not handle it.
+        // A stopped process cannot handle SIGTERM until it continues.
         let _ = killpg(group, Signal::SIGCONT);
     }
 }
@@ -36,13 +37,14 @@ pub struct Strays {
 }
 
 impl Strays {
-    /// `sessions` get SIGTERM in another way.
+    /// Ignores `sessions`, which the caller signals in another way.
     #[must_use]
     pub fn outside(sessions: &[Pid]) -> Self {
         Self { signalled: sessions.to_vec() }
     }
 
-    /// `children` are the watchdog's. Their sessions have only processes of the job.
+    /// Sends SIGTERM once to the session of each of the watchdog's `children`. These sessions have only processes of
+    /// the job.
     pub fn terminate(&mut self, children: &[Pid]) {
         for session in children.iter().flat_map(|child| getsid(Some(*child))) {
             if !self.signalled.contains(&session) {
@@ -53,14 +55,15 @@ impl Strays {
     }
 }
 
-/// Kills all processes of the session that `leader` has begun, except this one. Blocking.
+/// Kills all processes in the session of `leader`, except the calling one. Blocking.
 pub fn end(leader: i32) {
     for _ in 0..ROUNDS {
         let members: Vec<i32> = members(leader).filter(|pid| *pid != Pid::this().as_raw()).collect();
         if members.is_empty() {
             return;
         }
-        // All stop first, so that none takes the death of another one for the end of its input.
+
+        // Stop all processes first, so that none mistakes the death of another for the end of its input.
         for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
             for pid in &members {
                 let _ = kill(Pid::from_raw(*pid), signal);
@@ -69,7 +72,7 @@ pub fn end(leader: i32) {
     }
 }
 
-/// Asks a program that leads a session to end. An interactive shell ignores SIGTERM, and ends when its terminal is hung up.
+/// Asks the session of `leader` to exit. An interactive shell ignores SIGTERM, so it also gets SIGHUP.
 pub fn terminate(leader: Pid) {
     terminate_session(leader);
     if has_job_control(leader) {
@@ -81,7 +84,7 @@ pub fn is_empty(leader: Pid) -> bool {
     members(leader.as_raw()).next().is_none()
 }
 
-/// Whether a process controls jobs, as an interactive shell does. It has to ignore SIGTTOU for that.
+/// Whether a process uses job control, as an interactive shell does. Such a process has to ignore SIGTTOU.
 fn has_job_control(pid: Pid) -> bool {
     hodei_common::hangup::ignores(&pid.to_string(), Signal::SIGTTOU as u32)
 }
@@ -93,7 +96,8 @@ fn members(leader: i32) -> impl Iterator<Item = i32> {
     })
 }
 
-/// Whether a line of `/proc/PID/stat` is of a living process in this session. The name may have blanks and parentheses.
+/// Whether a `/proc/PID/stat` line describes a live process in the session of `leader`. The command name in the line
+/// may contain spaces and parentheses.
 fn is_in(stat: &str, leader: i32) -> bool {
     let Some((_, rest)) = stat.rsplit_once(") ") else { return false };
     let mut fields = rest.split(' ');

@@ -1,8 +1,8 @@
-//! The only place that starts a process as a job's user. [`Image::spawn`] starts the job and each command of `job exec`,
-//! and [`helper`] runs the agent's own code. Both change the user with [`become_user`].
+//! The only place that starts a process as a job's user. [`Image::spawn`] starts the job and each command of
+//! `job exec`, and [`helper`] runs the agent's own code. Both change the user with [`become_user`].
 //!
 //! If the kernel supports it (`clone3` with `CLONE_INTO_CGROUP`, which needs cgroup v2 and Linux 5.7), the process is
-//! created inside its control group, which costs nothing. On x86-64 it also shares the watchdog's memory until it
+//! created inside its cgroup, which costs nothing. On x86-64 it also shares the watchdog's memory until it
 //! executes the program, and the watchdog waits meanwhile. Copying the memory would take longer than the rest of the
 //! start.
 //!
@@ -63,7 +63,7 @@ compile_error!("there setuid and setgid are other system calls: the plain ones t
 
 /// From `<linux/sched.h>`. The constant of the libc crate is an `int`, which cannot hold this value.
 const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
-/// From the same file: signals that the watchdog handles are reset to their defaults. Linux 5.5 has it.
+/// From `<linux/sched.h>` (Linux 5.5): resets the watchdog's signal handlers to their defaults in the child.
 const CLONE_CLEAR_SIGHAND: u64 = 0x1_0000_0000;
 /// The stack of a process that shares the watchdog's memory, in bytes. The dynamic linker may need some of it.
 #[cfg(target_arch = "x86_64")]
@@ -71,7 +71,7 @@ const STACK: usize = 32 << 10;
 /// The soft limit of a job's open files. The agent's own limit is much higher. With that limit `select()` breaks, and
 /// tools that close every possible descriptor take long. A job may raise its limit again.
 const OPEN_FILES: libc::rlim_t = 65_536;
-/// The descriptor of a job's socket. Every shell can name it.
+/// The descriptor of a job's socket. It has one digit, so every shell can redirect to it.
 pub const SOCKET_FD: RawFd = 3;
 /// The highest signal number of Linux.
 const LAST_SIGNAL: c_int = 64;
@@ -90,18 +90,18 @@ pub struct Image {
     pub user: Option<User>,
 }
 
-/// The other settings with which a process is started.
+/// The settings of a new process, besides its [`Image`].
 #[derive(Debug, Default)]
 pub struct SpawnOptions {
-    /// The control group through which the process is killed.
+    /// The cgroup through which the process is killed.
     pub cgroup: Option<Cgroup>,
-    /// Further control groups, which limit the job's resources.
+    /// Additional cgroups, which limit the job's resources.
     pub limits: Vec<PathBuf>,
     /// Whether no other job runs in the same container at the same time.
     pub is_alone: bool,
-    /// The standard input; `None`: empty.
+    /// `None` means `/dev/null`.
     pub stdin: Option<OwnedFd>,
-    /// What becomes [`SOCKET_FD`].
+    /// The socket that the process inherits as [`SOCKET_FD`].
     pub socket: Option<Arc<OwnedFd>>,
     /// The process' `oom_score_adj`: how soon the kernel kills it when memory runs out. `None`: the same as the
     /// watchdog's.
@@ -114,26 +114,26 @@ pub struct SpawnOptions {
 pub struct Entrance {
     /// The mount namespace and the IPC namespace.
     pub namespaces: Arc<[OwnedFd; 2]>,
-    /// Whether programs such as `sudo` give the process no privileges.
+    /// Whether to set `PR_SET_NO_NEW_PRIVS`, which disables setuid programs such as `sudo`.
     pub no_new_privs: bool,
 }
 
-/// A process that was started, with the read ends of its standard output and standard error. These do not block.
+/// A started process, with the non-blocking read ends of its stdout and stderr.
 #[derive(Debug)]
 pub struct Spawned {
-    /// The pid. No other process gets it before this one is reaped.
+    /// The pid is not reused until the process is reaped.
     pub pid: Pid,
     pub stdout: OwnedFd,
     pub stderr: OwnedFd,
 }
 
 impl Image {
-    /// Starts the process in a session and a process group of its own. Returns when the program has taken over, or with
-    /// the reason why it could not.
+    /// Starts the process in a new session and process group. Returns once its `exec` has succeeded or failed.
     pub fn spawn(&self, options: &SpawnOptions) -> Result<Spawned, NotStarted> {
         self.make(options).map_err(|error| NotStarted::lacking("cannot start a process", &error))?
     }
 
+    /// The outer error is a failure of this process, and the inner one explains why the child could not start.
     fn make(&self, options: &SpawnOptions) -> io::Result<Result<Spawned, NotStarted>> {
         let stdin = match &options.stdin {
             Some(stdin) => stdin.as_raw_fd(),
@@ -144,6 +144,7 @@ impl Image {
         for end in [&stdout, &stderr] {
             nix::fcntl::fcntl(end, nix::fcntl::FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         }
+
         if let Some(user) = &self.user {
             // Scripts and servers open /dev/stdout and /dev/stderr by name, so their user must own the pipes.
             for end in [&stdout_end, &stderr_end] {
@@ -152,9 +153,11 @@ impl Image {
                 }
             }
         }
+
         let streams = [stdin, stdout_end.as_raw_fd(), stderr_end.as_raw_fd()];
         // Descriptors 0 to 2 are open in every watchdog. So no source of a dup2 is also a target.
         assert!(streams.iter().all(|fd| *fd > libc::STDERR_FILENO), "standard streams are open");
+
         let arguments = pointers(&self.arguments);
         let environment = pointers(&self.environment);
         let limits = options.limits.iter().map(|dir| Cgroup::at(dir.clone()).entrance());
@@ -171,6 +174,7 @@ impl Image {
             parent: nix::unistd::getpid().as_raw(),
             ignored: ignored(),
         };
+
         let (pid, failure) = recipe.make(options.cgroup.as_ref())?;
         Ok(match failure {
             None => Ok(Spawned { pid, stdout, stderr }),
@@ -185,6 +189,7 @@ impl Image {
         let program = self.program.to_string_lossy();
         let directory = self.directory.to_string_lossy();
         let is_covered = options.sandbox.is_some() && sandbox::covers(Path::new(&*program));
+
         match (step, error.raw_os_error()) {
             (Step::Exec, Some(libc::ENOENT | libc::ENOTDIR)) if is_covered => NotStarted::not_found(format!(
                 "{program}: the program or its interpreter does not exist; an isolated job has its own /tmp"
@@ -222,10 +227,11 @@ impl Default for Program {
     }
 }
 
-/// Held while a [`Program`] is started, and while a script is written, so that these never happen at the same time. A
-/// child that is forked while a script is open for writing keeps the script open until its own exec. Until then, the
-/// script cannot be executed: "text file busy".
+/// Held while a [`Program`] is started, and while a script is written, so that the two never overlap. A child that is
+/// forked while a script is open for writing keeps the script open until its own exec. Until then, executing the script
+/// fails with "text file busy".
 pub static FORK: Mutex<()> = Mutex::new(());
+
 /// How many bytes can be read from a pipe.
 pub fn readable(pipe: &OwnedFd) -> u64 {
     let mut bytes = 0;
@@ -234,7 +240,7 @@ pub fn readable(pipe: &OwnedFd) -> u64 {
     if asked == 0 { u64::try_from(bytes).unwrap_or(0) } else { 0 }
 }
 
-/// The data for the new process. All of them are borrowed, because the new process must not allocate memory.
+/// Everything that the child needs before exec. It is prepared in advance, because the child must not allocate.
 struct ChildSetup<'a> {
     image: &'a Image,
     /// `arguments` and `environment` end with a null pointer.
@@ -243,9 +249,9 @@ struct ChildSetup<'a> {
     /// The descriptors that become 0, 1 and 2.
     streams: [RawFd; 3],
     socket: Option<RawFd>,
-    /// Where a process that shares the watchdog's memory leaves its [`Failure`]; 0: there was none.
+    /// A child that shares the watchdog's memory stores its encoded [`Failure`] here. 0 means success.
     failure: AtomicU64,
-    /// The files through which the process joins further groups.
+    /// The `cgroup.procs` files of the cgroups that limit the job's resources.
     limits: &'a [File],
     oom_score: Option<&'a [u8]>,
     sandbox: Option<&'a Entrance>,
@@ -256,13 +262,12 @@ struct ChildSetup<'a> {
 }
 
 impl ChildSetup<'_> {
-    /// Blocks all signals until the new process has reset them, because no signal handler may run in the new process.
+    /// Creates the child. All signals are blocked meanwhile, because the watchdog's handlers must not run in the child.
     fn make(&self, cgroup: Option<&Cgroup>) -> io::Result<(Pid, Option<Failure>)> {
         let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
         let made = match cgroup {
             None => self.fork(None),
-            // `clone3` fails with an old kernel, cgroup v1 or a filter of system calls. Then the process joins by
-            // itself.
+            // `clone3` fails with an old kernel, cgroup v1 or a seccomp filter. The child then joins the cgroup itself.
             Some(cgroup) => self.clone_into(cgroup).or_else(|_| self.fork(Some(&cgroup.entrance()?))),
         };
         before.thread_set_mask()?;
@@ -271,11 +276,14 @@ impl ChildSetup<'_> {
 
     fn clone_into(&self, cgroup: &Cgroup) -> io::Result<(Pid, Option<Failure>)> {
         let group = File::open(cgroup.dir())?;
+
         // SAFETY: all zeros is a valid value of this structure of integers, and the kernel takes a zero as "not given".
         let mut how: libc::clone_args = unsafe { std::mem::zeroed() };
         how.flags = CLONE_INTO_CGROUP | CLONE_CLEAR_SIGHAND;
         how.exit_signal = libc::SIGCHLD.unsigned_abs().into();
         how.cgroup = group.as_raw_fd().unsigned_abs().into();
+
+        // On x86-64 the child shares this process's memory, and needs no pipe to report a failure.
         let pipe = if cfg!(target_arch = "x86_64") { None } else { Some(FailurePipe::new()?) };
         match self.clone(&mut how, pipe.as_ref().map(FailurePipe::end)) {
             pid if pid > 0 => {
@@ -292,16 +300,18 @@ impl ChildSetup<'_> {
         unsafe extern "C" fn child(recipe: *const std::ffi::c_void) -> ! {
             // SAFETY: `clone` has passed a `ChildSetup`, and does not continue before this process has stopped using
             // its memory.
-            unsafe { &*recipe.cast::<ChildSetup<'_>>() }.become_job(None, true, None)
+            unsafe { &*recipe.cast::<ChildSetup<'_>>() }.become_job(None, SignalHandlers::Cleared, None)
         }
+
         let mut stack = Vec::<u128>::with_capacity(STACK / size_of::<u128>());
         how.flags |= (libc::CLONE_VM | libc::CLONE_VFORK).unsigned_abs() as u64;
-        (how.stack, how.stack_size) = (stack.as_mut_ptr() as u64, STACK as u64);
+        how.stack = stack.as_mut_ptr() as u64;
+        how.stack_size = STACK as u64;
+
         let result;
-        // SAFETY: the new process begins behind the system call with a stack of its own, on which it calls `child`,
-        // which never returns. All signals are blocked. This thread stands still until the new process has executed a
-        // program or has exited, so everything borrowed outlives its use, and no memory is used by two processes at the
-        // same time.
+        // SAFETY: the new process resumes after the system call on its own stack, and calls `child`, which never
+        // returns. All signals are blocked. This thread is suspended until the new process has called exec or exited,
+        // so everything borrowed outlives its use, and the two processes never use the memory at the same time.
         unsafe {
             std::arch::asm!(
                 "syscall",
@@ -330,29 +340,30 @@ impl ChildSetup<'_> {
         // SAFETY: without CLONE_VM and without a stack this is a fork: the child has a copy of all memory, and
         // it only calls `become_job`. The kernel writes nothing to the structure.
         match unsafe { libc::syscall(libc::SYS_clone3, ptr::from_ref(how), size_of_val(how)) } {
-            0 => self.become_job(None, true, failure),
+            0 => self.become_job(None, SignalHandlers::Cleared, failure),
             -1 => -c_long::from(Errno::last_raw()),
             pid => pid,
         }
     }
 
-    /// Forks. `entrance` is the file through which the new process joins its control group.
+    /// Forks the child, which joins its cgroup by writing to `entrance`.
     fn fork(&self, entrance: Option<&File>) -> io::Result<(Pid, Option<Failure>)> {
         let pipe = FailurePipe::new()?;
         // SAFETY: the child only calls `become_job`, which makes system calls only.
         match unsafe { libc::fork() } {
-            0 => self.become_job(entrance.map(AsRawFd::as_raw_fd), false, Some(pipe.end())),
+            0 => self.become_job(entrance.map(AsRawFd::as_raw_fd), SignalHandlers::Inherited, Some(pipe.end())),
             pid if pid > 0 => Ok((Pid::from_raw(pid), pipe.failure())),
             _ => Err(io::Error::last_os_error()),
         }
     }
 
-    /// Runs in the new process: becomes the job's program, or reports why it cannot and exits. `unhandled`: the process
-    /// has no signal handlers. `failure`: where to write the report, unless the process shares the watchdog's memory.
-    fn become_job(&self, entrance: Option<RawFd>, unhandled: bool, failure: Option<RawFd>) -> ! {
-        let Err(Failed(step)) = self.exec(entrance, unhandled);
+    /// Runs in the child: executes the job's program, or reports the failure and exits. A child that does not share
+    /// the watchdog's memory reports through the pipe `failure`.
+    fn become_job(&self, entrance: Option<RawFd>, handlers: SignalHandlers, failure: Option<RawFd>) -> ! {
+        let Err(Failed(step)) = self.exec(entrance, handlers);
         let told = Failure::write(step, Errno::last_raw());
         self.failure.store(told, Ordering::Relaxed);
+
         let told = told.to_ne_bytes();
         // SAFETY: this writes a local variable and exits, without running anything that is registered for exit.
         unsafe {
@@ -363,33 +374,43 @@ impl ChildSetup<'_> {
         }
     }
 
-    /// Returns only if it fails, with `errno` set.
-    fn exec(&self, entrance: Option<RawFd>, unhandled: bool) -> Result<Infallible, Failed> {
+    /// Sets up the child and executes the program. Returns only on failure, with `errno` set.
+    fn exec(&self, entrance: Option<RawFd>, handlers: SignalHandlers) -> Result<Infallible, Failed> {
         self.die_with_watchdog()?;
-        // SAFETY: these are system calls only. Each gets integers, or pointers into what `self` borrows: strings that
-        // end with a zero and arrays that end with a null pointer. All of them were created before the process was.
+
+        // SAFETY: these are only system calls. Their arguments are integers, or pointers to NUL-terminated strings and
+        // null-terminated arrays that `self` borrows, all of which were created before the fork.
         unsafe {
+            // Join the cgroups, and start a new session.
             for entrance in entrance.into_iter().chain(self.limits.iter().map(AsRawFd::as_raw_fd)) {
                 done(Step::Groups, libc::write(entrance, b"0".as_ptr().cast(), 1) as c_long)?;
             }
             done(Step::Other, libc::setsid().into())?;
-            for signal in (1..=LAST_SIGNAL).filter(|signal| !unhandled || self.ignored.contains(signal)) {
+
+            // Restore the default action of all signals. `CLONE_CLEAR_SIGHAND` has left only the ignored ones to do.
+            let needs_reset = |signal: &c_int| handlers == SignalHandlers::Inherited || self.ignored.contains(signal);
+            for signal in (1..=LAST_SIGNAL).filter(needs_reset) {
                 // This fails for SIGKILL, SIGSTOP and the signals of the C library.
                 libc::signal(signal, libc::SIG_DFL);
             }
+
             for (target, source) in (0..).zip(self.streams) {
                 done(Step::Other, libc::dup2(source, target).into())?;
             }
+
             if let Some(score) = self.oom_score {
                 let file = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
                 done(Step::Other, file.into())?;
                 done(Step::Other, libc::write(file, score.as_ptr().cast(), score.len()) as c_long)?;
             }
+
             let mut files = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
             if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut files) == 0 && files.rlim_cur > OPEN_FILES {
                 files.rlim_cur = OPEN_FILES;
                 done(Step::Other, libc::setrlimit(libc::RLIMIT_NOFILE, &raw const files).into())?;
             }
+
+            // Enter the sandbox while this process still has the privileges for it.
             if let Some(sandbox) = self.sandbox {
                 for namespace in sandbox.namespaces.iter() {
                     done(Step::Other, libc::setns(namespace.as_raw_fd(), 0).into())?;
@@ -398,21 +419,25 @@ impl ChildSetup<'_> {
                     let [on, unused]: [c_long; 2] = [1, 0];
                     done(Step::Other, libc::prctl(libc::PR_SET_NO_NEW_PRIVS, on, unused, unused, unused).into())?;
                 }
-                // All jobs would possess the keys in the agent's session keyring. A container may have no keyrings.
+                // Leave the agent's session keyring, or all jobs would share its keys. This may fail in a container.
                 libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, ptr::null::<c_char>());
             }
+
             if let Some(user) = &self.image.user {
                 become_user(user).map_err(|_| Failed(Step::User))?;
-                // The kernel drops the request when the user changes.
+                // The kernel clears the parent-death signal when the user changes.
                 self.die_with_watchdog()?;
             }
             done(Step::Directory, libc::chdir(self.image.directory.as_ptr()).into())?;
+
             // Fails before Linux 5.11, which does no harm: every descriptor of the watchdog is close-on-exec.
             libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC);
             if let Some(socket) = self.socket {
                 // This replaces the connection to the agent, which the watchdog has opened first.
                 done(Step::Other, libc::dup2(socket, SOCKET_FD).into())?;
             }
+
+            // Unblock all signals, and execute the program.
             let mut none = std::mem::MaybeUninit::uninit();
             libc::sigemptyset(none.as_mut_ptr());
             done(Step::Other, libc::sigprocmask(libc::SIG_SETMASK, none.as_ptr(), ptr::null_mut()).into())?;
@@ -438,8 +463,15 @@ impl ChildSetup<'_> {
     }
 }
 
-/// Asks the kernel to kill this process when its parent dies. Only for processes that work for a job: if `prctl` is
-/// denied, a job gets that far only in a [`function`].
+/// Whether a new child still has the watchdog's signal handlers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SignalHandlers {
+    Inherited,
+    Cleared,
+}
+
+/// Asks the kernel to kill this process when its parent dies. Ignores EPERM, so use it only in processes that work for
+/// a job: without `prctl`, jobs start only in a Lambda [`function`], where orphans are killed in another way.
 pub fn die_with_parent() -> nix::Result<()> {
     match set_pdeathsig(Signal::SIGKILL) {
         Err(Errno::EPERM) => Ok(()),
@@ -447,8 +479,8 @@ pub fn die_with_parent() -> nix::Result<()> {
     }
 }
 
-/// Changes the user of this process, which must have one thread. The C library's functions would signal the threads of
-/// the parent, whose memory the process may share.
+/// Changes the user of this process, which must have one thread. Uses raw system calls, because the C library's
+/// wrappers would signal the threads of the parent, whose memory the process may share.
 fn become_user(user: &User) -> nix::Result<()> {
     // SAFETY: a system call with an integer.
     let set = |call, id: u32| Errno::result(unsafe { libc::syscall(call, id) });
@@ -459,7 +491,7 @@ fn become_user(user: &User) -> nix::Result<()> {
     set(libc::SYS_setuid, user.uid).map(drop)
 }
 
-/// The signals that this process ignores. It never changes them.
+/// The signals that this process ignores. The set never changes, so it is cached.
 fn ignored() -> &'static [c_int] {
     static IGNORED: OnceLock<Vec<c_int>> = OnceLock::new();
     IGNORED.get_or_init(|| {
@@ -505,26 +537,27 @@ impl Failure {
 
 /// A pipe through which a process that does not share the watchdog's memory reports its [`Failure`]. A successful exec
 /// closes the pipe.
-struct FailurePipe(OwnedFd, OwnedFd);
+struct FailurePipe {
+    reader: OwnedFd,
+    writer: OwnedFd,
+}
 
 impl FailurePipe {
-    /// A pipe that no process has inherited yet.
     fn new() -> io::Result<Self> {
-        let (failure, end) = pipe2(OFlag::O_CLOEXEC)?;
-        Ok(Self(failure, end))
+        let (reader, writer) = pipe2(OFlag::O_CLOEXEC)?;
+        Ok(Self { reader, writer })
     }
 
     /// The end to which the new process writes.
     fn end(&self) -> RawFd {
-        self.1.as_raw_fd()
+        self.writer.as_raw_fd()
     }
 
     /// Waits until the new process has failed or has started the program.
     fn failure(self) -> Option<Failure> {
-        let Self(failure, end) = self;
-        drop(end);
+        drop(self.writer);
         let mut told = [0; size_of::<u64>()];
-        File::from(failure).read_exact(&mut told).ok()?;
+        File::from(self.reader).read_exact(&mut told).ok()?;
         Failure::read(u64::from_ne_bytes(told))
     }
 }
@@ -536,7 +569,7 @@ fn done(step: Step, result: c_long) -> Result<(), Failed> {
     if result < 0 { Err(Failed(step)) } else { Ok(()) }
 }
 
-/// An empty standard input.
+/// A shared handle of `/dev/null`, for use as stdin.
 fn nothing() -> io::Result<&'static File> {
     static NOTHING: OnceLock<File> = OnceLock::new();
     match NOTHING.get() {
@@ -545,20 +578,20 @@ fn nothing() -> io::Result<&'static File> {
     }
 }
 
-/// Converts a text for system calls.
+/// Converts a string for use in system calls.
 pub fn c_string(text: impl AsRef<OsStr>) -> io::Result<CString> {
     Ok(CString::new(text.as_ref().as_bytes())?)
 }
 
-/// Takes the descriptor that this process has as its standard input, and replaces it by an empty one.
+/// Takes ownership of this process's stdin, and replaces it with `/dev/null`.
 pub fn take_stdin() -> io::Result<OwnedFd> {
     let taken = nix::fcntl::fcntl(io::stdin(), nix::fcntl::FcntlArg::F_DUPFD_CLOEXEC(3))?;
     let nothing = File::open("/dev/null")?;
-    // SAFETY: both descriptors are open. The old standard input has just been duplicated.
+    // SAFETY: both descriptors are open. The old stdin has just been duplicated.
     if unsafe { libc::dup2(nothing.as_raw_fd(), libc::STDIN_FILENO) } < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: a new descriptor that nobody else owns.
+    // SAFETY: the descriptor is new and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(taken) })
 }
 

@@ -1,4 +1,4 @@
-//! Acts on the messages of the node, with one function per message. Nothing here waits.
+//! Handles the node's messages, with one function per message. None of them blocks.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -30,7 +30,7 @@ use crate::{
 /// The `lost_after` of an attempt if `RunJob` does not name one.
 const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(120);
 
-/// Acts on a message of the newest stream.
+/// Handles a message of the current stream.
 pub fn obey(shared: &Arc<Shared>, kind: Kind) {
     match kind {
         Kind::RunJob(run) => run_job(shared, run),
@@ -45,7 +45,7 @@ pub fn obey(shared: &Arc<Shared>, kind: Kind) {
         Kind::Release(Release { attempt: None, .. }) => end_slots(shared, shared.executor.warm.unused(Duration::ZERO)),
         Kind::Release(release) => released(shared, &release),
         Kind::CheckStart(check) => start_checks::check(shared, check),
-        // The session serves these.
+        // `Session` handles these itself.
         Kind::Attached(_) | Kind::OpenTerminal(_) | Kind::Spread(_) => {}
     }
 }
@@ -56,6 +56,8 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
     if run.session_id != shared.id() && !crate::armed!("bug::other-sessions-run-obeyed") {
         return;
     }
+
+    // Admit the attempt to the roster, unless it is already known.
     crate::failpoint!("agent::before-admit");
     let requested = Needs::of(run.spec.as_ref().and_then(|spec| spec.resources.as_ref()));
     let needs = requested.with_secrets(run.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty()));
@@ -66,23 +68,32 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
     let Some(mut spec) = run.spec else {
         return shared.roster.decline(key, "the request contains no job");
     };
+
     // The scheduler checks this, too, unless the leader is of an older release or its clock is wrong.
     if Duration::from_millis(spec.timeout_ms) > shared.lifetime.left() {
         return shared.roster.decline(key, "the worker ends before the job's timeout would pass");
     }
+
+    // Start its lease.
     let lost_after = duration_or(run.lost_after_ms, DEFAULT_LEASE_DURATION);
     if let Err(why) = shared.leases.admit(key, run.heartbeat, lost_after) {
         return shared.roster.decline(key, why.to_string());
     }
     // The lease counts from a heartbeat that the leader has just confirmed, so the agent still reaches the leader.
     *shared.answered.lock() = Instant::now();
+
     crate::failpoint!("agent::after-admit");
     if attempt.phase() != Phase::Starting {
         shared.dir.journal().waits(key);
     }
+
+    // Hand it to the executor.
     let executor = Arc::clone(&shared.executor);
     executor.files.nodes.takes_small_outputs.store(run.takes_small_outputs, Ordering::Relaxed);
-    run.bundles.into_iter().for_each(|bundle| executor.files.cache.offer(bundle));
+    for bundle in run.bundles {
+        executor.files.cache.offer(bundle);
+    }
+
     let secrets = Secrets::new(run.secrets, run.missing_secret);
     if run.memory_limit_mb > 0 {
         spec.resources.get_or_insert_default().memory_mb = run.memory_limit_mb;
@@ -96,6 +107,7 @@ fn cancel_attempt(shared: &Shared, cancel: CancelAttempt) {
     if cancel.session_id != shared.id() {
         return;
     }
+
     if shared.roster.decline_waiting(key, UNSTARTED) {
         return;
     }
@@ -104,7 +116,7 @@ fn cancel_attempt(shared: &Shared, cancel: CancelAttempt) {
             let grace = duration_or(cancel.grace_period_ms, DEFAULT_GRACE_PERIOD);
             attempt.stop(Stop::Cancel { reason: cancel.reason, grace });
         }
-        // `RunJob` may still come. The attempt is then declined again.
+        // `RunJob` may still arrive, and must then be declined too.
         None => shared.roster.decline_unseen(key, UNSTARTED),
     }
 }
@@ -113,10 +125,12 @@ fn acknowledged(shared: &Shared, ack: &Ack) {
     let Some(attempt) = AttemptKey::from_wire(ack.attempt.as_ref()).and_then(|key| shared.roster.get(key)) else {
         return;
     };
+
     attempt.log.acknowledged(ack.received, ack.durable);
     if ack.started {
         attempt.start_known();
     }
+
     if (ack.ended && attempt.has_result()) || attempt.is_done_for() {
         forget(shared, attempt.key);
     } else {
@@ -150,13 +164,15 @@ fn log_wanted(shared: &Shared, wanted: &LogWanted) {
     }
 }
 
-/// If the attempt still runs, the keeper kills it. Its remaining log lines are still delivered.
+/// Handles the cluster's release of an attempt. If it still runs, the lease keeper kills it. Its remaining log lines
+/// are still delivered.
 fn released(shared: &Shared, release: &Release) {
     let Some(key) = AttemptKey::from_wire(release.attempt.as_ref()) else { return };
     shared.leases.refuse(key);
     if shared.roster.decline_waiting(key, "released before it started") {
         return;
     }
+
     if let Some(attempt) = shared.roster.get(key) {
         tracing::info!(parent: &key.span(), reason = release.reason, "released");
         attempt.release();
@@ -166,19 +182,24 @@ fn released(shared: &Shared, release: &Release) {
     }
 }
 
-/// Ends slots that nobody uses, forgets released attempts that have nothing more to deliver, and declines those whose
-/// lease has run out while they waited for free capacity.
+/// Periodic cleanup: closes idle slots, declines attempts whose lease expired while they waited for capacity, and
+/// forgets released attempts that have nothing left to deliver.
 pub fn sweep(shared: &Shared) {
     end_slots(shared, shared.executor.slots.unused(SLOT_IDLE_TIMEOUT));
     let idle_timeout = if shared.roster.is_draining() { Duration::ZERO } else { warm::IDLE_TIMEOUT };
     end_slots(shared, shared.executor.warm.unused(idle_timeout));
+
     for key in shared.roster.waiting() {
         if shared.leases.deadline(key).is_none() {
             shared.roster.decline_waiting(key, Decline::no_room());
         }
     }
-    let done = shared.roster.all().into_iter().filter(|attempt| attempt.is_done_for());
-    done.for_each(|attempt| forget(shared, attempt.key));
+
+    for attempt in shared.roster.all() {
+        if attempt.is_done_for() {
+            forget(shared, attempt.key);
+        }
+    }
 }
 
 fn end_slots(shared: &Shared, unused: Vec<Arc<Slot>>) {

@@ -1,22 +1,22 @@
-//! Timeouts of the session that grow while answers come late. They stay far below the shortest lease: the agent must be able to
-//! leave a node that hangs and to attach to another one before its jobs are stopped.
+//! Adaptive timeouts of the session, which grow while responses are slow. They stay far below the shortest lease: the
+//! agent must be able to leave a hung node and attach to another one before its jobs are stopped.
 
 use std::time::Duration;
 
 use crate::link::Patience;
 
 const MAX_TIMEOUT: Duration = Duration::from_secs(20);
-/// No timeout grows beyond this part of the shortest lease.
+/// No timeout grows beyond the shortest lease divided by this.
 const LEASE_SHARE: u32 = 4;
-/// If a stream has worked for so long, what made the one before it late is over.
+/// The ping timeout returns to normal after a stream has worked for this long.
 const GOOD_STREAM: Duration = Duration::from_secs(60);
 
-/// What has taken at least this long lately.
+/// Lower bounds of recent latencies. Timeouts grow to twice these values.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Lateness {
-    /// A ping, which waits behind the output of jobs.
+    /// The latency of a ping, which may be queued behind the output of jobs.
     ping: Duration,
-    /// Connecting, registering or attaching.
+    /// The latency of connecting, registering or attaching.
     attach: Duration,
 }
 
@@ -29,19 +29,20 @@ impl Lateness {
         grown(usual, self.attach, lease)
     }
 
-    /// Notes how long it took to attach, or after how long the last of all nodes was given up.
+    /// Records how long attaching took or, if all nodes have failed, the timeout that the last one exceeded.
     pub fn attach_took(&mut self, time: Duration) {
         self.attach = time;
     }
 
-    /// Notes the end of a stream, and its ping timeout if it ended for want of an answer.
+    /// Records the end of a stream. `timeout` is its ping timeout if the stream timed out.
     pub fn stream_ended(&mut self, lived: Duration, timeout: Option<Duration>) {
         self.ping = timeout.unwrap_or(if lived < GOOD_STREAM { self.ping } else { Duration::ZERO });
     }
 }
 
 fn grown(usual: Duration, took: Duration, lease: Option<Duration>) -> Duration {
-    (2 * took).min(lease.map_or(MAX_TIMEOUT, |lease| MAX_TIMEOUT.min(lease / LEASE_SHARE))).max(usual)
+    let max = lease.map_or(MAX_TIMEOUT, |lease| MAX_TIMEOUT.min(lease / LEASE_SHARE));
+    (2 * took).min(max).max(usual)
 }
 
 #[cfg(test)]

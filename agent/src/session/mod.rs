@@ -3,9 +3,9 @@
 //!
 //! [`Session::run`] keeps a stream to some node. If the stream breaks, the agent opens one to the next node at once.
 //! The session continues: the agent's certificate identifies it, and each stream has a larger number than the one
-//! before. The agent obeys only the newest stream, because it reads no other. [`outbound`] sends heartbeats and
-//! everything else that the node must know. [`inbound`] acts on the messages of the node. A node with too many
-//! workers asks some to go to another one (`moving`). Only new GPUs make a process replace its session (`new_gpus`).
+//! before. The agent takes orders only from the newest stream. [`outbound`] sends heartbeats and everything else that
+//! the node must know. [`inbound`] handles the node's messages. A node with too many workers asks some to move to
+//! another node (`moving`). A process replaces its session only when new GPUs appear (`new_gpus`).
 
 pub mod inbound;
 mod lateness;
@@ -61,28 +61,26 @@ use crate::{
     store::data_dir::{DataDir, KnownCluster, discard},
 };
 
-/// The largest message that the agent takes from its node, in bytes. An answer about all attempts of a worker grows
-/// with their number.
+/// The maximum size of a message from the node, in bytes. Some messages grow with the number of the worker's attempts.
 const LARGEST_MESSAGE: usize = 64 << 20;
-/// How long a node may take to answer `Register`, and to get from the call to `Attached`. Both need a majority.
-///
-/// The first duration applies while there are other nodes to try. It is just longer than an election, because this node
-/// may be cut off, and the agent's leases run out while it waits. The second duration applies once all nodes have been
-/// tried. It is as long as a slow node may need.
-const ATTACH_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(5)];
-/// The same in a large cluster. If thousands of agents gave up on a busy node, its work for them would be lost, and they would bring
-/// the same work to the next one.
+/// The timeout for `Register`, and for `Attached` on a new stream, while there are other nodes to try. Both need a
+/// quorum. It is just longer than an election, because the node may be partitioned, and leases run out meanwhile.
+const FAST_ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The attach timeout once all nodes have been tried. It is long enough for a slow node.
+const SLOW_ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The attach timeout in a large cluster. If thousands of agents gave up on a busy node, its work for them would be
+/// wasted, and they would overload the next node.
 pub const PATIENT_ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// An agent with a shorter lease neither moves nor is patient: a node that hangs could cost it its jobs.
+/// With a shorter lease, the agent neither moves nor uses a large cluster's timeouts: a hung node could cost it its
+/// jobs.
 const MIN_PATIENT_LEASE: Duration = Duration::from_secs(60);
-/// How long `UpdateWorkerStatus` may take. A node that cannot be reached delays the end of the agent by no more than
-/// this.
+/// The timeout of `UpdateWorkerStatus`. It bounds how long an unreachable node delays the agent's exit.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest deadline that nodes accept. A longer drain timeout is announced as this one.
 const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(366 * 24 * 3_600);
 /// How long `UnregisterWorker` may take.
 const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many messages the connection takes before it has sent them.
+/// How many outgoing messages may be queued on the stream.
 const AHEAD: usize = 8;
 /// How often the agent checks its stream.
 const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -90,7 +88,7 @@ const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// yet.
 const REFUSAL_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// What the parts of a session share.
+/// The state that the tasks of a session share.
 pub struct Shared {
     /// The GPUs that the machine has now.
     pub gpus: tokio::sync::watch::Receiver<Gpus>,
@@ -100,7 +98,7 @@ pub struct Shared {
     pub leases: Leases,
     pub roster: Arc<Roster>,
     pub executor: Arc<Executor>,
-    /// What the machine uses, for heartbeats.
+    /// The machine's resource usage, for heartbeats.
     pub metrics: Metrics,
     /// The number of the newest heartbeat.
     pub sequence: AtomicU64,
@@ -109,25 +107,26 @@ pub struct Shared {
     pub allows_exec: bool,
     pub lifetime: Lifetime,
     pub start_checks: start_checks::StartChecks,
-    /// The cluster has released this worker. This is no request to end, so the provider's SIGTERM is still the first.
+    /// Notified when the cluster has released this worker. This does not count as a shutdown signal, so the provider's
+    /// SIGTERM that follows is not mistaken for a second one.
     pub dismissal: tokio::sync::Notify,
     /// Owns every task that this session spawns.
     pub tasks: TaskTracker,
 }
 
-/// Keeps the session of this process with the cluster.
+/// Maintains this process's session with the cluster.
 pub struct Session<D> {
     shared: Arc<Shared>,
     dialer: Arc<D>,
     servers: Mutex<Servers>,
     registration: Mutex<RegisterRequest>,
-    /// The GPUs when the session began.
+    /// The GPUs that the session has registered.
     gpus: Mutex<Gpus>,
     /// The connection to the current node, and the span of its log lines.
     connected: Mutex<Option<(Channel, Span)>>,
     /// When the last connection to a node ended, or when the session began.
     left: Mutex<Instant>,
-    /// What the nodes have said of their cluster.
+    /// The cluster's members and the time of its last restore, as the nodes have reported them.
     cluster: Mutex<KnownCluster>,
     lateness: Mutex<Lateness>,
 }
@@ -137,11 +136,11 @@ pub struct Session<D> {
 enum StreamEnd {
     /// The connection or the node failed.
     Broken(String),
-    /// An answer has not come in time.
+    /// The node did not respond in time.
     Late(&'static str),
     /// The node refuses this agent.
     Refused(Exit),
-    /// The agent goes to another node, and has this connection to it.
+    /// The agent is moving to another node, to which it already has this connection.
     Moved(Channel),
     /// The machine has more GPUs than the session has registered, or their model has become known.
     NewGpus,
@@ -160,13 +159,13 @@ impl From<Status> for StreamEnd {
     }
 }
 
-/// Whether this side has closed the connection, unlike a node that ends or resets it.
+/// Whether the agent's own HTTP/2 layer has dropped the connection, as opposed to the node closing or resetting it.
 fn is_dropped(status: &Status) -> bool {
     let mut causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
     causes.any(|cause| cause.to_string().contains("broken pipe") || cause.to_string().contains("timed out"))
 }
 
-/// What the session keeps from one stream to the next.
+/// The state that the session keeps from one stream to the next.
 #[derive(Default)]
 struct Progress {
     registered: bool,
@@ -177,25 +176,21 @@ struct Progress {
 impl<D: Dial> Session<D> {
     #[must_use]
     pub fn new(shared: Arc<Shared>, dialer: Arc<D>, servers: Servers, registration: RegisterRequest) -> Self {
-        let connected = Mutex::new(None);
-        let left = Mutex::new(Instant::now());
-        let cluster = Mutex::new(shared.dir.remembered());
-        let registration = Mutex::new(registration);
         let gpus = Mutex::new(shared.gpus.borrow().clone());
         Self {
-            shared,
-            gpus,
             dialer,
             servers: Mutex::new(servers),
-            registration,
-            connected,
-            left,
-            cluster,
+            registration: Mutex::new(registration),
+            gpus,
+            connected: Mutex::new(None),
+            left: Mutex::new(Instant::now()),
+            cluster: Mutex::new(shared.dir.remembered()),
+            shared,
             lateness: Mutex::default(),
         }
     }
 
-    /// Keeps a stream until the cluster refuses this agent for good.
+    /// Keeps a stream open, reconnecting as needed. Returns when the cluster has permanently refused this agent.
     pub async fn run(&self) -> Exit {
         let mut progress = Progress::default();
         let mut dialed = None;
@@ -203,61 +198,56 @@ impl<D: Dial> Session<D> {
             let Some(server) = self.servers.lock().current() else {
                 return Exit::bad_input("no server to connect to");
             };
+
             // At level `ERROR`, so that warnings name the node even if `INFO` is filtered out.
             let span = tracing::error_span!("session", worker = %self.shared.executor.settings.worker_id, %server);
             let lost = self.stream(&server, dialed.take(), &mut progress).instrument(span.clone()).await;
             if self.connected.lock().take().is_some() {
                 *self.left.lock() = Instant::now();
             }
+
             if let Some(exit) = span.in_scope(|| self.judge(&server, &lost, &mut progress)) {
                 return exit;
             }
-            if matches!(lost, StreamEnd::NewGpus) {
-                span.in_scope(|| self.replace_for_new_gpus());
-                progress = Progress::default();
-                continue;
+            match lost {
+                StreamEnd::NewGpus => {
+                    span.in_scope(|| self.replace_for_new_gpus());
+                    progress = Progress::default();
+                }
+                StreamEnd::Moved(channel) => dialed = Some(channel),
+                StreamEnd::Broken(_) | StreamEnd::Late(_) | StreamEnd::Refused(_) => {
+                    let shortest_lease = self.shared.leases.shortest();
+                    let delay = self.servers.lock().lost(shortest_lease);
+                    sleep(delay).await;
+                }
             }
-            if let StreamEnd::Moved(channel) = lost {
-                dialed = Some(channel);
-                continue;
-            }
-            let shortest = self.shared.leases.shortest();
-            let pause = self.servers.lock().lost(shortest);
-            sleep(pause).await;
         }
     }
 
-    /// Tells the cluster, if a node is connected, that this session takes no more jobs, and that jobs that still run
-    /// after `patience` are handed back. The drain ends with the session: the next session takes jobs again.
-    pub async fn announce_drain(&self, patience: Duration) {
+    /// Tells the cluster, if a node is connected, that this session accepts no more jobs, and that jobs still running
+    /// after `drain_timeout` are evicted. The drain ends with the session: the next session accepts jobs again.
+    pub async fn announce_drain(&self, drain_timeout: Duration) {
         let Some((channel, span)) = self.connected.lock().clone() else { return };
-        let deadline_ms = u64::try_from(patience.min(MAX_DRAIN_TIMEOUT).as_millis()).unwrap_or(u64::MAX).max(1);
+
+        let deadline_ms = u64::try_from(drain_timeout.min(MAX_DRAIN_TIMEOUT).as_millis()).unwrap_or(u64::MAX).max(1);
         let drain = DrainWorker { request_id: uuid::Uuid::now_v7().to_string(), deadline_ms, requeue: false };
         let session_id = self.shared.id();
         let wish = Some(Wish::Drain(drain));
         let request = UpdateWorkerStatusRequest { session_id, wish, ..Default::default() };
-        match timeout(
-            self.farewell(ANNOUNCE_TIMEOUT),
-            rpc::unary(channel, rpc::UPDATE_WORKER_STATUS, request.encode_to_vec()),
-        )
-        .await
-        {
+        let call = rpc::unary(channel, rpc::UPDATE_WORKER_STATUS, request.encode_to_vec());
+        match timeout(self.farewell(ANNOUNCE_TIMEOUT), call).await {
             Ok(Ok(_)) => tracing::info!(parent: &span, "announced the drain to the cluster"),
             Ok(Err(status)) => tracing::warn!(parent: &span, %status, "could not announce the drain"),
             Err(_) => tracing::warn!(parent: &span, "timed out announcing the drain"),
         }
     }
 
-    /// Ends the session for good and tells the cluster, if a node is connected.
+    /// Tells the cluster that the session is over, if a node is connected.
     pub async fn unregister(&self) {
         let Some((channel, span)) = self.connected.lock().take() else { return };
         let request = UnregisterWorkerRequest { session_id: self.shared.id(), ..Default::default() };
-        match timeout(
-            self.farewell(UNREGISTER_TIMEOUT),
-            rpc::unary(channel, rpc::UNREGISTER_WORKER, request.encode_to_vec()),
-        )
-        .await
-        {
+        let call = rpc::unary(channel, rpc::UNREGISTER_WORKER, request.encode_to_vec());
+        match timeout(self.farewell(UNREGISTER_TIMEOUT), call).await {
             Ok(Ok(_)) => tracing::info!(parent: &span, "unregistered"),
             Ok(Err(status)) => tracing::warn!(parent: &span, %status, "could not unregister"),
             Err(_) => tracing::warn!(parent: &span, "timed out unregistering"),
@@ -268,39 +258,37 @@ impl<D: Dial> Session<D> {
         self.lateness.lock().attach_timeout(usual, None)
     }
 
+    /// Logs why a stream has ended. Returns an error if the agent must exit.
     fn judge(&self, server: &str, lost: &StreamEnd, progress: &mut Progress) -> Option<Exit> {
         match lost {
-            StreamEnd::Broken(why) => {
-                tracing::info!(why, "not connected to this node");
-                None
-            }
-            StreamEnd::Late(why) => {
-                tracing::info!(why, "not connected to this node");
-                None
-            }
-            StreamEnd::Moved(_) => {
-                tracing::info!("moving the stream, as the node has asked");
-                None
-            }
-            StreamEnd::NewGpus => None,
-            StreamEnd::Refused(exit) => {
-                tracing::warn!(why = exit.message, "this node refuses the agent");
-                let since = *progress.refused_since.get_or_insert_with(Instant::now);
-                // Without a session no lease is extended. So running jobs end soon, and the agent waits for that.
-                let runs = self.runs_jobs();
-                let again = match exit.code {
-                    NOT_ALLOWED => "; to enrol this machine again, start the agent with a new --token",
-                    _ => "",
-                };
-                let message = format!("refused by {server}: {}{again}", exit.message);
-                (!runs && since.elapsed() >= REFUSAL_GRACE_PERIOD).then_some(Exit { code: exit.code, message })
-            }
+            StreamEnd::Broken(reason) => tracing::info!(why = reason, "not connected to this node"),
+            StreamEnd::Late(reason) => tracing::info!(why = reason, "not connected to this node"),
+            StreamEnd::Moved(_) => tracing::info!("moving the stream, as the node has asked"),
+            StreamEnd::NewGpus => {}
+            StreamEnd::Refused(refusal) => return self.handle_refusal(server, refusal, progress),
         }
+        None
+    }
+
+    fn handle_refusal(&self, server: &str, refusal: &Exit, progress: &mut Progress) -> Option<Exit> {
+        tracing::warn!(why = refusal.message, "this node refuses the agent");
+        let since = *progress.refused_since.get_or_insert_with(Instant::now);
+
+        // Wait for running jobs. They stop soon, because no lease is extended without a session.
+        if self.runs_jobs() || since.elapsed() < REFUSAL_GRACE_PERIOD {
+            return None;
+        }
+
+        let hint = match refusal.code {
+            NOT_ALLOWED => "; to enrol this machine again, start the agent with a new --token",
+            _ => "",
+        };
+        Some(Exit { code: refusal.code, message: format!("refused by {server}: {}{hint}", refusal.message) })
     }
 
     /// Opens a stream and serves it until it is lost.
     async fn stream(&self, server: &str, dialed: Option<Channel>, progress: &mut Progress) -> StreamEnd {
-        let patience = self.link_patience();
+        let timeouts = self.link_patience();
         let begun = Instant::now();
         let dialed = match dialed {
             Some(channel) => Ok(channel),
@@ -309,44 +297,50 @@ impl<D: Dial> Session<D> {
         let channel = match dialed {
             Ok(channel) => channel,
             Err(error) => {
-                self.note_if_late(begun, patience.connect);
+                self.note_if_late(begun, timeouts.connect);
                 return StreamEnd::Broken(error.to_string());
             }
         };
         *self.connected.lock() = Some((channel.clone(), Span::current()));
+
         if !progress.registered {
             if let Err(lost) = self.register(channel.clone()).await {
                 return lost;
             }
             progress.registered = true;
         }
+
         progress.stream += 1;
         let (messages, incoming) = match self.in_time(self.attach(channel, progress.stream)).await {
             Some(Ok(attached)) => attached,
             Some(Err(lost)) => return lost,
             None => return StreamEnd::Late("the node did not attach in time"),
         };
+
         let end = self.serve(server, messages, incoming, progress).await;
-        self.lateness.lock().stream_ended(begun.elapsed(), matches!(end, StreamEnd::Late(_)).then_some(patience.ping));
+        let exceeded_timeout = matches!(end, StreamEnd::Late(_)).then_some(timeouts.ping);
+        self.lateness.lock().stream_ended(begun.elapsed(), exceeded_timeout);
         end
     }
 
-    /// Waits for an answer that needs a majority.
+    /// Awaits a call that needs a quorum, and records its latency. Returns `None` on a timeout.
     async fn in_time<T, E>(&self, call: impl Future<Output = Result<T, E>>) -> Option<Result<T, E>> {
-        let patience = self.patience();
+        let limit = self.attach_timeout();
         let begun = Instant::now();
-        let answer = timeout(patience, call).await.ok();
+        let answer = timeout(limit, call).await.ok();
+
         match answer {
             Some(Ok(_)) => self.lateness.lock().attach_took(begun.elapsed()),
-            _ => self.note_if_late(begun, patience),
+            _ => self.note_if_late(begun, limit),
         }
         answer
     }
 
-    /// One late node may hang or be cut off. If the last one is late too, the cluster or the way to it is slow.
-    fn note_if_late(&self, begun: Instant, patience: Duration) {
-        if begun.elapsed() >= patience && !self.servers.lock().has_untried() {
-            self.lateness.lock().attach_took(patience);
+    /// Lengthens the timeouts if the last untried node has timed out. A single timeout may mean that one node is hung
+    /// or partitioned, but if all nodes fail, the cluster or the network is slow.
+    fn note_if_late(&self, begun: Instant, limit: Duration) {
+        if begun.elapsed() >= limit && !self.servers.lock().has_untried() {
+            self.lateness.lock().attach_took(limit);
         }
     }
 
@@ -368,9 +362,15 @@ impl<D: Dial> Session<D> {
         self.has_time() && self.servers.lock().is_large()
     }
 
-    fn patience(&self) -> Duration {
-        let usual = ATTACH_TIMEOUTS[usize::from(!self.servers.lock().has_untried())];
-        let usual = if self.is_patient() { PATIENT_ATTACH_TIMEOUT } else { usual };
+    fn attach_timeout(&self) -> Duration {
+        let usual = if self.is_patient() {
+            PATIENT_ATTACH_TIMEOUT
+        } else if self.servers.lock().has_untried() {
+            FAST_ATTACH_TIMEOUT
+        } else {
+            SLOW_ATTACH_TIMEOUT
+        };
+
         let lease = self.shared.leases.shortest();
         self.lateness.lock().attach_timeout(usual, lease)
     }
@@ -378,7 +378,7 @@ impl<D: Dial> Session<D> {
     fn registration(&self) -> RegisterRequest {
         let mut registration = self.registration.lock().clone();
         if self.shared.lifetime != Lifetime::UNLIMITED {
-            // The cluster counts from the registration, so each try says what is left.
+            // The cluster counts the lifetime from the registration, so recompute it for each try.
             registration.labels.insert(lifetime::LABEL.to_owned(), self.shared.lifetime.left().as_secs().to_string());
         }
         self.gpus.lock().label(&mut registration.labels);
@@ -387,25 +387,23 @@ impl<D: Dial> Session<D> {
 
     async fn register(&self, channel: Channel) -> Result<(), StreamEnd> {
         crate::failpoint!("agent::before-register");
-        match self.in_time(rpc::unary(channel, rpc::REGISTER, self.registration().encode_to_vec())).await {
-            Some(Ok(_)) => {
-                // From now on, no agent process has to report the attempts that an earlier one has declined.
-                let dir = Arc::clone(&self.shared.dir);
-                let declined = self.shared.roster.declined();
-                self.shared.tasks.spawn_blocking(move || {
-                    match dir.reserve().retry_when_full(|| dir.journal().registered()) {
-                        Ok(()) => declined.into_iter().for_each(|key| {
-                            dir.journal().forget(key);
-                            discard(&dir.of(key).record);
-                        }),
-                        Err(error) => tracing::warn!(%error, "cannot start a new journal yet"),
-                    }
-                });
-                Ok(())
+        let call = rpc::unary(channel, rpc::REGISTER, self.registration().encode_to_vec());
+        self.in_time(call).await.ok_or(StreamEnd::Late("no answer to Register in time"))??;
+
+        // The cluster now knows which attempts an earlier agent process has declined, so their records can go.
+        let dir = Arc::clone(&self.shared.dir);
+        let declined = self.shared.roster.declined();
+        self.shared.tasks.spawn_blocking(move || {
+            if let Err(error) = dir.reserve().retry_when_full(|| dir.journal().registered()) {
+                tracing::warn!(%error, "cannot start a new journal yet");
+                return;
             }
-            Some(Err(status)) => Err(status.into()),
-            None => Err(StreamEnd::Late("no answer to Register in time")),
-        }
+            for key in declined {
+                dir.journal().forget(key);
+                discard(&dir.of(key).record);
+            }
+        });
+        Ok(())
     }
 
     async fn attach(
@@ -416,11 +414,13 @@ impl<D: Dial> Session<D> {
         let attempts = self.shared.roster.attach();
         let registration = RegisterRequest { adopted: Vec::new(), dead: Vec::new(), ..self.registration() };
         let attach = Attach { session_id: self.shared.id(), stream, attempts, registration: Some(registration) };
+
         let (messages, outgoing) = mpsc::channel(AHEAD);
         let first = WorkerMessage { kind: Some(Kind::Attach(attach)) };
         messages
             .try_send(first)
             .map_err(|_| StreamEnd::Broken("cannot send a message on the new stream".to_owned()))?;
+
         let mut client = WorkerAgentServiceClient::new(channel).max_decoding_message_size(LARGEST_MESSAGE);
         let mut incoming = client.worker_stream(ReceiverStream::new(outgoing)).await?.into_inner();
         self.attached(&mut incoming).await?;
@@ -440,12 +440,14 @@ impl<D: Dial> Session<D> {
         self.shared.executor.files.nodes.follow(self.servers.lock().clone());
         *self.shared.answered.lock() = Instant::now();
         self.shared.roster.heartbeat(Heartbeat::Asked);
+
         let pump = outbound::pump(Arc::clone(&self.shared), messages.clone());
         tokio::pin!(pump);
         let mut look = interval(STREAM_CHECK_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut jumps = Jumps::new();
         let mut moving: BoxFuture<'_, Channel> = Box::pin(pending());
+
         loop {
             tokio::select! {
                 message = incoming.message() => match message {
@@ -468,29 +470,34 @@ impl<D: Dial> Session<D> {
                     self.leave(server.to_owned(), messages, incoming);
                     return StreamEnd::Moved(channel);
                 }
+                // Sending has failed. The receiving half may have a more precise error.
                 () = &mut pump => return match incoming.message().now_or_never() {
                     Some(Err(status)) => status.into(),
                     _ => StreamEnd::Broken("cannot send messages on this connection any more".to_owned()),
                 },
-                _ = look.tick() => {
-                    inbound::sweep(&self.shared);
-                    if jumps.has_jumped() {
-                        // Leases may have run out while the machine stood still. The leader refuses these attempts, and
-                        // the refusal ends them.
-                        self.shared.roster.heartbeat(Heartbeat::Asked);
-                    }
-                    if self.has_new_gpus() {
-                        return StreamEnd::NewGpus;
-                    }
-                    if self.is_cut_off() {
-                        return StreamEnd::Late("the leader does not answer heartbeats through this node");
-                    }
-                }
+                _ = look.tick() => if let Some(end) = self.check_stream(&mut jumps) {
+                    return end;
+                },
             }
         }
     }
 
-    /// Waits for `Attached`. Messages that come earlier are obeyed too.
+    /// Runs the periodic checks of an open stream. Returns the reason if the stream should be closed.
+    fn check_stream(&self, jumps: &mut Jumps) -> Option<StreamEnd> {
+        inbound::sweep(&self.shared);
+
+        // Leases may have expired while the machine was paused. The leader's answer to a heartbeat stops such attempts.
+        if jumps.has_jumped() {
+            self.shared.roster.heartbeat(Heartbeat::Asked);
+        }
+
+        if self.has_new_gpus() {
+            return Some(StreamEnd::NewGpus);
+        }
+        self.is_cut_off().then_some(StreamEnd::Late("the leader does not answer heartbeats through this node"))
+    }
+
+    /// Handles messages until `Attached` has arrived.
     async fn attached(&self, incoming: &mut Streaming<NodeMessage>) -> Result<(), StreamEnd> {
         loop {
             let Some(message) = incoming.message().await? else {
@@ -517,41 +524,41 @@ impl<D: Dial> Session<D> {
         }
     }
 
-    /// Refuses a node whose cluster was restored from a backup since, and goes on elsewhere. It would order what is done there.
+    /// Rejects a node that is left over from before the cluster was restored from a backup on other nodes. It would
+    /// start jobs that the restored cluster also runs.
     fn check_cluster(&self, message: &NodeMessage) -> Result<(), StreamEnd> {
-        match &message.kind {
-            Some(node_message::Kind::Attached(attached))
-                if attached.recovered_at_ms < self.cluster.lock().recovered_at_ms =>
-            {
-                Err(StreamEnd::Broken(
-                    "this node is outdated: its cluster was restored from a backup on other nodes".to_owned(),
-                ))
-            }
-            _ => Ok(()),
+        let Some(node_message::Kind::Attached(attached)) = &message.kind else { return Ok(()) };
+        if attached.recovered_at_ms < self.cluster.lock().recovered_at_ms {
+            let reason = "this node is outdated: its cluster was restored from a backup on other nodes";
+            return Err(StreamEnd::Broken(reason.to_owned()));
         }
+        Ok(())
     }
 
-    /// Remembers the cluster, for this process and for the next one.
+    /// Updates the known nodes, and saves them for the next agent process.
     fn learn(&self, Attached { peers, recovered_at_ms, next, removed_cas, .. }: Attached) {
         self.dialer.distrust(removed_cas);
         if peers.is_empty() {
             return;
         }
+
         let changed = {
             let mut servers = self.servers.lock();
             servers.go_on_at(next);
             servers.learn(&peers)
         };
-        let now = KnownCluster { peers, recovered_at_ms };
+
+        let reported = KnownCluster { peers, recovered_at_ms };
         let mut cluster = self.cluster.lock();
         if !changed && cluster.recovered_at_ms == recovered_at_ms {
             return;
         }
-        cluster.clone_from(&now);
+        cluster.clone_from(&reported);
         drop(cluster);
+
         let dir = Arc::clone(&self.shared.dir);
         self.shared.tasks.spawn_blocking(move || {
-            if let Err(error) = dir.remember(&now) {
+            if let Err(error) = dir.remember(&reported) {
                 tracing::warn!(%error, "cannot save the node addresses");
             }
         });
@@ -563,28 +570,29 @@ impl<D: Dial> Session<D> {
         let Some(shortest) = self.shared.leases.shortest() else { return false };
         let ping = self.link_patience().ping;
         let servers = self.servers.lock();
+
         // If a large cluster is merely slow, thousands of new connections would make it slower.
         let longest = Duration::from_secs(if servers.is_large() { 30 } else { 12 }).max(3 * ping);
-        let patience = (shortest / 2).clamp(Duration::from_secs(2), longest);
-        servers.has_choice() && self.shared.answered.lock().elapsed() > patience
+        let max_silence = (shortest / 2).clamp(Duration::from_secs(2), longest);
+        servers.has_choice() && self.shared.answered.lock().elapsed() > max_silence
     }
 
-    /// Waits until the agent has had neither a job nor a connection to a node for `patience`; `None`: for ever. A provider's
-    /// machine that has lost its cluster must not cost money for ever.
+    /// Returns once the agent has had neither a job nor a connection to a node for `idle_timeout`; never if that is
+    /// `None`. A provisioned machine that has lost its cluster must not cost money forever.
     ///
-    /// A result that no node has acknowledged is of use until the leader gives up the attempt. The agent waits for
-    /// that, too.
-    pub async fn abandoned(&self, patience: Option<Duration>) -> Exit {
-        let Some(patience) = patience else { return pending().await };
+    /// The agent also waits out its longest lease, because the leader accepts an unacknowledged result until then.
+    pub async fn abandoned(&self, idle_timeout: Option<Duration>) -> Exit {
+        let Some(idle_timeout) = idle_timeout else { return pending().await };
         let mut had_job = Instant::now();
         loop {
             sleep(STREAM_CHECK_INTERVAL).await;
             if self.runs_jobs() {
                 had_job = Instant::now();
             }
+
             let without_node = self.without_node();
             let alone = had_job.elapsed().min(without_node);
-            if alone >= patience && without_node >= self.shared.leases.longest().unwrap_or_default() {
+            if alone >= idle_timeout && without_node >= self.shared.leases.longest().unwrap_or_default() {
                 let minutes = alone.as_secs() / 60;
                 return Exit::unreachable(format!("no job and no node for {minutes} minutes: the cluster is lost"));
             }

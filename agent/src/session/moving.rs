@@ -1,8 +1,8 @@
 //! Moves the session to another node if its gateway has too many workers.
 //!
-//! The agent connects to the new node while it serves the old stream, so it loses nothing if it cannot reach that node. The old
-//! stream stays open until the new one has replaced it, so the cluster never sees the worker disconnected. Terminals and
-//! transfers of files have connections of their own, and stay where they are.
+//! The agent connects to the new node while it serves the old stream, so it loses nothing if it cannot reach that node.
+//! The old stream stays open until the new one has replaced it, so the cluster never sees the worker disconnected.
+//! Terminals and transfers of files have connections of their own, and stay where they are.
 
 use std::{future::pending, sync::Arc};
 
@@ -15,7 +15,8 @@ use super::{PATIENT_ATTACH_TIMEOUT, Session};
 use crate::link::Dial;
 
 impl<D: Dial> Session<D> {
-    /// Connects to the first of these nodes that answers, and makes it the current one. Never returns if the agent stays.
+    /// Connects to the first of these nodes that answers, and makes it the current one. Never returns if the agent
+    /// stays.
     pub(super) async fn move_to(&self, addresses: Vec<String>) -> Channel {
         for address in addresses {
             match self.dial(&address).await {
@@ -31,7 +32,8 @@ impl<D: Dial> Session<D> {
         !self.shared.roster.is_draining() && self.has_time()
     }
 
-    /// Keeps the stream to `server` open until that node ends it. The new node repeats all orders, except those for terminals.
+    /// Keeps the old stream to `server` open until that node closes it. Only requests for terminals are still handled,
+    /// because the new node repeats all other orders.
     pub(super) fn leave(
         &self,
         server: String,
@@ -40,6 +42,7 @@ impl<D: Dial> Session<D> {
     ) {
         let dialer = Arc::clone(&self.dialer);
         let shared = Arc::clone(&self.shared);
+
         let reading = async move {
             let _open = open;
             while let Ok(Some(message)) = incoming.message().await {

@@ -1,7 +1,8 @@
 //! Announces GPUs that have appeared since the registration, and a model that has become known.
 //!
-//! A session's capacity and labels are fixed, so the agent opens a new session that adopts all attempts of the old one. To the nodes this
-//! is a restart of the agent. The attempts do not notice: their processes, leases and logs stay as they are.
+//! A session's capacity and labels are fixed, so the agent opens a new session that adopts all attempts of the old one.
+//! To the nodes this is a restart of the agent. The attempts do not notice: their processes, leases and logs stay as
+//! they are.
 
 use hodei_proto::v1::RegisterRequest;
 
@@ -9,22 +10,27 @@ use super::Session;
 use crate::link::Dial;
 
 impl<D: Dial> Session<D> {
-    /// A draining agent keeps its session, because the cluster's drain would end with it.
+    /// Whether the session must be replaced. A draining agent keeps its session, because a new one would cancel the
+    /// drain.
     pub(super) fn has_new_gpus(&self) -> bool {
         let roster = &self.shared.roster;
         let gpus = self.shared.gpus.borrow();
-        (gpus.ids.len() > roster.gpu_count() || gpus.model != self.gpus.lock().model) && !roster.is_draining()
+        let has_changed = gpus.ids.len() > roster.gpu_count() || gpus.model != self.gpus.lock().model;
+        has_changed && !roster.is_draining()
     }
 
-    /// Prepares the registration of the next session. No stream may be served, so that the list of attempts is complete.
+    /// Prepares the registration of the next session. Call this only between streams, so that no attempt arrives
+    /// meanwhile.
     pub(super) fn replace_for_new_gpus(&self) {
         let roster = &self.shared.roster;
         let gpus = self.shared.gpus.borrow().clone();
         tracing::info!(gpus = gpus.ids.len(), "GPUs have appeared; registering again");
+
         let mut registration = self.registration.lock();
         registration.capacity.get_or_insert_default().gpu = u32::try_from(gpus.ids.len()).expect("a bounded number");
         roster.set_gpus(gpus.ids.clone());
         *self.gpus.lock() = gpus;
+
         let previous = self.shared.dir.journal().replace_session();
         *registration = RegisterRequest {
             session_id: self.shared.id(),

@@ -1,5 +1,5 @@
-//! Sends messages to the node. A message is chosen only when the connection has room for it. Heartbeats come first,
-//! then what the attempts have to send, in turn.
+//! Sends messages to the node. A message is chosen only when the connection can accept it. Heartbeats have priority,
+//! and the attempts' messages follow in round-robin order.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,17 +21,17 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// While attempts wait for free capacity, messages wait this long for others, so that many short jobs share few
 /// packets.
 const COALESCE_DELAY: Duration = Duration::from_millis(5);
-/// The pause before a spool that could not be read is read again.
+/// The delay before a failed read of a spool is retried.
 const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 const LONG_BATCH_BYTES: usize = 64 << 10;
 
-/// The time between two heartbeats if nothing happens, by the shortest `lost_after` of the agent's attempts.
+/// The heartbeat interval, given the shortest lease duration of the agent's attempts.
 #[must_use]
 pub fn heartbeat_interval(shortest: Option<Duration>) -> Duration {
     shortest.map_or(HEARTBEAT_INTERVAL, |shortest| (shortest / 6).min(HEARTBEAT_INTERVAL))
 }
 
-/// Sends messages until the stream takes no more.
+/// Sends messages until the stream closes.
 pub async fn pump(shared: Arc<Shared>, messages: mpsc::Sender<WorkerMessage>) {
     let mut last = None;
     shared.leases.new_stream();
@@ -39,8 +39,10 @@ pub async fn pump(shared: Arc<Shared>, messages: mpsc::Sender<WorkerMessage>) {
         let message = next(&shared, &mut last).await;
         let is_long = matches!(&message.kind, Some(Kind::LogBatch(batch)) if batch.data.len() > LONG_BATCH_BYTES);
         room.send(message);
+
         if is_long {
-            // On a slow network, the next heartbeat must not wait behind many of these.
+            // Let the queue drain, so that on a slow network the next heartbeat does not wait behind many large
+            // batches.
             let _ = messages.reserve_many(messages.max_capacity() - 1).await;
         }
     }
@@ -53,6 +55,7 @@ async fn next(shared: &Arc<Shared>, last: &mut Option<Instant>) -> WorkerMessage
             *last = Some(Instant::now());
             return heartbeat(shared);
         }
+
         match shared.roster.next() {
             Outgoing::Message(message) => return message,
             Outgoing::Read(attempt, wanted) => read_back(shared, attempt, wanted),
@@ -74,12 +77,13 @@ fn heartbeat_at(shared: &Shared, last: Option<Instant>) -> Instant {
     shared.roster.heartbeat_at().map_or(regular, |at| at.min(regular))
 }
 
-/// Notes the send time before the message leaves, so that a deadline that counts from it is never too late.
+/// Builds a heartbeat. Its time is recorded before it is sent, so that a lease deadline based on it is never too late.
 fn heartbeat(shared: &Shared) -> WorkerMessage {
     crate::failpoint!("agent::before-heartbeat");
     let sequence = shared.next_sequence();
     let attempts = shared.roster.take_heartbeat();
     let stats = shared.metrics.current();
+
     let mut heartbeat = WorkerHeartbeat {
         session_id: shared.id(),
         sequence,
@@ -92,6 +96,7 @@ fn heartbeat(shared: &Shared) -> WorkerMessage {
         progress: shared.roster.progress(),
         checked: shared.start_checks.take_answers(),
     };
+
     shared.leases.sign_off(&mut heartbeat, &attempts);
     WorkerMessage { kind: Some(Kind::Heartbeat(heartbeat)) }
 }
@@ -105,7 +110,8 @@ fn read_back(shared: &Arc<Shared>, attempt: Arc<Attempt>, wanted: SpoolRange) {
             match spawn_blocking(move || again.read()).await {
                 Ok(Ok(batches)) => break attempt.log.replayed(from, batches),
                 Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => {
-                    // The spool file was given up in the meantime, or the attempt is forgotten.
+                    // The spool file was deleted meanwhile, because the spool grew too large or the attempt was
+                    // forgotten.
                     break attempt.log.replayed(from, Vec::new());
                 }
                 Ok(Err(error)) => tracing::error!(parent: &attempt.key.span(), %error, "cannot read a spool"),
@@ -113,6 +119,7 @@ fn read_back(shared: &Arc<Shared>, attempt: Arc<Attempt>, wanted: SpoolRange) {
             }
             sleep(DISK_RETRY_DELAY).await;
         }
+
         roster.ready(&attempt);
     });
 }

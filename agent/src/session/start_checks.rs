@@ -1,4 +1,4 @@
-//! Answers whether this machine could start a job that another worker has declined. The answers leave with a heartbeat.
+//! Checks whether this machine could start a job that another worker has declined. Heartbeats carry the answers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::{
     store::intent::Needs,
 };
 
-/// A check hangs as long as its file system does. The leader repeats a question that is dropped.
+/// Limits concurrent checks, because each can hang on a file system. Excess requests are dropped; the leader retries.
 const MAX_RUNNING: usize = 32;
 const MAX_ANSWERS: usize = 256;
 
@@ -41,16 +41,19 @@ pub(super) fn check(shared: &Arc<Shared>, CheckStart { key, round, job }: CheckS
     let requested = Needs::of(spec.resources.as_ref());
     let secrets = Secrets::new(secrets, missing_secret);
     let job = Job { spec, requested, owner, secrets, cannot_start, lost_after: Duration::ZERO };
+
     let Ok(turn) = Arc::clone(&shared.start_checks.running).try_acquire_owned() else { return };
     let shared = Arc::clone(shared);
     drop(spawn_blocking(move || {
         let can_start = shared.executor.can_start(job);
         drop(turn);
+
         let mut answers = shared.start_checks.answers.lock();
         if answers.len() < MAX_ANSWERS {
             answers.push(StartChecked { key, round, can_start });
         }
         drop(answers);
+
         shared.roster.heartbeat(Heartbeat::Asked);
     }));
 }

@@ -2,7 +2,7 @@
 //!
 //! | name | content |
 //! | --- | --- |
-//! | `bin/srun`, `bin/squeue`, … | links to the running program of the member, which stays if the agent is upgraded |
+//! | `bin/srun`, `bin/squeue`, … | symlinks to the member's running binary, which survives an upgrade of the agent |
 //! | `socket` | where the member listens for these commands |
 //! | `slurm_script` | the script |
 //! | `bash-env` | what bash reads before the script |
@@ -28,7 +28,7 @@ use std::{
 use hodei_slurm::batch::{DIRECTORY_VARIABLE, REFUSED_FILE};
 use nix::libc;
 
-/// All of Slurm's commands for users, so that none reaches a real Slurm that the worker may have.
+/// All of Slurm's user commands. Each is shadowed, so that a script never reaches a real Slurm on the worker.
 pub const COMMANDS: [&str; 20] = [
     "sacct", "sacctmgr", "salloc", "sattach", "sbatch", "sbcast", "scancel", "scontrol", "scrontab", "sdiag", "seff",
     "sgather", "sinfo", "sprio", "squeue", "sreport", "srun", "sshare", "sstat", "strigger",
@@ -39,17 +39,21 @@ pub const NAME: &str = ".slurm";
 pub struct Directory(pub PathBuf);
 
 impl Directory {
-    /// Creates it beside the script, and moves the script into it.
+    /// Creates the directory beside the script, and moves the script into it.
     pub fn create(script: &Path) -> io::Result<Self> {
         let this = Self(script.with_file_name(NAME));
         DirBuilder::new().recursive(true).mode(0o700).create(this.bin())?;
         fs::rename(script, this.script())?;
+
         let program = format!("/proc/{}/exe", std::process::id());
-        COMMANDS.iter().try_for_each(|name| symlink(&program, this.bin().join(name)))?;
+        for name in COMMANDS {
+            symlink(&program, this.bin().join(name))?;
+        }
         Ok(this)
     }
 
-    /// The directory of the link by which this command was started. A script may have removed all variables.
+    /// Finds the directory from the symlink through which this command was started. The environment variable is only a
+    /// fallback, because a script may have cleared its environment.
     pub fn of_this_command() -> Option<Self> {
         let by_link = started_as().and_then(|link| Some(link.parent()?.parent()?.to_owned()));
         let by_link = by_link.filter(|directory| directory.ends_with(NAME));
@@ -64,23 +68,23 @@ impl Directory {
         self.0.join("slurm_script")
     }
 
-    /// Calls `open` with a path of the socket that is short enough for an address.
+    /// Calls `open` with a path of the socket that fits the length limit of socket addresses.
     pub fn with_socket<T>(&self, open: impl FnOnce(String) -> io::Result<T>) -> io::Result<T> {
         let directory = File::open(&self.0)?;
         open(format!("/proc/self/fd/{}/socket", directory.as_raw_fd()))
     }
 
-    /// A value of PATH that finds these commands first.
+    /// Prepends the directory of the commands to a value of PATH.
     pub fn first_in(&self, path: &OsStr) -> OsString {
         [self.bin().as_os_str(), path].join(OsStr::new(":"))
     }
 
-    /// A value of PATH that does not find them.
+    /// Removes the directory of the commands from a value of PATH.
     pub fn removed_from(&self, path: &OsStr) -> OsString {
         env::join_paths(env::split_paths(path).filter(|entry| *entry != self.bin())).unwrap_or_default()
     }
 
-    /// Makes the job fail at its end.
+    /// Records that a command has refused an action, which fails the job when the script exits.
     pub fn note_refusal(&self, message: &str) -> io::Result<()> {
         writeln!(File::options().create(true).append(true).open(self.0.join(REFUSED_FILE))?, "{message}")
     }

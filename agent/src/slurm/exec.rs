@@ -1,5 +1,5 @@
-//! Starts the script and the tasks. Each leads a session, so the watchdog's SIGTERM reaches only the member, which passes it on once.
-//! Many programs give up their checkpoint at a second one.
+//! Starts the script and the tasks. Each leads a session, so the watchdog's SIGTERM reaches only the member, which
+//! passes it on once. Many programs give up their checkpoint at a second one.
 
 use std::{
     env,
@@ -27,7 +27,7 @@ use tokio::{
 use super::protocol::Inherited;
 use crate::process::{sessions, spawn::die_with_parent};
 
-/// The command that starts this binary as the process that becomes a program: `batch-exec INHERITED PROGRAM ARGUMENT…`.
+/// The subcommand that applies inherited limits and executes a program: `batch-exec INHERITED PROGRAM ARGUMENT…`.
 pub const COMMAND: &str = "batch-exec";
 /// The limits that Slurm passes on from `srun` to its tasks.
 const LIMITS: [Resource; 9] = [
@@ -44,6 +44,7 @@ const LIMITS: [Resource; 9] = [
 
 impl Inherited {
     pub fn of_this_process() -> Self {
+        // The umask can only be read by setting it.
         let mask = umask(Mode::S_IRWXG | Mode::S_IRWXO);
         umask(mask);
         let limits = LIMITS.map(|limit| getrlimit(limit).map_or(u64::MAX, |(soft, _)| soft));
@@ -60,7 +61,7 @@ impl Inherited {
     }
 }
 
-/// The command for a program, which dies with this process. It has no variables yet.
+/// Builds the command for a program that dies with this process. Its environment starts empty.
 pub fn command(inherited: &Inherited, words: impl IntoIterator<Item: AsRef<OsStr>>) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg(COMMAND).arg(serde_json::to_string(inherited).expect("numbers can be encoded"));
@@ -73,13 +74,14 @@ pub fn find(name: &OsStr) -> PathBuf {
     if name.as_encoded_bytes().contains(&b'/') {
         return name.into();
     }
+
     let path = env::var_os("PATH").unwrap_or_default();
     let mut candidates = env::split_paths(&path).map(|directory| directory.join(name));
     let found = candidates.find(|file| file.is_file() && access(file, AccessFlags::X_OK).is_ok());
     Path::new(".").join(found.as_deref().unwrap_or(name.as_ref()))
 }
 
-/// Becomes the program. As in Slurm, the exit code of a failure is the number of its error.
+/// Executes the program. If that fails, the exit code is the errno, as in Slurm.
 pub fn main(words: &[OsString]) -> ExitCode {
     let [inherited, name, arguments @ ..] = words else { return ExitCode::FAILURE };
     let become_program = || -> io::Result<()> {
@@ -89,12 +91,13 @@ pub fn main(words: &[OsString]) -> ExitCode {
         let mut command = process::Command::new(find(name));
         Err(command.arg0(name).args(arguments).env("SLURM_TASK_PID", process::id().to_string()).exec())
     };
+
     let Err(error) = become_program() else { return ExitCode::FAILURE };
     eprintln!("hodei: cannot execute {}: {error}", name.display());
     ExitCode::from(error.raw_os_error().and_then(|number| u8::try_from(number).ok()).unwrap_or(1))
 }
 
-/// The script or a task. It is not reaped before this value is dropped, so no other session gets its number.
+/// The session leader of the script or of a task. It is not reaped while this value exists, so its pid is not reused.
 pub struct Leader {
     pid: Pid,
     pub child: Child,
@@ -138,7 +141,7 @@ impl Leader {
     }
 }
 
-/// Wakes after a child has ended.
+/// A stream of SIGCHLD signals.
 pub fn child_exits() -> io::Result<tokio::signal::unix::Signal> {
     signal(SignalKind::child())
 }

@@ -2,35 +2,37 @@
 
 use memchr::memrchr;
 
-/// A progress bar goes out when so many bytes of it wait, as in Slurm.
+/// Output with carriage returns, such as a progress bar, is flushed once this many bytes are buffered, as in Slurm.
 const PROGRESS_BYTES: usize = 1 << 10;
-/// Other data without newlines goes out in pieces of this size.
+/// Any other output without newlines is flushed at this size.
 const MAX_LINE: usize = 16 << 20;
 
 pub struct Lines {
-    /// What precedes each line; may be empty.
+    /// The prefix of each line; may be empty.
     label: String,
     is_unbuffered: bool,
     held: Vec<u8>,
 }
 
 impl Lines {
-    /// With `has_labels`, each line begins with the number of its task, of `tasks` in all.
+    /// With `has_labels`, each line is prefixed with the task's number, padded to fit `tasks` tasks.
     pub fn new(task: u64, tasks: u64, has_labels: bool, is_unbuffered: bool) -> Self {
         let width = tasks.saturating_sub(1).to_string().len();
         let label = if has_labels { format!("{task:width$}: ") } else { String::new() };
         Self { label, is_unbuffered: is_unbuffered && !has_labels, held: Vec::new() }
     }
 
-    /// Returns what can be written now. Empty `data` is the end of the stream.
+    /// Buffers `data`, and returns the bytes that can be written now. Empty `data` marks the end of the stream.
     pub fn push(&mut self, data: &[u8]) -> Vec<u8> {
         let before = self.held.len();
         self.held.extend_from_slice(data);
+
         let is_all = data.is_empty() || self.is_unbuffered || self.held.len() >= MAX_LINE;
         let after = |byte, data| memrchr(byte, data).map(|at| before + at + 1);
-        // A last `\r` may be the first half of a line break.
+        // Ignore a trailing `\r`, which may be the first half of `\r\n`.
         let progress = || after(b'\r', &data[..data.len() - 1]).filter(|_| self.held.len() >= PROGRESS_BYTES);
         let size = if is_all { self.held.len() } else { after(b'\n', data).or_else(progress).unwrap_or(0) };
+
         let whole: Vec<u8> = self.held.drain(..size).collect();
         if self.label.is_empty() { whole } else { self.labelled(&whole) }
     }

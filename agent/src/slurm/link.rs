@@ -1,8 +1,8 @@
 //! Delivers frames between two members once and in order, over connections that may break at any time. It does no I/O.
 //!
-//! Each side keeps a frame until the other has acknowledged it, and sends all that it keeps on each new connection. A packet has the
-//! sender's rank, the number of frames that it has received, the number of its own frame, and the frame. Without a frame, it only
-//! acknowledges.
+//! Each side keeps a frame until the other has acknowledged it, and resends all unacknowledged frames on each new
+//! connection. A packet has the sender's rank, the count of frames that the sender has received, a sequence number, and
+//! the frame. A packet with an empty frame is a pure acknowledgement.
 
 use std::collections::VecDeque;
 
@@ -34,7 +34,7 @@ impl Packet {
 pub struct Link {
     own_rank: Rank,
     unacknowledged: VecDeque<Bytes>,
-    /// The number of the first of these.
+    /// How many frames the peer has acknowledged, which is also the sequence number of the first unacknowledged one.
     acknowledged: u64,
     received: u64,
 }
@@ -51,17 +51,19 @@ impl Link {
         packet
     }
 
-    /// The packets with which a new connection begins.
+    /// The packets to send first on a new connection.
     pub fn resume(&self) -> impl Iterator<Item = Bytes> {
         let kept = (self.acknowledged..).zip(&self.unacknowledged).map(|(number, frame)| self.packet(number, frame));
         [self.acknowledgement()].into_iter().chain(kept)
     }
 
-    /// Returns the packet's frame if it is the next one. The other side then needs an [`acknowledgement`](Self::acknowledgement).
+    /// Returns the packet's frame if it is the next one. The other side then needs an
+    /// [`acknowledgement`](Self::acknowledgement).
     pub fn receive(&mut self, packet: Packet) -> Option<Bytes> {
         while self.acknowledged < packet.received && self.unacknowledged.pop_front().is_some() {
             self.acknowledged += 1;
         }
+
         let is_next = packet.number == self.received && !packet.frame.is_empty();
         self.received += u64::from(is_next);
         is_next.then_some(packet.frame)
@@ -71,7 +73,7 @@ impl Link {
         self.packet(0, &[])
     }
 
-    /// Whether the other side has every frame.
+    /// Whether the peer has acknowledged every frame.
     pub fn is_delivered(&self) -> bool {
         self.unacknowledged.is_empty()
     }

@@ -1,7 +1,8 @@
-//! What happens inside a batch job of `sbatch`: the script, its output files and signals, `srun`, and Slurm's other commands.
+//! What happens inside a batch job of `sbatch`: the script, its output files and signals, `srun`, and Slurm's other
+//! commands.
 //!
-//! The main process of each attempt is a [`member`]. That of rank 0 runs the script and the [coordinator](steps) of all steps. The
-//! others hold their machines, and run tasks. A job on one machine has only rank 0.
+//! The main process of each attempt is a [`member`]. The member of rank 0 runs the script and the [coordinator](steps)
+//! of all steps. The others reserve their machines, and run tasks. A job on one machine has only rank 0.
 //!
 //! ```text
 //! rank 0:  watchdog ─ member ─┬ script ─ srun ┄┄ socket ┄┄► member
@@ -11,16 +12,16 @@
 //!                       └ tasks
 //! ```
 //!
-//! 1. The agent of each other rank attaches its member to rank 0, through the relay of `job exec`. A [`link`] repeats what a broken
-//!    connection has lost, so steps outlast nodes and agents.
-//! 2. Once all ranks have joined, rank 0 starts the script. Its PATH has the job's [`directory`], where Slurm's [`commands`] are links
-//!    to this program.
-//! 3. `srun` sends a step to its own member. The coordinator waits for free cores, GPUs and memory, and orders the members to start the
-//!    tasks. Output and exit codes return the same way ([`protocol`]).
+//! 1. The agent of each other rank attaches its member to rank 0, through the relay of `job exec`. A [`link`] resends
+//!    frames after a broken connection, so steps survive restarts of nodes and agents.
+//! 2. Once all ranks have joined, rank 0 starts the script. Its PATH has the job's [`directory`], where Slurm's
+//!    [`commands`] are links to this program.
+//! 3. `srun` sends a step to its own member. The coordinator waits for free cores, GPUs and memory, and orders the
+//!    members to start the tasks. Output and exit codes return the same way ([`protocol`]).
 //! 4. When the script has ended, rank 0 exits with its exit code, and the others with 0.
 //!
-//! All these processes belong to the job and run as its user. The agent only starts the member, carries its link, and reads its
-//! [`outcome`].
+//! All these processes belong to the job and run as its user. The agent only starts the member, carries its link, and
+//! reads its [`outcome`].
 
 mod commands;
 mod directory;
@@ -47,17 +48,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::process::spawn::c_string;
 
-/// What an attempt is in its batch job.
+/// The role of an attempt in its batch job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// It runs the script.
+    /// Rank 0, which runs the script.
     Script,
-    /// It holds another machine. Its agent attaches it to rank 0.
+    /// Any other rank, which reserves a machine for steps. Its agent attaches it to rank 0.
     Holder,
 }
 
 impl Role {
-    /// `None` if a job with these variables is no batch job.
+    /// The role of an attempt with this environment; `None` if it is not part of a batch job.
     #[must_use]
     pub fn of(variables: &BTreeMap<String, String>) -> Option<Self> {
         let is_holder = variables.get(variables::RANK).is_some_and(|rank| rank != "0");
@@ -65,20 +66,22 @@ impl Role {
     }
 }
 
-/// The program and the arguments of a batch job's main process. `script` lies in the job's private directory.
+/// The program and the arguments of a batch job's main process. `script` is in the job's private directory.
 pub fn main_process(script: &Path) -> (PathBuf, io::Result<Vec<CString>>) {
     let agent_user = nix::unistd::geteuid().to_string();
     let words = [c_string("hodei-batch"), c_string(member::COMMAND), c_string(agent_user), c_string(script)];
     ("/proc/self/exe".into(), words.into_iter().collect())
 }
 
-/// The variable that leads all processes of a batch job to its commands, also those of `job exec`.
+/// The environment variable through which a batch job's processes, including those of `job exec`, find Slurm's
+/// commands.
 #[must_use]
 pub fn directory_variable(private: &Path) -> (String, String) {
     (DIRECTORY_VARIABLE.to_owned(), private.join(directory::NAME).to_string_lossy().into_owned())
 }
 
-/// How an attempt of a batch job has ended, if `reason` is how another job would have.
+/// Adjusts the end reason of an attempt for a batch job: a requeue takes precedence over a timeout, and an OOM kill
+/// takes precedence over the exit code.
 #[must_use]
 pub fn outcome(reason: Reason) -> Reason {
     match reason.kind.as_str() {
@@ -92,7 +95,7 @@ pub fn outcome(reason: Reason) -> Reason {
     }
 }
 
-/// Runs this process if it is a part of a batch job.
+/// Runs a Slurm command or a batch subcommand if the arguments name one. Otherwise returns `None`.
 #[must_use]
 pub fn main() -> Option<ExitCode> {
     let words: Vec<OsString> = std::env::args_os().collect();

@@ -8,10 +8,10 @@ use std::{
 
 use super::variables::Variables;
 
-/// Slurm's value for the task of a job that is no array.
+/// What Slurm substitutes for `%a` in a job that is not an array.
 const NO_TASK: &str = "4294967294";
 
-/// The path for a script or a task with these variables.
+/// Expands a file name pattern with the variables of a script or a task.
 pub fn expand(pattern: &str, variables: &Variables) -> PathBuf {
     hodei_slurm::pattern::expand(pattern, &|letter, width| placeholder(letter, width, variables)).into()
 }
@@ -20,6 +20,7 @@ fn placeholder(letter: char, width: usize, variables: &Variables) -> Option<Stri
     let get = |name| variables.text(name);
     let padded = |number: Option<&str>| Some(format!("{:0>width$}", number.unwrap_or_default()));
     let plain = |text: Option<&str>| Some(text.unwrap_or_default().to_owned());
+
     match letter {
         'A' => padded(get("SLURM_ARRAY_JOB_ID").or(get("SLURM_JOB_ID"))),
         'a' => padded(get("SLURM_ARRAY_TASK_ID").or(Some(NO_TASK))),
@@ -49,13 +50,16 @@ pub fn is_shared(pattern: &str) -> bool {
 /// Opens a file for output, and creates its directories. Many processes may share it, so all writes append.
 pub fn create(path: &Path, appends: bool) -> io::Result<File> {
     let open = || {
-        path.parent().map(fs::create_dir_all).transpose()?;
+        if let Some(parent) = path.parent() {
+            fs::create_dir_all(parent)?;
+        }
         let file = File::options().create(true).append(true).open(path)?;
         if !appends && file.metadata()?.is_file() {
             file.set_len(0)?;
         }
         Ok(file)
     };
+
     open().map_err(|error: io::Error| {
         io::Error::other(format!("cannot write the output file {}: {error}", path.display()))
     })

@@ -1,11 +1,13 @@
-//! The messages inside a batch job. Members of different releases may share a job, so a field can be added, but not renamed.
+//! The messages inside a batch job. Members of different releases may share a job, so a field can be added, but not
+//! renamed.
 //!
 //! ```text
 //! command ── Request ──► member ── Up ──► coordinator ── Down ──► member ── Order ──► tasks
 //! command ◄── Reply ──── member ◄─ Down ─ coordinator ◄─── Up ─── member ◄── Event ── tasks
 //! ```
 //!
-//! Only input and output are many, and their senders wait for `InputTaken` and `OutputTaken`. That bounds every queue on the way.
+//! Only input and output come in bulk, and their senders wait for `InputTaken` and `OutputTaken`. This flow control
+//! bounds every queue on the way.
 
 use std::{collections::BTreeMap, ffi::OsString};
 
@@ -13,15 +15,15 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use hodei_slurm::{batch::Batch, scancel::Receivers};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// The most bytes of input or output in one frame.
+/// The maximum bytes of input or output in one frame.
 pub const CHUNK: usize = 32 << 10;
 
 pub type Rank = usize;
 pub type StepId = u64;
-/// A connection of a command, among those to one member.
+/// Identifies a command's connection. Unique per member.
 pub type ClientId = u64;
 
-/// A message, with the input or output that it announces.
+/// A message, with its payload of input or output.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Frame<M> {
     pub message: M,
@@ -35,7 +37,7 @@ impl<M> From<M> for Frame<M> {
 }
 
 impl<M: Serialize + DeserializeOwned> Frame<M> {
-    /// A line of JSON, then the data.
+    /// Encodes the message as a line of JSON, followed by the raw data.
     pub fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::from(&serde_json::to_vec(&self.message).expect("messages have string keys")[..]);
         bytes.put_u8(b'\n');
@@ -49,16 +51,16 @@ impl<M: Serialize + DeserializeOwned> Frame<M> {
     }
 }
 
-/// What a job has on one worker.
+/// One worker of a job, and the resources that the job has there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
-    /// Its name in node lists, by which the others reach it.
+    /// The name in node lists, by which the other machines reach this one.
     pub name: String,
     pub hostname: String,
     pub cores: u64,
-    /// As in `CUDA_VISIBLE_DEVICES`.
+    /// The GPU ids, as in `CUDA_VISIBLE_DEVICES`.
     pub gpus: Vec<String>,
-    /// 0: steps need not wait for memory.
+    /// 0 means that memory is not accounted, so steps never wait for it.
     pub memory_mb: u64,
 }
 
@@ -66,9 +68,9 @@ pub struct Machine {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
     pub batch: Batch,
-    /// By rank.
+    /// Indexed by rank.
     pub machines: Vec<Machine>,
-    /// Slurm's variables, as the script has got them.
+    /// The `SLURM*` variables that the script was started with.
     pub variables: BTreeMap<String, String>,
     /// In Unix seconds.
     pub submitted_at: i64,
@@ -79,33 +81,35 @@ pub struct Job {
 }
 
 impl Job {
-    /// Empty if it is not set.
+    /// The value of a Slurm variable; empty if it is not set.
     pub fn variable(&self, name: &str) -> &str {
         self.variables.get(name).map_or("", String::as_str)
     }
 
-    /// Whether an id means this job, or this task of an array.
+    /// Whether `id` refers to this job, as `JOB` or as `ARRAY_TASK`.
     pub fn has_id(&self, id: &str) -> bool {
-        let task = (self.variable("SLURM_ARRAY_JOB_ID"), self.variable("SLURM_ARRAY_TASK_ID"));
-        id == self.variable("SLURM_JOB_ID") || (!task.0.is_empty() && id.split_once('_') == Some(task))
+        let array = self.variable("SLURM_ARRAY_JOB_ID");
+        let task = self.variable("SLURM_ARRAY_TASK_ID");
+        id == self.variable("SLURM_JOB_ID") || (!array.is_empty() && id.split_once('_') == Some((array, task)))
     }
 }
 
-/// What a step needs.
+/// The resources that a step requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Demand {
     pub tasks: u64,
     pub machines: u64,
     pub tasks_per_machine: Option<u64>,
-    /// The machines that it may use, and those that it must use.
+    /// The machines that the step may use.
     pub allowed: Vec<Rank>,
+    /// The machines that the step must use.
     pub required: Vec<Rank>,
     pub cores_per_task: u64,
-    /// Each task needs no more than this, if the machine has too few cores for `cores_per_task`.
+    /// The minimum for each task if the machine has too few cores for `cores_per_task`.
     pub min_cores_per_task: u64,
     pub gpus: Gpus,
     pub memory: Memory,
-    /// It neither waits for other steps nor keeps them waiting.
+    /// Whether the step shares resources with other steps (`--overlap`), so that neither waits for the other.
     pub overlaps: bool,
     /// Consecutive tasks go to different machines.
     pub is_cyclic: bool,
@@ -113,14 +117,14 @@ pub struct Demand {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Gpus {
-    /// Its tasks see those of the job, and it holds none.
+    /// The step reserves no GPUs, and its tasks see all GPUs of the job.
     #[default]
     Shared,
     PerMachine(u64),
     PerTask(u64),
 }
 
-/// In MiB.
+/// The memory that a step requests, in MiB.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Memory {
     #[default]
@@ -130,7 +134,7 @@ pub enum Memory {
     PerGpu(u64),
 }
 
-/// What a child of the caller would inherit, besides variables and descriptors.
+/// The process attributes that tasks inherit from `srun`, besides variables and descriptors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inherited {
     pub umask: u32,
@@ -146,7 +150,7 @@ pub struct Program {
     pub variables: Vec<(OsString, OsString)>,
     pub inherited: Inherited,
     pub input: Input,
-    /// The patterns of files. `None`: the output goes to `srun`.
+    /// The file name pattern for the stream. `None` sends the output to `srun`.
     pub stdout: Option<String>,
     pub stderr: Option<String>,
     pub appends: bool,
@@ -156,23 +160,23 @@ pub struct Program {
     pub is_exact: bool,
 }
 
-/// Which tasks read what.
+/// Where the tasks' stdin comes from.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
-    /// Each reads all input of `srun`.
+    /// Every task gets a copy of the stdin of `srun`.
     #[default]
     All,
     OneTask(u64),
     None,
-    /// A pattern.
+    /// Each task reads the file that this pattern names.
     File(String),
 }
 
-/// What a step gets on one machine.
+/// The tasks and resources of a step on one machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
     pub rank: Rank,
-    /// The numbers of its tasks.
+    /// The numbers of the tasks on this machine.
     pub tasks: Vec<u64>,
     pub cores: u64,
     /// Positions in [`Machine::gpus`].
@@ -185,11 +189,12 @@ pub struct Part {
 pub struct Start {
     pub program: Program,
     pub gpus: Gpus,
-    /// Those of all machines.
+    /// The step's parts on all machines.
     pub parts: Vec<Part>,
     /// Slurm's variables that are the same for all tasks of the step.
     pub variables: BTreeMap<String, String>,
-    /// The only task runs beside `srun`, and gets its stdin. So it takes no more of a loop's input than it reads.
+    /// Set if the step's only task runs on the machine of `srun`. The task then inherits the stdin of `srun` directly,
+    /// so in a `while read` loop it consumes only the input that it actually reads.
     pub stdin_of: Option<ClientId>,
 }
 
@@ -201,45 +206,45 @@ pub enum Stream {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
-    /// Without data: the end of the input.
+    /// A chunk of stdin. Empty data marks the end of the input.
     Input,
     Signal(i32),
-    /// `srun` has written an `Output` of this rank.
+    /// Acknowledges an `Output` of this rank, which `srun` has written.
     OutputTaken(Rank),
-    /// The reader of this stream has gone, so a task that writes to it gets SIGPIPE.
+    /// The reader has closed this stream, so a task that writes to it gets SIGPIPE.
     CloseOutput(Stream),
-    /// `srun` has gone. The tasks may still write.
+    /// `srun` has exited, so further output of the tasks is dropped.
     DiscardOutput,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
-    /// Without data: the end of this stream.
+    /// A chunk of a task's output. Empty data marks the end of the stream.
     Output {
         task: u64,
         stream: Stream,
     },
     InputTaken,
-    /// `code` is 128 plus the signal, if one has ended the task.
+    /// If a signal has killed the task, `code` is 128 plus the signal number.
     Exited {
         task: u64,
         code: u8,
     },
     /// Tasks could not start.
     Failed(String),
-    /// A file does not take a task's output. The task runs on, because its results may go elsewhere.
+    /// Writing a task's output to its file has failed. The task continues, because it may write its results elsewhere.
     OutputLost(String),
-    /// Nothing of the step is left on this machine.
+    /// All processes of the step on this machine have exited.
     Done,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     Describe,
-    /// At most once on a connection. The step is killed when the connection closes.
+    /// Starts a step, at most once per connection. The step is killed when the connection closes.
     Launch(Box<(Demand, Program)>),
     Order(Order),
-    /// The job is stopped when the connection closes.
+    /// Requeues the job, which is stopped when the connection closes.
     Requeue,
     Cancel,
     Signal(i32, Receivers),
@@ -247,11 +252,11 @@ pub enum Request {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// With the caller's rank.
+    /// The job, and the caller's rank.
     Job(Box<Job>, Rank),
     Accepted,
     Rejected(String),
-    /// Other steps have what this one needs.
+    /// The step waits for resources that other steps hold.
     Waiting,
     Started {
         step: StepId,
@@ -259,14 +264,14 @@ pub enum Reply {
         wants_input: bool,
     },
     Event(Rank, Event),
-    /// The job is being stopped, and the tasks have had SIGTERM.
+    /// The job is being stopped, and the tasks have received SIGTERM.
     Stopping,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Up {
     Joined(Machine),
-    /// The member has got SIGTERM.
+    /// The member has received SIGTERM.
     Terminated,
     Request(ClientId, Request),
     Closed(ClientId),
@@ -278,9 +283,9 @@ pub enum Down {
     Reply(ClientId, Reply),
     Start(StepId, Box<Start>),
     Order(StepId, Order),
-    /// All processes get SIGTERM, unless they have had it.
+    /// Send SIGTERM to all processes that have not received it yet.
     Stop,
-    /// For rank 0. The steps get theirs by an order.
+    /// Signals the script, so it goes only to rank 0. Steps are signalled with [`Order::Signal`].
     SignalScript(i32, Receivers),
     /// The member will exit with the code for a requeue.
     Requeue,

@@ -1,4 +1,4 @@
-//! The variables of the script and of tasks, as far as `sbatch` and `srun` cannot know them.
+//! The environment variables of the script and of tasks that are known only at run time, on the worker.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ use super::{
 };
 use crate::host::gpu;
 
-/// Set for the members of a gang.
+/// The variable with the attempt's rank. It is set only for the members of a gang.
 pub const RANK: &str = "HODEI_RANK";
 pub const VISIBLE_GPUS: &str = "CUDA_VISIBLE_DEVICES";
 
@@ -36,7 +36,7 @@ impl Variables {
         self.0.get(OsStr::new(name)).map(OsString::as_os_str)
     }
 
-    /// `None` also if it is empty.
+    /// The value of a variable; `None` if it is unset, empty or not UTF-8.
     pub fn text(&self, name: &str) -> Option<&str> {
         self.get(name)?.to_str().filter(|value| !value.is_empty())
     }
@@ -45,7 +45,7 @@ impl Variables {
         self.text(name)?.parse().ok()
     }
 
-    /// `names` are separated by spaces.
+    /// Sets each of the space-separated `names` to `value`.
     #[allow(clippy::needless_pass_by_value, reason = "most values are numbers")]
     pub fn set(&mut self, names: &str, value: impl ToString) {
         let value = value.to_string();
@@ -56,7 +56,7 @@ impl Variables {
         self.0.remove(OsStr::new(name));
     }
 
-    /// Those whose names begin with `SLURM`.
+    /// The variables whose names start with `SLURM`.
     pub fn of_slurm(&self) -> BTreeMap<String, String> {
         let all = self.0.iter().filter_map(|(name, value)| Some((name.to_str()?, value.to_str()?)));
         all.filter(|(name, _)| name.starts_with("SLURM")).map(|(name, value)| (name.into(), value.into())).collect()
@@ -68,22 +68,24 @@ impl Variables {
     }
 }
 
-/// One attempt of a batch job.
+/// The rank, machine and environment of one attempt of a batch job.
 pub struct Place {
     pub rank: Rank,
     /// How many machines the job has.
     pub machines: usize,
     pub machine: Machine,
     pub directory: Directory,
-    /// What the agent has given the attempt.
+    /// The environment that the agent has started the attempt with.
     pub given: Variables,
 }
 
 impl Place {
     pub fn new(mut given: Variables, batch: &Batch, directory: Directory, hostname: String) -> Self {
         let rank = given.number(RANK).unwrap_or(0);
+        // The node name is the gang's address for this rank. If that is just the hostname, use its short form.
         let address = given.text("HODEI_HOSTS").and_then(|hosts| hosts.split(',').nth(rank));
         let name = address.filter(|address| *address != hostname).or(hostname.split('.').next()).unwrap_or_default();
+
         let gpus = given.text(VISIBLE_GPUS).into_iter().flat_map(|ids| ids.split(','));
         let machine = Machine {
             name: name.to_owned(),
@@ -92,6 +94,7 @@ impl Place {
             memory_mb: batch.memory_mb,
             hostname,
         };
+
         given.remove(batch::VARIABLE);
         Self { rank, machines: given.number("HODEI_MACHINES").unwrap_or(1), machine, directory, given }
     }
@@ -101,6 +104,7 @@ impl Place {
         self.add_ids(&mut variables);
         self.add_machine(&mut variables);
         variables.set("SLURM_NODEID SLURM_PROCID SLURM_LOCALID SLURM_GTIDS", 0);
+
         let names: Vec<_> = machines.iter().map(|machine| &machine.name).collect();
         variables.set("SLURM_JOB_NODELIST SLURM_NODELIST", hostlist::compress(&names));
         let cores: Vec<_> = machines.iter().map(|machine| machine.cores).collect();
@@ -110,24 +114,26 @@ impl Place {
             let tasks: Vec<_> = cores.iter().map(|cores| cores / per_task).collect();
             variables.set("SLURM_TASKS_PER_NODE", per_machine(&tasks));
         }
+
         if !self.machine.gpus.is_empty() {
             variables.set("SLURM_JOB_GPUS", self.machine.gpus.join(","));
         }
         if !batch.is_exclusive {
             keep_mpi_from_binding(&mut variables);
         }
+
         // Without a configuration, the commands of a real Slurm reach no cluster.
         variables.set("SLURM_CONF", "/dev/null");
         variables.find_commands_in(&self.directory);
         variables
     }
 
-    /// The id of what `sbatch` has submitted: a job, an array or a gang.
+    /// The id of the job, array or gang that `sbatch` has submitted.
     pub fn submitted_id(&self) -> &str {
         self.given.text("HODEI_ARRAY_ID").or(self.given.text("HODEI_JOB_ID")).unwrap_or_default()
     }
 
-    /// The time in that id, in Unix seconds.
+    /// The submission time in Unix seconds, taken from the UUID.
     pub fn submitted_at(&self) -> Option<i64> {
         Some(uuid::Uuid::parse_str(self.submitted_id()).ok()?.get_timestamp()?.to_unix().0.cast_signed())
     }
@@ -142,6 +148,7 @@ impl Place {
             }
             None => variables.set("SLURM_JOB_ID SLURM_JOBID", number),
         }
+
         if let Some(attempt @ 2..) = self.given.number::<u32>("HODEI_ATTEMPT") {
             variables.set("SLURM_RESTART_COUNT", attempt - 1);
         }
@@ -154,24 +161,28 @@ impl Place {
         variables.set("SLURM_JOB_UID", getuid());
         variables.set("SLURM_JOB_GID", getgid());
         variables.set("SLURM_JOB_USER", crate::process::account::Login::own().name);
+
         variables.remove("SLURM_GPUS_ON_NODE");
         if !self.machine.gpus.is_empty() {
             variables.set("SLURM_GPUS_ON_NODE", self.machine.gpus.len());
         }
     }
 
-    /// The variables of the task at the position `local` on this machine, which has the part at the position `node`.
+    /// The environment of a task. `node` is this machine's index in `start.parts`, and `local` is the task's index on
+    /// this machine.
     pub fn of_task(&self, start: &Start, node: usize, local: usize) -> Variables {
         let part = &start.parts[node];
         let mut variables = Variables(start.program.variables.iter().cloned().collect());
         variables.0.extend(start.variables.iter().map(|(name, value)| (name.into(), value.into())));
         let is_of_attempt = |name: &OsString| name.as_encoded_bytes().starts_with(b"HODEI_");
         variables.0.extend(self.given.0.clone().into_iter().filter(|(name, _)| is_of_attempt(name)));
+
         self.add_machine(&mut variables);
         self.add_gpus(&mut variables, start.gpus, &part.gpus, local);
         if start.program.is_exact {
             variables.set("SLURM_CPUS_ON_NODE", part.cores);
         }
+
         variables.set("SLURM_NODEID", node);
         variables.set("SLURM_LOCALID", local);
         variables.set("SLURM_PROCID", part.tasks[local]);
@@ -180,7 +191,7 @@ impl Place {
         variables
     }
 
-    /// `held` are the positions of the step's GPUs.
+    /// Sets the GPU variables of a task. `held` are the step's indexes into [`Machine::gpus`].
     fn add_gpus(&self, variables: &mut Variables, gpus: Gpus, held: &[usize], local: usize) {
         let own = match gpus {
             Gpus::Shared => {
@@ -195,10 +206,12 @@ impl Place {
             Gpus::PerMachine(_) => held,
             Gpus::PerTask(count) => held.chunks(count.max(1) as usize).nth(local).unwrap_or_default(),
         };
+
         let ids = |positions: &[usize]| positions.iter().map(|at| self.machine.gpus[*at].clone()).collect::<Vec<_>>();
         for (name, value) in gpu::environment(&ids(own)) {
             variables.set(&name, value);
         }
+
         variables.remove("SLURM_GPUS_ON_NODE");
         if !held.is_empty() {
             variables.set("SLURM_GPUS_ON_NODE", held.len());
@@ -212,7 +225,7 @@ pub fn gpu_variables() -> impl Iterator<Item = String> {
     gpu::environment(&[]).into_iter().map(|(name, _)| name)
 }
 
-/// Every job sees all cores of its worker, so MPI would bind the ranks of all jobs to the first ones.
+/// Disables MPI's core binding. Every job sees all cores of its worker, so all jobs would bind to the same first cores.
 fn keep_mpi_from_binding(variables: &mut Variables) {
     let defaults = [
         ("OMPI_MCA_hwloc_base_binding_policy", "none"),

@@ -1,4 +1,5 @@
-//! Makes the folder of a job with files as good as new, because creating and removing directories takes a short job's time.
+//! Resets the folder that holds a job's files, so that the next job can reuse it. Creating and removing directories
+//! would noticeably slow down short jobs.
 
 use std::{
     fs::{File, FileTimes},
@@ -19,12 +20,13 @@ pub struct Folder {
     number: (u64, u64),
     access: [u32; 3],
     size: u64,
-    /// Those of `chattr`.
+    /// The inode flags, as set by `chattr`.
     flags: Option<IFlags>,
 }
 
 impl Folder {
-    /// `None` if it has extended attributes, such as ACLs: a change of their values would go unnoticed.
+    /// Records the folder's state; `None` if it has extended attributes, such as ACLs, whose changes would go
+    /// unnoticed.
     #[must_use]
     pub fn of(private: &Path, name: &'static str) -> Option<Self> {
         Self::read(&open_folder(private, name).ok()?, name)
@@ -32,7 +34,8 @@ impl Folder {
 
     fn read(dir: &File, name: &'static str) -> Option<Self> {
         let meta = dir.metadata().ok()?;
-        (flistxattr(dir, &mut [0_u8; 0]).unwrap_or(0) == 0).then(|| Self {
+        let has_xattrs = flistxattr(dir, &mut [0_u8; 0]).unwrap_or(0) != 0;
+        (!has_xattrs).then(|| Self {
             name,
             number: (meta.dev(), meta.ino()),
             access: [meta.mode(), meta.uid(), meta.gid()],
@@ -41,7 +44,8 @@ impl Folder {
         })
     }
 
-    /// Empties the folder, and renews its times. Returns whether it is as it was. Leaves alone what was put in its place.
+    /// Empties the folder and resets its timestamps. Returns whether it is back in the recorded state. Does nothing if
+    /// the job has replaced the folder.
     #[must_use]
     pub fn restore(&self, private: &Path) -> bool {
         let Ok(dir) = open_folder(private, self.name) else { return false };

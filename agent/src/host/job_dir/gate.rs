@@ -1,5 +1,6 @@
-//! A gate is a directory of the agent that only one user can pass through. An isolating agent puts every directory that it
-//! gives to a user behind that user's gate. So the modes that a job sets, as `tar -x` and `cp -a` do, open nothing.
+//! A gate is a directory that the agent owns and that only one user can traverse. An isolating agent puts every
+//! directory that it gives to a user inside that user's gate. So a job exposes nothing to other users if it widens the
+//! modes of its own directories, as `tar -x` and `cp -a` do.
 
 use std::{
     fs::{self, Permissions},
@@ -17,7 +18,7 @@ use super::User;
 use crate::host::disk;
 
 const PREFIX: &str = "of-";
-/// A link in the gate of a home, whose target is the name of the generated account.
+/// The name of a symlink in the gate of a home. Its target is the name of the generated account.
 pub const ACCOUNT: &str = "account";
 
 /// The gate of `user` in `parent`; `None` is root.
@@ -38,10 +39,11 @@ pub fn create(parent: &Path, user: Option<&User>) -> io::Result<()> {
     let gate = path(parent, user);
     let Some(user) = user else { return disk::ensure_dir(&gate, 0o700) };
     disk::make_dir(&gate, 0o700)?;
-    // Also with an ACL, because some programs judge by the mode alone.
+
+    // Set the group even if ACLs work, because some programs check only the mode bits.
     chown(&gate, None, Some(user.gid))?;
     match setxattr(&gate, "system.posix_acl_access", &acl(user.uid), XattrFlags::empty()) {
-        // This admits the user's primary group, which may have other members.
+        // Without ACLs, admit the user's primary group, although it may have other members.
         Err(Errno::OPNOTSUPP) => fs::set_permissions(&gate, Permissions::from_mode(0o710)),
         result => Ok(result?),
     }
@@ -53,6 +55,7 @@ fn acl(uid: u32) -> Vec<u8> {
     const NO_ID: u32 = u32::MAX;
     let entries: [(u16, u16, u32); 5] =
         [(0x01, 0o7, NO_ID), (0x02, 0o1, uid), (0x04, 0, NO_ID), (0x10, 0o1, NO_ID), (0x20, 0, NO_ID)];
+
     let mut bytes = VERSION.to_le_bytes().to_vec();
     for (tag, permissions, id) in entries {
         bytes.extend(tag.to_le_bytes());

@@ -1,11 +1,13 @@
-//! All access to paths that a job could write. The rule: **the agent never follows such a path with its own rights.** It may
-//! be root, and any process of the job's user can change the job's files at any moment, also before and after the job.
+//! All access to paths that a job could write. The rule: **the agent never follows such a path with its own rights.**
+//! It may be root, and any process of the job's user can change the job's files at any moment, also before and after
+//! the job.
 //!
-//! - In a private directory, the agent takes a descriptor and one name, and follows no link: [`JobDir`], [`remove`].
-//! - It looks at the paths that a job names only [`as_user`].
+//! - In a private directory, the agent opens one name at a time, relative to a descriptor, and follows no symlink:
+//!   [`JobDir`], [`remove`].
+//! - It accesses the paths that a job names only [`as_user`].
 //! - Inputs and outputs are moved by a [process of the job's user](crate::process::spawn::helper).
-//! - A directory is used again only for the same user, and only if it is [`Untouched`], or a [`Folder`] or [`Snapshot`]
-//!   that is restored.
+//! - A directory is reused only for the same user, and only if it is [`Untouched`] or was restored from a [`Folder`] or
+//!   a [`Snapshot`].
 //! - A job decides the mode of its directories, so an isolating agent puts them behind a [gate].
 //!
 //! No other user can write to the rest of the [data directory](crate::store::data_dir). Everything here is blocking.
@@ -40,7 +42,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{folder::Folder, removal::remove, snapshot::Snapshot};
 use super::disk;
 
-/// Several times the longest tick of the clock that Linux stamps files with.
+/// Several times the longest tick of the clock that Linux uses for file timestamps.
 const MAX_CLOCK_TICK: Duration = Duration::from_millis(50);
 
 /// The user that a process runs as.
@@ -48,7 +50,7 @@ const MAX_CLOCK_TICK: Duration = Duration::from_millis(50);
 pub struct User {
     pub uid: libc::uid_t,
     pub gid: libc::gid_t,
-    /// Further groups.
+    /// Supplementary groups.
     pub groups: Vec<libc::gid_t>,
 }
 
@@ -56,11 +58,12 @@ pub struct User {
 pub struct JobDir(File);
 
 impl JobDir {
-    /// Creates a private directory, its gate if the path has one, and `folder` in it. `user` gets the directory last.
+    /// Creates a private directory, its gate if the path has one, and `folder` in it. Ownership passes to `user` last.
     pub fn create(path: &Path, folder: Option<&str>, user: Option<&User>) -> io::Result<()> {
         if path.parent().is_some_and(gate::is_gate) {
             gate::create(work_of(path), user)?;
         }
+
         let create = || DirBuilder::new().mode(0o700).create(path);
         create().or_else(|error| match path.parent() {
             Some(work) if error.kind() == io::ErrorKind::NotFound => {
@@ -68,6 +71,7 @@ impl JobDir {
             }
             _ => Err(error),
         })?;
+
         let dir = open(CWD, path, OFlags::DIRECTORY)?;
         if let Some(folder) = folder {
             mkdirat(&dir, folder, Mode::from_raw_mode(0o777))?;
@@ -80,7 +84,7 @@ impl JobDir {
         open(CWD, path, OFlags::PATH | OFlags::DIRECTORY).map(Self)
     }
 
-    /// Creates an executable file for `user`. Fails if anything has this name.
+    /// Creates an executable file that `user` owns. Fails if the name exists.
     pub fn write_new(&self, name: &str, content: &[u8], user: Option<&User>) -> io::Result<()> {
         let mut file = open(&self.0, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
         file.write_all(content)?;
@@ -90,7 +94,7 @@ impl JobDir {
     /// Opens a regular file for reading.
     pub fn file(&self, name: &str) -> io::Result<File> {
         let entry = self.entry(name, fs::FileType::is_file, libc::S_IROTH)?;
-        // With a lease on the file, the job could delay a blocking open.
+        // The job could stall a blocking open with a file lease (`F_SETLEASE`).
         Ok(rustix::fs::open(entry.path(), OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?.into())
     }
 
@@ -99,33 +103,36 @@ impl JobDir {
         self.entry(name, std::os::unix::fs::FileTypeExt::is_socket, 0)
     }
 
-    /// An entry of the job's user, or with the mode bit `public`: a container that the job starts may write as root. The
-    /// number of links alone proves nothing, because a job can remove its hard link once the agent has opened it.
+    /// Opens an entry that the job's user owns, or that has the mode bit `public`. The latter is for files that a job's
+    /// container writes as root. Checking the link count is not enough: a job could hard-link another user's file, and
+    /// remove the link once the agent has opened it.
     fn entry(&self, name: &str, is_kind: fn(&fs::FileType) -> bool, public: u32) -> io::Result<Entry> {
         let entry = open(&self.0, name, OFlags::PATH)?;
         let meta = entry.metadata()?;
         let user = self.0.metadata()?.uid();
+
         if !is_kind(&meta.file_type()) || meta.nlink() != 1 {
             return Err(io::Error::other("it is not a plain file"));
         }
-        if meta.uid() != user && meta.mode() & public == 0 && user != geteuid().as_raw() {
+        let is_allowed = meta.uid() == user || meta.mode() & public != 0 || user == geteuid().as_raw();
+        if !is_allowed {
             return Err(io::Error::other("it belongs to another user"));
         }
         Ok(Entry(entry))
     }
 }
 
-/// The directory that has this private directory, or its gate.
+/// The parent of a private directory, not counting a gate.
 #[must_use]
 pub fn work_of(private: &Path) -> &Path {
     private.ancestors().skip(1).find(|dir| !gate::is_gate(dir)).expect("private directories are in the data directory")
 }
 
-/// A file that is held, but not opened.
+/// An `O_PATH` descriptor, which refers to a file without opening it for I/O.
 pub struct Entry(File);
 
 impl Entry {
-    /// A path to this very file, whatever happens to its name. It is valid as long as `self` exists.
+    /// A path to this file that survives renames and replacements. It is valid as long as `self` exists.
     #[must_use]
     pub fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
@@ -140,14 +147,16 @@ fn give(file: &File, user: Option<&User>) -> io::Result<()> {
     user.map_or(Ok(()), |user| fchown(file, Some(user.uid), Some(user.gid)))
 }
 
-/// The state of a new directory, to compare with a later one. The time alone misses a change in the same clock tick.
+/// The state of a new directory, for detecting later changes. The ctime alone would miss a change in the same clock
+/// tick.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Untouched {
     inode: Inode,
     /// The length of the list of extended attributes, which include ACLs.
     attributes: usize,
     entries: usize,
-    /// Whether it was seen untouched after that tick. Every later change shows in the inode.
+    /// Whether the directory was found unchanged after the clock tick of its ctime. From then on, any change moves the
+    /// ctime.
     is_settled: bool,
 }
 
@@ -164,7 +173,7 @@ impl From<fs::Metadata> for Inode {
 }
 
 impl Untouched {
-    /// `None` unless this is a directory with so many entries.
+    /// `None` unless `path` is a directory with exactly `entries` entries.
     #[must_use]
     pub fn of(path: &Path, entries: usize) -> Option<Self> {
         let dir = open(CWD, path, OFlags::DIRECTORY).ok()?;
@@ -179,16 +188,18 @@ impl Untouched {
         if self.is_settled {
             return fs::symlink_metadata(path).is_ok_and(|meta| self.inode == meta.into());
         }
+
         let (seconds, nanos) = self.inode.changed;
         let changed = UNIX_EPOCH + Duration::new(seconds.unsigned_abs(), nanos as u32);
         // Without nanoseconds, a tick of the file system may last seconds.
         let is_past_tick = nanos != 0 && changed.elapsed().is_ok_and(|age| age > MAX_CLOCK_TICK);
+
         let holds = Self::of(path, self.entries).as_ref() == Some(self);
         self.is_settled = holds && is_past_tick;
         holds
     }
 
-    /// Whether the directory belongs to `user`, or to the agent's.
+    /// Whether `user` owns the directory. `None` stands for the agent's user.
     #[must_use]
     pub fn is_of(&self, user: Option<&User>) -> bool {
         let [_, uid, gid] = self.inode.access;
@@ -196,19 +207,23 @@ impl Untouched {
     }
 }
 
-/// Runs `look` with the file permissions of `user`, in this thread only. The user gains no right to signal or trace it.
+/// Runs `look` with the file permissions of `user`, in this thread only. The user gains no right to signal or trace
+/// the thread.
 pub fn as_user<T>(user: Option<&User>, look: impl FnOnce() -> T) -> io::Result<T> {
     let Some(user) = user else { return Ok(look()) };
     let groups: Vec<_> = getgroups()?.into_iter().map(Gid::as_raw).collect();
     set_thread_groups(&user.groups)?;
-    let gid = setfsgid(user.gid.into());
-    let uid = setfsuid(user.uid.into());
-    // These calls report no error. Each returns the previous id.
+    let own_gid = setfsgid(user.gid.into());
+    let own_uid = setfsuid(user.uid.into());
+
+    // These calls report no errors, but return the previous id. So repeat them to verify that they took effect.
     let has_changed = (setfsgid(user.gid.into()), setfsuid(user.uid.into())) == (user.gid.into(), user.uid.into());
     let seen = has_changed.then(look);
-    setfsuid(uid);
-    setfsgid(gid);
-    // In a user namespace, the agent's own groups may have no ids. Root needs none.
+
+    setfsuid(own_uid);
+    setfsgid(own_gid);
+
+    // In a user namespace, the agent's own groups may be unmapped and cannot be restored. Root does not need them.
     set_thread_groups(&groups).or_else(|_| set_thread_groups(&[]))?;
     Ok(seen.ok_or(Errno::EPERM)?)
 }

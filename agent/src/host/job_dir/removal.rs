@@ -1,4 +1,4 @@
-//! Removes a tree that a job has made, and may still change.
+//! Removes a directory tree that a job has created, and may still be changing.
 
 use std::{
     ffi::OsStr,
@@ -22,7 +22,8 @@ use rustix::{
 
 use super::{Entry, open};
 
-/// A deeper directory is moved to the top and removed from there, so that no tree exhausts the stack or the descriptors.
+/// A deeper directory is moved to the top and removed from there, so that no tree exhausts the stack or the
+/// descriptors.
 const MAX_DEPTH: usize = 32;
 
 /// Removes a file or a tree. Follows no link and enters no mount. After an error, it still removes what it can.
@@ -31,13 +32,13 @@ pub fn remove(path: &Path) -> io::Result<()> {
     empty(&top).and_then(|()| fs::remove_dir(path))
 }
 
-/// The same for all entries of a directory.
+/// Removes all entries of a directory, as [`remove`] does.
 pub(super) fn empty(top: &File) -> io::Result<()> {
     let mut removal = Removal { top, moved: Vec::new() };
     removal.empty(top, 0).and(removal.finish())
 }
 
-/// The same for one entry.
+/// Removes one entry of `parent`, as [`remove`] does.
 pub(super) fn remove_in(parent: &File, name: &Path) -> io::Result<()> {
     Removal { top: parent, moved: vec![name.to_owned()] }.finish()
 }
@@ -48,7 +49,7 @@ struct Removal<'a> {
 }
 
 impl Removal<'_> {
-    /// Removes the entries of the top that are left to do.
+    /// Removes the pending entries of the top directory.
     fn finish(mut self) -> io::Result<()> {
         let mut result = Ok(());
         while let Some(name) = self.moved.pop() {
@@ -73,6 +74,7 @@ impl Removal<'_> {
             self.moved.push(moved);
             return Ok(());
         }
+
         self.empty(&dir, depth + 1)?;
         Ok(unlinkat(parent, name, AtFlags::REMOVEDIR)?)
     }
@@ -89,6 +91,7 @@ fn unlink_or_hold(parent: BorrowedFd<'_>, name: &Path) -> io::Result<Option<File
         Err(Errno::NOTEMPTY | Errno::EXIST) => {}
         Err(error) => return Err(error.into()),
     }
+
     let dir = Entry(open(parent, name, OFlags::PATH | OFlags::DIRECTORY)?);
     let meta = dir.0.metadata()?;
     // Some tools leave directories that even their owner may not write to.

@@ -1,4 +1,4 @@
-//! Finds the home or the private directory that takes the most of a disk.
+//! Finds the home or private directory that uses the most disk space or inodes.
 
 use std::{
     fs::{self, File},
@@ -11,7 +11,7 @@ use rustix::fs::{AtFlags, CWD, FileType, OFlags, statat};
 
 use super::{gate, open, removal::names};
 
-/// The most entries and levels that are counted of one directory.
+/// Limits on the scan of one directory tree.
 const MAX_ENTRIES: u64 = 200_000;
 const MAX_DEPTH: usize = 32;
 
@@ -21,17 +21,18 @@ pub struct Size {
     pub entries: u64,
 }
 
-/// The largest directory in these `parents` or behind their gates, on the disk of the first one.
+/// The largest directory in `parents` or in their gates. Only the file system of the first parent counts.
 #[must_use]
 pub fn largest(parents: &[&Path], by: fn(Size) -> u64) -> Option<(PathBuf, Size)> {
     let device = fs::metadata(parents.first()?).ok()?.dev();
     let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+
     let mut largest: Option<(PathBuf, Size)> = None;
     for entry in parents.iter().flat_map(|parent| entries(parent)) {
         let dirs = if gate::is_gate(&entry) { entries(&entry).collect() } else { vec![entry] };
         for dir in dirs {
             let mut size = Size::default();
-            // What a job removes meanwhile only makes the figure smaller.
+            // Ignore errors: a job may remove files during the scan, which only makes the size smaller.
             let _ = open(CWD, &dir, OFlags::DIRECTORY).and_then(|top| add(&top, device, 0, &mut size));
             if by(size) > largest.as_ref().map_or(0, |(_, most)| by(*most)) {
                 largest = Some((dir, size));
@@ -41,16 +42,18 @@ pub fn largest(parents: &[&Path], by: fn(Size) -> u64) -> Option<(PathBuf, Size)
     largest
 }
 
-/// Follows no link, and enters no other file system.
+/// Adds the content of `dir` to `size`. Follows no symlink, and enters no other file system.
 fn add(dir: &File, device: u64, depth: usize, size: &mut Size) -> io::Result<()> {
     if depth == MAX_DEPTH || dir.metadata()?.dev() != device {
         return Ok(());
     }
+
     for name in names(dir.try_clone()?)? {
         let name = name?;
         if size.entries >= MAX_ENTRIES {
             break;
         }
+
         let Ok(found) = statat(dir, &name, AtFlags::SYMLINK_NOFOLLOW) else { continue };
         size.entries += 1;
         size.bytes += u64::try_from(found.st_blocks).unwrap_or(0) * 512;

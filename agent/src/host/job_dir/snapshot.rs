@@ -1,5 +1,6 @@
-//! Brings a private directory back to an earlier state, by removing what was added since. So the attempts of a warm process
-//! need not unpack the same inputs again. The paths in `kept`, relative to the directory, are neither opened nor removed.
+//! Brings a private directory back to an earlier state, by removing what was added since. So the attempts of a warm
+//! process need not unpack the same inputs again. The paths in `kept`, relative to the directory, are neither opened
+//! nor removed.
 
 use std::{
     collections::BTreeMap,
@@ -13,11 +14,11 @@ use rustix::fs::{CWD, OFlags};
 
 use super::{open, removal};
 
-/// Bound the stack and the memory.
+/// These limits bound stack and memory usage.
 const MAX_DEPTH: usize = 32;
 const MAX_ENTRIES: usize = 100_000;
 
-/// The state of a file, or of a directory with all that it holds.
+/// The state of a file, or of a directory tree.
 #[derive(Debug)]
 pub struct Snapshot {
     inode: Inode,
@@ -28,8 +29,8 @@ pub struct Snapshot {
 struct Inode {
     number: (u64, u64),
     access: [u32; 3],
-    /// The size and the times; `None` for a directory. An unpacked file has an old time of modification, so a write shows even
-    /// in the same clock tick.
+    /// The size and the timestamps; `None` for a directory. An unpacked file has an old mtime, so a write is detected
+    /// even within the same clock tick.
     content: Option<(u64, [i64; 4])>,
 }
 
@@ -55,6 +56,7 @@ impl Snapshot {
         if depth > MAX_DEPTH || *count > MAX_ENTRIES {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
+
         let mut this = Self { inode: held.metadata()?.into(), entries: BTreeMap::new() };
         if this.inode.content.is_none() {
             for name in removal::names(open(held, ".", OFlags::DIRECTORY)?)? {
@@ -73,7 +75,8 @@ impl Snapshot {
         path.iter().try_fold(self, |dir, name| dir.entries.get(Path::new(name))).is_some()
     }
 
-    /// Removes what was added. Returns whether the rest is as it was, and none of it is `kept`.
+    /// Removes entries that were added since the snapshot. Returns false if an entry of the snapshot has changed or is
+    /// listed in `kept`.
     #[must_use]
     pub fn restore(&self, path: &Path, kept: &[PathBuf]) -> bool {
         open(CWD, path, OFlags::PATH).and_then(|held| self.restore_held(&held, kept)).unwrap_or(false)
@@ -86,12 +89,14 @@ impl Snapshot {
         if self.inode.content.is_some() {
             return Ok(true);
         }
+
         for name in removal::names(open(held, ".", OFlags::DIRECTORY)?)? {
             let name = name?;
             if !self.entries.contains_key(&name) && !kept.contains(&name) {
                 removal::remove_in(held, &name)?;
             }
         }
+
         for (name, entry) in &self.entries {
             if kept.contains(name) || !entry.restore_held(&open(held, name, OFlags::PATH)?, &below(kept, name))? {
                 return Ok(false);

@@ -1,6 +1,6 @@
 //! A helper: a process that works on files for the agent, as the job's user and outside the job.
 //!
-//! Its standard input is a socket. One message brings the task and the file, and one carries the result back. The process
+//! Its stdin is a socket. One message brings the task and the file, and one carries the result back. The process
 //! changes its user after its exec, so other processes of that user can neither trace it nor reach its descriptors.
 
 use std::{
@@ -32,41 +32,51 @@ pub fn run<Answer: DeserializeOwned>(
     let (socket, theirs) = Socket::pair()?;
     let order = disk::memory_file(c"hodei-launch", &serde_json::to_vec(&(user, task))?)?;
     socket.send(subcommand.as_bytes(), &[order.as_fd(), file.as_fd()])?;
+
     let mut child = {
         let mut command = Command::new(&program.0);
         command.arg0("hodei-files").arg(subcommand).env_clear().current_dir("/").stdin(theirs).stdout(Stdio::null());
-        // Ctrl-C in the agent's terminal only begins a drain.
+        // Ctrl-C in the agent's terminal only starts a drain, so it must not reach the helper.
         command.process_group(0);
         let _no_script_is_written = FORK.lock();
         command.spawn()?
     };
+
     let answer = loop {
         match socket.receive_within(STOP_POLL_INTERVAL) {
             Err(error) if error.kind() == io::ErrorKind::TimedOut && !stop.is_cancelled() => {}
             answer => break answer,
         }
     };
+
     child.kill()?;
     let status = child.wait()?;
-    Ok(answer?.map(|answer| serde_json::from_slice(&answer.bytes)).transpose()?.ok_or(status))
+    match answer? {
+        Some(answer) => Ok(Ok(serde_json::from_slice(&answer.bytes)?)),
+        None => Ok(Err(status)),
+    }
 }
 
-/// The main function of a helper. `refused` is the answer if it cannot change its user.
+/// The main function of a helper. `refused` builds the error that is returned if the user cannot be changed.
 pub fn main<Task: DeserializeOwned, Done: Serialize, Error: Serialize + From<io::Error>>(
     work: impl FnOnce(Task, File) -> Result<Done, Error>,
     refused: impl FnOnce(String) -> Error,
 ) -> ExitCode {
-    // If every process of the machine gets SIGTERM, the outputs of a job that has succeeded are still needed.
+    // Survive the SIGTERM of a machine shutdown: the outputs of a job that has succeeded are still needed.
     let _ = SigSet::from(Signal::SIGTERM).thread_block();
+
     let serve = |agent: &Socket| {
         let along = agent.receive()?.and_then(|order| <[_; 2]>::try_from(order.descriptors).ok());
         let [order, file] = along.ok_or_else(|| io::Error::other("no task has come"))?;
         let (user, task) = serde_json::from_slice(&disk::read_all(&order.into())?).map_err(io::Error::other)?;
+
         // In this order, because the kernel drops the death signal when the user changes.
         let changed = become_user(&user).and_then(|()| die_with_parent());
         changed.map_err(|error| refused(format!("cannot run as the job's user: {error}")))?;
+
         if agent.is_open() { work(task, file.into()) } else { Err(io::Error::other("the agent is gone").into()) }
     };
+
     let answer = |agent: Socket| agent.send(&serde_json::to_vec(&serve(&agent))?, &[]);
     if take_stdin().map(Socket::inherited).and_then(answer).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

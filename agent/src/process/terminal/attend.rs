@@ -4,7 +4,7 @@
 //! watchdog ─ attend ─ program          client ⇄ nodes ⇄ agent ⇄ socket ⇄ attend ⇄ program
 //! ```
 //!
-//! The output goes where that of every job goes. Input comes through the [`InputServer`].
+//! Output is captured like that of any other job. Input comes through the [`InputServer`].
 
 use std::{
     env,
@@ -23,7 +23,7 @@ use tokio::{
     net::UnixListener,
     process::Child,
     runtime::Builder,
-    signal::unix::{SignalKind, signal},
+    signal::unix::{Signal, SignalKind, signal},
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -44,32 +44,33 @@ use crate::{
     },
 };
 
-/// The command that starts this binary as such a process: `attend-job SETTINGS PROGRAM NAME ARGUMENT…`.
+/// The subcommand that runs [`main`]: `attend-job SETTINGS PROGRAM NAME ARGUMENT…`.
 pub const COMMAND: &str = "attend-job";
-/// The file in the job's private directory that says that the program has failed by itself, and the job stays.
+/// A marker file in the job's private directory: the program has failed, and the job is being kept for inspection.
 const KEPT: &str = ".hodei-kept";
-/// A kept job ends so long before its time-out, so that its exit code counts.
+/// A kept job exits this long before its timeout, so that its exit code is reported instead of a timeout.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
-/// The runtime delivers a signal in its next turn, so it may first report that the program has died of the same signal.
+/// How long to wait for SIGTERM after the program has exited. If both processes get the signal, the runtime may report
+/// the program's death first.
 const SIGNAL_DELAY: Duration = Duration::from_millis(1);
 
-/// What the agent says of the job.
+/// The job's settings, which the agent passes as a JSON argument.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Settings {
     pub private: PathBuf,
-    /// The user of the agent. Nobody else may bring input.
+    /// The agent's uid. Only this user may send input.
     pub agent: u32,
-    /// Whether input comes.
+    /// Whether a client sends input.
     pub input: bool,
-    /// The kind, the height and the width of the terminal.
+    /// The terminal's type (`TERM`), rows and columns.
     pub terminal: Option<(String, u32, u32)>,
-    /// How long the job stays after a failure.
+    /// How long the job is kept for inspection after a failure.
     pub keep: Duration,
-    /// How long it may run in all.
+    /// The job's timeout, which includes the time for which it is kept.
     pub timeout: Option<Duration>,
 }
 
-/// Whether the job with this private directory only stayed after a failure when it was told to end.
+/// Whether the program of the job with this private directory had failed, and the job was only kept for inspection.
 #[must_use]
 pub fn was_kept(private: &Path) -> bool {
     fs::symlink_metadata(private.join(KEPT)).is_ok()
@@ -82,11 +83,15 @@ pub fn main() -> ExitCode {
     let (Some(settings), Ok(runtime)) = (settings, Builder::new_current_thread().enable_all().build()) else {
         return ExitCode::from(NOT_RUN);
     };
+
     let status = runtime.block_on(attend(&settings, words.collect()));
     runtime.shutdown_background();
+
     match status {
         Ok(status) => {
-            status.signal().into_iter().for_each(die_of);
+            if let Some(signal) = status.signal() {
+                die_of(signal);
+            }
             ExitCode::from(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(NOT_RUN))
         }
         Err(error) => {
@@ -100,17 +105,21 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
     let begun = Instant::now();
     let job = env::var("HODEI_JOB_ID").unwrap_or_default();
     let mut terminate = signal(SignalKind::terminate())?;
+
     let takes_input = settings.input || settings.terminal.is_some();
     let listener = takes_input.then(|| UnixListener::bind(input::address(process::id(), &job))).transpose()?;
     let terminal = settings.terminal.as_ref().map(|(_, rows, columns)| Terminal::open(*rows, *columns));
     let screen = terminal.transpose()?.map(Screen::new);
     let screen = screen.as_ref();
+
     let mut child = spawn(settings, screen, command)?;
     let leader = Pid::from_raw(child.id().unwrap_or_default().cast_signed());
     let input: Input = match screen {
         Some(screen) if settings.input => Some(Box::new(screen.terminal.file()?)),
         _ => child.stdin.take().map(|pipe| Box::new(pipe) as _),
     };
+
+    // Relay input and output until the program exits or the input is lost.
     let exited = CancellationToken::new();
     let mut is_told = false;
     let mut has_all = false;
@@ -123,57 +132,80 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
         loop {
             tokio::select! {
                 biased;
-                // Without a terminal, the program is in the same group and has the signal, too.
+                // Without a terminal, the program is in this process group and has received the signal too.
                 _ = terminate.recv() => {
                     is_told = true;
-                    screen.inspect(|_| sessions::terminate(leader));
+                    if screen.is_some() {
+                        sessions::terminate(leader);
+                    }
                 }
                 status = child.wait() => break status?,
                 () = &mut serving => {
                     if is_told {
                         break child.wait().await?;
                     }
-                    eprintln!("hodei: the client was away for {} s, and the rest of the input is lost", CLIENT_RECONNECT_TIMEOUT.as_secs());
+                    let seconds = CLIENT_RECONNECT_TIMEOUT.as_secs();
+                    eprintln!("hodei: the client was away for {seconds} s, and the rest of the input is lost");
                     break ExitStatus::from_raw(i32::from(NOT_RUN) << 8);
                 }
-                shown = &mut showing, if !has_all => { shown?; has_all = true }
+                result = &mut showing, if !has_all => {
+                    result?;
+                    has_all = true;
+                }
             }
         }
     };
     let is_told = is_told || timeout(SIGNAL_DELAY, terminate.recv()).await.is_ok();
-    if screen.is_none() && server.input.is_some() && child.id().is_some() {
-        // This process leads the job's session. The input is still open, so no other process sees its end.
+    // If piped input was lost, kill the job's session, which this process leads. The pipe is still open, so no process
+    // mistakes the truncated input for complete.
+    let is_still_running = child.id().is_some();
+    if screen.is_none() && server.input.is_some() && is_still_running {
         sessions::end(Pid::this().as_raw());
     }
-    screen.inspect(|screen| screen.expect(None));
+
+    // Copy the remaining output, without waiting for the client to display it.
+    if let Some(screen) = screen {
+        screen.expect(None);
+    }
     let ending = async {
         if is_told && (screen.is_some() || server.input.is_some()) {
             outlast_job(leader).await;
         }
         exited.cancel();
     };
-    tokio::join!(ending, async { if has_all { Ok(()) } else { showing.await } }).1?;
+    let draining = async { if has_all { Ok(()) } else { showing.await } };
+    let ((), drained) = tokio::join!(ending, draining);
+    drained?;
+
     if !status.success() && !is_told && !settings.keep.is_zero() {
         let left = settings.timeout.map(|timeout| timeout.saturating_sub(begun.elapsed() + TIMEOUT_MARGIN));
         let keep = left.map_or(settings.keep, |left| left.min(settings.keep));
-        let note = || fs::write(settings.private.join(KEPT), "");
-        let _ = note();
-        let news = format!("the command has failed ({status}), and the job stays for {}", in_words(keep));
-        let _ = fs::write(settings.private.join(notes::PROGRESS), format!("{news}\n"));
-        eprintln!("hodei: {news}");
-        eprintln!("hodei: `hodei-node job exec -it {job} -- sh` in another window enters it");
-        eprintln!("hodei: Ctrl-C or `hodei-node job cancel {job}` ends it");
-        tokio::select! {
-            () = sleep(keep) => {}
-            // Whoever has looked into the job may have tidied up.
-            _ = terminate.recv() => drop(note()),
-        }
+        keep_for_inspection(&settings.private, &job, status, keep, &mut terminate).await;
     }
     Ok(status)
 }
 
-/// Waits for the other processes of a stopped job. During their grace period, the terminal must stay open, and half an input
-/// must not look whole. For the watchdog, the main process still runs, so this process signals the strays.
+/// Keeps a failed job alive for `keep` or until SIGTERM, so that a user can enter it.
+async fn keep_for_inspection(private: &Path, job: &str, status: ExitStatus, keep: Duration, terminate: &mut Signal) {
+    let write_marker = || fs::write(private.join(KEPT), "");
+    let _ = write_marker();
+
+    let notice = format!("the command has failed ({status}), and the job stays for {}", in_words(keep));
+    let _ = fs::write(private.join(notes::PROGRESS), format!("{notice}\n"));
+    eprintln!("hodei: {notice}");
+    eprintln!("hodei: `hodei-node job exec -it {job} -- sh` in another window enters it");
+    eprintln!("hodei: Ctrl-C or `hodei-node job cancel {job}` ends it");
+
+    tokio::select! {
+        () = sleep(keep) => {}
+        // The user may have deleted the marker while inspecting the job.
+        _ = terminate.recv() => drop(write_marker()),
+    }
+}
+
+/// Waits for the other processes of a stopped job. During their grace period, the terminal and the input pipe must stay
+/// open, so that truncated input does not look complete. The watchdog signals strays only after the main process has
+/// exited, so this process signals them instead.
 async fn outlast_job(leader: Pid) {
     // A child that the watchdog is just starting is still in the watchdog's session.
     let mut strays = Strays::outside(&[Pid::this(), leader, Pid::parent()]);
@@ -198,12 +230,14 @@ fn spawn(settings: &Settings, screen: Option<&Screen>, words: Vec<OsString>) -> 
     let mut command = program::command(screen.map_or(Session::Same, |screen| Session::In(&screen.terminal)), words)?;
     match &settings.terminal {
         Some((kind, ..)) if env::var_os("TERM").is_none() => {
-            command.env("TERM", if kind.is_empty() { "xterm" } else { kind })
+            command.env("TERM", if kind.is_empty() { "xterm" } else { kind });
         }
-        None if settings.input => command.stdin(Stdio::piped()),
-        _ => &mut command,
+        None if settings.input => {
+            command.stdin(Stdio::piped());
+        }
+        _ => {}
     }
-    .spawn()
+    command.spawn()
 }
 
 /// Copies what the program writes to its terminal into the job's output.

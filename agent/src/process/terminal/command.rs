@@ -5,10 +5,10 @@
 //!           └ this process ─ command          client ⇄ nodes ⇄ agent ⇄ this process ⇄ command
 //! ```
 //!
-//! The watchdog [`start`]s it as it has started the job: same user, directory, variables, sandbox and control groups. So it
-//! belongs to the job, and all that the command leaves behind ends with the job. Its standard input is a connection to
-//! the agent. If that closes, it hangs the command up. A pipe for input stays open until nothing of the command's
-//! session is left: half an input must not look whole. If the job is stopped, the command shares its grace period.
+//! The watchdog [`start`]s it like the job itself: same user, directory, variables, sandbox and cgroups. So it belongs
+//! to the job, and any process that the command leaves behind ends with the job. Its stdin is a connection to the
+//! agent. If that connection closes, the command gets SIGHUP. The command's input pipe stays open until its session is
+//! empty, so that truncated input does not look complete. If the job is stopped, the command shares its grace period.
 
 use std::{
     io,
@@ -55,14 +55,14 @@ use crate::{
     },
 };
 
-/// The command that starts this binary as such a process.
+/// The subcommand that runs [`main`].
 pub const COMMAND: &str = "enter-job";
-/// How long a command may take to end after its client is gone.
+/// How long a command may take to exit after its client has disconnected.
 const HANGUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
-/// The `oom_score_adj` with which the command goes before the job if memory runs out.
+/// The `oom_score_adj` that makes the OOM killer choose the command before the job.
 const FIRST_TO_GO: &str = "1000";
 
-/// Starts this process beside a job. `options` are the job's, with the connection as standard input.
+/// Starts the process that runs a command inside `job`. `options` are the job's, with the agent connection as stdin.
 pub fn start(job: &Image, options: SpawnOptions) -> Result<Pid, NotStarted> {
     let arguments = vec![c"hodei-agent".to_owned(), std::ffi::CString::new(COMMAND).unwrap_or_default()];
     let image = Image { program: c"/proc/self/exe".to_owned(), arguments, ..job.clone() };
@@ -86,18 +86,20 @@ async fn serve(agent: OwnedFd) -> io::Result<()> {
     let agent = net::UnixStream::from(agent);
     agent.set_nonblocking(true)?;
     let (mut to_agent, mut from_agent) = framed(UnixStream::from_std(agent)?).split();
+
     let Some(TerminalInput { kind: Some(terminal_input::Kind::Open(order)) }) = receive(&mut from_agent).await else {
         return Ok(());
     };
+
     let (outputs, mut written) = mpsc::channel(1);
     let running = async move {
         if let Err(error) = run(&order, &mut from_agent, &closing, &outputs).await {
-            let _ =
-                outputs.send(Kind::End(TerminalEnd { exit_code: NOT_RUN.into(), message: error.to_string() })).await;
+            let end = TerminalEnd { exit_code: NOT_RUN.into(), message: error.to_string() };
+            let _ = outputs.send(Kind::End(end)).await;
         }
     };
     let sending = async {
-        // Without an agent, output is dropped, so that the command can end in its own way.
+        // If the agent has disconnected, keep discarding output, so that the command can exit cleanly.
         while let Some(kind) = written.recv().await {
             send(&mut to_agent, TerminalOutput { kind: Some(kind) }).await;
         }
@@ -117,6 +119,7 @@ async fn run(
     let mut terminate = signal(SignalKind::terminate())?;
     let mut child = spawn(order, terminal.as_ref())?;
     let leader = Pid::from_raw(child.id().unwrap_or_default().cast_signed());
+
     let (mut input, output): (Input, Option<Box<dyn AsyncRead + Send + Unpin>>) = match &terminal {
         Some(terminal) => (Some(Box::new(terminal.file()?)), Some(Box::new(terminal.file()?))),
         None => {
@@ -124,13 +127,15 @@ async fn run(
         }
     };
     let errors = child.stderr.take().map(|pipe| Box::new(pipe) as _);
+
+    // Relay input and output until the command exits. Hang it up if the client disconnects first.
     let exited = CancellationToken::new();
     let waiting = async {
         let ended = tokio::select! {
             status = child.wait() => Some(status),
             _ = terminate.recv() => Some(stop(&mut child, leader).await),
             () = feed(inputs, &mut input, terminal.as_ref()) => None,
-            // A command that reads nothing holds up the messages, but not this.
+            // `feed` blocks if the command does not read, and would then miss the disconnect.
             () = closed(agent) => None,
         };
         let status = match ended {
@@ -140,12 +145,16 @@ async fn run(
         exited.cancel();
         status
     };
+
     let [mut output, mut errors] = [output, errors].map(|from| from.map(|from| Output::new(from, &exited)));
     let (status, (), ()) =
         tokio::join!(waiting, read(&mut output, outputs, Kind::Stdout), read(&mut errors, outputs, Kind::Stderr));
+
     let status = status?;
     let exit_code = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(NOT_RUN.into());
     let _ = outputs.send(Kind::End(TerminalEnd { exit_code, message: String::new() })).await;
+
+    // Background processes of the command may keep writing.
     drop(input);
     join_all([output, errors].into_iter().flatten().map(Output::discard)).await;
     Ok(())
@@ -163,7 +172,8 @@ fn spawn(order: &OpenTerminal, terminal: Option<&Terminal>) -> io::Result<Child>
     command.spawn()
 }
 
-/// Passes the job's SIGTERM on, and waits for the command's session. However the command exits, it was cut short.
+/// Forwards the job's SIGTERM, and waits until the command's session is empty. Always reports the command as killed,
+/// because it was interrupted, whatever its exit code.
 async fn stop(child: &mut Child, leader: Pid) -> io::Result<ExitStatus> {
     sessions::terminate(leader);
     child.wait().await?;
@@ -193,19 +203,21 @@ async fn closed(socket: &AsyncFd<OwnedFd>) {
     }
 }
 
-/// Passes on what the client sends, until it is gone.
+/// Forwards the client's input to the command, until the client disconnects.
 async fn feed(inputs: &mut SplitStream<Connection>, input: &mut Input, terminal: Option<&Terminal>) {
     while let Some(TerminalInput { kind }) = receive(inputs).await {
         match kind {
             Some(terminal_input::Kind::Data(data)) => {
                 let Some(to) = input else { continue };
                 if to.write_all(&data).await.is_err() || to.flush().await.is_err() {
-                    // It reads nothing more.
+                    // The command has closed its stdin.
                     *input = None;
                 }
             }
             Some(terminal_input::Kind::Size(size)) => {
-                terminal.iter().for_each(|terminal| terminal.resize(size.rows, size.columns));
+                if let Some(terminal) = terminal {
+                    terminal.resize(size.rows, size.columns);
+                }
             }
             Some(terminal_input::Kind::EndOfInput(_)) => *input = None,
             _ => {}
@@ -213,7 +225,7 @@ async fn feed(inputs: &mut SplitStream<Connection>, input: &mut Input, terminal:
     }
 }
 
-/// Passes output on until its end. A reader who pauses gets everything all the same.
+/// Forwards one output stream until it ends. A slow client causes backpressure, and loses nothing.
 async fn read(output: &mut Option<Output<'_>>, outputs: &mpsc::Sender<Kind>, kind: fn(Vec<u8>) -> Kind) {
     let Some(output) = output else { return };
     while let Some(bytes) = output.next().await {

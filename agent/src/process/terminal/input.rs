@@ -1,8 +1,10 @@
-//! Accepts the clients of an [attended](super::attend) job, and passes their input to its program.
+//! Accepts the clients of an [interactive](super::attend) job, and passes their input to its program.
 //!
-//! Input survives agents, nodes and clients: each connection begins with the number of bytes that have come so far. Only
-//! the newest connection counts. The job's output takes the way of all output, where nothing waits for a reader. So a
-//! client at a terminal says what it has shown, and a [`Screen`] holds the program back.
+//! Input survives reconnects of agents, nodes and clients: each connection starts with the number of bytes received so
+//! far, and the client resumes there. Only the newest connection is served.
+//!
+//! Output travels through the job's log, which has no backpressure from readers. So a client at a terminal reports how
+//! much it has displayed, and a [`Screen`] throttles the program.
 
 use std::{
     cell::{Cell, RefCell},
@@ -21,27 +23,29 @@ use tokio::{
 
 use super::{Connection, framed, program::Input, pty::Terminal, receive, send};
 
-/// How long a client with input may be away. Half an input must not look whole.
+/// How long a client that pipes input may stay disconnected. After that the job fails, because truncated input must
+/// not look complete.
 pub const CLIENT_RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How many bytes of output may be on their way to a terminal.
+/// The maximum bytes of output that the client has not displayed yet.
 const ON_THE_WAY: u64 = 256 << 10;
-/// If a client shows nothing for so long, the program may write once more. Masks and gaps make the counts differ.
+/// If a client reports no progress for this long, the program may write some more. Masked secrets and gaps in the log
+/// can make the client's count differ from the program's.
 const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// More input than this at once was pasted.
+/// A larger chunk of input is treated as pasted, not typed.
 const PASTE: usize = 1 << 10;
-/// How long a terminal has another size, so that its program draws everything again.
+/// How long the terminal keeps a wrong size in order to make the program redraw.
 const REDRAW_DELAY: Duration = Duration::from_millis(100);
 
-/// The abstract address at which the main process of a job listens. It is no file, so the job's directory stays empty.
+/// The socket address of a job's main process. It is in the abstract namespace, so the job's directory stays empty.
 pub fn address(pid: u32, job: &str) -> String {
     format!("\0hodei-input-{pid}-{job}")
 }
 
-/// A job's terminal, and what is known of the window that shows it.
+/// A job's terminal, and the state of the client that displays it.
 pub struct Screen {
     pub terminal: Terminal,
     modes: RefCell<Modes>,
-    /// How much output the client has not shown; `None` if no client says so.
+    /// The bytes of output that the client has not displayed yet; `None` if no client reports its progress.
     unshown: Cell<Option<u64>>,
     has_shown: Notify,
 }
@@ -51,7 +55,7 @@ impl Screen {
         Self { terminal, modes: RefCell::default(), unshown: Cell::default(), has_shown: Notify::new() }
     }
 
-    /// Takes note of output. Returns when there is room for more.
+    /// Records output, and waits while the client is too far behind.
     pub async fn pace(&self, output: &[u8]) {
         self.modes.borrow_mut().observe(output);
         self.unshown.set(self.unshown.get().map(|unshown| unshown + output.len() as u64));
@@ -66,13 +70,13 @@ impl Screen {
         self.expect(Some(self.unshown.get().unwrap_or(0).saturating_sub(bytes)));
     }
 
-    /// Sets how much output a client has yet to show.
+    /// Sets how much output the client has yet to display. `None` turns throttling off.
     pub fn expect(&self, unshown: Option<u64>) {
         self.unshown.set(unshown);
         self.has_shown.notify_one();
     }
 
-    /// Gives a new window the program's modes, and has the program draw its screen. Programs do that if the size changes.
+    /// Sends the program's terminal modes to a new client, and triggers a redraw by changing the terminal's size.
     async fn redraw(&self, rows: u32, columns: u32) {
         let modes = self.modes.borrow().enter();
         let _ = io::stdout().write_all(modes.as_bytes()).and_then(|()| io::stdout().flush());
@@ -85,12 +89,13 @@ impl Screen {
 pub struct InputServer<'a> {
     screen: Option<&'a Screen>,
     pub input: Input,
-    /// What has come, and the program has not read yet.
+    /// Input that was received but not yet written to the program.
     pending: Vec<u8>,
-    /// How many bytes have come.
+    /// The total bytes of input received.
     taken: u64,
-    /// How many clients have come, and the last one for which the screen was drawn.
+    /// The number of connections so far.
     clients: u64,
+    /// The number of the last connection for which the screen was drawn.
     drawn_for: u64,
 }
 
@@ -99,12 +104,13 @@ impl<'a> InputServer<'a> {
         Self { screen, input, pending: Vec::new(), taken: 0, clients: 0, drawn_for: 1 }
     }
 
-    /// Serves the newest client that comes through a process of the user `agent`. Returns if the rest of the input will
-    /// not come.
+    /// Serves the newest client. Accepts connections only from the uid `agent`. Returns when a client that pipes input
+    /// has not reconnected in time.
     pub async fn serve(&mut self, listener: Option<UnixListener>, agent: u32) {
         let Some(listener) = listener else { return std::future::pending().await };
         let mut client = None::<Connection>;
         let mut gone_at = Instant::now();
+
         loop {
             let is_missed = client.is_none() && self.input.is_some() && self.screen.is_none();
             tokio::select! {
@@ -113,33 +119,49 @@ impl<'a> InputServer<'a> {
                     tell(&mut client, terminal_output::Kind::End(TerminalEnd { exit_code: 0, message })).await;
                     client = Some(framed(stream));
                     self.clients += 1;
-                    self.screen.inspect(|screen| screen.expect(None));
+                    self.stop_throttling();
                     tell(&mut client, terminal_output::Kind::Taken(self.taken)).await;
                 },
                 written = write(&mut self.input, &self.pending), if !self.pending.is_empty() => match written {
                     Ok(len) => drop(self.pending.drain(..len)),
-                    // It reads nothing more.
-                    Err(_) => (self.input, self.pending) = (None, Vec::new()),
+                    // The program has closed its stdin.
+                    Err(_) => {
+                        self.input = None;
+                        self.pending = Vec::new();
+                    }
                 },
-                input = next(&mut client), if client.is_some() && self.pending.is_empty() => if let Some(input) = input {
-                    if self.take(input).await {
+                input = next(&mut client), if client.is_some() && self.pending.is_empty() => {
+                    let Some(input) = input else {
+                        client = None;
+                        gone_at = Instant::now();
+                        self.stop_throttling();
+                        continue;
+                    };
+                    let needs_ack = self.take(input).await;
+                    if needs_ack {
                         tell(&mut client, terminal_output::Kind::Taken(self.taken)).await;
                     }
-                } else {
-                    (client, gone_at) = (None, Instant::now());
-                    self.screen.inspect(|screen| screen.expect(None));
-                },
+                }
                 () = sleep_until(gone_at + CLIENT_RECONNECT_TIMEOUT), if is_missed => return,
             }
         }
     }
 
-    /// Returns whether it was data.
+    fn stop_throttling(&self) {
+        if let Some(screen) = self.screen {
+            screen.expect(None);
+        }
+    }
+
+    /// Handles a message of the client. Returns whether it carried data, which must be acknowledged.
     async fn take(&mut self, input: TerminalInput) -> bool {
         match (input.kind, self.screen) {
-            (Some(Kind::Data(data)), screen) => {
-                // What the client says of its output may wait behind a paste.
-                screen.filter(|_| data.len() > PASTE).inspect(|screen| screen.expect(None));
+            (Some(Kind::Data(data)), _) => {
+                // The client's progress reports may be queued behind a long paste.
+                if data.len() > PASTE {
+                    self.stop_throttling();
+                }
+
                 self.taken += data.len() as u64;
                 if self.input.is_some() {
                     self.pending = data;
@@ -147,7 +169,8 @@ impl<'a> InputServer<'a> {
                 return true;
             }
             (Some(Kind::Size(size)), Some(screen)) => {
-                if std::mem::replace(&mut self.drawn_for, self.clients) < self.clients {
+                if self.drawn_for < self.clients {
+                    self.drawn_for = self.clients;
                     screen.redraw(size.rows, size.columns).await;
                 }
                 screen.terminal.resize(size.rows, size.columns);
@@ -174,7 +197,7 @@ async fn next(client: &mut Option<Connection>) -> Option<TerminalInput> {
 
 async fn tell(client: &mut Option<Connection>, kind: terminal_output::Kind) {
     if let Some(client) = client {
-        // A client that is gone is noticed by reading.
+        // Ignore a failure: the next read detects the disconnect.
         send(client, TerminalOutput { kind: Some(kind) }).await;
     }
 }

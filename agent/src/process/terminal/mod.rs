@@ -26,12 +26,12 @@ pub fn framed(stream: UnixStream) -> Connection {
     Framed::new(stream, LengthDelimitedCodec::new())
 }
 
-/// Sends a message. Returns whether the other side is still there.
+/// Sends a message. Returns false if the peer has disconnected.
 pub async fn send(to: &mut (impl futures::Sink<bytes::Bytes> + Unpin), message: impl Message) -> bool {
     futures::SinkExt::send(to, message.encode_to_vec().into()).await.is_ok()
 }
 
-/// The next message; `None` if the other side is gone. Cancel-safe.
+/// The next message; `None` if the peer has disconnected. Cancel-safe.
 pub async fn receive<M: Message + Default>(
     from: &mut (impl futures::Stream<Item = io::Result<bytes::BytesMut>> + Unpin),
 ) -> Option<M> {

@@ -1,4 +1,4 @@
-//! Reads what a command writes.
+//! Reads the output of a command, and stops soon after the command has exited.
 
 use std::time::Duration;
 
@@ -8,31 +8,30 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// How long output may pause after the command's end. A process that has left its session may still have it open.
+/// How long to wait for more output after the command has exited. A daemon may keep the pipe open indefinitely.
 const OUTPUT_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The most output after its end. A pipe holds less.
+/// The maximum output that is read after the command has exited. This is more than a pipe holds.
 const LAST_BYTES: usize = 1 << 20;
 
 pub struct Output<'a> {
     from: Box<dyn AsyncRead + Send + Unpin>,
-    /// Whether the command has ended. Then little more can come.
+    /// Cancelled when the command has exited.
     exited: &'a CancellationToken,
     buffer: Vec<u8>,
     rest: usize,
 }
 
 impl<'a> Output<'a> {
-    /// Reads until the end.
     pub fn new(from: Box<dyn AsyncRead + Send + Unpin>, exited: &'a CancellationToken) -> Self {
         Self { from, exited, buffer: vec![0; 32 << 10], rest: LAST_BYTES }
     }
 
-    /// Drops all further output, so that processes in the background can go on writing.
+    /// Discards all further output, so that background processes can keep writing.
     pub async fn discard(mut self) {
         let _ = tokio::io::copy(&mut self.from, &mut tokio::io::sink()).await;
     }
 
-    /// The next bytes; `None` at the end. A terminal ends with an error.
+    /// The next bytes; `None` at the end of the output. A terminal signals its end with an error.
     pub async fn next(&mut self) -> Option<&[u8]> {
         let pause = async {
             self.exited.cancelled().await;
@@ -43,6 +42,7 @@ impl<'a> Output<'a> {
             read = self.from.read(&mut self.buffer) => read,
             () = pause => return None,
         };
+
         let Ok(len @ 1..) = read else { return None };
         if self.exited.is_cancelled() {
             self.rest = self.rest.checked_sub(len)?;

@@ -1,4 +1,4 @@
-//! Starts the program that somebody works with, from a process inside the job.
+//! Starts the program of an interactive job or of `job exec`, from a process inside the job.
 
 use std::{
     env,
@@ -15,30 +15,30 @@ use tokio::{io::AsyncWrite, process::Command};
 use super::{NOT_RUN, pty::Terminal};
 use crate::process::spawn::{c_string, die_with_parent};
 
-/// The command that starts this binary as the process that becomes the program: `begin-attended SESSION PROGRAM NAME
-/// ARGUMENT…`. `SESSION` is the name of a terminal, [`SAME_SESSION`] or [`OWN_SESSION`].
+/// The subcommand that sets up a session and executes a program: `begin-attended SESSION PROGRAM NAME ARGUMENT…`.
+/// `SESSION` is the path of a terminal, [`SAME_SESSION`] or [`OWN_SESSION`].
 pub const COMMAND: &str = "begin-attended";
 const SAME_SESSION: &str = "-";
 const OWN_SESSION: &str = "+";
-/// The exit codes that shells use, too.
+/// The same exit codes as in shells.
 const NOT_FOUND: u8 = 127;
 const NOT_PERMITTED: u8 = 126;
 
-/// The program's standard input; `None` after its end.
+/// The program's stdin; `None` once it is closed.
 pub(super) type Input = Option<Box<dyn AsyncWrite + Unpin>>;
 
 /// Which session the program is in.
 #[derive(Clone, Copy)]
 pub(super) enum Session<'a> {
-    /// That of this process.
+    /// The session of this process.
     Same,
-    /// One that it leads.
+    /// A new session.
     Own,
-    /// One that it leads, with this terminal for its standard streams.
+    /// A new session, with this terminal as its controlling terminal and its standard streams.
     In(&'a Terminal),
 }
 
-/// The command for a program, which dies with this process. `words` are its file, its name and its arguments.
+/// Builds the command for a program that dies with this process. `words` are its path, `argv[0]` and arguments.
 pub(super) fn command(session: Session<'_>, words: impl IntoIterator<Item: AsRef<OsStr>>) -> io::Result<Command> {
     let mut command = Command::new("/proc/self/exe");
     command.arg(COMMAND).kill_on_drop(true);
@@ -53,7 +53,7 @@ pub(super) fn command(session: Session<'_>, words: impl IntoIterator<Item: AsRef
     Ok(command)
 }
 
-/// The file and the arguments of a process that searches its own PATH for `name`, and becomes that program.
+/// The path and the arguments of a process that searches its own PATH for `name`, and executes that program.
 pub fn searching(name: CString, arguments: Vec<CString>) -> io::Result<(CString, Vec<CString>)> {
     let words = [c"hodei-agent".to_owned(), c_string(COMMAND)?, c_string(SAME_SESSION)?, name];
     Ok((c"/proc/self/exe".to_owned(), words.into_iter().chain(arguments).collect()))
@@ -67,6 +67,7 @@ pub fn main() -> ExitCode {
         eprintln!("hodei: cannot start {}: {error}", name.display());
         return ExitCode::from(NOT_RUN);
     }
+
     let error = process::Command::new(program).arg0(name).args(arguments).exec();
     eprintln!("hodei: {}: {error}", program.display());
     ExitCode::from(if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_PERMITTED })
@@ -77,7 +78,7 @@ fn begin(session: &OsStr) -> io::Result<()> {
     if session != SAME_SESSION {
         setsid()?;
         if session != OWN_SESSION {
-            // The first terminal that the leader of a session opens is its own from then on.
+            // The first terminal that a session leader opens becomes its controlling terminal.
             OpenOptions::new().read(true).write(true).open(session)?;
         }
     }

@@ -1,4 +1,4 @@
-//! Terminals for commands and jobs.
+//! Pseudoterminals for commands and jobs.
 
 use std::{io, os::fd::OwnedFd};
 
@@ -9,10 +9,10 @@ use rustix::{
 };
 use tokio::fs::File;
 
-/// A new terminal, as its user sees it.
+/// The master side of a pseudoterminal.
 pub struct Terminal {
     side: OwnedFd,
-    /// The name of the other side, which programs open.
+    /// The path of the slave side, which programs open.
     pub name: String,
 }
 
@@ -22,27 +22,29 @@ impl Terminal {
         grantpt(&side)?;
         unlockpt(&side)?;
         let name = ptsname(&side, Vec::new())?.into_string().map_err(io::Error::other)?;
-        // Backspace takes back a whole character.
+
+        // Make backspace erase a whole UTF-8 character.
         let mut settings = tcgetattr(&side)?;
         settings.input_modes |= InputModes::IUTF8;
         tcsetattr(&side, OptionalActions::Now, &settings)?;
+
         let terminal = Self { side, name };
         terminal.resize(rows, columns);
         Ok(terminal)
     }
 
-    /// Changes the size, and tells the program.
+    /// Changes the size. The kernel sends SIGWINCH to the program.
     pub fn resize(&self, rows: u32, columns: u32) {
         let [ws_row, ws_col] = [rows, columns].map(|cells| u16::try_from(cells).unwrap_or(u16::MAX));
         let _ = tcsetwinsize(&self.side, Winsize { ws_row, ws_col, ws_xpixel: 0, ws_ypixel: 0 });
     }
 
-    /// The other side, for a program's standard streams.
+    /// Opens the slave side, for a program's standard streams.
     pub fn inside(&self) -> io::Result<OwnedFd> {
         Ok(rustix::fs::open(&self.name, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty())?)
     }
 
-    /// This side, to read from or to write to.
+    /// A handle of the master side, for reading or writing.
     pub fn file(&self) -> io::Result<File> {
         Ok(File::from_std(self.side.try_clone()?.into()))
     }

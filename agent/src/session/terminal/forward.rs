@@ -1,6 +1,6 @@
 //! Passes the bytes of one TCP connection between a client of `job forward` and a [port of the job](super::port).
 //!
-//! Each direction ends by itself. A connection that breaks is reset, so that a part of a transfer never looks complete.
+//! Each direction closes independently. A broken connection is reset, so that a partial transfer never looks complete.
 
 use std::{io, time::Duration};
 
@@ -26,10 +26,10 @@ use crate::{
     process::terminal::NOT_RUN,
 };
 
-/// Each connection takes two of the agent's file descriptors, and buffers.
+/// Limits forwarded connections, because each one needs buffers and two of the agent's file descriptors.
 static CONNECTIONS: Semaphore = Semaphore::const_new(512);
 const CHUNK_BYTES: usize = 16 << 10;
-/// The sockets of a warm process outlive its attempt.
+/// The end of the attempt must be polled for, because the sockets of a warm process stay open after it.
 const JOB_END_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn serve(
@@ -42,6 +42,8 @@ pub async fn serve(
     let _permit = CONNECTIONS.try_acquire().map_err(busy)?;
     let main = attempt.pid().filter(|_| attempt.phase() == Phase::Running).ok_or_else(job_has_ended)?;
     let number = u16::try_from(wanted.number).map_err(io::Error::other)?;
+
+    // Connect to the job, unless the client only asks whether the job listens.
     let connecting = spawn_blocking(move || {
         if wanted.only_check { port::check(main, number).map(|()| None) } else { port::connect(main, number).map(Some) }
     });
@@ -50,11 +52,14 @@ pub async fn serve(
         Err(error) if wanted.only_check && error.kind() == io::ErrorKind::ConnectionRefused => {
             return Ok(TerminalEnd { exit_code: 0, message: error.to_string() });
         }
-        checked => return checked.map(|_| TerminalEnd::default()),
+        Ok(None) => return Ok(TerminalEnd::default()),
+        Err(error) => return Err(error),
     };
     stream.set_nonblocking(true)?;
     stream.set_nodelay(true)?;
     let mut stream = TcpStream::from_std(stream)?;
+
+    // Copy in both directions.
     let (from_job, to_job) = stream.split();
     let feeding = async {
         tokio::select! {
@@ -69,19 +74,20 @@ pub async fn serve(
     if is_complete {
         return Ok(TerminalEnd::default());
     }
+
+    // Reset the connection. This is common, so the client gets no error message.
     stream.set_zero_linger()?;
-    // Resets are common, so they get no message.
     Ok(TerminalEnd { exit_code: NOT_RUN.into(), message: String::new() })
 }
 
-/// Passes on what the client sends, until its end.
+/// Forwards the client's data to the job, until the client closes its side.
 async fn feed(inputs: &mut Streaming<TerminalInput>, mut to_job: WriteHalf<'_>) -> io::Result<()> {
     loop {
         let input = inputs.message().await.ok().flatten().ok_or(io::ErrorKind::ConnectionAborted)?;
         match input.kind {
             Some(terminal_input::Kind::Data(data)) => {
                 let Ok(()) = to_job.write_all(&data).await else {
-                    // The server may have answered before it closed, so the other direction goes on.
+                    // The server may have answered before it closed, so let the other direction continue.
                     return Ok(());
                 };
             }
@@ -100,7 +106,7 @@ async fn end_of(attempt: &Attempt) {
     }
 }
 
-/// Passes on what the job sends, until its end. What it has sent before it exited still arrives.
+/// Forwards the job's data to the client until EOF, including data that is still buffered when the job exits.
 async fn read(attempt: &Attempt, mut from_job: ReadHalf<'_>, outputs: &mpsc::Sender<TerminalOutput>) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
@@ -109,6 +115,7 @@ async fn read(attempt: &Attempt, mut from_job: ReadHalf<'_>, outputs: &mpsc::Sen
             Err(_) if attempt.phase() == Phase::Running => continue,
             Err(_) => return Err(job_has_ended()),
         };
+
         let kind = if len == 0 { Kind::EndOfOutput(true) } else { Kind::Stdout(buffer[..len].to_vec()) };
         let _ = outputs.send(TerminalOutput { kind: Some(kind) }).await;
         if len == 0 {

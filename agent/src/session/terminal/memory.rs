@@ -1,7 +1,7 @@
-//! Keeps a job alive while a command inside it needs too much memory.
+//! Keeps a job alive if a command of `job exec` runs it out of memory.
 //!
-//! A job with a memory limit is killed as a whole if it exceeds the limit. While commands of people run in its control group,
-//! the kernel kills only the largest culprit instead, and those commands offer themselves first (`oom_score_adj`).
+//! Normally a job that exceeds its memory limit is killed as a whole. While users' commands run in its cgroup, the
+//! kernel kills a single process instead, and prefers those commands because of their `oom_score_adj`.
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
@@ -9,30 +9,34 @@ use parking_lot::Mutex;
 
 use crate::host::cgroup::{Cgroup, Mounts};
 
-/// The switches that are off, with the number of commands that need it so.
+/// The `memory.oom.group` files that are temporarily set to 0, each with the number of commands that run in its cgroup.
 static OFF: Mutex<BTreeMap<PathBuf, usize>> = Mutex::new(BTreeMap::new());
 
-/// The groups of a job that count kills for memory, with their counts before a command.
+/// The OOM kill count of each of a job's cgroups before a command started.
 pub struct KillsBefore(Vec<(Cgroup, u64)>);
 
 impl KillsBefore {
-    /// Reads the counts of the job of this process.
+    /// Reads the counts of the job that `pid` belongs to.
     #[must_use]
     pub fn job_of(pid: u32) -> Self {
         let groups = groups_of(pid).map(Cgroup::at);
         Self(groups.filter_map(|group| group.oom_kills().map(|kills| (group, kills))).collect())
     }
 
-    /// The command has ended, and its kills are not the job's. If it was killed itself, further kills may have hit the job.
-    /// Returns whether there were any.
+    /// Attributes the OOM kills since the start to the command, so that they do not fail the job. If the command itself
+    /// was killed, only one kill is excused, because the others may have hit the job. Returns whether there was any
+    /// kill.
     pub fn excuse(self, was_killed: bool) -> bool {
         let mut were_any = false;
         for (group, before) in self.0 {
             let since = group.oom_kills().unwrap_or(before).saturating_sub(before);
-            were_any |= since > 0;
-            if since > 0
-                && let Err(error) = group.excuse_oom_kills(if was_killed { 1 } else { since })
-            {
+            if since == 0 {
+                continue;
+            }
+
+            were_any = true;
+            let excused = if was_killed { 1 } else { since };
+            if let Err(error) = group.excuse_oom_kills(excused) {
                 tracing::debug!(%error, "cannot exclude a command's OOM kill from those of its job");
             }
         }
@@ -40,7 +44,7 @@ impl KillsBefore {
     }
 }
 
-/// The directories of the control groups of a process.
+/// The cgroup directories of a process.
 pub fn groups_of(pid: u32) -> impl Iterator<Item = PathBuf> {
     let entrances = Mounts::of(&pid.to_string()).map(|mounts| mounts.entrances()).unwrap_or_default();
     entrances.into_iter().filter_map(|entrance| Some(entrance.parent()?.to_owned()))
@@ -50,7 +54,7 @@ pub fn groups_of(pid: u32) -> impl Iterator<Item = PathBuf> {
 pub struct GroupOomKillPause(Vec<PathBuf>);
 
 impl GroupOomKillPause {
-    /// Spares the job of this process.
+    /// Pauses group OOM kills for the job that `pid` belongs to.
     #[must_use]
     pub fn job_of(pid: u32) -> Self {
         Self::switch(groups_of(pid).map(|group| group.join("memory.oom.group")))
@@ -58,16 +62,16 @@ impl GroupOomKillPause {
 
     fn switch(switches: impl Iterator<Item = PathBuf>) -> Self {
         let mut off = OFF.lock();
-        let needed = switches.filter(|switch| {
-            let is_on =
-                fs::read_to_string(switch).is_ok_and(|text| text.trim() == "1") && fs::write(switch, "0").is_ok();
-            if is_on || off.contains_key(switch) {
+        let mut paused = Vec::new();
+        for switch in switches {
+            let was_on = fs::read_to_string(&switch).is_ok_and(|text| text.trim() == "1");
+            let is_turned_off = was_on && fs::write(&switch, "0").is_ok();
+            if is_turned_off || off.contains_key(&switch) {
                 *off.entry(switch.clone()).or_default() += 1;
-                return true;
+                paused.push(switch);
             }
-            false
-        });
-        Self(needed.collect())
+        }
+        Self(paused)
     }
 }
 

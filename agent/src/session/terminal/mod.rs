@@ -1,7 +1,8 @@
-//! Passes messages on between a client of `job exec` or `job attach` and a [process inside the job](crate::process::terminal).
-//! A client of `job forward` gets a connection to a port of the job instead ([`forward`]).
+//! Relays messages between a client of `job exec` or `job attach` and a [process inside the
+//! job](crate::process::terminal). A client of `job forward` gets a connection to a port of the job instead
+//! ([`forward`]).
 //!
-//! For each client the agent connects to its node once more, so that a reader who stands still holds up nothing else.
+//! The agent opens a separate connection to its node for each client, so that a stalled reader blocks nothing else.
 
 mod forward;
 mod memory;
@@ -41,9 +42,9 @@ const KILLED: i32 = 128 + 9;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the last output may wait for a slow reader.
 const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
-/// The end of a job is noted so much later than the end of its processes, at most.
+/// The maximum delay between the death of a job's processes and the attempt being marked as ended.
 const JOB_END_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often to look whether it has been noted.
+/// How often the attempt's phase is polled during that delay.
 const JOB_END_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 fn job_has_ended() -> io::Error {
@@ -52,6 +53,7 @@ fn job_has_ended() -> io::Error {
 
 /// Serves a client that a node has announced.
 pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, order: OpenTerminal, allowed: bool) {
+    // Open a stream to the node. The ticket identifies the waiting client.
     let Ok(Ok(channel)) = timeout(CONNECT_TIMEOUT, dialer.dial_for_files(&server)).await else {
         return tracing::warn!("cannot connect to the node for `job exec`, `job attach` or `job forward`");
     };
@@ -62,6 +64,7 @@ pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, 
         Ok(inputs) => inputs.into_inner(),
         Err(status) => return tracing::warn!(%status, "the node rejected the terminal stream"),
     };
+
     let ran = match AttemptKey::from_wire(order.attempt.as_ref()).and_then(|key| roster.get(key)) {
         Some(attempt) if order.measure => measure(attempt, &outputs).await,
         _ if !allowed && !order.attach => {
@@ -78,10 +81,12 @@ pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, 
             None => run(&attempt, order, &mut inputs, &outputs).await,
         },
     };
+
     let end = ran.unwrap_or_else(|error| TerminalEnd { exit_code: NOT_RUN.into(), message: error.to_string() });
     let _ = outputs.send(TerminalOutput { kind: Some(Kind::End(end)) }).await;
     drop(outputs);
-    // The connection ends with this function, so wait until the node has everything.
+
+    // Returning closes the connection, so wait until the node has received everything.
     let _ = timeout(FINAL_OUTPUT_TIMEOUT, async { while let Ok(Some(_)) = inputs.message().await {} }).await;
 }
 
@@ -109,11 +114,14 @@ async fn run(
     let pid = attempt.pid().filter(|_| is_running()).ok_or_else(job_has_ended)?;
     let _spared = GroupOomKillPause::job_of(pid);
     let kills = KillsBefore::job_of(pid);
+
     let (mut connection, _own_child) = reach::command(attempt, pid).await?;
     let order = OpenTerminal { ticket: String::new(), ..order };
     send(&mut connection, TerminalInput { kind: Some(terminal_input::Kind::Open(order)) }).await;
     let end = relay(connection, inputs, outputs).await;
     let mut end = end.unwrap_or(TerminalEnd { exit_code: KILLED, message: String::new() });
+
+    // A killed command has either died with its job or run out of memory. Wait briefly to find out which.
     let was_killed = end.exit_code == KILLED;
     if was_killed {
         let noted = async {
@@ -123,6 +131,7 @@ async fn run(
         };
         let _ = timeout(JOB_END_TIMEOUT, noted).await;
     }
+
     if !is_running() {
         end.message = job_has_ended().to_string();
     } else if kills.excuse(was_killed) {
@@ -131,7 +140,7 @@ async fn run(
     Ok(end)
 }
 
-/// Passes messages on between a client and a process inside a job. `None` if one of them is gone before the last one.
+/// Relays messages between a client and a process inside a job. Returns `None` if either disconnects before `End`.
 async fn relay(
     job: Connection,
     inputs: &mut Streaming<TerminalInput>,
@@ -141,11 +150,12 @@ async fn relay(
     let feeding = async {
         while let Ok(Some(input)) = inputs.message().await {
             if !send(&mut to_job, input).await {
-                // The job's last words may still come.
+                // The job no longer reads, but its remaining output must still be relayed.
                 return std::future::pending().await;
             }
         }
     };
+
     let reading = async {
         loop {
             match receive::<TerminalOutput>(&mut from_job).await?.kind {
@@ -155,6 +165,7 @@ async fn relay(
             }
         }
     };
+
     tokio::select! {
         () = feeding => None,
         () = outputs.closed() => None,

@@ -1,8 +1,8 @@
 //! Connects to a port of a job, and to no other.
 //!
-//! Jobs share the worker's network, so a port says nothing of its owner. The agent compares the kernel's sockets with the open
-//! files of the job's processes, before it connects and again afterwards: the job may have closed its listener in between, and
-//! another process may have taken the port. No byte passes before the second check.
+//! Jobs share the worker's network, so a port says nothing of its owner. The agent compares the kernel's sockets with
+//! the open files of the job's processes, before it connects and again afterwards: the job may have closed its listener
+//! in between, and another process may have taken the port. No byte passes before the second check.
 
 use std::{
     fs, io,
@@ -23,12 +23,12 @@ use crate::host::{
     procfs::{children_of_threads, stat_field},
 };
 
-/// A listener with a full queue lets a connection wait.
+/// Connecting blocks while the listener's backlog is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// A server that passes a socket to a new process may hide it from one look.
+/// How many times ownership is checked. One scan can miss a socket that a server is passing to a new process.
 const CHECKS: usize = 5;
 const CHECK_RETRY_DELAY: Duration = Duration::from_millis(20);
-/// The field of proc_pid_stat(5).
+/// The number of the parent pid's field in proc_pid_stat(5).
 const PARENT: usize = 4;
 
 /// An address at which the job listens.
@@ -38,7 +38,8 @@ struct Target {
     listeners: Vec<u64>,
 }
 
-/// Fails unless the job with this main process listens on the port; with `ConnectionRefused` if it still runs. Blocking.
+/// Checks that the job with the main process `main` listens on `port`. Fails with `ConnectionRefused` if the job runs
+/// but does not listen. Blocking.
 pub fn check(main: u32, port: u16) -> io::Result<()> {
     find(main, port).map(drop)
 }
@@ -75,6 +76,7 @@ fn targets(sockets: &[TcpSocket], own: &[u64]) -> Vec<Target> {
             IpAddr::V6(Ipv6Addr::UNSPECIFIED) => &[IpAddr::V6(Ipv6Addr::LOCALHOST), IpAddr::V4(Ipv4Addr::LOCALHOST)],
             host => &[host],
         };
+
         for host in hosts {
             let listeners = listeners_for(sockets, *host);
             if listeners.iter().all(|inode| own.contains(inode)) {
@@ -108,6 +110,7 @@ fn confirm(main: u32, target: &Target, client: SocketAddr) -> io::Result<()> {
                 !listeners.is_empty() && listeners.iter().all(|inode| target.listeners.contains(inode))
             }
         };
+
         if is_own {
             return Ok(());
         }
@@ -121,13 +124,15 @@ fn sockets_of_job(main: u32) -> io::Result<Vec<u64>> {
     let parent: i32 = stat_field(main, PARENT).ok_or_else(job_has_ended)?;
     let mut processes = job_processes::roots(Pid::from_raw(main.cast_signed()));
     processes.extend(function::orphans());
+
     let mut inodes = Vec::new();
     while let Some(process) = processes.pop() {
         // A process may end at any time.
         let _ = add_sockets(process, &mut inodes);
         processes.extend(children_of_threads(process));
     }
-    // The watchdog starts its next job only after it has reaped this process.
+
+    // Make sure that the scan did not see the watchdog's next job, which can start only after `main` is reaped.
     if stat_field(main, PARENT) == Some(parent) { Ok(inodes) } else { Err(job_has_ended()) }
 }
 
@@ -137,6 +142,7 @@ fn add_sockets(process: Pid, inodes: &mut Vec<u64>) -> io::Result<()> {
     // In a container, root lacks CAP_SYS_PTRACE, so only the owner may read these links.
     let is_foreign = geteuid().is_root() && owner.uid() != 0;
     let owner = is_foreign.then(|| User { uid: owner.uid(), gid: owner.gid(), groups: Vec::new() });
+
     as_user(owner.as_ref(), || {
         for entry in fs::read_dir(&directory)? {
             let link = fs::read_link(entry?.path()).unwrap_or_default();

@@ -35,18 +35,17 @@ use crate::{
 
 /// How long the process may take to answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause before the next try.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(10);
-/// Where a job that version 0.3.0 has started listens, in its private directory.
+/// The input socket of a job that version 0.3.0 has started, in its private directory.
 const DOOR_OF_0_3: &str = ".hodei-input";
 
-/// Connects to the process that [attends](crate::process::terminal::attend) a job, as soon as it listens.
+/// Connects to the [main process](crate::process::terminal::attend) of an interactive job, as soon as it listens.
 pub async fn input(attempt: &Attempt) -> io::Result<Connection> {
     let connecting = async {
         while attempt.phase() == Phase::Running {
             if let (Some(pid), Some(private)) = (attempt.pid(), attempt.private())
                 && let Ok(stream) = knock(pid, attempt, private).await
-                // Any process could listen there.
+                // Check the peer, because any process could bind that address.
                 && stream.peer_cred()?.pid() == Some(pid.cast_signed())
             {
                 return Ok(framed(stream));
@@ -66,16 +65,19 @@ async fn knock(pid: u32, attempt: &Attempt, private: &Path) -> io::Result<UnixSt
     UnixStream::connect(socket.path()).await
 }
 
-/// Has the job's watchdog start the process that runs a command, and connects to it.
+/// Asks the job's watchdog to start the process for a command of `job exec`, and connects to that process.
 pub async fn command(attempt: &Attempt, pid: u32) -> io::Result<(Connection, Option<OwnChild>)> {
     let (ours, theirs) = pair()?;
     attempt.orders().ok_or_else(job_has_ended)?.enter(theirs.as_fd())?;
     drop(theirs);
-    // The process says nothing until it has its command, so the reader takes no more than this line.
+
+    // The watchdog answers with one line, which is empty on success. The new process sends nothing until it gets its
+    // command, so the reader buffers nothing beyond that line.
     let mut reader = BufReader::new(ours);
     let mut answer = String::new();
     let silent = |_| io::Error::other("the job's watchdog does not answer");
     timeout(CONNECT_TIMEOUT, reader.read_line(&mut answer)).await.map_err(silent)??;
+
     match answer.as_str() {
         "\n" => Ok((framed(reader.into_inner()), None)),
         "" => without_watchdog(attempt, pid).await,
@@ -89,7 +91,8 @@ fn pair() -> io::Result<(UnixStream, OwnedFd)> {
     Ok((UnixStream::from_std(ours)?, theirs.into()))
 }
 
-/// Watchdogs of 0.3.0 and before drop the order. For their jobs the agent starts the process, from what `/proc` shows.
+/// Starts the process from the agent, with the job's settings as `/proc` shows them. This is the fallback for watchdogs
+/// of version 0.3.0 and older, which ignore the request.
 async fn without_watchdog(attempt: &Attempt, pid: u32) -> io::Result<(Connection, Option<OwnChild>)> {
     let private = attempt.private().ok_or_else(job_has_ended)?.to_owned();
     let user = spawn_blocking(move || owner(&private)).await.map_err(io::Error::other)??;
@@ -102,10 +105,12 @@ async fn without_watchdog(attempt: &Attempt, pid: u32) -> io::Result<(Connection
         directory: c_string(fs::read_link(format!("/proc/{pid}/cwd"))?)?,
         user: geteuid().is_root().then_some(user),
     };
+
     let limits = memory::groups_of(pid).filter(|group| Cgroup::at(group.clone()).entrance().is_ok()).collect();
     let (ours, theirs) = pair()?;
     let started = command::start(&job, SpawnOptions { limits, stdin: Some(theirs), ..SpawnOptions::default() });
-    Ok((framed(ours), Some(OwnChild(started.map_err(|why| io::Error::other(why.message))?))))
+    let child = OwnChild(started.map_err(|error| io::Error::other(error.message))?);
+    Ok((framed(ours), Some(child)))
 }
 
 /// The owner of a directory, with all groups. Blocking.
@@ -115,7 +120,7 @@ fn owner(dir: &Path) -> io::Result<User> {
     Ok(User { uid: meta.uid(), gid: meta.gid(), groups: groups.unwrap_or_else(|| vec![meta.gid()]) })
 }
 
-/// A process that the agent has to reap. It ends with its command and all that has the command's output open.
+/// A child of the agent, which is reaped on drop. It exits once its command has exited and the output pipes are closed.
 pub struct OwnChild(Pid);
 
 impl Drop for OwnChild {

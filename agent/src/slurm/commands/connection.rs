@@ -20,11 +20,13 @@ pub struct Connection(pub terminal::Connection);
 impl Connection {
     pub async fn open(directory: &Directory) -> io::Result<Self> {
         let directory = directory.clone();
-        // Only a blocking call waits for a place in the listener's backlog.
+        // Only a blocking `connect` waits if the listener's backlog is full.
         let connect = move || directory.with_socket(std::os::unix::net::UnixStream::connect);
         let stream = spawn_blocking(connect)
             .await?
             .map_err(|error| io::Error::other(format!("cannot reach the job: {error}")))?;
+
+        // Pass stdin to the member, which may hand it to a task.
         Socket::inherited(stream.try_clone()?.into()).send(&[0], &[io::stdin().as_fd()]).map_err(|_| gone())?;
         stream.set_nonblocking(true)?;
         Ok(Self(framed(UnixStream::from_std(stream)?)))

@@ -1,8 +1,8 @@
-//! Slurm's commands inside a batch job. What concerns this job is done here, and needs nothing on the worker. The rest goes to
-//! `hodei-node`.
+//! Slurm's commands inside a batch job. Commands about this job are handled here, and need nothing installed on the
+//! worker. All others are delegated to `hodei-node`.
 //!
-//! A question never fails the job. An action that Hodei cannot carry out is *refused*: scripts do not expect that error, so the job
-//! fails at its end.
+//! A query never fails the job. An action that Hodei cannot carry out is *refused*. Scripts do not expect that error
+//! and may ignore it, so the job fails when the script exits.
 
 mod connection;
 mod queries;
@@ -49,14 +49,14 @@ impl From<String> for Failure {
     }
 }
 
-/// The exit code.
+/// The exit code of a command, or its failure.
 type Outcome = Result<u8, Failure>;
 
-/// One call of a command.
+/// One invocation of a command.
 struct Call {
     name: String,
     arguments: Vec<OsString>,
-    /// The same as text.
+    /// The arguments, converted to UTF-8.
     words: Vec<String>,
     directory: Directory,
     job: Job,
@@ -72,6 +72,7 @@ pub fn main(name: &str, arguments: &[OsString]) -> ExitCode {
         eprintln!("{name}: error: this is no batch job");
         return ExitCode::FAILURE;
     };
+
     let run = || {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let outcome = runtime.block_on(run(name, arguments, directory.clone()));
@@ -79,6 +80,7 @@ pub fn main(name: &str, arguments: &[OsString]) -> ExitCode {
         runtime.shutdown_background();
         outcome
     };
+
     let message = match run() {
         Ok(code) => return ExitCode::from(code),
         Err(Failure::Error(message)) => format!("{name}: error: {message}"),
@@ -97,6 +99,7 @@ async fn run(name: &str, arguments: &[OsString], directory: Directory) -> Outcom
     let (job, rank) = member.describe().await?;
     let words = arguments.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     let call = Call { name: name.to_owned(), arguments: arguments.to_vec(), words, directory, job, rank, member };
+
     let has = |word: &str| call.words.iter().any(|given| given == word);
     match name {
         "srun" => srun::run(call).await,
@@ -116,7 +119,8 @@ impl Call {
         Failure::Refused(self.words.join(" "))
     }
 
-    /// The same call of `hodei-node`, which the PATH has by that name or as a link of `slurm link`.
+    /// Builds the equivalent `hodei-node slurm` command. Searches PATH for `hodei-node`, or for a symlink to it that
+    /// `slurm link` has created.
     fn of_hodei_node(&self) -> Option<Command> {
         let path = env::var_os("PATH").unwrap_or_default();
         let is_hodei_node = |link: &PathBuf| link.ends_with("hodei-node");
@@ -124,6 +128,7 @@ impl Call {
             let linked = || fs::canonicalize(directory.join(&self.name)).ok().filter(is_hodei_node);
             Some(directory.join("hodei-node")).filter(|program| program.is_file()).or_else(linked)
         };
+
         let mut command = Command::new(env::split_paths(&path).find_map(find)?);
         command.arg("slurm").arg(&self.name).args(&self.arguments);
         Some(command)
@@ -133,7 +138,7 @@ impl Call {
         format!("the PATH on {} has no hodei-node", self.job.machines[self.rank].name)
     }
 
-    /// Leaves an action to `hodei-node`.
+    /// Replaces this process with `hodei-node`, which carries out the action.
     fn delegate(&self) -> Outcome {
         let mut command = self.of_hodei_node().ok_or_else(|| Failure::Refused(self.lacks_hodei_node()))?;
         Err(Failure::Refused(format!("hodei-node: {}", command.exec())))
@@ -148,13 +153,15 @@ fn sbcast(call: &Call) -> Outcome {
         Opt::switch("preserve").short('p'),
         Opt::switch("verbose").short('v'),
     ];
-    /// Machines may share the directory, so each replaces the file at once. The arguments are the target, its mode and its time.
+    /// Replaces the file atomically, because machines may share the directory. Arguments: target, mode and mtime.
     const COPY: &str = r#"new=$1.$SLURM_JOB_ID.$SLURM_NODEID; cat > "$new" && chmod "$2" "$new" && touch -d "@$3" "$new" && mv -fT "$new" "$1""#;
+
     let parsed = getopt::parse(&OPTIONS, &call.words, Until::End).map_err(|_| call.refusal())?;
     let [source, target] = &parsed.operands[..] else { return Err("expected a source and a target".to_owned().into()) };
     if !parsed.has("force") && fs::exists(target)? {
         return Err(format!("{target} exists").into());
     }
+
     let file = fs::File::open(source).map_err(|error| format!("{source}: {error}"))?;
     let metadata = file.metadata()?;
     let machines = call.job.machines.len().to_string();
@@ -172,7 +179,7 @@ fn print(text: &str) -> Outcome {
     Ok(0)
 }
 
-/// Writes a line to stderr at once, because other processes share it. `eprintln!` would panic on a full disk.
+/// Prints a line to stderr with one write, because other processes share it. `eprintln!` would panic on a full disk.
 fn complain(message: &str) {
     let _ = io::stderr().write_all(format!("{message}\n").as_bytes());
 }

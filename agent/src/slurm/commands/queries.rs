@@ -1,4 +1,4 @@
-//! Questions inside a batch job. Those about this job are answered here, in the views of `hodei_slurm`.
+//! Queries inside a batch job. Queries about this job are answered here, with the output formats of `hodei_slurm`.
 
 #![allow(unsafe_code, reason = "only the C library knows the machine's time zone")]
 
@@ -20,7 +20,7 @@ use nix::libc;
 use super::{Call, Outcome, complain, print};
 use crate::slurm::protocol::Job;
 
-/// The questions that `hodei-node` can answer.
+/// The query commands that `hodei-node` implements.
 const OF_HODEI_NODE: [&str; 4] = ["sacct", "scontrol", "sinfo", "squeue"];
 
 pub fn squeue(call: &Call) -> Outcome {
@@ -33,13 +33,13 @@ pub fn squeue(call: &Call) -> Outcome {
     }
 }
 
-/// Leaves a question to `hodei-node`. Without an answer it is an error, unless the answer was only for the job's log: a script with
-/// `set -e` must not fail for that.
+/// Delegates a query to `hodei-node`. A failed query still exits with 0 if its output was only meant for the job's log,
+/// so that it does not abort a script with `set -e`.
 pub fn ask(call: &Call) -> Outcome {
-    let code = match call.of_hodei_node().filter(|_| OF_HODEI_NODE.contains(&call.name.as_str())) {
+    let is_known = OF_HODEI_NODE.contains(&call.name.as_str());
+    let code = match call.of_hodei_node().filter(|_| is_known) {
         Some(mut command) => u8::from(!command.status()?.success()),
         None => {
-            let is_known = OF_HODEI_NODE.contains(&call.name.as_str());
             let why = if is_known { call.lacks_hodei_node() } else { "Hodei does not have this command".to_owned() };
             complain(&format!("{}: error: {why}", call.name));
             1
@@ -48,26 +48,31 @@ pub fn ask(call: &Call) -> Outcome {
     Ok(if is_for_the_log(call) { 0 } else { code })
 }
 
-/// The words that are job ids.
+/// The job ids among the arguments, as in `1,2`, `--jobs=1` or `-j1`.
 pub fn named_jobs(call: &Call) -> impl Iterator<Item = &str> {
+    // Commas in brackets, as in `7_[1,2]`, are part of the id.
     let items =
         call.words.iter().flat_map(|word| word.split(if word.contains('[') { &['='][..] } else { &[',', '='] }));
     let ids =
-        items.map(|item| item.strip_prefix('-').and_then(|letters| letters.split_once('j')).map_or(item, |it| it.1));
+        items.map(|item| item.strip_prefix('-').and_then(|flags| flags.split_once('j')).map_or(item, |(_, id)| id));
     ids.filter(|id| !id.is_empty() && JobRef::list(id).is_ok())
 }
 
-/// Whether stdout is the job's output, or a file for its own statistics. About another job, the exit code is an answer too.
+/// Whether the query is merely informational: it names no other job, and stdout is the job's output or a file of its
+/// statistics. If it names another job, the script may rely on the exit code.
 fn is_for_the_log(call: &Call) -> bool {
     let Ok(stdout) = fs::metadata("/proc/self/fd/1") else { return false };
     let is_stdout =
         |path: &str| fs::metadata(path).is_ok_and(|it| (it.dev(), it.ino()) == (stdout.dev(), stdout.ino()));
     let job = &call.job;
     let is_own = |id: &str| job.has_id(id.split('.').next().unwrap_or(id)) || id == job.variable("SLURM_ARRAY_JOB_ID");
+
     let is_statistics = call.name != "squeue" && call.name != "scontrol" && named_jobs(call).next().is_some();
     let is_output_file = stdout.is_file() && (is_statistics || is_stdout(&job.stdout) || is_stdout(&job.stderr));
+
     let of_script = format!("/proc/{}/fd/1", job.variable("SLURM_TASK_PID"));
     let is_output_pipe = stdout.file_type().is_fifo() && call.rank == 0 && is_stdout(&of_script);
+
     named_jobs(call).all(is_own) && (is_output_file || is_output_pipe)
 }
 
@@ -76,6 +81,7 @@ pub fn row(job: &Job) -> Row {
     let number = |name| job.variable(name).parse::<u64>().ok();
     let first = job.machines.first().cloned().unwrap_or_default();
     let task = job.variable("SLURM_ARRAY_TASK_ID").parse().ok();
+
     Row {
         number: number("SLURM_JOB_ID").unwrap_or_default(),
         array: number("SLURM_ARRAY_JOB_ID").zip(task).map(|(array, task)| Array::task(array, task)),
@@ -117,6 +123,7 @@ fn local_time(time: i64) -> Civil {
         libc::localtime_r(&raw const time, &raw mut parts);
         parts
     };
+
     let small = |number: i32| u8::try_from(number).unwrap_or_default();
     Civil {
         year: parts.tm_year + 1_900,

@@ -1,4 +1,4 @@
-//! `scancel` inside a batch job: signals or cancels this job, and leaves others to `hodei-node`.
+//! `scancel` inside a batch job: signals or cancels this job, and delegates other jobs to `hodei-node`.
 
 use std::time::Duration;
 
@@ -13,29 +13,35 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn run(mut call: Call) -> Outcome {
     let Ok(request) = scancel::Request::parse(&call.words) else { return call.delegate() };
+
     let row = queries::row(&call.job);
     let means_this_job = |job: &JobRef| !request.filter.with_jobs(vec![job.clone()]).select([&row]).is_empty();
-    // The last task has the number of its array, which means all tasks.
-    let is_array = |job: &JobRef| job.is_whole_job() && row.array.as_ref().is_some_and(|it| it.number == job.number);
+    // The last task of an array has the same number as the array, and that number selects all tasks.
+    let is_array =
+        |job: &JobRef| job.is_whole_job() && row.array.as_ref().is_some_and(|array| array.number == job.number);
     let jobs = &request.filter.jobs;
     let is_only_this_job = !jobs.is_empty()
         && jobs.iter().all(|job| means_this_job(job) && !is_array(job))
         && queries::named_jobs(&call).filter(|id| id.contains('_')).all(|id| call.job.has_id(id));
+
     if let Some((signal, receivers)) = request.signal.filter(|_| is_only_this_job) {
         return call.member.ask(Request::Signal(signal as i32, receivers)).await.map(|_| 0);
     }
     if request.signal.is_some() || !jobs.iter().any(means_this_job) {
         return call.delegate();
     }
+
+    // This job is to be cancelled. Cancel any other jobs first, while this command still runs.
     let outcome = match call.of_hodei_node() {
         _ if is_only_this_job => Ok(0),
         Some(mut command) => Ok(u8::from(!command.status()?.success())),
         None => {
-            // The cancellation below ends this command before it returns.
+            // Record the failure now, because the cancellation below kills this command before it returns.
             call.directory.note_refusal(&format!("scancel: error: {}", call.lacks_hodei_node()))?;
             Err(Failure::Error(call.lacks_hodei_node()))
         }
     };
+
     complain(&format!("scancel: job {} is cancelled", row.id()));
     call.member.ask(Request::Cancel).await?;
     sleep(CANCEL_TIMEOUT).await;

@@ -18,7 +18,7 @@ const OPTIONS: [Opt; 5] = [
     Opt::switch("quiet").short('Q'),
     Opt::switch("verbose").short('v'),
 ];
-/// The fields of `update` on which no result depends.
+/// The fields of `update` that can be ignored, because they do not affect the job's results.
 const HARMLESS_FIELDS: [&str; 8] = ["job", "jobid", "comment", "name", "jobname", "mailtype", "mailuser", "nice"];
 
 pub async fn run(call: Call) -> Outcome {
@@ -26,18 +26,12 @@ pub async fn run(call: Call) -> Outcome {
     let verb = parsed.operands.first().map(|verb| verb.to_ascii_lowercase()).unwrap_or_default();
     let rest = parsed.operands.get(1..).unwrap_or_default();
     let words: Vec<_> = rest.iter().flat_map(|word| word.splitn(2, '=')).collect();
+
     match (verb.as_str(), &words[..]) {
         ("show", [noun, names @ ..]) => show(&call, &noun.to_ascii_lowercase(), names, parsed.has("oneliner")),
         ("requeue", [.., id]) if call.job.has_id(id) && rest.len() == 1 => requeue(call).await,
         ("write", ["batch_script", id, file @ ..]) if call.job.has_id(id) => {
-            let script = fs::read_to_string(call.directory.script())?;
-            match file.first() {
-                Some(&"-") => print(&script),
-                file => {
-                    Ok(fs::write(file.map_or(format!("slurm-{id}.sh"), |file| (*file).to_owned()), script)
-                        .map(|()| 0)?)
-                }
-            }
+            write_script(&call, id, file.first().copied())
         }
         ("update", _) => update(&call, rest),
         ("notify", _) => ignore(&call),
@@ -47,9 +41,20 @@ pub async fn run(call: Call) -> Outcome {
     }
 }
 
-/// The job gets SIGTERM when the connection closes, which is before this process has exited. Callers such as submitit check its exit code.
+fn write_script(call: &Call, id: &str, file: Option<&str>) -> Outcome {
+    let script = fs::read_to_string(call.directory.script())?;
+    match file {
+        Some("-") => return print(&script),
+        Some(file) => fs::write(file, script)?,
+        None => fs::write(format!("slurm-{id}.sh"), script)?,
+    }
+    Ok(0)
+}
+
+/// Requeues this job. The job gets SIGTERM when the connection closes, just before this process exits. This process
+/// must survive the signal, because callers such as submitit check its exit code.
 async fn requeue(mut call: Call) -> Outcome {
-    // Tokio never removes a handler.
+    // This ignores SIGTERM from now on, because Tokio never removes a signal handler.
     drop(signal(SignalKind::terminate())?);
     call.member.ask(Request::Requeue).await.map(|_| 0)
 }
@@ -75,9 +80,10 @@ fn update(call: &Call, fields: &[String]) -> Outcome {
     let names = fields.iter().filter_map(|field| Some(field.split_once('=')?.0.to_ascii_lowercase()));
     let is_own = fields.iter().any(|field| field.rsplit('=').next().is_some_and(|id| call.job.has_id(id)));
     let mut changes = names.filter(|name| !HARMLESS_FIELDS.contains(&name.as_str()) && !name.ends_with("comment"));
+
     match changes.next() {
         None => ignore(call),
-        // Slurm denies users a longer limit, too.
+        // This is an ordinary error, because Slurm does not let users extend the limit either.
         Some(name) if is_own && name.starts_with("timelimit") => {
             Err("a job cannot change its time limit".to_owned().into())
         }

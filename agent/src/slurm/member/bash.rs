@@ -1,7 +1,7 @@
 //! Lets bash find the job's commands after a profile or the script has replaced PATH.
 //!
-//! They must stay programs. If `srun` were a function, `srun … &` would start a subshell, which passes no signal on and does not wait
-//! for the tasks.
+//! The commands must remain executables. If `srun` were a shell function, `srun … &` would start a subshell, which
+//! forwards no signals and does not wait for the tasks.
 
 use std::{fs, io, path::Path};
 
@@ -10,7 +10,7 @@ use crate::slurm::{
     variables::Variables,
 };
 
-/// Bash calls this in the process that it has forked for a command that it does not find.
+/// The `command_not_found_handle` function, which bash calls in a forked process.
 const NOT_FOUND_HANDLER: &str = r#"() { [[ ! -L $HODEI_SLURM_DIR/bin/$1 ]] || exec "$HODEI_SLURM_DIR/bin/$1" "${@:2}"
 echo "${BASH_SOURCE[1]:-$0}: line ${BASH_LINENO[0]}: $1: command not found" >&2
 return 127
@@ -19,14 +19,16 @@ return 127
 const SYSTEM_DIRECTORIES: [&str; 3] = ["/bin", "/usr/bin", "/usr/local/bin"];
 /// Makes bash read `bash-env` between its profile and the script.
 const READ_BASH_ENV: &str = "export HODEI_BASH_ENV=${BASH_ENV-} BASH_ENV=$HODEI_SLURM_DIR/bash-env";
-/// The end of that file. `mpirun` and Python look for `srun` in PATH, which Debian's profile replaces.
+/// The body of `bash-env`. It restores PATH, because Debian's profile replaces it, and `mpirun` and Python search it
+/// for `srun`.
 const BASH_ENV: &str = r#"[[ $PATH == "$HODEI_SLURM_DIR"/bin:* ]] || PATH=$HODEI_SLURM_DIR/bin:$PATH
 BASH_ENV=${HODEI_BASH_ENV-}
 unset HODEI_BASH_ENV
 if [[ -f $BASH_ENV ]]; then . "$BASH_ENV"; else unset BASH_ENV; fi
 "#;
 
-/// Returns the words that go before the script's interpreter. With `logs_in`, they give it the environment of a login.
+/// Sets up the script's environment, and returns the command prefix for its interpreter. With `logs_in`, the prefix
+/// runs a login shell first.
 pub fn prepare(
     directory: &Directory,
     interpreter: &[&str],
@@ -35,16 +37,20 @@ pub fn prepare(
 ) -> io::Result<Vec<String>> {
     variables.set("BASH_FUNC_command_not_found_handle%%", NOT_FOUND_HANDLER);
     let is_bash = interpreter.iter().flat_map(|part| part.split(' ')).any(|word| Path::new(word).ends_with("bash"));
+
+    // Hide the commands of a real Slurm from bash.
     let file = directory.0.join("bash-env");
     let of_slurm = SYSTEM_DIRECTORIES.iter().flat_map(|directory| COMMANDS.map(|name| format!("{directory}/{name}")));
     let ignored: Vec<_> = of_slurm.filter(|program| Path::new(program).exists()).collect();
     fs::write(&file, format!("EXECIGNORE={}\n{BASH_ENV}", ignored.join(":")))?;
+
     if logs_in {
         let setup = if is_bash { READ_BASH_ENV } else { ":" };
         let script = format!(r#"PATH=$HODEI_SLURM_DIR/bin:$PATH; {setup}; exec "$@""#);
         return Ok(["/bin/bash", "-lc", &script, "bash"].map(str::to_owned).into());
     }
-    // With `-p`, bash reads no such file, and so would pass it on.
+
+    // With `-p`, bash ignores `BASH_ENV`, so the variable would leak to the script's children.
     if is_bash
         && !interpreter.contains(&"-p")
         && let Some(own) = variables.0.insert("BASH_ENV".into(), file.into())

@@ -1,4 +1,4 @@
-//! Accepts the connections of a member: those of commands in the job, and those of its agent, which lead to other members.
+//! Accepts a member's connections: from Slurm commands in the job, and from the agent, which relays to other members.
 
 use std::{
     io,
@@ -29,7 +29,7 @@ use crate::{
     },
 };
 
-/// The pause after `accept` has failed, as it does without free descriptors.
+/// The delay after `accept` has failed, for example for lack of descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The field of `/proc/PID/stat` with the parent.
 const PARENT_FIELD: usize = 4;
@@ -45,6 +45,7 @@ pub fn listen(place: &Place, agent_user: u32, wakes: &Wakes) -> io::Result<()> {
             spawn_local(serve_command(accept(&commands).await, client, for_commands.clone()));
         }
     });
+
     if place.machines > 1 {
         let job = place.given.text("HODEI_JOB_ID").unwrap_or_default();
         let members = UnixListener::bind(input::address(std::process::id(), job))?;
@@ -71,15 +72,15 @@ async fn accept(listener: &UnixListener) -> UnixStream {
     }
 }
 
-/// Whether a process belongs to this job, and so descends from its watchdog. The mode of the directory keeps other Unix users out,
-/// but jobs may share one.
+/// Whether a process belongs to this job, that is, descends from its watchdog. The directory's mode keeps other users
+/// out, but several jobs may run as the same user.
 fn is_own(pid: i32) -> bool {
     let ancestors = || std::iter::successors(Some(pid), |pid| procfs::stat_field(pid, PARENT_FIELD));
-    // A parent may exit during the walk.
+    // Retry, because an ancestor that exits during the walk breaks the chain.
     (0..ANCESTRY_TRIES).any(|_| ancestors().any(|ancestor| ancestor == Pid::parent().as_raw()))
 }
 
-/// A command begins with one byte that carries its stdin.
+/// Receives a command's stdin, which is passed with the first byte on its connection.
 async fn stdin_of(stream: &UnixStream) -> io::Result<OwnedFd> {
     let socket = Socket::inherited(stream.as_fd().try_clone_to_owned()?);
     let received = stream.async_io(Interest::READABLE, || socket.receive()).await?;
@@ -87,12 +88,15 @@ async fn stdin_of(stream: &UnixStream) -> io::Result<OwnedFd> {
 }
 
 async fn serve_command(stream: UnixStream, client: ClientId, wakes: Wakes) {
-    if !stream.peer_cred().ok().and_then(|peer| peer.pid()).is_some_and(is_own) {
+    let peer_pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
+    if !peer_pid.is_some_and(is_own) {
         return;
     }
+
     let Ok(stdin) = stdin_of(&stream).await else { return };
     let (wire, mut replies) = unbounded_channel();
     let _ = wakes.send(Wake::Client(client, wire, stdin));
+
     let (mut to_command, mut from_command) = framed(stream).split();
     let reading = async {
         while let Some(Ok(bytes)) = from_command.next().await
@@ -110,37 +114,46 @@ async fn serve_command(stream: UnixStream, client: ClientId, wakes: Wakes) {
         () = reading => {}
         () = writing => {}
     }
+
     let _ = wakes.send(Wake::Up(Up::Closed(client).into()));
 }
 
-/// The other ranks know that a connection leads to rank 0. Rank 0 learns from the first packet where it leads.
+/// Serves a connection that the agent relays to another member. Rank 0 learns the peer's rank from the first packet.
+/// For all other ranks, the peer is rank 0.
 async fn serve_agent(stream: UnixStream, own_rank: Rank, wakes: Wakes) {
     let (wire, mut packets) = unbounded_channel::<Bytes>();
     let mut wire = Some(wire);
-    let mut attach = |rank| wire.take().into_iter().for_each(|wire| drop(wakes.send(Wake::Attached(rank, wire))));
+    let mut attach = |rank| {
+        if let Some(wire) = wire.take() {
+            let _ = wakes.send(Wake::Attached(rank, wire));
+        }
+    };
     if own_rank != 0 {
         attach(0);
     }
+
     let (mut to_agent, mut from_agent) = framed(stream).split();
     let reading = async {
         while let Some(TerminalInput { kind }) = receive(&mut from_agent).await {
             let wake = match kind {
-                Some(terminal_input::Kind::Data(data)) => Packet::decode(data.into()).map(Wake::Packet),
-                Some(terminal_input::Kind::EndOfInput(_)) if own_rank != 0 => Some(Wake::RoundOver),
-                _ => None,
+                Some(terminal_input::Kind::Data(data)) => {
+                    let Some(packet) = Packet::decode(data.into()) else { continue };
+                    attach(packet.sender);
+                    Wake::Packet(packet)
+                }
+                Some(terminal_input::Kind::EndOfInput(_)) if own_rank != 0 => Wake::RoundOver,
+                _ => continue,
             };
-            if let Some(Wake::Packet(packet)) = &wake {
-                attach(packet.sender);
-            }
-            wake.into_iter().for_each(|wake| drop(wakes.send(wake)));
+            let _ = wakes.send(wake);
         }
     };
     let writing = async {
         while let Some(packet) = packets.recv().await {
-            // After a failure, the agent's last message may still be unread.
+            // Continue after a failed send, because the agent's last message may still be unread.
             send(&mut to_agent, TerminalOutput { kind: Some(terminal_output::Kind::Stdout(packet.into())) }).await;
         }
     };
+
     tokio::select! {
         biased;
         () = reading => {}

@@ -1,4 +1,5 @@
-//! Gives each task of a step all input of `srun`. The input passes through a file, so a task that does not read holds up no other.
+//! Broadcasts the stdin of `srun` to a step's tasks. It is buffered in a file, so a task that does not read blocks no
+//! other.
 
 use std::{
     fs::{self, File},
@@ -11,14 +12,14 @@ use tokio::{io::AsyncWriteExt as _, process::ChildStdin, sync::watch};
 
 use crate::slurm::protocol::CHUNK;
 
-/// `srun` waits if even the fastest task of a machine is so many bytes behind.
+/// `srun` is throttled once even the fastest task of a machine is this many bytes behind.
 const MAX_UNREAD: u64 = 1 << 30;
 
 #[derive(Clone, Copy, Default)]
 struct Progress {
     written: u64,
     is_complete: bool,
-    /// By the fastest task.
+    /// How many bytes the fastest task has read.
     read: u64,
 }
 
@@ -35,7 +36,7 @@ impl Spool {
         Ok(Self { file, progress: watch::Sender::default() })
     }
 
-    /// Empty `data` is the end of the input.
+    /// Appends input. Empty `data` marks the end of the input.
     pub fn append(&self, data: &[u8]) -> io::Result<()> {
         (&self.file).write_all(data)?;
         self.progress.send_modify(|progress| {
@@ -45,12 +46,12 @@ impl Spool {
         Ok(())
     }
 
-    /// Returns when more input may come.
+    /// Waits until the spool can accept more input.
     pub async fn has_space(&self) {
         let _ = self.progress.subscribe().wait_for(|progress| progress.written - progress.read < MAX_UNREAD).await;
     }
 
-    /// Passes the input to one task, until it ends or the task closes its stdin.
+    /// Copies the input to one task, until the input ends or the task closes its stdin.
     pub async fn feed(&self, mut stdin: ChildStdin) -> io::Result<()> {
         let mut changes = self.progress.subscribe();
         let mut offset = 0;
@@ -59,6 +60,7 @@ impl Spool {
             let mut chunk = vec![0; CHUNK];
             let len @ 1.. = self.file.read_at(&mut chunk, offset)? else { return Ok(()) };
             stdin.write_all(&chunk[..len]).await?;
+
             offset += len as u64;
             self.progress.send_modify(|progress| progress.read = progress.read.max(offset));
         }

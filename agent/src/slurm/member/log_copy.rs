@@ -12,17 +12,18 @@ use std::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A thread, because both the file and the log may block.
+/// Follows one output file. It uses a thread, because both the file and the log may block.
 pub struct LogCopy {
     running: mpsc::Sender<()>,
     thread: JoinHandle<()>,
 }
 
 impl LogCopy {
-    /// Starts at the present end of the file.
+    /// Starts copying at the current end of the file.
     pub fn start(path: PathBuf, mut log: File) -> io::Result<Self> {
         let mut file = File::open(&path)?;
         file.seek(SeekFrom::End(0))?;
+
         let (running, ended) = mpsc::channel();
         let follow = move || {
             let mut check_at = Some(Instant::now() + SPACE_CHECK_INTERVAL);
@@ -45,14 +46,16 @@ impl LogCopy {
     }
 }
 
-/// Stops at the present end, because another job may write to the file for ever.
+/// Copies new data up to the file's current size. Reading until EOF might never end if another job shares the file.
 fn copy_new(file: &mut File, log: &mut File) -> io::Result<()> {
     let size = file.metadata()?.len();
     if size < file.stream_position()? {
         file.rewind()?;
     }
     let mut left = size - file.stream_position()?;
-    // `io::copy` would splice, and the log would change if the script rewrote the file before the agent has read the pipe.
+
+    // Avoid `io::copy`, which would splice. The pipe would then refer to the file's pages, and the log would change if
+    // the script rewrote the file before the agent has read the pipe.
     let mut chunk = Vec::new();
     while left > 0 && file.take(left.min(64 << 10)).read_to_end(&mut chunk)? > 0 {
         log.write_all(&chunk)?;
@@ -62,15 +65,15 @@ fn copy_new(file: &mut File, log: &mut File) -> io::Result<()> {
     Ok(())
 }
 
-/// Only the script sees that its writes fail, so this tries one beside the file. Returns whether there is space.
+/// Warns if the output file's disk is full, and returns whether there is space. This needs a test write, because only
+/// the script sees the errors of its own writes.
 fn check_space(path: &Path) -> bool {
     let probe = path.with_file_name(format!(".hodei-{}", uuid::Uuid::now_v7()));
     let written = File::create_new(&probe).and_then(|mut file| {
         fs::remove_file(&probe)?;
         file.write_all(&[0; 4 << 10])
     });
-    let is_full =
-        written.is_err_and(|it| matches!(it.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded));
+    let is_full = written.is_err_and(|error| crate::host::reserve::is_full(&error));
     if is_full {
         eprintln!(
             "hodei: the disk or quota of {} is full, so that file and this log may be incomplete",

@@ -1,4 +1,5 @@
-//! The main process of an attempt of a batch job. One loop owns all state, and the tasks of connections and steps [wake](Wake) it.
+//! The main process of an attempt of a batch job. One loop owns all state, and the tasks of connections and steps
+//! [wake](Wake) it.
 
 mod bash;
 mod connections;
@@ -33,18 +34,19 @@ use super::{
 };
 use crate::process::sessions::STRAY_POLL_INTERVAL;
 
-/// The command that starts this binary as a member: `batch-member AGENT_UID SCRIPT`.
+/// The subcommand that runs a member: `batch-member AGENT_UID SCRIPT`.
 pub const COMMAND: &str = "batch-member";
 /// How long rank 0 waits for the other ranks.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
-/// The member exits before the watchdog's SIGKILL, because only its exit code can requeue the job.
+/// How long a stopped member waits for its processes. It must exit before the watchdog's SIGKILL, because only its exit
+/// code can requeue the job.
 const STOP_TIMEOUT: Duration = Duration::from_secs(GRACE_SECONDS - 2);
-/// How long rank 0 waits for the others to confirm the end. Those that miss it learn of it from their agents.
+/// How long rank 0 waits for the other ranks to acknowledge `Exit`. A rank that misses it is notified by its agent.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The exit code of a process that SIGTERM has ended.
 const TERMINATED: u8 = 128 + Signal::SIGTERM as u8;
 
-/// Where the packets or frames for one connection go. The connection closes when this is dropped.
+/// The sending half of a connection. The connection closes when this is dropped.
 type Wire = UnboundedSender<Bytes>;
 
 enum Wake {
@@ -53,7 +55,7 @@ enum Wake {
     /// There is a new connection to this rank.
     Attached(Rank, Wire),
     Packet(Packet),
-    /// The cluster says that the attempt of rank 0 has ended.
+    /// The cluster has reported that the attempt of rank 0 has ended.
     RoundOver,
     Up(Frame<Up>),
 }
@@ -65,7 +67,7 @@ struct Peer {
 }
 
 impl Peer {
-    /// What a broken connection loses, the link sends on the next one.
+    /// Sends a packet if the peer is connected. The link resends lost frames on the next connection.
     fn write(&self, packet: Bytes) {
         if let Some(wire) = &self.wire {
             let _ = wire.send(packet);
@@ -83,19 +85,19 @@ struct Member {
     batch: Batch,
     began: Instant,
     wakes: UnboundedSender<Wake>,
-    /// For rank 0 all other ranks, and for these rank 0.
+    /// On rank 0, all other ranks. On any other rank, only rank 0.
     peers: BTreeMap<Rank, Peer>,
     clients: BTreeMap<ClientId, (Wire, OwnedFd)>,
     steps: BTreeMap<StepId, UnboundedSender<Control>>,
-    /// In rank 0, the machines that have joined.
+    /// The machines that have joined. Used only on rank 0.
     joined: BTreeMap<Rank, Machine>,
-    /// In rank 0, once all have joined.
+    /// Set on rank 0 once all ranks have joined.
     running: Option<(Script, Coordinator)>,
     /// When the script or the tasks get the signal of `--signal`.
     notice_at: Option<Instant>,
     stopped_at: Option<Instant>,
     requeues: bool,
-    /// In the other ranks: the script has ended.
+    /// Whether the script has exited. Used only on ranks other than 0.
     is_over: bool,
 }
 
@@ -108,6 +110,7 @@ pub fn main(words: &[OsString]) -> ExitCode {
         let steps = LocalSet::new();
         steps.block_on(&runtime, run(agent_user, script.as_ref()))
     };
+
     ExitCode::from(run().unwrap_or_else(|error: io::Error| {
         eprintln!("hodei: {error}");
         1
@@ -118,9 +121,11 @@ async fn run(agent_user: u32, script: &Path) -> io::Result<u8> {
     let mut terminations = signal(SignalKind::terminate())?;
     let mut child_exits = exec::child_exits()?;
     let (wakes, mut woken) = unbounded_channel();
+
     let mut member = Member::new(script, wakes.clone())?;
     connections::listen(&member.place, agent_user, &wakes)?;
     member.send_up(Up::Joined(member.place.machine.clone()).into())?;
+
     while !member.has_ended()? {
         let due = member.due();
         tokio::select! {
@@ -131,6 +136,7 @@ async fn run(agent_user: u32, script: &Path) -> io::Result<u8> {
             Some(wake) = woken.recv() => member.wake(wake)?,
         }
     }
+
     member.dismiss_peers(&mut woken).await;
     Ok(member.finish())
 }
@@ -143,6 +149,7 @@ impl Member {
         let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned();
         let place = Place::new(given, &batch, Directory::create(script)?, hostname);
         nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(batch.umask));
+
         let others = if place.rank == 0 { 1..place.machines } else { 0..1 };
         let peers = others.map(|rank| (rank, Peer { link: Link::new(place.rank), wire: None })).collect();
         Ok(Self {
@@ -170,11 +177,15 @@ impl Member {
         if self.stopped_at.is_some_and(|at| at.elapsed() >= STOP_TIMEOUT) {
             return Ok(true);
         }
+
         let is_stopped = self.stopped_at.is_some();
         match &self.running {
+            // Rank 0 exits with the script. After a stop, it also waits for the remaining processes.
             Some((script, coordinator)) if is_stopped => Ok(script.is_gone() && !coordinator.has_steps()),
             Some((script, _)) => Ok(script.leader.exit_code().is_some()),
+            // Other ranks exit when the script has. After a stop, they also wait for their tasks.
             None if !self.awaits_peers() => Ok(self.is_over && (!is_stopped || self.steps.is_empty())),
+            // Rank 0 is still waiting for the other ranks.
             None if self.began.elapsed() < JOIN_TIMEOUT => Ok(is_stopped),
             None => {
                 let missing = Vec::from_iter(self.peers.keys().filter(|rank| !self.joined.contains_key(rank)));
@@ -183,7 +194,7 @@ impl Member {
         }
     }
 
-    /// When to look again. No signal says that a session is empty.
+    /// When the main loop must wake up next. A stopped member polls, because no signal reports an empty session.
     fn due(&self) -> Option<Instant> {
         let poll = self.stopped_at.map(|_| Instant::now() + STRAY_POLL_INTERVAL);
         let join = self.awaits_peers().then(|| self.began + JOIN_TIMEOUT);
@@ -192,17 +203,22 @@ impl Member {
 
     fn send_due_notice(&mut self) {
         let is_due = self.notice_at.take_if(|at| *at <= Instant::now()).is_some();
-        if let Some(((_, coordinator), notice)) = self.running.as_mut().zip(self.batch.notice).filter(|_| is_due) {
+        if is_due
+            && let Some(notice) = self.batch.notice
+            && let Some((_, coordinator)) = &mut self.running
+        {
             let orders = coordinator.give_notice(notice);
             self.send_down(orders);
         }
     }
 
-    /// The link may be down, so this does not wait for the coordinator's order.
+    /// Handles SIGTERM. Stops the local processes without waiting for the coordinator, because the link may be down.
     fn terminated(&mut self) -> io::Result<()> {
-        if let Some((script, _)) = self.running.as_ref().filter(|_| self.stopped_at.is_none()) {
+        if self.stopped_at.is_none()
+            && let Some((script, _)) = &self.running
+        {
             let limit = Duration::from_secs(self.batch.limit_seconds);
-            // The watchdog has started its timer a moment before this process.
+            // Allow a second of slack, because the watchdog's timer started before this process.
             let has_expired = !limit.is_zero() && self.began.elapsed() + Duration::from_secs(1) >= limit;
             let id = self.place.given.text("HODEI_JOB_ID").unwrap_or_default();
             script.say(&match has_expired {
@@ -210,6 +226,7 @@ impl Member {
                 false => format!("the job is being stopped; `hodei-node job get {id}` says why"),
             });
         }
+
         self.stop();
         self.send_up(Up::Terminated.into())
     }
@@ -217,20 +234,26 @@ impl Member {
     fn stop(&mut self) {
         if self.stopped_at.is_none() {
             self.stopped_at = Some(Instant::now());
-            self.running.iter().for_each(|(script, _)| script.leader.terminate());
+            if let Some((script, _)) = &self.running {
+                script.leader.terminate();
+            }
         }
-        self.steps.values().for_each(|step| drop(step.send(Control::Terminate)));
+        for step in self.steps.values() {
+            let _ = step.send(Control::Terminate);
+        }
     }
 
     fn wake(&mut self, wake: Wake) -> io::Result<()> {
         match wake {
-            // Only `job exec` can be so early. Its command gets an error.
+            // Before the script runs, only a command of `job exec` can connect. Dropping the connection fails it.
             Wake::Client(..) if self.awaits_peers() => {}
             Wake::Client(client, wire, stdin) => drop(self.clients.insert(client, (wire, stdin))),
             Wake::Attached(rank, wire) => {
                 if let Some(peer) = self.peers.get_mut(&rank) {
                     peer.wire = Some(wire);
-                    peer.link.resume().for_each(|packet| peer.write(packet));
+                    for packet in peer.link.resume() {
+                        peer.write(packet);
+                    }
                 }
             }
             Wake::Packet(packet) => return self.receive(packet),
@@ -253,7 +276,9 @@ impl Member {
     fn end_round(&mut self) {
         self.is_over = true;
         self.clients.clear();
-        self.steps.values().for_each(|step| drop(step.send(Control::Order(Order::DiscardOutput.into()))));
+        for step in self.steps.values() {
+            let _ = step.send(Control::Order(Order::DiscardOutput.into()));
+        }
     }
 
     fn receive(&mut self, packet: Packet) -> io::Result<()> {
@@ -261,6 +286,7 @@ impl Member {
         let Some(peer) = self.peers.get_mut(&rank) else { return Ok(()) };
         let Some(frame) = peer.link.receive(packet) else { return Ok(()) };
         peer.write(peer.link.acknowledgement());
+
         let unknown = || io::Error::other(format!("rank {rank} has sent an unknown message; its agent may be newer"));
         if self.place.rank == 0 {
             return self.coordinate(rank, Frame::decode(&frame).ok_or_else(unknown)?);
@@ -298,6 +324,7 @@ impl Member {
     fn start_script(&mut self) -> io::Result<()> {
         let (script, job) = Script::start(&self.place, &self.batch, self.joined.values().cloned().collect())?;
         self.running = Some((script, Coordinator::new(job)));
+
         self.notice_at = self.batch.notice.filter(|_| self.batch.limit_seconds > 0).map(|notice| {
             let delay = Duration::from_secs(self.batch.limit_seconds.saturating_sub(notice.seconds_before));
             // A script needs a moment to set its trap.
@@ -318,11 +345,14 @@ impl Member {
     fn obey(&mut self, Frame { message, data }: Frame<Down>) {
         match message {
             Down::Reply(client, message) => {
-                let frame = Frame { message, data }.encode();
-                self.clients.get(&client).iter().for_each(|(wire, _)| drop(wire.send(frame.clone())));
+                if let Some((wire, _)) = self.clients.get(&client) {
+                    let _ = wire.send(Frame { message, data }.encode());
+                }
             }
             Down::Start(step, start) => {
-                let stdin = start.stdin_of.and_then(|client| self.clients.get(&client)?.1.try_clone().ok());
+                let client = start.stdin_of.and_then(|client| self.clients.get(&client));
+                let stdin = client.and_then(|(_, stdin)| stdin.try_clone().ok());
+
                 let (control, controls) = unbounded_channel();
                 self.steps.insert(step, control);
                 let events = tasks::Events { step, wakes: self.wakes.clone() };
@@ -334,7 +364,9 @@ impl Member {
                 }
             }
             Down::SignalScript(signal, receivers) => {
-                self.running.iter().for_each(|(script, _)| script.signal(signal, receivers));
+                if let Some((script, _)) = &self.running {
+                    script.signal(signal, receivers);
+                }
             }
             Down::Stop => self.stop(),
             Down::Requeue => self.requeues = true,
@@ -342,39 +374,48 @@ impl Member {
         }
     }
 
-    /// Tells the other ranks that the script has ended. They would otherwise hold their machines until their agents have asked a node.
+    /// Tells the other ranks that the script has ended. They would otherwise hold their machines until their agents
+    /// have asked a node.
     async fn dismiss_peers(&mut self, woken: &mut UnboundedReceiver<Wake>) {
         if self.place.rank != 0 {
             return;
         }
-        self.peers.values_mut().for_each(|peer| peer.send(Frame::from(Down::Exit).encode()));
+        for peer in self.peers.values_mut() {
+            peer.send(Frame::from(Down::Exit).encode());
+        }
+
+        let is_connected = |peer: &Peer| peer.wire.as_ref().is_some_and(|wire| !wire.is_closed());
         let confirmed = async {
-            while self
-                .peers
-                .values()
-                .any(|peer| !peer.link.is_delivered() && peer.wire.as_ref().is_some_and(|it| !it.is_closed()))
-            {
-                if let Some(Wake::Packet(packet)) = woken.recv().await {
-                    self.peers.get_mut(&packet.sender).map(|peer| peer.link.receive(packet));
+            while self.peers.values().any(|peer| !peer.link.is_delivered() && is_connected(peer)) {
+                if let Some(Wake::Packet(packet)) = woken.recv().await
+                    && let Some(peer) = self.peers.get_mut(&packet.sender)
+                {
+                    peer.link.receive(packet);
                 }
             }
         };
         let _ = timeout(EXIT_TIMEOUT, confirmed).await;
     }
 
+    /// Determines the member's exit code, and flushes the script's output.
     fn finish(self) -> u8 {
         let requeue = u8::try_from(REQUEUE_CODE).expect("an exit code");
         let refusal = self.place.directory.first_refusal();
         let refusal = refusal.map(|why| format!("the job fails, because a command was refused: {why}"));
+        // There is no script on other ranks, or if rank 0 was stopped before it started the script.
         let Some((script, coordinator)) = self.running else {
-            refusal.iter().for_each(|why| eprintln!("hodei: {why}"));
             return match refusal {
-                Some(_) => 1,
+                Some(why) => {
+                    eprintln!("hodei: {why}");
+                    1
+                }
                 None if self.requeues => requeue,
                 None if self.place.rank == 0 => TERMINATED,
                 None => 0,
             };
         };
+
+        // A refusal overrides everything but the script's own failure. Next come `scancel` and `scontrol requeue`.
         let own = script.leader.exit_code().unwrap_or(128 + Signal::SIGKILL as u8);
         let (code, why) = match (coordinator.wish(), refusal) {
             (wish, Some(why)) if own == 0 || wish.is_some() => (1, Some(why)),
@@ -385,7 +426,10 @@ impl Member {
             }
             (None, _) => (own, None),
         };
-        why.iter().for_each(|why| script.say(why));
+
+        if let Some(why) = why {
+            script.say(&why);
+        }
         script.close();
         code
     }

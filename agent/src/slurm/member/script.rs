@@ -35,6 +35,8 @@ impl Script {
         let text = String::from_utf8_lossy(&fs::read(place.directory.script())?).into_owned();
         let mut variables = place.of_script(batch, &machines);
         let directory = env::current_dir()?;
+
+        // Open the standard streams.
         let stdout_path = output_files::expand(&batch.output, &variables);
         let stderr_path = output_files::expand(batch.error.as_ref().unwrap_or(&batch.output), &variables);
         let located = |error| {
@@ -45,6 +47,8 @@ impl Script {
         let stdin =
             batch.input.as_ref().map(|pattern| output_files::open_input(&output_files::expand(pattern, &variables)));
         let stdin = stdin.transpose().map_err(located)?;
+
+        // Start the interpreter.
         let interpreter = interpreter(&text);
         let login = bash::prepare(&place.directory, &interpreter, batch.logs_in, &mut variables)?;
         let mut command =
@@ -52,6 +56,8 @@ impl Script {
         command.arg(place.directory.script()).args(&batch.arguments).envs(&variables.0);
         command.stdin(stdin.map_or_else(Stdio::null, Stdio::from)).stdout(stdout).stderr(stderr.try_clone()?);
         let leader = Leader::spawn(&mut command)?;
+
+        // Describe the job for Slurm's commands.
         variables.set("SLURM_TASK_PID", leader.pid());
         let job = Job {
             batch: batch.clone(),
@@ -66,7 +72,7 @@ impl Script {
         Ok((Self { leader, stderr, copies }, job))
     }
 
-    /// Whether no process is left in its session.
+    /// Whether the script and all other processes of its session have exited.
     pub fn is_gone(&self) -> bool {
         self.leader.exit_code().is_some() && sessions::is_empty(self.leader.pid())
     }
@@ -85,7 +91,9 @@ impl Script {
 
     /// Copies the rest of the output to the log. Blocking.
     pub fn close(self) {
-        self.copies.into_iter().for_each(LogCopy::finish);
+        for copy in self.copies {
+            copy.finish();
+        }
     }
 }
 
@@ -95,20 +103,23 @@ fn interpreter(script: &str) -> Vec<&str> {
     line.trim().splitn(2, [' ', '\t']).map(str::trim).collect()
 }
 
-/// The script's stdout and stderr. What goes to a device, such as `/dev/null`, goes only to the log.
+/// Opens the script's stdout and stderr, and starts copying each distinct file to the log. Output for a device, such as
+/// `/dev/null`, goes only to the log.
 fn open_outputs(stdout: &Path, stderr: &Path, appends: bool) -> io::Result<(File, File, Vec<LogCopy>)> {
     let mut copied: Vec<(PathBuf, (u64, u64), File)> = Vec::new();
     let mut open = |path: &Path, log: File| -> io::Result<File> {
         if path.starts_with("/dev/fd") || fs::metadata(path).is_ok_and(|it| !it.is_file() && !it.is_dir()) {
             return Ok(log);
         }
+
         let file = output_files::create(path, appends)?;
         let identity = file.metadata().map(|it| (it.dev(), it.ino()))?;
-        if copied.iter().all(|earlier| earlier.1 != identity) {
+        if copied.iter().all(|(_, earlier, _)| *earlier != identity) {
             copied.push((path.to_owned(), identity, log));
         }
         Ok(file)
     };
+
     let stdout = open(stdout, io::stdout().as_fd().try_clone_to_owned()?.into())?;
     let stderr = open(stderr, io::stderr().as_fd().try_clone_to_owned()?.into())?;
     let copies = copied.into_iter().map(|(path, _, log)| LogCopy::start(path, log)).collect::<io::Result<_>>()?;

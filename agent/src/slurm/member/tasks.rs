@@ -1,4 +1,5 @@
-//! Runs the tasks of one step on this machine. As in Slurm, the step lasts until what they have left behind has closed their output.
+//! Runs the tasks of one step on this machine. As in Slurm, the step lasts until the tasks' output is closed, also by
+//! any background processes that they have started.
 
 use std::{
     cell::RefCell,
@@ -40,15 +41,15 @@ use crate::{
     },
 };
 
-/// How many chunks of output may be on their way to `srun`.
+/// How many chunks of output may be unacknowledged by `srun`.
 const OUTPUT_WINDOW: usize = 32;
-/// How long killed processes may take to free what the next step gets.
+/// How long to wait for killed processes to exit, before their resources go to the next step.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const KILL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub enum Control {
     Order(Frame<Order>),
-    /// The job is being stopped. Only the first one counts.
+    /// The job is being stopped. Repetitions are ignored.
     Terminate,
 }
 
@@ -67,17 +68,17 @@ struct Task {
     number: u64,
     leader: Leader,
     has_exited: bool,
-    /// For stdout and stderr. `None`: the stream goes to `srun`.
+    /// The files for stdout and stderr. `None` sends the stream to `srun`.
     files: [Option<File>; 2],
 }
 
-/// The way of the tasks' output.
+/// Routes the tasks' output to files or to `srun`.
 struct Outlet<'a> {
     events: &'a Events,
-    /// Closed if nobody reads the output.
+    /// Flow control for output to `srun`. It is closed when `srun` has exited.
     window: Semaphore,
     closed: RefCell<BTreeSet<Stream>>,
-    /// Cancelled if processes that still have the output open do not count.
+    /// Cancelled to stop waiting for background processes that keep the output open.
     abandoned: CancellationToken,
 }
 
@@ -97,6 +98,7 @@ pub async fn run(
     if let Err(error) = ran.await {
         events.send(Event::Failed(error.to_string()), Bytes::new());
     }
+
     kill(tasks).await;
     events.send(Event::Done, Bytes::new());
 }
@@ -105,10 +107,13 @@ fn spawn(place: &Place, start: &Start, mut stdin: Option<OwnedFd>, tasks: &mut V
     let program = &start.program;
     let directory = Path::new(&program.directory);
     let node = start.parts.iter().position(|part| part.rank == place.rank).ok_or(io::ErrorKind::InvalidData)?;
+
     for (local, number) in start.parts[node].tasks.iter().copied().enumerate() {
         let variables = place.of_task(start, node, local);
         let path = |pattern: &String| directory.join(output_files::expand(pattern, &variables));
-        // No output is copied before all tasks of this machine have started. `srun` has emptied a file that machines share.
+
+        // Truncating is safe, because no output is copied until all local tasks have started. A file that machines
+        // share was already truncated by `srun`.
         let appends = |pattern| program.appends || (start.parts.len() > 1 && output_files::is_shared(pattern));
         let create = |pattern| output_files::create(&path(pattern), appends(pattern));
         let stdout = program.stdout.as_ref().map(create).transpose()?;
@@ -119,6 +124,7 @@ fn spawn(place: &Place, start: &Start, mut stdin: Option<OwnedFd>, tasks: &mut V
             Input::File(pattern) => output_files::open_input(&path(pattern))?.into(),
             Input::All | Input::OneTask(_) => stdin.take().map_or_else(Stdio::piped, Stdio::from),
         };
+
         let mut command = exec::command(&program.inherited, &program.words);
         command.envs(&variables.0).current_dir(directory).stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
         let leader = Leader::spawn(&mut command).map_err(|error| {
@@ -139,24 +145,35 @@ async fn follow(
 ) -> io::Result<()> {
     let window = Semaphore::new(OUTPUT_WINDOW);
     let outlet = Outlet { events, window, closed: RefCell::default(), abandoned: CancellationToken::new() };
+
     let spool = Spool::new(&place.directory.0)?;
     let mut feeds: FuturesUnordered<_> =
         tasks.iter_mut().filter_map(|task| task.leader.child.stdin.take()).map(|stdin| spool.feed(stdin)).collect();
     let takes_input = !feeds.is_empty();
     let mut copies: FuturesUnordered<_> = tasks.iter_mut().flat_map(|task| outlet.copies(start, task)).collect();
+
     let mut is_input_due = false;
     let mut is_signalled = false;
     let mut is_terminated = false;
     while !copies.is_empty() || tasks.iter().any(|task| !task.has_exited) {
         tokio::select! {
             Some(control) = controls.recv() => match control {
-                Control::Terminate if std::mem::replace(&mut is_terminated, true) => {}
-                Control::Terminate => tasks.iter().for_each(|task| task.leader.terminate()),
+                Control::Terminate if is_terminated => {}
+                Control::Terminate => {
+                    is_terminated = true;
+                    for task in tasks.iter() {
+                        task.leader.terminate();
+                    }
+                }
                 Control::Order(Frame { message: Order::Input, data }) => {
                     is_input_due = true;
-                    takes_input.then(|| spool.append(&data)).transpose()?;
+                    if takes_input {
+                        spool.append(&data)?;
+                    }
                 }
-                Control::Order(Frame { message: Order::Signal(signal), .. }) => is_signalled |= send_signal(tasks, signal),
+                Control::Order(Frame { message: Order::Signal(signal), .. }) => {
+                    is_signalled |= send_signal(tasks, signal);
+                }
                 Control::Order(Frame { message, .. }) => outlet.obey(&message),
             },
             () = spool.has_space(), if is_input_due => {
@@ -167,21 +184,26 @@ async fn follow(
             Some(()) = copies.next() => {}
             Some(_) = feeds.next() => {}
         }
+
+        // After a fatal signal, do not wait for background processes to close the output.
         if is_signalled && tasks.iter().all(|task| task.has_exited) {
             outlet.abandoned.cancel();
         }
     }
-    // The children of tasks have the grace period too. The member exits at its end.
+
+    // Give the tasks' children the grace period too. This needs no timeout: the member exits when the period ends.
     while is_terminated && !tasks.iter().all(|task| sessions::is_empty(task.leader.pid())) {
         sleep(STRAY_POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Returns whether the signal is meant to end the tasks.
+/// Signals all tasks. Returns whether the signal is meant to terminate them.
 fn send_signal(tasks: &[Task], number: i32) -> bool {
     let Ok(signal) = Signal::try_from(number) else { return false };
-    tasks.iter().for_each(|task| task.leader.signal(signal));
+    for task in tasks {
+        task.leader.signal(signal);
+    }
     matches!(signal, Signal::SIGHUP | Signal::SIGINT | Signal::SIGQUIT | Signal::SIGTERM | Signal::SIGKILL)
 }
 
@@ -194,14 +216,16 @@ fn report_exits(tasks: &mut [Task], events: &Events) {
     }
 }
 
-/// Kills what is left in the tasks' process groups, and waits until it is gone.
+/// Kills the remaining processes in the tasks' process groups, and waits for them to exit.
 async fn kill(tasks: Vec<Task>) {
-    tasks.iter().for_each(|task| task.leader.signal(Signal::SIGKILL));
+    for task in &tasks {
+        task.leader.signal(Signal::SIGKILL);
+    }
+
     let deadline = Instant::now() + KILL_TIMEOUT;
     for Task { mut leader, .. } in tasks {
-        while (matches!(leader.child.try_wait(), Ok(None)) || killpg(leader.pid(), None).is_ok())
-            && Instant::now() < deadline
-        {
+        let mut is_alive = || matches!(leader.child.try_wait(), Ok(None)) || killpg(leader.pid(), None).is_ok();
+        while is_alive() && Instant::now() < deadline {
             sleep(KILL_POLL_INTERVAL).await;
         }
     }
@@ -217,18 +241,19 @@ impl Outlet<'_> {
         }
     }
 
-    /// A future for each stream of a task.
+    /// The futures that copy a task's stdout and stderr.
     fn copies<'a>(&'a self, start: &Start, task: &mut Task) -> Vec<impl Future<Output = ()> + use<'a>> {
         let child = &mut task.leader.child;
         let pipes: [Option<Box<dyn AsyncRead + Send + Unpin>>; 2] =
             [child.stdout.take().map(|pipe| Box::new(pipe) as _), child.stderr.take().map(|pipe| Box::new(pipe) as _)];
-        let all = start.parts.iter().map(|part| part.tasks.len() as u64).sum();
+        let task_count = start.parts.iter().map(|part| part.tasks.len() as u64).sum();
         let streams =
             [Stream::Stdout, Stream::Stderr].into_iter().zip(pipes.into_iter().flatten()).zip(&mut task.files);
         let number = task.number;
+
         let copy = |((stream, pipe), file): ((Stream, _), &mut Option<File>)| {
             let output = Output::new(pipe, &self.abandoned);
-            let lines = Lines::new(number, all, start.program.has_labels, start.program.is_unbuffered);
+            let lines = Lines::new(number, task_count, start.program.has_labels, start.program.is_unbuffered);
             let file = file.take();
             async move {
                 match file {
@@ -259,8 +284,9 @@ impl Outlet<'_> {
         loop {
             let data = output.next().await.unwrap_or_default();
             if let Err(error) = file.write_all(&lines.push(data))
-                && std::mem::take(&mut is_whole)
+                && is_whole
             {
+                is_whole = false;
                 self.events.send(Event::OutputLost(error.to_string()), Bytes::new());
             }
             if data.is_empty() {

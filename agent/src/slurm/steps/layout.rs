@@ -2,7 +2,7 @@
 
 use crate::slurm::protocol::{Demand, Gpus, Machine, Memory, Part, Rank};
 
-/// What no step holds on one machine.
+/// The resources of one machine that no step holds.
 #[derive(Clone, Debug)]
 pub struct Free {
     cores: u64,
@@ -11,7 +11,7 @@ pub struct Free {
 }
 
 impl Free {
-    /// What the parts leave of each machine.
+    /// The free resources of each machine, after subtracting `parts`.
     pub fn beside<'a>(machines: &[Machine], parts: impl Iterator<Item = &'a Part>) -> Vec<Self> {
         let whole = |machine: &Machine| Self {
             cores: machine.cores,
@@ -19,6 +19,7 @@ impl Free {
             memory_mb: machine.memory_mb,
         };
         let mut all: Vec<_> = machines.iter().map(whole).collect();
+
         for part in parts {
             let free = &mut all[part.rank];
             free.cores -= part.cores;
@@ -29,32 +30,32 @@ impl Free {
     }
 }
 
-/// The parts of a step, in the order of their ranks; `None` if too little is free.
+/// Places a step, and returns its parts in rank order; `None` if too few resources are free.
 pub fn place(demand: &Demand, machines: &[Machine], free: &[Free]) -> Option<Vec<Part>> {
+    // Find how many tasks fit on each allowed machine.
     let claim = |rank: Rank, tasks| claim(demand, machines.get(rank)?, &free[rank], tasks);
     let most = demand.tasks_per_machine.unwrap_or(demand.tasks).min(demand.tasks);
     let capacity = |rank: Rank| (1..=most).take_while(|tasks| claim(rank, *tasks).is_some()).last().unwrap_or(0);
     let mut chosen: Vec<(Rank, u64)> = demand.allowed.iter().map(|rank| (*rank, capacity(*rank))).collect();
-    // Any machine that can take its share is as good as another, so the first ones win.
+
+    // Choose the required machines, then those that come closest to fitting an even share. Ties go to lower ranks.
     let share = demand.tasks.div_ceil(demand.machines.max(1));
     chosen.sort_by_key(|(rank, capacity)| (!demand.required.contains(rank), share.saturating_sub(*capacity)));
     chosen.truncate(usize::try_from(demand.machines).ok()?);
     chosen.sort_unstable();
+
+    // Distribute the tasks over the chosen machines.
     let capacities: Vec<_> = chosen.iter().map(|(_, capacity)| *capacity).collect();
     let counts = deal(demand, &capacities).filter(|counts| counts.len() as u64 == demand.machines)?;
-    let numbered = chosen.iter().zip(number(&counts, demand.is_cyclic));
-    numbered
-        .map(|((rank, _), tasks)| Some(Part { rank: *rank, ..claim(*rank, tasks.len() as u64)? }.with(tasks)))
-        .collect()
-}
-
-impl Part {
-    fn with(self, tasks: Vec<u64>) -> Self {
-        Self { tasks, ..self }
+    let mut parts = Vec::new();
+    for ((rank, _), tasks) in chosen.into_iter().zip(number(&counts, demand.is_cyclic)) {
+        let resources = claim(rank, tasks.len() as u64)?;
+        parts.push(Part { rank, tasks, ..resources });
     }
+    Some(parts)
 }
 
-/// What so many tasks would hold on a machine; `None` if it is not free.
+/// The resources that `tasks` tasks would hold on a machine; `None` if they are not free.
 fn claim(demand: &Demand, machine: &Machine, free: &Free, tasks: u64) -> Option<Part> {
     let cores = (tasks * demand.cores_per_task).min(machine.cores).max(tasks * demand.min_cores_per_task);
     let gpus = match demand.gpus {
@@ -69,6 +70,7 @@ fn claim(demand: &Demand, machine: &Machine, free: &Free, tasks: u64) -> Option<
         Memory::PerCore(size) => size.saturating_mul(cores),
         Memory::PerGpu(size) => size.saturating_mul(gpus),
     };
+
     let gpus = free.gpus.get(..usize::try_from(gpus).ok()?)?.to_vec();
     (cores <= free.cores && memory_mb <= free.memory_mb).then(|| Part { cores, gpus, memory_mb, ..Part::default() })
 }
@@ -78,6 +80,7 @@ fn deal(demand: &Demand, capacities: &[u64]) -> Option<Vec<u64>> {
     if capacities.contains(&0) {
         return None;
     }
+
     let mut counts = vec![1; capacities.len()];
     for _ in 0..demand.tasks.checked_sub(counts.len() as u64)? {
         let mut open = (0..counts.len()).filter(|at| counts[*at] < capacities[*at]);
@@ -94,6 +97,7 @@ fn number(counts: &[u64], is_cyclic: bool) -> Vec<Vec<u64>> {
     if is_cyclic {
         places.sort_by_key(|(_, local)| *local);
     }
+
     let mut tasks = vec![Vec::new(); counts.len()];
     for (task, (at, _)) in (0..).zip(places) {
         tasks[at].push(task);

@@ -1,5 +1,6 @@
-//! The coordinator of a batch job's steps, in rank 0. It answers commands, shares out the job's cores, GPUs and memory, and routes
-//! messages between each `srun` and its tasks. It does no I/O: [`Coordinator::handle`] takes a message, and returns those to send.
+//! The coordinator of a batch job's steps, on rank 0. It answers commands, allocates the job's cores, GPUs and memory,
+//! and routes messages between each `srun` and its tasks. It does no I/O: [`Coordinator::handle`] takes a message, and
+//! returns the messages to send.
 
 mod layout;
 #[cfg(test)]
@@ -20,7 +21,7 @@ use super::protocol::{
     ClientId, Demand, Down, Event, Frame, Input, Job, Order, Part, Program, Rank, Reply, Request, Start, StepId, Up,
 };
 
-/// The variables that tasks have, even if the script has removed them.
+/// Name prefixes of the variables that tasks get even if the script has unset them.
 const JOB_VARIABLES: [&str; 6] =
     ["SLURM_JOB", "SLURM_ARRAY_", "SLURM_NODELIST", "SLURM_CLUSTER_NAME", "SLURM_SUBMIT_", "SLURM_CONF"];
 
@@ -32,14 +33,14 @@ struct Caller {
 }
 
 struct Step {
-    /// `None` after its `srun` has gone.
+    /// `None` after the step's `srun` has disconnected.
     caller: Option<Caller>,
-    /// The parts that are not done.
+    /// The parts that are still running.
     parts: Vec<Part>,
     overlaps: bool,
 }
 
-/// How a job has asked to end. A later one outranks an earlier one.
+/// How a job has asked to end. `Cancel` overrides `Requeue`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Wish {
     Requeue,
@@ -52,7 +53,7 @@ pub struct Coordinator {
     waiting: Vec<(Caller, Demand, Program)>,
     next_step: StepId,
     wish: Option<Wish>,
-    /// The command that has asked for a requeue. It may finish first.
+    /// The command that has requested a requeue. The job is stopped only after that command has disconnected.
     requeuing: Option<Caller>,
     is_stopping: bool,
     outbox: Vec<(Rank, Frame<Down>)>,
@@ -99,23 +100,30 @@ impl Coordinator {
     }
 
     fn signal(&mut self, signal: i32, receivers: Receivers) {
-        if receivers != Receivers::Tasks {
+        if receivers == Receivers::Tasks {
+            for step in Vec::from_iter(self.running.keys().copied()) {
+                self.order(step, &Order::Signal(signal), &Bytes::new());
+            }
+        } else {
+            // If the script's whole process group is signalled, each `srun` in it forwards the signal to its tasks.
             self.outbox.push((0, Down::SignalScript(signal, receivers).into()));
-        }
-        // `srun` passes on what it gets as a child of the script.
-        let steps = self.running.keys().copied().filter(|_| receivers == Receivers::Tasks);
-        for step in Vec::from_iter(steps) {
-            self.order(step, &Order::Signal(signal), &Bytes::new());
         }
     }
 
     fn answer(&mut self, caller: Caller, request: Request, data: &Bytes) {
         match request {
             Request::Describe => self.reply(caller, Reply::Job(Box::new(self.job.clone()), caller.rank)),
-            Request::Launch(step) => self.launch(caller, step.0, step.1),
-            // The tasks have had theirs.
+            Request::Launch(step) => {
+                let (demand, program) = *step;
+                self.launch(caller, demand, program);
+            }
+            // The tasks of a stopping job have already received SIGTERM.
             Request::Order(Order::Signal(SIGTERM)) if self.is_stopping => {}
-            Request::Order(order) => self.step_of(caller).into_iter().for_each(|step| self.order(step, &order, data)),
+            Request::Order(order) => {
+                if let Some(step) = self.step_of(caller) {
+                    self.order(step, &order, data);
+                }
+            }
             Request::Requeue if self.job.batch.no_requeue => self.reject(caller, "the job has --no-requeue"),
             Request::Requeue if self.wish == Some(Wish::Cancel) => self.reject(caller, "the job is cancelled"),
             Request::Requeue => {
@@ -141,9 +149,10 @@ impl Coordinator {
         if place(&demand, &self.job.machines, &idle).is_none() {
             return self.reject(caller, "more CPUs, GPUs or memory requested than the job has");
         }
+
         self.waiting.push((caller, demand, program));
         self.start_waiting();
-        if self.waiting.iter().any(|step| step.0 == caller) {
+        if self.waiting.iter().any(|(waiter, ..)| *waiter == caller) {
             self.reply(caller, Reply::Waiting);
         }
     }
@@ -163,10 +172,12 @@ impl Coordinator {
     fn start(&mut self, caller: Caller, demand: &Demand, program: Program, parts: Vec<Part>) {
         let step = self.next_step;
         self.next_step += 1;
+
         let reads_input = matches!(program.input, Input::All | Input::OneTask(_));
         let is_beside = demand.tasks == 1 && parts[0].rank == caller.rank;
         let stdin_of = (reads_input && is_beside).then_some(caller.client);
         self.reply(caller, Reply::Started { step, parts: parts.clone(), wants_input: reads_input && !is_beside });
+
         let variables = self.variables(step, caller, demand, &parts);
         let start = Start { program, gpus: demand.gpus, parts: parts.clone(), variables, stdin_of };
         for part in &parts {
@@ -178,8 +189,9 @@ impl Coordinator {
     fn variables(&self, step: StepId, caller: Caller, demand: &Demand, parts: &[Part]) -> BTreeMap<String, String> {
         let mut variables = self.job.variables.clone();
         variables.retain(|name, _| JOB_VARIABLES.iter().any(|start| name.starts_with(start)));
-        // Scripts rename their job for libraries that read the name.
+        // Keep the value from the environment of `srun`: scripts change it for libraries that read the job's name.
         variables.remove("SLURM_JOB_NAME");
+
         let mut set = |names: &str, value: String| {
             variables.extend(names.split(' ').map(|name| (format!("SLURM_{name}"), value.clone())));
         };
@@ -201,6 +213,7 @@ impl Coordinator {
             let message = Down::Reply(caller.client, Reply::Event(rank, event));
             self.outbox.push((caller.rank, Frame { message, data }));
         }
+
         if is_done {
             step.parts.retain(|part| part.rank != rank);
             self.running.retain(|_, step| !step.parts.is_empty());
@@ -208,9 +221,9 @@ impl Coordinator {
         }
     }
 
-    /// A command has gone. Its step keeps what it holds until the tasks are gone too.
+    /// Handles the disconnect of a command. Its step keeps its resources until the tasks have exited.
     fn forget(&mut self, caller: Caller) {
-        self.waiting.retain(|step| step.0 != caller);
+        self.waiting.retain(|(waiter, ..)| *waiter != caller);
         if let Some(id) = self.step_of(caller) {
             self.order(id, &Order::DiscardOutput, &Bytes::new());
             if !self.is_stopping {
@@ -218,15 +231,18 @@ impl Coordinator {
             }
             self.running.entry(id).and_modify(|step| step.caller = None);
         }
+
         if self.requeuing == Some(caller) {
             self.stop();
         }
     }
 
     fn stop(&mut self) {
-        if std::mem::replace(&mut self.is_stopping, true) {
+        if self.is_stopping {
             return;
         }
+        self.is_stopping = true;
+
         for (caller, ..) in std::mem::take(&mut self.waiting) {
             self.reject(caller, "the job is being stopped");
         }
@@ -242,6 +258,7 @@ impl Coordinator {
 
     fn order(&mut self, step: StepId, order: &Order, data: &Bytes) {
         let ranks = self.running.get(&step).into_iter().flat_map(|step| &step.parts).map(|part| part.rank);
+        // An acknowledgement of output goes only to the rank that sent the output.
         for rank in ranks.filter(|rank| !matches!(order, Order::OutputTaken(other) if other != rank)) {
             self.outbox.push((rank, Frame { message: Down::Order(step, order.clone()), data: data.clone() }));
         }

@@ -29,26 +29,30 @@ pub(super) async fn run(call: Call) -> Outcome {
     if options.get("mpi") == Some("list") {
         return print("MPI plugin types are...\n\tnone\n");
     }
+
     let words = call.arguments[call.arguments.len() - options.operands.len()..].to_vec();
     let name = words.first().ok_or_else(|| "expected a command".to_owned())?;
     if let Some(directory) = options.get("chdir") {
         env::set_current_dir(directory).map_err(|error| format!("--chdir={directory}: {error}"))?;
     }
+
     let demand = options::demand(&options, &variables, &call.job)?;
     if demand.tasks > 1 && needs_pmi(&options, name) {
         let command = options.operands.join(" ");
         return Err(Failure::Refused(format!("several tasks with MPI; use `mpirun -n {} {command}`", demand.tasks)));
     }
+
     let path = call.directory.removed_from(variables.get("PATH").unwrap_or_default());
     variables.0.insert("PATH".into(), path);
     leave_gpus_to_members(&mut variables, &call.job, call.rank);
     let mut program = options::program(&options, variables, words)?;
     program.directory = env::current_dir()?.into();
     program.inherited = Inherited::of_this_process();
+
     step::run(call, demand, program, options::limits(&options)?, options.has("quiet")).await
 }
 
-/// Without a PMI server, each task would take itself for the only rank.
+/// Whether the program needs a PMI server, which Hodei lacks. Without one, each MPI task would run as the only rank.
 fn needs_pmi(options: &Parsed, name: &OsStr) -> bool {
     let links_mpi = |program: &Path| {
         let libraries = Command::new("ldd").arg(program).stdin(Stdio::null()).output();
@@ -57,9 +61,12 @@ fn needs_pmi(options: &Parsed, name: &OsStr) -> bool {
     options.get("mpi").is_some_and(|kind| kind != "none") || links_mpi(&exec::find(name))
 }
 
-/// Each machine has GPUs with other numbers, so their variables are sent only if the script has changed them.
+/// Removes the GPU variables unless the script has changed them. GPU ids differ between machines, so each member sets
+/// its own.
 fn leave_gpus_to_members(variables: &mut Variables, job: &Job, rank: Rank) {
     if variables.text(VISIBLE_GPUS).unwrap_or_default() == job.machines[rank].gpus.join(",") {
-        gpu_variables().filter(|name| name.ends_with("_VISIBLE_DEVICES")).for_each(|name| variables.remove(&name));
+        for name in gpu_variables().filter(|name| name.ends_with("_VISIBLE_DEVICES")) {
+            variables.remove(&name);
+        }
     }
 }

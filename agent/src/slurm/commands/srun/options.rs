@@ -53,7 +53,7 @@ const OWN_OPTIONS: &[Opt] = &[
     Opt::value("time").short('t'),
     Opt::switch("unbuffered").short('u'),
     Opt::value("wait").short('W'),
-    // These concern only a new job, or cannot change a result.
+    // These are ignored: they apply only to a new job, or cannot change a result.
     Opt::value("account").short('A'),
     Opt::value("comment"),
     Opt::value("constraint").short('C'),
@@ -66,7 +66,7 @@ const OWN_OPTIONS: &[Opt] = &[
     Opt::value("qos").short('q'),
     Opt::switch("whole"),
 ];
-/// Options that a variable can stand for.
+/// Options that can also be set through an environment variable.
 const VARIABLES: [(&str, &str); 9] = [
     ("cpus-per-task", "SRUN_CPUS_PER_TASK"),
     ("distribution", "SLURM_DISTRIBUTION"),
@@ -90,17 +90,19 @@ pub fn parse(words: &[String], variables: &Variables) -> Result<Parsed, Failure>
         Problem::Unknown => Failure::Refused(error.word),
         _ => Failure::Error(error.to_string()),
     })?;
+
+    // Put options from variables first, so that the command line overrides them.
     let value = |name| variables.text(name).filter(|value| !["0", "no"].contains(value)).map(str::to_owned);
     parsed.options.splice(..0, VARIABLES.into_iter().filter_map(|(option, name)| Some((option, value(name)?))));
     Ok(parsed)
 }
 
-/// When `srun` ends tasks by itself.
+/// The conditions under which `srun` kills its tasks.
 #[derive(Debug, Default)]
 pub struct Limits {
     pub kills_on_failure: bool,
     pub time: Option<Duration>,
-    /// From the exit of the first task.
+    /// How long the other tasks may run after the first one has exited.
     pub wait: Option<Duration>,
 }
 
@@ -118,8 +120,10 @@ pub fn demand(options: &Parsed, variables: &Variables, job: &Job) -> Result<Dema
     if let Some(id) = options.get("jobid").filter(|id| !job.has_id(id)) {
         return Err(Failure::Refused(format!("--jobid={id}: steps in another job")));
     }
+
     let mut demand = shape(options, variables, job)?;
     demand.gpus = gpus(options, variables, job, &demand)?;
+
     let per_gpu = options.read("cpus-per-gpu", count)?.map(|cores| match demand.gpus {
         Gpus::PerTask(gpus) => cores * gpus,
         Gpus::PerMachine(gpus) => (cores * gpus * demand.machines).div_ceil(demand.tasks),
@@ -128,14 +132,16 @@ pub fn demand(options: &Parsed, variables: &Variables, job: &Job) -> Result<Dema
     let named = options.read("cpus-per-task", count)?.or(per_gpu);
     demand.cores_per_task = named.or(variables.number("SLURM_CPUS_PER_TASK")).unwrap_or(1);
     demand.min_cores_per_task = if options.has("overcommit") { 0 } else { named.unwrap_or(1) };
-    // The daemons of MPI start the tasks for which the job has its cores.
+
+    // `--external-launcher` starts MPI's daemons. They must not reserve the cores that their own tasks will use.
     demand.overlaps = ["overlap", "oversubscribe", "external-launcher"].iter().any(|name| options.has(name));
-    demand.memory = (options.read("mem", mebibytes)?.map(Memory::PerMachine))
-        .or(options.read("mem-per-cpu", mebibytes)?.map(Memory::PerCore))
-        .or(options.read("mem-per-gpu", mebibytes)?.map(Memory::PerGpu))
-        .unwrap_or_default();
-    // The parts behind `:` are about sockets and cores.
-    demand.is_cyclic = match options.get("distribution").and_then(|it| it.split([':', ',']).next()) {
+    let memory_per_machine = options.read("mem", mebibytes)?.map(Memory::PerMachine);
+    let memory_per_core = options.read("mem-per-cpu", mebibytes)?.map(Memory::PerCore);
+    let memory_per_gpu = options.read("mem-per-gpu", mebibytes)?.map(Memory::PerGpu);
+    demand.memory = memory_per_machine.or(memory_per_core).or(memory_per_gpu).unwrap_or_default();
+
+    // Only the first part matters. The parts after `:` distribute tasks over sockets and cores.
+    demand.is_cyclic = match options.get("distribution").and_then(|value| value.split([':', ',']).next()) {
         Some("cyclic") => true,
         Some("block" | "*") | None => false,
         Some(_) if demand.machines == 1 => false,
@@ -144,28 +150,36 @@ pub fn demand(options: &Parsed, variables: &Variables, job: &Job) -> Result<Dema
     Ok(demand)
 }
 
-/// The tasks and machines.
+/// Determines how many tasks the step has, and on how many and which machines they may run.
 fn shape(options: &Parsed, variables: &Variables, job: &Job) -> Result<Demand, Failure> {
     let required = ranks(options, "nodelist", job)?;
     let excluded = ranks(options, "exclude", job)?;
     let first = options.read("relative", str::parse::<Rank>)?.unwrap_or(0);
     let mut allowed: Vec<_> = (first..job.machines.len()).filter(|rank| !excluded.contains(rank)).collect();
+
+    // Explicit options take precedence over the values that are inherited from the job.
     let named_tasks = options.read("ntasks", count)?;
     let named_per_machine = options.read("ntasks-per-node", count)?;
     let named_machines = options.read("nodes", values::nodes)?;
     let inherited_per_machine = variables.number("SLURM_NTASKS_PER_NODE").filter(|_| named_tasks.is_none());
     let tasks_per_machine = named_per_machine.or(inherited_per_machine);
+
+    // The number of machines: `--nodes`, or else as many as the tasks need, or else as many as the job has.
     let needed = named_tasks.zip(named_per_machine).map(|(tasks, per_machine)| tasks.div_ceil(per_machine));
     let inherited_machines = variables.number("SLURM_NNODES").unwrap_or(u64::MAX).min(allowed.len() as u64);
-    let machines = named_machines.unwrap_or(needed.unwrap_or(inherited_machines).max(required.len() as u64)).max(1);
-    let filled = tasks_per_machine.map(|tasks| tasks * machines);
-    let overrides = named_per_machine.is_some() || named_machines.is_some();
-    let tasks = (named_tasks.or(filled.filter(|_| overrides)))
-        .or(variables.number("SLURM_NTASKS").filter(|tasks| *tasks > 0))
-        .or(filled)
-        .unwrap_or(machines);
+    let default_machines = needed.unwrap_or(inherited_machines).max(required.len() as u64);
+    let machines = named_machines.unwrap_or(default_machines).max(1);
+
+    // The number of tasks: `--ntasks`, or else derived from the other options, or else inherited.
+    let to_fill_machines = tasks_per_machine.map(|tasks| tasks * machines);
+    let derived_tasks = to_fill_machines.filter(|_| named_per_machine.is_some() || named_machines.is_some());
+    let inherited_tasks = variables.number("SLURM_NTASKS").filter(|tasks| *tasks > 0).or(to_fill_machines);
+    let tasks = named_tasks.or(derived_tasks).or(inherited_tasks).unwrap_or(machines);
     let machines = machines.min(tasks);
-    if required.len() as u64 > machines {
+
+    // If `--nodelist` names more machines than the step uses, it only restricts the choice.
+    let is_nodelist_larger = required.len() as u64 > machines;
+    if is_nodelist_larger {
         allowed.retain(|rank| required.contains(rank));
     }
     if machines > allowed.len() as u64 || required.iter().any(|rank| !allowed.contains(rank)) {
@@ -173,12 +187,13 @@ fn shape(options: &Parsed, variables: &Variables, job: &Job) -> Result<Demand, F
             format!("{machines} nodes requested, but the step may use only {} of this job", allowed.len()).into()
         );
     }
-    let required = if required.len() as u64 > machines { Vec::new() } else { required };
+
+    let required = if is_nodelist_larger { Vec::new() } else { required };
     let tasks_per_machine = tasks_per_machine.filter(|most| most * machines >= tasks);
     Ok(Demand { tasks, machines, tasks_per_machine, allowed, required, ..Demand::default() })
 }
 
-/// The machines that an option names. Two workers may have one name.
+/// The ranks of the machines that an option lists. If workers share a name, each mention selects the next one.
 fn ranks(options: &Parsed, option: &str, job: &Job) -> Result<Vec<Rank>, Failure> {
     let mut ranks = Vec::new();
     for name in options.read(option, hostlist::expand)?.unwrap_or_default() {
@@ -186,6 +201,7 @@ fn ranks(options: &Parsed, option: &str, job: &Job) -> Result<Vec<Rank>, Failure
             let machine = &job.machines[*rank];
             name == machine.name || name == machine.hostname || machine.hostname.split('.').next() == Some(&name)
         };
+
         let fitting: Vec<_> = (0..job.machines.len()).filter(has_name).collect();
         if fitting.is_empty() && option == "nodelist" {
             return Err(format!("--nodelist: {name} is not among {}", job.variable("SLURM_JOB_NODELIST")).into());
@@ -200,10 +216,14 @@ fn gpus(options: &Parsed, variables: &Variables, job: &Job, shape: &Demand) -> R
     let gres = options.read("gres", values::gres).map_err(Failure::Refused)?.map(|(_, number)| number);
     let in_all = number("gpus")?.map(|gpus| gpus.div_ceil(shape.machines));
     let per_machine = gres.or(number("gpus-per-node")?).or(in_all).map(Gpus::PerMachine);
+
+    // Precedence: `--gpus-per-task`, then the options per machine, then the job's GPUs per task.
     let inherited = variables.text("SLURM_GPUS_PER_TASK").and_then(|value| values::gpus(value).ok());
     let per_task = |gpus| if gpus == 0 { Gpus::Shared } else { Gpus::PerTask(gpus) };
     let gpus = number("gpus-per-task")?.map(per_task).or(per_machine).or(inherited.map(|(_, gpus)| per_task(gpus)));
     let gpus = gpus.unwrap_or_default();
+
+    // Apply `--gpu-bind`, which decides which of the step's GPUs each task sees.
     let has_choice = shape.tasks > 1 && job.machines.iter().any(|machine| !machine.gpus.is_empty());
     let most_tasks = shape.tasks_per_machine.unwrap_or(shape.tasks.div_ceil(shape.machines));
     match (options.get("gpu-bind").map(|binding| binding.trim_start_matches("verbose,")), gpus) {
@@ -211,12 +231,14 @@ fn gpus(options: &Parsed, variables: &Variables, job: &Job, shape: &Demand) -> R
         (None | Some("none" | "closest" | "verbose"), _) | (_, Gpus::PerTask(_)) => Ok(gpus),
         _ if !has_choice => Ok(gpus),
         (Some("single:1"), _) => Ok(Gpus::PerTask(1)),
-        (Some(binding), _) => (binding.strip_prefix("per_task:").and_then(|gpus| count(gpus).ok()).map(Gpus::PerTask))
-            .ok_or_else(|| Failure::Refused(format!("--gpu-bind={binding}"))),
+        (Some(binding), _) => {
+            let gpus = binding.strip_prefix("per_task:").and_then(|gpus| count(gpus).ok());
+            gpus.map(Gpus::PerTask).ok_or_else(|| Failure::Refused(format!("--gpu-bind={binding}")))
+        }
     }
 }
 
-/// What the tasks run, but for what they inherit from this process.
+/// Builds the program that the tasks run. The caller fills in its directory and inherited limits.
 pub fn program(options: &Parsed, variables: Variables, words: Vec<OsString>) -> Result<Program, Failure> {
     let pattern = |name| options.get(name).map(|value| if value == "none" { "/dev/null" } else { value });
     let file = |pattern: Option<&str>| pattern.filter(|pattern| *pattern != "all").map(str::to_owned);
@@ -229,6 +251,7 @@ pub fn program(options: &Parsed, variables: Variables, words: Vec<OsString>) -> 
         "append" | "truncate" => Ok(mode == "append"),
         _ => Err("expected append or truncate"),
     })?;
+
     Ok(Program {
         words,
         variables: exported(options, variables)?.0.into_iter().collect(),
@@ -247,17 +270,22 @@ fn exported(options: &Parsed, mut variables: Variables) -> Result<Variables, Fai
     let items = values::exports(options.get("export").unwrap_or("ALL"));
     if !items.iter().any(|item| item.eq_ignore_ascii_case("ALL")) {
         let is_kept = |name: &str| ALWAYS_EXPORTED.iter().any(|start| format!("{name}=").starts_with(start));
-        variables
-            .0
-            .retain(|name, _| name.to_str().is_some_and(|name| is_kept(name) || items.iter().any(|item| item == name)));
+        let is_listed = |name: &str| items.iter().any(|item| item == name);
+        variables.0.retain(|name, _| name.to_str().is_some_and(|name| is_kept(name) || is_listed(name)));
     }
-    variables
-        .0
-        .extend(items.iter().filter_map(|item| item.split_once('=')).map(|(name, value)| (name.into(), value.into())));
+    for (name, value) in items.iter().filter_map(|item| item.split_once('=')) {
+        variables.0.insert(name.into(), value.into());
+    }
+
+    // The step's options replace the job's values.
     for (option, name) in [("ntasks-per-node", "SLURM_NTASKS_PER_NODE"), ("cpus-per-task", "SLURM_CPUS_PER_TASK")] {
-        options.get(option).into_iter().for_each(|value| variables.set(name, value));
+        if let Some(value) = options.get(option) {
+            variables.set(name, value);
+        }
     }
-    options.read("mem", mebibytes)?.into_iter().for_each(|size| variables.set("SLURM_MEM_PER_NODE", size));
+    if let Some(size) = options.read("mem", mebibytes)? {
+        variables.set("SLURM_MEM_PER_NODE", size);
+    }
     Ok(variables)
 }
 
@@ -266,7 +294,8 @@ mod tests {
     use super::*;
     use crate::slurm::protocol::Machine;
 
-    /// Tasks, machines and the choice of machines, on n1 to n4. Words with a capital letter first are variables without `SLURM_`.
+    /// Tasks, machines and the choice of machines, on n1 to n4. Words with a capital letter first are variables without
+    /// `SLURM_`.
     fn step(line: &str) -> String {
         let (given, words): (Vec<_>, Vec<_>) =
             line.split_whitespace().map(str::to_owned).partition(|word| word.starts_with(char::is_uppercase));

@@ -1,4 +1,4 @@
-//! Follows a step from its launch to its end: passes input and signals to the tasks, and writes their output.
+//! Supervises a step from launch to exit: forwards input and signals to the tasks, and writes their output.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,10 +38,10 @@ use crate::slurm::{
 
 const FORWARDED: [i32; 6] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2];
 
-/// The machines that are not done, and whether each has taken the last input.
+/// The machines on which the step still runs, and whether each has acknowledged the last chunk of input.
 type Machines = watch::Sender<BTreeMap<Rank, bool>>;
 
-/// What `srun` writes, in order.
+/// An item in the ordered queue of what `srun` prints.
 enum Text {
     Output { rank: Rank, task: u64, stream: Stream, data: Bytes },
     Message(String),
@@ -68,9 +68,9 @@ struct Step<'a> {
     texts: UnboundedSender<Text>,
     machines: &'a Machines,
     running_tasks: u64,
-    /// The next signal that `srun` sends by itself.
+    /// The time and number of the next signal that enforces `--time` or `--wait`.
     due: Option<(Instant, i32)>,
-    /// The last task's failure is reported behind its output.
+    /// The failure message of the last task to exit. It is held back so that it appears after the task's output.
     last_failure: Option<String>,
     highest: u8,
     is_job_stopping: bool,
@@ -83,6 +83,8 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
     if demand.machines > 1 && !program.appends {
         empty_shared_files(&program, &job)?;
     }
+
+    // Launch the step, and wait until it has its resources.
     let not_created = |failure| match failure {
         Failure::Error(why) => format!("Unable to create step for job {}: {why}", job.variable("SLURM_JOB_ID")).into(),
         other => other,
@@ -101,6 +103,7 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
     let Reply::Started { step: id, parts, wants_input } = reply else {
         return Err(format!("unexpected {reply:?}").into());
     };
+
     let (mut to_member, mut from_member) = member.0.split();
     let (requests, mut unsent) = unbounded_channel();
     let orders = Orders(requests);
@@ -119,11 +122,16 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
         highest: 0,
         is_job_stopping: false,
     };
+
+    // Handle events, write output and send input concurrently, until the step has ended on every machine.
     let following = async {
         while !machines.borrow().is_empty() {
             let due = step.due.map(|(at, _)| at);
             tokio::select! {
-                frame = next(&mut from_member) => step.take(frame.map_err(|_| format!("step {id} is cancelled, because the job has ended"))?),
+                frame = next(&mut from_member) => {
+                    let frame = frame.map_err(|_| format!("step {id} is cancelled, because the job has ended"))?;
+                    step.take(frame);
+                }
                 Some(signal) = signals.next() => step.forward(signal),
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => step.expire(),
             }
@@ -132,11 +140,12 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
     };
     let sending = async {
         while let Some(request) = unsent.recv().await {
-            // The replies say if the member is gone.
+            // Ignore a failure: reading the replies detects that the member is gone.
             let _ = to_member.send(request).await;
         }
         pending::<Infallible>().await
     };
+
     tokio::select! {
         ended = async { tokio::try_join!(following, write(unwritten, lines, &orders)) } => {
             ended.map(|(highest, is_whole)| highest.max(u8::from(!is_whole)))
@@ -158,11 +167,14 @@ fn code_of(signal: i32) -> u8 {
     u8::try_from(128 + signal).unwrap_or(u8::MAX)
 }
 
-/// No machine can do this, because the tasks of another may have written already. A file with the number of the step is new.
+/// Truncates the output files that several machines share. The members cannot do this, because another machine's tasks
+/// may already have written to the file.
 fn empty_shared_files(program: &Program, job: &Job) -> io::Result<()> {
     let mut variables = Variables(program.variables.iter().cloned().collect());
     variables.0.extend(job.variables.iter().map(|(name, value)| (name.into(), value.into())));
+    // The step has no id yet. A file whose name contains the id is new anyway, so any placeholder will do.
     variables.set("SLURM_STEP_ID", "new");
+
     for pattern in program.stdout.iter().chain(&program.stderr).filter(|pattern| output_files::is_shared(pattern)) {
         let path = Path::new(&program.directory).join(output_files::expand(pattern, &variables));
         if path.is_file() {
@@ -182,6 +194,7 @@ impl Step<'_> {
             self.is_job_stopping |= message == Reply::Stopping;
             return;
         };
+
         match event {
             Event::Output { task, stream } => drop(self.texts.send(Text::Output { rank, task, stream, data })),
             Event::InputTaken => self.machines.send_modify(|machines| {
@@ -203,11 +216,13 @@ impl Step<'_> {
 
     fn exited(&mut self, rank: Rank, task: u64, code: u8) {
         self.running_tasks = self.running_tasks.saturating_sub(1);
+        // The first exit starts the timer of `--wait`.
         if let Some(at) = self.limits.wait.take().map(|wait| Instant::now() + wait)
             && self.due.is_none_or(|(due, _)| at < due)
         {
             self.due = Some((at, SIGTERM));
         }
+
         if code == 0 {
             return;
         }
@@ -218,13 +233,14 @@ impl Step<'_> {
         } else {
             self.say(&failure);
         }
+
         if self.limits.kills_on_failure && !self.is_job_stopping {
             self.orders.signal(SIGKILL);
         }
     }
 
     fn forward(&mut self, signal: i32) {
-        // The step is cut short, although its tasks have succeeded.
+        // All tasks have succeeded, but the signal interrupts the rest of the step, so report it in the exit code.
         if self.running_tasks == 0 && self.highest == 0 && ![SIGUSR1, SIGUSR2].contains(&signal) {
             self.highest = code_of(signal);
         }
@@ -241,7 +257,9 @@ impl Step<'_> {
     }
 
     fn finish(self) -> u8 {
-        self.last_failure.iter().for_each(|failure| self.say(failure));
+        if let Some(failure) = &self.last_failure {
+            self.say(failure);
+        }
         self.highest
     }
 }
@@ -257,12 +275,13 @@ async fn send_input(orders: &Orders, machines: &Machines) -> Infallible {
         if len == 0 {
             return pending().await;
         }
+
         let _ = machines.subscribe().wait_for(|machines| machines.values().all(|has_taken| *has_taken)).await;
     }
 }
 
-/// Writes until the step has ended. Returns whether nothing was lost; a reader that has left loses nothing. After any other
-/// error the tasks run on, because their results may go elsewhere.
+/// Writes the tasks' output until the step has ended. Returns false if output was lost; a broken pipe does not count.
+/// After other write errors the tasks continue, because they may write their results elsewhere.
 async fn write(
     mut texts: UnboundedReceiver<Text>,
     new_lines: impl Fn(u64) -> Lines,
@@ -271,6 +290,7 @@ async fn write(
     let mut held = BTreeMap::new();
     let mut closed = BTreeSet::new();
     let mut is_whole = true;
+
     while let Some(text) = texts.recv().await {
         let (rank, task, stream, data) = match text {
             Text::Message(message) => {
@@ -279,6 +299,7 @@ async fn write(
             }
             Text::Output { rank, task, stream, data } => (rank, task, stream, data),
         };
+
         let lines = held.entry((task, stream)).or_insert_with(|| new_lines(task)).push(&data);
         if !lines.is_empty()
             && !closed.contains(&stream)
@@ -287,10 +308,12 @@ async fn write(
             if error.kind() == io::ErrorKind::BrokenPipe {
                 closed.insert(stream);
                 orders.send(Order::CloseOutput(stream), Bytes::new());
-            } else if std::mem::take(&mut is_whole) {
+            } else if is_whole {
+                is_whole = false;
                 complain(&format!("srun: error: cannot write the output: {error}"));
             }
         }
+
         orders.send(Order::OutputTaken(rank), Bytes::new());
     }
     Ok(is_whole)
@@ -302,7 +325,8 @@ async fn write_whole(stream: Stream, lines: Vec<u8>) -> io::Result<()> {
             Stream::Stdout => io::stdout().as_fd().try_clone_to_owned()?,
             Stream::Stderr => io::stderr().as_fd().try_clone_to_owned()?,
         });
-        // Other steps may share a pipe, which keeps only short writes whole. Closing the file unlocks it.
+
+        // Other steps may share the pipe, where only short writes are atomic. Closing the file releases the lock.
         if !file.metadata()?.is_file() {
             let _ = fcntl_lock(&file, FlockOperation::LockExclusive);
         }
