@@ -16,7 +16,7 @@ use hodei_agent::{
     link::identity::Identity,
     log::{
         Figures,
-        batch::{GAP, UNCOUNTED},
+        batch::{GAP, UNKNOWN_GAP_SIZE},
         entries,
     },
     store::{data_dir::DataDir, key::AttemptKey},
@@ -293,7 +293,7 @@ fn compare_attempt(was: &Reported, now: &Reported, case: &Case) -> Result<bool, 
     }
     // Output that no agent has read yet gets the time at which it is read. So compare the entries, and not their
     // frames.
-    let is_gap = |(_, kind, data): &(u64, u32, Vec<u8>)| *kind == GAP && *data == UNCOUNTED;
+    let is_gap = |(_, kind, data): &(u64, u32, Vec<u8>)| *kind == GAP && *data == UNKNOWN_GAP_SIZE;
     let is_whole = |figures: &LogEnd| *figures == now.sum.end && !now.log.last().is_some_and(is_gap);
     // A spool does not name its attempt. But the reader sees that the entries do not match the figures.
     let differs = case.how == FOREIGN && now.figures.as_ref().is_some_and(|figures| !is_whole(figures));

@@ -17,14 +17,14 @@ type Tasks = Mutex<Option<VecDeque<Task>>>;
 pub struct BlockingQueue(Arc<Tasks>);
 
 impl BlockingQueue {
-    /// Runs `act` after all earlier tasks, and returns its result. `act` runs even if this future is dropped.
+    /// Runs `work` after all earlier tasks, and returns its result. `work` runs even if this future is dropped.
     ///
     /// # Panics
-    /// If `act` panics.
-    pub async fn run<T: Send + 'static>(&self, act: impl FnOnce() -> T + Send + 'static) -> T {
-        let (done, result) = oneshot::channel();
+    /// If `work` panics.
+    pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let (sender, result) = oneshot::channel();
         let span = Span::current();
-        self.push(Box::new(move || drop(done.send(span.in_scope(act)))));
+        self.push(Box::new(move || drop(sender.send(span.in_scope(work)))));
         result.await.expect("blocking tasks do not panic")
     }
 
@@ -42,13 +42,13 @@ impl BlockingQueue {
     }
 }
 
-/// Runs `act` outside the queue, on a thread of the blocking pool and in the caller's span.
+/// Runs `work` outside the queue, on a thread of the blocking pool and in the caller's span.
 ///
 /// # Panics
-/// If `act` panics.
-pub async fn blocking<T: Send + 'static>(act: impl FnOnce() -> T + Send + 'static) -> T {
+/// If `work` panics.
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let span = Span::current();
-    let result = spawn_blocking(move || span.in_scope(act)).await;
+    let result = spawn_blocking(move || span.in_scope(work)).await;
     result.expect("the runtime outlives its jobs, and blocking work does not panic")
 }
 
@@ -85,15 +85,15 @@ mod tests {
     #[tokio::test]
     async fn tasks_run_in_order_also_after_a_pause() {
         let queue = BlockingQueue::default();
-        let done = Arc::new(Mutex::new(Vec::new()));
+        let sender = Arc::new(Mutex::new(Vec::new()));
         for round in 0..3 {
             let tasks = (0..50).map(|at| {
-                let done = Arc::clone(&done);
-                queue.run(move || done.lock().push(round * 50 + at))
+                let sender = Arc::clone(&sender);
+                queue.run(move || sender.lock().push(round * 50 + at))
             });
             futures::future::join_all(tasks).await;
         }
-        assert_eq!(*done.lock(), (0..150).collect::<Vec<_>>());
+        assert_eq!(*sender.lock(), (0..150).collect::<Vec<_>>());
     }
 
     #[tokio::test]

@@ -32,12 +32,12 @@ const EMPTY_GROUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// starting its first process, and between the end of its last process and removing it.
 const ABANDONED_GROUP_AGE: Duration = Duration::from_secs(600);
 /// The name prefix of every cgroup that an agent creates.
-const GROUP: &str = "hodei-";
+const NAME_PREFIX: &str = "hodei-";
 /// The cgroup that the agent moves itself into when its original cgroup must have no processes, as cgroup v2 demands
 /// of a cgroup that delegates controllers. The cgroups of attempts are its siblings.
 pub const LEAF: &str = "hodei-agent";
 /// The extended attribute of a group that [`Cgroup::excuse_oom_kills`] writes.
-const EXCUSED: &str = "user.hodei.excused";
+const EXCUSED_KILLS_XATTR: &str = "user.hodei.excused";
 
 /// The directory in which the cgroups of attempts are created.
 #[derive(Clone, Debug)]
@@ -82,30 +82,31 @@ impl CgroupRoot {
 
     /// Removes empty groups that no attempt needs any more:
     ///
-    /// - The groups of this agent's attempts that never started, and of its abandoned slots. `unbegun` has their name
+    /// - The groups of this agent's attempts that never started, and of its abandoned slots. `unstarted` has their name
     ///   prefixes. A group is created before the intent is written, so an agent that dies in between leaves a group
     ///   that no record refers to.
     /// - Old groups of any agent, which were left behind by a watchdog and an agent that never came back.
-    pub fn sweep(&self, unbegun: &[String]) {
+    pub fn sweep(&self, unstarted: &[String]) {
         let now = self.now();
         let Ok(entries) = fs::read_dir(&self.dir) else { return };
 
         for entry in entries.flatten() {
             let name = entry.file_name();
-            let Some(attempt) = name.to_str().and_then(|name| name.strip_prefix(GROUP)).filter(|_| name != LEAF) else {
+            let Some(attempt) = name.to_str().and_then(|name| name.strip_prefix(NAME_PREFIX)).filter(|_| name != LEAF)
+            else {
                 continue;
             };
 
             // After the prefix comes a dash, and then the attempt's fence or the number of the slot's group.
-            let is_unbegun =
-                unbegun.iter().any(|prefix| attempt.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('-')));
+            let is_unstarted =
+                unstarted.iter().any(|prefix| attempt.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('-')));
             let created = entry.metadata().and_then(|meta| meta.modified()).ok();
             let is_old = created.zip(now).is_some_and(|(created, now)| created + ABANDONED_GROUP_AGE < now);
 
             let group = Cgroup::at(entry.path());
             // A frozen process in an abandoned slot has lost its watchdog and its guardian.
-            let is_emptied = is_unbegun && group.is_frozen() && group.kill_until_empty();
-            if is_emptied || ((is_unbegun || is_old) && group.is_empty() == Some(true)) {
+            let is_emptied = is_unstarted && group.is_frozen() && group.kill_until_empty();
+            if is_emptied || ((is_unstarted || is_old) && group.is_empty() == Some(true)) {
                 group.remove();
             }
         }
@@ -128,7 +129,7 @@ impl CgroupRoot {
 
     /// Creates a group, unless it exists.
     pub fn create(&self, name: &str) -> io::Result<Cgroup> {
-        let dir = self.dir.join(format!("{GROUP}{name}"));
+        let dir = self.dir.join(format!("{NAME_PREFIX}{name}"));
         match fs::create_dir(&dir) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
@@ -158,7 +159,7 @@ pub struct Mounts {
     own: String,
     /// The cgroup that `--cgroup` names, relative to the root of a hierarchy. It is used instead of the process's own
     /// cgroup in each hierarchy where it exists.
-    given: Option<String>,
+    configured: Option<String>,
 }
 
 impl Mounts {
@@ -166,7 +167,7 @@ impl Mounts {
     #[must_use]
     pub fn read() -> Self {
         let read = |name: &str| fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
-        Self { mounts: read("mountinfo"), own: read("cgroup"), given: None }
+        Self { mounts: read("mountinfo"), own: read("cgroup"), configured: None }
     }
 
     /// The groups of another process, and the mounts of this one.
@@ -178,76 +179,78 @@ impl Mounts {
     #[must_use]
     pub fn entrances(&self) -> Vec<PathBuf> {
         let controllers = self.own.lines().filter_map(|line| line.split(':').nth(1)?.split(',').next());
-        controllers.filter_map(|wanted| self.own_in(wanted)).map(|group| group.join("cgroup.procs")).collect()
+        controllers.filter_map(|hierarchy| self.own_in(hierarchy)).map(|group| group.join("cgroup.procs")).collect()
     }
 
-    /// Puts jobs below the cgroup `given`, if there is one. Otherwise the agent's own cgroup has to delegate its
+    /// Puts jobs below the cgroup `configured`, if there is one. Otherwise the agent's own cgroup has to delegate its
     /// controllers to its children. The kernel then lets no process join that cgroup, not even a restarted agent.
-    pub fn with(mut self, given: Option<&str>) -> io::Result<Self> {
-        let Some(given) = given else { return Ok(self) };
-        self.given = Some(given.trim_start_matches('/').to_owned());
+    pub fn with(mut self, configured: Option<&str>) -> io::Result<Self> {
+        let Some(configured) = configured else { return Ok(self) };
+        self.configured = Some(configured.trim_start_matches('/').to_owned());
 
-        let exists =
-            ["", "freezer", "memory", "name=systemd"].into_iter().any(|wanted| self.given_in(wanted).is_some());
-        let missing = || io::Error::new(io::ErrorKind::NotFound, format!("--cgroup {given}: no such cgroup"));
+        let exists = ["", "freezer", "memory", "name=systemd"]
+            .into_iter()
+            .any(|hierarchy| self.configured_in(hierarchy).is_some());
+        let missing = || io::Error::new(io::ErrorKind::NotFound, format!("--cgroup {configured}: no such cgroup"));
         if exists { Ok(self) } else { Err(missing()) }
     }
 
     /// The directories to create groups in, in the order of preference: v2, then the v1 hierarchies that every system
     /// has.
     fn candidates(&self) -> Vec<PathBuf> {
-        ["", "freezer", "pids", "name=systemd"].into_iter().filter_map(|wanted| self.group(wanted)).collect()
+        ["", "freezer", "pids", "name=systemd"].into_iter().filter_map(|hierarchy| self.group(hierarchy)).collect()
     }
 
-    /// The parent of the jobs' cgroups in the hierarchy of the v1 controller `wanted`. An empty string selects cgroup
-    /// v2.
+    /// The parent of the jobs' cgroups in the hierarchy of the v1 controller `hierarchy`. An empty string selects
+    /// cgroup v2.
     #[must_use]
-    pub fn group(&self, wanted: &str) -> Option<PathBuf> {
-        self.given_in(wanted).or_else(|| self.own_in(wanted))
+    pub fn group(&self, hierarchy: &str) -> Option<PathBuf> {
+        self.configured_in(hierarchy).or_else(|| self.own_in(hierarchy))
     }
 
     /// Whether `dir` is the v2 cgroup that `--cgroup` names.
     #[must_use]
     pub fn is_given(&self, dir: &Path) -> bool {
-        self.given_in("").is_some_and(|given| given == dir)
+        self.configured_in("").is_some_and(|configured| configured == dir)
     }
 
-    fn given_in(&self, wanted: &str) -> Option<PathBuf> {
-        let (root, point) = self.mount(wanted)?;
+    fn configured_in(&self, hierarchy: &str) -> Option<PathBuf> {
+        let (root, mount_point) = self.mount(hierarchy)?;
         // If only a part of the hierarchy is mounted, paths from its top cannot be found.
-        let dir = Path::new(point).join(self.given.as_ref()?);
+        let dir = Path::new(mount_point).join(self.configured.as_ref()?);
         (root == "/" && dir.is_dir()).then_some(dir)
     }
 
-    fn own_in(&self, wanted: &str) -> Option<PathBuf> {
+    fn own_in(&self, hierarchy: &str) -> Option<PathBuf> {
         let path = self.own.lines().find_map(|line| {
             let mut fields = line.splitn(3, ':');
             let _hierarchy_id = fields.next()?;
             let controllers = fields.next()?;
             let path = fields.next()?;
-            controllers.split(',').any(|controller| controller == wanted).then_some(path)
+            controllers.split(',').any(|controller| controller == hierarchy).then_some(path)
         })?;
 
-        let (root, point) = self.mount(wanted)?;
+        let (root, mount_point) = self.mount(hierarchy)?;
         let below = path.strip_prefix(root.trim_end_matches('/')).unwrap_or(path).trim_start_matches('/');
         // If the agent has moved itself into the leaf, use the cgroup that it came from.
         let own = if below == LEAF { "" } else { below.strip_suffix(&format!("/{LEAF}")).unwrap_or(below) };
-        Some(Path::new(point).join(own))
+        Some(Path::new(mount_point).join(own))
     }
 
     /// The mounted subtree of a hierarchy, and its mount point.
-    fn mount(&self, wanted: &str) -> Option<(&str, &str)> {
+    fn mount(&self, hierarchy: &str) -> Option<(&str, &str)> {
         self.mounts.lines().find_map(|line| {
             let (mount, file_system) = line.split_once(" - ")?;
             let mut fields = file_system.split(' ');
             let kind = fields.next()?;
             let mut options = fields.nth(1)?.split(',');
-            let matches = if wanted.is_empty() { kind == "cgroup2" } else { options.any(|option| option == wanted) };
+            let matches =
+                if hierarchy.is_empty() { kind == "cgroup2" } else { options.any(|option| option == hierarchy) };
 
             let mut fields = mount.split(' ').skip(3);
             let root = fields.next()?;
-            let point = fields.next()?;
-            (matches && kind.starts_with("cgroup")).then_some((root, point))
+            let mount_point = fields.next()?;
+            (matches && kind.starts_with("cgroup")).then_some((root, mount_point))
         })
     }
 }
@@ -294,15 +297,15 @@ impl Cgroup {
     /// Kills the processes that are in the group now.
     pub fn kill(&self) {
         self.shared.was_killed.store(true, Ordering::Relaxed);
-        let switch = OpenOptions::new().write(true).open(self.dir.join("cgroup.kill"));
-        if switch.and_then(|mut file| file.write_all(b"1")).is_ok() {
+        let kill_file = OpenOptions::new().write(true).open(self.dir.join("cgroup.kill"));
+        if kill_file.and_then(|mut file| file.write_all(b"1")).is_ok() {
             return;
         }
 
         // Without `cgroup.kill`, freeze the group so that it cannot fork. Killed processes exit when it thaws.
         let freezer = self.dir.join("freezer.state");
         let frozen = freezer.exists() && fs::write(&freezer, "FROZEN").is_ok();
-        for pid in groups_of(&self.dir).iter().flat_map(|dir| members(dir)) {
+        for pid in subtree(&self.dir).iter().flat_map(|dir| members(dir)) {
             // The process may already have exited. `kill_until_empty` checks for survivors.
             let _ = kill(pid, Signal::SIGKILL);
         }
@@ -345,7 +348,7 @@ impl Cgroup {
             Some(events) => Some(events.lines().any(|line| line == "populated 0")),
             None => {
                 fs::read_to_string(self.dir.join("cgroup.procs")).ok()?;
-                Some(groups_of(&self.dir).iter().all(|dir| members(dir).is_empty()))
+                Some(subtree(&self.dir).iter().all(|dir| members(dir).is_empty()))
             }
         }
     }
@@ -361,12 +364,12 @@ impl Cgroup {
     /// the group, so that every process sees it.
     pub fn excuse_oom_kills(&self, kills: u64) -> io::Result<()> {
         let excused = self.excused().saturating_add(kills);
-        Ok(setxattr(&self.dir, EXCUSED, &excused.to_le_bytes(), XattrFlags::empty())?)
+        Ok(setxattr(&self.dir, EXCUSED_KILLS_XATTR, &excused.to_le_bytes(), XattrFlags::empty())?)
     }
 
     fn excused(&self) -> u64 {
         let mut value = [0; 8];
-        getxattr(&self.dir, EXCUSED, &mut value).map_or(0, |_| u64::from_le_bytes(value))
+        getxattr(&self.dir, EXCUSED_KILLS_XATTR, &mut value).map_or(0, |_| u64::from_le_bytes(value))
     }
 
     fn all_oom_kills(&self) -> Option<u64> {
@@ -379,7 +382,7 @@ impl Cgroup {
 
     /// Removes the group, and the groups that the job has created in it. A group that still has processes stays.
     pub fn remove(&self) {
-        for dir in groups_of(&self.dir).iter().rev() {
+        for dir in subtree(&self.dir).iter().rev() {
             if let Err(error) = fs::remove_dir(dir)
                 && error.kind() != io::ErrorKind::NotFound
             {
@@ -390,7 +393,7 @@ impl Cgroup {
 }
 
 /// The capacity of [`KnownGroups`]. Consecutive jobs use the same few groups.
-const KNOWN: usize = 16;
+const MAX_CACHED_GROUPS: usize = 16;
 
 /// A cache of the groups that earlier jobs have used, which keeps their files open.
 #[derive(Default)]
@@ -398,7 +401,7 @@ pub struct KnownGroups(BTreeMap<PathBuf, Cgroup>);
 
 impl KnownGroups {
     pub fn at(&mut self, dir: PathBuf) -> Cgroup {
-        if self.0.len() >= KNOWN && !self.0.contains_key(&dir) {
+        if self.0.len() >= MAX_CACHED_GROUPS && !self.0.contains_key(&dir) {
             self.0.clear();
         }
         self.0.entry(dir).or_insert_with_key(|dir| Cgroup::at(dir.clone())).clone()
@@ -406,7 +409,7 @@ impl KnownGroups {
 }
 
 /// The group and all groups below it. Each one comes after its parent.
-fn groups_of(dir: &Path) -> Vec<PathBuf> {
+fn subtree(dir: &Path) -> Vec<PathBuf> {
     let mut groups = vec![dir.to_owned()];
     let mut next = 0;
     while let Some(dir) = groups.get(next) {
@@ -433,7 +436,7 @@ mod tests {
         let mounts = "30 24 0:26 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n\
                       31 24 0:27 /docker/abc /sys/fs/cgroup/pids rw - cgroup cgroup rw,pids\n";
         let own = "12:pids:/docker/abc/x\n0::/system.slice/agent.service\n";
-        let mounts = Mounts { mounts: mounts.to_owned(), own: own.to_owned(), given: None };
+        let mounts = Mounts { mounts: mounts.to_owned(), own: own.to_owned(), configured: None };
         let service = Path::new("/sys/fs/cgroup/unified/system.slice/agent.service");
         assert_eq!(mounts.candidates(), [service, Path::new("/sys/fs/cgroup/pids/x")]);
         // A process in the leaf group still belongs to the service's group.
@@ -445,14 +448,14 @@ mod tests {
     #[test]
     fn a_group_for_jobs_is_used_in_each_hierarchy_that_has_it() {
         let dir = tempfile::tempdir().unwrap();
-        let point = |name: &str| dir.path().join(name).display().to_string();
+        let mount_point = |name: &str| dir.path().join(name).display().to_string();
         let mounts = format!(
             "30 24 0:26 / {} rw - cgroup2 cgroup2 rw\n31 24 0:27 / {} rw - cgroup cgroup rw,pids\n",
-            point("unified"),
-            point("pids")
+            mount_point("unified"),
+            mount_point("pids")
         );
         let own = "12:pids:/agent\n0::/agent\n".to_owned();
-        let mounts = Mounts { mounts, own, given: None };
+        let mounts = Mounts { mounts, own, configured: None };
         fs::create_dir_all(dir.path().join("unified/jobs")).unwrap();
         let mounts = mounts.with(Some("/jobs")).unwrap();
         assert_eq!(mounts.candidates(), [dir.path().join("unified/jobs"), dir.path().join("pids/agent")]);
@@ -464,10 +467,10 @@ mod tests {
     fn groups_of_attempts_that_never_began_are_swept_and_no_others() {
         for root in CgroupRoot::usable_ones() {
             let job = format!("unbegun-{}", std::process::id());
-            let [unbegun, other, young] =
+            let [unstarted, other, young] =
                 ["1-7", "11-7", "2-8"].map(|attempt| root.create(&format!("{job}-{attempt}")).unwrap());
             root.sweep(&[format!("{job}-1")]);
-            assert!(!unbegun.dir().exists(), "{}", unbegun.dir().display());
+            assert!(!unstarted.dir().exists(), "{}", unstarted.dir().display());
             assert!(other.dir().exists() && young.dir().exists());
             [other, young].iter().for_each(Cgroup::remove);
         }

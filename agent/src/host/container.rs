@@ -20,11 +20,11 @@ use nix::unistd::getppid;
 use super::procfs::start_time;
 
 /// The inode of the initial PID namespace. It is the same on every Linux (`PID_NS_INIT_INO`).
-const NAMESPACE_OF_MACHINE: u64 = 0xEFFF_FFFC;
+const INITIAL_PID_NAMESPACE: u64 = 0xEFFF_FFFC;
 
-/// Variables that belong to the agent and not to the image, besides those that start with [`OWN_PREFIX`].
-const OWN: [&str; 5] = ["WORKER_ID", "PWD", "OLDPWD", "SHLVL", "_"];
-const OWN_PREFIX: &str = "HODEI_";
+/// Variables that belong to the agent and not to the image, besides those that start with [`AGENT_VARIABLE_PREFIX`].
+const AGENT_VARIABLES: [&str; 5] = ["WORKER_ID", "PWD", "OLDPWD", "SHLVL", "_"];
+const AGENT_VARIABLE_PREFIX: &str = "HODEI_";
 
 /// The environment and working directory that the image of the agent's container defines.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl Container {
     pub fn of_this_process() -> Option<Self> {
         // The parent is either the engine's init (pid 1) or outside the namespace (pid 0).
         let is_first = std::process::id() == 1 || getppid().as_raw() <= 1;
-        let read = || Self { environment: of_image(env::vars_os()), directory: env::current_dir().ok() };
+        let read = || Self { environment: image_variables(env::vars_os()), directory: env::current_dir().ok() };
         (is_first && is_in_container()).then(read)
     }
 
@@ -47,15 +47,15 @@ impl Container {
     /// directory, because it is read-only.
     #[must_use]
     pub fn of_function() -> Self {
-        Self { environment: of_image(env::vars_os()), directory: None }
+        Self { environment: image_variables(env::vars_os()), directory: None }
     }
 }
 
 /// The variables of an agent's environment that come from the image. Images have variables in UTF-8 only.
-fn of_image(variables: impl Iterator<Item = (OsString, OsString)>) -> BTreeMap<String, String> {
-    let text = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
-    let is_own = |name: &str| name.starts_with(OWN_PREFIX) || OWN.contains(&name);
-    variables.filter_map(text).filter(|(name, _)| !is_own(name)).collect()
+fn image_variables(variables: impl Iterator<Item = (OsString, OsString)>) -> BTreeMap<String, String> {
+    let to_utf8 = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
+    let is_own = |name: &str| name.starts_with(AGENT_VARIABLE_PREFIX) || AGENT_VARIABLES.contains(&name);
+    variables.filter_map(to_utf8).filter(|(name, _)| !is_own(name)).collect()
 }
 
 /// When this process was started, in clock ticks after boot, if it is the first process of a container. This value
@@ -66,7 +66,7 @@ pub fn first_process() -> Option<u64> {
 }
 
 pub(super) fn is_in_container() -> bool {
-    fs::metadata("/proc/self/ns/pid").is_ok_and(|namespace| namespace.ino() != NAMESPACE_OF_MACHINE)
+    fs::metadata("/proc/self/ns/pid").is_ok_and(|namespace| namespace.ino() != INITIAL_PID_NAMESPACE)
 }
 
 #[cfg(test)]
@@ -77,8 +77,8 @@ mod tests {
     fn jobs_get_the_variables_of_the_image_and_not_those_of_the_agent() {
         let given = ["RUST_LOG=x", "HODEI_TOKEN=t", "HODEI_SERVER_GRPC_URL=u", "WORKER_ID=w", "PWD=/", "EMPTY="];
         let variables =
-            given.map(|text| text.split_once('=').unwrap()).map(|(name, value)| (name.into(), value.into()));
-        let passed: Vec<_> = of_image(variables.into_iter()).into_iter().collect();
+            given.map(|to_utf8| to_utf8.split_once('=').unwrap()).map(|(name, value)| (name.into(), value.into()));
+        let passed: Vec<_> = image_variables(variables.into_iter()).into_iter().collect();
         assert_eq!(passed, [("EMPTY".to_owned(), String::new()), ("RUST_LOG".to_owned(), "x".to_owned())]);
     }
 

@@ -30,10 +30,10 @@ const KILL_ROUNDS: usize = 500;
 const KILL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Fields of proc_pid_stat(5).
-const STATE: usize = 3;
-const PARENT: usize = 4;
-const SESSION: usize = 6;
-const THREADS: usize = 20;
+const STATE_FIELD: usize = 3;
+const PARENT_FIELD: usize = 4;
+const SESSION_FIELD: usize = 6;
+const THREADS_FIELD: usize = 20;
 
 static INVOCATION: OnceLock<Invocation> = OnceLock::new();
 
@@ -46,7 +46,7 @@ struct Invocation {
     /// The sessions of the agent and of all older processes. A job has a new session, and cannot join another.
     sessions: BTreeSet<i32>,
     /// The process that called [`enter`]. It is exempt, because a guardian looks like an orphan once its agent dies.
-    own: Pid,
+    own_pid: Pid,
     confinement: Vec<String>,
 }
 
@@ -65,10 +65,10 @@ pub fn enter(agent: Pid) -> io::Result<()> {
     // Process 1 adopts orphans even if /proc hides it.
     let adopters = successors(parent(agent), |pid| parent(*pid)).chain([Pid::from_raw(1)]).collect();
     // A session that was created outside the PID namespace has the id 0.
-    let sessions = older.filter_map(|pid| stat_field(pid, SESSION)).chain([0]).collect();
+    let sessions = older.filter_map(|pid| stat_field(pid, SESSION_FIELD)).chain([0]).collect();
 
-    let own = Pid::this();
-    INVOCATION.get_or_init(|| Invocation { started, adopters, sessions, own, confinement: confinement(own) });
+    let own_pid = Pid::this();
+    INVOCATION.get_or_init(|| Invocation { started, adopters, sessions, own_pid, confinement: confinement(own_pid) });
     Ok(())
 }
 
@@ -87,7 +87,7 @@ pub fn become_subreaper() -> nix::Result<()> {
 #[must_use]
 pub fn orphans() -> Vec<Pid> {
     let Some(invocation) = INVOCATION.get() else { return Vec::new() };
-    let mut seen = BTreeSet::from([Pid::this(), invocation.own]);
+    let mut seen = BTreeSet::from([Pid::this(), invocation.own_pid]);
 
     // A process may fork and exit during a scan. So an empty result counts only if the scan found no new process.
     loop {
@@ -120,17 +120,17 @@ pub fn kill_orphans() -> bool {
 impl Invocation {
     fn is_orphan(&self, pid: Pid) -> bool {
         // A process whose first thread has exited looks like a zombie too.
-        let is_dead = || stat_field(pid, STATE) == Some('Z') && stat_field(pid, THREADS) == Some(1);
+        let is_dead = || stat_field(pid, STATE_FIELD) == Some('Z') && stat_field(pid, THREADS_FIELD) == Some(1);
         parent(pid).is_some_and(|parent| self.adopters.contains(&parent))
             && start_time(pid.as_raw()).is_some_and(|at| at >= self.started)
-            && stat_field(pid, SESSION).is_some_and(|session| !self.sessions.contains(&session))
+            && stat_field(pid, SESSION_FIELD).is_some_and(|session| !self.sessions.contains(&session))
             && confinement(pid) == self.confinement
             && !is_dead()
     }
 }
 
 fn parent(pid: Pid) -> Option<Pid> {
-    stat_field(pid, PARENT).filter(|parent| *parent > 0).map(Pid::from_raw)
+    stat_field(pid, PARENT_FIELD).filter(|parent| *parent > 0).map(Pid::from_raw)
 }
 
 /// The real uid and the seccomp mode of a process. A job's processes inherit both and cannot change them.

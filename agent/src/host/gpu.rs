@@ -26,12 +26,12 @@ use hodei_proto::GPU_LABEL as LABEL;
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 
 /// The maximum number of GPUs that the cluster accepts from one worker.
-const MOST: u32 = 1_024;
+const MAX_GPUS: u32 = 1_024;
 /// The variable that tells a process which GPUs it may use. The agent reads its own, and sets that of its jobs.
-const VISIBLE: &str = "CUDA_VISIBLE_DEVICES";
+const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The driver's directory, which has a subdirectory for each GPU, named after its PCI address.
-const DRIVER: &str = "proc/driver/nvidia/gpus";
+const DRIVER_DIR: &str = "proc/driver/nvidia/gpus";
 /// The cluster's limits on a worker's labels: their number, the bytes of one value, and the total bytes.
 const MAX_LABELS: usize = 64;
 const MAX_LABEL_VALUE: usize = 256;
@@ -73,7 +73,7 @@ pub enum Choice {
 pub fn parse(text: &str) -> Result<Choice, String> {
     let expected = || {
         format!(
-            "expected auto, a count (at most {MOST}), or a list such as 0,1 or GPU-…; a list of one ends with a comma: 1,"
+            "expected auto, a count (at most {MAX_GPUS}), or a list such as 0,1 or GPU-…; a list of one ends with a comma: 1,"
         )
     };
 
@@ -81,14 +81,14 @@ pub fn parse(text: &str) -> Result<Choice, String> {
         return Ok(Choice::Auto);
     }
     if let Ok(count) = text.parse::<u32>() {
-        return if count <= MOST { Ok(Choice::These(first(count as usize))) } else { Err(expected()) };
+        return if count <= MAX_GPUS { Ok(Choice::These(sequential_ids(count as usize))) } else { Err(expected()) };
     }
 
     let list = text.strip_suffix(',').unwrap_or(text);
     let ids: Vec<String> = list.split(',').map(|id| id.trim().to_owned()).collect();
     let distinct: BTreeSet<_> = ids.iter().collect();
-    let fine = ids.iter().all(|id| is_id(id)) && distinct.len() == ids.len() && ids.len() <= MOST as usize;
-    if fine { Ok(Choice::These(ids)) } else { Err(expected()) }
+    let is_valid = ids.iter().all(|id| is_id(id)) && distinct.len() == ids.len() && ids.len() <= MAX_GPUS as usize;
+    if is_valid { Ok(Choice::These(ids)) } else { Err(expected()) }
 }
 
 impl Choice {
@@ -96,14 +96,14 @@ impl Choice {
     #[must_use]
     pub fn resolve(&self) -> Gpus {
         let root = Path::new("/");
-        let visible = env::var(VISIBLE).ok();
+        let visible = env::var(VISIBLE_DEVICES).ok();
         let ids = match self {
             Self::These(ids) => ids.clone(),
             Self::Auto => detect(root, visible.as_deref()),
         };
 
         let detected_none = *self == Self::Auto && ids.is_empty() && visible.is_none();
-        if detected_none && !names(&root.join(DRIVER)).is_empty() {
+        if detected_none && !file_names(&root.join(DRIVER_DIR)).is_empty() {
             tracing::warn!("the driver reports GPUs without device files: `nvidia-smi` creates them");
         }
         Gpus { model: model(root, &ids), ids }
@@ -111,12 +111,12 @@ impl Choice {
 
     /// Adds GPUs to `gpus` when they appear, and their model when the driver knows it.
     pub async fn watch(&self, gpus: watch::Sender<Gpus>) -> Infallible {
-        poll(Path::new("/"), *self == Self::Auto && env::var(VISIBLE).is_err(), &gpus).await
+        poll(Path::new("/"), *self == Self::Auto && env::var(VISIBLE_DEVICES).is_err(), &gpus).await
     }
 }
 
 async fn poll(root: &Path, may_grow: bool, gpus: &watch::Sender<Gpus>) -> Infallible {
-    let mut before = Gpus::default();
+    let mut previous_scan = Gpus::default();
     loop {
         let root = root.to_owned();
         let known = gpus.borrow().clone();
@@ -125,7 +125,7 @@ async fn poll(root: &Path, may_grow: bool, gpus: &watch::Sender<Gpus>) -> Infall
         }
 
         sleep(POLL_INTERVAL).await;
-        let look = move || {
+        let scan = move || {
             let ids = if may_grow { detect(&root, None) } else { Vec::new() };
             if ids.len() > known.ids.len() {
                 Gpus { model: model(&root, &ids), ids }
@@ -133,14 +133,14 @@ async fn poll(root: &Path, may_grow: bool, gpus: &watch::Sender<Gpus>) -> Infall
                 Gpus { model: known.model.or_else(|| model(&root, &known.ids)), ids: known.ids }
             }
         };
-        let Ok(found) = spawn_blocking(look).await else { continue };
+        let Ok(found) = spawn_blocking(scan).await else { continue };
 
         // The driver creates the device files one by one, and each change needs a new session. So publish a change only
         // after two scans agree.
-        if found == before {
+        if found == previous_scan {
             gpus.send_replace(found.clone());
         }
-        before = found;
+        previous_scan = found;
     }
 }
 
@@ -150,8 +150,8 @@ fn model(root: &Path, ids: &[String]) -> Option<String> {
         return None;
     }
     let mut cards = BTreeMap::new();
-    for pci_address in names(&root.join(DRIVER)) {
-        let path = root.join(DRIVER).join(&pci_address).join("information");
+    for pci_address in file_names(&root.join(DRIVER_DIR)) {
+        let path = root.join(DRIVER_DIR).join(&pci_address).join("information");
         let information = fs::read_to_string(path).unwrap_or_default();
         // In a container, the driver also lists the host's other GPUs, which have no device file here.
         if value(&information, "Device Minor:").is_some_and(|minor| root.join(format!("dev/nvidia{minor}")).exists()) {
@@ -180,11 +180,11 @@ fn value<'a>(information: &'a str, name: &str) -> Option<&'a str> {
 
 /// The environment variables that restrict a job to its `assigned` GPUs.
 #[must_use]
-pub fn environment(has: &[String]) -> Vec<(String, String)> {
-    let ids = has.join(",");
-    let nvidia = if has.is_empty() { "void".to_owned() } else { ids.clone() };
+pub fn environment(assigned: &[String]) -> Vec<(String, String)> {
+    let ids = assigned.join(",");
+    let nvidia = if assigned.is_empty() { "void".to_owned() } else { ids.clone() };
     let variables = [
-        (VISIBLE, ids),
+        (VISIBLE_DEVICES, ids),
         ("NVIDIA_VISIBLE_DEVICES", nvidia),
         // GPUs are numbered as nvidia-smi numbers them, not by speed.
         ("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned()),
@@ -192,7 +192,7 @@ pub fn environment(has: &[String]) -> Vec<(String, String)> {
     variables.map(|(name, value)| (name.to_owned(), value)).into()
 }
 
-/// Finds NVIDIA's GPUs. `visible` is the value of this process' own [`VISIBLE`], if it has one.
+/// Finds NVIDIA's GPUs. `visible` is the value of this process' own [`VISIBLE_DEVICES`], if it has one.
 fn detect(root: &Path, visible: Option<&str>) -> Vec<String> {
     if let Some(visible) = visible {
         // As in CUDA, the list ends at the first invalid or repeated entry.
@@ -201,23 +201,23 @@ fn detect(root: &Path, visible: Option<&str>) -> Vec<String> {
         return ids.map(str::to_owned).collect();
     }
 
-    let devices = names(&root.join("dev"));
+    let devices = file_names(&root.join("dev"));
     // A container has device files only for the GPUs that it may use. CUDA counts these from zero.
     let is_gpu = |name: &String| name.strip_prefix("nvidia").is_some_and(|number| number.parse::<u32>().is_ok());
     let count = devices.iter().filter(|name| is_gpu(name)).count();
     if count == 0 && devices.iter().any(|name| name == "dxg") {
         // WSL has one device file for all GPUs, so assume one GPU. `--gpus` can specify more.
-        return first(1);
+        return sequential_ids(1);
     }
-    first(count.min(MOST as usize))
+    sequential_ids(count.min(MAX_GPUS as usize))
 }
 
-fn names(dir: &Path) -> Vec<String> {
+fn file_names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
-fn first(count: usize) -> Vec<String> {
+fn sequential_ids(count: usize) -> Vec<String> {
     (0..count).map(|id| id.to_string()).collect()
 }
 
@@ -302,7 +302,7 @@ mod tests {
 
     /// Adds a GPU to the files of the driver.
     fn plug_in(root: &Path, bus: u8, minor: u8, model: &str) {
-        let dir = root.join(DRIVER).join(format!("0000:{bus:02x}:00.0"));
+        let dir = root.join(DRIVER_DIR).join(format!("0000:{bus:02x}:00.0"));
         fs::create_dir_all(&dir).unwrap();
         let information =
             format!("Model: \t\t {model}\nIRQ:   \t\t 57\nGPU UUID: \t GPU-{bus:02x}5a-2b\nDevice Minor: \t {minor}\n");
@@ -330,7 +330,7 @@ mod tests {
     async fn the_model_is_added_when_the_driver_knows_it() {
         for may_grow in [false, true] {
             let root = tempfile::tempdir().unwrap();
-            let (sender, gpus) = watch::channel(Gpus { ids: first(1), model: None });
+            let (sender, gpus) = watch::channel(Gpus { ids: sequential_ids(1), model: None });
             let driver = async {
                 for (said, expected) in
                     [("Unknown", None), ("Tesla T4", Some("Tesla T4")), ("Unknown", Some("Tesla T4"))]
@@ -349,7 +349,7 @@ mod tests {
 
     #[test]
     fn the_label_yields_to_those_of_the_operator() {
-        let gpus = Gpus { ids: first(1), model: Some("Tesla T4".to_owned()) };
+        let gpus = Gpus { ids: sequential_ids(1), model: Some("Tesla T4".to_owned()) };
         let beside = |mut labels: BTreeMap<String, String>| {
             gpus.label(&mut labels);
             labels.remove(LABEL)
@@ -362,9 +362,9 @@ mod tests {
 
     #[test]
     fn a_job_sees_only_its_own_gpus() {
-        let shown = |has: &[&str]| -> Vec<String> {
-            let has: Vec<_> = has.iter().map(|id| (*id).to_owned()).collect();
-            environment(&has).into_iter().map(|(_, value)| value).collect()
+        let shown = |assigned: &[&str]| -> Vec<String> {
+            let assigned: Vec<_> = assigned.iter().map(|id| (*id).to_owned()).collect();
+            environment(&assigned).into_iter().map(|(_, value)| value).collect()
         };
         assert_eq!(shown(&["1", "3"]), ["1,3", "1,3", "PCI_BUS_ID"]);
         assert_eq!(shown(&[]), ["", "void", "PCI_BUS_ID"]);

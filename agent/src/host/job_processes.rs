@@ -23,20 +23,20 @@ impl JobProcesses {
     #[must_use]
     pub fn of(main: u32) -> Self {
         let main = Pid::from_raw(main.cast_signed());
-        let mut found = Self { pids: Vec::new(), cpu_ms: 0 };
+        let mut processes = Self { pids: Vec::new(), cpu_ms: 0 };
 
-        let mut open: Vec<_> = roots(main).into_iter().map(|pid| (pid, None)).collect();
-        while let Some((pid, sizes_of_parent)) = open.pop() {
+        let mut pending: Vec<_> = roots(main).into_iter().map(|pid| (pid, None)).collect();
+        while let Some((pid, sizes_of_parent)) = pending.pop() {
             let Some(stat) = Stat::of(pid) else { continue };
             let sizes = Some(stat.sizes());
-            found.cpu_ms += stat.cpu_ms().iter().sum::<u64>();
+            processes.cpu_ms += stat.cpu_ms().iter().sum::<u64>();
             // Between vfork and exec, a child shows the memory of its parent.
             if sizes != sizes_of_parent {
-                found.pids.push(pid);
+                processes.pids.push(pid);
             }
-            open.extend(procfs::children_of_threads(pid).into_iter().map(|child| (child, sizes)));
+            pending.extend(procfs::children_of_threads(pid).into_iter().map(|child| (child, sizes)));
         }
-        found
+        processes
     }
 
     #[must_use]

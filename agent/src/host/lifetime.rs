@@ -1,7 +1,7 @@
 //! The schedule of an agent whose machine ends at a known time (`--ends-in`).
 //!
 //! ```text
-//! start                      drain                 hand-back                 end
+//! start                      drain                 eviction                  end
 //!   │ takes jobs that fit      │ running jobs finish │ SIGTERM, SIGKILL, results │
 //!                              └── --drain-timeout ──┴──────── margin ───────────┘
 //! ```

@@ -19,7 +19,7 @@ const SAMPLE_MAX_AGE: Duration = Duration::from_secs(35);
 #[derive(Default)]
 struct StatsCache {
     stats: Option<WorkerStats>,
-    asked: Option<Instant>,
+    refreshed_at: Option<Instant>,
     /// The time of the previous sample, and the CPU microseconds used until then.
     cpu: Option<(Instant, u64)>,
 }
@@ -42,8 +42,8 @@ impl Metrics {
     #[must_use]
     pub fn current(&self) -> Option<WorkerStats> {
         let mut cached = self.cached.lock();
-        if cached.asked.is_none_or(|asked| asked.elapsed() >= SAMPLE_MAX_AGE) {
-            cached.asked = Some(Instant::now());
+        if cached.refreshed_at.is_none_or(|refreshed_at| refreshed_at.elapsed() >= SAMPLE_MAX_AGE) {
+            cached.refreshed_at = Some(Instant::now());
             let this = self.clone();
             drop(tokio::task::spawn_blocking(move || this.refresh()));
         }
@@ -71,7 +71,7 @@ pub fn capacity(dir: &Path) -> (u64, u64) {
 fn sample(dir: &Path, cpu: Option<(Duration, u64)>) -> WorkerStats {
     let (total, used) = memory();
     WorkerStats {
-        cpu_used_millis: cpu.map_or(0, |(over, micros)| micros * 1_000 / (over.as_micros().max(1) as u64)),
+        cpu_used_millis: cpu.map_or(0, |(elapsed, micros)| micros * 1_000 / (elapsed.as_micros().max(1) as u64)),
         memory_used_mb: used >> 20,
         memory_total_mb: total >> 20,
         storage_free_mb: statvfs(dir).map_or(0, |fs| fs.blocks_available() * fs.fragment_size()) >> 20,

@@ -13,7 +13,7 @@ use std::{
 use nix::unistd::Pid;
 
 /// How many bytes are read at a time.
-const PART: usize = 1 << 10;
+const READ_CHUNK_BYTES: usize = 1 << 10;
 /// The unit of times in `/proc`. It does not depend on the kernel's tick rate.
 const TICK_MS: u64 = 10;
 
@@ -36,7 +36,7 @@ impl KernelFile {
 }
 
 fn read(file: &File) -> io::Result<String> {
-    let mut text = vec![0; PART];
+    let mut text = vec![0; READ_CHUNK_BYTES];
     let mut end = 0;
     loop {
         let len = file.read_at(&mut text[end..], end as u64)?;
@@ -45,13 +45,13 @@ fn read(file: &File) -> io::Result<String> {
             text.truncate(end);
             return String::from_utf8(text).map_err(io::Error::other);
         }
-        text.resize(end + PART, 0);
+        text.resize(end + READ_CHUNK_BYTES, 0);
     }
 }
 
 /// Reads up to 4 KiB of a kernel file with a single `read` call. `fs::read` would make six calls.
 fn read_record(path: String) -> Option<String> {
-    let mut text = [0; 4 * PART];
+    let mut text = [0; 4 * READ_CHUNK_BYTES];
     let len = File::open(path).ok()?.read_at(&mut text, 0).ok()?;
     Some(String::from_utf8_lossy(&text[..len]).into_owned())
 }
@@ -120,22 +120,22 @@ pub fn children_of_threads(pid: Pid) -> Vec<Pid> {
 
 #[must_use]
 pub fn peak_memory_kib(pid: Pid) -> Option<u64> {
-    amount(pid, "status", "\nVmHWM:")
+    read_kib(pid, "status", "\nVmHWM:")
 }
 
 #[must_use]
 pub fn resident_kib(pid: Pid) -> Option<u64> {
-    amount(pid, "status", "\nVmRSS:")
+    read_kib(pid, "status", "\nVmRSS:")
 }
 
 /// The proportional set size (PSS), in which a shared page is divided among its processes. Reading it walks the page
 /// tables, may block on the process, and requires ptrace permission.
 #[must_use]
 pub fn proportional_kib(pid: Pid) -> Option<u64> {
-    amount(pid, "smaps_rollup", "\nPss:")
+    read_kib(pid, "smaps_rollup", "\nPss:")
 }
 
-fn amount(pid: Pid, file: &str, key: &str) -> Option<u64> {
+fn read_kib(pid: Pid, file: &str, key: &str) -> Option<u64> {
     let record = read_record(format!("/proc/{pid}/{file}"))?;
     let (_, after_key) = record.split_once(key)?;
     after_key.split_whitespace().next()?.parse().ok()
@@ -184,7 +184,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("counter");
         let counter = KernelFile::new();
-        for text in ["1".repeat(3 * PART), "2".to_owned()] {
+        for text in ["1".repeat(3 * READ_CHUNK_BYTES), "2".to_owned()] {
             fs::write(&path, &text).unwrap();
             assert_eq!(counter.text(&path), Some(text));
         }

@@ -17,15 +17,15 @@ use nix::{
 use super::disk;
 
 /// The directory of the placeholder files.
-const NAME: &str = "reserve";
+const DIR_NAME: &str = "reserve";
 /// Each file also reserves an inode. A result and a spool file need one each, and one more while they are written.
-const FILES: u64 = 4;
+const FILE_COUNT: u64 = 4;
 /// The maximum size of the whole reserve, in bytes.
-const LARGEST: u64 = 8 << 20;
+const MAX_BYTES: u64 = 8 << 20;
 /// On a small disk the reserve is the size of the disk divided by this.
-const PART: u64 = 32;
+const DISK_SIZE_DIVISOR: u64 = 32;
 /// The reserve is allocated only if the free space is at least this multiple of its size.
-const ROOM: u64 = 3;
+const FREE_SPACE_FACTOR: u64 = 3;
 
 /// The agent's reserve of disk space and inodes.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ pub struct Reserve {
 impl Reserve {
     #[must_use]
     pub fn of(root: &Path) -> Self {
-        Self { dir: root.join(NAME) }
+        Self { dir: root.join(DIR_NAME) }
     }
 
     /// Creates the reserve if it does not exist and there is enough space. Blocking.
@@ -46,34 +46,35 @@ impl Reserve {
         }
 
         let disk = statvfs(self.dir.parent().unwrap_or(&self.dir))?;
-        let size = (disk.blocks() * disk.fragment_size() / PART).min(LARGEST);
-        if disk.blocks_available() * disk.fragment_size() < size * ROOM {
+        let size = (disk.blocks() * disk.fragment_size() / DISK_SIZE_DIVISOR).min(MAX_BYTES);
+        if disk.blocks_available() * disk.fragment_size() < size * FREE_SPACE_FACTOR {
             return Ok(());
         }
 
         disk::make_dir(&self.dir, 0o700)?;
-        let taken = (0..FILES).try_for_each(|file| allocate(&self.dir.join(file.to_string()), size / FILES));
-        if taken.is_err() {
-            self.give_up();
+        let allocated =
+            (0..FILE_COUNT).try_for_each(|file| allocate(&self.dir.join(file.to_string()), size / FILE_COUNT));
+        if allocated.is_err() {
+            self.release();
         }
-        taken
+        allocated
     }
 
     /// Runs `write`. If the disk is full, frees the reserve and runs `write` again. Blocking.
     pub fn retry_when_full<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         match write() {
-            Err(error) if is_full(&error) && self.give_up() => write(),
+            Err(error) if is_full(&error) && self.release() => write(),
             written => written,
         }
     }
 
     /// Frees the reserve. Returns whether there was one.
-    fn give_up(&self) -> bool {
-        let given_up = fs::remove_dir_all(&self.dir).is_ok();
-        if given_up {
+    fn release(&self) -> bool {
+        let is_released = fs::remove_dir_all(&self.dir).is_ok();
+        if is_released {
             tracing::warn!("the disk is full: the agent uses its reserve");
         }
-        given_up
+        is_released
     }
 }
 
@@ -99,7 +100,7 @@ mod tests {
         let reserve = Reserve::of(dir.path());
         reserve.take().unwrap();
         let held: u64 = fs::read_dir(&reserve.dir).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum();
-        assert!(held > 0 && held <= LARGEST, "{held}");
+        assert!(held > 0 && held <= MAX_BYTES, "{held}");
         let mut writes = 0;
         let mut fail = |kind: io::ErrorKind| {
             writes = 0;

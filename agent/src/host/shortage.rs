@@ -3,7 +3,7 @@
 //!
 //! While one of these resources is short, the agent accepts no jobs, and each heartbeat names the resource
 //! ([`Shortage::current`]). A resource becomes short when less than its floor is free, and stays short until twice the
-//! floor is free (`Stock::is_short`). This hysteresis keeps the worker from flapping.
+//! floor is free (`Gauge::is_short`). This hysteresis keeps the worker from flapping.
 //!
 //! A blocking task measures the resources, at most once a second. Heartbeats never wait for it. The agent tests whether
 //! the disk is writable only if it has reason to doubt it, because each test costs a write.
@@ -41,42 +41,42 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How much of one resource is free.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Stock {
-    what: &'static str,
-    left: u64,
-    of: u64,
-    /// The minimum that must be free. On a small machine, it is lowered to the total divided by `part`.
+struct Gauge {
+    resource: &'static str,
+    free: u64,
+    total: u64,
+    /// The minimum that must be free. On a small machine, it is lowered to the total divided by `floor_divisor`.
     floor: u64,
-    part: u64,
+    floor_divisor: u64,
     in_mib: bool,
 }
 
-impl Stock {
+impl Gauge {
     fn is_short(&self, was_short: bool) -> bool {
-        self.left < self.least(was_short)
+        self.free < self.threshold(was_short)
     }
 
-    fn least(&self, was_short: bool) -> u64 {
-        let floor = self.floor.min(self.of / self.part);
+    fn threshold(&self, was_short: bool) -> u64 {
+        let floor = self.floor.min(self.total / self.floor_divisor);
         if was_short { 2 * floor } else { floor }
     }
 
     fn text(&self, dir: &Path) -> String {
-        let Self { what, left, .. } = self;
-        let left = if self.in_mib { format!("{} MiB", left >> 20) } else { left.to_string() };
-        match *what {
-            DISK | INODES => format!("{what}: {left} free in {}", dir.display()),
-            _ => format!("{what}: {left} free"),
+        let Self { resource, free, .. } = self;
+        let free = if self.in_mib { format!("{} MiB", free >> 20) } else { free.to_string() };
+        match *resource {
+            DISK | INODES => format!("{resource}: {free} free in {}", dir.display()),
+            _ => format!("{resource}: {free} free"),
         }
     }
 }
 
 const DISK: &str = "disk space";
 const INODES: &str = "inodes";
-/// The name of the shortage if the disk is not writable. It has no [`Stock`].
+/// The name of the shortage if the disk is not writable. It has no [`Gauge`].
 const WRITABLE: &str = "a writable disk";
 /// The hidden directory that is created and removed to test the disk. The agent removes a leftover one at startup.
-const PROBE: &str = ".writable";
+const PROBE_DIR: &str = ".writable";
 
 #[derive(Default)]
 struct ShortageState {
@@ -86,8 +86,8 @@ struct ShortageState {
     text: String,
     /// A suffix for the message that names the largest directory on a full disk, and the time of that scan.
     largest: Option<(String, Instant)>,
-    looked: Option<Instant>,
-    looking: bool,
+    measured_at: Option<Instant>,
+    is_measuring: bool,
     /// Why a start failed, and when.
     failed: Option<(String, Instant)>,
 }
@@ -97,7 +97,7 @@ type Callback<T> = Arc<dyn Fn() -> T + Send + Sync>;
 /// Tracks which resources the machine is short of. Cheap to clone.
 #[derive(Clone)]
 pub struct Shortage {
-    known: Arc<Mutex<ShortageState>>,
+    state: Arc<Mutex<ShortageState>>,
     /// The parent of the jobs' directories.
     dir: PathBuf,
     homes: PathBuf,
@@ -105,7 +105,7 @@ pub struct Shortage {
     /// Called to free disk space before a shortage is reported. Returns whether it has freed anything.
     clear_cache: Callback<bool>,
     /// Called when the agent stops or resumes accepting jobs.
-    changed: Callback<()>,
+    on_change: Callback<()>,
 }
 
 impl Shortage {
@@ -116,82 +116,84 @@ impl Shortage {
         homes: PathBuf,
         reserve: Reserve,
         clear_cache: Callback<bool>,
-        changed: Callback<()>,
+        on_change: Callback<()>,
     ) -> Self {
-        let this = Self { known: Arc::default(), dir, homes, reserve, clear_cache, changed };
-        this.look();
+        let this = Self { state: Arc::default(), dir, homes, reserve, clear_cache, on_change };
+        this.measure();
         this
     }
 
     /// Describes the current shortage; empty if there is none. Starts a new measurement if the last one is stale.
     #[must_use]
     pub fn current(&self) -> String {
-        let mut known = self.known.lock();
-        if !known.looking && known.looked.is_none_or(|looked| looked.elapsed() >= MIN_CHECK_INTERVAL) {
-            known.looking = true;
+        let mut state = self.state.lock();
+        if !state.is_measuring
+            && state.measured_at.is_none_or(|measured_at| measured_at.elapsed() >= MIN_CHECK_INTERVAL)
+        {
+            state.is_measuring = true;
             let this = self.clone();
             drop(tokio::task::spawn_blocking(move || {
-                this.look();
+                this.measure();
                 this.find_largest();
             }));
         }
 
-        let failed = known.failed.as_ref().filter(|(_, at)| at.elapsed() < START_FAILURE_BACKOFF);
-        if known.text.is_empty() {
-            return failed.map(|(why, _)| why.clone()).unwrap_or_default();
+        let failed = state.failed.as_ref().filter(|(_, at)| at.elapsed() < START_FAILURE_BACKOFF);
+        if state.text.is_empty() {
+            return failed.map(|(reason, _)| reason.clone()).unwrap_or_default();
         }
-        known.text.clone() + known.largest.as_ref().map_or("", |(text, _)| text)
+        state.text.clone() + state.largest.as_ref().map_or("", |(text, _)| text)
     }
 
     /// Records that a job could not be started because the machine lacks a resource.
-    pub fn failed(&self, why: &str) {
-        self.known.lock().failed = Some((why.to_owned(), Instant::now()));
-        (self.changed)();
+    pub fn failed(&self, reason: &str) {
+        self.state.lock().failed = Some((reason.to_owned(), Instant::now()));
+        (self.on_change)();
     }
 
     /// Whether an error was caused by a shortage of the machine.
     #[must_use]
     pub fn caused(error: &io::Error) -> bool {
-        let lacking = [Errno::ENOSPC, Errno::EDQUOT, Errno::EMFILE, Errno::ENFILE, Errno::EAGAIN];
-        error.raw_os_error().is_some_and(|code| lacking.contains(&Errno::from_raw(code)))
+        let shortage_errors = [Errno::ENOSPC, Errno::EDQUOT, Errno::EMFILE, Errno::ENFILE, Errno::EAGAIN];
+        error.raw_os_error().is_some_and(|code| shortage_errors.contains(&Errno::from_raw(code)))
     }
 
     /// Whether the disk may not be writable: it is mounted read-only, or a start has failed recently. Not every file
     /// system that has become read-only reports it.
-    fn is_doubtful(&self) -> bool {
-        let known = self.known.lock();
-        let failed = known.failed.is_some() || known.short.contains(WRITABLE);
-        drop(known);
+    fn may_be_read_only(&self) -> bool {
+        let state = self.state.lock();
+        let failed = state.failed.is_some() || state.short.contains(WRITABLE);
+        drop(state);
         failed || statvfs(&self.dir).is_ok_and(|disk| disk.flags().contains(FsFlags::ST_RDONLY))
     }
 
-    fn look(&self) {
-        let mut stocks = stocks(&self.dir);
-        let is_disk_low = stocks.iter().any(|stock| stock.what == DISK && stock.is_short(true));
+    fn measure(&self) {
+        let mut gauges = gauges(&self.dir);
+        let is_disk_low = gauges.iter().any(|gauge| gauge.resource == DISK && gauge.is_short(true));
         if is_disk_low && (self.clear_cache)() {
-            stocks = self::stocks(&self.dir);
+            gauges = self::gauges(&self.dir);
         }
-        let write_error = if self.is_doubtful() { try_to_write(&self.dir).err() } else { None };
+        let write_error = if self.may_be_read_only() { try_to_write(&self.dir).err() } else { None };
 
         // Find the resources that are short, and describe each.
-        let mut known = self.known.lock();
-        let low = stocks.iter().filter(|stock| stock.is_short(known.short.contains(stock.what)));
+        let mut state = self.state.lock();
+        let low = gauges.iter().filter(|gauge| gauge.is_short(state.short.contains(gauge.resource)));
         let (mut short, mut descriptions): (BTreeSet<_>, Vec<_>) =
-            low.map(|stock| (stock.what, stock.text(&self.dir))).unzip();
+            low.map(|gauge| (gauge.resource, gauge.text(&self.dir))).unzip();
         if let Some(error) = write_error {
             short.insert(WRITABLE);
             descriptions.push(format!("{WRITABLE}: {}: {error}", self.dir.display()));
         }
         let text = descriptions.join("; ");
-        let has_changed = known.text.is_empty() != text.is_empty();
-        let is_disk_usable = ![DISK, INODES, WRITABLE].iter().any(|what| short.contains(what));
+        let has_changed = state.text.is_empty() != text.is_empty();
+        let is_disk_usable = ![DISK, INODES, WRITABLE].iter().any(|resource| short.contains(resource));
 
-        known.failed.take_if(|(_, at)| at.elapsed() >= START_FAILURE_BACKOFF);
-        known.short = short;
-        known.text.clone_from(&text);
-        known.looked = Some(Instant::now());
-        known.looking = false;
-        drop(known);
+        state.failed.take_if(|(_, at)| at.elapsed() >= START_FAILURE_BACKOFF);
+        state.short = short;
+        state.text.clone_from(&text);
+        state.measured_at = Some(Instant::now());
+        state.is_measuring = false;
+        drop(state);
 
         if is_disk_usable && let Err(error) = self.reserve.take() {
             tracing::debug!(%error, "cannot reserve disk space");
@@ -203,49 +205,50 @@ impl Shortage {
             } else {
                 tracing::warn!(lacks = text, "the agent takes no jobs");
             }
-            (self.changed)();
+            (self.on_change)();
         }
     }
 
     /// Finds the home or job directory that fills the disk. The scan may take seconds, so it runs only after the
     /// shortage has been published.
     fn find_largest(&self) {
-        let mut known = self.known.lock();
-        let lacks_bytes = known.short.contains(DISK);
-        if !lacks_bytes && !known.short.contains(INODES) {
-            known.largest = None;
+        let mut state = self.state.lock();
+        let lacks_bytes = state.short.contains(DISK);
+        if !lacks_bytes && !state.short.contains(INODES) {
+            state.largest = None;
             return;
         }
 
         // Record the time before scanning, so that no second scan starts meanwhile.
-        let (_, scanned) = match &mut known.largest {
+        let (_, scanned) = match &mut state.largest {
             Some((_, scanned)) if scanned.elapsed() < SCAN_INTERVAL => return,
             largest => largest.get_or_insert_with(|| (String::new(), Instant::now())),
         };
         *scanned = Instant::now();
-        drop(known);
+        drop(state);
 
         let text = describe_largest(&self.dir, &self.homes, lacks_bytes).unwrap_or_default();
-        self.known.lock().largest = Some((text, Instant::now()));
+        self.state.lock().largest = Some((text, Instant::now()));
     }
 }
 
 /// Describes the directory that uses the most bytes, or the most inodes if `by_bytes` is false. Blocking.
 fn describe_largest(work: &Path, homes: &Path, by_bytes: bool) -> Option<String> {
-    let (dir, size) = size::largest(&[work, homes], if by_bytes { |it| it.bytes >> 20 } else { |it| it.entries })?;
+    let (dir, size) =
+        size::largest(&[work, homes], if by_bytes { |size| size.bytes >> 20 } else { |size| size.entries })?;
     let size = if by_bytes { format!("{} MiB", size.bytes >> 20) } else { format!("{} files", size.entries) };
-    let whose = match fs::read_link(dir.with_file_name(gate::ACCOUNT)) {
+    let kind = match fs::read_link(dir.with_file_name(gate::ACCOUNT)) {
         Ok(account) => format!("the home of {}", account.display()),
         Err(_) if dir.starts_with(homes) => "a home".to_owned(),
         Err(_) => "a job's directory".to_owned(),
     };
-    Some(format!("; the largest is {whose}, with {size} in {}", dir.display()))
+    Some(format!("; the largest is {kind}, with {size} in {}", dir.display()))
 }
 
 /// Tests whether the disk is writable, by creating and removing a directory. A full disk counts as writable, because
 /// disk space is checked separately.
 fn try_to_write(dir: &Path) -> io::Result<()> {
-    let probe = dir.join(PROBE);
+    let probe = dir.join(PROBE_DIR);
     match fs::create_dir(&probe) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists && !is_full(&error) => Err(error),
         _ => fs::remove_dir(&probe).or_else(|error| if probe.exists() { Err(error) } else { Ok(()) }),
@@ -253,29 +256,36 @@ fn try_to_write(dir: &Path) -> io::Result<()> {
 }
 
 /// Measures the resources of this machine. Omits those that cannot be read.
-fn stocks(dir: &Path) -> Vec<Stock> {
-    let stock = |what, (left, of): (u64, u64), floor, part| Stock { what, left, of, floor, part, in_mib: false };
-    let in_mib = |stock: Stock| Stock { in_mib: true, ..stock };
+fn gauges(dir: &Path) -> Vec<Gauge> {
+    let gauge = |resource, (free, total): (u64, u64), floor, floor_divisor| Gauge {
+        resource,
+        free,
+        total,
+        floor,
+        floor_divisor,
+        in_mib: false,
+    };
+    let in_mib = |gauge: Gauge| Gauge { in_mib: true, ..gauge };
     let disk = statvfs(dir).ok();
     let space = disk.map(|disk| (disk.blocks_available() * disk.fragment_size(), disk.blocks() * disk.fragment_size()));
     // Some file systems do not count inodes.
-    let inodes = disk.map(|disk| (disk.files_available(), disk.files())).filter(|(_, of)| *of > 0);
+    let inodes = disk.map(|disk| (disk.files_available(), disk.files())).filter(|(_, total)| *total > 0);
 
-    let stocks = [
-        space.map(|space| in_mib(stock(DISK, space, 100 << 20, 20))),
-        inodes.map(|inodes| stock(INODES, inodes, 1_000, 20)),
-        descriptors().map(|descriptors| stock("file descriptors", descriptors, 200, 5)),
-        process_ids().map(|ids| stock("process ids", ids, 200, 20)),
-        metrics::free_memory().map(|memory| in_mib(stock("memory", memory, 64 << 20, 20))),
+    let gauges = [
+        space.map(|space| in_mib(gauge(DISK, space, 100 << 20, 20))),
+        inodes.map(|inodes| gauge(INODES, inodes, 1_000, 20)),
+        descriptors().map(|descriptors| gauge("file descriptors", descriptors, 200, 5)),
+        process_ids().map(|ids| gauge("process ids", ids, 200, 20)),
+        metrics::free_memory().map(|memory| in_mib(gauge("memory", memory, 64 << 20, 20))),
     ];
-    stocks.into_iter().flatten().collect()
+    gauges.into_iter().flatten().collect()
 }
 
 /// How many bytes the agent may write to the disk of `dir` without causing a shortage. Blocking.
 #[must_use]
 pub fn spare_disk_space(dir: &Path) -> u64 {
-    let disk = stocks(dir).into_iter().find(|stock| stock.what == DISK);
-    disk.map_or(u64::MAX, |disk| disk.left.saturating_sub(disk.least(true)))
+    let disk = gauges(dir).into_iter().find(|gauge| gauge.resource == DISK);
+    disk.map_or(u64::MAX, |disk| disk.free.saturating_sub(disk.threshold(true)))
 }
 
 /// The file descriptors of this process: how many are left, and the limit.
@@ -307,7 +317,7 @@ mod tests {
     fn a_stock_below_its_minimum_is_short_until_it_has_twice_the_minimum() {
         const MIB: u64 = 1 << 20;
         let cases = [
-            // left, of, short before, short now
+            // free, total, short before, short now
             (99 * MIB, 100_000 * MIB, false, true),
             (100 * MIB, 100_000 * MIB, false, false),
             (199 * MIB, 100_000 * MIB, true, true),
@@ -319,16 +329,16 @@ mod tests {
             (3 * MIB, 24 * MIB, true, false),
             (0, 0, false, false),
         ];
-        for (left, of, before, now) in cases {
-            let stock = Stock { what: DISK, left, of, floor: 100 * MIB, part: 20, in_mib: true };
-            assert_eq!(stock.is_short(before), now, "{} of {} MiB, short before: {before}", left / MIB, of / MIB);
+        for (free, total, before, now) in cases {
+            let gauge = Gauge { resource: DISK, free, total, floor: 100 * MIB, floor_divisor: 20, in_mib: true };
+            assert_eq!(gauge.is_short(before), now, "{} of {} MiB, short before: {before}", free / MIB, total / MIB);
         }
     }
 
     #[test]
     fn the_message_names_the_stock_and_the_directory() {
-        let disk = Stock { what: DISK, left: 3 << 20, of: 1 << 40, floor: 1, part: 1, in_mib: true };
-        let ids = Stock { what: "process ids", left: 7, in_mib: false, ..disk.clone() };
+        let disk = Gauge { resource: DISK, free: 3 << 20, total: 1 << 40, floor: 1, floor_divisor: 1, in_mib: true };
+        let ids = Gauge { resource: "process ids", free: 7, in_mib: false, ..disk.clone() };
         let dir = Path::new("/var/lib/hodei-agent/work");
         assert_eq!(disk.text(dir), "disk space: 3 MiB free in /var/lib/hodei-agent/work");
         assert_eq!(ids.text(dir), "process ids: 7 free");
@@ -356,12 +366,12 @@ mod tests {
 
     #[test]
     fn every_stock_of_this_machine_can_be_read() {
-        let stocks = stocks(Path::new("/"));
-        let read: Vec<_> = stocks.iter().map(|stock| stock.what).collect();
-        for what in [DISK, "file descriptors", "process ids", "memory"] {
-            assert!(read.contains(&what), "{what} is not among {read:?}");
+        let gauges = gauges(Path::new("/"));
+        let read: Vec<_> = gauges.iter().map(|gauge| gauge.resource).collect();
+        for resource in [DISK, "file descriptors", "process ids", "memory"] {
+            assert!(read.contains(&resource), "{resource} is not among {read:?}");
         }
-        assert!(stocks.iter().all(|stock| stock.left <= stock.of && stock.of > 0), "{stocks:?}");
+        assert!(gauges.iter().all(|gauge| gauge.free <= gauge.total && gauge.total > 0), "{gauges:?}");
     }
 
     #[tokio::test]
@@ -371,19 +381,19 @@ mod tests {
         fs::create_dir(&work).unwrap();
         let shortage =
             Shortage::new(work.clone(), PathBuf::new(), Reserve::of(root.path()), Arc::new(|| false), Arc::new(|| ()));
-        let lacks = || shortage.known.lock().short.contains(WRITABLE);
+        let lacks = || shortage.state.lock().short.contains(WRITABLE);
         fs::remove_dir(&work).unwrap();
-        shortage.look();
+        shortage.measure();
         assert!(!lacks(), "nobody has tried to write there");
         shortage.failed("no private directory");
-        shortage.look();
+        shortage.measure();
         let text = shortage.current();
         assert!(lacks() && text.contains("a writable disk: ") && text.contains("No such file"), "{text}");
-        shortage.known.lock().failed = None;
-        shortage.look();
+        shortage.state.lock().failed = None;
+        shortage.measure();
         assert!(lacks(), "it is tried until it works");
         fs::create_dir(&work).unwrap();
-        shortage.look();
+        shortage.measure();
         assert!(!lacks() && fs::read_dir(&work).unwrap().next().is_none());
     }
 
@@ -400,7 +410,7 @@ mod tests {
         shortage.failed("cannot start jobs: no space");
         assert!(shortage.current().contains(':'));
         let long_ago = Instant::now().checked_sub(START_FAILURE_BACKOFF).unwrap();
-        shortage.known.lock().failed = Some((String::new(), long_ago));
-        assert_eq!(shortage.current(), shortage.known.lock().text);
+        shortage.state.lock().failed = Some((String::new(), long_ago));
+        assert_eq!(shortage.current(), shortage.state.lock().text);
     }
 }

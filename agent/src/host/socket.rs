@@ -24,7 +24,7 @@ use nix::{
 use tokio::io::{Interest, unix::AsyncFd};
 
 /// The maximum size of a message. Data that may be larger is sent as a file.
-const MAX_MESSAGE: usize = 16 << 10;
+const MAX_MESSAGE_BYTES: usize = 16 << 10;
 /// How many descriptors one message can carry.
 const MAX_DESCRIPTORS: usize = 8;
 
@@ -112,14 +112,14 @@ impl Socket {
     /// The next message; `None` if the other side has closed the connection and all its messages have been read. Fails
     /// with `WouldBlock` if there is no message yet.
     pub fn receive(&self) -> io::Result<Option<Received>> {
-        let mut buffer = vec![0; MAX_MESSAGE];
+        let mut buffer = vec![0; MAX_MESSAGE_BYTES];
         let mut space = nix::cmsg_space!([RawFd; MAX_DESCRIPTORS]);
         let mut descriptors = Vec::new();
 
         let len = {
             let mut parts = [IoSliceMut::new(&mut buffer)];
-            let how = MsgFlags::MSG_CMSG_CLOEXEC | MsgFlags::MSG_DONTWAIT;
-            let message = match recvmsg::<()>(self.0.as_raw_fd(), &mut parts, Some(&mut space), how) {
+            let receive_flags = MsgFlags::MSG_CMSG_CLOEXEC | MsgFlags::MSG_DONTWAIT;
+            let message = match recvmsg::<()>(self.0.as_raw_fd(), &mut parts, Some(&mut space), receive_flags) {
                 // The peer has closed the connection with messages unread. The kernel reports this once, and then still
                 // delivers the messages that the peer has sent.
                 Err(Errno::ECONNRESET) => return self.receive(),
@@ -138,9 +138,9 @@ impl Socket {
         Ok((len > 0).then_some(Received { bytes: buffer, descriptors }))
     }
 
-    /// Waits for the next message, but no longer than `patience`. Blocking.
-    pub fn receive_within(&self, patience: Duration) -> io::Result<Option<Received>> {
-        let deadline = Instant::now() + patience;
+    /// Waits for the next message, but no longer than `max_wait`. Blocking.
+    pub fn receive_within(&self, max_wait: Duration) -> io::Result<Option<Received>> {
+        let deadline = Instant::now() + max_wait;
         loop {
             match self.receive() {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

@@ -66,7 +66,7 @@ pub fn by_id(id: Uid) -> io::Result<Option<User>> {
 /// The ids of the user's groups. Blocking.
 pub fn groups(user: &User) -> io::Result<Vec<u32>> {
     if is_static()
-        && let Some(groups) = ask("id", &["-G", &user.name])?
+        && let Some(groups) = stdout_of("id", &["-G", &user.name])?
     {
         let groups = groups.split_whitespace().map(str::parse).collect::<Result<_, _>>();
         return groups.map_err(io::Error::other);
@@ -82,7 +82,7 @@ fn getent(user: &str) -> io::Result<Option<User>> {
     if user.starts_with('-') {
         return Ok(None);
     }
-    Ok(ask("getent", &["passwd", user])?.as_deref().and_then(parse))
+    Ok(stdout_of("getent", &["passwd", user])?.as_deref().and_then(parse))
 }
 
 /// Parses a line in the format of `/etc/passwd`.
@@ -101,7 +101,7 @@ fn parse(line: &str) -> Option<User> {
 }
 
 /// Runs a program and returns its stdout; `None` if it fails or does not exist.
-fn ask(program: &str, arguments: &[&str]) -> io::Result<Option<String>> {
+fn stdout_of(program: &str, arguments: &[&str]) -> io::Result<Option<String>> {
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = match command.spawn() {
@@ -109,12 +109,12 @@ fn ask(program: &str, arguments: &[&str]) -> io::Result<Option<String>> {
         child => child?,
     };
 
-    let by = Instant::now() + LOOKUP_TIMEOUT;
-    let ended = loop {
-        if let Some(ended) = child.try_wait()? {
-            break ended;
+    let deadline = Instant::now() + LOOKUP_TIMEOUT;
+    let status = loop {
+        if let Some(status) = child.try_wait()? {
+            break status;
         }
-        if Instant::now() >= by {
+        if Instant::now() >= deadline {
             child.kill()?;
             child.wait()?;
             return Err(io::Error::new(io::ErrorKind::TimedOut, format!("{program} does not answer")));
@@ -125,7 +125,7 @@ fn ask(program: &str, arguments: &[&str]) -> io::Result<Option<String>> {
     if let Some(mut stdout) = child.stdout.take() {
         stdout.read_to_string(&mut text)?;
     }
-    Ok(ended.success().then_some(text))
+    Ok(status.success().then_some(text))
 }
 
 #[cfg(test)]
@@ -143,8 +143,8 @@ mod tests {
 
     #[test]
     fn a_missing_or_failing_program_has_no_output() {
-        assert_eq!(ask("id", &["-u"]).unwrap().unwrap().trim(), Uid::current().to_string());
-        assert_eq!(ask("false", &[]).unwrap(), None);
-        assert_eq!(ask("no-program-of-that-name", &[]).unwrap(), None);
+        assert_eq!(stdout_of("id", &["-u"]).unwrap().unwrap().trim(), Uid::current().to_string());
+        assert_eq!(stdout_of("false", &[]).unwrap(), None);
+        assert_eq!(stdout_of("no-program-of-that-name", &[]).unwrap(), None);
     }
 }

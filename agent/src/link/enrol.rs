@@ -26,21 +26,21 @@ use crate::{
     store::data_dir::{CA, CERT, KEY},
 };
 
-const NONCE: &str = "nonce";
+const NONCE_FILE: &str = "nonce";
 /// The file with the SHA-256 of the token that this agent enrolled with. A removed agent can enroll again only with a
 /// different token.
-const TOKEN: &str = "token";
+const TOKEN_FILE: &str = "token";
 /// How long the agent retries before it gives up.
-const ENROL_TIMEOUT: Duration = Duration::from_secs(60);
+const ENROLL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one request may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node drops requests if too many agents enroll at once. The agent then backs off with full jitter.
-const CROWD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(16));
+const OVERLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(16));
 /// The highest feature level that this binary supports.
 const FEATURE_LEVEL: u32 = 1;
 
 /// The key, and the request that is sent on each try.
-struct Pending {
+struct PendingEnrollment {
     key: KeyPair,
     request: EnrollRequest,
 }
@@ -50,7 +50,7 @@ pub async fn enrol(pki: &Path, token: &str, servers: &[String], worker_id: &str)
     let token = parse_token(token)?;
     let pending = prepare(pki, &token, worker_id).map_err(|error| unwritable(pki, &error))?;
 
-    match ask_all(&token, &pending.request, servers).await {
+    match request_with_retries(&token, &pending.request, servers).await {
         Ok(response) => store(pki, &token, &pending.key, &response),
         Err(exit) => {
             if exit.code != crate::host::error::UNREACHABLE {
@@ -68,7 +68,7 @@ pub async fn enrol(pki: &Path, token: &str, servers: &[String], worker_id: &str)
 /// version 0.1.0, which did not record their token.
 #[must_use]
 pub fn is_new(pki: &Path, token: &Token) -> bool {
-    let known = disk::read_if_there(&pki.join(TOKEN)).ok().flatten();
+    let known = disk::read_if_there(&pki.join(TOKEN_FILE)).ok().flatten();
     known.is_some_and(|known| known != token.secret_hash())
 }
 
@@ -88,10 +88,10 @@ fn unwritable(pki: &Path, error: &std::io::Error) -> Exit {
 }
 
 /// Reads the key and the nonce of an earlier try, or creates them. Both are durable before this returns.
-fn prepare(pki: &Path, token: &Token, worker_id: &str) -> std::io::Result<Pending> {
+fn prepare(pki: &Path, token: &Token, worker_id: &str) -> std::io::Result<PendingEnrollment> {
     disk::make_dir(pki, 0o700)?;
     let key_path = pki.join(KEY);
-    let nonce_path = pki.join(NONCE);
+    let nonce_path = pki.join(NONCE_FILE);
 
     let parse_key = |pem: &[u8]| KeyPair::from_pem(std::str::from_utf8(pem).ok()?).ok();
     let stored_key = disk::read_if_there(&key_path)?.and_then(|pem| parse_key(&pem));
@@ -118,64 +118,68 @@ fn prepare(pki: &Path, token: &Token, worker_id: &str) -> std::io::Result<Pendin
         worker_id: worker_id.to_owned(),
         feature_level: FEATURE_LEVEL,
     };
-    Ok(Pending { key, request })
+    Ok(PendingEnrollment { key, request })
 }
 
-async fn ask_all(token: &Token, request: &EnrollRequest, servers: &[String]) -> Result<EnrollResponse, Exit> {
-    let until = Instant::now() + ENROL_TIMEOUT;
+async fn request_with_retries(
+    token: &Token,
+    request: &EnrollRequest,
+    servers: &[String],
+) -> Result<EnrollResponse, Exit> {
+    let deadline = Instant::now() + ENROLL_TIMEOUT;
     let mut backoff = RECONNECT_BACKOFF;
-    let mut crowd = CROWD_BACKOFF;
-    let mut last = "no server named".to_owned();
+    let mut overload_backoff = OVERLOAD_BACKOFF;
+    let mut last_error = "no server named".to_owned();
 
-    while !servers.is_empty() && Instant::now() < until {
+    while !servers.is_empty() && Instant::now() < deadline {
         for server in servers {
-            match ask(token, request, server).await {
+            match request_once(token, request, server).await {
                 Ok(response) => return Ok(response),
-                Err(EnrolError::Definitely(exit)) => return Err(exit),
-                Err(EnrolError::TryAgain(why)) => last = format!("{server}: {why}"),
-                Err(EnrolError::Dropped(why)) => {
-                    last = format!("{server}: {why}");
-                    tokio::time::sleep(crowd.next_jittered(0.0)).await;
+                Err(EnrollError::Fatal(exit)) => return Err(exit),
+                Err(EnrollError::Retryable(reason)) => last_error = format!("{server}: {reason}"),
+                Err(EnrollError::Dropped(reason)) => {
+                    last_error = format!("{server}: {reason}");
+                    tokio::time::sleep(overload_backoff.next_jittered(0.0)).await;
                 }
             }
         }
 
-        tracing::info!(reason = last, "not enrolled yet; retrying");
+        tracing::info!(reason = last_error, "not enrolled yet; retrying");
         tokio::time::sleep(backoff.next_jittered(MIN_DELAY_SHARE)).await;
     }
-    Err(Exit::unreachable(format!("no node could enrol this agent: {last}")))
+    Err(Exit::unreachable(format!("no node could enrol this agent: {last_error}")))
 }
 
-enum EnrolError {
-    Definitely(Exit),
-    TryAgain(String),
+enum EnrollError {
+    Fatal(Exit),
+    Retryable(String),
     /// The node has accepted the connection, and closed it without an answer.
     Dropped(String),
 }
 
-async fn ask(token: &Token, request: &EnrollRequest, server: &str) -> Result<EnrollResponse, EnrolError> {
-    let (config, verifier) = tls::enrolling_config(token).map_err(EnrolError::Definitely)?;
+async fn request_once(token: &Token, request: &EnrollRequest, server: &str) -> Result<EnrollResponse, EnrollError> {
+    let (config, verifier) = tls::enrolling_config(token).map_err(EnrollError::Fatal)?;
     let channel = tls::connect(server, config).await.map_err(|error| match verifier.mismatched() {
-        true => EnrolError::Definitely(Exit::bad_input(format!("{server}: {OtherAuthority}"))),
-        false => EnrolError::TryAgain(error.to_string()),
+        true => EnrollError::Fatal(Exit::bad_input(format!("{server}: {OtherAuthority}"))),
+        false => EnrollError::Retryable(error.to_string()),
     })?;
 
     let answer = timeout(REQUEST_TIMEOUT, rpc::unary(channel, rpc::ENROLL, request.encode_to_vec())).await;
-    let answer = answer.map_err(|_| EnrolError::TryAgain("no answer in time".to_owned()))?;
-    answer.and_then(rpc::decode).map_err(|status| judge(&status))
+    let answer = answer.map_err(|_| EnrollError::Retryable("no answer in time".to_owned()))?;
+    answer.and_then(rpc::decode).map_err(|status| classify(&status))
 }
 
 /// Classifies a failed request. The agent retries if the outcome is unknown or may change.
-fn judge(status: &Status) -> EnrolError {
+fn classify(status: &Status) -> EnrollError {
     let message = format!("enrolment refused: {}", status.message());
     match status.code() {
-        Code::PermissionDenied | Code::Unauthenticated => EnrolError::Definitely(Exit::not_allowed(message)),
-        Code::InvalidArgument => EnrolError::Definitely(Exit::bad_input(message)),
+        Code::PermissionDenied | Code::Unauthenticated => EnrollError::Fatal(Exit::not_allowed(message)),
+        Code::InvalidArgument => EnrollError::Fatal(Exit::bad_input(message)),
         Code::NotFound | Code::AlreadyExists | Code::FailedPrecondition | Code::OutOfRange | Code::Unimplemented => {
-            EnrolError::Definitely(Exit::other(message))
+            EnrollError::Fatal(Exit::other(message))
         }
-        _ if status.source().is_some() => EnrolError::Dropped(status.message().to_owned()),
-        _ => EnrolError::TryAgain(status.message().to_owned()),
+        _ if status.source().is_some() => EnrollError::Dropped(status.message().to_owned()),
+        _ => EnrollError::Retryable(status.message().to_owned()),
     }
 }
 
@@ -184,14 +188,14 @@ fn store(pki: &Path, token: &Token, key: &KeyPair, response: &EnrollResponse) ->
     let ca = response.ca_bundle_pem.as_bytes();
     let cert = response.certificate_pem.as_bytes();
     let identity = Identity::from_pem(ca, cert, key_pem.as_bytes())
-        .map_err(|what| Exit::other(format!("the node's answer cannot be used: {what}")))?;
+        .map_err(|reason| Exit::other(format!("the node's answer cannot be used: {reason}")))?;
 
-    let written = disk::write_durably(&pki.join(TOKEN), &token.secret_hash())
+    let written = disk::write_durably(&pki.join(TOKEN_FILE), &token.secret_hash())
         .and_then(|()| disk::write_durably(&pki.join(CA), ca))
         .and_then(|()| disk::write_durably(&pki.join(CERT), cert));
     written.map_err(|error| unwritable(pki, &error))?;
 
     // The nonce is of no further use, and does no harm if it stays.
-    let _ = fs::remove_file(pki.join(NONCE));
+    let _ = fs::remove_file(pki.join(NONCE_FILE));
     Ok(identity)
 }

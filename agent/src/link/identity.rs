@@ -46,7 +46,7 @@ impl Identity {
         };
         let Some(cert) = read(CERT)? else { return Ok(None) };
 
-        let needed = |name: &str| {
+        let read_required = |name: &str| {
             read(name)?.ok_or_else(|| {
                 let missing = pki.join(name);
                 let cert = pki.join(CERT);
@@ -58,9 +58,11 @@ impl Identity {
             })
         };
 
-        let ca = needed(CA)?;
-        let key = needed(KEY)?;
-        Self::from_pem(&ca, &cert, &key).map(Some).map_err(|what| Exit::bad_input(format!("{}: {what}", pki.display())))
+        let ca = read_required(CA)?;
+        let key = read_required(KEY)?;
+        Self::from_pem(&ca, &cert, &key)
+            .map(Some)
+            .map_err(|reason| Exit::bad_input(format!("{}: {reason}", pki.display())))
     }
 
     /// Parses and validates an identity, which comes from files or from a node's response.
@@ -73,13 +75,13 @@ impl Identity {
         let certificate = certificate.ok_or("the certificate is not an agent's")?;
         let worker_id = certificate.id().to_owned();
         let identity = Self { ca, chain, key, certificate, worker_id };
-        identity.check_fit()?;
+        identity.check_consistency()?;
         Ok(identity)
     }
 
     /// Rejects files that do not belong together, such as another agent's key. Verifies the certificate as a node does,
     /// so that intermediate certificates and several CAs are allowed.
-    fn check_fit(&self) -> Result<(), &'static str> {
+    fn check_consistency(&self) -> Result<(), &'static str> {
         let crypto = Arc::new(hodei_common::verify::crypto_provider());
         CertifiedKey::from_der(self.chain.clone(), self.key.clone_key(), &crypto).map_err(|error| match error {
             Error::InconsistentKeys(_) => "key.pem is not the key of cert.pem; put the right one there",
@@ -158,6 +160,6 @@ mod tests {
         let identity = read(&ca, &cert, &key).unwrap();
         // PKCS #8 puts 29 bytes before such a key on the curve P-256.
         let key = PrivateSec1KeyDer::from(identity.key.secret_der()[29..].to_vec());
-        Identity { key: key.into(), ..identity }.check_fit().unwrap();
+        Identity { key: key.into(), ..identity }.check_consistency().unwrap();
     }
 }

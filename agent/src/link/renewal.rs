@@ -102,14 +102,14 @@ impl Renewal {
 
     /// Renews the certificate whenever it is due. Never returns.
     pub async fn run(mut self) {
-        let mut look = interval(EXPIRY_CHECK_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut check_timer = interval(EXPIRY_CHECK_INTERVAL);
+        check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut not_before = Instant::now();
         let mut backoff = RENEWAL_BACKOFF;
 
         loop {
             tokio::select! {
-                _ = look.tick() => {}
+                _ = check_timer.tick() => {}
                 Ok(()) = self.removed.changed() => if self.trusts_removed_ca() {
                     not_before = Instant::now();
                     backoff = RENEWAL_BACKOFF;
@@ -149,25 +149,26 @@ impl Renewal {
 
         let mut servers = Rotation::new(self.servers.clone());
         servers.add(&remembered);
-        let mut last = "no node is known".to_owned();
+        let mut last_error = "no node is known".to_owned();
         for server in servers.all() {
             match self.renew_at(server, &key, &csr_der).await {
                 Ok(()) => return Ok(()),
-                Err(error) => last = format!("{server}: {error}"),
+                Err(error) => last_error = format!("{server}: {error}"),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     async fn renew_at(&mut self, server: &str, key: &[u8], csr_der: &[u8]) -> Result<(), String> {
         // Dropping the CA that has issued the current certificate takes two renewals.
         for _ in 0..2 {
             let config = self.config.borrow().clone();
-            let answer = ask(server, config, csr_der.to_owned()).await.map_err(|status| match status.code() {
-                Code::Unimplemented => "an older version, which cannot renew certificates".to_owned(),
-                _ => status.message().to_owned(),
-            })?;
-            self.take(answer, key).await?;
+            let response =
+                request_renewal(server, config, csr_der.to_owned()).await.map_err(|status| match status.code() {
+                    Code::Unimplemented => "an older version, which cannot renew certificates".to_owned(),
+                    _ => status.message().to_owned(),
+                })?;
+            self.install(response, key).await?;
             if !self.trusts_removed_ca() {
                 return Ok(());
             }
@@ -176,9 +177,9 @@ impl Renewal {
     }
 
     /// Validates a renewed certificate, stores it, and starts to use it.
-    async fn take(&mut self, answer: RenewResponse, key: &[u8]) -> Result<(), String> {
-        let ca = answer.ca_bundle_pem.into_bytes();
-        let cert = answer.certificate_pem.into_bytes();
+    async fn install(&mut self, response: RenewResponse, key: &[u8]) -> Result<(), String> {
+        let ca = response.ca_bundle_pem.into_bytes();
+        let cert = response.certificate_pem.into_bytes();
         let identity = Identity::from_pem(&ca, &cert, key).map_err(str::to_owned)?;
 
         let renewed = identity.certificate.clone();
@@ -225,7 +226,7 @@ pub async fn is_removed(dir: &Arc<DataDir>, identity: &Identity, servers: &[Stri
     let Ok(Ok(RenewalInputs { csr_der, .. })) = spawn_blocking(move || prepare(&dir)).await else { return false };
 
     for server in servers {
-        match ask(server, config.clone(), csr_der.clone()).await {
+        match request_renewal(server, config.clone(), csr_der.clone()).await {
             Ok(_) => return false,
             Err(status) if status.code() == Code::Unauthenticated => return true,
             Err(_) => {}
@@ -234,12 +235,12 @@ pub async fn is_removed(dir: &Arc<DataDir>, identity: &Identity, servers: &[Stri
     false
 }
 
-async fn ask(server: &str, config: Arc<ClientConfig>, csr_der: Vec<u8>) -> Result<RenewResponse, Status> {
-    let asking = async {
+async fn request_renewal(server: &str, config: Arc<ClientConfig>, csr_der: Vec<u8>) -> Result<RenewResponse, Status> {
+    let call = async {
         let channel = tls::connect(server, config).await.map_err(|error| Status::unavailable(error.to_string()))?;
         rpc::decode(rpc::unary(channel, rpc::RENEW, RenewRequest { csr_der }.encode_to_vec()).await?)
     };
-    timeout(REQUEST_TIMEOUT, asking).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
+    timeout(REQUEST_TIMEOUT, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
 }
 
 struct RenewalInputs {

@@ -12,14 +12,14 @@ pub const RECONNECT_BACKOFF: Backoff = Backoff::new(MIN_RECONNECT_DELAY, MAX_REC
 /// The fixed fraction of a backoff delay. The rest is random, so that agents do not reconnect in lockstep.
 pub const MIN_DELAY_SHARE: f64 = 0.5;
 /// The reconnect window is at most the agent's shortest lease divided by this.
-const LEASE_SHARE: u32 = 8;
+const LEASE_DIVISOR: u32 = 8;
 /// The reconnect window doubles with each round in which no node has served the agent, up to this.
 const MAX_RECONNECT_WINDOW: Duration = Duration::from_secs(30);
 
 /// The nodes, in the order in which the agent tries them.
 #[derive(Clone, Debug)]
 pub struct Servers {
-    given: Vec<String>,
+    configured: Vec<String>,
     rotation: Rotation,
     /// The node to try first if the current one fails.
     next: String,
@@ -34,9 +34,9 @@ pub struct Servers {
 impl Servers {
     /// The servers that the operator named come first, then the remembered ones.
     #[must_use]
-    pub fn new(given: Vec<String>, remembered: &[String]) -> Self {
+    pub fn new(configured: Vec<String>, remembered: &[String]) -> Self {
         let mut servers = Self {
-            given,
+            configured,
             rotation: Rotation::default(),
             next: String::new(),
             failed: 0,
@@ -50,7 +50,7 @@ impl Servers {
 
     /// Updates the list with the members that a node has reported. Returns whether the list has changed.
     pub fn learn(&mut self, members: &[String]) -> bool {
-        let before = std::mem::replace(&mut self.rotation, Rotation::new(self.given.clone()));
+        let before = std::mem::replace(&mut self.rotation, Rotation::new(self.configured.clone()));
         self.rotation.add(members);
         if let Some(current) = before.current() {
             self.rotation.move_to(current);
@@ -134,17 +134,17 @@ impl Servers {
     /// window.
     pub fn lost(&mut self, shortest_lease: Option<Duration>) -> Duration {
         let was_attached = std::mem::take(&mut self.is_attached);
-        let pause = self.failed();
+        let delay = self.failed();
         let is_round_complete = self.failed.is_multiple_of(self.rotation.all().len());
         if !was_attached && !is_round_complete {
-            return pause;
+            return delay;
         }
 
         let rounds = (self.failed / self.rotation.all().len().max(1)).min(16);
-        let longest =
-            shortest_lease.map_or(MAX_RECONNECT_WINDOW, |lease| MAX_RECONNECT_WINDOW.min(lease / LEASE_SHARE));
-        let window = (self.reconnect_window * (1_u32 << rounds)).min(longest);
-        pause + window.mul_f64(rand::rng().random_range(0.0..1.0))
+        let max_window =
+            shortest_lease.map_or(MAX_RECONNECT_WINDOW, |lease| MAX_RECONNECT_WINDOW.min(lease / LEASE_DIVISOR));
+        let window = (self.reconnect_window * (1_u32 << rounds)).min(max_window);
+        delay + window.mul_f64(rand::rng().random_range(0.0..1.0))
     }
 }
 
@@ -181,22 +181,22 @@ mod tests {
     #[test]
     fn a_crowd_reconnects_over_a_window_that_leases_shorten() {
         let first_pauses = |lease| -> Vec<Duration> {
-            let pause = || {
+            let delay = || {
                 let mut servers = Servers::new(["a", "b", "c"].map(str::to_owned).to_vec(), &[]);
                 servers.spread(Spread { move_to: String::new(), reconnect_window_ms: 4_000 });
                 servers.succeeded();
-                let pause = servers.lost(lease);
+                let delay = servers.lost(lease);
                 assert_eq!(servers.lost(lease), Duration::ZERO, "the next node is tried at once");
-                pause
+                delay
             };
-            std::iter::repeat_with(pause).take(200).collect()
+            std::iter::repeat_with(delay).take(200).collect()
         };
         for (lease, window) in [(None, 4), (Some(120), 4), (Some(8), 1)] {
             let pauses = first_pauses(lease.map(Duration::from_secs));
             let window = Duration::from_secs(window);
-            assert!(pauses.iter().all(|pause| *pause <= window));
+            assert!(pauses.iter().all(|delay| *delay <= window));
             assert!(
-                pauses.iter().any(|pause| *pause < window / 4) && pauses.iter().any(|pause| *pause > window * 3 / 4)
+                pauses.iter().any(|delay| *delay < window / 4) && pauses.iter().any(|delay| *delay > window * 3 / 4)
             );
         }
     }
@@ -205,8 +205,8 @@ mod tests {
     fn a_crowd_that_no_node_serves_waits_ever_longer() {
         let mut servers = Servers::new(vec!["a".to_owned()], &[]);
         servers.spread(Spread { move_to: String::new(), reconnect_window_ms: 250 });
-        let longest = (0..200).map(|_| servers.lost(Some(Duration::from_secs(120)))).max().unwrap();
-        assert!(longest > Duration::from_secs(10) && longest <= Duration::from_secs(15) + MAX_RECONNECT_DELAY);
+        let max_window = (0..200).map(|_| servers.lost(Some(Duration::from_secs(120)))).max().unwrap();
+        assert!(max_window > Duration::from_secs(10) && max_window <= Duration::from_secs(15) + MAX_RECONNECT_DELAY);
     }
 
     #[test]

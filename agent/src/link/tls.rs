@@ -21,7 +21,7 @@ use crate::host::error::Exit;
 /// The timeout for connections that no lease depends on. A link that carries files may be slow.
 const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum time to establish the TCP connection.
-const MAX_REACH_TIME: Duration = Duration::from_secs(3);
+const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// TLS with the agent's identity. The newest configuration is used for each new connection, so that a renewed
 /// certificate takes effect without a restart.
@@ -55,14 +55,14 @@ impl Dial for TlsDialer {
         connect(address, config).await
     }
 
-    async fn dial_patiently(&self, address: &str, patience: Patience) -> io::Result<Channel> {
+    async fn dial_patiently(&self, address: &str, timeouts: Patience) -> io::Result<Channel> {
         let config = Arc::clone(&self.config.borrow());
-        connect_as(address, config, http2::agent_endpoint(patience.ping)?, patience.connect).await
+        connect_with(address, config, http2::agent_endpoint(timeouts.ping)?, timeouts.connect).await
     }
 
     async fn dial_for_files(&self, address: &str) -> io::Result<Channel> {
         let config = Arc::clone(&self.config.borrow());
-        connect_as(address, config, http2::agent_files_endpoint()?, SLOW_CONNECT_TIMEOUT).await
+        connect_with(address, config, http2::agent_files_endpoint()?, SLOW_CONNECT_TIMEOUT).await
     }
 }
 
@@ -84,18 +84,18 @@ pub fn enrolling_config(token: &Token) -> Result<(Arc<ClientConfig>, Arc<NodeVer
 
 /// Connects to a node and waits until it has accepted this agent. Errors have a one-line message.
 pub async fn connect(address: &str, config: Arc<ClientConfig>) -> io::Result<Channel> {
-    connect_as(address, config, http2::agent_endpoint(Patience::USUAL.ping)?, SLOW_CONNECT_TIMEOUT).await
+    connect_with(address, config, http2::agent_endpoint(Patience::USUAL.ping)?, SLOW_CONNECT_TIMEOUT).await
 }
 
-async fn connect_as(
+async fn connect_with(
     address: &str,
     config: Arc<ClientConfig>,
     endpoint: Endpoint,
-    within: Duration,
+    timeout: Duration,
 ) -> io::Result<Channel> {
     let name = ServerName::try_from(ANY_NODE).map_err(io::Error::other)?;
-    let connected = connection::dial(address, name, config, within.min(MAX_REACH_TIME), within).await;
-    over_as(TokioIo::new(connected.map_err(|error| ConnectError::of(&error))?), endpoint).await
+    let connected = connection::dial(address, name, config, timeout.min(TCP_CONNECT_TIMEOUT), timeout).await;
+    channel_over(TokioIo::new(connected.map_err(|error| ConnectError::of(&error))?), endpoint).await
 }
 
 /// Runs HTTP/2 over an established connection. The channel never reconnects, so the caller notices a disconnect.
@@ -103,10 +103,10 @@ pub async fn over<S>(stream: TokioIo<S>) -> io::Result<Channel>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static,
 {
-    over_as(stream, http2::agent_endpoint(Patience::USUAL.ping)?).await
+    channel_over(stream, http2::agent_endpoint(Patience::USUAL.ping)?).await
 }
 
-async fn over_as<S>(stream: TokioIo<S>, endpoint: Endpoint) -> io::Result<Channel>
+async fn channel_over<S>(stream: TokioIo<S>, endpoint: Endpoint) -> io::Result<Channel>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static,
 {

@@ -14,7 +14,7 @@ pub const STDERR: u32 = 2;
 pub const GAP: u32 = 3;
 
 /// The content of a gap record if the number of missing lines is unknown.
-pub const UNCOUNTED: [u8; 8] = 0_u64.to_le_bytes();
+pub const UNKNOWN_GAP_SIZE: [u8; 8] = 0_u64.to_le_bytes();
 
 /// The maximum number of entries in a batch.
 pub const MAX_ENTRIES: usize = 3_000;
@@ -27,7 +27,7 @@ pub struct Batcher {
     open: LogBatch,
     data: BytesMut,
     /// The time of the previous entry in the open batch. Each entry's time is stored as a delta.
-    stamped: i64,
+    previous_time_ms: i64,
     figures: Figures,
     dropped: u64,
     /// How many bytes of each stream are numbered or dropped.
@@ -51,7 +51,7 @@ impl Batcher {
             self.figures.end.lines += 1;
             return self.count(kind, entry);
         }
-        self.number(kind, entry, now_ms);
+        self.append_entry(kind, entry, now_ms);
         self.count(kind, entry);
         self.close_if_full();
     }
@@ -65,7 +65,7 @@ impl Batcher {
     /// Adds a gap record for an unknown number of lost entries.
     pub fn lose(&mut self, now_ms: i64) {
         self.push_gap(now_ms);
-        self.number(GAP, &UNCOUNTED, now_ms);
+        self.append_entry(GAP, &UNKNOWN_GAP_SIZE, now_ms);
     }
 
     /// Closes the open batch. If entries were dropped, a gap record for them is added first.
@@ -107,7 +107,7 @@ impl Batcher {
     fn push_gap(&mut self, now_ms: i64) {
         if self.dropped > 0 {
             if !crate::armed!("bug::gap-not-told") {
-                self.number(GAP, &self.dropped.to_le_bytes(), now_ms);
+                self.append_entry(GAP, &self.dropped.to_le_bytes(), now_ms);
             }
             self.dropped = 0;
         }
@@ -118,7 +118,7 @@ impl Batcher {
         self.taken[stream] += entry.len() as u64;
     }
 
-    fn number(&mut self, kind: u32, entry: &[u8], now_ms: i64) {
+    fn append_entry(&mut self, kind: u32, entry: &[u8], now_ms: i64) {
         if self.open.lens.len() >= MAX_ENTRIES || self.data.len() + entry.len() > MAX_BYTES {
             self.close_full();
         }
@@ -127,14 +127,14 @@ impl Batcher {
         self.figures.add(sequence, kind, entry);
         if !self.is_open() {
             self.open.first_sequence = sequence;
-            self.stamped = 0;
+            self.previous_time_ms = 0;
             self.data.reserve(entry.len());
         }
 
         self.open.lens.push(u32::try_from(entry.len()).expect("an entry is at most 64 KiB"));
         self.open.kinds.push(kind);
-        self.open.times_ms.push(now_ms - self.stamped);
-        self.stamped = now_ms;
+        self.open.times_ms.push(now_ms - self.previous_time_ms);
+        self.previous_time_ms = now_ms;
         self.data.extend_from_slice(entry);
     }
 

@@ -38,7 +38,7 @@ const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 const DISK_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum size of a log that needs no spool, in bytes.
-const SHORT: u64 = 4 << 10;
+const MAX_SHORT_LOG_BYTES: u64 = 4 << 10;
 
 /// A log whose capture has ended.
 #[derive(Debug, Default)]
@@ -84,14 +84,14 @@ enum WriteOutcome {
     /// No batch was closed.
     Nothing,
     /// The batches are in the spool.
-    Kept,
+    Written,
     /// The batches could not be written.
     Lost,
 }
 
 struct Stream {
     kind: u32,
-    store: StreamBuffer,
+    buffer: StreamBuffer,
     cutter: Cutter,
 }
 
@@ -100,31 +100,31 @@ struct Cutter {
     masker: Masker,
     splitter: Splitter,
     /// When the current partial line started.
-    unfinished: Option<Instant>,
+    partial_since: Option<Instant>,
     /// How long a partial line is held back.
-    patience: Duration,
+    max_delay: Duration,
 }
 
 impl Cutter {
     fn feed(&mut self, chunk: &[u8], emit: impl FnMut(&[u8])) {
-        let Self { masker, splitter, unfinished, .. } = self;
+        let Self { masker, splitter, partial_since, .. } = self;
         masker.feed(chunk, |bytes| splitter.feed(bytes, emit));
         match memchr::memrchr(b'\n', chunk) {
-            Some(last) if last + 1 == chunk.len() => *unfinished = None,
-            Some(_) => *unfinished = Some(Instant::now()),
-            None => *unfinished = unfinished.or_else(|| Some(Instant::now())),
+            Some(last) if last + 1 == chunk.len() => *partial_since = None,
+            Some(_) => *partial_since = Some(Instant::now()),
+            None => *partial_since = partial_since.or_else(|| Some(Instant::now())),
         }
     }
 
     /// When the partial line must be sent.
     fn due(&self) -> Option<Instant> {
-        self.unfinished.map(|since| since + self.patience)
+        self.partial_since.map(|since| since + self.max_delay)
     }
 
     /// Emits the partial line without waiting for its end.
     fn release(&mut self, mut emit: impl FnMut(&[u8])) {
-        let Self { masker, splitter, unfinished, .. } = self;
-        *unfinished = None;
+        let Self { masker, splitter, partial_since, .. } = self;
+        *partial_since = None;
         masker.release(|bytes| splitter.feed(bytes, &mut emit));
         splitter.finish(emit);
     }
@@ -140,25 +140,26 @@ impl<F: Fn() + Send> Capture<F> {
     /// Runs until both streams have ended or `give_up` is cancelled, then syncs the spool. Resumes where an earlier
     /// agent process has stopped.
     pub async fn run(mut self, output: Output) -> io::Result<Captured> {
-        let Output { pipes: [out_pipe, err_pipe], buffers: [out_buffer, err_buffer], progress: file, mask } = output;
+        let Output { pipes: [out_pipe, err_pipe], buffers: [out_buffer, err_buffer], progress: progress_file, mask } =
+            output;
         let mask = Mask::read(&mask)?;
-        let start = Progress::read(&file)?;
+        let start = Progress::read(&progress_file)?;
         let mut batcher = Batcher::resume(&start);
         let start = if crate::armed!("bug::handed-over-lines-doubled") { Progress::default() } else { start };
 
         let out_buffer = StreamBuffer::open(out_pipe, out_buffer, start.taken[0], self.frozen.clone())?;
         let err_buffer = StreamBuffer::open(err_pipe, err_buffer, start.taken[1], self.frozen.clone())?;
-        let mut out = Stream { kind: STDOUT, store: out_buffer, cutter: self.new_cutter(&mask) };
-        let mut err = Stream { kind: STDERR, store: err_buffer, cutter: self.new_cutter(&mask) };
+        let mut out = Stream { kind: STDOUT, buffer: out_buffer, cutter: self.new_cutter(&mask) };
+        let mut err = Stream { kind: STDERR, buffer: err_buffer, cutter: self.new_cutter(&mask) };
         let mut pace = Pace::new(self.has_terminal);
 
-        while out.store.is_open() || err.store.is_open() {
+        while out.buffer.is_open() || err.buffer.is_open() {
             self.wait_for_space().await;
             // Wait for output, or until a partial line or the open batch is due.
             let line_due = out.cutter.due().into_iter().chain(err.cutter.due()).min();
             tokio::select! {
-                chunk = out.store.next() => self.take(&mut batcher, out.kind, &mut out.cutter, chunk),
-                chunk = err.store.next() => self.take(&mut batcher, err.kind, &mut err.cutter, chunk),
+                chunk = out.buffer.next() => self.handle_chunk(&mut batcher, out.kind, &mut out.cutter, chunk),
+                chunk = err.buffer.next() => self.handle_chunk(&mut batcher, err.kind, &mut err.cutter, chunk),
                 () = tokio::time::sleep_until(line_due.unwrap_or_else(Instant::now)), if line_due.is_some() => {
                     for stream in [&mut out, &mut err] {
                         if stream.cutter.due().is_some_and(|due| due <= Instant::now()) {
@@ -173,17 +174,17 @@ impl<F: Fn() + Send> Capture<F> {
             }
 
             // Spool the closed batches, and free the memory of their bytes.
-            match self.write(&mut batcher, &file).await? {
+            match self.write(&mut batcher, &progress_file).await? {
                 WriteOutcome::Nothing => {}
-                WriteOutcome::Kept => {
+                WriteOutcome::Written => {
                     pace.sent(Instant::now());
-                    out.store.taken(batcher.progress().taken[0]);
-                    err.store.taken(batcher.progress().taken[1]);
+                    out.buffer.taken(batcher.progress().taken[0]);
+                    err.buffer.taken(batcher.progress().taken[1]);
                 }
                 WriteOutcome::Lost => return Ok(self.lose_rest(batcher)),
             }
             if batcher.is_open() {
-                pace.gathered(Instant::now(), self.ended.is_cancelled());
+                pace.lines_added(Instant::now(), self.ended.is_cancelled());
             }
         }
 
@@ -191,12 +192,12 @@ impl<F: Fn() + Send> Capture<F> {
             let kind = stream.kind;
             stream.cutter.finish(|entry| batcher.push(kind, entry, wall_ms()));
         }
-        self.close(batcher, &file).await
+        self.close(batcher, &progress_file).await
     }
 
     fn new_cutter(&self, mask: &Mask) -> Cutter {
-        let patience = if self.has_terminal { TERMINAL_PARTIAL_LINE_DELAY } else { PARTIAL_LINE_DELAY };
-        Cutter { masker: Masker::new(mask.clone()), splitter: Splitter::default(), unfinished: None, patience }
+        let max_delay = if self.has_terminal { TERMINAL_PARTIAL_LINE_DELAY } else { PARTIAL_LINE_DELAY };
+        Cutter { masker: Masker::new(mask.clone()), splitter: Splitter::default(), partial_since: None, max_delay }
     }
 
     /// Writes the last entries and makes the spool durable, unless the log needs none.
@@ -204,7 +205,7 @@ impl<F: Fn() + Send> Capture<F> {
         batcher.flush(wall_ms());
         let end = batcher.figures();
         if self.ended.is_cancelled()
-            && end.bytes <= SHORT
+            && end.bytes <= MAX_SHORT_LOG_BYTES
             && let Some(whole) = batcher.take_whole()
         {
             return Ok(Captured { end, short: Some(whole) });
@@ -239,7 +240,7 @@ impl<F: Fn() + Send> Capture<F> {
         }
     }
 
-    fn take(&self, batcher: &mut Batcher, kind: u32, cutter: &mut Cutter, chunk: Option<&[u8]>) {
+    fn handle_chunk(&self, batcher: &mut Batcher, kind: u32, cutter: &mut Cutter, chunk: Option<&[u8]>) {
         let emit = self.emitter(batcher, kind);
         match chunk {
             Some(chunk) => cutter.feed(chunk, emit),
@@ -263,14 +264,14 @@ impl<F: Fn() + Send> Capture<F> {
 
         crate::failpoint!("spool::before-write");
         let batches = Arc::new(batches);
-        let Some(placed) = self.append_with_retries(&batches).await else { return Ok(WriteOutcome::Lost) };
+        let Some(positions) = self.append_with_retries(&batches).await else { return Ok(WriteOutcome::Lost) };
         let batches = Arc::try_unwrap(batches).expect("the blocking task has dropped its reference");
 
         crate::failpoint!("spool::after-write");
         batcher.progress().write(progress)?;
 
         crate::failpoint!("spool::before-publish");
-        let obsolete_files = self.log.publish(batches, placed);
+        let obsolete_files = self.log.publish(batches, positions);
         (self.published)();
 
         if !obsolete_files.is_empty() {
@@ -281,7 +282,7 @@ impl<F: Fn() + Send> Capture<F> {
             })
             .await;
         }
-        Ok(WriteOutcome::Kept)
+        Ok(WriteOutcome::Written)
     }
 
     /// Appends batches to the spool. Retries while the job runs, and for [`DISK_RETRY_TIMEOUT`] after it has exited.
@@ -292,7 +293,7 @@ impl<F: Fn() + Send> Capture<F> {
             let has_ended = self.ended.is_cancelled();
             let reserve = has_ended.then(|| self.reserve.clone());
             let error = match self.append(Arc::clone(batches), reserve).await {
-                Ok(placed) => return Some(placed),
+                Ok(positions) => return Some(positions),
                 Err(error) => error,
             };
 

@@ -29,10 +29,10 @@ use crate::host::disk;
 /// Shorter patterns are not masked.
 pub const SHORTEST: usize = 4;
 /// Shorter strings inside a JSON secret are not masked.
-const SHORTEST_JSON_STRING: usize = 8;
+const MIN_JSON_STRING_LEN: usize = 8;
 /// The prefix that marks a derived pattern in the list. No pattern contains a newline, and agents of earlier releases
 /// can still read the list.
-const DERIVED: char = '\n';
+const DERIVED_MARKER: char = '\n';
 /// A line with only these characters, such as `},`, is a file's structure and not a secret.
 const PUNCTUATION: &[u8] = b"{}[]()<>,.;:\"'-=_*#+~|/\\";
 /// Above this total size of the patterns, an NFA is used. A DFA searches faster, but takes quadratic time to build for
@@ -59,7 +59,7 @@ struct Needle {
 
 impl Needle {
     fn of(listed: &[u8]) -> Self {
-        match listed.strip_prefix(&[DERIVED as u8]) {
+        match listed.strip_prefix(&[DERIVED_MARKER as u8]) {
             Some(text) => Self { text: text.to_owned(), is_literal: false, is_masked: true },
             None => Self { text: listed.to_owned(), is_literal: true, is_masked: !is_punctuation(listed) },
         }
@@ -85,7 +85,7 @@ pub fn texts<'a>(values: impl IntoIterator<Item = &'a str>) -> BTreeSet<String> 
 
     marked.extend(derived.into_iter().filter(|text| !literal.contains(text) && !is_punctuation(text.as_bytes())));
     literal.retain(|text| text.len() >= SHORTEST);
-    literal.extend(marked.iter().filter(|text| text.len() >= SHORTEST).map(|text| format!("{DERIVED}{text}")));
+    literal.extend(marked.iter().filter(|text| text.len() >= SHORTEST).map(|text| format!("{DERIVED_MARKER}{text}")));
     literal
 }
 
@@ -99,7 +99,7 @@ fn derive(value: &str, texts: &mut BTreeSet<String>) {
 
     for quoted in json_strings(value) {
         let string = serde_json::from_slice::<String>(quoted.as_bytes());
-        if let Some(string) = string.ok().filter(|string| string.len() >= SHORTEST_JSON_STRING) {
+        if let Some(string) = string.ok().filter(|string| string.len() >= MIN_JSON_STRING_LEN) {
             texts.insert(quoted[1..quoted.len() - 1].to_owned());
             derive(&string, texts);
         }
@@ -212,14 +212,14 @@ impl Mask {
     pub fn apply(&self, bytes: &mut [u8]) {
         if let Some(needles) = &self.0 {
             let raw = bytes.to_owned();
-            needles.star(&raw, bytes);
+            needles.mask_matches(&raw, bytes);
         }
     }
 }
 
 impl Needles {
     /// Masks all matches, even if they overlap.
-    fn star(&self, raw: &[u8], masked: &mut [u8]) {
+    fn mask_matches(&self, raw: &[u8], masked: &mut [u8]) {
         // Matches are ordered by their ends. A repetitive pattern matches at every byte, so track the range that is
         // already masked instead of filling it again each time.
         let mut filled = 0..0;
@@ -234,7 +234,7 @@ impl Needles {
     }
 
     /// How many bytes at the end of `raw` could be the start of a pattern.
-    fn begun(&self, raw: &[u8]) -> usize {
+    fn partial_match_len(&self, raw: &[u8]) -> usize {
         let masked = self.texts.iter().filter(|needle| needle.is_masked);
         masked.map(|Needle { text, .. }| overlap(raw, &text[..text.len() - 1])).max().unwrap_or(0)
     }
@@ -292,7 +292,7 @@ impl Masker {
         let ready = if is_line_too_long { self.raw.len() - tail } else { lines_end };
 
         if ready > 0 {
-            needles.star(&self.raw, &mut self.masked);
+            needles.mask_matches(&self.raw, &mut self.masked);
             self.emit_prefix(ready, emit);
         }
     }
@@ -300,8 +300,8 @@ impl Masker {
     /// Emits everything that cannot be the start of a secret. Called when a partial line has waited long enough.
     pub fn release(&mut self, emit: impl FnOnce(&[u8])) {
         let Some(needles) = self.mask.0.clone() else { return };
-        needles.star(&self.raw, &mut self.masked);
-        let ready = self.raw.len() - needles.begun(&self.raw);
+        needles.mask_matches(&self.raw, &mut self.masked);
+        let ready = self.raw.len() - needles.partial_match_len(&self.raw);
         self.emit_prefix(ready, emit);
     }
 
@@ -314,7 +314,7 @@ impl Masker {
     /// Emits all remaining bytes at the end of the stream.
     pub fn finish(&mut self, emit: impl FnOnce(&[u8])) {
         if let Some(needles) = self.mask.0.clone() {
-            needles.star(&self.raw, &mut self.masked);
+            needles.mask_matches(&self.raw, &mut self.masked);
             self.raw.clear();
             emit(&std::mem::take(&mut self.masked));
         }
@@ -446,15 +446,16 @@ mod tests {
             for raw in (1..256).map(word) {
                 let mut masked = raw.clone();
                 let mut expected = raw.clone();
-                needles.star(&raw, &mut masked);
+                needles.mask_matches(&raw, &mut masked);
                 for text in &texts {
                     let starts = (0..raw.len()).filter(|at| raw[*at..].starts_with(text));
                     starts.for_each(|at| expected[at..at + text.len()].fill(b'*'));
                 }
-                let begun = |text: &Vec<u8>| (0..text.len()).rfind(|length| raw.ends_with(&text[..*length]));
+                let partial_match_len =
+                    |text: &Vec<u8>| (0..text.len()).rfind(|length| raw.ends_with(&text[..*length]));
                 assert_eq!(
-                    (masked, Some(needles.begun(&raw))),
-                    (expected, texts.iter().filter_map(begun).max()),
+                    (masked, Some(needles.partial_match_len(&raw))),
+                    (expected, texts.iter().filter_map(partial_match_len).max()),
                     "{texts:?} {raw:?}"
                 );
             }

@@ -48,7 +48,7 @@ pub const SPOOL_BOUND: u64 = 64 << 20;
 /// The maximum number of bytes that are sent but not yet acknowledged as received.
 pub const WINDOW: u64 = 4 << 20;
 /// How many bytes of new batches are kept in memory for the session.
-const RECENT_BOUND: u64 = 2 << 20;
+const MAX_RECENT_BYTES: u64 = 2 << 20;
 /// About how many bytes one read from the spool returns.
 const REPLAY_BYTES: u64 = 1 << 20;
 
@@ -72,8 +72,8 @@ struct Inner {
     reading: bool,
     /// The next sequence to send on the current stream; `None` until the gateway has named it.
     cursor: Option<u64>,
-    flight: PendingBytes,
-    undurable: PendingBytes,
+    in_flight: PendingBytes,
+    not_yet_durable: PendingBytes,
     last: u64,
     received: u64,
     durable: u64,
@@ -98,13 +98,13 @@ pub enum NextOutput {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SpoolRange {
     pub from: u64,
-    place: spool::Location,
+    location: spool::Location,
 }
 
 impl SpoolRange {
     /// Reads this part of the spool. Blocking.
     pub fn read(&self) -> std::io::Result<Vec<LogBatch>> {
-        spool::read(&self.place, self.from, REPLAY_BYTES)
+        spool::read(&self.location, self.from, REPLAY_BYTES)
     }
 }
 
@@ -157,7 +157,7 @@ impl Log {
 
     #[must_use]
     pub fn has_space(&self) -> bool {
-        self.inner.lock().undurable.total() < SPOOL_BOUND
+        self.inner.lock().not_yet_durable.total() < SPOOL_BOUND
     }
 
     /// Waits until the spool has space.
@@ -172,22 +172,22 @@ impl Log {
     }
 
     /// Adds batches that have been written to the spool. Returns spool files that are no longer needed, to be removed.
-    pub fn publish(&self, batches: Vec<LogBatch>, placed: Vec<FramePosition>) -> Vec<PathBuf> {
+    pub fn publish(&self, batches: Vec<LogBatch>, positions: Vec<FramePosition>) -> Vec<PathBuf> {
         let mut inner = self.inner.lock();
-        for (batch, place) in batches.into_iter().zip(placed) {
+        for (batch, location) in batches.into_iter().zip(positions) {
             debug_assert_eq!(batch.first_sequence, inner.last + 1, "batches are contiguous");
             inner.last = last_of(&batch);
-            inner.index.note(place);
+            inner.index.note(location);
 
             let last = inner.last;
             let bytes = weight(&batch);
-            inner.undurable.add(last, bytes);
+            inner.not_yet_durable.add(last, bytes);
             inner.recent_bytes += bytes;
             inner.recent.push_back(batch);
         }
 
         inner.trim_recent();
-        inner.index.over_bound()
+        inner.index.trim_oldest()
     }
 
     /// Publishes a complete log that has no spool. It stays in memory, because the next gateway may ask for it again.
@@ -215,8 +215,8 @@ impl Log {
 
         let received = inner.received;
         let durable = inner.durable;
-        inner.flight.acknowledge(received);
-        inner.undurable.acknowledge(durable);
+        inner.in_flight.acknowledge(received);
+        inner.not_yet_durable.acknowledge(durable);
         while inner.recent.front().is_some_and(|batch| last_of(batch) <= received) {
             inner.pop_recent();
         }
@@ -258,7 +258,7 @@ impl Inner {
         self.cursor = cursor;
         self.replay.clear();
         self.skip = None;
-        self.flight = PendingBytes::default();
+        self.in_flight = PendingBytes::default();
     }
 
     /// The first sequence after `from` that can still be read.
@@ -275,7 +275,7 @@ impl Inner {
     }
 
     fn trim_recent(&mut self) {
-        while self.recent_bytes > RECENT_BOUND && self.recent.len() > 1 {
+        while self.recent_bytes > MAX_RECENT_BYTES && self.recent.len() > 1 {
             self.pop_recent();
         }
     }
@@ -289,14 +289,14 @@ impl Inner {
         if cursor > self.last {
             return self.take_past_the_end(cursor);
         }
-        if self.flight.total() >= WINDOW {
+        if self.in_flight.total() >= WINDOW {
             return NextOutput::Nothing;
         }
 
         let found = self.take_from_replay(cursor).or_else(|| self.take_from_recent(cursor));
         if let Some(batch) = found {
             let next = last_of(&batch) + 1;
-            self.flight.add(next - 1, weight(&batch));
+            self.in_flight.add(next - 1, weight(&batch));
             self.cursor = Some(next);
             return NextOutput::Batch(batch);
         }
@@ -337,9 +337,9 @@ impl Inner {
             return NextOutput::Nothing;
         }
         match self.index.locate(cursor) {
-            Some(place) => {
+            Some(location) => {
                 self.reading = true;
-                NextOutput::Read(SpoolRange { from: cursor, place })
+                NextOutput::Read(SpoolRange { from: cursor, location })
             }
             None => NextOutput::Nothing,
         }
@@ -376,8 +376,8 @@ mod tests {
             }
             self.batcher.flush(1);
             let batches = self.batcher.take_full();
-            let placed = self.writer.append(&batches).unwrap();
-            self.log.publish(batches, placed);
+            let positions = self.writer.append(&batches).unwrap();
+            self.log.publish(batches, positions);
         }
 
         /// Everything that can be sent now, as ranges of sequences; disk reads are answered.

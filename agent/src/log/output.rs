@@ -22,7 +22,7 @@ use crate::{host::disk, seal};
 
 /// How much output is still read after the process tree has exited. A process outside the tree may hold the pipe and
 /// keep writing.
-const REST: u64 = 4 << 20;
+const MAX_DRAIN_BYTES: u64 = 4 << 20;
 
 /// A job's stdout and stderr. Each has a pipe, and a file with the bytes that were moved out of the pipe.
 /// `progress` says how far the agent has read.
@@ -82,15 +82,15 @@ impl Output {
     #[must_use]
     pub fn descriptors(&self) -> [BorrowedFd<'_>; 6] {
         let [out, err] = &self.pipes;
-        let [kept_out, kept_err] = &self.buffers;
-        [out.as_fd(), err.as_fd(), kept_out.as_fd(), kept_err.as_fd(), self.progress.as_fd(), self.mask.as_fd()]
+        let [out_buffer, err_buffer] = &self.buffers;
+        [out.as_fd(), err.as_fd(), out_buffer.as_fd(), err_buffer.as_fd(), self.progress.as_fd(), self.mask.as_fd()]
     }
 
     /// The output from the descriptors that an agent has received; `None` if there are more or fewer than expected.
     #[must_use]
     pub fn received(descriptors: Vec<OwnedFd>) -> Option<Self> {
-        let [out, err, kept_out, kept_err, progress, mask] = <[OwnedFd; 6]>::try_from(descriptors).ok()?;
-        let buffers = [kept_out.into(), kept_err.into()];
+        let [out, err, out_buffer, err_buffer, progress, mask] = <[OwnedFd; 6]>::try_from(descriptors).ok()?;
+        let buffers = [out_buffer.into(), err_buffer.into()];
         Some(Self { pipes: [out, err], buffers, progress: progress.into(), mask: mask.into() })
     }
 
@@ -100,13 +100,13 @@ impl Output {
         let progress = Progress::read(&self.progress)?;
         let mask = Mask::read(&self.mask)?;
 
-        for (at, name) in REST_FILES.into_iter().enumerate() {
-            let store = &self.buffers[at];
-            let taken = progress.taken[at];
-            drain(&self.pipes[at], store)?;
+        for (stream, name) in REST_FILES.into_iter().enumerate() {
+            let buffer = &self.buffers[stream];
+            let taken = progress.taken[stream];
+            drain(&self.pipes[stream], buffer)?;
 
-            let mut rest = vec![0; usize::try_from(store.metadata()?.len().saturating_sub(taken)).unwrap_or_default()];
-            store.read_exact_at(&mut rest, taken)?;
+            let mut rest = vec![0; usize::try_from(buffer.metadata()?.len().saturating_sub(taken)).unwrap_or_default()];
+            buffer.read_exact_at(&mut rest, taken)?;
             mask.apply(&mut rest);
 
             if !rest.is_empty() {
@@ -120,11 +120,11 @@ impl Output {
 }
 
 /// Moves what is left in a pipe to its file.
-fn drain(pipe: &OwnedFd, store: &File) -> io::Result<()> {
-    let begun = store.metadata()?.len();
-    let mut moved = begun;
-    while moved < begun + REST {
-        match stream_buffer::move_into(pipe, store, moved) {
+fn drain(pipe: &OwnedFd, buffer: &File) -> io::Result<()> {
+    let start = buffer.metadata()?.len();
+    let mut moved = start;
+    while moved < start + MAX_DRAIN_BYTES {
+        match stream_buffer::move_into(pipe, buffer, moved) {
             Ok(0) | Err(Errno::EAGAIN) => break,
             Ok(more) => moved += more,
             Err(Errno::EINTR) => {}

@@ -17,15 +17,15 @@ pub struct Pace {
     /// When a batch was last sent.
     sent: Option<Instant>,
     /// When a line was last added to an open batch.
-    heard: Option<Instant>,
+    last_line_at: Option<Instant>,
     due: Option<Instant>,
     /// Whether the last batch was sent at once.
-    was_hasty: bool,
+    was_immediate: bool,
 }
 
 impl Pace {
     pub fn new(has_terminal: bool) -> Self {
-        Self { has_terminal, sent: None, heard: None, due: None, was_hasty: false }
+        Self { has_terminal, sent: None, last_line_at: None, due: None, was_immediate: false }
     }
 
     /// When to send the open batch, if there is one.
@@ -40,10 +40,10 @@ impl Pace {
     }
 
     /// Records that lines were added to the open batch, and schedules its flush.
-    pub fn gathered(&mut self, now: Instant, has_ended: bool) {
+    pub fn lines_added(&mut self, now: Instant, has_ended: bool) {
         let is_long_ago = |at: Option<Instant>| at.is_none_or(|at| now >= at + BATCH_DELAY);
         // Also check the time of the last line: its batch may have been held back for most of the pause.
-        let is_after_pause = is_long_ago(self.heard.replace(now)) || is_long_ago(self.sent);
+        let is_after_pause = is_long_ago(self.last_line_at.replace(now)) || is_long_ago(self.sent);
         if self.due.is_some() {
             return;
         }
@@ -53,13 +53,13 @@ impl Pace {
             BATCH_DELAY
         } else if is_after_pause && self.sent.is_some() {
             Duration::ZERO
-        } else if is_after_pause || self.was_hasty || self.has_terminal {
+        } else if is_after_pause || self.was_immediate || self.has_terminal {
             SHORT_BATCH_DELAY
         } else {
             BATCH_DELAY
         };
         self.due = Some(now + wait);
-        self.was_hasty = wait.is_zero();
+        self.was_immediate = wait.is_zero();
     }
 }
 
@@ -76,7 +76,7 @@ mod tests {
             if let Some(due) = pace.due().filter(|due| *due <= now) {
                 pace.sent(due);
             }
-            pace.gathered(now, false);
+            pace.lines_added(now, false);
             (pace.due().unwrap() - now).as_millis()
         };
         lines.iter().map(wait).collect()

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 /// A record that is smaller than this is merged with the next one.
-const GRAIN: u64 = 64 << 10;
+const MIN_RECORD_BYTES: u64 = 64 << 10;
 
 /// Bytes that wait for an acknowledgement. Only whole records are removed, so the total may be too high, but never too
 /// low.
@@ -19,7 +19,7 @@ impl PendingBytes {
     pub fn add(&mut self, last: u64, bytes: u64) {
         self.total += bytes;
         match self.records.back_mut() {
-            Some((end, weight)) if *weight < GRAIN => {
+            Some((end, weight)) if *weight < MIN_RECORD_BYTES => {
                 *end = last;
                 *weight += bytes;
             }
@@ -48,11 +48,11 @@ mod tests {
     #[test]
     fn bytes_are_released_in_whole_records_and_never_too_early() {
         let mut pending = PendingBytes::default();
-        pending.add(10, GRAIN);
+        pending.add(10, MIN_RECORD_BYTES);
         pending.add(11, 100);
         pending.add(12, 100);
         pending.acknowledge(9);
-        assert_eq!(pending.total(), GRAIN + 200);
+        assert_eq!(pending.total(), MIN_RECORD_BYTES + 200);
         pending.acknowledge(11);
         assert_eq!(pending.total(), 200);
         pending.acknowledge(12);

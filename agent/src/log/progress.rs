@@ -28,8 +28,10 @@ pub struct Progress {
     pub bytes: u64,
     pub checksum: u32,
     /// The number of dropped lines that have no gap record yet.
+    #[serde(rename = "owed")]
     pub owed: u64,
     /// How many bytes of stdout and of stderr are in the spool or were dropped.
+    #[serde(rename = "taken")]
     pub taken: [u64; 2],
     /// Whether the captured stdout and stderr end in the middle of a line.
     #[serde(default)]
@@ -44,9 +46,9 @@ impl Progress {
     }
 
     #[must_use]
-    pub fn of(figures: &Figures, owed: u64, taken: [u64; 2]) -> Self {
-        let LogEnd { last_sequence, lines, dropped, bytes, checksum } = figures.end;
-        Self { last_sequence, lines, dropped, bytes, checksum, owed, taken, unfinished: figures.unfinished }
+    pub fn of(totals: &Figures, owed: u64, taken: [u64; 2]) -> Self {
+        let LogEnd { last_sequence, lines, dropped, bytes, checksum } = totals.end;
+        Self { last_sequence, lines, dropped, bytes, checksum, owed, taken, unfinished: totals.unfinished }
     }
 
     /// Replaces the record in the file. A single small write to an in-memory file is atomic.
@@ -97,11 +99,11 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         assert_eq!(Progress::read(&file).unwrap(), Progress::default());
         let end = LogEnd { last_sequence: 7, lines: 6, dropped: 5, bytes: 4, checksum: u32::MAX };
-        let figures = Figures { end, unfinished: [false, true] };
-        let progress = Progress::of(&figures, 3, [2, 1]);
+        let totals = Figures { end, unfinished: [false, true] };
+        let progress = Progress::of(&totals, 3, [2, 1]);
         progress.write(&file).unwrap();
         assert_eq!(Progress::read(&file).unwrap(), progress);
-        assert_eq!(progress.figures(), figures);
+        assert_eq!(progress.figures(), totals);
         file.set_len(OLD_LEN as u64).unwrap();
         assert_eq!(Progress::read(&file).unwrap(), Progress { unfinished: [false; 2], ..progress });
     }

@@ -7,7 +7,7 @@ use hodei_proto::v1::{LogBatch, LogEnd};
 
 use super::{
     Figures, Log,
-    batch::{Batcher, GAP, STDERR, STDOUT, UNCOUNTED},
+    batch::{Batcher, GAP, STDERR, STDOUT, UNKNOWN_GAP_SIZE},
     entries,
     progress::Progress,
     split::Splitter,
@@ -40,8 +40,8 @@ pub fn complete(dir: &Path, from: &Progress, rest: [Vec<u8>; 2]) -> io::Result<(
 /// as one line, could hide the loss of hundreds. Idempotent.
 pub fn incomplete(dir: &Path) -> io::Result<(Index, LogEnd)> {
     let (mut index, last) = spool::recover(dir, u64::MAX)?;
-    let (figures, told) = figures(&index, last)?;
-    if told {
+    let (figures, ends_with_gap) = figures(&index, last)?;
+    if ends_with_gap {
         return Ok((index, figures.end));
     }
 
@@ -55,7 +55,7 @@ pub fn incomplete(dir: &Path) -> io::Result<(Index, LogEnd)> {
 pub struct Remarked {
     pub end: LogEnd,
     batches: Vec<LogBatch>,
-    placed: Vec<FramePosition>,
+    positions: Vec<FramePosition>,
     index: Index,
 }
 
@@ -67,9 +67,9 @@ pub fn remark(dir: &Path, end: LogEnd, short: Option<LogBatch>, line: &str) -> i
     let batches: Vec<_> = short.into_iter().chain(batcher.take_full()).collect();
 
     let (mut writer, index) = Writer::new(dir);
-    let placed = writer.append(&batches)?;
+    let positions = writer.append(&batches)?;
     writer.sync()?;
-    Ok(Remarked { end: batcher.figures(), batches, placed, index })
+    Ok(Remarked { end: batcher.figures(), batches, positions, index })
 }
 
 impl Remarked {
@@ -78,23 +78,23 @@ impl Remarked {
             log.begin(self.index);
         }
         // Obsolete spool files need no removal here: they are deleted with the attempt's record.
-        log.publish(self.batches, self.placed);
+        log.publish(self.batches, self.positions);
     }
 }
 
 /// The totals of the readable part of a spool, and whether it ends with a gap record without a count.
 fn figures(index: &Index, last: u64) -> io::Result<(Figures, bool)> {
     let mut figures = Figures::default();
-    let mut told = false;
+    let mut ends_with_gap = false;
     let mut from = index.first_available().unwrap_or(last + 1);
 
     while from <= last {
-        let Some(place) = index.locate(from) else { break };
-        let batches = spool::read(&place, from, u64::MAX)?;
+        let Some(location) = index.locate(from) else { break };
+        let batches = spool::read(&location, from, u64::MAX)?;
         for batch in &batches {
             for entry in entries(batch).unwrap_or_default().into_iter().filter(|entry| entry.sequence >= from) {
                 figures.add(entry.sequence, entry.kind, &entry.data);
-                told = entry.kind == GAP && *entry.data == UNCOUNTED;
+                ends_with_gap = entry.kind == GAP && *entry.data == UNKNOWN_GAP_SIZE;
             }
         }
         match batches.last() {
@@ -104,7 +104,7 @@ fn figures(index: &Index, last: u64) -> io::Result<(Figures, bool)> {
     }
 
     figures.end.last_sequence = last;
-    Ok((figures, told))
+    Ok((figures, ends_with_gap))
 }
 
 fn append(dir: &Path, index: &mut Index, mut batcher: Batcher) -> io::Result<LogEnd> {
@@ -157,7 +157,7 @@ mod tests {
             assert_eq!((end.last_sequence, end.lines, end.dropped), (2, 1, 0));
             let batches = spool::read(&index.locate(2).unwrap(), 2, u64::MAX).unwrap();
             let last = entries(batches.last().unwrap()).unwrap().pop().unwrap();
-            assert_eq!((last.sequence, last.kind, &*last.data), (2, GAP, &UNCOUNTED[..]));
+            assert_eq!((last.sequence, last.kind, &*last.data), (2, GAP, &UNKNOWN_GAP_SIZE[..]));
         }
         let empty = tempfile::tempdir().unwrap();
         assert_eq!(incomplete(empty.path()).unwrap().1.last_sequence, 1);

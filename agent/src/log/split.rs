@@ -16,11 +16,11 @@ impl Splitter {
     /// Takes bytes and passes complete entries to `emit`.
     pub fn feed(&mut self, mut chunk: &[u8], mut emit: impl FnMut(&[u8])) {
         while !chunk.is_empty() {
-            let room = MAX_ENTRY - self.carry.len();
-            let window = &chunk[..chunk.len().min(room)];
+            let capacity = MAX_ENTRY - self.carry.len();
+            let window = &chunk[..chunk.len().min(capacity)];
             let end = match memchr::memchr(b'\n', window) {
                 Some(at) => at + 1,
-                None if window.len() == room => room,
+                None if window.len() == capacity => capacity,
                 None => {
                     self.carry.extend_from_slice(window);
                     return;

@@ -25,13 +25,13 @@ use rustix::fs::{Advice, fadvise};
 use super::{SPOOL_BOUND, last_of};
 use crate::host::disk;
 
-const HEAD: usize = 8;
+const HEADER_BYTES: usize = 8;
 /// A frame that claims to be larger than this is damaged.
-const MAX_FRAME: u32 = 1 << 20;
+const MAX_FRAME_BYTES: u32 = 1 << 20;
 /// A new file is started at this size.
 const CHUNK_BYTES: u64 = 32 << 20;
 /// If a spool is larger than this, its oldest file is deleted.
-const KEEP_BYTES: u64 = 1 << 30;
+const MAX_SPOOL_BYTES: u64 = 1 << 30;
 /// How many full files stay in the page cache. Older ones are durable on the nodes, and are read only after a failover.
 const CACHED_FILES: usize = (SPOOL_BOUND / CHUNK_BYTES) as usize;
 /// The minimum distance between two points of the sparse index, in bytes.
@@ -77,8 +77,8 @@ impl Index {
         self.chunks.front().map(|chunk| chunk.first)
     }
 
-    pub fn note(&mut self, placed: FramePosition) {
-        let FramePosition { chunk, first, offset, len } = placed;
+    pub fn note(&mut self, position: FramePosition) {
+        let FramePosition { chunk, first, offset, len } = position;
         if self.chunks.back().is_none_or(|last| last.first != chunk) {
             self.chunks.push_back(Chunk { first: chunk, len: 0, points: Vec::new() });
         }
@@ -108,16 +108,16 @@ impl Index {
     }
 
     /// Drops the oldest files from the index while the spool is too large. The caller must delete the returned files.
-    pub fn over_bound(&mut self) -> Vec<PathBuf> {
+    pub fn trim_oldest(&mut self) -> Vec<PathBuf> {
         let mut total: u64 = self.chunks.iter().map(|chunk| chunk.len).sum();
-        let mut gone = Vec::new();
-        while total > KEEP_BYTES && self.chunks.len() > 1 {
+        let mut obsolete = Vec::new();
+        while total > MAX_SPOOL_BYTES && self.chunks.len() > 1 {
             if let Some(oldest) = self.chunks.pop_front() {
                 total -= oldest.len;
-                gone.push(chunk_path(&self.dir, oldest.first));
+                obsolete.push(chunk_path(&self.dir, oldest.first));
             }
         }
-        gone
+        obsolete
     }
 }
 
@@ -150,15 +150,15 @@ impl Writer {
     pub fn append(&mut self, batches: &[LogBatch]) -> io::Result<Vec<FramePosition>> {
         let Some(first) = batches.first() else { return Ok(Vec::new()) };
         if self.file.is_none() || self.len >= CHUNK_BYTES {
-            self.begin(first.first_sequence)?;
+            self.start_file(first.first_sequence)?;
         }
 
         self.buffer.clear();
-        let mut placed = Vec::with_capacity(batches.len());
+        let mut positions = Vec::with_capacity(batches.len());
         for batch in batches {
             let offset = self.len + self.buffer.len() as u64;
-            let len = frame(batch, &mut self.buffer);
-            placed.push(FramePosition { chunk: self.chunk, first: batch.first_sequence, offset, len });
+            let len = encode_frame(batch, &mut self.buffer);
+            positions.push(FramePosition { chunk: self.chunk, first: batch.first_sequence, offset, len });
         }
 
         let file = self.file.as_mut().expect("opened above");
@@ -171,7 +171,7 @@ impl Writer {
 
         self.len += self.buffer.len() as u64;
         self.buffer.shrink_to(256 << 10);
-        Ok(placed)
+        Ok(positions)
     }
 
     /// Makes everything appended durable.
@@ -186,7 +186,7 @@ impl Writer {
         }
     }
 
-    fn begin(&mut self, first: u64) -> io::Result<()> {
+    fn start_file(&mut self, first: u64) -> io::Result<()> {
         if let Some(file) = self.file.take() {
             file.sync_all()?;
             self.cached.push_back(file);
@@ -209,31 +209,31 @@ impl Writer {
     }
 }
 
-fn frame(batch: &LogBatch, out: &mut Vec<u8>) -> u64 {
+fn encode_frame(batch: &LogBatch, out: &mut Vec<u8>) -> u64 {
     let start = out.len();
-    out.extend_from_slice(&[0; HEAD]);
+    out.extend_from_slice(&[0; HEADER_BYTES]);
     batch.encode_raw(out);
 
-    let payload = &out[start + HEAD..];
+    let payload = &out[start + HEADER_BYTES..];
     let len = u32::try_from(payload.len()).expect("batches are bounded");
     let crc = crc32c::crc32c(payload);
     out[start..start + 4].copy_from_slice(&len.to_le_bytes());
-    out[start + 4..start + HEAD].copy_from_slice(&crc.to_le_bytes());
+    out[start + 4..start + HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     (out.len() - start) as u64
 }
 
 /// Reads the batch that contains `from` and the batches after it, about `budget` bytes. Blocking.
-pub fn read(place: &Location, from: u64, budget: u64) -> io::Result<Vec<LogBatch>> {
-    let mut file = File::open(&place.path)?;
-    file.seek(SeekFrom::Start(place.offset))?;
-    let mut reader = BufReader::with_capacity(64 << 10, file.take(place.end - place.offset));
+pub fn read(location: &Location, from: u64, budget: u64) -> io::Result<Vec<LogBatch>> {
+    let mut file = File::open(&location.path)?;
+    file.seek(SeekFrom::Start(location.offset))?;
+    let mut reader = BufReader::with_capacity(64 << 10, file.take(location.end - location.offset));
 
     let mut batches = Vec::new();
-    let mut taken = 0;
-    while taken < budget {
+    let mut bytes_read = 0;
+    while bytes_read < budget {
         let Some((batch, len)) = next_frame(&mut reader)? else { break };
         if last_of(&batch) >= from {
-            taken += len;
+            bytes_read += len;
             batches.push(batch);
         }
     }
@@ -242,28 +242,30 @@ pub fn read(place: &Location, from: u64, budget: u64) -> io::Result<Vec<LogBatch
 
 /// The next frame and its length on disk; `None` at the end of the file, or if the frame is damaged.
 fn next_frame(reader: &mut impl io::Read) -> io::Result<Option<(LogBatch, u64)>> {
-    let mut head = [0; HEAD];
-    if !filled(reader, &mut head)? {
+    let mut header = [0; HEADER_BYTES];
+    if !try_read_exact(reader, &mut header)? {
         return Ok(None);
     }
 
-    let word = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
+    let word = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
     let len = word(0);
     let crc = word(4);
-    if len == 0 || len > MAX_FRAME {
+    if len == 0 || len > MAX_FRAME_BYTES {
         return Ok(None);
     }
 
     let mut payload = vec![0; len as usize];
-    if !filled(reader, &mut payload)? || (crc32c::crc32c(&payload) != crc && !crate::armed!("bug::spool-unchecked")) {
+    if !try_read_exact(reader, &mut payload)?
+        || (crc32c::crc32c(&payload) != crc && !crate::armed!("bug::spool-unchecked"))
+    {
         return Ok(None);
     }
 
     let batch = LogBatch::decode(bytes::Bytes::from(payload)).ok().filter(|batch| !batch.lens.is_empty());
-    Ok(batch.map(|batch| (batch, (HEAD as u64) + u64::from(len))))
+    Ok(batch.map(|batch| (batch, (HEADER_BYTES as u64) + u64::from(len))))
 }
 
-fn filled(reader: &mut impl io::Read, into: &mut [u8]) -> io::Result<bool> {
+fn try_read_exact(reader: &mut impl io::Read, into: &mut [u8]) -> io::Result<bool> {
     match reader.read_exact(into) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
@@ -274,11 +276,11 @@ fn filled(reader: &mut impl io::Read, into: &mut [u8]) -> io::Result<bool> {
 /// Opens a spool that another process has left. Returns its index and its last sequence. Cuts off a damaged end, and
 /// everything after `upto`. Blocking.
 pub fn recover(dir: &Path, upto: u64) -> io::Result<(Index, u64)> {
-    let firsts = list_chunks(dir)?;
+    let first_sequences = list_chunks(dir)?;
     let mut index = Index { dir: dir.to_owned(), chunks: VecDeque::new() };
-    let mut last = firsts.first().map_or(0, |first: &u64| first - 1);
+    let mut last = first_sequences.first().map_or(0, |first: &u64| first - 1);
 
-    for chunk in firsts {
+    for chunk in first_sequences {
         if chunk != last + 1 || chunk > upto {
             // Remove the file, because the next writer may create one of the same name.
             fs::remove_file(chunk_path(dir, chunk))?;
@@ -297,15 +299,15 @@ fn list_chunks(dir: &Path) -> io::Result<Vec<u64>> {
         entries => entries?,
     };
 
-    let mut firsts = Vec::new();
+    let mut first_sequences = Vec::new();
     for entry in entries {
         let name = entry?.file_name();
         if let Some(first) = name.to_str().and_then(|name| name.strip_prefix("spool-")?.parse().ok()) {
-            firsts.push(first);
+            first_sequences.push(first);
         }
     }
-    firsts.sort_unstable();
-    Ok(firsts)
+    first_sequences.sort_unstable();
+    Ok(first_sequences)
 }
 fn recover_chunk(dir: &Path, chunk: u64, mut last: u64, upto: u64, index: &mut Index) -> io::Result<u64> {
     let file = OpenOptions::new().read(true).write(true).open(chunk_path(dir, chunk))?;
@@ -349,8 +351,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (mut writer, mut index) = Writer::new(dir.path());
         let all = batches(5_000);
-        for placed in writer.append(&all).unwrap() {
-            index.note(placed);
+        for positions in writer.append(&all).unwrap() {
+            index.note(positions);
         }
         for from in [1, 2, 100, 101, 2_345, 5_000] {
             let read = read(&index.locate(from).unwrap(), from, u64::MAX).unwrap();
@@ -382,16 +384,16 @@ mod tests {
     fn a_torn_or_damaged_end_is_cut_off() {
         let dir = tempfile::tempdir().unwrap();
         let (mut writer, _) = Writer::new(dir.path());
-        let placed = writer.append(&batches(3_000)).unwrap();
+        let positions = writer.append(&batches(3_000)).unwrap();
         let path = chunk_path(dir.path(), 1);
         let whole = fs::read(&path).unwrap();
-        for cut in [whole.len() - 1, usize::try_from(placed[2].offset).unwrap() + 3] {
+        for cut in [whole.len() - 1, usize::try_from(positions[2].offset).unwrap() + 3] {
             fs::write(&path, &whole[..cut]).unwrap();
             assert_eq!(recover(dir.path(), u64::MAX).unwrap().1, 2_000);
-            assert_eq!(fs::metadata(&path).unwrap().len(), placed[2].offset);
+            assert_eq!(fs::metadata(&path).unwrap().len(), positions[2].offset);
         }
         let mut damaged = whole;
-        damaged[usize::try_from(placed[1].offset).unwrap() + 20] ^= 1;
+        damaged[usize::try_from(positions[1].offset).unwrap() + 20] ^= 1;
         fs::write(&path, damaged).unwrap();
         assert_eq!(recover(dir.path(), u64::MAX).unwrap().1, 1_000);
     }

@@ -23,13 +23,13 @@ use tokio_util::sync::CancellationToken;
 use crate::host::{disk, socket};
 
 /// How many bytes are moved or read at a time.
-const CHUNK: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// The capacity to which a pipe is enlarged once it has been found full.
-const LARGE_PIPE: i32 = 1 << 20;
+const LARGE_PIPE_BYTES: i32 = 1 << 20;
 /// The capacity of a new pipe.
-const FULL: u64 = 64 << 10;
+const DEFAULT_PIPE_BYTES: u64 = 64 << 10;
 /// The memory of bytes that are in the spool is released in pieces of this size.
-const GIVE_UP: u64 = 1 << 20;
+const RELEASE_STEP_BYTES: u64 = 1 << 20;
 
 pub fn memory() -> io::Result<File> {
     disk::memory_file(c"hodei-output", &[])
@@ -43,7 +43,7 @@ pub struct StreamBuffer {
     moved: u64,
     /// How many bytes [`StreamBuffer::next`] has returned.
     read: u64,
-    given_up: u64,
+    released: u64,
     buffer: Vec<u8>,
     /// Whether the pipe has its final size.
     is_large: bool,
@@ -56,7 +56,7 @@ impl StreamBuffer {
     pub fn open(pipe: OwnedFd, file: File, taken: u64, frozen: CancellationToken) -> io::Result<Self> {
         let moved = file.metadata()?.len();
         let pipe = Some(socket::readable(pipe)?);
-        Ok(Self { pipe, file, moved, read: taken.min(moved), given_up: 0, buffer: Vec::new(), is_large: false, frozen })
+        Ok(Self { pipe, file, moved, read: taken.min(moved), released: 0, buffer: Vec::new(), is_large: false, frozen })
     }
 
     /// Whether more bytes may come.
@@ -86,10 +86,10 @@ impl StreamBuffer {
                 }
                 Ok(moved) => {
                     self.moved += moved;
-                    if moved >= FULL && !self.is_large {
+                    if moved >= DEFAULT_PIPE_BYTES && !self.is_large {
                         self.is_large = true;
                         // A larger pipe needs fewer wakeups. The kernel may refuse if the user has many pipes.
-                        let _ = fcntl(pipe.get_ref(), FcntlArg::F_SETPIPE_SZ(LARGE_PIPE));
+                        let _ = fcntl(pipe.get_ref(), FcntlArg::F_SETPIPE_SZ(LARGE_PIPE_BYTES));
                     }
                 }
                 Err(error) => {
@@ -100,7 +100,7 @@ impl StreamBuffer {
             }
         }
 
-        let wanted = usize::try_from(self.moved - self.read).unwrap_or(CHUNK).min(CHUNK);
+        let wanted = usize::try_from(self.moved - self.read).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
         // The buffer grows on demand, because most jobs print little.
         self.buffer.resize(wanted.max(self.buffer.len()), 0);
         let chunk = &mut self.buffer[..wanted];
@@ -117,16 +117,16 @@ impl StreamBuffer {
 
     /// Releases the memory of the first `taken` bytes, which are now in the spool.
     pub fn taken(&mut self, taken: u64) {
-        let upto = taken - taken % GIVE_UP;
-        let Ok(len) = i64::try_from(upto.saturating_sub(self.given_up)) else { return };
-        let Ok(from) = i64::try_from(self.given_up) else { return };
+        let upto = taken - taken % RELEASE_STEP_BYTES;
+        let Ok(len) = i64::try_from(upto.saturating_sub(self.released)) else { return };
+        let Ok(from) = i64::try_from(self.released) else { return };
 
         if len > 0 {
-            let how = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-            if let Err(error) = fallocate(&self.file, how, from, len) {
+            let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+            if let Err(error) = fallocate(&self.file, flags, from, len) {
                 tracing::debug!(%error, "cannot release the memory of a job's output");
             }
-            self.given_up = upto;
+            self.released = upto;
         }
     }
 }
@@ -149,8 +149,8 @@ async fn fill(pipe: &AsyncFd<OwnedFd>, file: &File, at: u64) -> io::Result<u64> 
 /// Moves what is in a pipe to position `at` of a file in memory.
 pub fn move_into(pipe: &OwnedFd, file: &File, at: u64) -> Result<u64, Errno> {
     let mut offset = i64::try_from(at).map_err(|_| Errno::EFBIG)?;
-    let how = SpliceFFlags::SPLICE_F_NONBLOCK | SpliceFFlags::SPLICE_F_MOVE;
-    let moved = splice(pipe.as_fd(), None, file.as_fd(), Some(&mut offset), CHUNK, how)?;
+    let flags = SpliceFFlags::SPLICE_F_NONBLOCK | SpliceFFlags::SPLICE_F_MOVE;
+    let moved = splice(pipe.as_fd(), None, file.as_fd(), Some(&mut offset), CHUNK_BYTES, flags)?;
     Ok(moved as u64)
 }
 
@@ -202,6 +202,6 @@ mod tests {
             store.taken(total);
         }
         let held = std::os::unix::fs::MetadataExt::blocks(&store.file.metadata().unwrap()) * 512;
-        assert!(held <= 2 * GIVE_UP, "{held} of {total} bytes are still held");
+        assert!(held <= 2 * RELEASE_STEP_BYTES, "{held} of {total} bytes are still held");
     }
 }

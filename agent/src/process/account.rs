@@ -30,8 +30,8 @@ pub struct Login {
 impl Login {
     fn of(user: &User) -> Self {
         // Tools run commands with `$SHELL`, so replace the shell of a service account, which rejects all commands.
-        let refuses = |name: &std::ffi::OsStr| name == "nologin" || name == "false";
-        let shell = if user.shell.file_name().is_none_or(refuses) { Path::new("/bin/sh") } else { &user.shell };
+        let is_nologin = |name: &std::ffi::OsStr| name == "nologin" || name == "false";
+        let shell = if user.shell.file_name().is_none_or(is_nologin) { Path::new("/bin/sh") } else { &user.shell };
         Self { name: user.name.clone(), shell: shell.to_string_lossy().into_owned() }
     }
 
@@ -39,11 +39,11 @@ impl Login {
     #[must_use]
     pub fn own() -> Self {
         static OWN: OnceLock<Login> = OnceLock::new();
-        let look = || match users::by_id(geteuid()) {
+        let look_up = || match users::by_id(geteuid()) {
             Ok(Some(user)) => Self::of(&user),
             _ => Self { name: geteuid().to_string(), shell: "/bin/sh".to_owned() },
         };
-        OWN.get_or_init(look).clone()
+        OWN.get_or_init(look_up).clone()
     }
 }
 
@@ -61,19 +61,19 @@ impl Accounts {
     ///
     /// # Errors
     /// The user is not known on this machine or not allowed, or the agent cannot start a process as this user.
-    pub fn of(&self, named: &str) -> Result<Option<Account>, NotStarted> {
-        let account = of(named, self.by_default.as_deref())?;
+    pub fn of(&self, requested: &str) -> Result<Option<Account>, NotStarted> {
+        let account = of(requested, self.by_default.as_deref())?;
         let Some(by_default) = &self.by_default else { return Ok(account) };
 
         // Several names may stand for the same user, so compare the ids.
-        let wanted = account.as_ref().map_or_else(|| geteuid().as_raw(), |account| account.ids.uid);
+        let uid = account.as_ref().map_or_else(|| geteuid().as_raw(), |account| account.ids.uid);
         let mut listed = self.allowed.iter().chain([by_default]).filter_map(|name| users::by_name(name).ok().flatten());
-        if named.is_empty() || listed.any(|user| user.uid.as_raw() == wanted) {
+        if requested.is_empty() || listed.any(|user| user.uid.as_raw() == uid) {
             return Ok(account);
         }
 
         let names = self.names().join(", ");
-        Err(NotStarted::not_permitted(format!("user {named}: on this worker jobs run as {names} only")))
+        Err(NotStarted::not_permitted(format!("user {requested}: on this worker jobs run as {names} only")))
     }
 
     /// The names of all users that jobs may run as. Empty if jobs may name any user.
@@ -101,13 +101,13 @@ impl Accounts {
     }
 }
 
-pub(super) fn of(named: &str, by_default: Option<&str>) -> Result<Option<Account>, NotStarted> {
-    let name = Some(named).filter(|named| !named.is_empty()).or(by_default);
+pub(super) fn of(requested: &str, by_default: Option<&str>) -> Result<Option<Account>, NotStarted> {
+    let name = Some(requested).filter(|requested| !requested.is_empty()).or(by_default);
     let Some(name) = name else { return Ok(None) };
 
     let user = match users::by_name(name) {
         Ok(Some(user)) => user,
-        found if named.is_empty() => {
+        found if requested.is_empty() => {
             // Jobs that name no user are not at fault: the operator has named the default user.
             let error = found.err().unwrap_or_else(|| io::Error::other("not known on this machine"));
             return Err(NotStarted::lacking(&format!("user {name}"), &error));

@@ -16,6 +16,7 @@ pub struct Usage {
     /// CPU time in kernel mode.
     pub system_ms: u64,
     /// The highest peak memory of any single process, in KiB.
+    #[serde(rename = "largest_kib")]
     pub largest_kib: u64,
 }
 

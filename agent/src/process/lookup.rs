@@ -30,8 +30,8 @@ pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Resul
         let found = dir.join(name);
         return match check(&found) {
             Ok(()) => Ok(found),
-            Err(Unusable::Hidden) if user.is_some() => Ok(found),
-            Err(why) => Err(why.naming(name)),
+            Err(Unusable::Inaccessible) if user.is_some() => Ok(found),
+            Err(reason) => Err(reason.into_error(name)),
         };
     }
 
@@ -40,19 +40,19 @@ pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Resul
     for entry in path.split(':') {
         let found = dir.join(entry).join(name);
         match check(&found) {
-            Err(Unusable::Nothing) => {}
+            Err(Unusable::Missing) => {}
             // The agent's PATH may have directories that the user cannot access.
-            Err(Unusable::Hidden) if user.is_some_and(|user| !may_execute(user, &dir.join(entry))) => {}
+            Err(Unusable::Inaccessible) if user.is_some_and(|user| !may_execute(user, &dir.join(entry))) => {}
             // A second candidate after a doubtful one: leave the choice to the job's process.
-            Ok(()) | Err(Unusable::Hidden) if doubtful.is_some() => return Ok(name.into()),
+            Ok(()) | Err(Unusable::Inaccessible) if doubtful.is_some() => return Ok(name.into()),
             Ok(()) if user.is_none_or(|user| may_execute(user, &found)) => return Ok(found),
             Ok(()) => doubtful = Some(found),
-            Err(Unusable::Hidden) if user.is_some() => doubtful = Some(found),
-            Err(why) => refused = Some(why),
+            Err(Unusable::Inaccessible) if user.is_some() => doubtful = Some(found),
+            Err(reason) => refused = Some(reason),
         }
     }
 
-    doubtful.ok_or_else(|| refused.unwrap_or(Unusable::Nothing).naming(name))
+    doubtful.ok_or_else(|| refused.unwrap_or(Unusable::Missing).into_error(name))
 }
 
 /// Whether `user` may enter a directory. `None` stands for the agent's user.
@@ -72,30 +72,30 @@ fn is_executable(path: &Path) -> bool {
 /// Whether the mode bits of `path` and its ancestors give `user` execute permission. Skips those that cannot be read.
 fn may_execute(user: &User, path: &Path) -> bool {
     let permits = |meta: &fs::Metadata| {
-        let class = match meta {
+        let shift = match meta {
             _ if meta.uid() == user.uid => 6,
             _ if meta.gid() == user.gid || user.groups.contains(&meta.gid()) => 3,
             _ => 0,
         };
-        meta.mode() >> class & 1 == 1
+        meta.mode() >> shift & 1 == 1
     };
     user.uid == 0 || path.ancestors().flat_map(fs::metadata).all(|meta| permits(&meta))
 }
 
 enum Unusable {
-    Nothing,
+    Missing,
     NotExecutable,
     /// This process may not stat or execute the file.
-    Hidden,
+    Inaccessible,
     /// The file system does not answer.
     Unreachable(io::Error),
 }
 
 impl Unusable {
-    fn naming(self, name: &str) -> NotStarted {
+    fn into_error(self, name: &str) -> NotStarted {
         match self {
-            Self::Nothing => NotStarted::not_found(format!("{name}: command not found")),
-            Self::NotExecutable | Self::Hidden => NotStarted::not_permitted(format!("{name}: permission denied")),
+            Self::Missing => NotStarted::not_found(format!("{name}: command not found")),
+            Self::NotExecutable | Self::Inaccessible => NotStarted::not_permitted(format!("{name}: permission denied")),
             Self::Unreachable(error) => NotStarted::io(name, &error),
         }
     }
@@ -105,10 +105,10 @@ fn check(path: &Path) -> Result<(), Unusable> {
     match fs::metadata(path) {
         Ok(meta) if meta.is_dir() => Err(Unusable::NotExecutable),
         Ok(meta) if meta.permissions().mode() & 0o111 == 0 => Err(Unusable::NotExecutable),
-        Ok(_) => is_executable(path).then_some(()).ok_or(Unusable::Hidden),
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(Unusable::Hidden),
+        Ok(_) => is_executable(path).then_some(()).ok_or(Unusable::Inaccessible),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(Unusable::Inaccessible),
         Err(error) if is_unreachable(&error) => Err(Unusable::Unreachable(error)),
-        Err(_) => Err(Unusable::Nothing),
+        Err(_) => Err(Unusable::Missing),
     }
 }
 

@@ -35,11 +35,11 @@ use crate::host::disk;
 pub const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The directory in a mirror that stands for the machine's `/`.
 pub const MACHINE: &str = ".machine";
-const COPIED: [&str; 2] = ["/etc/passwd", "/etc/group"];
+const COPIED_FILES: [&str; 2] = ["/etc/passwd", "/etc/group"];
 const NSCD_DIRECTORY: &str = "/run/nscd";
 const NSCD_CONFIG: &str = "/etc/nscd.conf";
 
-/// The first line of each file in [`COPIED`].
+/// The first line of each file in [`COPIED_FILES`].
 type Entries = [String; 2];
 /// The inode number and ctime of each file and directory that mirrors are built from.
 type Version = Vec<(u64, i64, i64)>;
@@ -98,7 +98,9 @@ impl Mirrors {
                 continue;
             }
 
-            let [Some(user), Some(group)] = COPIED.map(|file| first_line(&copy_of(file, &root))) else { continue };
+            let [Some(user), Some(group)] = COPIED_FILES.map(|file| first_line(&copy_of(file, &root))) else {
+                continue;
+            };
             let entries = [user, group];
             if let Err(error) = update(&root, needed(), &entries) {
                 tracing::debug!(dir = %root.display(), %error, "cannot update a mirror");
@@ -113,11 +115,11 @@ impl Mirrors {
 /// same ctime.
 fn version() -> Option<Version> {
     let now = UNIX_EPOCH.elapsed().ok()?.as_secs().cast_signed();
-    let of = |name: &&str| {
+    let version_of = |name: &&str| {
         let meta = fs::metadata(Path::new("/").join(name)).ok()?;
         (meta.ctime().abs_diff(now) > 1).then(|| (meta.ino(), meta.ctime(), meta.ctime_nsec()))
     };
-    needed().iter().chain(&COPIED).chain(&["/"]).map(of).collect()
+    needed().iter().chain(&COPIED_FILES).chain(&["/"]).map(version_of).collect()
 }
 
 fn copy_of(file: &str, root: &Path) -> PathBuf {
@@ -141,13 +143,13 @@ fn update(root: &Path, names: &[&str], entries: &Entries) -> io::Result<()> {
         }
 
         // Link the other top-level directories into `.machine`, and the mirrored entries into the mirror.
-        let mut beside = links_to(Path::new("/"), Path::new("/"))?;
-        beside.retain(|other, _| other != name);
-        set_links(&mirror.join(MACHINE), &beside, &staged)?;
+        let mut siblings = links_to(Path::new("/"), Path::new("/"))?;
+        siblings.retain(|other, _| other != name);
+        set_links(&mirror.join(MACHINE), &siblings, &staged)?;
         set_links(&mirror, &links_to(&Path::new("/").join(name), &mounted)?, &staged)?;
     }
 
-    for (file, entry) in COPIED.iter().zip(entries) {
+    for (file, entry) in COPIED_FILES.iter().zip(entries) {
         // Put the account's line first, because lookups use the first match.
         let content = [format!("{entry}\n").into_bytes(), fs::read(file)?].concat();
         let copy = copy_of(file, root);
@@ -166,7 +168,7 @@ fn links_to(source: &Path, through: &Path) -> io::Result<BTreeMap<OsString, Path
     for entry in fs::read_dir(source)? {
         let entry = entry?;
         let path = entry.path();
-        if path.ends_with(MACHINE) || COPIED.iter().chain([&NSCD_DIRECTORY]).any(|own| path == Path::new(own)) {
+        if path.ends_with(MACHINE) || COPIED_FILES.iter().chain([&NSCD_DIRECTORY]).any(|own| path == Path::new(own)) {
             continue;
         }
 

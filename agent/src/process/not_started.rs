@@ -11,6 +11,7 @@ use crate::host::shortage::Shortage;
 /// Why a process could not be started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotStarted {
+    #[serde(rename = "obstacle")]
     pub obstacle: Obstacle,
     pub message: String,
 }
@@ -26,6 +27,7 @@ pub enum Obstacle {
     NoAccount,
     Other,
     /// The lease expired before the start.
+    #[serde(rename = "TooLate")]
     TooLate,
     /// The job was stopped, or its watchdog exited, while the job was still queued. Also used if the agent has given up
     /// fetching the inputs, which another worker may be able to get.
@@ -37,11 +39,13 @@ pub enum Obstacle {
     /// An input is gone, matches nothing, or cannot be unpacked.
     NoInput,
     /// It is not known whether the attempt has a process. Only watchdogs of version 0.1.0 report this.
+    #[serde(rename = "Unclear")]
     Unclear,
     /// The watchdog did not start, has died, or accepts no more jobs. It is not known whether the attempt has a
     /// process.
     NoWatchdog,
     /// The machine lacks a resource that every process needs. This is not the job's fault.
+    #[serde(rename = "Lacking")]
     Lacking,
     /// A path of the job is on a file system that does not respond. It may work on another machine.
     Unreachable,
@@ -99,7 +103,7 @@ impl NotStarted {
 
     /// Classifies an I/O error on a path that the job specifies.
     #[must_use]
-    pub fn io(what: &str, error: &io::Error) -> Self {
+    pub fn io(subject: &str, error: &io::Error) -> Self {
         let obstacle = match error.kind() {
             io::ErrorKind::NotFound => Obstacle::NotFound,
             io::ErrorKind::PermissionDenied => Obstacle::NotPermitted,
@@ -107,21 +111,21 @@ impl NotStarted {
             _ if is_unreachable(error) => Obstacle::Unreachable,
             _ => Obstacle::Other,
         };
-        Self { obstacle, message: format!("{what}: {error}") }
+        Self { obstacle, message: format!("{subject}: {error}") }
     }
 
     /// An I/O error on a resource that every job needs, which makes the worker pause. The error must not depend on the
     /// job's spec, or one job could stop all workers.
     #[must_use]
-    pub fn lacking(what: &str, error: &io::Error) -> Self {
-        Self { obstacle: Obstacle::Lacking, message: format!("{what}: {error}") }
+    pub fn lacking(subject: &str, error: &io::Error) -> Self {
+        Self { obstacle: Obstacle::Lacking, message: format!("{subject}: {error}") }
     }
 }
 
 /// Whether the error means that a file system is unavailable, as with a dead server or a broken disk.
 #[must_use]
 pub fn is_unreachable(error: &io::Error) -> bool {
-    let silent = [
+    let unreachable_errors = [
         Errno::EIO,
         Errno::ENXIO,
         Errno::ENODEV,
@@ -134,5 +138,5 @@ pub fn is_unreachable(error: &io::Error) -> bool {
         Errno::EREMOTEIO,
         Errno::EUCLEAN,
     ];
-    error.raw_os_error().is_some_and(|code| silent.contains(&Errno::from_raw(code)))
+    error.raw_os_error().is_some_and(|code| unreachable_errors.contains(&Errno::from_raw(code)))
 }

@@ -22,12 +22,12 @@ pub const DECLINE: &str = ".hodei-decline";
 /// The maximum total size of a job's values, in bytes. The cluster rejects more.
 pub const MOST_VALUES: usize = 2_000;
 /// The size limit of the file with values, in bytes. A job may write the same name many times.
-const LONGEST_FILE: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 /// A value's name is truncated to this many bytes in error messages.
-const LONGEST_NAME: usize = 64;
+const MAX_NAME_BYTES: usize = 64;
 /// The maximum length of a progress message, in bytes.
-const LONGEST_PROGRESS: usize = 128;
-const LONGEST_DECLINE: usize = 1_000;
+const MAX_PROGRESS_BYTES: usize = 128;
+const MAX_DECLINE_BYTES: usize = 1_000;
 
 /// What a job has written for the cluster when it ends.
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ impl Values {
     #[must_use]
     pub fn read(private: &Path, mask: Option<&Mask>) -> Self {
         let mut values = Self { decline: decline(private, mask), ..Self::default() };
-        let text = read(private, VALUES, LONGEST_FILE).and_then(|(bytes, is_whole)| {
+        let text = read(private, VALUES, MAX_FILE_BYTES).and_then(|(bytes, is_whole)| {
             if !is_whole {
                 return Err(io::Error::other("it is larger than 1 MiB"));
             }
@@ -81,14 +81,14 @@ impl Values {
                 bytes += len;
                 self.accepted.insert(name.to_owned(), value.to_owned());
             } else {
-                let name = &name[..name.floor_char_boundary(LONGEST_NAME)];
+                let name = &name[..name.floor_char_boundary(MAX_NAME_BYTES)];
                 self.refuse(format!("the value {name:?} exceeds the limit of 2,000 bytes for all values"));
             }
         }
     }
 
-    fn refuse(&mut self, why: String) {
-        self.refusal.get_or_insert(why);
+    fn refuse(&mut self, reason: String) {
+        self.refusal.get_or_insert(reason);
     }
 
     /// Whether no value was rejected.
@@ -100,7 +100,7 @@ impl Values {
 
 /// The job's reason for declining its worker, truncated and with secrets masked.
 fn decline(private: &Path, mask: Option<&Mask>) -> Option<String> {
-    let (mut bytes, is_whole) = read(private, DECLINE, LONGEST_FILE).ok()?;
+    let (mut bytes, is_whole) = read(private, DECLINE, MAX_FILE_BYTES).ok()?;
     match mask.filter(|_| is_whole) {
         Some(mask) => mask.apply(&mut bytes),
         None => bytes.clear(),
@@ -108,7 +108,7 @@ fn decline(private: &Path, mask: Option<&Mask>) -> Option<String> {
 
     let text = String::from_utf8_lossy(&bytes).trim().replace(char::is_control, " ");
     let text = if text.is_empty() { "the job has declined its worker" } else { &text };
-    Some(text[..text.floor_char_boundary(LONGEST_DECLINE)].to_owned())
+    Some(text[..text.floor_char_boundary(MAX_DECLINE_BYTES)].to_owned())
 }
 
 /// The last line that a job wrote about its progress, with its secrets masked.
@@ -120,16 +120,16 @@ pub fn progress(private: &Path, mask: &Mask) -> Option<String> {
     // Skip a truncated first line: it may start with the tail of a secret, which the mask would not match.
     let line = text.lines().skip(usize::from(!is_whole)).filter(|line| !line.trim().is_empty()).last()?;
     let line: String = line.trim().chars().filter(|char| !char.is_control()).collect();
-    Some(line[..line.floor_char_boundary(LONGEST_PROGRESS)].to_owned())
+    Some(line[..line.floor_char_boundary(MAX_PROGRESS_BYTES)].to_owned())
 }
 
-/// Reads at most `most` bytes from the end of a file. Also returns whether that is the whole file.
-fn read(private: &Path, name: &str, most: u64) -> io::Result<(Vec<u8>, bool)> {
+/// Reads at most `max_bytes` bytes from the end of a file. Also returns whether that is the whole file.
+fn read(private: &Path, name: &str, max_bytes: u64) -> io::Result<(Vec<u8>, bool)> {
     let file = JobDir::open(private)?.file(name)?;
     let mut bytes = Vec::new();
-    let from = file.metadata()?.len().saturating_sub(most);
+    let from = file.metadata()?.len().saturating_sub(max_bytes);
     io::Seek::seek(&mut &file, io::SeekFrom::Start(from))?;
-    file.take(most).read_to_end(&mut bytes)?;
+    file.take(max_bytes).read_to_end(&mut bytes)?;
     Ok((bytes, from == 0))
 }
 

@@ -37,21 +37,21 @@ const UNKNOWN_OWNER: &str = "unknown";
 /// How long an account is cached. A lookup may take longer than a short job.
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 /// The longest name that `useradd` accepts.
-const LONGEST_NAME: usize = 32;
+const MAX_NAME_LEN: usize = 32;
 
 pub struct Owners {
     table: PathBuf,
     pub homes: PathBuf,
     pub mirrors: Mirrors,
     /// Held while a home is created or moved.
-    providing: Mutex<()>,
+    homes_lock: Mutex<()>,
     uids: Range<u32>,
-    recent: Mutex<Vec<Answer>>,
+    cache: Mutex<Vec<CachedAccount>>,
 }
 
-struct Answer {
+struct CachedAccount {
     owner: Option<JobOwner>,
-    named: String,
+    requested: String,
     account: Option<Account>,
     at: Instant,
 }
@@ -66,75 +66,77 @@ impl Owners {
             table,
             homes,
             mirrors: Mirrors::new(mirrors),
-            providing: Mutex::default(),
+            homes_lock: Mutex::default(),
             uids,
-            recent: Mutex::default(),
+            cache: Mutex::default(),
         }
     }
 
-    /// The account that a job runs as; `None` means root. `named` is the user in the job's spec, or empty. Blocking.
+    /// The account that a job runs as; `None` means root. `requested` is the user in the job's spec, or empty.
+    /// Blocking.
     ///
     /// # Errors
     /// The owner may not name this user, or the account is not known on this machine.
     pub fn account(
         &self,
         owner: Option<&JobOwner>,
-        named: &str,
+        requested: &str,
         listed: &Accounts,
     ) -> Result<Option<Account>, NotStarted> {
-        if let Some(cached) = self.cached(owner, named) {
+        if let Some(cached) = self.cached(owner, requested) {
             return Ok(cached);
         }
 
         let account = match owner {
-            Some(owner) => self.of(owner, named, listed)?,
-            None => self.without_owner(named, listed)?,
+            Some(owner) => self.of(owner, requested, listed)?,
+            None => self.without_owner(requested, listed)?,
         };
 
         let owner = owner.cloned();
-        let named = named.to_owned();
-        self.recent.lock().push(Answer { owner, named, account: account.clone(), at: Instant::now() });
+        let requested = requested.to_owned();
+        self.cache.lock().push(CachedAccount { owner, requested, account: account.clone(), at: Instant::now() });
         Ok(account)
     }
 
     /// The cached result of [`Self::account`], unless it has expired or the generated home has been deleted.
-    fn cached(&self, owner: Option<&JobOwner>, named: &str) -> Option<Option<Account>> {
-        let mut recent = self.recent.lock();
-        recent.retain(|answer| answer.at.elapsed() < CACHE_LIFETIME);
+    fn cached(&self, owner: Option<&JobOwner>, requested: &str) -> Option<Option<Account>> {
+        let mut cache = self.cache.lock();
+        cache.retain(|cached| cached.at.elapsed() < CACHE_LIFETIME);
 
-        let answer = recent.iter().find(|answer| answer.owner.as_ref() == owner && answer.named == named)?;
+        let cached = cache.iter().find(|cached| cached.owner.as_ref() == owner && cached.requested == requested)?;
         let is_usable = |account: &Account| !account.is_generated || Path::new(&account.home).exists();
-        answer.account.as_ref().is_none_or(is_usable).then(|| answer.account.clone())
+        cached.account.as_ref().is_none_or(is_usable).then(|| cached.account.clone())
     }
 
-    fn of(&self, owner: &JobOwner, named: &str, listed: &Accounts) -> Result<Option<Account>, NotStarted> {
-        let own = if owner.account.is_empty() { login_name(&owner.name) } else { owner.account.clone() };
-        if !named.is_empty() && named != own {
-            let refusal = format!("user {named}: only administrators may name another user; this job can run as {own}");
-            return if owner.is_admin { listed.of(named) } else { Err(NotStarted::not_permitted(refusal)) };
+    fn of(&self, owner: &JobOwner, requested: &str, listed: &Accounts) -> Result<Option<Account>, NotStarted> {
+        let own_name = if owner.account.is_empty() { login_name(&owner.name) } else { owner.account.clone() };
+        if !requested.is_empty() && requested != own_name {
+            let refusal =
+                format!("user {requested}: only administrators may name another user; this job can run as {own_name}");
+            return if owner.is_admin { listed.of(requested) } else { Err(NotStarted::not_permitted(refusal)) };
         }
 
         if owner.account.is_empty() {
-            return self.generated(&owner.id, own).map(Some);
+            return self.generated(&owner.id, own_name).map(Some);
         }
-        match account::of(&own, None)? {
+        match account::of(&own_name, None)? {
             Some(account) => Ok(Some(account)),
             // The account is root. A worker that lists its users allows that only if root is among them.
-            None => listed.of(&own),
+            None => listed.of(&own_name),
         }
     }
 
     /// The account for a job from an older node, which does not send the owner. Any user may have submitted the job.
-    fn without_owner(&self, named: &str, listed: &Accounts) -> Result<Option<Account>, NotStarted> {
-        let account = match (&listed.by_default, named) {
-            (Some(_), _) => listed.of(named)?,
+    fn without_owner(&self, requested: &str, listed: &Accounts) -> Result<Option<Account>, NotStarted> {
+        let account = match (&listed.by_default, requested) {
+            (Some(_), _) => listed.of(requested)?,
             (None, "") => Some(self.generated(UNKNOWN_OWNER, login_name(UNKNOWN_OWNER))?),
             (None, _) => None,
         };
 
-        let why = "this worker isolates jobs, and cannot check the job's owner until the nodes are upgraded";
-        let named = if named.is_empty() { "root" } else { named };
-        account.map(Some).ok_or_else(|| NotStarted::not_permitted(format!("user {named}: {why}")))
+        let reason = "this worker isolates jobs, and cannot check the job's owner until the nodes are upgraded";
+        let requested = if requested.is_empty() { "root" } else { requested };
+        account.map(Some).ok_or_else(|| NotStarted::not_permitted(format!("user {requested}: {reason}")))
     }
 
     fn generated(&self, owner: &str, name: String) -> Result<Account, NotStarted> {
@@ -144,7 +146,7 @@ impl Owners {
 
     fn with_home(&self, uid: u32, name: String) -> io::Result<Account> {
         let account = self.with_uid(uid, name);
-        let _alone = self.providing.lock();
+        let _guard = self.homes_lock.lock();
         let home = homes::provide(&self.homes, &account.ids)?;
         homes::label(&self.homes, &account.ids, &account.login.name);
         Ok(Account { home: home.to_string_lossy().into_owned(), ..account })
@@ -214,7 +216,7 @@ impl Owners {
 /// The name of an owner's generated account.
 fn login_name(owner: &str) -> String {
     let portable = |char: char| if char.is_ascii_alphanumeric() || "-._".contains(char) { char } else { '_' };
-    "hodei-".chars().chain(owner.chars().map(portable)).take(LONGEST_NAME).collect()
+    "hodei-".chars().chain(owner.chars().map(portable)).take(MAX_NAME_LEN).collect()
 }
 
 /// Whether a line of a `uid_map` has all of these uids.
@@ -263,7 +265,7 @@ mod tests {
         let any = Accounts::default();
         let listed = Accounts { by_default: Some("nobody".into()), allowed: Vec::new() };
         let root = Accounts { by_default: Some("root".into()), allowed: Vec::new() };
-        for (owner, named, listed, expected) in [
+        for (owner, requested, listed, expected) in [
             (owner("", false), "", &any, Ok("hodei-ana")),
             (owner("", true), "", &listed, Ok("hodei-ana")),
             (owner("", false), "hodei-ana", &any, Ok("hodei-ana")),
@@ -281,9 +283,10 @@ mod tests {
             (None, "", &listed, Ok("nobody")),
             (None, "", &root, Err(NotPermitted)),
         ] {
-            let account = owners(dir.path()).account(owner.as_ref(), named, listed).map_err(|why| why.obstacle);
+            let account =
+                owners(dir.path()).account(owner.as_ref(), requested, listed).map_err(|reason| reason.obstacle);
             let name = account.map(|account| account.map_or("root".to_owned(), |account| account.login.name));
-            assert_eq!(name, expected.map(str::to_owned), "{owner:?} names {named:?} on {listed:?}");
+            assert_eq!(name, expected.map(str::to_owned), "{owner:?} names {requested:?} on {listed:?}");
         }
     }
 }

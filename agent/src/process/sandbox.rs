@@ -55,7 +55,7 @@ use crate::host::{
     job_dir::{self, as_user},
 };
 
-const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
+const TEMP_DIRS: [&str; 2] = ["/tmp", "/var/tmp"];
 const SHARED_MEMORY: &str = "/dev/shm";
 const MESSAGE_QUEUES: &str = "/dev/mqueue";
 /// Each of these files lists the System V objects of the IPC namespace in which it was opened.
@@ -92,7 +92,7 @@ impl Layout {
         let inode = |path: &Path| fs::metadata(path).ok().map(|meta| meta.ino());
         let as_job = |path: &PathBuf| as_user(account.map(|account| &account.ids), || inode(path)).ok()?;
         let mounted = visible.iter().filter(|path| *path == named || covers(path));
-        let inodes = mounted.map(as_job).chain(TEMPORARY.map(Path::new).map(inode)).collect();
+        let inodes = mounted.map(as_job).chain(TEMP_DIRS.map(Path::new).map(inode)).collect();
 
         let mirrored = if is_generated { mirrors::needed() } else { &[] };
         Self { account: account.cloned(), visible, inodes, mirrored }
@@ -108,21 +108,22 @@ pub struct Sandbox {
     /// The machine's mount table, which is polled for changes, because not every machine propagates mounts.
     mounts: File,
     /// Every place where a job can leave files or IPC objects, with its initial size.
-    stores: Vec<(Store, usize)>,
+    stores: Vec<(TempStore, usize)>,
 }
 
 impl Sandbox {
     /// Builds a sandbox. `scratch` must not exist. Blocking.
     pub fn build(layout: Layout, mirrors: &Mirrors, scratch: &Path) -> Result<Self, NotStarted> {
         let built = thread::scope(|scope| {
-            let builder = thread::Builder::new().spawn_scoped(scope, || Self::build_here(layout, mirrors, scratch));
+            let builder =
+                thread::Builder::new().spawn_scoped(scope, || Self::build_on_this_thread(layout, mirrors, scratch));
             builder.map_err(failed("thread"))?.join().expect("building a sandbox does not panic")
         });
         built.inspect_err(|_| drop(job_dir::remove(scratch)))
     }
 
     /// Builds the sandbox on the calling thread, which stays in the new namespaces permanently.
-    fn build_here(layout: Layout, mirrors: &Mirrors, scratch: &Path) -> Result<Self, NotStarted> {
+    fn build_on_this_thread(layout: Layout, mirrors: &Mirrors, scratch: &Path) -> Result<Self, NotStarted> {
         let mounts = open("/proc/thread-self/mountinfo")?;
         unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC).map_err(failed("new namespaces"))?;
         // After `unshare`, the umask affects only this thread.
@@ -136,19 +137,19 @@ impl Sandbox {
         }
 
         // Cover the temporary directories, and mount back the directories below them that the job needs.
-        let found = find(&layout)?;
-        let (covered, mut stores) = cover(scratch, |dir| found.iter().any(|(path, _)| path == dir))?;
-        uncover(found, &covered)?;
+        let exposures = resolve_visible(&layout)?;
+        let (covered, mut stores) = cover(scratch, |dir| exposures.iter().any(|(path, _)| path == dir))?;
+        uncover(exposures, &covered)?;
 
         // Hide other users' processes. `hidepid=invisible` would exempt the members of group 0.
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         mount("proc", "/proc", "proc", flags, "hidepid=ptraceable")?;
 
         for table in SYSTEM_V_TABLES.into_iter().filter(|table| Path::new(table).exists()) {
-            stores.push(Store::Table(open(table)?));
+            stores.push(TempStore::Table(open(table)?));
         }
 
-        let measure = |store: Store| store.size().map(|size| (store, size));
+        let measure = |store: TempStore| store.size().map(|size| (store, size));
         let namespaces = [open("/proc/thread-self/ns/mnt")?.into(), open("/proc/thread-self/ns/ipc")?.into()];
         Ok(Self {
             entrance: Entrance { namespaces: Arc::new(namespaces), no_new_privs: generated.is_some() },
@@ -184,7 +185,7 @@ impl Sandbox {
 /// Whether `path` is in a directory that a sandbox replaces with a private one.
 #[must_use]
 pub fn covers(path: &Path) -> bool {
-    TEMPORARY.iter().chain([&SHARED_MEMORY]).any(|dir| path.starts_with(dir))
+    TEMP_DIRS.iter().chain([&SHARED_MEMORY]).any(|dir| path.starts_with(dir))
 }
 
 /// Runs `program --version` in a sandbox, as a job of a generated account would run. Blocking.
@@ -197,7 +198,7 @@ pub fn try_out(program: &Program, owners: &Owners, work: &Path) -> Result<(), St
 
     let scratch = work.join(uuid::Uuid::now_v7().simple().to_string());
     let layout = Layout::new(Some(&account), work, &owners.homes, Path::new(""));
-    let sandbox = Sandbox::build(layout, &owners.mirrors, &scratch).map_err(|why| why.message)?;
+    let sandbox = Sandbox::build(layout, &owners.mirrors, &scratch).map_err(|error| error.message)?;
 
     let run = || {
         let image = Image {
@@ -208,7 +209,7 @@ pub fn try_out(program: &Program, owners: &Owners, work: &Path) -> Result<(), St
             user: Some(account.ids.clone()),
         };
         let options = SpawnOptions { sandbox: Some(sandbox.entrance), ..SpawnOptions::default() };
-        let spawned = image.spawn(&options).map_err(|why| io::Error::other(why.message))?;
+        let spawned = image.spawn(&options).map_err(|error| io::Error::other(error.message))?;
         reap(spawned.pid).map(drop)
     };
     run().and(job_dir::remove(&scratch)).map_err(|error| error.to_string())
@@ -228,34 +229,36 @@ fn mount_mirrors(mirrors: &Mirrors, account: &Account, names: &[&str]) -> Result
 }
 
 /// How a directory is made visible at a path in the sandbox.
-enum Way {
+enum Exposure {
     Mount(File),
     /// The path is a symlink to the directory's real path.
     Link(PathBuf),
 }
 
 /// Resolves the directories that stay visible, omitting those that the user cannot reach. Parents come first.
-fn find(layout: &Layout) -> Result<Vec<(PathBuf, Way)>, NotStarted> {
+fn resolve_visible(layout: &Layout) -> Result<Vec<(PathBuf, Exposure)>, NotStarted> {
     let user = layout.account.as_ref().map(|account| &account.ids);
-    let mut found = Vec::new();
+    let mut exposures = Vec::new();
     for named in &layout.visible {
-        let Ok(dir) = as_user(user, || hold(named)).map_err(failed("cannot run as another user"))? else { continue };
+        let Ok(dir) = as_user(user, || open_path(named)).map_err(failed("cannot run as another user"))? else {
+            continue;
+        };
         let Ok(real) = fs::read_link(path_of(&dir)) else { continue };
         if real != *named && !named.components().any(|part| part == Component::ParentDir) {
-            found.push((named.components().collect(), Way::Link(real.clone())));
+            exposures.push((named.components().collect(), Exposure::Link(real.clone())));
         }
-        found.push((real, Way::Mount(dir)));
+        exposures.push((real, Exposure::Mount(dir)));
     }
-    found.sort_by(|(one, _), (other, _)| one.cmp(other));
-    Ok(found)
+    exposures.sort_by(|(one, _), (other, _)| one.cmp(other));
+    Ok(exposures)
 }
 
 /// Mounts private directories for temporary files, except on paths that stay visible. Returns the covered paths, and
 /// the places where a job can leave data.
-fn cover(scratch: &Path, stays: impl Fn(&PathBuf) -> bool) -> Result<(Vec<PathBuf>, Vec<Store>), NotStarted> {
+fn cover(scratch: &Path, stays: impl Fn(&PathBuf) -> bool) -> Result<(Vec<PathBuf>, Vec<TempStore>), NotStarted> {
     let mut temporary = Vec::new();
     // Open the sources before mounting anything, because a mount may hide the scratch directory.
-    for (name, target) in TEMPORARY.iter().flat_map(fs::canonicalize).filter(|target| !stays(target)).enumerate() {
+    for (name, target) in TEMP_DIRS.iter().flat_map(fs::canonicalize).filter(|target| !stays(target)).enumerate() {
         let source = scratch.join(name.to_string());
         disk::make_dir(&source, 0o1777).map_err(failed("scratch directory"))?;
         temporary.push((open(&source)?, target));
@@ -269,18 +272,18 @@ fn cover(scratch: &Path, stays: impl Fn(&PathBuf) -> bool) -> Result<(Vec<PathBu
     if Path::new("/proc/sys/fs/mqueue").exists() {
         let target = Some(Path::new(MESSAGE_QUEUES)).filter(|target| target.is_dir()).unwrap_or(scratch);
         mount("mqueue", target, "mqueue", flags, "")?;
-        stores.push(Store::Directory(open(target)?));
+        stores.push(TempStore::Directory(open(target)?));
     }
 
     if let Some(target) = fs::canonicalize(SHARED_MEMORY).ok().filter(|target| !stays(target)) {
         mount("tmpfs", &target, "tmpfs", flags, "mode=1777")?;
-        stores.push(Store::Directory(open(&target)?));
+        stores.push(TempStore::Directory(open(&target)?));
         covered.push(target);
     }
 
     for (source, target) in temporary {
         bind(path_of(&source), &target)?;
-        stores.push(Store::Directory(source));
+        stores.push(TempStore::Directory(source));
         covered.push(target);
     }
     Ok((covered, stores))
@@ -288,21 +291,21 @@ fn cover(scratch: &Path, stays: impl Fn(&PathBuf) -> bool) -> Result<(Vec<PathBu
 
 /// Makes the needed directories below `covered` visible again. Nothing is created below a restored directory, so root
 /// follows no path that a job could write.
-fn uncover(found: Vec<(PathBuf, Way)>, covered: &[PathBuf]) -> Result<(), NotStarted> {
+fn uncover(exposures: Vec<(PathBuf, Exposure)>, covered: &[PathBuf]) -> Result<(), NotStarted> {
     let mut restored: Vec<PathBuf> = Vec::new();
-    for (path, way) in found {
+    for (path, exposure) in exposures {
         let is_covered = covered.iter().any(|dir| path.starts_with(dir));
         if !is_covered || restored.iter().any(|dir| path.starts_with(dir)) {
             continue;
         }
 
-        let restore = || match way {
-            Way::Mount(dir) => {
+        let restore = || match exposure {
+            Exposure::Mount(dir) => {
                 disk::make_dir(&path, 0o755)?;
                 let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
                 Ok(nix::mount::mount(Some(&path_of(&dir)), &path, None::<&str>, flags, None::<&str>)?)
             }
-            Way::Link(real) => {
+            Exposure::Link(real) => {
                 disk::make_dir(path.parent().unwrap_or(&path), 0o755).and_then(|()| symlink(real, &path))
             }
         };
@@ -315,24 +318,24 @@ fn uncover(found: Vec<(PathBuf, Way)>, covered: &[PathBuf]) -> Result<(), NotSta
 }
 
 /// A place where a job can leave files or IPC objects.
-enum Store {
+enum TempStore {
     Directory(File),
     /// A file in `/proc/sysvipc`, which has a heading and a line for each object.
     Table(File),
 }
 
-impl Store {
+impl TempStore {
     /// The number of entries, or of a table's bytes. It is capped, because it only has to reveal additions.
     fn size(&self) -> io::Result<usize> {
-        const ENOUGH: usize = 1 << 10;
+        const MAX_SIZE: usize = 1 << 10;
         match self {
-            Self::Table(table) => table.read_at(&mut [0; ENOUGH], 0),
+            Self::Table(table) => table.read_at(&mut [0; MAX_SIZE], 0),
             Self::Directory(dir) => {
                 (&*dir).rewind()?;
-                let mut buffer = [MaybeUninit::uninit(); ENOUGH];
+                let mut buffer = [MaybeUninit::uninit(); MAX_SIZE];
                 let mut count = 0;
                 let mut entries = RawDir::new(dir, &mut buffer);
-                while count < ENOUGH && entries.next().transpose()?.is_some() {
+                while count < MAX_SIZE && entries.next().transpose()?.is_some() {
                     count += 1;
                 }
                 Ok(count)
@@ -341,7 +344,7 @@ impl Store {
     }
 }
 
-fn hold(dir: &Path) -> io::Result<File> {
+fn open_path(dir: &Path) -> io::Result<File> {
     Ok(rustix::fs::open(dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, rustix::fs::Mode::empty())?.into())
 }
 
@@ -370,6 +373,6 @@ fn mount(
         .map_err(failed(format!("mount {} {options}", target.display()).trim_end()))
 }
 
-fn failed<E: Into<io::Error>>(what: &str) -> impl FnOnce(E) -> NotStarted {
-    move |error| NotStarted::lacking(&format!("cannot isolate jobs: {what}"), &error.into())
+fn failed<E: Into<io::Error>>(step: &str) -> impl FnOnce(E) -> NotStarted {
+    move |error| NotStarted::lacking(&format!("cannot isolate jobs: {step}"), &error.into())
 }

@@ -15,7 +15,7 @@ use nix::{
 use crate::host::procfs::processes;
 
 /// How often a session is scanned and killed at most. A process may fork during a scan.
-const ROUNDS: usize = 10;
+const MAX_KILL_ROUNDS: usize = 10;
 /// Strays must be polled for, because no signal announces them.
 pub const STRAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -57,7 +57,7 @@ impl Strays {
 
 /// Kills all processes in the session of `leader`, except the calling one. Blocking.
 pub fn end(leader: i32) {
-    for _ in 0..ROUNDS {
+    for _ in 0..MAX_KILL_ROUNDS {
         let members: Vec<i32> = members(leader).filter(|pid| *pid != Pid::this().as_raw()).collect();
         if members.is_empty() {
             return;
@@ -92,13 +92,13 @@ fn has_job_control(pid: Pid) -> bool {
 fn members(leader: i32) -> impl Iterator<Item = i32> {
     processes().map(Pid::as_raw).filter(move |pid| {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        is_in(&stat, leader)
+        is_in_session(&stat, leader)
     })
 }
 
 /// Whether a `/proc/PID/stat` line describes a live process in the session of `leader`. The command name in the line
 /// may contain spaces and parentheses.
-fn is_in(stat: &str, leader: i32) -> bool {
+fn is_in_session(stat: &str, leader: i32) -> bool {
     let Some((_, rest)) = stat.rsplit_once(") ") else { return false };
     let mut fields = rest.split(' ');
     let state = fields.next();
@@ -111,7 +111,11 @@ mod tests {
 
     #[test]
     fn a_process_is_known_by_its_session() {
-        assert!(is_in("12 (a) b (c) S 1 12 7 0 -1", 7));
-        assert!(!is_in("12 (a) S 7 7 12 0 -1", 7) && !is_in("12 (a) Z 1 12 7 0 -1", 7) && !is_in("", 7));
+        assert!(is_in_session("12 (a) b (c) S 1 12 7 0 -1", 7));
+        assert!(
+            !is_in_session("12 (a) S 7 7 12 0 -1", 7)
+                && !is_in_session("12 (a) Z 1 12 7 0 -1", 7)
+                && !is_in_session("", 7)
+        );
     }
 }

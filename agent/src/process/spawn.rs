@@ -18,7 +18,7 @@
 //! watchdog is close-on-exec, and the new process resets the signals that the watchdog ignores or blocks. So the job
 //! inherits nothing but its three standard streams, and its socket if it has one.
 
-#![allow(unsafe_code, reason = "std offers no way to make a process inside a control group, nor code before exec")]
+#![allow(unsafe_code, reason = "std offers no way to create a process inside a cgroup, nor to run code before exec")]
 
 pub mod helper;
 
@@ -67,10 +67,10 @@ const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
 const CLONE_CLEAR_SIGHAND: u64 = 0x1_0000_0000;
 /// The stack of a process that shares the watchdog's memory, in bytes. The dynamic linker may need some of it.
 #[cfg(target_arch = "x86_64")]
-const STACK: usize = 32 << 10;
+const CHILD_STACK_BYTES: usize = 32 << 10;
 /// The soft limit of a job's open files. The agent's own limit is much higher. With that limit `select()` breaks, and
 /// tools that close every possible descriptor take long. A job may raise its limit again.
-const OPEN_FILES: libc::rlim_t = 65_536;
+const OPEN_FILES_LIMIT: libc::rlim_t = 65_536;
 /// The descriptor of a job's socket. It has one digit, so every shell can redirect to it.
 pub const SOCKET_FD: RawFd = 3;
 /// The highest signal number of Linux.
@@ -130,38 +130,38 @@ pub struct Spawned {
 impl Image {
     /// Starts the process in a new session and process group. Returns once its `exec` has succeeded or failed.
     pub fn spawn(&self, options: &SpawnOptions) -> Result<Spawned, NotStarted> {
-        self.make(options).map_err(|error| NotStarted::lacking("cannot start a process", &error))?
+        self.start_child(options).map_err(|error| NotStarted::lacking("cannot start a process", &error))?
     }
 
     /// The outer error is a failure of this process, and the inner one explains why the child could not start.
-    fn make(&self, options: &SpawnOptions) -> io::Result<Result<Spawned, NotStarted>> {
+    fn start_child(&self, options: &SpawnOptions) -> io::Result<Result<Spawned, NotStarted>> {
         let stdin = match &options.stdin {
             Some(stdin) => stdin.as_raw_fd(),
-            None => nothing()?.as_raw_fd(),
+            None => dev_null()?.as_raw_fd(),
         };
-        let (stdout, stdout_end) = pipe2(OFlag::O_CLOEXEC)?;
-        let (stderr, stderr_end) = pipe2(OFlag::O_CLOEXEC)?;
+        let (stdout, stdout_writer) = pipe2(OFlag::O_CLOEXEC)?;
+        let (stderr, stderr_writer) = pipe2(OFlag::O_CLOEXEC)?;
         for end in [&stdout, &stderr] {
             nix::fcntl::fcntl(end, nix::fcntl::FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         }
 
         if let Some(user) = &self.user {
             // Scripts and servers open /dev/stdout and /dev/stderr by name, so their user must own the pipes.
-            for end in [&stdout_end, &stderr_end] {
+            for end in [&stdout_writer, &stderr_writer] {
                 if let Err(error) = fchown(end, Some(user.uid), Some(user.gid)) {
-                    return Ok(Err(self.why_not(Step::User, &error, options)));
+                    return Ok(Err(self.explain_failure(SetupStep::User, &error, options)));
                 }
             }
         }
 
-        let streams = [stdin, stdout_end.as_raw_fd(), stderr_end.as_raw_fd()];
+        let streams = [stdin, stdout_writer.as_raw_fd(), stderr_writer.as_raw_fd()];
         // Descriptors 0 to 2 are open in every watchdog. So no source of a dup2 is also a target.
         assert!(streams.iter().all(|fd| *fd > libc::STDERR_FILENO), "standard streams are open");
 
         let arguments = pointers(&self.arguments);
         let environment = pointers(&self.environment);
         let limits = options.limits.iter().map(|dir| Cgroup::at(dir.clone()).entrance());
-        let recipe = ChildSetup {
+        let setup = ChildSetup {
             image: self,
             arguments: &arguments,
             environment: &environment,
@@ -175,43 +175,43 @@ impl Image {
             ignored: ignored(),
         };
 
-        let (pid, failure) = recipe.make(options.cgroup.as_ref())?;
+        let (pid, failure) = setup.start_child(options.cgroup.as_ref())?;
         Ok(match failure {
             None => Ok(Spawned { pid, stdout, stderr }),
             Some(Failure(step, error)) => {
                 reap(pid)?;
-                Err(self.why_not(step, &error, options))
+                Err(self.explain_failure(step, &error, options))
             }
         })
     }
 
-    fn why_not(&self, step: Step, error: &io::Error, options: &SpawnOptions) -> NotStarted {
+    fn explain_failure(&self, step: SetupStep, error: &io::Error, options: &SpawnOptions) -> NotStarted {
         let program = self.program.to_string_lossy();
         let directory = self.directory.to_string_lossy();
         let is_covered = options.sandbox.is_some() && sandbox::covers(Path::new(&*program));
 
         match (step, error.raw_os_error()) {
-            (Step::Exec, Some(libc::ENOENT | libc::ENOTDIR)) if is_covered => NotStarted::not_found(format!(
+            (SetupStep::Exec, Some(libc::ENOENT | libc::ENOTDIR)) if is_covered => NotStarted::not_found(format!(
                 "{program}: the program or its interpreter does not exist; an isolated job has its own /tmp"
             )),
-            (Step::Exec, Some(libc::ENOENT | libc::ENOTDIR)) => {
+            (SetupStep::Exec, Some(libc::ENOENT | libc::ENOTDIR)) => {
                 // If only the job's user can see the program, it is not known whether the program or its interpreter is
                 // missing.
                 let is_there = as_user(self.user.as_ref(), || Path::new(&*program).exists()).unwrap_or(false);
                 let missing = if is_there { "its interpreter" } else { "the program or its interpreter" };
                 NotStarted::not_found(format!("{program}: {missing} does not exist"))
             }
-            (Step::Exec, Some(libc::ENOEXEC)) => {
+            (SetupStep::Exec, Some(libc::ENOEXEC)) => {
                 NotStarted::not_permitted(format!("{program}: neither a program nor a script that begins with #!"))
             }
-            (Step::Exec, _) => NotStarted::io(&program, error),
-            (Step::Directory, Some(libc::ENOENT | libc::ENOTDIR)) => {
+            (SetupStep::Exec, _) => NotStarted::io(&program, error),
+            (SetupStep::Directory, Some(libc::ENOENT | libc::ENOTDIR)) => {
                 NotStarted::no_directory(format!("working directory {directory}: does not exist"))
             }
-            (Step::Directory, _) => NotStarted::io(&format!("working directory {directory}"), error),
-            (Step::User, _) => NotStarted::not_permitted(format!("cannot run as another user: {error}")),
-            (Step::Groups, _) => NotStarted::lacking("control group", error),
-            (Step::Other, _) => NotStarted::lacking("cannot start a process", error),
+            (SetupStep::Directory, _) => NotStarted::io(&format!("working directory {directory}"), error),
+            (SetupStep::User, _) => NotStarted::not_permitted(format!("cannot run as another user: {error}")),
+            (SetupStep::Groups, _) => NotStarted::lacking("control group", error),
+            (SetupStep::Other, _) => NotStarted::lacking("cannot start a process", error),
         }
     }
 }
@@ -236,8 +236,8 @@ pub static FORK: Mutex<()> = Mutex::new(());
 pub fn readable(pipe: &OwnedFd) -> u64 {
     let mut bytes = 0;
     // SAFETY: FIONREAD writes one int, which outlives the call.
-    let asked = unsafe { libc::ioctl(pipe.as_raw_fd(), libc::FIONREAD, &raw mut bytes) };
-    if asked == 0 { u64::try_from(bytes).unwrap_or(0) } else { 0 }
+    let result = unsafe { libc::ioctl(pipe.as_raw_fd(), libc::FIONREAD, &raw mut bytes) };
+    if result == 0 { u64::try_from(bytes).unwrap_or(0) } else { 0 }
 }
 
 /// Everything that the child needs before exec. It is prepared in advance, because the child must not allocate.
@@ -263,31 +263,31 @@ struct ChildSetup<'a> {
 
 impl ChildSetup<'_> {
     /// Creates the child. All signals are blocked meanwhile, because the watchdog's handlers must not run in the child.
-    fn make(&self, cgroup: Option<&Cgroup>) -> io::Result<(Pid, Option<Failure>)> {
+    fn start_child(&self, cgroup: Option<&Cgroup>) -> io::Result<(Pid, Option<Failure>)> {
         let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
-        let made = match cgroup {
+        let result = match cgroup {
             None => self.fork(None),
             // `clone3` fails with an old kernel, cgroup v1 or a seccomp filter. The child then joins the cgroup itself.
             Some(cgroup) => self.clone_into(cgroup).or_else(|_| self.fork(Some(&cgroup.entrance()?))),
         };
         before.thread_set_mask()?;
-        made
+        result
     }
 
     fn clone_into(&self, cgroup: &Cgroup) -> io::Result<(Pid, Option<Failure>)> {
         let group = File::open(cgroup.dir())?;
 
         // SAFETY: all zeros is a valid value of this structure of integers, and the kernel takes a zero as "not given".
-        let mut how: libc::clone_args = unsafe { std::mem::zeroed() };
-        how.flags = CLONE_INTO_CGROUP | CLONE_CLEAR_SIGHAND;
-        how.exit_signal = libc::SIGCHLD.unsigned_abs().into();
-        how.cgroup = group.as_raw_fd().unsigned_abs().into();
+        let mut clone_args: libc::clone_args = unsafe { std::mem::zeroed() };
+        clone_args.flags = CLONE_INTO_CGROUP | CLONE_CLEAR_SIGHAND;
+        clone_args.exit_signal = libc::SIGCHLD.unsigned_abs().into();
+        clone_args.cgroup = group.as_raw_fd().unsigned_abs().into();
 
         // On x86-64 the child shares this process's memory, and needs no pipe to report a failure.
         let pipe = if cfg!(target_arch = "x86_64") { None } else { Some(FailurePipe::new()?) };
-        match self.clone(&mut how, pipe.as_ref().map(FailurePipe::end)) {
+        match self.clone(&mut clone_args, pipe.as_ref().map(FailurePipe::end)) {
             pid if pid > 0 => {
-                let shared = || Failure::read(self.failure.load(Ordering::Relaxed));
+                let shared = || Failure::decode(self.failure.load(Ordering::Relaxed));
                 Ok((Pid::from_raw(narrow(pid)), pipe.map_or_else(shared, FailurePipe::failure)))
             }
             error => Err(io::Error::from_raw_os_error(narrow(-error))),
@@ -296,17 +296,17 @@ impl ChildSetup<'_> {
 
     /// Returns the pid, or the negative errno.
     #[cfg(target_arch = "x86_64")]
-    fn clone(&self, how: &mut libc::clone_args, _: Option<RawFd>) -> c_long {
-        unsafe extern "C" fn child(recipe: *const std::ffi::c_void) -> ! {
+    fn clone(&self, clone_args: &mut libc::clone_args, _: Option<RawFd>) -> c_long {
+        unsafe extern "C" fn child(setup: *const std::ffi::c_void) -> ! {
             // SAFETY: `clone` has passed a `ChildSetup`, and does not continue before this process has stopped using
             // its memory.
-            unsafe { &*recipe.cast::<ChildSetup<'_>>() }.become_job(None, SignalHandlers::Cleared, None)
+            unsafe { &*setup.cast::<ChildSetup<'_>>() }.become_job(None, SignalHandlers::Cleared, None)
         }
 
-        let mut stack = Vec::<u128>::with_capacity(STACK / size_of::<u128>());
-        how.flags |= (libc::CLONE_VM | libc::CLONE_VFORK).unsigned_abs() as u64;
-        how.stack = stack.as_mut_ptr() as u64;
-        how.stack_size = STACK as u64;
+        let mut stack = Vec::<u128>::with_capacity(CHILD_STACK_BYTES / size_of::<u128>());
+        clone_args.flags |= (libc::CLONE_VM | libc::CLONE_VFORK).unsigned_abs() as u64;
+        clone_args.stack = stack.as_mut_ptr() as u64;
+        clone_args.stack_size = CHILD_STACK_BYTES as u64;
 
         let result;
         // SAFETY: the new process resumes after the system call on its own stack, and calls `child`, which never
@@ -323,7 +323,7 @@ impl ChildSetup<'_> {
                 "ud2",
                 "2:",
                 inlateout("rax") libc::SYS_clone3 => result,
-                in("rdi") ptr::from_mut(how),
+                in("rdi") ptr::from_mut(clone_args),
                 in("rsi") size_of::<libc::clone_args>(),
                 in("r12") ptr::from_ref(self),
                 in("r13") child as unsafe extern "C" fn(*const std::ffi::c_void) -> !,
@@ -336,22 +336,22 @@ impl ChildSetup<'_> {
 
     /// Returns the pid, or the negative errno.
     #[cfg(not(target_arch = "x86_64"))]
-    fn clone(&self, how: &mut libc::clone_args, failure: Option<RawFd>) -> c_long {
+    fn clone(&self, clone_args: &mut libc::clone_args, failure: Option<RawFd>) -> c_long {
         // SAFETY: without CLONE_VM and without a stack this is a fork: the child has a copy of all memory, and
         // it only calls `become_job`. The kernel writes nothing to the structure.
-        match unsafe { libc::syscall(libc::SYS_clone3, ptr::from_ref(how), size_of_val(how)) } {
+        match unsafe { libc::syscall(libc::SYS_clone3, ptr::from_ref(clone_args), size_of_val(clone_args)) } {
             0 => self.become_job(None, SignalHandlers::Cleared, failure),
             -1 => -c_long::from(Errno::last_raw()),
             pid => pid,
         }
     }
 
-    /// Forks the child, which joins its cgroup by writing to `entrance`.
-    fn fork(&self, entrance: Option<&File>) -> io::Result<(Pid, Option<Failure>)> {
+    /// Forks the child, which joins its cgroup by writing to `procs_file`.
+    fn fork(&self, procs_file: Option<&File>) -> io::Result<(Pid, Option<Failure>)> {
         let pipe = FailurePipe::new()?;
         // SAFETY: the child only calls `become_job`, which makes system calls only.
         match unsafe { libc::fork() } {
-            0 => self.become_job(entrance.map(AsRawFd::as_raw_fd), SignalHandlers::Inherited, Some(pipe.end())),
+            0 => self.become_job(procs_file.map(AsRawFd::as_raw_fd), SignalHandlers::Inherited, Some(pipe.end())),
             pid if pid > 0 => Ok((Pid::from_raw(pid), pipe.failure())),
             _ => Err(io::Error::last_os_error()),
         }
@@ -359,33 +359,33 @@ impl ChildSetup<'_> {
 
     /// Runs in the child: executes the job's program, or reports the failure and exits. A child that does not share
     /// the watchdog's memory reports through the pipe `failure`.
-    fn become_job(&self, entrance: Option<RawFd>, handlers: SignalHandlers, failure: Option<RawFd>) -> ! {
-        let Err(Failed(step)) = self.exec(entrance, handlers);
-        let told = Failure::write(step, Errno::last_raw());
-        self.failure.store(told, Ordering::Relaxed);
+    fn become_job(&self, procs_file: Option<RawFd>, handlers: SignalHandlers, failure: Option<RawFd>) -> ! {
+        let Err(FailedStep(step)) = self.exec(procs_file, handlers);
+        let encoded = Failure::encode(step, Errno::last_raw());
+        self.failure.store(encoded, Ordering::Relaxed);
 
-        let told = told.to_ne_bytes();
+        let encoded = encoded.to_ne_bytes();
         // SAFETY: this writes a local variable and exits, without running anything that is registered for exit.
         unsafe {
             if let Some(failure) = failure {
-                libc::write(failure, told.as_ptr().cast(), told.len());
+                libc::write(failure, encoded.as_ptr().cast(), encoded.len());
             }
             libc::_exit(127);
         }
     }
 
     /// Sets up the child and executes the program. Returns only on failure, with `errno` set.
-    fn exec(&self, entrance: Option<RawFd>, handlers: SignalHandlers) -> Result<Infallible, Failed> {
+    fn exec(&self, procs_file: Option<RawFd>, handlers: SignalHandlers) -> Result<Infallible, FailedStep> {
         self.die_with_watchdog()?;
 
         // SAFETY: these are only system calls. Their arguments are integers, or pointers to NUL-terminated strings and
         // null-terminated arrays that `self` borrows, all of which were created before the fork.
         unsafe {
             // Join the cgroups, and start a new session.
-            for entrance in entrance.into_iter().chain(self.limits.iter().map(AsRawFd::as_raw_fd)) {
-                done(Step::Groups, libc::write(entrance, b"0".as_ptr().cast(), 1) as c_long)?;
+            for procs_file in procs_file.into_iter().chain(self.limits.iter().map(AsRawFd::as_raw_fd)) {
+                check(SetupStep::Groups, libc::write(procs_file, b"0".as_ptr().cast(), 1) as c_long)?;
             }
-            done(Step::Other, libc::setsid().into())?;
+            check(SetupStep::Other, libc::setsid().into())?;
 
             // Restore the default action of all signals. `CLONE_CLEAR_SIGHAND` has left only the ignored ones to do.
             let needs_reset = |signal: &c_int| handlers == SignalHandlers::Inherited || self.ignored.contains(signal);
@@ -395,65 +395,65 @@ impl ChildSetup<'_> {
             }
 
             for (target, source) in (0..).zip(self.streams) {
-                done(Step::Other, libc::dup2(source, target).into())?;
+                check(SetupStep::Other, libc::dup2(source, target).into())?;
             }
 
             if let Some(score) = self.oom_score {
                 let file = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
-                done(Step::Other, file.into())?;
-                done(Step::Other, libc::write(file, score.as_ptr().cast(), score.len()) as c_long)?;
+                check(SetupStep::Other, file.into())?;
+                check(SetupStep::Other, libc::write(file, score.as_ptr().cast(), score.len()) as c_long)?;
             }
 
             let mut files = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-            if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut files) == 0 && files.rlim_cur > OPEN_FILES {
-                files.rlim_cur = OPEN_FILES;
-                done(Step::Other, libc::setrlimit(libc::RLIMIT_NOFILE, &raw const files).into())?;
+            if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut files) == 0 && files.rlim_cur > OPEN_FILES_LIMIT {
+                files.rlim_cur = OPEN_FILES_LIMIT;
+                check(SetupStep::Other, libc::setrlimit(libc::RLIMIT_NOFILE, &raw const files).into())?;
             }
 
             // Enter the sandbox while this process still has the privileges for it.
             if let Some(sandbox) = self.sandbox {
                 for namespace in sandbox.namespaces.iter() {
-                    done(Step::Other, libc::setns(namespace.as_raw_fd(), 0).into())?;
+                    check(SetupStep::Other, libc::setns(namespace.as_raw_fd(), 0).into())?;
                 }
                 if sandbox.no_new_privs {
                     let [on, unused]: [c_long; 2] = [1, 0];
-                    done(Step::Other, libc::prctl(libc::PR_SET_NO_NEW_PRIVS, on, unused, unused, unused).into())?;
+                    check(SetupStep::Other, libc::prctl(libc::PR_SET_NO_NEW_PRIVS, on, unused, unused, unused).into())?;
                 }
                 // Leave the agent's session keyring, or all jobs would share its keys. This may fail in a container.
                 libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, ptr::null::<c_char>());
             }
 
             if let Some(user) = &self.image.user {
-                become_user(user).map_err(|_| Failed(Step::User))?;
+                become_user(user).map_err(|_| FailedStep(SetupStep::User))?;
                 // The kernel clears the parent-death signal when the user changes.
                 self.die_with_watchdog()?;
             }
-            done(Step::Directory, libc::chdir(self.image.directory.as_ptr()).into())?;
+            check(SetupStep::Directory, libc::chdir(self.image.directory.as_ptr()).into())?;
 
             // Fails before Linux 5.11, which does no harm: every descriptor of the watchdog is close-on-exec.
             libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC);
             if let Some(socket) = self.socket {
                 // This replaces the connection to the agent, which the watchdog has opened first.
-                done(Step::Other, libc::dup2(socket, SOCKET_FD).into())?;
+                check(SetupStep::Other, libc::dup2(socket, SOCKET_FD).into())?;
             }
 
             // Unblock all signals, and execute the program.
             let mut none = std::mem::MaybeUninit::uninit();
             libc::sigemptyset(none.as_mut_ptr());
-            done(Step::Other, libc::sigprocmask(libc::SIG_SETMASK, none.as_ptr(), ptr::null_mut()).into())?;
+            check(SetupStep::Other, libc::sigprocmask(libc::SIG_SETMASK, none.as_ptr(), ptr::null_mut()).into())?;
             let arguments = self.arguments.as_ptr();
             let environment = self.environment.as_ptr();
             libc::execve(self.image.program.as_ptr(), arguments, environment);
-            Err(Failed(Step::Exec))
+            Err(FailedStep(SetupStep::Exec))
         }
     }
 
     /// Asks the kernel to kill this process when the watchdog dies. Exits if the watchdog has died just before.
-    fn die_with_watchdog(&self) -> Result<(), Failed> {
+    fn die_with_watchdog(&self) -> Result<(), FailedStep> {
         // SAFETY: system calls with integers only.
         unsafe {
             if !function::lacks_prctl() {
-                done(Step::Other, libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL).into())?;
+                check(SetupStep::Other, libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL).into())?;
             }
             if libc::getppid() != self.parent {
                 libc::_exit(127);
@@ -509,7 +509,7 @@ fn ignored() -> &'static [c_int] {
 /// The steps at which a new process may fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-enum Step {
+enum SetupStep {
     Other,
     Groups,
     User,
@@ -518,20 +518,20 @@ enum Step {
 }
 
 /// Why the new process could not start the program: the step, and the error.
-struct Failure(Step, io::Error);
+struct Failure(SetupStep, io::Error);
 
 impl Failure {
     /// Encodes a failure as a number that is never 0.
-    fn write(step: Step, errno: c_int) -> u64 {
+    fn encode(step: SetupStep, errno: c_int) -> u64 {
         (u64::from(step as u8) + 1) << 32 | u64::from(errno.unsigned_abs())
     }
 
     /// Decodes a failure; `None` if the number is 0.
-    fn read(told: u64) -> Option<Self> {
-        let steps = [Step::Other, Step::Groups, Step::User, Step::Directory, Step::Exec];
-        let step = usize::try_from((told >> 32).checked_sub(1)?).ok()?;
-        let errno = c_int::try_from(told & u64::from(u32::MAX)).unwrap_or(0);
-        Some(Self(steps.get(step).copied().unwrap_or(Step::Other), io::Error::from_raw_os_error(errno)))
+    fn decode(encoded: u64) -> Option<Self> {
+        let steps = [SetupStep::Other, SetupStep::Groups, SetupStep::User, SetupStep::Directory, SetupStep::Exec];
+        let step = usize::try_from((encoded >> 32).checked_sub(1)?).ok()?;
+        let errno = c_int::try_from(encoded & u64::from(u32::MAX)).unwrap_or(0);
+        Some(Self(steps.get(step).copied().unwrap_or(SetupStep::Other), io::Error::from_raw_os_error(errno)))
     }
 }
 
@@ -556,25 +556,25 @@ impl FailurePipe {
     /// Waits until the new process has failed or has started the program.
     fn failure(self) -> Option<Failure> {
         drop(self.writer);
-        let mut told = [0; size_of::<u64>()];
-        File::from(self.reader).read_exact(&mut told).ok()?;
-        Failure::read(u64::from_ne_bytes(told))
+        let mut encoded = [0; size_of::<u64>()];
+        File::from(self.reader).read_exact(&mut encoded).ok()?;
+        Failure::decode(u64::from_ne_bytes(encoded))
     }
 }
 
 /// The step that has failed. `errno` says why.
-struct Failed(Step);
+struct FailedStep(SetupStep);
 
-fn done(step: Step, result: c_long) -> Result<(), Failed> {
-    if result < 0 { Err(Failed(step)) } else { Ok(()) }
+fn check(step: SetupStep, result: c_long) -> Result<(), FailedStep> {
+    if result < 0 { Err(FailedStep(step)) } else { Ok(()) }
 }
 
 /// A shared handle of `/dev/null`, for use as stdin.
-fn nothing() -> io::Result<&'static File> {
-    static NOTHING: OnceLock<File> = OnceLock::new();
-    match NOTHING.get() {
-        Some(nothing) => Ok(nothing),
-        None => File::open("/dev/null").map(|file| NOTHING.get_or_init(|| file)),
+fn dev_null() -> io::Result<&'static File> {
+    static DEV_NULL: OnceLock<File> = OnceLock::new();
+    match DEV_NULL.get() {
+        Some(dev_null) => Ok(dev_null),
+        None => File::open("/dev/null").map(|file| DEV_NULL.get_or_init(|| file)),
     }
 }
 
@@ -586,9 +586,9 @@ pub fn c_string(text: impl AsRef<OsStr>) -> io::Result<CString> {
 /// Takes ownership of this process's stdin, and replaces it with `/dev/null`.
 pub fn take_stdin() -> io::Result<OwnedFd> {
     let taken = nix::fcntl::fcntl(io::stdin(), nix::fcntl::FcntlArg::F_DUPFD_CLOEXEC(3))?;
-    let nothing = File::open("/dev/null")?;
+    let dev_null = File::open("/dev/null")?;
     // SAFETY: both descriptors are open. The old stdin has just been duplicated.
-    if unsafe { libc::dup2(nothing.as_raw_fd(), libc::STDIN_FILENO) } < 0 {
+    if unsafe { libc::dup2(dev_null.as_raw_fd(), libc::STDIN_FILENO) } < 0 {
         return Err(io::Error::last_os_error());
     }
     // SAFETY: the descriptor is new and has no other owner.

@@ -31,7 +31,7 @@ use crate::{
 const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(120);
 
 /// Handles a message of the current stream.
-pub fn obey(shared: &Arc<Shared>, kind: Kind) {
+pub fn handle_message(shared: &Arc<Shared>, kind: Kind) {
     match kind {
         Kind::RunJob(run) => run_job(shared, run),
         Kind::Cancel(cancel) => cancel_attempt(shared, cancel),
@@ -76,8 +76,8 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
 
     // Start its lease.
     let lost_after = duration_or(run.lost_after_ms, DEFAULT_LEASE_DURATION);
-    if let Err(why) = shared.leases.admit(key, run.heartbeat, lost_after) {
-        return shared.roster.decline(key, why.to_string());
+    if let Err(reason) = shared.leases.admit(key, run.heartbeat, lost_after) {
+        return shared.roster.decline(key, reason.to_string());
     }
     // The lease counts from a heartbeat that the leader has just confirmed, so the agent still reaches the leader.
     *shared.answered.lock() = Instant::now();

@@ -7,41 +7,41 @@ use crate::link::Patience;
 
 const MAX_TIMEOUT: Duration = Duration::from_secs(20);
 /// No timeout grows beyond the shortest lease divided by this.
-const LEASE_SHARE: u32 = 4;
+const LEASE_DIVISOR: u32 = 4;
 /// The ping timeout returns to normal after a stream has worked for this long.
-const GOOD_STREAM: Duration = Duration::from_secs(60);
+const STABLE_STREAM_AGE: Duration = Duration::from_secs(60);
 
 /// Lower bounds of recent latencies. Timeouts grow to twice these values.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Lateness {
+pub struct AdaptiveTimeouts {
     /// The latency of a ping, which may be queued behind the output of jobs.
     ping: Duration,
     /// The latency of connecting, registering or attaching.
     attach: Duration,
 }
 
-impl Lateness {
-    pub fn patience(self, usual: Patience, lease: Option<Duration>) -> Patience {
-        Patience { connect: self.attach_timeout(usual.connect, lease), ping: grown(usual.ping, self.ping, lease) }
+impl AdaptiveTimeouts {
+    pub fn link_timeouts(self, usual: Patience, lease: Option<Duration>) -> Patience {
+        Patience { connect: self.attach_timeout(usual.connect, lease), ping: adapt(usual.ping, self.ping, lease) }
     }
 
     pub fn attach_timeout(self, usual: Duration, lease: Option<Duration>) -> Duration {
-        grown(usual, self.attach, lease)
+        adapt(usual, self.attach, lease)
     }
 
     /// Records how long attaching took or, if all nodes have failed, the timeout that the last one exceeded.
-    pub fn attach_took(&mut self, time: Duration) {
+    pub fn record_attach_time(&mut self, time: Duration) {
         self.attach = time;
     }
 
     /// Records the end of a stream. `timeout` is its ping timeout if the stream timed out.
     pub fn stream_ended(&mut self, lived: Duration, timeout: Option<Duration>) {
-        self.ping = timeout.unwrap_or(if lived < GOOD_STREAM { self.ping } else { Duration::ZERO });
+        self.ping = timeout.unwrap_or(if lived < STABLE_STREAM_AGE { self.ping } else { Duration::ZERO });
     }
 }
 
-fn grown(usual: Duration, took: Duration, lease: Option<Duration>) -> Duration {
-    let max = lease.map_or(MAX_TIMEOUT, |lease| MAX_TIMEOUT.min(lease / LEASE_SHARE));
+fn adapt(usual: Duration, took: Duration, lease: Option<Duration>) -> Duration {
+    let max = lease.map_or(MAX_TIMEOUT, |lease| MAX_TIMEOUT.min(lease / LEASE_DIVISOR));
     (2 * took).min(max).max(usual)
 }
 
@@ -52,16 +52,16 @@ mod tests {
     #[test]
     fn the_ping_timeout_doubles_up_to_a_part_of_the_lease_and_a_good_stream_resets_it() {
         for (lease, expected) in [(None, [1, 2, 4, 8, 16, 20]), (Some(20), [1, 2, 4, 5, 5, 5]), (Some(2), [1; 6])] {
-            let mut lateness = Lateness::default();
+            let mut lateness = AdaptiveTimeouts::default();
             let lease = lease.map(Duration::from_secs);
             let timeouts = expected.map(|_| {
-                let ping = lateness.patience(Patience::USUAL, lease).ping;
+                let ping = lateness.link_timeouts(Patience::USUAL, lease).ping;
                 lateness.stream_ended(Duration::from_secs(3), Some(ping));
                 ping.as_secs()
             });
             assert_eq!(timeouts, expected);
-            lateness.stream_ended(GOOD_STREAM, None);
-            assert_eq!(lateness.patience(Patience::USUAL, lease), Patience::USUAL);
+            lateness.stream_ended(STABLE_STREAM_AGE, None);
+            assert_eq!(lateness.link_timeouts(Patience::USUAL, lease), Patience::USUAL);
         }
     }
 }

@@ -42,7 +42,7 @@ use tokio_util::task::TaskTracker;
 use tonic::{Code, Status, Streaming, transport::Channel};
 use tracing::{Instrument as _, Span};
 
-use self::lateness::Lateness;
+use self::lateness::AdaptiveTimeouts;
 use crate::{
     attempts::{
         attempt::Phase,
@@ -62,7 +62,7 @@ use crate::{
 };
 
 /// The maximum size of a message from the node, in bytes. Some messages grow with the number of the worker's attempts.
-const LARGEST_MESSAGE: usize = 64 << 20;
+const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// The timeout for `Register`, and for `Attached` on a new stream, while there are other nodes to try. Both need a
 /// quorum. It is just longer than an election, because the node may be partitioned, and leases run out meanwhile.
 const FAST_ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -73,7 +73,7 @@ const SLOW_ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
 pub const PATIENT_ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// With a shorter lease, the agent neither moves nor uses a large cluster's timeouts: a hung node could cost it its
 /// jobs.
-const MIN_PATIENT_LEASE: Duration = Duration::from_secs(60);
+const MIN_LONG_LEASE: Duration = Duration::from_secs(60);
 /// The timeout of `UpdateWorkerStatus`. It bounds how long an unreachable node delays the agent's exit.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest deadline that nodes accept. A longer drain timeout is announced as this one.
@@ -81,7 +81,7 @@ const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(366 * 24 * 3_600);
 /// How long `UnregisterWorker` may take.
 const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many outgoing messages may be queued on the stream.
-const AHEAD: usize = 8;
+const SEND_QUEUE_LEN: usize = 8;
 /// How often the agent checks its stream.
 const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long nodes must refuse the agent before it gives up. One refusal is not enough: a node may not know this agent
@@ -125,10 +125,10 @@ pub struct Session<D> {
     /// The connection to the current node, and the span of its log lines.
     connected: Mutex<Option<(Channel, Span)>>,
     /// When the last connection to a node ended, or when the session began.
-    left: Mutex<Instant>,
+    disconnected_at: Mutex<Instant>,
     /// The cluster's members and the time of its last restore, as the nodes have reported them.
     cluster: Mutex<KnownCluster>,
-    lateness: Mutex<Lateness>,
+    timeouts: Mutex<AdaptiveTimeouts>,
 }
 
 /// Why a stream has ended.
@@ -137,7 +137,7 @@ enum StreamEnd {
     /// The connection or the node failed.
     Broken(String),
     /// The node did not respond in time.
-    Late(&'static str),
+    TimedOut(&'static str),
     /// The node refuses this agent.
     Refused(Exit),
     /// The agent is moving to another node, to which it already has this connection.
@@ -153,7 +153,7 @@ impl From<Status> for StreamEnd {
             // Another process has opened a newer session for the same worker, so this one is over.
             Code::FailedPrecondition => Self::Refused(Exit::other(status.message())),
             // HTTP/2 drops the connection if a ping is not answered, and its streams see only that.
-            _ if is_dropped(&status) => Self::Late("the node did not answer a ping in time"),
+            _ if is_dropped(&status) => Self::TimedOut("the node did not answer a ping in time"),
             code => Self::Broken(format!("{code:?}: {}", status.message())),
         }
     }
@@ -167,7 +167,7 @@ fn is_dropped(status: &Status) -> bool {
 
 /// The state that the session keeps from one stream to the next.
 #[derive(Default)]
-struct Progress {
+struct StreamHistory {
     registered: bool,
     stream: u64,
     refused_since: Option<Instant>,
@@ -183,16 +183,16 @@ impl<D: Dial> Session<D> {
             registration: Mutex::new(registration),
             gpus,
             connected: Mutex::new(None),
-            left: Mutex::new(Instant::now()),
+            disconnected_at: Mutex::new(Instant::now()),
             cluster: Mutex::new(shared.dir.remembered()),
             shared,
-            lateness: Mutex::default(),
+            timeouts: Mutex::default(),
         }
     }
 
     /// Keeps a stream open, reconnecting as needed. Returns when the cluster has permanently refused this agent.
     pub async fn run(&self) -> Exit {
-        let mut progress = Progress::default();
+        let mut history = StreamHistory::default();
         let mut dialed = None;
         loop {
             let Some(server) = self.servers.lock().current() else {
@@ -201,21 +201,21 @@ impl<D: Dial> Session<D> {
 
             // At level `ERROR`, so that warnings name the node even if `INFO` is filtered out.
             let span = tracing::error_span!("session", worker = %self.shared.executor.settings.worker_id, %server);
-            let lost = self.stream(&server, dialed.take(), &mut progress).instrument(span.clone()).await;
+            let end = self.stream(&server, dialed.take(), &mut history).instrument(span.clone()).await;
             if self.connected.lock().take().is_some() {
-                *self.left.lock() = Instant::now();
+                *self.disconnected_at.lock() = Instant::now();
             }
 
-            if let Some(exit) = span.in_scope(|| self.judge(&server, &lost, &mut progress)) {
+            if let Some(exit) = span.in_scope(|| self.handle_stream_end(&server, &end, &mut history)) {
                 return exit;
             }
-            match lost {
+            match end {
                 StreamEnd::NewGpus => {
                     span.in_scope(|| self.replace_for_new_gpus());
-                    progress = Progress::default();
+                    history = StreamHistory::default();
                 }
                 StreamEnd::Moved(channel) => dialed = Some(channel),
-                StreamEnd::Broken(_) | StreamEnd::Late(_) | StreamEnd::Refused(_) => {
+                StreamEnd::Broken(_) | StreamEnd::TimedOut(_) | StreamEnd::Refused(_) => {
                     let shortest_lease = self.shared.leases.shortest();
                     let delay = self.servers.lock().lost(shortest_lease);
                     sleep(delay).await;
@@ -235,7 +235,7 @@ impl<D: Dial> Session<D> {
         let wish = Some(Wish::Drain(drain));
         let request = UpdateWorkerStatusRequest { session_id, wish, ..Default::default() };
         let call = rpc::unary(channel, rpc::UPDATE_WORKER_STATUS, request.encode_to_vec());
-        match timeout(self.farewell(ANNOUNCE_TIMEOUT), call).await {
+        match timeout(self.shutdown_timeout(ANNOUNCE_TIMEOUT), call).await {
             Ok(Ok(_)) => tracing::info!(parent: &span, "announced the drain to the cluster"),
             Ok(Err(status)) => tracing::warn!(parent: &span, %status, "could not announce the drain"),
             Err(_) => tracing::warn!(parent: &span, "timed out announcing the drain"),
@@ -247,32 +247,32 @@ impl<D: Dial> Session<D> {
         let Some((channel, span)) = self.connected.lock().take() else { return };
         let request = UnregisterWorkerRequest { session_id: self.shared.id(), ..Default::default() };
         let call = rpc::unary(channel, rpc::UNREGISTER_WORKER, request.encode_to_vec());
-        match timeout(self.farewell(UNREGISTER_TIMEOUT), call).await {
+        match timeout(self.shutdown_timeout(UNREGISTER_TIMEOUT), call).await {
             Ok(Ok(_)) => tracing::info!(parent: &span, "unregistered"),
             Ok(Err(status)) => tracing::warn!(parent: &span, %status, "could not unregister"),
             Err(_) => tracing::warn!(parent: &span, "timed out unregistering"),
         }
     }
 
-    fn farewell(&self, usual: Duration) -> Duration {
-        self.lateness.lock().attach_timeout(usual, None)
+    fn shutdown_timeout(&self, usual: Duration) -> Duration {
+        self.timeouts.lock().attach_timeout(usual, None)
     }
 
     /// Logs why a stream has ended. Returns an error if the agent must exit.
-    fn judge(&self, server: &str, lost: &StreamEnd, progress: &mut Progress) -> Option<Exit> {
-        match lost {
+    fn handle_stream_end(&self, server: &str, end: &StreamEnd, history: &mut StreamHistory) -> Option<Exit> {
+        match end {
             StreamEnd::Broken(reason) => tracing::info!(why = reason, "not connected to this node"),
-            StreamEnd::Late(reason) => tracing::info!(why = reason, "not connected to this node"),
+            StreamEnd::TimedOut(reason) => tracing::info!(why = reason, "not connected to this node"),
             StreamEnd::Moved(_) => tracing::info!("moving the stream, as the node has asked"),
             StreamEnd::NewGpus => {}
-            StreamEnd::Refused(refusal) => return self.handle_refusal(server, refusal, progress),
+            StreamEnd::Refused(refusal) => return self.handle_refusal(server, refusal, history),
         }
         None
     }
 
-    fn handle_refusal(&self, server: &str, refusal: &Exit, progress: &mut Progress) -> Option<Exit> {
+    fn handle_refusal(&self, server: &str, refusal: &Exit, history: &mut StreamHistory) -> Option<Exit> {
         tracing::warn!(why = refusal.message, "this node refuses the agent");
-        let since = *progress.refused_since.get_or_insert_with(Instant::now);
+        let since = *history.refused_since.get_or_insert_with(Instant::now);
 
         // Wait for running jobs. They stop soon, because no lease is extended without a session.
         if self.runs_jobs() || since.elapsed() < REFUSAL_GRACE_PERIOD {
@@ -287,9 +287,9 @@ impl<D: Dial> Session<D> {
     }
 
     /// Opens a stream and serves it until it is lost.
-    async fn stream(&self, server: &str, dialed: Option<Channel>, progress: &mut Progress) -> StreamEnd {
-        let timeouts = self.link_patience();
-        let begun = Instant::now();
+    async fn stream(&self, server: &str, dialed: Option<Channel>, history: &mut StreamHistory) -> StreamEnd {
+        let timeouts = self.link_timeouts();
+        let started_at = Instant::now();
         let dialed = match dialed {
             Some(channel) => Ok(channel),
             None => self.dial(server).await,
@@ -297,73 +297,73 @@ impl<D: Dial> Session<D> {
         let channel = match dialed {
             Ok(channel) => channel,
             Err(error) => {
-                self.note_if_late(begun, timeouts.connect);
+                self.record_if_timed_out(started_at, timeouts.connect);
                 return StreamEnd::Broken(error.to_string());
             }
         };
         *self.connected.lock() = Some((channel.clone(), Span::current()));
 
-        if !progress.registered {
-            if let Err(lost) = self.register(channel.clone()).await {
-                return lost;
+        if !history.registered {
+            if let Err(end) = self.register(channel.clone()).await {
+                return end;
             }
-            progress.registered = true;
+            history.registered = true;
         }
 
-        progress.stream += 1;
-        let (messages, incoming) = match self.in_time(self.attach(channel, progress.stream)).await {
+        history.stream += 1;
+        let (messages, incoming) = match self.with_attach_timeout(self.attach(channel, history.stream)).await {
             Some(Ok(attached)) => attached,
-            Some(Err(lost)) => return lost,
-            None => return StreamEnd::Late("the node did not attach in time"),
+            Some(Err(end)) => return end,
+            None => return StreamEnd::TimedOut("the node did not attach in time"),
         };
 
-        let end = self.serve(server, messages, incoming, progress).await;
-        let exceeded_timeout = matches!(end, StreamEnd::Late(_)).then_some(timeouts.ping);
-        self.lateness.lock().stream_ended(begun.elapsed(), exceeded_timeout);
+        let end = self.serve(server, messages, incoming, history).await;
+        let exceeded_timeout = matches!(end, StreamEnd::TimedOut(_)).then_some(timeouts.ping);
+        self.timeouts.lock().stream_ended(started_at.elapsed(), exceeded_timeout);
         end
     }
 
     /// Awaits a call that needs a quorum, and records its latency. Returns `None` on a timeout.
-    async fn in_time<T, E>(&self, call: impl Future<Output = Result<T, E>>) -> Option<Result<T, E>> {
+    async fn with_attach_timeout<T, E>(&self, call: impl Future<Output = Result<T, E>>) -> Option<Result<T, E>> {
         let limit = self.attach_timeout();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let answer = timeout(limit, call).await.ok();
 
         match answer {
-            Some(Ok(_)) => self.lateness.lock().attach_took(begun.elapsed()),
-            _ => self.note_if_late(begun, limit),
+            Some(Ok(_)) => self.timeouts.lock().record_attach_time(started_at.elapsed()),
+            _ => self.record_if_timed_out(started_at, limit),
         }
         answer
     }
 
     /// Lengthens the timeouts if the last untried node has timed out. A single timeout may mean that one node is hung
     /// or partitioned, but if all nodes fail, the cluster or the network is slow.
-    fn note_if_late(&self, begun: Instant, limit: Duration) {
-        if begun.elapsed() >= limit && !self.servers.lock().has_untried() {
-            self.lateness.lock().attach_took(limit);
+    fn record_if_timed_out(&self, started_at: Instant, limit: Duration) {
+        if started_at.elapsed() >= limit && !self.servers.lock().has_untried() {
+            self.timeouts.lock().record_attach_time(limit);
         }
     }
 
     async fn dial(&self, server: &str) -> io::Result<Channel> {
-        self.dialer.dial_patiently(server, self.link_patience()).await
+        self.dialer.dial_patiently(server, self.link_timeouts()).await
     }
 
-    fn link_patience(&self) -> Patience {
-        let usual = if self.is_patient() { Patience::LARGE_CLUSTER } else { Patience::USUAL };
+    fn link_timeouts(&self) -> Patience {
+        let usual = if self.uses_long_timeouts() { Patience::LARGE_CLUSTER } else { Patience::USUAL };
         let lease = self.shared.leases.shortest();
-        self.lateness.lock().patience(usual, lease)
+        self.timeouts.lock().link_timeouts(usual, lease)
     }
 
-    fn has_time(&self) -> bool {
-        self.shared.leases.shortest().is_none_or(|shortest| shortest >= MIN_PATIENT_LEASE)
+    fn has_long_leases(&self) -> bool {
+        self.shared.leases.shortest().is_none_or(|shortest| shortest >= MIN_LONG_LEASE)
     }
 
-    fn is_patient(&self) -> bool {
-        self.has_time() && self.servers.lock().is_large()
+    fn uses_long_timeouts(&self) -> bool {
+        self.has_long_leases() && self.servers.lock().is_large()
     }
 
     fn attach_timeout(&self) -> Duration {
-        let usual = if self.is_patient() {
+        let usual = if self.uses_long_timeouts() {
             PATIENT_ATTACH_TIMEOUT
         } else if self.servers.lock().has_untried() {
             FAST_ATTACH_TIMEOUT
@@ -372,7 +372,7 @@ impl<D: Dial> Session<D> {
         };
 
         let lease = self.shared.leases.shortest();
-        self.lateness.lock().attach_timeout(usual, lease)
+        self.timeouts.lock().attach_timeout(usual, lease)
     }
 
     fn registration(&self) -> RegisterRequest {
@@ -388,7 +388,7 @@ impl<D: Dial> Session<D> {
     async fn register(&self, channel: Channel) -> Result<(), StreamEnd> {
         crate::failpoint!("agent::before-register");
         let call = rpc::unary(channel, rpc::REGISTER, self.registration().encode_to_vec());
-        self.in_time(call).await.ok_or(StreamEnd::Late("no answer to Register in time"))??;
+        self.with_attach_timeout(call).await.ok_or(StreamEnd::TimedOut("no answer to Register in time"))??;
 
         // The cluster now knows which attempts an earlier agent process has declined, so their records can go.
         let dir = Arc::clone(&self.shared.dir);
@@ -415,15 +415,15 @@ impl<D: Dial> Session<D> {
         let registration = RegisterRequest { adopted: Vec::new(), dead: Vec::new(), ..self.registration() };
         let attach = Attach { session_id: self.shared.id(), stream, attempts, registration: Some(registration) };
 
-        let (messages, outgoing) = mpsc::channel(AHEAD);
+        let (messages, outgoing) = mpsc::channel(SEND_QUEUE_LEN);
         let first = WorkerMessage { kind: Some(Kind::Attach(attach)) };
         messages
             .try_send(first)
             .map_err(|_| StreamEnd::Broken("cannot send a message on the new stream".to_owned()))?;
 
-        let mut client = WorkerAgentServiceClient::new(channel).max_decoding_message_size(LARGEST_MESSAGE);
+        let mut client = WorkerAgentServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let mut incoming = client.worker_stream(ReceiverStream::new(outgoing)).await?.into_inner();
-        self.attached(&mut incoming).await?;
+        self.wait_for_attached(&mut incoming).await?;
         Ok((messages, incoming))
     }
 
@@ -432,10 +432,10 @@ impl<D: Dial> Session<D> {
         server: &str,
         messages: mpsc::Sender<WorkerMessage>,
         mut incoming: Streaming<NodeMessage>,
-        progress: &mut Progress,
+        history: &mut StreamHistory,
     ) -> StreamEnd {
-        tracing::info!(stream = progress.stream, "attached");
-        progress.refused_since = None;
+        tracing::info!(stream = history.stream, "attached");
+        history.refused_since = None;
         self.servers.lock().succeeded();
         self.shared.executor.files.nodes.follow(self.servers.lock().clone());
         *self.shared.answered.lock() = Instant::now();
@@ -443,8 +443,8 @@ impl<D: Dial> Session<D> {
 
         let pump = outbound::pump(Arc::clone(&self.shared), messages.clone());
         tokio::pin!(pump);
-        let mut look = interval(STREAM_CHECK_INTERVAL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut check_timer = interval(STREAM_CHECK_INTERVAL);
+        check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut jumps = Jumps::new();
         let mut moving: BoxFuture<'_, Channel> = Box::pin(pending());
 
@@ -458,10 +458,10 @@ impl<D: Dial> Session<D> {
                         }
                     }
                     Ok(Some(message)) => {
-                        if let Err(lost) = self.check_cluster(&message) {
-                            return lost;
+                        if let Err(end) = self.check_cluster(&message) {
+                            return end;
                         }
-                        self.obey(message);
+                        self.handle_message(message);
                     }
                     Ok(None) => return StreamEnd::Broken("the node closed the stream".to_owned()),
                     Err(status) => return status.into(),
@@ -475,7 +475,7 @@ impl<D: Dial> Session<D> {
                     Some(Err(status)) => status.into(),
                     _ => StreamEnd::Broken("cannot send messages on this connection any more".to_owned()),
                 },
-                _ = look.tick() => if let Some(end) = self.check_stream(&mut jumps) {
+                _ = check_timer.tick() => if let Some(end) = self.check_stream(&mut jumps) {
                     return end;
                 },
             }
@@ -494,32 +494,32 @@ impl<D: Dial> Session<D> {
         if self.has_new_gpus() {
             return Some(StreamEnd::NewGpus);
         }
-        self.is_cut_off().then_some(StreamEnd::Late("the leader does not answer heartbeats through this node"))
+        self.is_cut_off().then_some(StreamEnd::TimedOut("the leader does not answer heartbeats through this node"))
     }
 
     /// Handles messages until `Attached` has arrived.
-    async fn attached(&self, incoming: &mut Streaming<NodeMessage>) -> Result<(), StreamEnd> {
+    async fn wait_for_attached(&self, incoming: &mut Streaming<NodeMessage>) -> Result<(), StreamEnd> {
         loop {
             let Some(message) = incoming.message().await? else {
                 return Err(StreamEnd::Broken("the node closed the stream".to_owned()));
             };
             self.check_cluster(&message)?;
             let done = matches!(message.kind, Some(node_message::Kind::Attached(_)));
-            self.obey(message);
+            self.handle_message(message);
             if done {
                 return Ok(());
             }
         }
     }
 
-    fn obey(&self, message: NodeMessage) {
+    fn handle_message(&self, message: NodeMessage) {
         match message.kind {
-            Some(node_message::Kind::Attached(attached)) => self.learn(attached),
+            Some(node_message::Kind::Attached(attached)) => self.update_cluster(attached),
             Some(node_message::Kind::OpenTerminal(order)) => {
                 let Some(server) = self.servers.lock().current() else { return };
                 self.shared.open_terminal(Arc::clone(&self.dialer), server, order);
             }
-            Some(kind) => inbound::obey(&self.shared, kind),
+            Some(kind) => inbound::handle_message(&self.shared, kind),
             None => {}
         }
     }
@@ -536,7 +536,7 @@ impl<D: Dial> Session<D> {
     }
 
     /// Updates the known nodes, and saves them for the next agent process.
-    fn learn(&self, Attached { peers, recovered_at_ms, next, removed_cas, .. }: Attached) {
+    fn update_cluster(&self, Attached { peers, recovered_at_ms, next, removed_cas, .. }: Attached) {
         self.dialer.distrust(removed_cas);
         if peers.is_empty() {
             return;
@@ -568,7 +568,7 @@ impl<D: Dial> Session<D> {
     /// gateway without a majority extends no lease, so the agent must leave it while its leases still last.
     fn is_cut_off(&self) -> bool {
         let Some(shortest) = self.shared.leases.shortest() else { return false };
-        let ping = self.link_patience().ping;
+        let ping = self.link_timeouts().ping;
         let servers = self.servers.lock();
 
         // If a large cluster is merely slow, thousands of new connections would make it slower.
@@ -583,17 +583,17 @@ impl<D: Dial> Session<D> {
     /// The agent also waits out its longest lease, because the leader accepts an unacknowledged result until then.
     pub async fn abandoned(&self, idle_timeout: Option<Duration>) -> Exit {
         let Some(idle_timeout) = idle_timeout else { return pending().await };
-        let mut had_job = Instant::now();
+        let mut last_job_at = Instant::now();
         loop {
             sleep(STREAM_CHECK_INTERVAL).await;
             if self.runs_jobs() {
-                had_job = Instant::now();
+                last_job_at = Instant::now();
             }
 
             let without_node = self.without_node();
-            let alone = had_job.elapsed().min(without_node);
-            if alone >= idle_timeout && without_node >= self.shared.leases.longest().unwrap_or_default() {
-                let minutes = alone.as_secs() / 60;
+            let idle_time = last_job_at.elapsed().min(without_node);
+            if idle_time >= idle_timeout && without_node >= self.shared.leases.longest().unwrap_or_default() {
+                let minutes = idle_time.as_secs() / 60;
                 return Exit::unreachable(format!("no job and no node for {minutes} minutes: the cluster is lost"));
             }
         }
@@ -605,7 +605,7 @@ impl<D: Dial> Session<D> {
 
     /// How long the agent has had no connection to any node.
     fn without_node(&self) -> Duration {
-        if self.connected.lock().is_some() { Duration::ZERO } else { self.left.lock().elapsed() }
+        if self.connected.lock().is_some() { Duration::ZERO } else { self.disconnected_at.lock().elapsed() }
     }
 }
 

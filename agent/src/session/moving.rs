@@ -29,7 +29,7 @@ impl<D: Dial> Session<D> {
     }
 
     fn may_move(&self) -> bool {
-        !self.shared.roster.is_draining() && self.has_time()
+        !self.shared.roster.is_draining() && self.has_long_leases()
     }
 
     /// Keeps the old stream to `server` open until that node closes it. Only requests for terminals are still handled,

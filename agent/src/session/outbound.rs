@@ -33,12 +33,12 @@ pub fn heartbeat_interval(shortest: Option<Duration>) -> Duration {
 
 /// Sends messages until the stream closes.
 pub async fn pump(shared: Arc<Shared>, messages: mpsc::Sender<WorkerMessage>) {
-    let mut last = None;
+    let mut last_heartbeat = None;
     shared.leases.new_stream();
-    while let Ok(room) = messages.reserve().await {
-        let message = next(&shared, &mut last).await;
+    while let Ok(permit) = messages.reserve().await {
+        let message = next(&shared, &mut last_heartbeat).await;
         let is_long = matches!(&message.kind, Some(Kind::LogBatch(batch)) if batch.data.len() > LONG_BATCH_BYTES);
-        room.send(message);
+        permit.send(message);
 
         if is_long {
             // Let the queue drain, so that on a slow network the next heartbeat does not wait behind many large
@@ -48,17 +48,17 @@ pub async fn pump(shared: Arc<Shared>, messages: mpsc::Sender<WorkerMessage>) {
     }
 }
 
-async fn next(shared: &Arc<Shared>, last: &mut Option<Instant>) -> WorkerMessage {
+async fn next(shared: &Arc<Shared>, last_heartbeat: &mut Option<Instant>) -> WorkerMessage {
     loop {
-        let due = heartbeat_at(shared, *last);
+        let due = heartbeat_at(shared, *last_heartbeat);
         if Instant::now() >= due {
-            *last = Some(Instant::now());
+            *last_heartbeat = Some(Instant::now());
             return heartbeat(shared);
         }
 
         match shared.roster.next() {
             Outgoing::Message(message) => return message,
-            Outgoing::Read(attempt, wanted) => read_back(shared, attempt, wanted),
+            Outgoing::Read(attempt, wanted) => replay_from_spool(shared, attempt, wanted),
             Outgoing::Nothing => {
                 tokio::select! {
                     () = shared.roster.woken() => if shared.roster.is_busy() {
@@ -71,9 +71,9 @@ async fn next(shared: &Arc<Shared>, last: &mut Option<Instant>) -> WorkerMessage
     }
 }
 
-fn heartbeat_at(shared: &Shared, last: Option<Instant>) -> Instant {
-    let Some(last) = last else { return Instant::now() };
-    let regular = last + heartbeat_interval(shared.leases.shortest());
+fn heartbeat_at(shared: &Shared, last_heartbeat: Option<Instant>) -> Instant {
+    let Some(last_heartbeat) = last_heartbeat else { return Instant::now() };
+    let regular = last_heartbeat + heartbeat_interval(shared.leases.shortest());
     shared.roster.heartbeat_at().map_or(regular, |at| at.min(regular))
 }
 
@@ -101,13 +101,13 @@ fn heartbeat(shared: &Shared) -> WorkerMessage {
     WorkerMessage { kind: Some(Kind::Heartbeat(heartbeat)) }
 }
 
-fn read_back(shared: &Arc<Shared>, attempt: Arc<Attempt>, wanted: SpoolRange) {
+fn replay_from_spool(shared: &Arc<Shared>, attempt: Arc<Attempt>, wanted: SpoolRange) {
     let roster = Arc::clone(&shared.roster);
     shared.tasks.spawn(async move {
         let from = wanted.from;
         loop {
-            let again = wanted.clone();
-            match spawn_blocking(move || again.read()).await {
+            let range = wanted.clone();
+            match spawn_blocking(move || range.read()).await {
                 Ok(Ok(batches)) => break attempt.log.replayed(from, batches),
                 Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => {
                     // The spool file was deleted meanwhile, because the spool grew too large or the attempt was

@@ -42,11 +42,11 @@ pub(super) fn check(shared: &Arc<Shared>, CheckStart { key, round, job }: CheckS
     let secrets = Secrets::new(secrets, missing_secret);
     let job = Job { spec, requested, owner, secrets, cannot_start, lost_after: Duration::ZERO };
 
-    let Ok(turn) = Arc::clone(&shared.start_checks.running).try_acquire_owned() else { return };
+    let Ok(permit) = Arc::clone(&shared.start_checks.running).try_acquire_owned() else { return };
     let shared = Arc::clone(shared);
     drop(spawn_blocking(move || {
         let can_start = shared.executor.can_start(job);
-        drop(turn);
+        drop(permit);
 
         let mut answers = shared.start_checks.answers.lock();
         if answers.len() < MAX_ANSWERS {

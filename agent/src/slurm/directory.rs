@@ -55,7 +55,7 @@ impl Directory {
     /// Finds the directory from the symlink through which this command was started. The environment variable is only a
     /// fallback, because a script may have cleared its environment.
     pub fn of_this_command() -> Option<Self> {
-        let by_link = started_as().and_then(|link| Some(link.parent()?.parent()?.to_owned()));
+        let by_link = exec_path().and_then(|link| Some(link.parent()?.parent()?.to_owned()));
         let by_link = by_link.filter(|directory| directory.ends_with(NAME));
         by_link.or_else(|| env::var_os(DIRECTORY_VARIABLE).map(PathBuf::from)).map(Self)
     }
@@ -75,17 +75,17 @@ impl Directory {
     }
 
     /// Prepends the directory of the commands to a value of PATH.
-    pub fn first_in(&self, path: &OsStr) -> OsString {
+    pub fn prepend_to(&self, path: &OsStr) -> OsString {
         [self.bin().as_os_str(), path].join(OsStr::new(":"))
     }
 
     /// Removes the directory of the commands from a value of PATH.
-    pub fn removed_from(&self, path: &OsStr) -> OsString {
+    pub fn remove_from(&self, path: &OsStr) -> OsString {
         env::join_paths(env::split_paths(path).filter(|entry| *entry != self.bin())).unwrap_or_default()
     }
 
     /// Records that a command has refused an action, which fails the job when the script exits.
-    pub fn note_refusal(&self, message: &str) -> io::Result<()> {
+    pub fn record_refusal(&self, message: &str) -> io::Result<()> {
         writeln!(File::options().create(true).append(true).open(self.0.join(REFUSED_FILE))?, "{message}")
     }
 
@@ -96,7 +96,7 @@ impl Directory {
 }
 
 /// The path that was passed to `execve`.
-fn started_as() -> Option<PathBuf> {
+fn exec_path() -> Option<PathBuf> {
     // SAFETY: the call takes an integer. Its result is null, or a string that the kernel has put above the stack.
     let path = unsafe {
         let address = libc::getauxval(libc::AT_EXECFN) as *const libc::c_char;

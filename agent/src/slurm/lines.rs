@@ -11,7 +11,7 @@ pub struct Lines {
     /// The prefix of each line; may be empty.
     label: String,
     is_unbuffered: bool,
-    held: Vec<u8>,
+    buffered: Vec<u8>,
 }
 
 impl Lines {
@@ -19,27 +19,27 @@ impl Lines {
     pub fn new(task: u64, tasks: u64, has_labels: bool, is_unbuffered: bool) -> Self {
         let width = tasks.saturating_sub(1).to_string().len();
         let label = if has_labels { format!("{task:width$}: ") } else { String::new() };
-        Self { label, is_unbuffered: is_unbuffered && !has_labels, held: Vec::new() }
+        Self { label, is_unbuffered: is_unbuffered && !has_labels, buffered: Vec::new() }
     }
 
     /// Buffers `data`, and returns the bytes that can be written now. Empty `data` marks the end of the stream.
     pub fn push(&mut self, data: &[u8]) -> Vec<u8> {
-        let before = self.held.len();
-        self.held.extend_from_slice(data);
+        let before = self.buffered.len();
+        self.buffered.extend_from_slice(data);
 
-        let is_all = data.is_empty() || self.is_unbuffered || self.held.len() >= MAX_LINE;
+        let flushes_all = data.is_empty() || self.is_unbuffered || self.buffered.len() >= MAX_LINE;
         let after = |byte, data| memrchr(byte, data).map(|at| before + at + 1);
         // Ignore a trailing `\r`, which may be the first half of `\r\n`.
-        let progress = || after(b'\r', &data[..data.len() - 1]).filter(|_| self.held.len() >= PROGRESS_BYTES);
-        let size = if is_all { self.held.len() } else { after(b'\n', data).or_else(progress).unwrap_or(0) };
+        let progress = || after(b'\r', &data[..data.len() - 1]).filter(|_| self.buffered.len() >= PROGRESS_BYTES);
+        let size = if flushes_all { self.buffered.len() } else { after(b'\n', data).or_else(progress).unwrap_or(0) };
 
-        let whole: Vec<u8> = self.held.drain(..size).collect();
-        if self.label.is_empty() { whole } else { self.labelled(&whole) }
+        let ready: Vec<u8> = self.buffered.drain(..size).collect();
+        if self.label.is_empty() { ready } else { self.labelled(&ready) }
     }
 
-    fn labelled(&self, whole: &[u8]) -> Vec<u8> {
+    fn labelled(&self, ready: &[u8]) -> Vec<u8> {
         let mut labelled = Vec::new();
-        for line in whole.split_inclusive(|byte| *byte == b'\n') {
+        for line in ready.split_inclusive(|byte| *byte == b'\n') {
             labelled.extend_from_slice(self.label.as_bytes());
             labelled.extend_from_slice(line.strip_suffix(b"\n").unwrap_or(line));
             labelled.push(b'\n');

@@ -16,7 +16,7 @@ use hodei_slurm::{batch::Batch, scancel::Receivers};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// The maximum bytes of input or output in one frame.
-pub const CHUNK: usize = 32 << 10;
+pub const CHUNK_BYTES: usize = 32 << 10;
 
 pub type Rank = usize;
 pub type StepId = u64;
@@ -268,6 +268,7 @@ pub enum Reply {
     Stopping,
 }
 
+/// A message from a member to the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Up {
     Joined(Machine),
@@ -278,6 +279,7 @@ pub enum Up {
     Event(StepId, Event),
 }
 
+/// A message from the coordinator to a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Down {
     Reply(ClientId, Reply),

@@ -62,45 +62,45 @@ impl Variables {
         all.filter(|(name, _)| name.starts_with("SLURM")).map(|(name, value)| (name.into(), value.into())).collect()
     }
 
-    fn find_commands_in(&mut self, directory: &Directory) {
-        let path = directory.first_in(self.get("PATH").unwrap_or_default());
+    fn add_commands_to_path(&mut self, directory: &Directory) {
+        let path = directory.prepend_to(self.get("PATH").unwrap_or_default());
         self.0.insert("PATH".into(), path);
     }
 }
 
 /// The rank, machine and environment of one attempt of a batch job.
-pub struct Place {
+pub struct Allocation {
     pub rank: Rank,
     /// How many machines the job has.
     pub machines: usize,
     pub machine: Machine,
     pub directory: Directory,
     /// The environment that the agent has started the attempt with.
-    pub given: Variables,
+    pub environment: Variables,
 }
 
-impl Place {
-    pub fn new(mut given: Variables, batch: &Batch, directory: Directory, hostname: String) -> Self {
-        let rank = given.number(RANK).unwrap_or(0);
+impl Allocation {
+    pub fn new(mut environment: Variables, batch: &Batch, directory: Directory, hostname: String) -> Self {
+        let rank = environment.number(RANK).unwrap_or(0);
         // The node name is the gang's address for this rank. If that is just the hostname, use its short form.
-        let address = given.text("HODEI_HOSTS").and_then(|hosts| hosts.split(',').nth(rank));
+        let address = environment.text("HODEI_HOSTS").and_then(|hosts| hosts.split(',').nth(rank));
         let name = address.filter(|address| *address != hostname).or(hostname.split('.').next()).unwrap_or_default();
 
-        let gpus = given.text(VISIBLE_GPUS).into_iter().flat_map(|ids| ids.split(','));
+        let gpus = environment.text(VISIBLE_GPUS).into_iter().flat_map(|ids| ids.split(','));
         let machine = Machine {
             name: name.to_owned(),
-            cores: given.number("HODEI_CPUS").unwrap_or(1),
+            cores: environment.number("HODEI_CPUS").unwrap_or(1),
             gpus: gpus.map(str::to_owned).collect(),
             memory_mb: batch.memory_mb,
             hostname,
         };
 
-        given.remove(batch::VARIABLE);
-        Self { rank, machines: given.number("HODEI_MACHINES").unwrap_or(1), machine, directory, given }
+        environment.remove(batch::VARIABLE);
+        Self { rank, machines: environment.number("HODEI_MACHINES").unwrap_or(1), machine, directory, environment }
     }
 
-    pub fn of_script(&self, batch: &Batch, machines: &[Machine]) -> Variables {
-        let mut variables = self.given.clone();
+    pub fn script_variables(&self, batch: &Batch, machines: &[Machine]) -> Variables {
+        let mut variables = self.environment.clone();
         self.add_ids(&mut variables);
         self.add_machine(&mut variables);
         variables.set("SLURM_NODEID SLURM_PROCID SLURM_LOCALID SLURM_GTIDS", 0);
@@ -119,18 +119,18 @@ impl Place {
             variables.set("SLURM_JOB_GPUS", self.machine.gpus.join(","));
         }
         if !batch.is_exclusive {
-            keep_mpi_from_binding(&mut variables);
+            disable_mpi_binding(&mut variables);
         }
 
         // Without a configuration, the commands of a real Slurm reach no cluster.
         variables.set("SLURM_CONF", "/dev/null");
-        variables.find_commands_in(&self.directory);
+        variables.add_commands_to_path(&self.directory);
         variables
     }
 
     /// The id of the job, array or gang that `sbatch` has submitted.
     pub fn submitted_id(&self) -> &str {
-        self.given.text("HODEI_ARRAY_ID").or(self.given.text("HODEI_JOB_ID")).unwrap_or_default()
+        self.environment.text("HODEI_ARRAY_ID").or(self.environment.text("HODEI_JOB_ID")).unwrap_or_default()
     }
 
     /// The submission time in Unix seconds, taken from the UUID.
@@ -140,7 +140,7 @@ impl Place {
 
     fn add_ids(&self, variables: &mut Variables) {
         let number = numbers::of_job(self.submitted_id());
-        match self.given.number("HODEI_TASK_ID").zip(self.given.number("SLURM_ARRAY_TASK_MAX")) {
+        match self.environment.number("HODEI_TASK_ID").zip(self.environment.number("SLURM_ARRAY_TASK_MAX")) {
             Some((task, last)) => {
                 variables.set("SLURM_ARRAY_JOB_ID", number);
                 variables.set("SLURM_ARRAY_TASK_ID", task);
@@ -149,7 +149,7 @@ impl Place {
             None => variables.set("SLURM_JOB_ID SLURM_JOBID", number),
         }
 
-        if let Some(attempt @ 2..) = self.given.number::<u32>("HODEI_ATTEMPT") {
+        if let Some(attempt @ 2..) = self.environment.number::<u32>("HODEI_ATTEMPT") {
             variables.set("SLURM_RESTART_COUNT", attempt - 1);
         }
     }
@@ -170,12 +170,12 @@ impl Place {
 
     /// The environment of a task. `node` is this machine's index in `start.parts`, and `local` is the task's index on
     /// this machine.
-    pub fn of_task(&self, start: &Start, node: usize, local: usize) -> Variables {
+    pub fn task_variables(&self, start: &Start, node: usize, local: usize) -> Variables {
         let part = &start.parts[node];
         let mut variables = Variables(start.program.variables.iter().cloned().collect());
         variables.0.extend(start.variables.iter().map(|(name, value)| (name.into(), value.into())));
         let is_of_attempt = |name: &OsString| name.as_encoded_bytes().starts_with(b"HODEI_");
-        variables.0.extend(self.given.0.clone().into_iter().filter(|(name, _)| is_of_attempt(name)));
+        variables.0.extend(self.environment.0.clone().into_iter().filter(|(name, _)| is_of_attempt(name)));
 
         self.add_machine(&mut variables);
         self.add_gpus(&mut variables, start.gpus, &part.gpus, local);
@@ -187,7 +187,7 @@ impl Place {
         variables.set("SLURM_LOCALID", local);
         variables.set("SLURM_PROCID", part.tasks[local]);
         variables.set("SLURM_GTIDS", part.tasks.iter().map(u64::to_string).collect::<Vec<_>>().join(","));
-        variables.find_commands_in(&self.directory);
+        variables.add_commands_to_path(&self.directory);
         variables
     }
 
@@ -197,7 +197,7 @@ impl Place {
             Gpus::Shared => {
                 // `srun` sends these variables only if the script has changed them.
                 for name in gpu_variables() {
-                    if let Some(value) = self.given.get(&name) {
+                    if let Some(value) = self.environment.get(&name) {
                         variables.0.entry(name.into()).or_insert_with(|| value.to_owned());
                     }
                 }
@@ -226,7 +226,7 @@ pub fn gpu_variables() -> impl Iterator<Item = String> {
 }
 
 /// Disables MPI's core binding. Every job sees all cores of its worker, so all jobs would bind to the same first cores.
-fn keep_mpi_from_binding(variables: &mut Variables) {
+fn disable_mpi_binding(variables: &mut Variables) {
     let defaults = [
         ("OMPI_MCA_hwloc_base_binding_policy", "none"),
         ("PRTE_MCA_hwloc_default_binding_policy", "none"),

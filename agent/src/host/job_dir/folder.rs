@@ -17,7 +17,7 @@ use super::{JobDir, open, removal};
 #[derive(Debug, PartialEq, Eq)]
 pub struct Folder {
     name: &'static str,
-    number: (u64, u64),
+    file_id: (u64, u64),
     access: [u32; 3],
     size: u64,
     /// The inode flags, as set by `chattr`.
@@ -37,7 +37,7 @@ impl Folder {
         let has_xattrs = flistxattr(dir, &mut [0_u8; 0]).unwrap_or(0) != 0;
         (!has_xattrs).then(|| Self {
             name,
-            number: (meta.dev(), meta.ino()),
+            file_id: (meta.dev(), meta.ino()),
             access: [meta.mode(), meta.uid(), meta.gid()],
             size: meta.len(),
             flags: ioctl_getflags(dir).ok(),
@@ -50,7 +50,7 @@ impl Folder {
     pub fn restore(&self, private: &Path) -> bool {
         let Ok(dir) = open_folder(private, self.name) else { return false };
         let now = SystemTime::now();
-        dir.metadata().is_ok_and(|meta| (meta.dev(), meta.ino()) == self.number)
+        dir.metadata().is_ok_and(|meta| (meta.dev(), meta.ino()) == self.file_id)
             && removal::empty(&dir).is_ok()
             && dir.set_times(FileTimes::new().set_accessed(now).set_modified(now)).is_ok()
             && Self::read(&dir, self.name).as_ref() == Some(self)

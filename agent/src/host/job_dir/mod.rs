@@ -75,9 +75,9 @@ impl JobDir {
         let dir = open(CWD, path, OFlags::DIRECTORY)?;
         if let Some(folder) = folder {
             mkdirat(&dir, folder, Mode::from_raw_mode(0o777))?;
-            give(&open(&dir, folder, OFlags::DIRECTORY)?, user)?;
+            set_owner(&open(&dir, folder, OFlags::DIRECTORY)?, user)?;
         }
-        give(&dir, user)
+        set_owner(&dir, user)
     }
 
     pub fn open(path: &Path) -> io::Result<Self> {
@@ -88,7 +88,7 @@ impl JobDir {
     pub fn write_new(&self, name: &str, content: &[u8], user: Option<&User>) -> io::Result<()> {
         let mut file = open(&self.0, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
         file.write_all(content)?;
-        give(&file, user)
+        set_owner(&file, user)
     }
 
     /// Opens a regular file for reading.
@@ -143,7 +143,7 @@ fn open(parent: impl AsFd, name: impl AsRef<Path>, flags: OFlags) -> io::Result<
     Ok(openat(parent, name.as_ref(), flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::RWXU)?.into())
 }
 
-fn give(file: &File, user: Option<&User>) -> io::Result<()> {
+fn set_owner(file: &File, user: Option<&User>) -> io::Result<()> {
     user.map_or(Ok(()), |user| fchown(file, Some(user.uid), Some(user.gid)))
 }
 
@@ -207,10 +207,10 @@ impl Untouched {
     }
 }
 
-/// Runs `look` with the file permissions of `user`, in this thread only. The user gains no right to signal or trace
+/// Runs `action` with the file permissions of `user`, in this thread only. The user gains no right to signal or trace
 /// the thread.
-pub fn as_user<T>(user: Option<&User>, look: impl FnOnce() -> T) -> io::Result<T> {
-    let Some(user) = user else { return Ok(look()) };
+pub fn as_user<T>(user: Option<&User>, action: impl FnOnce() -> T) -> io::Result<T> {
+    let Some(user) = user else { return Ok(action()) };
     let groups: Vec<_> = getgroups()?.into_iter().map(Gid::as_raw).collect();
     set_thread_groups(&user.groups)?;
     let own_gid = setfsgid(user.gid.into());
@@ -218,14 +218,14 @@ pub fn as_user<T>(user: Option<&User>, look: impl FnOnce() -> T) -> io::Result<T
 
     // These calls report no errors, but return the previous id. So repeat them to verify that they took effect.
     let has_changed = (setfsgid(user.gid.into()), setfsuid(user.uid.into())) == (user.gid.into(), user.uid.into());
-    let seen = has_changed.then(look);
+    let result = has_changed.then(action);
 
     setfsuid(own_uid);
     setfsgid(own_gid);
 
     // In a user namespace, the agent's own groups may be unmapped and cannot be restored. Root does not need them.
     set_thread_groups(&groups).or_else(|_| set_thread_groups(&[]))?;
-    Ok(seen.ok_or(Errno::EPERM)?)
+    Ok(result.ok_or(Errno::EPERM)?)
 }
 
 pub fn set_thread_groups(groups: &[libc::gid_t]) -> nix::Result<()> {

@@ -28,7 +28,7 @@ const MAX_DEPTH: usize = 32;
 
 /// Removes a file or a tree. Follows no link and enters no mount. After an error, it still removes what it can.
 pub fn remove(path: &Path) -> io::Result<()> {
-    let Some(top) = unlink_or_hold(CWD, path)? else { return Ok(()) };
+    let Some(top) = unlink_or_open(CWD, path)? else { return Ok(()) };
     empty(&top).and_then(|()| fs::remove_dir(path))
 }
 
@@ -67,7 +67,7 @@ impl Removal<'_> {
     }
 
     fn remove(&mut self, parent: &File, name: &Path, depth: usize) -> io::Result<()> {
-        let Some(dir) = unlink_or_hold(parent.as_fd(), name)? else { return Ok(()) };
+        let Some(dir) = unlink_or_open(parent.as_fd(), name)? else { return Ok(()) };
         if depth == MAX_DEPTH {
             let moved = PathBuf::from(uuid::Uuid::now_v7().simple().to_string());
             renameat(parent, name, self.top, &moved)?;
@@ -81,7 +81,7 @@ impl Removal<'_> {
 }
 
 /// Removes an entry, or returns it if it is a directory with content. A mount point fails with `EBUSY`.
-fn unlink_or_hold(parent: BorrowedFd<'_>, name: &Path) -> io::Result<Option<File>> {
+fn unlink_or_open(parent: BorrowedFd<'_>, name: &Path) -> io::Result<Option<File>> {
     let unlinked = match unlinkat(parent, name, AtFlags::empty()) {
         Err(Errno::ISDIR) => unlinkat(parent, name, AtFlags::REMOVEDIR),
         unlinked => unlinked,

@@ -23,7 +23,7 @@ pub struct Size {
 
 /// The largest directory in `parents` or in their gates. Only the file system of the first parent counts.
 #[must_use]
-pub fn largest(parents: &[&Path], by: fn(Size) -> u64) -> Option<(PathBuf, Size)> {
+pub fn largest(parents: &[&Path], metric: fn(Size) -> u64) -> Option<(PathBuf, Size)> {
     let device = fs::metadata(parents.first()?).ok()?.dev();
     let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
 
@@ -33,8 +33,8 @@ pub fn largest(parents: &[&Path], by: fn(Size) -> u64) -> Option<(PathBuf, Size)
         for dir in dirs {
             let mut size = Size::default();
             // Ignore errors: a job may remove files during the scan, which only makes the size smaller.
-            let _ = open(CWD, &dir, OFlags::DIRECTORY).and_then(|top| add(&top, device, 0, &mut size));
-            if by(size) > largest.as_ref().map_or(0, |(_, most)| by(*most)) {
+            let _ = open(CWD, &dir, OFlags::DIRECTORY).and_then(|top| add_tree(&top, device, 0, &mut size));
+            if metric(size) > largest.as_ref().map_or(0, |(_, max)| metric(*max)) {
                 largest = Some((dir, size));
             }
         }
@@ -43,7 +43,7 @@ pub fn largest(parents: &[&Path], by: fn(Size) -> u64) -> Option<(PathBuf, Size)
 }
 
 /// Adds the content of `dir` to `size`. Follows no symlink, and enters no other file system.
-fn add(dir: &File, device: u64, depth: usize, size: &mut Size) -> io::Result<()> {
+fn add_tree(dir: &File, device: u64, depth: usize, size: &mut Size) -> io::Result<()> {
     if depth == MAX_DEPTH || dir.metadata()?.dev() != device {
         return Ok(());
     }
@@ -54,11 +54,11 @@ fn add(dir: &File, device: u64, depth: usize, size: &mut Size) -> io::Result<()>
             break;
         }
 
-        let Ok(found) = statat(dir, &name, AtFlags::SYMLINK_NOFOLLOW) else { continue };
+        let Ok(stat) = statat(dir, &name, AtFlags::SYMLINK_NOFOLLOW) else { continue };
         size.entries += 1;
-        size.bytes += u64::try_from(found.st_blocks).unwrap_or(0) * 512;
-        if FileType::from_raw_mode(found.st_mode) == FileType::Directory {
-            let _ = open(dir, &name, OFlags::DIRECTORY).and_then(|below| add(&below, device, depth + 1, size));
+        size.bytes += u64::try_from(stat.st_blocks).unwrap_or(0) * 512;
+        if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
+            let _ = open(dir, &name, OFlags::DIRECTORY).and_then(|child| add_tree(&child, device, depth + 1, size));
         }
     }
     Ok(())

@@ -27,7 +27,7 @@ pub struct Snapshot {
 
 #[derive(Debug, PartialEq, Eq)]
 struct Inode {
-    number: (u64, u64),
+    file_id: (u64, u64),
     access: [u32; 3],
     /// The size and the timestamps; `None` for a directory. An unpacked file has an old mtime, so a write is detected
     /// even within the same clock tick.
@@ -38,7 +38,7 @@ impl From<Metadata> for Inode {
     fn from(meta: Metadata) -> Self {
         let times = [meta.mtime(), meta.mtime_nsec(), meta.ctime(), meta.ctime_nsec()];
         Self {
-            number: (meta.dev(), meta.ino()),
+            file_id: (meta.dev(), meta.ino()),
             access: [meta.mode(), meta.uid(), meta.gid()],
             content: (!meta.is_dir()).then_some((meta.len(), times)),
         }
@@ -51,18 +51,19 @@ impl Snapshot {
         Self::of(&open(CWD, path, OFlags::PATH)?, kept, 0, &mut 0)
     }
 
-    fn of(held: &File, kept: &[PathBuf], depth: usize, count: &mut usize) -> io::Result<Self> {
+    fn of(handle: &File, kept: &[PathBuf], depth: usize, count: &mut usize) -> io::Result<Self> {
         *count += 1;
         if depth > MAX_DEPTH || *count > MAX_ENTRIES {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
 
-        let mut this = Self { inode: held.metadata()?.into(), entries: BTreeMap::new() };
+        let mut this = Self { inode: handle.metadata()?.into(), entries: BTreeMap::new() };
         if this.inode.content.is_none() {
-            for name in removal::names(open(held, ".", OFlags::DIRECTORY)?)? {
+            for name in removal::names(open(handle, ".", OFlags::DIRECTORY)?)? {
                 let name = name?;
                 if !kept.contains(&name) {
-                    let entry = Self::of(&open(held, &name, OFlags::PATH)?, &below(kept, &name), depth + 1, count)?;
+                    let entry =
+                        Self::of(&open(handle, &name, OFlags::PATH)?, &relative_to(kept, &name), depth + 1, count)?;
                     this.entries.insert(name, entry);
                 }
             }
@@ -79,26 +80,28 @@ impl Snapshot {
     /// listed in `kept`.
     #[must_use]
     pub fn restore(&self, path: &Path, kept: &[PathBuf]) -> bool {
-        open(CWD, path, OFlags::PATH).and_then(|held| self.restore_held(&held, kept)).unwrap_or(false)
+        open(CWD, path, OFlags::PATH).and_then(|handle| self.restore_entry(&handle, kept)).unwrap_or(false)
     }
 
-    fn restore_held(&self, held: &File, kept: &[PathBuf]) -> io::Result<bool> {
-        if self.inode != held.metadata()?.into() {
+    fn restore_entry(&self, handle: &File, kept: &[PathBuf]) -> io::Result<bool> {
+        if self.inode != handle.metadata()?.into() {
             return Ok(false);
         }
         if self.inode.content.is_some() {
             return Ok(true);
         }
 
-        for name in removal::names(open(held, ".", OFlags::DIRECTORY)?)? {
+        for name in removal::names(open(handle, ".", OFlags::DIRECTORY)?)? {
             let name = name?;
             if !self.entries.contains_key(&name) && !kept.contains(&name) {
-                removal::remove_in(held, &name)?;
+                removal::remove_in(handle, &name)?;
             }
         }
 
         for (name, entry) in &self.entries {
-            if kept.contains(name) || !entry.restore_held(&open(held, name, OFlags::PATH)?, &below(kept, name))? {
+            if kept.contains(name)
+                || !entry.restore_entry(&open(handle, name, OFlags::PATH)?, &relative_to(kept, name))?
+            {
                 return Ok(false);
             }
         }
@@ -106,7 +109,7 @@ impl Snapshot {
     }
 }
 
-fn below(paths: &[PathBuf], name: &Path) -> Vec<PathBuf> {
+fn relative_to(paths: &[PathBuf], name: &Path) -> Vec<PathBuf> {
     paths.iter().filter_map(|path| Some(path.strip_prefix(name).ok()?.to_owned())).collect()
 }
 

@@ -30,8 +30,8 @@ pub fn run<Answer: DeserializeOwned>(
     stop: &CancellationToken,
 ) -> io::Result<Result<Answer, ExitStatus>> {
     let (socket, theirs) = Socket::pair()?;
-    let order = disk::memory_file(c"hodei-launch", &serde_json::to_vec(&(user, task))?)?;
-    socket.send(subcommand.as_bytes(), &[order.as_fd(), file.as_fd()])?;
+    let request = disk::memory_file(c"hodei-launch", &serde_json::to_vec(&(user, task))?)?;
+    socket.send(subcommand.as_bytes(), &[request.as_fd(), file.as_fd()])?;
 
     let mut child = {
         let mut command = Command::new(&program.0);
@@ -58,17 +58,17 @@ pub fn run<Answer: DeserializeOwned>(
 }
 
 /// The main function of a helper. `refused` builds the error that is returned if the user cannot be changed.
-pub fn main<Task: DeserializeOwned, Done: Serialize, Error: Serialize + From<io::Error>>(
-    work: impl FnOnce(Task, File) -> Result<Done, Error>,
+pub fn main<Task: DeserializeOwned, Output: Serialize, Error: Serialize + From<io::Error>>(
+    work: impl FnOnce(Task, File) -> Result<Output, Error>,
     refused: impl FnOnce(String) -> Error,
 ) -> ExitCode {
     // Survive the SIGTERM of a machine shutdown: the outputs of a job that has succeeded are still needed.
     let _ = SigSet::from(Signal::SIGTERM).thread_block();
 
     let serve = |agent: &Socket| {
-        let along = agent.receive()?.and_then(|order| <[_; 2]>::try_from(order.descriptors).ok());
-        let [order, file] = along.ok_or_else(|| io::Error::other("no task has come"))?;
-        let (user, task) = serde_json::from_slice(&disk::read_all(&order.into())?).map_err(io::Error::other)?;
+        let descriptors = agent.receive()?.and_then(|request| <[_; 2]>::try_from(request.descriptors).ok());
+        let [request, file] = descriptors.ok_or_else(|| io::Error::other("no task has come"))?;
+        let (user, task) = serde_json::from_slice(&disk::read_all(&request.into())?).map_err(io::Error::other)?;
 
         // In this order, because the kernel drops the death signal when the user changes.
         let changed = become_user(&user).and_then(|()| die_with_parent());

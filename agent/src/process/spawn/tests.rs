@@ -23,10 +23,10 @@ fn in_group(cgroup: &Cgroup) -> SpawnOptions {
 }
 
 fn output(image: &Image, options: &SpawnOptions) -> (String, ExitStatus) {
-    let made = image.spawn(options).unwrap();
-    nix::fcntl::fcntl(&made.stdout, nix::fcntl::FcntlArg::F_SETFL(OFlag::empty())).unwrap();
-    let out = io::read_to_string(File::from(made.stdout)).unwrap();
-    (out, ExitStatus::from_raw(reap(made.pid).unwrap().0))
+    let result = image.spawn(options).unwrap();
+    nix::fcntl::fcntl(&result.stdout, nix::fcntl::FcntlArg::F_SETFL(OFlag::empty())).unwrap();
+    let out = io::read_to_string(File::from(result.stdout)).unwrap();
+    (out, ExitStatus::from_raw(reap(result.pid).unwrap().0))
 }
 
 fn plain(image: &Image) -> (String, ExitStatus) {
@@ -57,7 +57,7 @@ fn clone_into(cgroup: &Cgroup) -> ExitStatus {
     let image = image("/bin/true", &[]);
     let null = File::open("/dev/null").unwrap();
     let arguments = pointers(&image.arguments);
-    let recipe = ChildSetup {
+    let setup = ChildSetup {
         image: &image,
         arguments: &arguments,
         environment: &[ptr::null()],
@@ -70,7 +70,7 @@ fn clone_into(cgroup: &Cgroup) -> ExitStatus {
         parent: nix::unistd::getpid().as_raw(),
         ignored: ignored(),
     };
-    ExitStatus::from_raw(reap(recipe.clone_into(cgroup).unwrap().0).unwrap().0)
+    ExitStatus::from_raw(reap(setup.clone_into(cgroup).unwrap().0).unwrap().0)
 }
 
 #[test]
@@ -118,8 +118,8 @@ fn standard_input_and_oom_score_are_set() {
 
 #[test]
 fn reaping_returns_the_status_and_the_resources_used() {
-    let made = image("/bin/sh", &["-c", "exit 7"]).spawn(&SpawnOptions::default()).unwrap();
-    let (status, usage) = reap(made.pid).unwrap();
+    let result = image("/bin/sh", &["-c", "exit 7"]).spawn(&SpawnOptions::default()).unwrap();
+    let (status, usage) = reap(result.pid).unwrap();
     assert_eq!(ExitStatus::from_raw(status).code(), Some(7));
     assert!(usage.largest_kib > 0);
 }

@@ -47,7 +47,7 @@ use crate::{
 /// The subcommand that runs [`main`]: `attend-job SETTINGS PROGRAM NAME ARGUMENT…`.
 pub const COMMAND: &str = "attend-job";
 /// A marker file in the job's private directory: the program has failed, and the job is being kept for inspection.
-const KEPT: &str = ".hodei-kept";
+const KEPT_MARKER: &str = ".hodei-kept";
 /// A kept job exits this long before its timeout, so that its exit code is reported instead of a timeout.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 /// How long to wait for SIGTERM after the program has exited. If both processes get the signal, the runtime may report
@@ -73,18 +73,18 @@ pub struct Settings {
 /// Whether the program of the job with this private directory had failed, and the job was only kept for inspection.
 #[must_use]
 pub fn was_kept(private: &Path) -> bool {
-    fs::symlink_metadata(private.join(KEPT)).is_ok()
+    fs::symlink_metadata(private.join(KEPT_MARKER)).is_ok()
 }
 
 #[must_use]
 pub fn main() -> ExitCode {
-    let mut words = env::args_os().skip(2);
-    let settings = words.next().and_then(|text| serde_json::from_slice(text.as_encoded_bytes()).ok());
+    let mut arguments = env::args_os().skip(2);
+    let settings = arguments.next().and_then(|text| serde_json::from_slice(text.as_encoded_bytes()).ok());
     let (Some(settings), Ok(runtime)) = (settings, Builder::new_current_thread().enable_all().build()) else {
         return ExitCode::from(NOT_RUN);
     };
 
-    let status = runtime.block_on(attend(&settings, words.collect()));
+    let status = runtime.block_on(attend(&settings, arguments.collect()));
     runtime.shutdown_background();
 
     match status {
@@ -102,7 +102,7 @@ pub fn main() -> ExitCode {
 }
 
 async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitStatus> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let job = env::var("HODEI_JOB_ID").unwrap_or_default();
     let mut terminate = signal(SignalKind::terminate())?;
 
@@ -121,11 +121,11 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
 
     // Relay input and output until the program exits or the input is lost.
     let exited = CancellationToken::new();
-    let mut is_told = false;
-    let mut has_all = false;
-    let showing = show(screen, &exited);
+    let mut is_terminated = false;
+    let mut is_output_done = false;
+    let copying = copy_output(screen, &exited);
     let mut server = InputServer::new(screen, input);
-    tokio::pin!(showing);
+    tokio::pin!(copying);
     let status = {
         let serving = server.serve(listener, settings.agent);
         tokio::pin!(serving);
@@ -134,28 +134,28 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
                 biased;
                 // Without a terminal, the program is in this process group and has received the signal too.
                 _ = terminate.recv() => {
-                    is_told = true;
+                    is_terminated = true;
                     if screen.is_some() {
                         sessions::terminate(leader);
                     }
                 }
                 status = child.wait() => break status?,
                 () = &mut serving => {
-                    if is_told {
+                    if is_terminated {
                         break child.wait().await?;
                     }
                     let seconds = CLIENT_RECONNECT_TIMEOUT.as_secs();
                     eprintln!("hodei: the client was away for {seconds} s, and the rest of the input is lost");
                     break ExitStatus::from_raw(i32::from(NOT_RUN) << 8);
                 }
-                result = &mut showing, if !has_all => {
+                result = &mut copying, if !is_output_done => {
                     result?;
-                    has_all = true;
+                    is_output_done = true;
                 }
             }
         }
     };
-    let is_told = is_told || timeout(SIGNAL_DELAY, terminate.recv()).await.is_ok();
+    let is_terminated = is_terminated || timeout(SIGNAL_DELAY, terminate.recv()).await.is_ok();
     // If piped input was lost, kill the job's session, which this process leads. The pipe is still open, so no process
     // mistakes the truncated input for complete.
     let is_still_running = child.id().is_some();
@@ -165,21 +165,21 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
 
     // Copy the remaining output, without waiting for the client to display it.
     if let Some(screen) = screen {
-        screen.expect(None);
+        screen.set_unshown(None);
     }
     let ending = async {
-        if is_told && (screen.is_some() || server.input.is_some()) {
-            outlast_job(leader).await;
+        if is_terminated && (screen.is_some() || server.input.is_some()) {
+            wait_for_other_processes(leader).await;
         }
         exited.cancel();
     };
-    let draining = async { if has_all { Ok(()) } else { showing.await } };
+    let draining = async { if is_output_done { Ok(()) } else { copying.await } };
     let ((), drained) = tokio::join!(ending, draining);
     drained?;
 
-    if !status.success() && !is_told && !settings.keep.is_zero() {
-        let left = settings.timeout.map(|timeout| timeout.saturating_sub(begun.elapsed() + TIMEOUT_MARGIN));
-        let keep = left.map_or(settings.keep, |left| left.min(settings.keep));
+    if !status.success() && !is_terminated && !settings.keep.is_zero() {
+        let remaining = settings.timeout.map(|timeout| timeout.saturating_sub(started_at.elapsed() + TIMEOUT_MARGIN));
+        let keep = remaining.map_or(settings.keep, |remaining| remaining.min(settings.keep));
         keep_for_inspection(&settings.private, &job, status, keep, &mut terminate).await;
     }
     Ok(status)
@@ -187,10 +187,10 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
 
 /// Keeps a failed job alive for `keep` or until SIGTERM, so that a user can enter it.
 async fn keep_for_inspection(private: &Path, job: &str, status: ExitStatus, keep: Duration, terminate: &mut Signal) {
-    let write_marker = || fs::write(private.join(KEPT), "");
+    let write_marker = || fs::write(private.join(KEPT_MARKER), "");
     let _ = write_marker();
 
-    let notice = format!("the command has failed ({status}), and the job stays for {}", in_words(keep));
+    let notice = format!("the command has failed ({status}), and the job stays for {}", format_duration(keep));
     let _ = fs::write(private.join(notes::PROGRESS), format!("{notice}\n"));
     eprintln!("hodei: {notice}");
     eprintln!("hodei: `hodei-node job exec -it {job} -- sh` in another window enters it");
@@ -206,28 +206,29 @@ async fn keep_for_inspection(private: &Path, job: &str, status: ExitStatus, keep
 /// Waits for the other processes of a stopped job. During their grace period, the terminal and the input pipe must stay
 /// open, so that truncated input does not look complete. The watchdog signals strays only after the main process has
 /// exited, so this process signals them instead.
-async fn outlast_job(leader: Pid) {
+async fn wait_for_other_processes(leader: Pid) {
     // A child that the watchdog is just starting is still in the watchdog's session.
     let mut strays = Strays::outside(&[Pid::this(), leader, Pid::parent()]);
     loop {
-        let left = children_of(Pid::parent());
-        if left.iter().all(|pid| *pid == Pid::this()) {
+        let remaining = children_of(Pid::parent());
+        if remaining.iter().all(|pid| *pid == Pid::this()) {
             return;
         }
-        strays.terminate(&left);
+        strays.terminate(&remaining);
         sleep(STRAY_POLL_INTERVAL).await;
     }
 }
 
-fn in_words(time: Duration) -> String {
+fn format_duration(time: Duration) -> String {
     match time.as_secs() {
         seconds @ ..120 => format!("{seconds} s"),
         seconds => format!("{} min", seconds / 60),
     }
 }
 
-fn spawn(settings: &Settings, screen: Option<&Screen>, words: Vec<OsString>) -> io::Result<Child> {
-    let mut command = program::command(screen.map_or(Session::Same, |screen| Session::In(&screen.terminal)), words)?;
+fn spawn(settings: &Settings, screen: Option<&Screen>, arguments: Vec<OsString>) -> io::Result<Child> {
+    let mut command =
+        program::command(screen.map_or(Session::Same, |screen| Session::In(&screen.terminal)), arguments)?;
     match &settings.terminal {
         Some((kind, ..)) if env::var_os("TERM").is_none() => {
             command.env("TERM", if kind.is_empty() { "xterm" } else { kind });
@@ -241,13 +242,13 @@ fn spawn(settings: &Settings, screen: Option<&Screen>, words: Vec<OsString>) -> 
 }
 
 /// Copies what the program writes to its terminal into the job's output.
-async fn show(screen: Option<&Screen>, exited: &CancellationToken) -> io::Result<()> {
+async fn copy_output(screen: Option<&Screen>, exited: &CancellationToken) -> io::Result<()> {
     let Some(screen) = screen else { return Ok(()) };
     let mut output = Output::new(Box::new(screen.terminal.file()?), exited);
-    let mut to = tokio::io::stdout();
+    let mut stdout = tokio::io::stdout();
     while let Some(bytes) = output.next().await {
-        to.write_all(bytes).await?;
-        to.flush().await?;
+        stdout.write_all(bytes).await?;
+        stdout.flush().await?;
         screen.pace(bytes).await;
     }
     Ok(())

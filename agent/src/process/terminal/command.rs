@@ -60,13 +60,13 @@ pub const COMMAND: &str = "enter-job";
 /// How long a command may take to exit after its client has disconnected.
 const HANGUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The `oom_score_adj` that makes the OOM killer choose the command before the job.
-const FIRST_TO_GO: &str = "1000";
+const MAX_OOM_SCORE: &str = "1000";
 
 /// Starts the process that runs a command inside `job`. `options` are the job's, with the agent connection as stdin.
 pub fn start(job: &Image, options: SpawnOptions) -> Result<Pid, NotStarted> {
     let arguments = vec![c"hodei-agent".to_owned(), std::ffi::CString::new(COMMAND).unwrap_or_default()];
     let image = Image { program: c"/proc/self/exe".to_owned(), arguments, ..job.clone() };
-    Ok(image.spawn(&SpawnOptions { oom_score: Some(FIRST_TO_GO.to_owned()), ..options })?.pid)
+    Ok(image.spawn(&SpawnOptions { oom_score: Some(MAX_OOM_SCORE.to_owned()), ..options })?.pid)
 }
 
 /// Runs the command that the agent names.
@@ -87,13 +87,13 @@ async fn serve(agent: OwnedFd) -> io::Result<()> {
     agent.set_nonblocking(true)?;
     let (mut to_agent, mut from_agent) = framed(UnixStream::from_std(agent)?).split();
 
-    let Some(TerminalInput { kind: Some(terminal_input::Kind::Open(order)) }) = receive(&mut from_agent).await else {
+    let Some(TerminalInput { kind: Some(terminal_input::Kind::Open(request)) }) = receive(&mut from_agent).await else {
         return Ok(());
     };
 
     let (outputs, mut written) = mpsc::channel(1);
     let running = async move {
-        if let Err(error) = run(&order, &mut from_agent, &closing, &outputs).await {
+        if let Err(error) = run(&request, &mut from_agent, &closing, &outputs).await {
             let end = TerminalEnd { exit_code: NOT_RUN.into(), message: error.to_string() };
             let _ = outputs.send(Kind::End(end)).await;
         }
@@ -109,15 +109,15 @@ async fn serve(agent: OwnedFd) -> io::Result<()> {
 }
 
 async fn run(
-    order: &OpenTerminal,
+    request: &OpenTerminal,
     inputs: &mut SplitStream<Connection>,
     agent: &AsyncFd<OwnedFd>,
     outputs: &mpsc::Sender<Kind>,
 ) -> io::Result<()> {
-    let size = order.size.unwrap_or(TerminalSize { rows: 24, columns: 80 });
-    let terminal = order.tty.then(|| Terminal::open(size.rows, size.columns)).transpose()?;
+    let size = request.size.unwrap_or(TerminalSize { rows: 24, columns: 80 });
+    let terminal = request.tty.then(|| Terminal::open(size.rows, size.columns)).transpose()?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let mut child = spawn(order, terminal.as_ref())?;
+    let mut child = spawn(request, terminal.as_ref())?;
     let leader = Pid::from_raw(child.id().unwrap_or_default().cast_signed());
 
     let (mut input, output): (Input, Option<Box<dyn AsyncRead + Send + Unpin>>) = match &terminal {
@@ -134,8 +134,8 @@ async fn run(
         let ended = tokio::select! {
             status = child.wait() => Some(status),
             _ = terminate.recv() => Some(stop(&mut child, leader).await),
-            () = feed(inputs, &mut input, terminal.as_ref()) => None,
-            // `feed` blocks if the command does not read, and would then miss the disconnect.
+            () = forward_input(inputs, &mut input, terminal.as_ref()) => None,
+            // `forward_input` blocks if the command does not read, and would then miss the disconnect.
             () = closed(agent) => None,
         };
         let status = match ended {
@@ -147,8 +147,11 @@ async fn run(
     };
 
     let [mut output, mut errors] = [output, errors].map(|from| from.map(|from| Output::new(from, &exited)));
-    let (status, (), ()) =
-        tokio::join!(waiting, read(&mut output, outputs, Kind::Stdout), read(&mut errors, outputs, Kind::Stderr));
+    let (status, (), ()) = tokio::join!(
+        waiting,
+        forward_output(&mut output, outputs, Kind::Stdout),
+        forward_output(&mut errors, outputs, Kind::Stderr)
+    );
 
     let status = status?;
     let exit_code = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(NOT_RUN.into());
@@ -160,13 +163,13 @@ async fn run(
     Ok(())
 }
 
-fn spawn(order: &OpenTerminal, terminal: Option<&Terminal>) -> io::Result<Child> {
-    let words = order.command.first().into_iter().chain(&order.command);
+fn spawn(request: &OpenTerminal, terminal: Option<&Terminal>) -> io::Result<Child> {
+    let words = request.command.first().into_iter().chain(&request.command);
     let mut command = program::command(terminal.map_or(Session::Own, Session::In), words)?;
     if terminal.is_some() {
-        command.env("TERM", if order.term.is_empty() { "xterm" } else { &order.term });
+        command.env("TERM", if request.term.is_empty() { "xterm" } else { &request.term });
     } else {
-        command.stdin(if order.has_input { Stdio::piped() } else { Stdio::null() });
+        command.stdin(if request.has_input { Stdio::piped() } else { Stdio::null() });
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
     }
     command.spawn()
@@ -183,12 +186,12 @@ async fn stop(child: &mut Child, leader: Pid) -> io::Result<ExitStatus> {
     Ok(ExitStatus::from_raw(Signal::SIGKILL as i32))
 }
 
-async fn hang_up(child: &mut Child, leader: Pid, has_half_an_input: bool) -> io::Result<ExitStatus> {
+async fn hang_up(child: &mut Child, leader: Pid, is_input_truncated: bool) -> io::Result<ExitStatus> {
     let _ = killpg(leader, Signal::SIGHUP);
-    let is_stubborn = timeout(HANGUP_GRACE_PERIOD, child.wait()).await.is_err();
-    if has_half_an_input {
+    let has_timed_out = timeout(HANGUP_GRACE_PERIOD, child.wait()).await.is_err();
+    if is_input_truncated {
         sessions::end(leader.as_raw());
-    } else if is_stubborn {
+    } else if has_timed_out {
         let _ = killpg(leader, Signal::SIGKILL);
     }
     child.wait().await
@@ -204,7 +207,7 @@ async fn closed(socket: &AsyncFd<OwnedFd>) {
 }
 
 /// Forwards the client's input to the command, until the client disconnects.
-async fn feed(inputs: &mut SplitStream<Connection>, input: &mut Input, terminal: Option<&Terminal>) {
+async fn forward_input(inputs: &mut SplitStream<Connection>, input: &mut Input, terminal: Option<&Terminal>) {
     while let Some(TerminalInput { kind }) = receive(inputs).await {
         match kind {
             Some(terminal_input::Kind::Data(data)) => {
@@ -226,7 +229,7 @@ async fn feed(inputs: &mut SplitStream<Connection>, input: &mut Input, terminal:
 }
 
 /// Forwards one output stream until it ends. A slow client causes backpressure, and loses nothing.
-async fn read(output: &mut Option<Output<'_>>, outputs: &mpsc::Sender<Kind>, kind: fn(Vec<u8>) -> Kind) {
+async fn forward_output(output: &mut Option<Output<'_>>, outputs: &mpsc::Sender<Kind>, kind: fn(Vec<u8>) -> Kind) {
     let Some(output) = output else { return };
     while let Some(bytes) = output.next().await {
         let _ = outputs.send(kind(bytes.to_vec())).await;

@@ -27,12 +27,12 @@ use super::{Connection, framed, program::Input, pty::Terminal, receive, send};
 /// not look complete.
 pub const CLIENT_RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum bytes of output that the client has not displayed yet.
-const ON_THE_WAY: u64 = 256 << 10;
+const MAX_UNSHOWN_BYTES: u64 = 256 << 10;
 /// If a client reports no progress for this long, the program may write some more. Masked secrets and gaps in the log
 /// can make the client's count differ from the program's.
 const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// A larger chunk of input is treated as pasted, not typed.
-const PASTE: usize = 1 << 10;
+const PASTE_THRESHOLD_BYTES: usize = 1 << 10;
 /// How long the terminal keeps a wrong size in order to make the program redraw.
 const REDRAW_DELAY: Duration = Duration::from_millis(100);
 
@@ -59,19 +59,19 @@ impl Screen {
     pub async fn pace(&self, output: &[u8]) {
         self.modes.borrow_mut().observe(output);
         self.unshown.set(self.unshown.get().map(|unshown| unshown + output.len() as u64));
-        while self.unshown.get().is_some_and(|unshown| unshown > ON_THE_WAY) {
+        while self.unshown.get().is_some_and(|unshown| unshown > MAX_UNSHOWN_BYTES) {
             if timeout(CLIENT_STALL_TIMEOUT, self.has_shown.notified()).await.is_err() {
-                self.shown(ON_THE_WAY / 8);
+                self.shown(MAX_UNSHOWN_BYTES / 8);
             }
         }
     }
 
     fn shown(&self, bytes: u64) {
-        self.expect(Some(self.unshown.get().unwrap_or(0).saturating_sub(bytes)));
+        self.set_unshown(Some(self.unshown.get().unwrap_or(0).saturating_sub(bytes)));
     }
 
     /// Sets how much output the client has yet to display. `None` turns throttling off.
-    pub fn expect(&self, unshown: Option<u64>) {
+    pub fn set_unshown(&self, unshown: Option<u64>) {
         self.unshown.set(unshown);
         self.has_shown.notify_one();
     }
@@ -92,7 +92,7 @@ pub struct InputServer<'a> {
     /// Input that was received but not yet written to the program.
     pending: Vec<u8>,
     /// The total bytes of input received.
-    taken: u64,
+    received: u64,
     /// The number of connections so far.
     clients: u64,
     /// The number of the last connection for which the screen was drawn.
@@ -101,7 +101,7 @@ pub struct InputServer<'a> {
 
 impl<'a> InputServer<'a> {
     pub fn new(screen: Option<&'a Screen>, input: Input) -> Self {
-        Self { screen, input, pending: Vec::new(), taken: 0, clients: 0, drawn_for: 1 }
+        Self { screen, input, pending: Vec::new(), received: 0, clients: 0, drawn_for: 1 }
     }
 
     /// Serves the newest client. Accepts connections only from the uid `agent`. Returns when a client that pipes input
@@ -109,18 +109,18 @@ impl<'a> InputServer<'a> {
     pub async fn serve(&mut self, listener: Option<UnixListener>, agent: u32) {
         let Some(listener) = listener else { return std::future::pending().await };
         let mut client = None::<Connection>;
-        let mut gone_at = Instant::now();
+        let mut disconnected_at = Instant::now();
 
         loop {
-            let is_missed = client.is_none() && self.input.is_some() && self.screen.is_none();
+            let awaits_reconnect = client.is_none() && self.input.is_some() && self.screen.is_none();
             tokio::select! {
                 Ok((stream, _)) = listener.accept() => if stream.peer_cred().is_ok_and(|peer| peer.uid() == agent) {
                     let message = "another client has taken over".to_owned();
-                    tell(&mut client, terminal_output::Kind::End(TerminalEnd { exit_code: 0, message })).await;
+                    send_to_client(&mut client, terminal_output::Kind::End(TerminalEnd { exit_code: 0, message })).await;
                     client = Some(framed(stream));
                     self.clients += 1;
                     self.stop_throttling();
-                    tell(&mut client, terminal_output::Kind::Taken(self.taken)).await;
+                    send_to_client(&mut client, terminal_output::Kind::Taken(self.received)).await;
                 },
                 written = write(&mut self.input, &self.pending), if !self.pending.is_empty() => match written {
                     Ok(len) => drop(self.pending.drain(..len)),
@@ -133,36 +133,36 @@ impl<'a> InputServer<'a> {
                 input = next(&mut client), if client.is_some() && self.pending.is_empty() => {
                     let Some(input) = input else {
                         client = None;
-                        gone_at = Instant::now();
+                        disconnected_at = Instant::now();
                         self.stop_throttling();
                         continue;
                     };
-                    let needs_ack = self.take(input).await;
+                    let needs_ack = self.handle_input(input).await;
                     if needs_ack {
-                        tell(&mut client, terminal_output::Kind::Taken(self.taken)).await;
+                        send_to_client(&mut client, terminal_output::Kind::Taken(self.received)).await;
                     }
                 }
-                () = sleep_until(gone_at + CLIENT_RECONNECT_TIMEOUT), if is_missed => return,
+                () = sleep_until(disconnected_at + CLIENT_RECONNECT_TIMEOUT), if awaits_reconnect => return,
             }
         }
     }
 
     fn stop_throttling(&self) {
         if let Some(screen) = self.screen {
-            screen.expect(None);
+            screen.set_unshown(None);
         }
     }
 
     /// Handles a message of the client. Returns whether it carried data, which must be acknowledged.
-    async fn take(&mut self, input: TerminalInput) -> bool {
+    async fn handle_input(&mut self, input: TerminalInput) -> bool {
         match (input.kind, self.screen) {
             (Some(Kind::Data(data)), _) => {
                 // The client's progress reports may be queued behind a long paste.
-                if data.len() > PASTE {
+                if data.len() > PASTE_THRESHOLD_BYTES {
                     self.stop_throttling();
                 }
 
-                self.taken += data.len() as u64;
+                self.received += data.len() as u64;
                 if self.input.is_some() {
                     self.pending = data;
                 }
@@ -195,7 +195,7 @@ async fn next(client: &mut Option<Connection>) -> Option<TerminalInput> {
     receive(client.as_mut()?).await
 }
 
-async fn tell(client: &mut Option<Connection>, kind: terminal_output::Kind) {
+async fn send_to_client(client: &mut Option<Connection>, kind: terminal_output::Kind) {
     if let Some(client) = client {
         // Ignore a failure: the next read detects the disconnect.
         send(client, TerminalOutput { kind: Some(kind) }).await;

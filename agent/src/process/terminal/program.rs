@@ -45,9 +45,11 @@ pub(super) fn command(session: Session<'_>, words: impl IntoIterator<Item: AsRef
     match session {
         Session::Same => command.arg(SAME_SESSION),
         Session::Own => command.arg(OWN_SESSION),
-        Session::In(terminal) => {
-            command.arg(&terminal.name).stdin(terminal.inside()?).stdout(terminal.inside()?).stderr(terminal.inside()?)
-        }
+        Session::In(terminal) => command
+            .arg(&terminal.name)
+            .stdin(terminal.open_slave()?)
+            .stdout(terminal.open_slave()?)
+            .stderr(terminal.open_slave()?),
     };
     command.args(words);
     Ok(command)
@@ -63,7 +65,7 @@ pub fn searching(name: CString, arguments: Vec<CString>) -> io::Result<(CString,
 pub fn main() -> ExitCode {
     let words: Vec<OsString> = env::args_os().skip(2).collect();
     let [session, program, name, arguments @ ..] = &words[..] else { return ExitCode::from(NOT_RUN) };
-    if let Err(error) = begin(session) {
+    if let Err(error) = set_up_session(session) {
         eprintln!("hodei: cannot start {}: {error}", name.display());
         return ExitCode::from(NOT_RUN);
     }
@@ -73,7 +75,7 @@ pub fn main() -> ExitCode {
     ExitCode::from(if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_PERMITTED })
 }
 
-fn begin(session: &OsStr) -> io::Result<()> {
+fn set_up_session(session: &OsStr) -> io::Result<()> {
     die_with_parent()?;
     if session != SAME_SESSION {
         setsid()?;

@@ -11,24 +11,24 @@ use tokio::fs::File;
 
 /// The master side of a pseudoterminal.
 pub struct Terminal {
-    side: OwnedFd,
+    master: OwnedFd,
     /// The path of the slave side, which programs open.
     pub name: String,
 }
 
 impl Terminal {
     pub fn open(rows: u32, columns: u32) -> io::Result<Self> {
-        let side = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
-        grantpt(&side)?;
-        unlockpt(&side)?;
-        let name = ptsname(&side, Vec::new())?.into_string().map_err(io::Error::other)?;
+        let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
+        grantpt(&master)?;
+        unlockpt(&master)?;
+        let name = ptsname(&master, Vec::new())?.into_string().map_err(io::Error::other)?;
 
         // Make backspace erase a whole UTF-8 character.
-        let mut settings = tcgetattr(&side)?;
+        let mut settings = tcgetattr(&master)?;
         settings.input_modes |= InputModes::IUTF8;
-        tcsetattr(&side, OptionalActions::Now, &settings)?;
+        tcsetattr(&master, OptionalActions::Now, &settings)?;
 
-        let terminal = Self { side, name };
+        let terminal = Self { master, name };
         terminal.resize(rows, columns);
         Ok(terminal)
     }
@@ -36,16 +36,16 @@ impl Terminal {
     /// Changes the size. The kernel sends SIGWINCH to the program.
     pub fn resize(&self, rows: u32, columns: u32) {
         let [ws_row, ws_col] = [rows, columns].map(|cells| u16::try_from(cells).unwrap_or(u16::MAX));
-        let _ = tcsetwinsize(&self.side, Winsize { ws_row, ws_col, ws_xpixel: 0, ws_ypixel: 0 });
+        let _ = tcsetwinsize(&self.master, Winsize { ws_row, ws_col, ws_xpixel: 0, ws_ypixel: 0 });
     }
 
     /// Opens the slave side, for a program's standard streams.
-    pub fn inside(&self) -> io::Result<OwnedFd> {
+    pub fn open_slave(&self) -> io::Result<OwnedFd> {
         Ok(rustix::fs::open(&self.name, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty())?)
     }
 
     /// A handle of the master side, for reading or writing.
     pub fn file(&self) -> io::Result<File> {
-        Ok(File::from_std(self.side.try_clone()?.into()))
+        Ok(File::from_std(self.master.try_clone()?.into()))
     }
 }

@@ -10,12 +10,12 @@ use parking_lot::Mutex;
 use crate::host::cgroup::{Cgroup, Mounts};
 
 /// The `memory.oom.group` files that are temporarily set to 0, each with the number of commands that run in its cgroup.
-static OFF: Mutex<BTreeMap<PathBuf, usize>> = Mutex::new(BTreeMap::new());
+static PAUSED_GROUPS: Mutex<BTreeMap<PathBuf, usize>> = Mutex::new(BTreeMap::new());
 
 /// The OOM kill count of each of a job's cgroups before a command started.
-pub struct KillsBefore(Vec<(Cgroup, u64)>);
+pub struct OomKillBaseline(Vec<(Cgroup, u64)>);
 
-impl KillsBefore {
+impl OomKillBaseline {
     /// Reads the counts of the job that `pid` belongs to.
     #[must_use]
     pub fn job_of(pid: u32) -> Self {
@@ -29,13 +29,13 @@ impl KillsBefore {
     pub fn excuse(self, was_killed: bool) -> bool {
         let mut were_any = false;
         for (group, before) in self.0 {
-            let since = group.oom_kills().unwrap_or(before).saturating_sub(before);
-            if since == 0 {
+            let new_kills = group.oom_kills().unwrap_or(before).saturating_sub(before);
+            if new_kills == 0 {
                 continue;
             }
 
             were_any = true;
-            let excused = if was_killed { 1 } else { since };
+            let excused = if was_killed { 1 } else { new_kills };
             if let Err(error) = group.excuse_oom_kills(excused) {
                 tracing::debug!(%error, "cannot exclude a command's OOM kill from those of its job");
             }
@@ -46,8 +46,8 @@ impl KillsBefore {
 
 /// The cgroup directories of a process.
 pub fn groups_of(pid: u32) -> impl Iterator<Item = PathBuf> {
-    let entrances = Mounts::of(&pid.to_string()).map(|mounts| mounts.entrances()).unwrap_or_default();
-    entrances.into_iter().filter_map(|entrance| Some(entrance.parent()?.to_owned()))
+    let procs_files = Mounts::of(&pid.to_string()).map(|mounts| mounts.entrances()).unwrap_or_default();
+    procs_files.into_iter().filter_map(|procs_file| Some(procs_file.parent()?.to_owned()))
 }
 
 /// Keeps `memory.oom.group` off until the last command in the job has ended.
@@ -61,13 +61,13 @@ impl GroupOomKillPause {
     }
 
     fn switch(switches: impl Iterator<Item = PathBuf>) -> Self {
-        let mut off = OFF.lock();
+        let mut paused_groups = PAUSED_GROUPS.lock();
         let mut paused = Vec::new();
         for switch in switches {
             let was_on = fs::read_to_string(&switch).is_ok_and(|text| text.trim() == "1");
             let is_turned_off = was_on && fs::write(&switch, "0").is_ok();
-            if is_turned_off || off.contains_key(&switch) {
-                *off.entry(switch.clone()).or_default() += 1;
+            if is_turned_off || paused_groups.contains_key(&switch) {
+                *paused_groups.entry(switch.clone()).or_default() += 1;
                 paused.push(switch);
             }
         }
@@ -77,12 +77,12 @@ impl GroupOomKillPause {
 
 impl Drop for GroupOomKillPause {
     fn drop(&mut self) {
-        let mut off = OFF.lock();
+        let mut paused_groups = PAUSED_GROUPS.lock();
         for switch in &self.0 {
-            let Some(commands) = off.get_mut(switch) else { continue };
+            let Some(commands) = paused_groups.get_mut(switch) else { continue };
             *commands -= 1;
             if *commands == 0 {
-                off.remove(switch);
+                paused_groups.remove(switch);
                 // The job may be gone by now.
                 let _ = fs::write(switch, "1");
             }

@@ -24,7 +24,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use self::memory::{GroupOomKillPause, KillsBefore};
+use self::memory::{GroupOomKillPause, OomKillBaseline};
 use crate::{
     attempts::{
         attempt::{Attempt, Phase},
@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// The exit code of a program that was killed.
-const KILLED: i32 = 128 + 9;
+const KILLED_EXIT_CODE: i32 = 128 + 9;
 /// How long it may take to connect to the node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the last output may wait for a slow reader.
@@ -65,7 +65,7 @@ pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, 
         Err(status) => return tracing::warn!(%status, "the node rejected the terminal stream"),
     };
 
-    let ran = match AttemptKey::from_wire(order.attempt.as_ref()).and_then(|key| roster.get(key)) {
+    let result = match AttemptKey::from_wire(order.attempt.as_ref()).and_then(|key| roster.get(key)) {
         Some(attempt) if order.measure => measure(attempt, &outputs).await,
         _ if !allowed && !order.attach => {
             Err(io::Error::other("the worker's owner does not permit commands inside jobs, or forwarded ports"))
@@ -82,7 +82,7 @@ pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, 
         },
     };
 
-    let end = ran.unwrap_or_else(|error| TerminalEnd { exit_code: NOT_RUN.into(), message: error.to_string() });
+    let end = result.unwrap_or_else(|error| TerminalEnd { exit_code: NOT_RUN.into(), message: error.to_string() });
     let _ = outputs.send(TerminalOutput { kind: Some(Kind::End(end)) }).await;
     drop(outputs);
 
@@ -112,24 +112,24 @@ async fn run(
 ) -> io::Result<TerminalEnd> {
     let is_running = || attempt.phase() == Phase::Running;
     let pid = attempt.pid().filter(|_| is_running()).ok_or_else(job_has_ended)?;
-    let _spared = GroupOomKillPause::job_of(pid);
-    let kills = KillsBefore::job_of(pid);
+    let _oom_pause = GroupOomKillPause::job_of(pid);
+    let kills = OomKillBaseline::job_of(pid);
 
     let (mut connection, _own_child) = reach::command(attempt, pid).await?;
     let order = OpenTerminal { ticket: String::new(), ..order };
     send(&mut connection, TerminalInput { kind: Some(terminal_input::Kind::Open(order)) }).await;
     let end = relay(connection, inputs, outputs).await;
-    let mut end = end.unwrap_or(TerminalEnd { exit_code: KILLED, message: String::new() });
+    let mut end = end.unwrap_or(TerminalEnd { exit_code: KILLED_EXIT_CODE, message: String::new() });
 
     // A killed command has either died with its job or run out of memory. Wait briefly to find out which.
-    let was_killed = end.exit_code == KILLED;
+    let was_killed = end.exit_code == KILLED_EXIT_CODE;
     if was_killed {
-        let noted = async {
+        let job_ended = async {
             while is_running() {
                 sleep(JOB_END_POLL_INTERVAL).await;
             }
         };
-        let _ = timeout(JOB_END_TIMEOUT, noted).await;
+        let _ = timeout(JOB_END_TIMEOUT, job_ended).await;
     }
 
     if !is_running() {

@@ -26,10 +26,10 @@ use crate::host::{
 /// Connecting blocks while the listener's backlog is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many times ownership is checked. One scan can miss a socket that a server is passing to a new process.
-const CHECKS: usize = 5;
+const MAX_OWNER_CHECKS: usize = 5;
 const CHECK_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The number of the parent pid's field in proc_pid_stat(5).
-const PARENT: usize = 4;
+const PARENT_FIELD: usize = 4;
 
 /// An address at which the job listens.
 struct Target {
@@ -100,7 +100,7 @@ fn listeners_for(sockets: &[TcpSocket], host: IpAddr) -> Vec<u64> {
 
 /// Fails unless the connection from `client` has reached the job.
 fn confirm(main: u32, target: &Target, client: SocketAddr) -> io::Result<()> {
-    for _ in 0..CHECKS {
+    for _ in 0..MAX_OWNER_CHECKS {
         let sockets = sockets::on_port(target.address.port());
         let is_own = match sockets.iter().find(|socket| socket.is_open_between(target.address, client)) {
             Some(accepted) => sockets_of_job(main)?.contains(&accepted.inode),
@@ -121,7 +121,7 @@ fn confirm(main: u32, target: &Target, client: SocketAddr) -> io::Result<()> {
 
 /// The inodes of the sockets that the job's processes have open.
 fn sockets_of_job(main: u32) -> io::Result<Vec<u64>> {
-    let parent: i32 = stat_field(main, PARENT).ok_or_else(job_has_ended)?;
+    let parent: i32 = stat_field(main, PARENT_FIELD).ok_or_else(job_has_ended)?;
     let mut processes = job_processes::roots(Pid::from_raw(main.cast_signed()));
     processes.extend(function::orphans());
 
@@ -133,7 +133,7 @@ fn sockets_of_job(main: u32) -> io::Result<Vec<u64>> {
     }
 
     // Make sure that the scan did not see the watchdog's next job, which can start only after `main` is reaped.
-    if stat_field(main, PARENT) == Some(parent) { Ok(inodes) } else { Err(job_has_ended()) }
+    if stat_field(main, PARENT_FIELD) == Some(parent) { Ok(inodes) } else { Err(job_has_ended()) }
 }
 
 fn add_sockets(process: Pid, inodes: &mut Vec<u64>) -> io::Result<()> {

@@ -37,14 +37,14 @@ use crate::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The input socket of a job that version 0.3.0 has started, in its private directory.
-const DOOR_OF_0_3: &str = ".hodei-input";
+const LEGACY_INPUT_SOCKET: &str = ".hodei-input";
 
 /// Connects to the [main process](crate::process::terminal::attend) of an interactive job, as soon as it listens.
 pub async fn input(attempt: &Attempt) -> io::Result<Connection> {
     let connecting = async {
         while attempt.phase() == Phase::Running {
             if let (Some(pid), Some(private)) = (attempt.pid(), attempt.private())
-                && let Ok(stream) = knock(pid, attempt, private).await
+                && let Ok(stream) = try_connect(pid, attempt, private).await
                 // Check the peer, because any process could bind that address.
                 && stream.peer_cred()?.pid() == Some(pid.cast_signed())
             {
@@ -57,11 +57,11 @@ pub async fn input(attempt: &Attempt) -> io::Result<Connection> {
     timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| io::Error::other("the job takes no input"))?
 }
 
-async fn knock(pid: u32, attempt: &Attempt, private: &Path) -> io::Result<UnixStream> {
+async fn try_connect(pid: u32, attempt: &Attempt, private: &Path) -> io::Result<UnixStream> {
     if let Ok(stream) = UnixStream::connect(input::address(pid, &attempt.key.job.to_string())).await {
         return Ok(stream);
     }
-    let socket = JobDir::open(private)?.socket(DOOR_OF_0_3)?;
+    let socket = JobDir::open(private)?.socket(LEGACY_INPUT_SOCKET)?;
     UnixStream::connect(socket.path()).await
 }
 
@@ -75,13 +75,13 @@ pub async fn command(attempt: &Attempt, pid: u32) -> io::Result<(Connection, Opt
     // command, so the reader buffers nothing beyond that line.
     let mut reader = BufReader::new(ours);
     let mut answer = String::new();
-    let silent = |_| io::Error::other("the job's watchdog does not answer");
-    timeout(CONNECT_TIMEOUT, reader.read_line(&mut answer)).await.map_err(silent)??;
+    let timed_out = |_| io::Error::other("the job's watchdog does not answer");
+    timeout(CONNECT_TIMEOUT, reader.read_line(&mut answer)).await.map_err(timed_out)??;
 
     match answer.as_str() {
         "\n" => Ok((framed(reader.into_inner()), None)),
         "" => without_watchdog(attempt, pid).await,
-        why => Err(io::Error::other(why.trim_end().to_owned())),
+        reason => Err(io::Error::other(reason.trim_end().to_owned())),
     }
 }
 

@@ -53,7 +53,7 @@ pub async fn next(
 ) -> Result<Frame<Reply>, Failure> {
     let bytes = replies.next().await.and_then(Result::ok).ok_or_else(gone)?;
     match Frame::decode(&bytes.freeze()).ok_or_else(gone)? {
-        Frame { message: Reply::Rejected(why), .. } => Err(Failure::Error(why)),
+        Frame { message: Reply::Rejected(reason), .. } => Err(Failure::Error(reason)),
         frame => Ok(frame),
     }
 }

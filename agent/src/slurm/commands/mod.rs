@@ -86,11 +86,11 @@ pub fn main(name: &str, arguments: &[OsString]) -> ExitCode {
         Err(Failure::Error(message)) => format!("{name}: error: {message}"),
         Err(Failure::Refused(what)) => {
             let message = format!("{name}: error: not available in Hodei: {what}");
-            let _ = directory.note_refusal(&message);
+            let _ = directory.record_refusal(&message);
             message
         }
     };
-    complain(&message);
+    print_error(&message);
     ExitCode::FAILURE
 }
 
@@ -121,7 +121,7 @@ impl Call {
 
     /// Builds the equivalent `hodei-node slurm` command. Searches PATH for `hodei-node`, or for a symlink to it that
     /// `slurm link` has created.
-    fn of_hodei_node(&self) -> Option<Command> {
+    fn hodei_node_command(&self) -> Option<Command> {
         let path = env::var_os("PATH").unwrap_or_default();
         let is_hodei_node = |link: &PathBuf| link.ends_with("hodei-node");
         let find = |directory: PathBuf| {
@@ -134,13 +134,13 @@ impl Call {
         Some(command)
     }
 
-    fn lacks_hodei_node(&self) -> String {
+    fn missing_hodei_node_error(&self) -> String {
         format!("the PATH on {} has no hodei-node", self.job.machines[self.rank].name)
     }
 
     /// Replaces this process with `hodei-node`, which carries out the action.
     fn delegate(&self) -> Outcome {
-        let mut command = self.of_hodei_node().ok_or_else(|| Failure::Refused(self.lacks_hodei_node()))?;
+        let mut command = self.hodei_node_command().ok_or_else(|| Failure::Refused(self.missing_hodei_node_error()))?;
         Err(Failure::Refused(format!("hodei-node: {}", command.exec())))
     }
 }
@@ -180,6 +180,6 @@ fn print(text: &str) -> Outcome {
 }
 
 /// Prints a line to stderr with one write, because other processes share it. `eprintln!` would panic on a full disk.
-fn complain(message: &str) {
+fn print_error(message: &str) {
     let _ = io::stderr().write_all(format!("{message}\n").as_bytes());
 }

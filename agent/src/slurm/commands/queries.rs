@@ -17,11 +17,11 @@ use hodei_slurm::{
 };
 use nix::libc;
 
-use super::{Call, Outcome, complain, print};
+use super::{Call, Outcome, print, print_error};
 use crate::slurm::protocol::Job;
 
 /// The query commands that `hodei-node` implements.
-const OF_HODEI_NODE: [&str; 4] = ["sacct", "scontrol", "sinfo", "squeue"];
+const DELEGATED_QUERIES: [&str; 4] = ["sacct", "scontrol", "sinfo", "squeue"];
 
 pub fn squeue(call: &Call) -> Outcome {
     let is_about_this_job = named_jobs(call).all(|id| call.job.has_id(id));
@@ -36,16 +36,17 @@ pub fn squeue(call: &Call) -> Outcome {
 /// Delegates a query to `hodei-node`. A failed query still exits with 0 if its output was only meant for the job's log,
 /// so that it does not abort a script with `set -e`.
 pub fn ask(call: &Call) -> Outcome {
-    let is_known = OF_HODEI_NODE.contains(&call.name.as_str());
-    let code = match call.of_hodei_node().filter(|_| is_known) {
+    let is_known = DELEGATED_QUERIES.contains(&call.name.as_str());
+    let code = match call.hodei_node_command().filter(|_| is_known) {
         Some(mut command) => u8::from(!command.status()?.success()),
         None => {
-            let why = if is_known { call.lacks_hodei_node() } else { "Hodei does not have this command".to_owned() };
-            complain(&format!("{}: error: {why}", call.name));
+            let reason =
+                if is_known { call.missing_hodei_node_error() } else { "Hodei does not have this command".to_owned() };
+            print_error(&format!("{}: error: {reason}", call.name));
             1
         }
     };
-    Ok(if is_for_the_log(call) { 0 } else { code })
+    Ok(if is_informational(call) { 0 } else { code })
 }
 
 /// The job ids among the arguments, as in `1,2`, `--jobs=1` or `-j1`.
@@ -60,18 +61,18 @@ pub fn named_jobs(call: &Call) -> impl Iterator<Item = &str> {
 
 /// Whether the query is merely informational: it names no other job, and stdout is the job's output or a file of its
 /// statistics. If it names another job, the script may rely on the exit code.
-fn is_for_the_log(call: &Call) -> bool {
+fn is_informational(call: &Call) -> bool {
     let Ok(stdout) = fs::metadata("/proc/self/fd/1") else { return false };
     let is_stdout =
-        |path: &str| fs::metadata(path).is_ok_and(|it| (it.dev(), it.ino()) == (stdout.dev(), stdout.ino()));
+        |path: &str| fs::metadata(path).is_ok_and(|meta| (meta.dev(), meta.ino()) == (stdout.dev(), stdout.ino()));
     let job = &call.job;
     let is_own = |id: &str| job.has_id(id.split('.').next().unwrap_or(id)) || id == job.variable("SLURM_ARRAY_JOB_ID");
 
     let is_statistics = call.name != "squeue" && call.name != "scontrol" && named_jobs(call).next().is_some();
     let is_output_file = stdout.is_file() && (is_statistics || is_stdout(&job.stdout) || is_stdout(&job.stderr));
 
-    let of_script = format!("/proc/{}/fd/1", job.variable("SLURM_TASK_PID"));
-    let is_output_pipe = stdout.file_type().is_fifo() && call.rank == 0 && is_stdout(&of_script);
+    let script_stdout = format!("/proc/{}/fd/1", job.variable("SLURM_TASK_PID"));
+    let is_output_pipe = stdout.file_type().is_fifo() && call.rank == 0 && is_stdout(&script_stdout);
 
     named_jobs(call).all(is_own) && (is_output_file || is_output_pipe)
 }
@@ -124,13 +125,13 @@ fn local_time(time: i64) -> Civil {
         parts
     };
 
-    let small = |number: i32| u8::try_from(number).unwrap_or_default();
+    let to_u8 = |number: i32| u8::try_from(number).unwrap_or_default();
     Civil {
         year: parts.tm_year + 1_900,
-        month: small(parts.tm_mon + 1),
-        day: small(parts.tm_mday),
-        hour: small(parts.tm_hour),
-        minute: small(parts.tm_min),
-        second: small(parts.tm_sec),
+        month: to_u8(parts.tm_mon + 1),
+        day: to_u8(parts.tm_mday),
+        hour: to_u8(parts.tm_hour),
+        minute: to_u8(parts.tm_min),
+        second: to_u8(parts.tm_sec),
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hodei_slurm::{filter::JobRef, scancel};
 use tokio::time::sleep;
 
-use super::{Call, Failure, Outcome, complain, queries};
+use super::{Call, Failure, Outcome, print_error, queries};
 use crate::slurm::protocol::Request;
 
 /// How long this command waits for the SIGTERM of its own job, so that the script does not continue.
@@ -32,17 +32,17 @@ pub async fn run(mut call: Call) -> Outcome {
     }
 
     // This job is to be cancelled. Cancel any other jobs first, while this command still runs.
-    let outcome = match call.of_hodei_node() {
+    let outcome = match call.hodei_node_command() {
         _ if is_only_this_job => Ok(0),
         Some(mut command) => Ok(u8::from(!command.status()?.success())),
         None => {
             // Record the failure now, because the cancellation below kills this command before it returns.
-            call.directory.note_refusal(&format!("scancel: error: {}", call.lacks_hodei_node()))?;
-            Err(Failure::Error(call.lacks_hodei_node()))
+            call.directory.record_refusal(&format!("scancel: error: {}", call.missing_hodei_node_error()))?;
+            Err(Failure::Error(call.missing_hodei_node_error()))
         }
     };
 
-    complain(&format!("scancel: job {} is cancelled", row.id()));
+    print_error(&format!("scancel: job {} is cancelled", row.id()));
     call.member.ask(Request::Cancel).await?;
     sleep(CANCEL_TIMEOUT).await;
     outcome

@@ -8,7 +8,7 @@ use hodei_slurm::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Call, Outcome, complain, print, queries};
+use super::{Call, Outcome, print, print_error, queries};
 use crate::slurm::protocol::Request;
 
 const OPTIONS: [Opt; 5] = [
@@ -92,6 +92,6 @@ fn update(call: &Call, fields: &[String]) -> Outcome {
 }
 
 fn ignore(call: &Call) -> Outcome {
-    complain(&format!("scontrol: ignored in Hodei: {}", call.words.join(" ")));
+    print_error(&format!("scontrol: ignored in Hodei: {}", call.words.join(" ")));
     Ok(0)
 }

@@ -25,7 +25,7 @@ use crate::{
     slurm::{
         link::Packet,
         protocol::{ClientId, Frame, Rank, Up},
-        variables::Place,
+        variables::Allocation,
     },
 };
 
@@ -37,8 +37,8 @@ const ANCESTRY_TRIES: usize = 3;
 
 type Wakes = UnboundedSender<Wake>;
 
-pub fn listen(place: &Place, agent_user: u32, wakes: &Wakes) -> io::Result<()> {
-    let commands = place.directory.with_socket(UnixListener::bind)?;
+pub fn listen(allocation: &Allocation, agent_user: u32, wakes: &Wakes) -> io::Result<()> {
+    let commands = allocation.directory.with_socket(UnixListener::bind)?;
     let for_commands = wakes.clone();
     spawn_local(async move {
         for client in 0.. {
@@ -46,11 +46,11 @@ pub fn listen(place: &Place, agent_user: u32, wakes: &Wakes) -> io::Result<()> {
         }
     });
 
-    if place.machines > 1 {
-        let job = place.given.text("HODEI_JOB_ID").unwrap_or_default();
+    if allocation.machines > 1 {
+        let job = allocation.environment.text("HODEI_JOB_ID").unwrap_or_default();
         let members = UnixListener::bind(input::address(std::process::id(), job))?;
         let wakes = wakes.clone();
-        let own_rank = place.rank;
+        let own_rank = allocation.rank;
         spawn_local(async move {
             loop {
                 let stream = accept(&members).await;
@@ -94,8 +94,8 @@ async fn serve_command(stream: UnixStream, client: ClientId, wakes: Wakes) {
     }
 
     let Ok(stdin) = stdin_of(&stream).await else { return };
-    let (wire, mut replies) = unbounded_channel();
-    let _ = wakes.send(Wake::Client(client, wire, stdin));
+    let (outbox, mut replies) = unbounded_channel();
+    let _ = wakes.send(Wake::Client(client, outbox, stdin));
 
     let (mut to_command, mut from_command) = framed(stream).split();
     let reading = async {
@@ -121,11 +121,11 @@ async fn serve_command(stream: UnixStream, client: ClientId, wakes: Wakes) {
 /// Serves a connection that the agent relays to another member. Rank 0 learns the peer's rank from the first packet.
 /// For all other ranks, the peer is rank 0.
 async fn serve_agent(stream: UnixStream, own_rank: Rank, wakes: Wakes) {
-    let (wire, mut packets) = unbounded_channel::<Bytes>();
-    let mut wire = Some(wire);
+    let (outbox, mut packets) = unbounded_channel::<Bytes>();
+    let mut outbox = Some(outbox);
     let mut attach = |rank| {
-        if let Some(wire) = wire.take() {
-            let _ = wakes.send(Wake::Attached(rank, wire));
+        if let Some(outbox) = outbox.take() {
+            let _ = wakes.send(Wake::Attached(rank, outbox));
         }
     };
     if own_rank != 0 {

@@ -10,7 +10,7 @@ use std::{
 
 use tokio::{io::AsyncWriteExt as _, process::ChildStdin, sync::watch};
 
-use crate::slurm::protocol::CHUNK;
+use crate::slurm::protocol::CHUNK_BYTES;
 
 /// `srun` is throttled once even the fastest task of a machine is this many bytes behind.
 const MAX_UNREAD: u64 = 1 << 30;
@@ -57,7 +57,7 @@ impl Spool {
         let mut offset = 0;
         loop {
             let _ = changes.wait_for(|progress| progress.written > offset || progress.is_complete).await;
-            let mut chunk = vec![0; CHUNK];
+            let mut chunk = vec![0; CHUNK_BYTES];
             let len @ 1.. = self.file.read_at(&mut chunk, offset)? else { return Ok(()) };
             stdin.write_all(&chunk[..len]).await?;
 

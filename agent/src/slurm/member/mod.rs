@@ -29,8 +29,8 @@ use super::{
     exec,
     link::{Link, Packet},
     protocol::{ClientId, Down, Event, Frame, Machine, Order, Rank, StepId, Up},
-    steps::{Coordinator, Wish},
-    variables::{Place, Variables},
+    steps::{Coordinator, EndRequest},
+    variables::{Allocation, Variables},
 };
 use crate::process::sessions::STRAY_POLL_INTERVAL;
 
@@ -47,13 +47,13 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 const TERMINATED: u8 = 128 + Signal::SIGTERM as u8;
 
 /// The sending half of a connection. The connection closes when this is dropped.
-type Wire = UnboundedSender<Bytes>;
+type Outbox = UnboundedSender<Bytes>;
 
 enum Wake {
     /// A command has connected, and has sent its stdin.
-    Client(ClientId, Wire, OwnedFd),
+    Client(ClientId, Outbox, OwnedFd),
     /// There is a new connection to this rank.
-    Attached(Rank, Wire),
+    Attached(Rank, Outbox),
     Packet(Packet),
     /// The cluster has reported that the attempt of rank 0 has ended.
     RoundOver,
@@ -63,14 +63,14 @@ enum Wake {
 /// Another member.
 struct Peer {
     link: Link,
-    wire: Option<Wire>,
+    outbox: Option<Outbox>,
 }
 
 impl Peer {
     /// Sends a packet if the peer is connected. The link resends lost frames on the next connection.
     fn write(&self, packet: Bytes) {
-        if let Some(wire) = &self.wire {
-            let _ = wire.send(packet);
+        if let Some(outbox) = &self.outbox {
+            let _ = outbox.send(packet);
         }
     }
 
@@ -81,13 +81,13 @@ impl Peer {
 }
 
 struct Member {
-    place: Rc<Place>,
+    allocation: Rc<Allocation>,
     batch: Batch,
-    began: Instant,
+    started_at: Instant,
     wakes: UnboundedSender<Wake>,
     /// On rank 0, all other ranks. On any other rank, only rank 0.
     peers: BTreeMap<Rank, Peer>,
-    clients: BTreeMap<ClientId, (Wire, OwnedFd)>,
+    clients: BTreeMap<ClientId, (Outbox, OwnedFd)>,
     steps: BTreeMap<StepId, UnboundedSender<Control>>,
     /// The machines that have joined. Used only on rank 0.
     joined: BTreeMap<Rank, Machine>,
@@ -98,7 +98,7 @@ struct Member {
     stopped_at: Option<Instant>,
     requeues: bool,
     /// Whether the script has exited. Used only on ranks other than 0.
-    is_over: bool,
+    is_script_done: bool,
 }
 
 pub fn main(words: &[OsString]) -> ExitCode {
@@ -123,8 +123,8 @@ async fn run(agent_user: u32, script: &Path) -> io::Result<u8> {
     let (wakes, mut woken) = unbounded_channel();
 
     let mut member = Member::new(script, wakes.clone())?;
-    connections::listen(&member.place, agent_user, &wakes)?;
-    member.send_up(Up::Joined(member.place.machine.clone()).into())?;
+    connections::listen(&member.allocation, agent_user, &wakes)?;
+    member.send_up(Up::Joined(member.allocation.machine.clone()).into())?;
 
     while !member.has_ended()? {
         let due = member.due();
@@ -143,19 +143,19 @@ async fn run(agent_user: u32, script: &Path) -> io::Result<u8> {
 
 impl Member {
     fn new(script: &Path, wakes: UnboundedSender<Wake>) -> io::Result<Self> {
-        let given = Variables::of_this_process();
-        let batch = Batch::decode(given.text(batch::VARIABLE).unwrap_or_default())
+        let environment = Variables::of_this_process();
+        let batch = Batch::decode(environment.text(batch::VARIABLE).unwrap_or_default())
             .map_err(|error| io::Error::other(format!("{}: {error}", batch::VARIABLE)))?;
         let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned();
-        let place = Place::new(given, &batch, Directory::create(script)?, hostname);
+        let allocation = Allocation::new(environment, &batch, Directory::create(script)?, hostname);
         nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(batch.umask));
 
-        let others = if place.rank == 0 { 1..place.machines } else { 0..1 };
-        let peers = others.map(|rank| (rank, Peer { link: Link::new(place.rank), wire: None })).collect();
+        let others = if allocation.rank == 0 { 1..allocation.machines } else { 0..1 };
+        let peers = others.map(|rank| (rank, Peer { link: Link::new(allocation.rank), outbox: None })).collect();
         Ok(Self {
-            place: Rc::new(place),
+            allocation: Rc::new(allocation),
             batch,
-            began: Instant::now(),
+            started_at: Instant::now(),
             wakes,
             peers,
             clients: BTreeMap::new(),
@@ -165,12 +165,12 @@ impl Member {
             notice_at: None,
             stopped_at: None,
             requeues: false,
-            is_over: false,
+            is_script_done: false,
         })
     }
 
     fn awaits_peers(&self) -> bool {
-        self.place.rank == 0 && self.running.is_none()
+        self.allocation.rank == 0 && self.running.is_none()
     }
 
     fn has_ended(&self) -> io::Result<bool> {
@@ -184,9 +184,9 @@ impl Member {
             Some((script, coordinator)) if is_stopped => Ok(script.is_gone() && !coordinator.has_steps()),
             Some((script, _)) => Ok(script.leader.exit_code().is_some()),
             // Other ranks exit when the script has. After a stop, they also wait for their tasks.
-            None if !self.awaits_peers() => Ok(self.is_over && (!is_stopped || self.steps.is_empty())),
+            None if !self.awaits_peers() => Ok(self.is_script_done && (!is_stopped || self.steps.is_empty())),
             // Rank 0 is still waiting for the other ranks.
-            None if self.began.elapsed() < JOIN_TIMEOUT => Ok(is_stopped),
+            None if self.started_at.elapsed() < JOIN_TIMEOUT => Ok(is_stopped),
             None => {
                 let missing = Vec::from_iter(self.peers.keys().filter(|rank| !self.joined.contains_key(rank)));
                 Err(io::Error::other(format!("the ranks {missing:?} have not reached rank 0 through the nodes")))
@@ -197,7 +197,7 @@ impl Member {
     /// When the main loop must wake up next. A stopped member polls, because no signal reports an empty session.
     fn due(&self) -> Option<Instant> {
         let poll = self.stopped_at.map(|_| Instant::now() + STRAY_POLL_INTERVAL);
-        let join = self.awaits_peers().then(|| self.began + JOIN_TIMEOUT);
+        let join = self.awaits_peers().then(|| self.started_at + JOIN_TIMEOUT);
         poll.or(join).or(self.notice_at)
     }
 
@@ -219,9 +219,9 @@ impl Member {
         {
             let limit = Duration::from_secs(self.batch.limit_seconds);
             // Allow a second of slack, because the watchdog's timer started before this process.
-            let has_expired = !limit.is_zero() && self.began.elapsed() + Duration::from_secs(1) >= limit;
-            let id = self.place.given.text("HODEI_JOB_ID").unwrap_or_default();
-            script.say(&match has_expired {
+            let has_expired = !limit.is_zero() && self.started_at.elapsed() + Duration::from_secs(1) >= limit;
+            let id = self.allocation.environment.text("HODEI_JOB_ID").unwrap_or_default();
+            script.report(&match has_expired {
                 true => "the job has reached its time limit".to_owned(),
                 false => format!("the job is being stopped; `hodei-node job get {id}` says why"),
             });
@@ -247,10 +247,10 @@ impl Member {
         match wake {
             // Before the script runs, only a command of `job exec` can connect. Dropping the connection fails it.
             Wake::Client(..) if self.awaits_peers() => {}
-            Wake::Client(client, wire, stdin) => drop(self.clients.insert(client, (wire, stdin))),
-            Wake::Attached(rank, wire) => {
+            Wake::Client(client, outbox, stdin) => drop(self.clients.insert(client, (outbox, stdin))),
+            Wake::Attached(rank, outbox) => {
                 if let Some(peer) = self.peers.get_mut(&rank) {
-                    peer.wire = Some(wire);
+                    peer.outbox = Some(outbox);
                     for packet in peer.link.resume() {
                         peer.write(packet);
                     }
@@ -274,7 +274,7 @@ impl Member {
     }
 
     fn end_round(&mut self) {
-        self.is_over = true;
+        self.is_script_done = true;
         self.clients.clear();
         for step in self.steps.values() {
             let _ = step.send(Control::Order(Order::DiscardOutput.into()));
@@ -288,10 +288,10 @@ impl Member {
         peer.write(peer.link.acknowledgement());
 
         let unknown = || io::Error::other(format!("rank {rank} has sent an unknown message; its agent may be newer"));
-        if self.place.rank == 0 {
+        if self.allocation.rank == 0 {
             return self.coordinate(rank, Frame::decode(&frame).ok_or_else(unknown)?);
         }
-        self.obey(Frame::decode(&frame).ok_or_else(unknown)?);
+        self.handle_order(Frame::decode(&frame).ok_or_else(unknown)?);
         Ok(())
     }
 
@@ -311,7 +311,7 @@ impl Member {
             }
             (None, Up::Joined(machine)) => {
                 self.joined.insert(rank, machine);
-                if self.joined.len() == self.place.machines {
+                if self.joined.len() == self.allocation.machines {
                     self.start_script()?;
                 }
             }
@@ -322,13 +322,13 @@ impl Member {
     }
 
     fn start_script(&mut self) -> io::Result<()> {
-        let (script, job) = Script::start(&self.place, &self.batch, self.joined.values().cloned().collect())?;
+        let (script, job) = Script::start(&self.allocation, &self.batch, self.joined.values().cloned().collect())?;
         self.running = Some((script, Coordinator::new(job)));
 
         self.notice_at = self.batch.notice.filter(|_| self.batch.limit_seconds > 0).map(|notice| {
             let delay = Duration::from_secs(self.batch.limit_seconds.saturating_sub(notice.seconds_before));
             // A script needs a moment to set its trap.
-            (self.began + delay).max(Instant::now() + Duration::from_secs(1))
+            (self.started_at + delay).max(Instant::now() + Duration::from_secs(1))
         });
         Ok(())
     }
@@ -337,16 +337,16 @@ impl Member {
         for (rank, frame) in orders {
             match self.peers.get_mut(&rank) {
                 Some(peer) => peer.send(frame.encode()),
-                None => self.obey(frame),
+                None => self.handle_order(frame),
             }
         }
     }
 
-    fn obey(&mut self, Frame { message, data }: Frame<Down>) {
+    fn handle_order(&mut self, Frame { message, data }: Frame<Down>) {
         match message {
             Down::Reply(client, message) => {
-                if let Some((wire, _)) = self.clients.get(&client) {
-                    let _ = wire.send(Frame { message, data }.encode());
+                if let Some((outbox, _)) = self.clients.get(&client) {
+                    let _ = outbox.send(Frame { message, data }.encode());
                 }
             }
             Down::Start(step, start) => {
@@ -356,7 +356,7 @@ impl Member {
                 let (control, controls) = unbounded_channel();
                 self.steps.insert(step, control);
                 let events = tasks::Events { step, wakes: self.wakes.clone() };
-                spawn_local(tasks::run(Rc::clone(&self.place), *start, stdin, controls, events));
+                spawn_local(tasks::run(Rc::clone(&self.allocation), *start, stdin, controls, events));
             }
             Down::Order(step, message) => {
                 if let Some(step) = self.steps.get(&step) {
@@ -377,14 +377,14 @@ impl Member {
     /// Tells the other ranks that the script has ended. They would otherwise hold their machines until their agents
     /// have asked a node.
     async fn dismiss_peers(&mut self, woken: &mut UnboundedReceiver<Wake>) {
-        if self.place.rank != 0 {
+        if self.allocation.rank != 0 {
             return;
         }
         for peer in self.peers.values_mut() {
             peer.send(Frame::from(Down::Exit).encode());
         }
 
-        let is_connected = |peer: &Peer| peer.wire.as_ref().is_some_and(|wire| !wire.is_closed());
+        let is_connected = |peer: &Peer| peer.outbox.as_ref().is_some_and(|outbox| !outbox.is_closed());
         let confirmed = async {
             while self.peers.values().any(|peer| !peer.link.is_delivered() && is_connected(peer)) {
                 if let Some(Wake::Packet(packet)) = woken.recv().await
@@ -400,35 +400,35 @@ impl Member {
     /// Determines the member's exit code, and flushes the script's output.
     fn finish(self) -> u8 {
         let requeue = u8::try_from(REQUEUE_CODE).expect("an exit code");
-        let refusal = self.place.directory.first_refusal();
-        let refusal = refusal.map(|why| format!("the job fails, because a command was refused: {why}"));
+        let refusal = self.allocation.directory.first_refusal();
+        let refusal = refusal.map(|reason| format!("the job fails, because a command was refused: {reason}"));
         // There is no script on other ranks, or if rank 0 was stopped before it started the script.
         let Some((script, coordinator)) = self.running else {
             return match refusal {
-                Some(why) => {
-                    eprintln!("hodei: {why}");
+                Some(reason) => {
+                    eprintln!("hodei: {reason}");
                     1
                 }
                 None if self.requeues => requeue,
-                None if self.place.rank == 0 => TERMINATED,
+                None if self.allocation.rank == 0 => TERMINATED,
                 None => 0,
             };
         };
 
         // A refusal overrides everything but the script's own failure. Next come `scancel` and `scontrol requeue`.
-        let own = script.leader.exit_code().unwrap_or(128 + Signal::SIGKILL as u8);
-        let (code, why) = match (coordinator.wish(), refusal) {
-            (wish, Some(why)) if own == 0 || wish.is_some() => (1, Some(why)),
-            (Some(Wish::Cancel), _) => (TERMINATED, None),
-            (Some(Wish::Requeue), _) => (requeue, None),
-            (None, _) if own == requeue => {
-                (1, Some(format!("the script's exit code {own} would requeue the job, so it becomes 1")))
+        let script_code = script.leader.exit_code().unwrap_or(128 + Signal::SIGKILL as u8);
+        let (code, reason) = match (coordinator.end_request(), refusal) {
+            (end_request, Some(reason)) if script_code == 0 || end_request.is_some() => (1, Some(reason)),
+            (Some(EndRequest::Cancel), _) => (TERMINATED, None),
+            (Some(EndRequest::Requeue), _) => (requeue, None),
+            (None, _) if script_code == requeue => {
+                (1, Some(format!("the script's exit code {script_code} would requeue the job, so it becomes 1")))
             }
-            (None, _) => (own, None),
+            (None, _) => (script_code, None),
         };
 
-        if let Some(why) = why {
-            script.say(&why);
+        if let Some(reason) = reason {
+            script.report(&reason);
         }
         script.close();
         code

@@ -20,7 +20,7 @@ use crate::{
         exec::{self, Leader},
         output_files,
         protocol::{Inherited, Job, Machine},
-        variables::Place,
+        variables::Allocation,
     },
 };
 
@@ -31,29 +31,29 @@ pub struct Script {
 }
 
 impl Script {
-    pub fn start(place: &Place, batch: &Batch, machines: Vec<Machine>) -> io::Result<(Self, Job)> {
-        let text = String::from_utf8_lossy(&fs::read(place.directory.script())?).into_owned();
-        let mut variables = place.of_script(batch, &machines);
+    pub fn start(allocation: &Allocation, batch: &Batch, machines: Vec<Machine>) -> io::Result<(Self, Job)> {
+        let text = String::from_utf8_lossy(&fs::read(allocation.directory.script())?).into_owned();
+        let mut variables = allocation.script_variables(batch, &machines);
         let directory = env::current_dir()?;
 
         // Open the standard streams.
         let stdout_path = output_files::expand(&batch.output, &variables);
         let stderr_path = output_files::expand(batch.error.as_ref().unwrap_or(&batch.output), &variables);
-        let located = |error| {
+        let add_context = |error| {
             let user = variables.text("SLURM_JOB_USER").unwrap_or_default();
-            io::Error::other(format!("{user} {error}; in {} on {}", directory.display(), place.machine.name))
+            io::Error::other(format!("{user} {error}; in {} on {}", directory.display(), allocation.machine.name))
         };
-        let (stdout, stderr, copies) = open_outputs(&stdout_path, &stderr_path, batch.appends).map_err(located)?;
+        let (stdout, stderr, copies) = open_outputs(&stdout_path, &stderr_path, batch.appends).map_err(add_context)?;
         let stdin =
             batch.input.as_ref().map(|pattern| output_files::open_input(&output_files::expand(pattern, &variables)));
-        let stdin = stdin.transpose().map_err(located)?;
+        let stdin = stdin.transpose().map_err(add_context)?;
 
         // Start the interpreter.
         let interpreter = interpreter(&text);
-        let login = bash::prepare(&place.directory, &interpreter, batch.logs_in, &mut variables)?;
+        let login = bash::prepare(&allocation.directory, &interpreter, batch.logs_in, &mut variables)?;
         let mut command =
             exec::command(&Inherited::of_this_process(), login.iter().map(String::as_str).chain(interpreter));
-        command.arg(place.directory.script()).args(&batch.arguments).envs(&variables.0);
+        command.arg(allocation.directory.script()).args(&batch.arguments).envs(&variables.0);
         command.stdin(stdin.map_or_else(Stdio::null, Stdio::from)).stdout(stdout).stderr(stderr.try_clone()?);
         let leader = Leader::spawn(&mut command)?;
 
@@ -63,7 +63,7 @@ impl Script {
             batch: batch.clone(),
             machines,
             variables: variables.of_slurm(),
-            submitted_at: place.submitted_at().unwrap_or(0),
+            submitted_at: allocation.submitted_at().unwrap_or(0),
             started_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed(),
             stdout: directory.join(stdout_path).display().to_string(),
             stderr: directory.join(stderr_path).display().to_string(),
@@ -85,7 +85,7 @@ impl Script {
     }
 
     /// Writes a line to the script's stderr.
-    pub fn say(&self, message: &str) {
+    pub fn report(&self, message: &str) {
         let _ = (&self.stderr).write_all(format!("hodei: {message}\n").as_bytes());
     }
 
@@ -108,12 +108,12 @@ fn interpreter(script: &str) -> Vec<&str> {
 fn open_outputs(stdout: &Path, stderr: &Path, appends: bool) -> io::Result<(File, File, Vec<LogCopy>)> {
     let mut copied: Vec<(PathBuf, (u64, u64), File)> = Vec::new();
     let mut open = |path: &Path, log: File| -> io::Result<File> {
-        if path.starts_with("/dev/fd") || fs::metadata(path).is_ok_and(|it| !it.is_file() && !it.is_dir()) {
+        if path.starts_with("/dev/fd") || fs::metadata(path).is_ok_and(|meta| !meta.is_file() && !meta.is_dir()) {
             return Ok(log);
         }
 
         let file = output_files::create(path, appends)?;
-        let identity = file.metadata().map(|it| (it.dev(), it.ino()))?;
+        let identity = file.metadata().map(|meta| (meta.dev(), meta.ino()))?;
         if copied.iter().all(|(_, earlier, _)| *earlier != identity) {
             copied.push((path.to_owned(), identity, log));
         }

@@ -37,7 +37,7 @@ use crate::{
         lines::Lines,
         output_files,
         protocol::{Event, Frame, Input, Order, Start, StepId, Stream, Up},
-        variables::Place,
+        variables::Allocation,
     },
 };
 
@@ -73,7 +73,7 @@ struct Task {
 }
 
 /// Routes the tasks' output to files or to `srun`.
-struct Outlet<'a> {
+struct OutputRouter<'a> {
     events: &'a Events,
     /// Flow control for output to `srun`. It is closed when `srun` has exited.
     window: Semaphore,
@@ -83,19 +83,19 @@ struct Outlet<'a> {
 }
 
 pub async fn run(
-    place: Rc<Place>,
+    allocation: Rc<Allocation>,
     start: Start,
     stdin: Option<OwnedFd>,
     controls: UnboundedReceiver<Control>,
     events: Events,
 ) {
     let mut tasks = Vec::new();
-    let ran = async {
+    let running = async {
         let child_exits = exec::child_exits()?;
-        spawn(&place, &start, stdin, &mut tasks)?;
-        follow(&place, &start, &mut tasks, child_exits, controls, &events).await
+        spawn(&allocation, &start, stdin, &mut tasks)?;
+        follow(&allocation, &start, &mut tasks, child_exits, controls, &events).await
     };
-    if let Err(error) = ran.await {
+    if let Err(error) = running.await {
         events.send(Event::Failed(error.to_string()), Bytes::new());
     }
 
@@ -103,13 +103,13 @@ pub async fn run(
     events.send(Event::Done, Bytes::new());
 }
 
-fn spawn(place: &Place, start: &Start, mut stdin: Option<OwnedFd>, tasks: &mut Vec<Task>) -> io::Result<()> {
+fn spawn(allocation: &Allocation, start: &Start, mut stdin: Option<OwnedFd>, tasks: &mut Vec<Task>) -> io::Result<()> {
     let program = &start.program;
     let directory = Path::new(&program.directory);
-    let node = start.parts.iter().position(|part| part.rank == place.rank).ok_or(io::ErrorKind::InvalidData)?;
+    let node = start.parts.iter().position(|part| part.rank == allocation.rank).ok_or(io::ErrorKind::InvalidData)?;
 
     for (local, number) in start.parts[node].tasks.iter().copied().enumerate() {
-        let variables = place.of_task(start, node, local);
+        let variables = allocation.task_variables(start, node, local);
         let path = |pattern: &String| directory.join(output_files::expand(pattern, &variables));
 
         // Truncating is safe, because no output is copied until all local tasks have started. A file that machines
@@ -136,7 +136,7 @@ fn spawn(place: &Place, start: &Start, mut stdin: Option<OwnedFd>, tasks: &mut V
 }
 
 async fn follow(
-    place: &Place,
+    allocation: &Allocation,
     start: &Start,
     tasks: &mut [Task],
     mut child_exits: tokio::signal::unix::Signal,
@@ -144,15 +144,15 @@ async fn follow(
     events: &Events,
 ) -> io::Result<()> {
     let window = Semaphore::new(OUTPUT_WINDOW);
-    let outlet = Outlet { events, window, closed: RefCell::default(), abandoned: CancellationToken::new() };
+    let router = OutputRouter { events, window, closed: RefCell::default(), abandoned: CancellationToken::new() };
 
-    let spool = Spool::new(&place.directory.0)?;
+    let spool = Spool::new(&allocation.directory.0)?;
     let mut feeds: FuturesUnordered<_> =
         tasks.iter_mut().filter_map(|task| task.leader.child.stdin.take()).map(|stdin| spool.feed(stdin)).collect();
     let takes_input = !feeds.is_empty();
-    let mut copies: FuturesUnordered<_> = tasks.iter_mut().flat_map(|task| outlet.copies(start, task)).collect();
+    let mut copies: FuturesUnordered<_> = tasks.iter_mut().flat_map(|task| router.copies(start, task)).collect();
 
-    let mut is_input_due = false;
+    let mut is_input_unacknowledged = false;
     let mut is_signalled = false;
     let mut is_terminated = false;
     while !copies.is_empty() || tasks.iter().any(|task| !task.has_exited) {
@@ -166,7 +166,7 @@ async fn follow(
                     }
                 }
                 Control::Order(Frame { message: Order::Input, data }) => {
-                    is_input_due = true;
+                    is_input_unacknowledged = true;
                     if takes_input {
                         spool.append(&data)?;
                     }
@@ -174,10 +174,10 @@ async fn follow(
                 Control::Order(Frame { message: Order::Signal(signal), .. }) => {
                     is_signalled |= send_signal(tasks, signal);
                 }
-                Control::Order(Frame { message, .. }) => outlet.obey(&message),
+                Control::Order(Frame { message, .. }) => router.handle_order(&message),
             },
-            () = spool.has_space(), if is_input_due => {
-                is_input_due = false;
+            () = spool.has_space(), if is_input_unacknowledged => {
+                is_input_unacknowledged = false;
                 events.send(Event::InputTaken, Bytes::new());
             }
             _ = child_exits.recv() => report_exits(tasks, events),
@@ -187,7 +187,7 @@ async fn follow(
 
         // After a fatal signal, do not wait for background processes to close the output.
         if is_signalled && tasks.iter().all(|task| task.has_exited) {
-            outlet.abandoned.cancel();
+            router.abandoned.cancel();
         }
     }
 
@@ -231,8 +231,8 @@ async fn kill(tasks: Vec<Task>) {
     }
 }
 
-impl Outlet<'_> {
-    fn obey(&self, order: &Order) {
+impl OutputRouter<'_> {
+    fn handle_order(&self, order: &Order) {
         match order {
             Order::OutputTaken(_) => self.window.add_permits(1),
             Order::CloseOutput(stream) => drop(self.closed.borrow_mut().insert(*stream)),

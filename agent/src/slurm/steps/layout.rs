@@ -4,15 +4,15 @@ use crate::slurm::protocol::{Demand, Gpus, Machine, Memory, Part, Rank};
 
 /// The resources of one machine that no step holds.
 #[derive(Clone, Debug)]
-pub struct Free {
+pub struct FreeResources {
     cores: u64,
     gpus: Vec<usize>,
     memory_mb: u64,
 }
 
-impl Free {
+impl FreeResources {
     /// The free resources of each machine, after subtracting `parts`.
-    pub fn beside<'a>(machines: &[Machine], parts: impl Iterator<Item = &'a Part>) -> Vec<Self> {
+    pub fn subtracting<'a>(machines: &[Machine], parts: impl Iterator<Item = &'a Part>) -> Vec<Self> {
         let whole = |machine: &Machine| Self {
             cores: machine.cores,
             gpus: (0..machine.gpus.len()).collect(),
@@ -31,11 +31,11 @@ impl Free {
 }
 
 /// Places a step, and returns its parts in rank order; `None` if too few resources are free.
-pub fn place(demand: &Demand, machines: &[Machine], free: &[Free]) -> Option<Vec<Part>> {
+pub fn place(demand: &Demand, machines: &[Machine], free: &[FreeResources]) -> Option<Vec<Part>> {
     // Find how many tasks fit on each allowed machine.
     let claim = |rank: Rank, tasks| claim(demand, machines.get(rank)?, &free[rank], tasks);
-    let most = demand.tasks_per_machine.unwrap_or(demand.tasks).min(demand.tasks);
-    let capacity = |rank: Rank| (1..=most).take_while(|tasks| claim(rank, *tasks).is_some()).last().unwrap_or(0);
+    let max_tasks = demand.tasks_per_machine.unwrap_or(demand.tasks).min(demand.tasks);
+    let capacity = |rank: Rank| (1..=max_tasks).take_while(|tasks| claim(rank, *tasks).is_some()).last().unwrap_or(0);
     let mut chosen: Vec<(Rank, u64)> = demand.allowed.iter().map(|rank| (*rank, capacity(*rank))).collect();
 
     // Choose the required machines, then those that come closest to fitting an even share. Ties go to lower ranks.
@@ -46,9 +46,9 @@ pub fn place(demand: &Demand, machines: &[Machine], free: &[Free]) -> Option<Vec
 
     // Distribute the tasks over the chosen machines.
     let capacities: Vec<_> = chosen.iter().map(|(_, capacity)| *capacity).collect();
-    let counts = deal(demand, &capacities).filter(|counts| counts.len() as u64 == demand.machines)?;
+    let counts = distribute(demand, &capacities).filter(|counts| counts.len() as u64 == demand.machines)?;
     let mut parts = Vec::new();
-    for ((rank, _), tasks) in chosen.into_iter().zip(number(&counts, demand.is_cyclic)) {
+    for ((rank, _), tasks) in chosen.into_iter().zip(number_tasks(&counts, demand.is_cyclic)) {
         let resources = claim(rank, tasks.len() as u64)?;
         parts.push(Part { rank, tasks, ..resources });
     }
@@ -56,7 +56,7 @@ pub fn place(demand: &Demand, machines: &[Machine], free: &[Free]) -> Option<Vec
 }
 
 /// The resources that `tasks` tasks would hold on a machine; `None` if they are not free.
-fn claim(demand: &Demand, machine: &Machine, free: &Free, tasks: u64) -> Option<Part> {
+fn claim(demand: &Demand, machine: &Machine, free: &FreeResources, tasks: u64) -> Option<Part> {
     let cores = (tasks * demand.cores_per_task).min(machine.cores).max(tasks * demand.min_cores_per_task);
     let gpus = match demand.gpus {
         Gpus::Shared => 0,
@@ -76,7 +76,7 @@ fn claim(demand: &Demand, machine: &Machine, free: &Free, tasks: u64) -> Option<
 }
 
 /// How many tasks each machine gets: at least one, and then an even share, or as many as `--ntasks-per-node` says.
-fn deal(demand: &Demand, capacities: &[u64]) -> Option<Vec<u64>> {
+fn distribute(demand: &Demand, capacities: &[u64]) -> Option<Vec<u64>> {
     if capacities.contains(&0) {
         return None;
     }
@@ -91,7 +91,7 @@ fn deal(demand: &Demand, capacities: &[u64]) -> Option<Vec<u64>> {
 }
 
 /// The numbers of the tasks on each machine.
-fn number(counts: &[u64], is_cyclic: bool) -> Vec<Vec<u64>> {
+fn number_tasks(counts: &[u64], is_cyclic: bool) -> Vec<Vec<u64>> {
     let mut places: Vec<_> =
         counts.iter().enumerate().flat_map(|(at, count)| (0..*count).map(move |local| (at, local))).collect();
     if is_cyclic {

@@ -16,7 +16,7 @@ use hodei_slurm::{
 };
 use nix::libc::{SIGKILL, SIGTERM};
 
-use self::layout::{Free, place};
+use self::layout::{FreeResources, place};
 use super::protocol::{
     ClientId, Demand, Down, Event, Frame, Input, Job, Order, Part, Program, Rank, Reply, Request, Start, StepId, Up,
 };
@@ -32,7 +32,7 @@ struct Caller {
     client: ClientId,
 }
 
-struct Step {
+struct RunningStep {
     /// `None` after the step's `srun` has disconnected.
     caller: Option<Caller>,
     /// The parts that are still running.
@@ -42,17 +42,17 @@ struct Step {
 
 /// How a job has asked to end. `Cancel` overrides `Requeue`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Wish {
+pub enum EndRequest {
     Requeue,
     Cancel,
 }
 
 pub struct Coordinator {
     job: Job,
-    running: BTreeMap<StepId, Step>,
+    running: BTreeMap<StepId, RunningStep>,
     waiting: Vec<(Caller, Demand, Program)>,
     next_step: StepId,
-    wish: Option<Wish>,
+    end_request: Option<EndRequest>,
     /// The command that has requested a requeue. The job is stopped only after that command has disconnected.
     requeuing: Option<Caller>,
     is_stopping: bool,
@@ -66,15 +66,15 @@ impl Coordinator {
             running: BTreeMap::new(),
             waiting: Vec::new(),
             next_step: 0,
-            wish: None,
+            end_request: None,
             requeuing: None,
             is_stopping: false,
             outbox: Vec::new(),
         }
     }
 
-    pub fn wish(&self) -> Option<Wish> {
-        self.wish
+    pub fn end_request(&self) -> Option<EndRequest> {
+        self.end_request
     }
 
     /// Whether tasks run on any machine.
@@ -88,7 +88,7 @@ impl Coordinator {
             Up::Terminated => self.stop(),
             Up::Request(client, request) => self.answer(Caller { rank, client }, request, &data),
             Up::Closed(client) => self.forget(Caller { rank, client }),
-            Up::Event(step, event) => self.pass_on(rank, step, event, data),
+            Up::Event(step, event) => self.forward_event(rank, step, event, data),
         }
         std::mem::take(&mut self.outbox)
     }
@@ -125,11 +125,13 @@ impl Coordinator {
                 }
             }
             Request::Requeue if self.job.batch.no_requeue => self.reject(caller, "the job has --no-requeue"),
-            Request::Requeue if self.wish == Some(Wish::Cancel) => self.reject(caller, "the job is cancelled"),
+            Request::Requeue if self.end_request == Some(EndRequest::Cancel) => {
+                self.reject(caller, "the job is cancelled")
+            }
             Request::Requeue => {
-                self.wish = Some(Wish::Requeue);
+                self.end_request = Some(EndRequest::Requeue);
                 self.requeuing = Some(caller);
-                self.tell_all(&Down::Requeue);
+                self.broadcast(&Down::Requeue);
                 self.reply(caller, Reply::Accepted);
             }
             Request::Signal(signal, receivers) => {
@@ -137,7 +139,7 @@ impl Coordinator {
                 self.signal(signal, receivers);
             }
             Request::Cancel => {
-                self.wish = Some(Wish::Cancel);
+                self.end_request = Some(EndRequest::Cancel);
                 self.reply(caller, Reply::Accepted);
                 self.stop();
             }
@@ -145,7 +147,7 @@ impl Coordinator {
     }
 
     fn launch(&mut self, caller: Caller, demand: Demand, program: Program) {
-        let idle = Free::beside(&self.job.machines, [].iter());
+        let idle = FreeResources::subtracting(&self.job.machines, [].iter());
         if place(&demand, &self.job.machines, &idle).is_none() {
             return self.reject(caller, "more CPUs, GPUs or memory requested than the job has");
         }
@@ -160,8 +162,8 @@ impl Coordinator {
     /// Starts each waiting step that fits, oldest first.
     fn start_waiting(&mut self) {
         for (caller, demand, program) in std::mem::take(&mut self.waiting) {
-            let rivals = self.running.values().filter(|step| !step.overlaps && !demand.overlaps);
-            let free = Free::beside(&self.job.machines, rivals.flat_map(|step| &step.parts));
+            let competing = self.running.values().filter(|step| !step.overlaps && !demand.overlaps);
+            let free = FreeResources::subtracting(&self.job.machines, competing.flat_map(|step| &step.parts));
             match place(&demand, &self.job.machines, &free) {
                 Some(parts) => self.start(caller, &demand, program, parts),
                 None => self.waiting.push((caller, demand, program)),
@@ -174,16 +176,16 @@ impl Coordinator {
         self.next_step += 1;
 
         let reads_input = matches!(program.input, Input::All | Input::OneTask(_));
-        let is_beside = demand.tasks == 1 && parts[0].rank == caller.rank;
-        let stdin_of = (reads_input && is_beside).then_some(caller.client);
-        self.reply(caller, Reply::Started { step, parts: parts.clone(), wants_input: reads_input && !is_beside });
+        let is_local = demand.tasks == 1 && parts[0].rank == caller.rank;
+        let stdin_of = (reads_input && is_local).then_some(caller.client);
+        self.reply(caller, Reply::Started { step, parts: parts.clone(), wants_input: reads_input && !is_local });
 
         let variables = self.variables(step, caller, demand, &parts);
         let start = Start { program, gpus: demand.gpus, parts: parts.clone(), variables, stdin_of };
         for part in &parts {
             self.outbox.push((part.rank, Down::Start(step, Box::new(start.clone())).into()));
         }
-        self.running.insert(step, Step { caller: Some(caller), parts, overlaps: demand.overlaps });
+        self.running.insert(step, RunningStep { caller: Some(caller), parts, overlaps: demand.overlaps });
     }
 
     fn variables(&self, step: StepId, caller: Caller, demand: &Demand, parts: &[Part]) -> BTreeMap<String, String> {
@@ -206,7 +208,7 @@ impl Coordinator {
         variables
     }
 
-    fn pass_on(&mut self, rank: Rank, id: StepId, event: Event, data: Bytes) {
+    fn forward_event(&mut self, rank: Rank, id: StepId, event: Event, data: Bytes) {
         let Some(step) = self.running.get_mut(&id) else { return };
         let is_done = event == Event::Done;
         if let Some(caller) = step.caller {
@@ -249,7 +251,7 @@ impl Coordinator {
         for caller in Vec::from_iter(self.running.values().filter_map(|step| step.caller)) {
             self.reply(caller, Reply::Stopping);
         }
-        self.tell_all(&Down::Stop);
+        self.broadcast(&Down::Stop);
     }
 
     fn step_of(&self, caller: Caller) -> Option<StepId> {
@@ -268,11 +270,11 @@ impl Coordinator {
         self.outbox.push((caller.rank, Down::Reply(caller.client, reply).into()));
     }
 
-    fn reject(&mut self, caller: Caller, why: &str) {
-        self.reply(caller, Reply::Rejected(why.to_owned()));
+    fn reject(&mut self, caller: Caller, reason: &str) {
+        self.reply(caller, Reply::Rejected(reason.to_owned()));
     }
 
-    fn tell_all(&mut self, message: &Down) {
+    fn broadcast(&mut self, message: &Down) {
         self.outbox.extend((0..self.job.machines.len()).map(|rank| (rank, message.clone().into())));
     }
 }

@@ -84,5 +84,5 @@ fn a_requeue_stops_the_job_after_its_command() {
     assert_eq!(send(&mut job, 1, Up::Closed(7)), "Stop to 0; Stop to 1; Stop to 2");
     assert_eq!(send(&mut job, 0, Up::Request(8, Request::Cancel)), "8 Accepted");
     assert_eq!(send(&mut job, 0, Up::Request(9, Request::Requeue)), "9 is rejected");
-    assert_eq!(job.wish(), Some(Wish::Cancel));
+    assert_eq!(job.end_request(), Some(EndRequest::Cancel));
 }

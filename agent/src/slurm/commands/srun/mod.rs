@@ -42,7 +42,7 @@ pub(super) async fn run(call: Call) -> Outcome {
         return Err(Failure::Refused(format!("several tasks with MPI; use `mpirun -n {} {command}`", demand.tasks)));
     }
 
-    let path = call.directory.removed_from(variables.get("PATH").unwrap_or_default());
+    let path = call.directory.remove_from(variables.get("PATH").unwrap_or_default());
     variables.0.insert("PATH".into(), path);
     leave_gpus_to_members(&mut variables, &call.job, call.rank);
     let mut program = options::program(&options, variables, words)?;

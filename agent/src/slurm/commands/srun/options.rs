@@ -129,9 +129,9 @@ pub fn demand(options: &Parsed, variables: &Variables, job: &Job) -> Result<Dema
         Gpus::PerMachine(gpus) => (cores * gpus * demand.machines).div_ceil(demand.tasks),
         Gpus::Shared => cores,
     });
-    let named = options.read("cpus-per-task", count)?.or(per_gpu);
-    demand.cores_per_task = named.or(variables.number("SLURM_CPUS_PER_TASK")).unwrap_or(1);
-    demand.min_cores_per_task = if options.has("overcommit") { 0 } else { named.unwrap_or(1) };
+    let explicit_cores = options.read("cpus-per-task", count)?.or(per_gpu);
+    demand.cores_per_task = explicit_cores.or(variables.number("SLURM_CPUS_PER_TASK")).unwrap_or(1);
+    demand.min_cores_per_task = if options.has("overcommit") { 0 } else { explicit_cores.unwrap_or(1) };
 
     // `--external-launcher` starts MPI's daemons. They must not reserve the cores that their own tasks will use.
     demand.overlaps = ["overlap", "oversubscribe", "external-launcher"].iter().any(|name| options.has(name));
@@ -158,23 +158,23 @@ fn shape(options: &Parsed, variables: &Variables, job: &Job) -> Result<Demand, F
     let mut allowed: Vec<_> = (first..job.machines.len()).filter(|rank| !excluded.contains(rank)).collect();
 
     // Explicit options take precedence over the values that are inherited from the job.
-    let named_tasks = options.read("ntasks", count)?;
-    let named_per_machine = options.read("ntasks-per-node", count)?;
-    let named_machines = options.read("nodes", values::nodes)?;
-    let inherited_per_machine = variables.number("SLURM_NTASKS_PER_NODE").filter(|_| named_tasks.is_none());
-    let tasks_per_machine = named_per_machine.or(inherited_per_machine);
+    let explicit_tasks = options.read("ntasks", count)?;
+    let explicit_per_machine = options.read("ntasks-per-node", count)?;
+    let explicit_machines = options.read("nodes", values::nodes)?;
+    let inherited_per_machine = variables.number("SLURM_NTASKS_PER_NODE").filter(|_| explicit_tasks.is_none());
+    let tasks_per_machine = explicit_per_machine.or(inherited_per_machine);
 
     // The number of machines: `--nodes`, or else as many as the tasks need, or else as many as the job has.
-    let needed = named_tasks.zip(named_per_machine).map(|(tasks, per_machine)| tasks.div_ceil(per_machine));
+    let needed = explicit_tasks.zip(explicit_per_machine).map(|(tasks, per_machine)| tasks.div_ceil(per_machine));
     let inherited_machines = variables.number("SLURM_NNODES").unwrap_or(u64::MAX).min(allowed.len() as u64);
     let default_machines = needed.unwrap_or(inherited_machines).max(required.len() as u64);
-    let machines = named_machines.unwrap_or(default_machines).max(1);
+    let machines = explicit_machines.unwrap_or(default_machines).max(1);
 
     // The number of tasks: `--ntasks`, or else derived from the other options, or else inherited.
     let to_fill_machines = tasks_per_machine.map(|tasks| tasks * machines);
-    let derived_tasks = to_fill_machines.filter(|_| named_per_machine.is_some() || named_machines.is_some());
+    let derived_tasks = to_fill_machines.filter(|_| explicit_per_machine.is_some() || explicit_machines.is_some());
     let inherited_tasks = variables.number("SLURM_NTASKS").filter(|tasks| *tasks > 0).or(to_fill_machines);
-    let tasks = named_tasks.or(derived_tasks).or(inherited_tasks).unwrap_or(machines);
+    let tasks = explicit_tasks.or(derived_tasks).or(inherited_tasks).unwrap_or(machines);
     let machines = machines.min(tasks);
 
     // If `--nodelist` names more machines than the step uses, it only restricts the choice.
@@ -189,7 +189,7 @@ fn shape(options: &Parsed, variables: &Variables, job: &Job) -> Result<Demand, F
     }
 
     let required = if is_nodelist_larger { Vec::new() } else { required };
-    let tasks_per_machine = tasks_per_machine.filter(|most| most * machines >= tasks);
+    let tasks_per_machine = tasks_per_machine.filter(|max_tasks| max_tasks * machines >= tasks);
     Ok(Demand { tasks, machines, tasks_per_machine, allowed, required, ..Demand::default() })
 }
 
@@ -202,11 +202,11 @@ fn ranks(options: &Parsed, option: &str, job: &Job) -> Result<Vec<Rank>, Failure
             name == machine.name || name == machine.hostname || machine.hostname.split('.').next() == Some(&name)
         };
 
-        let fitting: Vec<_> = (0..job.machines.len()).filter(has_name).collect();
-        if fitting.is_empty() && option == "nodelist" {
+        let matching: Vec<_> = (0..job.machines.len()).filter(has_name).collect();
+        if matching.is_empty() && option == "nodelist" {
             return Err(format!("--nodelist: {name} is not among {}", job.variable("SLURM_JOB_NODELIST")).into());
         }
-        ranks.extend(fitting.into_iter().find(|rank| !ranks.contains(rank)));
+        ranks.extend(matching.into_iter().find(|rank| !ranks.contains(rank)));
     }
     Ok(ranks)
 }
@@ -214,8 +214,8 @@ fn ranks(options: &Parsed, option: &str, job: &Job) -> Result<Vec<Rank>, Failure
 fn gpus(options: &Parsed, variables: &Variables, job: &Job, shape: &Demand) -> Result<Gpus, Failure> {
     let number = |name| Ok::<_, String>(options.read(name, values::gpus)?.map(|(_, number)| number));
     let gres = options.read("gres", values::gres).map_err(Failure::Refused)?.map(|(_, number)| number);
-    let in_all = number("gpus")?.map(|gpus| gpus.div_ceil(shape.machines));
-    let per_machine = gres.or(number("gpus-per-node")?).or(in_all).map(Gpus::PerMachine);
+    let share_of_total = number("gpus")?.map(|gpus| gpus.div_ceil(shape.machines));
+    let per_machine = gres.or(number("gpus-per-node")?).or(share_of_total).map(Gpus::PerMachine);
 
     // Precedence: `--gpus-per-task`, then the options per machine, then the job's GPUs per task.
     let inherited = variables.text("SLURM_GPUS_PER_TASK").and_then(|value| values::gpus(value).ok());
@@ -225,9 +225,9 @@ fn gpus(options: &Parsed, variables: &Variables, job: &Job, shape: &Demand) -> R
 
     // Apply `--gpu-bind`, which decides which of the step's GPUs each task sees.
     let has_choice = shape.tasks > 1 && job.machines.iter().any(|machine| !machine.gpus.is_empty());
-    let most_tasks = shape.tasks_per_machine.unwrap_or(shape.tasks.div_ceil(shape.machines));
+    let max_tasks = shape.tasks_per_machine.unwrap_or(shape.tasks.div_ceil(shape.machines));
     match (options.get("gpu-bind").map(|binding| binding.trim_start_matches("verbose,")), gpus) {
-        (Some("none"), Gpus::PerTask(each)) => Ok(Gpus::PerMachine(each * most_tasks)),
+        (Some("none"), Gpus::PerTask(each)) => Ok(Gpus::PerMachine(each * max_tasks)),
         (None | Some("none" | "closest" | "verbose"), _) | (_, Gpus::PerTask(_)) => Ok(gpus),
         _ if !has_choice => Ok(gpus),
         (Some("single:1"), _) => Ok(Gpus::PerTask(1)),

@@ -29,10 +29,10 @@ use tokio::{
 
 use super::options::Limits;
 use crate::slurm::{
-    commands::{Call, Failure, Outcome, complain, connection::next},
+    commands::{Call, Failure, Outcome, connection::next, print_error},
     lines::Lines,
     output_files,
-    protocol::{CHUNK, Demand, Event, Frame, Job, Order, Program, Rank, Reply, Request, StepId, Stream},
+    protocol::{CHUNK_BYTES, Demand, Event, Frame, Job, Order, Program, Rank, Reply, Request, StepId, Stream},
     variables::Variables,
 };
 
@@ -42,7 +42,7 @@ const FORWARDED: [i32; 6] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2]
 type Machines = watch::Sender<BTreeMap<Rank, bool>>;
 
 /// An item in the ordered queue of what `srun` prints.
-enum Text {
+enum PrintItem {
     Output { rank: Rank, task: u64, stream: Stream, data: Bytes },
     Message(String),
 }
@@ -60,19 +60,19 @@ impl Orders {
     }
 }
 
-struct Step<'a> {
+struct StepMonitor<'a> {
     id: StepId,
     job: &'a Job,
     limits: Limits,
     orders: Orders,
-    texts: UnboundedSender<Text>,
+    print_queue: UnboundedSender<PrintItem>,
     machines: &'a Machines,
     running_tasks: u64,
     /// The time and number of the next signal that enforces `--time` or `--wait`.
     due: Option<(Instant, i32)>,
     /// The failure message of the last task to exit. It is held back so that it appears after the task's output.
     last_failure: Option<String>,
-    highest: u8,
+    exit_code: u8,
     is_job_stopping: bool,
 }
 
@@ -81,19 +81,21 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
     let tasks = demand.tasks;
     let lines = |task| Lines::new(task, tasks, program.has_labels, program.is_unbuffered);
     if demand.machines > 1 && !program.appends {
-        empty_shared_files(&program, &job)?;
+        truncate_shared_files(&program, &job)?;
     }
 
     // Launch the step, and wait until it has its resources.
     let not_created = |failure| match failure {
-        Failure::Error(why) => format!("Unable to create step for job {}: {why}", job.variable("SLURM_JOB_ID")).into(),
+        Failure::Error(reason) => {
+            format!("Unable to create step for job {}: {reason}", job.variable("SLURM_JOB_ID")).into()
+        }
         other => other,
     };
     let mut signals = forwarded_signals()?;
     let mut reply = member.ask(Request::Launch(Box::new((demand, program.clone())))).await.map_err(not_created)?;
     if reply == Reply::Waiting {
         if !is_quiet {
-            complain("srun: waiting for other steps to free their CPUs, GPUs or memory; --overlap shares them");
+            print_error("srun: waiting for other steps to free their CPUs, GPUs or memory; --overlap shares them");
         }
         reply = tokio::select! {
             frame = next(&mut member.0) => frame.map_err(not_created)?.message,
@@ -107,19 +109,19 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
     let (mut to_member, mut from_member) = member.0.split();
     let (requests, mut unsent) = unbounded_channel();
     let orders = Orders(requests);
-    let (texts, unwritten) = unbounded_channel();
+    let (print_queue, unwritten) = unbounded_channel();
     let machines = Machines::new(parts.iter().map(|part| (part.rank, true)).collect());
-    let mut step = Step {
+    let mut step = StepMonitor {
         id,
         job: &job,
         due: limits.time.map(|time| (Instant::now() + time, SIGTERM)),
         limits,
         orders: orders.clone(),
-        texts,
+        print_queue,
         machines: &machines,
         running_tasks: tasks,
         last_failure: None,
-        highest: 0,
+        exit_code: 0,
         is_job_stopping: false,
     };
 
@@ -130,7 +132,7 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
             tokio::select! {
                 frame = next(&mut from_member) => {
                     let frame = frame.map_err(|_| format!("step {id} is cancelled, because the job has ended"))?;
-                    step.take(frame);
+                    step.handle_reply(frame);
                 }
                 Some(signal) = signals.next() => step.forward(signal),
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => step.expire(),
@@ -148,7 +150,7 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
 
     tokio::select! {
         ended = async { tokio::try_join!(following, write(unwritten, lines, &orders)) } => {
-            ended.map(|(highest, is_whole)| highest.max(u8::from(!is_whole)))
+            ended.map(|(exit_code, is_complete)| exit_code.max(u8::from(!is_complete)))
         }
         never = sending => match never {},
         never = send_input(&orders, &machines), if wants_input => match never {},
@@ -156,11 +158,11 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
 }
 
 fn forwarded_signals() -> io::Result<impl futures::Stream<Item = i32> + Unpin> {
-    let of = |number| {
+    let listen_for = |number| {
         let mut signal = signal(SignalKind::from_raw(number))?;
         Ok(stream::poll_fn(move |context| signal.poll_recv(context).map(|_| Some(number))))
     };
-    Ok(stream::select_all(FORWARDED.into_iter().map(of).collect::<io::Result<Vec<_>>>()?))
+    Ok(stream::select_all(FORWARDED.into_iter().map(listen_for).collect::<io::Result<Vec<_>>>()?))
 }
 
 fn code_of(signal: i32) -> u8 {
@@ -169,7 +171,7 @@ fn code_of(signal: i32) -> u8 {
 
 /// Truncates the output files that several machines share. The members cannot do this, because another machine's tasks
 /// may already have written to the file.
-fn empty_shared_files(program: &Program, job: &Job) -> io::Result<()> {
+fn truncate_shared_files(program: &Program, job: &Job) -> io::Result<()> {
     let mut variables = Variables(program.variables.iter().cloned().collect());
     variables.0.extend(job.variables.iter().map(|(name, value)| (name.into(), value.into())));
     // The step has no id yet. A file whose name contains the id is new anyway, so any placeholder will do.
@@ -184,31 +186,33 @@ fn empty_shared_files(program: &Program, job: &Job) -> io::Result<()> {
     Ok(())
 }
 
-impl Step<'_> {
-    fn say(&self, message: &str) {
-        let _ = self.texts.send(Text::Message(format!("srun: error: {message}")));
+impl StepMonitor<'_> {
+    fn report(&self, message: &str) {
+        let _ = self.print_queue.send(PrintItem::Message(format!("srun: error: {message}")));
     }
 
-    fn take(&mut self, Frame { message, data }: Frame<Reply>) {
+    fn handle_reply(&mut self, Frame { message, data }: Frame<Reply>) {
         let Reply::Event(rank, event) = message else {
             self.is_job_stopping |= message == Reply::Stopping;
             return;
         };
 
         match event {
-            Event::Output { task, stream } => drop(self.texts.send(Text::Output { rank, task, stream, data })),
+            Event::Output { task, stream } => {
+                drop(self.print_queue.send(PrintItem::Output { rank, task, stream, data }))
+            }
             Event::InputTaken => self.machines.send_modify(|machines| {
                 machines.insert(rank, true);
             }),
             Event::Exited { task, code } => self.exited(rank, task, code),
-            Event::Failed(why) => {
-                self.say(&format!("{}: {why}", self.job.machines[rank].name));
-                self.highest = self.highest.max(1);
+            Event::Failed(reason) => {
+                self.report(&format!("{}: {reason}", self.job.machines[rank].name));
+                self.exit_code = self.exit_code.max(1);
                 self.orders.signal(SIGKILL);
             }
-            Event::OutputLost(why) => {
-                self.say(&format!("{}: cannot write the output: {why}", self.job.machines[rank].name));
-                self.highest = self.highest.max(1);
+            Event::OutputLost(reason) => {
+                self.report(&format!("{}: cannot write the output: {reason}", self.job.machines[rank].name));
+                self.exit_code = self.exit_code.max(1);
             }
             Event::Done => self.machines.send_modify(|machines| machines.retain(|other, _| *other != rank)),
         }
@@ -226,12 +230,12 @@ impl Step<'_> {
         if code == 0 {
             return;
         }
-        self.highest = self.highest.max(code);
+        self.exit_code = self.exit_code.max(code);
         let failure = format!("{}: task {task}: Exited with exit code {code}", self.job.machines[rank].name);
         if self.running_tasks == 0 {
             self.last_failure = Some(failure);
         } else {
-            self.say(&failure);
+            self.report(&failure);
         }
 
         if self.limits.kills_on_failure && !self.is_job_stopping {
@@ -241,8 +245,8 @@ impl Step<'_> {
 
     fn forward(&mut self, signal: i32) {
         // All tasks have succeeded, but the signal interrupts the rest of the step, so report it in the exit code.
-        if self.running_tasks == 0 && self.highest == 0 && ![SIGUSR1, SIGUSR2].contains(&signal) {
-            self.highest = code_of(signal);
+        if self.running_tasks == 0 && self.exit_code == 0 && ![SIGUSR1, SIGUSR2].contains(&signal) {
+            self.exit_code = code_of(signal);
         }
         self.orders.signal(signal);
     }
@@ -250,7 +254,7 @@ impl Step<'_> {
     fn expire(&mut self) {
         let Some((_, signal)) = self.due.take() else { return };
         if signal == SIGTERM {
-            self.say(&format!("step {} has exceeded its --time or --wait", self.id));
+            self.report(&format!("step {} has exceeded its --time or --wait", self.id));
             self.due = Some((Instant::now() + Duration::from_secs(GRACE_SECONDS), SIGKILL));
         }
         self.forward(signal);
@@ -258,68 +262,69 @@ impl Step<'_> {
 
     fn finish(self) -> u8 {
         if let Some(failure) = &self.last_failure {
-            self.say(failure);
+            self.report(failure);
         }
-        self.highest
+        self.exit_code
     }
 }
 
 /// Sends stdin to the machines, one chunk at a time.
 async fn send_input(orders: &Orders, machines: &Machines) -> Infallible {
     let mut stdin = tokio::io::stdin();
-    let mut chunk = vec![0; CHUNK];
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         let len = stdin.read(&mut chunk).await.unwrap_or(0);
-        machines.send_modify(|machines| machines.values_mut().for_each(|has_taken| *has_taken = false));
+        machines.send_modify(|machines| machines.values_mut().for_each(|has_acknowledged| *has_acknowledged = false));
         orders.send(Order::Input, Bytes::copy_from_slice(&chunk[..len]));
         if len == 0 {
             return pending().await;
         }
 
-        let _ = machines.subscribe().wait_for(|machines| machines.values().all(|has_taken| *has_taken)).await;
+        let _ =
+            machines.subscribe().wait_for(|machines| machines.values().all(|has_acknowledged| *has_acknowledged)).await;
     }
 }
 
 /// Writes the tasks' output until the step has ended. Returns false if output was lost; a broken pipe does not count.
 /// After other write errors the tasks continue, because they may write their results elsewhere.
 async fn write(
-    mut texts: UnboundedReceiver<Text>,
+    mut print_queue: UnboundedReceiver<PrintItem>,
     new_lines: impl Fn(u64) -> Lines,
     orders: &Orders,
 ) -> Result<bool, Failure> {
-    let mut held = BTreeMap::new();
+    let mut line_buffers = BTreeMap::new();
     let mut closed = BTreeSet::new();
-    let mut is_whole = true;
+    let mut is_complete = true;
 
-    while let Some(text) = texts.recv().await {
+    while let Some(text) = print_queue.recv().await {
         let (rank, task, stream, data) = match text {
-            Text::Message(message) => {
-                let _ = write_whole(Stream::Stderr, format!("{message}\n").into()).await;
+            PrintItem::Message(message) => {
+                let _ = write_atomically(Stream::Stderr, format!("{message}\n").into()).await;
                 continue;
             }
-            Text::Output { rank, task, stream, data } => (rank, task, stream, data),
+            PrintItem::Output { rank, task, stream, data } => (rank, task, stream, data),
         };
 
-        let lines = held.entry((task, stream)).or_insert_with(|| new_lines(task)).push(&data);
+        let lines = line_buffers.entry((task, stream)).or_insert_with(|| new_lines(task)).push(&data);
         if !lines.is_empty()
             && !closed.contains(&stream)
-            && let Err(error) = write_whole(stream, lines).await
+            && let Err(error) = write_atomically(stream, lines).await
         {
             if error.kind() == io::ErrorKind::BrokenPipe {
                 closed.insert(stream);
                 orders.send(Order::CloseOutput(stream), Bytes::new());
-            } else if is_whole {
-                is_whole = false;
-                complain(&format!("srun: error: cannot write the output: {error}"));
+            } else if is_complete {
+                is_complete = false;
+                print_error(&format!("srun: error: cannot write the output: {error}"));
             }
         }
 
         orders.send(Order::OutputTaken(rank), Bytes::new());
     }
-    Ok(is_whole)
+    Ok(is_complete)
 }
 
-async fn write_whole(stream: Stream, lines: Vec<u8>) -> io::Result<()> {
+async fn write_atomically(stream: Stream, lines: Vec<u8>) -> io::Result<()> {
     let write = move || {
         let mut file = File::from(match stream {
             Stream::Stdout => io::stdout().as_fd().try_clone_to_owned()?,
