@@ -61,7 +61,7 @@ async fn a_refused_enrolment_has_a_clear_message_and_leaves_no_files() {
     let ca = Ca::new();
     let node = good_node(&ca).await;
     *node.enroller.refusal.lock() = Some(Status::permission_denied("the token has been used"));
-    assert_eq!(refused(&ca, &node).await, Exit::not_allowed("enrolment refused: the token has been used"));
+    assert_eq!(refused(&ca, &node).await, Exit::not_allowed("enrollment refused: the token has been used"));
     *node.enroller.refusal.lock() = Some(Status::invalid_argument("csr"));
     assert_eq!(refused(&ca, &node).await.code, 2);
 }

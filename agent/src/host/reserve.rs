@@ -72,7 +72,7 @@ impl Reserve {
     fn release(&self) -> bool {
         let is_released = fs::remove_dir_all(&self.dir).is_ok();
         if is_released {
-            tracing::warn!("the disk is full: the agent uses its reserve");
+            tracing::warn!("the disk is full: releasing the agent's reserved space");
         }
         is_released
     }

@@ -201,9 +201,9 @@ impl Shortage {
 
         if has_changed {
             if text.is_empty() {
-                tracing::info!("resources are available again: the agent takes jobs again");
+                tracing::info!("resources are available again: accepting jobs");
             } else {
-                tracing::warn!(lacks = text, "the agent takes no jobs");
+                tracing::warn!(lacks = text, "resource shortage: not accepting jobs");
             }
             (self.on_change)();
         }

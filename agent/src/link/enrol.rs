@@ -129,7 +129,7 @@ async fn request_with_retries(
     let deadline = Instant::now() + ENROLL_TIMEOUT;
     let mut backoff = RECONNECT_BACKOFF;
     let mut overload_backoff = OVERLOAD_BACKOFF;
-    let mut last_error = "no server named".to_owned();
+    let mut last_error = "no server is configured".to_owned();
 
     while !servers.is_empty() && Instant::now() < deadline {
         for server in servers {
@@ -147,7 +147,7 @@ async fn request_with_retries(
         tracing::info!(reason = last_error, "not enrolled yet; retrying");
         tokio::time::sleep(backoff.next_jittered(MIN_DELAY_SHARE)).await;
     }
-    Err(Exit::unreachable(format!("no node could enrol this agent: {last_error}")))
+    Err(Exit::unreachable(format!("no node could enroll this agent: {last_error}")))
 }
 
 enum EnrollError {
@@ -171,7 +171,7 @@ async fn request_once(token: &Token, request: &EnrollRequest, server: &str) -> R
 
 /// Classifies a failed request. The agent retries if the outcome is unknown or may change.
 fn classify(status: &Status) -> EnrollError {
-    let message = format!("enrolment refused: {}", status.message());
+    let message = format!("enrollment refused: {}", status.message());
     match status.code() {
         Code::PermissionDenied | Code::Unauthenticated => EnrollError::Fatal(Exit::not_allowed(message)),
         Code::InvalidArgument => EnrollError::Fatal(Exit::bad_input(message)),
@@ -188,7 +188,7 @@ fn store(pki: &Path, token: &Token, key: &KeyPair, response: &EnrollResponse) ->
     let ca = response.ca_bundle_pem.as_bytes();
     let cert = response.certificate_pem.as_bytes();
     let identity = Identity::from_pem(ca, cert, key_pem.as_bytes())
-        .map_err(|reason| Exit::other(format!("the node's answer cannot be used: {reason}")))?;
+        .map_err(|reason| Exit::other(format!("invalid enrollment response: {reason}")))?;
 
     let written = disk::write_durably(&pki.join(TOKEN_FILE), &token.secret_hash())
         .and_then(|()| disk::write_durably(&pki.join(CA), ca))

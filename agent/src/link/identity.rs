@@ -51,7 +51,7 @@ impl Identity {
                 let missing = pki.join(name);
                 let cert = pki.join(CERT);
                 Exit::bad_input(format!(
-                    "{} is missing, but {} is there; put it back",
+                    "{} is missing, but {} exists; restore the missing file",
                     missing.display(),
                     cert.display()
                 ))
@@ -84,8 +84,8 @@ impl Identity {
     fn check_consistency(&self) -> Result<(), &'static str> {
         let crypto = Arc::new(hodei_common::verify::crypto_provider());
         CertifiedKey::from_der(self.chain.clone(), self.key.clone_key(), &crypto).map_err(|error| match error {
-            Error::InconsistentKeys(_) => "key.pem is not the key of cert.pem; put the right one there",
-            _ => "key.pem holds a key of a kind that is not supported",
+            Error::InconsistentKeys(_) => "key.pem is not the key of cert.pem; restore the matching file",
+            _ => "key.pem has an unsupported key type",
         })?;
 
         let mut roots = RootCertStore::empty();
@@ -95,7 +95,7 @@ impl Identity {
 
         match verifier.verify_client_cert(&self.chain[0], &self.chain[1..], self.certificate.dates.within()) {
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) => {
-                Err("ca.pem does not hold the CA of cert.pem; put the right one there")
+                Err("ca.pem does not hold the CA of cert.pem; restore the matching file")
             }
             // The nodes check everything else.
             _ => Ok(()),

@@ -159,7 +159,7 @@ impl Owners {
         let uids: Vec<u32> = dirs.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
         for uid in uids.into_iter().filter(|uid| self.table.join(uid.to_string()).is_symlink()) {
             if let Err(error) = self.with_home(uid, String::new()) {
-                tracing::warn!(uid, %error, "cannot close a home to other users");
+                tracing::warn!(uid, %error, "cannot restrict access to a home directory");
             }
         }
     }

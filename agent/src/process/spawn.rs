@@ -210,7 +210,7 @@ impl Image {
             }
             (SetupStep::Directory, _) => NotStarted::io(&format!("working directory {directory}"), error),
             (SetupStep::User, _) => NotStarted::not_permitted(format!("cannot run as another user: {error}")),
-            (SetupStep::Groups, _) => NotStarted::lacking("control group", error),
+            (SetupStep::Groups, _) => NotStarted::lacking("cannot join the cgroup", error),
             (SetupStep::Other, _) => NotStarted::lacking("cannot start a process", error),
         }
     }

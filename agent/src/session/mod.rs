@@ -280,7 +280,7 @@ impl<D: Dial> Session<D> {
         }
 
         let hint = match refusal.code {
-            NOT_ALLOWED => "; to enrol this machine again, start the agent with a new --token",
+            NOT_ALLOWED => "; to enroll this machine again, start the agent with a new --token",
             _ => "",
         };
         Some(Exit { code: refusal.code, message: format!("refused by {server}: {}{hint}", refusal.message) })

@@ -67,7 +67,7 @@ pub fn main<Task: DeserializeOwned, Output: Serialize, Error: Serialize + From<i
 
     let serve = |agent: &Socket| {
         let descriptors = agent.receive()?.and_then(|request| <[_; 2]>::try_from(request.descriptors).ok());
-        let [request, file] = descriptors.ok_or_else(|| io::Error::other("no task has come"))?;
+        let [request, file] = descriptors.ok_or_else(|| io::Error::other("received no task"))?;
         let (user, task) = serde_json::from_slice(&disk::read_all(&request.into())?).map_err(io::Error::other)?;
 
         // In this order, because the kernel drops the death signal when the user changes.

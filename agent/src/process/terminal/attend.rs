@@ -145,7 +145,7 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
                         break child.wait().await?;
                     }
                     let seconds = CLIENT_RECONNECT_TIMEOUT.as_secs();
-                    eprintln!("hodei: the client was away for {seconds} s, and the rest of the input is lost");
+                    eprintln!("hodei: the client was disconnected for {seconds} s, and the rest of the input is lost");
                     break ExitStatus::from_raw(i32::from(NOT_RUN) << 8);
                 }
                 result = &mut copying, if !is_output_done => {
@@ -193,7 +193,7 @@ async fn keep_for_inspection(private: &Path, job: &str, status: ExitStatus, keep
     let notice = format!("the command has failed ({status}), and the job stays for {}", format_duration(keep));
     let _ = fs::write(private.join(notes::PROGRESS), format!("{notice}\n"));
     eprintln!("hodei: {notice}");
-    eprintln!("hodei: `hodei-node job exec -it {job} -- sh` in another window enters it");
+    eprintln!("hodei: to inspect the job, run `hodei-node job exec -it {job} -- sh` in another terminal");
     eprintln!("hodei: Ctrl-C or `hodei-node job cancel {job}` ends it");
 
     tokio::select! {

@@ -68,7 +68,7 @@ pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, 
     let result = match AttemptKey::from_wire(order.attempt.as_ref()).and_then(|key| roster.get(key)) {
         Some(attempt) if order.measure => measure(attempt, &outputs).await,
         _ if !allowed && !order.attach => {
-            Err(io::Error::other("the worker's owner does not permit commands inside jobs, or forwarded ports"))
+            Err(io::Error::other("this worker does not permit `job exec` or `job forward`"))
         }
         None => Err(job_has_ended()),
         Some(attempt) if order.attach => attach(&attempt, &mut inputs, &outputs).await,

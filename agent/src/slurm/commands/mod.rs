@@ -69,7 +69,7 @@ pub fn main(name: &str, arguments: &[OsString]) -> ExitCode {
         return ExitCode::from(print(&format!("{}\n", hodei_slurm::VERSION)).unwrap_or(1));
     }
     let Some(directory) = Directory::of_this_command() else {
-        eprintln!("{name}: error: this is no batch job");
+        eprintln!("{name}: error: not inside a batch job");
         return ExitCode::FAILURE;
     };
 

@@ -189,7 +189,7 @@ impl Member {
             None if self.started_at.elapsed() < JOIN_TIMEOUT => Ok(is_stopped),
             None => {
                 let missing = Vec::from_iter(self.peers.keys().filter(|rank| !self.joined.contains_key(rank)));
-                Err(io::Error::other(format!("the ranks {missing:?} have not reached rank 0 through the nodes")))
+                Err(io::Error::other(format!("timed out waiting for ranks {missing:?} to connect to rank 0")))
             }
         }
     }
