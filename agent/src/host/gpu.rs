@@ -149,6 +149,7 @@ fn model(root: &Path, ids: &[String]) -> Option<String> {
     if ids.is_empty() {
         return None;
     }
+
     let mut cards = BTreeMap::new();
     for pci_address in file_names(&root.join(DRIVER_DIR)) {
         let path = root.join(DRIVER_DIR).join(&pci_address).join("information");

@@ -266,6 +266,7 @@ fn gauges(dir: &Path) -> Vec<Gauge> {
         in_mib: false,
     };
     let in_mib = |gauge: Gauge| Gauge { in_mib: true, ..gauge };
+
     let disk = statvfs(dir).ok();
     let space = disk.map(|disk| (disk.blocks_available() * disk.fragment_size(), disk.blocks() * disk.fragment_size()));
     // Some file systems do not count inodes.

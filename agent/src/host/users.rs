@@ -121,6 +121,7 @@ fn stdout_of(program: &str, arguments: &[&str]) -> io::Result<Option<String>> {
         }
         thread::sleep(Duration::from_millis(5));
     };
+
     let mut text = String::new();
     if let Some(mut stdout) = child.stdout.take() {
         stdout.read_to_string(&mut text)?;

@@ -155,6 +155,7 @@ impl<F: Fn() + Send> Capture<F> {
 
         while out.buffer.is_open() || err.buffer.is_open() {
             self.wait_for_space().await;
+
             // Wait for output, or until a partial line or the open batch is due.
             let line_due = out.cutter.due().into_iter().chain(err.cutter.due()).min();
             tokio::select! {

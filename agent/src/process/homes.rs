@@ -62,6 +62,7 @@ fn relocate(old: &Path, home: &Path, target: &Path) -> io::Result<()> {
         symlink(target, home)?;
     }
     let Err(error) = renameat_with(CWD, old, CWD, home, RenameFlags::EXCHANGE) else { return Ok(()) };
+
     // Fall back to two steps if the file system lacks `RENAME_EXCHANGE`.
     fs::remove_file(home)?;
     if error != Errno::INVAL {

@@ -387,7 +387,7 @@ impl ChildSetup<'_> {
             }
             check(SetupStep::Other, libc::setsid().into())?;
 
-            // Restore the default action of all signals. `CLONE_CLEAR_SIGHAND` has left only the ignored ones to do.
+            // Restore the default action of all signals. `CLONE_CLEAR_SIGHAND` does not reset ignored ones.
             let needs_reset = |signal: &c_int| handlers == SignalHandlers::Inherited || self.ignored.contains(signal);
             for signal in (1..=LAST_SIGNAL).filter(needs_reset) {
                 // This fails for SIGKILL, SIGSTOP and the signals of the C library.
@@ -430,7 +430,8 @@ impl ChildSetup<'_> {
             }
             check(SetupStep::Directory, libc::chdir(self.image.directory.as_ptr()).into())?;
 
-            // Fails before Linux 5.11, which does no harm: every descriptor of the watchdog is close-on-exec.
+            // Mark all other descriptors close-on-exec. This fails before Linux 5.11, which is harmless, because the
+            // watchdog opens them all that way.
             libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC);
             if let Some(socket) = self.socket {
                 // This replaces the connection to the agent, which the watchdog has opened first.

@@ -209,6 +209,7 @@ impl<D: Dial> Session<D> {
             if let Some(exit) = span.in_scope(|| self.handle_stream_end(&server, &end, &mut history)) {
                 return exit;
             }
+
             match end {
                 StreamEnd::NewGpus => {
                     span.in_scope(|| self.replace_for_new_gpus());
@@ -234,6 +235,7 @@ impl<D: Dial> Session<D> {
         let session_id = self.shared.id();
         let wish = Some(Wish::Drain(drain));
         let request = UpdateWorkerStatusRequest { session_id, wish, ..Default::default() };
+
         let call = rpc::unary(channel, rpc::UPDATE_WORKER_STATUS, request.encode_to_vec());
         match timeout(self.shutdown_timeout(ANNOUNCE_TIMEOUT), call).await {
             Ok(Ok(_)) => tracing::info!(parent: &span, "announced the drain to the cluster"),
@@ -246,6 +248,7 @@ impl<D: Dial> Session<D> {
     pub async fn unregister(&self) {
         let Some((channel, span)) = self.connected.lock().take() else { return };
         let request = UnregisterWorkerRequest { session_id: self.shared.id(), ..Default::default() };
+
         let call = rpc::unary(channel, rpc::UNREGISTER_WORKER, request.encode_to_vec());
         match timeout(self.shutdown_timeout(UNREGISTER_TIMEOUT), call).await {
             Ok(Ok(_)) => tracing::info!(parent: &span, "unregistered"),
@@ -390,7 +393,7 @@ impl<D: Dial> Session<D> {
         let call = rpc::unary(channel, rpc::REGISTER, self.registration().encode_to_vec());
         self.with_attach_timeout(call).await.ok_or(StreamEnd::TimedOut("no answer to Register in time"))??;
 
-        // The cluster now knows which attempts an earlier agent process has declined, so their records can go.
+        // After registration, the attempts that an earlier process has declined need no more reports. Forget them.
         let dir = Arc::clone(&self.shared.dir);
         let declined = self.shared.roster.declined();
         self.shared.tasks.spawn_blocking(move || {

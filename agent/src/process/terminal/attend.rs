@@ -146,6 +146,7 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
                     }
                     let seconds = CLIENT_RECONNECT_TIMEOUT.as_secs();
                     eprintln!("hodei: the client was disconnected for {seconds} s, and the rest of the input is lost");
+                    // A wait status has the exit code in its second byte.
                     break ExitStatus::from_raw(i32::from(NOT_RUN) << 8);
                 }
                 result = &mut copying, if !is_output_done => {
@@ -156,6 +157,7 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
         }
     };
     let is_terminated = is_terminated || timeout(SIGNAL_DELAY, terminate.recv()).await.is_ok();
+
     // If piped input was lost, kill the job's session, which this process leads. The pipe is still open, so no process
     // mistakes the truncated input for complete.
     let is_still_running = child.id().is_some();

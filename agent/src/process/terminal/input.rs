@@ -116,7 +116,9 @@ impl<'a> InputServer<'a> {
             tokio::select! {
                 Ok((stream, _)) = listener.accept() => if stream.peer_cred().is_ok_and(|peer| peer.uid() == agent) {
                     let message = "another client has taken over".to_owned();
-                    send_to_client(&mut client, terminal_output::Kind::End(TerminalEnd { exit_code: 0, message })).await;
+                    let end = TerminalEnd { exit_code: 0, message };
+                    send_to_client(&mut client, terminal_output::Kind::End(end)).await;
+
                     client = Some(framed(stream));
                     self.clients += 1;
                     self.stop_throttling();

@@ -73,6 +73,7 @@ fn check_space(path: &Path) -> bool {
         fs::remove_file(&probe)?;
         file.write_all(&[0; 4 << 10])
     });
+
     let is_full = written.is_err_and(|error| crate::host::reserve::is_full(&error));
     if is_full {
         eprintln!(

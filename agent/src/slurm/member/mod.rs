@@ -238,6 +238,7 @@ impl Member {
                 script.leader.terminate();
             }
         }
+
         for step in self.steps.values() {
             let _ = step.send(Control::Terminate);
         }
@@ -248,6 +249,7 @@ impl Member {
             // Before the script runs, only a command of `job exec` can connect. Dropping the connection fails it.
             Wake::Client(..) if self.awaits_peers() => {}
             Wake::Client(client, outbox, stdin) => drop(self.clients.insert(client, (outbox, stdin))),
+
             Wake::Attached(rank, outbox) => {
                 if let Some(peer) = self.peers.get_mut(&rank) {
                     peer.outbox = Some(outbox);
@@ -261,6 +263,7 @@ impl Member {
                 self.stop();
                 self.end_round();
             }
+
             Wake::Up(frame) => {
                 match frame.message {
                     Up::Closed(client) => drop(self.clients.remove(&client)),
@@ -402,6 +405,7 @@ impl Member {
         let requeue = u8::try_from(REQUEUE_CODE).expect("an exit code");
         let refusal = self.allocation.directory.first_refusal();
         let refusal = refusal.map(|reason| format!("the job fails, because a command was refused: {reason}"));
+
         // There is no script on other ranks, or if rank 0 was stopped before it started the script.
         let Some((script, coordinator)) = self.running else {
             return match refusal {

@@ -117,6 +117,7 @@ impl Coordinator {
                 let (demand, program) = *step;
                 self.launch(caller, demand, program);
             }
+
             // The tasks of a stopping job have already received SIGTERM.
             Request::Order(Order::Signal(SIGTERM)) if self.is_stopping => {}
             Request::Order(order) => {
@@ -124,9 +125,10 @@ impl Coordinator {
                     self.order(step, &order, data);
                 }
             }
+
             Request::Requeue if self.job.batch.no_requeue => self.reject(caller, "the job has --no-requeue"),
             Request::Requeue if self.end_request == Some(EndRequest::Cancel) => {
-                self.reject(caller, "the job is cancelled")
+                self.reject(caller, "the job is cancelled");
             }
             Request::Requeue => {
                 self.end_request = Some(EndRequest::Requeue);
@@ -134,6 +136,7 @@ impl Coordinator {
                 self.broadcast(&Down::Requeue);
                 self.reply(caller, Reply::Accepted);
             }
+
             Request::Signal(signal, receivers) => {
                 self.reply(caller, Reply::Accepted);
                 self.signal(signal, receivers);

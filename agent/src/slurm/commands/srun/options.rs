@@ -135,6 +135,7 @@ pub fn demand(options: &Parsed, variables: &Variables, job: &Job) -> Result<Dema
 
     // `--external-launcher` starts MPI's daemons. They must not reserve the cores that their own tasks will use.
     demand.overlaps = ["overlap", "oversubscribe", "external-launcher"].iter().any(|name| options.has(name));
+
     let memory_per_machine = options.read("mem", mebibytes)?.map(Memory::PerMachine);
     let memory_per_core = options.read("mem-per-cpu", mebibytes)?.map(Memory::PerCore);
     let memory_per_gpu = options.read("mem-per-gpu", mebibytes)?.map(Memory::PerGpu);

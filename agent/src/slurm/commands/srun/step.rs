@@ -85,20 +85,21 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
     }
 
     // Launch the step, and wait until it has its resources.
-    let not_created = |failure| match failure {
+    let explain_launch_failure = |failure| match failure {
         Failure::Error(reason) => {
             format!("Unable to create step for job {}: {reason}", job.variable("SLURM_JOB_ID")).into()
         }
         other => other,
     };
     let mut signals = forwarded_signals()?;
-    let mut reply = member.ask(Request::Launch(Box::new((demand, program.clone())))).await.map_err(not_created)?;
+    let mut reply =
+        member.ask(Request::Launch(Box::new((demand, program.clone())))).await.map_err(explain_launch_failure)?;
     if reply == Reply::Waiting {
         if !is_quiet {
             print_error("srun: waiting for other steps to free their CPUs, GPUs or memory; --overlap shares them");
         }
         reply = tokio::select! {
-            frame = next(&mut member.0) => frame.map_err(not_created)?.message,
+            frame = next(&mut member.0) => frame.map_err(explain_launch_failure)?.message,
             Some(signal) = signals.next() => return Ok(code_of(signal)),
         };
     }
@@ -126,7 +127,7 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
     };
 
     // Handle events, write output and send input concurrently, until the step has ended on every machine.
-    let following = async {
+    let monitoring = async {
         while !machines.borrow().is_empty() {
             let due = step.due.map(|(at, _)| at);
             tokio::select! {
@@ -149,7 +150,7 @@ pub async fn run(call: Call, demand: Demand, program: Program, limits: Limits, i
     };
 
     tokio::select! {
-        ended = async { tokio::try_join!(following, write(unwritten, lines, &orders)) } => {
+        ended = async { tokio::try_join!(monitoring, write(unwritten, lines, &orders)) } => {
             ended.map(|(exit_code, is_complete)| exit_code.max(u8::from(!is_complete)))
         }
         never = sending => match never {},
@@ -199,7 +200,7 @@ impl StepMonitor<'_> {
 
         match event {
             Event::Output { task, stream } => {
-                drop(self.print_queue.send(PrintItem::Output { rank, task, stream, data }))
+                drop(self.print_queue.send(PrintItem::Output { rank, task, stream, data }));
             }
             Event::InputTaken => self.machines.send_modify(|machines| {
                 machines.insert(rank, true);
