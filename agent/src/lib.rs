@@ -42,6 +42,8 @@
 
 pub mod attempts;
 pub mod host;
+#[cfg(test)]
+mod json_fixtures;
 pub mod link;
 pub mod log;
 pub mod process;

@@ -294,3 +294,71 @@ pub enum Down {
     /// The script has ended.
     Exit,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::json_fixtures::assert_round_trip;
+
+    #[test]
+    fn the_json_of_requests_is_stable() {
+        assert_round_trip::<Request>(
+            r#"{"Launch":[{"tasks":4, "machines":2, "tasks_per_machine":2, "allowed":[0, 1], "required":[0],
+                "cores_per_task":2, "min_cores_per_task":1, "gpus":"Shared", "memory":"Shared", "overlaps":true,
+                "is_cyclic":true}, {"words":[{"Unix":[119]}], "directory":{"Unix":[47]},
+                "variables":[[{"Unix":[65]}, {"Unix":[98]}]], "inherited":{"umask":18, "limits":[1]},
+                "input":"All", "stdout":"o", "stderr":"e", "appends":true, "has_labels":true,
+                "is_unbuffered":true, "is_exact":true}]}"#,
+        );
+        assert_round_trip::<Vec<Request>>(
+            r#"["Describe", {"Order":"Input"}, "Requeue", "Cancel", {"Signal":[10, "Tasks"]}]"#,
+        );
+
+        assert_round_trip::<Vec<Gpus>>(r#"["Shared", {"PerMachine":1}, {"PerTask":2}]"#);
+        assert_round_trip::<Vec<Memory>>(r#"["Shared", {"PerMachine":1}, {"PerCore":2}, {"PerGpu":3}]"#);
+        assert_round_trip::<Vec<Input>>(r#"["All", {"OneTask":1}, "None", {"File":"f"}]"#);
+        assert_round_trip::<Vec<Receivers>>(r#"["Tasks", "Script", "All"]"#);
+        assert_round_trip::<Vec<Order>>(
+            r#"["Input", {"Signal":2}, {"OutputTaken":1}, {"CloseOutput":"Stdout"}, "DiscardOutput"]"#,
+        );
+    }
+
+    #[test]
+    fn the_json_of_replies_is_stable() {
+        assert_round_trip::<Reply>(
+            r#"{"Job":[{"batch":{"source":"s", "arguments":["a"], "output":"o", "error":"e", "input":"i",
+                "appends":true, "umask":18, "logs_in":true, "no_requeue":true, "limit_seconds":60,
+                "notice":{"is_for_script":true, "signal":10, "seconds_before":5}, "memory_mb":3,
+                "is_exclusive":true}, "machines":[], "variables":{"A":"b"}, "submitted_at":1, "started_at":2,
+                "directory":"/d", "stdout":"o", "stderr":"e"}, 0]}"#,
+        );
+        assert_round_trip::<Vec<Reply>>(
+            r#"["Accepted", {"Rejected":"e"}, "Waiting", {"Started":{"step":1, "parts":[], "wants_input":true}},
+                {"Event":[1, "Done"]}, "Stopping"]"#,
+        );
+        assert_round_trip::<Vec<Event>>(
+            r#"[{"Output":{"task":1, "stream":"Stderr"}}, "InputTaken", {"Exited":{"task":1, "code":2}},
+                {"Failed":"e"}, {"OutputLost":"e"}, "Done"]"#,
+        );
+    }
+
+    #[test]
+    fn the_json_between_ranks_is_stable() {
+        assert_round_trip::<Vec<Up>>(
+            r#"[{"Joined":{"name":"w", "hostname":"h", "cores":2, "gpus":["0"], "memory_mb":3}}, "Terminated",
+                {"Request":[1, "Describe"]}, {"Closed":1}, {"Event":[2, "Done"]}]"#,
+        );
+
+        assert_round_trip::<Down>(
+            r#"{"Start":[2, {"program":{"words":[{"Unix":[119]}], "directory":{"Unix":[47]},
+                "variables":[[{"Unix":[65]}, {"Unix":[98]}]], "inherited":{"umask":18, "limits":[1]},
+                "input":"All", "stdout":"o", "stderr":"e", "appends":true, "has_labels":true,
+                "is_unbuffered":true, "is_exact":true}, "gpus":"Shared", "parts":[{"rank":1, "tasks":[2],
+                "cores":3, "gpus":[0], "memory_mb":4}], "variables":{"A":"b"}, "stdin_of":1}]}"#,
+        );
+        assert_round_trip::<Vec<Down>>(
+            r#"[{"Reply":[1, "Accepted"]}, {"Order":[2, "Input"]}, "Stop", {"SignalScript":[10, "Script"]},
+                "Requeue", "Exit"]"#,
+        );
+    }
+}

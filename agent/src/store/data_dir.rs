@@ -297,6 +297,7 @@ pub fn discard(dir: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::json_fixtures::{assert_rewritten, assert_round_trip};
 
     #[test]
     fn one_process_at_a_time() {
@@ -362,5 +363,14 @@ mod tests {
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let _held = DataDir::open(dir.path()).unwrap();
         assert_eq!(fs::metadata(dir.path()).unwrap().permissions().mode() & 0o7777, mode());
+    }
+
+    #[test]
+    fn the_json_of_the_files_is_stable() {
+        assert_round_trip::<KnownCluster>(r#"{"peers":["node-1:7000"], "recovered_at_ms":5}"#);
+        assert_rewritten::<KnownCluster>(r#"{}"#, r#"{"peers":[], "recovered_at_ms":0}"#);
+
+        assert_round_trip::<Fingerprint>(r#"{"machine":"m", "inode":7, "worker":"w"}"#);
+        assert_round_trip::<Fingerprint>(r#"{"machine":"m", "inode":7}"#);
     }
 }

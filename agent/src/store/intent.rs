@@ -350,6 +350,7 @@ impl ProcessMark {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::json_fixtures::assert_round_trip;
 
     /// As release 0.1.0 writes it.
     const RELEASED: &str = r#"{"job":"00000000-0000-0000-0000-000000000007","attempt":2,"fence":9,"session":"s",
@@ -375,5 +376,20 @@ mod tests {
         assert!(!intent.ended_before(Some(4), "b"), "it is still the same container");
         assert!(!intent.ended_before(None, "b"), "this agent is not in a container");
         assert!(!Intent { boot_id: String::new(), ..intent }.ended_before(Some(5), ""), "the boot is not known");
+    }
+
+    #[test]
+    fn the_json_of_records_is_stable() {
+        assert_round_trip::<Intent>(
+            r#"{"job":"00000000-0000-0000-0000-000000000007", "attempt":2, "fence":9, "session":"s",
+                "boot_id":"b", "cgroup":"/c", "limits":["/l"], "terms":{"lost_after":{"secs":120, "nanos":0},
+                "when_full":"Drop", "has_terminal":true, "has_secrets":true, "batch":"Script"}, "gpus":["3"],
+                "needs":{"cpu_millis":1, "memory_mb":2, "storage_mb":3}, "slot":"0", "private":"p", "container":4,
+                "outputs":{"patterns":[["*.csv", true]], "excluded":["tmp"], "is_of_rank":true, "max_bytes":9,
+                "user":{"uid":1000, "gid":100, "groups":[4]}, "stays":true, "uploaded":["digest", "missing"]}}"#,
+        );
+        assert_round_trip::<Terms>(r#"{"lost_after":{"secs":1, "nanos":0}, "when_full":"Block", "batch":"Holder"}"#);
+        assert_round_trip::<Outputs>(r#"{"patterns":[["*.csv", true]], "user":null, "stays":false}"#);
+        assert_round_trip::<ProcessMark>(r#"{"pid":7, "started":8}"#);
     }
 }

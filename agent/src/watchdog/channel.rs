@@ -142,3 +142,26 @@ impl AsFd for Channel {
         self.ours.as_fd()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_json_from_a_warm_process_is_stable() {
+        let json = r#"{"ready":true, "attempt":"a", "exit_code":3, "stay":true, "keep":[7], "keep_files":["f"]}"#;
+        let line: RawLine = serde_json::from_str(json).unwrap();
+
+        assert!(line.ready && line.stay);
+        assert_eq!(line.attempt.as_deref(), Some("a"));
+        assert_eq!(line.exit_code, Some(3));
+        assert_eq!(line.keep, [7]);
+        assert_eq!(line.keep_files, ["f"]);
+    }
+
+    #[test]
+    fn the_json_to_a_warm_process_is_stable() {
+        let next = NextAttempt { attempt: "a", variables: [("A", "b")].into(), directory: "/d" };
+        assert_eq!(serde_json::to_string(&next).unwrap(), r#"{"attempt":"a","variables":{"A":"b"},"directory":"/d"}"#);
+    }
+}

@@ -180,3 +180,30 @@ fn name_of(dir: &Path) -> io::Result<String> {
     let dir = dir.canonicalize()?;
     Ok(dir.file_name().unwrap_or_default().to_string_lossy().into_owned())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::json_fixtures::{assert_rewritten, assert_round_trip};
+
+    #[test]
+    fn the_json_of_a_final_report_is_stable() {
+        assert_round_trip::<FinalReport>(
+            r#"{"fallen":{"Ended":{"cause":"Itself", "status":0, "out_of_memory":false, "usage":{"user_ms":1,
+                "system_ms":2, "largest_kib":3}, "group_killed":false}}, "progress":{"last_sequence":1, "lines":2,
+                "dropped":3, "bytes":4, "checksum":5, "owed":6, "taken":[7, 8], "unfinished":[true, false]},
+                "attempt":"a", "rest":[1, 2], "values_checked":true}"#,
+        );
+    }
+
+    #[test]
+    fn a_final_report_without_the_newer_fields_is_read() {
+        assert_rewritten::<FinalReport>(
+            r#"{"fallen":{"NotStarted":{"obstacle":"NotFound", "message":"m"}}, "progress":{"last_sequence":1,
+                "lines":2, "dropped":3, "bytes":4, "checksum":5, "owed":6, "taken":[7, 8]}}"#,
+            r#"{"fallen":{"NotStarted":{"obstacle":"NotFound", "message":"m"}}, "progress":{"last_sequence":1,
+                "lines":2, "dropped":3, "bytes":4, "checksum":5, "owed":6, "taken":[7, 8], "unfinished":[false,
+                false]}, "attempt":null, "rest":null}"#,
+        );
+    }
+}

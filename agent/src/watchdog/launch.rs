@@ -227,6 +227,7 @@ impl QueuedLaunch {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::json_fixtures::assert_round_trip;
 
     #[test]
     fn what_is_written_is_read_back() {
@@ -265,5 +266,16 @@ mod tests {
         };
         assert_eq!(Launch::read(&least.to_bytes().unwrap()).unwrap(), least);
         assert!(Launch::read(b"{}\0").is_err());
+    }
+
+    #[test]
+    fn the_json_of_a_launch_is_stable() {
+        assert_round_trip::<Head>(
+            r#"{"arguments":1, "environment":2, "limits":3, "masked":4, "cgroup":true, "is_alone":true,
+                "is_isolated":true, "no_new_privs":true, "user":{"uid":1000, "gid":100, "groups":[4]},
+                "deadline":{"secs":5, "nanos":0}, "timeout":{"secs":6, "nanos":0}, "setup_timeout":{"secs":7,
+                "nanos":0}, "warmth":{"is_reused":true, "idle_timeout":{"secs":8, "nanos":0}}, "grace":{"secs":9,
+                "nanos":0}, "memory_part":10}"#,
+        );
     }
 }

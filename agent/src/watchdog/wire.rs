@@ -179,3 +179,54 @@ pub fn parse_report(received: Received) -> Option<(Option<String>, Report, Vec<O
         Err(_) => Some((None, serde_json::from_slice(&bytes).ok()?, descriptors)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::json_fixtures::{assert_rewritten, assert_round_trip};
+
+    #[test]
+    fn the_json_of_orders_is_stable() {
+        assert_round_trip::<Addressed<String, Order>>(r#"{"attempt":"a", "message":"Launch"}"#);
+        assert_round_trip::<Vec<Order>>(
+            r#"["Withdraw", "Adopt", {"Extend":{"secs":1, "nanos":0}}, {"Terminate":{"reason":"r",
+                "grace_ms":2}}, {"HandBack":{"within_ms":3}}, "Enter", {"Kill":"LeaseLost"}, "Forget", "Evict"]"#,
+        );
+    }
+
+    #[test]
+    fn the_json_of_reports_is_stable() {
+        assert_round_trip::<Vec<Report>>(
+            r#"[{"Ready":{"pid":1}}, {"Launched":{"pid":2}}, {"Standing":{"pid":3, "deadline":{"secs":4,
+                "nanos":0}}}, {"NotStarted":{"obstacle":"NotFound", "message":"m"}}]"#,
+        );
+        assert_round_trip::<Report>(
+            r#"{"Ended":{"cause":"Itself", "status":0, "out_of_memory":false, "usage":{"user_ms":1,
+                "system_ms":2, "largest_kib":3}, "group_killed":true, "outlived_by":{"secs":4, "nanos":0},
+                "warm":{"stays":true, "keep_files":["f"], "is_reused":true, "is_unread":true, "violation":"v"},
+                "ran_ms":5}}"#,
+        );
+
+        assert_round_trip::<Vec<Cause>>(
+            r#"["Itself", {"Cancelled":"r"}, "Timeout", "HandedBack", "LeaseLost", "Unguarded"]"#,
+        );
+        assert_round_trip::<Vec<crate::process::not_started::Obstacle>>(
+            r#"["NotFound", "NotPermitted", "NoAccount", "Other", "TooLate", "Withdrawn", "NoSecret",
+                "NoDirectory", "NoInput", "Unclear", "NoWatchdog", "Lacking", "Unreachable"]"#,
+        );
+    }
+
+    #[test]
+    fn a_report_without_the_newer_fields_is_read() {
+        assert_rewritten::<End>(
+            r#"{"cause":"Itself", "status":0, "out_of_memory":false, "usage":{"user_ms":1, "system_ms":2,
+                "largest_kib":3}}"#,
+            r#"{"cause":"Itself", "status":0, "out_of_memory":false, "usage":{"user_ms":1, "system_ms":2,
+                "largest_kib":3}, "group_killed":false}"#,
+        );
+        assert_rewritten::<WarmEnd>(
+            r#"{}"#,
+            r#"{"stays":false, "is_reused":false, "is_unread":false, "violation":null}"#,
+        );
+    }
+}

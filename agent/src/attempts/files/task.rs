@@ -267,6 +267,7 @@ fn check(stop: &CancellationToken) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::json_fixtures::assert_round_trip;
 
     #[test]
     fn a_broken_disk_is_not_the_fault_of_the_files() {
@@ -276,5 +277,25 @@ mod tests {
         };
         assert!(matches!([EIO, EROFS].map(of), [Trouble::Passing(_), Trouble::Passing(_)]));
         assert!(matches!(of(nix::libc::ENAMETOOLONG), Trouble::Refused(why) if why.starts_with("cannot write a: ")));
+    }
+
+    #[test]
+    fn the_json_of_tasks_and_their_results_is_stable() {
+        assert_round_trip::<Task>(
+            r#"{"Unpack":{"private":"/p", "pieces":[{"start":1, "end":2, "folder":"f", "pattern":"*",
+                "input":0}], "task":"3", "kept":["k"]}}"#,
+        );
+        assert_round_trip::<Task>(
+            r#"{"Pack":{"private":"/p", "outputs":{"patterns":[["*.csv", true]], "user":null, "stays":false},
+                "part":{"start":1, "end":2}}}"#,
+        );
+
+        assert_round_trip::<Done>(
+            r#"{"matched":[0], "bundle":["digest", 1, 2, 3], "is_written":true, "missing":"m", "warnings":["w"],
+                "needs_disk":true}"#,
+        );
+        assert_round_trip::<Vec<Trouble>>(
+            r#"[{"Refused":"e"}, {"Damaged":"e"}, {"NoSpace":"e"}, {"TooLarge":"e"}, {"Passing":"e"}, "Kept"]"#,
+        );
     }
 }

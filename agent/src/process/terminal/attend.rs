@@ -255,3 +255,17 @@ async fn copy_output(screen: Option<&Screen>, exited: &CancellationToken) -> io:
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::json_fixtures::assert_round_trip;
+
+    #[test]
+    fn the_json_of_the_settings_is_stable() {
+        assert_round_trip::<Settings>(
+            r#"{"private":"/p", "agent":7, "input":true, "terminal":["xterm", 24, 80], "keep":{"secs":1,
+                "nanos":0}, "timeout":{"secs":2, "nanos":0}}"#,
+        );
+    }
+}
