@@ -105,7 +105,8 @@ async fn count_signals(requests: watch::Sender<u32>, is_allocation: bool) {
         }
     };
     tokio::pin!(terminal_closed);
-    let (mut has_terminal, mut first_term) = (true, None);
+    let mut has_terminal = true;
+    let mut first_term = None;
     loop {
         tokio::select! {
             _ = term.recv() => match first_term {

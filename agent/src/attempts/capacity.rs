@@ -89,7 +89,9 @@ impl WorkerCapacity {
         attempts: impl Iterator<Item = &'a Attempt>,
         needs: &Needs,
     ) -> Option<Vec<String>> {
-        let (mut slots, mut taken, mut gpus) = (1, *needs, Vec::new());
+        let mut slots = 1;
+        let mut taken = *needs;
+        let mut gpus = Vec::new();
         for attempt in attempts.filter(|attempt| matches!(attempt.phase(), Phase::Starting | Phase::Running)) {
             slots += 1;
             taken = taken.plus(&attempt.needs);

@@ -105,7 +105,9 @@ pub struct ExitedAttempt {
 
 /// Takes over from an earlier process. Blocking.
 pub fn recover(dir: &DataDir) -> io::Result<Recovered> {
-    let (mut records, mut damaged, mut unbegun) = (Vec::new(), Vec::new(), Vec::new());
+    let mut records = Vec::new();
+    let mut damaged = Vec::new();
+    let mut unbegun = Vec::new();
     let mut found = Recovered::default();
     let mut known = BTreeSet::new();
     for (key, intent, result) in dir.journal().attempts() {
@@ -392,7 +394,8 @@ fn recover_ended(
 
 /// Makes the result of an attempt that ended without an agent, and writes it durably.
 fn inherit(dir: &DataDir, left: &UnfinishedAttempt, final_report: &FinalReport) -> io::Result<JobResult> {
-    let (record, key) = (left.record.as_path(), left.intent.key());
+    let record = left.record.as_path();
+    let key = left.intent.key();
     crate::failpoint!("recover::before-inherit");
     let complete = |upto| final_report.rest(record).and_then(|rest| rest::complete(record, &upto, rest));
     let whole = final_report.progress.map(complete);
@@ -449,7 +452,8 @@ fn delivers(record: &Path, key: AttemptKey, result: JobResult) -> io::Result<Rec
 
 /// An attempt of which the journal has only the exit.
 fn uploads(dir: &DataDir, intent: Intent, result: JobResult) -> io::Result<Recovered> {
-    let (key, short) = (intent.key(), dir.journal().output(intent.key()));
+    let key = intent.key();
+    let short = dir.journal().output(intent.key());
     let spooled = if short.is_some() { 0 } else { result.log.unwrap_or_default().last_sequence };
     let (index, last) = spool::recover(&dir.of(key).record, spooled)?;
     tracing::info!(parent: &key.span(), last, "found an attempt whose outputs are not uploaded");

@@ -350,7 +350,8 @@ mod tests {
     #[test]
     fn a_directory_that_was_used_before_is_used_again() {
         let base = tempfile::tempdir().unwrap();
-        let (home, data) = (base.path().to_owned(), base.path().join("data"));
+        let home = base.path().to_owned();
+        let data = base.path().join("data");
         let usual = home.join(".local/share/hodei-agent");
         let found = || user_data_dir(Some(home.clone()), Some(data.clone()));
         assert_eq!(user_data_dir(Some(home.clone()), None), usual);

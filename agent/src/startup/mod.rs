@@ -90,7 +90,8 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
         .map_err(|error| Exit::other(format!("cannot look for GPUs: {error}")))?;
     let (found_gpus, gpus) = watch::channel(gpus);
     let (renewed, tls) = watch::channel(tls::client_config(identity.clone())?);
-    let (dialer, issued) = (tls::TlsDialer::new(tls), IssueTime::of(&identity.certificate));
+    let dialer = tls::TlsDialer::new(tls);
+    let issued = IssueTime::of(&identity.certificate);
     let removed_cas = dialer.removed_cas();
     let renewal = Renewal::new(Arc::clone(&dir), servers.clone(), &identity, removed_cas, renewed, issued.clone());
     let options = Options {

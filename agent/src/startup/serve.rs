@@ -107,7 +107,8 @@ pub struct Options {
 pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shutdown: Shutdown) -> Result<(), Exit> {
     let failed = |error: std::io::Error| Exit::other(format!("cannot start: {error}"));
     let keeper = LeaseKeeper::start().map_err(failed)?;
-    let (recovering, given) = (Arc::clone(&dir), options.cgroup.clone());
+    let recovering = Arc::clone(&dir);
+    let given = options.cgroup.clone();
     let (found, cgroups, limiter) = spawn_blocking(move || find(&recovering, given.as_deref()))
         .await
         .map_err(|error| Exit::other(format!("cannot recover: {error}")))?
@@ -133,7 +134,8 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
     let registration = registration(&id, &options, gpus.len(), &own, &found, &dir);
     let capacity = registration.capacity.unwrap_or_default();
     let room = WorkerCapacity::new(&capacity, gpus);
-    let (dialer, servers) = (Arc::new(dialer), Servers::new(options.servers.clone(), &dir.remembered().peers));
+    let dialer = Arc::new(dialer);
+    let servers = Servers::new(options.servers.clone(), &dir.remembered().peers);
     let files = Files {
         nodes: Nodes::new(Arc::clone(&dialer), servers.clone()),
         cache: Arc::new(Cache::new(options.input_cache_mb, capacity.storage_mb)),
@@ -200,7 +202,8 @@ fn take_over(shared: &Arc<Shared>, alive: LiveAttempt) {
     let attempt = Arc::new(attempt);
     shared.leases.adopt(attempt.key, intent.terms.lost_after, deadline);
     shared.roster.insert(Arc::clone(&attempt));
-    let (executor, span) = (Arc::clone(&shared.executor), attempt.key.span());
+    let executor = Arc::clone(&shared.executor);
+    let span = attempt.key.span();
     shared.tasks.spawn(async move { executor.adopt(attempt, live_job, intent).await }.instrument(span));
 }
 
@@ -210,7 +213,8 @@ fn resume_outputs(shared: &Arc<Shared>, ExitedAttempt { attempt, intent, exit }:
     shared.leases.adopt(attempt.key, intent.terms.lost_after, Boot::now());
     shared.leases.ended(attempt.key);
     shared.roster.insert(Arc::clone(&attempt));
-    let (executor, span) = (Arc::clone(&shared.executor), attempt.key.span());
+    let executor = Arc::clone(&shared.executor);
+    let span = attempt.key.span();
     shared.tasks.spawn(async move { executor.resume_outputs(attempt, intent, exit).await }.instrument(span));
 }
 
@@ -225,7 +229,8 @@ fn share(
 ) -> Arc<Shared> {
     let memory_mb = room.memory_mb();
     let roster = Arc::new(Roster::new(room));
-    let (heartbeats, cache) = (Arc::clone(&roster), Arc::clone(&files.cache));
+    let heartbeats = Arc::clone(&roster);
+    let cache = Arc::clone(&files.cache);
     let changed = Arc::new(move || heartbeats.heartbeat(Heartbeat::Asked));
     let executor = Executor {
         dir: Arc::clone(dir),

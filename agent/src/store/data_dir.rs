@@ -314,7 +314,8 @@ mod tests {
     #[test]
     fn a_copy_is_refused_until_the_operator_removes_its_fingerprint() {
         let parent = tempfile::tempdir().unwrap();
-        let (original, copy) = (parent.path().join("original"), parent.path().join("copy"));
+        let original = parent.path().join("original");
+        let copy = parent.path().join("copy");
         drop(DataDir::open(&original).unwrap());
         fs::create_dir_all(copy.join("attempts")).unwrap();
         fs::copy(original.join(FINGERPRINT), copy.join(FINGERPRINT)).unwrap();

@@ -108,7 +108,9 @@ impl Needs {
     #[must_use]
     pub fn of(resources: Option<&Resources>) -> Self {
         let Some(Resources { cpu_millis, memory_mb, storage_mb, gpu, .. }) = resources else { return Self::default() };
-        let (cpu_millis, memory_mb, storage_mb) = (*cpu_millis, *memory_mb, *storage_mb);
+        let cpu_millis = *cpu_millis;
+        let memory_mb = *memory_mb;
+        let storage_mb = *storage_mb;
         let gpu = usize::try_from(*gpu).unwrap_or(usize::MAX);
         Self { cpu_millis, memory_mb, storage_mb, gpu, ..Self::default() }
     }

@@ -440,7 +440,8 @@ fn replay(content: &[u8]) -> (BTreeMap<AttemptKey, Records>, Option<usize>) {
 /// The payload of the record at this place, and the place of the next one.
 fn record(content: &[u8], at: usize) -> Option<(&[u8], usize)> {
     let word = |at: usize| Some(u32::from_le_bytes(content.get(at..at + 4)?.try_into().ok()?));
-    let (len, crc) = (usize::try_from(word(at)?).ok()?, word(at + 4)?);
+    let len = usize::try_from(word(at)?).ok()?;
+    let crc = word(at + 4)?;
     let payload = content.get(at + HEAD..at + HEAD + len)?;
     (len > 0 && crc32c::crc32c(payload) == crc).then_some((payload, at + HEAD + len))
 }

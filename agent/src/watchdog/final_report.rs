@@ -123,7 +123,8 @@ impl Note {
 
     /// Notes how an attempt has ended, in the watchdog's directory. The attempt is given by its full name.
     pub fn write(&mut self, dir: &Path, attempt: &str, outcome: &AttemptOutcome) -> io::Result<()> {
-        let (outcome, attempt) = (outcome.clone(), Some(attempt.to_owned()));
+        let outcome = outcome.clone();
+        let attempt = Some(attempt.to_owned());
         let mut text =
             serde_json::to_vec(&FinalReport { outcome, progress: None, attempt, rest: None, values_checked: false })?;
         let fits = text.len() <= NOTE_LEN;

@@ -113,7 +113,8 @@ impl Freezer {
 
 /// The living descendants of the watchdog, in order; `None` if one of them is not allowed.
 fn find_members(allowed: &[Pid]) -> Option<Vec<Pid>> {
-    let (mut members, mut open) = (Vec::new(), tree::children());
+    let mut members = Vec::new();
+    let mut open = tree::children();
     while let Some(pid) = open.pop() {
         if allowed.contains(&pid) && lives(pid) {
             members.push(pid);

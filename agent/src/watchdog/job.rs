@@ -81,7 +81,8 @@ impl Job {
         let oom_kills = OomKills::before(options.cgroup.iter().chain(&limits), options.is_alone);
         crate::failpoint!("watchdog::before-spawn");
         let made = image.spawn(&options)?;
-        let (tree, output) = (Tree::new(made.pid, options.cgroup), memory.of(made.stdout, made.stderr));
+        let tree = Tree::new(made.pid, options.cgroup);
+        let output = memory.of(made.stdout, made.stderr);
         Ok(Self {
             tree,
             output: Arc::new(output),
@@ -100,7 +101,8 @@ impl Job {
     /// Gives a frozen job its next attempt. After a failure, nothing of the attempt has run.
     pub fn resume(&mut self, attempt: &str, launch: &Launch, now: Boot) -> io::Result<()> {
         // No byte of the last attempt may be left, in the pipes or for a final report.
-        let (is_drained, is_unknown) = (!self.has_output(), self.is_unknown());
+        let is_drained = !self.has_output();
+        let is_unknown = self.is_unknown();
         let output = Arc::get_mut(&mut self.output).filter(|_| is_drained).ok_or(io::ErrorKind::ResourceBusy)?;
         if !is_unknown {
             output.start_over()?;
@@ -114,8 +116,10 @@ impl Job {
 
     /// Starts one more process of the job, which runs a [`command`].
     pub fn enter(&self, connection: OwnedFd) -> Result<(), NotStarted> {
-        let (cgroup, limits) = (self.tree.cgroup().cloned(), self.limits.iter().map(|group| group.dir().to_owned()));
-        let (stdin, sandbox) = (Some(connection), self.sandbox.clone());
+        let cgroup = self.tree.cgroup().cloned();
+        let limits = self.limits.iter().map(|group| group.dir().to_owned());
+        let stdin = Some(connection);
+        let sandbox = self.sandbox.clone();
         let options = SpawnOptions { cgroup, limits: limits.collect(), stdin, sandbox, ..SpawnOptions::default() };
         command::start(&self.image, options).map(drop)
     }

@@ -126,9 +126,12 @@ impl Launch {
             string.map(CStr::to_owned).ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))
         };
         let head: Head = serde_json::from_slice(next()?.as_bytes()).map_err(io::Error::other)?;
-        let (program, directory, private) = (next()?, next()?, path(next()?));
+        let program = next()?;
+        let directory = next()?;
+        let private = path(next()?);
         let mut many = |count: usize| (0..count).map(|_| next()).collect::<io::Result<Vec<CString>>>();
-        let (arguments, environment) = (many(head.arguments)?, many(head.environment)?);
+        let arguments = many(head.arguments)?;
+        let environment = many(head.environment)?;
         let cgroup = if head.cgroup { many(1)?.pop().map(path) } else { None };
         let limits = many(head.limits)?.into_iter().map(path).collect();
         let masked = many(head.masked)?;

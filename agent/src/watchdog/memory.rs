@@ -72,7 +72,8 @@ mod tests {
         let around = || vec![group("nothing"), group("around")];
         let [killed, exited] = [9, 0].map(ExitStatus::from_raw);
         let without = |is_alone| OomKills::among([group("freezer")].iter(), is_alone, around);
-        let (shared, alone) = (without(false), without(true));
+        let shared = without(false);
+        let alone = without(true);
         assert!(!shared.concern(killed) && !alone.concern(killed), "three were killed before");
         set("own", "memory.oom_control", 0);
         let with = OomKills::among([group("freezer"), group("own")].iter(), false, around);

@@ -241,7 +241,8 @@ impl Watchdog {
         let first = 1 + usize::from(self.guardian.is_some());
         let [listener, timer, agent] = [0, 1, 2].map(|at| !is_brief && is_ready(first + at));
         let agent = agent && self.agent.is_some();
-        let (signals, guardian_is_gone) = (is_ready(0), first == 2 && is_ready(1));
+        let signals = is_ready(0);
+        let guardian_is_gone = first == 2 && is_ready(1);
         if signals {
             self.signals.read();
         }
@@ -301,7 +302,8 @@ impl Watchdog {
         self.has_lost_agent = true;
         self.evict();
         while let Some(queued) = self.queue.pop() {
-            let (groups, until) = (queued.groups(), queued.launch.deadline);
+            let groups = queued.groups();
+            let until = queued.launch.deadline;
             let outcome = AttemptOutcome::NotStarted(NotStarted::withdrawn());
             self.note(EndedAttempt { attempt: queued.attempt, outcome, output: None, groups, until });
         }
@@ -328,7 +330,8 @@ impl Watchdog {
                     self.queue.add(attempt.clone(), bytes.get(end + 1..).unwrap_or_default(), descriptors)
                 {
                     let why = NotStarted::lacking("cannot read the order to start", &error);
-                    let (groups, until) = (Vec::new(), Boot::now());
+                    let groups = Vec::new();
+                    let until = Boot::now();
                     let outcome = AttemptOutcome::NotStarted(why);
                     self.told(EndedAttempt { attempt, outcome, output: None, groups, until });
                 }
@@ -394,7 +397,8 @@ impl Watchdog {
     }
 
     fn launch(&mut self, queued: QueuedLaunch) {
-        let (groups, until) = (queued.groups(), queued.launch.deadline);
+        let groups = queued.groups();
+        let until = queued.launch.deadline;
         let QueuedLaunch { attempt, launch, stdin, sandbox } = queued;
         self.attempt.clone_from(&attempt);
         let started =
@@ -554,7 +558,8 @@ impl Watchdog {
                 let is_served = !self.is_closed && !self.has_lost_agent && self.agent.is_some();
                 let may_stay = is_served && !job.oom_kills.concern(ExitStatus::default());
                 if dialogue.try_to_keep(&job.tree, may_stay, &mut termination, now) {
-                    let (end, idle_until) = (dialogue.end_frozen(&job.tree), now.plus(dialogue.idle_timeout()));
+                    let end = dialogue.end_frozen(&job.tree);
+                    let idle_until = now.plus(dialogue.idle_timeout());
                     let ended = self.ended_attempt(&mut job, end, termination.deadline());
                     self.frozen = Some((job, idle_until));
                     return self.told(ended);
@@ -645,7 +650,8 @@ impl Watchdog {
         if job.has_output() {
             self.report_start(job);
         }
-        let (attempt, outcome) = (self.attempt.clone(), AttemptOutcome::Ended(end));
+        let attempt = self.attempt.clone();
+        let outcome = AttemptOutcome::Ended(end);
         EndedAttempt { attempt, outcome, output: job.kept_output(), groups: job.groups(), until }
     }
 }

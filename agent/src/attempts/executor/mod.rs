@@ -130,7 +130,8 @@ impl Executor {
     /// Continues an attempt that an earlier process has started and whose watchdog lives.
     pub async fn adopt(&self, attempt: Arc<Attempt>, live_job: LiveJob, intent: Intent) {
         let LiveJob { watchdog, attempt: name, output, .. } = live_job;
-        let (orders, mut reports) = (watchdog.orders(name.as_deref()), watchdog.reports(name.as_deref()));
+        let orders = watchdog.orders(name.as_deref());
+        let mut reports = watchdog.reports(name.as_deref());
         self.leases.watch(attempt.key, Tree::new(orders.clone(), intent.cgroup()).into(), None);
         let mut dirs = self.dir.of(attempt.key);
         dirs.private = self.dir.work().join(intent.private());
@@ -223,7 +224,8 @@ impl Executor {
             }
             None => (outcome::lost("its watchdog died, and its remaining processes were killed"), None),
         };
-        let (wire, reason) = (Some(attempt.wire.clone()), Some(reason));
+        let wire = Some(attempt.wire.clone());
+        let reason = Some(reason);
         let mut result = JobResult { attempt: wire, reason, log: Some(log), usage, ..JobResult::default() };
         end.inspect(|end| outcome::add_end(end, &job.intent.terms, &mut result));
         outcome::add_values(values, &mut result);
@@ -310,14 +312,18 @@ impl Executor {
     /// has died too, the agent kills the rest. Returns whether it is proven that nothing is left.
     async fn end_orphans(&self, job: &Running) -> bool {
         tracing::error!("the watchdog died");
-        let (intent, record, slots) = (job.intent.clone(), job.dirs.record.clone(), self.dir.slots());
+        let intent = job.intent.clone();
+        let record = job.dirs.record.clone();
+        let slots = self.dir.slots();
         blocking(move || kill_orphans(&intent, &intent.watchdog(&slots, &record), &record, &RecoveryTimeout::new()))
             .await
     }
 
     /// Whether the watchdog has died before it started the job.
     async fn never_began(&self, job: &Running) -> bool {
-        let (intent, record, slots) = (job.intent.clone(), job.dirs.record.clone(), self.dir.slots());
+        let intent = job.intent.clone();
+        let record = job.dirs.record.clone();
+        let slots = self.dir.slots();
         blocking(move || never_began(&intent, &intent.watchdog(&slots, &record), &record)).await
     }
 
@@ -333,7 +339,8 @@ impl Executor {
         }
         self.leases.ended(attempt.key);
         let reason = Some(outcome::could_not_start(why));
-        let (wire, log) = (Some(attempt.wire.clone()), Some(LogEnd::default()));
+        let wire = Some(attempt.wire.clone());
+        let log = Some(LogEnd::default());
         let result = JobResult { attempt: wire, reason, log, unfit, ..JobResult::default() };
         self.conclude(attempt, result, None, job).await;
     }
@@ -388,7 +395,10 @@ impl Executor {
         short: Option<LogBatch>,
         job: &mut Option<Running>,
     ) -> io::Result<()> {
-        let (key, dir, mut whole, mut own) = (attempt.key, Arc::clone(&self.dir), std::mem::take(result), job.take());
+        let key = attempt.key;
+        let dir = Arc::clone(&self.dir);
+        let mut whole = std::mem::take(result);
+        let mut own = job.take();
         // A job that ran for longer, or has inputs, may have left many files.
         let may_take_long =
             (attempt.has_record() || attempt.needs.has_inputs) && own.as_ref().is_some_and(|job| !job.cleared);
@@ -462,7 +472,8 @@ impl Executor {
     /// If the job is faster than its watchdog, the agent's own SIGTERM shows that the job has not failed by itself.
     /// If the agent gets none, the machine stays. The job itself may have signalled its watchdog, so the attempt is lost and uses a retry.
     async fn final_reason(&self, end: End, is_adopted: bool) -> Reason {
-        let (status, out_of_memory) = (end.status(), end.out_of_memory);
+        let status = end.status();
+        let out_of_memory = end.out_of_memory;
         let by_sigterm = status.signal() == Some(SIGTERM) || status.code() == Some(128 + SIGTERM);
         match end.cause {
             Cause::Itself if by_sigterm && self.shutdown.coincides(end.outlived_by.unwrap_or_default()).await => {}

@@ -76,7 +76,8 @@ pub fn could_not_start(why: NotStarted) -> Reason {
         | Obstacle::Lacking
         | Obstacle::Unreachable => return lost(why.message),
     };
-    let (kind, cause) = ("could_not_start".to_owned(), cause.to_owned());
+    let kind = "could_not_start".to_owned();
+    let cause = cause.to_owned();
     Reason { kind, cause, message: why.message, ..Reason::default() }
 }
 

@@ -146,7 +146,8 @@ impl Plan {
     #[must_use]
     pub fn identity(&self) -> Option<Identity> {
         let user = warm::may_stay(&self.job.spec).then(|| self.user())?.ok()?;
-        let (layout, gpus) = (self.layout(user.as_ref()), self.gpus.clone().unwrap_or_default());
+        let layout = self.layout(user.as_ref());
+        let gpus = self.gpus.clone().unwrap_or_default();
         Some(Identity::new(&self.job.spec, self.job.owner.clone(), user, layout, gpus))
     }
 
@@ -266,7 +267,8 @@ impl Plan {
             no_new_privs: sandbox.is_some_and(|sandbox| sandbox.no_new_privs),
             memory_part: oom_score::requested_part(self.job.requested.memory_mb, self.settings.memory_mb),
         };
-        let (name, watchdog) = (self.key.full_name(), &allocation.slot.watchdog);
+        let name = self.key.full_name();
+        let watchdog = &allocation.slot.watchdog;
         let reports = watchdog.reports(Some(&name));
         crate::failpoint!("agent::before-spawn");
         let namespaces = sandbox.into_iter().flat_map(|sandbox| sandbox.namespaces.iter());
@@ -341,7 +343,8 @@ impl Plan {
             });
         }
         secrets?;
-        let (accounts, named) = (&self.settings.accounts, &self.job.spec.user);
+        let accounts = &self.settings.accounts;
+        let named = &self.job.spec.user;
         let Some(owners) = &self.settings.owners else { return accounts.of(named) };
         let user = owners.account(self.job.owner.as_ref(), named, accounts)?;
         if named.is_empty() && !self.job.spec.env.contains_key("HOME") {

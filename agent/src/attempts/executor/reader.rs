@@ -38,7 +38,8 @@ impl Executor {
             attempt.log.begin(index);
         }
         let [ended, frozen, give_up] = [(); 3].map(|()| CancellationToken::new());
-        let (roster, ready) = (Arc::clone(&self.roster), Arc::clone(attempt));
+        let roster = Arc::clone(&self.roster);
+        let ready = Arc::clone(attempt);
         let capture = Capture {
             log: Arc::clone(&attempt.log),
             writer,

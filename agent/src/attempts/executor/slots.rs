@@ -449,7 +449,8 @@ mod tests {
         fs::write(outside.path().join("other"), "").unwrap();
         let is_shared = |next: Option<&'static str>, job: &dyn Fn(&Path) -> io::Result<()>| {
             let work = tempfile::tempdir().unwrap();
-            let (private, folder) = (work.path().join("spare"), work.path().join("spare/files"));
+            let private = work.path().join("spare");
+            let folder = work.path().join("spare/files");
             let mut workspace = Workspace { spare: private.clone(), ..Workspace::default() };
             workspace.prepare_dir(&private, Some("files"), None).unwrap();
             let first = fs::File::open(&private).unwrap();

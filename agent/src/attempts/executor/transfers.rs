@@ -67,7 +67,8 @@ impl Executor {
         user: Option<&Account>,
         kept: &[PathBuf],
     ) -> Result<(), NotStarted> {
-        let (stop, none) = (CancellationToken::new(), Default::default());
+        let stop = CancellationToken::new();
+        let none = Default::default();
         let to = (plan.dirs.private.as_path(), user.map(|user| &user.ids), kept);
         let wanted =
             (files::of(&plan.job.spec).unwrap_or(&none), plan.job.spec.env.get("HODEI_TASK_ID").map(String::as_str));
@@ -121,7 +122,8 @@ impl Executor {
                 if let Some(packed) = packed
                     && let Ok(digest) = self.files.upload(attempt, packed).await
                 {
-                    let (dir, mut intent) = (Arc::clone(&self.dir), job.intent.clone());
+                    let dir = Arc::clone(&self.dir);
+                    let mut intent = job.intent.clone();
                     let mut outputs = outputs.clone();
                     outputs.uploaded = Some((digest, packed.missing.clone()));
                     intent.outputs = Some(outputs);
@@ -144,7 +146,9 @@ impl Executor {
         mut job: Running,
         packed: Option<Packed>,
     ) {
-        let (key, dir, mask) = (attempt.key, Arc::clone(&self.dir), attempt.mask().cloned());
+        let key = attempt.key;
+        let dir = Arc::clone(&self.dir);
+        let mask = attempt.mask().cloned();
         let write = move || {
             let are_kept = Outputs::are_kept_after(exit.result.reason.as_ref());
             outcome::add_values(job.values(mask.as_ref()), &mut exit.result);
@@ -180,7 +184,8 @@ impl Executor {
         packed: Option<Packed>,
         result: &mut JobResult,
     ) -> Option<String> {
-        let (outputs, reason) = (intent.outputs.as_ref()?, result.reason.as_mut()?);
+        let outputs = intent.outputs.as_ref()?;
+        let reason = result.reason.as_mut()?;
         // The job has chosen the names of its files.
         let masked = |message: String| {
             let mut message = message.into_bytes();
@@ -188,7 +193,8 @@ impl Executor {
             String::from_utf8_lossy(&message).into_owned()
         };
         let missing = |message: String| outputs_missing(masked(message));
-        let (mut remark, small) = (String::new(), &mut result.bundle);
+        let mut remark = String::new();
+        let small = &mut result.bundle;
         let upload = async {
             if let Some(uploaded) = &outputs.uploaded {
                 return Ok((uploaded.clone(), Vec::new()));
@@ -238,7 +244,8 @@ impl Executor {
     /// Uploads the outputs of a result that the node has dropped, and reports it again. The journal keeps the first one.
     pub async fn upload_outputs(&self, attempt: Arc<Attempt>, mut result: JobResult) {
         if let Some(small) = result.bundle.take() {
-            let (packed, private) = (Packed::from(*small), attempt.private().unwrap_or(Path::new("")));
+            let packed = Packed::from(*small);
+            let private = attempt.private().unwrap_or(Path::new(""));
             let failure = tokio::select! {
                 uploaded = self.files.upload(&attempt, &packed) => uploaded.err().map(|why| outputs_missing(why.to_string())),
                 reason = self.until_unwanted(&attempt, private) => Some(reason),
@@ -290,9 +297,12 @@ impl Executor {
         job: Option<Running>,
     ) {
         let Exit { mut result, mut short } = exit;
-        let (end, mut added) = (result.log.unwrap_or_default(), None);
+        let end = result.log.unwrap_or_default();
+        let mut added = None;
         if let Some(remark) = remark.filter(|_| short.is_some() || attempt.log.ends_at(end.last_sequence)) {
-            let (record, reserve, unspooled) = (self.dir.of(attempt.key).record, self.dir.reserve(), short.clone());
+            let record = self.dir.of(attempt.key).record;
+            let reserve = self.dir.reserve();
+            let unspooled = short.clone();
             attempt.gets_record();
             match blocking(move || reserve.retry_when_full(|| rest::remark(&record, end, unspooled.clone(), &remark)))
                 .await

@@ -34,7 +34,8 @@ pub(super) struct SteppedBack;
 impl Executor {
     /// Runs an admitted attempt to its end, once there is free capacity for it. If that takes too long, gives it back.
     pub async fn run(&self, attempt: Arc<Attempt>, job: Job) {
-        let (until, job) = (Instant::now() + self.capacity_wait, Arc::new(job));
+        let until = Instant::now() + self.capacity_wait;
+        let job = Arc::new(job);
         loop {
             match timeout_at(until, attempt.turn()).await {
                 Ok(Some(place)) => {
@@ -65,14 +66,16 @@ impl Executor {
     /// Whether the machine has what a job needs of it. Blocking.
     #[must_use]
     pub fn can_start(&self, job: Job) -> bool {
-        let (key, settings) = (AttemptKey { job: uuid::Uuid::nil(), attempt: 0, fence: 0 }, self.settings.clone());
+        let key = AttemptKey { job: uuid::Uuid::nil(), attempt: 0, fence: 0 };
+        let settings = self.settings.clone();
         Plan { key, job: Arc::new(job), dirs: self.dir.of(key), gpus: None, settings, warm_slot: None }
             .check_machine()
             .is_ok()
     }
 
     async fn start(&self, attempt: &Arc<Attempt>, job: &Arc<Job>, place: usize) -> Result<(), SteppedBack> {
-        let (key, gpus) = (attempt.key, (self.roster.gpu_count() > 0).then(|| attempt.gpus().to_owned()));
+        let key = attempt.key;
+        let gpus = (self.roster.gpu_count() > 0).then(|| attempt.gpus().to_owned());
         let plan = Plan {
             key,
             job: Arc::clone(job),
@@ -120,7 +123,8 @@ impl Executor {
                     // The slot cannot end yet, because this job uses it.
                     let _ = allocation.slot.close();
                 }
-                let (changed, dirs) = (plan.is_limited() || plan.warm_slot.is_some(), plan.dirs);
+                let changed = plan.is_limited() || plan.warm_slot.is_some();
+                let dirs = plan.dirs;
                 let supervisor = Supervisor::Own(allocation.slot, Box::new(allocation.workspace));
                 let job = Running { dirs, intent, supervisor, orders, changed, cleared: false, stays: false };
                 self.see_through(attempt, job, &mut reports, None).await
@@ -160,11 +164,13 @@ impl Executor {
         let kept = workspace.residence.as_ref().map(|residence| residence.kept.clone()).unwrap_or_default();
         if let Some(residence) = workspace.residence.as_mut().filter(|it| it.unpacked.is_none() && lasting > 0) {
             self.fetch_inputs(attempt, plan, 0..lasting, user.as_ref(), &kept).await?;
-            let (plan, kept) = (plan.clone(), kept.clone());
+            let plan = plan.clone();
+            let kept = kept.clone();
             residence.unpacked = blocking(move || warm::snapshot(&plan.dirs.private, &plan.job.spec, &kept)).await;
         }
         self.fetch_inputs(attempt, plan, lasting..usize::MAX, user.as_ref(), &kept).await?;
-        let (plan, dir) = (plan.clone(), Arc::clone(&self.dir));
+        let plan = plan.clone();
+        let dir = Arc::clone(&self.dir);
         blocking(move || {
             let ready = plan.ready(user.as_ref())?;
             let synced = unsynced.map_or(Ok(()), |written| dir.journal().sync(written));
@@ -183,8 +189,11 @@ impl Executor {
         mut plan: Plan,
         place: usize,
     ) -> io::Result<Option<(Plan, Prepared, Option<Written>)>> {
-        let (dir, slots, attempt) = (Arc::clone(&self.dir), Arc::clone(&self.slots), Arc::clone(attempt));
-        let (warm, roster) = (Arc::clone(&self.warm), Arc::clone(&self.roster));
+        let dir = Arc::clone(&self.dir);
+        let slots = Arc::clone(&self.slots);
+        let attempt = Arc::clone(attempt);
+        let warm = Arc::clone(&self.warm);
+        let roster = Arc::clone(&self.roster);
         blocking(move || {
             let (prepared, written) = match warm.admit(&attempt, plan.identity(), &roster, &slots)? {
                 Some(allocation) => plan.prepare_warm(allocation, dir.journal())?,
@@ -212,7 +221,8 @@ impl Executor {
         mut plan: Plan,
         place: usize,
     ) -> io::Result<Option<(Plan, Prepared, Option<Written>)>> {
-        let (dir, slots) = (Arc::clone(&self.dir), Arc::clone(&self.slots));
+        let dir = Arc::clone(&self.dir);
+        let slots = Arc::clone(&self.slots);
         let prepare = move || io::Result::Ok((plan.prepare_queued(place, dir.journal(), &slots)?, plan));
         let (Some((prepared, written)), plan) = self.disk_queue.run(prepare).await? else { return Ok(None) };
         if let Err(error) = self.dir.journal().synced(written).await {

@@ -32,7 +32,9 @@ impl Files {
     pub(super) async fn download(&self, attempt: &Attempt, bundles: Vec<BundleRange>) -> Result<Arc<Scratch>, Trouble> {
         let work = self.work.clone();
         let scratch = Arc::new(Scratch::from(blocking(move || scratch_file(&work)).await?));
-        let (mut tries, bundles, mut position) = (self.nodes.tries(attempt), Arc::from(bundles), Position::default());
+        let mut tries = self.nodes.tries(attempt);
+        let bundles = Arc::from(bundles);
+        let mut position = Position::default();
         loop {
             match resume(&mut tries, &bundles, &scratch, &mut position).await {
                 Ok(written) => return written.map(|()| scratch),
@@ -59,7 +61,9 @@ async fn resume(
     while position.whole < bundles.len() {
         let answer = nodes::next(&mut answers).await?.ok_or_else(|| Status::unavailable("the node sent too little"))?;
         let ReadBundlesResponse { data } = rpc::decode(answer)?;
-        let (bundles, scratch, mut next) = (Arc::clone(bundles), Arc::clone(scratch), position.clone());
+        let bundles = Arc::clone(bundles);
+        let scratch = Arc::clone(scratch);
+        let mut next = position.clone();
         let write = move || {
             let written = scratch.file().write_all_at(&data, next.start + next.offset);
             written.map(|()| (next.advance(&data, &bundles), next))

@@ -93,7 +93,9 @@ impl Fetch<'_> {
             }
             return Ok(());
         }
-        let (mut count, mut batch, mut batch_bytes) = (0, Vec::new(), 0);
+        let mut count = 0;
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
         for page in self.unless_stopped(self.list()).await? {
             let page: ListBundlesResponse =
                 rpc::decode(page).map_err(|status| Trouble::Passing(status.message().into()))?;
@@ -120,7 +122,8 @@ impl Fetch<'_> {
     /// The list, if the job gets only uploads and the cache has them all.
     fn cached(&self, wanted: &JobFiles, part: &Range<usize>) -> Option<Vec<PlacedBundle>> {
         let placed = |digest: &String| {
-            let (bundle, job_id) = (Some(self.files.cache.find(digest)?), self.attempt.wire.job_id.clone());
+            let bundle = Some(self.files.cache.find(digest)?);
+            let job_id = self.attempt.wire.job_id.clone();
             Some(PlacedBundle { bundle, job_id, ..PlacedBundle::default() })
         };
         let uploads = wanted.bundles.iter().take(part.end).skip(part.start);
@@ -139,7 +142,8 @@ impl Fetch<'_> {
     }
 
     async fn through_cache(&mut self, placed: PlacedBundle) -> Result<(), Trouble> {
-        let (entry, placed) = (self.files.cache.entry(bundle(&placed)), [placed]);
+        let entry = self.files.cache.entry(bundle(&placed));
+        let placed = [placed];
         let mut damaged: Option<Arc<Scratch>> = None;
         loop {
             let obtain = async {
@@ -180,7 +184,8 @@ impl Fetch<'_> {
         };
         let ranges: Vec<_> = batch.iter().map(range).collect();
         let needed = hodei_common::disk_for_files(ranges.iter().map(|range| range.length).sum(), known_size(batch));
-        let (work, cache) = (self.files.work.clone(), Arc::clone(&self.files.cache));
+        let work = self.files.work.clone();
+        let cache = Arc::clone(&self.files.cache);
         blocking(move || make_room(&work, &cache, needed)).await?;
         self.files.download(self.attempt, ranges).await
     }
@@ -193,10 +198,15 @@ impl Fetch<'_> {
             end += bundle(placed).size;
             Piece { start, end, folder: placed.folder.clone(), pattern: placed.pattern.clone(), input: placed.input }
         };
-        let (private, pieces) = (self.private.to_owned(), batch.iter().map(piece).collect());
+        let private = self.private.to_owned();
+        let pieces = batch.iter().map(piece).collect();
         let task = Task::Unpack { private, pieces, task: self.task.map(str::to_owned), kept: self.kept.to_vec() };
-        let (work, cache, needed) = (self.files.work.clone(), Arc::clone(&self.files.cache), known_size(batch));
-        let (program, user, stop) = (self.files.program.clone(), self.user.cloned(), self.stop.clone());
+        let work = self.files.work.clone();
+        let cache = Arc::clone(&self.files.cache);
+        let needed = known_size(batch);
+        let program = self.files.program.clone();
+        let user = self.user.cloned();
+        let stop = self.stop.clone();
         self.attempt.set_transfer(Some("unpacking inputs".to_owned()));
         let unpack = move || {
             make_room(&work, &cache, needed)?;
@@ -220,7 +230,8 @@ impl Fetch<'_> {
 async fn list(tries: &mut Tries<'_>) -> Result<Vec<Bytes>, Status> {
     let files = Some(FileSelector { of: Some(Of::Attempt(tries.attempt.wire.clone())), inputs: true });
     let (_, requests) = nodes::requests(&ListBundlesRequest { files });
-    let (mut answers, mut pages) = (tries.call(LIST_BUNDLES, requests).await?, Vec::new());
+    let mut answers = tries.call(LIST_BUNDLES, requests).await?;
+    let mut pages = Vec::new();
     while let Some(page) = nodes::next(&mut answers).await? {
         pages.push(page);
     }

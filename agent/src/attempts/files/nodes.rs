@@ -173,7 +173,8 @@ impl Tries<'_> {
     /// # Errors
     /// There is to be no further try.
     pub async fn failed(&mut self, status: &Status) -> Result<(), Trouble> {
-        let (code, message) = (status.code(), status.message());
+        let code = status.code();
+        let message = status.message();
         tracing::info!(?code, why = message, "a transfer of files has failed");
         self.move_on();
         if no_space(status).is_some_and(|detail| detail.field.is_empty()) {

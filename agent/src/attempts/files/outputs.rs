@@ -87,7 +87,8 @@ impl Files {
     /// Packs what is in the job's directory now. The packing ends if this future is dropped.
     pub async fn pack(&self, outputs: &Outputs, private: &Path) -> Result<Packed, Trouble> {
         let packer = Packer { private: private.to_owned(), outputs: outputs.clone(), program: self.program.clone() };
-        let (work, stop) = (self.work.clone(), CancellationToken::new());
+        let work = self.work.clone();
+        let stop = CancellationToken::new();
         let _stop_on_drop = stop.clone().drop_guard();
         blocking(move || packer.pack(&work, &stop)).await
     }
@@ -172,7 +173,8 @@ impl Source {
             Self::Repacked(packer) => Arc::clone(packer),
         };
         let ((mut reader, writer), stop) = (io::pipe()?, CancellationToken::new());
-        let (writer, stop_on_drop) = (File::from(OwnedFd::from(writer)), stop.clone().drop_guard());
+        let writer = File::from(OwnedFd::from(writer));
+        let stop_on_drop = stop.clone().drop_guard();
         drop(spawn_blocking(move || {
             if let Err(why) = packer.run(&writer, Some(offset..u64::MAX), &stop) {
                 tracing::info!(%why, "packing into an upload has ended early");

@@ -133,7 +133,8 @@ fn unpack(
     let mut done = Done::default();
     for Piece { start, end, folder, pattern, input } in pieces {
         let pattern = (!pattern.is_empty()).then(|| Pattern::parse(pattern)).transpose()?;
-        let (task, mut has_match) = (task.filter(|_| input.is_none()), pattern.is_none());
+        let task = task.filter(|_| input.is_none());
+        let mut has_match = pattern.is_none();
         let mut wanted = |path: &Path| {
             let is_match = pattern.as_ref().is_none_or(|pattern| pattern.matches(path));
             has_match |= is_match;
@@ -169,8 +170,8 @@ fn pack(
         message.push_str("; found: ");
         message.extend(found.into_iter().map(|has| if has { '1' } else { '0' }));
     }
-    let (missing, warnings) =
-        (missing.map(shortened), warnings.into_iter().take(MAX_WARNINGS).map(shortened).collect());
+    let missing = missing.map(shortened);
+    let warnings = warnings.into_iter().take(MAX_WARNINGS).map(shortened).collect();
     let needs_disk = part.is_none() && (selection.bytes() > MAX_MEMORY_BYTES || selection.files() > MAX_MEMORY_FILES);
     let mut done = Done { missing, warnings, needs_disk, ..Done::default() };
     if !selection.is_empty() && !needs_disk {

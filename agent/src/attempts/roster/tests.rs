@@ -77,7 +77,8 @@ fn attempts_with_equal_resources_are_queued_at_a_slot_and_run_in_order() {
     };
     let all: Vec<_> = (0..20).map(ordered).collect();
     let places = |of: &[usize]| of.iter().map(|at| all[*at].place()).collect::<Vec<_>>();
-    let (holds, lines) = (|place| (Phase::Starting, Some(place)), |place| (Phase::Queued, Some(place)));
+    let holds = |place| (Phase::Starting, Some(place));
+    let lines = |place| (Phase::Queued, Some(place));
     assert_eq!(places(&[0, 1, 2, 3, 4, 17]), [holds(0), holds(1), lines(0), lines(1), lines(0), lines(1)]);
     assert_eq!(places(&[18, 19]), [(Phase::Waiting, None); 2], "the lines are long enough");
     // No process of the first attempt is left. This frees capacity, although the result is not written yet.
@@ -142,7 +143,8 @@ fn no_gpu_is_given_to_two_live_attempts() {
 #[test]
 fn the_gpu_of_a_warm_process_goes_to_its_attempts_first_and_to_others_last() {
     let roster = roster(8, &["0", "1", "2"]);
-    let (ana, bob) = (Some(1), Some(2));
+    let ana = Some(1);
+    let bob = Some(2);
     let turns = [(ana, 1, "0"), (None, 1, "1"), (bob, 1, "1"), (ana, 1, "0"), (None, 2, "1,2"), (ana, 1, "0")];
     for (attempt, (warm, count, expected)) in (1..).zip(turns) {
         assert_eq!(admitted(&roster, attempt, Needs { warm, ..gpus(count) }).gpus().join(","), expected);
