@@ -16,7 +16,7 @@
 //! 2. It takes over the jobs of an earlier process ([`attempts::recover`]) and opens a session ([`session`]).
 //! 3. The node sends `RunJob`. The roster and the lease table admit the attempt ([`attempts`]), and the executor
 //!    runs it, captures its output ([`log`]), moves its files and writes its result to disk.
-//! 4. When the stream has room, the agent derives the next message from the state of its attempts. So nothing is lost
+//! 4. When the stream can send, the agent derives the next message from the state of its attempts. So nothing is lost
 //!    with a stream, and no queue grows.
 //! 5. When the node has acknowledged the end of an attempt, the agent forgets the attempt.
 //!
@@ -30,12 +30,12 @@
 //! - If the watchdog is stopped or stuck, the [`attempts::lease_keeper`] kills the job.
 //!
 //! A job outlives its agent for as long as its lease lasts. The next agent on the same data directory adopts the job.
-//! Only if the agent is the first process of a container, its end is the end of all jobs ([`host::container`]).
+//! The exception is an agent that is the first process of a container: all jobs die with it ([`host::container`]).
 //!
-//! **Layers.** Each of these uses only those before it: [`host`], [`log`], [`process`], [`watchdog`], [`slurm`], [`store`],
-//! [`mod@link`], [`attempts`], [`session`], [`startup`]. A watchdog runs only the first four.
+//! **Layers.** Each of these uses only those before it: [`host`], [`log`], [`process`], [`watchdog`], [`slurm`],
+//! [`store`], [`mod@link`], [`attempts`], [`session`], [`startup`]. A watchdog runs only the first four.
 //!
-//! **Files of jobs.** The agent never follows a path that a job could write with its own rights ([`host::job_dir`]).
+//! **Files of jobs.** The agent never uses its own rights to follow a path that a job could write ([`host::job_dir`]).
 //!
 //! **Identity.** The agent renews its certificate while it runs ([`link::renewal`]). An expired certificate does not
 //! lock the agent out.

@@ -1,7 +1,8 @@
-//! `hodei-agent` runs the agent and turns its end into an exit code. It sets up what a process has only one of: logger,
-//! TLS provider, signals. The same program is also the watchdog of each job, the process that holds the jobs' control
-//! groups, those through which people take part in jobs, the one that moves files as a job's user, and Slurm's commands
-//! inside a batch job.
+//! The entry point of `hodei-agent`. It sets up logging, the TLS provider and signal handling, and runs the agent.
+//!
+//! The same binary also serves as the agent's helper processes: the watchdog, the holder of the jobs' cgroup, the
+//! wrappers for interactive jobs and `job exec`, the helper that packs and unpacks files as a job's user, and Slurm's
+//! commands inside a batch job.
 
 use std::{
     io::IsTerminal as _,
@@ -25,36 +26,41 @@ use tokio::{
 };
 use tracing_subscriber::filter::LevelFilter;
 
-/// With `--ends-in`, a SIGTERM that follows another so soon is the same request: a batch system and its script may each send one.
+/// With `--ends-in`, SIGTERMs within this period count as one, because a batch system and its script may each send one.
 const SIGTERM_REPEAT_PERIOD: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
     if let Some(code) = slurm::main() {
         return code;
     }
-    // The watchdog and the group holder must not set up anything that only an agent needs.
+
+    // Helper processes must not set up anything that only an agent needs.
     match std::env::args_os().nth(1) {
-        Some(command) if command == watchdog::COMMAND => return watchdog::main(),
+        Some(command) if command == watchdog::COMMAND => watchdog::main(),
         Some(command) if command == holder::COMMAND => holder::main(),
-        Some(command) if command == terminal::command::COMMAND => return terminal::command::main(),
-        Some(command) if command == attend::COMMAND => return attend::main(),
-        Some(command) if command == terminal::program::COMMAND => return terminal::program::main(),
-        Some(command) if command == files::task::COMMAND => return files::task::main(),
-        _ => {}
+        Some(command) if command == terminal::command::COMMAND => terminal::command::main(),
+        Some(command) if command == attend::COMMAND => attend::main(),
+        Some(command) if command == terminal::program::COMMAND => terminal::program::main(),
+        Some(command) if command == files::task::COMMAND => files::task::main(),
+        _ => run_agent(),
     }
+}
+
+fn run_agent() -> ExitCode {
     users::use_built_in_services();
     let mut config = Config::read();
     let bootstrap_seconds = std::env::var("HODEI_BOOTSTRAP_SECONDS").ok().and_then(|seconds| seconds.parse().ok());
     config.ends_in = config.ends_in.map(|length| lifetime::after_bootstrap(length, bootstrap_seconds.unwrap_or(0)));
+
     log_to_stderr();
-    match hodei_common::verify::crypto_provider().install_default().map_err(|_| "another TLS provider is installed") {
-        Ok(()) => {}
-        Err(error) => return fail(&Exit::other(error)),
+    if hodei_common::verify::crypto_provider().install_default().is_err() {
+        return fail(&Exit::other("another TLS provider is installed"));
     }
     let runtime = match runtime() {
         Ok(runtime) => runtime,
         Err(error) => return fail(&Exit::other(format!("cannot start: {error}"))),
     };
+
     let ended = runtime.block_on(async {
         let (requests, shutdown) = Shutdown::new();
         let signals = tokio::spawn(count_signals(requests, config.ends_in.is_some()));
@@ -63,6 +69,7 @@ fn main() -> ExitCode {
         ended
     });
     runtime.shutdown_background();
+
     match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(exit) => fail(&exit),
@@ -83,20 +90,23 @@ fn fail(exit: &Exit) -> ExitCode {
 fn log_to_stderr() {
     let level = std::env::var("HODEI_LOG").ok().filter(|level| !level.is_empty());
     let level = level.and_then(|level| level.parse().ok()).unwrap_or(LevelFilter::INFO);
+
     tracing_subscriber::fmt()
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()))
         .with_max_level(level)
-        // If standard error is a file on a full disk, such an error would end the task that logs.
+        // If stderr is a file on a full disk, reporting a failed write would panic in the task that logs.
         .log_internal_errors(false)
         .init();
 }
 
+/// Counts shutdown requests: SIGTERM, SIGINT, and the closing of the agent's terminal.
 async fn count_signals(requests: watch::Sender<u32>, is_allocation: bool) {
     let (Ok(mut term), Ok(mut interrupt)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) else {
         tracing::error!("cannot listen for signals: SIGTERM will not drain the agent");
         return;
     };
+
     let terminal_closed = hangup::terminal_closed();
     let terminal_closed = async {
         match terminal_closed {
@@ -105,6 +115,7 @@ async fn count_signals(requests: watch::Sender<u32>, is_allocation: bool) {
         }
     };
     tokio::pin!(terminal_closed);
+
     let mut has_terminal = true;
     let mut first_term = None;
     loop {

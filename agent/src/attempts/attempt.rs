@@ -1,4 +1,4 @@
-//! One attempt in this process: its state, and what the node still has to be told about it.
+//! One attempt in this process: its state, and the messages about it that are still to be sent.
 
 use std::{
     path::{Path, PathBuf},
@@ -26,37 +26,38 @@ use crate::{
 /// How long a released attempt is kept if no node takes its remaining log lines.
 const RELEASED_RETENTION_PERIOD: Duration = Duration::from_secs(600);
 
-/// How far an attempt has come.
+/// The stage of an attempt's life cycle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
     /// There is no free capacity for the attempt yet.
     #[default]
     Waiting,
-    /// The attempt is queued at a place. The watchdog there starts it when the jobs before it have ended.
+    /// The attempt is queued in a lane. The lane's watchdog starts it when the jobs ahead of it have ended.
     Queued,
-    /// The attempt has a place. The agent writes the intent and fetches the inputs, and the watchdog starts the process.
+    /// The attempt has a lane. The agent writes the intent and fetches the inputs, and the watchdog starts the process.
     Starting,
     Running,
-    /// No process is left. The outputs are being uploaded, or the result is being written. Another attempt may already use
-    /// the place.
+    /// No process is left. The outputs are being uploaded, or the result is being written. Another attempt may already
+    /// use the lane.
     Ending,
     /// There is no process any more, or there never was one.
     Ended,
 }
 
-/// What the executor is asked to do with a running attempt.
+/// A request to the executor to stop a running attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// Let it run.
+    /// No stop was requested.
     No,
     /// SIGTERM, then SIGKILL after the grace period.
     Cancel {
-        /// The reason, from whoever cancelled the job.
+        /// The reason given when the job was cancelled.
         reason: String,
         /// The time between the two signals.
         grace: Duration,
     },
-    /// The agent stops: the attempt gets SIGTERM, its grace period and SIGKILL, and the cluster gets the job back.
+    /// The agent is shutting down. The attempt gets SIGTERM, its grace period and SIGKILL, and the cluster requeues the
+    /// job.
     HandBack {
         /// The longest grace period.
         within: Duration,
@@ -66,21 +67,21 @@ pub enum Stop {
 #[derive(Default)]
 struct State {
     phase: Phase,
-    /// The number of the attempt's place. It is set as soon as the attempt is queued there.
+    /// The number of the attempt's [lane](super::roster). It is set as soon as the attempt is queued there.
     place: Option<usize>,
-    /// Whether the attempt needs a place of its own, so that it must not be queued.
+    /// Whether the attempt must wait for a free lane, instead of being queued behind another job.
     needs_own_place: bool,
     /// Whether the watchdog has been ordered to start the attempt.
     is_ordered: bool,
     pid: u32,
-    /// The way to its watchdog, while that has the job.
+    /// Sends orders to the attempt's watchdog. Set only while the watchdog has the job.
     orders: Option<OrderSender>,
-    /// Whether the attempt may have more files on disk than its records in the journal.
+    /// Whether the attempt may have a record directory on disk.
     has_record: bool,
     tell_started: bool,
-    /// What is happening to the job's files, for people.
+    /// The status of the job's file transfer, shown to users.
     transfer: Option<String>,
-    /// Whether the upload of the outputs lasts, so that the cluster has to know that the process has ended.
+    /// Whether uploading the outputs takes so long that the process's exit is reported ahead of the result.
     upload_lasts: bool,
     tell_process_ended: bool,
     result: Option<JobResult>,
@@ -97,16 +98,16 @@ pub struct Attempt {
     pub needs: Needs,
     gpus: OnceLock<Vec<String>>,
     private: OnceLock<PathBuf>,
-    /// The secrets of the job, once its output is read.
+    /// Masks the job's secrets. Set at the latest when the capture of its output starts.
     mask: OnceLock<Mask>,
     peak_memory_kib: AtomicU64,
     state: Mutex<State>,
     stop: watch::Sender<Stop>,
-    /// Signalled when the attempt no longer waits.
+    /// Notified when the attempt leaves [`Phase::Waiting`].
     turn: Notify,
 }
 
-/// What to do next for an attempt when the stream has room.
+/// The next step for an attempt when the stream is ready to send.
 #[allow(clippy::large_enum_variant, reason = "it is returned and used at once")]
 pub enum Next {
     /// Send this message. There may be more.
@@ -117,7 +118,7 @@ pub enum Next {
 }
 
 impl Attempt {
-    /// An attempt that waits until it is given a place.
+    /// An attempt that waits until it is given a lane.
     #[must_use]
     pub fn waiting(key: AttemptKey, needs: Needs) -> Self {
         Self { needs, ..Self::new(key, Log::new(), Phase::Waiting, None) }
@@ -171,7 +172,7 @@ impl Attempt {
         self.private.get().map(PathBuf::as_path)
     }
 
-    /// Notes the way to the watchdog that has the job, or that none has it any more.
+    /// Sets the sender for orders to the job's watchdog, or clears it when the watchdog no longer has the job.
     pub fn set_orders(&self, orders: Option<OrderSender>) {
         self.state.lock().orders = orders;
     }
@@ -185,7 +186,7 @@ impl Attempt {
         self.mask.get_or_init(|| mask);
     }
 
-    /// The secrets of the job, if they are known.
+    /// The mask for the job's secrets, if it is known yet.
     #[must_use]
     pub fn mask(&self) -> Option<&Mask> {
         self.mask.get()
@@ -195,12 +196,16 @@ impl Attempt {
         self.state.lock().transfer = text;
     }
 
-    /// What is happening to the job's files, or else what the job last said of its progress. Reads a small file.
+    /// The status of the job's file transfer or, if there is none, the progress that the job last wrote. Reads a small
+    /// file.
     #[must_use]
     pub fn progress(&self) -> Option<Progress> {
-        let said = || notes::progress(self.private.get().filter(|_| self.phase() == Phase::Running)?, self.mask()?);
         let transfer = self.state.lock().transfer.clone();
-        let text = transfer.or_else(said)?;
+        let text = match transfer {
+            Some(status) => status,
+            None if self.phase() == Phase::Running => notes::progress(self.private.get()?, self.mask()?)?,
+            None => return None,
+        };
         Some(Progress { attempt: Some(self.wire.clone()), text })
     }
 
@@ -210,7 +215,7 @@ impl Attempt {
         self.gpus.get().map_or(&[], Vec::as_slice)
     }
 
-    /// Gives the attempt a place and GPUs.
+    /// Gives the attempt a lane and GPUs.
     pub fn start_at(&self, place: usize, gpus: Vec<String>) {
         self.gpus.get_or_init(|| gpus);
         self.go(Phase::Starting, place);
@@ -222,19 +227,23 @@ impl Attempt {
 
     fn go(&self, phase: Phase, place: usize) {
         let mut state = self.state.lock();
-        (state.phase, state.place) = (phase, Some(place));
+        state.phase = phase;
+        state.place = Some(place);
         drop(state);
         self.turn.notify_one();
     }
 
-    /// The watchdog has not started the attempt. It waits again, now for a place of its own.
+    /// Returns an attempt that its watchdog did not start to [`Phase::Waiting`]. It is never queued behind a job again.
     pub fn step_back(&self) {
         let mut state = self.state.lock();
-        (state.phase, state.place, state.needs_own_place, state.is_ordered) = (Phase::Waiting, None, true, false);
+        state.phase = Phase::Waiting;
+        state.place = None;
+        state.needs_own_place = true;
+        state.is_ordered = false;
     }
 
-    /// Notes that the watchdog has been ordered to start the attempt. Returns whether the attempt already has its
-    /// place.
+    /// Records that the watchdog was ordered to start the attempt. Returns false if the attempt is still queued behind
+    /// another job.
     pub fn ordered(&self) -> bool {
         let mut state = self.state.lock();
         state.is_ordered = true;
@@ -248,20 +257,20 @@ impl Attempt {
         state.is_ordered && state.phase == Phase::Starting
     }
 
-    /// Whether the attempt must not be queued.
+    /// Whether the attempt must wait for a free lane, instead of being queued behind another job.
     #[must_use]
     pub fn needs_own_place(&self) -> bool {
         self.state.lock().needs_own_place
     }
 
-    /// The phase, and the number of the place.
+    /// The phase, and the number of the lane.
     #[must_use]
     pub fn place(&self) -> (Phase, Option<usize>) {
         let state = self.state.lock();
         (state.phase, state.place)
     }
 
-    /// Waits until the attempt has a place or is queued. Returns the number of the place; `None` if the attempt was
+    /// Waits until the attempt has a lane or is queued. Returns the number of the lane; `None` if the attempt was
     /// declined. Only one task may wait.
     pub async fn turn(&self) -> Option<usize> {
         loop {
@@ -283,7 +292,7 @@ impl Attempt {
         self.state.lock().result.is_some()
     }
 
-    /// Notes that the attempt has a process now.
+    /// Records that the attempt has a process now.
     pub fn started(&self, pid: u32) {
         let mut state = self.state.lock();
         state.phase = Phase::Running;
@@ -298,18 +307,18 @@ impl Attempt {
         Some(self.state.lock().pid).filter(|pid| *pid > 0)
     }
 
-    /// Notes what its processes hold together now.
+    /// Records a sample of the total memory of the job's processes.
     pub fn note_memory(&self, kib: u64) {
         self.peak_memory_kib.fetch_max(kib, Ordering::Relaxed);
     }
 
-    /// The most that this agent process has [noted](Self::note_memory).
+    /// The highest [memory sample](Self::note_memory) that this agent process has taken.
     #[must_use]
     pub fn peak_memory_kib(&self) -> u64 {
         self.peak_memory_kib.load(Ordering::Relaxed)
     }
 
-    /// Whether the attempt may have more files on disk than its records in the journal.
+    /// Whether the attempt may have a record directory on disk.
     #[must_use]
     pub fn has_record(&self) -> bool {
         self.state.lock().has_record
@@ -321,14 +330,15 @@ impl Attempt {
 
     pub fn upload_lasts(&self) {
         let mut state = self.state.lock();
-        (state.upload_lasts, state.tell_process_ended) = (true, true);
+        state.upload_lasts = true;
+        state.tell_process_ended = true;
     }
 
     pub fn processes_gone(&self) {
         self.state.lock().phase = Phase::Ending;
     }
 
-    /// Notes that the attempt has ended with this result. Returns whether the attempt still had its place.
+    /// Records that the attempt has ended with this result. Returns whether the attempt still had its lane.
     pub fn ended(&self, result: JobResult) -> bool {
         let mut state = self.state.lock();
         let had_place = state.phase != Phase::Ending;
@@ -339,15 +349,16 @@ impl Attempt {
         had_place
     }
 
-    /// Takes the result back, if there is one. The attempt has not [ended](Self::ended) then.
+    /// Removes the result, if there is one, and returns the attempt to [`Phase::Ending`].
     pub fn take_result(&self) -> Option<JobResult> {
         let mut state = self.state.lock();
         let result = state.result.take()?;
-        (state.phase, state.tell_result) = (Phase::Ending, false);
+        state.phase = Phase::Ending;
+        state.tell_result = false;
         Some(result)
     }
 
-    /// Notes that the attempt is over without a known result. Some of its processes may be left, so its lease must
+    /// Records that the attempt is over without a known result. Some of its processes may be left, so its lease must
     /// expire.
     pub fn given_up(&self) {
         let mut state = self.state.lock();
@@ -364,7 +375,7 @@ impl Attempt {
         state.phase != Phase::Ended || state.result.is_some()
     }
 
-    /// The node has asked about the attempt again: its start or its result is sent once more.
+    /// Schedules the attempt's start or result to be sent again.
     pub fn asked_again(&self) {
         let mut state = self.state.lock();
         state.tell_started = state.phase == Phase::Running;
@@ -372,18 +383,18 @@ impl Attempt {
         state.tell_result = state.result.is_some() && state.released.is_none();
     }
 
-    /// A new stream has opened: everything that was not acknowledged is sent again.
+    /// Schedules everything unacknowledged to be sent again, because a new stream has opened.
     pub fn attached(&self) {
         self.log.detach();
         self.asked_again();
     }
 
-    /// The cluster has committed the start: it need not be sent again.
+    /// Stops sending the start, because the cluster has committed it.
     pub fn start_known(&self) {
         self.state.lock().tell_started = false;
     }
 
-    /// The cluster does not need this attempt any more. Only its remaining log lines are still of use.
+    /// Records that the cluster no longer needs this attempt. From now on, only its remaining log lines are sent.
     pub fn release(&self) {
         let mut state = self.state.lock();
         state.released.get_or_insert_with(Instant::now);
@@ -417,7 +428,7 @@ impl Attempt {
         });
     }
 
-    /// The requests to stop, for the executor.
+    /// Subscribes to stop requests.
     #[must_use]
     pub fn stops(&self) -> watch::Receiver<Stop> {
         let mut stops = self.stop.subscribe();
@@ -443,6 +454,7 @@ impl Attempt {
         if let Some(kind) = self.next_event() {
             return Next::Message(WorkerMessage { kind: Some(kind) });
         }
+
         let attempt = Some(self.wire.clone());
         let kind = match self.log.take() {
             NextOutput::Batch(batch) => Kind::LogBatch(addressed(batch, &self.wire)),
@@ -450,6 +462,7 @@ impl Attempt {
             NextOutput::Read(wanted) => return Next::Read(wanted),
             NextOutput::Nothing => return Next::Nothing,
         };
+
         Next::Message(WorkerMessage { kind: Some(kind) })
     }
 

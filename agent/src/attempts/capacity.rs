@@ -8,7 +8,7 @@ use crate::store::intent::Needs;
 /// How many attempts may wait for free capacity.
 pub const MAX_WAITING: usize = 64;
 
-/// How many attempts may be queued at a place, behind the one that runs there.
+/// How many attempts may be queued in a lane, behind the one that runs there.
 pub const MAX_QUEUED: usize = 8;
 
 /// The agent's capacity, as it was registered.
@@ -17,29 +17,38 @@ pub struct WorkerCapacity {
     slots: usize,
     total: Needs,
     gpus: Vec<Gpu>,
-    /// How many attempts have got their capacity.
+    /// Counts allocations. It is the logical clock for finding the least recently used GPU.
     starts: u64,
 }
 
 struct Gpu {
     id: String,
-    /// If a warm process may wait on it: the [`Needs::warm`] of its last attempt, and the number of that start.
-    warm: Option<(u64, u64)>,
+    /// Set if the GPU's last attempt was warm, so that an idle process may still hold the GPU.
+    warm: Option<WarmUse>,
+}
+
+#[derive(Clone, Copy)]
+struct WarmUse {
+    /// The attempt's [`Needs::warm`].
+    hash: u64,
+    /// The value of [`WorkerCapacity::starts`] when the attempt got the GPU.
+    start: u64,
 }
 
 impl Gpu {
-    /// The lowest goes first: a GPU with a process for this attempt, then one without any process, then the least recently used.
+    /// The sort key for choosing GPUs. A GPU with a matching warm process comes first, then one without a process, then
+    /// the least recently used.
     fn cost(&self, needs: &Needs) -> (u8, u64) {
         match self.warm {
-            Some((hash, start)) if Some(hash) == needs.warm => (0, u64::MAX - start),
+            Some(WarmUse { hash, start }) if Some(hash) == needs.warm => (0, u64::MAX - start),
             None => (1, 0),
-            Some((_, start)) => (2, start),
+            Some(WarmUse { start, .. }) => (2, start),
         }
     }
 }
 
 impl WorkerCapacity {
-    /// A capacity for attempts that together need no more than `capacity`. They share `gpus`.
+    /// `gpus` are the ids of the GPUs that attempts may use.
     #[must_use]
     pub fn new(capacity: &Capacity, gpus: Vec<String>) -> Self {
         let Capacity { cpu_millis, memory_mb, storage_mb, .. } = *capacity;
@@ -65,7 +74,7 @@ impl WorkerCapacity {
         self.gpus.len()
     }
 
-    /// Whether an attempt with these needs would fit if nothing else ran.
+    /// Whether an attempt with this request would fit if nothing else ran.
     #[must_use]
     pub fn could_hold(&self, needs: &Needs) -> bool {
         self.total.cpu_millis >= needs.cpu_millis
@@ -74,7 +83,7 @@ impl WorkerCapacity {
             && self.total.gpu >= needs.gpu
     }
 
-    /// Whether there is a slot for each of these, and the resources for all.
+    /// Whether all these requests fit at the same time, with one slot each.
     pub fn could_hold_all(&self, all: impl Iterator<Item = Needs>) -> bool {
         let (count, sum) = all.fold((0, Needs::default()), |(count, sum), needs| (count + 1, sum.plus(&needs)));
         count <= self.slots && self.could_hold(&sum)
@@ -82,35 +91,50 @@ impl WorkerCapacity {
 
     /// Gives an attempt its GPUs if it fits beside the running ones among `attempts`; `None` if it does not fit.
     ///
-    /// An attempt whose processes have ended does not count. The leader frees its place later than the agent, so an
-    /// attempt that the leader assigns to a free place also fits here.
+    /// Attempts whose processes have exited do not count. The leader frees their capacity later than the agent does, so
+    /// an attempt that fits in the leader's view also fits here.
     pub fn fit_beside<'a>(
         &mut self,
         attempts: impl Iterator<Item = &'a Attempt>,
         needs: &Needs,
     ) -> Option<Vec<String>> {
+        // Add up the requests of the new attempt and the running ones.
         let mut slots = 1;
         let mut taken = *needs;
-        let mut gpus = Vec::new();
+        let mut busy_gpus = Vec::new();
         for attempt in attempts.filter(|attempt| matches!(attempt.phase(), Phase::Starting | Phase::Running)) {
             slots += 1;
             taken = taken.plus(&attempt.needs);
-            gpus.extend(attempt.gpus());
+            busy_gpus.extend(attempt.gpus());
         }
-        // Count GPUs by name, because an adopted attempt may have a GPU that this process does not assign.
+
+        // Busy GPUs are excluded by id instead of by count, because an adopted attempt may hold a GPU that this process
+        // does not manage.
         taken.gpu = needs.gpu;
-        let free = || self.gpus.iter().enumerate().filter(|(_, gpu)| !gpus.contains(&&gpu.id));
-        let ranks = || free().map(|(at, gpu)| (gpu.cost(needs), at));
-        let is_among_best = |rank: &_| ranks().filter(|other| other < rank).count() < needs.gpu;
-        let chosen: Vec<_> = ranks().filter(is_among_best).take(needs.gpu).map(|(_, at)| at).collect();
+        let chosen = self.cheapest_gpus(needs, &busy_gpus);
         if slots > self.slots || !self.could_hold(&taken) || chosen.len() < needs.gpu {
             return None;
         }
+
         self.starts += 1;
         let take = |at: usize| {
-            self.gpus[at].warm = needs.warm.map(|hash| (hash, self.starts));
+            self.gpus[at].warm = needs.warm.map(|hash| WarmUse { hash, start: self.starts });
             self.gpus[at].id.clone()
         };
         Some(chosen.into_iter().map(take).collect())
+    }
+
+    /// The indexes of the free GPUs with the lowest [cost](Gpu::cost), in ascending order. Returns fewer than requested
+    /// if too few are free.
+    fn cheapest_gpus(&self, needs: &Needs, busy: &[&String]) -> Vec<usize> {
+        if needs.gpu == 0 {
+            return Vec::new();
+        }
+
+        let mut free: Vec<_> = (0..self.gpus.len()).filter(|&at| !busy.contains(&&self.gpus[at].id)).collect();
+        free.sort_by_key(|&at| self.gpus[at].cost(needs));
+        free.truncate(needs.gpu);
+        free.sort_unstable();
+        free
     }
 }

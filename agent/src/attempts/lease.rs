@@ -1,12 +1,12 @@
 //! The lease table: until when each attempt may run. It holds data and rules only; callers pass in the time.
 //!
-//! The agent notes the time at which it sends each heartbeat. If the leader extends a lease for heartbeat `n`, the new
-//! deadline is the send time of `n` plus the attempt's `lost_after`. The leader counts from the moment at which it
+//! The agent records the time at which it sends each heartbeat. If the leader extends a lease for heartbeat `n`, the
+//! new deadline is the send time of `n` plus the attempt's `lost_after`. The leader counts from the moment at which it
 //! received `n`, which is later. So the agent always gives up an attempt before the leader does. A lease that is over
 //! is never revived.
 //!
-//! The answer to a heartbeat with packed attempts names only those that it refuses. So each lease knows which heartbeats
-//! have named it, and no other heartbeat extends it.
+//! The reply to a packed heartbeat lists only the refused attempts, and implicitly extends the rest. So each lease
+//! records which heartbeats have listed its attempt, and only the replies to those extend it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -42,7 +42,7 @@ struct Lease {
     lost_after: Duration,
     deadline: Boot,
     state: LeaseState,
-    /// The sequences of the latest heartbeats that have all named the attempt.
+    /// The sequence numbers of the latest run of consecutive heartbeats that listed the attempt.
     named_by: Range<u64>,
 }
 
@@ -60,28 +60,30 @@ enum LeaseState {
 pub struct LeaseTable {
     sent: VecDeque<(u64, Boot)>,
     held: BTreeMap<AttemptKey, Lease>,
-    /// Kept, because it is needed for each message.
+    /// The shortest `lost_after` of all leases. Cached, because it is read for each message.
     shortest: Option<Duration>,
-    /// The leader has said on this stream that heartbeats may be packed.
+    /// Whether the leader has allowed packed heartbeats on the current stream.
     may_pack: bool,
 }
 
 impl LeaseTable {
-    /// A new stream has opened, perhaps to a node of an earlier release.
+    /// Disables packed heartbeats, because a new stream may lead to a node of an earlier release.
     pub fn new_stream(&mut self) {
         self.may_pack = false;
     }
 
-    /// Names `attempts` in a heartbeat that is sent now.
+    /// Lists `attempts` in a heartbeat that is about to be sent, and records its send time.
     pub fn sign_off(&mut self, heartbeat: &mut WorkerHeartbeat, attempts: &[AttemptKey], now: Boot) {
         let sequence = heartbeat.sequence;
         self.sent(sequence, now);
+
         for key in attempts {
             if let Some(Lease { named_by, .. }) = self.held.get_mut(key) {
                 let first = if named_by.end == sequence { named_by.start } else { sequence };
                 *named_by = first..sequence + 1;
             }
         }
+
         if self.may_pack {
             heartbeat.packed_attempts =
                 packed::pack(attempts.iter().map(|key| (key.job.as_u128(), key.attempt, key.fence)));
@@ -94,19 +96,25 @@ impl LeaseTable {
     pub fn answered(&mut self, answer: &LeaseExtended, now: Boot) -> Vec<(AttemptKey, Boot)> {
         self.may_pack = answer.may_pack;
         let key = |wire: &AttemptRef| AttemptKey::from_wire(Some(wire));
-        answer.refused.iter().filter_map(key).for_each(|key| self.refuse(key));
-        let rest =
-            self.held.iter().filter(|(_, lease)| answer.rest_extended && lease.named_by.contains(&answer.sequence));
-        let extended: Vec<_> = answer.extended.iter().filter_map(key).chain(rest.map(|(key, _)| *key)).collect();
+        for refused in answer.refused.iter().filter_map(key) {
+            self.refuse(refused);
+        }
+
+        let mut extended: Vec<_> = answer.extended.iter().filter_map(key).collect();
+        if answer.rest_extended {
+            let listed = self.held.iter().filter(|(_, lease)| lease.named_by.contains(&answer.sequence));
+            extended.extend(listed.map(|(key, _)| *key));
+        }
+
         extended.into_iter().filter_map(|key| Some((key, self.extend(key, answer.sequence, now)?))).collect()
     }
 
-    /// Notes that heartbeat `sequence` is sent now. Sequence numbers grow.
+    /// Records the send time of heartbeat `sequence`, and drops old send times. Sequence numbers must increase.
     fn sent(&mut self, sequence: u64, now: Boot) {
         debug_assert!(self.sent.back().is_none_or(|(last, _)| *last < sequence), "heartbeat sequences grow");
         self.sent.push_back((sequence, now));
-        let keep =
-            self.held.values().map(|lease| lease.lost_after).max().unwrap_or_default().max(SEND_TIME_RETENTION_PERIOD);
+
+        let keep = self.longest().unwrap_or_default().max(SEND_TIME_RETENTION_PERIOD);
         while self.sent.len() > SENT_KEPT || self.sent.front().is_some_and(|(_, at)| at.plus(keep) < now) {
             self.sent.pop_front();
         }
@@ -124,6 +132,7 @@ impl LeaseTable {
         if deadline <= now {
             return Err(NotAdmitted::TooLate);
         }
+
         self.adopt(key, lost_after, deadline);
         Ok(deadline)
     }
@@ -135,27 +144,29 @@ impl LeaseTable {
         self.shortest = self.shortest.into_iter().chain([lost_after]).min();
     }
 
-    /// The leader has extended the lease of `key` for heartbeat `sequence`. Returns the new deadline if it has moved.
+    /// Applies the leader's extension of a lease for heartbeat `sequence`. Returns the new deadline if it has moved.
     fn extend(&mut self, key: AttemptKey, sequence: u64, now: Boot) -> Option<Boot> {
         let sent = if crate::armed!("bug::lease-counts-from-the-answer") { now } else { self.send_time(sequence)? };
         let lease = self.held.get_mut(&key)?;
         let deadline = sent.plus(lease.lost_after);
+
         let over = lease.state != LeaseState::Running || lease.deadline <= now;
         if (over && !crate::armed!("bug::lease-revived")) || deadline <= lease.deadline {
             return None;
         }
+
         lease.deadline = deadline;
         Some(deadline)
     }
 
-    /// Until when `key` may run, if it may run now.
+    /// The deadline of the attempt's lease; `None` if the attempt may not run now.
     #[must_use]
     pub fn deadline(&self, key: AttemptKey, now: Boot) -> Option<Boot> {
         let lease = self.held.get(&key)?;
         (lease.state == LeaseState::Running && lease.deadline > now).then_some(lease.deadline)
     }
 
-    /// The leader has refused `key`, which must not run any more.
+    /// Ends a lease that the leader has refused to extend.
     pub fn refuse(&mut self, key: AttemptKey) {
         if let Some(lease) = self.held.get_mut(&key)
             && lease.state == LeaseState::Running
@@ -164,7 +175,7 @@ impl LeaseTable {
         }
     }
 
-    /// Marks every lease whose deadline has passed.
+    /// Ends every lease whose deadline has passed.
     pub fn expire(&mut self, now: Boot) {
         for lease in self.held.values_mut() {
             if lease.state == LeaseState::Running && lease.deadline <= now {
@@ -178,11 +189,12 @@ impl LeaseTable {
         self.held.iter().filter(|(_, lease)| lease.state == LeaseState::Over).map(|(key, _)| *key)
     }
 
-    /// Notes that no process of `key` is left. Returns whether the attempt had lost its lease before.
+    /// Records that no process of `key` is left. Returns whether the attempt had lost its lease before.
     pub fn ended(&mut self, key: AttemptKey) -> bool {
-        self.held
-            .get_mut(&key)
-            .is_some_and(|lease| std::mem::replace(&mut lease.state, LeaseState::Ended) == LeaseState::Over)
+        let Some(lease) = self.held.get_mut(&key) else { return false };
+        let was_lost = lease.state == LeaseState::Over;
+        lease.state = LeaseState::Ended;
+        was_lost
     }
 
     pub fn forget(&mut self, key: AttemptKey) {

@@ -26,12 +26,13 @@ use crate::{
     },
 };
 
-/// How often the thread reads the boot-time clock at least. Its own timer stands still while the machine is suspended.
+/// The longest time between two reads of the boot-time clock. The thread must poll, because its wait timeout does not
+/// advance while the machine is suspended.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause before a tree that has not ended yet is killed again.
+/// The delay before a tree that has not ended yet is killed again.
 const KILL_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The process tree of an attempt. The agent reaches it through the watchdog, and also through the control group,
+/// The process tree of an attempt. The agent reaches it through the watchdog, and also through the cgroup,
 /// because the watchdog may be stopped.
 pub struct Tree {
     watchdog: OrderSender,
@@ -40,7 +41,6 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// The tree that this watchdog watches over.
     #[must_use]
     pub fn new(watchdog: OrderSender, cgroup: Option<Cgroup>) -> Self {
         Self { watchdog, cgroup, has_ended: Mutex::new(false) }
@@ -51,8 +51,7 @@ impl Tree {
         self.watchdog.extend(to);
     }
 
-    /// No process of the attempt is left. From now on its control group must not be killed, because the next attempt
-    /// may use it.
+    /// Disables [`Tree::kill`] once no process is left, because the next attempt may reuse the cgroup.
     pub fn ended(&self) {
         *self.has_ended.lock() = true;
     }
@@ -63,6 +62,7 @@ impl Tree {
         if *has_ended {
             return;
         }
+
         // Tell the watchdog first, so that it knows the cause.
         self.watchdog.send(&Order::Kill(cause));
         if let Some(cgroup) = &self.cgroup {
@@ -75,7 +75,7 @@ impl Tree {
 struct State {
     table: LeaseTable,
     trees: BTreeMap<AttemptKey, Arc<Tree>>,
-    /// When the thread looks at the table again, unless it is woken before.
+    /// When the thread next checks the table, unless it is woken earlier.
     looks_at: Boot,
     stop: bool,
 }
@@ -92,7 +92,7 @@ pub struct Leases {
     shared: Arc<Shared>,
 }
 
-/// The thread that watches over the leases. Dropping this value ends the thread.
+/// The thread that enforces the leases. Dropping this value stops the thread.
 pub struct LeaseKeeper {
     leases: Leases,
     thread: Option<JoinHandle<()>>,
@@ -155,7 +155,7 @@ impl Leases {
         self.change(|state| state.table.adopt(key, lost_after, deadline));
     }
 
-    /// The cluster does not want this agent to run `key` any more: if it runs, it is killed.
+    /// Revokes the lease of `key`. If the attempt is running, it is killed.
     pub fn refuse(&self, key: AttemptKey) {
         self.change(|state| state.table.refuse(key));
     }
@@ -166,8 +166,8 @@ impl Leases {
         self.shared.state.lock().table.deadline(key, Boot::now())
     }
 
-    /// Adds the process tree of `key`. From now on, its watchdog is told of lease extensions. `told` is the deadline
-    /// that the watchdog knows; a later one is sent at once.
+    /// Registers the process tree of `key`, so that its watchdog receives lease extensions. If the current deadline
+    /// differs from `told`, it is sent at once.
     pub fn watch(&self, key: AttemptKey, tree: Arc<Tree>, told: Option<Boot>) {
         self.change(|state| {
             if let Some(to) = state.table.deadline(key, Boot::now()).filter(|to| Some(*to) != told) {
@@ -177,15 +177,15 @@ impl Leases {
         });
     }
 
-    /// Removes the process tree of `key`, which has no process yet, because another attempt gets its control group. The
-    /// lease stays.
+    /// Unregisters the process tree of an attempt that was not started, so that another attempt can reuse the cgroup.
+    /// The lease is kept.
     pub fn unwatch(&self, key: AttemptKey) {
         if let Some(tree) = self.change(|state| state.trees.remove(&key)) {
             tree.ended();
         }
     }
 
-    /// Notes that no process of `key` is left, or that there never was one. Returns whether the lease had been lost
+    /// Records that no process of `key` is left, or that there never was one. Returns whether the lease had been lost
     /// before.
     pub fn ended(&self, key: AttemptKey) -> bool {
         let (tree, was_over) = self.change(|state| (state.trees.remove(&key), state.table.ended(key)));
@@ -199,10 +199,12 @@ impl Leases {
         self.change(|state| state.table.forget(key));
     }
 
-    /// Kills every process tree at once, because the agent ends.
+    /// Kills every process tree at once, because the agent exits.
     pub fn kill_all(&self) {
         let trees: Vec<_> = self.shared.state.lock().trees.values().cloned().collect();
-        trees.iter().for_each(|tree| tree.kill(Cause::HandedBack));
+        for tree in &trees {
+            tree.kill(Cause::HandedBack);
+        }
     }
 
     /// See [`LeaseTable::shortest`].
@@ -217,10 +219,11 @@ impl Leases {
         self.shared.state.lock().table.longest()
     }
 
-    /// Wakes the thread only if there is something to kill, or will be before it looks again.
+    /// Modifies the state. Wakes the thread only if a lease is lost, or would expire before the thread's next check.
     fn change<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.shared.state.lock();
         let result = act(&mut state);
+
         let is_due = state.table.next_deadline().is_some_and(|deadline| deadline < state.looks_at);
         if is_due || state.table.over().next().is_some() {
             self.shared.changed.notify_all();
@@ -229,12 +232,14 @@ impl Leases {
     }
 }
 
+/// The keeper's thread: kills the jobs whose lease is lost, and otherwise sleeps until the next deadline.
 fn watch(shared: &Shared) {
     let mut state = shared.state.lock();
     while !state.stop {
         state.table.expire(Boot::now());
         let doomed: Vec<_> =
             state.table.over().filter_map(|key| Some((key, Arc::clone(state.trees.get(&key)?)))).collect();
+
         if doomed.is_empty() {
             match state.table.next_deadline() {
                 Some(deadline) => {
@@ -250,6 +255,7 @@ fn watch(shared: &Shared) {
             }
             continue;
         }
+
         drop(state);
         for (key, tree) in doomed {
             let _span = key.span().entered();

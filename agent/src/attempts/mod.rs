@@ -1,4 +1,5 @@
-//! The attempts of this process: the [`roster`] admits them, and the [`executor`] runs them while they have a [`lease`].
+//! The attempts of this process: the [`roster`] admits them, and the [`executor`] runs them while they have a
+//! [`lease`].
 
 pub mod attempt;
 pub mod capacity;

@@ -1,4 +1,4 @@
-//! Takes over what an earlier process of this agent has left.
+//! Recovers the attempts of an earlier process of this agent.
 //!
 //! - If a job's watchdog still runs, the job continues in this process.
 //! - If a watchdog has left a final report on disk, the report becomes the result of the attempt.
@@ -7,11 +7,11 @@
 //! - If an attempt certainly never had a process, the agent declines it.
 //! - All other processes of jobs are killed.
 //!
-//! The [journal](crate::store::journal) names the attempts. Version 0.1.0 had no journal: intent and result of an attempt are
-//! files in its record. They are read here and stay as they are until the attempt is forgotten.
+//! The [journal](crate::store::journal) lists the attempts. Version 0.1.0 had no journal, and stored intent and result
+//! as files in the attempt's record directory. Such files are read here and kept until the attempt is forgotten.
 //!
 //! A damaged file is never trusted. The agent reports what it can prove without that file: it delivers a result whose
-//! intent is damaged, it makes a new result from the final report, and it marks a log as incomplete. If nothing can be
+//! intent is damaged, it rebuilds a result from the final report, and it marks a log as incomplete. If nothing can be
 //! proven, the agent reports nothing, and the lease of the attempt expires.
 
 use std::{
@@ -21,7 +21,7 @@ use std::{
     thread,
 };
 
-use hodei_proto::v1::{AttemptRef, JobResult};
+use hodei_proto::v1::{AttemptRef, JobResult, LogEnd};
 use prost::Message as _;
 
 use super::{
@@ -55,16 +55,16 @@ use crate::{
     },
 };
 
-/// The file in which version 0.1.0 has the result of an attempt.
+/// The file in which version 0.1.0 stored an attempt's result.
 const RESULT: &str = "result";
-/// The prefix of the names of records that cannot be read.
+/// The name prefix given to record directories that cannot be read.
 const DAMAGED: &str = ".damaged-";
-/// The stack of a thread that recovers attempts. It can be small, because files are read in pieces.
+/// The stack size of a recovery thread. It can be small, because files are read in chunks.
 const STACK: usize = 256 << 10;
-/// Why an attempt is declined that the earlier process did not start.
+/// The reason for declining an attempt that the earlier process did not start.
 const UNBEGUN: &str = "its agent was killed before it started the job";
 
-/// What an earlier process has left.
+/// The attempts of an earlier process, grouped by their state.
 #[derive(Default)]
 pub struct Recovered {
     pub ended: Vec<Attempt>,
@@ -77,17 +77,17 @@ pub struct Recovered {
     pub dead: Vec<AttemptRef>,
     /// The attempts that never had a process. Their jobs lose no retries.
     pub declined: Vec<(AttemptKey, Decline)>,
-    /// The prefixes of the names of control groups that are not needed: of attempts whose process was never started,
-    /// and of the earlier process' slots without a job.
+    /// The name prefixes of cgroups to remove: those of attempts that never started, and those of idle slots.
     pub unbegun: Vec<String>,
     /// Whether some attempts may have processes that this agent does not know of: a file cannot be read, a watchdog
-    /// cannot be reached, or a watchdog is gone and its job may live.
+    /// cannot be reached, or a watchdog is gone and its job may be alive.
     pub doubt: bool,
-    /// The slots of attempts without a result. Their files may still prove something.
+    /// The ids of the slots whose directories are kept, because they may hold evidence about an attempt without a
+    /// result.
     slots: Vec<String>,
 }
 
-/// An attempt whose watchdog lives.
+/// An attempt whose watchdog is still running.
 pub struct LiveAttempt {
     pub attempt: Attempt,
     pub live_job: LiveJob,
@@ -103,16 +103,37 @@ pub struct ExitedAttempt {
     pub exit: Exit,
 }
 
+/// The record directories of attempts that have no known result, with their intents.
+type Unfinished = Vec<(PathBuf, Intent)>;
+
 /// Takes over from an earlier process. Blocking.
 pub fn recover(dir: &DataDir) -> io::Result<Recovered> {
-    let mut records = Vec::new();
-    let mut damaged = Vec::new();
-    let mut unbegun = Vec::new();
     let mut found = Recovered::default();
+    let mut unfinished = Vec::new();
+    let known = read_journal(dir, &mut found, &mut unfinished)?;
+    let damaged = scan_record_dirs(dir, &known, &mut found, &mut unfinished)?;
+
+    found.add(side_by_side(dir, unfinished)?);
+
+    found.doubt |= !damaged.is_empty();
+    for (record, error) in damaged {
+        tracing::error!(%error, "cannot read the record of an attempt");
+        found.add(without_intent(&record)?);
+    }
+
+    remove_unused(&dir.work(), &found.work_dirs_in_use(dir))?;
+    remove_unused_slots(dir, &mut found)?;
+    Ok(found)
+}
+
+/// Recovers the journal's attempts that have a result or were still waiting, and adds the others to `unfinished`.
+/// Returns the record directories of all of them.
+fn read_journal(dir: &DataDir, found: &mut Recovered, unfinished: &mut Unfinished) -> io::Result<BTreeSet<PathBuf>> {
     let mut known = BTreeSet::new();
     for (key, intent, result) in dir.journal().attempts() {
         let record = dir.of(key).record;
         known.insert(record.clone());
+
         match (intent, result) {
             (Some(intent), Some(result)) if dir.journal().awaits_outputs(key) => {
                 found.add(uploads(dir, intent, result)?);
@@ -124,20 +145,38 @@ pub fn recover(dir: &DataDir) -> io::Result<Recovered> {
                 }
                 found.add(delivered);
             }
-            (Some(intent), None) => records.push((record, intent)),
+            (Some(intent), None) => unfinished.push((record, intent)),
             (None, None) => {}
         }
     }
+
     for key in dir.journal().waited() {
-        // A copy of the journal may miss later starts.
-        let is_certain = dir.journal().previous().is_some();
-        found.add(if is_certain { declines(key, None, UNBEGUN) } else { ends(&dir.of(key).record, key, true)? });
+        // A copied journal may lack the record that the attempt was started later.
+        let certainly_never_started = dir.journal().previous().is_some();
+        if certainly_never_started {
+            found.add(declines(key, None, UNBEGUN));
+        } else {
+            found.add(ends(&dir.of(key).record, key, Processes::Gone)?);
+        }
     }
+    Ok(known)
+}
+
+/// Handles the record directories that are not `known` from the journal. Adds those with an intent of version 0.1.0 to
+/// `unfinished`, removes obsolete ones, and returns the damaged ones.
+fn scan_record_dirs(
+    dir: &DataDir,
+    known: &BTreeSet<PathBuf>,
+    found: &mut Recovered,
+    unfinished: &mut Unfinished,
+) -> io::Result<Vec<(PathBuf, io::Error)>> {
+    let mut damaged = Vec::new();
     for entry in fs::read_dir(dir.attempts())? {
         let record = entry?.path();
         if known.contains(&record) {
             continue;
         }
+
         match Intent::read(&record) {
             // A directory whose removal was interrupted, or a record that cannot be attributed to an attempt.
             _ if is_hidden(&record) => {
@@ -150,43 +189,37 @@ pub fn recover(dir: &DataDir) -> io::Result<Recovered> {
                 let error = disk::damaged(&record.join(INTENT), &format!("it belongs to attempt {}", intent.key()));
                 damaged.push((record, error));
             }
-            Ok(Some(intent)) => records.push((record, intent)),
+            Ok(Some(intent)) => unfinished.push((record, intent)),
             Ok(None) if has_run(&record)? => {
                 let error = disk::damaged(&record.join(INTENT), "it is missing");
                 damaged.push((record, error));
             }
             // No process was started, or the attempt is forgotten.
             Ok(None) => {
-                unbegun.extend(record.file_name().map(|name| name.to_string_lossy().into_owned()));
+                found.unbegun.extend(record.file_name().map(|name| name.to_string_lossy().into_owned()));
                 remove(&record);
             }
             Err(error) => damaged.push((record, error)),
         }
     }
-    found.unbegun = unbegun;
-    found.doubt |= !damaged.is_empty();
-    found.add(side_by_side(dir, records)?);
-    for (record, error) in damaged {
-        tracing::error!(%error, "cannot read the record of an attempt");
-        found.add(without_intent(&record)?);
-    }
-    let intents = found.alive.iter().map(|alive| &alive.intent).chain(found.exited.iter().map(|exited| &exited.intent));
-    let scratch = found.alive.iter().filter_map(|alive| alive.intent.slot()).map(scratch_name);
-    let in_use: Vec<_> = intents.map(Intent::private).chain(scratch).map(|path| dir.work().join(path)).collect();
-    remove_unused(&dir.work(), &in_use)?;
+    Ok(damaged)
+}
+
+/// Removes the directories of slots that no attempt needs, and marks their cgroups for removal.
+fn remove_unused_slots(dir: &DataDir, found: &mut Recovered) -> io::Result<()> {
     for entry in fs::read_dir(dir.slots())? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if !found.slots.contains(&name) {
-            // A watchdog without a job may be about to exit. The next start then removes the rest.
+            // This may fail while an idle watchdog is still exiting. The agent's next start then removes the rest.
             let _ = fs::remove_dir_all(entry.path());
             found.unbegun.push(group_name(&name));
         }
     }
-    Ok(found)
+    Ok(())
 }
 
-/// Removes the directories of jobs from `work` or a gate, but for those in use.
+/// Removes the job directories in `dir` that are not in use. Descends into the per-user [`gate`] directories.
 fn remove_unused(dir: &Path, in_use: &[PathBuf]) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -201,25 +234,26 @@ fn remove_unused(dir: &Path, in_use: &[PathBuf]) -> io::Result<()> {
 }
 
 /// Recovers the attempts of all watchdogs at the same time, so that healthy jobs do not wait for a stuck watchdog. Each
-/// watchdog gets a thread. There are at most as many as the agent has places, plus those with unacknowledged results.
-fn side_by_side(dir: &DataDir, records: Vec<(PathBuf, Intent)>) -> io::Result<Recovered> {
+/// watchdog gets a thread. There is at most one watchdog per concurrent job, plus those with unacknowledged results.
+fn side_by_side(dir: &DataDir, records: Unfinished) -> io::Result<Recovered> {
     let mut watchdogs: BTreeMap<PathBuf, Vec<UnfinishedAttempt>> = BTreeMap::new();
     for (record, intent) in records {
         let watchdog = intent.watchdog(&dir.slots(), &record);
         watchdogs.entry(watchdog.dir.clone()).or_default().push(UnfinishedAttempt { record, intent, watchdog });
     }
+
     let patience = RecoveryTimeout::new();
     thread::scope(|scope| {
-        let looks: io::Result<Vec<_>> = watchdogs
-            .iter()
-            .map(|(watchdog, attempts)| {
-                let look = || recover_watchdog(dir, watchdog, attempts, &patience);
-                thread::Builder::new().name("recover".into()).stack_size(STACK).spawn_scoped(scope, look)
-            })
-            .collect();
+        let mut threads = Vec::new();
+        for (watchdog, attempts) in &watchdogs {
+            let builder = thread::Builder::new().name("recover".into()).stack_size(STACK);
+            threads.push(builder.spawn_scoped(scope, || recover_watchdog(dir, watchdog, attempts, &patience))?);
+        }
+
         let mut found = Recovered::default();
-        for look in looks? {
-            found.add(look.join().map_err(|_| io::Error::other("the thread that recovers an attempt panicked"))??);
+        for thread in threads {
+            let result = thread.join().map_err(|_| io::Error::other("the thread that recovers an attempt panicked"))?;
+            found.add(result?);
         }
         Ok(found)
     })
@@ -232,7 +266,14 @@ struct UnfinishedAttempt {
     watchdog: WatchdogAddress,
 }
 
-/// Whether the record holds a file that version 0.1.0 has written after the intent.
+/// Whether an attempt without a result may still have processes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Processes {
+    Gone,
+    MayRemain,
+}
+
+/// Whether the record directory holds a file that version 0.1.0 writes only after the intent.
 fn has_run(record: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(record)? {
         let name = entry?.file_name();
@@ -249,12 +290,14 @@ fn is_hidden(dir: &Path) -> bool {
 }
 
 /// Recovers an attempt whose intent is missing or damaged. If there is a result, it is delivered. Otherwise nothing is
-/// reported, and the record stays until the next start, so that people can look at it.
+/// reported, and the record directory is kept until the next start, so that an operator can inspect it.
 fn without_intent(record: &Path) -> io::Result<Recovered> {
-    let told = read_result(record)?.and_then(|result| Some((AttemptKey::from_wire(result.attempt.as_ref())?, result)));
-    if let Some((key, result)) = told {
+    if let Some(result) = read_result(record)?
+        && let Some(key) = AttemptKey::from_wire(result.attempt.as_ref())
+    {
         return delivers(record, key, result);
     }
+
     let aside = record.with_file_name(format!("{DAMAGED}{}", record.file_name().unwrap_or_default().display()));
     fs::rename(record, aside)?;
     Ok(Recovered::default())
@@ -264,7 +307,7 @@ fn is_of(record: &Path, key: AttemptKey) -> bool {
     record.file_name().is_some_and(|name| name.to_string_lossy() == key.dir_name())
 }
 
-/// The result in the record; `None` if there is none, or if it is damaged or of another attempt.
+/// Reads the result file of version 0.1.0; `None` if it is missing, is damaged or belongs to another attempt.
 fn read_result(record: &Path) -> io::Result<Option<JobResult>> {
     let path = record.join(RESULT);
     let decode = |bytes: Vec<u8>| {
@@ -273,6 +316,7 @@ fn read_result(record: &Path) -> io::Result<Option<JobResult>> {
         let own = key.is_some_and(|key| is_of(record, key));
         own.then_some(result).ok_or_else(|| disk::damaged(&path, "it belongs to another attempt"))
     };
+
     match disk::read_if_there(&path).and_then(|bytes| bytes.map(decode).transpose()) {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             tracing::error!(%error, "cannot read the result of an attempt");
@@ -300,47 +344,60 @@ fn recover_watchdog(
 ) -> io::Result<Recovered> {
     let mut found = Recovered::default();
     let mut open = Vec::new();
-    for left in attempts {
-        match read_result(&left.record)? {
+    for attempt in attempts {
+        match read_result(&attempt.record)? {
             Some(result) => {
-                left.intent.remove_cgroups();
-                found.add(delivers(&left.record, left.intent.key(), result)?);
+                attempt.intent.remove_cgroups();
+                found.add(delivers(&attempt.record, attempt.intent.key(), result)?);
             }
-            None => open.push(left),
+            None => open.push(attempt),
         }
     }
+
     if open.is_empty() {
         return Ok(found);
     }
-    let state = handle::find(watchdog, open.iter().any(|left| left.watchdog.attempt.is_none()), patience);
-    let state = state.and_then(|state| match state {
-        handle::FoundWatchdog::Alive(live_job, deadline) => {
-            let at = open.iter().position(|left| left.watchdog.attempt == live_job.attempt);
-            let at = at.ok_or_else(|| io::Error::other(format!("it has attempt {:?}", live_job.attempt)))?;
-            Ok(Some((open.remove(at), live_job, deadline)))
-        }
-        handle::FoundWatchdog::Gone => Ok(None),
-    });
-    let lives = matches!(state, Ok(Some(_)));
-    match state {
-        Ok(Some((left, live_job, deadline))) => found.add(goes_on(&left.record, &left.intent, *live_job, deadline)?),
-        Ok(None) => {}
+
+    let running = match find_running(watchdog, &mut open, patience) {
+        Ok(running) => running,
         Err(error) => {
             tracing::error!(dir = %watchdog.display(), %error, "a watchdog cannot be reached");
-            for left in open {
-                found.add(leaves(&left.record, &left.intent, false)?);
+            for attempt in open {
+                found.add(leaves(&attempt.record, &attempt.intent, Processes::MayRemain)?);
             }
             return Ok(found);
         }
+    };
+
+    let lives = running.is_some();
+    if let Some((attempt, live_job, deadline)) = running {
+        found.add(goes_on(&attempt.record, &attempt.intent, live_job, deadline)?);
     }
-    for left in open {
-        found.add(recover_ended(dir, left, lives, patience)?);
+    for attempt in open {
+        found.add(recover_ended(dir, attempt, lives, patience)?);
     }
     Ok(found)
 }
 
-/// Recovers an attempt that does not run any more. With `lives`, its watchdog still runs with another attempt, so no
-/// process of this one is left.
+/// Asks a watchdog which attempt it is running, and removes that attempt from `open`. Returns the attempt with its job
+/// and lease deadline, or `None` if the watchdog is gone.
+fn find_running<'a>(
+    watchdog: &Path,
+    open: &mut Vec<&'a UnfinishedAttempt>,
+    patience: &RecoveryTimeout,
+) -> io::Result<Option<(&'a UnfinishedAttempt, LiveJob, Boot)>> {
+    let is_legacy = open.iter().any(|attempt| attempt.watchdog.attempt.is_none());
+    let handle::FoundWatchdog::Alive(live_job, deadline) = handle::find(watchdog, is_legacy, patience)? else {
+        return Ok(None);
+    };
+
+    let index = open.iter().position(|attempt| attempt.watchdog.attempt == live_job.attempt);
+    let index = index.ok_or_else(|| io::Error::other(format!("it has attempt {:?}", live_job.attempt)))?;
+    Ok(Some((open.remove(index), *live_job, deadline)))
+}
+
+/// Recovers an attempt that is no longer running. If its watchdog is alive, it is running another attempt, which proves
+/// that no process of this one is left.
 fn recover_ended(
     dir: &DataDir,
     left: &UnfinishedAttempt,
@@ -350,24 +407,32 @@ fn recover_ended(
     let UnfinishedAttempt { record, intent, watchdog } = left;
     let key = intent.key();
     let _span = key.span().entered();
-    // A damaged journal or a copy may miss the result.
+
+    // A missing result is evidence only if the journal is intact and is not a copy.
     let mut is_traceless = dir.journal().previous().is_some() && !record.exists();
-    let noted = || match watchdog.attempt.as_ref().map_or(Ok(None), |attempt| Note::read(&watchdog.dir, attempt)) {
-        // Most notes are not synced, so a power cut may tear one.
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            tracing::warn!(%error, "cannot read the preliminary report of its watchdog");
-            is_traceless = false;
-            Ok(None)
-        }
-        read => read,
-    };
-    let report = FinalReport::read(record).and_then(|report| report.map_or_else(noted, |report| Ok(Some(report))));
+
+    // Read the final report, or else the preliminary one.
+    let mut report = FinalReport::read(record);
+    if let (Ok(None), Some(name)) = (&report, &watchdog.attempt) {
+        report = match Note::read(&watchdog.dir, name) {
+            // Most preliminary reports are not synced, so a power cut may tear one.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                tracing::warn!(%error, "cannot read the preliminary report of its watchdog");
+                is_traceless = false;
+                Ok(None)
+            }
+            read => read,
+        };
+    }
+
     if let Ok(Some(FinalReport { outcome: AttemptOutcome::NotStarted(why), .. })) = &report
-        && let Some(why) = Decline::of(why)
+        && let Some(decline) = Decline::of(why)
     {
         intent.remove_cgroups();
-        return Ok(declines(key, intent.slot(), why));
+        return Ok(declines(key, intent.slot(), decline));
     }
+
+    // Any other report becomes the attempt's result.
     let inherited = report.and_then(|report| report.map(|report| inherit(dir, left, &report)).transpose());
     match inherited {
         Ok(Some(result)) => {
@@ -381,52 +446,67 @@ fn recover_ended(
             is_traceless = false;
         }
     }
+
+    // There is no usable report. Make sure that no process is left.
     if lives {
         intent.remove_cgroups();
     }
-    let dead = lives || kill_orphans(intent, watchdog, record, patience);
-    // A watchdog notes the end of each job before it starts the next one.
+    let are_gone = lives || kill_orphans(intent, watchdog, record, patience);
+
+    // A watchdog writes a report for each job before it starts the next one. So if it has moved on and this attempt
+    // left no trace, the attempt never started.
+
     if is_traceless && (lives || never_began(intent, watchdog, record)) {
         return Ok(declines(key, intent.slot(), UNBEGUN));
     }
-    leaves(record, intent, dead)
+    leaves(record, intent, if are_gone { Processes::Gone } else { Processes::MayRemain })
 }
 
-/// Makes the result of an attempt that ended without an agent, and writes it durably.
+/// Builds the result of an attempt that ended without an agent, and writes it durably.
 fn inherit(dir: &DataDir, left: &UnfinishedAttempt, final_report: &FinalReport) -> io::Result<JobResult> {
     let record = left.record.as_path();
     let key = left.intent.key();
     crate::failpoint!("recover::before-inherit");
-    let complete = |upto| final_report.rest(record).and_then(|rest| rest::complete(record, &upto, rest));
-    let whole = final_report.progress.map(complete);
-    let log = match whole.transpose() {
-        Ok(Some((_, end))) => end,
-        Err(error) if error.kind() != io::ErrorKind::InvalidData => return Err(error),
-        lacking => {
-            if let Err(error) = lacking {
-                tracing::error!(%error, "the job's log is incomplete");
-            }
-            rest::incomplete(record)?.1
-        }
-    };
+    let log = finish_log(record, final_report)?;
+
     let usage = outcome::usage(&final_report.outcome, 0);
     let reason = match &final_report.outcome {
         AttemptOutcome::Ended(end) => outcome::reason(end.cause.clone(), end.status(), end.out_of_memory),
         AttemptOutcome::NotStarted(why) => outcome::could_not_start(why.clone()),
     };
+
+    // This process does not know the job's secrets. Without a mask, the values are not accepted.
     let private = dir.work().join(left.intent.private());
     let is_free_of_secrets = !left.intent.terms.has_secrets || final_report.values_checked;
     let values = notes::Values::read(&private, is_free_of_secrets.then(Mask::default).as_ref());
+
     let mut result =
         JobResult { attempt: Some(key.to_wire()), reason: Some(reason), log: Some(log), usage, ..JobResult::default() };
     if let AttemptOutcome::Ended(end) = &final_report.outcome {
         outcome::add_end(end, &left.intent.terms, &mut result);
     }
+
     let has_outputs = left.intent.outputs.is_some() && Outputs::are_kept_after(result.reason.as_ref());
     outcome::add_values(values, &mut result);
     let write = if has_outputs { Journal::exited } else { Journal::conclude };
+
     dir.journal().sync(write(dir.journal(), key, &result, None)?)?;
     Ok(result)
+}
+
+/// Appends the output that the watchdog saved to the spool. If that output is missing or damaged, marks the log as
+/// incomplete.
+fn finish_log(record: &Path, final_report: &FinalReport) -> io::Result<LogEnd> {
+    if let Some(progress) = &final_report.progress {
+        match final_report.rest(record).and_then(|unspooled| rest::complete(record, progress, unspooled)) {
+            Ok((_, end)) => return Ok(end),
+            Err(error) if error.kind() != io::ErrorKind::InvalidData => return Err(error),
+            Err(error) => tracing::error!(%error, "the job's log is incomplete"),
+        }
+    }
+
+    let (_, end) = rest::incomplete(record)?;
+    Ok(end)
 }
 
 impl Recovered {
@@ -440,6 +520,14 @@ impl Recovered {
         self.slots.extend(other.slots);
         self.doubt |= other.doubt;
     }
+
+    /// The private and scratch directories of the attempts that are running or still have outputs to upload.
+    fn work_dirs_in_use(&self, dir: &DataDir) -> Vec<PathBuf> {
+        let running = self.alive.iter().map(|alive| alive.intent.private());
+        let uploading = self.exited.iter().map(|exited| exited.intent.private());
+        let scratch = self.alive.iter().filter_map(|alive| alive.intent.slot()).map(scratch_name);
+        running.chain(uploading).chain(scratch).map(|path| dir.work().join(path)).collect()
+    }
 }
 
 fn delivers(record: &Path, key: AttemptKey, result: JobResult) -> io::Result<Recovered> {
@@ -450,41 +538,39 @@ fn delivers(record: &Path, key: AttemptKey, result: JobResult) -> io::Result<Rec
     Ok(Recovered { ended, adopted: vec![key.to_wire()], ..Recovered::default() })
 }
 
-/// An attempt of which the journal has only the exit.
+/// Recovers an attempt that has only a preliminary result, because its outputs are not uploaded yet.
 fn uploads(dir: &DataDir, intent: Intent, result: JobResult) -> io::Result<Recovered> {
     let key = intent.key();
     let short = dir.journal().output(intent.key());
     let spooled = if short.is_some() { 0 } else { result.log.unwrap_or_default().last_sequence };
     let (index, last) = spool::recover(&dir.of(key).record, spooled)?;
     tracing::info!(parent: &key.span(), last, "found an attempt whose outputs are not uploaded");
+
     let attempt = Attempt::exited(key, Log::recovered(index, last, spooled));
     let exited = vec![ExitedAttempt { attempt, intent, exit: Exit { result, short } }];
     Ok(Recovered { exited, adopted: vec![key.to_wire()], ..Recovered::default() })
 }
 
-/// Declines an attempt that certainly never had a process. The files that prove this stay until the cluster knows the
-/// session, because this agent may be killed, too.
+/// Declines an attempt that certainly never had a process. The slot's files prove this. They are kept in case this
+/// agent is also killed before it has registered.
 fn declines(key: AttemptKey, slot: Option<&str>, why: impl Into<Decline>) -> Recovered {
     tracing::info!(parent: &key.span(), "found an attempt that never started");
     let slots = slot.map(str::to_owned).into_iter().collect();
     Recovered { declined: vec![(key, why.into())], adopted: vec![key.to_wire()], slots, ..Recovered::default() }
 }
 
-fn leaves(record: &Path, intent: &Intent, dead: bool) -> io::Result<Recovered> {
+fn leaves(record: &Path, intent: &Intent, processes: Processes) -> io::Result<Recovered> {
     tracing::warn!(parent: &intent.key().span(), "found an attempt whose watchdog is gone");
     let slots = intent.slot().map(str::to_owned).into_iter().collect();
-    Ok(Recovered { slots, ..ends(record, intent.key(), dead)? })
+    Ok(Recovered { slots, ..ends(record, intent.key(), processes)? })
 }
 
-/// An attempt without a result. With `dead`, no process of it is left.
-fn ends(record: &Path, key: AttemptKey, dead: bool) -> io::Result<Recovered> {
+fn ends(record: &Path, key: AttemptKey, processes: Processes) -> io::Result<Recovered> {
     let (index, last) = spool::recover(record, u64::MAX)?;
     let ended = vec![Attempt::recovered(key, Log::recovered(index, last, 0), None)];
-    Ok(Recovered {
-        ended,
-        dead: dead.then(|| key.to_wire()).into_iter().collect(),
-        doubt: !dead,
-        ..Recovered::default()
+    Ok(match processes {
+        Processes::Gone => Recovered { ended, dead: vec![key.to_wire()], ..Recovered::default() },
+        Processes::MayRemain => Recovered { ended, doubt: true, ..Recovered::default() },
     })
 }
 
@@ -494,6 +580,7 @@ fn goes_on(record: &Path, intent: &Intent, live_job: LiveJob, deadline: Boot) ->
     let progress = Progress::read(&live_job.output.progress)?;
     let (index, last) = spool::recover(record, progress.last_sequence)?;
     tracing::info!(parent: &key.span(), pid = live_job.pid, last, "adopted a running attempt");
+
     // The gateway records a gap for the entries that a damaged spool has lost.
     let log = Log::recovered(index, progress.last_sequence, 0);
     let attempt = Attempt::adopted(key, log, live_job.pid, intent.needs, intent.gpus.clone());

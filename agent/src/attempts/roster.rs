@@ -1,16 +1,16 @@
 //! All attempts of this process: which ones are admitted, and which message is sent next.
 //!
-//! There is no queue of messages. When the stream has room, the roster derives the next message from the state of the
+//! There is no queue of messages. When the stream can send, the roster derives the next message from the state of the
 //! attempts. So a new stream simply starts over.
 //!
-//! The agent has as many *places* as jobs may run at the same time. An attempt gets a place when there is free capacity
-//! for it ([`crate::attempts::capacity`]). Until then it waits, in the order of arrival: no later attempt overtakes it, because a
-//! large one might otherwise wait for ever.
+//! The agent has one *lane* for each job that may run at the same time. An attempt gets a lane when there is free
+//! capacity for it ([`crate::attempts::capacity`]). Until then it waits, in the order of arrival: no later attempt
+//! overtakes it, because a large one might otherwise starve.
 //!
-//! Many short jobs follow each other faster than the agent can react. So each place has a queue of attempts with the
-//! same needs as the attempt that runs there. The watchdog starts them one after the other by itself, and reports their
-//! starts and ends. An attempt is queued only behind an attempt whose start is ordered and not reported yet. If a
-//! start has been reported, the job is not short.
+//! Short jobs follow each other faster than the agent can react. So each lane has a queue of attempts with the same
+//! resource request as the attempt that runs there. The lane's watchdog starts them one after the other by itself. An
+//! attempt is queued only behind one whose start is ordered but not reported yet, because a watchdog reports a start
+//! only if the job is not short.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -41,26 +41,26 @@ pub const DRAINING: &str = "the agent is draining";
 /// The reason with which attempts are declined that were cancelled before their start.
 pub const UNSTARTED: &str = "cancelled before it started";
 
-/// Why the agent gives back an attempt that never had a process.
+/// Why the agent declines an attempt that never had a process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decline {
-    /// The reason, for people.
+    /// The reason, shown to users.
     pub reason: String,
-    /// The machine lacks something that every job needs. This does not count against the job's retries.
+    /// The machine is short of a resource that every job needs. This does not count against the job's retries.
     pub lacks: bool,
     /// The attempt has waited for free capacity too long. This does not count against the job's retries.
     pub no_room: bool,
 }
 
 impl Decline {
-    /// The machine lacks `what`.
+    /// A decline because of a resource shortage, which `what` describes.
     #[must_use]
     pub fn lacking(what: &str) -> Self {
         Self { reason: format!("the worker lacks something: {what}"), lacks: true, no_room: false }
     }
 
-    /// Why an attempt is declined that was not started for this reason; `None` if the reason may be the job's fault, or
-    /// if it is not certain that there was no process.
+    /// Converts a failed start into a decline. Returns `None` if the failure may be the job's fault, or if a process
+    /// may have been started.
     #[must_use]
     pub fn of(why: &NotStarted) -> Option<Self> {
         match why.obstacle {
@@ -70,7 +70,7 @@ impl Decline {
         }
     }
 
-    /// There was no room in time.
+    /// A decline because no capacity became free in time.
     #[must_use]
     pub fn no_room() -> Self {
         Self { reason: "the agent had no room in time".to_owned(), lacks: false, no_room: true }
@@ -91,11 +91,11 @@ impl From<&str> for Decline {
 
 /// The answer to a request to run an attempt.
 pub enum Admission {
-    /// The attempt is new: run it when it is its [turn](Attempt::turn).
+    /// The attempt is new. The caller runs it once it [has a lane](Attempt::turn).
     New(Arc<Attempt>),
     /// The agent has the attempt, or had it before. There is nothing to do.
     Known,
-    /// The attempt is declined. The roster tells the node.
+    /// The attempt is declined. The roster reports this to the node.
     Declined,
 }
 
@@ -109,17 +109,19 @@ pub struct Roster {
 #[derive(Default)]
 struct Inner {
     attempts: BTreeMap<AttemptKey, Arc<Attempt>>,
-    /// Attempts that are over: `None` if the attempt was forgotten, else why it was declined.
+    /// Recently removed attempts, with the reason if they were declined, or `None` if they ended normally.
     settled: BTreeMap<AttemptKey, Option<Decline>>,
     settled_order: VecDeque<AttemptKey>,
+    /// The attempts that may have a message to send.
     ready: VecDeque<AttemptKey>,
+    /// The declines that are still to be sent.
     declines: VecDeque<AttemptKey>,
     /// When the next heartbeat is due, if that is before its regular time.
     heartbeat_at: Option<Instant>,
     capacity: WorkerCapacity,
     /// The attempts that wait for free capacity, the oldest one first.
     waiting: VecDeque<AttemptKey>,
-    /// The attempts that are queued at a place, in the order in which they got there.
+    /// The attempts that are queued in a lane, the oldest one first.
     queued: VecDeque<AttemptKey>,
     draining: bool,
 }
@@ -127,13 +129,13 @@ struct Inner {
 /// Why a heartbeat is due before its regular time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Heartbeat {
-    /// Something has changed.
+    /// An attempt was added, removed or changed.
     Changed,
-    /// The node asked for it, or the session needs an answer.
+    /// The node requested a heartbeat, or the session needs a reply.
     Asked,
 }
 
-/// What to do next when the stream has room.
+/// The next step when the stream is ready to send.
 #[allow(clippy::large_enum_variant, reason = "it is returned and used at once")]
 pub enum Outgoing {
     Message(WorkerMessage),
@@ -163,6 +165,8 @@ impl Roster {
     /// Decides on a request to run `key`.
     pub fn admit(&self, key: AttemptKey, needs: Needs) -> Admission {
         let mut inner = self.inner.lock();
+
+        // The request is a duplicate, so send the attempt's state again.
         if let Some(attempt) = inner.attempts.get(&key) {
             attempt.asked_again();
             let attempt = Arc::clone(attempt);
@@ -170,8 +174,12 @@ impl Roster {
             self.ready(&attempt);
             return Admission::Known;
         }
-        if let Some(over) = inner.settled.get(&key).filter(|_| !crate::armed!("bug::started-twice")) {
-            if over.is_none() {
+
+        // Never start an attempt again that has ended or was declined.
+        if let Some(decline) = inner.settled.get(&key)
+            && !crate::armed!("bug::started-twice")
+        {
+            if decline.is_none() {
                 return Admission::Known;
             }
             inner.redecline(key);
@@ -179,16 +187,19 @@ impl Roster {
             self.wake.notify_one();
             return Admission::Declined;
         }
+
         if let Some(reason) = inner.refusal(key, &needs) {
             drop(inner);
             self.decline(key, reason);
             return Admission::Declined;
         }
+
         let attempt = Arc::new(Attempt::waiting(key, needs));
         inner.attempts.insert(key, Arc::clone(&attempt));
         inner.waiting.push_back(key);
         inner.assign_places();
         drop(inner);
+
         self.heartbeat(Heartbeat::Changed);
         // A short lease makes the regular heartbeat due earlier.
         self.wake.notify_one();
@@ -209,22 +220,27 @@ impl Roster {
     fn decline_locked(&self, mut inner: MutexGuard<'_, Inner>, key: AttemptKey, reason: Decline) {
         inner.decline(key, reason);
         drop(inner);
+
         self.changed.notify_waiters();
         self.wake.notify_one();
         self.heartbeat(Heartbeat::Changed);
     }
 
-    /// The newest attempts that were declined.
+    /// The recently declined attempts.
     #[must_use]
     pub fn declined(&self) -> Vec<AttemptKey> {
         let inner = self.inner.lock();
-        inner.settled.iter().filter(|(_, why)| why.is_some()).map(|(key, _)| *key).collect()
+        inner.settled.iter().filter(|(_, decline)| decline.is_some()).map(|(key, _)| *key).collect()
     }
 
     /// Declines `key` if it still waits for free capacity. Returns whether it did.
     pub fn decline_waiting(&self, key: AttemptKey, reason: impl Into<Decline>) -> bool {
         let inner = self.inner.lock();
-        inner.waiting.contains(&key).then(|| self.decline_locked(inner, key, reason.into())).is_some()
+        let is_waiting = inner.waiting.contains(&key);
+        if is_waiting {
+            self.decline_locked(inner, key, reason.into());
+        }
+        is_waiting
     }
 
     /// The attempts that wait for free capacity.
@@ -233,7 +249,8 @@ impl Roster {
         self.inner.lock().waiting.iter().copied().collect()
     }
 
-    /// Declines an attempt that is not in the roster. Does nothing if it was there before.
+    /// Declines an attempt that is not in the roster. An earlier decline is repeated, and an attempt that has already
+    /// run is ignored.
     pub fn decline_unseen(&self, key: AttemptKey, reason: impl Into<Decline>) {
         let over = self.inner.lock().settled.get(&key).cloned();
         match over {
@@ -254,7 +271,7 @@ impl Roster {
         self.inner.lock().attempts.values().cloned().collect()
     }
 
-    /// The attempts that have a place.
+    /// The attempts that are starting or running.
     #[must_use]
     pub fn running(&self) -> Vec<Arc<Attempt>> {
         let inner = self.inner.lock();
@@ -282,6 +299,7 @@ impl Roster {
             inner.assign_places();
         }
         drop(inner);
+
         self.changed.notify_waiters();
         self.heartbeat(Heartbeat::Changed);
         Some(was_here)
@@ -290,12 +308,14 @@ impl Roster {
     /// A new stream has opened: everything that was not acknowledged is sent again. Returns the status of each attempt.
     pub fn attach(&self) -> Vec<AttemptStatus> {
         let mut inner = self.inner.lock();
-        inner.attempts.values().for_each(|attempt| attempt.attached());
+        for attempt in inner.attempts.values() {
+            attempt.attached();
+        }
         inner.ready = inner.attempts.keys().copied().collect();
         inner.attempts.values().map(|attempt| attempt.status()).collect()
     }
 
-    /// Notes that the attempt may have something to send.
+    /// Records that the attempt may have something to send.
     pub fn ready(&self, attempt: &Attempt) {
         let mut inner = self.inner.lock();
         if !inner.ready.contains(&attempt.key) {
@@ -305,7 +325,7 @@ impl Roster {
         self.wake.notify_one();
     }
 
-    /// Notes a change of an attempt that the leader should learn of soon.
+    /// Records a change of an attempt that the leader should learn of soon.
     pub fn changed(&self, attempt: &Attempt) {
         self.ready(attempt);
         self.changed.notify_waiters();
@@ -319,13 +339,14 @@ impl Roster {
         !inner.waiting.is_empty() || !inner.queued.is_empty()
     }
 
-    /// The watchdog has not started this attempt. The attempt now waits for a place of its own, before all others. A
-    /// draining agent declines it.
+    /// Puts an attempt that its watchdog did not start at the front of the waiting list. A draining agent declines it
+    /// instead.
     pub fn step_back(&self, attempt: &Attempt) {
         let mut inner = self.inner.lock();
         attempt.step_back();
         inner.queued.retain(|queued| *queued != attempt.key);
         inner.waiting.push_front(attempt.key);
+
         if inner.draining {
             drop(inner);
             self.decline_waiting(attempt.key, DRAINING);
@@ -334,7 +355,7 @@ impl Roster {
         }
     }
 
-    /// Notes that an attempt has left its place.
+    /// Starts or queues waiting attempts. Call this when a lane has become free, or can take queued attempts.
     pub fn place_freed(&self) {
         self.inner.lock().assign_places();
     }
@@ -346,6 +367,7 @@ impl Roster {
         if inner.heartbeat_at.is_some_and(|due| due <= at) {
             return;
         }
+
         inner.heartbeat_at = Some(at);
         drop(inner);
         self.wake.notify_one();
@@ -364,7 +386,7 @@ impl Roster {
         self.refs()
     }
 
-    /// What the running jobs last said of their progress.
+    /// The latest progress of each running job.
     #[must_use]
     pub fn progress(&self) -> Vec<Progress> {
         self.all().iter().filter_map(|attempt| attempt.progress()).collect()
@@ -375,7 +397,7 @@ impl Roster {
         self.wake.notified().await;
     }
 
-    /// What to do next. Declined attempts come first, then the others in turn.
+    /// The next thing to send. Declines come first, then the attempts' messages in round-robin order.
     pub fn next(&self) -> Outgoing {
         let mut inner = self.inner.lock();
         if let Some(key) = inner.declines.pop_front() {
@@ -383,6 +405,7 @@ impl Roster {
             let kind = Kind::JobDeclined(JobDeclined { attempt: Some(key.to_wire()), reason, lacks, no_room });
             return Outgoing::Message(WorkerMessage { kind: Some(kind) });
         }
+
         while let Some(key) = inner.ready.pop_front() {
             let Some(attempt) = inner.attempts.get(&key).cloned() else { continue };
             match attempt.next() {
@@ -441,9 +464,16 @@ impl Inner {
         }
     }
 
-    /// Gives places to waiting attempts while there is free capacity. Queues other attempts.
+    /// Gives lanes to waiting attempts while there is free capacity, and queues further attempts behind short jobs.
     fn assign_places(&mut self) {
         let mut held = self.held();
+        self.promote_queued(&mut held);
+        self.start_waiting(&mut held);
+        self.queue_waiting(&held);
+    }
+
+    /// Gives each free lane to the first attempt in its queue.
+    fn promote_queued(&mut self, held: &mut BTreeMap<usize, Arc<Attempt>>) {
         self.queued.retain(|key| {
             let Some(attempt) = self.attempts.get(key) else { return false };
             match attempt.place() {
@@ -458,6 +488,10 @@ impl Inner {
                 _ => false,
             }
         });
+    }
+
+    /// Gives free lanes to waiting attempts, and stops at the first attempt that does not fit.
+    fn start_waiting(&mut self, held: &mut BTreeMap<usize, Arc<Attempt>>) {
         while let Some(key) = self.waiting.front() {
             if let Some(attempt) = self.attempts.get(key) {
                 let others = self.attempts.values().map(|attempt| &**attempt);
@@ -468,15 +502,19 @@ impl Inner {
             }
             self.waiting.pop_front();
         }
+    }
+
+    /// Queues waiting attempts behind short jobs, and stops at the first attempt that cannot be queued.
+    fn queue_waiting(&mut self, held: &BTreeMap<usize, Arc<Attempt>>) {
         while let Some(attempt) = self.waiting.front().and_then(|key| self.attempts.get(key))
-            && let Some(place) = self.shortest_queue(&held, attempt)
+            && let Some(place) = self.shortest_queue(held, attempt)
         {
             attempt.queue_at(place);
             self.queued.extend(self.waiting.pop_front());
         }
     }
 
-    /// The attempts that have a place, by its number.
+    /// The starting and running attempts, by lane number.
     fn held(&self) -> BTreeMap<usize, Arc<Attempt>> {
         let holder = |attempt: &Arc<Attempt>| match attempt.place() {
             (Phase::Starting | Phase::Running, Some(place)) => Some((place, Arc::clone(attempt))),
@@ -485,15 +523,20 @@ impl Inner {
         self.attempts.values().filter_map(holder).collect()
     }
 
-    /// The place with the shortest queue in which `attempt` can wait; `None` if it needs a place of its own.
+    /// The lane with the shortest queue that `attempt` can join; `None` if the attempt must wait for a free lane.
     fn shortest_queue(&self, held: &BTreeMap<usize, Arc<Attempt>>, attempt: &Attempt) -> Option<usize> {
+        if attempt.needs_own_place() {
+            return None;
+        }
+
         let is_short = |holder: &Attempt| holder.is_about_to_start() && attempt.needs.can_follow(&holder.needs);
         let length = |place: usize| {
-            let at = |key: &&AttemptKey| self.attempts.get(key).is_some_and(|attempt| attempt.place().1 == Some(place));
-            self.queued.iter().filter(at).count()
+            let queued = self.queued.iter().filter_map(|key| self.attempts.get(key));
+            queued.filter(|attempt| attempt.place().1 == Some(place)).count()
         };
+
         let places = held.iter().filter(|(_, holder)| is_short(holder)).map(|(place, _)| (length(*place), *place));
-        let (length, place) = places.min().filter(|_| !attempt.needs_own_place())?;
+        let (length, place) = places.min()?;
         (length < MAX_QUEUED).then_some(place)
     }
 
@@ -503,6 +546,7 @@ impl Inner {
         if let Some(attempt) = self.attempts.remove(&key) {
             attempt.given_up();
         }
+
         self.settle(key, Some(reason));
         self.redecline(key);
         self.assign_places();
@@ -518,6 +562,7 @@ impl Inner {
         if self.settled.insert(key, declined).is_none() {
             self.settled_order.push_back(key);
         }
+
         if self.settled_order.len() > REMEMBERED
             && let Some(oldest) = self.settled_order.pop_front()
         {
@@ -526,8 +571,8 @@ impl Inner {
     }
 }
 
-/// How long after a change a heartbeat is due. With more attempts there are more changes, and each heartbeat costs more.
-/// No lease depends on it.
+/// The delay between a change and the heartbeat that reports it. It grows with the number of attempts, because changes
+/// are then more frequent and heartbeats larger. Leases do not depend on this delay.
 #[must_use]
 pub fn change_delay(attempts: usize) -> Duration {
     CHANGE_DELAY_PER_ATTEMPT.saturating_mul(u32::try_from(attempts).unwrap_or(u32::MAX).max(1))

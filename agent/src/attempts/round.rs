@@ -1,11 +1,11 @@
-//! Attaches the main process of a gang's member to that of rank 0, for as long as the attempt runs.
+//! Connects the main process of a gang member to the main process of rank 0, for as long as the attempt runs.
 //!
 //! ```text
 //! member ⇄ this agent ══ AttachToRound ══► any node ══ as `job attach` ══► agent of rank 0 ⇄ rank 0
 //! ```
 //!
-//! The agent names the attempt itself, so a job can reach no other round. It does not read the data. The two processes repeat what a
-//! broken connection has lost.
+//! The agent, not the job, names the attempt in the request, so a job cannot reach another gang or round. The agent
+//! only relays the data. After a broken connection, the two processes retransmit what was lost.
 
 use std::{convert::Infallible, io, time::Duration};
 
@@ -44,19 +44,21 @@ pub async fn attach(nodes: &Nodes, attempt: &Attempt) -> Infallible {
                 tries.move_on();
             }
         }
+
         sleep(backoff.next_jittered(MIN_DELAY_SHARE)).await;
     }
 }
 
-/// Connects to the attempt's main process, as soon as it listens. The end of the attempt ends this wait.
+/// Connects to the attempt's main process as soon as it listens. The caller cancels this when the attempt ends.
 async fn connect(attempt: &Attempt) -> Connection {
     let knock = async || {
         let pid = attempt.pid().ok_or(io::ErrorKind::NotFound)?;
         let stream = UnixStream::connect(input::address(pid, &attempt.key.job.to_string())).await?;
-        // Any process could listen there.
+        // Check the peer, because any process could listen on this address.
         let is_member = stream.peer_cred()?.pid() == Some(pid.cast_signed());
         io::Result::Ok(is_member.then_some(stream))
     };
+
     loop {
         if let Ok(Some(stream)) = knock().await {
             return framed(stream);
@@ -65,11 +67,13 @@ async fn connect(attempt: &Attempt) -> Connection {
     }
 }
 
-/// Passes data on in both directions, until either side is gone.
+/// Relays data in both directions until either side disconnects.
 async fn relay(tries: &mut Tries<'_>, member: &mut Connection, backoff: &mut Backoff) -> Result<(), Status> {
     let open = OpenTerminal { attempt: Some(tries.attempt.wire.clone()), ..OpenTerminal::default() };
     let (to_node, body) = requests(&TerminalInput { kind: Some(Kind::Open(open)) });
     let mut from_node = tries.call(rpc::ATTACH_TO_ROUND, body).await?;
+
+    // Each process's output is the other's input.
     let as_input = |output: TerminalOutput| match output.kind {
         Some(terminal_output::Kind::Stdout(data)) => Some(TerminalInput { kind: Some(Kind::Data(data)) }),
         _ => None,
@@ -77,7 +81,7 @@ async fn relay(tries: &mut Tries<'_>, member: &mut Connection, backoff: &mut Bac
     let (mut to_member, mut from_member) = member.split();
     let sending = async {
         while let Some(input) = receive(&mut from_member).await.and_then(as_input) {
-            // The answers say why a call has ended.
+            // If the call has ended, the response stream returns the error.
             let _ = to_node.send(input.encode_to_vec().into()).await;
         }
     };
@@ -90,6 +94,7 @@ async fn relay(tries: &mut Tries<'_>, member: &mut Connection, backoff: &mut Bac
         }
         Ok(())
     };
+
     tokio::select! {
         () = sending => Ok(()),
         ended = receiving => ended,

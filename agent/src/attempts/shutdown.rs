@@ -1,5 +1,5 @@
-//! The end of the process: the first request drains the agent, the second one ends it at once. An agent with a
-//! [`Lifetime`] also drains without a request.
+//! The agent's shutdown: the first request drains the agent, and the second makes it exit at once. An agent with a
+//! limited [`Lifetime`] also drains without a request.
 
 use std::{
     future::Future,
@@ -33,7 +33,7 @@ pub enum Ending {
     AtOnce,
 }
 
-/// Counts requests to end. Cheap to clone.
+/// Counts shutdown requests. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Shutdown {
     requests: watch::Receiver<u32>,
@@ -58,14 +58,15 @@ impl Shutdown {
         *self.requests.borrow() > 0
     }
 
-    /// Whether the first request falls into the `last` stretch of time, or within [`SIGTERM_WINDOW`] before or after it.
+    /// Whether a shutdown was first requested during the past `last`, give or take [`SIGTERM_WINDOW`]. Waits up to that
+    /// window for a request.
     pub async fn coincides(&self, last: Duration) -> bool {
         let now = Instant::now();
         timeout(SIGTERM_WINDOW, self.requested()).await.is_ok()
             && self.requested_at.get().is_some_and(|at| now <= *at + last + SIGTERM_WINDOW)
     }
 
-    /// Waits until the process is asked to end, or until its lifetime requires a drain.
+    /// Waits until a shutdown is requested, or until the agent's lifetime requires a drain.
     pub async fn due(&self, lifetime: &Lifetime) {
         tokio::select! {
             () = self.requested() => {}
@@ -76,9 +77,10 @@ impl Shutdown {
     /// Waits until the jobs have ended and their results are acknowledged, but not beyond `end`.
     ///
     /// Jobs that take longer than `patience` get SIGTERM, their grace period and SIGKILL, and are handed back to the
-    /// cluster. `announced` tells the cluster of the drain and ends within a time of its own, which counts towards
-    /// `patience`. New jobs are declined only after that: until then jobs may be on their way here, and none should be
-    /// declined without need.
+    /// cluster.
+    ///
+    /// `announced` reports the drain to the cluster. It has its own timeout, and its time counts towards `patience`.
+    /// New jobs are declined only afterwards, so that jobs already on their way here are not declined needlessly.
     pub async fn drain(
         &self,
         roster: &Roster,
@@ -93,12 +95,14 @@ impl Shutdown {
             roster.drain();
             hand_back(roster, patience.saturating_sub(begun.elapsed()), end).await;
         };
+        let second_request = async {
+            self.requested().await;
+            self.at_least(2).await;
+        };
+
         tokio::select! {
             () = drained => Ending::Drained,
-            () = async {
-                self.requested().await;
-                self.at_least(2).await;
-            } => {
+            () = second_request => {
                 tracing::warn!("asked to stop again: exiting immediately");
                 Ending::AtOnce
             }
@@ -107,7 +111,7 @@ impl Shutdown {
 
     async fn at_least(&self, count: u32) {
         if self.requests.clone().wait_for(|requests| *requests >= count).await.is_err() {
-            // Nobody can request anything any more.
+            // The sender is gone, so no further request can arrive.
             std::future::pending::<()>().await;
         }
     }
@@ -117,11 +121,16 @@ async fn hand_back(roster: &Roster, patience: Duration, end: Boot) {
     if timeout(patience, roster.empty()).await.is_ok() {
         return;
     }
+
     tracing::warn!("jobs still run: they get SIGTERM, their grace period and SIGKILL, and are handed back");
-    // Of the time until the end, half is for the jobs, a quarter for their results, and the rest for leaving the cluster.
+    // Of the time until the end, half is for the jobs, a quarter for their results, and the rest for leaving the
+    // cluster.
     let left = end.until(Boot::now());
     let within = MAX_GRACE_PERIOD.min(left / 2);
-    roster.all().iter().for_each(|attempt| attempt.stop(Stop::HandBack { within }));
+    for attempt in roster.all() {
+        attempt.stop(Stop::HandBack { within });
+    }
+
     if timeout(within + HAND_BACK_TIMEOUT.min(left / 4), roster.empty()).await.is_err() {
         tracing::warn!("the nodes have not acknowledged everything; the rest stays on disk for the next start");
     }

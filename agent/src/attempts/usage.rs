@@ -1,7 +1,7 @@
-//! What running attempts use.
+//! Measures the resource usage of running attempts.
 //!
-//! The kernel keeps only the peak memory of single processes, so the agent samples their sum. The watchdog does not, because
-//! reading another process' memory map may block.
+//! The kernel keeps only the peak memory of single processes, so the agent samples their sum. The watchdog does not,
+//! because reading another process's memory map may block.
 
 use std::{
     convert::Infallible,
@@ -21,12 +21,12 @@ use crate::host::{blocking_queue::blocking, gpu_usage, job_processes::JobProcess
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
-/// After a round of samples, the agent rests so many times as long as the round took.
+/// The sampling interval is this multiple of the CPU time of the last round, which bounds the overhead.
 const REST_FACTOR: u32 = 30;
-/// The time over which the use of the CPU is measured. The kernel counts in steps of 10 ms.
+/// The period over which CPU usage is measured. The kernel counts in steps of 10 ms.
 const CPU_WINDOW: Duration = Duration::from_millis(300);
 
-/// Notes the peak memory of attempts with several processes.
+/// Records the peak memory of attempts with several processes.
 pub async fn sample_peaks(roster: &Roster) -> Infallible {
     let mut rest = SAMPLE_INTERVAL;
     loop {
@@ -37,7 +37,8 @@ pub async fn sample_peaks(roster: &Roster) -> Infallible {
     }
 }
 
-/// Returns the CPU time that this took. The time on the clock would make samples rare when jobs keep all cores busy.
+/// Samples all attempts, and returns the CPU time spent. Wall-clock time would overstate the cost when jobs keep all
+/// cores busy.
 fn sample_all(attempts: &[Arc<Attempt>]) -> Duration {
     let cpu_time = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from).unwrap_or_default();
     let before = cpu_time();
@@ -58,7 +59,7 @@ fn processes_of(attempt: &Attempt) -> Option<JobProcesses> {
     attempt.pid().filter(|_| attempt.phase() == Phase::Running).map(JobProcesses::of)
 }
 
-/// What an attempt uses now; `None` if it does not run.
+/// Measures an attempt's current usage; `None` if it is not running.
 pub async fn measure(attempt: Arc<Attempt>) -> Option<LiveUsage> {
     let ids = attempt.gpus().to_vec();
     let gpus = timeout(gpu_usage::QUERY_TIMEOUT, blocking(move || gpu_usage::of(&ids)));
@@ -72,6 +73,7 @@ fn measure_processes(attempt: &Attempt) -> Option<LiveUsage> {
     std::thread::sleep(CPU_WINDOW);
     let window_ms = u64::try_from(began.elapsed().as_millis()).ok()?;
     let processes = processes_of(attempt)?;
+
     let memory_kib = processes.memory_kib();
     attempt.note_memory(memory_kib);
     Some(LiveUsage {

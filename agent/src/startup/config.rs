@@ -18,10 +18,10 @@ use crate::{
     process::account::Accounts,
 };
 
-/// The port of a server that is named without a port.
+/// The port that is used if a server address has none.
 const PORT: u16 = 50051;
-/// The variable by which providers name the worker once more. Unlike `HODEI_WORKER_ID`, no agent reads it, so people do
-/// not set it for an agent of their own.
+/// A second variable in which providers pass the worker id. Unlike `HODEI_WORKER_ID` it configures nothing, so users do
+/// not set it, and it identifies a provisioned agent.
 const PROVIDED: &str = "WORKER_ID";
 
 /// Runs jobs for a Hodei cluster.
@@ -96,12 +96,13 @@ pub struct Config {
 }
 
 impl Config {
-    /// Reads flags and environment variables. Ends the process if they are wrong.
+    /// Parses flags and environment variables. Exits the process if they are invalid.
     #[must_use]
     pub fn read() -> Self {
         let command = without_empty_variables(Self::command(), is_empty);
         let matches = command.try_get_matches().unwrap_or_else(|error| exit(&error));
         let mut config = Self::from_arg_matches(&matches).unwrap_or_else(|error| exit(&error));
+
         let is_default = matches.value_source("data_dir") == Some(clap::parser::ValueSource::DefaultValue);
         if is_default && !nix::unistd::geteuid().is_root() {
             config.data_dir = hodei_common::machine_dir::claim(&config.data_dir);
@@ -109,10 +110,7 @@ impl Config {
         config
     }
 
-    /// Takes the token from its file, if there is one.
-    ///
-    /// # Errors
-    /// The file cannot be read. The text says why.
+    /// If the token has the form `@FILE`, replaces it with the file's content.
     pub fn read_token_file(&mut self) -> Result<(), String> {
         // A token is much shorter, so its parser rejects a file that is cut here.
         const MAX_FILE_BYTES: u64 = 64 << 10;
@@ -141,7 +139,7 @@ impl Config {
         Accounts { by_default: self.job_user.clone(), allowed: self.allow_users.clone() }
     }
 
-    /// Whether a provider has made this agent for its cluster. Providers name the worker in two variables.
+    /// Whether a provider has provisioned this agent. Only providers set both variables with the worker id.
     #[must_use]
     pub fn is_provisioned(&self) -> bool {
         let provided = std::env::var(PROVIDED).ok().and_then(|id| id.parse().ok());
@@ -194,25 +192,26 @@ fn user_data_dir(home: Option<PathBuf>, data: Option<PathBuf>) -> PathBuf {
     }
 }
 
-/// Checks a server and adds the default port if it has none. An empty text is allowed and stays empty.
+/// Validates a server address and adds the default port if it has none. An empty string is accepted unchanged.
 fn server(text: &str) -> Result<String, String> {
     let text = text.trim();
     if text.is_empty() || text.parse::<SocketAddr>().is_ok_and(|address| address.port() > 0) {
         return Ok(text.to_owned());
     }
+
     let inside = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
     if inside.parse::<Ipv6Addr>().is_ok() {
         return Ok(format!("[{inside}]:{PORT}"));
     }
+
     let (host, port) = text.split_once(':').unwrap_or((text, ""));
-    let named = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
-    let host_is_one = (1..=253).contains(&host.len()) && host.bytes().all(named);
-    match port.parse::<u16>() {
-        _ if !host_is_one => {}
-        Ok(port) if port > 0 => return Ok(format!("{host}:{port}")),
-        Err(_) if text == host => return Ok(format!("{host}:{PORT}")),
-        _ => {}
+    let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    let is_valid_host = (1..=253).contains(&host.len()) && host.bytes().all(is_host_byte);
+    let port = if text == host { Some(PORT) } else { port.parse().ok() };
+    if is_valid_host && let Some(port @ 1..) = port {
+        return Ok(format!("{host}:{port}"));
     }
+
     Err("expected host, host:port or [IPv6]:port, with a port from 1 to 65535 and without a scheme".to_owned())
 }
 
@@ -231,7 +230,7 @@ fn cgroup(text: &str) -> Result<String, String> {
     Err("expected a path from the root of the cgroup hierarchy, such as /a/b".to_owned())
 }
 
-/// Reports bad usage in one or two lines, as the node does, and ends the process. `--help` and `--version` are no errors.
+/// Prints a usage error in one or two lines, as the node does, and exits. `--help` and `--version` exit successfully.
 fn exit(error: &clap::Error) -> ! {
     if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
         error.exit();
@@ -240,13 +239,14 @@ fn exit(error: &clap::Error) -> ! {
     process::exit(BAD_INPUT.into());
 }
 
-/// The message of clap, without repetitions and guesses.
+/// Shortens clap's message to the error and the usage line.
 fn short(error: &clap::Error) -> String {
     let text = error.render().to_string();
     let mut blocks = text.split("\n\n").map(|block| block.split_whitespace().collect::<Vec<_>>().join(" "));
     let what = blocks.next().unwrap_or_default();
     let what =
         what.strip_prefix("error: ").unwrap_or(&what).replace("invalid digit found in string", "expected a number");
+
     let usage = blocks.find_map(|block| block.strip_prefix("Usage: ").map(str::to_owned));
     match usage {
         Some(usage) => format!("{what}\nusage: {usage} (more with --help)"),

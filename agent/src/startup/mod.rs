@@ -28,9 +28,9 @@ use crate::{
     store::data_dir::{CERT, DataDir},
 };
 
-/// How long an agent that a provider has started continues without a job and without a node.
+/// How long a provisioned agent keeps running while it has no job and reaches no node.
 const ABANDONED_AGENT_TIMEOUT: Duration = Duration::from_secs(600);
-/// The same in a function, which is billed by the millisecond and replaced in a second.
+/// [`ABANDONED_AGENT_TIMEOUT`] for AWS Lambda, where an agent is billed by the millisecond and replaced in a second.
 const ABANDONED_FUNCTION_TIMEOUT: Duration = Duration::from_secs(60);
 const CAPACITY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -40,9 +40,10 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
         function::enter(getpid()).map_err(|error| Exit::bad_input(format!("--function: {error}")))?;
         (Some(Container::of_function()), ABANDONED_FUNCTION_TIMEOUT)
     } else {
-        // An agent that somebody else runs in a container gives jobs the same environment as on a machine.
+        // Only a provisioned agent passes its container's settings on to jobs. Any other behaves as on a plain machine.
         (Container::of_this_process().filter(|_| config.is_provisioned()), ABANDONED_AGENT_TIMEOUT)
     };
+
     let servers = config.servers();
     if servers.is_empty() {
         return Err(Exit::bad_input("--server names no node"));
@@ -53,47 +54,42 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
         Some(length) => Lifetime::new(Boot::now(), length, config.drain_timeout),
     };
     check_accounts(&config)?;
-    // The container isolates its jobs, and they keep the image's user.
+
+    // In a provisioned container, `--isolate` is ignored: the container isolates jobs, and they run as the image's
+    // user.
     let isolates = config.isolate && container.is_none();
     if isolates && !geteuid().is_root() {
         return Err(Exit::bad_input("--isolate: the agent must run as root"));
     }
-    let existed = config.data_dir.exists();
-    // An agent that has its certificate starts without the file, too.
-    if let Err(why) = config.read_token_file()
-        && !is_enrolled(&config)
-    {
-        return Err(Exit::bad_input(why));
-    }
-    check_token_before_writing(&config)?;
-    let dir = Arc::new(DataDir::open(&config.data_dir)?);
-    if let Some(open) = dir.open_to_others().filter(|_| isolates || config.job_user.is_some()) {
-        tracing::warn!(dir = %open.display(), "another user can replace the agent's files; let only the agent's user write here");
-    }
-    if isolates {
-        prepare_isolation(&dir)?;
-    }
+
+    let dir_existed = config.data_dir.exists();
+    load_token(&mut config)?;
+    let dir = open_data_dir(&config, isolates)?;
+
     let identity = tokio::select! {
         identity = identify(&config, &dir, &servers) => identity,
         () = shutdown.due(&lifetime) => return Ok(()),
     };
     let identity = identity.inspect_err(|_| {
-        if !existed && !dir.pki().exists() {
+        if !dir_existed && !dir.pki().exists() {
             // The cluster refused the agent: remove the directory that this start has created.
             let _ = fs::remove_dir_all(&config.data_dir);
         }
     })?;
+
     let worker_id = identity.worker_id.clone();
     let gpus = config.gpus.clone();
     let gpus = spawn_blocking(move || gpus.resolve())
         .await
         .map_err(|error| Exit::other(format!("cannot look for GPUs: {error}")))?;
     let (found_gpus, gpus) = watch::channel(gpus);
+
     let (renewed, tls) = watch::channel(tls::client_config(identity.clone())?);
     let dialer = tls::TlsDialer::new(tls);
     let issued = IssueTime::of(&identity.certificate);
     let removed_cas = dialer.removed_cas();
     let renewal = Renewal::new(Arc::clone(&dir), servers.clone(), &identity, removed_cas, renewed, issued.clone());
+
     let options = Options {
         worker_id,
         issued,
@@ -115,6 +111,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
         container,
         abandoned_after: config.is_provisioned().then_some(abandoned_after),
     };
+
     tokio::select! {
         ended = serve(dir, dialer, options, shutdown) => ended,
         never = config.gpus.watch(found_gpus) => match never {},
@@ -122,8 +119,23 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
     }
 }
 
-/// At the first start, an unknown user is a typing error. Later, the account was deleted or its directory service is away,
-/// and the jobs of all other users still need their agent.
+fn open_data_dir(config: &Config, isolates: bool) -> Result<Arc<DataDir>, Exit> {
+    let dir = Arc::new(DataDir::open(&config.data_dir)?);
+
+    let switches_user = isolates || config.job_user.is_some();
+    if switches_user && let Some(writable) = dir.open_to_others() {
+        tracing::warn!(dir = %writable.display(), "another user can replace the agent's files; let only the agent's user write here");
+    }
+
+    if isolates {
+        prepare_isolation(&dir)?;
+    }
+    Ok(dir)
+}
+
+/// Checks the users named in flags. At the first start, an unknown user is probably a typo, and is an error. Later it
+/// only causes a warning: the account may be deleted or its directory service down, and other users' jobs must still
+/// run.
 fn check_accounts(config: &Config) -> Result<(), Exit> {
     for (flag, why) in config.accounts().unusable() {
         if why.obstacle == Obstacle::NotPermitted || !is_enrolled(config) {
@@ -134,19 +146,23 @@ fn check_accounts(config: &Config) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Tests that jobs can be isolated here, before the token is used up. Blocking, but no task runs yet that could not wait.
+/// Tests that jobs can be isolated here, before enrollment consumes the token. This blocks, which is harmless so early.
 fn prepare_isolation(dir: &DataDir) -> Result<(), Exit> {
-    // Each sandbox takes ten descriptors.
+    // Raise the limit of open files, because each sandbox uses ten descriptors.
     let _ = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
     sandbox::try_out(&Program::default(), &dir.owners(), &dir.work())
         .map_err(|why| Exit::bad_input(format!("--isolate: {why}")))
 }
 
-/// Refuses a missing or malformed token before the data directory is created.
-fn check_token_before_writing(config: &Config) -> Result<(), Exit> {
+/// Reads the token file, and rejects a missing or malformed token before the data directory is created. An enrolled
+/// agent needs no token.
+fn load_token(config: &mut Config) -> Result<(), Exit> {
+    let file_read = config.read_token_file();
     if is_enrolled(config) {
         return Ok(());
     }
+
+    file_read.map_err(Exit::bad_input)?;
     match config.token.as_deref().filter(|token| !token.trim().is_empty()) {
         Some(token) => enrol::parse_token(token).map(drop),
         None => Err(Exit::bad_input(format!(
@@ -160,13 +176,15 @@ fn is_enrolled(config: &Config) -> bool {
     config.data_dir.join("pki").join(CERT).exists()
 }
 
+/// Loads the agent's identity. Enrolls if there is none, or if the cluster has removed the worker and the token is new.
 async fn identify(config: &Config, dir: &Arc<DataDir>, servers: &[String]) -> Result<Identity, Exit> {
     let token = config.token.as_deref().unwrap_or_default();
     if let Some(identity) = Identity::load(&dir.pki())? {
         identity.check_token(token)?;
         dir.check_worker(&identity.worker_id)?;
-        let new = token.parse().is_ok_and(|token| enrol::is_new(&dir.pki(), &token));
-        if !new {
+
+        let is_new_token = token.parse().is_ok_and(|token| enrol::is_new(&dir.pki(), &token));
+        if !is_new_token {
             return Ok(identity);
         }
         if !renewal::is_removed(dir, &identity, servers).await {
@@ -174,6 +192,7 @@ async fn identify(config: &Config, dir: &Arc<DataDir>, servers: &[String]) -> Re
             tracing::warn!("the new token and its team have no effect on an enrolled agent; to use them, {advice}");
             return Ok(identity);
         }
+
         tracing::info!(worker = identity.worker_id, "the cluster has removed this agent; it enrols with its new token");
         dir.set_worker(None)?;
         let pki = dir.pki();
@@ -182,6 +201,7 @@ async fn identify(config: &Config, dir: &Arc<DataDir>, servers: &[String]) -> Re
             .and_then(|()| fs::remove_dir_all(&pki))
             .map_err(|error| Exit::bad_input(format!("{}: {error}", pki.display())))?;
     }
+
     let wish = config.worker_id.map(|id| id.to_string()).unwrap_or_default();
     let identity = enrol::enrol(&dir.pki(), token, servers, &wish).await?;
     dir.set_worker(Some(&identity.worker_id))?;

@@ -55,14 +55,18 @@ pub const ISOLATION: &str = "hodei.isolation";
 pub const LIMITS: &str = "hodei.limits";
 /// The label that lists the users that jobs may run as. It is absent if jobs may run as any user.
 pub const USERS: &str = "hodei.users";
-/// The label that lists the lowest uids that every job can get, for `doctor`. It is absent if jobs run as their owners.
+/// The label that lists the lowest uids that any job may run as, for `doctor`. It is absent if jobs run as their
+/// owners.
 pub const UIDS: &str = "hodei.uids";
 const MAX_UIDS: usize = 20;
 /// The label that is `true` if jobs run as their owners, and in sandboxes. The scheduler relies on it.
 pub const ISOLATE: &str = "hodei.isolate";
-/// The label that says what an agent can do: since 2, it reads what jobs write for the cluster; since 3, it moves files;
-/// since 4, it checks whether it could start a job, and exits when it is told to; since 5, it runs batch scripts and
-/// forwards ports.
+/// The label with the agent's capability level. Each level adds to the one before:
+///
+/// - 2: reads the values and progress that jobs write.
+/// - 3: transfers files.
+/// - 4: checks whether it could start a job, and exits on request.
+/// - 5: runs batch scripts and forwards ports.
 pub const KIND: (&str, &str) = ("hodei.agent", "5");
 /// The longest value of a label.
 const LONGEST_LABEL: usize = 256;
@@ -79,9 +83,9 @@ pub struct Options {
     /// The cores and the memory for jobs; `None`: those of the machine.
     pub cpus: Option<u32>,
     pub memory_mb: Option<u32>,
-    /// How long an attempt waits for free capacity before the agent gives it back.
+    /// How long an attempt waits for free capacity before the agent declines it.
     pub capacity_wait: Duration,
-    /// The GPUs for jobs. More may appear.
+    /// The GPUs for jobs. More may be detected later.
     pub gpus: tokio::sync::watch::Receiver<Gpus>,
     /// Labels by which jobs select workers.
     pub labels: BTreeMap<String, String>,
@@ -94,19 +98,21 @@ pub struct Options {
     pub accounts: Accounts,
     /// Whether jobs run as their owners, and in sandboxes.
     pub isolates: bool,
-    /// The control group below which jobs get theirs, as a path from the top of the hierarchy; `None`: the agent's own.
+    /// The parent cgroup of jobs, as a path from the root of the hierarchy. Defaults to the agent's own cgroup.
     pub cgroup: Option<String>,
     pub watchdog: Program,
-    /// The settings of the agent's container for jobs. `None` if the agent is not the first process of a container.
+    /// The container settings that jobs inherit. `None` if the agent is not the first process of a container.
     pub container: Option<Container>,
-    /// How long the agent continues without a job and without a node. `None`: without a limit.
+    /// How long the agent keeps running while it has no job and reaches no node. `None` means forever.
     pub abandoned_after: Option<Duration>,
 }
 
-/// Serves one session: takes over from an earlier process, runs jobs, and returns when this process is to end.
+/// Serves one session: takes over from an earlier process, runs jobs, and returns when the agent should exit.
 pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shutdown: Shutdown) -> Result<(), Exit> {
     let failed = |error: std::io::Error| Exit::other(format!("cannot start: {error}"));
     let keeper = LeaseKeeper::start().map_err(failed)?;
+
+    // Recover the previous process's attempts, and detect how jobs can be isolated.
     let recovering = Arc::clone(&dir);
     let given = options.cgroup.clone();
     let (found, cgroups, limiter) = spawn_blocking(move || find(&recovering, given.as_deref()))
@@ -122,16 +128,13 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
         let owners = dir.owners();
         blocking(move || owners.adopt_homes()).await;
     }
+
     let id = dir.journal().session().to_string();
-    let isolation = cgroups.as_ref().map_or("process-tree", CgroupRoot::kind);
-    let (isolate, users) =
-        if options.isolates { ("true", String::new()) } else { ("", options.accounts.names().join(",")) };
-    let accounts = Some(options.accounts.clone()).filter(|_| !options.isolates);
-    let uids = blocking(move || accounts.as_ref().map(Accounts::uids).unwrap_or_default()).await;
-    let uids = uids.iter().take(MAX_UIDS).map(u32::to_string).collect::<Vec<_>>().join(",");
-    let own = [(ISOLATION, isolation), (LIMITS, limiter.kinds()), (USERS, &users), (ISOLATE, isolate), (UIDS, &uids)];
+    let labels = worker_labels(&options, cgroups.as_ref(), &limiter).await;
     let gpus = options.gpus.borrow().ids.clone();
-    let registration = registration(&id, &options, gpus.len(), &own, &found, &dir);
+    let registration = registration(&id, &options, gpus.len(), labels, &found, &dir);
+
+    // Build the agent's components.
     let capacity = registration.capacity.unwrap_or_default();
     let room = WorkerCapacity::new(&capacity, gpus);
     let dialer = Arc::new(dialer);
@@ -142,12 +145,22 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
         work: dir.work(),
         program: options.watchdog.clone(),
     };
-    let shared = share(id, &dir, &options, (&keeper, &shutdown), (cgroups, limiter), room, files);
-    found.ended.into_iter().for_each(|attempt| shared.roster.insert(Arc::new(attempt)));
-    found.alive.into_iter().for_each(|alive| take_over(&shared, alive));
-    found.exited.into_iter().for_each(|exited| resume_outputs(&shared, exited));
-    found.declined.into_iter().for_each(|(key, why)| shared.roster.decline(key, why));
+    let settings = job_settings(id, &dir, &options, limiter, room.memory_mb());
+    let slots = Slots::new(dir.slots(), dir.work(), options.watchdog.clone(), cgroups);
+    let shared = share(&dir, &options, &keeper, &shutdown, ExecutorParts { settings, slots, room, files });
+    resume_attempts(&shared, found);
+
     let session = Session::new(Arc::clone(&shared), dialer, servers, registration);
+    run_session(&session, &shared, &options, &shutdown).await
+}
+
+/// Runs the session until it fails or the agent has drained, and then cleans up.
+async fn run_session<D: Dial>(
+    session: &Session<D>,
+    shared: &Shared,
+    options: &Options,
+    shutdown: &Shutdown,
+) -> Result<(), Exit> {
     let drained = async {
         tokio::select! {
             () = shutdown.due(&options.lifetime) => {}
@@ -163,11 +176,13 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
         never = usage::sample_peaks(&shared.roster) => match never {},
         never = refresh_mirrors(&shared.executor.settings), if options.isolates => match never {},
     };
-    // After an orderly end no job runs on. The next process reports the jobs that are killed here.
-    keeper.leases().kill_all();
+
+    // No job may outlive an orderly exit. The next agent process reports the jobs that are killed here.
+    shared.leases.kill_all();
     if ended == Ok(Ending::AtOnce) {
         return Ok(());
     }
+
     session.unregister().await;
     let unused = [shared.executor.slots.unused(Duration::ZERO), shared.executor.warm.unused(Duration::ZERO)].concat();
     shared.tasks.spawn_blocking(move || unused.iter().for_each(|slot| slot.end()));
@@ -176,23 +191,47 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
     ended.map(|_| ())
 }
 
-/// Brings changes of the machine to the running jobs of generated accounts.
+/// Periodically updates the mirrors of `/etc` that the jobs of generated accounts see.
 async fn refresh_mirrors(settings: &Arc<JobSettings>) -> Infallible {
     loop {
         let settings = Arc::clone(settings);
-        blocking(move || settings.owners.iter().for_each(|owners| owners.mirrors.refresh())).await;
+        blocking(move || {
+            if let Some(owners) = &settings.owners {
+                owners.mirrors.refresh();
+            }
+        })
+        .await;
         tokio::time::sleep(mirrors::REFRESH_INTERVAL).await;
     }
 }
 
-/// Finds the attempts of an earlier process, and the control groups and limits that this process can use. Blocking.
+/// Recovers the attempts of an earlier process, and detects the cgroups and limits that this process can use. Blocking.
 fn find(dir: &DataDir, given: Option<&str>) -> std::io::Result<(Recovered, Option<CgroupRoot>, Limiter)> {
     let mounts = Mounts::read().with(given)?;
     let found = dir.reserve().retry_when_full(|| recover::recover(dir))?;
+
     let cgroups = CgroupRoot::best_of(&mounts);
     let limiter = Limiter::detect(&mounts, cgroups.as_ref());
-    cgroups.iter().chain(limiter.roots()).for_each(|root| root.sweep(&found.unbegun));
+    for root in cgroups.iter().chain(limiter.roots()) {
+        root.sweep(&found.unbegun);
+    }
     Ok((found, cgroups, limiter))
+}
+
+/// Adds the recovered attempts to the roster, and spawns tasks for the unfinished ones.
+fn resume_attempts(shared: &Arc<Shared>, found: Recovered) {
+    for attempt in found.ended {
+        shared.roster.insert(Arc::new(attempt));
+    }
+    for alive in found.alive {
+        take_over(shared, alive);
+    }
+    for exited in found.exited {
+        resume_outputs(shared, exited);
+    }
+    for (key, reason) in found.declined {
+        shared.roster.decline(key, reason);
+    }
 }
 
 /// Continues an attempt of an earlier process. Its deadline stays as it is until the leader extends the lease in this
@@ -202,58 +241,76 @@ fn take_over(shared: &Arc<Shared>, alive: LiveAttempt) {
     let attempt = Arc::new(attempt);
     shared.leases.adopt(attempt.key, intent.terms.lost_after, deadline);
     shared.roster.insert(Arc::clone(&attempt));
+
     let executor = Arc::clone(&shared.executor);
     let span = attempt.key.span();
     shared.tasks.spawn(async move { executor.adopt(attempt, live_job, intent).await }.instrument(span));
 }
 
-/// Uploads the outputs of an attempt of an earlier process. Its lease only sets the pace of heartbeats.
+/// Uploads the outputs of an earlier process's attempt. The attempt has no process, but it is added to the lease table
+/// because its `lost_after` determines the heartbeat interval.
 fn resume_outputs(shared: &Arc<Shared>, ExitedAttempt { attempt, intent, exit }: ExitedAttempt) {
     let attempt = Arc::new(attempt);
     shared.leases.adopt(attempt.key, intent.terms.lost_after, Boot::now());
     shared.leases.ended(attempt.key);
     shared.roster.insert(Arc::clone(&attempt));
+
     let executor = Arc::clone(&shared.executor);
     let span = attempt.key.span();
     shared.tasks.spawn(async move { executor.resume_outputs(attempt, intent, exit).await }.instrument(span));
 }
 
-fn share(
-    id: String,
-    dir: &Arc<DataDir>,
-    options: &Options,
-    (keeper, shutdown): (&LeaseKeeper, &Shutdown),
-    (cgroups, limiter): (Option<CgroupRoot>, Limiter),
+fn job_settings(id: String, dir: &DataDir, options: &Options, limiter: Limiter, memory_mb: u64) -> JobSettings {
+    JobSettings {
+        session: id,
+        worker_id: options.worker_id.clone(),
+        limiter,
+        accounts: options.accounts.clone(),
+        owners: options.isolates.then(|| dir.owners()),
+        container: options.container.clone(),
+        is_alone: options.container.is_some() && options.capacity == 1,
+        memory_mb,
+    }
+}
+
+struct ExecutorParts {
+    settings: JobSettings,
+    slots: Slots,
     room: WorkerCapacity,
     files: Files,
+}
+
+/// Builds the executor, and the state that the session's tasks share.
+fn share(
+    dir: &Arc<DataDir>,
+    options: &Options,
+    keeper: &LeaseKeeper,
+    shutdown: &Shutdown,
+    parts: ExecutorParts,
 ) -> Arc<Shared> {
-    let memory_mb = room.memory_mb();
+    let ExecutorParts { settings, slots, room, files } = parts;
     let roster = Arc::new(Roster::new(room));
-    let heartbeats = Arc::clone(&roster);
+
+    // A resource shortage may clear the input cache, and is reported with an immediate heartbeat.
     let cache = Arc::clone(&files.cache);
-    let changed = Arc::new(move || heartbeats.heartbeat(Heartbeat::Asked));
+    let clear_cache = Arc::new(move || cache.clear());
+    let heartbeats = Arc::clone(&roster);
+    let on_change = Arc::new(move || heartbeats.heartbeat(Heartbeat::Asked));
+
     let executor = Executor {
         dir: Arc::clone(dir),
-        settings: Arc::new(JobSettings {
-            session: id,
-            worker_id: options.worker_id.clone(),
-            limiter,
-            accounts: options.accounts.clone(),
-            owners: options.isolates.then(|| dir.owners()),
-            container: options.container.clone(),
-            is_alone: options.container.is_some() && options.capacity == 1,
-            memory_mb,
-        }),
-        slots: Arc::new(Slots::new(dir.slots(), dir.work(), options.watchdog.clone(), cgroups)),
+        settings: Arc::new(settings),
+        slots: Arc::new(slots),
         warm: Arc::default(),
         leases: keeper.leases(),
         roster: Arc::clone(&roster),
         shutdown: shutdown.clone(),
         capacity_wait: options.capacity_wait,
-        shortage: Shortage::new(dir.work(), dir.homes(), dir.reserve(), Arc::new(move || cache.clear()), changed),
+        shortage: Shortage::new(dir.work(), dir.homes(), dir.reserve(), clear_cache, on_change),
         disk_queue: BlockingQueue::default(),
         files,
     };
+
     Arc::new(Shared {
         gpus: options.gpus.clone(),
         issued: options.issued.clone(),
@@ -272,24 +329,44 @@ fn share(
     })
 }
 
+/// The configured labels, plus the built-in ones that describe the agent.
+async fn worker_labels(options: &Options, cgroups: Option<&CgroupRoot>, limiter: &Limiter) -> BTreeMap<String, String> {
+    let isolation = cgroups.map_or("process-tree", CgroupRoot::kind);
+    let isolate = if options.isolates { "true" } else { "" };
+
+    let accounts = (!options.isolates).then(|| options.accounts.clone());
+    let users = accounts.as_ref().map(|accounts| accounts.names().join(",")).unwrap_or_default();
+    let uids = blocking(move || accounts.as_ref().map(Accounts::uids).unwrap_or_default()).await;
+    let uids = uids.iter().take(MAX_UIDS).map(u32::to_string).collect::<Vec<_>>().join(",");
+
+    // The scheduler trusts `ISOLATE`, so `--label` must not set it.
+    let mut labels = options.labels.clone();
+    labels.remove(ISOLATE);
+
+    let built_in =
+        [KIND, (ISOLATION, isolation), (LIMITS, limiter.kinds()), (USERS, &users), (ISOLATE, isolate), (UIDS, &uids)];
+    for (key, value) in built_in {
+        if !value.is_empty() && value.len() <= LONGEST_LABEL {
+            labels.insert(key.to_owned(), value.to_owned());
+        }
+    }
+    labels
+}
+
 fn registration(
     id: &str,
     options: &Options,
     gpus: usize,
-    own: &[(&str, &str)],
+    labels: BTreeMap<String, String>,
     found: &Recovered,
     dir: &DataDir,
 ) -> RegisterRequest {
     let kernel =
         |name: &str| fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default().trim().to_owned();
     let (memory_mb, storage_mb) = metrics::capacity(&dir.work());
+    // Naming the previous session tells the cluster that its unlisted attempts never had a process.
     let previous = dir.journal().previous().filter(|_| !found.doubt);
-    let mut labels = options.labels.clone();
-    labels.remove(ISOLATE);
-    labels.insert(KIND.0.to_owned(), KIND.1.to_owned());
-    // A label without a value is left out, and so is one whose value is longer than labels may be.
-    let own = own.iter().copied().filter(|(_, value)| (1..=LONGEST_LABEL).contains(&value.len()));
-    labels.extend(own.map(|(key, value)| (key.to_owned(), value.to_owned())));
+
     RegisterRequest {
         session_id: id.to_owned(),
         capacity: Some(Capacity {

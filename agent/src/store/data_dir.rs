@@ -10,9 +10,9 @@
 //! attempts/<job>-<n>/      the stored output of an attempt, and the final report of its watchdog
 //! work/<job>-<n>/          the job's private directory; a job with files works in `files` below it
 //! work/<id>-<n>/           a private directory that several short jobs use, one after the other
-//! work/of-<uid>/           with `--isolate`: the gate that has the private directories of one user
+//! work/of-<uid>/           with `--isolate`: the gate, a directory that holds one user's private directories
 //! work/<id>.tmp/           with `--isolate`: the temporary files of a slot's jobs
-//! users/<uid>              with `--isolate`: a link that names the owner who has got this uid
+//! users/<uid>              with `--isolate`: a link that names the owner to whom this uid is assigned
 //! homes/of-<uid>/home/     the home of that owner; `homes/<uid>` is a link to it
 //! homes/of-<uid>/account   a link whose target is the account's name, for messages
 //! mirrors/<uid>/           what the jobs of that owner see as `/etc`
@@ -35,19 +35,19 @@ use crate::{
     process::owners::Owners,
 };
 
-/// What may be in a directory that no agent has used yet: the lock, the fingerprint, and what new file systems contain.
+/// The entries that are allowed in a data directory before its first use.
 const UNUSED: [&str; 3] = ["lock", FINGERPRINT, "lost+found"];
 
-/// The CA bundle, in [`DataDir::pki`] like the next two.
+/// The file name of the CA bundle in [`DataDir::pki`].
 pub const CA: &str = "ca.pem";
-/// The certificate, leaf first.
+/// The file name of the agent's certificate chain, leaf first.
 pub const CERT: &str = "cert.pem";
-/// The key.
+/// The file name of the agent's private key.
 pub const KEY: &str = "key.pem";
 /// The file with the [`Fingerprint`] of the directory.
 const FINGERPRINT: &str = "place";
 
-/// A data directory that this process holds.
+/// A data directory that this process has locked.
 pub struct DataDir {
     root: PathBuf,
     journal: Journal,
@@ -58,28 +58,30 @@ pub struct DataDir {
 /// The two directories of an attempt.
 #[derive(Clone, Debug)]
 pub struct AttemptDirs {
-    /// The stored output of the attempt, and the final report of its watchdog.
+    /// The record directory, with the attempt's spooled output and its watchdog's final report.
     pub record: PathBuf,
+    /// The job's private directory.
     pub private: PathBuf,
 }
 
-/// What an agent process remembers for the next one.
+/// Facts about the cluster that persist across restarts of the agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KnownCluster {
-    /// Addresses of all nodes, as the last gateway named them.
+    /// The addresses of all nodes, as the last gateway reported them.
     pub peers: Vec<String>,
     /// When the cluster was recovered or restored, in Unix milliseconds; 0: never.
     pub recovered_at_ms: i64,
 }
 
 impl DataDir {
-    /// Creates what is missing, takes the lock, and removes the permissions of other users.
+    /// Creates missing directories, takes the lock, and removes the permissions of other users.
     pub fn open(root: &Path) -> Result<Self, Exit> {
         let failed = |error: &io::Error| Exit::bad_input(format!("data directory {}: {error}", root.display()));
         disk::make_dir(root, mode()).map_err(|error| failed(&error))?;
         let root = root.canonicalize().map_err(|error| failed(&error))?;
         check_ours(&root)?;
+
         let lock = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(root.join("lock"));
         let lock = lock.map_err(|error| failed(&error))?;
         let lock = match FileLock::exclusive(lock) {
@@ -89,26 +91,31 @@ impl DataDir {
             }
             Err(TryLockError::Error(error)) => return Err(failed(&error)),
         };
+
         make_private(&root).map_err(|error| failed(&error))?;
         refuse_copy(&root)?;
+
         let journal = Journal::open(&root).map_err(|error| failed(&error))?;
         let dir = Self { root, journal, _lock: lock };
         for (part, mode) in [(dir.attempts(), 0o700), (dir.work(), 0o711), (dir.slots(), 0o700)] {
             let existed = part.exists();
             disk::make_dir(&part, mode).map_err(|error| failed(&error))?;
-            // The umask may close too much, and a mount may be open to everybody. If the agent may not change that, `open_to_others` finds it.
+            // Correct the mode: the umask may have been too strict, and a mount may be world-writable. If this is not
+            // permitted, `open_to_others` reports a directory that stays writable.
             if fs::metadata(&part).is_ok_and(|meta| is_shared(&meta) || !existed) {
                 let _ = fs::set_permissions(&part, fs::Permissions::from_mode(mode));
             }
         }
+
         Ok(dir)
     }
 
-    /// A directory in which another user could replace files of the agent: a part of the data directory, or one above.
+    /// Finds a subdirectory or ancestor of the data directory in which another user could replace the agent's files.
     #[must_use]
     pub fn open_to_others(&self) -> Option<PathBuf> {
-        let is_open =
-            |meta: fs::Metadata| is_shared(&meta) || ![0, nix::unistd::geteuid().as_raw()].contains(&meta.uid());
+        let trusted_owners = [0, nix::unistd::geteuid().as_raw()];
+        let is_open = |meta: fs::Metadata| is_shared(&meta) || !trusted_owners.contains(&meta.uid());
+
         let parts = [self.attempts(), self.work(), self.slots(), self.pki()];
         parts
             .into_iter()
@@ -169,8 +176,8 @@ impl DataDir {
         AttemptDirs { record: self.attempts().join(&name), private: self.work().join(name) }
     }
 
-    /// Refuses the identity of another worker: `pki` may be a mount, and the mount may be another agent's. Both agents
-    /// would take the worker from each other.
+    /// Checks that the data directory belongs to `worker`. If another agent's `pki` were mounted by mistake, both
+    /// agents would keep replacing each other's session.
     pub fn check_worker(&self, worker: &str) -> Result<(), Exit> {
         let path = self.root.join(FINGERPRINT);
         let known = disk::read_json::<Fingerprint>(&path).map_err(|error| Exit::bad_input(error.to_string()))?;
@@ -186,7 +193,7 @@ impl DataDir {
         }
     }
 
-    /// Records which worker the directory belongs to; `None`: the worker that enrols next.
+    /// Records which worker the directory belongs to. `None` frees it for the next enrollment.
     pub fn set_worker(&self, worker: Option<&str>) -> Result<(), Exit> {
         let path = self.root.join(FINGERPRINT);
         let failed = |error: io::Error| Exit::bad_input(format!("{}: {error}", path.display()));
@@ -194,7 +201,7 @@ impl DataDir {
         disk::write_json(&path, &Fingerprint { worker: worker.map(str::to_owned), ..known }).map_err(failed)
     }
 
-    /// What an earlier process remembered of the cluster.
+    /// Loads the saved facts about the cluster, or the defaults if they cannot be read.
     #[must_use]
     pub fn remembered(&self) -> KnownCluster {
         let remembered = disk::read_json::<KnownCluster>(&self.root.join("state")).unwrap_or_else(|error| {
@@ -204,22 +211,24 @@ impl DataDir {
         remembered.unwrap_or_default()
     }
 
-    /// Remembers the cluster for the next process. Blocking.
+    /// Saves the facts about the cluster for the next agent process. Blocking.
     pub fn remember(&self, cluster: &KnownCluster) -> io::Result<()> {
         disk::write_json(&self.root.join("state"), cluster)
     }
 }
 
-/// Refuses the directory of a node, and a directory that no agent has used yet but that holds other files.
+/// Rejects the directory of a node, and a directory that no agent has used yet but that holds other files.
 fn check_ours(root: &Path) -> Result<(), Exit> {
     let refuse = |why: String| Err(Exit::bad_input(format!("data directory {}: {why}", root.display())));
     if root.join("identity.toml").exists() || root.join("wal").exists() {
         return refuse("it belongs to a node".to_owned());
     }
-    // A certificate is enough: `attempts` may be a mount that is missing now.
+
+    // An agent has used the directory before. Its certificate proves this even if `attempts` is not mounted now.
     if root.join("attempts").exists() || root.join("pki").join(CERT).exists() {
         return Ok(());
     }
+
     let Ok(entries) = fs::read_dir(root) else { return refuse("it cannot be read".to_owned()) };
     let foreign =
         entries.flatten().map(|entry| entry.file_name()).find(|name| !UNUSED.iter().any(|known| name == *known));
@@ -238,12 +247,13 @@ struct Fingerprint {
     worker: Option<String>,
 }
 
-/// Refuses a copy. Two agents with one identity would take the worker and its jobs from each other for as long as both
-/// run. Neither the cluster nor the agents could tell which one is meant.
+/// Rejects a data directory that was copied. Two agents with one identity would keep replacing each other's session and
+/// jobs, and neither they nor the cluster could tell which one is the original.
 fn refuse_copy(root: &Path) -> Result<(), Exit> {
     let failed = |error: io::Error| Exit::bad_input(format!("data directory {}: {error}", root.display()));
     let machine = fs::read_to_string("/etc/machine-id").unwrap_or_default().trim().to_owned();
     let here = Fingerprint { machine, inode: fs::metadata(root).map_err(failed)?.ino(), worker: None };
+
     let file = root.join(FINGERPRINT);
     match disk::read_json::<Fingerprint>(&file).map_err(failed)? {
         Some(known) if (&known.machine, known.inode) == (&here.machine, here.inode) => Ok(()),

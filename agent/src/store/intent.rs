@@ -1,6 +1,6 @@
-//! The records that the agent writes about an attempt before its end: [`Intent`] before its process is started, and
-//! [`ProcessMark`] after that. With them, the next agent process finds and kills the processes that this one has left.
-//! It never kills another process that has got the same pid.
+//! The records that the agent writes about an unfinished attempt: the [`Intent`] before the process starts, and the
+//! [`ProcessMark`] afterwards. The next agent process uses them to find and kill leftover processes, without killing an
+//! unrelated process that has reused a pid.
 //!
 //! **Format.** Both are JSON. Fields are never removed or given another meaning. A new field is optional, because
 //! records of earlier versions lack it, and earlier versions ignore it.
@@ -30,7 +30,7 @@ use crate::{
     watchdog::handle::WatchdogAddress,
 };
 
-/// The file in which version 0.1.0 has an [`Intent`]. Since then, intents are in the [journal](crate::store::journal).
+/// The file in which version 0.1.0 stored an [`Intent`]. Later versions use the [journal](crate::store::journal).
 pub const INTENT: &str = "intent";
 /// The file of a [`ProcessMark`].
 pub const PROCESS: &str = "process";
@@ -44,19 +44,20 @@ pub struct Intent {
     pub session: String,
     boot_id: String,
     cgroup: Option<PathBuf>,
-    /// Further control groups, which limit the job's resources.
+    /// Additional cgroups, which limit the job's resources.
     limits: Vec<PathBuf>,
     /// The settings that the next agent process needs for the job.
+    #[serde(rename = "terms")]
     pub terms: Terms,
     #[serde(default)]
     pub gpus: Vec<String>,
-    /// The other resources that the attempt asks for.
-    #[serde(default, skip_serializing_if = "Needs::is_nothing")]
+    /// The requested resources besides GPUs.
+    #[serde(rename = "needs", default, skip_serializing_if = "Needs::is_nothing")]
     pub needs: Needs,
-    /// The slot with the attempt's watchdog. Version 0.1.0 has no slots: the watchdog is in the attempt's record.
+    /// The id of the watchdog's slot. Version 0.1.0 has no slots: its watchdogs run in the record directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     slot: Option<String>,
-    /// The path of the private directory below `work`, if it is not the name of the record.
+    /// The path of the private directory relative to `work`, if it differs from [`AttemptKey::dir_name`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     private: Option<String>,
     /// The agent's container, if the agent is its first process; see [`container::first_process`].
@@ -66,7 +67,7 @@ pub struct Intent {
     pub outputs: Option<Outputs>,
 }
 
-/// What the agent has to know of a job while it runs.
+/// The settings of a job that the agent needs while the job runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
     /// How long the lease lasts after the last extension.
@@ -82,7 +83,7 @@ pub struct Terms {
     pub batch: Option<crate::slurm::Role>,
 }
 
-/// The resources that an attempt asks for besides its slot. GPUs are counted here and assigned by name elsewhere.
+/// The resources that an attempt requests besides its slot. GPUs are only counted here; the roster picks the devices.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Needs {
     pub cpu_millis: u64,
@@ -93,13 +94,13 @@ pub struct Needs {
     /// Whether the job has secrets. No other job gets its slot afterwards.
     #[serde(skip)]
     pub has_secrets: bool,
-    /// Whether the job has inputs. It needs a place of its own while they are fetched.
+    /// Whether the job has inputs. Such a job is not queued behind another, because its inputs must be fetched first.
     #[serde(skip)]
     pub has_inputs: bool,
-    /// If the job's process may stay: a hash that the jobs of one process share. It runs in that process' slot.
+    /// For a warm job: a hash that is equal for jobs that may share a process. A warm job runs in that process's slot.
     #[serde(skip)]
     pub warm: Option<u64>,
-    /// What bounds a job that requests no memory; 0: nothing.
+    /// The memory limit of a job that requests no memory; 0 means no limit.
     #[serde(skip)]
     pub memory_limit_mb: u64,
 }
@@ -107,11 +108,8 @@ pub struct Needs {
 impl Needs {
     #[must_use]
     pub fn of(resources: Option<&Resources>) -> Self {
-        let Some(Resources { cpu_millis, memory_mb, storage_mb, gpu, .. }) = resources else { return Self::default() };
-        let cpu_millis = *cpu_millis;
-        let memory_mb = *memory_mb;
-        let storage_mb = *storage_mb;
-        let gpu = usize::try_from(*gpu).unwrap_or(usize::MAX);
+        let Some(&Resources { cpu_millis, memory_mb, storage_mb, gpu, .. }) = resources else { return Self::default() };
+        let gpu = usize::try_from(gpu).unwrap_or(usize::MAX);
         Self { cpu_millis, memory_mb, storage_mb, gpu, ..Self::default() }
     }
 
@@ -125,7 +123,7 @@ impl Needs {
         Self { has_inputs, ..self }
     }
 
-    /// Whether a job with these needs can take over the place of a job with the needs `other`.
+    /// Whether a job with this request can be queued behind a job that requests `other`, and reuse its capacity.
     #[must_use]
     pub fn can_follow(&self, other: &Self) -> bool {
         self == other && !self.has_secrets && !self.has_inputs && self.warm.is_none() && self.gpu == 0
@@ -149,25 +147,28 @@ impl Needs {
     }
 }
 
-/// What a job wants to keep. It is part of the intent, because the next agent process may have to pack it.
+/// The output files that a job declares. They are part of the intent, because the next agent process may have to pack
+/// them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outputs {
     /// Each pattern, and whether it is optional.
     pub patterns: Vec<(String, bool)>,
-    /// Patterns for what is not kept.
+    /// Patterns for files to leave out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub excluded: Vec<String>,
-    /// Whether other ranks may have what this job lacks.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    /// Whether the job is a gang member, so that another rank may provide an output that is missing here.
+    #[serde(rename = "is_of_rank", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_of_rank: bool,
-    /// The most bytes of files, if the cluster has no room for all.
+    /// A limit on the total file size. Set when the cluster lacks the disk space for all files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<u64>,
-    /// `None`: the agent's user.
+    /// The user that packs the files; `None` for the agent's own.
     pub user: Option<User>,
-    /// Whether the job stays after a failure.
+    /// Whether the job is kept for inspection after a failure.
+    #[serde(rename = "stays")]
     pub stays: bool,
-    /// The digest of what was uploaded during the stay, and why it is incomplete. The files may have changed since.
+    /// Set if the outputs were uploaded while the failed job was kept: the bundle's digest, and a message if outputs
+    /// are missing. They are not packed again, because the user may have changed them since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uploaded: Option<(String, Option<String>)>,
 }
@@ -188,7 +189,8 @@ impl Outputs {
         })
     }
 
-    /// Whether an attempt whose process has ended for this reason has outputs. Refused values change the reason, so ask before.
+    /// Whether outputs are uploaded for an attempt that ended for this reason. Call this before the job's values are
+    /// added to the result, because refused values change the reason.
     #[must_use]
     pub fn are_kept_after(reason: Option<&Reason>) -> bool {
         reason.is_some_and(|reason| match reason.kind.as_str() {
@@ -230,7 +232,7 @@ impl Intent {
         Self { slot: Some(id.to_owned()), ..self }
     }
 
-    /// Names the private directory.
+    /// Sets the private directory.
     #[must_use]
     pub fn working_in(self, private: &Path) -> Self {
         let name = private.strip_prefix(job_dir::work_of(private)).ok().map(|name| name.to_string_lossy().into_owned());
@@ -248,7 +250,7 @@ impl Intent {
         self.slot.as_deref()
     }
 
-    /// The watchdog of the attempt: in a directory below `slots`, or in the record.
+    /// Where the attempt's watchdog runs: below `slots` or, for version 0.1.0, in the record directory.
     #[must_use]
     pub fn watchdog(&self, slots: &Path, record: &Path) -> WatchdogAddress {
         match &self.slot {
@@ -262,7 +264,7 @@ impl Intent {
         AttemptKey { job: self.job, attempt: self.attempt, fence: self.fence }
     }
 
-    /// The attempt's control group. It is created before the intent is written.
+    /// The attempt's cgroup. It is created before the intent is written.
     #[must_use]
     pub fn cgroup(&self) -> Option<Cgroup> {
         self.cgroup.clone().map(Cgroup::at)
@@ -274,26 +276,27 @@ impl Intent {
         self.boot_id == boot_id()
     }
 
-    /// Whether no process of the attempt is left because its container has ended. The agent was the first process of
-    /// that container, so all processes ended with it, and this process is the first one of another container. On
-    /// another machine this proves nothing, because the data directory may be a volume that was moved while the old
-    /// container still runs.
+    /// Whether the attempt's processes certainly died with their container.
+    ///
+    /// This holds if the old agent was the first process of one container and this agent is the first process of
+    /// another, in the same boot. On another machine it proves nothing: the data directory may be a volume that was
+    /// moved while the old container still runs.
     #[must_use]
     pub fn ended_with_its_container(&self) -> bool {
         self.ended_before(container::first_process(), &boot_id())
     }
 
     fn ended_before(&self, container: Option<u64>, boot_id: &str) -> bool {
-        let is_another = self.container.zip(container).is_some_and(|(its, this)| its != this);
+        let is_another = self.container.zip(container).is_some_and(|(recorded, current)| recorded != current);
         is_another && !boot_id.is_empty() && self.boot_id == boot_id
     }
 
-    /// Removes the control groups that limit the attempt's resources. They must be empty.
+    /// Removes the cgroups that limit the attempt's resources. They must be empty.
     pub fn remove_limits(&self) {
         self.limits.iter().for_each(|dir| Cgroup::at(dir.clone()).remove());
     }
 
-    /// Removes all of the attempt's control groups, which must be empty.
+    /// Removes all of the attempt's cgroups, which must be empty.
     pub fn remove_cgroups(&self) {
         self.cgroup.iter().chain(&self.limits).for_each(|dir| Cgroup::at(dir.clone()).remove());
     }
@@ -321,7 +324,7 @@ impl ProcessMark {
         Ok(Self { pid, started: start_time(pid).ok_or(io::ErrorKind::NotFound)? })
     }
 
-    /// Writes the mark without a sync: it is of use only as long as the machine runs.
+    /// Writes the mark without a sync, because a pid is meaningless after a reboot.
     pub fn write(&self, record: &Path) -> io::Result<()> {
         let text = serde_json::to_vec(self).map_err(io::Error::other)?;
         disk::write_for_now(&record.join(PROCESS), &text)
@@ -342,7 +345,7 @@ impl ProcessMark {
         (self.pid > 1 && start_time(self.pid) == Some(self.started)).then(|| Pid::from_raw(self.pid))
     }
 
-    /// The mark of another process that has got the same pid.
+    /// The mark of a later process that has reused the pid.
     #[cfg(test)]
     pub(crate) fn of_a_later_process(&self) -> Self {
         Self { started: self.started + 1, ..self.clone() }

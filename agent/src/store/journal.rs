@@ -1,16 +1,19 @@
 //! The journal: everything that the agent must know about its attempts after a crash. It is one file, so that a record
 //! costs one write and one sync.
 //!
-//! An attempt has up to four records: the attempt waits for free capacity; its [`Intent`], which is durable before the
-//! attempt has a process; its result, which is durable before a node gets it; the attempt is forgotten. If only the
-//! first one exists, the attempt never had a process, and the next agent can report this. The result of a short job may
-//! have its whole output with it. A job with output files has a preliminary result, its exit, until they are uploaded.
+//! An attempt has these records:
 //!
-//! A thread makes the records durable. While many records come, it waits two milliseconds between two syncs, so that
-//! the records of many short jobs share a sync. A caller that may block can sync at once.
+//! 1. *Waiting*: the attempt waits for free capacity. If this is its only record, it never had a process.
+//! 2. Its [`Intent`], which is durable before the process starts.
+//! 3. Its result, which is durable before it is sent to a node. The result of a short job may include its whole log. A
+//!    job with output files has a preliminary result until they are uploaded.
+//! 4. *Forgotten*: the other records are no longer needed.
 //!
-//! **Format.** The file has its full length from the beginning, because a sync that changes no length is several times
-//! as fast. Behind the last record are zeros. A record consists of
+//! A background thread syncs the records. Under load it syncs at most every two milliseconds, so that many short jobs
+//! share a sync. A caller that may block can sync at once.
+//!
+//! **Format.** The file is preallocated with zeros, because a sync that does not change the length is several times as
+//! fast. A record consists of
 //!
 //! ```text
 //! length of the payload    u32, little endian
@@ -18,9 +21,9 @@
 //! payload                  a byte for the kind, then JSON (intent) or a message (JobResult, AttemptRef)
 //! ```
 //!
-//! When the file is full, and whenever an agent starts, the records that are still needed go to a new file, which takes
-//! the place of the old one. A crash may leave the last records half written; nobody relies on those. If an earlier
-//! record is damaged, it and all after it are lost, and the leases of their attempts expire.
+//! When the file is full, and whenever an agent starts, the live records are written to a new file, which replaces the
+//! old one. A crash may tear the last records, but nothing depends on those yet. If an earlier record is damaged, it
+//! and all after it are lost, and the leases of their attempts expire.
 //!
 //! The first record names a session. The file has every attempt of that session that may have had a process, so the
 //! next agent knows that all others had none. The record also has the number of the file's inode, because a copy may
@@ -48,9 +51,9 @@ use crate::host::disk;
 
 /// The name of the file.
 const NAME: &str = "journal";
-/// The length of the file, unless the records that are needed take up a large part of it.
+/// The minimum length of the file.
 const LEN: usize = 1 << 20;
-/// The file is at least this many times as long as the records that are needed when it is begun.
+/// A new file is at least this many times as long as the live records that are copied into it.
 const ROOM: usize = 4;
 const HEAD: usize = 8;
 
@@ -63,7 +66,7 @@ const FORGOTTEN: u8 = 3;
 const WAITS: u8 = 4;
 const SESSION: u8 = 5;
 
-/// Further fields behind those of a `JobResult`. An earlier release skips them, and reports the lines as lost.
+/// Fields that are appended to an encoded `JobResult`. Earlier releases skip them, and report the log as lost.
 #[derive(prost::Message)]
 struct Output {
     #[prost(message, optional, tag = "1000")]
@@ -76,7 +79,7 @@ struct Output {
 pub struct Journal {
     shared: Arc<Shared>,
     session: Mutex<Uuid>,
-    /// The session whose attempts are all in the journal that was found.
+    /// The previous session, if the journal on disk had all its attempts.
     previous: Option<Uuid>,
     syncer: Option<JoinHandle<()>>,
 }
@@ -94,7 +97,7 @@ struct Shared {
 #[must_use]
 pub struct Written(oneshot::Receiver<io::Result<()>>);
 
-/// What the journal has of one attempt: the payloads of its records.
+/// The payloads of one attempt's records.
 #[derive(Clone, Default)]
 struct Records {
     /// Set only while there is no other record.
@@ -106,11 +109,12 @@ struct Records {
 #[derive(Default)]
 struct State {
     live: BTreeMap<AttemptKey, Records>,
-    /// The newest session that the cluster knows, if the journal has all its attempts.
+    /// The session to name in the file's first record: the latest registered one, if the journal has all its attempts.
     names: Option<Uuid>,
-    /// `None`: begin a new file before the next record.
+    /// `None` if the next record must go to a new file.
     file: Option<Arc<File>>,
     len: usize,
+    /// The offset of the next record.
     end: usize,
     /// The callers that wait until their records are durable.
     waiting: Vec<oneshot::Sender<io::Result<()>>>,
@@ -118,32 +122,39 @@ struct State {
 }
 
 impl Journal {
-    /// Opens the journal in the data directory, or begins one. Blocking.
+    /// Opens the journal in the data directory, or starts an empty one. Blocking.
     pub fn open(root: &Path) -> io::Result<Self> {
         let path = root.join(NAME);
         let content = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             content => content?,
         };
+
         let (mut live, damage) = replay(&content);
-        let is_whole = damage.is_none() && content.len() >= LEN;
-        let named = record(&content, 0).and_then(|(payload, _)| session_of(payload)).filter(|_| is_whole);
-        let inode = fs::metadata(&path).map(|file| file.ino());
-        let previous = named.filter(|(_, own)| inode.is_ok_and(|inode| inode == *own)).map(|(session, _)| session);
+
+        // The journal has all attempts of its session only if the file is intact and is not a copy.
+        let is_intact = damage.is_none() && content.len() >= LEN;
+        let inode = fs::metadata(&path).ok().map(|file| file.ino());
+        let previous = match record(&content, 0).and_then(|(payload, _)| session_of(payload)) {
+            Some((session, recorded_inode)) if is_intact && inode == Some(recorded_inode) => Some(session),
+            _ => None,
+        };
+
         if let Some(at) = damage {
             let error = disk::damaged(&path, &format!("the records from byte {at} on cannot be read"));
             tracing::error!(%error, "the journal is damaged; attempts that are recorded only in the damaged part are lost");
             // The intent of a waiting attempt may be lost, so the attempt may have had a process.
             live.retain(|_, records| records.waits.is_none());
         }
+
         let state = Mutex::new(State { live, names: previous, ..State::default() });
         let shared = Arc::new(Shared { path, state, wake: Condvar::new(), syncing: Mutex::default() });
-        let own = Arc::clone(&shared);
-        let syncer = thread::Builder::new().name("journal".to_owned()).spawn(move || own.sync_all())?;
+        let for_syncer = Arc::clone(&shared);
+        let syncer = thread::Builder::new().name("journal".to_owned()).spawn(move || for_syncer.sync_all())?;
         Ok(Self { shared, session: Mutex::new(Uuid::now_v7()), previous, syncer: Some(syncer) })
     }
 
-    /// All attempts, with what was written of them.
+    /// All attempts, each with its intent and result if they were written.
     #[must_use]
     pub fn attempts(&self) -> Vec<(AttemptKey, Option<Intent>, Option<JobResult>)> {
         let read = |(key, records): (&AttemptKey, &Records)| {
@@ -154,13 +165,13 @@ impl Journal {
         self.shared.state.lock().live.iter().map(read).collect()
     }
 
-    /// The output that was written with the result of an attempt.
+    /// The short log that was stored with an attempt's result.
     #[must_use]
     pub fn output(&self, key: AttemptKey) -> Option<LogBatch> {
         self.beside_result(key)?.short
     }
 
-    /// Whether the result of an attempt is only its [exit](Self::exited).
+    /// Whether an attempt's result is only [preliminary](Self::exited).
     #[must_use]
     pub fn awaits_outputs(&self, key: AttemptKey) -> bool {
         self.beside_result(key).is_some_and(|beside| beside.awaits_outputs)
@@ -187,7 +198,7 @@ impl Journal {
         self.previous
     }
 
-    /// Begins a file that names the session of this process, because the cluster knows it now. Blocking.
+    /// Rewrites the file so that it names the current session. Call this once the session is registered. Blocking.
     ///
     /// # Errors
     /// The old file is still in use.
@@ -204,35 +215,30 @@ impl Journal {
         state.live.iter().filter(|(_, records)| records.waits.is_some()).map(|(key, _)| *key).collect()
     }
 
-    /// Notes that an attempt waits for free capacity, and has no process. This becomes durable with the next record:
-    /// until then, a crash of the machine leaves the attempt to its lease.
+    /// Records that an attempt waits for free capacity and has no process. The record becomes durable with the next
+    /// sync. If the machine crashes before that, the attempt's lease simply expires.
     pub fn waits(&self, key: AttemptKey) {
         let mut state = self.shared.state.lock();
         let payload = naming(WAITS, key);
-        // If there is no room, or after an error, the next file names the attempt.
+        // If the file is full or the write fails, the record is written with the next file.
         let _ = state.put(&payload);
         state.live.insert(key, Records { waits: Some(payload), ..Records::default() });
     }
 
-    /// Writes an intent.
-    ///
-    /// # Errors
-    /// It was not written.
+    /// Writes an intent, without a sync.
     pub fn intend(&self, intent: &Intent) -> io::Result<Written> {
         if crate::armed!("bug::intent-not-written") {
             let (done, durable) = oneshot::channel();
             let _ = done.send(Ok(()));
             return Ok(Written(durable));
         }
+
         let mut payload = vec![INTENT];
         serde_json::to_writer(&mut payload, intent)?;
         self.append(intent.key(), payload)
     }
 
-    /// Writes the result of an attempt, and its whole output if that has no spool.
-    ///
-    /// # Errors
-    /// It was not written.
+    /// Writes an attempt's result, without a sync. `short` is the whole log if it was too short to be spooled.
     pub fn conclude(&self, key: AttemptKey, result: &JobResult, short: Option<LogBatch>) -> io::Result<Written> {
         self.append_result(key, result, &Output { short, awaits_outputs: false })
     }
@@ -249,10 +255,7 @@ impl Journal {
         self.append(key, payload)
     }
 
-    /// Makes a record durable now, unless it is. Blocking.
-    ///
-    /// # Errors
-    /// It may not be durable.
+    /// Syncs now, unless the record is already durable. Blocking.
     pub fn sync(&self, Written(mut durable): Written) -> io::Result<()> {
         if let Ok(synced) = durable.try_recv() {
             return synced;
@@ -266,22 +269,19 @@ impl Journal {
         self.shared.wake.notify_one();
     }
 
-    /// Waits until a record is durable. While many records come, those of some milliseconds share a sync.
-    ///
-    /// # Errors
-    /// It may not be durable.
+    /// Waits until the background thread has synced a record. Under load, many records share that sync.
     pub async fn synced(&self, Written(durable): Written) -> io::Result<()> {
         self.sync_soon();
         durable.await.map_err(io::Error::other)?
     }
 
-    /// Forgets an attempt. This becomes durable with the next record: until then, the attempt is only reported once
-    /// more.
+    /// Forgets an attempt. The record becomes durable with the next sync. A crash before that only causes the attempt
+    /// to be reported again.
     pub fn forget(&self, key: AttemptKey) {
         let mut state = self.shared.state.lock();
         if state.live.remove(&key).is_some() {
             let payload = naming(FORGOTTEN, key);
-            // Without room, the record is not needed: the next file begins without the attempt.
+            // If the record cannot be written, force a new file, which will not contain the attempt.
             if !state.put(&payload).unwrap_or(false) {
                 state.file = None;
             }
@@ -292,10 +292,15 @@ impl Journal {
         let (done, durable) = oneshot::channel();
         let mut state = self.shared.state.lock();
         let is_in = state.put(&payload)?;
+
         let records = state.live.entry(key).or_default();
         records.waits = None;
-        let place = if payload[0] == INTENT { &mut records.intent } else { &mut records.result };
-        *place = Some(payload);
+        if payload[0] == INTENT {
+            records.intent = Some(payload);
+        } else {
+            records.result = Some(payload);
+        }
+
         if !is_in {
             state.begin(&self.shared.path)?;
         }
@@ -326,6 +331,7 @@ impl Shared {
                 self.wake.wait(&mut state);
             }
             drop(state);
+
             let begun = Instant::now();
             self.sync();
             thread::sleep(MIN_SYNC_INTERVAL.saturating_sub(begun.elapsed()));
@@ -339,13 +345,14 @@ impl Shared {
         if waiting.is_empty() {
             return;
         }
+
         let synced = match state.file.clone() {
             None => state.begin(&self.path),
             Some(file) => {
                 drop(state);
                 let synced = file.sync_data();
                 state = self.state.lock();
-                // After an error nobody knows what is on the disk. A second sync of the same file would prove nothing.
+                // After a failed sync the file's content is unknown, and a retry would prove nothing. Force a new file.
                 if synced.is_err() && state.file.as_ref().is_some_and(|current| Arc::ptr_eq(current, &file)) {
                     state.file = None;
                 }
@@ -353,6 +360,7 @@ impl Shared {
             }
         };
         drop(state);
+
         for done in waiting {
             let _ = done.send(synced.as_ref().copied().map_err(copy));
         }
@@ -360,21 +368,24 @@ impl Shared {
 }
 
 impl State {
-    /// Writes a record. False if there is no room for it.
+    /// Writes a record. Returns false if there is no file, or if the file is full.
     fn put(&mut self, payload: &[u8]) -> io::Result<bool> {
         let Some(file) = self.file.as_ref().filter(|_| self.end + HEAD + payload.len() <= self.len) else {
             return Ok(false);
         };
+
         let record = framed(payload);
         file.write_all_at(&record, self.end as u64)?;
         self.end += record.len();
         Ok(true)
     }
 
-    /// Begins a new file with all records that are needed. They are durable afterwards.
+    /// Replaces the file with a new one that holds all live records, and syncs it.
     fn begin(&mut self, path: &Path) -> io::Result<()> {
         let temporary = path.with_extension("new");
         let mut file = disk::create(&temporary)?;
+
+        // The session record comes first, then the attempts' records, then zeros.
         let inode = file.metadata()?.ino();
         let session = self.names.map(|session| [&[SESSION], &session.as_bytes()[..], &inode.to_le_bytes()].concat());
         let payloads =
@@ -382,20 +393,25 @@ impl State {
         let mut content: Vec<u8> = session.iter().chain(payloads).flat_map(|payload| framed(payload)).collect();
         let end = content.len();
         content.resize(LEN.max(end * ROOM), 0);
+
         if let Err(error) = file.write_all(&content).and_then(|()| file.sync_all()) {
             let _ = fs::remove_file(&temporary);
             return Err(error);
         }
+
         // From here on, nothing may be written to the old file, because the new file may have replaced it.
         self.file = None;
         fs::rename(&temporary, path)?;
         disk::sync_dir(path.parent().unwrap_or(path))?;
-        (self.file, self.len, self.end) = (Some(Arc::new(file)), content.len(), end);
+
+        self.file = Some(Arc::new(file));
+        self.len = content.len();
+        self.end = end;
         Ok(())
     }
 }
 
-/// The same error, with its number if it has one.
+/// Clones an error, keeping its errno if it has one.
 fn copy(error: &io::Error) -> io::Error {
     error.raw_os_error().map_or_else(|| io::Error::new(error.kind(), error.to_string()), io::Error::from_raw_os_error)
 }
@@ -410,9 +426,10 @@ fn naming(kind: u8, key: AttemptKey) -> Vec<u8> {
     [vec![kind], key.to_wire().encode_to_vec()].concat()
 }
 
-/// The records in a file, and where the first one is that cannot be read.
+/// Returns the live records in a file, and the offset of the first damaged record, if any.
 fn replay(content: &[u8]) -> (BTreeMap<AttemptKey, Records>, Option<usize>) {
-    let (mut live, mut at) = (BTreeMap::<AttemptKey, Records>::new(), 0);
+    let mut live = BTreeMap::<AttemptKey, Records>::new();
+    let mut at = 0;
     loop {
         let Some((payload, next)) = record(content, at) else {
             let is_end = content[at..].iter().all(|byte| *byte == 0);
@@ -422,22 +439,31 @@ fn replay(content: &[u8]) -> (BTreeMap<AttemptKey, Records>, Option<usize>) {
             at = next;
             continue;
         }
+
         let Some(key) = key_of(payload) else { return (live, Some(at)) };
-        let own = Some(payload.to_vec());
+        let owned = Some(payload.to_vec());
         match payload[0] {
-            WAITS => drop(live.insert(key, Records { waits: own, ..Records::default() })),
-            INTENT => drop(live.insert(key, Records { intent: own, ..Records::default() })),
+            WAITS => {
+                live.insert(key, Records { waits: owned, ..Records::default() });
+            }
+            INTENT => {
+                live.insert(key, Records { intent: owned, ..Records::default() });
+            }
             RESULT => {
                 let records = live.entry(key).or_default();
-                (records.waits, records.result) = (None, own);
+                records.waits = None;
+                records.result = owned;
             }
-            _ => drop(live.remove(&key)),
+            // The only other valid kind is `FORGOTTEN`.
+            _ => {
+                live.remove(&key);
+            }
         }
         at = next;
     }
 }
 
-/// The payload of the record at this place, and the place of the next one.
+/// Returns the payload of the record at an offset, and the offset of the next record.
 fn record(content: &[u8], at: usize) -> Option<(&[u8], usize)> {
     let word = |at: usize| Some(u32::from_le_bytes(content.get(at..at + 4)?.try_into().ok()?));
     let len = usize::try_from(word(at)?).ok()?;
@@ -446,7 +472,7 @@ fn record(content: &[u8], at: usize) -> Option<(&[u8], usize)> {
     (len > 0 && crc32c::crc32c(payload) == crc).then_some((payload, at + HEAD + len))
 }
 
-/// The session that a file names, and the file's inode.
+/// Parses a session record into the session's id and the file's inode number.
 fn session_of(payload: &[u8]) -> Option<(Uuid, u64)> {
     let (session, inode) = payload.strip_prefix(&[SESSION])?.split_at_checked(16)?;
     Some((Uuid::from_slice(session).ok()?, u64::from_le_bytes(inode.try_into().ok()?)))

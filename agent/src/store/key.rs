@@ -17,7 +17,7 @@ pub struct AttemptKey {
 }
 
 impl AttemptKey {
-    /// Reads a key from the wire; `None` if it names no attempt.
+    /// Parses an [`AttemptRef`]; `None` if it is missing or invalid.
     #[must_use]
     pub fn from_wire(wire: Option<&AttemptRef>) -> Option<Self> {
         let wire = wire?;
@@ -43,7 +43,7 @@ impl AttemptKey {
         format!("{}-{}", self.job, self.attempt)
     }
 
-    /// The name that no other attempt ever has: `<job>-<attempt>-<fence>`.
+    /// The attempt's unique name: `<job>-<attempt>-<fence>`.
     #[must_use]
     pub fn full_name(self) -> String {
         format!("{}-{}-{}", self.job, self.attempt, self.fence)

@@ -1,4 +1,4 @@
-//! What an agent process keeps on disk for the next one.
+//! The agent's state on disk, which survives restarts.
 
 pub mod data_dir;
 pub mod intent;

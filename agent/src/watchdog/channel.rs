@@ -22,24 +22,24 @@ const MAX_KEPT_FILES: usize = 64;
 
 pub struct Channel {
     ours: UnixStream,
-    /// The watchdog keeps the process' end too, to see whether the process has read its attempt.
+    /// The job's end of the socket. The watchdog keeps it open to check whether the job has read its attempt.
     pub theirs: Arc<OwnedFd>,
     received: Vec<u8>,
 }
 
 /// A line from the process.
 pub enum Line {
-    /// The set-up is over.
+    /// The process has finished its setup.
     Ready,
     Answer(Answer),
 }
 
-/// The end of an attempt.
+/// A warm process's message that it has finished an attempt.
 pub struct Answer {
     pub exit_code: u8,
-    /// Whether the process is fit for another attempt, although this one has failed.
+    /// Whether the process can be reused even though this attempt failed.
     pub stay: bool,
-    /// The processes besides the main one that are no leftovers.
+    /// The pids of helper processes that may stay alive with the main process.
     pub keep: Vec<i32>,
     /// The entries of the working directory that belong to the process.
     pub keep_files: Vec<String>,
@@ -70,22 +70,25 @@ impl Channel {
         Ok(Self { ours, theirs: Arc::new(theirs.into()), received: Vec::new() })
     }
 
-    /// Reads once, so that no process can keep the watchdog from its timer.
+    /// Does a single read, so that a job that keeps writing cannot starve the watchdog's timer.
     pub fn receive(&mut self) {
         let mut buffer = [0; 2 * MAX_LINE_BYTES];
         let len = self.ours.read(&mut buffer).unwrap_or(0);
         self.received.extend_from_slice(&buffer[..len]);
     }
 
-    /// The next line that was received. `attempt` is the one that the process may answer. The error is for the job's owner.
+    /// Parses the next received line. An answer must name `attempt`. The error describes a protocol violation for the
+    /// job's owner.
     pub fn next_line(&mut self, attempt: Option<&str>) -> Result<Option<Line>, &'static str> {
         let end = memchr::memchr(b'\n', &self.received);
         if end.unwrap_or(self.received.len()) > MAX_LINE_BYTES {
             return Err("a line of more than 4 KiB");
         }
+
         let Some(end) = end else { return Ok(None) };
         let line = serde_json::from_slice(&self.received[..end]).unwrap_or_default();
         self.received.drain(..=end);
+
         match line {
             RawLine { ready: true, exit_code: None, .. } => Ok(Some(Line::Ready)),
             RawLine { keep, .. } if keep.len() > MAX_KEPT_PROCESSES => Err("more than 64 pids in `keep`"),
@@ -105,7 +108,7 @@ impl Channel {
         }
     }
 
-    /// Whether nothing is under way in either direction.
+    /// Whether neither side has unread data.
     pub fn is_quiet(&mut self) -> bool {
         self.receive();
         self.received.is_empty() && !self.has_unread_attempt()
@@ -121,14 +124,15 @@ impl Channel {
         let changed = image.environment.iter().filter(|variable| !before.environment.contains(variable));
         let variables = changed.filter_map(|variable| variable.to_str().ok()?.split_once('=')).collect();
         let directory = image.directory.to_str().map_err(io::Error::other)?;
+
         let mut line = serde_json::to_vec(&NextAttempt { attempt, variables, directory })?;
         line.push(b'\n');
         self.ours.write_all(&line)
     }
 
-    /// Lets the process read the end of the file.
+    /// Sends EOF to the process.
     pub fn close(&self) {
-        // The watchdog holds both ends, so the socket is connected.
+        // This cannot fail: the watchdog holds both ends, so the socket is connected.
         let _ = self.ours.shutdown(Shutdown::Write);
     }
 }

@@ -1,5 +1,5 @@
-//! What the watchdog and a job's process say to each other over their [`Channel`]: the end of the set-up, and the attempts
-//! of a warm process.
+//! The protocol between the watchdog and a job's process over their [`Channel`]. The process reports the end of its
+//! setup. A warm process also receives further attempts and answers each with an exit code.
 //!
 //! ```text
 //! working ── answers ─┬─ 0, no leftovers ── frozen ─┬─ next attempt, under its lease ── working
@@ -7,8 +7,7 @@
 //!                     └─ otherwise ── end of file ── exits, or SIGKILL
 //! ```
 //!
-//! Only a frozen process outlives its attempt. In every other case the attempt ends as that of any job does: when no
-//! process is left.
+//! Only a frozen process outlives its attempt. Otherwise the attempt ends like any other: when no process is left.
 
 use std::{
     os::fd::{AsFd as _, BorrowedFd},
@@ -36,23 +35,24 @@ pub struct Dialogue {
     attempt: String,
     warmth: Option<Warmth>,
     is_in_setup: bool,
-    /// The job's timeout, which counts from the end of the set-up.
+    /// The job's timeout, which counts from the end of the setup.
     timeout: Option<Duration>,
     answer: Option<Answer>,
     violation: Option<&'static str>,
     freezer: Option<Freezer>,
     /// Whether the process was told to exit.
     is_dismissed: bool,
-    /// What earlier attempts have used.
+    /// The total resource usage of the process's earlier attempts.
     used_before: Usage,
 }
 
 impl Dialogue {
-    /// `None` for a job that has no socket.
+    /// Creates the socket. Returns `None` if the job needs none, because it is not warm and has no setup.
     pub fn open(attempt: &str, launch: &Launch) -> std::io::Result<Option<Self>> {
         if launch.warmth.is_none() && launch.setup_timeout.is_none() {
             return Ok(None);
         }
+
         Ok(Some(Self {
             channel: Channel::open()?,
             attempt: attempt.to_owned(),
@@ -67,13 +67,13 @@ impl Dialogue {
         }))
     }
 
-    /// The socket, as long as a line is expected.
+    /// The socket to poll, as long as a line is expected.
     #[must_use]
     pub fn source(&self) -> Option<BorrowedFd<'_>> {
         (self.answer.is_none() && self.violation.is_none()).then(|| self.channel.as_fd())
     }
 
-    /// When to look again whether the processes are frozen.
+    /// When to check again whether the processes are frozen.
     #[must_use]
     pub fn next(&self) -> Option<Boot> {
         self.freezer.as_ref().map(|freezer| freezer.look_at)
@@ -84,11 +84,12 @@ impl Dialogue {
         self.warmth.map_or(Duration::ZERO, |warmth| warmth.idle_timeout)
     }
 
-    /// Acts on what the process has written. Returns whether it has just answered.
+    /// Handles the lines that the process has written. Returns whether one of them is the attempt's answer.
     pub fn listen(&mut self, termination: &mut Termination, now: Boot) -> bool {
         if self.source().is_none() {
             return false;
         }
+
         self.channel.receive();
         loop {
             match self.channel.next_line(self.warmth.map(|_| &*self.attempt)) {
@@ -116,42 +117,55 @@ impl Dialogue {
         self.answer.is_some()
     }
 
-    /// Freezes a process that has answered, or tells it to exit. Returns whether it is frozen, and so its attempt is over.
+    /// Freezes a process that has answered, or tells it to exit. Returns true once it is frozen, which ends its
+    /// attempt.
     pub fn try_to_keep(&mut self, tree: &Tree, may_stay: bool, termination: &mut Termination, now: Boot) -> bool {
         let Some(answer) = self.answer.as_ref().filter(|_| !self.is_dismissed) else { return false };
-        let may_stay = may_stay && (answer.exit_code == 0 || answer.stay) && *termination.cause() == Cause::Itself;
+        let is_reusable = answer.exit_code == 0 || answer.stay;
+        let may_stay = may_stay && is_reusable && *termination.cause() == Cause::Itself;
         if may_stay && self.freezer.is_none() {
             self.freezer = Freezer::start(tree, &answer.keep, now);
         }
-        match self.freezer.as_mut().filter(|_| may_stay).map(|freezer| freezer.check(now)) {
-            Some(Freezing::UnderWay) => return false,
-            Some(Freezing::Done) if self.channel.is_quiet() => return true,
-            _ => {}
+
+        if may_stay && let Some(freezer) = &mut self.freezer {
+            match freezer.check(now) {
+                Freezing::UnderWay => return false,
+                Freezing::Done if self.channel.is_quiet() => return true,
+                Freezing::Done | Freezing::Failed => {}
+            }
         }
-        // SIGKILL also ends a process that cannot be thawed.
-        let _ = self.freezer.take().map(Freezer::thaw);
+
+        // The process cannot be kept, so ask it to exit. If thawing fails, SIGKILL still ends it.
+        if let Some(freezer) = self.freezer.take() {
+            let _ = freezer.thaw();
+        }
+
         self.channel.close();
         self.is_dismissed = true;
         kill_after(EXIT_TIMEOUT, termination, now);
         false
     }
 
-    /// The end of an attempt whose processes are frozen.
+    /// Builds the [`End`] of an attempt whose processes are frozen.
     pub fn end_frozen(&mut self, tree: &Tree) -> End {
         let usage = self.freezer.as_ref().map(Freezer::usage).unwrap_or_default().plus(tree.orphans_used());
         let mut end = End { usage, ..End::default() };
         self.amend(&mut end);
-        (end.warm.stays, self.used_before) = (true, usage);
+
+        self.used_before = usage;
+        end.warm.stays = true;
         end.warm.keep_files = self.answer.as_ref().map(|answer| answer.keep_files.clone()).unwrap_or_default();
         end
     }
 
-    /// Turns the end of the processes into that of their newest attempt.
+    /// Adjusts `end`, which covers the whole life of the processes, so that it describes only their latest attempt.
     pub fn amend(&self, end: &mut End) {
         end.usage = end.usage.since(self.used_before);
         if let Some(answer) = &self.answer {
+            // A wait(2) status has the exit code in its second byte.
             end.status = i32::from(answer.exit_code) << 8;
         }
+
         end.warm = WarmEnd {
             stays: false,
             keep_files: Vec::new(),
@@ -161,18 +175,22 @@ impl Dialogue {
         };
     }
 
-    /// Gives the frozen process its next attempt, and thaws it. After a failure, nothing of the attempt has run.
+    /// Sends the frozen process its next attempt, and thaws it. On error, the attempt has not started.
     pub fn resume(&mut self, attempt: &str, before: &Image, launch: &Launch) -> std::io::Result<()> {
         let freezer = self.freezer.take().filter(Freezer::is_complete).ok_or(std::io::ErrorKind::NotFound)?;
         self.channel.send(attempt, before, &launch.image)?;
+
         attempt.clone_into(&mut self.attempt);
-        (self.warmth, self.is_in_setup, self.answer) = (launch.warmth, false, None);
+        self.warmth = launch.warmth;
+        self.is_in_setup = false;
+        self.answer = None;
+
         freezer.reset_peak_memory();
         freezer.thaw()
     }
 }
 
-/// A job that is being stopped keeps its own grace period.
+/// Schedules SIGKILL, unless the job is already being stopped: such a job keeps its grace period.
 fn kill_after(delay: Duration, termination: &mut Termination, now: Boot) {
     if *termination.cause() == Cause::Itself {
         termination.kill_at(now.plus(delay));

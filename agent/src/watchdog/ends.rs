@@ -15,17 +15,17 @@ use super::{
 };
 use crate::host::{cgroup::Cgroup, clock::Boot, disk, reserve::Reserve};
 
-/// How long an agent usually needs at most to confirm the end of a job. After this, the note is made durable.
+/// How long to wait for the agent to confirm a job's end before the preliminary report is synced.
 const NOTE_SYNC_DELAY: Duration = Duration::from_secs(1);
-/// The pause before the next try if the disk refuses a final report. The watchdog tries until the lease has expired,
-/// and for at least [`DISK_RETRY_TIMEOUT`].
+/// The delay before a failed write of a final report is retried. The watchdog retries until the lease has expired, and
+/// for at least [`DISK_RETRY_TIMEOUT`].
 const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 const DISK_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The working directory of this process. The watchdog shares it with the guardian.
 const HERE: &str = ".";
 /// The agent's data directory, relative to the working directory.
 const DATA_DIR: &str = "../..";
-/// The records of all attempts, relative to the working directory.
+/// The parent of all record directories, relative to the working directory.
 const ATTEMPTS: &str = "../../attempts";
 
 /// An attempt that has ended, with its resources.
@@ -33,11 +33,11 @@ pub struct EndedAttempt {
     /// The full name of the attempt.
     pub attempt: String,
     pub outcome: AttemptOutcome,
-    /// Its output, if that must be kept because an agent has it or has to get it.
+    /// The job's output, if it was passed to an agent. It is kept in case that agent dies before storing it.
     pub output: Option<KeptOutput>,
-    /// Its control groups, which are empty.
+    /// The job's cgroups, which are empty.
     pub groups: Vec<Cgroup>,
-    /// Until when the job might have run.
+    /// The deadline of the job's lease.
     pub until: Boot,
 }
 
@@ -45,7 +45,7 @@ pub struct EndedAttempt {
 #[derive(Default)]
 pub struct UnconfirmedEnds {
     ends: Vec<UnconfirmedEnd>,
-    /// Notes whose files can be overwritten.
+    /// Preliminary reports that the agent has confirmed. Their files are reused.
     free: Vec<Note>,
     notes: usize,
     /// The threads that write final reports. The next job may already run, and its lease must not wait for a disk.
@@ -55,20 +55,21 @@ pub struct UnconfirmedEnds {
 struct UnconfirmedEnd {
     attempt: EndedAttempt,
     note: Note,
-    /// When the note is to be made durable; `None` if it is.
+    /// When to sync the preliminary report; `None` once it is synced.
     sync_at: Option<Boot>,
 }
 
 impl UnconfirmedEnds {
-    /// Adds an ended attempt and writes its note.
+    /// Adds an ended attempt and writes its preliminary report.
     ///
     /// # Errors
-    /// The note was not written. If agent and watchdog are both killed now, the end of the attempt is lost.
+    /// The report was not written. If agent and watchdog are both killed now, the attempt's outcome is lost.
     pub fn add(&mut self, end: EndedAttempt, now: Boot) -> io::Result<()> {
         let mut note = self.free.pop().unwrap_or_else(|| {
             self.notes += 1;
             Note::numbered(self.notes)
         });
+
         let noted = note.write(Path::new(HERE), &end.attempt, &end.outcome);
         self.ends.push(UnconfirmedEnd { attempt: end, note, sync_at: Some(now.plus(NOTE_SYNC_DELAY)) });
         noted
@@ -93,7 +94,7 @@ impl UnconfirmedEnds {
         self.ends.iter().filter_map(|end| end.sync_at).min()
     }
 
-    /// Makes notes durable if the agent takes longer than usual. Call this only while no job runs.
+    /// Syncs the preliminary reports that the agent has not confirmed in time. This blocks, so no job may be running.
     pub fn sync(&mut self, now: Boot) {
         for end in self.ends.iter_mut().filter(|end| end.sync_at.is_some_and(|at| now >= at)) {
             end.sync_at = None;
@@ -103,11 +104,12 @@ impl UnconfirmedEnds {
         }
     }
 
-    /// Writes the final reports in the background, because the agent is gone. The notes stay.
+    /// Writes the final reports in the background, because the agent is gone. The preliminary reports are kept.
     pub fn leave(&mut self) {
         if self.ends.is_empty() {
             return;
         }
+
         crate::failpoint!("watchdog::before-leave");
         let ends: Vec<EndedAttempt> = self.ends.drain(..).map(|end| end.attempt).collect();
         match thread::Builder::new().spawn(move || ends.iter().for_each(EndedAttempt::leave)) {
@@ -125,32 +127,38 @@ impl UnconfirmedEnds {
     /// Waits until all final reports are written.
     pub fn finish(self) {
         for writer in self.writers {
-            // A panic has been reported.
+            // The panic hook has already reported a panic of the thread.
             let _ = writer.join();
         }
     }
 }
 
 impl EndedAttempt {
-    /// Writes the final report, then removes the control groups, because the report says that they were empty. Gives up
-    /// if the data directory is gone, or if the disk refuses the report for so long that nobody needs it any more.
+    /// Writes the final report, then removes the cgroups, because the report says that they were empty. Gives up
+    /// if the data directory is gone, or if writing keeps failing until the lease and the retry timeout have expired.
     fn leave(&self) {
         let patience = self.until.max(Boot::now().plus(DISK_RETRY_TIMEOUT));
         let reserve = Reserve::of(Path::new(DATA_DIR));
-        // The fence is not part of the name.
-        let record: PathBuf = Path::new(ATTEMPTS).join(self.attempt.rsplit_once('-').map_or("", |(name, _)| name));
+        // The record directory is named like the attempt, without the fence at the end.
+        let dir_name = self.attempt.rsplit_once('-').map_or("", |(name, _fence)| name);
+        let record: PathBuf = Path::new(ATTEMPTS).join(dir_name);
+
         let values_checked = self.output.as_ref().is_some_and(KeptOutput::check_values);
-        while let Err(error) = reserve.retry_when_full(|| {
+        let output = self.output.as_ref().map(|kept| &*kept.output);
+        let write_report = || {
             disk::make_dir(&record, 0o700)?;
-            FinalReport::leave(&record, &self.outcome, self.output.as_ref().map(|kept| &*kept.output), values_checked)?;
+            FinalReport::leave(&record, &self.outcome, output, values_checked)?;
             disk::sync_dir(Path::new(ATTEMPTS))
-        }) {
+        };
+
+        while let Err(error) = reserve.retry_when_full(write_report) {
             if error.kind() == io::ErrorKind::NotFound || Boot::now() >= patience {
                 complain(format_args!("cannot write the final report, so the job's result is lost: {error}"));
                 break;
             }
             thread::sleep(DISK_RETRY_DELAY);
         }
+
         self.groups.iter().for_each(Cgroup::remove);
     }
 }

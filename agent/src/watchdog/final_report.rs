@@ -1,6 +1,6 @@
-//! The final report: if no agent is connected when a job ends, the watchdog writes the end of the job to the attempt's
-//! record for the next agent. Until an agent has confirmed the end, the watchdog also keeps a [`Note`] of it in its own
-//! directory.
+//! The final report: if no agent is connected when a job ends, the watchdog writes the outcome to the attempt's record
+//! directory for the next agent. Until an agent has confirmed the outcome, the watchdog also keeps a [`Note`] in its
+//! own directory.
 
 use std::{
     fs::{self, File},
@@ -22,12 +22,12 @@ use crate::{
     seal,
 };
 
-/// The name of the file.
+/// The file name of a final report.
 pub const NAME: &str = "ended";
-/// The prefix of the names of files with notes.
+/// The file name prefix of preliminary reports.
 const NOTE: &str = "note";
-/// The usual length of a note. Shorter notes are padded with spaces, so that the next note can overwrite them. One
-/// short write is never half done.
+/// Preliminary reports are padded with spaces to this length, so that the next one can overwrite the file in place.
+/// Killing the watchdog cannot tear such a short write.
 const NOTE_LEN: usize = 480;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,23 +42,24 @@ pub enum AttemptOutcome {
 pub struct FinalReport {
     #[serde(rename = "fallen")]
     pub outcome: AttemptOutcome,
-    /// How far the spool goes. The output after that is in the files that [`output::left`] reads. `None` if an agent
-    /// had the output when the job ended, and both were killed before the agent had stored all of it.
+    /// How much output is in the spool. The rest is in the files that [`output::left`] reads. `None` in a preliminary
+    /// report: agent and watchdog were both killed before all output was stored.
     pub progress: Option<Progress>,
-    /// The attempt, by the name of its directory. Files of older versions have neither this field nor the next one.
+    /// The name of the attempt. Files of older versions lack this field and the checksums.
     #[serde(default)]
     attempt: Option<String>,
-    /// The CRC-32C of both files that [`output::left`] reads. Nothing else shows that one of them is missing or
-    /// belongs to another attempt.
+    /// The CRC-32C of both files that [`output::left`] reads, to detect a file that is missing or belongs to another
+    /// attempt.
     #[serde(default)]
     rest: Option<[u32; 2]>,
-    /// Whether the watchdog has found no secret in the job's values. The next agent does not know the secrets.
+    /// Whether the watchdog has verified that the job's values contain no secret. The next agent cannot check this,
+    /// because it does not know the secrets.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub values_checked: bool,
 }
 
 impl FinalReport {
-    /// Writes the final report durably, with the output that no agent has taken.
+    /// Writes the final report durably, with the output that no agent has read.
     pub fn leave(
         dir: &Path,
         outcome: &AttemptOutcome,
@@ -67,14 +68,15 @@ impl FinalReport {
     ) -> io::Result<()> {
         let progress = output.map(|output| output.leave(dir)).transpose()?.unwrap_or_default();
         let rest = Some(checksums(&output::left(dir)?));
-        let left = Self {
+
+        let report = Self {
             outcome: outcome.clone(),
             progress: Some(progress),
             attempt: Some(name_of(dir)?),
             rest,
             values_checked,
         };
-        disk::write_json(&dir.join(NAME), &left)
+        disk::write_json(&dir.join(NAME), &report)
     }
 
     /// Reads the report that a watchdog has left; `None` if there is none.
@@ -92,7 +94,7 @@ impl FinalReport {
         }
     }
 
-    /// The output that the watchdog has left.
+    /// Reads the unspooled stdout and stderr that the watchdog wrote with this report.
     ///
     /// # Errors
     /// Of kind `InvalidData` if a part of it is missing, is damaged or belongs to another attempt.
@@ -115,59 +117,64 @@ pub struct Note {
 }
 
 impl Note {
-    /// One of several notes in the same directory.
+    /// `number` distinguishes the report from others in the same directory.
     #[must_use]
     pub fn numbered(number: usize) -> Self {
         Self { name: format!("{NOTE}-{number}"), file: None }
     }
 
-    /// Notes how an attempt has ended, in the watchdog's directory. The attempt is given by its full name.
+    /// Writes an attempt's outcome to the watchdog's directory, without a sync. `attempt` is the full name.
     pub fn write(&mut self, dir: &Path, attempt: &str, outcome: &AttemptOutcome) -> io::Result<()> {
         let outcome = outcome.clone();
         let attempt = Some(attempt.to_owned());
         let mut text =
             serde_json::to_vec(&FinalReport { outcome, progress: None, attempt, rest: None, values_checked: false })?;
+
+        // Overwrite the previous report in place if possible, which is cheaper than replacing the file.
         let fits = text.len() <= NOTE_LEN;
         text.resize(text.len().max(NOTE_LEN), b' ');
-        if let Some(file) = self.file.as_ref().filter(|_| fits) {
+        if fits && let Some(file) = &self.file {
             return file.write_all_at(&seal::seal(&text), 0);
         }
+
         let path = dir.join(&self.name);
         disk::write_for_now(&path, &text)?;
         self.file = if fits { Some(File::options().write(true).open(path)?) } else { None };
         Ok(())
     }
 
-    /// Makes the note durable, because the agent takes longer than usual.
+    /// Makes the report durable.
     pub fn sync(&self, dir: &Path) -> io::Result<()> {
         File::open(dir.join(&self.name))?.sync_all()?;
         disk::sync_dir(dir)
     }
 
-    /// Reads the note about this attempt; `None` if there is none.
+    /// Reads the preliminary report of `attempt`, if there is one.
     ///
     /// # Errors
-    /// Of kind `InvalidData` if there is no readable note about the attempt, but a damaged one, which may have been
-    /// about it.
+    /// Of kind `InvalidData` if no readable report matches and a damaged one exists, which may be the attempt's.
     pub fn read(dir: &Path, attempt: &str) -> io::Result<Option<FinalReport>> {
-        let mut damaged = None;
         let entries = match fs::read_dir(dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             entries => entries?,
         };
+
+        let mut damaged = None;
         for entry in entries {
             let path = entry?.path();
             let is_note = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(NOTE.as_bytes()));
-            // A note with an extension is a temporary file.
+            // Only temporary files have an extension.
             if !is_note || path.extension().is_some() {
                 continue;
             }
+
             match disk::read_json::<FinalReport>(&path) {
                 Ok(Some(found)) if found.attempt.as_deref() == Some(attempt) => return Ok(Some(found)),
                 Ok(_) => {}
                 Err(error) => damaged = Some(error),
             }
         }
+
         damaged.map_or(Ok(None), Err)
     }
 }

@@ -1,8 +1,8 @@
 //! Keeps the processes of a warm job from running between its attempts.
 //!
-//! A group of cgroup v2 is frozen as a whole. Otherwise each process gets SIGSTOP: a process that v1 has frozen would not
-//! die with its watchdog. Both take effect a little later. Only then is the list of processes final, and so the check for
-//! leftovers.
+//! With cgroup v2, the whole cgroup is frozen. Otherwise each process gets SIGSTOP, because a process frozen by cgroup
+//! v1 would not die with its watchdog. Both methods are asynchronous. The check for leftover processes runs after they
+//! have taken effect, when no process can fork any more.
 
 use std::time::Duration;
 
@@ -23,15 +23,15 @@ use crate::{
 };
 
 const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_micros(50), Duration::from_millis(10));
-/// A process that waits for a disk freezes only afterwards.
+/// How long freezing may take. A process that is blocked on disk I/O freezes only when the I/O completes.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Freezer {
-    /// The group, if it is frozen as a whole.
+    /// The job's cgroup; `None` if SIGSTOP is used instead.
     group: Option<Cgroup>,
     /// The processes that may stay.
     allowed: Vec<Pid>,
-    /// Those of them that exist.
+    /// The allowed processes that are alive.
     members: Vec<Pid>,
     backoff: Backoff,
     until: Boot,
@@ -42,17 +42,19 @@ pub struct Freezer {
 pub enum Freezing {
     UnderWay,
     Done,
-    /// There are leftovers, or it takes too long.
+    /// The job has left other processes behind, or freezing has timed out.
     Failed,
 }
 
 impl Freezer {
-    /// Starts to freeze a tree. `keep` is what the job says, so only those that are found in the tree get a signal.
+    /// Starts to freeze a process tree. The pids in `keep` come from the job and are not trusted, so only those found
+    /// in the tree get a signal.
     #[must_use]
     pub fn start(tree: &Tree, keep: &[i32], now: Boot) -> Option<Self> {
         let allowed: Vec<_> = keep.iter().copied().chain([tree.main().cast_signed()]).map(Pid::from_raw).collect();
         let group = tree.cgroup().filter(|group| group.set_frozen(true).is_ok()).cloned();
         let members = if group.is_some() { Vec::new() } else { find_members(&allowed)? };
+
         let this =
             Self { group, allowed, members, backoff: POLL_BACKOFF, until: now.plus(FREEZE_TIMEOUT), look_at: now };
         this.signal(Signal::SIGSTOP);
@@ -61,11 +63,16 @@ impl Freezer {
 
     pub fn check(&mut self, now: Boot) -> Freezing {
         let is_stopped =
-            |pid: &Pid| procfs::threads(*pid).all(|thread| Stat::of(thread).is_none_or(|it| it.is_halted()));
-        if !self.group.as_ref().map_or_else(|| self.members.iter().all(is_stopped), Cgroup::is_frozen) {
+            |pid: &Pid| procfs::threads(*pid).all(|thread| Stat::of(thread).is_none_or(|stat| stat.is_halted()));
+        let is_frozen = match &self.group {
+            Some(group) => group.is_frozen(),
+            None => self.members.iter().all(is_stopped),
+        };
+        if !is_frozen {
             self.look_at = now.plus(self.backoff.next_delay());
             return if now < self.until { Freezing::UnderWay } else { Freezing::Failed };
         }
+
         match find_members(&self.allowed) {
             Some(members) if self.group.is_some() || members == self.members => {
                 self.members = members;
@@ -75,20 +82,20 @@ impl Freezer {
         }
     }
 
-    /// Whether all processes that were frozen still live.
+    /// Whether all frozen processes are still alive.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.members.iter().all(|pid| lives(*pid))
     }
 
-    /// What the frozen processes have used since their start, with the children that they have waited for.
+    /// The resource usage of the frozen processes since their start, including the children that they have reaped.
     #[must_use]
     pub fn usage(&self) -> Usage {
-        let of = |pid: &Pid| {
+        let usage_of = |pid: &Pid| {
             let [user_ms, system_ms] = Stat::of(pid).map(|stat| stat.cpu_ms()).unwrap_or_default();
             Usage { user_ms, system_ms, largest_kib: procfs::peak_memory_kib(*pid).unwrap_or(0) }
         };
-        self.members.iter().map(of).fold(Usage::default(), Usage::plus)
+        self.members.iter().map(usage_of).fold(Usage::default(), Usage::plus)
     }
 
     pub fn reset_peak_memory(&self) {
@@ -105,13 +112,13 @@ impl Freezer {
 
     fn signal(&self, signal: Signal) {
         for pid in &self.members {
-            // The next check finds a process that has ended.
+            // If the process has exited, the next check notices.
             let _ = kill(*pid, signal);
         }
     }
 }
 
-/// The living descendants of the watchdog, in order; `None` if one of them is not allowed.
+/// The watchdog's live descendants, sorted by pid; `None` if one of them is not allowed.
 fn find_members(allowed: &[Pid]) -> Option<Vec<Pid>> {
     let mut members = Vec::new();
     let mut open = tree::children();
@@ -124,7 +131,8 @@ fn find_members(allowed: &[Pid]) -> Option<Vec<Pid>> {
         }
     }
     members.sort_unstable();
-    // A leftover that has ended meanwhile has handed its children to the watchdog.
+
+    // Check again: if a leftover process exited during the walk, its children were reparented to the watchdog.
     tree::children().iter().all(|pid| members.contains(pid) || !lives(*pid)).then_some(members)
 }
 

@@ -3,22 +3,22 @@
 //! The agent starts the guardian, which forks. The child becomes the watchdog. Then the guardian only waits
 //! for its child:
 //!
-//! - If the watchdog exits in order, so does the guardian. The watchdog has then seen that the process tree is empty,
-//!   or there never was one.
+//! - If the watchdog exits successfully, so does the guardian. The watchdog has then verified that no process of a job
+//!   is left.
 //! - If the watchdog ends in any other way, the kernel makes all its descendants children of the guardian, which is the
-//!   next subreaper above. The guardian kills them and the control group until nothing is left, and records this in its
-//!   directory ([`saw_the_end`]). It knows the control group from the [`CurrentJob`].
+//!   next subreaper above. The guardian kills them and the cgroup until nothing is left, and records this in its
+//!   directory ([`saw_the_end`]). It knows the cgroup from the [`CurrentJob`].
 //! - If the guardian dies first, the watchdog notices it by a pipe that only the guardian holds open, and ends the job.
 //!
 //! So any one of agent, watchdog and guardian is enough to end the job.
 //!
-//! Once the watchdog has ended, the guardian also records which attempt it started last ([`last_started`]). The
-//! watchdog notes the end of each job before it starts the next one. So every other attempt without a note never had a
-//! process.
+//! Once the watchdog has exited, the guardian also records which attempt it started last ([`last_started`]). The
+//! watchdog writes a preliminary report for each job before it starts the next one. So any other attempt without such a
+//! report never had a process.
 //!
 //! **Lock.** The guardian locks a file in its directory. It uses fcntl, because such a lock belongs to one
 //! process and is not inherited. It takes the lock before the watchdog exists. So if there is neither a watchdog nor
-//! this lock, no guardian is at work.
+//! this lock, no guardian is running.
 
 #![allow(unsafe_code, reason = "std and nix have no safe fork; this process has one thread")]
 
@@ -63,15 +63,15 @@ pub const NAME: &str = "hodei-guardian";
 const _: () = assert!(NAME.len() == super::NAME.len(), "it is written over the other");
 /// The environment variable that names the directory of guardian and watchdog.
 pub(super) const DIR_VARIABLE: &str = "PWD";
-/// The file that the guardian has locked for as long as it lives.
+/// The file that the guardian has locked for as long as it runs.
 const LOCK: &str = "guardian";
-/// The file that the guardian writes once it has seen that nothing is left.
+/// The file that the guardian writes once it has verified that no process of the job is left.
 const NOTHING_LEFT: &str = "nothing-left";
 /// The file with the attempt that the watchdog started last.
 const LAST_STARTED: &str = "last-started";
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The main function of the process that the agent starts: of the guardian and of the watchdog.
+/// The entry point of the process that the agent starts. It forks into the guardian and the watchdog.
 #[must_use]
 pub fn main() -> ExitCode {
     match begin() {
@@ -89,35 +89,38 @@ enum Role {
     Guardian {
         watchdog: Pid,
         current_job: CurrentJob,
-        /// The lock and the pipe. As long as they are open, other processes know that this one lives.
+        /// The lock file and the pipe's write end. While they are open, other processes know that the guardian is
+        /// alive.
         _held: (File, OwnedFd),
     },
 }
 
-/// Memory in which the watchdog tells the guardian which job it starts, before the job has a process. It holds the full
-/// name of the attempt and the path of the control group, each followed by a zero byte. Paths are never longer than
-/// this memory.
+/// An in-memory file through which the watchdog tells the guardian which job it is about to start. It holds the
+/// attempt's full name and the cgroup's path, each followed by a zero byte.
 pub struct CurrentJob(File);
 
 impl CurrentJob {
+    /// Enough for the longest possible path and an attempt's name.
     const LEN: usize = 4096 + 256;
 
     fn new() -> io::Result<Self> {
         disk::memory_file(c"hodei-board", &[]).map(Self)
     }
 
-    /// Replaces the content. One short write to memory is never half done.
+    /// Replaces the content. Killing the watchdog cannot tear such a short write.
     pub fn write(&self, attempt: &str, group: Option<&Path>) -> io::Result<()> {
         let group = group.map_or(&[][..], |group| group.as_os_str().as_bytes());
         self.0.write_all_at(&[attempt.as_bytes(), &[0], group, &[0]].concat(), 0)
     }
 
-    /// The attempt that was started last, and its control group. Both are empty if there was none.
+    /// The attempt that was started last, and its cgroup. Both are empty if there was none.
     fn read(&self) -> io::Result<[Vec<u8>; 2]> {
         let mut text = vec![0; Self::LEN];
         let len = self.0.read_at(&mut text, 0)?;
         let mut parts = text[..len].split(|byte| *byte == 0).map(<[u8]>::to_vec);
-        Ok([(); 2].map(|()| parts.next().unwrap_or_default()))
+        let attempt = parts.next().unwrap_or_default();
+        let group = parts.next().unwrap_or_default();
+        Ok([attempt, group])
     }
 
     fn group(&self) -> Option<Cgroup> {
@@ -125,8 +128,8 @@ impl CurrentJob {
         (!group.is_empty()).then(|| Cgroup::at(PathBuf::from(OsString::from_vec(group))))
     }
 
-    /// Writes the attempt that was started last to a file. An error means that the directory is gone, so nobody needs
-    /// the file.
+    /// Saves the name of the last started attempt. Errors are ignored: they mean that the directory was removed, so no
+    /// agent needs the file.
     fn leave(&self, dir: &Path) {
         let _ = self.read().and_then(|[attempt, _]| {
             let text = serde_json::to_vec(&String::from_utf8_lossy(&attempt))?;
@@ -141,7 +144,7 @@ pub struct Inherited {
     pub agent: OwnedFd,
     /// A pipe that becomes readable when the guardian is gone.
     pub guardian: OwnedFd,
-    /// Where the guardian finds the control group.
+    /// Where the guardian finds the cgroup.
     pub current_job: CurrentJob,
     /// The agent's `oom_score_adj`; `None` if scores cannot be set.
     pub oom_score: Option<i32>,
@@ -150,29 +153,33 @@ pub struct Inherited {
 fn begin() -> io::Result<Role> {
     SigSet::all().thread_block()?;
     env::set_current_dir(env::var_os(DIR_VARIABLE).unwrap_or_default())?;
-    // Fails only for a process that leads a session already.
+    // Fails only if this process is already a session leader.
     let _ = setsid();
     if let Some(agent) = env::var(function::AGENT_VARIABLE).ok().and_then(|pid| pid.parse().ok()) {
         function::enter(Pid::from_raw(agent))?;
     }
     function::become_subreaper()?;
+
     let agent = take_stdin()?;
     let oom_score = protect();
     let lock = lock()?;
     let current_job = CurrentJob::new()?;
     // A death signal (PR_SET_PDEATHSIG) instead of this pipe could be lost between fork and prctl.
     let (guardian, alive) = pipe2(OFlag::O_CLOEXEC)?;
+
     // SAFETY: this process has one thread, so its copy may call any function.
     match unsafe { fork() }? {
         ForkResult::Child => Ok(Role::Watchdog(Inherited { agent, guardian, current_job, oom_score })),
-        // Do not keep the connection to the agent here: the agent takes its end for the end of the watchdog.
+        // Close the guardian's copy of the agent's socket, because the agent detects the watchdog's exit by EOF.
         ForkResult::Parent { child } => Ok(Role::Guardian { watchdog: child, current_job, _held: (lock, alive) }),
     }
 }
 
+/// Waits for the watchdog to exit. If it fails or is killed, kills the processes of its job.
 fn watch(watchdog: Pid, current_job: &CurrentJob) -> ExitCode {
     let _ = prctl::set_name(c"hodei-guardian");
     let _ = rename();
+
     loop {
         match waitpid(watchdog, None) {
             Ok(WaitStatus::Exited(_, 0)) => {
@@ -184,14 +191,16 @@ fn watch(watchdog: Pid, current_job: &CurrentJob) -> ExitCode {
             Ok(_) | Err(_) => break,
         }
     }
+
     current_job.leave(Path::new("."));
     crate::failpoint!("guardian::before-end");
     complain(format_args!("the watchdog died; killing the job's remaining processes"));
+
     if crate::armed!("bug::guardian-kills-nothing") {
         return ExitCode::SUCCESS;
     }
     if Descendants::new(current_job.group()).end() {
-        // An error means that the directory is gone, so nobody needs the file.
+        // An error means that the directory was removed, so no agent needs the file.
         let _ = fs::write(NOTHING_LEFT, "");
     }
     ExitCode::SUCCESS
@@ -206,15 +215,18 @@ fn protect() -> Option<i32> {
     Some(before.trim().parse().unwrap_or_default())
 }
 
-/// Changes the name in the list of arguments, which is the watchdog's until then. This is only for people.
+/// Overwrites the watchdog's name in `argv[0]` with the guardian's. This only affects tools such as `ps`.
 fn rename() -> Option<()> {
     // Field 48 of proc_pid_stat(5): where the arguments begin.
-    let begin = procfs::stat_field("self", 48)?;
+    let argv_address = procfs::stat_field("self", 48)?;
     let memory = File::options().read(true).write(true).open("/proc/self/mem").ok()?;
-    let mut now = [0; NAME.len()];
-    memory.read_exact_at(&mut now, begin).ok()?;
-    (now == *super::NAME.as_bytes()).then_some(())?;
-    memory.write_all_at(NAME.as_bytes(), begin).ok()
+
+    let mut current_name = [0; NAME.len()];
+    memory.read_exact_at(&mut current_name, argv_address).ok()?;
+    if current_name != *super::NAME.as_bytes() {
+        return None;
+    }
+    memory.write_all_at(NAME.as_bytes(), argv_address).ok()
 }
 
 fn lock() -> io::Result<File> {
@@ -223,14 +235,15 @@ fn lock() -> io::Result<File> {
     Ok(file)
 }
 
-/// Waits until the guardian with this directory has ended, or until `patience` runs out. True if there is no guardian,
-/// or not any more. Blocking.
+/// Waits until the guardian in `dir` has exited, or until the timeout. Returns true if no guardian is running.
+/// Blocking.
 #[must_use]
 pub fn outlast(dir: &Path, patience: &RecoveryTimeout) -> bool {
     let file = match File::options().write(true).open(dir.join(LOCK)) {
         Ok(file) => file,
         Err(error) => return error.kind() == io::ErrorKind::NotFound,
     };
+
     loop {
         let mut found = whole_file();
         match fcntl(&file, FcntlArg::F_GETLK(&mut found)) {
@@ -248,15 +261,15 @@ pub fn outlast(dir: &Path, patience: &RecoveryTimeout) -> bool {
     }
 }
 
-/// Whether the guardian with this directory has killed what its watchdog left behind, and has seen that nothing is
-/// left. This holds for every job that the two have ever had.
+/// Whether the guardian in `dir` has cleaned up after its watchdog and verified that no process is left. This covers
+/// every job that the watchdog has ever run.
 #[must_use]
 pub fn saw_the_end(dir: &Path) -> bool {
     dir.join(NOTHING_LEFT).exists()
 }
 
-/// The full name of the attempt that the watchdog with this directory started last, or nothing if it has started none.
-/// `None` if the watchdog may live, if its guardian was killed, or if the file is damaged.
+/// The full name of the last attempt that the watchdog in `dir` started; empty if it started none. `None` if this is
+/// unknown: the watchdog may be alive, its guardian was killed, or the file is damaged.
 #[must_use]
 pub fn last_started(dir: &Path) -> Option<String> {
     disk::read_json(&dir.join(LAST_STARTED)).ok().flatten()

@@ -36,41 +36,41 @@ use crate::{
 
 /// How long a watchdog may take to get ready, and to start a process. Only a very busy machine needs so long.
 pub const WATCHDOG_START_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often the agent checks the time limit while it waits for a watchdog's answer.
+/// How often the agent checks the recovery timeout while it waits for a watchdog's reply.
 const ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a killed watchdog may take to end.
+/// How long a killed watchdog may take to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a guardian may take to end after its watchdog. After that it is stopped or stuck, and is killed.
+/// How long a guardian may take to exit after its watchdog. A slower one is considered stuck and is killed.
 const GUARDIAN_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a watchdog may take to kill its idle process.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);
-/// A longer launch is sent as a file.
+/// The largest encoded [`Launch`] that is sent inside the message. A larger one is passed as an in-memory file.
 const LONGEST_INLINE: usize = 12 << 10;
 
-/// A connection to a watchdog. If it is closed while the watchdog has no job, the watchdog and its guardian end.
+/// A connection to a watchdog. If it is closed while the watchdog has no job, the watchdog and its guardian exit.
 pub struct WatchdogHandle {
     socket: Arc<Socket>,
-    /// Created when somebody first asks for reports.
+    /// Created by the first call of [`WatchdogHandle::reports`].
     report_reader: Mutex<Option<ReportReader>>,
     pid: i32,
-    /// `None` if an earlier process has started it, or if it was reaped.
+    /// `None` if an earlier agent process started the guardian, or if it was reaped.
     guardian: Mutex<Option<Own>>,
 }
 
 /// A guardian that this process has started and has to reap.
 struct Own(Child);
 
-/// Sends orders about one attempt. Never blocks. A stopped watchdog does not read its orders, and orders that do not
-/// fit into the socket's buffer are lost. The deadline of its job then stays as it is.
+/// Sends orders about one attempt, without blocking. If the watchdog is suspended and the socket's buffer fills up,
+/// further orders are lost. The job's deadline is then not extended.
 #[derive(Clone)]
 pub struct OrderSender {
     socket: Arc<Socket>,
-    /// The full name of the attempt; `None`: the watchdog is of version 0.1.0.
+    /// The full name of the attempt; `None` for a watchdog of version 0.1.0.
     attempt: Option<Arc<str>>,
 }
 
 impl OrderSender {
-    /// The lease was extended.
+    /// Sends the new deadline of an extended lease.
     pub fn extend(&self, to: Boot) {
         self.send(&Order::Extend(to));
     }
@@ -95,23 +95,30 @@ impl OrderSender {
 }
 
 impl WatchdogHandle {
-    /// Starts `program` as a watchdog with its guardian, in a directory of their own. `name` is for people who list
-    /// processes. Blocking.
+    /// Starts `program` as a watchdog with its guardian, with `dir` as their working directory. `name` only appears in
+    /// process listings. Blocking.
     pub fn start(program: &Path, dir: &Path, name: &str) -> io::Result<Self> {
         let (socket, theirs) = Socket::pair()?;
         let said = File::create(dir.join("watchdog.err"))?;
+
         let mut command = Command::new(program);
-        // With `current_dir`, a static program would fork: it would copy its page tables, and then each page that it writes to.
+        // Pass the directory in a variable. With `current_dir`, a statically linked agent would use fork instead of
+        // posix_spawn, and so copy its page tables and then every page that it writes to.
         command.arg0(NAME).arg(COMMAND).arg(name).env_clear().env(DIR_VARIABLE, dir);
         command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(said);
         command.envs(crate::failpoint::VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
-        command.envs(function::lacks_prctl().then(|| (function::AGENT_VARIABLE, std::process::id().to_string())));
+        if function::lacks_prctl() {
+            command.env(function::AGENT_VARIABLE, std::process::id().to_string());
+        }
+
         let spawned = {
             let _no_script_is_written = FORK.lock();
             command.spawn()?
         };
+        // Close our copy of the watchdog's socket, so that we get EOF if the watchdog exits.
         drop(command);
         let guardian = Own(spawned);
+
         match socket.receive_within(WATCHDOG_START_TIMEOUT).map(|received| received.and_then(parse_report)) {
             Ok(Some((_, Report::Ready { pid }, _))) => {
                 Ok(Self::new(Arc::new(socket), pid.cast_signed(), Some(guardian)))
@@ -137,12 +144,11 @@ impl WatchdogHandle {
         OrderSender { socket: Arc::clone(&self.socket), attempt: attempt.map(Arc::from) }
     }
 
-    /// Orders the watchdog to start the process of an attempt after the jobs that were ordered before. `stdin` is the
-    /// process's standard input, if it has one. [`WatchdogHandle::reports`] returns the reports.
+    /// Orders the watchdog to start an attempt after the jobs that it has already queued. `descriptors` are the
+    /// sandbox's namespaces and the process's stdin, if it has them.
     ///
     /// # Errors
-    /// The job asks for something that an order cannot express, the machine lacks something, or the watchdog takes no
-    /// orders.
+    /// The launch cannot be encoded, the machine is short of a resource, or the watchdog accepts no orders.
     pub fn launch<'a>(
         &self,
         attempt: &str,
@@ -153,6 +159,8 @@ impl WatchdogHandle {
         let order = Addressed { attempt, message: Order::Launch };
         let mut message = serde_json::to_vec(&order).map_err(|error| cannot(error.into()))?;
         message.push(0);
+
+        // The launch follows the order in the message or, if it is too large, is attached as the first descriptor.
         let launch = launch.to_bytes().map_err(cannot)?;
         let file = if launch.len() > LONGEST_INLINE {
             Some(OwnedFd::from(disk::memory_file(c"hodei-launch", &launch).map_err(cannot)?))
@@ -160,6 +168,7 @@ impl WatchdogHandle {
             message.extend_from_slice(&launch);
             None
         };
+
         let mut along: Vec<BorrowedFd<'_>> = descriptors.into_iter().map(OwnedFd::as_fd).collect();
         along.splice(..0, file.iter().map(OwnedFd::as_fd));
         self.socket.send(&message, &along).map_err(|error| {
@@ -168,8 +177,8 @@ impl WatchdogHandle {
         })
     }
 
-    /// The reports about an attempt, which is given as for [`WatchdogHandle::orders`]. Call this before any order is
-    /// sent for the attempt. Needs the async runtime.
+    /// Subscribes to the reports about an attempt, given its full name. Call this before sending any order for the
+    /// attempt. Needs the async runtime.
     #[must_use]
     pub fn reports(&self, attempt: Option<&str>) -> Reports {
         let mut report_reader = self.report_reader.lock();
@@ -179,9 +188,11 @@ impl WatchdogHandle {
                 Err(error) => tracing::error!(%error, "cannot read from a watchdog"),
             }
         }
-        report_reader
-            .as_ref()
-            .map_or_else(Reports::none, |report_reader| report_reader.reports(attempt.unwrap_or_default()))
+
+        match &*report_reader {
+            Some(reader) => reader.reports(attempt.unwrap_or_default()),
+            None => Reports::none(),
+        }
     }
 
     #[must_use]
@@ -198,22 +209,26 @@ impl WatchdogHandle {
     /// Sends [`Order::Evict`]. Returns whether the watchdog has carried it out in time. Blocking.
     #[must_use]
     pub fn evict(&self) -> bool {
-        let order = Socket::pair().and_then(|(answer, theirs)| {
-            self.orders(Some("")).send_with(&Order::Evict, &[theirs.as_fd()])?;
-            Ok(answer)
-        });
-        matches!(order.and_then(|answer| answer.receive_within(EVICTION_TIMEOUT)), Ok(None)) && self.is_alive()
+        let Ok((ours, theirs)) = Socket::pair() else { return false };
+        if self.orders(Some("")).send_with(&Order::Evict, &[theirs.as_fd()]).is_err() {
+            return false;
+        }
+        drop(theirs);
+
+        // The watchdog closes the socket when the process is gone. The socket also closes if the watchdog dies.
+        let was_closed = matches!(ours.receive_within(EVICTION_TIMEOUT), Ok(None));
+        was_closed && self.is_alive()
     }
 
     /// Kills the watchdog. Its guardian then ends the job.
     pub fn kill(&self) {
         if self.is_alive() {
-            // The watchdog lives, so no other process has its pid.
+            // The watchdog is alive, so no other process has its pid.
             kill_watchdog(self.pid);
         }
     }
 
-    /// Ends the watchdog, which has no job. If this process has started it, this waits for its end. Blocking.
+    /// Makes an idle watchdog exit. If this process started the watchdog, also reaps its guardian. Blocking.
     pub fn end(&self) {
         self.socket.end();
         if let Some(guardian) = self.guardian.lock().take() {
@@ -223,12 +238,13 @@ impl WatchdogHandle {
 }
 
 impl Own {
-    /// Waits for the end of the guardian, and kills it if that takes too long. Blocking.
+    /// Waits for the guardian to exit, and kills it if that takes too long. Blocking.
     fn reap(mut self) {
         let deadline = Instant::now() + GUARDIAN_EXIT_TIMEOUT;
         while matches!(self.0.try_wait(), Ok(None)) && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(1));
         }
+
         // This does nothing if the guardian has been reaped.
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -238,7 +254,7 @@ impl Own {
 /// Kills a watchdog. If the watchdog is in another PID namespace, its pid is 0 here.
 fn kill_watchdog(pid: i32) {
     if pid > 1 {
-        // The watchdog may have ended in between.
+        // The watchdog may have exited already.
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
     }
 }
@@ -246,51 +262,53 @@ fn kill_watchdog(pid: i32) {
 /// Where the watchdog of an attempt can be found.
 #[derive(Clone, Debug)]
 pub struct WatchdogAddress {
-    /// The directory that it works in.
+    /// The watchdog's working directory.
     pub dir: PathBuf,
-    /// The name of the attempt in orders; `None`: the watchdog is of version 0.1.0, and works in the attempt's record.
+    /// The attempt's name in orders; `None` for a watchdog of version 0.1.0, which runs in the record directory.
     pub attempt: Option<String>,
 }
 
 /// A job that an earlier agent process has started, with its watchdog.
 pub struct LiveJob {
     pub watchdog: WatchdogHandle,
-    /// The name of the attempt in orders; `None`: the watchdog is of version 0.1.0.
+    /// The attempt's name in orders; `None` for a watchdog of version 0.1.0.
     pub attempt: Option<String>,
     /// The job's main process.
     pub pid: u32,
     pub output: Output,
 }
 
-/// What a new agent process finds of an earlier watchdog.
+/// The state of a watchdog that an earlier agent process started.
 pub enum FoundWatchdog {
-    /// The watchdog still runs, and so does its job or a part of it. The job may run until this deadline. No process is
-    /// left of any other job of the watchdog.
+    /// The watchdog and some processes of its job are running. The job may run until the given deadline. The watchdog's
+    /// other jobs have no processes left.
     Alive(Box<LiveJob>, Boot),
     /// The watchdog is gone.
     Gone,
 }
 
-/// Takes over the watchdog with this directory. If it does not answer before `patience` runs out, it is killed.
-/// `is_old`: it is of version 0.1.0. Blocking.
+/// Takes over the watchdog in `dir`, or kills it if it does not reply before the timeout. `is_old` selects the protocol
+/// of version 0.1.0. Blocking.
 pub fn find(dir: &Path, is_old: bool, patience: &RecoveryTimeout) -> io::Result<FoundWatchdog> {
     loop {
         let socket = match Socket::connect(dir, SOCKET) {
             Ok(socket) => Arc::new(socket),
             Err(error) => match error.kind() {
-                // Only a watchdog listens here, for as long as it lives.
+                // A watchdog listens on this socket until it exits.
                 io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => return Ok(FoundWatchdog::Gone),
                 // Too many connections wait to be accepted: the watchdog is stuck.
                 _ => return Err(error),
             },
         };
+
         if let Some((reply, output)) = ask(&socket, is_old, patience)? {
             patience.limit_to_lease(reply.deadline);
-            let watchdog = socket.peer()?.pid();
-            let watchdog = WatchdogHandle::new(socket, watchdog, None);
+            let watchdog_pid = socket.peer()?.pid();
+            let watchdog = WatchdogHandle::new(socket, watchdog_pid, None);
             let live_job = LiveJob { watchdog, attempt: reply.attempt, pid: reply.pid, output };
             return Ok(FoundWatchdog::Alive(Box::new(live_job), reply.deadline));
         }
+
         if patience.left().is_zero() {
             let peer = socket.peer()?.pid();
             tracing::warn!(pid = peer, "a watchdog does not answer; killing it");
@@ -298,7 +316,8 @@ pub fn find(dir: &Path, is_old: bool, patience: &RecoveryTimeout) -> io::Result<
             // The connection closes when the watchdog is gone.
             while socket.receive_within(KILL_TIMEOUT)?.is_some() {}
         }
-        // The watchdog may be about to exit. Look again.
+
+        // The watchdog may be about to exit, so connect again.
         thread::sleep(Duration::from_millis(1));
     }
 }
@@ -309,21 +328,24 @@ struct AdoptReply {
     deadline: Boot,
 }
 
-/// Asks a watchdog for its job; `None` if it exits, or does not answer before `patience` runs out.
+/// Sends [`Order::Adopt`] and waits for the reply. Returns `None` if the watchdog exits or the timeout expires.
 fn ask(socket: &Arc<Socket>, is_old: bool, patience: &RecoveryTimeout) -> io::Result<Option<(AdoptReply, Output)>> {
-    let asked = match is_old {
-        false => send_message(socket, &Addressed { attempt: "", message: Order::Adopt }, &[]),
-        true => send_message(socket, &Order::Adopt, &[]),
+    let asked = if is_old {
+        send_message(socket, &Order::Adopt, &[])
+    } else {
+        send_message(socket, &Addressed { attempt: "", message: Order::Adopt }, &[])
     };
     if asked.is_err() {
         return Ok(None);
     }
+
     loop {
         let received = match socket.receive_within(ANSWER_POLL_INTERVAL.min(patience.left())) {
             Ok(Some(received)) => received,
             Err(error) if error.kind() == io::ErrorKind::TimedOut && !patience.left().is_zero() => continue,
             Ok(None) | Err(_) => return Ok(None),
         };
+
         if let Some((attempt, Report::Standing { pid, deadline }, along)) = parse_report(received) {
             let output = Output::received(along)
                 .ok_or_else(|| io::Error::other("it sent no file descriptors for the job's output"))?;

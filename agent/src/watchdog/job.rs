@@ -26,16 +26,16 @@ use crate::{
     },
 };
 
-/// After this time, the start of a job is reported if the job still runs. Most short jobs have only their end reported.
+/// A job's start is reported only if it still runs after this delay. For most short jobs, only the end is reported.
 const START_REPORT_DELAY: Duration = Duration::from_millis(20);
 
 /// A job that runs, or whose processes have not all ended.
 pub struct Job {
     pub tree: Tree,
     pub output: Arc<Output>,
-    /// `None` unless the job is warm or has a set-up.
+    /// `None` unless the job is warm or has a setup.
     pub dialogue: Option<Dialogue>,
-    /// The control groups that limit its resources.
+    /// The cgroups that limit its resources.
     pub limits: Vec<Cgroup>,
     /// Counts the job's processes that the kernel has killed because memory had run out.
     pub oom_kills: OomKills,
@@ -44,27 +44,27 @@ pub struct Job {
     pub started_at: Boot,
     /// When a SIGTERM from outside ended the main process, if other processes were left.
     pub signalled_at: Option<Boot>,
-    /// What the job was started from.
+    /// The program, arguments and environment that the job was started with.
     image: Image,
     sandbox: Option<Entrance>,
-    /// The directory with the values of a job that has secrets.
+    /// The job's private directory, which holds its values. Set only if the job has secrets.
     private: Option<PathBuf>,
 }
 
 /// The output of an attempt that has ended.
 pub struct KeptOutput {
     pub output: Arc<Output>,
-    /// As in [`Job`].
+    /// See [`Job::private`].
     private: Option<PathBuf>,
 }
 
 impl KeptOutput {
-    /// Whether the job had secrets, and an agent would accept its values.
+    /// Checks the values that a job with secrets has written. Returns false if they are refused, or if the job had no
+    /// secrets.
     #[must_use]
     pub fn check_values(&self) -> bool {
-        let accepted =
-            |private| Mask::read(&self.output.mask).is_ok_and(|mask| Values::read(private, Some(&mask)).are_accepted());
-        self.private.as_deref().is_some_and(accepted)
+        let Some(private) = &self.private else { return false };
+        Mask::read(&self.output.mask).is_ok_and(|mask| Values::read(private, Some(&mask)).are_accepted())
     }
 }
 
@@ -79,10 +79,12 @@ impl Job {
     ) -> Result<Self, NotStarted> {
         let limits: Vec<_> = options.limits.iter().cloned().map(Cgroup::at).collect();
         let oom_kills = OomKills::before(options.cgroup.iter().chain(&limits), options.is_alone);
+
         crate::failpoint!("watchdog::before-spawn");
         let made = image.spawn(&options)?;
         let tree = Tree::new(made.pid, options.cgroup);
         let output = memory.of(made.stdout, made.stderr);
+
         Ok(Self {
             tree,
             output: Arc::new(output),
@@ -98,19 +100,22 @@ impl Job {
         })
     }
 
-    /// Gives a frozen job its next attempt. After a failure, nothing of the attempt has run.
+    /// Gives a frozen job its next attempt. On error, the attempt has not started.
     pub fn resume(&mut self, attempt: &str, launch: &Launch, now: Boot) -> io::Result<()> {
-        // No byte of the last attempt may be left, in the pipes or for a final report.
+        // The output can be reused only if the pipes are empty and no pending final report still refers to it.
         let is_drained = !self.has_output();
         let is_unknown = self.is_unknown();
         let output = Arc::get_mut(&mut self.output).filter(|_| is_drained).ok_or(io::ErrorKind::ResourceBusy)?;
         if !is_unknown {
             output.start_over()?;
         }
+
         self.oom_kills = OomKills::before(self.tree.cgroup().into_iter().chain(&self.limits), launch.is_alone);
         self.dialogue.as_mut().ok_or(io::ErrorKind::NotFound)?.resume(attempt, &self.image, launch)?;
+
         self.image.clone_from(&launch.image);
-        (self.report_at, self.started_at) = (Some(now.plus(START_REPORT_DELAY)), now);
+        self.report_at = Some(now.plus(START_REPORT_DELAY));
+        self.started_at = now;
         Ok(())
     }
 
@@ -129,12 +134,13 @@ impl Job {
         if let Err(error) = self.tree.reap_main() {
             complain(format_args!("cannot wait for the process: {error}"));
         }
+
         let (status, usage) = self.tree.end().unwrap_or_default();
         let outlived_by = self.signalled_at.map(|at| Boot::now().until(at));
         End { cause, status, usage, outlived_by, ..End::default() }
     }
 
-    /// The output, if an agent has it.
+    /// The job's output, if it was passed to an agent.
     #[must_use]
     pub fn kept_output(&self) -> Option<KeptOutput> {
         (!self.is_unknown()).then(|| KeptOutput { output: Arc::clone(&self.output), private: self.private.clone() })
@@ -145,14 +151,14 @@ impl Job {
         self.report_at.take().map(|_| Report::Launched { pid: self.tree.main() })
     }
 
-    /// Whether the agent has not been told of the job yet.
+    /// Whether the job's start has not been reported to the agent yet.
     #[must_use]
     pub fn is_unknown(&self) -> bool {
         self.report_at.is_some()
     }
 
-    /// If the agent has not been told of the job yet: how long to wait until it must be told, or until `next`. The
-    /// timer is not set for this, because it would wake the watchdog after short jobs for nothing.
+    /// The poll timeout until the start report is due or until `next`, whichever comes first; `None` if the start was
+    /// reported. Using the timer instead would cause a needless wake-up after each short job.
     #[must_use]
     pub fn until_report(&self, next: Boot) -> Option<PollTimeout> {
         let left = self.report_at?.min(next).until(Boot::now()) + Duration::from_millis(1);
@@ -169,7 +175,7 @@ impl Job {
         self.output.pipes.iter().any(|pipe| spawn::readable(pipe) > 0)
     }
 
-    /// The memory for the output, if the next job can use it.
+    /// Returns the output buffers if the next job can reuse them: no agent has received them, and they hold no secrets.
     #[must_use]
     pub fn into_unused_memory(self) -> Option<Memory> {
         let is_unused = self.is_unknown() && self.private.is_none();

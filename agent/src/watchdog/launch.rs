@@ -1,5 +1,5 @@
-//! The data from which a watchdog starts a process. They are part of the order. If arguments and environment are too
-//! long for a message, the data are in a memory file that comes with the order. They are never on a disk.
+//! A [`Launch`] describes the process that a watchdog is to start. It is sent with the order: inside the message or, if
+//! it is too large, in an attached in-memory file. It is never written to disk.
 //!
 //! The format is a line of JSON, a zero byte, and then every string with a zero byte after it.
 
@@ -25,27 +25,27 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Launch {
     pub image: Image,
-    /// The control group through which the process is killed.
+    /// The cgroup through which the process is killed.
     pub cgroup: Option<PathBuf>,
-    /// Further control groups, which limit the job's resources.
+    /// Additional cgroups, which limit the job's resources.
     pub limits: Vec<PathBuf>,
     /// Whether no other job runs in the same container at the same time.
     pub is_alone: bool,
     /// Until when the process may run, unless the lease is extended.
     pub deadline: Boot,
-    /// How long the process may run, from its start or from the end of its set-up.
+    /// How long the process may run, from its start or from the end of its setup.
     pub timeout: Option<Duration>,
-    /// How long a new process may take until it says that it is ready.
+    /// How long a new process may take to report that it is ready.
     pub setup_timeout: Option<Duration>,
-    /// Set if the process may stay for further attempts.
+    /// Set if the process may be kept warm for further attempts.
     pub warmth: Option<Warmth>,
     /// The time between SIGTERM and SIGKILL after the timeout, or when the agent stops.
     pub grace: Duration,
-    /// The texts to mask in the output.
+    /// The strings to mask in the output.
     pub masked: Vec<CString>,
     /// The job's private directory.
     pub private: PathBuf,
-    /// Whether the namespaces of a sandbox come with the order, before the standard input.
+    /// Whether the namespaces of a sandbox come with the order, before the stdin.
     pub is_isolated: bool,
     /// See [`Entrance::no_new_privs`].
     pub no_new_privs: bool,
@@ -55,12 +55,14 @@ pub struct Launch {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warmth {
-    /// Whether the attempt is for the watchdog's idle process. If that is gone, the attempt is not started.
+    /// Whether to run the attempt in the watchdog's frozen process. If that process is gone, the attempt is not
+    /// started.
     pub is_reused: bool,
     /// How long the process may stay idle after this attempt.
     pub idle_timeout: Duration,
 }
 
+/// The JSON line of an encoded [`Launch`]. The first five fields say how many strings of each kind follow.
 #[derive(Serialize, Deserialize)]
 struct Head {
     arguments: usize,
@@ -107,6 +109,7 @@ impl Launch {
         };
         let mut bytes = serde_json::to_vec(&head).map_err(io::Error::other)?;
         bytes.push(0);
+
         let groups = self.cgroup.iter().chain(&self.limits).map(c_string).collect::<io::Result<Vec<_>>>()?;
         let paths = [&self.image.program, &self.image.directory, &c_string(&self.private)?];
         let strings = paths
@@ -115,7 +118,9 @@ impl Launch {
             .chain(&self.image.environment)
             .chain(&groups)
             .chain(&self.masked);
-        strings.for_each(|string| bytes.extend_from_slice(string.as_bytes_with_nul()));
+        for string in strings {
+            bytes.extend_from_slice(string.as_bytes_with_nul());
+        }
         Ok(bytes)
     }
 
@@ -126,6 +131,7 @@ impl Launch {
             string.map(CStr::to_owned).ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))
         };
         let head: Head = serde_json::from_slice(next()?.as_bytes()).map_err(io::Error::other)?;
+
         let program = next()?;
         let directory = next()?;
         let private = path(next()?);
@@ -135,6 +141,7 @@ impl Launch {
         let cgroup = if head.cgroup { many(1)?.pop().map(path) } else { None };
         let limits = many(head.limits)?.into_iter().map(path).collect();
         let masked = many(head.masked)?;
+
         let image = Image { program, arguments, environment, directory, user: head.user };
         let Head { is_alone, is_isolated, no_new_privs, deadline, timeout, setup_timeout, warmth, grace, .. } = head;
         Ok(Self {
@@ -164,7 +171,7 @@ fn path(string: CString) -> PathBuf {
 pub struct QueuedLaunch {
     pub attempt: String,
     pub launch: Launch,
-    /// The standard input of the process, if it has one.
+    /// The stdin of the process, if it has one.
     pub stdin: Option<OwnedFd>,
     pub sandbox: Option<Entrance>,
 }
@@ -181,17 +188,20 @@ pub enum OrderEffect {
 pub struct LaunchQueue(VecDeque<QueuedLaunch>);
 
 impl LaunchQueue {
-    /// Adds a job. The order's message or the first attached file describes it.
+    /// Queues a job. Its encoded [`Launch`] is in `inline` or, if that is empty, in the first attached file.
     pub fn add(&mut self, attempt: String, inline: &[u8], along: Vec<OwnedFd>) -> io::Result<()> {
         let mut along = along.into_iter();
         let launch = if inline.is_empty() {
-            Launch::read(&disk::read_all(&along.next().ok_or(io::ErrorKind::UnexpectedEof)?.into())?)?
+            let file = along.next().ok_or(io::ErrorKind::UnexpectedEof)?;
+            Launch::read(&disk::read_all(&file.into())?)?
         } else {
             Launch::read(inline)?
         };
+
         let mut next = || along.next().ok_or(io::ErrorKind::UnexpectedEof);
         let namespaces = if launch.is_isolated { Some(Arc::new([next()?, next()?])) } else { None };
         let sandbox = namespaces.map(|namespaces| Entrance { namespaces, no_new_privs: launch.no_new_privs });
+
         self.0.push_back(QueuedLaunch { attempt, launch, stdin: along.next(), sandbox });
         Ok(())
     }
@@ -201,11 +211,13 @@ impl LaunchQueue {
         let Some(at) = self.0.iter().position(|queued| queued.attempt == attempt) else {
             return OrderEffect::NotQueued;
         };
+
         if let Order::Extend(to) = order {
             let deadline = &mut self.0[at].launch.deadline;
             *deadline = (*deadline).max(*to);
             return OrderEffect::StillQueued;
         }
+
         self.0.remove(at);
         OrderEffect::Removed
     }

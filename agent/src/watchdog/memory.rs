@@ -1,29 +1,29 @@
-//! Notices when the kernel kills a process of a job because memory has run out.
+//! Detects OOM kills of a job's processes.
 //!
-//! The kernel counts such kills for each control group with a memory controller. If the agent may limit memory, the
-//! job's own groups have this counter. In most containers it may not, and the job is in the same group as the agent.
-//! Then a kill counts for the job only if the group's counter has risen while the job ran. If other jobs run in the
-//! group, the job must also have been killed itself.
+//! The kernel counts such kills for each cgroup with a memory controller. If the agent may limit memory, the
+//! job's own cgroups have this counter. In most containers it may not, and the job is in the same cgroup as the agent.
+//! Then a kill counts for the job only if the cgroup's counter has risen while the job ran. If other jobs run in the
+//! cgroup, the job must also have been killed itself.
 
 use std::{process::ExitStatus, sync::OnceLock};
 
 use super::wire::was_killed;
 use crate::host::cgroup::{Cgroup, Mounts};
 
-/// The counters that matter for one job, with their values before its start.
+/// The OOM kill counters that apply to one job, with their values before its start.
 #[derive(Debug)]
 pub struct OomKills {
     counters: Vec<(Cgroup, u64)>,
-    /// Whether the counters belong to this job's own groups.
+    /// Whether the counters cover only this job.
     are_own: bool,
 }
 
 impl OomKills {
-    /// Reads the counters of the job's own `groups`, or else the counter of this process' group. `is_alone` says that
-    /// no other job, and no other large process, is in that group at the same time.
+    /// Reads the counters of the job's own `groups`, or else the counter of this process's cgroup. `is_alone` says that
+    /// no other job, and no other large process, is in that cgroup at the same time.
     #[must_use]
     pub fn before<'a>(groups: impl Iterator<Item = &'a Cgroup>, is_alone: bool) -> Self {
-        // Cached, because the list of mounts is long, and this process never changes its group.
+        // Cached, because the list of mounts is long, and this process never changes its cgroup.
         static AROUND: OnceLock<Vec<Cgroup>> = OnceLock::new();
         let around = || {
             let mounts = Mounts::read();
@@ -43,10 +43,11 @@ impl OomKills {
         if !own.is_empty() {
             return Self { counters: own, are_own: true };
         }
+
         Self { counters: around().into_iter().find_map(count).into_iter().collect(), are_own: is_alone }
     }
 
-    /// Whether the kernel has killed a process of the job since then. `status` is the status of the job's main process.
+    /// Whether the OOM killer has killed a process of the job. `status` is the exit status of the job's main process.
     #[must_use]
     pub fn concern(&self, status: ExitStatus) -> bool {
         let has_risen = |(group, before): &(Cgroup, u64)| group.oom_kills().is_some_and(|now| now > *before);

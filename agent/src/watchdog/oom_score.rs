@@ -1,13 +1,14 @@
-//! Decides whom the kernel kills when the machine's memory runs out: first jobs without a request for memory, then the other jobs, and
-//! only then the agent and the machine's other services.
+//! Sets the order in which the OOM killer picks its victims: first jobs without a memory request, then the other jobs,
+//! and only then the agent and the machine's other services.
 //!
-//! The kernel chooses the process with the highest sum of `oom_score_adj` and the thousandths of the memory that it uses. The agent
-//! may be the largest process of a container, and may lack the right to protect itself. But everybody may raise a score.
+//! The kernel kills the process with the highest sum of its `oom_score_adj` and its memory use in thousandths of the
+//! total. The agent may be the largest process of a container, and lowering its own score needs privileges. Raising a
+//! score needs none, so the jobs' scores are raised instead.
 
 const MAX_SCORE: i32 = 1_000;
-/// How much higher than its agent's a job's score is.
+/// How far a job's score is above the agent's.
 const USUAL_MARGIN: i32 = 500;
-/// The same for a job that requests most of the memory.
+/// The margin shrinks to this for a job that requests most of the worker's memory.
 const MIN_MARGIN: i32 = 50;
 
 /// A job's request in thousandths of its worker's memory, rounded up. `None` if it requests none.
@@ -20,7 +21,7 @@ pub fn requested_part(requested_mb: u64, worker_mb: u64) -> Option<u16> {
 /// The `oom_score_adj` for a job with this [`requested_part`].
 pub(super) fn of_job(agent_score: i32, requested_part: Option<u16>) -> i32 {
     let Some(part) = requested_part else { return MAX_SCORE };
-    // A large process within its request must not outrank the small ones of a job without a request.
+    // Subtract the request, so that a large job within its request is not killed before small jobs without a request.
     let score = (MAX_SCORE - i32::from(part)).clamp(agent_score + MIN_MARGIN, agent_score + USUAL_MARGIN);
     score.clamp(0, MAX_SCORE)
 }

@@ -22,8 +22,8 @@ const COALESCE_DELAY: Duration = Duration::from_millis(4);
 /// A report, and the file descriptors that came with it.
 pub type ReceivedReport = (Report, Vec<OwnedFd>);
 
-/// The full name of each attempt that a task follows, and where to send its reports. The order is that in which the
-/// watchdog starts the jobs. `None` once the watchdog has died.
+/// The full name and report channel of each subscribed attempt, in the order in which the watchdog starts them. `None`
+/// once the watchdog has died.
 type Subscribers = Mutex<Option<Vec<(String, mpsc::Sender<ReceivedReport>)>>>;
 
 /// Reads the reports of a watchdog until this value is dropped.
@@ -43,7 +43,7 @@ impl ReportReader {
         Ok(Self { subscribers, _task: AbortOnDropHandle::new(task) })
     }
 
-    /// The reports about this attempt from now on.
+    /// Subscribes to future reports about `attempt`.
     #[must_use]
     pub fn reports(&self, attempt: &str) -> Reports {
         let (sender, reports) = mpsc::channel(UNREAD);
@@ -56,7 +56,7 @@ impl ReportReader {
 }
 
 impl Reports {
-    /// No reports, as from a watchdog that has died.
+    /// A closed stream of reports, as if the watchdog had died.
     #[must_use]
     pub fn none() -> Self {
         Self(mpsc::channel(1).1)
@@ -80,9 +80,10 @@ async fn read_reports(socket: AsyncFd<Arc<Socket>>, subscribers: Arc<Subscribers
             }
         }
     }
+
+    // The watchdog is gone. It reports the end of each job before it starts the next one, so it can have started only
+    // the first of the remaining attempts.
     let left = subscribers.lock().take().unwrap_or_default();
-    // The watchdog reports the end of each job before it starts the next one. So it can have started only the first of
-    // the attempts that are left.
     for (_, sender) in left.into_iter().filter(|(_, sender)| !sender.is_closed()).skip(1) {
         let _ = sender.try_send((Report::NotStarted(NotStarted::withdrawn()), Vec::new()));
     }
@@ -92,9 +93,11 @@ fn deliver(subscribers: &Subscribers, received: Received) {
     let Some((attempt, report, along)) = parse_report(received) else { return };
     let attempt = attempt.unwrap_or_default();
     let is_last = matches!(report, Report::Ended(_) | Report::NotStarted(_));
+
     let mut subscribers = subscribers.lock();
     let Some(subscribers) = &mut *subscribers else { return };
     let Some(at) = subscribers.iter().position(|(name, _)| *name == attempt) else { return };
+
     // The receiver is gone if the agent has given the attempt up.
     let _ = subscribers[at].1.try_send((report, along));
     if is_last {

@@ -50,9 +50,10 @@ use crate::{
     },
 };
 
-/// How long a new agent waits for the final reports of other jobs. If they take longer, it finds the notes.
+/// How long the reply to [`Order::Adopt`] waits for the final reports of other jobs to be written. After that, the new
+/// agent uses the preliminary reports.
 const FINAL_REPORTS_TIMEOUT: Duration = Duration::from_millis(300);
-/// The pause before the watchdog checks again whether the final reports are written.
+/// How often the watchdog checks whether the final reports are written.
 const REPORTS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The main function of the watchdog. The process has one thread, and all signals are blocked.
@@ -60,7 +61,7 @@ const REPORTS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub fn main(inherited: Inherited) -> ExitCode {
     let ended = Watchdog::begin(inherited).and_then(Watchdog::run);
     match ended {
-        // If a child is left that did not belong to a job, the guardian ends it.
+        // If a stray child is left, exit with a failure so that the guardian kills it.
         Ok(()) if tree::no_child_is_left() => ExitCode::SUCCESS,
         Ok(()) => ExitCode::FAILURE,
         Err(error) => {
@@ -70,7 +71,7 @@ pub fn main(inherited: Inherited) -> ExitCode {
     }
 }
 
-/// What the watchdog does with its job, until no process of it is left.
+/// The state of the watchdog's current job.
 ///
 /// ```text
 /// Running ─┬ the main process exits by itself ───── Lingering ─┬ SIGKILL ─ Ending ─┬ Idle
@@ -82,22 +83,34 @@ enum Phase {
     Idle,
     Running(Box<Job>, Termination),
     /// The main process has ended by itself, but other processes may still write its last output. The main process is
-    /// not reaped yet, so that no other process group gets its number.
+    /// not reaped yet, so that its process group id cannot be reused.
     Lingering(Box<Job>, Termination, Silence),
-    /// The main process of a stopped job has ended and is not reaped. The others have the rest of the grace period.
+    /// The main process of a stopped job has exited and is not reaped yet. The job's other processes may use the rest
+    /// of the grace period.
     Stopping(Box<Job>, Termination),
     /// The remaining processes were killed, and are not gone yet.
-    Ending {
-        job: Box<Job>,
-        end: End,
-        until: Boot,
-        backoff: Backoff,
-        look_at: Boot,
-    },
+    Ending(KilledJob),
+}
+
+/// A job whose remaining processes have been sent SIGKILL.
+struct KilledJob {
+    job: Box<Job>,
+    end: End,
+    /// The deadline of the job's lease.
+    until: Boot,
+    backoff: Backoff,
+    look_at: Boot,
+}
+
+/// The events that one poll has found for the main loop.
+struct Events {
+    guardian_exited: bool,
+    has_connection: bool,
+    has_message: bool,
 }
 
 impl Phase {
-    /// Obeys [`Order::Enter`]. `is_current` says whether it is about the present job.
+    /// Handles [`Order::Enter`]. `is_current` says whether the order names the current job.
     fn enter(&self, mut along: Vec<OwnedFd>, is_current: bool) {
         let Some(connection) = along.pop() else { return };
         let refusal = match (self, connection.try_clone()) {
@@ -105,17 +118,18 @@ impl Phase {
             (_, Err(error)) => Some(error.to_string()),
             _ => Some("the job has ended".to_owned()),
         };
+
         // The socket is empty, so this does not block.
         let _ = File::from(connection).write_all(format!("{}\n", refusal.unwrap_or_default()).as_bytes());
     }
 
-    /// When and why the job is ended, as long as its main process is not reaped.
+    /// The job's termination state; `None` once its main process is reaped.
     fn termination(&mut self) -> Option<&mut Termination> {
         match self {
             Self::Running(_, termination) | Self::Stopping(_, termination) | Self::Lingering(_, termination, _) => {
                 Some(termination)
             }
-            Self::Idle | Self::Ending { .. } => None,
+            Self::Idle | Self::Ending(_) => None,
         }
     }
 }
@@ -131,31 +145,33 @@ struct Watchdog {
     oom_score: Option<i32>,
     current_job: CurrentJob,
     groups: KnownGroups,
-    /// Unused memory for the output of the next job.
+    /// Output buffers that the last job did not use, kept for the next one.
     memory: Option<Memory>,
     /// The full name of the current or the last attempt.
     attempt: String,
     phase: Phase,
-    /// The frozen process of the last attempt, and when it is killed. Only in [`Phase::Idle`].
+    /// The last attempt's frozen warm process, and the time at which it is killed. Set only in [`Phase::Idle`].
     frozen: Option<(Box<Job>, Boot)>,
-    /// Whether the agent that has started this watchdog is gone. No other one knows of a warm process.
+    /// Whether the agent that started this watchdog is gone. Later agents would not know of a warm process, so none is
+    /// kept.
     has_lost_agent: bool,
     queue: LaunchQueue,
     /// The ended attempts that the agent has not confirmed yet.
     ends: UnconfirmedEnds,
     /// Whether this watchdog takes no further job.
     is_closed: bool,
-    /// Set if a new agent has asked for the job. The watchdog answers when the final reports of other jobs are written,
-    /// or at this moment.
+    /// The deadline for replying to a pending [`Order::Adopt`]. The reply is sent earlier if all final reports are
+    /// written.
     asked: Option<Boot>,
 }
 
 impl Watchdog {
     fn begin(inherited: Inherited) -> io::Result<Self> {
         let _ = prctl::set_name(WATCHDOG_NAME);
-        // Fails only for a process that leads a session already.
+        // Fails only if this process is already a session leader.
         let _ = setsid();
         function::become_subreaper()?;
+
         let Inherited { agent, guardian, current_job, oom_score } = inherited;
         let mut this = Self {
             listener: Socket::listen(Path::new(SOCKET))?,
@@ -176,22 +192,24 @@ impl Watchdog {
             is_closed: false,
             asked: None,
         };
+
         this.tell("", &Report::Ready { pid: std::process::id() });
         Ok(this)
     }
 
     fn run(mut self) -> io::Result<()> {
         while !self.is_over() {
-            let [guardian_is_gone, listener, agent] = self.wait()?;
-            if guardian_is_gone {
+            let events = self.wait()?;
+            if events.guardian_exited {
                 self.guardian_is_gone();
             }
-            if agent {
+            if events.has_message {
                 self.read_messages();
             }
-            if listener {
+            if events.has_connection {
                 self.accept();
             }
+
             self.look(Boot::now());
             self.is_closed |= self.signals.has_sigterm;
             if self.is_closed {
@@ -199,6 +217,7 @@ impl Watchdog {
             }
             self.start_next();
         }
+
         self.evict();
         self.ends.finish();
         Ok(())
@@ -209,47 +228,58 @@ impl Watchdog {
         matches!(self.phase, Phase::Idle) && self.ends.is_empty() && (self.is_closed || self.agent.is_none())
     }
 
-    /// Waits for the next event. Returns whether the guardian is gone, whether an agent connects, and whether the agent
-    /// has sent a message.
+    /// Waits for the next event.
     ///
-    /// Until the agent has been told of a job, the watchdog waits only for the job's end. Most jobs that end so soon
-    /// are followed by others, and orders about those would wake the watchdog for nothing.
-    fn wait(&mut self) -> io::Result<[bool; 3]> {
-        let (timeout, dialogue) = match &self.phase {
+    /// Until a job's start is reported, the watchdog does not poll the agent. Short jobs are usually followed by more,
+    /// and the orders for those would cause needless wake-ups.
+    fn wait(&mut self) -> io::Result<Events> {
+        let (report_timeout, dialogue) = match &self.phase {
             Phase::Running(job, termination) => (job.until_report(termination.next()), job.dialogue.as_ref()),
             _ => (None, None),
         };
-        // Freezing takes microseconds, which only the timer can wait.
-        let timeout = timeout.filter(|_| dialogue.and_then(Dialogue::next).is_none());
-        let is_brief = timeout.is_some();
-        if !is_brief {
+
+        // Freezing takes microseconds. The timeout of poll(2) is too coarse for that, so use the timer.
+        let is_freezing = dialogue.and_then(Dialogue::next).is_some();
+        let timeout = if is_freezing { None } else { report_timeout };
+        let polls_everything = timeout.is_none();
+        if polls_everything {
             self.timer.ring_at(self.next())?;
         }
-        let others = [self.listener.as_fd(), self.timer.as_fd()];
-        let mut sources: Vec<_> = [self.signals.as_fd()]
-            .into_iter()
-            .chain(self.guardian.iter().map(|guardian| guardian.as_fd()))
-            .chain(others.into_iter().chain(self.agent.as_ref().map(|agent| agent.as_fd())).filter(|_| !is_brief))
-            .chain(dialogue.and_then(Dialogue::source))
-            .map(|source| PollFd::new(source, PollFlags::POLLIN))
-            .collect();
+
+        // Collect the descriptors to poll, and remember the index of each.
+        let mut sources = Vec::with_capacity(6);
+        let mut add = |fd| {
+            sources.push(PollFd::new(fd, PollFlags::POLLIN));
+            sources.len() - 1
+        };
+        let signals = Some(add(self.signals.as_fd()));
+        let guardian = self.guardian.as_ref().map(|guardian| add(guardian.as_fd()));
+        let listener = polls_everything.then(|| add(self.listener.as_fd()));
+        let timer = polls_everything.then(|| add(self.timer.as_fd()));
+        let agent = self.agent.as_ref().filter(|_| polls_everything).map(|agent| add(agent.as_fd()));
+        if let Some(job_socket) = dialogue.and_then(Dialogue::source) {
+            add(job_socket);
+        }
+
         match poll(&mut sources, timeout.unwrap_or(PollTimeout::NONE)) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(error) => return Err(error.into()),
         }
-        let is_ready = |at: usize| sources.get(at).is_some_and(|source| source.any() == Some(true));
-        let first = 1 + usize::from(self.guardian.is_some());
-        let [listener, timer, agent] = [0, 1, 2].map(|at| !is_brief && is_ready(first + at));
-        let agent = agent && self.agent.is_some();
-        let signals = is_ready(0);
-        let guardian_is_gone = first == 2 && is_ready(1);
-        if signals {
+
+        let is_ready = |index: Option<usize>| index.is_some_and(|index| sources[index].any() == Some(true));
+        let events = Events {
+            guardian_exited: is_ready(guardian),
+            has_connection: is_ready(listener),
+            has_message: is_ready(agent),
+        };
+        let timer_fired = is_ready(timer);
+        if is_ready(signals) {
             self.signals.read();
         }
-        if timer {
+        if timer_fired {
             self.timer.stop()?;
         }
-        Ok([guardian_is_gone, listener, agent])
+        Ok(events)
     }
 
     fn next(&self) -> Option<Boot> {
@@ -259,14 +289,14 @@ impl Watchdog {
             }
             Phase::Lingering(_, termination, silence) => Some(termination.next().min(silence.next())),
             Phase::Stopping(_, termination) => Some(termination.next().min(Boot::now().plus(STRAY_POLL_INTERVAL))),
-            Phase::Ending { look_at, .. } => Some(*look_at),
+            Phase::Ending(killed) => Some(killed.look_at),
             Phase::Idle => self.ends.next().into_iter().chain(self.frozen.as_ref().map(|(_, until)| *until)).min(),
         };
-        let asked = self.asked.map(|_| Boot::now().plus(REPORTS_POLL_INTERVAL));
-        due.into_iter().chain(asked).min()
+
+        let reports_check = self.asked.map(|_| Boot::now().plus(REPORTS_POLL_INTERVAL));
+        due.into_iter().chain(reports_check).min()
     }
 
-    /// Reads the agent's messages.
     fn read_messages(&mut self) {
         while let Some(agent) = &self.agent {
             match agent.receive() {
@@ -285,7 +315,7 @@ impl Watchdog {
         }
     }
 
-    /// Ends the job, because nobody would clean up if the watchdog died now.
+    /// Kills the job, because without a guardian its processes could outlive the watchdog.
     fn guardian_is_gone(&mut self) {
         self.guardian = None;
         self.is_closed = true;
@@ -295,18 +325,20 @@ impl Watchdog {
         }
     }
 
-    /// Writes final reports about everything but the running job, which the next agent can adopt.
+    /// Writes final reports for all ended and queued attempts. The running job is left for the next agent to adopt.
     fn agent_is_gone(&mut self) {
-        // Close the connection last, because a new agent takes the closed connection for the end of this process.
-        let _gone = self.agent.take();
+        // Keep the connection open until this function returns: a new agent interprets EOF as the watchdog's exit.
+        let _connection = self.agent.take();
         self.has_lost_agent = true;
         self.evict();
+
         while let Some(queued) = self.queue.pop() {
             let groups = queued.groups();
             let until = queued.launch.deadline;
             let outcome = AttemptOutcome::NotStarted(NotStarted::withdrawn());
             self.note(EndedAttempt { attempt: queued.attempt, outcome, output: None, groups, until });
         }
+
         self.ends.leave();
     }
 
@@ -319,28 +351,20 @@ impl Watchdog {
 
     fn obey(&mut self, received: Received) {
         let Received { bytes, descriptors } = received;
+        // The order is JSON. A zero byte and an encoded launch may follow.
         let end = memchr::memchr(0, &bytes).unwrap_or(bytes.len());
         let Ok(Addressed { attempt, message }) = serde_json::from_slice::<Addressed<String, Order>>(&bytes[..end])
         else {
             return;
         };
+
         match message {
-            Order::Launch => {
-                if let Err(error) =
-                    self.queue.add(attempt.clone(), bytes.get(end + 1..).unwrap_or_default(), descriptors)
-                {
-                    let why = NotStarted::lacking("cannot read the order to start", &error);
-                    let groups = Vec::new();
-                    let until = Boot::now();
-                    let outcome = AttemptOutcome::NotStarted(why);
-                    self.told(EndedAttempt { attempt, outcome, output: None, groups, until });
-                }
-            }
+            Order::Launch => self.enqueue(attempt, bytes.get(end + 1..).unwrap_or_default(), descriptors),
             Order::Adopt => self.asked = Some(Boot::now().plus(FINAL_REPORTS_TIMEOUT)),
             Order::Enter => self.phase.enter(descriptors, attempt == self.attempt),
             Order::Forget => self.ends.forget(&attempt),
             Order::Evict => self.evict(),
-            // The job is started now anyway.
+            // The job is about to start, so there is no need to withdraw it.
             Order::Withdraw if matches!(self.phase, Phase::Idle) && self.queue.is_next(&attempt) => {}
             order => match self.queue.apply(&attempt, &order) {
                 OrderEffect::Removed => self.tell(&attempt, &Report::NotStarted(NotStarted::withdrawn())),
@@ -352,11 +376,20 @@ impl Watchdog {
         }
     }
 
+    /// Handles [`Order::Launch`].
+    fn enqueue(&mut self, attempt: String, encoded: &[u8], descriptors: Vec<OwnedFd>) {
+        if let Err(error) = self.queue.add(attempt.clone(), encoded, descriptors) {
+            let outcome = AttemptOutcome::NotStarted(NotStarted::lacking("cannot read the order to start", &error));
+            self.told(EndedAttempt { attempt, outcome, output: None, groups: Vec::new(), until: Boot::now() });
+        }
+    }
+
     /// Applies an order to the running job.
     fn apply_order(&mut self, order: Order, now: Boot) {
-        if let (Order::Extend(to), Phase::Ending { until, .. }) = (&order, &mut self.phase) {
-            *until = (*until).max(*to);
+        if let (Order::Extend(to), Phase::Ending(killed)) = (&order, &mut self.phase) {
+            killed.until = killed.until.max(*to);
         }
+
         let Some(termination) = self.phase.termination() else { return };
         match order {
             Order::Extend(to) => termination.extend(to),
@@ -374,10 +407,12 @@ impl Watchdog {
         if !matches!(self.phase, Phase::Idle) {
             return;
         }
+
         self.read_messages();
         if self.agent.is_none() {
             return self.agent_is_gone();
         }
+
         while matches!(self.phase, Phase::Idle)
             && let Some(queued) = self.queue.pop()
         {
@@ -388,6 +423,7 @@ impl Watchdog {
                 complain(format_args!("found a child process that belongs to no job; the guardian will kill it"));
                 self.is_closed = true;
             }
+
             if self.is_closed {
                 self.tell(&queued.attempt, &Report::NotStarted(NotStarted::closed()));
             } else {
@@ -401,6 +437,7 @@ impl Watchdog {
         let until = queued.launch.deadline;
         let QueuedLaunch { attempt, launch, stdin, sandbox } = queued;
         self.attempt.clone_from(&attempt);
+
         let started =
             if Boot::now() < until { self.start(launch, stdin, sandbox) } else { Err(NotStarted::too_late()) };
         match started {
@@ -418,12 +455,14 @@ impl Watchdog {
         stdin: Option<OwnedFd>,
         sandbox: Option<Entrance>,
     ) -> Result<(Job, Termination), NotStarted> {
-        // The guardian must know the group before there is a process in it.
+        // The guardian must know the cgroup before it contains a process.
         let written = self.current_job.write(&self.attempt, launch.cgroup.as_deref());
         written.map_err(|error| NotStarted::lacking("cannot notify the guardian", &error))?;
+
         if launch.reuses_process() {
             return self.resume(&launch);
         }
+
         let dialogue = Dialogue::open(&self.attempt, &launch)
             .map_err(|error| NotStarted::lacking("cannot create a socket", &error))?;
         let socket = dialogue.as_ref().map(|dialogue| Arc::clone(&dialogue.channel.theirs));
@@ -431,19 +470,24 @@ impl Watchdog {
         let oom_score = self.oom_score.map(|agent| super::oom_score::of_job(agent, launch.memory_part).to_string());
         let Launch { limits, is_alone, .. } = launch;
         let options = SpawnOptions { cgroup, limits, is_alone, stdin, socket, oom_score, sandbox };
-        let memory = match self.memory.take().filter(|_| launch.masked.is_empty()) {
+
+        // The output buffers include the strings to mask, so a job with secrets needs new ones.
+        let has_secrets = !launch.masked.is_empty();
+        let memory = match self.memory.take().filter(|_| !has_secrets) {
             Some(memory) => memory,
             None => Memory::new(&launch.masked)
                 .map_err(|error| NotStarted::lacking("cannot create memory for the output", &error))?,
         };
-        let private = (!launch.masked.is_empty()).then_some(launch.private);
+
+        let private = has_secrets.then_some(launch.private);
         let job = Job::start(launch.image, options, memory, private, dialogue, Boot::now())?;
         crate::failpoint!("watchdog::after-spawn");
+
         let timeout = launch.setup_timeout.or(launch.timeout);
         Ok((job, Termination::new(launch.deadline, timeout, launch.grace, Boot::now())))
     }
 
-    /// Gives the attempt to the frozen process. If that fails, the agent starts it again with a new one.
+    /// Runs the attempt in the frozen process. If that fails, the agent retries the attempt with a new process.
     fn resume(&mut self, launch: &Launch) -> Result<(Job, Termination), NotStarted> {
         self.look_at_frozen(Boot::now());
         let (mut job, _) = self.frozen.take().ok_or_else(NotStarted::withdrawn)?;
@@ -451,46 +495,47 @@ impl Watchdog {
             job.tree.destroy();
             return Err(NotStarted::withdrawn());
         }
+
         crate::failpoint!("watchdog::after-spawn");
         Ok((*job, Termination::new(launch.deadline, launch.timeout, launch.grace, Boot::now())))
     }
 
-    /// Answers a new agent that wants to adopt the job. If there is no job, the watchdog ends.
+    /// Replies to a new agent that wants to adopt the job. If there is no job, the watchdog exits.
     fn answer_adoption(&mut self) {
         let attempt = self.attempt.clone();
         let (job, deadline) = match &mut self.phase {
             Phase::Running(job, termination)
             | Phase::Stopping(job, termination)
             | Phase::Lingering(job, termination, _) => (job, termination.deadline()),
-            Phase::Ending { job, until, .. } => (job, *until),
+            Phase::Ending(KilledJob { job, until, .. }) => (job, *until),
             // The job has just ended. The new agent finds the final report when this process is gone.
             Phase::Idle => return self.agent_is_gone(),
         };
+
         job.report_at = None;
         let report = Report::Standing { pid: job.tree.main(), deadline };
         tell(&mut self.agent, &attempt, &report, &job.output.descriptors());
     }
 
-    /// Reports that the job runs, with its output, unless that has been reported.
+    /// Reports the job's start and passes its output to the agent, unless this was done already.
     fn report_start(&mut self, job: &mut Job) {
         if let Some(report) = job.start_report() {
             tell(&mut self.agent, &self.attempt, &report, &job.output.descriptors());
         }
     }
 
-    /// Checks the state of the job, and does what is due.
+    /// Replies to a pending adoption, and advances the job's [`Phase`].
     fn look(&mut self, now: Boot) {
         if self.asked.is_some_and(|until| now >= until || self.ends.are_left()) {
             self.asked = None;
             self.answer_adoption();
         }
+
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Running(job, termination) => self.look_at_running(job, termination, now),
             Phase::Lingering(job, termination, silence) => self.look_at_lingering(job, termination, silence, now),
             Phase::Stopping(job, termination) => self.look_at_stopping(job, termination, now),
-            Phase::Ending { job, end, until, backoff, look_at } => {
-                self.look_at_rest(job, end, until, (backoff, look_at), now);
-            }
+            Phase::Ending(killed) => self.look_at_rest(killed, now),
             Phase::Idle => {
                 self.look_at_frozen(now);
                 self.ends.sync(now);
@@ -498,7 +543,8 @@ impl Watchdog {
         }
     }
 
-    /// A process that somebody has thawed would run without a lease.
+    /// Kills the frozen process if it has been idle for too long, has exited, or was thawed from outside. A thawed
+    /// process would run without a lease.
     fn look_at_frozen(&mut self, now: Boot) {
         if let Some((job, until)) = &mut self.frozen
             && (now >= *until || job.tree.main_has_ended() || job.tree.main_was_continued())
@@ -507,21 +553,25 @@ impl Watchdog {
         }
     }
 
-    /// Notes the end of an attempt on disk, then reports it. If there is no agent, leaves the final report.
+    /// Writes an attempt's preliminary report, then sends the outcome to the agent. Without an agent, writes the final
+    /// report.
     fn told(&mut self, mut end: EndedAttempt) {
         crate::failpoint!("watchdog::before-note");
         let report = match &mut end.outcome {
             AttemptOutcome::Ended(end) => {
                 let report = Report::Ended(end.clone());
-                // They do not fit into a note, and no other agent gets the process.
+                // Do not store the file names: they are too long for a preliminary report, and no later agent reuses
+                // the process.
                 end.warm.keep_files.clear();
                 report
             }
             AttemptOutcome::NotStarted(why) => Report::NotStarted(why.clone()),
         };
+
         let attempt = end.attempt.clone();
         self.note(end);
         crate::failpoint!("watchdog::after-note");
+
         self.tell(&attempt, &report);
         if self.agent.is_none() {
             self.ends.leave();
@@ -548,68 +598,86 @@ impl Watchdog {
         if self.signals.has_sigterm {
             termination.hand_back(MAX_GRACE_PERIOD, now);
         }
-        if !has_ended {
-            match termination.due(now) {
-                Some(DueSignal::Terminate) => job.tree.terminate(),
-                Some(DueSignal::Kill) => job.tree.kill(),
-                None => {}
-            }
-            if let Some(dialogue) = job.dialogue.as_mut().filter(|dialogue| dialogue.has_answered()) {
-                let is_served = !self.is_closed && !self.has_lost_agent && self.agent.is_some();
-                let may_stay = is_served && !job.oom_kills.concern(ExitStatus::default());
-                if dialogue.try_to_keep(&job.tree, may_stay, &mut termination, now) {
-                    let end = dialogue.end_frozen(&job.tree);
-                    let idle_until = now.plus(dialogue.idle_timeout());
-                    let ended = self.ended_attempt(&mut job, end, termination.deadline());
-                    self.frozen = Some((job, idle_until));
-                    return self.told(ended);
-                }
-            }
-            if job.report_at.is_some_and(|at| now >= at) {
-                self.report_start(&mut job);
-            }
-            self.phase = Phase::Running(job, termination);
-            return;
+
+        if has_ended {
+            return self.handle_main_exit(job, termination, now);
         }
-        crate::failpoint!("watchdog::before-reap");
-        if *termination.cause() == Cause::Itself {
-            if job.tree.has_only_main() {
-                // No process is left that could create another one.
-                let end = job.reap(Cause::Itself);
-                return self.has_ended(job, end, termination.deadline());
+
+        match termination.due(now) {
+            Some(DueSignal::Terminate) => job.tree.terminate(),
+            Some(DueSignal::Kill) => job.tree.kill(),
+            None => {}
+        }
+
+        // The attempt of a warm process ends when the process has answered and is frozen.
+        if let Some(dialogue) = &mut job.dialogue
+            && dialogue.has_answered()
+        {
+            let expects_more_jobs = !self.is_closed && !self.has_lost_agent && self.agent.is_some();
+            let may_stay = expects_more_jobs && !job.oom_kills.concern(ExitStatus::default());
+            if dialogue.try_to_keep(&job.tree, may_stay, &mut termination, now) {
+                let end = dialogue.end_frozen(&job.tree);
+                let idle_until = now.plus(dialogue.idle_timeout());
+                let ended = self.ended_attempt(&mut job, end, termination.deadline());
+                self.frozen = Some((job, idle_until));
+                return self.told(ended);
             }
-            if job.tree.main_ended_by_sigterm() {
-                job.signalled_at = Some(now);
-                termination.begin_grace(MAX_GRACE_PERIOD, now);
-                return self.look_at_stopping(job, termination, now);
-            }
+        }
+
+        if job.report_at.is_some_and(|at| now >= at) {
             self.report_start(&mut job);
-            let silence = Silence::new(&job.output, now);
-            return self.look_at_lingering(job, termination, silence, now);
         }
-        self.look_at_stopping(job, termination, now);
+        self.phase = Phase::Running(job, termination);
+    }
+
+    /// Decides how long the job's other processes may run, now that its main process has exited.
+    fn handle_main_exit(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
+        crate::failpoint!("watchdog::before-reap");
+        if *termination.cause() != Cause::Itself {
+            return self.look_at_stopping(job, termination, now);
+        }
+
+        if job.tree.has_only_main() {
+            // No process is left that could fork, so there is nothing to kill.
+            let end = job.reap(Cause::Itself);
+            return self.has_ended(job, end, termination.deadline());
+        }
+
+        // A SIGTERM from outside gives the other processes a grace period too.
+        if job.tree.main_ended_by_sigterm() {
+            job.signalled_at = Some(now);
+            termination.begin_grace(MAX_GRACE_PERIOD, now);
+            return self.look_at_stopping(job, termination, now);
+        }
+
+        self.report_start(&mut job);
+        let silence = Silence::new(&job.output, now);
+        self.look_at_lingering(job, termination, silence, now);
     }
 
     /// When a job is stopped, SIGKILL comes at the end of the grace period or of the lease, not when the main process
     /// exits: a shell dies of SIGTERM at once, while its child writes a checkpoint.
     fn look_at_stopping(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
-        let is_over = termination.has_killed() || job.tree.has_only_main();
-        if !is_over && termination.due(now) == Some(DueSignal::Terminate) {
+        let is_finished = termination.has_killed() || job.tree.has_only_main();
+        if !is_finished && termination.due(now) == Some(DueSignal::Terminate) {
             job.tree.terminate();
         }
-        if is_over || termination.has_killed() {
+
+        // The check for a due signal may have found that the grace period is over.
+        if is_finished || termination.has_killed() {
             return self.end(job, termination.cause().clone(), termination.deadline(), now);
         }
+
         job.tree.terminate_strays();
         self.report_start(&mut job);
         self.phase = Phase::Stopping(job, termination);
     }
 
-    /// The main process has ended by itself. Another process may be a filter that still has to write the last lines of
-    /// the output, which often contain the error message.
+    /// Lets the remaining processes run while they write output. One of them may be a filter that still has to write
+    /// the last lines, which often contain the error message.
     fn look_at_lingering(&mut self, job: Box<Job>, mut termination: Termination, mut silence: Silence, now: Boot) {
-        let ends = termination.due(now).is_some() || silence.is_long_enough(&job.output, now);
-        if ends || job.tree.has_only_main() {
+        let must_kill = termination.due(now).is_some() || silence.is_long_enough(&job.output, now);
+        if must_kill || job.tree.has_only_main() {
             return self.end(job, Cause::Itself, termination.deadline(), now);
         }
         self.phase = Phase::Lingering(job, termination, silence);
@@ -618,25 +686,31 @@ impl Watchdog {
     fn end(&mut self, mut job: Box<Job>, cause: Cause, until: Boot, now: Boot) {
         job.tree.kill();
         let end = job.reap(cause);
-        self.look_at_rest(job, end, until, (POLL_BACKOFF, now), now);
+        self.look_at_rest(KilledJob { job, end, until, backoff: POLL_BACKOFF, look_at: now }, now);
     }
 
     /// Kills the remaining processes until none is left.
-    fn look_at_rest(&mut self, job: Box<Job>, end: End, until: Boot, (mut backoff, at): (Backoff, Boot), now: Boot) {
-        if !job.tree.is_empty() {
-            job.tree.kill();
-            let look_at = if now >= at { now.plus(backoff.next_delay()) } else { at };
-            self.phase = Phase::Ending { job, end, until, backoff, look_at };
-            return;
+    fn look_at_rest(&mut self, mut killed: KilledJob, now: Boot) {
+        if killed.job.tree.is_empty() {
+            return self.has_ended(killed.job, killed.end, killed.until);
         }
-        self.has_ended(job, end, until);
+
+        killed.job.tree.kill();
+        if now >= killed.look_at {
+            killed.look_at = now.plus(killed.backoff.next_delay());
+        }
+        self.phase = Phase::Ending(killed);
     }
 
+    /// Reports the end of a job that has no processes left.
     fn has_ended(&mut self, mut job: Box<Job>, mut end: End, until: Boot) {
         end.usage = end.usage.plus(job.tree.orphans_used());
-        job.dialogue.iter().for_each(|dialogue| dialogue.amend(&mut end));
+        if let Some(dialogue) = &job.dialogue {
+            dialogue.amend(&mut end);
+        }
         end.out_of_memory = job.oom_kills.concern(end.status());
         end.group_killed = job.tree.cgroup().is_some_and(Cgroup::was_killed);
+
         let ended = self.ended_attempt(&mut job, end, until);
         if job.is_unknown() {
             self.memory = job.into_unused_memory();
@@ -644,20 +718,25 @@ impl Watchdog {
         self.told(ended);
     }
 
-    /// Passes the output to the agent if there is any, and returns what is to be noted.
+    /// Passes the job's output to the agent if there is any, and returns the attempt to report.
     fn ended_attempt(&mut self, job: &mut Job, mut end: End, until: Boot) -> EndedAttempt {
         end.ran_ms = Boot::now().until(job.started_at).as_millis().try_into().ok();
         if job.has_output() {
             self.report_start(job);
         }
+
         let attempt = self.attempt.clone();
         let outcome = AttemptOutcome::Ended(end);
         EndedAttempt { attempt, outcome, output: job.kept_output(), groups: job.groups(), until }
     }
 }
 
-/// Sends a report if an agent is connected. If sending fails, the agent is gone.
+/// Sends a report if an agent is connected. Drops the connection if sending fails.
 fn tell(agent: &mut Option<Socket>, attempt: &str, report: &Report, along: &[BorrowedFd<'_>]) {
     let message = Addressed { attempt, message: report };
-    agent.take_if(|agent| send_message(agent, &message, along).is_err());
+    if let Some(socket) = agent
+        && send_message(socket, &message, along).is_err()
+    {
+        *agent = None;
+    }
 }

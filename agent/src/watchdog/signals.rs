@@ -1,4 +1,4 @@
-//! The signals that the watchdog reads: SIGCHLD wakes it, and SIGTERM says that the machine is being taken away.
+//! The signals that the watchdog reads: SIGCHLD wakes it, and SIGTERM means that the machine is shutting down.
 
 use std::{
     io,
@@ -19,18 +19,18 @@ use crate::host::clock::Boot;
 
 /// The longest time that the watchdog waits for SIGTERM after the end of a job, unless SIGCONT has announced it.
 const MAX_SIGTERM_DELAY: Duration = Duration::from_millis(20);
-/// The wait is shorter than the job by this factor, so that short jobs do not wait at all.
+/// The wait for SIGTERM is the job's run time divided by this, so that short jobs do not wait at all.
 const RUN_TIME_PER_DELAY: u32 = 200;
 
 pub struct Signals {
     fd: SignalFd,
     pub has_sigterm: bool,
-    /// Until when SIGTERM is likely, because Slurm sends SIGCONT to every process first.
+    /// SIGTERM is expected until this time. Set on SIGCONT, which Slurm sends to every process just before SIGTERM.
     expected_until: Boot,
 }
 
 impl Signals {
-    /// All signals must be blocked.
+    /// The caller must have blocked all signals.
     pub fn new() -> io::Result<Self> {
         let signals = Signal::SIGCHLD | Signal::SIGTERM | Signal::SIGCONT;
         let fd = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
@@ -47,17 +47,20 @@ impl Signals {
         true
     }
 
-    /// Waits briefly for SIGTERM after the main process of a job has ended, but not beyond `limit`. Processes are signalled one
-    /// after the other, so a shell may lose its child and exit with 0 before the watchdog has its own signal.
+    /// Waits briefly for SIGTERM after the main process of a job has ended, but not beyond `limit`. Processes are
+    /// signalled one after the other, so a shell may lose its child and exit with 0 before the watchdog has its own
+    /// signal.
     pub fn settle(&mut self, run_time: Duration, limit: Boot) {
         let usual = Boot::now().plus((run_time / RUN_TIME_PER_DELAY).min(MAX_SIGTERM_DELAY));
         loop {
             while self.read() {}
+
             let left = usual.max(self.expected_until).min(limit).until(Boot::now());
             let left = PollTimeout::try_from(left).unwrap_or(PollTimeout::ZERO);
             if self.has_sigterm || left == PollTimeout::ZERO {
                 return;
             }
+
             let _ = poll(&mut [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)], left);
         }
     }

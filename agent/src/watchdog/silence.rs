@@ -10,13 +10,11 @@ use nix::fcntl::{FcntlArg, fcntl};
 
 use crate::{host::clock::Boot, log::output::Output, process::spawn};
 
-/// The pause between two looks at the output.
 const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How many looks in a row must find no new output before the rest is killed. This takes 200 ms, or more on a machine
-/// that is too busy to look.
+/// How many consecutive polls must find no new output before the remaining processes are killed. This takes 200 ms, or
+/// longer on an overloaded machine.
 const QUIET_LOOKS: u32 = 10;
-/// A write of up to this size is never split. So if a pipe has less room, a writer may have to wait, and the pipe
-/// counts as full.
+/// A write of up to this size is never split. A pipe with less free space may block its writer, so it counts as full.
 const PIPE_BUF: u64 = 4096;
 /// The remaining processes are killed after this, even if they still write.
 const MAX_LINGER_TIME: Duration = Duration::from_secs(5);
@@ -30,7 +28,7 @@ pub struct Silence {
 }
 
 impl Silence {
-    /// Starts when the main process has ended.
+    /// Starts to observe the output. Call this when the main process has exited.
     #[must_use]
     pub fn new(output: &Output, now: Boot) -> Self {
         Self {
@@ -59,8 +57,8 @@ impl Silence {
     }
 }
 
-/// The number of bytes of output so far, moved out of the pipes or still in them. `None` if a pipe is full, because its
-/// writer is waiting.
+/// The total bytes of output so far, including those still in the pipes. `None` if a pipe is full: its writer is then
+/// blocked, not silent.
 fn written(output: &Output) -> Option<u64> {
     let mut written = 0;
     for (pipe, store) in output.pipes.iter().zip(&output.buffers) {

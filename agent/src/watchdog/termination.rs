@@ -5,11 +5,11 @@ use std::time::Duration;
 use super::wire::Cause;
 use crate::host::clock::Boot;
 
-/// The longest grace period of jobs that are handed back. Whoever stops the agent has to wait for it.
+/// The longest grace period for jobs that are handed back. It bounds how long the agent's shutdown takes.
 pub const MAX_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// How far apart the signals to the agent and to its jobs may be when every process of the machine gets SIGTERM.
 pub const SIGTERM_WINDOW: Duration = Duration::from_secs(2);
-/// The pause before a process tree that still exists is killed again.
+/// The delay before a process tree that still exists is killed again.
 const KILL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub enum DueSignal {
     Kill,
 }
 
-/// Everything that can end a running job.
+/// The deadlines and stop requests of a running job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Termination {
     /// The end of the lease.
@@ -51,24 +51,24 @@ impl Termination {
         &self.cause
     }
 
-    /// Whether SIGKILL has been due.
+    /// Whether [`Termination::due`] has returned SIGKILL at least once.
     #[must_use]
     pub fn has_killed(&self) -> bool {
         self.has_killed
     }
 
-    /// The lease was extended. This counts even if the watchdog reads the order after the old deadline, because the
-    /// leader has extended the lease in time. A job that was already found to be over still ends.
+    /// Extends the lease. This applies even if the order is read after the old deadline, because the leader granted the
+    /// extension in time. It does not revoke a kill that has already been decided.
     pub fn extend(&mut self, to: Boot) {
         self.deadline = self.deadline.max(to);
     }
 
-    /// The set-up is over, and the job's own timeout starts.
+    /// Replaces the setup timeout with the job's own, which counts from `now`.
     pub fn restart_timeout(&mut self, timeout: Option<Duration>, now: Boot) {
         self.timeout = timeout.map(|timeout| now.plus(timeout));
     }
 
-    /// The job is over, and its processes may not outlast this moment.
+    /// Schedules SIGKILL without changing the cause.
     pub fn kill_at(&mut self, at: Boot) {
         self.kill_at = Some(at);
     }
@@ -81,7 +81,8 @@ impl Termination {
         }
     }
 
-    /// The agent is stopping and waits no longer than `within`. If the job is already being ended, nothing changes.
+    /// Stops the job because the agent shuts down, with a grace period of at most `within`. Does nothing if the job is
+    /// already being stopped.
     pub fn hand_back(&mut self, within: Duration, now: Boot) {
         if self.cause == Cause::Itself {
             self.cause = Cause::HandedBack;
@@ -90,13 +91,14 @@ impl Termination {
         }
     }
 
-    /// Somebody else has sent SIGTERM, so only SIGKILL is left to send. The agent finds out whether the machine is shutting down.
+    /// Starts the grace period after a SIGTERM from outside, so only SIGKILL remains to be sent. The cause is
+    /// unchanged, because only the agent can determine whether the machine is shutting down.
     pub fn begin_grace(&mut self, within: Duration, now: Boot) {
         self.kill_at = Some(now.plus(self.grace.min(within)));
     }
 
-    /// The job must end at once. A lost lease replaces any other cause, and no cause replaces a lost lease. A lost
-    /// guardian counts only if there is no other cause.
+    /// Makes SIGKILL due now. `cause` replaces an earlier cause, with two exceptions: a lost lease is never replaced,
+    /// and a dead guardian never replaces another cause.
     pub fn kill(&mut self, cause: Cause, now: Boot) {
         if self.cause == Cause::Itself || (self.cause != Cause::LeaseLost && cause != Cause::Unguarded) {
             self.cause = cause;
@@ -104,7 +106,7 @@ impl Termination {
         self.kill_at = Some(now);
     }
 
-    /// What has to be done now.
+    /// Returns the signal that the caller must send now, if any.
     pub fn due(&mut self, now: Boot) -> Option<DueSignal> {
         if now >= self.deadline && crate::armed!("bug::deadline-passed-over") {
             // With a deadline in the past, the watchdog would spin.
@@ -113,20 +115,23 @@ impl Termination {
         if now >= self.deadline && self.cause != Cause::LeaseLost {
             self.kill(Cause::LeaseLost, now);
         }
+
         if self.kill_at.is_none() && self.timeout.is_some_and(|timeout| now >= timeout) {
             self.cause = Cause::Timeout;
             self.terminate = true;
             self.kill_at = Some(now.plus(self.grace));
         }
+
         if self.kill_at.is_some_and(|at| now >= at) {
             self.kill_at = Some(now.plus(KILL_RETRY_DELAY));
-            (self.terminate, self.has_killed) = (false, true);
+            self.terminate = false;
+            self.has_killed = true;
             return Some(DueSignal::Kill);
         }
         std::mem::take(&mut self.terminate).then_some(DueSignal::Terminate)
     }
 
-    /// When something is due next.
+    /// When [`Termination::due`] must be called next.
     #[must_use]
     pub fn next(&self) -> Boot {
         let deadline = (self.cause != Cause::LeaseLost).then_some(self.deadline);

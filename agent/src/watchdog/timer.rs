@@ -24,9 +24,14 @@ impl Timer {
         Ok(Self { fd, set: None })
     }
 
-    /// Lets the timer fire at `moment` at the latest, if there is one.
+    /// Ensures that the timer fires no later than `moment`. Does nothing for `None`.
     pub fn ring_at(&mut self, moment: Option<Boot>) -> io::Result<()> {
-        let Some(moment) = moment.filter(|moment| self.set.is_none_or(|set| *moment < set)) else { return Ok(()) };
+        let Some(moment) = moment else { return Ok(()) };
+        if self.set.is_some_and(|armed_for| armed_for <= moment) {
+            return Ok(());
+        }
+
+        // A time of zero would disarm the timer.
         let at = moment.0.max(Duration::from_nanos(1));
         self.fd.set(Expiration::OneShot(at.into()), TimerSetTimeFlags::TFD_TIMER_ABSTIME)?;
         self.set = Some(moment);

@@ -1,10 +1,10 @@
 //! The process tree of a job. The watchdog uses this module to kill the tree and to check that no process is left. If
 //! the watchdog dies, the guardian does the same.
 //!
-//! A control group contains every process that is created inside it. In addition, watchdog and guardian are subreapers:
+//! A cgroup contains every process that is created inside it. In addition, watchdog and guardian are subreapers:
 //! a process whose parent has ended becomes a child of the nearest subreaper above, however it has detached itself. So
-//! if there is no child left and the control group is empty, nothing is left. If control groups are not permitted, the
-//! absence of children is enough. In a [`function`], orphans count as children.
+//! if there is no child left and the cgroup is empty, nothing is left. If cgroups are not permitted, the
+//! absence of children is enough. AWS Lambda has no subreapers, so there all orphans count as children ([`function`]).
 
 use std::{cell::Cell, thread, time::Duration};
 
@@ -30,21 +30,21 @@ use crate::{
     },
 };
 
-/// The pauses before the rest of a tree is checked again.
+/// The backoff between checks whether killed processes are gone.
 pub const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
-/// Asks how a child has ended, without waiting or reaping.
+/// Flags that read a child's exit status without blocking or reaping.
 const PEEK: WaitPidFlag = WaitPidFlag::WEXITED.union(WaitPidFlag::WNOHANG).union(WaitPidFlag::WNOWAIT);
 
-/// All children of this process, which is their subreaper, and their control group. The process must have no other
+/// All children of this process, which is their subreaper, and their cgroup. The process must have no other
 /// children.
 pub struct Descendants {
     cgroup: Option<Cgroup>,
-    /// What the reaped orphans have used, such as the children of a shell that was killed.
+    /// The resource usage of reaped orphans, such as the children of a shell that was killed.
     used: Cell<Usage>,
 }
 
 impl Descendants {
-    /// The children of this process, and the control group that they are in, if there is one.
+    /// The children of this process, and the cgroup that they are in, if there is one.
     #[must_use]
     pub fn new(cgroup: Option<Cgroup>) -> Self {
         Self { cgroup, used: Cell::default() }
@@ -58,7 +58,8 @@ impl Descendants {
             cgroup.kill();
         }
         for child in children() {
-            // A child is not reaped yet, so the pid is still its own. An orphan's was its own a moment ago.
+            // The pid of an unreaped child cannot be reused. An orphan in AWS Lambda has no such guarantee, but it was
+            // listed just now.
             let _ = kill(child, Signal::SIGKILL);
         }
     }
@@ -73,7 +74,7 @@ impl Descendants {
         self.used.set(self.used.get().plus(usage));
     }
 
-    /// Kills processes until none is left, however long that takes. False if the control group does not exist any more,
+    /// Kills processes until none is left, however long that takes. False if the cgroup does not exist any more,
     /// because another process has killed and removed it. Blocking.
     #[must_use]
     pub fn end(&self) -> bool {
@@ -86,6 +87,7 @@ impl Descendants {
                     Some(Some(false)) => {}
                 }
             }
+
             self.kill();
             thread::sleep(backoff.next_delay());
         }
@@ -102,7 +104,7 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// The tree of a process that leads a session.
+    /// `main` must be a session leader.
     #[must_use]
     pub fn new(main: Pid, cgroup: Option<Cgroup>) -> Self {
         Self { main, ended: None, descendants: Descendants::new(cgroup), strays: Strays::outside(&[main]) }
@@ -113,14 +115,14 @@ impl Tree {
         self.main.as_raw().unsigned_abs()
     }
 
-    /// Asks the session of the main process to end.
+    /// Sends SIGTERM to the session of the main process.
     pub fn terminate(&self) {
         if self.ended.is_none() {
             terminate_session(self.main);
         }
     }
 
-    /// Asks new [strays](crate::process::sessions) to end.
+    /// Sends SIGTERM to the [strays](crate::process::sessions) that have not received it yet.
     pub fn terminate_strays(&mut self) {
         self.strays.terminate(&children());
     }
@@ -128,7 +130,7 @@ impl Tree {
     /// Kills the processes that exist now. To be repeated until [`Tree::is_empty`].
     pub fn kill(&self) {
         if self.ended.is_none() {
-            // The process may have ended in between, which is fine.
+            // The process group may have exited already.
             let _ = killpg(self.main, Signal::SIGKILL);
         }
         self.descendants.kill();
@@ -137,11 +139,11 @@ impl Tree {
     /// Kills the tree, and waits until nothing is left. Blocking.
     pub fn destroy(self) {
         self.kill();
-        // A control group that is gone was empty.
+        // Ignore a missing cgroup: only an empty one can have been removed.
         let _ = self.descendants.end();
     }
 
-    /// Whether the main process has got SIGCONT since it was last stopped.
+    /// Whether the main process has received SIGCONT since it was last stopped.
     #[must_use]
     pub fn main_was_continued(&self) -> bool {
         let peek = WaitPidFlag::WCONTINUED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
@@ -150,18 +152,19 @@ impl Tree {
 
     /// Whether the main process has ended. Reaps all other children that have ended.
     pub fn main_has_ended(&mut self) -> bool {
-        // Everything but "still alive" means the end: nix reports a signal that it does not know as an error.
+        // Errors count as an exit too, because nix returns an error for a signal that it does not know.
         let has_ended = |whom| !matches!(waitid(whom, PEEK), Ok(WaitStatus::StillAlive));
         if self.ended.is_some() || has_ended(Id::Pid(self.main)) {
             return true;
         }
+
         if has_ended(Id::All) {
             self.reap_others();
         }
         false
     }
 
-    /// Whether SIGTERM has ended the main process or, as shells report it, a child that it waited for.
+    /// Whether the main process died of SIGTERM, or exited with 143, which is how a shell reports that its child did.
     #[must_use]
     pub fn main_ended_by_sigterm(&self) -> bool {
         matches!(
@@ -178,13 +181,13 @@ impl Tree {
         Ok(())
     }
 
-    /// How the main process ended: its status, as wait(2) returns it, and what it used.
+    /// The wait(2) status and resource usage of the main process, once it is reaped.
     #[must_use]
     pub fn end(&self) -> Option<(i32, Usage)> {
         self.ended
     }
 
-    /// What the other reaped processes have used.
+    /// The resource usage of all reaped processes except the main one.
     #[must_use]
     pub fn orphans_used(&self) -> Usage {
         self.descendants.used.get()
@@ -193,12 +196,15 @@ impl Tree {
     /// Whether only the main process is left, which has ended and is not reaped.
     #[must_use]
     pub fn has_only_main(&self) -> bool {
-        let is_alone = || children() == [self.main];
-        let is_alone = is_alone() || {
+        if children() != [self.main] {
+            // The other children may be zombies.
             self.reap_others();
-            is_alone()
-        };
-        is_alone && self.cgroup().is_none_or(|cgroup| cgroup.is_empty() == Some(true))
+            if children() != [self.main] {
+                return false;
+            }
+        }
+
+        self.cgroup().is_none_or(|cgroup| cgroup.is_empty() == Some(true))
     }
 
     /// Whether nothing is left, once the main process has been reaped.
@@ -238,10 +244,10 @@ fn reap_all(mut count: impl FnMut(Usage)) -> bool {
     }
 }
 
-/// The children of this process, as far as they can be seen.
+/// The children of this process according to `/proc`.
 #[must_use]
 pub fn children() -> Vec<Pid> {
-    // The file belongs to this process, which does not fork after the first call.
+    // The file can stay open, because this process does not fork a copy of itself after the first call.
     static LIST: KernelFile = KernelFile::new();
     let own = getpid();
     let mut children: Vec<Pid> = match LIST.text(format!("/proc/self/task/{own}/children")) {
@@ -249,6 +255,7 @@ pub fn children() -> Vec<Pid> {
         // This kernel has no such list.
         None => children_of(own),
     };
+
     children.extend(function::orphans());
     children
 }

@@ -27,8 +27,8 @@ use crate::{
 /// has: otherwise a late [`Order::Extend`] would prolong the next job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Addressed<Name, Message> {
-    /// The [full name](crate::store::key::AttemptKey::full_name) of the attempt. [`Order::Adopt`] and [`Report::Ready`] have
-    /// none.
+    /// The [full name](crate::store::key::AttemptKey::full_name) of the attempt. [`Order::Adopt`] and [`Report::Ready`]
+    /// have none.
     pub attempt: Name,
     pub message: Message,
 }
@@ -36,11 +36,11 @@ pub struct Addressed<Name, Message> {
 /// A message from the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
-    /// Start the process, once nothing is left of the jobs that were ordered before. The [`super::launch::Launch`]
-    /// follows the order, after a zero byte or in a file. The message also comes with the namespaces of the process'
-    /// sandbox and with its standard input, if it has them.
+    /// Start the process once all earlier jobs have ended. The [`super::launch::Launch`] follows the order after a zero
+    /// byte, or is in an attached file. The sandbox's namespaces and the process's stdin are attached too, if it has
+    /// them.
     Launch,
-    /// Do not start the process. The watchdog ignores this if the process runs or is the next one.
+    /// Remove the attempt from the queue. The watchdog ignores this if the process is running or about to start.
     Withdraw,
     /// A new agent takes over. The watchdog answers with [`Report::Standing`].
     Adopt,
@@ -48,7 +48,7 @@ pub enum Order {
     Extend(Boot),
     /// SIGTERM, then SIGKILL.
     Terminate {
-        /// The reason, from whoever cancelled the job.
+        /// The reason given when the job was cancelled.
         reason: String,
         /// The time between the two signals.
         grace_ms: u64,
@@ -59,50 +59,54 @@ pub enum Order {
         /// The longest time between the two signals.
         within_ms: u64,
     },
-    /// Start the process that runs a [command](crate::process::terminal::command) inside the job. The message comes with its
-    /// standard input, a socket. The watchdog answers there with a line: an empty one, or why there is no process.
+    /// Start a process that runs a [command](crate::process::terminal::command) inside the job. The attached socket
+    /// becomes its stdin. The watchdog writes one line to that socket: empty on success, or else the error.
     Enter,
     /// SIGKILL at once.
     Kill(Cause),
     /// Forget the end of the attempt, because its result is on disk.
     Forget,
-    /// Kill the idle warm process, if there is one. The message comes with a socket, which is closed when the process is gone.
+    /// Kill the idle warm process, if there is one. The message comes with a socket, which is closed when the process
+    /// is gone.
     Evict,
 }
 
 /// A message from the watchdog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Report {
-    /// The watchdog listens. It can now be told to start the process.
+    /// The watchdog is listening on its socket and accepts orders.
     Ready { pid: u32 },
     /// The process runs. The message comes with its [`Output`](crate::log::output::Output). It is not sent if the
     /// process ends at once and without output.
     Launched { pid: u32 },
     /// The answer to [`Order::Adopt`]. The message comes with the [`Output`](crate::log::output::Output).
+    #[serde(rename = "Standing")]
     Standing {
         pid: u32,
-        /// Until when it may run.
+        /// The deadline of the job's lease.
         deadline: Boot,
     },
-    /// There is no process, and there will be none.
+    /// The process was not started and never will be.
     NotStarted(NotStarted),
     /// Nothing of the job is left, or its warm process is frozen.
     Ended(End),
 }
 
-/// What made a job end.
+/// Why a job ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {
-    /// Its main process ended by itself.
+    /// The main process exited without being stopped by Hodei.
     #[default]
+    #[serde(rename = "Itself")]
     Itself,
     Cancelled(String),
     Timeout,
-    /// The agent or its machine had to end before the job did.
+    /// The agent or its machine shut down before the job finished.
     HandedBack,
-    /// Its lease was refused or ran out.
+    /// The lease was refused or has expired.
     LeaseLost,
-    /// The guardian of its watchdog died.
+    /// The watchdog's guardian died.
+    #[serde(rename = "Unguarded")]
     Unguarded,
 }
 
@@ -115,7 +119,7 @@ pub struct End {
     /// Whether the kernel has killed a process of the job because memory had run out.
     pub out_of_memory: bool,
     pub usage: Usage,
-    /// Whether its control group [was killed](crate::host::cgroup::Cgroup::was_killed).
+    /// Whether its cgroup [was killed](crate::host::cgroup::Cgroup::was_killed).
     #[serde(default)]
     pub group_killed: bool,
     /// How long other processes ran after a SIGTERM from outside had ended the main process.
@@ -123,16 +127,16 @@ pub struct End {
     pub outlived_by: Option<std::time::Duration>,
     #[serde(default, skip_serializing_if = "WarmEnd::is_empty")]
     pub warm: WarmEnd,
-    /// How long it has run. A watchdog of an earlier release does not say.
+    /// The job's run time. Watchdogs of earlier releases do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ran_ms: Option<u64>,
 }
 
-/// What is to say about the end of a job that has a socket.
+/// Additional facts about the end of a job that is warm or has a setup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WarmEnd {
-    /// The process is frozen, and holds its pipes.
+    /// The process is frozen for reuse, and keeps its output pipes open.
     pub stays: bool,
     /// The entries of the working directory that belong to the frozen process.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -141,7 +145,7 @@ pub struct WarmEnd {
     pub is_reused: bool,
     /// The process has ended without reading this attempt.
     pub is_unread: bool,
-    /// What the process has written against the protocol.
+    /// A description of the process's protocol violation, if any.
     pub violation: Option<String>,
 }
 
@@ -158,7 +162,7 @@ impl End {
     }
 }
 
-/// Whether the main process was killed, or, as shells report it, a child that it waited for.
+/// Whether the main process died of SIGKILL, or exited with 137, which is how a shell reports that its child did.
 #[must_use]
 pub fn was_killed(status: ExitStatus) -> bool {
     status.signal() == Some(9) || status.code() == Some(137)

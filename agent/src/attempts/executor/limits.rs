@@ -1,9 +1,9 @@
 //! Limits the memory and the CPU time of jobs, if the kernel permits it.
 //!
-//! With cgroup v2, the limits are set on the job's own group. The group above must hand the controllers down first. The
-//! kernel refuses this as long as that group has processes in it, so the agent moves into a group of its own, unless
-//! other processes are in the way. With v1, and on machines that have both versions, each controller has its own
-//! hierarchy. A job that asks for resources then gets a further group there.
+//! With cgroup v2, the limits are set on the job's own cgroup. Its parent must first enable the controllers for its
+//! children, which the kernel refuses while the parent contains processes. So the agent moves into a leaf cgroup,
+//! unless the parent also contains unrelated processes. With v1, and on machines that have both versions, each
+//! controller has its own hierarchy. A job that requests resources then gets an additional cgroup there.
 
 use std::{
     fs,
@@ -18,13 +18,13 @@ use crate::{
     watchdog::{self, guardian},
 };
 
-/// The usual and the longest period over which CPU time is counted, in microseconds.
+/// The default accounting period for CPU time, in microseconds.
 const CPU_PERIOD_US: u64 = 100_000;
 const MAX_CPU_PERIOD_US: u64 = 1_000_000;
 /// The least CPU time per period that the kernel accepts, in microseconds.
 const MIN_CPU_QUOTA_US: u64 = 1_000;
 
-/// The groups in which the limits of a resource are set.
+/// Where the memory and CPU limits are set. `None` if a resource cannot be limited.
 #[derive(Clone, Debug, Default)]
 pub struct Limiter {
     memory: Option<LimitGroup>,
@@ -33,10 +33,16 @@ pub struct Limiter {
 
 #[derive(Clone, Debug)]
 enum LimitGroup {
-    /// The job's own group.
+    /// The job's own cgroup (v2).
     Own,
-    /// A further group below this one.
+    /// An additional cgroup below this root, in the controller's own hierarchy (v1).
     Below(CgroupRoot),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CgroupVersion {
+    V1,
+    V2,
 }
 
 impl Limiter {
@@ -55,7 +61,7 @@ impl Limiter {
         Self { memory: limit_group("memory"), cpu: limit_group("cpu") }
     }
 
-    /// The resources that can be limited, for people and for constraints.
+    /// The resources that can be limited, as the value of a worker label.
     #[must_use]
     pub fn kinds(&self) -> &'static str {
         match (&self.memory, &self.cpu) {
@@ -66,37 +72,52 @@ impl Limiter {
         }
     }
 
-    /// Limits the resources of a job. `group` is the job's own group. Returns the further groups that the job has to
+    /// Limits the resources of a job. `group` is the job's own cgroup. Returns the additional cgroups that the job must
     /// join.
     pub fn apply(&self, name: &str, group: Option<&Cgroup>, wanted: &Resources) -> io::Result<Vec<Cgroup>> {
         let mut further = Vec::new();
-        let mut bound = |at: Option<&LimitGroup>, set: &dyn Fn(&Path, bool) -> io::Result<()>| match (at, group) {
-            (Some(LimitGroup::Own), Some(group)) => set(group.dir(), true),
-            (Some(LimitGroup::Below(root)), _) => {
-                let apart = root.create(name)?;
-                let done = set(apart.dir(), false);
-                further.push(apart);
-                done
-            }
-            _ => Ok(()),
-        };
-        let mut result = Ok(());
-        if wanted.memory_mb > 0 {
-            result = bound(self.memory.as_ref(), &|dir, unified| bound_memory(dir, unified, wanted.memory_mb));
+        if let Err(error) = self.write_limits(name, group, wanted, &mut further) {
+            further.iter().for_each(Cgroup::remove);
+            return Err(error);
         }
-        if wanted.cpu_millis > 0 && result.is_ok() {
-            result = bound(self.cpu.as_ref(), &|dir, unified| bound_cpu(dir, unified, wanted.cpu_millis));
-        }
-        match result {
-            Ok(()) => Ok(further),
-            Err(error) => {
-                further.iter().for_each(Cgroup::remove);
-                Err(error)
-            }
-        }
+        Ok(further)
     }
 
-    /// The groups below which jobs get further groups for their limits.
+    /// Writes the limits, and adds each cgroup that it creates to `further`, even on error.
+    fn write_limits(
+        &self,
+        name: &str,
+        group: Option<&Cgroup>,
+        wanted: &Resources,
+        further: &mut Vec<Cgroup>,
+    ) -> io::Result<()> {
+        let mut cgroup_for = |controller: Option<&LimitGroup>| -> io::Result<_> {
+            match controller {
+                None => Ok(None),
+                Some(LimitGroup::Own) => Ok(group.map(|group| (group.dir().to_owned(), CgroupVersion::V2))),
+                Some(LimitGroup::Below(root)) => {
+                    let created = root.create(name)?;
+                    let dir = created.dir().to_owned();
+                    further.push(created);
+                    Ok(Some((dir, CgroupVersion::V1)))
+                }
+            }
+        };
+
+        if wanted.memory_mb > 0
+            && let Some((dir, version)) = cgroup_for(self.memory.as_ref())?
+        {
+            bound_memory(&dir, version, wanted.memory_mb)?;
+        }
+        if wanted.cpu_millis > 0
+            && let Some((dir, version)) = cgroup_for(self.cpu.as_ref())?
+        {
+            bound_cpu(&dir, version, wanted.cpu_millis)?;
+        }
+        Ok(())
+    }
+
+    /// The parents of the jobs' additional cgroups.
     pub fn roots(&self) -> impl Iterator<Item = &CgroupRoot> {
         [&self.memory, &self.cpu].into_iter().filter_map(|at| match at {
             Some(LimitGroup::Below(root)) => Some(root),
@@ -105,23 +126,24 @@ impl Limiter {
     }
 }
 
-fn bound_memory(dir: &Path, unified: bool, mb: u64) -> io::Result<()> {
+fn bound_memory(dir: &Path, version: CgroupVersion, mb: u64) -> io::Result<()> {
     let bytes = mb.saturating_mul(1 << 20).to_string();
-    if unified {
+    if version == CgroupVersion::V2 {
         fs::write(dir.join("memory.max"), &bytes)?;
-        // Not every kernel has these files. They keep the job from using swap instead, and kill it as a whole.
+        // Forbid swap, and let an OOM kill end the whole job. Not every kernel has these files.
         let _ = fs::write(dir.join("memory.swap.max"), "0");
         let _ = fs::write(dir.join("memory.oom.group"), "1");
         return Ok(());
     }
+
     fs::write(dir.join("memory.limit_in_bytes"), &bytes)?;
     let _ = fs::write(dir.join("memory.memsw.limit_in_bytes"), &bytes);
     Ok(())
 }
 
-fn bound_cpu(dir: &Path, unified: bool, millis: u64) -> io::Result<()> {
+fn bound_cpu(dir: &Path, version: CgroupVersion, millis: u64) -> io::Result<()> {
     let (quota, period) = share(millis);
-    if unified {
+    if version == CgroupVersion::V2 {
         return fs::write(dir.join("cpu.max"), format!("{quota} {period}"));
     }
     fs::write(dir.join("cpu.cfs_period_us"), period.to_string())?;
@@ -130,16 +152,16 @@ fn bound_cpu(dir: &Path, unified: bool, millis: u64) -> io::Result<()> {
 
 /// Converts thousandths of a core to CPU time per period. Both results are in microseconds.
 fn share(millis: u64) -> (u64, u64) {
-    let of = |period: u64| millis.saturating_mul(period) / 1_000;
-    if of(CPU_PERIOD_US) >= MIN_CPU_QUOTA_US {
-        (of(CPU_PERIOD_US), CPU_PERIOD_US)
+    let quota = |period: u64| millis.saturating_mul(period) / 1_000;
+    if quota(CPU_PERIOD_US) >= MIN_CPU_QUOTA_US {
+        (quota(CPU_PERIOD_US), CPU_PERIOD_US)
     } else {
-        (of(MAX_CPU_PERIOD_US).max(MIN_CPU_QUOTA_US), MAX_CPU_PERIOD_US)
+        (quota(MAX_CPU_PERIOD_US).max(MIN_CPU_QUOTA_US), MAX_CPU_PERIOD_US)
     }
 }
 
-/// Whether the groups below `root` have the controller. Enables the controller for them if necessary. `given` says that
-/// the group was made for jobs.
+/// Enables a controller for the children of `root`, and returns whether they have it now. `given` says that `root` was
+/// set with `--cgroup`.
 fn hand_down(root: &Path, controller: &str, given: bool) -> bool {
     let has = |file: &str| {
         let list = fs::read_to_string(root.join(file)).unwrap_or_default();
@@ -151,6 +173,7 @@ fn hand_down(root: &Path, controller: &str, given: bool) -> bool {
     if !has("cgroup.controllers") {
         return false;
     }
+
     let ask = || fs::write(root.join("cgroup.subtree_control"), format!("+{controller}"));
     match ask() {
         Ok(()) => true,
@@ -159,8 +182,8 @@ fn hand_down(root: &Path, controller: &str, given: bool) -> bool {
     }
 }
 
-/// Moves this process, its watchdogs and their guardians into a group below their own, if no other process is in the
-/// way. A `given` group has only processes that keep it in existence, and all of them are moved.
+/// Moves all processes in `root` into a leaf cgroup. Fails if any of them is not this agent, a watchdog or a guardian.
+/// A dedicated cgroup is exempt from that check, because its processes only keep it alive.
 fn make_room(root: &Path, given: bool) -> io::Result<()> {
     let members = fs::read_to_string(root.join("cgroup.procs"))?;
     let own = std::process::id().to_string();
@@ -169,6 +192,7 @@ fn make_room(root: &Path, given: bool) -> io::Result<()> {
     if !members.lines().all(ours) {
         return Err(ErrorKind::ResourceBusy.into());
     }
+
     let leaf: PathBuf = root.join(LEAF);
     match fs::create_dir(&leaf) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),

@@ -35,15 +35,15 @@ use tokio::{
 use self::{
     orphans::{kill_orphans, never_began},
     plan::JobSettings,
-    reader::Reader,
+    reader::{Reader, Spool},
     slots::{Slot, Slots, Workspace, scratch_name},
     transfers::Exit,
-    turn::SteppedBack,
+    turn::{SlotAction, SteppedBack},
     warm::WarmProcesses,
 };
 use super::{
     attempt::{Attempt, Stop},
-    files::Files,
+    files::{Files, outputs::Packed},
     lease_keeper::{Leases, Tree},
     roster::{Decline, Roster},
     round,
@@ -66,6 +66,8 @@ use crate::{
     store::{
         data_dir::{AttemptDirs, DataDir, discard},
         intent::{Intent, ProcessMark},
+        journal::Written,
+        key::AttemptKey,
     },
     watchdog::{
         final_report::AttemptOutcome,
@@ -77,12 +79,11 @@ use crate::{
     },
 };
 
-/// If a result cannot be written to disk, the agent tries again after this …
+/// The delay before a failed write of a result is retried.
 const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// … and for this long. Then it reports the result without having it on disk.
+/// How long writing a result is retried. After that, the agent reports the result without having it on disk.
 const DISK_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a queued attempt waits for its start before it looks for another place. The job before it then takes
-/// longer than expected.
+/// How long an attempt stays queued behind another job. After that, it is withdrawn and waits for a free lane.
 const QUEUE_TIMEOUT: Duration = Duration::from_millis(50);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The CPU time below which a job that ends at once reports no usage.
@@ -92,47 +93,48 @@ const MIN_REPORTED_CPU_MS: u64 = 20;
 pub struct Executor {
     pub dir: Arc<DataDir>,
     pub settings: Arc<JobSettings>,
-    /// Where jobs run.
     pub slots: Arc<Slots>,
     pub warm: Arc<WarmProcesses>,
     pub leases: Leases,
     pub roster: Arc<Roster>,
     pub shutdown: Shutdown,
     pub capacity_wait: Duration,
-    /// What this machine lacks.
+    /// Tracks the machine's resource shortages.
     pub shortage: Shortage,
-    /// Runs short writes to disk for many short jobs.
+    /// Runs the small disk writes of short jobs.
     pub disk_queue: BlockingQueue,
     pub files: Files,
 }
 
-/// A started job with everything that this process needs to follow it.
+/// A job that was sent to a watchdog, with the state needed to supervise it.
 struct Running {
     dirs: AttemptDirs,
     intent: Intent,
-    /// The slot of the job. If an earlier process has started the job, only its watchdog.
     supervisor: Supervisor,
     orders: OrderSender,
-    /// Whether the control group cannot be used for another job, because it may have limits or was killed.
+    /// Whether the cgroup cannot be used for another job, because it may have limits or was killed.
     changed: bool,
     /// Whether the job's private directory is gone.
     cleared: bool,
-    /// Whether the job's warm process is frozen, and may get another attempt.
+    /// Whether the job's warm process is frozen, and can be reused.
     stays: bool,
 }
 
 enum Supervisor {
+    /// This process started the job in one of its slots.
     Own(Arc<Slot>, Box<Workspace>),
+    /// An earlier agent process started the job.
     Inherited(WatchdogHandle),
 }
 
 impl Executor {
-    /// Continues an attempt that an earlier process has started and whose watchdog lives.
+    /// Continues an attempt that an earlier process started and whose watchdog is still running.
     pub async fn adopt(&self, attempt: Arc<Attempt>, live_job: LiveJob, intent: Intent) {
         let LiveJob { watchdog, attempt: name, output, .. } = live_job;
         let orders = watchdog.orders(name.as_deref());
         let mut reports = watchdog.reports(name.as_deref());
         self.leases.watch(attempt.key, Tree::new(orders.clone(), intent.cgroup()).into(), None);
+
         let mut dirs = self.dir.of(attempt.key);
         dirs.private = self.dir.work().join(intent.private());
         attempt.works_in(&dirs.private);
@@ -145,11 +147,12 @@ impl Executor {
             cleared: false,
             stays: false,
         };
-        // An adopted job already runs, so it cannot step back.
+
+        // An adopted job is already running, so its start cannot be aborted.
         let _ = self.see_through(&attempt, job, &mut reports, Some(output)).await;
     }
 
-    /// Follows an attempt from the order to start its process to its result. `output` is given if the attempt is
+    /// Supervises an attempt from the launch order until its result is reported. `output` is set if the attempt is
     /// adopted.
     async fn see_through(
         &self,
@@ -158,7 +161,9 @@ impl Executor {
         reports: &mut Reports,
         output: Option<Output>,
     ) -> Result<(), SteppedBack> {
-        let mut reader = output.map(|output| self.read(attempt, &job, output, false));
+        // Wait for the job to end. Meanwhile, upload its outputs if it fails and is kept for inspection, and connect a
+        // member of a batch job to rank 0.
+        let mut reader = output.map(|output| self.read(attempt, &job, output, Spool::Recovered));
         attempt.set_orders(Some(job.orders.clone()));
         let mut packed = None;
         let is_holder = job.intent.terms.batch == Some(Role::Holder);
@@ -169,35 +174,66 @@ impl Executor {
             never = async { Box::pin(round::attach(&self.files.nodes, attempt)).await }, if is_holder => match never {},
         };
         attempt.set_orders(None);
+
+        // A job that was kept for inspection had already failed. Stopping it does not change that result.
         if let Some(AttemptOutcome::Ended(end)) = &mut outcome
             && matches!(end.cause, Cause::Cancelled(_) | Cause::HandedBack)
             && attend::was_kept(&job.dirs.private)
         {
             end.cause = Cause::Itself;
         }
+
         if let Some(AttemptOutcome::NotStarted(why)) = &outcome
             && matches!(why.obstacle, Obstacle::Withdrawn | Obstacle::NoWatchdog)
         {
-            return self.step_back(attempt, job, why.obstacle == Obstacle::NoWatchdog).await;
+            let slot_action = if why.obstacle == Obstacle::NoWatchdog { SlotAction::Close } else { SlotAction::Reuse };
+            return self.step_back(attempt, job, slot_action).await;
         }
+
         job.note_stay(outcome.as_ref());
-        reader.iter().for_each(|reader| reader.job_ended(job.stays));
+        if let Some(reader) = &reader {
+            reader.job_ended(job.stays);
+        }
+
+        // No outcome means that the watchdog has died, possibly before it started the job.
         let gone = outcome.is_some() || self.end_orphans(&job).await;
         if outcome.is_none() && reader.is_none() && self.never_began(&job).await {
-            return self.step_back(attempt, job, true).await;
+            return self.step_back(attempt, job, SlotAction::Close).await;
         }
+
         let lease_lost = self.leases.ended(attempt.key);
+        if lease_lost && let Some(AttemptOutcome::Ended(end)) = &mut outcome {
+            end.cause = Cause::LeaseLost;
+        }
+
+        if gone {
+            self.complete(attempt, job, outcome, reader, packed).await;
+        } else {
+            self.give_up(attempt, job, reader).await;
+        }
+        Ok(())
+    }
+
+    /// Builds and reports the result of an attempt that has no running processes left. `outcome` is `None` if the
+    /// watchdog has died.
+    async fn complete(
+        &self,
+        attempt: &Arc<Attempt>,
+        mut job: Running,
+        outcome: Option<AttemptOutcome>,
+        reader: Option<Reader>,
+        packed: Option<Packed>,
+    ) {
+        // Clear the private directory before the rest of the log is written, because the job's files may fill the disk.
         let mut values = Values::default();
-        if gone && reader.is_some() && job.intent.outputs.is_none() {
-            // Do this before the rest of the log is written: the job's files may fill the disk.
+        if reader.is_some() && job.intent.outputs.is_none() {
             let mask = attempt.mask().cloned();
             (values, job) = blocking(move || (job.finish(mask.as_ref()), job)).await;
         }
-        if gone {
-            attempt.processes_gone();
-            self.roster.place_freed();
-        }
-        // The usage of a job that ends at once says nothing, and storing it would slow such jobs down by a twentieth.
+        attempt.processes_gone();
+        self.roster.place_freed();
+
+        // Omit the usage of very short jobs: it is meaningless, and storing it would slow them down by 5%.
         let usage = outcome
             .as_ref()
             .and_then(|outcome| outcome::usage(outcome, attempt.peak_memory_kib()))
@@ -206,35 +242,33 @@ impl Executor {
             Some(reader) => reader.drain().await,
             None => Captured::default(),
         };
-        if !gone {
-            short.into_iter().for_each(|short| attempt.log.keep(short));
-            blocking(move || job.abandon()).await;
-            self.give_up(attempt);
-            return Ok(());
-        }
+
         let (reason, end) = match outcome {
             Some(AttemptOutcome::Ended(end)) => {
                 job.changed |= end.group_killed;
-                let end = if lease_lost { End { cause: Cause::LeaseLost, ..end } } else { end };
-                (self.final_reason(end.clone(), matches!(job.supervisor, Supervisor::Inherited(_))).await, Some(end))
+                let is_adopted = matches!(job.supervisor, Supervisor::Inherited(_));
+                (self.final_reason(end.clone(), is_adopted).await, Some(end))
             }
             Some(AttemptOutcome::NotStarted(why)) => {
-                self.not_started(attempt, why, false, Some(job)).await;
-                return Ok(());
+                let unfit = false;
+                return self.not_started(attempt, why, unfit, Some(job)).await;
             }
             None => (outcome::lost("its watchdog died, and its remaining processes were killed"), None),
         };
+
         let wire = Some(attempt.wire.clone());
         let reason = Some(reason);
         let mut result = JobResult { attempt: wire, reason, log: Some(log), usage, ..JobResult::default() };
-        end.inspect(|end| outcome::add_end(end, &job.intent.terms, &mut result));
+        if let Some(end) = end {
+            outcome::add_end(&end, &job.intent.terms, &mut result);
+        }
         outcome::add_values(values, &mut result);
+
         if job.intent.outputs.is_some() {
             Box::pin(self.keep_outputs(attempt, Exit { result, short }, job, packed)).await;
         } else {
             self.conclude(attempt, result, short, Some(job)).await;
         }
-        Ok(())
     }
 
     /// Waits for the end of the job, and passes requests to stop it to the watchdog. `None` if the watchdog has died.
@@ -248,20 +282,16 @@ impl Executor {
         let mut stops = attempt.stops();
         let mut answers_by = reader.is_none().then(|| Instant::now() + QUEUE_TIMEOUT);
         let mut is_withdrawn = false;
+
         loop {
             tokio::select! {
                 biased;
                 report = reports.next() => match report? {
                     (Report::Launched { pid }, along) => {
                         answers_by = None;
-                        if job.intent.cgroup().is_none() {
-                            self.mark(job, pid).await;
-                        }
-                        attempt.works_in(&job.dirs.private);
-                        attempt.started(pid);
-                        self.roster.changed(attempt);
+                        self.record_start(attempt, job, pid).await;
                         match Output::received(along) {
-                            Some(output) => *reader = Some(self.read(attempt, job, output, true)),
+                            Some(output) => *reader = Some(self.read(attempt, job, output, Spool::New)),
                             None => tracing::error!("the watchdog sent no file descriptors for the job's output"),
                         }
                     }
@@ -269,23 +299,19 @@ impl Executor {
                     (Report::NotStarted(why), _) => return Some(AttemptOutcome::NotStarted(why)),
                     (Report::Ready { .. } | Report::Standing { .. }, _) => {}
                 },
-                Ok(()) = stops.changed() => match stops.borrow_and_update().clone() {
-                    Stop::No => {}
-                    Stop::Cancel { reason, grace } => {
-                        let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
-                        job.orders.send(&Order::Terminate { reason, grace_ms });
-                    }
-                    Stop::HandBack { within } => {
-                        job.orders.send(&Order::HandBack { within_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX) });
-                    }
-                },
+
+                Ok(()) = stops.changed() => job.request_stop(stops.borrow_and_update().clone()),
+
+                // The job has not started in time. First withdraw it; if that gets no reply, kill the watchdog.
                 () = sleep_until(answers_by.unwrap_or_else(Instant::now)), if answers_by.is_some() => {
-                    if !std::mem::replace(&mut is_withdrawn, true) && !job.awaits_stopped_watchdog() {
+                    if !is_withdrawn && !job.awaits_stopped_watchdog() {
                         // The watchdog ignores this order if the process has started.
                         job.orders.send(&Order::Withdraw);
+                        is_withdrawn = true;
                         answers_by = Some(Instant::now() + WATCHDOG_START_TIMEOUT);
                         continue;
                     }
+
                     tracing::error!("the watchdog does not answer; killing it");
                     answers_by = None;
                     job.watchdog().kill();
@@ -294,7 +320,17 @@ impl Executor {
         }
     }
 
-    /// Records which process the job has. This is needed only where there are no control groups.
+    async fn record_start(&self, attempt: &Attempt, job: &Running, pid: u32) {
+        if job.intent.cgroup().is_none() {
+            self.mark(job, pid).await;
+        }
+
+        attempt.works_in(&job.dirs.private);
+        attempt.started(pid);
+        self.roster.changed(attempt);
+    }
+
+    /// Writes the job's pid to disk, so that its processes can be found without a cgroup.
     async fn mark(&self, job: &Running, pid: u32) {
         let record = job.dirs.record.clone();
         let written = blocking(move || {
@@ -302,14 +338,17 @@ impl Executor {
             ProcessMark::of(pid)?.write(&record)
         })
         .await;
+
         // A short job may have ended already.
-        if let Some(error) = written.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
+        if let Err(error) = written
+            && error.kind() != io::ErrorKind::NotFound
+        {
             tracing::warn!(%error, "cannot record the job's pid");
         }
     }
 
-    /// The watchdog has died. The kernel has killed the main process, and the guardian kills the rest. If the guardian
-    /// has died too, the agent kills the rest. Returns whether it is proven that nothing is left.
+    /// Cleans up after a dead watchdog. The kernel has killed the main process. The guardian kills the rest or, if it
+    /// has died too, the agent does. Returns whether it is proven that no process is left.
     async fn end_orphans(&self, job: &Running) -> bool {
         tracing::error!("the watchdog died");
         let intent = job.intent.clone();
@@ -327,16 +366,22 @@ impl Executor {
         blocking(move || never_began(&intent, &intent.watchdog(&slots, &record), &record)).await
     }
 
-    /// The attempt never had a process. Declines it, or reports the reason as its result. `unfit`: another machine may
-    /// have what the job lacks here.
+    /// Declines an attempt that never had a process, or reports the error as its result. `unfit` says that the job
+    /// might start on another machine.
     async fn not_started(&self, attempt: &Arc<Attempt>, why: NotStarted, unfit: bool, job: Option<Running>) {
         if let Some(declined) = Decline::of(&why) {
             if declined.lacks {
                 self.shortage.failed(&why.message);
             }
-            blocking(move || job.into_iter().for_each(Running::release)).await;
+            blocking(move || {
+                if let Some(job) = job {
+                    job.release();
+                }
+            })
+            .await;
             return self.decline(attempt, declined).await;
         }
+
         self.leases.ended(attempt.key);
         let reason = Some(outcome::could_not_start(why));
         let wire = Some(attempt.wire.clone());
@@ -345,8 +390,15 @@ impl Executor {
         self.conclude(attempt, result, None, job).await;
     }
 
-    /// Processes of the attempt may be left, so the agent does not report an end. The lease expires.
-    fn give_up(&self, attempt: &Arc<Attempt>) {
+    /// Abandons an attempt that may still have processes. No result is reported, so its lease expires.
+    async fn give_up(&self, attempt: &Arc<Attempt>, job: Running, reader: Option<Reader>) {
+        if let Some(reader) = reader
+            && let Some(short) = reader.drain().await.short
+        {
+            attempt.log.keep(short);
+        }
+        blocking(move || job.abandon()).await;
+
         tracing::error!("some processes may still run; letting the lease expire");
         self.leases.ended(attempt.key);
         attempt.given_up();
@@ -354,9 +406,9 @@ impl Executor {
         self.roster.changed(attempt);
     }
 
-    /// Writes the result to disk, then gives the slot back, then reports the result. This order must hold. If a control
-    /// group is missing and there is no result, the next agent process cannot prove anything. And once the result is
-    /// reported, the record may be removed, and with it the names of the control groups.
+    /// Writes the result to disk, releases the slot, and reports the result, in this order. If the cgroups were removed
+    /// before the result is on disk, the next agent process could not prove that the job has ended. If the result were
+    /// reported first, the intent that names the cgroups could be deleted before they are removed.
     ///
     /// If the result cannot be written to disk, the agent reports it anyway, because the job would never end otherwise.
     /// If the agent then dies before the cluster has the result, the lease expires.
@@ -377,17 +429,24 @@ impl Executor {
             tracing::error!(%error, "cannot write the result to disk; retrying");
             sleep(DISK_RETRY_DELAY).await;
         }
-        short.into_iter().for_each(|short| attempt.log.keep(short));
-        if attempt.ended(result) {
+
+        if let Some(short) = short {
+            attempt.log.keep(short);
+        }
+        let held_lane = attempt.ended(result);
+        if held_lane {
             self.roster.place_freed();
         }
         self.roster.changed(attempt);
+
+        // The job was released only if its result is on disk.
         if let Some(job) = job {
             blocking(move || job.abandon()).await;
         }
     }
 
-    /// Adds the job's values to its result, and writes that to disk. Then gives the slot back.
+    /// Adds the job's values to its result, writes the result durably, and releases the job's slot. On error, `result`
+    /// and `job` are left in place for a retry.
     async fn record(
         &self,
         attempt: &Attempt,
@@ -395,101 +454,141 @@ impl Executor {
         short: Option<LogBatch>,
         job: &mut Option<Running>,
     ) -> io::Result<()> {
+        // A job that was not short, or that has inputs, may have left many files to remove.
+        let needs_clearing = job.as_ref().is_some_and(|job| !job.cleared);
+        let may_take_long = (attempt.has_record() || attempt.needs.has_inputs) && needs_clearing;
+        let is_warm = job.as_ref().is_some_and(|job| job.stays);
+
+        // Move the result and the job to another thread for the write, and take them back afterwards.
         let key = attempt.key;
         let dir = Arc::clone(&self.dir);
-        let mut whole = std::mem::take(result);
-        let mut own = job.take();
-        // A job that ran for longer, or has inputs, may have left many files.
-        let may_take_long =
-            (attempt.has_record() || attempt.needs.has_inputs) && own.as_ref().is_some_and(|job| !job.cleared);
-        // The next attempt of a warm process waits for this sync, so it must not wait for others to share it.
-        let is_awaited = own.as_ref().is_some_and(|job| job.stays);
         let mask = attempt.mask().cloned();
+        let mut moved_result = std::mem::take(result);
+        let mut moved_job = job.take();
         let write = move || {
-            // Clear the job's directory first, because its files may fill the disk. Outputs stay for one try of the write,
-            // because the next agent process would pack them again.
-            own.iter_mut()
-                .filter(|job| job.intent.outputs.is_none())
-                .for_each(|job| outcome::add_values(job.finish(mask.as_ref()), &mut whole));
-            let written = dir.reserve().retry_when_full(|| dir.journal().conclude(key, &whole, short.clone()));
-            if is_awaited {
-                // The disk works while the directory is cleared.
-                dir.journal().sync_soon();
-            }
-            for job in own.iter_mut().filter(|job| !job.cleared) {
-                if written.is_err() {
-                    // The next agent process would take an emptied folder for the job's outputs.
-                    discard(&job.dirs.private);
-                }
-                job.clear();
-            }
-            let unsynced = written.and_then(|written| {
-                if is_awaited { dir.journal().sync(written).map(|()| None) } else { Ok(Some(written)) }
-            });
-            (unsynced, whole, own)
+            let unsynced =
+                write_result_and_clear(&dir, key, &mut moved_result, short.as_ref(), moved_job.as_mut(), mask.as_ref());
+            (unsynced, moved_result, moved_job)
         };
         let unsynced;
         (unsynced, *result, *job) =
-            if may_take_long || is_awaited { blocking(write).await } else { self.disk_queue.run(write).await };
+            if may_take_long || is_warm { blocking(write).await } else { self.disk_queue.run(write).await };
+
         if let Some(written) = unsynced? {
             self.dir.journal().synced(written).await?;
         }
         crate::failpoint!("agent::after-result");
-        // Only a process whose answer is the result has finished its work. Any other job may run again elsewhere, so nothing
-        // of its attempt may ever be thawed.
-        job.iter_mut()
-            .for_each(|job| job.stays &= result.reason.as_ref().is_some_and(|reason| reason.kind == "exited"));
-        match job.take() {
-            // Removing a control group takes time.
-            Some(job) if job.changed && !job.stays => blocking(move || job.release()).await,
-            Some(job) => job.release(),
-            None => {}
+
+        // Reuse a warm process only if its own answer became the result. Otherwise the job may run again elsewhere, so
+        // the process must never be thawed.
+        let Some(mut job) = job.take() else { return Ok(()) };
+        job.stays &= result.reason.as_ref().is_some_and(|reason| reason.kind == "exited");
+        if job.changed && !job.stays {
+            // Removing a cgroup is slow.
+            blocking(move || job.release()).await;
+        } else {
+            job.release();
         }
         Ok(())
     }
 
-    /// The machine lacks something, even if none of its measured stocks is short. The agent takes no jobs for a while.
-    fn lacks(&self, why: &str) -> Decline {
-        self.shortage.failed(why);
-        Decline::lacking(why)
+    /// Records a resource shortage that the periodic measurements have missed, so that the agent takes no jobs for a
+    /// while. Returns the matching decline.
+    fn lacks(&self, message: &str) -> Decline {
+        self.shortage.failed(message);
+        Decline::lacking(message)
     }
 
-    /// Declines an attempt whose resources have been given back.
-    async fn decline(&self, attempt: &Attempt, why: Decline) {
+    /// Declines an attempt whose resources are already released.
+    async fn decline(&self, attempt: &Attempt, decline: Decline) {
         if attempt.has_record() {
             let record = self.dir.of(attempt.key).record;
             blocking(move || discard(&record)).await;
         }
+
         self.dir.journal().forget(attempt.key);
         self.leases.forget(attempt.key);
-        self.roster.decline(attempt.key, why);
+        self.roster.decline(attempt.key, decline);
     }
 
-    /// The reason to report for a job that has just ended. Only a job that has ended by SIGTERM, or is handed back, waits.
-    /// An adopted job may have been handed back by the previous agent.
+    /// The reason to report for a job that has just ended. Waits briefly if the job died of SIGTERM or was handed back.
     ///
-    /// A batch system or a shutdown sends SIGTERM to every process, in any order. A watchdog that gets it hands its job back.
-    /// If the job is faster than its watchdog, the agent's own SIGTERM shows that the job has not failed by itself.
-    /// If the agent gets none, the machine stays. The job itself may have signalled its watchdog, so the attempt is lost and uses a retry.
+    /// A batch system or a machine shutdown sends SIGTERM to every process, in any order:
+    ///
+    /// - If the watchdog gets it first, the watchdog hands the job back.
+    /// - If the job dies first, the agent's own SIGTERM shows that the job did not fail by itself.
+    /// - If the watchdog gets it but the agent does not, the machine is not shutting down. The job itself may have sent
+    ///   the signal, so the attempt counts as lost and uses a retry.
     async fn final_reason(&self, end: End, is_adopted: bool) -> Reason {
         let status = end.status();
         let out_of_memory = end.out_of_memory;
         let by_sigterm = status.signal() == Some(SIGTERM) || status.code() == Some(128 + SIGTERM);
-        match end.cause {
-            Cause::Itself if by_sigterm && self.shutdown.coincides(end.outlived_by.unwrap_or_default()).await => {}
-            Cause::HandedBack => {}
-            cause => return outcome::reason(cause, status, out_of_memory),
+
+        let was_interrupted = match end.cause {
+            Cause::Itself => by_sigterm && self.shutdown.coincides(end.outlived_by.unwrap_or_default()).await,
+            Cause::HandedBack => true,
+            _ => false,
+        };
+        if !was_interrupted {
+            return outcome::reason(end.cause, status, out_of_memory);
         }
-        // Below feature level 4, the attempt costs no retry only if the cluster knows of the drain before the result.
+
+        // Wait for the drain to be announced. Below feature level 4, a result that arrives earlier costs the job a
+        // retry.
         let until = Instant::now() + SIGTERM_WINDOW;
         while !self.roster.is_draining() && Instant::now() < until {
             sleep(DRAIN_POLL_INTERVAL).await;
         }
+
+        // An adopted job may have been handed back by the previous agent.
         if is_adopted || self.roster.is_draining() || self.shutdown.is_requested() {
             return outcome::reason(Cause::HandedBack, status, out_of_memory);
         }
         Reason { exit_code: status.code(), signal: status.signal(), ..outcome::lost("its watchdog got SIGTERM") }
     }
+}
+
+/// Writes a result to the journal, and clears the job's private directory. Returns the record if the caller must still
+/// wait for its sync. Blocking.
+fn write_result_and_clear(
+    dir: &DataDir,
+    key: AttemptKey,
+    result: &mut JobResult,
+    short: Option<&LogBatch>,
+    mut job: Option<&mut Running>,
+    mask: Option<&Mask>,
+) -> io::Result<Option<Written>> {
+    // Clear the directory first, because its files may fill the disk. Output files must stay until after the write:
+    // without a result, the next agent process would pack them again.
+    if let Some(job) = &mut job
+        && job.intent.outputs.is_none()
+    {
+        outcome::add_values(job.finish(mask), result);
+    }
+    let written = dir.reserve().retry_when_full(|| dir.journal().conclude(key, result, short.cloned()));
+
+    // The next attempt of a warm process waits for this sync, so start it while the directory is being cleared.
+    let is_warm = job.as_ref().is_some_and(|job| job.stays);
+    if is_warm {
+        dir.journal().sync_soon();
+    }
+
+    if let Some(job) = job
+        && !job.cleared
+    {
+        if written.is_err() {
+            // Remove the directory itself, or the next agent process would pack the empty folder as the outputs.
+            discard(&job.dirs.private);
+        }
+        job.clear();
+    }
+
+    let written = written?;
+    if is_warm {
+        dir.journal().sync(written)?;
+        return Ok(None);
+    }
+    Ok(Some(written))
 }
 
 impl Running {
@@ -500,16 +599,29 @@ impl Running {
         }
     }
 
-    /// Whether the attempt is for an idle process whose watchdog is stopped. That has no other job, so nothing is lost with it.
+    /// Forwards a stop request to the watchdog.
+    fn request_stop(&self, stop: Stop) {
+        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        match stop {
+            Stop::No => {}
+            Stop::Cancel { reason, grace } => self.orders.send(&Order::Terminate { reason, grace_ms: millis(grace) }),
+            Stop::HandBack { within } => self.orders.send(&Order::HandBack { within_ms: millis(within) }),
+        }
+    }
+
+    /// Whether the attempt reuses a warm process whose watchdog is suspended. That watchdog has no other job, so it can
+    /// be killed at once.
     fn awaits_stopped_watchdog(&self) -> bool {
         let Supervisor::Own(slot, workspace) = &self.supervisor else { return false };
         workspace.residence.as_ref().is_some_and(|residence| residence.is_reused) && slot.watchdog.is_stopped()
     }
 
-    /// Notes whether the job's warm process is frozen. If it is gone, no attempt waits for it.
+    /// Records whether the job's warm process is frozen. If not, closes the slot so that no attempt waits for the
+    /// process.
     fn note_stay(&mut self, outcome: Option<&AttemptOutcome>) {
         let Supervisor::Own(slot, workspace) = &mut self.supervisor else { return };
         let Some(residence) = &mut workspace.residence else { return };
+
         match outcome {
             Some(AttemptOutcome::Ended(end)) if end.warm.stays => {
                 self.stays = true;
@@ -530,7 +642,7 @@ impl Running {
         values
     }
 
-    /// Blocking.
+    /// Reads the values that the job has written. Blocking.
     fn values(&self, mask: Option<&Mask>) -> Values {
         let no_secrets = (!self.intent.terms.has_secrets).then(Mask::default);
         Values::read(&self.dirs.private, mask.or(no_secrets.as_ref()))
@@ -543,20 +655,25 @@ impl Running {
             Supervisor::Own(_, workspace) if !self.cleared => workspace.clear(private),
             Supervisor::Own(..) => true,
             Supervisor::Inherited(_) => {
-                self.intent.slot().inspect(|slot| discard(&job_dir::work_of(private).join(scratch_name(slot))));
+                if let Some(slot) = self.intent.slot() {
+                    discard(&job_dir::work_of(private).join(scratch_name(slot)));
+                }
                 self.cleared
             }
         };
+
         if !is_kept {
             discard(private);
         }
         self.cleared = true;
     }
 
-    /// The agent has recorded the end, so the watchdog can forget it, and the next job can use the workspace.
+    /// Lets the watchdog forget the attempt, and frees the workspace for the next job. The outcome must be recorded
+    /// first.
     fn release(mut self) {
         self.clear();
         self.orders.send(&Order::Forget);
+
         match self.supervisor {
             Supervisor::Own(slot, mut workspace) => {
                 match &mut workspace.residence {
@@ -570,7 +687,9 @@ impl Running {
                         workspace.check_group(self.changed);
                     }
                 }
-                if slot.put(*workspace) {
+
+                let must_shut_down = slot.put(*workspace);
+                if must_shut_down {
                     end(slot);
                 }
             }
@@ -591,7 +710,7 @@ impl Running {
     }
 }
 
-/// Ends a slot in the background, because its guardian may be stopped.
+/// Shuts a slot down in the background, because a suspended guardian would block the caller.
 fn end(slot: Arc<Slot>) {
     drop(spawn_blocking(move || slot.end()));
 }

@@ -14,11 +14,11 @@ use crate::{
     watchdog::{final_report::Note, guardian, handle::WatchdogAddress, recovery_timeout::RecoveryTimeout},
 };
 
-/// Waits for the guardian, which kills what is left of the attempt, and then does the same.
+/// Waits for the guardian to kill the attempt's remaining processes, and kills them itself if the guardian has failed.
 ///
-/// True only if it is proven that nothing is left: the guardian has seen it, the control group was seen to be empty,
-/// the container of the attempt has ended, or a function has no orphans. A process group is no proof, because processes
-/// can leave it. A changed boot id is no proof either.
+/// Returns true only if it is proven that no process is left: the guardian has verified it, the cgroup is empty, the
+/// attempt's container has exited, or no orphans remain in AWS Lambda. An empty process group is no proof, because
+/// processes can leave it. A changed boot id is no proof either.
 #[must_use]
 pub fn kill_orphans(intent: &Intent, watchdog: &WatchdogAddress, record: &Path, patience: &RecoveryTimeout) -> bool {
     let alone = guardian::outlast(&watchdog.dir, patience);
@@ -26,42 +26,43 @@ pub fn kill_orphans(intent: &Intent, watchdog: &WatchdogAddress, record: &Path, 
         intent.remove_cgroups();
         return true;
     }
+
     if !intent.is_of_this_boot() {
         return false;
     }
     if function::lacks_prctl() {
         return function::kill_orphans();
     }
+
     if let Some(main) = ProcessMark::read(record).and_then(|mark| mark.living()) {
-        // The process may end in between, which is fine.
+        // The process may have exited already.
         let _ = killpg(main, Signal::SIGKILL);
     }
-    let proven = intent.cgroup().is_some_and(|cgroup| {
-        let empty = cgroup.kill_until_empty();
-        if empty {
-            intent.remove_cgroups();
-        }
-        empty
-    });
+    let proven = intent.cgroup().is_some_and(|cgroup| cgroup.kill_until_empty());
+    if proven {
+        intent.remove_cgroups();
+    }
+
     kill_by_environment(intent.key(), intent.slot());
     proven
 }
 
-/// Whether the attempt certainly never had a process, although its watchdog had been ordered to start it and is gone
-/// now. This is certain if the watchdog has started another attempt last, and no end of this one is recorded.
+/// Whether a dead watchdog certainly never started this attempt. That is the case if the last attempt it started was
+/// another one, and it has written no report for this one.
 #[must_use]
 pub fn never_began(intent: &Intent, watchdog: &WatchdogAddress, record: &Path) -> bool {
     let Some(name) = &watchdog.attempt else { return false };
     let is_passed_over = guardian::last_started(&watchdog.dir).is_some_and(|last| last != *name);
-    // Notes do not survive a restart of the machine.
+    // Preliminary reports may be lost in a reboot, so their absence counts only within the same boot.
     is_passed_over
         && intent.is_of_this_boot()
         && !record.exists()
         && matches!(Note::read(&watchdog.dir, name), Ok(None))
 }
 
-/// Kills the processes that have left the group, or that were started just before the agent died. They are recognized
-/// by the environment that they have inherited. That of a warm process names its first attempt, and its slot.
+/// Kills processes that have left the process group, or that started just before the agent died. They are recognized by
+/// their environment. A warm process is recognized by its slot id, because its environment names only its first
+/// attempt.
 fn kill_by_environment(key: AttemptKey, slot: Option<&str>) {
     let of_warm = slot.map(|slot| format!("{ID_VARIABLE}={slot}"));
     let wanted = [
@@ -69,6 +70,7 @@ fn kill_by_environment(key: AttemptKey, slot: Option<&str>) {
         format!("HODEI_ATTEMPT={}", key.attempt),
         format!("HODEI_FENCE={}", key.fence),
     ];
+
     for pid in procfs::processes() {
         let Ok(environment) = fs::read(format!("/proc/{pid}/environ")) else { continue };
         let has = |text: &String| environment.split(|byte| *byte == 0).any(|item| item == text.as_bytes());

@@ -23,15 +23,15 @@ pub fn reason(cause: Cause, status: ExitStatus, out_of_memory: bool) -> Reason {
     let reason = Reason { exit_code: status.code(), signal: status.signal(), ..Reason::default() };
     let (kind, message, deadline) = match cause {
         Cause::Itself if out_of_memory && was_killed(status) => ("out_of_memory", String::new(), ""),
-        // Only a child process was killed, and the job continued. The exit code counts, but people should see the
-        // cause.
+        // Only a child process was killed, and the job continued. The exit code decides the result, but users should
+        // see the OOM kill.
         Cause::Itself if out_of_memory && status.code().is_some() => {
             let cause = "out_of_memory".to_owned();
             return Reason { kind: "exited".to_owned(), cause, ..reason };
         }
         Cause::Itself if status.signal().is_some() => ("signaled", String::new(), ""),
         Cause::Itself => ("exited", String::new(), ""),
-        Cause::Cancelled(why) => ("cancelled", why, ""),
+        Cause::Cancelled(message) => ("cancelled", message, ""),
         Cause::Timeout => ("timeout", String::new(), "timeout"),
         Cause::HandedBack => {
             return Reason {
@@ -44,6 +44,7 @@ pub fn reason(cause: Cause, status: ExitStatus, out_of_memory: bool) -> Reason {
         Cause::LeaseLost => ("worker_lost", "the lease was lost".to_owned(), ""),
         Cause::Unguarded => ("worker_lost", "the guardian of its watchdog died".to_owned(), ""),
     };
+
     Reason { kind: kind.to_owned(), message, deadline: deadline.to_owned(), ..reason }
 }
 
@@ -52,7 +53,7 @@ pub fn is_success(reason: &Reason) -> bool {
     reason.kind == "exited" && reason.exit_code == Some(0)
 }
 
-/// What an attempt used, if it ran. `sampled_kib` is the most memory that its processes were seen to hold together.
+/// The resource usage of an attempt, if it ran. `sampled_kib` is the highest sample of its processes' total memory.
 #[must_use]
 pub fn usage(outcome: &AttemptOutcome, sampled_kib: u64) -> Option<AttemptUsage> {
     let AttemptOutcome::Ended(End { usage, .. }) = outcome else { return None };
@@ -76,48 +77,62 @@ pub fn could_not_start(why: NotStarted) -> Reason {
         | Obstacle::Lacking
         | Obstacle::Unreachable => return lost(why.message),
     };
+
     let kind = "could_not_start".to_owned();
     let cause = cause.to_owned();
     Reason { kind, cause, message: why.message, ..Reason::default() }
 }
 
-/// The reason of an attempt whose end nobody has seen. It is only known that no process is left.
+/// The reason for an attempt whose exit status is unknown. It is only known that no process is left.
 #[must_use]
 pub fn lost(message: impl Into<String>) -> Reason {
     Reason { kind: "worker_lost".to_owned(), message: message.into(), ..Reason::default() }
 }
 
-/// Adds to a result how long the job has run, unless its usage is not reported, what has happened on its socket, and
-/// what that means for a batch job.
+/// Completes a result with the run time, a batch job's outcome, and failures of the warm-process protocol. The run time
+/// is omitted if the result has no usage.
 pub fn add_end(end: &End, terms: &Terms, result: &mut JobResult) {
     if terms.batch.is_some() {
         result.reason = result.reason.take().map(slurm::outcome);
     }
     result.ran_ms = result.usage.and(end.ran_ms);
+
     if end.cause != Cause::Itself {
         return;
     }
     if let Some(violation) = &end.warm.violation {
         result.reason = Some(could_not_start(NotStarted::other(format!("it wrote to descriptor 3 {violation}"))));
     } else if end.warm.is_unread {
-        (result.reason, result.retry_cold) = (Some(lost("its warm process ended before it read the attempt")), true);
+        result.reason = Some(lost("its warm process ended before it read the attempt"));
+        result.retry_cold = true;
     } else {
+        // Earlier attempts may have used up the process's memory.
         result.retry_cold = end.warm.is_reused && end.out_of_memory && !end.status().success();
     }
 }
 
-/// Adds the accepted values to a result. After a refusal, a job that would have succeeded fails. A failure may be a decline.
+/// Adds the values that the job has written to its result.
 pub fn add_values(values: Values, result: &mut JobResult) {
-    let failure = result.reason.as_mut().filter(|reason| reason.kind == "exited" && !is_success(reason));
-    if let Some((reason, message)) = failure.zip(values.decline).filter(|_| !result.retry_cold) {
+    // A failed job can decline this worker by writing a message to `HODEI_DECLINE`.
+    if let Some(message) = values.decline
+        && let Some(reason) = &mut result.reason
+        && reason.kind == "exited"
+        && !is_success(reason)
+        && !result.retry_cold
+    {
         *reason = Reason { cause: "declined".to_owned(), ..could_not_start(NotStarted::other(message)) };
         result.unfit = true;
     }
+
     result.values.extend(values.accepted);
-    let success = result.reason.as_mut().filter(|reason| is_success(reason));
-    if let Some((reason, why)) = success.zip(values.refusal) {
-        // Of the failures that nodes of all releases know, only this one has a message.
-        let message = format!("{}: {why}", hodei_common::VALUES_REFUSED);
+
+    // Refused values fail an otherwise successful job.
+    if let Some(refusal) = values.refusal
+        && let Some(reason) = &mut result.reason
+        && is_success(reason)
+    {
+        // `could_not_start` is the only kind of failure with a message that nodes of all releases know.
+        let message = format!("{}: {refusal}", hodei_common::VALUES_REFUSED);
         *reason = could_not_start(NotStarted { obstacle: Obstacle::Other, message });
     }
 }

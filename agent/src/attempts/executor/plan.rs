@@ -1,7 +1,7 @@
 //! Prepares the start of an attempt, and orders it.
 //!
 //! The steps have a fixed order, so that the next agent process can clean up after a crash at any point: a slot with
-//! its watchdog, the control group, the intent on disk, the private directory, the inputs, the process.
+//! its watchdog, the cgroup, the intent on disk, the private directory, the inputs, the process.
 
 use std::{
     collections::BTreeMap,
@@ -68,18 +68,18 @@ pub const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// A job as the node has sent it.
 pub struct Job {
     pub spec: JobSpec,
-    /// What it takes of the capacity. The spec's memory may be only a bound.
+    /// The resources that count against the capacity. They can differ from the spec, whose memory may be only a limit.
     pub requested: Needs,
-    /// `None` if the node is of a release that does not say.
+    /// `None` if the node's release does not send the owner.
     pub owner: Option<JobOwner>,
     pub secrets: Secrets,
-    /// Why the job cannot be started; empty: it can.
+    /// The node's reason why the job cannot be started; empty if there is none.
     pub cannot_start: String,
     /// How long the lease lasts after the last extension.
     pub lost_after: Duration,
 }
 
-/// What is the same for all jobs of a session.
+/// The settings that apply to all jobs of a session.
 pub struct JobSettings {
     pub session: String,
     /// The id of the worker, which jobs find in their environment.
@@ -88,7 +88,7 @@ pub struct JobSettings {
     pub accounts: Accounts,
     /// Set if jobs run as their owners, and in sandboxes.
     pub owners: Option<Owners>,
-    /// What the agent's container sets for jobs.
+    /// The environment and working directory that jobs inherit from the agent's container.
     pub container: Option<Container>,
     /// Whether no other job runs in the agent's container at the same time.
     pub is_alone: bool,
@@ -105,23 +105,22 @@ pub struct Plan {
     /// The attempt's GPUs; `None` if this machine has no GPUs for jobs.
     pub gpus: Option<Vec<String>>,
     pub settings: Arc<JobSettings>,
-    /// The id of the slot, if the process may stay.
+    /// The id of the slot, if the job is warm.
     pub warm_slot: Option<String>,
 }
 
-/// What an attempt uses while its process runs.
+/// The slot and cgroups that an attempt holds while its process runs.
 pub struct Allocation {
     /// The slot, which the attempt shares with those before and after it.
     pub slot: Arc<Slot>,
     /// The workspace, which only this attempt uses.
     pub workspace: Workspace,
-    /// The control groups that limit its resources.
+    /// The cgroups that limit its resources.
     limits: Vec<Cgroup>,
 }
 
 /// An attempt whose intent is written.
 pub struct Prepared {
-    /// Where it will run.
     pub allocation: Allocation,
     pub intent: Intent,
     /// An error says why the process cannot be started.
@@ -130,7 +129,7 @@ pub struct Prepared {
 
 pub enum Readiness {
     Ready(Ready),
-    /// The private directory is there, and belongs to this user. [`Plan::ready`] follows the inputs.
+    /// The private directory exists and belongs to this user. Fetch the inputs, then call [`Plan::ready`].
     AwaitsInputs(Option<Account>),
 }
 
@@ -142,10 +141,14 @@ pub struct Ready {
 }
 
 impl Plan {
-    /// What a warm process must have to run the attempt; `None` if the attempt is cold. Blocking.
+    /// The identity that a warm process must have to run this attempt; `None` if the job is not warm. Blocking.
     #[must_use]
     pub fn identity(&self) -> Option<Identity> {
-        let user = warm::may_stay(&self.job.spec).then(|| self.user())?.ok()?;
+        if !warm::may_stay(&self.job.spec) {
+            return None;
+        }
+
+        let user = self.user().ok()?;
         let layout = self.layout(user.as_ref());
         let gpus = self.gpus.clone().unwrap_or_default();
         Some(Identity::new(&self.job.spec, self.job.owner.clone(), user, layout, gpus))
@@ -162,7 +165,7 @@ impl Plan {
         self.prepare_in((slot, workspace), journal)
     }
 
-    /// Takes a slot, writes the intent, and creates what the process needs. Blocking.
+    /// Takes a slot, writes the intent, and creates the job's directory and sandbox. Blocking.
     ///
     /// # Errors
     /// The attempt has no record on disk, and so no process.
@@ -170,17 +173,17 @@ impl Plan {
         self.prepare_in(slots.take(place)?, journal)
     }
 
-    /// Like [`Plan::prepare`], for one of many short jobs. Uses the private directory of the workspace under its old
-    /// name, and never waits for a new watchdog: returns `None` if no watchdog takes jobs.
+    /// Like [`Plan::prepare`], for an attempt that is queued behind a short job. Reuses the workspace's directory, and
+    /// never starts a watchdog: returns `None` if the lane has none that accepts jobs.
     pub fn prepare_queued(
         &mut self,
         place: usize,
         journal: &Journal,
         slots: &Slots,
     ) -> io::Result<Option<(Prepared, Written)>> {
-        let Some(allocation) = slots.take_ready(place) else { return Ok(None) };
-        self.dirs.private.clone_from(&allocation.1.spare);
-        self.prepare_in(allocation, journal).map(Some)
+        let Some((slot, workspace)) = slots.take_ready(place) else { return Ok(None) };
+        self.dirs.private.clone_from(&workspace.spare);
+        self.prepare_in((slot, workspace), journal).map(Some)
     }
 
     fn prepare_in(
@@ -188,6 +191,7 @@ impl Plan {
         (slot, mut workspace): (Arc<Slot>, Workspace),
         journal: &Journal,
     ) -> io::Result<(Prepared, Written)> {
+        // A warm process keeps the limits of its first attempt.
         let limits = match &mut workspace.residence {
             Some(residence) => {
                 if !residence.is_reused {
@@ -198,18 +202,24 @@ impl Plan {
             }
             None => self.bounds(&self.key.full_name(), workspace.cgroup.as_ref()),
         };
+
         let user = self.user();
-        if let (Some(_), Ok(user)) = (&self.settings.owners, &user) {
+        if self.settings.owners.is_some()
+            && let Ok(user) = &user
+        {
             self.move_behind_gate(&mut workspace, user.as_ref());
         }
+
         crate::failpoint!("agent::before-intent");
         let mut intent =
             Intent::new(self.key, &self.settings.session, self.terms(), workspace.cgroup.as_ref(), &limits)
                 .in_slot(&slot.id)
                 .working_in(&self.dirs.private)
                 .having(self.job.requested, self.gpus.as_deref().unwrap_or_default());
-        intent.outputs =
-            user.as_ref().ok().and_then(|user| Outputs::of(&self.job.spec, user.as_ref().map(|user| &user.ids)));
+        if let Ok(user) = &user {
+            intent.outputs = Outputs::of(&self.job.spec, user.as_ref().map(|user| &user.ids));
+        }
+
         let mut allocation = Allocation { slot, workspace, limits };
         match journal.intend(&intent) {
             Ok(written) => {
@@ -223,7 +233,7 @@ impl Plan {
         }
     }
 
-    /// Chooses the path of an isolated job's private directory.
+    /// Changes the path of an isolated job's private directory to lie inside its user's [`gate`] directory.
     fn move_behind_gate(&mut self, workspace: &mut Workspace, user: Option<&Account>) {
         let mut private = gate::path(job_dir::work_of(&self.dirs.private), user.map(|user| &user.ids));
         private.extend(self.dirs.private.file_name());
@@ -237,7 +247,7 @@ impl Plan {
     /// the lease. The intent must be durable.
     ///
     /// # Errors
-    /// There is no process.
+    /// The process was not started.
     pub fn order(
         &self,
         allocation: &Allocation,
@@ -246,6 +256,7 @@ impl Plan {
     ) -> Result<(OrderSender, Reports), NotStarted> {
         crate::failpoint!("agent::after-intent");
         let deadline = leases.deadline(self.key).ok_or_else(NotStarted::too_late)?;
+
         let ms = |value: u64| (value > 0).then(|| Duration::from_millis(value));
         let dir = |group: &Cgroup| group.dir().to_owned();
         let sandbox = allocation.workspace.sandbox.as_ref().map(|sandbox| &sandbox.entrance);
@@ -267,6 +278,7 @@ impl Plan {
             no_new_privs: sandbox.is_some_and(|sandbox| sandbox.no_new_privs),
             memory_part: oom_score::requested_part(self.job.requested.memory_mb, self.settings.memory_mb),
         };
+
         let name = self.key.full_name();
         let watchdog = &allocation.slot.watchdog;
         let reports = watchdog.reports(Some(&name));
@@ -274,6 +286,7 @@ impl Plan {
         let namespaces = sandbox.into_iter().flat_map(|sandbox| sandbox.namespaces.iter());
         watchdog.launch(&name, &launch, namespaces.chain(&ready.stdin))?;
         crate::failpoint!("agent::after-spawn");
+
         let orders = watchdog.orders(Some(&name));
         // From now on, the lease keeper tells the watchdog of lease extensions, and kills the process tree if the lease
         // is lost. It works even if the async runtime is stuck.
@@ -281,29 +294,32 @@ impl Plan {
         Ok((orders, reports))
     }
 
-    /// Gives back the resources of a process that was not started. Blocking.
+    /// Releases the resources of an attempt that was not started. Blocking.
     pub fn give_back(&self, Allocation { slot, mut workspace, limits }: Allocation) {
         if workspace.residence.is_some() {
             slot.evict();
             let _ = slot.close();
         }
+
         limits.iter().for_each(Cgroup::remove);
         if !workspace.clear(&self.dirs.private) {
             discard(&self.dirs.private);
         }
+
         workspace.check_group(self.is_limited());
-        if slot.put(workspace) {
+        let must_shut_down = slot.put(workspace);
+        if must_shut_down {
             slot.end();
         }
     }
 
-    /// Whether the job's control group may have limits.
+    /// Whether the job's cgroup may have limits.
     #[must_use]
     pub fn is_limited(&self) -> bool {
         self.job.spec.resources.as_ref().is_some_and(|wanted| wanted.memory_mb > 0 || wanted.cpu_millis > 0)
     }
 
-    /// The process that attends a job passes no socket on.
+    /// Interactive jobs have no setup timeout, because their wrapper process does not pass the setup socket on.
     fn setup_timeout(&self) -> Option<Duration> {
         let JobSpec { setup_timeout_ms, attended, .. } = &self.job.spec;
         (*setup_timeout_ms > 0 && attended.is_none()).then(|| Duration::from_millis(*setup_timeout_ms))
@@ -332,28 +348,35 @@ impl Plan {
         }
     }
 
-    /// The user of a job that may be started; `None`: the agent's.
+    /// Checks that the job may be started, and returns its account; `None` for the agent's own.
     fn user(&self) -> Result<Option<Account>, NotStarted> {
         let secrets = self.job.secrets.check(&self.job.spec);
         if !self.job.cannot_start.is_empty() {
-            let said = NotStarted::other(self.job.cannot_start.clone());
-            return Err(NotStarted {
-                obstacle: secrets.err().map_or(said.obstacle, |missing| missing.obstacle),
-                ..said
-            });
+            // Report the node's message, but classify it as a missing secret if that applies.
+            let mut error = NotStarted::other(self.job.cannot_start.clone());
+            if let Err(missing) = secrets {
+                error.obstacle = missing.obstacle;
+            }
+            return Err(error);
         }
         secrets?;
+
         let accounts = &self.settings.accounts;
         let named = &self.job.spec.user;
         let Some(owners) = &self.settings.owners else { return accounts.of(named) };
         let user = owners.account(self.job.owner.as_ref(), named, accounts)?;
-        if named.is_empty() && !self.job.spec.env.contains_key("HOME") {
-            user.iter().filter(|user| !user.is_generated).try_for_each(check_home)?;
+
+        let uses_owner_home = named.is_empty() && !self.job.spec.env.contains_key("HOME");
+        if uses_owner_home
+            && let Some(user) = &user
+            && !user.is_generated
+        {
+            check_home(user)?;
         }
         Ok(user)
     }
 
-    /// Creates what the process needs on disk.
+    /// Creates the job's private directory and sandbox.
     fn furnish(&self, allocation: &mut Allocation, user: Option<Account>) -> Result<Readiness, NotStarted> {
         let Allocation { slot, workspace, .. } = allocation;
         let ids = user.as_ref().map(|user| &user.ids);
@@ -362,8 +385,9 @@ impl Plan {
             Some(residence) => residence.prepare_dir(&self.dirs.private, &self.job.spec, ids),
             None => workspace.prepare_dir(&self.dirs.private, files::of(&self.job.spec).map(|_| files::FOLDER), ids),
         };
+
         created.map_err(|error| match &user {
-            // An earlier attempt may have left something in the way. A new process has another directory.
+            // An earlier attempt may have left conflicting files. Retry with a new process, which gets a new directory.
             _ if is_reused => NotStarted::closed(),
             // In a container, the agent may not be permitted to change owners, or the user's id may not exist.
             Some(user) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EINVAL)) => {
@@ -371,10 +395,12 @@ impl Plan {
             }
             _ => NotStarted::lacking("private directory", &error),
         })?;
+
         if !is_reused && let Some(owners) = &self.settings.owners {
             workspace.sandbox =
                 self.layout(user.as_ref()).map(|layout| slot.sandbox(layout, &owners.mirrors)).transpose()?;
         }
+
         if files::has_inputs(&self.job.spec) {
             return Ok(Readiness::AwaitsInputs(user));
         }
@@ -388,24 +414,25 @@ impl Plan {
         Some(Layout::new(user, job_dir::work_of(&self.dirs.private), &owners.homes, named))
     }
 
-    /// The folder for the files of a job that has some.
+    /// The folder for the job's inputs and outputs; `None` if it has neither.
     fn folder(&self) -> Option<PathBuf> {
         files::of(&self.job.spec).map(|_| self.dirs.private.join(files::FOLDER))
     }
 
-    /// What the process is started from. Blocking.
+    /// Resolves the job's program, environment and secrets. Blocking.
     pub fn ready(&self, user: Option<&Account>) -> Result<Ready, NotStarted> {
         Ok(Ready { image: self.image(user)?, stdin: self.job.secrets.stdin()?, masked: self.job.secrets.masked()? })
     }
 
-    /// Looks for what the job needs of the machine: its account with the home, its working directory and its program. Blocking.
+    /// Checks that this machine has the job's account, home directory, working directory and program. Blocking.
     ///
     /// # Errors
-    /// One of them is missing. A program in the job's own directory is not looked for.
+    /// One of them is missing.
     pub fn check_machine(&self) -> Result<(), NotStarted> {
         let user = self.user()?;
         let ids = user.as_ref().map(|user| &user.ids);
         let dir = look_as(ids, || self.working_directory(user.as_ref()))?;
+
         let path = self.environment(user.as_ref()).remove("PATH").unwrap_or_default();
         let find = |name: &str| look_as(ids, || lookup::program(name, &path, &dir, ids));
         let program = match self.job.spec.command.as_ref().and_then(|command| command.kind.as_ref()) {
@@ -416,6 +443,8 @@ impl Plan {
             }
             None => String::new(),
         };
+
+        // A program inside the job's private directory cannot be checked, because that directory does not exist now.
         let is_own = self.job.spec.working_directory.is_empty() && program.contains('/') && !program.starts_with('/');
         if is_own || program.is_empty() { Ok(()) } else { find(&program).map(drop) }
     }
@@ -424,10 +453,23 @@ impl Plan {
         let ids = user.map(|user| &user.ids);
         let dir = look_as(ids, || self.working_directory(user))?;
         let env = self.environment(user);
-        let kind = self.job.spec.command.as_ref().and_then(|command| command.kind.as_ref());
         let path = env.get("PATH").map_or("", String::as_str);
-        let find = |name: &str, path: &str| look_as(ids, || lookup::program(name, path, &dir, ids));
-        let (program, arguments) = match kind {
+        let (program, arguments) = self.command_line(path, &dir, ids)?;
+
+        let (program, arguments) = self.attended(program, arguments).map_err(|error| exec_error(&error))?;
+        let environment: io::Result<_> = env.iter().map(|(name, value)| c_string(format!("{name}={value}"))).collect();
+        let environment = environment.map_err(|error| exec_error(&error))?;
+        let directory = c_string(dir).map_err(|error| exec_error(&error))?;
+        Ok(Image { program, arguments, environment, directory, user: ids.cloned() })
+    }
+
+    /// Resolves the job's command to a program and its arguments, given the job's `PATH` and working directory. A
+    /// script is written to the private directory.
+    fn command_line(&self, path: &str, dir: &Path, ids: Option<&User>) -> Result<(CString, Vec<CString>), NotStarted> {
+        let kind = self.job.spec.command.as_ref().and_then(|command| command.kind.as_ref());
+        let find = |name: &str, path: &str| look_as(ids, || lookup::program(name, path, dir, ids));
+
+        let (program, arguments): (_, io::Result<Vec<CString>>) = match kind {
             Some(Kind::Shell(shell)) if !shell.cmd.is_empty() => {
                 (find(&shell.cmd, path)?, [&shell.cmd].into_iter().chain(&shell.args).map(c_string).collect())
             }
@@ -437,9 +479,11 @@ impl Plan {
             Some(Kind::Script(script)) => {
                 let text = script::text(script, |name| find(name, path).ok().filter(|found| found.is_absolute()));
                 let file = self.script(script::file(script, &text), ids)?;
+
                 let words = script::interpreter(&text);
                 let program = words.first().ok_or_else(|| NotStarted::not_found("the script names no interpreter"))?;
                 let (program, words) = match (find(program, ""), script::without_env(&words)) {
+                    // The image has no `env`, so search PATH for the interpreter directly.
                     (Err(_), Some(rest)) => (find(&rest[0], path)?, rest),
                     (program, _) => (program?, &words[..]),
                 };
@@ -447,23 +491,14 @@ impl Plan {
             }
             _ => return Err(NotStarted::other("the job names no command")),
         };
-        let image = |arguments: io::Result<Vec<CString>>| {
-            let (program, arguments) = self.attended(c_string(program)?, arguments?)?;
-            Ok(Image {
-                program,
-                arguments,
-                environment: env
-                    .iter()
-                    .map(|(name, value)| c_string(format!("{name}={value}")))
-                    .collect::<io::Result<_>>()?,
-                directory: c_string(dir)?,
-                user: ids.cloned(),
-            })
-        };
-        image(arguments).map_err(|error| NotStarted::io("exec", &error))
+
+        let program = c_string(program).map_err(|error| exec_error(&error))?;
+        let arguments = arguments.map_err(|error| exec_error(&error))?;
+        Ok((program, arguments))
     }
 
-    /// If a person takes part in the job, another process runs its program: see [`attend`].
+    /// Wraps the command line in a helper process if necessary: [`attend`] for an interactive job, or [`searching`] for
+    /// a program whose path is not resolved yet.
     fn attended(&self, program: CString, arguments: Vec<CString>) -> io::Result<(CString, Vec<CString>)> {
         let Some(attended) = &self.job.spec.attended else {
             return if program.as_bytes().contains(&b'/') {
@@ -472,6 +507,7 @@ impl Plan {
                 searching(program, arguments)
             };
         };
+
         let v1::Attended { input, tty, term, rows, columns, keep_on_failure_ms } = attended.clone();
         let settings = attend::Settings {
             private: self.dirs.private.clone(),
@@ -482,6 +518,7 @@ impl Plan {
             timeout: (self.job.spec.timeout_ms > 0).then(|| Duration::from_millis(self.job.spec.timeout_ms)),
         };
         let settings = serde_json::to_string(&settings).map_err(io::Error::other)?;
+
         let words = [c_string("hodei-agent")?, c_string(attend::COMMAND)?, c_string(settings)?, program];
         Ok((c"/proc/self/exe".to_owned(), words.into_iter().chain(arguments).collect()))
     }
@@ -490,22 +527,26 @@ impl Plan {
         let _nothing_is_forked = FORK.lock();
         match JobDir::open(&self.dirs.private).and_then(|dir| dir.write_new(script::NAME, text.as_bytes(), user)) {
             Ok(()) => Ok(self.dirs.private.join(script::NAME)),
-            // Another process of the job's user has put something there. That must not stop the worker.
+            // Another process of the job's user has created the file. Fail only this job: a shortage would pause the
+            // whole worker.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(NotStarted::io("script", &error)),
             Err(error) => Err(NotStarted::lacking("script", &error)),
         }
     }
 
     /// Checks the working directory before the start, because exec reports a missing directory and a missing program
-    /// with the same error. If the directory is hidden, the start decides: FUSE shows it only to its owner's processes.
+    /// with the same error. A directory that the agent may not access is accepted, because FUSE may show it only to its
+    /// owner's processes.
     fn working_directory(&self, user: Option<&Account>) -> Result<PathBuf, NotStarted> {
         let named = self.job.spec.working_directory.as_str();
         if named.is_empty() {
             let of_image = self.settings.container.as_ref().and_then(|container| container.directory.as_ref());
-            // An image may name a directory that its user cannot enter. Its programs can use no file there.
+            // Ignore the image's working directory if the job's user cannot enter it, and so could not use its files
+            // anyway.
             let of_image = of_image.filter(|dir| lookup::may_enter(dir, user.map(|user| &user.ids)));
             return Ok(self.folder().unwrap_or_else(|| of_image.unwrap_or(&self.dirs.private).clone()));
         }
+
         let dir = Path::new(named);
         let not_there = |why: &str| NotStarted::no_directory(format!("working directory {named}: {why}"));
         match fs::metadata(dir) {
@@ -519,14 +560,16 @@ impl Plan {
         }
     }
 
-    /// The job's environment. It takes over only PATH, HOME, LANG and TMPDIR from the agent, and sets USER, LOGNAME and
-    /// SHELL as login shells do. In a container, it also takes over what the image sets; another user than the agent's
-    /// still gets its own HOME, USER, LOGNAME and SHELL. A job can override all of these, but not the GPU variables and
-    /// those that begin with `HODEI_`.
-    fn environment(&self, user: Option<&Account>) -> BTreeMap<String, String> {
+    /// The variables that a job can override.
+    ///
+    /// Only PATH, HOME, LANG and TMPDIR are inherited from the agent, plus the image's variables in a container. USER,
+    /// LOGNAME and SHELL are set as in a login shell. A job that runs as another user gets that user's HOME, USER,
+    /// LOGNAME and SHELL instead of the inherited ones.
+    fn default_environment(&self, user: Option<&Account>) -> BTreeMap<String, String> {
         let inherited = |name: &str, default: &str| {
             (name.to_owned(), env::var(name).ok().filter(|value| !value.is_empty()).unwrap_or(default.to_owned()))
         };
+
         let private = self.dirs.private.to_string_lossy();
         let mut env =
             self.settings.container.as_ref().map(|container| container.environment.clone()).unwrap_or_default();
@@ -539,29 +582,48 @@ impl Plan {
         if self.settings.owners.is_some() {
             env.insert("TMPDIR".to_owned(), "/tmp".to_owned());
         }
+
         if let Some(user) = user {
             env.insert("HOME".to_owned(), user.home.clone());
-            ["USER", "LOGNAME", "SHELL"].into_iter().for_each(|name| drop(env.remove(name)));
+            for name in ["USER", "LOGNAME", "SHELL"] {
+                env.remove(name);
+            }
         }
         let login = user.map_or_else(Login::own, |user| user.login.clone());
         for (name, value) in [("USER", &login.name), ("LOGNAME", &login.name), ("SHELL", &login.shell)] {
             env.entry(name.to_owned()).or_insert_with(|| value.clone());
         }
+
         let note = |name: &str| self.dirs.private.join(name).to_string_lossy().into_owned();
         env.insert("HODEI_VALUES".to_owned(), note(notes::VALUES));
         env.insert("HODEI_PROGRESS".to_owned(), note(notes::PROGRESS));
         env.insert("HODEI_DECLINE".to_owned(), note(notes::DECLINE));
+        env
+    }
+
+    /// The job's whole environment.
+    fn environment(&self, user: Option<&Account>) -> BTreeMap<String, String> {
+        let mut env = self.default_environment(user);
         env.extend(self.job.spec.env.iter().map(|(name, value)| (name.clone(), value.clone())));
         env.extend(self.job.secrets.environment());
-        env.extend(self.gpus.iter().flat_map(|has| gpu::environment(has)));
+
+        // The following variables are set last, so that the job cannot override them.
+        if let Some(gpus) = &self.gpus {
+            env.extend(gpu::environment(gpus));
+        }
         env.extend([
             ("HODEI_JOB_ID".to_owned(), self.key.job.to_string()),
             ("HODEI_ATTEMPT".to_owned(), self.key.attempt.to_string()),
             ("HODEI_FENCE".to_owned(), self.key.fence.to_string()),
             ("HODEI_WORKER_ID".to_owned(), self.settings.worker_id.clone()),
         ]);
-        env.extend(self.terms().batch.map(|_| slurm::directory_variable(&self.dirs.private)));
-        env.extend(self.setup_timeout().map(|_| ("HODEI_SETUP_FD".to_owned(), SOCKET_FD.to_string())));
+
+        if self.terms().batch.is_some() {
+            env.extend([slurm::directory_variable(&self.dirs.private)]);
+        }
+        if self.setup_timeout().is_some() {
+            env.insert("HODEI_SETUP_FD".to_owned(), SOCKET_FD.to_string());
+        }
         if let Some(slot) = &self.warm_slot {
             env.extend([
                 ("HODEI_WARM_FD".to_owned(), SOCKET_FD.to_string()),
@@ -573,8 +635,12 @@ impl Plan {
     }
 }
 
-/// Any job may use its account's home, so a machine that has lost the homes must not run it. A name directly below `/`, such as
-/// `/nonexistent`, marks an account without a home.
+fn exec_error(error: &io::Error) -> NotStarted {
+    NotStarted::io("exec", error)
+}
+
+/// Checks that an account's home directory is available, so that jobs do not run on a machine that has lost the mount.
+/// A missing path directly below `/`, such as `/nonexistent`, is accepted: it marks an account without a home.
 fn check_home(Account { home, ids, login, .. }: &Account) -> Result<(), NotStarted> {
     let what = format!("home directory {home} of {}", login.name);
     look_as(Some(ids), || match fs::metadata(home).map_err(|error| NotStarted::io(&what, &error)) {
@@ -586,7 +652,7 @@ fn check_home(Account { home, ids, login, .. }: &Account) -> Result<(), NotStart
     })
 }
 
-/// Looks at paths that a job names.
+/// Runs `look` with the file permissions of the job's user. Use this for paths that a job names.
 fn look_as<T>(user: Option<&User>, look: impl FnOnce() -> Result<T, NotStarted>) -> Result<T, NotStarted> {
     job_dir::as_user(user, look)
         .map_err(|error| NotStarted::not_permitted(format!("cannot run as another user: {error}")))?

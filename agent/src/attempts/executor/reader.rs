@@ -27,17 +27,32 @@ pub(super) struct Reader {
     give_up: CancellationToken,
 }
 
+/// The state of an attempt's spool when the capture starts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Spool {
+    New,
+    /// The attempt is adopted, so an earlier agent process may have written to the spool.
+    Recovered,
+}
+
 impl Executor {
-    /// Starts to read a job's output into its spool. `new`: the spool is empty.
-    pub(super) fn read(&self, attempt: &Arc<Attempt>, job: &Running, output: Output, new: bool) -> Reader {
+    /// Starts to read a job's output into its spool.
+    pub(super) fn read(&self, attempt: &Arc<Attempt>, job: &Running, output: Output, spool: Spool) -> Reader {
         let (writer, index) = Writer::new(&job.dirs.record);
-        // The intent of an earlier release does not say whether the job has secrets.
-        let mask = if job.intent.terms.has_secrets || !new { Mask::read(&output.mask) } else { Ok(Mask::default()) };
-        mask.into_iter().for_each(|mask| attempt.set_mask(mask));
-        if new {
+
+        // Always read the mask of an adopted job: intents of earlier releases do not say whether it has secrets.
+        let may_have_secrets = job.intent.terms.has_secrets || spool == Spool::Recovered;
+        let mask = if may_have_secrets { Mask::read(&output.mask) } else { Ok(Mask::default()) };
+        if let Ok(mask) = mask {
+            attempt.set_mask(mask);
+        }
+        if spool == Spool::New {
             attempt.log.begin(index);
         }
-        let [ended, frozen, give_up] = [(); 3].map(|()| CancellationToken::new());
+
+        let ended = CancellationToken::new();
+        let frozen = CancellationToken::new();
+        let give_up = CancellationToken::new();
         let roster = Arc::clone(&self.roster);
         let ready = Arc::clone(attempt);
         let capture = Capture {
@@ -56,7 +71,8 @@ impl Executor {
 }
 
 impl Reader {
-    /// The job's main process has ended, or it `stays` and is frozen.
+    /// Notifies the capture task that the attempt has ended. `stays` says that its warm process is frozen, so the pipes
+    /// stay open.
     pub(super) fn job_ended(&self, stays: bool) {
         self.ended.cancel();
         if stays {
@@ -73,6 +89,7 @@ impl Reader {
                 self.task.await
             }
         };
+
         match captured {
             Ok(Ok(captured)) => captured,
             Ok(Err(error)) => {

@@ -1,8 +1,8 @@
 //! Scripts. The agent writes a script to a file in the attempt's private directory and passes the file to the
 //! interpreter.
 //!
-//! The agent starts the interpreter by itself. If the kernel did, it would pass everything behind the interpreter in
-//! the `#!` line as one argument. It would also refuse to start a script on a file system that is mounted `noexec`.
+//! The agent starts the interpreter itself. The kernel would pass the rest of the `#!` line as a single argument, and
+//! would refuse a script on a file system that is mounted `noexec`.
 
 use std::path::PathBuf;
 
@@ -13,14 +13,13 @@ pub const NAME: &str = ".hodei-script";
 const BASH: &str = "/bin/bash";
 /// Strict mode for sh. Some versions do not know `pipefail` and would exit.
 const STRICT_SH: &str = "set -eu; if (set -o pipefail) 2>/dev/null; then set -o pipefail; fi";
-/// How scripts name their own file.
+/// Expressions with which a script can refer to its own file.
 const ITSELF: [&str; 5] = ["$0", "${0", "BASH_SOURCE", "__file__", "argv[0]"];
 /// How many bytes of a file the kernel reads to find the interpreter.
 const LONGEST: usize = 256;
 
-/// The whole text: a line that names the interpreter, then the script. The default interpreter is bash in strict
-/// mode. Many small images have no bash; the script then runs in sh, as strictly as that sh can. `find` looks for a
-/// program.
+/// Returns the script with a `#!` line. The default interpreter is bash in strict mode. Many small images have no bash;
+/// the script then runs in sh, with the strict options that it supports. `find` resolves a program's path.
 #[must_use]
 pub fn text(script: &Script, find: impl Fn(&str) -> Option<PathBuf>) -> String {
     let content = &script.content;
@@ -36,8 +35,8 @@ pub fn text(script: &Script, find: impl Fn(&str) -> Option<PathBuf>) -> String {
     }
 }
 
-/// What the file holds of the whole `text`. A line that the user has not written would shift the line numbers in
-/// messages, so the interpreter is left out, unless the script may want to execute its own file.
+/// The part of `text` to write to the script file. A generated `#!` line is omitted, because it would shift the line
+/// numbers in error messages. It is kept if the script may execute its own file.
 #[must_use]
 pub fn file<'a>(script: &Script, text: &'a str) -> &'a str {
     let needs_it = text == script.content || ITSELF.iter().any(|name| script.content.contains(name));
@@ -52,6 +51,7 @@ pub fn interpreter(text: &str) -> Vec<String> {
     let mut words = line.split([' ', '\t']).filter(|word| !word.is_empty());
     let Some(program) = words.next() else { return Vec::new() };
     let rest = line[line.find(program).unwrap_or_default() + program.len()..].trim_matches([' ', '\t', '\r']);
+
     // `env -S` splits its one argument by itself, and understands quotes.
     let splits = program.ends_with("/env") && (rest.starts_with("-S") || rest.starts_with("--split-string"));
     let arguments: Vec<&str> = if splits { vec![rest] } else { rest.split_whitespace().collect() };

@@ -21,17 +21,18 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    /// Takes what the node has sent: the values, or the name of a secret that is missing.
+    /// `missing` is the name of a secret that the node could not provide, or empty.
     #[must_use]
     pub fn new(values: Vec<SecretValue>, missing: String) -> Self {
         Self { values, missing }
     }
 
-    /// Checks that all secrets are there that the spec names.
+    /// Checks that the node has sent every secret that the spec names.
     pub fn check(&self, spec: &JobSpec) -> Result<(), NotStarted> {
         let given = |name: &str, env: &str| self.values.iter().any(|value| value.name == name && value.env == env);
         let lacking = || spec.secrets.iter().find(|named| !given(&named.name, &named.env)).map(|named| &named.name);
         let missing = if self.missing.is_empty() { lacking() } else { Some(&self.missing) };
+
         match missing {
             Some(name) => {
                 let message = format!("secret {name}: it was removed, or the node that sent the job cannot decrypt it");
@@ -46,21 +47,22 @@ impl Secrets {
         self.values.iter().filter(|value| !value.env.is_empty()).map(|value| (value.env.clone(), value.value.clone()))
     }
 
-    /// The other secrets, as one JSON object for the job's standard input; `None` if there are none. The object is a
-    /// file in memory, so nobody has to write while the job reads, and the job finds the end of its input.
+    /// The secrets without an environment variable, as one JSON object for the job's stdin; `None` if there are none.
+    /// Unlike a pipe, an in-memory file needs no writer while the job reads, and always ends with EOF.
     pub fn stdin(&self) -> Result<Option<OwnedFd>, NotStarted> {
         let values = self.values.iter().filter(|value| value.env.is_empty());
         let values: BTreeMap<_, _> = values.map(|value| (&value.name, &value.value)).collect();
         if values.is_empty() {
             return Ok(None);
         }
+
         let write = || disk::memory_file(c"hodei-secrets", (serde_json::to_string(&values)? + "\n").as_bytes());
         write()
             .map(|file| Some(file.into()))
             .map_err(|error| NotStarted::lacking("cannot write the secrets to memory", &error))
     }
 
-    /// The texts to mask in the job's output.
+    /// The strings to mask in the job's output.
     pub fn masked(&self) -> Result<Vec<CString>, NotStarted> {
         let texts = mask::texts(self.values.iter().map(|value| value.value.as_str()));
         let texts = texts.into_iter().map(c_string).collect::<io::Result<_>>();

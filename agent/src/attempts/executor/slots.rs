@@ -1,21 +1,21 @@
 //! Slots and workspaces, which several jobs use one after the other. A slot is a watchdog with its guardian. A
-//! workspace is a control group with an empty directory. Creating them takes several times as long as a short job.
+//! workspace is a cgroup with an empty directory. Creating them takes several times as long as a short job.
 //!
-//! Each place of the agent has a slot, whose watchdog runs one job at a time. A job keeps its workspace until its
+//! Each lane of the agent has a slot, whose watchdog runs one job at a time. A job keeps its workspace until its
 //! result is on disk. So the next job can run in another workspace while the agent still records the end of the last
-//! one. The next job finds nothing of the last one:
+//! one. Nothing leaks from one job to the next:
 //!
-//! - The watchdog starts a job only when no child process is left, the control group is empty, and the end of the last
-//!   job is noted.
-//! - A slot that has run a job with secrets gets no other job, because the memory of the two processes held the
-//!   secrets.
-//! - The control group has no groups inside, has no limits, and was not killed. Otherwise the workspace gets another
-//!   group.
-//! - Only queued jobs of the same user share the directory, and only while it is [`Untouched`]: a new one would slow them
-//!   down by a tenth. The [`Folder`] of jobs with files is emptied. Every other job gets a new directory.
-//! - A [`Sandbox`] gets another job only if it is empty, and a new one for that job would look the same.
+//! - The watchdog starts a job only when no child process is left, the cgroup is empty, and the end of the last
+//!   job is recorded.
+//! - A slot that has run a job with secrets gets no other job, because the secrets may remain in the memory of its
+//!   processes.
+//! - The cgroup is reused only if it has no children, has no limits, and was not killed.
+//! - Only queued jobs of the same user share the directory, and only while it is [`Untouched`]: a new one would slow
+//!   them down by a tenth. The [`Folder`] of jobs with files is emptied. Every other job gets a new directory.
+//! - A [`Sandbox`] is reused only if it is empty, and the next job needs the same layout.
 //!
-//! Unused slots end after some seconds, or with the agent. A [warm process](super::warm) has a slot that belongs to no place.
+//! Idle slots shut down after a few seconds, or with the agent. A [warm process](super::warm) has its own slot outside
+//! the lanes.
 
 use std::{
     collections::BTreeMap,
@@ -45,14 +45,14 @@ use crate::{
     watchdog::{guardian, handle::WatchdogHandle, recovery_timeout::RecoveryTimeout},
 };
 
-/// How long a slot waits for its next job before it ends.
+/// How long an idle slot waits for its next job before it shuts down.
 pub const SLOT_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// A control group gets no new job after this. Other agents remove empty groups that are much older.
+/// An older cgroup is replaced instead of reused, because other agents remove empty cgroups that are much older.
 const MAX_GROUP_AGE: Duration = Duration::from_secs(300);
-/// Enough for the queued jobs of one owner, or for a few owners whose jobs alternate.
+/// How many idle sandboxes a slot keeps: enough for one owner's queued jobs, or for a few owners whose jobs alternate.
 const MAX_FREE_SANDBOXES: usize = 12;
 
-/// The slots by the numbers of their places.
+/// The slot of each [lane](crate::attempts::roster).
 pub struct Slots {
     dir: PathBuf,
     work: PathBuf,
@@ -61,19 +61,19 @@ pub struct Slots {
     places: Mutex<BTreeMap<usize, CurrentSlot>>,
 }
 
-/// The slot of one place. It stays locked while the slot is created.
+/// The slot of one lane. It stays locked while the slot is created.
 type CurrentSlot = Arc<Mutex<Option<Arc<Slot>>>>;
 
 /// A watchdog with its guardian.
 pub struct Slot {
-    /// The name of its directory.
+    /// The name of the slot's directory.
     pub id: String,
     pub watchdog: WatchdogHandle,
     dir: PathBuf,
-    /// The scratch directories of its sandboxes are in this directory.
+    /// The parent of the scratch directories of the slot's sandboxes.
     scratch: PathBuf,
     state: Mutex<State>,
-    /// Signalled when a workspace is given back.
+    /// Notified when a workspace is released.
     freed: Condvar,
 }
 
@@ -82,7 +82,7 @@ struct State {
     free: Vec<Workspace>,
     /// The empty sandboxes that no job uses, the oldest first.
     sandboxes: Vec<Sandbox>,
-    /// How many workspaces jobs use.
+    /// The number of workspaces in use.
     used: usize,
     since: Instant,
     dirs: u32,
@@ -90,21 +90,21 @@ struct State {
     is_closed: bool,
     /// Whether the slot's directory must stay for the next agent process.
     is_kept: bool,
-    /// The peak memory of its warm process in the last attempt.
+    /// The peak memory of the slot's warm process in its last attempt.
     idle_memory_mb: u64,
 }
 
-/// A control group and an empty directory for one job.
+/// A cgroup and an empty directory for one job.
 #[derive(Default)]
 pub struct Workspace {
     pub cgroup: Option<Cgroup>,
-    /// When the workspace got the control group.
+    /// When the cgroup was created.
     grouped: Option<Instant>,
     /// The path of the empty directory. The directory may not exist yet.
     pub spare: PathBuf,
-    /// The state in which the empty directory was created, if there is one.
+    /// The initial state of the directory and its files folder; `None` if there is no reusable directory.
     created: Option<(Untouched, Option<Folder>)>,
-    /// The sandbox of the present job.
+    /// The sandbox of the current job.
     pub sandbox: Option<Sandbox>,
     /// Set if the workspace belongs to a warm process.
     pub residence: Option<Residence>,
@@ -117,7 +117,7 @@ impl Slots {
         Self { dir, work, program, cgroups, places: Mutex::default() }
     }
 
-    /// The slot of this place, and a workspace for one job. Blocking if one of them has to be created.
+    /// The slot of this lane, and a workspace for one job. Blocking if one of them has to be created.
     pub fn take(&self, place: usize) -> io::Result<(Arc<Slot>, Workspace)> {
         let place = self.place(place);
         let mut current = place.lock();
@@ -125,16 +125,18 @@ impl Slots {
             if let Some(workspace) = slot.workspace(&self.work, self.cgroups.as_ref()) {
                 return Ok((Arc::clone(slot), workspace));
             }
-            if slot.close() {
+            let must_shut_down = slot.close();
+            if must_shut_down {
                 slot.end();
             }
         }
+
         let (slot, workspace) = self.create()?;
         *current = Some(Arc::clone(&slot));
         Ok((slot, workspace))
     }
 
-    /// A new slot with its only workspace. Blocking.
+    /// Creates a slot outside the lanes, with a single workspace. Blocking.
     pub fn take_for_warm_process(&self) -> io::Result<(Arc<Slot>, Workspace)> {
         let (slot, workspace) = self.create()?;
         Ok((slot, Workspace { residence: Some(Residence::default()), ..workspace }))
@@ -145,6 +147,7 @@ impl Slots {
         let dir = self.dir.join(&id);
         disk::make_dir(&dir, 0o700)?;
         let watchdog = WatchdogHandle::start(&self.program.0, &dir, &id).inspect_err(|_| discard(&dir))?;
+
         let state = State {
             free: Vec::new(),
             sandboxes: Vec::new(),
@@ -158,6 +161,7 @@ impl Slots {
         };
         let scratch = self.work.join(scratch_name(&id));
         let slot = Arc::new(Slot { id, watchdog, dir, scratch, state: Mutex::new(state), freed: Condvar::new() });
+
         let Some(workspace) = slot.workspace(&self.work, self.cgroups.as_ref()) else {
             slot.end();
             return Err(io::Error::other("the watchdog exited right after its start"));
@@ -177,7 +181,7 @@ impl Slots {
         Arc::clone(self.places.lock().entry(place).or_default())
     }
 
-    /// Removes the slots that nobody has used for `long`, and returns them. The caller must [end](Slot::end) them.
+    /// Removes and returns the slots that have been idle for `long`. The caller must [shut them down](Slot::end).
     #[must_use]
     pub fn unused(&self, long: Duration) -> Vec<Arc<Slot>> {
         let places: Vec<_> = self.places.lock().values().cloned().collect();
@@ -193,6 +197,7 @@ impl Slot {
         if state.is_closed || !self.watchdog.is_alive() {
             return None;
         }
+
         state.used += 1;
         let mut workspace = state.free.pop().unwrap_or_default();
         if workspace.created.is_none() {
@@ -200,6 +205,7 @@ impl Slot {
             state.dirs += 1;
             workspace.spare = work.join(format!("{}-{}", self.id, state.dirs));
         }
+
         if workspace.cgroup.is_none() || workspace.grouped.is_none_or(|at| at.elapsed() > MAX_GROUP_AGE) {
             state.groups += 1;
             let name = format!("{}-{}", group_name(&self.id), state.groups);
@@ -209,15 +215,19 @@ impl Slot {
         Some(workspace)
     }
 
-    /// The workspace of the slot's warm process, if no attempt has it.
+    /// Takes the workspace of the slot's warm process, unless an attempt is using it.
     pub(super) fn take_idle(&self) -> Option<Workspace> {
         let mut state = self.state.lock();
-        let workspace = if state.is_closed { None } else { state.free.pop() }?;
+        if state.is_closed {
+            return None;
+        }
+
+        let workspace = state.free.pop()?;
         state.used += 1;
         Some(workspace)
     }
 
-    /// Waits until no attempt has the workspace. Blocking.
+    /// Waits until the workspace is released, or until the timeout. Blocking.
     pub(super) fn await_idle(&self, timeout: Duration) {
         let mut state = self.state.lock();
         if state.used > 0 {
@@ -233,7 +243,8 @@ impl Slot {
         self.state.lock().idle_memory_mb = mb;
     }
 
-    /// Kills the warm process if it is idle, and waits for its end. If the watchdog is stuck, its guardian does it. Blocking.
+    /// Kills the idle warm process and waits until it is gone. A stuck watchdog is killed, so that its guardian kills
+    /// the process. Blocking.
     pub(super) fn evict(&self) {
         if !self.watchdog.evict() {
             self.watchdog.kill();
@@ -249,13 +260,15 @@ impl Slot {
         !self.is_closed() && self.watchdog.is_alive()
     }
 
-    /// An empty sandbox for a job. Blocking.
+    /// Returns an empty sandbox with this layout, reusing an idle one if possible. Blocking.
     pub fn sandbox(&self, layout: Layout, mirrors: &Mirrors) -> Result<Sandbox, NotStarted> {
+        // Take a matching sandbox or, if the pool is full, the oldest one in order to discard it.
         let mut state = self.state.lock();
-        let found = state.sandboxes.iter().rposition(|sandbox| *sandbox.layout() == layout);
-        let found = found.or((state.sandboxes.len() >= MAX_FREE_SANDBOXES).then_some(0));
-        let found = found.map(|at| state.sandboxes.remove(at));
+        let matching = state.sandboxes.iter().rposition(|sandbox| *sandbox.layout() == layout);
+        let oldest = (state.sandboxes.len() >= MAX_FREE_SANDBOXES).then_some(0);
+        let found = matching.or(oldest).map(|index| state.sandboxes.remove(index));
         drop(state);
+
         match found {
             Some(sandbox) if *sandbox.layout() == layout && sandbox.is_current() => return Ok(sandbox),
             Some(sandbox) => discard(&sandbox.scratch),
@@ -264,30 +277,37 @@ impl Slot {
         Sandbox::build(layout, mirrors, &self.scratch.join(uuid::Uuid::now_v7().simple().to_string()))
     }
 
-    /// Takes a workspace back that was [cleared](Workspace::clear). Returns whether the caller must [end](Self::end) the slot now.
+    /// Releases a [cleared](Workspace::clear) workspace. Returns whether the caller must [shut down](Self::end) the
+    /// slot.
     #[must_use]
     pub fn put(&self, mut workspace: Workspace) -> bool {
         let mut state = self.state.lock();
-        state.sandboxes.extend(workspace.sandbox.take_if(|_| workspace.residence.is_none()));
+        if workspace.residence.is_none()
+            && let Some(sandbox) = workspace.sandbox.take()
+        {
+            state.sandboxes.push(sandbox);
+        }
         state.free.push(workspace);
         self.freed.notify_all();
         state.freed()
     }
 
-    /// A job leaves something for the next agent process: the slot gets no further job, and its directory stays.
-    /// Returns whether the caller must [end](Self::end) the slot now.
+    /// Closes the slot after a job was abandoned, and preserves its directory for the next agent process. Returns
+    /// whether the caller must [shut down](Self::end) the slot.
     #[must_use]
     pub fn keep(&self) -> bool {
         let mut state = self.state.lock();
-        (state.is_closed, state.is_kept) = (true, true);
+        state.is_closed = true;
+        state.is_kept = true;
         state.freed()
     }
 
-    /// Closes the slot for further jobs. Returns whether the caller must [end](Self::end) the slot now.
+    /// Closes the slot for further jobs. Returns whether the caller must [shut down](Self::end) the slot.
     #[must_use]
     pub fn close(&self) -> bool {
         let mut state = self.state.lock();
-        !std::mem::replace(&mut state.is_closed, true) && state.used == 0
+        let was_closed = std::mem::replace(&mut state.is_closed, true);
+        !was_closed && state.used == 0
     }
 
     pub(super) fn is_unused(&self, long: Duration) -> bool {
@@ -297,12 +317,13 @@ impl Slot {
         is_unused
     }
 
-    /// Ends the watchdog and its guardian, and removes their files and control groups. Blocking.
+    /// Stops the watchdog and its guardian, and removes their files and cgroups. Blocking.
     pub fn end(&self) {
         if self.state.lock().free.iter().any(|workspace| workspace.residence.is_some()) {
             self.evict();
         }
         self.watchdog.end();
+
         let mut state = self.state.lock();
         for workspace in state.free.drain(..) {
             let limits = workspace.residence.iter().flat_map(|residence| &residence.limits);
@@ -311,6 +332,7 @@ impl Slot {
                 discard(&workspace.spare);
             }
         }
+
         state.sandboxes.clear();
         if !state.is_kept {
             discard(&self.scratch);
@@ -320,6 +342,7 @@ impl Slot {
 }
 
 impl State {
+    /// Counts a workspace as released. Returns whether it was the last one of a closed slot.
     fn freed(&mut self) -> bool {
         self.used -= 1;
         self.since = Instant::now();
@@ -328,9 +351,16 @@ impl State {
 }
 
 impl Workspace {
+    fn remove_cgroup(&mut self) {
+        if let Some(cgroup) = self.cgroup.take() {
+            cgroup.remove();
+        }
+    }
+
     fn regroup(&mut self, root: Option<&CgroupRoot>, name: &str) {
-        self.cgroup.take().iter().for_each(Cgroup::remove);
+        self.remove_cgroup();
         self.grouped = Some(Instant::now());
+
         let Some(root) = root else { return };
         match root.create(name) {
             Ok(cgroup) => self.cgroup = Some(cgroup),
@@ -338,7 +368,7 @@ impl Workspace {
         }
     }
 
-    /// Gives the empty directory another path. Blocking.
+    /// Changes the path of the reusable directory, and removes the directory at the old path. Blocking.
     pub fn set_spare(&mut self, path: &Path) {
         if self.spare != path && self.created.take().is_some() {
             discard(&self.spare);
@@ -351,60 +381,72 @@ impl Workspace {
         if private != self.spare {
             return JobDir::create(private, folder, user);
         }
+
         let fits = |(dir, has): &(Untouched, Option<Folder>)| dir.is_of(user) && has.is_some() == folder.is_some();
-        // Another job may have written to the directory since it was taken back.
+        // Check the directory again, because another job may have written to it since it was cleared.
         if self.created.as_ref().is_some_and(fits) && self.restore() {
             return Ok(());
         }
+
         if self.created.take().is_some() {
             discard(private);
         }
         JobDir::create(private, folder, user)?;
-        let inner = folder.map_or(Some(None), |name| Folder::of(private, name).map(Some));
-        self.created = Untouched::of(private, folder.iter().len()).zip(inner);
+
+        // Remember the initial state. If it cannot be read, the directory is not reused.
+        let folder_state = match folder {
+            Some(name) => Folder::of(private, name).map(Some),
+            None => Some(None),
+        };
+        let entry_count = usize::from(folder.is_some());
+        self.created = Untouched::of(private, entry_count).zip(folder_state);
         Ok(())
     }
 
-    /// Removes the sandbox unless it is empty. Takes the private directory back if the next job can use it, and returns
-    /// whether it was taken back. Otherwise the caller must remove it.
+    /// Cleans up after a job, and removes the sandbox unless it is empty. Returns whether the private directory is kept
+    /// for the next job. If not, the caller must remove it.
     pub fn clear(&mut self, private: &Path) -> bool {
         if let Some(residence) = &mut self.residence {
             return residence.clear(private);
         }
-        self.sandbox.take_if(|sandbox| !sandbox.is_empty()).inspect(|used| discard(&used.scratch));
+
+        if let Some(used) = self.sandbox.take_if(|sandbox| !sandbox.is_empty()) {
+            discard(&used.scratch);
+        }
         if private != self.spare {
             return false;
         }
+
         if !self.restore() {
             self.created = None;
         }
         self.created.is_some()
     }
 
-    /// Returns whether the directory is as it was created.
+    /// Empties the files folder. Returns whether the directory is back in its initial state.
     fn restore(&mut self) -> bool {
         let Some((dir, folder)) = &mut self.created else { return false };
         dir.holds(&self.spare) && folder.as_ref().is_none_or(|folder| folder.restore(&self.spare))
     }
 
-    /// Removes the control group if another job cannot use it. `changed` says that the group has limits or was killed
+    /// Removes the cgroup if another job cannot use it. `changed` says that the group has limits or was killed
     /// by the watchdog.
     pub fn check_group(&mut self, changed: bool) {
-        // Each group inside adds a link to the directory.
+        // Each child cgroup increments the directory's link count.
         let has_groups = |group: &Cgroup| fs::metadata(group.dir()).map_or(true, |meta| meta.nlink() > 2);
         if self.cgroup.as_ref().is_some_and(|group| changed || group.was_killed() || has_groups(group)) {
-            self.cgroup.take().iter().for_each(Cgroup::remove);
+            self.remove_cgroup();
         }
     }
 }
 
-/// The prefix of the names of a slot's control groups.
+/// The prefix of the names of a slot's cgroups.
 #[must_use]
 pub fn group_name(id: &str) -> String {
     format!("slot-{id}")
 }
 
-/// The name of the directory, beside the private ones, with the temporary files of a slot's isolated jobs.
+/// The name of the directory in `work` that holds the temporary files of a slot's isolated jobs.
 #[must_use]
 pub fn scratch_name(id: &str) -> String {
     format!("{id}.tmp")

@@ -1,12 +1,15 @@
-//! Moves an attempt's [files]: the inputs between its intent and its start, the outputs between its exit and its result.
+//! Transfers an attempt's [files]: the inputs between its intent and its start, the outputs between its exit and its
+//! result.
 //!
-//! The exit is in the journal before the outputs are packed, and the directory is cleared after the result is there. So the
-//! next agent process can [go on](Executor::resume_outputs) from any point. The exit needs no sync of its own: the job's
-//! files have none either, so after a crash of the machine they are not trusted.
+//! A preliminary result is written to the journal before the outputs are packed, and the directory is cleared only
+//! after the final result is written. So the next agent process can [resume](Executor::resume_outputs) at any point.
+//! The preliminary result needs no sync: the job's files are not synced either, so they are not trusted after a reboot.
 //!
-//! Small outputs are a part of the result, in the journal too. They are uploaded only if the node [asks](Executor::upload_outputs).
+//! Small outputs are a part of the result, in the journal too. They are uploaded only if the node
+//! [asks](Executor::upload_outputs).
 //!
-//! An upload holds no place. The leader bounds their number, because it counts an attempt until it has the result.
+//! An uploading attempt occupies no lane. The leader still bounds the number of uploads, because it counts an attempt
+//! against the worker until it has the result.
 
 use std::{
     convert::Infallible,
@@ -19,7 +22,7 @@ use std::{
 
 use hodei_proto::{
     requeue,
-    v1::{JobResult, LogBatch, Reason},
+    v1::{JobFiles, JobResult, LogBatch, Reason, SmallBundle},
 };
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -28,7 +31,7 @@ use super::{Executor, Running, outcome, plan::Plan};
 use crate::{
     attempts::{
         attempt::{Attempt, Stop},
-        files::{self, Trouble, outputs::Packed},
+        files::{self, Destination, Trouble, outputs::Packed},
         roster::{DRAINING, UNSTARTED},
     },
     host::blocking_queue::blocking,
@@ -44,17 +47,26 @@ use crate::{
     },
 };
 
-/// How often a transfer checks whether it is still wanted.
+/// How often a transfer checks whether it should stop.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// After this time the cluster is told that only the upload is left of the attempt.
+/// If an upload takes longer than this, the process's exit is reported ahead of the result.
 const PROCESS_ENDED_DELAY: Duration = Duration::from_secs(1);
 
 /// An attempt whose processes have ended, and whose outputs the cluster does not have yet.
 pub struct Exit {
     /// The result, if nothing goes wrong with the outputs.
     pub result: JobResult,
-    /// The whole log, if it has no spool.
+    /// The whole log, if it was too short to be spooled.
     pub short: Option<LogBatch>,
+}
+
+/// Outputs that were uploaded, or that are small enough to be sent with the result.
+struct StoredOutputs {
+    digest: String,
+    inline: Option<Box<SmallBundle>>,
+    /// Why the outputs are incomplete.
+    missing: Option<String>,
+    warnings: Vec<String>,
 }
 
 impl Executor {
@@ -68,11 +80,13 @@ impl Executor {
         kept: &[PathBuf],
     ) -> Result<(), NotStarted> {
         let stop = CancellationToken::new();
-        let none = Default::default();
-        let to = (plan.dirs.private.as_path(), user.map(|user| &user.ids), kept);
-        let wanted =
-            (files::of(&plan.job.spec).unwrap_or(&none), plan.job.spec.env.get("HODEI_TASK_ID").map(String::as_str));
-        let mut fetch = Box::pin(self.files.fetch(attempt, wanted, part, to, &stop));
+        let no_files = JobFiles::default();
+        let wanted = files::of(&plan.job.spec).unwrap_or(&no_files);
+        let task = plan.job.spec.env.get("HODEI_TASK_ID").map(String::as_str);
+        let destination = Destination { private: &plan.dirs.private, user: user.map(|user| &user.ids), kept };
+        let mut fetch = Box::pin(self.files.fetch(attempt, wanted, task, part, destination, &stop));
+
+        // Even after a cancellation, wait for the fetch to return, so that nothing writes to the directory afterwards.
         let fetched = loop {
             tokio::select! {
                 fetched = &mut fetch => break fetched,
@@ -83,18 +97,19 @@ impl Executor {
         };
         drop(fetch);
         attempt.set_transfer(None);
+
         let (obstacle, message) = match (self.why_not_start(attempt), fetched) {
             (None, Ok(())) => return Ok(()),
-            (Some(why), _) => (Obstacle::Withdrawn, why.to_owned()),
+            (Some(reason), _) => (Obstacle::Withdrawn, reason.to_owned()),
             // The attempt starts again, with a new process.
             (None, Err(Trouble::Kept)) => return Err(NotStarted::closed()),
-            (None, Err(Trouble::Refused(why) | Trouble::Damaged(why))) => (Obstacle::NoInput, why),
+            (None, Err(Trouble::Refused(message) | Trouble::Damaged(message))) => (Obstacle::NoInput, message),
             (None, Err(why)) => (Obstacle::Withdrawn, format!("cannot fetch the inputs: {why}")),
         };
         Err(NotStarted { obstacle, message })
     }
 
-    /// Why an attempt without a process is to be declined.
+    /// The reason to decline an attempt that has no process yet; `None` if it may still start.
     pub(super) fn why_not_start(&self, attempt: &Attempt) -> Option<&'static str> {
         match &*attempt.stops().borrow() {
             _ if self.leases.deadline(attempt.key).is_none() => Some("its lease was over before it started"),
@@ -104,41 +119,51 @@ impl Executor {
         }
     }
 
-    /// If the job stays after a failure, packs and uploads its outputs as they are when its command ends.
+    /// If the job fails and is kept for inspection, uploads its outputs right away, before a user can change them.
     pub(super) async fn pack_during_stay(
         &self,
         attempt: &Attempt,
         job: &Running,
         packed: &mut Option<Packed>,
     ) -> Infallible {
-        if let Some(outputs) = job.intent.outputs.as_ref().filter(|outputs| outputs.stays && outputs.uploaded.is_none())
+        if let Some(outputs) = &job.intent.outputs
+            && outputs.stays
+            && outputs.uploaded.is_none()
         {
-            Box::pin(async {
-                while !attend::was_kept(&job.dirs.private) {
-                    sleep(STOP_POLL_INTERVAL).await;
-                }
-                // Whatever fails here is tried again after the stay.
-                *packed = self.files.pack(outputs, &job.dirs.private).await.ok();
-                if let Some(packed) = packed
-                    && let Ok(digest) = self.files.upload(attempt, packed).await
-                {
-                    let dir = Arc::clone(&self.dir);
-                    let mut intent = job.intent.clone();
-                    let mut outputs = outputs.clone();
-                    outputs.uploaded = Some((digest, packed.missing.clone()));
-                    intent.outputs = Some(outputs);
-                    if let Err(error) = self.disk_queue.run(move || dir.journal().intend(&intent)).await {
-                        tracing::warn!(%error, "cannot note the upload on disk; the next agent process would pack again");
-                    }
-                }
-                attempt.set_transfer(None);
-            })
-            .await;
+            Box::pin(self.upload_after_failure(attempt, job, outputs, packed)).await;
         }
         pending().await
     }
 
-    /// Takes an attempt that declares outputs from its exit to its result.
+    async fn upload_after_failure(
+        &self,
+        attempt: &Attempt,
+        job: &Running,
+        outputs: &Outputs,
+        packed: &mut Option<Packed>,
+    ) {
+        while !attend::was_kept(&job.dirs.private) {
+            sleep(STOP_POLL_INTERVAL).await;
+        }
+
+        // Errors are ignored here, because packing and uploading are retried when the job ends.
+        *packed = self.files.pack(outputs, &job.dirs.private).await.ok();
+        if let Some(packed) = packed
+            && let Ok(digest) = self.files.upload(attempt, packed).await
+        {
+            let mut intent = job.intent.clone();
+            intent.outputs = Some(Outputs { uploaded: Some((digest, packed.missing.clone())), ..outputs.clone() });
+
+            let dir = Arc::clone(&self.dir);
+            if let Err(error) = self.disk_queue.run(move || dir.journal().intend(&intent)).await {
+                tracing::warn!(%error, "cannot note the upload on disk; the next agent process would pack again");
+            }
+        }
+        attempt.set_transfer(None);
+    }
+
+    /// Finishes an attempt that declares outputs: writes a preliminary result, uploads the outputs, and reports the
+    /// final result.
     pub(super) async fn keep_outputs(
         &self,
         attempt: &Arc<Attempt>,
@@ -162,6 +187,7 @@ impl Executor {
             (exit, job)
         };
         let (mut exit, job) = self.disk_queue.run(write).await;
+
         let remark = self.save(attempt, &job.intent, &job.dirs.private, packed, &mut exit.result).await;
         self.conclude_with_remark(attempt, exit, remark, Some(job)).await;
     }
@@ -174,8 +200,8 @@ impl Executor {
         blocking(move || discard(&private)).await;
     }
 
-    /// Packs and uploads the outputs, and completes the result. If they are not all kept, a success becomes a failure. A
-    /// failure keeps its reason. Returns what the job's log is to say.
+    /// Packs and uploads the outputs, and completes the result. Missing outputs turn a success into a failure, while a
+    /// failed job keeps its reason. Returns lines to append to the job's log.
     async fn save(
         &self,
         attempt: &Attempt,
@@ -186,42 +212,29 @@ impl Executor {
     ) -> Option<String> {
         let outputs = intent.outputs.as_ref()?;
         let reason = result.reason.as_mut()?;
-        // The job has chosen the names of its files.
+
+        // Messages contain file names, which the job chose and which may contain secrets.
         let masked = |message: String| {
             let mut message = message.into_bytes();
-            attempt.mask().inspect(|mask| mask.apply(&mut message));
+            if let Some(mask) = attempt.mask() {
+                mask.apply(&mut message);
+            }
             String::from_utf8_lossy(&message).into_owned()
         };
         let missing = |message: String| outputs_missing(masked(message));
+
         let mut remark = String::new();
-        let small = &mut result.bundle;
-        let upload = async {
-            if let Some(uploaded) = &outputs.uploaded {
-                return Ok((uploaded.clone(), Vec::new()));
-            }
-            let mut packed = match packed {
-                Some(packed) => packed,
-                None => self.files.pack(outputs, private).await?,
-            };
-            crate::failpoint!("outputs::before-upload");
-            let digest = match self.files.for_result(&packed) {
-                Some((digest, bundle)) => {
-                    *small = Some(Box::new(bundle));
-                    digest
-                }
-                None => self.files.upload_what_fits(attempt, (outputs, private), &mut packed).await?,
-            };
-            crate::failpoint!("outputs::before-result");
-            Ok::<_, Trouble>(((digest, packed.missing), packed.warnings))
-        };
         let failure = if intent.is_of_this_boot() {
             tokio::select! {
                 biased;
-                uploaded = upload => match uploaded {
-                    Ok(((digest, unmatched), warnings)) => {
-                        remark.extend(warnings.into_iter().map(|it| format!("hodei: warning: {}\n", masked(it))));
-                        result.outputs = digest;
-                        unmatched.map(missing)
+                stored = self.store_outputs(attempt, outputs, private, packed) => match stored {
+                    Ok(stored) => {
+                        for warning in stored.warnings {
+                            remark.extend(["hodei: warning: ", &masked(warning), "\n"]);
+                        }
+                        result.outputs = stored.digest;
+                        result.bundle = stored.inline;
+                        stored.missing.map(missing)
                     }
                     Err(trouble) => Some(missing(trouble.to_string())),
                 },
@@ -231,6 +244,7 @@ impl Executor {
             Some(outcome::lost("the machine was restarted before the outputs were uploaded"))
         };
         attempt.set_transfer(None);
+
         match failure {
             Some(failure) if outcome::is_success(reason) => *reason = failure,
             Some(failure) => {
@@ -241,26 +255,59 @@ impl Executor {
         Some(remark).filter(|remark| !remark.is_empty() && !attempt.is_released())
     }
 
-    /// Uploads the outputs of a result that the node has dropped, and reports it again. The journal keeps the first one.
+    /// Packs and uploads the outputs, skipping the steps that were done while the job was kept for inspection.
+    async fn store_outputs(
+        &self,
+        attempt: &Attempt,
+        outputs: &Outputs,
+        private: &Path,
+        packed: Option<Packed>,
+    ) -> Result<StoredOutputs, Trouble> {
+        if let Some((digest, missing)) = outputs.uploaded.clone() {
+            return Ok(StoredOutputs { digest, inline: None, missing, warnings: Vec::new() });
+        }
+
+        let mut packed = match packed {
+            Some(packed) => packed,
+            None => self.files.pack(outputs, private).await?,
+        };
+
+        crate::failpoint!("outputs::before-upload");
+        let (digest, inline) = match self.files.for_result(&packed) {
+            Some((digest, bundle)) => (digest, Some(Box::new(bundle))),
+            None => (self.files.upload_what_fits(attempt, outputs, private, &mut packed).await?, None),
+        };
+        crate::failpoint!("outputs::before-result");
+
+        Ok(StoredOutputs { digest, inline, missing: packed.missing, warnings: packed.warnings })
+    }
+
+    /// Uploads the inline outputs of a result that the node has rejected, and reports the result again without them.
+    /// The journal keeps the original result.
     pub async fn upload_outputs(&self, attempt: Arc<Attempt>, mut result: JobResult) {
         if let Some(small) = result.bundle.take() {
             let packed = Packed::from(*small);
             let private = attempt.private().unwrap_or(Path::new(""));
             let failure = tokio::select! {
-                uploaded = self.files.upload(&attempt, &packed) => uploaded.err().map(|why| outputs_missing(why.to_string())),
+                uploaded = self.files.upload(&attempt, &packed) => {
+                    uploaded.err().map(|error| outputs_missing(error.to_string()))
+                }
                 reason = self.until_unwanted(&attempt, private) => Some(reason),
             };
             attempt.set_transfer(None);
+
             if let Some(failure) = failure {
                 result.outputs.clear();
                 result.reason = result.reason.map(|reason| if outcome::is_success(&reason) { failure } else { reason });
             }
         }
+
         attempt.ended(result);
         self.roster.changed(&attempt);
     }
 
-    /// Tells the cluster if the upload lasts. Returns when the upload is to end. An agent that stops goes on as long as it can.
+    /// Runs beside an upload, and returns when the upload should be aborted. If the upload is slow, reports the
+    /// process's exit to the cluster. A shutdown of the agent does not abort the upload.
     async fn until_unwanted(&self, attempt: &Attempt, private: &Path) -> Reason {
         let mut tell_at = Some(Instant::now() + PROCESS_ENDED_DELAY);
         loop {
@@ -268,7 +315,9 @@ impl Executor {
             if attempt.is_released() {
                 return outcome::lost("it was released before its outputs were uploaded");
             }
-            // The job runs again, unless it stayed after its failure: then only the stay ends.
+
+            // A requeued job runs again, so its outputs are not needed. A failed job that was kept for inspection does
+            // not run again.
             if let Stop::Cancel { reason, .. } = &*attempt.stops().borrow()
                 && requeue::is_reason(reason)
                 && !attend::was_kept(private)
@@ -280,6 +329,7 @@ impl Executor {
                     ..Reason::default()
                 };
             }
+
             if tell_at.take_if(|at| *at <= Instant::now()).is_some() {
                 attempt.upload_lasts();
                 self.roster.changed(attempt);
@@ -287,8 +337,8 @@ impl Executor {
         }
     }
 
-    /// Like [`Executor::conclude`], with one more line at the end of the log. The line is sent only after the result is on
-    /// disk, because the next agent process would cut it off.
+    /// Like [`Executor::conclude`], but appends `remark` to the log. The remark is sent only after the result is on
+    /// disk, because until then recovery would truncate it.
     async fn conclude_with_remark(
         &self,
         attempt: &Arc<Attempt>,
@@ -298,19 +348,27 @@ impl Executor {
     ) {
         let Exit { mut result, mut short } = exit;
         let end = result.log.unwrap_or_default();
+
         let mut added = None;
-        if let Some(remark) = remark.filter(|_| short.is_some() || attempt.log.ends_at(end.last_sequence)) {
+        if let Some(remark) = remark
+            && (short.is_some() || attempt.log.ends_at(end.last_sequence))
+        {
             let record = self.dir.of(attempt.key).record;
             let reserve = self.dir.reserve();
             let unspooled = short.clone();
             attempt.gets_record();
-            match blocking(move || reserve.retry_when_full(|| rest::remark(&record, end, unspooled.clone(), &remark)))
-                .await
-            {
-                Ok(remarked) => (result.log, short, added) = (Some(remarked.end), None, Some(remarked)),
+            let append = move || reserve.retry_when_full(|| rest::remark(&record, end, unspooled.clone(), &remark));
+            match blocking(append).await {
+                Ok(remarked) => {
+                    result.log = Some(remarked.end);
+                    // A short log has moved to the spool with the remark.
+                    short = None;
+                    added = Some(remarked);
+                }
                 Err(error) => tracing::warn!(%error, "cannot add a line to the job's log"),
             }
         }
+
         self.conclude(attempt, result, short, job).await;
         if let Some(added) = added {
             added.publish(&attempt.log);

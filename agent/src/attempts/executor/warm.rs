@@ -1,11 +1,12 @@
-//! Warm processes, from the agent's side: which attempt gets which process, and when an idle one has to go.
+//! Warm processes, from the agent's side: which attempt gets which process, and when an idle one is evicted.
 //!
-//! Each warm process has a [`Slot`] of its own with one [`Workspace`]: its control groups, its sandbox and its directory. They
-//! end with the process. An attempt holds that workspace until its result is on disk, as any attempt does. So the attempts of
-//! a process never overlap, and each is recovered like any other. The [watchdog](crate::watchdog) freezes the process in between.
+//! Each warm process has a [`Slot`] of its own with one [`Workspace`]: its cgroups, its sandbox and its directory. They
+//! end with the process. An attempt holds that workspace until its result is on disk, as any attempt does. So the
+//! attempts of a process never overlap, and each is recovered like any other. The [watchdog](crate::watchdog) freezes
+//! the process in between.
 //!
-//! The roster does not count idle processes. Instead, every attempt that needs a new process first evicts idle ones, the least
-//! recently used first, until the rest fit beside the attempts that run.
+//! The roster does not count idle processes. Instead, every attempt that needs a new process first evicts idle ones,
+//! the least recently used first, until the rest fit beside the attempts that run.
 
 use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
@@ -35,24 +36,27 @@ use crate::{
 };
 
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The variable with the id of a warm process' slot.
+/// The variable with the id of a warm process's slot.
 pub const ID_VARIABLE: &str = "HODEI_WARM_ID";
-/// How long an attempt waits for a process whose last attempt still delivers its outputs, before it starts a new one.
+/// How long an attempt waits for a warm process whose previous attempt is still uploading outputs. After that, it
+/// starts a new process.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
-/// Another process than the awaited one may become free first.
+/// How often an attempt that waits for one warm process checks whether another has become idle.
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How the names of the agent's files in a private directory begin.
+/// The name prefix of the agent's own files in a private directory.
 const OWN_PREFIX: &str = ".hodei-";
 /// The variables of a spec whose values may differ between the attempts of a process.
 const TASK_VARIABLES: [&str; 3] = ["HODEI_ARRAY_ID", "HODEI_TASK_ID", "HODEI_ENTRY"];
 
-/// Whether a job's process may stay. In a function, the watchdog cannot tell which processes are the job's.
+/// Whether a job's process may be kept warm. That is impossible in AWS Lambda, where the watchdog cannot tell which
+/// processes belong to the job.
 #[must_use]
 pub fn may_stay(spec: &JobSpec) -> bool {
     !spec.warm.is_empty() && spec.secrets.is_empty() && spec.attended.is_none() && !function::lacks_prctl()
 }
 
-/// [`Needs::warm`]. It only guides the choice of GPUs; [`Identity`] decides which process an attempt gets.
+/// Computes [`Needs::warm`]. The hash only guides the choice of GPUs; [`Identity`] decides which process an attempt
+/// gets.
 #[must_use]
 pub fn hash(spec: &JobSpec, owner: Option<&JobOwner>) -> Option<u64> {
     may_stay(spec).then(|| {
@@ -68,7 +72,7 @@ pub fn lasting_uploads(spec: &JobSpec) -> &[String] {
     spec.files.as_ref().and_then(|files| files.bundles.split_last()).map_or(&[], |(_, lasting)| lasting)
 }
 
-/// Everything in which the attempts of one process are equal.
+/// The properties that must be equal for attempts to share a warm process.
 #[derive(PartialEq)]
 pub struct Identity {
     spec: JobSpec,
@@ -101,21 +105,24 @@ impl Identity {
             files: files::of(spec).map(first_upload),
             ..JobSpec::default()
         };
+
         for name in TASK_VARIABLES {
-            spec.env.get_mut(name).into_iter().for_each(String::clear);
+            if let Some(value) = spec.env.get_mut(name) {
+                value.clear();
+            }
         }
         Self { spec, owner, account, sandbox, gpus }
     }
 }
 
-/// What a [`Workspace`] keeps for its warm process.
+/// The state that a [`Workspace`] keeps for its warm process between attempts.
 #[derive(Default)]
 pub struct Residence {
-    /// Whether the process exists.
+    /// Whether the process already exists from an earlier attempt.
     pub is_reused: bool,
-    /// The control groups that limit its resources.
+    /// The cgroups that limit its resources.
     pub limits: Vec<Cgroup>,
-    /// The lasting uploads, and the private directory with nothing but them.
+    /// The digests of the [`lasting_uploads`], and a snapshot of the private directory with only those unpacked.
     pub unpacked: Option<(Vec<String>, Snapshot)>,
     /// The files that belong to the process, relative to the private directory.
     pub kept: Vec<PathBuf>,
@@ -124,19 +131,21 @@ pub struct Residence {
 }
 
 impl Residence {
-    /// Notes which entries of its working directory the process keeps. The agent's own files serve only one attempt.
+    /// Records which entries of its working directory the process keeps. The agent's own files are never kept.
     pub fn keep(&mut self, names: &[String]) {
         let has_folder = self.created.as_ref().is_some_and(|created| created.contains(Path::new(files::FOLDER)));
         let folder = Path::new(if has_folder { files::FOLDER } else { "" });
         self.kept = names.iter().filter(|name| !name.starts_with(OWN_PREFIX)).map(|name| folder.join(name)).collect();
     }
 
-    /// Makes the private directory anew but for the kept files, unless it has the job's lasting uploads. Blocking.
+    /// Resets the private directory, except for the kept files. Does nothing if the job's [`lasting_uploads`] are
+    /// already unpacked there. Blocking.
     pub fn prepare_dir(&mut self, private: &Path, spec: &JobSpec, user: Option<&User>) -> io::Result<()> {
         let lasting = lasting_uploads(spec);
         if self.unpacked.as_ref().is_some_and(|(uploads, _)| uploads == lasting) {
             return Ok(());
         }
+
         self.unpacked = None;
         if self.kept.is_empty() {
             discard(private);
@@ -145,16 +154,24 @@ impl Residence {
         } else if !self.leave_only_kept(private) {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
         }
+
         if lasting.is_empty() {
             self.unpacked = snapshot(private, spec, &self.kept);
         }
         Ok(())
     }
 
-    /// Removes what an attempt has added to the private directory. If this returns false, the caller must remove all of it. Blocking.
+    /// Removes what an attempt has added to the private directory. If this returns false, the caller must remove all of
+    /// it. Blocking.
     pub fn clear(&mut self, private: &Path) -> bool {
-        self.unpacked.take_if(|(_, snapshot)| !snapshot.restore(private, &self.kept));
-        self.unpacked.is_some() || (!self.kept.is_empty() && self.leave_only_kept(private))
+        if let Some((_, snapshot)) = &self.unpacked
+            && snapshot.restore(private, &self.kept)
+        {
+            return true;
+        }
+
+        self.unpacked = None;
+        !self.kept.is_empty() && self.leave_only_kept(private)
     }
 
     fn leave_only_kept(&self, private: &Path) -> bool {
@@ -162,15 +179,17 @@ impl Residence {
     }
 }
 
-/// [`Residence::unpacked`] for a directory that has just got the lasting uploads. `None` if tasks get different files of them. Blocking.
+/// Takes the snapshot for [`Residence::unpacked`]. Returns `None` if the uploads contain per-task files, which the next
+/// attempt cannot reuse. Blocking.
 #[must_use]
 pub fn snapshot(private: &Path, spec: &JobSpec, kept: &[PathBuf]) -> Option<(Vec<String>, Snapshot)> {
     let snapshot = Snapshot::take(private, kept).ok()?;
-    (!snapshot.contains(&Path::new(files::FOLDER).join(TASKS_FOLDER)))
-        .then(|| (lasting_uploads(spec).to_vec(), snapshot))
+    let has_task_files = snapshot.contains(&Path::new(files::FOLDER).join(TASKS_FOLDER));
+    (!has_task_files).then(|| (lasting_uploads(spec).to_vec(), snapshot))
 }
 
-/// The warm processes, the least recently used first. The lock is held during an eviction, so that no attempt overtakes it.
+/// The warm processes, the least recently used first. The lock is held during an eviction, so that no attempt starts
+/// before the resources are free.
 #[derive(Default)]
 pub struct WarmProcesses(Mutex<Vec<WarmProcess>>);
 
@@ -178,13 +197,13 @@ struct WarmProcess {
     identity: Identity,
     needs: Needs,
     slot: Arc<Slot>,
-    /// Its newest attempt.
+    /// The process's latest attempt.
     attempt: AttemptKey,
 }
 
 impl WarmProcesses {
-    /// Finds a process for an attempt with an `identity`, or makes room for a new one. Returns the slot, unless the attempt is
-    /// cold. Blocking.
+    /// Finds a warm process with this `identity`, or evicts idle ones until a new process fits. Returns the slot for a
+    /// warm attempt, and `None` for an attempt without an identity. Blocking.
     pub fn admit(
         &self,
         attempt: &Attempt,
@@ -196,6 +215,7 @@ impl WarmProcesses {
         if let Some(found) = identity.as_ref().and_then(|identity| reuse(&mut all, attempt.key, identity, roster)) {
             return Ok(Some(found));
         }
+
         make_room(&mut all, attempt, roster);
         let Some(identity) = identity else { return Ok(None) };
         let (slot, workspace) = slots.take_for_warm_process()?;
@@ -203,7 +223,7 @@ impl WarmProcesses {
         Ok(Some((slot, workspace)))
     }
 
-    /// As [`Slots::unused`].
+    /// Like [`Slots::unused`], for the slots of warm processes.
     #[must_use]
     pub fn unused(&self, long: Duration) -> Vec<Arc<Slot>> {
         let Some(mut all) = self.0.try_lock() else { return Vec::new() };
@@ -212,7 +232,7 @@ impl WarmProcesses {
     }
 }
 
-/// Takes an idle process, or one that is about to be.
+/// Takes a matching idle process, or waits briefly for one whose attempt is finishing.
 fn reuse(
     all: &mut MutexGuard<'_, Vec<WarmProcess>>,
     attempt: AttemptKey,
@@ -221,42 +241,55 @@ fn reuse(
 ) -> Option<(Arc<Slot>, Workspace)> {
     let until = Instant::now() + HANDOVER_TIMEOUT;
     loop {
-        let like = || all.iter().enumerate().rev().filter(|(_, it)| it.identity == *identity && it.slot.takes_jobs());
+        let is_match = |process: &WarmProcess| process.identity == *identity && process.slot.takes_jobs();
+        let like = || all.iter().enumerate().rev().filter(|(_, process)| is_match(process));
         if let Some((at, workspace)) = like().find_map(|(at, process)| Some((at, process.slot.take_idle()?))) {
+            // Move the process to the end, as the most recently used.
             let process = all.remove(at);
             let slot = Arc::clone(&process.slot);
             all.push(WarmProcess { attempt, ..process });
             return Some((slot, workspace));
         }
+
+        // A busy process whose attempt no longer runs will be idle soon.
         let running = roster.running();
-        let (_, ending) = like().find(|(_, process)| !process.is_among(&running)).filter(|_| Instant::now() < until)?;
+        let (_, ending) = like().find(|(_, process)| !process.is_among(&running))?;
+        if Instant::now() >= until {
+            return None;
+        }
         let slot = Arc::clone(&ending.slot);
         MutexGuard::unlocked(all, || slot.await_idle(HANDOVER_POLL_INTERVAL));
     }
 }
 
-/// Evicts the idle processes that have a GPU of the attempt, or do not fit beside it.
+/// Evicts the idle processes that hold one of the attempt's GPUs, or that do not fit beside the running attempts.
 fn make_room(all: &mut Vec<WarmProcess>, attempt: &Attempt, roster: &Roster) {
     all.retain(|process| !process.slot.is_closed());
     if all.is_empty() {
         return;
     }
+
+    // Ignore other warm attempts that have no process yet. Each will either reuse an idle process or evict for itself.
     let mut running = roster.running();
-    // A warm attempt that is still to come here may take an idle process. If not, it makes room for itself.
     running.retain(|other| {
-        other.key == attempt.key || other.needs.warm.is_none() || all.iter().any(|it| it.attempt == other.key)
+        other.key == attempt.key || other.needs.warm.is_none() || all.iter().any(|process| process.attempt == other.key)
     });
+
     loop {
         let mut idle = all.iter().enumerate().filter(|(_, process)| !process.is_among(&running));
-        let needs =
-            running.iter().map(|other| other.needs).chain(idle.clone().map(|(_, process)| process.idle_needs()));
-        let fits = roster.could_hold_all(needs);
+        let running_requests = running.iter().map(|other| other.needs);
+        let idle_requests = idle.clone().map(|(_, process)| process.idle_needs());
+        let fits = roster.could_hold_all(running_requests.chain(idle_requests));
+
         let has_gpu = |process: &WarmProcess| process.identity.gpus.iter().any(|gpu| attempt.gpus().contains(gpu));
-        let victim = idle.clone().find(|(_, process)| has_gpu(process)).or_else(|| idle.next().filter(|_| !fits));
-        let Some((at, _)) = victim else { return };
+        let gpu_holder = idle.clone().find(|(_, process)| has_gpu(process));
+        let least_recently_used = if fits { None } else { idle.next() };
+        let Some((at, _)) = gpu_holder.or(least_recently_used) else { return };
+
         let slot = all.remove(at).slot;
         slot.evict();
-        if slot.close() {
+        let must_shut_down = slot.close();
+        if must_shut_down {
             slot.end();
         }
     }

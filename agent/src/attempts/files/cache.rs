@@ -1,4 +1,4 @@
-//! The inputs that jobs have used last, by digest. The cache ends with the agent's process.
+//! An LRU cache of input bundles, keyed by digest. It does not survive a restart of the agent.
 
 use std::sync::Arc;
 
@@ -9,20 +9,20 @@ use parking_lot::Mutex;
 use super::Scratch;
 use crate::host::disk::memory_file;
 
-/// Each entry takes a file descriptor.
+/// Bounds the number of open files, because each entry holds a file descriptor.
 const MAX_ENTRIES: usize = 64;
 const MAX_DEFAULT_LIMIT_MB: u64 = 20 << 10;
 
 pub struct Cache {
-    /// In bytes. Entries that are in use may exceed it.
+    /// The size limit in bytes. Entries that are in use may exceed it.
     limit: u64,
-    /// The one that was used last is at the end.
+    /// The least recently used entry comes first.
     entries: Mutex<Vec<Arc<Entry>>>,
 }
 
 pub(super) struct Entry {
     pub bundle: Bundle,
-    /// Whoever finds no file downloads it, and holds the lock meanwhile.
+    /// The first task that finds no file downloads it while holding the lock.
     pub file: tokio::sync::Mutex<Option<Arc<Scratch>>>,
 }
 
@@ -34,7 +34,8 @@ impl Cache {
         Self { limit: limit_mb.saturating_mul(1 << 20), entries: Mutex::default() }
     }
 
-    /// The entry of a bundle, which may be new. It stays as long as the caller holds it; [trim](Self::trim) the cache after that.
+    /// Finds or creates a bundle's entry. It is not evicted while the caller holds it, so [trim](Self::trim) the cache
+    /// after dropping it.
     pub(super) fn entry(&self, bundle: Bundle) -> Arc<Entry> {
         let mut entries = self.entries.lock();
         let entry = match entries.iter().position(|entry| entry.bundle.digest == bundle.digest) {
@@ -45,10 +46,12 @@ impl Cache {
         entry
     }
 
-    /// Keeps a bundle that has come with an order, in memory. If that fails, the job fetches it.
+    /// Caches a bundle that arrived inline with `RunJob`, in memory. If that fails, the job downloads the bundle
+    /// instead.
     pub fn offer(&self, SmallBundle { bundle, data }: SmallBundle) {
         let is_intact = |it: &Bundle| it.size == data.len() as u64 && it.digest == Digest::of(&data).to_string();
         let Some(bundle) = bundle.filter(is_intact) else { return };
+
         if let Ok(mut file) = self.entry(bundle).file.try_lock()
             && file.is_none()
         {
@@ -57,7 +60,7 @@ impl Cache {
         self.trim();
     }
 
-    /// The bundle with this digest, if the cache has all of it.
+    /// The bundle with this digest, if it is completely downloaded.
     pub(super) fn find(&self, digest: &str) -> Option<Bundle> {
         let entries = self.entries.lock();
         entries.iter().find(|entry| entry.bundle.digest == digest && has_file(entry)).map(|entry| entry.bundle.clone())
@@ -68,6 +71,7 @@ impl Cache {
         let mut entries = self.entries.lock();
         // An entry that is too large by itself must not push the others out.
         entries.retain(|entry| is_used(entry) || (entry.bundle.size <= self.limit && has_file(entry)));
+
         let size = |entries: &[Arc<Entry>]| -> u64 {
             entries.iter().map(|entry| entry.bundle.size).filter(|size| *size <= self.limit).sum()
         };
@@ -78,12 +82,16 @@ impl Cache {
         }
     }
 
-    /// Removes all unused entries, and returns whether there were any. Blocking: their space is free afterwards.
+    /// Removes all unused entries, and returns whether there were any. Blocks until their disk space is free.
     pub fn clear(&self) -> bool {
         let unused: Vec<_> = self.entries.lock().extract_if(.., |entry| !is_used(entry)).collect();
         let has_freed = !unused.is_empty();
+
+        // Close the files on this thread. Dropping a `Scratch` would close them in the background.
         let files = unused.into_iter().filter_map(|entry| Arc::into_inner(entry)?.file.into_inner());
-        files.filter_map(Arc::into_inner).for_each(|mut scratch| scratch.0 = None);
+        for mut scratch in files.filter_map(Arc::into_inner) {
+            scratch.0 = None;
+        }
         has_freed
     }
 }

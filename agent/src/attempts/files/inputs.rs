@@ -1,8 +1,8 @@
-//! Brings a job's inputs into its directory.
+//! Fetches a job's inputs and unpacks them into its directory.
 //!
-//! The first bundles of a job go through the [cache](super::cache): the tasks of an array have the same ones. If they are
-//! all uploads and in the cache, no node is asked. A job that has more collects the outputs of many others. It gets the rest
-//! in batches, each with one call and one task, and nothing of them is kept.
+//! A job's first bundles go through the [cache](super::cache), because the tasks of an array share them. If the job has
+//! only uploads and all are cached, no node is contacted. A job with more bundles typically collects the outputs of
+//! many other jobs. Those bundles bypass the cache, and are fetched in batches with one call and one unpack task each.
 
 use std::{
     collections::BTreeSet,
@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::{
-    Files, Scratch, Trouble,
+    Destination, Files, Scratch, Trouble,
     cache::Cache,
     nodes::{self, Tries},
     task::{Piece, Task},
@@ -37,10 +37,10 @@ const LIST_BUNDLES: &str = "/hodei.v1.FileService/ListBundles";
 const CACHED_BUNDLES_PER_JOB: usize = 16;
 /// The limit of `ReadBundlesRequest.ranges`.
 const MAX_BATCH_BUNDLES: usize = 1_000;
-/// A batch ends with the bundle that fills this.
+/// A batch is complete once it reaches this size.
 const BATCH_BYTES: u64 = 32 << 20;
 
-/// The inputs of one attempt on their way.
+/// The state of fetching one attempt's inputs.
 struct Fetch<'a> {
     files: &'a Files,
     attempt: &'a Attempt,
@@ -50,27 +50,34 @@ struct Fetch<'a> {
     user: Option<&'a User>,
     kept: &'a [PathBuf],
     stop: &'a CancellationToken,
-    /// The positions of the inputs of which something has arrived.
+    /// The indexes of the job's inputs that have matched at least one file.
     matched: BTreeSet<u32>,
 }
 
 impl Files {
-    /// Fetches and unpacks the bundles at the positions of `part`, which has only uploads or has no end. Uploads come first.
-    /// After `stop` it returns as soon as nothing writes to the directory any more.
+    /// Fetches and unpacks the range `part` of the job's bundles. The user's uploads come first in that list, followed
+    /// by the outputs of upstream jobs. The range must either cover only uploads or be open-ended.
+    ///
+    /// When `stop` is cancelled, this returns as soon as nothing writes to the directory any more.
     pub async fn fetch(
         &self,
         attempt: &Attempt,
-        (wanted, task): (&JobFiles, Option<&str>),
+        wanted: &JobFiles,
+        task: Option<&str>,
         part: Range<usize>,
-        (private, user, kept): (&Path, Option<&User>, &[PathBuf]),
+        destination: Destination<'_>,
         stop: &CancellationToken,
     ) -> Result<(), Trouble> {
+        let Destination { private, user, kept } = destination;
         let mut fetch = Fetch { files: self, attempt, task, private, user, kept, stop, matched: BTreeSet::new() };
         let fetched = fetch.all(wanted, &part).await;
         self.cache.trim();
-        if fetched.is_err() || part.end <= wanted.bundles.len() {
+        let only_uploads = part.end <= wanted.bundles.len();
+        if fetched.is_err() || only_uploads {
             return fetched;
         }
+
+        // Every required input must have matched a file.
         let is_missing = |(at, input): &(u32, &Input)| !input.optional && !fetch.matched.contains(at);
         match (0..).zip(&wanted.inputs).find(is_missing) {
             Some((_, input)) if input.path.is_empty() => Err(Trouble::Refused(format!(
@@ -93,21 +100,24 @@ impl Fetch<'_> {
             }
             return Ok(());
         }
-        let mut count = 0;
+
+        let mut next_index = 0;
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         for page in self.unless_stopped(self.list()).await? {
             let page: ListBundlesResponse =
                 rpc::decode(page).map_err(|status| Trouble::Passing(status.message().into()))?;
             for placed in page.bundles {
-                count += 1;
-                if !part.contains(&(count - 1)) {
+                let index = next_index;
+                next_index += 1;
+                if !part.contains(&index) {
                     continue;
                 }
-                if count <= CACHED_BUNDLES_PER_JOB {
+                if index < CACHED_BUNDLES_PER_JOB {
                     self.through_cache(placed).await?;
                     continue;
                 }
+
                 batch_bytes += bundle(&placed).size;
                 batch.push(placed);
                 if batch.len() == MAX_BATCH_BUNDLES || batch_bytes >= BATCH_BYTES {
@@ -116,10 +126,11 @@ impl Fetch<'_> {
                 }
             }
         }
+
         if batch.is_empty() { Ok(()) } else { self.past_cache(&batch).await }
     }
 
-    /// The list, if the job gets only uploads and the cache has them all.
+    /// The bundles in `part`, if the job has only uploads and all of these are cached.
     fn cached(&self, wanted: &JobFiles, part: &Range<usize>) -> Option<Vec<PlacedBundle>> {
         let placed = |digest: &String| {
             let bundle = Some(self.files.cache.find(digest)?);
@@ -130,7 +141,8 @@ impl Fetch<'_> {
         if wanted.inputs.is_empty() { uploads.map(placed).collect() } else { None }
     }
 
-    /// The whole list, because a node does not wait for a slow reader. It stays encoded: 200,000 bundles take 30 MB.
+    /// Lists the job's bundles. All pages are read at once, because a node does not wait for a slow reader. They stay
+    /// encoded to save memory: 200,000 bundles take 30 MB.
     async fn list(&self) -> Result<Vec<Bytes>, Trouble> {
         let mut tries = self.files.nodes.tries(self.attempt);
         loop {
@@ -141,6 +153,7 @@ impl Fetch<'_> {
         }
     }
 
+    /// Unpacks a bundle from the cache, downloading it first if necessary. An unreadable file is downloaded once more.
     async fn through_cache(&mut self, placed: PlacedBundle) -> Result<(), Trouble> {
         let entry = self.files.cache.entry(bundle(&placed));
         let placed = [placed];
@@ -148,21 +161,26 @@ impl Fetch<'_> {
         loop {
             let obtain = async {
                 let mut file = entry.file.lock().await;
-                file.take_if(|file| damaged.as_ref().is_some_and(|damaged| Arc::ptr_eq(damaged, file)));
+                if let (Some(cached), Some(damaged)) = (&*file, &damaged)
+                    && Arc::ptr_eq(damaged, cached)
+                {
+                    *file = None;
+                }
                 match &*file {
                     Some(file) => Ok(Arc::clone(file)),
                     None => Ok(Arc::clone(file.insert(self.download(&placed).await?))),
                 }
             };
             let file = self.unless_stopped(obtain).await?;
+
             match self.unpack(&placed, Arc::clone(&file)).await {
-                // A disk that cannot be read gives `Passing`.
-                Err(Trouble::Damaged(why) | Trouble::Passing(why))
+                // Read errors of the disk count as transient.
+                Err(Trouble::Damaged(message) | Trouble::Passing(message))
                     if damaged.is_none() && !self.stop.is_cancelled() =>
                 {
                     tracing::warn!(
                         digest = entry.bundle.digest,
-                        why,
+                        why = message,
                         "cannot read a bundle from the cache; fetching it again"
                     );
                     damaged = Some(file);
@@ -183,6 +201,7 @@ impl Fetch<'_> {
             BundleRange { digest, job_id: placed.job_id.clone(), offset: 0, length: size }
         };
         let ranges: Vec<_> = batch.iter().map(range).collect();
+
         let needed = hodei_common::disk_for_files(ranges.iter().map(|range| range.length).sum(), known_size(batch));
         let work = self.files.work.clone();
         let cache = Arc::clone(&self.files.cache);
@@ -190,7 +209,7 @@ impl Fetch<'_> {
         self.files.download(self.attempt, ranges).await
     }
 
-    /// `file` has the bundles of the batch, one after the other.
+    /// Unpacks a batch of bundles, which are concatenated in `file`.
     async fn unpack(&mut self, batch: &[PlacedBundle], file: Arc<Scratch>) -> Result<(), Trouble> {
         let mut end = 0;
         let piece = |placed: &PlacedBundle| {
@@ -201,6 +220,7 @@ impl Fetch<'_> {
         let private = self.private.to_owned();
         let pieces = batch.iter().map(piece).collect();
         let task = Task::Unpack { private, pieces, task: self.task.map(str::to_owned), kept: self.kept.to_vec() };
+
         let work = self.files.work.clone();
         let cache = Arc::clone(&self.files.cache);
         let needed = known_size(batch);
@@ -211,7 +231,9 @@ impl Fetch<'_> {
         let unpack = move || {
             make_room(&work, &cache, needed)?;
             let done = task.run_as(user.as_ref(), &program, file.file(), &stop);
-            // A child that was forked meanwhile has the files open for writing until its exec. The job could not execute them.
+
+            // Wait for a concurrent fork to exec. Until then its child has the new files open for writing, so executing
+            // one would fail with ETXTBSY.
             drop(FORK.lock());
             if matches!(done, Err(Trouble::NoSpace(_))) {
                 cache.clear();
@@ -231,6 +253,7 @@ async fn list(tries: &mut Tries<'_>) -> Result<Vec<Bytes>, Status> {
     let files = Some(FileSelector { of: Some(Of::Attempt(tries.attempt.wire.clone())), inputs: true });
     let (_, requests) = nodes::requests(&ListBundlesRequest { files });
     let mut answers = tries.call(LIST_BUNDLES, requests).await?;
+
     let mut pages = Vec::new();
     while let Some(page) = nodes::next(&mut answers).await? {
         pages.push(page);
@@ -242,12 +265,12 @@ fn bundle(placed: &PlacedBundle) -> Bundle {
     placed.bundle.clone().unwrap_or_default()
 }
 
-/// The bytes that unpacking takes at least. What a pattern chooses is not known beforehand.
+/// A lower bound for the unpacked size. Bundles with a pattern are left out, because their matches are not known yet.
 fn known_size(batch: &[PlacedBundle]) -> u64 {
     batch.iter().filter(|placed| placed.pattern.is_empty()).map(|placed| bundle(placed).unpacked).sum()
 }
 
-/// Checks that the disk has room, and gives up the cache for it if need be. Blocking.
+/// Checks that the disk has `needed` bytes free, and clears the cache if necessary. Blocking.
 fn make_room(work: &Path, cache: &Cache, needed: u64) -> Result<(), Trouble> {
     let free = || statvfs(work).map_or(u64::MAX, |disk| disk.blocks_available() * disk.fragment_size());
     if free() >= needed || (cache.clear() && free() >= needed) {

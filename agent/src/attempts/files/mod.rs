@@ -1,20 +1,20 @@
-//! The files that go into a job and come out of it.
+//! Transfers the input and output files of jobs.
 //!
 //! ```text
 //! nodes ── download ──► cache, or a batch ── unpack ──► work/<job>/files ── pack ──► scratch file ── upload ──► nodes
 //! ```
 //!
-//! [`inputs`] and [`outputs`] are the two directions. Both use one connection of their own ([`nodes`]), so that heartbeats
-//! never wait behind files. Whatever touches the job's directory is a [`task`], and runs as the job's user.
+//! [`inputs`] and [`outputs`] are the two directions. Both use one connection of their own ([`nodes`]), so that
+//! heartbeats never wait behind files. Whatever touches the job's directory is a [`task`], and runs as the job's user.
 //! The executor decides when they run, and what their [`Trouble`] means for the attempt.
 //!
 //! Small bundles need no call: inputs come with `RunJob` into the cache, and outputs leave with the result.
 //!
-//! A job with files works in a folder of its private directory. The agent's own files, such as the script and the values,
-//! lie beside that folder, so no pattern matches them and no input replaces them.
+//! A job with files works in a folder of its private directory. The agent's own files, such as the script and the
+//! values, lie beside that folder, so no pattern matches them and no input replaces them.
 //!
-//! Bundles on this machine are in memory or in scratch files, which have no names. So no job can open them, and no crash
-//! leaves them behind.
+//! Bundles on this machine are in memory or in scratch files, which have no names. So no job can open them, and no
+//! crash leaves them behind.
 
 pub mod cache;
 mod download;
@@ -35,25 +35,39 @@ use hodei_proto::v1::{JobFiles, JobSpec};
 use serde::{Deserialize, Serialize};
 
 use self::{cache::Cache, nodes::Nodes};
-use crate::{host::reserve::is_full, process::spawn::Program};
+use crate::{
+    host::{job_dir::User, reserve::is_full},
+    process::spawn::Program,
+};
 
-/// The folder of the private directory in which a job with files works.
+/// The subdirectory of the private directory that is the working directory of a job with inputs or outputs.
 pub const FOLDER: &str = "files";
 
-/// Moves the files of all attempts.
+/// Transfers the files of all attempts.
 pub struct Files {
     pub nodes: Nodes,
     pub cache: Arc<Cache>,
     /// The directory with the jobs' private directories. Scratch files are on its disk.
     pub work: PathBuf,
-    /// What is started to pack and unpack as another user.
+    /// The helper program that packs and unpacks as another user.
     pub program: Program,
 }
 
-/// Why files have not arrived. The text is for the job's owner.
+/// Where a job's inputs are unpacked.
+#[derive(Clone, Copy)]
+pub struct Destination<'a> {
+    pub private: &'a Path,
+    /// The user that unpacks the files; `None` for the agent's own.
+    pub user: Option<&'a User>,
+    /// The files of a warm process, which no input may overwrite.
+    pub kept: &'a [PathBuf],
+}
+
+/// Why a transfer failed. The message is shown to the job's owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Trouble {
-    /// It would be the same on any worker.
+    /// The transfer would fail on any worker.
+    #[serde(rename = "Refused")]
     #[error("{0}")]
     Refused(String),
     /// A bundle on this machine cannot be read.
@@ -64,9 +78,11 @@ pub enum Trouble {
     /// No node could hold the bundle.
     #[error("{0}")]
     TooLarge(String),
+    #[serde(rename = "Kept")]
     #[error("an input has the name of a file that the warm process keeps")]
     Kept,
-    /// It may work later, or on another worker.
+    /// The transfer may succeed later, or on another worker.
+    #[serde(rename = "Passing")]
     #[error("{0}")]
     Passing(String),
 }
@@ -77,7 +93,7 @@ impl From<io::Error> for Trouble {
     }
 }
 
-/// The files of a job that has any.
+/// The job's file settings; `None` if it has neither inputs nor outputs.
 #[must_use]
 pub fn of(spec: &JobSpec) -> Option<&JobFiles> {
     spec.files.as_ref().filter(|files| has_inputs(spec) || !files.outputs.is_empty())
@@ -88,7 +104,7 @@ pub fn has_inputs(spec: &JobSpec) -> bool {
     spec.files.as_ref().is_some_and(|files| !files.bundles.is_empty() || !files.inputs.is_empty())
 }
 
-/// A new file without a name, on the disk of `dir`. Blocking, and so is closing a large one.
+/// Creates an unlinked file on the disk of `dir`. Blocking. Closing a large one blocks too.
 fn scratch_file(dir: &Path) -> io::Result<File> {
     let path = dir.join(format!("bundle-{}", uuid::Uuid::now_v7().simple()));
     let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
@@ -119,7 +135,7 @@ impl Drop for Scratch {
     }
 }
 
-/// How far a transfer is, for people.
+/// Formats a transfer's progress for users.
 fn progress(what: &str, done: u64, all: u64) -> String {
     format!("{what}: {} of {} MiB", done >> 20, all.div_ceil(1 << 20))
 }

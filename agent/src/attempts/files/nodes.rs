@@ -1,7 +1,8 @@
-//! The connection over which all attempts move files and reach rank 0 of their gangs, and the rule for how long transfers keep trying.
+//! The connection that all attempts share for file transfers and for reaching rank 0 of their gangs, and the retry
+//! policy of transfers.
 //!
-//! The connection goes to the session's gateway, whose state knows the agent's attempts first. After a failure it goes to the
-//! next node. All calls pass [encoded](crate::link::rpc) messages.
+//! The connection goes to the session's gateway, because other nodes may not have applied the agent's attempts yet.
+//! After a failure it goes to the next node. All calls pass [encoded](crate::link::rpc) messages.
 
 use std::{
     io,
@@ -32,15 +33,16 @@ use crate::{
     },
 };
 
-/// How long a call may move no message.
+/// How long a call may go without sending or receiving a message.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// What the failures of a transfer may [`cost`] while it gets no further. Most pauses between them take 1 to 2 s.
+/// The total [`cost`] of failures after which a transfer gives up. Progress resets the count. Most retries are 1 to 2 s
+/// apart.
 const PATIENCE: u32 = 1_800;
 /// How long outputs wait on this machine while the nodes have no space.
 const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
-/// The same if the job is cancelled, which is its owner's way to end the wait.
+/// [`NO_SPACE_TIMEOUT`] for a cancelled job, so that its owner can cut the wait short.
 const CANCELLED_NO_SPACE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The metadata of a status that holds its `ErrorDetail`.
+/// The metadata key under which a status carries its `ErrorDetail`.
 const DETAIL_KEY: &str = "hodei-error-bin";
 
 type Dialer = Box<dyn Fn(String) -> BoxFuture<'static, io::Result<Channel>> + Send + Sync>;
@@ -48,28 +50,29 @@ type Dialer = Box<dyn Fn(String) -> BoxFuture<'static, io::Result<Channel>> + Se
 pub struct Nodes {
     dial: Dialer,
     route: Mutex<Route>,
-    /// Held while a connection is made, so that attempts share it.
+    /// Held while connecting, so that concurrent attempts share one connection.
     dialing: tokio::sync::Mutex<()>,
-    /// As in the newest `RunJob`.
+    /// Whether the cluster accepts small outputs inline with a result, according to the latest `RunJob`.
     pub takes_small_outputs: AtomicBool,
 }
 
 struct Route {
     servers: Servers,
     channel: Option<Channel>,
-    /// Counts the changes of the node. Of the calls that fail together, only the first one moves on.
+    /// Incremented whenever the node changes, so that calls that fail together cause only one failover.
     turn: u64,
 }
 
-/// The tries of one transfer.
+/// The retry state of one transfer.
 pub struct Tries<'a> {
     nodes: &'a Nodes,
     pub attempt: &'a Attempt,
     /// The [`Route::turn`] of the last call.
     turn: u64,
     furthest: u64,
+    /// The used part of the [`PATIENCE`].
     spent: u32,
-    /// When the transfer began, or last got further.
+    /// When the transfer started, or last made progress.
     advanced_at: Instant,
     backoff: Backoff,
 }
@@ -89,7 +92,8 @@ impl Nodes {
         }
     }
 
-    /// The session has attached to the current one of these servers. Calls that are under way stay where they are.
+    /// Sends new calls to the current one of `servers`, which is the session's new gateway. Calls in progress are not
+    /// affected.
     pub fn follow(&self, servers: Servers) {
         let mut route = self.route.lock();
         *route = Route { servers, channel: None, turn: route.turn + 1 };
@@ -135,6 +139,7 @@ impl Tries<'_> {
             }
             route.servers.current().unwrap_or_default()
         };
+
         match (self.nodes.dial)(server).await {
             Ok(channel) => {
                 let mut route = self.nodes.route.lock();
@@ -144,64 +149,75 @@ impl Tries<'_> {
                 Ok(channel)
             }
             Err(error) => {
-                // Before the lock is free: those who wait for it shall not try the same node.
+                // Fail over while the lock is held, so that waiting calls do not try the same node.
                 self.move_on();
                 Err(Status::unavailable(error.to_string()))
             }
         }
     }
 
-    /// The next call goes to another node.
+    /// Switches to the next node, unless another call has already done so.
     pub fn move_on(&self) {
         let mut route = self.nodes.route.lock();
         if route.turn == self.turn {
             route.servers.failed();
-            (route.channel, route.turn) = (None, self.turn + 1);
+            route.channel = None;
+            route.turn = self.turn + 1;
         }
     }
 
-    /// Notes how far the transfer is. If it has never been so far, the failures until now are forgiven.
+    /// Records the transfer's position. New progress resets the retry budget and the backoff.
     pub fn reached(&mut self, position: u64) {
         if position > self.furthest {
-            (self.furthest, self.spent, self.backoff) = (position, 0, RECONNECT_BACKOFF);
+            self.furthest = position;
+            self.spent = 0;
+            self.backoff = RECONNECT_BACKOFF;
             self.advanced_at = Instant::now();
         }
     }
 
-    /// Pauses before the next try, which goes to another node.
+    /// Handles a failed call: switches to another node, and sleeps before the retry.
     ///
     /// # Errors
-    /// There is to be no further try.
+    /// The retry budget is used up.
     pub async fn failed(&mut self, status: &Status) -> Result<(), Trouble> {
         let code = status.code();
         let message = status.message();
         tracing::info!(?code, why = message, "a transfer of files has failed");
         self.move_on();
-        if no_space(status).is_some_and(|detail| detail.field.is_empty()) {
-            // Retention or an operator may free the space, so the failures of other nodes do not count either.
+
+        // A `no_space` error names a field if the bundle can never fit. Otherwise the node is only full for now.
+        let space_error = no_space(status);
+        let is_too_large = space_error.as_ref().is_some_and(|detail| !detail.field.is_empty());
+        if space_error.is_some() && !is_too_large {
+            // Retention or an operator may free space, so retry until a timeout. This also forgives the failures of
+            // other nodes.
             let is_cancelled = matches!(*self.attempt.stops().borrow(), Stop::Cancel { .. });
             let limit = if is_cancelled { CANCELLED_NO_SPACE_TIMEOUT } else { NO_SPACE_TIMEOUT };
             self.spent = if self.advanced_at.elapsed() < limit { 0 } else { PATIENCE };
         } else {
             self.spent += cost(status);
         }
+
         if self.spent >= PATIENCE {
-            if no_space(status).is_some_and(|detail| !detail.field.is_empty()) {
-                return Err(Trouble::TooLarge(message.to_owned()));
-            }
-            let is_for_good = matches!(code, Code::NotFound | Code::DataLoss | Code::InvalidArgument);
-            return Err(if is_for_good { Trouble::Refused } else { Trouble::Passing }(message.to_owned()));
+            let message = message.to_owned();
+            return Err(match code {
+                _ if is_too_large => Trouble::TooLarge(message),
+                Code::NotFound | Code::DataLoss | Code::InvalidArgument => Trouble::Refused(message),
+                _ => Trouble::Passing(message),
+            });
         }
+
         self.attempt.set_transfer(Some(format!("waiting for a node to move files: {message}")));
         sleep(self.backoff.next_jittered(MIN_DELAY_SHARE)).await;
         Ok(())
     }
 }
 
-/// What a failure takes of the [`PATIENCE`].
+/// How much of the [`PATIENCE`] a failure uses.
 fn cost(status: &Status) -> u32 {
     match status.code() {
-        // A few tries: one node may lag behind, or have a bad copy.
+        // Retry a few times, because one node may lag behind or have a bad copy.
         Code::NotFound
         | Code::DataLoss
         | Code::InvalidArgument
@@ -211,7 +227,7 @@ fn cost(status: &Status) -> u32 {
         | Code::Unimplemented => PATIENCE / 6,
         // The bundle is larger than all of that node's space.
         _ if no_space(status).is_some() => PATIENCE / 6,
-        // About 45 minutes: a cluster that was down still wants the attempt, and a holder may come back.
+        // Retry for about 45 minutes: the cluster, or the node that holds the bundle, may come back.
         _ => 1,
     }
 }
@@ -221,14 +237,14 @@ fn no_space(status: &Status) -> Option<ErrorDetail> {
     detail.filter(|detail| detail.code == "no_space")
 }
 
-/// The requests of a call, beginning with this one. They end when the sender is dropped.
+/// Creates a request stream that starts with `first`. The stream ends when the sender is dropped.
 pub fn requests(first: &impl Message) -> (mpsc::Sender<Bytes>, mpsc::Receiver<Bytes>) {
     let (sender, receiver) = mpsc::channel(1);
     sender.try_send(first.encode_to_vec().into()).expect("a new channel has room");
     (sender, receiver)
 }
 
-/// The next answer of a call; `None` after the last one.
+/// The next response of a call; `None` after the last one.
 pub(super) async fn next(answers: &mut Streaming<Bytes>) -> Result<Option<Bytes>, Status> {
     timeout(STALL_TIMEOUT, answers.message()).await.map_err(|_| stalled())?
 }

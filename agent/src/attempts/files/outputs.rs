@@ -1,7 +1,8 @@
 //! Packs a job's outputs and uploads them.
 //!
-//! An upload begins with the digest, so the bundle is made first: in memory if it is small, or in a scratch file. If the disk
-//! has no room for it, it is made again while it is sent. Equal files give equal bytes.
+//! An upload begins with the digest, so the bundle is packed first: in memory if it is small, or else in a scratch
+//! file. If the disk is too full, the first pass only computes the digest, and the bundle is packed again during the
+//! upload. This works because packing is deterministic.
 
 use std::{
     fs::File,
@@ -39,12 +40,12 @@ use crate::{
 };
 
 const UPLOAD: &str = "/hodei.v1.FileService/Upload";
-/// The largest bundle that goes with the first request.
+/// The largest bundle that is sent inline with the first request.
 const MAX_INLINE_BYTES: u64 = 64 << 10;
-/// The largest bundle that goes with the result, and so into the journal.
+/// The largest bundle that is sent inline with the result, and so is stored in the journal.
 const MAX_RESULT_BYTES: u64 = 16 << 10;
 const CHUNK_BYTES: u64 = 256 << 10;
-/// After the last byte, the node syncs the bundle and copies it to a second one. It may be as slow as this.
+/// The slowest rate at which a node is expected to sync a received bundle and copy it to a second node.
 const MIN_STORED_BYTES_PER_SECOND: u64 = 2 << 20;
 
 /// The outputs of a job, ready for the upload.
@@ -53,7 +54,7 @@ pub struct Packed {
     bundle: Option<(Bundle, Content)>,
     /// Why the outputs are not complete.
     pub missing: Option<String>,
-    /// What else is not kept.
+    /// Warnings about other files that were left out.
     pub warnings: Vec<String>,
 }
 
@@ -70,11 +71,11 @@ enum Content {
 
 enum Source {
     File(Arc<Scratch>),
-    /// There was no room for a file.
+    /// The disk was too full for a scratch file, so the bundle is packed again during the upload.
     Repacked(Arc<Packer>),
 }
 
-/// Reads the next bytes of a bundle, given their offset and their number. Blocking.
+/// Reads the next chunk of a bundle, given its offset and length. Blocking.
 type NextBytes = Box<dyn FnMut(u64, u64) -> io::Result<Bytes> + Send>;
 
 struct Packer {
@@ -84,7 +85,7 @@ struct Packer {
 }
 
 impl Files {
-    /// Packs what is in the job's directory now. The packing ends if this future is dropped.
+    /// Packs the outputs in the job's directory. Dropping the future cancels the packing.
     pub async fn pack(&self, outputs: &Outputs, private: &Path) -> Result<Packed, Trouble> {
         let packer = Packer { private: private.to_owned(), outputs: outputs.clone(), program: self.program.clone() };
         let work = self.work.clone();
@@ -93,18 +94,19 @@ impl Files {
         blocking(move || packer.pack(&work, &stop)).await
     }
 
-    /// The digest and the bundle, if it can go with the result in place of an upload.
+    /// Returns the digest and the bundle if they can be sent inline with the result, instead of being uploaded.
     pub fn for_result(&self, packed: &Packed) -> Option<(String, SmallBundle)> {
         let (bundle, Content::Inline(data)) = packed.bundle.as_ref()? else { return None };
-        (bundle.size <= MAX_RESULT_BYTES && self.nodes.takes_small_outputs.load(Ordering::Relaxed))
-            .then(|| (bundle.digest.clone(), SmallBundle { bundle: Some(bundle.clone()), data: data.clone() }))
+        let can_inline = bundle.size <= MAX_RESULT_BYTES && self.nodes.takes_small_outputs.load(Ordering::Relaxed);
+        can_inline.then(|| (bundle.digest.clone(), SmallBundle { bundle: Some(bundle.clone()), data: data.clone() }))
     }
 
-    /// As [`Files::upload`]. If the bundle is larger than the space of the nodes, it is packed again without its largest files.
+    /// Like [`Files::upload`], but if the bundle is too large for the nodes, packs it again without its largest files.
     pub async fn upload_what_fits(
         &self,
         attempt: &Attempt,
-        (outputs, private): (&Outputs, &Path),
+        outputs: &Outputs,
+        private: &Path,
         packed: &mut Packed,
     ) -> Result<String, Trouble> {
         loop {
@@ -119,7 +121,7 @@ impl Files {
         }
     }
 
-    /// Returns the digest when the cluster has the bundle; an empty one if there is none.
+    /// Uploads the bundle, with retries. Returns its digest, or an empty string if there are no outputs.
     pub async fn upload(&self, attempt: &Attempt, packed: &Packed) -> Result<String, Trouble> {
         let Some((bundle, content)) = &packed.bundle else { return Ok(String::new()) };
         let mut tries = self.nodes.tries(attempt);
@@ -131,18 +133,20 @@ impl Files {
 }
 
 impl Packer {
-    /// Blocking.
+    /// Packs into memory or a scratch file. Blocking.
     fn pack(self, work: &Path, stop: &CancellationToken) -> Result<Packed, Trouble> {
-        // For a short job, a file on disk costs more than the packing.
+        // Try memory first: for a short job, creating a file on disk costs more than the packing.
         let mut file = disk::memory_file(c"hodei-outputs", &[])?;
         let mut done = self.run(&file, None, stop)?;
         if done.needs_disk {
             let mut room = 0;
             if let Ok(scratch) = scratch_file(work) {
-                (file, room) = (scratch, spare_disk_space(work));
+                file = scratch;
+                room = spare_disk_space(work);
             }
             done = self.run(&file, Some(0..room), stop)?;
         }
+
         let Some((digest, size, unpacked, files)) = done.bundle else {
             return Ok(Packed { bundle: None, missing: done.missing, warnings: done.warnings });
         };
@@ -155,7 +159,7 @@ impl Packer {
         Ok(Packed { bundle, missing: done.missing, warnings: done.warnings })
     }
 
-    /// Blocking.
+    /// Runs [`Task::Pack`] as the job's user. Blocking.
     fn run(&self, file: &File, part: Option<Range<u64>>, stop: &CancellationToken) -> Result<Done, Trouble> {
         let task = Task::Pack { private: self.private.clone(), outputs: self.outputs.clone(), part };
         task.run_as(self.outputs.user.as_ref(), &self.program, file, stop)
@@ -163,7 +167,7 @@ impl Packer {
 }
 
 impl Source {
-    /// The bundle from `offset` on. A packing for it ends when the result is dropped.
+    /// Returns a reader for the bundle, starting at `offset`. Dropping the reader cancels any repacking.
     fn open(&self, offset: u64) -> io::Result<NextBytes> {
         let packer = match self {
             Self::File(file) => {
@@ -172,15 +176,20 @@ impl Source {
             }
             Self::Repacked(packer) => Arc::clone(packer),
         };
-        let ((mut reader, writer), stop) = (io::pipe()?, CancellationToken::new());
+
+        // Pack into a pipe in the background.
+        let (mut reader, writer) = io::pipe()?;
         let writer = File::from(OwnedFd::from(writer));
+        let stop = CancellationToken::new();
         let stop_on_drop = stop.clone().drop_guard();
         drop(spawn_blocking(move || {
-            if let Err(why) = packer.run(&writer, Some(offset..u64::MAX), &stop) {
-                tracing::info!(%why, "packing into an upload has ended early");
+            if let Err(error) = packer.run(&writer, Some(offset..u64::MAX), &stop) {
+                tracing::info!(why = %error, "packing into an upload has ended early");
             }
         }));
+
         Ok(Box::new(move |_: u64, len: u64| {
+            // Move the guard into the closure, so that it is dropped with the reader.
             let _owned = &stop_on_drop;
             let mut data = vec![0; len as usize];
             let changed =
@@ -191,7 +200,7 @@ impl Source {
     }
 }
 
-/// Sends what one node still needs.
+/// Uploads a bundle with one call. The node replies with the offset from which it needs the data.
 async fn upload(tries: &mut Tries<'_>, bundle: &Bundle, content: &Content) -> Result<(), Status> {
     let (data, source) = match content {
         Content::Inline(data) => (data.clone(), None),
@@ -199,10 +208,13 @@ async fn upload(tries: &mut Tries<'_>, bundle: &Bundle, content: &Content) -> Re
     };
     let first = UploadRequest { bundle: Some(bundle.clone()), attempt: Some(tries.attempt.wire.clone()), data };
     let (sender, requests) = nodes::requests(&first);
+    // For an inline bundle, this drops the sender and so ends the request stream.
     let rest = source.zip(Some(sender));
     let mut answers = tries.call(UPLOAD, requests).await?;
-    let kind = |answer: Option<Bytes>| {
-        Ok::<_, Status>(answer.map(rpc::decode::<UploadResponse>).transpose()?.and_then(|it| it.kind))
+
+    let kind = |answer: Option<Bytes>| match answer {
+        Some(bytes) => rpc::decode::<UploadResponse>(bytes).map(|decoded| decoded.kind),
+        None => Ok(None),
     };
     let mut answer = kind(nodes::next(&mut answers).await?)?;
     if let (Some(Kind::Offset(offset)), Some((source, sender))) = (&answer, rest) {
@@ -212,10 +224,11 @@ async fn upload(tries: &mut Tries<'_>, bundle: &Bundle, content: &Content) -> Re
             status = send(tries, sender, source, offset, bundle.size) => return Err(status),
         };
     }
+
     if !matches!(answer, Some(Kind::Stored(_))) {
         return Err(Status::unavailable("the node has not stored the bundle"));
     }
-    // A stream that is dropped before its end is reset, and nodes close connections that reset many.
+    // Read the end of the stream. Dropping it earlier would reset it, and nodes close connections with many resets.
     let _ = nodes::next(&mut answers).await;
     Ok(())
 }
@@ -232,8 +245,11 @@ async fn send(
         Ok(next) => next,
         Err(error) => return Status::unavailable(format!("cannot pack the files: {error}")),
     };
+
     while offset < size {
         tries.attempt.set_transfer(Some(progress("uploading outputs", offset, size)));
+
+        // Read and encode a chunk on a blocking thread, which hands the reader back.
         let len = CHUNK_BYTES.min(size - offset);
         let encode = move || {
             let request = next(offset, len).map(|data| UploadRequest { data, ..Default::default() }.encode_to_vec());
@@ -245,20 +261,23 @@ async fn send(
             Ok(request) => request,
             Err(error) => return Status::data_loss(format!("cannot read the packed files: {error}")),
         };
+
         match timeout(STALL_TIMEOUT, sender.send(request.into())).await {
             Ok(Ok(())) => offset += len,
-            // The call is over, and its answer says why.
+            // The call has ended. The caller gets the reason from the response stream.
             Ok(Err(_)) => break,
             Err(_) => return nodes::stalled(),
         }
         tries.reached(offset);
     }
+
+    // End the request stream, and give the node time to store the bundle.
     drop(sender);
     sleep(STALL_TIMEOUT + Duration::from_secs(size / MIN_STORED_BYTES_PER_SECOND)).await;
     nodes::stalled()
 }
 
-/// Blocking. `len` is at most a chunk.
+/// Reads one chunk of a file. Blocking.
 fn read(file: &File, offset: u64, len: u64) -> io::Result<Bytes> {
     let mut data = vec![0; len as usize];
     file.read_exact_at(&mut data, offset)?;

@@ -1,5 +1,5 @@
-//! The work inside a job's directory: unpacking and packing. It is the same on a thread of the agent and in a
-//! [helper] that runs as the job's user. Blocking.
+//! Unpacks and packs files inside a job's directory. The same blocking code runs either on a thread of the agent or in
+//! a [helper] process as the job's user.
 
 use std::{
     collections::BTreeSet,
@@ -25,26 +25,26 @@ use crate::{
 
 /// The command that starts this binary as the helper for a task.
 pub const COMMAND: &str = "move-files";
-/// Messages name files, whose paths may be long.
+/// Error messages are truncated to this length, because they contain paths, which may be long.
 const MAX_MESSAGE_BYTES: usize = 1_000;
 const MAX_WARNINGS: usize = 5;
 /// The limits of outputs that are packed in memory.
 const MAX_MEMORY_BYTES: u64 = 1 << 20;
 const MAX_MEMORY_FILES: u64 = 100;
-/// In this folder of an upload, a task gets only the entry that has its number as the name.
+/// The folder of an upload that holds per-task files. Each task of an array gets only the entry named after its number.
 pub const TASKS_FOLDER: &str = ".hodei-tasks";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Task {
-    /// Reads bundles from the file. `task` is the number of the job in its array. `kept` are the entries of the folder that
-    /// belong to a warm process.
+    /// Reads bundles from the file. `task` is the number of the job in its array. `kept` are the entries of the folder
+    /// that belong to a warm process.
     Unpack { private: PathBuf, pieces: Vec<Piece>, task: Option<String>, kept: Vec<PathBuf> },
-    /// Makes a bundle, and appends this part of it to the file. Without a part the file is in memory, and gets all of a small
-    /// bundle or nothing.
+    /// Packs a bundle, and appends the byte range `part` of it to the file. If `part` is `None`, the file is in memory:
+    /// a small bundle is written whole, and a large one not at all.
     Pack { private: PathBuf, outputs: Outputs, part: Option<Range<u64>> },
 }
 
-/// Where a bundle is in the file, and the rest of its `PlacedBundle`.
+/// A bundle's byte range in the file, with the fields of its `PlacedBundle` that say how to unpack it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Piece {
     pub start: u64,
@@ -55,7 +55,8 @@ pub(super) struct Piece {
 }
 
 impl Piece {
-    /// Whether it may write to one of these entries of the folder. If its index cannot be read, unpacking says why.
+    /// Whether unpacking the bundle could overwrite one of the `kept` entries. An unreadable bundle returns false, and
+    /// fails later when it is unpacked.
     fn has_any(&self, kept: &[PathBuf], file: &File, stop: &CancellationToken) -> bool {
         let is_kept = |entry: &Entry| {
             let top = Path::new(&self.folder).iter().chain(&entry.path).find(|name| *name != ".");
@@ -68,13 +69,13 @@ impl Piece {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Done {
-    /// After unpacking: the inputs of which something has arrived.
+    /// After unpacking: the indexes of the inputs that have matched a file.
     pub matched: BTreeSet<u32>,
-    /// After packing: the fields of `Bundle`, if anything matches.
+    /// After packing: the bundle's digest, size, unpacked size and file count, if any file matches.
     pub bundle: Option<(String, u64, u64, u32)>,
-    /// After packing: whether the file has the bundle up to its end.
+    /// After packing: whether the bundle was written to the file up to its last byte.
     pub is_written: bool,
-    /// After packing: as in [`Chosen`].
+    /// After packing: why the outputs are incomplete. See [`Chosen`].
     pub missing: Option<String>,
     pub warnings: Vec<String>,
     /// After packing: nothing was written, because the files are too many or too large for memory.
@@ -82,7 +83,8 @@ pub(super) struct Done {
 }
 
 impl Task {
-    /// Runs the task as this user, or as the agent's. When this returns, nothing works on it any more.
+    /// Runs the task as `user`, or as the agent's user for `None`. When this returns, the task no longer touches any
+    /// file.
     pub fn run_as(
         &self,
         user: Option<&User>,
@@ -98,6 +100,7 @@ impl Task {
     fn run(&self, file: &File, stop: &CancellationToken) -> Result<Done, Trouble> {
         let (Self::Pack { private, .. } | Self::Unpack { private, .. }) = self;
         let dir = folder(private)?;
+
         let done = match self {
             Self::Unpack { pieces, kept, .. } if pieces.iter().any(|piece| piece.has_any(kept, file, stop)) => {
                 return Err(Trouble::Kept);
@@ -114,7 +117,7 @@ pub fn main() -> ExitCode {
     helper::main(|task: Task, file| task.run(&file, &CancellationToken::new()), Trouble::Refused)
 }
 
-/// The folder in which the job works, unless the job has put a link there.
+/// The job's working directory. Fails if the job has removed it or replaced it with a symlink.
 fn folder(private: &Path) -> Result<PathBuf, Trouble> {
     let folder = private.join(FOLDER);
     if [private, &folder].iter().all(|dir| fs::symlink_metadata(dir).is_ok_and(|found| found.is_dir())) {
@@ -133,6 +136,7 @@ fn unpack(
     let mut done = Done::default();
     for Piece { start, end, folder, pattern, input } in pieces {
         let pattern = (!pattern.is_empty()).then(|| Pattern::parse(pattern)).transpose()?;
+        // Only uploads have per-task files.
         let task = task.filter(|_| input.is_none());
         let mut has_match = pattern.is_none();
         let mut wanted = |path: &Path| {
@@ -140,6 +144,7 @@ fn unpack(
             has_match |= is_match;
             is_match && !task.is_some_and(|task| is_for_another_task(path, task))
         };
+
         let source = Window { file, start: *start, end: *end, at: *start, stop };
         hodei_bundle::unpack_if(source, dir, Path::new(folder), &mut wanted, &mut |_| {})?;
         done.matched.extend(input.filter(|_| has_match));
@@ -162,18 +167,25 @@ fn pack(
     let patterns = outputs.patterns.iter().map(|(text, is_optional)| Ok((Pattern::parse(text)?, *is_optional)));
     let patterns = patterns.collect::<Result<Vec<_>, Error>>()?;
     let excluded = outputs.excluded.iter().map(|text| Pattern::parse(text)).collect::<Result<Vec<_>, _>>()?;
+
     let max_bytes = outputs.max_bytes.unwrap_or(MAX_UNPACKED);
     let Chosen { selection, mut missing, found, warnings } =
         hodei_bundle::Outputs { patterns: &patterns, excluded: &excluded, max_bytes }.choose(dir)?;
-    if let Some(message) = missing.as_mut().filter(|_| outputs.is_of_rank && !found.is_empty()) {
-        // The core reads this, and adds up what the ranks have.
+
+    if outputs.is_of_rank
+        && !found.is_empty()
+        && let Some(message) = &mut missing
+    {
+        // Append one digit per pattern. The core parses them to check whether another rank has the missing outputs.
         message.push_str("; found: ");
         message.extend(found.into_iter().map(|has| if has { '1' } else { '0' }));
     }
+
     let missing = missing.map(shortened);
     let warnings = warnings.into_iter().take(MAX_WARNINGS).map(shortened).collect();
     let needs_disk = part.is_none() && (selection.bytes() > MAX_MEMORY_BYTES || selection.files() > MAX_MEMORY_FILES);
     let mut done = Done { missing, warnings, needs_disk, ..Done::default() };
+
     if !selection.is_empty() && !needs_disk {
         let mut out = PartWriter { file, part: part.unwrap_or(0..u64::MAX), at: 0, stop };
         let Summary { digest, size, unpacked, files } = hodei_bundle::pack(&selection, &mut out, &mut |_| {})?;
@@ -188,7 +200,7 @@ fn shortened(mut message: String) -> String {
     message
 }
 
-/// The message names files as the job does.
+/// Classifies a bundle error. Paths in the message are made relative to the job's working directory.
 fn trouble(error: &Error, dir: &Path) -> Trouble {
     let message = shortened(error.to_string().replace(&format!("{}/", dir.display()), ""));
     match error {
@@ -204,7 +216,8 @@ fn is_of_the_machine(error: &io::Error) -> bool {
     Shortage::caused(error) || matches!(error.raw_os_error(), Some(EIO | ENOMEM | EROFS))
 }
 
-/// A part of a file, with a position of its own: many tasks read one file of the cache. Fails after `stop`.
+/// Reads a byte range of a file. It has its own position, because many tasks may read one cached file. Reads fail once
+/// `stop` is cancelled.
 struct Window<'a> {
     file: &'a File,
     start: u64,
@@ -235,7 +248,8 @@ impl Seek for Window<'_> {
     }
 }
 
-/// Appends a part of the bytes that it gets to a file, and drops the others. A full disk ends the part. Fails after `stop`.
+/// Appends the range `part` of a byte stream to a file, and discards the rest. If the disk fills up, it discards all
+/// further bytes. Writes fail once `stop` is cancelled.
 struct PartWriter<'a> {
     file: &'a File,
     part: Range<u64>,
@@ -248,6 +262,7 @@ impl Write for PartWriter<'_> {
         check(self.stop)?;
         let within = |place: u64| usize::try_from(place.saturating_sub(self.at)).unwrap_or(usize::MAX).min(bytes.len());
         let wanted = &bytes[within(self.part.start)..within(self.part.end)];
+
         match self.file.write_all(wanted) {
             Err(error) if is_full(&error) => self.part = 0..0,
             written => written?,

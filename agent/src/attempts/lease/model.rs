@@ -1,7 +1,7 @@
 //! A packed heartbeat extends no lease that a heartbeat with a list of attempts would not have extended.
 //!
-//! The table talks to gateways and leaders of this release and of earlier ones. Answers are lost, late, out of order, and arrive
-//! on later streams. The model keeps what each leader has really granted.
+//! The table talks to gateways and leaders of this release and of earlier ones. Answers are lost, late, out of order,
+//! and arrive on later streams. The model keeps what each leader has really granted.
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 

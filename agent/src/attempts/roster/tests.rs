@@ -91,7 +91,7 @@ fn attempts_with_equal_resources_are_queued_at_a_slot_and_run_in_order() {
     roster.place_freed();
     assert_eq!((places(&[6, 8]), all[19].phase()), (vec![holds(0), lines(0)], Phase::Queued));
     assert!(!roster.decline_waiting(key(9), "cancelled"), "its watchdog may have started it");
-    // One attempt steps back. It gets the next free place and is in no line.
+    // One attempt steps back. It gets the next free lane and is in no line.
     roster.step_back(&all[8]);
     assert_eq!(all[8].place(), (Phase::Waiting, None));
     for place in [6, 10, 12, 14, 16, 18, 19] {
