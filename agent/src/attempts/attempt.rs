@@ -68,9 +68,9 @@ pub enum Stop {
 struct State {
     phase: Phase,
     /// The number of the attempt's [lane](super::roster). It is set as soon as the attempt is queued there.
-    place: Option<usize>,
+    lane: Option<usize>,
     /// Whether the attempt must wait for a free lane, instead of being queued behind another job.
-    needs_own_place: bool,
+    needs_own_lane: bool,
     /// Whether the watchdog has been ordered to start the attempt.
     is_ordered: bool,
     pid: u32,
@@ -78,14 +78,14 @@ struct State {
     orders: Option<OrderSender>,
     /// Whether the attempt may have a record directory on disk.
     has_record: bool,
-    tell_started: bool,
+    must_send_started: bool,
     /// The status of the job's file transfer, shown to users.
     transfer: Option<String>,
     /// Whether uploading the outputs takes so long that the process's exit is reported ahead of the result.
     upload_lasts: bool,
-    tell_process_ended: bool,
+    must_send_process_ended: bool,
     result: Option<JobResult>,
-    tell_result: bool,
+    must_send_result: bool,
     released: Option<Instant>,
 }
 
@@ -127,9 +127,9 @@ impl Attempt {
     /// An attempt that an earlier process has started and that continues in this one.
     #[must_use]
     pub fn adopted(key: AttemptKey, log: Log, pid: u32, needs: Needs, gpus: Vec<String>) -> Self {
-        let this = Self { needs, gpus: gpus.into(), ..Self::new(key, log, Phase::Running, None) };
-        this.state.lock().pid = pid;
-        this
+        let attempt = Self { needs, gpus: gpus.into(), ..Self::new(key, log, Phase::Running, None) };
+        attempt.state.lock().pid = pid;
+        attempt
     }
 
     /// An attempt found on disk that has ended, with its result if there is one.
@@ -145,8 +145,8 @@ impl Attempt {
     }
 
     fn new(key: AttemptKey, log: Log, phase: Phase, result: Option<JobResult>) -> Self {
-        let tell_result = result.is_some();
-        let state = State { phase, has_record: phase != Phase::Waiting, result, tell_result, ..State::default() };
+        let must_send_result = result.is_some();
+        let state = State { phase, has_record: phase != Phase::Waiting, result, must_send_result, ..State::default() };
         Self {
             key,
             wire: key.to_wire(),
@@ -216,19 +216,19 @@ impl Attempt {
     }
 
     /// Gives the attempt a lane and GPUs.
-    pub fn start_at(&self, place: usize, gpus: Vec<String>) {
+    pub fn start_at(&self, lane: usize, gpus: Vec<String>) {
         self.gpus.get_or_init(|| gpus);
-        self.go(Phase::Starting, place);
+        self.enter_lane(Phase::Starting, lane);
     }
 
-    pub fn queue_at(&self, place: usize) {
-        self.go(Phase::Queued, place);
+    pub fn queue_at(&self, lane: usize) {
+        self.enter_lane(Phase::Queued, lane);
     }
 
-    fn go(&self, phase: Phase, place: usize) {
+    fn enter_lane(&self, phase: Phase, lane: usize) {
         let mut state = self.state.lock();
         state.phase = phase;
-        state.place = Some(place);
+        state.lane = Some(lane);
         drop(state);
         self.turn.notify_one();
     }
@@ -237,8 +237,8 @@ impl Attempt {
     pub fn step_back(&self) {
         let mut state = self.state.lock();
         state.phase = Phase::Waiting;
-        state.place = None;
-        state.needs_own_place = true;
+        state.lane = None;
+        state.needs_own_lane = true;
         state.is_ordered = false;
     }
 
@@ -259,24 +259,24 @@ impl Attempt {
 
     /// Whether the attempt must wait for a free lane, instead of being queued behind another job.
     #[must_use]
-    pub fn needs_own_place(&self) -> bool {
-        self.state.lock().needs_own_place
+    pub fn needs_own_lane(&self) -> bool {
+        self.state.lock().needs_own_lane
     }
 
     /// The phase, and the number of the lane.
     #[must_use]
-    pub fn place(&self) -> (Phase, Option<usize>) {
+    pub fn lane(&self) -> (Phase, Option<usize>) {
         let state = self.state.lock();
-        (state.phase, state.place)
+        (state.phase, state.lane)
     }
 
     /// Waits until the attempt has a lane or is queued. Returns the number of the lane; `None` if the attempt was
     /// declined. Only one task may wait.
     pub async fn turn(&self) -> Option<usize> {
         loop {
-            match self.place() {
+            match self.lane() {
                 (Phase::Waiting, _) => self.turn.notified().await,
-                (Phase::Queued | Phase::Starting, place) => return place,
+                (Phase::Queued | Phase::Starting, lane) => return lane,
                 (Phase::Running | Phase::Ending | Phase::Ended, _) => return None,
             }
         }
@@ -298,7 +298,7 @@ impl Attempt {
         state.phase = Phase::Running;
         state.pid = pid;
         state.has_record = true;
-        state.tell_started = true;
+        state.must_send_started = true;
     }
 
     /// The main process of the job, if there is one.
@@ -331,7 +331,7 @@ impl Attempt {
     pub fn upload_lasts(&self) {
         let mut state = self.state.lock();
         state.upload_lasts = true;
-        state.tell_process_ended = true;
+        state.must_send_process_ended = true;
     }
 
     pub fn processes_gone(&self) {
@@ -341,12 +341,12 @@ impl Attempt {
     /// Records that the attempt has ended with this result. Returns whether the attempt still had its lane.
     pub fn ended(&self, result: JobResult) -> bool {
         let mut state = self.state.lock();
-        let had_place = state.phase != Phase::Ending;
+        let had_lane = state.phase != Phase::Ending;
         state.phase = Phase::Ended;
-        state.tell_started = false;
-        state.tell_result = state.released.is_none();
+        state.must_send_started = false;
+        state.must_send_result = state.released.is_none();
         state.result = Some(result);
-        had_place
+        had_lane
     }
 
     /// Removes the result, if there is one, and returns the attempt to [`Phase::Ending`].
@@ -354,7 +354,7 @@ impl Attempt {
         let mut state = self.state.lock();
         let result = state.result.take()?;
         state.phase = Phase::Ending;
-        state.tell_result = false;
+        state.must_send_result = false;
         Some(result)
     }
 
@@ -363,7 +363,7 @@ impl Attempt {
     pub fn given_up(&self) {
         let mut state = self.state.lock();
         state.phase = Phase::Ended;
-        state.tell_started = false;
+        state.must_send_started = false;
         drop(state);
         self.turn.notify_one();
     }
@@ -378,9 +378,9 @@ impl Attempt {
     /// Schedules the attempt's start or result to be sent again.
     pub fn asked_again(&self) {
         let mut state = self.state.lock();
-        state.tell_started = state.phase == Phase::Running;
-        state.tell_process_ended = state.upload_lasts;
-        state.tell_result = state.result.is_some() && state.released.is_none();
+        state.must_send_started = state.phase == Phase::Running;
+        state.must_send_process_ended = state.upload_lasts;
+        state.must_send_result = state.result.is_some() && state.released.is_none();
     }
 
     /// Schedules everything unacknowledged to be sent again, because a new stream has opened.
@@ -391,15 +391,15 @@ impl Attempt {
 
     /// Stops sending the start, because the cluster has committed it.
     pub fn start_known(&self) {
-        self.state.lock().tell_started = false;
+        self.state.lock().must_send_started = false;
     }
 
     /// Records that the cluster no longer needs this attempt. From now on, only its remaining log lines are sent.
     pub fn release(&self) {
         let mut state = self.state.lock();
         state.released.get_or_insert_with(Instant::now);
-        state.tell_started = false;
-        state.tell_result = false;
+        state.must_send_started = false;
+        state.must_send_result = false;
     }
 
     #[must_use]
@@ -420,11 +420,11 @@ impl Attempt {
     pub fn stop(&self, stop: Stop) {
         self.stop.send_if_modified(|current| {
             let hands_back = |stop: &Stop| matches!(stop, Stop::HandBack { .. });
-            let newer = *current == Stop::No || (hands_back(&stop) && !hands_back(current));
-            if newer {
+            let replaces = *current == Stop::No || (hands_back(&stop) && !hands_back(current));
+            if replaces {
                 *current = stop;
             }
-            newer
+            replaces
         });
     }
 
@@ -459,7 +459,7 @@ impl Attempt {
         let kind = match self.log.take() {
             NextOutput::Batch(batch) => Kind::LogBatch(addressed(batch, &self.wire)),
             NextOutput::Resume(first_available) => Kind::LogResume(LogResume { attempt, first_available }),
-            NextOutput::Read(wanted) => return Next::Read(wanted),
+            NextOutput::Read(range) => return Next::Read(range),
             NextOutput::Nothing => return Next::Nothing,
         };
 
@@ -468,13 +468,13 @@ impl Attempt {
 
     fn next_event(&self) -> Option<Kind> {
         let mut state = self.state.lock();
-        if std::mem::take(&mut state.tell_started) {
+        if std::mem::take(&mut state.must_send_started) {
             return Some(Kind::JobStarted(JobStarted { attempt: Some(self.wire.clone()), pid: state.pid }));
         }
-        if std::mem::take(&mut state.tell_process_ended) && state.phase == Phase::Ending {
+        if std::mem::take(&mut state.must_send_process_ended) && state.phase == Phase::Ending {
             return Some(Kind::ProcessEnded(ProcessEnded { attempt: Some(self.wire.clone()) }));
         }
-        if std::mem::take(&mut state.tell_result) {
+        if std::mem::take(&mut state.must_send_result) {
             return state.result.clone().map(Kind::JobResult);
         }
         None

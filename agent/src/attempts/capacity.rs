@@ -84,8 +84,8 @@ impl WorkerCapacity {
     }
 
     /// Whether all these requests fit at the same time, with one slot each.
-    pub fn could_hold_all(&self, all: impl Iterator<Item = Needs>) -> bool {
-        let (count, sum) = all.fold((0, Needs::default()), |(count, sum), needs| (count + 1, sum.plus(&needs)));
+    pub fn could_hold_all(&self, requests: impl Iterator<Item = Needs>) -> bool {
+        let (count, sum) = requests.fold((0, Needs::default()), |(count, sum), needs| (count + 1, sum.plus(&needs)));
         count <= self.slots && self.could_hold(&sum)
     }
 
@@ -117,9 +117,9 @@ impl WorkerCapacity {
         }
 
         self.starts += 1;
-        let take = |at: usize| {
-            self.gpus[at].warm = needs.warm.map(|hash| WarmUse { hash, start: self.starts });
-            self.gpus[at].id.clone()
+        let take = |index: usize| {
+            self.gpus[index].warm = needs.warm.map(|hash| WarmUse { hash, start: self.starts });
+            self.gpus[index].id.clone()
         };
         Some(chosen.into_iter().map(take).collect())
     }
@@ -131,8 +131,8 @@ impl WorkerCapacity {
             return Vec::new();
         }
 
-        let mut free: Vec<_> = (0..self.gpus.len()).filter(|&at| !busy.contains(&&self.gpus[at].id)).collect();
-        free.sort_by_key(|&at| self.gpus[at].cost(needs));
+        let mut free: Vec<_> = (0..self.gpus.len()).filter(|&index| !busy.contains(&&self.gpus[index].id)).collect();
+        free.sort_by_key(|&index| self.gpus[index].cost(needs));
         free.truncate(needs.gpu);
         free.sort_unstable();
         free

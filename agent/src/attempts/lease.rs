@@ -23,7 +23,7 @@ use crate::{host::clock::Boot, store::key::AttemptKey};
 
 /// How many send times are kept. Old ones are not needed: a job is assigned on a heartbeat that is at most
 /// `lost_after / 3` old.
-const SENT_KEPT: usize = 65_536;
+const MAX_SEND_TIMES: usize = 65_536;
 /// How long send times are kept at least, unless there are too many.
 const SEND_TIME_RETENTION_PERIOD: Duration = Duration::from_secs(600);
 
@@ -43,7 +43,7 @@ struct Lease {
     deadline: Boot,
     state: LeaseState,
     /// The sequence numbers of the latest run of consecutive heartbeats that listed the attempt.
-    named_by: Range<u64>,
+    listed_in: Range<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ enum LeaseState {
 #[derive(Debug, Default)]
 pub struct LeaseTable {
     sent: VecDeque<(u64, Boot)>,
-    held: BTreeMap<AttemptKey, Lease>,
+    leases: BTreeMap<AttemptKey, Lease>,
     /// The shortest `lost_after` of all leases. Cached, because it is read for each message.
     shortest: Option<Duration>,
     /// Whether the leader has allowed packed heartbeats on the current stream.
@@ -78,9 +78,9 @@ impl LeaseTable {
         self.sent(sequence, now);
 
         for key in attempts {
-            if let Some(Lease { named_by, .. }) = self.held.get_mut(key) {
-                let first = if named_by.end == sequence { named_by.start } else { sequence };
-                *named_by = first..sequence + 1;
+            if let Some(Lease { listed_in, .. }) = self.leases.get_mut(key) {
+                let first = if listed_in.end == sequence { listed_in.start } else { sequence };
+                *listed_in = first..sequence + 1;
             }
         }
 
@@ -102,7 +102,7 @@ impl LeaseTable {
 
         let mut extended: Vec<_> = answer.extended.iter().filter_map(key).collect();
         if answer.rest_extended {
-            let listed = self.held.iter().filter(|(_, lease)| lease.named_by.contains(&answer.sequence));
+            let listed = self.leases.iter().filter(|(_, lease)| lease.listed_in.contains(&answer.sequence));
             extended.extend(listed.map(|(key, _)| *key));
         }
 
@@ -114,8 +114,8 @@ impl LeaseTable {
         debug_assert!(self.sent.back().is_none_or(|(last, _)| *last < sequence), "heartbeat sequences grow");
         self.sent.push_back((sequence, now));
 
-        let keep = self.longest().unwrap_or_default().max(SEND_TIME_RETENTION_PERIOD);
-        while self.sent.len() > SENT_KEPT || self.sent.front().is_some_and(|(_, at)| at.plus(keep) < now) {
+        let retention = self.longest().unwrap_or_default().max(SEND_TIME_RETENTION_PERIOD);
+        while self.sent.len() > MAX_SEND_TIMES || self.sent.front().is_some_and(|(_, at)| at.plus(retention) < now) {
             self.sent.pop_front();
         }
     }
@@ -140,14 +140,14 @@ impl LeaseTable {
     /// Adds an attempt that an earlier process has started. It may run until `deadline`, which that process was
     /// granted.
     pub fn adopt(&mut self, key: AttemptKey, lost_after: Duration, deadline: Boot) {
-        self.held.insert(key, Lease { lost_after, deadline, state: LeaseState::Running, named_by: 0..0 });
+        self.leases.insert(key, Lease { lost_after, deadline, state: LeaseState::Running, listed_in: 0..0 });
         self.shortest = self.shortest.into_iter().chain([lost_after]).min();
     }
 
     /// Applies the leader's extension of a lease for heartbeat `sequence`. Returns the new deadline if it has moved.
     fn extend(&mut self, key: AttemptKey, sequence: u64, now: Boot) -> Option<Boot> {
         let sent = if crate::armed!("bug::lease-counts-from-the-answer") { now } else { self.send_time(sequence)? };
-        let lease = self.held.get_mut(&key)?;
+        let lease = self.leases.get_mut(&key)?;
         let deadline = sent.plus(lease.lost_after);
 
         let over = lease.state != LeaseState::Running || lease.deadline <= now;
@@ -162,13 +162,13 @@ impl LeaseTable {
     /// The deadline of the attempt's lease; `None` if the attempt may not run now.
     #[must_use]
     pub fn deadline(&self, key: AttemptKey, now: Boot) -> Option<Boot> {
-        let lease = self.held.get(&key)?;
+        let lease = self.leases.get(&key)?;
         (lease.state == LeaseState::Running && lease.deadline > now).then_some(lease.deadline)
     }
 
     /// Ends a lease that the leader has refused to extend.
     pub fn refuse(&mut self, key: AttemptKey) {
-        if let Some(lease) = self.held.get_mut(&key)
+        if let Some(lease) = self.leases.get_mut(&key)
             && lease.state == LeaseState::Running
         {
             lease.state = LeaseState::Over;
@@ -177,7 +177,7 @@ impl LeaseTable {
 
     /// Ends every lease whose deadline has passed.
     pub fn expire(&mut self, now: Boot) {
-        for lease in self.held.values_mut() {
+        for lease in self.leases.values_mut() {
             if lease.state == LeaseState::Running && lease.deadline <= now {
                 lease.state = LeaseState::Over;
             }
@@ -186,26 +186,26 @@ impl LeaseTable {
 
     /// The attempts to kill: their lease is over, and they have not ended yet.
     pub fn over(&self) -> impl Iterator<Item = AttemptKey> + '_ {
-        self.held.iter().filter(|(_, lease)| lease.state == LeaseState::Over).map(|(key, _)| *key)
+        self.leases.iter().filter(|(_, lease)| lease.state == LeaseState::Over).map(|(key, _)| *key)
     }
 
     /// Records that no process of `key` is left. Returns whether the attempt had lost its lease before.
     pub fn ended(&mut self, key: AttemptKey) -> bool {
-        let Some(lease) = self.held.get_mut(&key) else { return false };
+        let Some(lease) = self.leases.get_mut(&key) else { return false };
         let was_lost = lease.state == LeaseState::Over;
         lease.state = LeaseState::Ended;
         was_lost
     }
 
     pub fn forget(&mut self, key: AttemptKey) {
-        self.held.remove(&key);
-        self.shortest = self.held.values().map(|lease| lease.lost_after).min();
+        self.leases.remove(&key);
+        self.shortest = self.leases.values().map(|lease| lease.lost_after).min();
     }
 
     /// The earliest deadline of the running attempts.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Boot> {
-        self.held.values().filter(|lease| lease.state == LeaseState::Running).map(|lease| lease.deadline).min()
+        self.leases.values().filter(|lease| lease.state == LeaseState::Running).map(|lease| lease.deadline).min()
     }
 
     /// The shortest `lost_after` of all attempts. Ended attempts count too: the leader must not declare them lost
@@ -219,7 +219,7 @@ impl LeaseTable {
     /// them.
     #[must_use]
     pub fn longest(&self) -> Option<Duration> {
-        self.held.values().map(|lease| lease.lost_after).max()
+        self.leases.values().map(|lease| lease.lost_after).max()
     }
 
     fn send_time(&self, sequence: u64) -> Option<Boot> {
@@ -369,7 +369,7 @@ mod tests {
         for sequence in 1..=70_000 {
             table.sent(sequence, at(1));
         }
-        assert_eq!(table.sent.len(), SENT_KEPT);
+        assert_eq!(table.sent.len(), MAX_SEND_TIMES);
         table.sent(70_001, at(1_000));
         assert_eq!(table.sent.len(), 1);
     }

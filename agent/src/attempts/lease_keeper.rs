@@ -76,7 +76,7 @@ struct State {
     table: LeaseTable,
     trees: BTreeMap<AttemptKey, Arc<Tree>>,
     /// When the thread next checks the table, unless it is woken earlier.
-    looks_at: Boot,
+    next_check: Boot,
     stop: bool,
 }
 
@@ -136,12 +136,12 @@ impl Leases {
 
     /// See [`LeaseTable::admit`].
     pub fn admit(&self, key: AttemptKey, sequence: u64, lost_after: Duration) -> Result<Boot, NotAdmitted> {
-        self.change(|state| state.table.admit(key, sequence, lost_after, Boot::now()))
+        self.update(|state| state.table.admit(key, sequence, lost_after, Boot::now()))
     }
 
     /// Applies the leader's answer to a heartbeat.
     pub fn answered(&self, answer: &LeaseExtended) {
-        self.change(|state| {
+        self.update(|state| {
             for (key, to) in state.table.answered(answer, Boot::now()) {
                 if let Some(tree) = state.trees.get(&key) {
                     tree.extend(to);
@@ -152,12 +152,12 @@ impl Leases {
 
     /// See [`LeaseTable::adopt`].
     pub fn adopt(&self, key: AttemptKey, lost_after: Duration, deadline: Boot) {
-        self.change(|state| state.table.adopt(key, lost_after, deadline));
+        self.update(|state| state.table.adopt(key, lost_after, deadline));
     }
 
     /// Revokes the lease of `key`. If the attempt is running, it is killed.
     pub fn refuse(&self, key: AttemptKey) {
-        self.change(|state| state.table.refuse(key));
+        self.update(|state| state.table.refuse(key));
     }
 
     /// Until when `key` may run; `None` if it may not run, or not any more.
@@ -167,10 +167,10 @@ impl Leases {
     }
 
     /// Registers the process tree of `key`, so that its watchdog receives lease extensions. If the current deadline
-    /// differs from `told`, it is sent at once.
-    pub fn watch(&self, key: AttemptKey, tree: Arc<Tree>, told: Option<Boot>) {
-        self.change(|state| {
-            if let Some(to) = state.table.deadline(key, Boot::now()).filter(|to| Some(*to) != told) {
+    /// differs from `known_deadline`, it is sent at once.
+    pub fn watch(&self, key: AttemptKey, tree: Arc<Tree>, known_deadline: Option<Boot>) {
+        self.update(|state| {
+            if let Some(to) = state.table.deadline(key, Boot::now()).filter(|to| Some(*to) != known_deadline) {
                 tree.extend(to);
             }
             state.trees.insert(key, tree);
@@ -180,7 +180,7 @@ impl Leases {
     /// Unregisters the process tree of an attempt that was not started, so that another attempt can reuse the cgroup.
     /// The lease is kept.
     pub fn unwatch(&self, key: AttemptKey) {
-        if let Some(tree) = self.change(|state| state.trees.remove(&key)) {
+        if let Some(tree) = self.update(|state| state.trees.remove(&key)) {
             tree.ended();
         }
     }
@@ -188,15 +188,15 @@ impl Leases {
     /// Records that no process of `key` is left, or that there never was one. Returns whether the lease had been lost
     /// before.
     pub fn ended(&self, key: AttemptKey) -> bool {
-        let (tree, was_over) = self.change(|state| (state.trees.remove(&key), state.table.ended(key)));
+        let (tree, was_lost) = self.update(|state| (state.trees.remove(&key), state.table.ended(key)));
         if let Some(tree) = tree {
             tree.ended();
         }
-        was_over
+        was_lost
     }
 
     pub fn forget(&self, key: AttemptKey) {
-        self.change(|state| state.table.forget(key));
+        self.update(|state| state.table.forget(key));
     }
 
     /// Kills every process tree at once, because the agent exits.
@@ -220,11 +220,11 @@ impl Leases {
     }
 
     /// Modifies the state. Wakes the thread only if a lease is lost, or would expire before the thread's next check.
-    fn change<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
+    fn update<T>(&self, modify: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.shared.state.lock();
-        let result = act(&mut state);
+        let result = modify(&mut state);
 
-        let is_due = state.table.next_deadline().is_some_and(|deadline| deadline < state.looks_at);
+        let is_due = state.table.next_deadline().is_some_and(|deadline| deadline < state.next_check);
         if is_due || state.table.over().next().is_some() {
             self.shared.changed.notify_all();
         }
@@ -237,19 +237,19 @@ fn watch(shared: &Shared) {
     let mut state = shared.state.lock();
     while !state.stop {
         state.table.expire(Boot::now());
-        let doomed: Vec<_> =
+        let to_kill: Vec<_> =
             state.table.over().filter_map(|key| Some((key, Arc::clone(state.trees.get(&key)?)))).collect();
 
-        if doomed.is_empty() {
+        if to_kill.is_empty() {
             match state.table.next_deadline() {
                 Some(deadline) => {
                     let now = Boot::now();
                     let wait = deadline.until(now).min(CLOCK_POLL_INTERVAL);
-                    state.looks_at = now.plus(wait);
+                    state.next_check = now.plus(wait);
                     shared.changed.wait_for(&mut state, wait);
                 }
                 None => {
-                    state.looks_at = Boot::MAX;
+                    state.next_check = Boot::MAX;
                     shared.changed.wait(&mut state);
                 }
             }
@@ -257,7 +257,7 @@ fn watch(shared: &Shared) {
         }
 
         drop(state);
-        for (key, tree) in doomed {
+        for (key, tree) in to_kill {
             let _span = key.span().entered();
             tracing::warn!("lease lost, killing the process tree");
             tree.kill(Cause::LeaseLost);

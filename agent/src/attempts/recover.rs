@@ -58,11 +58,11 @@ use crate::{
 /// The file in which version 0.1.0 stored an attempt's result.
 const RESULT: &str = "result";
 /// The name prefix given to record directories that cannot be read.
-const DAMAGED: &str = ".damaged-";
+const DAMAGED_PREFIX: &str = ".damaged-";
 /// The stack size of a recovery thread. It can be small, because files are read in chunks.
-const STACK: usize = 256 << 10;
+const THREAD_STACK_BYTES: usize = 256 << 10;
 /// The reason for declining an attempt that the earlier process did not start.
-const UNBEGUN: &str = "its agent was killed before it started the job";
+const NEVER_STARTED: &str = "its agent was killed before it started the job";
 
 /// The attempts of an earlier process, grouped by their state.
 #[derive(Default)]
@@ -108,27 +108,31 @@ type Unfinished = Vec<(PathBuf, Intent)>;
 
 /// Takes over from an earlier process. Blocking.
 pub fn recover(dir: &DataDir) -> io::Result<Recovered> {
-    let mut found = Recovered::default();
+    let mut recovered = Recovered::default();
     let mut unfinished = Vec::new();
-    let known = read_journal(dir, &mut found, &mut unfinished)?;
-    let damaged = scan_record_dirs(dir, &known, &mut found, &mut unfinished)?;
+    let known = read_journal(dir, &mut recovered, &mut unfinished)?;
+    let damaged = scan_record_dirs(dir, &known, &mut recovered, &mut unfinished)?;
 
-    found.add(side_by_side(dir, unfinished)?);
+    recovered.add(recover_in_parallel(dir, unfinished)?);
 
-    found.doubt |= !damaged.is_empty();
+    recovered.doubt |= !damaged.is_empty();
     for (record, error) in damaged {
         tracing::error!(%error, "cannot read the record of an attempt");
-        found.add(without_intent(&record)?);
+        recovered.add(without_intent(&record)?);
     }
 
-    remove_unused(&dir.work(), &found.work_dirs_in_use(dir))?;
-    remove_unused_slots(dir, &mut found)?;
-    Ok(found)
+    remove_unused(&dir.work(), &recovered.work_dirs_in_use(dir))?;
+    remove_unused_slots(dir, &mut recovered)?;
+    Ok(recovered)
 }
 
 /// Recovers the journal's attempts that have a result or were still waiting, and adds the others to `unfinished`.
 /// Returns the record directories of all of them.
-fn read_journal(dir: &DataDir, found: &mut Recovered, unfinished: &mut Unfinished) -> io::Result<BTreeSet<PathBuf>> {
+fn read_journal(
+    dir: &DataDir,
+    recovered: &mut Recovered,
+    unfinished: &mut Unfinished,
+) -> io::Result<BTreeSet<PathBuf>> {
     let mut known = BTreeSet::new();
     for (key, intent, result) in dir.journal().attempts() {
         let record = dir.of(key).record;
@@ -136,14 +140,14 @@ fn read_journal(dir: &DataDir, found: &mut Recovered, unfinished: &mut Unfinishe
 
         match (intent, result) {
             (Some(intent), Some(result)) if dir.journal().awaits_outputs(key) => {
-                found.add(uploads(dir, intent, result)?);
+                recovered.add(with_pending_outputs(dir, intent, result)?);
             }
             (_, Some(result)) => {
-                let delivered = delivers(&record, key, result)?;
+                let delivered = with_result(&record, key, result)?;
                 if let (Some(short), [attempt]) = (dir.journal().output(key), &delivered.ended[..]) {
                     attempt.log.keep(short);
                 }
-                found.add(delivered);
+                recovered.add(delivered);
             }
             (Some(intent), None) => unfinished.push((record, intent)),
             (None, None) => {}
@@ -154,9 +158,9 @@ fn read_journal(dir: &DataDir, found: &mut Recovered, unfinished: &mut Unfinishe
         // A copied journal may lack the record that the attempt was started later.
         let certainly_never_started = dir.journal().previous().is_some();
         if certainly_never_started {
-            found.add(declines(key, None, UNBEGUN));
+            recovered.add(as_declined(key, None, NEVER_STARTED));
         } else {
-            found.add(ends(&dir.of(key).record, key, Processes::Gone)?);
+            recovered.add(without_result(&dir.of(key).record, key, Processes::Gone)?);
         }
     }
     Ok(known)
@@ -167,7 +171,7 @@ fn read_journal(dir: &DataDir, found: &mut Recovered, unfinished: &mut Unfinishe
 fn scan_record_dirs(
     dir: &DataDir,
     known: &BTreeSet<PathBuf>,
-    found: &mut Recovered,
+    recovered: &mut Recovered,
     unfinished: &mut Unfinished,
 ) -> io::Result<Vec<(PathBuf, io::Error)>> {
     let mut damaged = Vec::new();
@@ -180,12 +184,13 @@ fn scan_record_dirs(
         match Intent::read(&record) {
             // A directory whose removal was interrupted, or a record that cannot be attributed to an attempt.
             _ if is_hidden(&record) => {
-                found.doubt |= record.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DAMAGED));
+                recovered.doubt |=
+                    record.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DAMAGED_PREFIX));
                 remove(&record);
             }
             // A new file system contains this directory.
             _ if record.ends_with("lost+found") => {}
-            Ok(Some(intent)) if !is_of(&record, intent.key()) => {
+            Ok(Some(intent)) if !belongs_to(&record, intent.key()) => {
                 let error = disk::damaged(&record.join(INTENT), &format!("it belongs to attempt {}", intent.key()));
                 damaged.push((record, error));
             }
@@ -196,7 +201,7 @@ fn scan_record_dirs(
             }
             // No process was started, or the attempt is forgotten.
             Ok(None) => {
-                found.unbegun.extend(record.file_name().map(|name| name.to_string_lossy().into_owned()));
+                recovered.unbegun.extend(record.file_name().map(|name| name.to_string_lossy().into_owned()));
                 remove(&record);
             }
             Err(error) => damaged.push((record, error)),
@@ -206,14 +211,14 @@ fn scan_record_dirs(
 }
 
 /// Removes the directories of slots that no attempt needs, and marks their cgroups for removal.
-fn remove_unused_slots(dir: &DataDir, found: &mut Recovered) -> io::Result<()> {
+fn remove_unused_slots(dir: &DataDir, recovered: &mut Recovered) -> io::Result<()> {
     for entry in fs::read_dir(dir.slots())? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if !found.slots.contains(&name) {
+        if !recovered.slots.contains(&name) {
             // This may fail while an idle watchdog is still exiting. The agent's next start then removes the rest.
             let _ = fs::remove_dir_all(entry.path());
-            found.unbegun.push(group_name(&name));
+            recovered.unbegun.push(group_name(&name));
         }
     }
     Ok(())
@@ -235,27 +240,27 @@ fn remove_unused(dir: &Path, in_use: &[PathBuf]) -> io::Result<()> {
 
 /// Recovers the attempts of all watchdogs at the same time, so that healthy jobs do not wait for a stuck watchdog. Each
 /// watchdog gets a thread. There is at most one watchdog per concurrent job, plus those with unacknowledged results.
-fn side_by_side(dir: &DataDir, records: Unfinished) -> io::Result<Recovered> {
+fn recover_in_parallel(dir: &DataDir, records: Unfinished) -> io::Result<Recovered> {
     let mut watchdogs: BTreeMap<PathBuf, Vec<UnfinishedAttempt>> = BTreeMap::new();
     for (record, intent) in records {
         let watchdog = intent.watchdog(&dir.slots(), &record);
         watchdogs.entry(watchdog.dir.clone()).or_default().push(UnfinishedAttempt { record, intent, watchdog });
     }
 
-    let patience = RecoveryTimeout::new();
+    let timeout = RecoveryTimeout::new();
     thread::scope(|scope| {
         let mut threads = Vec::new();
         for (watchdog, attempts) in &watchdogs {
-            let builder = thread::Builder::new().name("recover".into()).stack_size(STACK);
-            threads.push(builder.spawn_scoped(scope, || recover_watchdog(dir, watchdog, attempts, &patience))?);
+            let builder = thread::Builder::new().name("recover".into()).stack_size(THREAD_STACK_BYTES);
+            threads.push(builder.spawn_scoped(scope, || recover_watchdog(dir, watchdog, attempts, &timeout))?);
         }
 
-        let mut found = Recovered::default();
+        let mut recovered = Recovered::default();
         for thread in threads {
             let result = thread.join().map_err(|_| io::Error::other("the thread that recovers an attempt panicked"))?;
-            found.add(result?);
+            recovered.add(result?);
         }
-        Ok(found)
+        Ok(recovered)
     })
 }
 
@@ -295,15 +300,16 @@ fn without_intent(record: &Path) -> io::Result<Recovered> {
     if let Some(result) = read_result(record)?
         && let Some(key) = AttemptKey::from_wire(result.attempt.as_ref())
     {
-        return delivers(record, key, result);
+        return with_result(record, key, result);
     }
 
-    let aside = record.with_file_name(format!("{DAMAGED}{}", record.file_name().unwrap_or_default().display()));
-    fs::rename(record, aside)?;
+    let quarantined =
+        record.with_file_name(format!("{DAMAGED_PREFIX}{}", record.file_name().unwrap_or_default().display()));
+    fs::rename(record, quarantined)?;
     Ok(Recovered::default())
 }
 
-fn is_of(record: &Path, key: AttemptKey) -> bool {
+fn belongs_to(record: &Path, key: AttemptKey) -> bool {
     record.file_name().is_some_and(|name| name.to_string_lossy() == key.dir_name())
 }
 
@@ -313,8 +319,8 @@ fn read_result(record: &Path) -> io::Result<Option<JobResult>> {
     let decode = |bytes: Vec<u8>| {
         let result = JobResult::decode(&*bytes).map_err(|error| disk::damaged(&path, &error.to_string()))?;
         let key = AttemptKey::from_wire(result.attempt.as_ref());
-        let own = key.is_some_and(|key| is_of(record, key));
-        own.then_some(result).ok_or_else(|| disk::damaged(&path, "it belongs to another attempt"))
+        let belongs_here = key.is_some_and(|key| belongs_to(record, key));
+        belongs_here.then_some(result).ok_or_else(|| disk::damaged(&path, "it belongs to another attempt"))
     };
 
     match disk::read_if_there(&path).and_then(|bytes| bytes.map(decode).transpose()) {
@@ -340,76 +346,76 @@ fn recover_watchdog(
     dir: &DataDir,
     watchdog: &Path,
     attempts: &[UnfinishedAttempt],
-    patience: &RecoveryTimeout,
+    timeout: &RecoveryTimeout,
 ) -> io::Result<Recovered> {
-    let mut found = Recovered::default();
-    let mut open = Vec::new();
+    let mut recovered = Recovered::default();
+    let mut unresolved = Vec::new();
     for attempt in attempts {
         match read_result(&attempt.record)? {
             Some(result) => {
                 attempt.intent.remove_cgroups();
-                found.add(delivers(&attempt.record, attempt.intent.key(), result)?);
+                recovered.add(with_result(&attempt.record, attempt.intent.key(), result)?);
             }
-            None => open.push(attempt),
+            None => unresolved.push(attempt),
         }
     }
 
-    if open.is_empty() {
-        return Ok(found);
+    if unresolved.is_empty() {
+        return Ok(recovered);
     }
 
-    let running = match find_running(watchdog, &mut open, patience) {
+    let running = match find_running(watchdog, &mut unresolved, timeout) {
         Ok(running) => running,
         Err(error) => {
             tracing::error!(dir = %watchdog.display(), %error, "a watchdog cannot be reached");
-            for attempt in open {
-                found.add(leaves(&attempt.record, &attempt.intent, Processes::MayRemain)?);
+            for attempt in unresolved {
+                recovered.add(without_watchdog(&attempt.record, &attempt.intent, Processes::MayRemain)?);
             }
-            return Ok(found);
+            return Ok(recovered);
         }
     };
 
-    let lives = running.is_some();
+    let watchdog_is_alive = running.is_some();
     if let Some((attempt, live_job, deadline)) = running {
-        found.add(goes_on(&attempt.record, &attempt.intent, live_job, deadline)?);
+        recovered.add(adopt_running(&attempt.record, &attempt.intent, live_job, deadline)?);
     }
-    for attempt in open {
-        found.add(recover_ended(dir, attempt, lives, patience)?);
+    for attempt in unresolved {
+        recovered.add(recover_ended(dir, attempt, watchdog_is_alive, timeout)?);
     }
-    Ok(found)
+    Ok(recovered)
 }
 
-/// Asks a watchdog which attempt it is running, and removes that attempt from `open`. Returns the attempt with its job
-/// and lease deadline, or `None` if the watchdog is gone.
+/// Asks a watchdog which attempt it is running, and removes that attempt from `unresolved`. Returns the attempt with
+/// its job and lease deadline, or `None` if the watchdog is gone.
 fn find_running<'a>(
     watchdog: &Path,
-    open: &mut Vec<&'a UnfinishedAttempt>,
-    patience: &RecoveryTimeout,
+    unresolved: &mut Vec<&'a UnfinishedAttempt>,
+    timeout: &RecoveryTimeout,
 ) -> io::Result<Option<(&'a UnfinishedAttempt, LiveJob, Boot)>> {
-    let is_legacy = open.iter().any(|attempt| attempt.watchdog.attempt.is_none());
-    let handle::FoundWatchdog::Alive(live_job, deadline) = handle::find(watchdog, is_legacy, patience)? else {
+    let is_legacy = unresolved.iter().any(|attempt| attempt.watchdog.attempt.is_none());
+    let handle::FoundWatchdog::Alive(live_job, deadline) = handle::find(watchdog, is_legacy, timeout)? else {
         return Ok(None);
     };
 
-    let index = open.iter().position(|attempt| attempt.watchdog.attempt == live_job.attempt);
+    let index = unresolved.iter().position(|attempt| attempt.watchdog.attempt == live_job.attempt);
     let index = index.ok_or_else(|| io::Error::other(format!("it has attempt {:?}", live_job.attempt)))?;
-    Ok(Some((open.remove(index), *live_job, deadline)))
+    Ok(Some((unresolved.remove(index), *live_job, deadline)))
 }
 
 /// Recovers an attempt that is no longer running. If its watchdog is alive, it is running another attempt, which proves
 /// that no process of this one is left.
 fn recover_ended(
     dir: &DataDir,
-    left: &UnfinishedAttempt,
-    lives: bool,
-    patience: &RecoveryTimeout,
+    unfinished: &UnfinishedAttempt,
+    watchdog_is_alive: bool,
+    timeout: &RecoveryTimeout,
 ) -> io::Result<Recovered> {
-    let UnfinishedAttempt { record, intent, watchdog } = left;
+    let UnfinishedAttempt { record, intent, watchdog } = unfinished;
     let key = intent.key();
     let _span = key.span().entered();
 
     // A missing result is evidence only if the journal is intact and is not a copy.
-    let mut is_traceless = dir.journal().previous().is_some() && !record.exists();
+    let mut left_no_trace = dir.journal().previous().is_some() && !record.exists();
 
     // Read the final report, or else the preliminary one.
     let mut report = FinalReport::read(record);
@@ -418,75 +424,84 @@ fn recover_ended(
             // Most preliminary reports are not synced, so a power cut may tear one.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 tracing::warn!(%error, "cannot read the preliminary report of its watchdog");
-                is_traceless = false;
+                left_no_trace = false;
                 Ok(None)
             }
             read => read,
         };
     }
 
-    if let Ok(Some(FinalReport { outcome: AttemptOutcome::NotStarted(why), .. })) = &report
-        && let Some(decline) = Decline::of(why)
+    if let Ok(Some(FinalReport { outcome: AttemptOutcome::NotStarted(reason), .. })) = &report
+        && let Some(decline) = Decline::of(reason)
     {
         intent.remove_cgroups();
-        return Ok(declines(key, intent.slot(), decline));
+        return Ok(as_declined(key, intent.slot(), decline));
     }
 
     // Any other report becomes the attempt's result.
-    let inherited = report.and_then(|report| report.map(|report| inherit(dir, left, &report)).transpose());
-    match inherited {
+    let rebuilt =
+        report.and_then(|report| report.map(|report| result_from_report(dir, unfinished, &report)).transpose());
+    match rebuilt {
         Ok(Some(result)) => {
             intent.remove_cgroups();
             let awaits_outputs = dir.journal().awaits_outputs(key);
-            return if awaits_outputs { uploads(dir, intent.clone(), result) } else { delivers(record, key, result) };
+            return if awaits_outputs {
+                with_pending_outputs(dir, intent.clone(), result)
+            } else {
+                with_result(record, key, result)
+            };
         }
         Ok(None) => {}
         Err(error) => {
             tracing::error!(%error, "cannot read the final report of its watchdog");
-            is_traceless = false;
+            left_no_trace = false;
         }
     }
 
     // There is no usable report. Make sure that no process is left.
-    if lives {
+    if watchdog_is_alive {
         intent.remove_cgroups();
     }
-    let are_gone = lives || kill_orphans(intent, watchdog, record, patience);
+    let are_gone = watchdog_is_alive || kill_orphans(intent, watchdog, record, timeout);
 
     // A watchdog writes a report for each job before it starts the next one. So if it has moved on and this attempt
     // left no trace, the attempt never started.
 
-    if is_traceless && (lives || never_began(intent, watchdog, record)) {
-        return Ok(declines(key, intent.slot(), UNBEGUN));
+    if left_no_trace && (watchdog_is_alive || never_began(intent, watchdog, record)) {
+        return Ok(as_declined(key, intent.slot(), NEVER_STARTED));
     }
-    leaves(record, intent, if are_gone { Processes::Gone } else { Processes::MayRemain })
+    without_watchdog(record, intent, if are_gone { Processes::Gone } else { Processes::MayRemain })
 }
 
 /// Builds the result of an attempt that ended without an agent, and writes it durably.
-fn inherit(dir: &DataDir, left: &UnfinishedAttempt, final_report: &FinalReport) -> io::Result<JobResult> {
-    let record = left.record.as_path();
-    let key = left.intent.key();
+fn result_from_report(
+    dir: &DataDir,
+    unfinished: &UnfinishedAttempt,
+    final_report: &FinalReport,
+) -> io::Result<JobResult> {
+    let record = unfinished.record.as_path();
+    let key = unfinished.intent.key();
     crate::failpoint!("recover::before-inherit");
     let log = finish_log(record, final_report)?;
 
     let usage = outcome::usage(&final_report.outcome, 0);
     let reason = match &final_report.outcome {
         AttemptOutcome::Ended(end) => outcome::reason(end.cause.clone(), end.status(), end.out_of_memory),
-        AttemptOutcome::NotStarted(why) => outcome::could_not_start(why.clone()),
+        AttemptOutcome::NotStarted(reason) => outcome::could_not_start(reason.clone()),
     };
 
     // This process does not know the job's secrets. Without a mask, the values are not accepted.
-    let private = dir.work().join(left.intent.private());
-    let is_free_of_secrets = !left.intent.terms.has_secrets || final_report.values_checked;
+    let private = dir.work().join(unfinished.intent.private());
+    let is_free_of_secrets = !unfinished.intent.terms.has_secrets || final_report.values_checked;
     let values = notes::Values::read(&private, is_free_of_secrets.then(Mask::default).as_ref());
 
     let mut result =
         JobResult { attempt: Some(key.to_wire()), reason: Some(reason), log: Some(log), usage, ..JobResult::default() };
     if let AttemptOutcome::Ended(end) = &final_report.outcome {
-        outcome::add_end(end, &left.intent.terms, &mut result);
+        outcome::add_end(end, &unfinished.intent.terms, &mut result);
     }
 
-    let has_outputs = left.intent.outputs.is_some() && Outputs::are_kept_after(result.reason.as_ref());
+    let has_outputs = unfinished.intent.outputs.is_some() && Outputs::are_kept_after(result.reason.as_ref());
     outcome::add_values(values, &mut result);
     let write = if has_outputs { Journal::exited } else { Journal::conclude };
 
@@ -530,16 +545,16 @@ impl Recovered {
     }
 }
 
-fn delivers(record: &Path, key: AttemptKey, result: JobResult) -> io::Result<Recovered> {
+fn with_result(record: &Path, key: AttemptKey, result: JobResult) -> io::Result<Recovered> {
     let (index, last) = spool::recover(record, u64::MAX)?;
-    let promised = result.log.as_ref().map_or(0, |log| log.last_sequence);
+    let expected_last = result.log.as_ref().map_or(0, |log| log.last_sequence);
     tracing::info!(parent: &key.span(), last, "found an attempt that has ended");
-    let ended = vec![Attempt::recovered(key, Log::recovered(index, last, promised), Some(result))];
+    let ended = vec![Attempt::recovered(key, Log::recovered(index, last, expected_last), Some(result))];
     Ok(Recovered { ended, adopted: vec![key.to_wire()], ..Recovered::default() })
 }
 
 /// Recovers an attempt that has only a preliminary result, because its outputs are not uploaded yet.
-fn uploads(dir: &DataDir, intent: Intent, result: JobResult) -> io::Result<Recovered> {
+fn with_pending_outputs(dir: &DataDir, intent: Intent, result: JobResult) -> io::Result<Recovered> {
     let key = intent.key();
     let short = dir.journal().output(intent.key());
     let spooled = if short.is_some() { 0 } else { result.log.unwrap_or_default().last_sequence };
@@ -553,19 +568,19 @@ fn uploads(dir: &DataDir, intent: Intent, result: JobResult) -> io::Result<Recov
 
 /// Declines an attempt that certainly never had a process. The slot's files prove this. They are kept in case this
 /// agent is also killed before it has registered.
-fn declines(key: AttemptKey, slot: Option<&str>, why: impl Into<Decline>) -> Recovered {
+fn as_declined(key: AttemptKey, slot: Option<&str>, reason: impl Into<Decline>) -> Recovered {
     tracing::info!(parent: &key.span(), "found an attempt that never started");
     let slots = slot.map(str::to_owned).into_iter().collect();
-    Recovered { declined: vec![(key, why.into())], adopted: vec![key.to_wire()], slots, ..Recovered::default() }
+    Recovered { declined: vec![(key, reason.into())], adopted: vec![key.to_wire()], slots, ..Recovered::default() }
 }
 
-fn leaves(record: &Path, intent: &Intent, processes: Processes) -> io::Result<Recovered> {
+fn without_watchdog(record: &Path, intent: &Intent, processes: Processes) -> io::Result<Recovered> {
     tracing::warn!(parent: &intent.key().span(), "found an attempt whose watchdog is gone");
     let slots = intent.slot().map(str::to_owned).into_iter().collect();
-    Ok(Recovered { slots, ..ends(record, intent.key(), processes)? })
+    Ok(Recovered { slots, ..without_result(record, intent.key(), processes)? })
 }
 
-fn ends(record: &Path, key: AttemptKey, processes: Processes) -> io::Result<Recovered> {
+fn without_result(record: &Path, key: AttemptKey, processes: Processes) -> io::Result<Recovered> {
     let (index, last) = spool::recover(record, u64::MAX)?;
     let ended = vec![Attempt::recovered(key, Log::recovered(index, last, 0), None)];
     Ok(match processes {
@@ -574,7 +589,7 @@ fn ends(record: &Path, key: AttemptKey, processes: Processes) -> io::Result<Reco
     })
 }
 
-fn goes_on(record: &Path, intent: &Intent, live_job: LiveJob, deadline: Boot) -> io::Result<Recovered> {
+fn adopt_running(record: &Path, intent: &Intent, live_job: LiveJob, deadline: Boot) -> io::Result<Recovered> {
     crate::failpoint!("recover::before-adopt");
     let key = intent.key();
     let progress = Progress::read(&live_job.output.progress)?;

@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// How many attempts are remembered after they are over, so that a repeated `RunJob` does not start one of them twice.
-const REMEMBERED: usize = 4_096;
+const MAX_REMEMBERED: usize = 4_096;
 
 /// See [`change_delay`].
 const CHANGE_DELAY_PER_ATTEMPT: Duration = Duration::from_millis(100);
@@ -53,19 +53,19 @@ pub struct Decline {
 }
 
 impl Decline {
-    /// A decline because of a resource shortage, which `what` describes.
+    /// A decline because of a resource shortage, which `shortage` describes.
     #[must_use]
-    pub fn lacking(what: &str) -> Self {
-        Self { reason: format!("the worker lacks something: {what}"), lacks: true, no_room: false }
+    pub fn lacking(shortage: &str) -> Self {
+        Self { reason: format!("the worker lacks something: {shortage}"), lacks: true, no_room: false }
     }
 
     /// Converts a failed start into a decline. Returns `None` if the failure may be the job's fault, or if a process
     /// may have been started.
     #[must_use]
-    pub fn of(why: &NotStarted) -> Option<Self> {
-        match why.obstacle {
-            Obstacle::TooLate | Obstacle::Withdrawn => Some(why.message.clone().into()),
-            Obstacle::Lacking => Some(Self::lacking(&why.message)),
+    pub fn of(cause: &NotStarted) -> Option<Self> {
+        match cause.obstacle {
+            Obstacle::TooLate | Obstacle::Withdrawn => Some(cause.message.clone().into()),
+            Obstacle::Lacking => Some(Self::lacking(&cause.message)),
             _ => None,
         }
     }
@@ -182,7 +182,7 @@ impl Roster {
             if decline.is_none() {
                 return Admission::Known;
             }
-            inner.redecline(key);
+            inner.queue_decline(key);
             drop(inner);
             self.wake.notify_one();
             return Admission::Declined;
@@ -197,7 +197,7 @@ impl Roster {
         let attempt = Arc::new(Attempt::waiting(key, needs));
         inner.attempts.insert(key, Arc::clone(&attempt));
         inner.waiting.push_back(key);
-        inner.assign_places();
+        inner.assign_lanes();
         drop(inner);
 
         self.heartbeat(Heartbeat::Changed);
@@ -252,8 +252,8 @@ impl Roster {
     /// Declines an attempt that is not in the roster. An earlier decline is repeated, and an attempt that has already
     /// run is ignored.
     pub fn decline_unseen(&self, key: AttemptKey, reason: impl Into<Decline>) {
-        let over = self.inner.lock().settled.get(&key).cloned();
-        match over {
+        let previous = self.inner.lock().settled.get(&key).cloned();
+        match previous {
             Some(None) => {}
             Some(Some(known)) => self.decline(key, known),
             None => self.decline(key, reason),
@@ -275,7 +275,12 @@ impl Roster {
     #[must_use]
     pub fn running(&self) -> Vec<Arc<Attempt>> {
         let inner = self.inner.lock();
-        inner.attempts.values().filter(|it| matches!(it.phase(), Phase::Starting | Phase::Running)).cloned().collect()
+        inner
+            .attempts
+            .values()
+            .filter(|attempt| matches!(attempt.phase(), Phase::Starting | Phase::Running))
+            .cloned()
+            .collect()
     }
 
     /// See [`WorkerCapacity::could_hold_all`].
@@ -293,16 +298,16 @@ impl Roster {
     /// Forgets `key`. Returns the attempt if it was in the roster.
     pub fn forget(&self, key: AttemptKey) -> Option<Arc<Attempt>> {
         let mut inner = self.inner.lock();
-        let was_here = inner.attempts.remove(&key)?;
+        let removed = inner.attempts.remove(&key)?;
         inner.settle(key, None);
-        if was_here.phase() != Phase::Ended {
-            inner.assign_places();
+        if removed.phase() != Phase::Ended {
+            inner.assign_lanes();
         }
         drop(inner);
 
         self.changed.notify_waiters();
         self.heartbeat(Heartbeat::Changed);
-        Some(was_here)
+        Some(removed)
     }
 
     /// A new stream has opened: everything that was not acknowledged is sent again. Returns the status of each attempt.
@@ -351,18 +356,18 @@ impl Roster {
             drop(inner);
             self.decline_waiting(attempt.key, DRAINING);
         } else {
-            inner.assign_places();
+            inner.assign_lanes();
         }
     }
 
     /// Starts or queues waiting attempts. Call this when a lane has become free, or can take queued attempts.
     pub fn place_freed(&self) {
-        self.inner.lock().assign_places();
+        self.inner.lock().assign_lanes();
     }
 
-    pub fn heartbeat(&self, why: Heartbeat) {
+    pub fn heartbeat(&self, cause: Heartbeat) {
         let mut inner = self.inner.lock();
-        let delay = if why == Heartbeat::Changed { change_delay(inner.attempts.len()) } else { Duration::ZERO };
+        let delay = if cause == Heartbeat::Changed { change_delay(inner.attempts.len()) } else { Duration::ZERO };
         let at = Instant::now() + delay;
         if inner.heartbeat_at.is_some_and(|due| due <= at) {
             return;
@@ -413,7 +418,7 @@ impl Roster {
                     inner.ready.push_back(key);
                     return Outgoing::Message(message);
                 }
-                Next::Read(wanted) => return Outgoing::Read(attempt, wanted),
+                Next::Read(range) => return Outgoing::Read(attempt, range),
                 Next::Nothing => {}
             }
         }
@@ -465,23 +470,23 @@ impl Inner {
     }
 
     /// Gives lanes to waiting attempts while there is free capacity, and queues further attempts behind short jobs.
-    fn assign_places(&mut self) {
-        let mut held = self.held();
-        self.promote_queued(&mut held);
-        self.start_waiting(&mut held);
-        self.queue_waiting(&held);
+    fn assign_lanes(&mut self) {
+        let mut occupied = self.occupied();
+        self.promote_queued(&mut occupied);
+        self.start_waiting(&mut occupied);
+        self.queue_waiting(&occupied);
     }
 
     /// Gives each free lane to the first attempt in its queue.
-    fn promote_queued(&mut self, held: &mut BTreeMap<usize, Arc<Attempt>>) {
+    fn promote_queued(&mut self, occupied: &mut BTreeMap<usize, Arc<Attempt>>) {
         self.queued.retain(|key| {
             let Some(attempt) = self.attempts.get(key) else { return false };
-            match attempt.place() {
-                (Phase::Queued, Some(place)) if held.contains_key(&place) => true,
-                (Phase::Queued, Some(place)) => {
+            match attempt.lane() {
+                (Phase::Queued, Some(lane)) if occupied.contains_key(&lane) => true,
+                (Phase::Queued, Some(lane)) => {
                     // The watchdog has started the attempt, or is about to.
-                    attempt.start_at(place, Vec::new());
-                    held.insert(place, Arc::clone(attempt));
+                    attempt.start_at(lane, Vec::new());
+                    occupied.insert(lane, Arc::clone(attempt));
                     false
                 }
                 // The attempt has already ended.
@@ -491,53 +496,54 @@ impl Inner {
     }
 
     /// Gives free lanes to waiting attempts, and stops at the first attempt that does not fit.
-    fn start_waiting(&mut self, held: &mut BTreeMap<usize, Arc<Attempt>>) {
+    fn start_waiting(&mut self, occupied: &mut BTreeMap<usize, Arc<Attempt>>) {
         while let Some(key) = self.waiting.front() {
             if let Some(attempt) = self.attempts.get(key) {
                 let others = self.attempts.values().map(|attempt| &**attempt);
                 let Some(gpus) = self.capacity.fit_beside(others, &attempt.needs) else { break };
-                let free = (0..).find(|place| !held.contains_key(place)).expect("there are more numbers than attempts");
+                let free =
+                    (0..).find(|lane| !occupied.contains_key(lane)).expect("there are more numbers than attempts");
                 attempt.start_at(free, gpus);
-                held.insert(free, Arc::clone(attempt));
+                occupied.insert(free, Arc::clone(attempt));
             }
             self.waiting.pop_front();
         }
     }
 
     /// Queues waiting attempts behind short jobs, and stops at the first attempt that cannot be queued.
-    fn queue_waiting(&mut self, held: &BTreeMap<usize, Arc<Attempt>>) {
+    fn queue_waiting(&mut self, occupied: &BTreeMap<usize, Arc<Attempt>>) {
         while let Some(attempt) = self.waiting.front().and_then(|key| self.attempts.get(key))
-            && let Some(place) = self.shortest_queue(held, attempt)
+            && let Some(lane) = self.shortest_queue(occupied, attempt)
         {
-            attempt.queue_at(place);
+            attempt.queue_at(lane);
             self.queued.extend(self.waiting.pop_front());
         }
     }
 
     /// The starting and running attempts, by lane number.
-    fn held(&self) -> BTreeMap<usize, Arc<Attempt>> {
-        let holder = |attempt: &Arc<Attempt>| match attempt.place() {
-            (Phase::Starting | Phase::Running, Some(place)) => Some((place, Arc::clone(attempt))),
+    fn occupied(&self) -> BTreeMap<usize, Arc<Attempt>> {
+        let occupant = |attempt: &Arc<Attempt>| match attempt.lane() {
+            (Phase::Starting | Phase::Running, Some(lane)) => Some((lane, Arc::clone(attempt))),
             _ => None,
         };
-        self.attempts.values().filter_map(holder).collect()
+        self.attempts.values().filter_map(occupant).collect()
     }
 
     /// The lane with the shortest queue that `attempt` can join; `None` if the attempt must wait for a free lane.
-    fn shortest_queue(&self, held: &BTreeMap<usize, Arc<Attempt>>, attempt: &Attempt) -> Option<usize> {
-        if attempt.needs_own_place() {
+    fn shortest_queue(&self, occupied: &BTreeMap<usize, Arc<Attempt>>, attempt: &Attempt) -> Option<usize> {
+        if attempt.needs_own_lane() {
             return None;
         }
 
-        let is_short = |holder: &Attempt| holder.is_about_to_start() && attempt.needs.can_follow(&holder.needs);
-        let length = |place: usize| {
+        let is_short = |occupant: &Attempt| occupant.is_about_to_start() && attempt.needs.can_follow(&occupant.needs);
+        let length = |lane: usize| {
             let queued = self.queued.iter().filter_map(|key| self.attempts.get(key));
-            queued.filter(|attempt| attempt.place().1 == Some(place)).count()
+            queued.filter(|attempt| attempt.lane().1 == Some(lane)).count()
         };
 
-        let places = held.iter().filter(|(_, holder)| is_short(holder)).map(|(place, _)| (length(*place), *place));
-        let (length, place) = places.min()?;
-        (length < MAX_QUEUED).then_some(place)
+        let lanes = occupied.iter().filter(|(_, occupant)| is_short(occupant)).map(|(lane, _)| (length(*lane), *lane));
+        let (length, lane) = lanes.min()?;
+        (length < MAX_QUEUED).then_some(lane)
     }
 
     fn decline(&mut self, key: AttemptKey, reason: Decline) {
@@ -548,12 +554,12 @@ impl Inner {
         }
 
         self.settle(key, Some(reason));
-        self.redecline(key);
-        self.assign_places();
+        self.queue_decline(key);
+        self.assign_lanes();
     }
 
-    fn redecline(&mut self, key: AttemptKey) {
-        if self.declines.len() < REMEMBERED && !self.declines.contains(&key) {
+    fn queue_decline(&mut self, key: AttemptKey) {
+        if self.declines.len() < MAX_REMEMBERED && !self.declines.contains(&key) {
             self.declines.push_back(key);
         }
     }
@@ -563,7 +569,7 @@ impl Inner {
             self.settled_order.push_back(key);
         }
 
-        if self.settled_order.len() > REMEMBERED
+        if self.settled_order.len() > MAX_REMEMBERED
             && let Some(oldest) = self.settled_order.pop_front()
         {
             self.settled.remove(&oldest);

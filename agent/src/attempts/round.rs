@@ -51,7 +51,7 @@ pub async fn attach(nodes: &Nodes, attempt: &Attempt) -> Infallible {
 
 /// Connects to the attempt's main process as soon as it listens. The caller cancels this when the attempt ends.
 async fn connect(attempt: &Attempt) -> Connection {
-    let knock = async || {
+    let try_connect = async || {
         let pid = attempt.pid().ok_or(io::ErrorKind::NotFound)?;
         let stream = UnixStream::connect(input::address(pid, &attempt.key.job.to_string())).await?;
         // Check the peer, because any process could listen on this address.
@@ -60,7 +60,7 @@ async fn connect(attempt: &Attempt) -> Connection {
     };
 
     loop {
-        if let Ok(Some(stream)) = knock().await {
+        if let Ok(Some(stream)) = try_connect().await {
             return framed(stream);
         }
         sleep(LISTEN_POLL_INTERVAL).await;

@@ -49,7 +49,7 @@ impl Shutdown {
     }
 
     pub async fn requested(&self) {
-        self.at_least(1).await;
+        self.await_requests(1).await;
         self.requested_at.get_or_init(Instant::now);
     }
 
@@ -58,12 +58,12 @@ impl Shutdown {
         *self.requests.borrow() > 0
     }
 
-    /// Whether a shutdown was first requested during the past `last`, give or take [`SIGTERM_WINDOW`]. Waits up to that
-    /// window for a request.
-    pub async fn coincides(&self, last: Duration) -> bool {
+    /// Whether a shutdown was first requested during the past `period`, give or take [`SIGTERM_WINDOW`]. Waits up to
+    /// that window for a request.
+    pub async fn coincides(&self, period: Duration) -> bool {
         let now = Instant::now();
         timeout(SIGTERM_WINDOW, self.requested()).await.is_ok()
-            && self.requested_at.get().is_some_and(|at| now <= *at + last + SIGTERM_WINDOW)
+            && self.requested_at.get().is_some_and(|at| now <= *at + period + SIGTERM_WINDOW)
     }
 
     /// Waits until a shutdown is requested, or until the agent's lifetime requires a drain.
@@ -76,28 +76,29 @@ impl Shutdown {
 
     /// Waits until the jobs have ended and their results are acknowledged, but not beyond `end`.
     ///
-    /// Jobs that take longer than `patience` get SIGTERM, their grace period and SIGKILL, and are handed back to the
-    /// cluster.
+    /// Jobs that take longer than `drain_timeout` get SIGTERM, their grace period and SIGKILL, and are handed back to
+    /// the cluster.
     ///
-    /// `announced` reports the drain to the cluster. It has its own timeout, and its time counts towards `patience`.
-    /// New jobs are declined only afterwards, so that jobs already on their way here are not declined needlessly.
+    /// `announcement` reports the drain to the cluster. It has its own timeout, and its time counts towards
+    /// `drain_timeout`. New jobs are declined only afterwards, so that jobs already on their way here are not declined
+    /// needlessly.
     pub async fn drain(
         &self,
         roster: &Roster,
-        patience: Duration,
+        drain_timeout: Duration,
         end: Boot,
-        announced: impl Future<Output = ()>,
+        announcement: impl Future<Output = ()>,
     ) -> Ending {
         tracing::info!("draining: no new jobs, running ones may finish");
         let drained = async {
-            let begun = Instant::now();
-            announced.await;
+            let started_at = Instant::now();
+            announcement.await;
             roster.drain();
-            hand_back(roster, patience.saturating_sub(begun.elapsed()), end).await;
+            hand_back(roster, drain_timeout.saturating_sub(started_at.elapsed()), end).await;
         };
         let second_request = async {
             self.requested().await;
-            self.at_least(2).await;
+            self.await_requests(2).await;
         };
 
         tokio::select! {
@@ -109,7 +110,7 @@ impl Shutdown {
         }
     }
 
-    async fn at_least(&self, count: u32) {
+    async fn await_requests(&self, count: u32) {
         if self.requests.clone().wait_for(|requests| *requests >= count).await.is_err() {
             // The sender is gone, so no further request can arrive.
             std::future::pending::<()>().await;
@@ -117,21 +118,21 @@ impl Shutdown {
     }
 }
 
-async fn hand_back(roster: &Roster, patience: Duration, end: Boot) {
-    if timeout(patience, roster.empty()).await.is_ok() {
+async fn hand_back(roster: &Roster, drain_timeout: Duration, end: Boot) {
+    if timeout(drain_timeout, roster.empty()).await.is_ok() {
         return;
     }
 
     tracing::warn!("jobs still run: they get SIGTERM, their grace period and SIGKILL, and are handed back");
     // Of the time until the end, half is for the jobs, a quarter for their results, and the rest for leaving the
     // cluster.
-    let left = end.until(Boot::now());
-    let within = MAX_GRACE_PERIOD.min(left / 2);
+    let remaining = end.until(Boot::now());
+    let within = MAX_GRACE_PERIOD.min(remaining / 2);
     for attempt in roster.all() {
         attempt.stop(Stop::HandBack { within });
     }
 
-    if timeout(within + HAND_BACK_TIMEOUT.min(left / 4), roster.empty()).await.is_err() {
+    if timeout(within + HAND_BACK_TIMEOUT.min(remaining / 4), roster.empty()).await.is_err() {
         tracing::warn!("the nodes have not acknowledged everything; the rest stays on disk for the next start");
     }
 }

@@ -22,18 +22,18 @@ use crate::host::{blocking_queue::blocking, gpu_usage, job_processes::JobProcess
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
 /// The sampling interval is this multiple of the CPU time of the last round, which bounds the overhead.
-const REST_FACTOR: u32 = 30;
+const INTERVAL_PER_CPU_TIME: u32 = 30;
 /// The period over which CPU usage is measured. The kernel counts in steps of 10 ms.
 const CPU_WINDOW: Duration = Duration::from_millis(300);
 
 /// Records the peak memory of attempts with several processes.
 pub async fn sample_peaks(roster: &Roster) -> Infallible {
-    let mut rest = SAMPLE_INTERVAL;
+    let mut interval = SAMPLE_INTERVAL;
     loop {
-        sleep(rest).await;
+        sleep(interval).await;
         let attempts = roster.running();
         let cost = if attempts.is_empty() { Duration::ZERO } else { blocking(move || sample_all(&attempts)).await };
-        rest = (cost * REST_FACTOR).clamp(SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL);
+        interval = (cost * INTERVAL_PER_CPU_TIME).clamp(SAMPLE_INTERVAL, MAX_SAMPLE_INTERVAL);
     }
 }
 
@@ -68,10 +68,10 @@ pub async fn measure(attempt: Arc<Attempt>) -> Option<LiveUsage> {
 }
 
 fn measure_processes(attempt: &Attempt) -> Option<LiveUsage> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let before = processes_of(attempt)?;
     std::thread::sleep(CPU_WINDOW);
-    let window_ms = u64::try_from(began.elapsed().as_millis()).ok()?;
+    let window_ms = u64::try_from(started_at.elapsed().as_millis()).ok()?;
     let processes = processes_of(attempt)?;
 
     let memory_kib = processes.memory_kib();

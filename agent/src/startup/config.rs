@@ -19,10 +19,10 @@ use crate::{
 };
 
 /// The port that is used if a server address has none.
-const PORT: u16 = 50051;
+const DEFAULT_PORT: u16 = 50051;
 /// A second variable in which providers pass the worker id. Unlike `HODEI_WORKER_ID` it configures nothing, so users do
 /// not set it, and it identifies a provisioned agent.
-const PROVIDED: &str = "WORKER_ID";
+const PROVIDER_ID_VARIABLE: &str = "WORKER_ID";
 
 /// Runs jobs for a Hodei cluster.
 ///
@@ -142,7 +142,7 @@ impl Config {
     /// Whether a provider has provisioned this agent. Only providers set both variables with the worker id.
     #[must_use]
     pub fn is_provisioned(&self) -> bool {
-        let provided = std::env::var(PROVIDED).ok().and_then(|id| id.parse().ok());
+        let provided = std::env::var(PROVIDER_ID_VARIABLE).ok().and_then(|id| id.parse().ok());
         self.worker_id.is_some() && self.worker_id == provided
     }
 
@@ -183,11 +183,11 @@ fn default_data_dir() -> PathBuf {
 /// `$XDG_DATA_HOME/hodei-agent`, or `~/.local/share/hodei-agent` if the variable is not set or an agent has used that
 /// directory before.
 fn user_data_dir(home: Option<PathBuf>, data: Option<PathBuf>) -> PathBuf {
-    let usual = home.map(|home| home.join(".local/share/hodei-agent"));
-    match (data, usual) {
-        (Some(data), Some(usual)) if !usual.exists() => data.join("hodei-agent"),
+    let home_default = home.map(|home| home.join(".local/share/hodei-agent"));
+    match (data, home_default) {
+        (Some(data), Some(home_default)) if !home_default.exists() => data.join("hodei-agent"),
         (Some(data), None) => data.join("hodei-agent"),
-        (_, Some(usual)) => usual,
+        (_, Some(home_default)) => home_default,
         (None, None) => PathBuf::from("/var/lib/hodei-agent"),
     }
 }
@@ -201,13 +201,13 @@ fn server(text: &str) -> Result<String, String> {
 
     let inside = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
     if inside.parse::<Ipv6Addr>().is_ok() {
-        return Ok(format!("[{inside}]:{PORT}"));
+        return Ok(format!("[{inside}]:{DEFAULT_PORT}"));
     }
 
     let (host, port) = text.split_once(':').unwrap_or((text, ""));
     let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     let is_valid_host = (1..=253).contains(&host.len()) && host.bytes().all(is_host_byte);
-    let port = if text == host { Some(PORT) } else { port.parse().ok() };
+    let port = if text == host { Some(DEFAULT_PORT) } else { port.parse().ok() };
     if is_valid_host && let Some(port @ 1..) = port {
         return Ok(format!("{host}:{port}"));
     }
@@ -235,22 +235,24 @@ fn exit(error: &clap::Error) -> ! {
     if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
         error.exit();
     }
-    eprintln!("hodei-agent: {}", short(error));
+    eprintln!("hodei-agent: {}", short_message(error));
     process::exit(BAD_INPUT.into());
 }
 
 /// Shortens clap's message to the error and the usage line.
-fn short(error: &clap::Error) -> String {
+fn short_message(error: &clap::Error) -> String {
     let text = error.render().to_string();
     let mut blocks = text.split("\n\n").map(|block| block.split_whitespace().collect::<Vec<_>>().join(" "));
-    let what = blocks.next().unwrap_or_default();
-    let what =
-        what.strip_prefix("error: ").unwrap_or(&what).replace("invalid digit found in string", "expected a number");
+    let message = blocks.next().unwrap_or_default();
+    let message = message
+        .strip_prefix("error: ")
+        .unwrap_or(&message)
+        .replace("invalid digit found in string", "expected a number");
 
     let usage = blocks.find_map(|block| block.strip_prefix("Usage: ").map(str::to_owned));
     match usage {
-        Some(usage) => format!("{what}\nusage: {usage} (more with --help)"),
-        None => format!("{what} (more with --help)"),
+        Some(usage) => format!("{message}\nusage: {usage} (more with --help)"),
+        None => format!("{message} (more with --help)"),
     }
 }
 
@@ -323,14 +325,14 @@ mod tests {
     fn an_agent_is_provisioned_only_if_both_variables_name_the_same_worker() {
         let id = uuid::Uuid::nil().to_string();
         let config = Config::try_parse_from(["hodei-agent", "--worker-id", &id]).unwrap();
-        let named = std::env::var_os(PROVIDED).is_some();
+        let named = std::env::var_os(PROVIDER_ID_VARIABLE).is_some();
         assert_eq!(config.is_provisioned(), named);
         let other = Config::try_parse_from(["hodei-agent", "--worker-id", &uuid::Uuid::max().to_string()]).unwrap();
         assert!(!other.is_provisioned(), "the variable names another worker, or is not set");
         if !named {
             let name = "startup::config::tests::an_agent_is_provisioned_only_if_both_variables_name_the_same_worker";
             let mut again = process::Command::new(std::env::current_exe().unwrap());
-            let output = again.args(["--exact", name]).env(PROVIDED, id).output().unwrap();
+            let output = again.args(["--exact", name]).env(PROVIDER_ID_VARIABLE, id).output().unwrap();
             assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("1 passed"));
         }
     }
@@ -352,12 +354,12 @@ mod tests {
         let base = tempfile::tempdir().unwrap();
         let home = base.path().to_owned();
         let data = base.path().join("data");
-        let usual = home.join(".local/share/hodei-agent");
+        let home_default = home.join(".local/share/hodei-agent");
         let found = || user_data_dir(Some(home.clone()), Some(data.clone()));
-        assert_eq!(user_data_dir(Some(home.clone()), None), usual);
+        assert_eq!(user_data_dir(Some(home.clone()), None), home_default);
         assert_eq!(found(), data.join("hodei-agent"));
-        std::fs::create_dir_all(&usual).unwrap();
-        assert_eq!(found(), usual);
+        std::fs::create_dir_all(&home_default).unwrap();
+        assert_eq!(found(), home_default);
     }
 
     #[test]
@@ -375,7 +377,7 @@ mod tests {
             (&["--allow-user", "root"], "the following required arguments were not provided: --job-user <NAME>"),
         ] {
             let error = Config::try_parse_from([&["hodei-agent"], words].concat()).unwrap_err();
-            let said = short(&error);
+            let said = short_message(&error);
             assert!(said.starts_with(first) && said.lines().count() <= 2, "{said}");
         }
     }

@@ -67,7 +67,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
     let dir = open_data_dir(&config, isolates)?;
 
     let identity = tokio::select! {
-        identity = identify(&config, &dir, &servers) => identity,
+        identity = load_or_enroll(&config, &dir, &servers) => identity,
         () = shutdown.due(&lifetime) => return Ok(()),
     };
     let identity = identity.inspect_err(|_| {
@@ -137,11 +137,11 @@ fn open_data_dir(config: &Config, isolates: bool) -> Result<Arc<DataDir>, Exit> 
 /// only causes a warning: the account may be deleted or its directory service down, and other users' jobs must still
 /// run.
 fn check_accounts(config: &Config) -> Result<(), Exit> {
-    for (flag, why) in config.accounts().unusable() {
-        if why.obstacle == Obstacle::NotPermitted || !is_enrolled(config) {
-            return Err(Exit::bad_input(format!("{flag}: {}", why.message)));
+    for (flag, error) in config.accounts().unusable() {
+        if error.obstacle == Obstacle::NotPermitted || !is_enrolled(config) {
+            return Err(Exit::bad_input(format!("{flag}: {}", error.message)));
         }
-        tracing::warn!("{flag}: {}; no job can run as this user", why.message);
+        tracing::warn!("{flag}: {}; no job can run as this user", error.message);
     }
     Ok(())
 }
@@ -149,9 +149,9 @@ fn check_accounts(config: &Config) -> Result<(), Exit> {
 /// Tests that jobs can be isolated here, before enrollment consumes the token. This blocks, which is harmless so early.
 fn prepare_isolation(dir: &DataDir) -> Result<(), Exit> {
     // Raise the limit of open files, because each sandbox uses ten descriptors.
-    let _ = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
+    let _ = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
     sandbox::try_out(&Program::default(), &dir.owners(), &dir.work())
-        .map_err(|why| Exit::bad_input(format!("--isolate: {why}")))
+        .map_err(|error| Exit::bad_input(format!("--isolate: {error}")))
 }
 
 /// Reads the token file, and rejects a missing or malformed token before the data directory is created. An enrolled
@@ -177,7 +177,7 @@ fn is_enrolled(config: &Config) -> bool {
 }
 
 /// Loads the agent's identity. Enrolls if there is none, or if the cluster has removed the worker and the token is new.
-async fn identify(config: &Config, dir: &Arc<DataDir>, servers: &[String]) -> Result<Identity, Exit> {
+async fn load_or_enroll(config: &Config, dir: &Arc<DataDir>, servers: &[String]) -> Result<Identity, Exit> {
     let token = config.token.as_deref().unwrap_or_default();
     if let Some(identity) = Identity::load(&dir.pki())? {
         identity.check_token(token)?;
@@ -202,8 +202,8 @@ async fn identify(config: &Config, dir: &Arc<DataDir>, servers: &[String]) -> Re
             .map_err(|error| Exit::bad_input(format!("{}: {error}", pki.display())))?;
     }
 
-    let wish = config.worker_id.map(|id| id.to_string()).unwrap_or_default();
-    let identity = enrol::enrol(&dir.pki(), token, servers, &wish).await?;
+    let requested_id = config.worker_id.map(|id| id.to_string()).unwrap_or_default();
+    let identity = enrol::enrol(&dir.pki(), token, servers, &requested_id).await?;
     dir.set_worker(Some(&identity.worker_id))?;
     Ok(identity)
 }

@@ -69,7 +69,7 @@ pub const ISOLATE: &str = "hodei.isolate";
 /// - 5: runs batch scripts and forwards ports.
 pub const KIND: (&str, &str) = ("hodei.agent", "5");
 /// The longest value of a label.
-const LONGEST_LABEL: usize = 256;
+const MAX_LABEL_LEN: usize = 256;
 
 pub struct Options {
     /// The worker's id, from the certificate.
@@ -109,16 +109,16 @@ pub struct Options {
 
 /// Serves one session: takes over from an earlier process, runs jobs, and returns when the agent should exit.
 pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shutdown: Shutdown) -> Result<(), Exit> {
-    let failed = |error: std::io::Error| Exit::other(format!("cannot start: {error}"));
-    let keeper = LeaseKeeper::start().map_err(failed)?;
+    let start_error = |error: std::io::Error| Exit::other(format!("cannot start: {error}"));
+    let keeper = LeaseKeeper::start().map_err(start_error)?;
 
     // Recover the previous process's attempts, and detect how jobs can be isolated.
     let recovering = Arc::clone(&dir);
-    let given = options.cgroup.clone();
-    let (found, cgroups, limiter) = spawn_blocking(move || find(&recovering, given.as_deref()))
+    let cgroup_path = options.cgroup.clone();
+    let (recovered, cgroups, limiter) = spawn_blocking(move || recover_and_detect(&recovering, cgroup_path.as_deref()))
         .await
         .map_err(|error| Exit::other(format!("cannot recover: {error}")))?
-        .map_err(failed)?;
+        .map_err(start_error)?;
     if cgroups.is_none() {
         tracing::warn!(
             "cannot create cgroups: if a job's watchdog and guardian both die, some of its processes may survive"
@@ -132,11 +132,11 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
     let id = dir.journal().session().to_string();
     let labels = worker_labels(&options, cgroups.as_ref(), &limiter).await;
     let gpus = options.gpus.borrow().ids.clone();
-    let registration = registration(&id, &options, gpus.len(), labels, &found, &dir);
+    let registration = registration(&id, &options, gpus.len(), labels, &recovered, &dir);
 
     // Build the agent's components.
     let capacity = registration.capacity.unwrap_or_default();
-    let room = WorkerCapacity::new(&capacity, gpus);
+    let worker_capacity = WorkerCapacity::new(&capacity, gpus);
     let dialer = Arc::new(dialer);
     let servers = Servers::new(options.servers.clone(), &dir.remembered().peers);
     let files = Files {
@@ -145,10 +145,11 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
         work: dir.work(),
         program: options.watchdog.clone(),
     };
-    let settings = job_settings(id, &dir, &options, limiter, room.memory_mb());
+    let settings = job_settings(id, &dir, &options, limiter, worker_capacity.memory_mb());
     let slots = Slots::new(dir.slots(), dir.work(), options.watchdog.clone(), cgroups);
-    let shared = share(&dir, &options, &keeper, &shutdown, ExecutorParts { settings, slots, room, files });
-    resume_attempts(&shared, found);
+    let shared =
+        build_shared(&dir, &options, &keeper, &shutdown, ExecutorParts { settings, slots, worker_capacity, files });
+    resume_attempts(&shared, recovered);
 
     let session = Session::new(Arc::clone(&shared), dialer, servers, registration);
     run_session(&session, &shared, &options, &shutdown).await
@@ -166,8 +167,8 @@ async fn run_session<D: Dial>(
             () = shutdown.due(&options.lifetime) => {}
             () = shared.dismissal.notified() => tracing::info!("the cluster has released this worker"),
         }
-        let patience = options.drain_timeout.min(options.lifetime.left());
-        shutdown.drain(&shared.roster, patience, options.lifetime.end, session.announce_drain(patience)).await
+        let drain_timeout = options.drain_timeout.min(options.lifetime.left());
+        shutdown.drain(&shared.roster, drain_timeout, options.lifetime.end, session.announce_drain(drain_timeout)).await
     };
     let ended = tokio::select! {
         exit = session.run() => Err(exit),
@@ -206,37 +207,40 @@ async fn refresh_mirrors(settings: &Arc<JobSettings>) -> Infallible {
 }
 
 /// Recovers the attempts of an earlier process, and detects the cgroups and limits that this process can use. Blocking.
-fn find(dir: &DataDir, given: Option<&str>) -> std::io::Result<(Recovered, Option<CgroupRoot>, Limiter)> {
-    let mounts = Mounts::read().with(given)?;
-    let found = dir.reserve().retry_when_full(|| recover::recover(dir))?;
+fn recover_and_detect(
+    dir: &DataDir,
+    cgroup_path: Option<&str>,
+) -> std::io::Result<(Recovered, Option<CgroupRoot>, Limiter)> {
+    let mounts = Mounts::read().with(cgroup_path)?;
+    let recovered = dir.reserve().retry_when_full(|| recover::recover(dir))?;
 
     let cgroups = CgroupRoot::best_of(&mounts);
     let limiter = Limiter::detect(&mounts, cgroups.as_ref());
     for root in cgroups.iter().chain(limiter.roots()) {
-        root.sweep(&found.unbegun);
+        root.sweep(&recovered.unbegun);
     }
-    Ok((found, cgroups, limiter))
+    Ok((recovered, cgroups, limiter))
 }
 
 /// Adds the recovered attempts to the roster, and spawns tasks for the unfinished ones.
-fn resume_attempts(shared: &Arc<Shared>, found: Recovered) {
-    for attempt in found.ended {
+fn resume_attempts(shared: &Arc<Shared>, recovered: Recovered) {
+    for attempt in recovered.ended {
         shared.roster.insert(Arc::new(attempt));
     }
-    for alive in found.alive {
-        take_over(shared, alive);
+    for alive in recovered.alive {
+        adopt(shared, alive);
     }
-    for exited in found.exited {
+    for exited in recovered.exited {
         resume_outputs(shared, exited);
     }
-    for (key, reason) in found.declined {
+    for (key, reason) in recovered.declined {
         shared.roster.decline(key, reason);
     }
 }
 
 /// Continues an attempt of an earlier process. Its deadline stays as it is until the leader extends the lease in this
 /// session.
-fn take_over(shared: &Arc<Shared>, alive: LiveAttempt) {
+fn adopt(shared: &Arc<Shared>, alive: LiveAttempt) {
     let LiveAttempt { attempt, live_job, deadline, intent } = alive;
     let attempt = Arc::new(attempt);
     shared.leases.adopt(attempt.key, intent.terms.lost_after, deadline);
@@ -276,20 +280,20 @@ fn job_settings(id: String, dir: &DataDir, options: &Options, limiter: Limiter, 
 struct ExecutorParts {
     settings: JobSettings,
     slots: Slots,
-    room: WorkerCapacity,
+    worker_capacity: WorkerCapacity,
     files: Files,
 }
 
 /// Builds the executor, and the state that the session's tasks share.
-fn share(
+fn build_shared(
     dir: &Arc<DataDir>,
     options: &Options,
     keeper: &LeaseKeeper,
     shutdown: &Shutdown,
     parts: ExecutorParts,
 ) -> Arc<Shared> {
-    let ExecutorParts { settings, slots, room, files } = parts;
-    let roster = Arc::new(Roster::new(room));
+    let ExecutorParts { settings, slots, worker_capacity, files } = parts;
+    let roster = Arc::new(Roster::new(worker_capacity));
 
     // A resource shortage may clear the input cache, and is reported with an immediate heartbeat.
     let cache = Arc::clone(&files.cache);
@@ -346,7 +350,7 @@ async fn worker_labels(options: &Options, cgroups: Option<&CgroupRoot>, limiter:
     let built_in =
         [KIND, (ISOLATION, isolation), (LIMITS, limiter.kinds()), (USERS, &users), (ISOLATE, isolate), (UIDS, &uids)];
     for (key, value) in built_in {
-        if !value.is_empty() && value.len() <= LONGEST_LABEL {
+        if !value.is_empty() && value.len() <= MAX_LABEL_LEN {
             labels.insert(key.to_owned(), value.to_owned());
         }
     }
@@ -358,14 +362,14 @@ fn registration(
     options: &Options,
     gpus: usize,
     labels: BTreeMap<String, String>,
-    found: &Recovered,
+    recovered: &Recovered,
     dir: &DataDir,
 ) -> RegisterRequest {
     let kernel =
         |name: &str| fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default().trim().to_owned();
     let (memory_mb, storage_mb) = metrics::capacity(&dir.work());
     // Naming the previous session tells the cluster that its unlisted attempts never had a process.
-    let previous = dir.journal().previous().filter(|_| !found.doubt);
+    let previous = dir.journal().previous().filter(|_| !recovered.doubt);
 
     RegisterRequest {
         session_id: id.to_owned(),
@@ -382,8 +386,8 @@ fn registration(
         kernel: kernel("osrelease"),
         hostname: kernel("hostname"),
         boot_id: procfs::boot_id(),
-        adopted: found.adopted.clone(),
-        dead: found.dead.clone(),
+        adopted: recovered.adopted.clone(),
+        dead: recovered.dead.clone(),
         previous_session_id: previous.map(|id| id.to_string()).unwrap_or_default(),
     }
 }

@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// The entries that are allowed in a data directory before its first use.
-const UNUSED: [&str; 3] = ["lock", FINGERPRINT, "lost+found"];
+const INITIAL_ENTRIES: [&str; 3] = ["lock", FINGERPRINT, "lost+found"];
 
 /// The file name of the CA bundle in [`DataDir::pki`].
 pub const CA: &str = "ca.pem";
@@ -77,33 +77,33 @@ pub struct KnownCluster {
 impl DataDir {
     /// Creates missing directories, takes the lock, and removes the permissions of other users.
     pub fn open(root: &Path) -> Result<Self, Exit> {
-        let failed = |error: &io::Error| Exit::bad_input(format!("data directory {}: {error}", root.display()));
-        disk::make_dir(root, mode()).map_err(|error| failed(&error))?;
-        let root = root.canonicalize().map_err(|error| failed(&error))?;
-        check_ours(&root)?;
+        let to_exit = |error: &io::Error| Exit::bad_input(format!("data directory {}: {error}", root.display()));
+        disk::make_dir(root, mode()).map_err(|error| to_exit(&error))?;
+        let root = root.canonicalize().map_err(|error| to_exit(&error))?;
+        check_is_agent_dir(&root)?;
 
         let lock = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(root.join("lock"));
-        let lock = lock.map_err(|error| failed(&error))?;
+        let lock = lock.map_err(|error| to_exit(&error))?;
         let lock = match FileLock::exclusive(lock) {
             Ok(lock) => lock,
             Err(TryLockError::WouldBlock) => {
                 return Err(Exit::bad_input(format!("data directory {}: in use by another process", root.display())));
             }
-            Err(TryLockError::Error(error)) => return Err(failed(&error)),
+            Err(TryLockError::Error(error)) => return Err(to_exit(&error)),
         };
 
-        make_private(&root).map_err(|error| failed(&error))?;
-        refuse_copy(&root)?;
+        make_private(&root).map_err(|error| to_exit(&error))?;
+        reject_copy(&root)?;
 
-        let journal = Journal::open(&root).map_err(|error| failed(&error))?;
+        let journal = Journal::open(&root).map_err(|error| to_exit(&error))?;
         let dir = Self { root, journal, _lock: lock };
-        for (part, mode) in [(dir.attempts(), 0o700), (dir.work(), 0o711), (dir.slots(), 0o700)] {
-            let existed = part.exists();
-            disk::make_dir(&part, mode).map_err(|error| failed(&error))?;
+        for (subdir, mode) in [(dir.attempts(), 0o700), (dir.work(), 0o711), (dir.slots(), 0o700)] {
+            let existed = subdir.exists();
+            disk::make_dir(&subdir, mode).map_err(|error| to_exit(&error))?;
             // Correct the mode: the umask may have been too strict, and a mount may be world-writable. If this is not
             // permitted, `open_to_others` reports a directory that stays writable.
-            if fs::metadata(&part).is_ok_and(|meta| is_shared(&meta) || !existed) {
-                let _ = fs::set_permissions(&part, fs::Permissions::from_mode(mode));
+            if fs::metadata(&subdir).is_ok_and(|meta| is_writable_by_others(&meta) || !existed) {
+                let _ = fs::set_permissions(&subdir, fs::Permissions::from_mode(mode));
             }
         }
 
@@ -114,10 +114,10 @@ impl DataDir {
     #[must_use]
     pub fn open_to_others(&self) -> Option<PathBuf> {
         let trusted_owners = [0, nix::unistd::geteuid().as_raw()];
-        let is_open = |meta: fs::Metadata| is_shared(&meta) || !trusted_owners.contains(&meta.uid());
+        let is_open = |meta: fs::Metadata| is_writable_by_others(&meta) || !trusted_owners.contains(&meta.uid());
 
-        let parts = [self.attempts(), self.work(), self.slots(), self.pki()];
-        parts
+        let subdirs = [self.attempts(), self.work(), self.slots(), self.pki()];
+        subdirs
             .into_iter()
             .chain(self.root.ancestors().map(Path::to_owned))
             .find(|dir| fs::metadata(dir).is_ok_and(is_open))
@@ -196,9 +196,9 @@ impl DataDir {
     /// Records which worker the directory belongs to. `None` frees it for the next enrollment.
     pub fn set_worker(&self, worker: Option<&str>) -> Result<(), Exit> {
         let path = self.root.join(FINGERPRINT);
-        let failed = |error: io::Error| Exit::bad_input(format!("{}: {error}", path.display()));
-        let Some(known) = disk::read_json::<Fingerprint>(&path).map_err(failed)? else { return Ok(()) };
-        disk::write_json(&path, &Fingerprint { worker: worker.map(str::to_owned), ..known }).map_err(failed)
+        let to_exit = |error: io::Error| Exit::bad_input(format!("{}: {error}", path.display()));
+        let Some(known) = disk::read_json::<Fingerprint>(&path).map_err(to_exit)? else { return Ok(()) };
+        disk::write_json(&path, &Fingerprint { worker: worker.map(str::to_owned), ..known }).map_err(to_exit)
     }
 
     /// Loads the saved facts about the cluster, or the defaults if they cannot be read.
@@ -218,10 +218,10 @@ impl DataDir {
 }
 
 /// Rejects the directory of a node, and a directory that no agent has used yet but that holds other files.
-fn check_ours(root: &Path) -> Result<(), Exit> {
-    let refuse = |why: String| Err(Exit::bad_input(format!("data directory {}: {why}", root.display())));
+fn check_is_agent_dir(root: &Path) -> Result<(), Exit> {
+    let reject = |reason: String| Err(Exit::bad_input(format!("data directory {}: {reason}", root.display())));
     if root.join("identity.toml").exists() || root.join("wal").exists() {
-        return refuse("it belongs to a node".to_owned());
+        return reject("it belongs to a node".to_owned());
     }
 
     // An agent has used the directory before. Its certificate proves this even if `attempts` is not mounted now.
@@ -229,10 +229,12 @@ fn check_ours(root: &Path) -> Result<(), Exit> {
         return Ok(());
     }
 
-    let Ok(entries) = fs::read_dir(root) else { return refuse("it cannot be read".to_owned()) };
-    let foreign =
-        entries.flatten().map(|entry| entry.file_name()).find(|name| !UNUSED.iter().any(|known| name == *known));
-    foreign.map_or(Ok(()), |name| refuse(format!("it is not empty, it holds {}", name.display())))
+    let Ok(entries) = fs::read_dir(root) else { return reject("it cannot be read".to_owned()) };
+    let foreign = entries
+        .flatten()
+        .map(|entry| entry.file_name())
+        .find(|name| !INITIAL_ENTRIES.iter().any(|known| name == *known));
+    foreign.map_or(Ok(()), |name| reject(format!("it is not empty, it holds {}", name.display())))
 }
 
 /// Identifies the directory, so that a copy of it can be recognized.
@@ -249,13 +251,13 @@ struct Fingerprint {
 
 /// Rejects a data directory that was copied. Two agents with one identity would keep replacing each other's session and
 /// jobs, and neither they nor the cluster could tell which one is the original.
-fn refuse_copy(root: &Path) -> Result<(), Exit> {
-    let failed = |error: io::Error| Exit::bad_input(format!("data directory {}: {error}", root.display()));
+fn reject_copy(root: &Path) -> Result<(), Exit> {
+    let to_exit = |error: io::Error| Exit::bad_input(format!("data directory {}: {error}", root.display()));
     let machine = fs::read_to_string("/etc/machine-id").unwrap_or_default().trim().to_owned();
-    let here = Fingerprint { machine, inode: fs::metadata(root).map_err(failed)?.ino(), worker: None };
+    let here = Fingerprint { machine, inode: fs::metadata(root).map_err(to_exit)?.ino(), worker: None };
 
     let file = root.join(FINGERPRINT);
-    match disk::read_json::<Fingerprint>(&file).map_err(failed)? {
+    match disk::read_json::<Fingerprint>(&file).map_err(to_exit)? {
         Some(known) if (&known.machine, known.inode) == (&here.machine, here.inode) => Ok(()),
         Some(known) => {
             let from = if known.machine == here.machine { "elsewhere on this machine" } else { "another machine" };
@@ -266,7 +268,7 @@ fn refuse_copy(root: &Path) -> Result<(), Exit> {
                 file.display()
             )))
         }
-        None => disk::write_json(&file, &here).map_err(failed),
+        None => disk::write_json(&file, &here).map_err(to_exit),
     }
 }
 
@@ -287,7 +289,7 @@ fn make_private(root: &Path) -> io::Result<()> {
 }
 
 /// Whether the mode of a directory lets other users replace its entries.
-fn is_shared(meta: &fs::Metadata) -> bool {
+fn is_writable_by_others(meta: &fs::Metadata) -> bool {
     meta.mode() & 0o022 != 0 && meta.mode() & nix::libc::S_ISVTX == 0
 }
 
@@ -296,8 +298,8 @@ fn is_shared(meta: &fs::Metadata) -> bool {
 pub fn discard(dir: &Path) {
     let Some(name) = dir.file_name() else { return };
     let trash = dir.with_file_name(format!(".gone-{}", name.to_string_lossy()));
-    let gone = fs::remove_dir(dir).or_else(|_| fs::rename(dir, &trash).and_then(|()| job_dir::remove(&trash)));
-    if let Err(error) = gone
+    let removed = fs::remove_dir(dir).or_else(|_| fs::rename(dir, &trash).and_then(|()| job_dir::remove(&trash)));
+    if let Err(error) = removed
         && error.kind() != io::ErrorKind::NotFound
     {
         tracing::warn!(dir = %dir.display(), %error, "cannot remove a directory");
@@ -345,11 +347,11 @@ mod tests {
 
     #[test]
     fn somebody_elses_directory_is_refused() {
-        for (name, why) in [("identity.toml", "belongs to a node"), ("important", "it holds important")] {
+        for (name, reason) in [("identity.toml", "belongs to a node"), ("important", "it holds important")] {
             let dir = tempfile::tempdir().unwrap();
             fs::write(dir.path().join(name), "").unwrap();
             let refused = DataDir::open(dir.path()).err().unwrap();
-            assert!(refused.message.contains(why), "{refused}");
+            assert!(refused.message.contains(reason), "{refused}");
         }
         let dir = tempfile::tempdir().unwrap();
         drop(DataDir::open(dir.path()).unwrap());
@@ -361,9 +363,9 @@ mod tests {
     fn a_part_that_others_could_write_is_closed_and_such_a_parent_is_named() {
         let parent = tempfile::tempdir().unwrap();
         let open = || DataDir::open(&parent.path().join("agent")).unwrap();
-        for part in ["agent/attempts", "agent/work", ""].map(|part| parent.path().join(part)) {
-            fs::create_dir_all(&part).unwrap();
-            fs::set_permissions(part, fs::Permissions::from_mode(0o777)).unwrap();
+        for subdir in ["agent/attempts", "agent/work", ""].map(|subdir| parent.path().join(subdir)) {
+            fs::create_dir_all(&subdir).unwrap();
+            fs::set_permissions(subdir, fs::Permissions::from_mode(0o777)).unwrap();
         }
         assert_eq!(open().open_to_others(), parent.path().canonicalize().ok());
     }

@@ -52,10 +52,10 @@ use crate::host::disk;
 /// The name of the file.
 const NAME: &str = "journal";
 /// The minimum length of the file.
-const LEN: usize = 1 << 20;
+const MIN_FILE_LEN: usize = 1 << 20;
 /// A new file is at least this many times as long as the live records that are copied into it.
-const ROOM: usize = 4;
-const HEAD: usize = 8;
+const GROWTH_FACTOR: usize = 4;
+const HEADER_LEN: usize = 8;
 
 /// The time between two syncs while records keep coming.
 const MIN_SYNC_INTERVAL: Duration = Duration::from_millis(2);
@@ -63,12 +63,12 @@ const MIN_SYNC_INTERVAL: Duration = Duration::from_millis(2);
 const INTENT: u8 = 1;
 const RESULT: u8 = 2;
 const FORGOTTEN: u8 = 3;
-const WAITS: u8 = 4;
+const WAITING: u8 = 4;
 const SESSION: u8 = 5;
 
 /// Fields that are appended to an encoded `JobResult`. Earlier releases skip them, and report the log as lost.
 #[derive(prost::Message)]
-struct Output {
+struct ResultExtensions {
     #[prost(message, optional, tag = "1000")]
     short: Option<LogBatch>,
     #[prost(bool, tag = "1001")]
@@ -110,7 +110,7 @@ struct Records {
 struct State {
     live: BTreeMap<AttemptKey, Records>,
     /// The session to name in the file's first record: the latest registered one, if the journal has all its attempts.
-    names: Option<Uuid>,
+    named_session: Option<Uuid>,
     /// `None` if the next record must go to a new file.
     file: Option<Arc<File>>,
     len: usize,
@@ -133,21 +133,21 @@ impl Journal {
         let (mut live, damage) = replay(&content);
 
         // The journal has all attempts of its session only if the file is intact and is not a copy.
-        let is_intact = damage.is_none() && content.len() >= LEN;
+        let is_intact = damage.is_none() && content.len() >= MIN_FILE_LEN;
         let inode = fs::metadata(&path).ok().map(|file| file.ino());
         let previous = match record(&content, 0).and_then(|(payload, _)| session_of(payload)) {
             Some((session, recorded_inode)) if is_intact && inode == Some(recorded_inode) => Some(session),
             _ => None,
         };
 
-        if let Some(at) = damage {
-            let error = disk::damaged(&path, &format!("the records from byte {at} on cannot be read"));
+        if let Some(offset) = damage {
+            let error = disk::damaged(&path, &format!("the records from byte {offset} on cannot be read"));
             tracing::error!(%error, "the journal is damaged; attempts that are recorded only in the damaged part are lost");
             // The intent of a waiting attempt may be lost, so the attempt may have had a process.
             live.retain(|_, records| records.waits.is_none());
         }
 
-        let state = Mutex::new(State { live, names: previous, ..State::default() });
+        let state = Mutex::new(State { live, named_session: previous, ..State::default() });
         let shared = Arc::new(Shared { path, state, wake: Condvar::new(), syncing: Mutex::default() });
         let for_syncer = Arc::clone(&shared);
         let syncer = thread::Builder::new().name("journal".to_owned()).spawn(move || for_syncer.sync_all())?;
@@ -168,18 +168,18 @@ impl Journal {
     /// The short log that was stored with an attempt's result.
     #[must_use]
     pub fn output(&self, key: AttemptKey) -> Option<LogBatch> {
-        self.beside_result(key)?.short
+        self.result_extensions(key)?.short
     }
 
     /// Whether an attempt's result is only [preliminary](Self::exited).
     #[must_use]
     pub fn awaits_outputs(&self, key: AttemptKey) -> bool {
-        self.beside_result(key).is_some_and(|beside| beside.awaits_outputs)
+        self.result_extensions(key).is_some_and(|extensions| extensions.awaits_outputs)
     }
 
-    fn beside_result(&self, key: AttemptKey) -> Option<Output> {
+    fn result_extensions(&self, key: AttemptKey) -> Option<ResultExtensions> {
         let state = self.shared.state.lock();
-        Output::decode(&state.live.get(&key)?.result.as_ref()?[1..]).ok()
+        ResultExtensions::decode(&state.live.get(&key)?.result.as_ref()?[1..]).ok()
     }
 
     #[must_use]
@@ -204,8 +204,8 @@ impl Journal {
     /// The old file is still in use.
     pub fn registered(&self) -> io::Result<()> {
         let mut state = self.shared.state.lock();
-        state.names = Some(self.session());
-        state.begin(&self.shared.path)
+        state.named_session = Some(self.session());
+        state.rewrite(&self.shared.path)
     }
 
     /// The attempts that waited for free capacity and never had a process.
@@ -219,9 +219,9 @@ impl Journal {
     /// sync. If the machine crashes before that, the attempt's lease simply expires.
     pub fn waits(&self, key: AttemptKey) {
         let mut state = self.shared.state.lock();
-        let payload = naming(WAITS, key);
+        let payload = key_record(WAITING, key);
         // If the file is full or the write fails, the record is written with the next file.
-        let _ = state.put(&payload);
+        let _ = state.try_append(&payload);
         state.live.insert(key, Records { waits: Some(payload), ..Records::default() });
     }
 
@@ -240,18 +240,18 @@ impl Journal {
 
     /// Writes an attempt's result, without a sync. `short` is the whole log if it was too short to be spooled.
     pub fn conclude(&self, key: AttemptKey, result: &JobResult, short: Option<LogBatch>) -> io::Result<Written> {
-        self.append_result(key, result, &Output { short, awaits_outputs: false })
+        self.append_result(key, result, &ResultExtensions { short, awaits_outputs: false })
     }
 
     /// Like [`Self::conclude`], for an attempt whose output files are not uploaded yet.
     pub fn exited(&self, key: AttemptKey, result: &JobResult, short: Option<LogBatch>) -> io::Result<Written> {
-        self.append_result(key, result, &Output { short, awaits_outputs: true })
+        self.append_result(key, result, &ResultExtensions { short, awaits_outputs: true })
     }
 
-    fn append_result(&self, key: AttemptKey, result: &JobResult, beside: &Output) -> io::Result<Written> {
+    fn append_result(&self, key: AttemptKey, result: &JobResult, extensions: &ResultExtensions) -> io::Result<Written> {
         let mut payload = vec![RESULT];
         result.encode(&mut payload).map_err(io::Error::other)?;
-        beside.encode(&mut payload).map_err(io::Error::other)?;
+        extensions.encode(&mut payload).map_err(io::Error::other)?;
         self.append(key, payload)
     }
 
@@ -280,9 +280,9 @@ impl Journal {
     pub fn forget(&self, key: AttemptKey) {
         let mut state = self.shared.state.lock();
         if state.live.remove(&key).is_some() {
-            let payload = naming(FORGOTTEN, key);
+            let payload = key_record(FORGOTTEN, key);
             // If the record cannot be written, force a new file, which will not contain the attempt.
-            if !state.put(&payload).unwrap_or(false) {
+            if !state.try_append(&payload).unwrap_or(false) {
                 state.file = None;
             }
         }
@@ -291,7 +291,7 @@ impl Journal {
     fn append(&self, key: AttemptKey, payload: Vec<u8>) -> io::Result<Written> {
         let (done, durable) = oneshot::channel();
         let mut state = self.shared.state.lock();
-        let is_in = state.put(&payload)?;
+        let was_written = state.try_append(&payload)?;
 
         let records = state.live.entry(key).or_default();
         records.waits = None;
@@ -301,8 +301,8 @@ impl Journal {
             records.result = Some(payload);
         }
 
-        if !is_in {
-            state.begin(&self.shared.path)?;
+        if !was_written {
+            state.rewrite(&self.shared.path)?;
         }
         state.waiting.push(done);
         Ok(Written(durable))
@@ -332,14 +332,14 @@ impl Shared {
             }
             drop(state);
 
-            let begun = Instant::now();
+            let started_at = Instant::now();
             self.sync();
-            thread::sleep(MIN_SYNC_INTERVAL.saturating_sub(begun.elapsed()));
+            thread::sleep(MIN_SYNC_INTERVAL.saturating_sub(started_at.elapsed()));
         }
     }
 
     fn sync(&self) {
-        let _alone = self.syncing.lock();
+        let _sync_guard = self.syncing.lock();
         let mut state = self.state.lock();
         let waiting = std::mem::take(&mut state.waiting);
         if waiting.is_empty() {
@@ -347,7 +347,7 @@ impl Shared {
         }
 
         let synced = match state.file.clone() {
-            None => state.begin(&self.path),
+            None => state.rewrite(&self.path),
             Some(file) => {
                 drop(state);
                 let synced = file.sync_data();
@@ -369,8 +369,8 @@ impl Shared {
 
 impl State {
     /// Writes a record. Returns false if there is no file, or if the file is full.
-    fn put(&mut self, payload: &[u8]) -> io::Result<bool> {
-        let Some(file) = self.file.as_ref().filter(|_| self.end + HEAD + payload.len() <= self.len) else {
+    fn try_append(&mut self, payload: &[u8]) -> io::Result<bool> {
+        let Some(file) = self.file.as_ref().filter(|_| self.end + HEADER_LEN + payload.len() <= self.len) else {
             return Ok(false);
         };
 
@@ -381,18 +381,19 @@ impl State {
     }
 
     /// Replaces the file with a new one that holds all live records, and syncs it.
-    fn begin(&mut self, path: &Path) -> io::Result<()> {
+    fn rewrite(&mut self, path: &Path) -> io::Result<()> {
         let temporary = path.with_extension("new");
         let mut file = disk::create(&temporary)?;
 
         // The session record comes first, then the attempts' records, then zeros.
         let inode = file.metadata()?.ino();
-        let session = self.names.map(|session| [&[SESSION], &session.as_bytes()[..], &inode.to_le_bytes()].concat());
+        let session =
+            self.named_session.map(|session| [&[SESSION], &session.as_bytes()[..], &inode.to_le_bytes()].concat());
         let payloads =
             self.live.values().flat_map(|records| records.waits.iter().chain(&records.intent).chain(&records.result));
         let mut content: Vec<u8> = session.iter().chain(payloads).flat_map(|payload| framed(payload)).collect();
         let end = content.len();
-        content.resize(LEN.max(end * ROOM), 0);
+        content.resize(MIN_FILE_LEN.max(end * GROWTH_FACTOR), 0);
 
         if let Err(error) = file.write_all(&content).and_then(|()| file.sync_all()) {
             let _ = fs::remove_file(&temporary);
@@ -422,28 +423,28 @@ fn framed(payload: &[u8]) -> Vec<u8> {
 }
 
 /// A record that only names an attempt.
-fn naming(kind: u8, key: AttemptKey) -> Vec<u8> {
+fn key_record(kind: u8, key: AttemptKey) -> Vec<u8> {
     [vec![kind], key.to_wire().encode_to_vec()].concat()
 }
 
 /// Returns the live records in a file, and the offset of the first damaged record, if any.
 fn replay(content: &[u8]) -> (BTreeMap<AttemptKey, Records>, Option<usize>) {
     let mut live = BTreeMap::<AttemptKey, Records>::new();
-    let mut at = 0;
+    let mut offset = 0;
     loop {
-        let Some((payload, next)) = record(content, at) else {
-            let is_end = content[at..].iter().all(|byte| *byte == 0);
-            return (live, (!is_end).then_some(at));
+        let Some((payload, next)) = record(content, offset) else {
+            let is_end = content[offset..].iter().all(|byte| *byte == 0);
+            return (live, (!is_end).then_some(offset));
         };
-        if at == 0 && session_of(payload).is_some() {
-            at = next;
+        if offset == 0 && session_of(payload).is_some() {
+            offset = next;
             continue;
         }
 
-        let Some(key) = key_of(payload) else { return (live, Some(at)) };
+        let Some(key) = key_of(payload) else { return (live, Some(offset)) };
         let owned = Some(payload.to_vec());
         match payload[0] {
-            WAITS => {
+            WAITING => {
                 live.insert(key, Records { waits: owned, ..Records::default() });
             }
             INTENT => {
@@ -459,17 +460,17 @@ fn replay(content: &[u8]) -> (BTreeMap<AttemptKey, Records>, Option<usize>) {
                 live.remove(&key);
             }
         }
-        at = next;
+        offset = next;
     }
 }
 
 /// Returns the payload of the record at an offset, and the offset of the next record.
-fn record(content: &[u8], at: usize) -> Option<(&[u8], usize)> {
-    let word = |at: usize| Some(u32::from_le_bytes(content.get(at..at + 4)?.try_into().ok()?));
-    let len = usize::try_from(word(at)?).ok()?;
-    let crc = word(at + 4)?;
-    let payload = content.get(at + HEAD..at + HEAD + len)?;
-    (len > 0 && crc32c::crc32c(payload) == crc).then_some((payload, at + HEAD + len))
+fn record(content: &[u8], offset: usize) -> Option<(&[u8], usize)> {
+    let word = |offset: usize| Some(u32::from_le_bytes(content.get(offset..offset + 4)?.try_into().ok()?));
+    let len = usize::try_from(word(offset)?).ok()?;
+    let crc = word(offset + 4)?;
+    let payload = content.get(offset + HEADER_LEN..offset + HEADER_LEN + len)?;
+    (len > 0 && crc32c::crc32c(payload) == crc).then_some((payload, offset + HEADER_LEN + len))
 }
 
 /// Parses a session record into the session's id and the file's inode number.
@@ -483,7 +484,7 @@ fn key_of(payload: &[u8]) -> Option<AttemptKey> {
     match *kind {
         INTENT => serde_json::from_slice::<Intent>(rest).ok().map(|intent| intent.key()),
         RESULT => AttemptKey::from_wire(JobResult::decode(rest).ok()?.attempt.as_ref()),
-        FORGOTTEN | WAITS => AttemptKey::from_wire(Some(&AttemptRef::decode(rest).ok()?)),
+        FORGOTTEN | WAITING => AttemptKey::from_wire(Some(&AttemptRef::decode(rest).ok()?)),
         _ => None,
     }
 }

@@ -98,8 +98,8 @@ impl Channel {
             RawLine { keep_files, .. } if !keep_files.iter().all(|name| is_file_name(name)) => {
                 Err("a path instead of a file name in `keep_files`")
             }
-            RawLine { attempt: Some(named), exit_code: Some(exit_code), stay, keep, keep_files, .. }
-                if Some(&*named) == attempt =>
+            RawLine { attempt: Some(name), exit_code: Some(exit_code), stay, keep, keep_files, .. }
+                if Some(&*name) == attempt =>
             {
                 Ok(Some(Line::Answer(Answer { exit_code, stay, keep, keep_files })))
             }
@@ -120,8 +120,8 @@ impl Channel {
     }
 
     /// Sends the next attempt, with the variables that have changed. Fails if the line does not fit into the socket.
-    pub fn send(&mut self, attempt: &str, before: &Image, image: &Image) -> io::Result<()> {
-        let changed = image.environment.iter().filter(|variable| !before.environment.contains(variable));
+    pub fn send(&mut self, attempt: &str, previous: &Image, image: &Image) -> io::Result<()> {
+        let changed = image.environment.iter().filter(|variable| !previous.environment.contains(variable));
         let variables = changed.filter_map(|variable| variable.to_str().ok()?.split_once('=')).collect();
         let directory = image.directory.to_str().map_err(io::Error::other)?;
 

@@ -16,7 +16,7 @@ use std::{
 
 use super::{
     channel::{Answer, Channel, Line},
-    freezer::{Freezer, Freezing},
+    freezer::{FreezeState, Freezer},
     launch::{Launch, Warmth},
     termination::Termination,
     tree::Tree,
@@ -43,7 +43,7 @@ pub struct Dialogue {
     /// Whether the process was told to exit.
     is_dismissed: bool,
     /// The total resource usage of the process's earlier attempts.
-    used_before: Usage,
+    earlier_usage: Usage,
 }
 
 impl Dialogue {
@@ -63,7 +63,7 @@ impl Dialogue {
             violation: None,
             freezer: None,
             is_dismissed: false,
-            used_before: Usage::default(),
+            earlier_usage: Usage::default(),
         }))
     }
 
@@ -76,7 +76,7 @@ impl Dialogue {
     /// When to check again whether the processes are frozen.
     #[must_use]
     pub fn next(&self) -> Option<Boot> {
-        self.freezer.as_ref().map(|freezer| freezer.look_at)
+        self.freezer.as_ref().map(|freezer| freezer.check_at)
     }
 
     #[must_use]
@@ -129,9 +129,9 @@ impl Dialogue {
 
         if may_stay && let Some(freezer) = &mut self.freezer {
             match freezer.check(now) {
-                Freezing::UnderWay => return false,
-                Freezing::Done if self.channel.is_quiet() => return true,
-                Freezing::Done | Freezing::Failed => {}
+                FreezeState::InProgress => return false,
+                FreezeState::Done if self.channel.is_quiet() => return true,
+                FreezeState::Done | FreezeState::Failed => {}
             }
         }
 
@@ -148,11 +148,11 @@ impl Dialogue {
 
     /// Builds the [`End`] of an attempt whose processes are frozen.
     pub fn end_frozen(&mut self, tree: &Tree) -> End {
-        let usage = self.freezer.as_ref().map(Freezer::usage).unwrap_or_default().plus(tree.orphans_used());
+        let usage = self.freezer.as_ref().map(Freezer::usage).unwrap_or_default().plus(tree.orphan_usage());
         let mut end = End { usage, ..End::default() };
         self.amend(&mut end);
 
-        self.used_before = usage;
+        self.earlier_usage = usage;
         end.warm.stays = true;
         end.warm.keep_files = self.answer.as_ref().map(|answer| answer.keep_files.clone()).unwrap_or_default();
         end
@@ -160,7 +160,7 @@ impl Dialogue {
 
     /// Adjusts `end`, which covers the whole life of the processes, so that it describes only their latest attempt.
     pub fn amend(&self, end: &mut End) {
-        end.usage = end.usage.since(self.used_before);
+        end.usage = end.usage.since(self.earlier_usage);
         if let Some(answer) = &self.answer {
             // A wait(2) status has the exit code in its second byte.
             end.status = i32::from(answer.exit_code) << 8;
@@ -176,9 +176,9 @@ impl Dialogue {
     }
 
     /// Sends the frozen process its next attempt, and thaws it. On error, the attempt has not started.
-    pub fn resume(&mut self, attempt: &str, before: &Image, launch: &Launch) -> std::io::Result<()> {
+    pub fn resume(&mut self, attempt: &str, previous: &Image, launch: &Launch) -> std::io::Result<()> {
         let freezer = self.freezer.take().filter(Freezer::is_complete).ok_or(std::io::ErrorKind::NotFound)?;
-        self.channel.send(attempt, before, &launch.image)?;
+        self.channel.send(attempt, previous, &launch.image)?;
 
         attempt.clone_into(&mut self.attempt);
         self.warmth = launch.warmth;

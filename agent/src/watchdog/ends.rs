@@ -9,24 +9,24 @@ use std::{
 };
 
 use super::{
-    complain,
     final_report::{AttemptOutcome, FinalReport, Note},
     job::KeptOutput,
+    log_error,
 };
 use crate::host::{cgroup::Cgroup, clock::Boot, disk, reserve::Reserve};
 
 /// How long to wait for the agent to confirm a job's end before the preliminary report is synced.
-const NOTE_SYNC_DELAY: Duration = Duration::from_secs(1);
+const REPORT_SYNC_DELAY: Duration = Duration::from_secs(1);
 /// The delay before a failed write of a final report is retried. The watchdog retries until the lease has expired, and
 /// for at least [`DISK_RETRY_TIMEOUT`].
 const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 const DISK_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The working directory of this process. The watchdog shares it with the guardian.
-const HERE: &str = ".";
+const WATCHDOG_DIR: &str = ".";
 /// The agent's data directory, relative to the working directory.
 const DATA_DIR: &str = "../..";
 /// The parent of all record directories, relative to the working directory.
-const ATTEMPTS: &str = "../../attempts";
+const ATTEMPTS_DIR: &str = "../../attempts";
 
 /// An attempt that has ended, with its resources.
 pub struct EndedAttempt {
@@ -46,15 +46,15 @@ pub struct EndedAttempt {
 pub struct UnconfirmedEnds {
     ends: Vec<UnconfirmedEnd>,
     /// Preliminary reports that the agent has confirmed. Their files are reused.
-    free: Vec<Note>,
-    notes: usize,
+    free_reports: Vec<Note>,
+    report_count: usize,
     /// The threads that write final reports. The next job may already run, and its lease must not wait for a disk.
     writers: Vec<JoinHandle<()>>,
 }
 
 struct UnconfirmedEnd {
     attempt: EndedAttempt,
-    note: Note,
+    report: Note,
     /// When to sync the preliminary report; `None` once it is synced.
     sync_at: Option<Boot>,
 }
@@ -65,20 +65,20 @@ impl UnconfirmedEnds {
     /// # Errors
     /// The report was not written. If agent and watchdog are both killed now, the attempt's outcome is lost.
     pub fn add(&mut self, end: EndedAttempt, now: Boot) -> io::Result<()> {
-        let mut note = self.free.pop().unwrap_or_else(|| {
-            self.notes += 1;
-            Note::numbered(self.notes)
+        let mut report = self.free_reports.pop().unwrap_or_else(|| {
+            self.report_count += 1;
+            Note::numbered(self.report_count)
         });
 
-        let noted = note.write(Path::new(HERE), &end.attempt, &end.outcome);
-        self.ends.push(UnconfirmedEnd { attempt: end, note, sync_at: Some(now.plus(NOTE_SYNC_DELAY)) });
-        noted
+        let written = report.write(Path::new(WATCHDOG_DIR), &end.attempt, &end.outcome);
+        self.ends.push(UnconfirmedEnd { attempt: end, report, sync_at: Some(now.plus(REPORT_SYNC_DELAY)) });
+        written
     }
 
     /// Forgets an attempt, because the agent has its result on disk.
     pub fn forget(&mut self, attempt: &str) {
         if let Some(at) = self.ends.iter().position(|end| end.attempt.attempt == attempt) {
-            self.free.push(self.ends.swap_remove(at).note);
+            self.free_reports.push(self.ends.swap_remove(at).report);
         }
     }
 
@@ -98,8 +98,8 @@ impl UnconfirmedEnds {
     pub fn sync(&mut self, now: Boot) {
         for end in self.ends.iter_mut().filter(|end| end.sync_at.is_some_and(|at| now >= at)) {
             end.sync_at = None;
-            if let Err(error) = end.note.sync(Path::new(HERE)) {
-                complain(format_args!("cannot make a preliminary report durable: {error}"));
+            if let Err(error) = end.report.sync(Path::new(WATCHDOG_DIR)) {
+                log_error(format_args!("cannot make a preliminary report durable: {error}"));
             }
         }
     }
@@ -114,13 +114,13 @@ impl UnconfirmedEnds {
         let ends: Vec<EndedAttempt> = self.ends.drain(..).map(|end| end.attempt).collect();
         match thread::Builder::new().spawn(move || ends.iter().for_each(EndedAttempt::leave)) {
             Ok(writer) => self.writers.push(writer),
-            Err(error) => complain(format_args!("cannot write final reports: {error}")),
+            Err(error) => log_error(format_args!("cannot write final reports: {error}")),
         }
     }
 
     /// Whether all final reports are written.
     #[must_use]
-    pub fn are_left(&self) -> bool {
+    pub fn are_reports_written(&self) -> bool {
         self.writers.iter().all(JoinHandle::is_finished)
     }
 
@@ -137,23 +137,23 @@ impl EndedAttempt {
     /// Writes the final report, then removes the cgroups, because the report says that they were empty. Gives up
     /// if the data directory is gone, or if writing keeps failing until the lease and the retry timeout have expired.
     fn leave(&self) {
-        let patience = self.until.max(Boot::now().plus(DISK_RETRY_TIMEOUT));
+        let retry_deadline = self.until.max(Boot::now().plus(DISK_RETRY_TIMEOUT));
         let reserve = Reserve::of(Path::new(DATA_DIR));
         // The record directory is named like the attempt, without the fence at the end.
         let dir_name = self.attempt.rsplit_once('-').map_or("", |(name, _fence)| name);
-        let record: PathBuf = Path::new(ATTEMPTS).join(dir_name);
+        let record: PathBuf = Path::new(ATTEMPTS_DIR).join(dir_name);
 
         let values_checked = self.output.as_ref().is_some_and(KeptOutput::check_values);
         let output = self.output.as_ref().map(|kept| &*kept.output);
         let write_report = || {
             disk::make_dir(&record, 0o700)?;
             FinalReport::leave(&record, &self.outcome, output, values_checked)?;
-            disk::sync_dir(Path::new(ATTEMPTS))
+            disk::sync_dir(Path::new(ATTEMPTS_DIR))
         };
 
         while let Err(error) = reserve.retry_when_full(write_report) {
-            if error.kind() == io::ErrorKind::NotFound || Boot::now() >= patience {
-                complain(format_args!("cannot write the final report, so the job's result is lost: {error}"));
+            if error.kind() == io::ErrorKind::NotFound || Boot::now() >= retry_deadline {
+                log_error(format_args!("cannot write the final report, so the job's result is lost: {error}"));
                 break;
             }
             thread::sleep(DISK_RETRY_DELAY);

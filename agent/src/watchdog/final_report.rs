@@ -25,10 +25,10 @@ use crate::{
 /// The file name of a final report.
 pub const NAME: &str = "ended";
 /// The file name prefix of preliminary reports.
-const NOTE: &str = "note";
+const PRELIMINARY_PREFIX: &str = "note";
 /// Preliminary reports are padded with spaces to this length, so that the next one can overwrite the file in place.
 /// Killing the watchdog cannot tear such a short write.
-const NOTE_LEN: usize = 480;
+const PRELIMINARY_LEN: usize = 480;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AttemptOutcome {
@@ -85,12 +85,12 @@ impl FinalReport {
     /// Of kind `InvalidData` if the report is damaged or belongs to another attempt.
     pub fn read(dir: &Path) -> io::Result<Option<Self>> {
         let path = dir.join(NAME);
-        let Some(found) = disk::read_json::<Self>(&path)? else { return Ok(None) };
-        match &found.attempt {
+        let Some(report) = disk::read_json::<Self>(&path)? else { return Ok(None) };
+        match &report.attempt {
             Some(attempt) if *attempt != name_of(dir)? => {
                 Err(disk::damaged(&path, &format!("it belongs to attempt {attempt}")))
             }
-            _ => Ok(Some(found)),
+            _ => Ok(Some(report)),
         }
     }
 
@@ -120,25 +120,25 @@ impl Note {
     /// `number` distinguishes the report from others in the same directory.
     #[must_use]
     pub fn numbered(number: usize) -> Self {
-        Self { name: format!("{NOTE}-{number}"), file: None }
+        Self { name: format!("{PRELIMINARY_PREFIX}-{number}"), file: None }
     }
 
     /// Writes an attempt's outcome to the watchdog's directory, without a sync. `attempt` is the full name.
     pub fn write(&mut self, dir: &Path, attempt: &str, outcome: &AttemptOutcome) -> io::Result<()> {
         let outcome = outcome.clone();
         let attempt = Some(attempt.to_owned());
-        let mut text =
+        let mut json =
             serde_json::to_vec(&FinalReport { outcome, progress: None, attempt, rest: None, values_checked: false })?;
 
         // Overwrite the previous report in place if possible, which is cheaper than replacing the file.
-        let fits = text.len() <= NOTE_LEN;
-        text.resize(text.len().max(NOTE_LEN), b' ');
+        let fits = json.len() <= PRELIMINARY_LEN;
+        json.resize(json.len().max(PRELIMINARY_LEN), b' ');
         if fits && let Some(file) = &self.file {
-            return file.write_all_at(&seal::seal(&text), 0);
+            return file.write_all_at(&seal::seal(&json), 0);
         }
 
         let path = dir.join(&self.name);
-        disk::write_for_now(&path, &text)?;
+        disk::write_for_now(&path, &json)?;
         self.file = if fits { Some(File::options().write(true).open(path)?) } else { None };
         Ok(())
     }
@@ -162,14 +162,15 @@ impl Note {
         let mut damaged = None;
         for entry in entries {
             let path = entry?.path();
-            let is_note = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(NOTE.as_bytes()));
+            let is_report =
+                path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(PRELIMINARY_PREFIX.as_bytes()));
             // Only temporary files have an extension.
-            if !is_note || path.extension().is_some() {
+            if !is_report || path.extension().is_some() {
                 continue;
             }
 
             match disk::read_json::<FinalReport>(&path) {
-                Ok(Some(found)) if found.attempt.as_deref() == Some(attempt) => return Ok(Some(found)),
+                Ok(Some(report)) if report.attempt.as_deref() == Some(attempt) => return Ok(Some(report)),
                 Ok(_) => {}
                 Err(error) => damaged = Some(error),
             }

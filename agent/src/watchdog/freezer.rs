@@ -34,13 +34,13 @@ pub struct Freezer {
     /// The allowed processes that are alive.
     members: Vec<Pid>,
     backoff: Backoff,
-    until: Boot,
-    pub look_at: Boot,
+    deadline: Boot,
+    pub check_at: Boot,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Freezing {
-    UnderWay,
+pub enum FreezeState {
+    InProgress,
     Done,
     /// The job has left other processes behind, or freezing has timed out.
     Failed,
@@ -55,13 +55,13 @@ impl Freezer {
         let group = tree.cgroup().filter(|group| group.set_frozen(true).is_ok()).cloned();
         let members = if group.is_some() { Vec::new() } else { find_members(&allowed)? };
 
-        let this =
-            Self { group, allowed, members, backoff: POLL_BACKOFF, until: now.plus(FREEZE_TIMEOUT), look_at: now };
-        this.signal(Signal::SIGSTOP);
-        Some(this)
+        let freezer =
+            Self { group, allowed, members, backoff: POLL_BACKOFF, deadline: now.plus(FREEZE_TIMEOUT), check_at: now };
+        freezer.signal(Signal::SIGSTOP);
+        Some(freezer)
     }
 
-    pub fn check(&mut self, now: Boot) -> Freezing {
+    pub fn check(&mut self, now: Boot) -> FreezeState {
         let is_stopped =
             |pid: &Pid| procfs::threads(*pid).all(|thread| Stat::of(thread).is_none_or(|stat| stat.is_halted()));
         let is_frozen = match &self.group {
@@ -69,23 +69,23 @@ impl Freezer {
             None => self.members.iter().all(is_stopped),
         };
         if !is_frozen {
-            self.look_at = now.plus(self.backoff.next_delay());
-            return if now < self.until { Freezing::UnderWay } else { Freezing::Failed };
+            self.check_at = now.plus(self.backoff.next_delay());
+            return if now < self.deadline { FreezeState::InProgress } else { FreezeState::Failed };
         }
 
         match find_members(&self.allowed) {
             Some(members) if self.group.is_some() || members == self.members => {
                 self.members = members;
-                Freezing::Done
+                FreezeState::Done
             }
-            _ => Freezing::Failed,
+            _ => FreezeState::Failed,
         }
     }
 
     /// Whether all frozen processes are still alive.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.members.iter().all(|pid| lives(*pid))
+        self.members.iter().all(|pid| is_alive(*pid))
     }
 
     /// The resource usage of the frozen processes since their start, including the children that they have reaped.
@@ -121,21 +121,21 @@ impl Freezer {
 /// The watchdog's live descendants, sorted by pid; `None` if one of them is not allowed.
 fn find_members(allowed: &[Pid]) -> Option<Vec<Pid>> {
     let mut members = Vec::new();
-    let mut open = tree::children();
-    while let Some(pid) = open.pop() {
-        if allowed.contains(&pid) && lives(pid) {
+    let mut unvisited = tree::children();
+    while let Some(pid) = unvisited.pop() {
+        if allowed.contains(&pid) && is_alive(pid) {
             members.push(pid);
-            open.extend(procfs::children_of_threads(pid));
-        } else if lives(pid) {
+            unvisited.extend(procfs::children_of_threads(pid));
+        } else if is_alive(pid) {
             return None;
         }
     }
     members.sort_unstable();
 
     // Check again: if a leftover process exited during the walk, its children were reparented to the watchdog.
-    tree::children().iter().all(|pid| members.contains(pid) || !lives(*pid)).then_some(members)
+    tree::children().iter().all(|pid| members.contains(pid) || !is_alive(*pid)).then_some(members)
 }
 
-fn lives(pid: Pid) -> bool {
+fn is_alive(pid: Pid) -> bool {
     Stat::of(pid).is_some_and(|stat| !stat.has_ended())
 }

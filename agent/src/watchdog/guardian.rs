@@ -52,7 +52,7 @@ use nix::{
     unistd::{ForkResult, Pid, fork, pipe2, setsid},
 };
 
-use super::{complain, recovery_timeout::RecoveryTimeout, run, tree::Descendants};
+use super::{log_error, recovery_timeout::RecoveryTimeout, run, tree::Descendants};
 use crate::{
     host::{cgroup::Cgroup, disk, function, procfs},
     process::spawn::take_stdin,
@@ -74,11 +74,11 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The entry point of the process that the agent starts. It forks into the guardian and the watchdog.
 #[must_use]
 pub fn main() -> ExitCode {
-    match begin() {
+    match fork_watchdog() {
         Ok(Role::Watchdog(inherited)) => run::main(inherited),
-        Ok(Role::Guardian { watchdog, current_job, .. }) => watch(watchdog, &current_job),
+        Ok(Role::Guardian { watchdog, current_job, .. }) => guard(watchdog, &current_job),
         Err(error) => {
-            complain(format_args!("cannot start the watchdog: {error}"));
+            log_error(format_args!("cannot start the watchdog: {error}"));
             ExitCode::FAILURE
         }
     }
@@ -115,9 +115,9 @@ impl CurrentJob {
 
     /// The attempt that was started last, and its cgroup. Both are empty if there was none.
     fn read(&self) -> io::Result<[Vec<u8>; 2]> {
-        let mut text = vec![0; Self::LEN];
-        let len = self.0.read_at(&mut text, 0)?;
-        let mut parts = text[..len].split(|byte| *byte == 0).map(<[u8]>::to_vec);
+        let mut bytes = vec![0; Self::LEN];
+        let len = self.0.read_at(&mut bytes, 0)?;
+        let mut parts = bytes[..len].split(|byte| *byte == 0).map(<[u8]>::to_vec);
         let attempt = parts.next().unwrap_or_default();
         let group = parts.next().unwrap_or_default();
         Ok([attempt, group])
@@ -130,10 +130,10 @@ impl CurrentJob {
 
     /// Saves the name of the last started attempt. Errors are ignored: they mean that the directory was removed, so no
     /// agent needs the file.
-    fn leave(&self, dir: &Path) {
+    fn save_last_started(&self, dir: &Path) {
         let _ = self.read().and_then(|[attempt, _]| {
-            let text = serde_json::to_vec(&String::from_utf8_lossy(&attempt))?;
-            disk::write_for_now(&dir.join(LAST_STARTED), &text)
+            let bytes = serde_json::to_vec(&String::from_utf8_lossy(&attempt))?;
+            disk::write_for_now(&dir.join(LAST_STARTED), &bytes)
         });
     }
 }
@@ -150,7 +150,7 @@ pub struct Inherited {
     pub oom_score: Option<i32>,
 }
 
-fn begin() -> io::Result<Role> {
+fn fork_watchdog() -> io::Result<Role> {
     SigSet::all().thread_block()?;
     env::set_current_dir(env::var_os(DIR_VARIABLE).unwrap_or_default())?;
     // Fails only if this process is already a session leader.
@@ -161,7 +161,7 @@ fn begin() -> io::Result<Role> {
     function::become_subreaper()?;
 
     let agent = take_stdin()?;
-    let oom_score = protect();
+    let oom_score = protect_from_oom_killer();
     let lock = lock()?;
     let current_job = CurrentJob::new()?;
     // A death signal (PR_SET_PDEATHSIG) instead of this pipe could be lost between fork and prctl.
@@ -176,14 +176,14 @@ fn begin() -> io::Result<Role> {
 }
 
 /// Waits for the watchdog to exit. If it fails or is killed, kills the processes of its job.
-fn watch(watchdog: Pid, current_job: &CurrentJob) -> ExitCode {
+fn guard(watchdog: Pid, current_job: &CurrentJob) -> ExitCode {
     let _ = prctl::set_name(c"hodei-guardian");
-    let _ = rename();
+    let _ = rewrite_argv0();
 
     loop {
         match waitpid(watchdog, None) {
             Ok(WaitStatus::Exited(_, 0)) => {
-                current_job.leave(Path::new("."));
+                current_job.save_last_started(Path::new("."));
                 return ExitCode::SUCCESS;
             }
             Err(Errno::EINTR) => {}
@@ -192,9 +192,9 @@ fn watch(watchdog: Pid, current_job: &CurrentJob) -> ExitCode {
         }
     }
 
-    current_job.leave(Path::new("."));
+    current_job.save_last_started(Path::new("."));
     crate::failpoint!("guardian::before-end");
-    complain(format_args!("the watchdog died; killing the job's remaining processes"));
+    log_error(format_args!("the watchdog died; killing the job's remaining processes"));
 
     if crate::armed!("bug::guardian-kills-nothing") {
         return ExitCode::SUCCESS;
@@ -208,7 +208,7 @@ fn watch(watchdog: Pid, current_job: &CurrentJob) -> ExitCode {
 
 /// Makes guardian and watchdog the last processes to be killed when memory runs out, if that is permitted. Returns the
 /// agent's `oom_score_adj`.
-fn protect() -> Option<i32> {
+fn protect_from_oom_killer() -> Option<i32> {
     let path = "/proc/self/oom_score_adj";
     let before = fs::read_to_string(path).ok()?;
     let _ = File::options().write(true).open(path).ok()?.write_all(b"-1000");
@@ -216,7 +216,7 @@ fn protect() -> Option<i32> {
 }
 
 /// Overwrites the watchdog's name in `argv[0]` with the guardian's. This only affects tools such as `ps`.
-fn rename() -> Option<()> {
+fn rewrite_argv0() -> Option<()> {
     // Field 48 of proc_pid_stat(5): where the arguments begin.
     let argv_address = procfs::stat_field("self", 48)?;
     let memory = File::options().read(true).write(true).open("/proc/self/mem").ok()?;
@@ -231,26 +231,26 @@ fn rename() -> Option<()> {
 
 fn lock() -> io::Result<File> {
     let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(LOCK)?;
-    fcntl(&file, FcntlArg::F_SETLK(&whole_file()))?;
+    fcntl(&file, FcntlArg::F_SETLK(&whole_file_lock()))?;
     Ok(file)
 }
 
 /// Waits until the guardian in `dir` has exited, or until the timeout. Returns true if no guardian is running.
 /// Blocking.
 #[must_use]
-pub fn outlast(dir: &Path, patience: &RecoveryTimeout) -> bool {
+pub fn outlast(dir: &Path, timeout: &RecoveryTimeout) -> bool {
     let file = match File::options().write(true).open(dir.join(LOCK)) {
         Ok(file) => file,
         Err(error) => return error.kind() == io::ErrorKind::NotFound,
     };
 
     loop {
-        let mut found = whole_file();
-        match fcntl(&file, FcntlArg::F_GETLK(&mut found)) {
-            Ok(_) if i32::from(found.l_type) == libc::F_UNLCK => return true,
-            Ok(_) if !patience.left().is_zero() => thread::sleep(EXIT_POLL_INTERVAL),
+        let mut lock_state = whole_file_lock();
+        match fcntl(&file, FcntlArg::F_GETLK(&mut lock_state)) {
+            Ok(_) if i32::from(lock_state.l_type) == libc::F_UNLCK => return true,
+            Ok(_) if !timeout.left().is_zero() => thread::sleep(EXIT_POLL_INTERVAL),
             Ok(_) => {
-                tracing::warn!(pid = found.l_pid, "a guardian does not exit");
+                tracing::warn!(pid = lock_state.l_pid, "a guardian does not exit");
                 return false;
             }
             Err(error) => {
@@ -275,7 +275,7 @@ pub fn last_started(dir: &Path) -> Option<String> {
     disk::read_json(&dir.join(LAST_STARTED)).ok().flatten()
 }
 
-fn whole_file() -> libc::flock {
+fn whole_file_lock() -> libc::flock {
     let narrow = |constant: libc::c_int| libc::c_short::try_from(constant).expect("a small constant");
     libc::flock { l_type: narrow(libc::F_WRLCK), l_whence: narrow(libc::SEEK_SET), l_start: 0, l_len: 0, l_pid: 0 }
 }
@@ -289,16 +289,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(last_started(dir.path()), None);
         let current_job = CurrentJob::new().unwrap();
-        current_job.leave(dir.path());
+        current_job.save_last_started(dir.path());
         assert_eq!(last_started(dir.path()).unwrap(), "");
         current_job.write("a-longer-name-1-2", Some(Path::new("/group"))).unwrap();
         current_job.write("job-1-2", Some(Path::new("/other"))).unwrap();
         assert_eq!(current_job.group().unwrap().dir(), Path::new("/other"));
-        current_job.leave(dir.path());
+        current_job.save_last_started(dir.path());
         assert_eq!(last_started(dir.path()).unwrap(), "job-1-2");
         let file = dir.path().join(LAST_STARTED);
-        let text = fs::read_to_string(&file).unwrap();
-        for damaged in [text.replace("job-1", "job-3"), text[..text.len() / 2].to_owned(), String::new()] {
+        let bytes = fs::read_to_string(&file).unwrap();
+        for damaged in [bytes.replace("job-1", "job-3"), bytes[..bytes.len() / 2].to_owned(), String::new()] {
             fs::write(&file, damaged).unwrap();
             assert_eq!(last_started(dir.path()), None);
         }

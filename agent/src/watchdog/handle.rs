@@ -45,7 +45,7 @@ const GUARDIAN_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a watchdog may take to kill its idle process.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The largest encoded [`Launch`] that is sent inside the message. A larger one is passed as an in-memory file.
-const LONGEST_INLINE: usize = 12 << 10;
+const MAX_INLINE_BYTES: usize = 12 << 10;
 
 /// A connection to a watchdog. If it is closed while the watchdog has no job, the watchdog and its guardian exit.
 pub struct WatchdogHandle {
@@ -54,11 +54,11 @@ pub struct WatchdogHandle {
     report_reader: Mutex<Option<ReportReader>>,
     pid: i32,
     /// `None` if an earlier agent process started the guardian, or if it was reaped.
-    guardian: Mutex<Option<Own>>,
+    guardian: Mutex<Option<ChildGuardian>>,
 }
 
 /// A guardian that this process has started and has to reap.
-struct Own(Child);
+struct ChildGuardian(Child);
 
 /// Sends orders about one attempt, without blocking. If the watchdog is suspended and the socket's buffer fills up,
 /// further orders are lost. The job's deadline is then not extended.
@@ -86,10 +86,12 @@ impl OrderSender {
         }
     }
 
-    fn send_with(&self, order: &Order, along: &[BorrowedFd<'_>]) -> io::Result<()> {
+    fn send_with(&self, order: &Order, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
         match &self.attempt {
-            Some(attempt) => send_message(&self.socket, &Addressed { attempt: &**attempt, message: order }, along),
-            None => send_message(&self.socket, order, along),
+            Some(attempt) => {
+                send_message(&self.socket, &Addressed { attempt: &**attempt, message: order }, descriptors)
+            }
+            None => send_message(&self.socket, order, descriptors),
         }
     }
 }
@@ -99,34 +101,34 @@ impl WatchdogHandle {
     /// process listings. Blocking.
     pub fn start(program: &Path, dir: &Path, name: &str) -> io::Result<Self> {
         let (socket, theirs) = Socket::pair()?;
-        let said = File::create(dir.join("watchdog.err"))?;
+        let stderr = File::create(dir.join("watchdog.err"))?;
 
         let mut command = Command::new(program);
         // Pass the directory in a variable. With `current_dir`, a statically linked agent would use fork instead of
         // posix_spawn, and so copy its page tables and then every page that it writes to.
         command.arg0(NAME).arg(COMMAND).arg(name).env_clear().env(DIR_VARIABLE, dir);
-        command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(said);
+        command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(stderr);
         command.envs(crate::failpoint::VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
         if function::lacks_prctl() {
             command.env(function::AGENT_VARIABLE, std::process::id().to_string());
         }
 
         let spawned = {
-            let _no_script_is_written = FORK.lock();
+            let _fork_guard = FORK.lock();
             command.spawn()?
         };
         // Close our copy of the watchdog's socket, so that we get EOF if the watchdog exits.
         drop(command);
-        let guardian = Own(spawned);
+        let guardian = ChildGuardian(spawned);
 
         match socket.receive_within(WATCHDOG_START_TIMEOUT).map(|received| received.and_then(parse_report)) {
             Ok(Some((_, Report::Ready { pid }, _))) => {
                 Ok(Self::new(Arc::new(socket), pid.cast_signed(), Some(guardian)))
             }
-            unready => {
+            failure => {
                 drop(socket);
                 guardian.reap();
-                Err(io::Error::other(match unready {
+                Err(io::Error::other(match failure {
                     Err(error) => format!("the watchdog: {error}"),
                     Ok(_) => "the watchdog does not start".to_owned(),
                 }))
@@ -134,7 +136,7 @@ impl WatchdogHandle {
         }
     }
 
-    fn new(socket: Arc<Socket>, pid: i32, guardian: Option<Own>) -> Self {
+    fn new(socket: Arc<Socket>, pid: i32, guardian: Option<ChildGuardian>) -> Self {
         Self { socket, report_reader: Mutex::default(), pid, guardian: Mutex::new(guardian) }
     }
 
@@ -155,23 +157,23 @@ impl WatchdogHandle {
         launch: &Launch,
         descriptors: impl IntoIterator<Item = &'a OwnedFd>,
     ) -> Result<(), NotStarted> {
-        let cannot = |error: io::Error| NotStarted::io("cannot start it", &error);
+        let start_error = |error: io::Error| NotStarted::io("cannot start it", &error);
         let order = Addressed { attempt, message: Order::Launch };
-        let mut message = serde_json::to_vec(&order).map_err(|error| cannot(error.into()))?;
+        let mut message = serde_json::to_vec(&order).map_err(|error| start_error(error.into()))?;
         message.push(0);
 
         // The launch follows the order in the message or, if it is too large, is attached as the first descriptor.
-        let launch = launch.to_bytes().map_err(cannot)?;
-        let file = if launch.len() > LONGEST_INLINE {
-            Some(OwnedFd::from(disk::memory_file(c"hodei-launch", &launch).map_err(cannot)?))
+        let launch = launch.to_bytes().map_err(start_error)?;
+        let file = if launch.len() > MAX_INLINE_BYTES {
+            Some(OwnedFd::from(disk::memory_file(c"hodei-launch", &launch).map_err(start_error)?))
         } else {
             message.extend_from_slice(&launch);
             None
         };
 
-        let mut along: Vec<BorrowedFd<'_>> = descriptors.into_iter().map(OwnedFd::as_fd).collect();
-        along.splice(..0, file.iter().map(OwnedFd::as_fd));
-        self.socket.send(&message, &along).map_err(|error| {
+        let mut attached: Vec<BorrowedFd<'_>> = descriptors.into_iter().map(OwnedFd::as_fd).collect();
+        attached.splice(..0, file.iter().map(OwnedFd::as_fd));
+        self.socket.send(&message, &attached).map_err(|error| {
             tracing::error!(%error, "a watchdog does not accept an order");
             NotStarted::closed()
         })
@@ -184,7 +186,7 @@ impl WatchdogHandle {
         let mut report_reader = self.report_reader.lock();
         if report_reader.is_none() {
             match ReportReader::start(Arc::clone(&self.socket)) {
-                Ok(begun) => *report_reader = Some(begun),
+                Ok(reader) => *report_reader = Some(reader),
                 Err(error) => tracing::error!(%error, "cannot read from a watchdog"),
             }
         }
@@ -237,7 +239,7 @@ impl WatchdogHandle {
     }
 }
 
-impl Own {
+impl ChildGuardian {
     /// Waits for the guardian to exit, and kills it if that takes too long. Blocking.
     fn reap(mut self) {
         let deadline = Instant::now() + GUARDIAN_EXIT_TIMEOUT;
@@ -287,9 +289,9 @@ pub enum FoundWatchdog {
     Gone,
 }
 
-/// Takes over the watchdog in `dir`, or kills it if it does not reply before the timeout. `is_old` selects the protocol
-/// of version 0.1.0. Blocking.
-pub fn find(dir: &Path, is_old: bool, patience: &RecoveryTimeout) -> io::Result<FoundWatchdog> {
+/// Takes over the watchdog in `dir`, or kills it if it does not reply before the timeout. `is_legacy` selects the
+/// protocol of version 0.1.0. Blocking.
+pub fn find(dir: &Path, is_legacy: bool, timeout: &RecoveryTimeout) -> io::Result<FoundWatchdog> {
     loop {
         let socket = match Socket::connect(dir, SOCKET) {
             Ok(socket) => Arc::new(socket),
@@ -301,15 +303,15 @@ pub fn find(dir: &Path, is_old: bool, patience: &RecoveryTimeout) -> io::Result<
             },
         };
 
-        if let Some((reply, output)) = ask(&socket, is_old, patience)? {
-            patience.limit_to_lease(reply.deadline);
+        if let Some((reply, output)) = request_adoption(&socket, is_legacy, timeout)? {
+            timeout.limit_to_lease(reply.deadline);
             let watchdog_pid = socket.peer()?.pid();
             let watchdog = WatchdogHandle::new(socket, watchdog_pid, None);
             let live_job = LiveJob { watchdog, attempt: reply.attempt, pid: reply.pid, output };
             return Ok(FoundWatchdog::Alive(Box::new(live_job), reply.deadline));
         }
 
-        if patience.left().is_zero() {
+        if timeout.left().is_zero() {
             let peer = socket.peer()?.pid();
             tracing::warn!(pid = peer, "a watchdog does not answer; killing it");
             kill_watchdog(peer);
@@ -329,25 +331,29 @@ struct AdoptReply {
 }
 
 /// Sends [`Order::Adopt`] and waits for the reply. Returns `None` if the watchdog exits or the timeout expires.
-fn ask(socket: &Arc<Socket>, is_old: bool, patience: &RecoveryTimeout) -> io::Result<Option<(AdoptReply, Output)>> {
-    let asked = if is_old {
+fn request_adoption(
+    socket: &Arc<Socket>,
+    is_legacy: bool,
+    timeout: &RecoveryTimeout,
+) -> io::Result<Option<(AdoptReply, Output)>> {
+    let sent = if is_legacy {
         send_message(socket, &Order::Adopt, &[])
     } else {
         send_message(socket, &Addressed { attempt: "", message: Order::Adopt }, &[])
     };
-    if asked.is_err() {
+    if sent.is_err() {
         return Ok(None);
     }
 
     loop {
-        let received = match socket.receive_within(ANSWER_POLL_INTERVAL.min(patience.left())) {
+        let received = match socket.receive_within(ANSWER_POLL_INTERVAL.min(timeout.left())) {
             Ok(Some(received)) => received,
-            Err(error) if error.kind() == io::ErrorKind::TimedOut && !patience.left().is_zero() => continue,
+            Err(error) if error.kind() == io::ErrorKind::TimedOut && !timeout.left().is_zero() => continue,
             Ok(None) | Err(_) => return Ok(None),
         };
 
-        if let Some((attempt, Report::Standing { pid, deadline }, along)) = parse_report(received) {
-            let output = Output::received(along)
+        if let Some((attempt, Report::Standing { pid, deadline }, descriptors)) = parse_report(received) {
+            let output = Output::received(descriptors)
                 .ok_or_else(|| io::Error::other("it sent no file descriptors for the job's output"))?;
             return Ok(Some((AdoptReply { attempt, pid, deadline }, output)));
         }

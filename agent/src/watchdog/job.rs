@@ -5,9 +5,9 @@ use std::{io, os::fd::OwnedFd, path::PathBuf, sync::Arc, time::Duration};
 use nix::poll::PollTimeout;
 
 use super::{
-    complain,
     dialogue::Dialogue,
     launch::Launch,
+    log_error,
     memory::OomKills,
     tree::Tree,
     wire::{Cause, End, Report},
@@ -81,9 +81,9 @@ impl Job {
         let oom_kills = OomKills::before(options.cgroup.iter().chain(&limits), options.is_alone);
 
         crate::failpoint!("watchdog::before-spawn");
-        let made = image.spawn(&options)?;
-        let tree = Tree::new(made.pid, options.cgroup);
-        let output = memory.of(made.stdout, made.stderr);
+        let child = image.spawn(&options)?;
+        let tree = Tree::new(child.pid, options.cgroup);
+        let output = memory.of(child.stdout, child.stderr);
 
         Ok(Self {
             tree,
@@ -104,9 +104,9 @@ impl Job {
     pub fn resume(&mut self, attempt: &str, launch: &Launch, now: Boot) -> io::Result<()> {
         // The output can be reused only if the pipes are empty and no pending final report still refers to it.
         let is_drained = !self.has_output();
-        let is_unknown = self.is_unknown();
+        let is_unreported = self.is_unreported();
         let output = Arc::get_mut(&mut self.output).filter(|_| is_drained).ok_or(io::ErrorKind::ResourceBusy)?;
-        if !is_unknown {
+        if !is_unreported {
             output.start_over()?;
         }
 
@@ -132,7 +132,7 @@ impl Job {
     /// Reaps the main process, which has ended or was killed.
     pub fn reap(&mut self, cause: Cause) -> End {
         if let Err(error) = self.tree.reap_main() {
-            complain(format_args!("cannot wait for the process: {error}"));
+            log_error(format_args!("cannot wait for the process: {error}"));
         }
 
         let (status, usage) = self.tree.end().unwrap_or_default();
@@ -143,7 +143,7 @@ impl Job {
     /// The job's output, if it was passed to an agent.
     #[must_use]
     pub fn kept_output(&self) -> Option<KeptOutput> {
-        (!self.is_unknown()).then(|| KeptOutput { output: Arc::clone(&self.output), private: self.private.clone() })
+        (!self.is_unreported()).then(|| KeptOutput { output: Arc::clone(&self.output), private: self.private.clone() })
     }
 
     /// The report that the job runs, unless it was sent already.
@@ -153,16 +153,16 @@ impl Job {
 
     /// Whether the job's start has not been reported to the agent yet.
     #[must_use]
-    pub fn is_unknown(&self) -> bool {
+    pub fn is_unreported(&self) -> bool {
         self.report_at.is_some()
     }
 
     /// The poll timeout until the start report is due or until `next`, whichever comes first; `None` if the start was
     /// reported. Using the timer instead would cause a needless wake-up after each short job.
     #[must_use]
-    pub fn until_report(&self, next: Boot) -> Option<PollTimeout> {
-        let left = self.report_at?.min(next).until(Boot::now()) + Duration::from_millis(1);
-        left.try_into().ok()
+    pub fn report_timeout(&self, next: Boot) -> Option<PollTimeout> {
+        let remaining = self.report_at?.min(next).until(Boot::now()) + Duration::from_millis(1);
+        remaining.try_into().ok()
     }
 
     #[must_use]
@@ -178,7 +178,7 @@ impl Job {
     /// Returns the output buffers if the next job can reuse them: no agent has received them, and they hold no secrets.
     #[must_use]
     pub fn into_unused_memory(self) -> Option<Memory> {
-        let is_unused = self.is_unknown() && self.private.is_none();
+        let is_unused = self.is_unreported() && self.private.is_none();
         Arc::into_inner(self.output).filter(|_| is_unused).map(Output::into_memory)
     }
 }

@@ -64,7 +64,7 @@ pub struct Warmth {
 
 /// The JSON line of an encoded [`Launch`]. The first five fields say how many strings of each kind follow.
 #[derive(Serialize, Deserialize)]
-struct Head {
+struct Header {
     arguments: usize,
     environment: usize,
     limits: usize,
@@ -90,7 +90,7 @@ impl Launch {
 
     /// Encodes the launch for [`Launch::read`].
     pub fn to_bytes(&self) -> io::Result<Vec<u8>> {
-        let head = Head {
+        let header = Header {
             arguments: self.image.arguments.len(),
             environment: self.image.environment.len(),
             limits: self.limits.len(),
@@ -107,7 +107,7 @@ impl Launch {
             grace: self.grace,
             memory_part: self.memory_part,
         };
-        let mut bytes = serde_json::to_vec(&head).map_err(io::Error::other)?;
+        let mut bytes = serde_json::to_vec(&header).map_err(io::Error::other)?;
         bytes.push(0);
 
         let groups = self.cgroup.iter().chain(&self.limits).map(c_string).collect::<io::Result<Vec<_>>>()?;
@@ -130,20 +130,21 @@ impl Launch {
             let string = strings.next().and_then(|string| CStr::from_bytes_with_nul(string).ok());
             string.map(CStr::to_owned).ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))
         };
-        let head: Head = serde_json::from_slice(next()?.as_bytes()).map_err(io::Error::other)?;
+        let header: Header = serde_json::from_slice(next()?.as_bytes()).map_err(io::Error::other)?;
 
         let program = next()?;
         let directory = next()?;
         let private = path(next()?);
-        let mut many = |count: usize| (0..count).map(|_| next()).collect::<io::Result<Vec<CString>>>();
-        let arguments = many(head.arguments)?;
-        let environment = many(head.environment)?;
-        let cgroup = if head.cgroup { many(1)?.pop().map(path) } else { None };
-        let limits = many(head.limits)?.into_iter().map(path).collect();
-        let masked = many(head.masked)?;
+        let mut take_strings = |count: usize| (0..count).map(|_| next()).collect::<io::Result<Vec<CString>>>();
+        let arguments = take_strings(header.arguments)?;
+        let environment = take_strings(header.environment)?;
+        let cgroup = if header.cgroup { take_strings(1)?.pop().map(path) } else { None };
+        let limits = take_strings(header.limits)?.into_iter().map(path).collect();
+        let masked = take_strings(header.masked)?;
 
-        let image = Image { program, arguments, environment, directory, user: head.user };
-        let Head { is_alone, is_isolated, no_new_privs, deadline, timeout, setup_timeout, warmth, grace, .. } = head;
+        let image = Image { program, arguments, environment, directory, user: header.user };
+        let Header { is_alone, is_isolated, no_new_privs, deadline, timeout, setup_timeout, warmth, grace, .. } =
+            header;
         Ok(Self {
             image,
             cgroup,
@@ -158,7 +159,7 @@ impl Launch {
             private,
             is_isolated,
             no_new_privs,
-            memory_part: head.memory_part,
+            memory_part: header.memory_part,
         })
     }
 }
@@ -189,36 +190,36 @@ pub struct LaunchQueue(VecDeque<QueuedLaunch>);
 
 impl LaunchQueue {
     /// Queues a job. Its encoded [`Launch`] is in `inline` or, if that is empty, in the first attached file.
-    pub fn add(&mut self, attempt: String, inline: &[u8], along: Vec<OwnedFd>) -> io::Result<()> {
-        let mut along = along.into_iter();
+    pub fn add(&mut self, attempt: String, inline: &[u8], descriptors: Vec<OwnedFd>) -> io::Result<()> {
+        let mut descriptors = descriptors.into_iter();
         let launch = if inline.is_empty() {
-            let file = along.next().ok_or(io::ErrorKind::UnexpectedEof)?;
+            let file = descriptors.next().ok_or(io::ErrorKind::UnexpectedEof)?;
             Launch::read(&disk::read_all(&file.into())?)?
         } else {
             Launch::read(inline)?
         };
 
-        let mut next = || along.next().ok_or(io::ErrorKind::UnexpectedEof);
+        let mut next = || descriptors.next().ok_or(io::ErrorKind::UnexpectedEof);
         let namespaces = if launch.is_isolated { Some(Arc::new([next()?, next()?])) } else { None };
         let sandbox = namespaces.map(|namespaces| Entrance { namespaces, no_new_privs: launch.no_new_privs });
 
-        self.0.push_back(QueuedLaunch { attempt, launch, stdin: along.next(), sandbox });
+        self.0.push_back(QueuedLaunch { attempt, launch, stdin: descriptors.next(), sandbox });
         Ok(())
     }
 
     /// Applies an order to a job in the queue. Every order that would end the job removes it from the queue.
     pub fn apply(&mut self, attempt: &str, order: &Order) -> OrderEffect {
-        let Some(at) = self.0.iter().position(|queued| queued.attempt == attempt) else {
+        let Some(index) = self.0.iter().position(|queued| queued.attempt == attempt) else {
             return OrderEffect::NotQueued;
         };
 
         if let Order::Extend(to) = order {
-            let deadline = &mut self.0[at].launch.deadline;
+            let deadline = &mut self.0[index].launch.deadline;
             *deadline = (*deadline).max(*to);
             return OrderEffect::StillQueued;
         }
 
-        self.0.remove(at);
+        self.0.remove(index);
         OrderEffect::Removed
     }
 
@@ -285,7 +286,7 @@ mod tests {
 
     #[test]
     fn the_json_of_a_launch_is_stable() {
-        assert_round_trip::<Head>(
+        assert_round_trip::<Header>(
             r#"{"arguments":1, "environment":2, "limits":3, "masked":4, "cgroup":true, "is_alone":true,
                 "is_isolated":true, "no_new_privs":true, "user":{"uid":1000, "gid":100, "groups":[4]},
                 "deadline":{"secs":5, "nanos":0}, "timeout":{"secs":6, "nanos":0}, "setup_timeout":{"secs":7,

@@ -15,7 +15,7 @@ use crate::host::cgroup::{Cgroup, Mounts};
 pub struct OomKills {
     counters: Vec<(Cgroup, u64)>,
     /// Whether the counters cover only this job.
-    are_own: bool,
+    are_exclusive: bool,
 }
 
 impl OomKills {
@@ -24,34 +24,34 @@ impl OomKills {
     #[must_use]
     pub fn before<'a>(groups: impl Iterator<Item = &'a Cgroup>, is_alone: bool) -> Self {
         // Cached, because the list of mounts is long, and this process never changes its cgroup.
-        static AROUND: OnceLock<Vec<Cgroup>> = OnceLock::new();
-        let around = || {
+        static ENCLOSING: OnceLock<Vec<Cgroup>> = OnceLock::new();
+        let enclosing = || {
             let mounts = Mounts::read();
             // With version 1, memory has a hierarchy of its own.
             ["memory", ""].into_iter().filter_map(|controller| mounts.group(controller)).map(Cgroup::at).collect()
         };
-        Self::among(groups, is_alone, || AROUND.get_or_init(around).clone())
+        Self::from_groups(groups, is_alone, || ENCLOSING.get_or_init(enclosing).clone())
     }
 
-    fn among<'a>(
+    fn from_groups<'a>(
         groups: impl Iterator<Item = &'a Cgroup>,
         is_alone: bool,
-        around: impl FnOnce() -> Vec<Cgroup>,
+        enclosing: impl FnOnce() -> Vec<Cgroup>,
     ) -> Self {
         let count = |group: Cgroup| group.oom_kills().map(|kills| (group, kills));
         let own: Vec<_> = groups.cloned().filter_map(count).collect();
         if !own.is_empty() {
-            return Self { counters: own, are_own: true };
+            return Self { counters: own, are_exclusive: true };
         }
 
-        Self { counters: around().into_iter().find_map(count).into_iter().collect(), are_own: is_alone }
+        Self { counters: enclosing().into_iter().find_map(count).into_iter().collect(), are_exclusive: is_alone }
     }
 
     /// Whether the OOM killer has killed a process of the job. `status` is the exit status of the job's main process.
     #[must_use]
-    pub fn concern(&self, status: ExitStatus) -> bool {
+    pub fn hit_job(&self, status: ExitStatus) -> bool {
         let has_risen = |(group, before): &(Cgroup, u64)| group.oom_kills().is_some_and(|now| now > *before);
-        (self.are_own || was_killed(status)) && self.counters.iter().any(has_risen)
+        (self.are_exclusive || was_killed(status)) && self.counters.iter().any(has_risen)
     }
 }
 
@@ -70,18 +70,18 @@ mod tests {
             fs::write(dir.path().join(name).join(file), format!("oom 9\noom_kill {kills}\n")).unwrap();
         };
         set("around", "memory.events", 3);
-        let around = || vec![group("nothing"), group("around")];
+        let enclosing = || vec![group("nothing"), group("around")];
         let [killed, exited] = [9, 0].map(ExitStatus::from_raw);
-        let without = |is_alone| OomKills::among([group("freezer")].iter(), is_alone, around);
+        let without = |is_alone| OomKills::from_groups([group("freezer")].iter(), is_alone, enclosing);
         let shared = without(false);
         let alone = without(true);
-        assert!(!shared.concern(killed) && !alone.concern(killed), "three were killed before");
+        assert!(!shared.hit_job(killed) && !alone.hit_job(killed), "three were killed before");
         set("own", "memory.oom_control", 0);
-        let with = OomKills::among([group("freezer"), group("own")].iter(), false, around);
+        let with = OomKills::from_groups([group("freezer"), group("own")].iter(), false, enclosing);
         set("around", "memory.events", 4);
-        assert!(shared.concern(killed) && !shared.concern(exited), "it may have been another job");
-        assert!(alone.concern(exited) && !with.concern(killed));
+        assert!(shared.hit_job(killed) && !shared.hit_job(exited), "it may have been another job");
+        assert!(alone.hit_job(exited) && !with.hit_job(killed));
         set("own", "memory.oom_control", 1);
-        assert!(with.concern(killed) && with.concern(exited));
+        assert!(with.hit_job(killed) && with.hit_job(exited));
     }
 }

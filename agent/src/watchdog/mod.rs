@@ -76,8 +76,8 @@ use std::io::Write as _;
 
 /// Writes a line to stderr, which is a file in the watchdog's directory. `eprintln!` would panic if the disk is
 /// full.
-fn complain(what: std::fmt::Arguments<'_>) {
-    let _ = writeln!(std::io::stderr(), "{what}");
+fn log_error(message: std::fmt::Arguments<'_>) {
+    let _ = writeln!(std::io::stderr(), "{message}");
 }
 
 /// The command that starts this binary as a watchdog.

@@ -19,7 +19,7 @@ const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// A time limit that all attempts share while they are recovered.
 #[derive(Debug)]
 pub struct RecoveryTimeout {
-    begun: Instant,
+    started_at: Instant,
     until: Mutex<Instant>,
 }
 
@@ -27,8 +27,8 @@ impl RecoveryTimeout {
     /// Starts the time limit now.
     #[must_use]
     pub fn new() -> Self {
-        let begun = Instant::now();
-        Self { begun, until: Mutex::new(begun + MAX_TIMEOUT) }
+        let started_at = Instant::now();
+        Self { started_at, until: Mutex::new(started_at + MAX_TIMEOUT) }
     }
 
     /// Shortens the time limit for a running job, which is killed at `deadline` unless its lease is extended.
@@ -39,7 +39,7 @@ impl RecoveryTimeout {
     fn limit(&self, lease: Duration, now: Instant) {
         let half = now + lease / 2;
         let mut until = self.until.lock();
-        *until = half.max(self.begun + MIN_TIMEOUT).min(*until);
+        *until = half.max(self.started_at + MIN_TIMEOUT).min(*until);
     }
 
     /// How much time is left.
@@ -63,14 +63,14 @@ mod tests {
     fn the_shortest_lease_limits_the_timeout_within_bounds() {
         let timeout = RecoveryTimeout::new();
         let after_lease = |seconds| {
-            timeout.limit(Duration::from_secs(seconds), timeout.begun);
-            *timeout.until.lock() - timeout.begun
+            timeout.limit(Duration::from_secs(seconds), timeout.started_at);
+            *timeout.until.lock() - timeout.started_at
         };
         assert_eq!(after_lease(60), Duration::from_secs(5), "a long lease has time");
         assert_eq!(after_lease(4), Duration::from_secs(2));
         assert_eq!(after_lease(60), Duration::from_secs(2), "it never grows");
         assert_eq!(after_lease(0), MIN_TIMEOUT, "what is only slow has its moment");
         let left = timeout.left();
-        assert!(left <= MIN_TIMEOUT && left + timeout.begun.elapsed() >= MIN_TIMEOUT, "{left:?}");
+        assert!(left <= MIN_TIMEOUT && left + timeout.started_at.elapsed() >= MIN_TIMEOUT, "{left:?}");
     }
 }

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// How many unread reports about one attempt are kept. A watchdog sends at most two.
-const UNREAD: usize = 4;
+const MAX_UNREAD_REPORTS: usize = 4;
 
 /// While more jobs are queued, the reader waits this long for further reports, so that it wakes less often.
 const COALESCE_DELAY: Duration = Duration::from_millis(4);
@@ -46,7 +46,7 @@ impl ReportReader {
     /// Subscribes to future reports about `attempt`.
     #[must_use]
     pub fn reports(&self, attempt: &str) -> Reports {
-        let (sender, reports) = mpsc::channel(UNREAD);
+        let (sender, reports) = mpsc::channel(MAX_UNREAD_REPORTS);
         if let Some(subscribers) = &mut *self.subscribers.lock() {
             subscribers.retain(|(_, sender)| !sender.is_closed());
             subscribers.push((attempt.to_owned(), sender));
@@ -83,24 +83,24 @@ async fn read_reports(socket: AsyncFd<Arc<Socket>>, subscribers: Arc<Subscribers
 
     // The watchdog is gone. It reports the end of each job before it starts the next one, so it can have started only
     // the first of the remaining attempts.
-    let left = subscribers.lock().take().unwrap_or_default();
-    for (_, sender) in left.into_iter().filter(|(_, sender)| !sender.is_closed()).skip(1) {
+    let remaining = subscribers.lock().take().unwrap_or_default();
+    for (_, sender) in remaining.into_iter().filter(|(_, sender)| !sender.is_closed()).skip(1) {
         let _ = sender.try_send((Report::NotStarted(NotStarted::withdrawn()), Vec::new()));
     }
 }
 
 fn deliver(subscribers: &Subscribers, received: Received) {
-    let Some((attempt, report, along)) = parse_report(received) else { return };
+    let Some((attempt, report, descriptors)) = parse_report(received) else { return };
     let attempt = attempt.unwrap_or_default();
     let is_last = matches!(report, Report::Ended(_) | Report::NotStarted(_));
 
     let mut subscribers = subscribers.lock();
     let Some(subscribers) = &mut *subscribers else { return };
-    let Some(at) = subscribers.iter().position(|(name, _)| *name == attempt) else { return };
+    let Some(index) = subscribers.iter().position(|(name, _)| *name == attempt) else { return };
 
     // The receiver is gone if the agent has given the attempt up.
-    let _ = subscribers[at].1.try_send((report, along));
+    let _ = subscribers[index].1.try_send((report, descriptors));
     if is_last {
-        subscribers.remove(at);
+        subscribers.remove(index);
     }
 }

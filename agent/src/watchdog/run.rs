@@ -20,13 +20,14 @@ use nix::{
 };
 
 use super::{
-    SOCKET, complain,
+    SOCKET,
     dialogue::Dialogue,
     ends::{EndedAttempt, UnconfirmedEnds},
     final_report::AttemptOutcome,
     guardian::{CurrentJob, Inherited},
     job::Job,
     launch::{Launch, LaunchQueue, OrderEffect, QueuedLaunch},
+    log_error,
     signals::Signals,
     silence::Silence,
     termination::{DueSignal, MAX_GRACE_PERIOD, Termination},
@@ -59,13 +60,13 @@ const REPORTS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The main function of the watchdog. The process has one thread, and all signals are blocked.
 #[must_use]
 pub fn main(inherited: Inherited) -> ExitCode {
-    let ended = Watchdog::begin(inherited).and_then(Watchdog::run);
+    let ended = Watchdog::new(inherited).and_then(Watchdog::run);
     match ended {
         // If a stray child is left, exit with a failure so that the guardian kills it.
         Ok(()) if tree::no_child_is_left() => ExitCode::SUCCESS,
         Ok(()) => ExitCode::FAILURE,
         Err(error) => {
-            complain(format_args!("the watchdog cannot continue: {error}"));
+            log_error(format_args!("the watchdog cannot continue: {error}"));
             ExitCode::FAILURE
         }
     }
@@ -99,7 +100,7 @@ struct KilledJob {
     /// The deadline of the job's lease.
     until: Boot,
     backoff: Backoff,
-    look_at: Boot,
+    check_at: Boot,
 }
 
 /// The events that one poll has found for the main loop.
@@ -111,10 +112,10 @@ struct Events {
 
 impl Phase {
     /// Handles [`Order::Enter`]. `is_current` says whether the order names the current job.
-    fn enter(&self, mut along: Vec<OwnedFd>, is_current: bool) {
-        let Some(connection) = along.pop() else { return };
+    fn enter(&self, mut descriptors: Vec<OwnedFd>, is_current: bool) {
+        let Some(connection) = descriptors.pop() else { return };
         let refusal = match (self, connection.try_clone()) {
-            (Self::Running(job, _), Ok(stdin)) if is_current => job.enter(stdin).err().map(|why| why.message),
+            (Self::Running(job, _), Ok(stdin)) if is_current => job.enter(stdin).err().map(|error| error.message),
             (_, Err(error)) => Some(error.to_string()),
             _ => Some("the job has ended".to_owned()),
         };
@@ -162,18 +163,18 @@ struct Watchdog {
     is_closed: bool,
     /// The deadline for replying to a pending [`Order::Adopt`]. The reply is sent earlier if all final reports are
     /// written.
-    asked: Option<Boot>,
+    adoption_deadline: Option<Boot>,
 }
 
 impl Watchdog {
-    fn begin(inherited: Inherited) -> io::Result<Self> {
+    fn new(inherited: Inherited) -> io::Result<Self> {
         let _ = prctl::set_name(WATCHDOG_NAME);
         // Fails only if this process is already a session leader.
         let _ = setsid();
         function::become_subreaper()?;
 
         let Inherited { agent, guardian, current_job, oom_score } = inherited;
-        let mut this = Self {
+        let mut watchdog = Self {
             listener: Socket::listen(Path::new(SOCKET))?,
             agent: Some(Socket::inherited(agent)),
             guardian: Some(guardian),
@@ -190,18 +191,18 @@ impl Watchdog {
             queue: LaunchQueue::default(),
             ends: UnconfirmedEnds::default(),
             is_closed: false,
-            asked: None,
+            adoption_deadline: None,
         };
 
-        this.tell("", &Report::Ready { pid: std::process::id() });
-        Ok(this)
+        watchdog.report("", &Report::Ready { pid: std::process::id() });
+        Ok(watchdog)
     }
 
     fn run(mut self) -> io::Result<()> {
-        while !self.is_over() {
+        while !self.can_exit() {
             let events = self.wait()?;
             if events.guardian_exited {
-                self.guardian_is_gone();
+                self.handle_guardian_exit();
             }
             if events.has_message {
                 self.read_messages();
@@ -210,7 +211,7 @@ impl Watchdog {
                 self.accept();
             }
 
-            self.look(Boot::now());
+            self.advance(Boot::now());
             self.is_closed |= self.signals.has_sigterm;
             if self.is_closed {
                 self.evict();
@@ -224,7 +225,7 @@ impl Watchdog {
     }
 
     /// Whether the watchdog can exit: no job runs, all ends are confirmed, and no agent can send another job.
-    fn is_over(&self) -> bool {
+    fn can_exit(&self) -> bool {
         matches!(self.phase, Phase::Idle) && self.ends.is_empty() && (self.is_closed || self.agent.is_none())
     }
 
@@ -234,7 +235,7 @@ impl Watchdog {
     /// and the orders for those would cause needless wake-ups.
     fn wait(&mut self) -> io::Result<Events> {
         let (report_timeout, dialogue) = match &self.phase {
-            Phase::Running(job, termination) => (job.until_report(termination.next()), job.dialogue.as_ref()),
+            Phase::Running(job, termination) => (job.report_timeout(termination.next()), job.dialogue.as_ref()),
             _ => (None, None),
         };
 
@@ -243,7 +244,7 @@ impl Watchdog {
         let timeout = if is_freezing { None } else { report_timeout };
         let polls_everything = timeout.is_none();
         if polls_everything {
-            self.timer.ring_at(self.next())?;
+            self.timer.fire_by(self.next_wakeup())?;
         }
 
         // Collect the descriptors to poll, and remember the index of each.
@@ -282,27 +283,27 @@ impl Watchdog {
         Ok(events)
     }
 
-    fn next(&self) -> Option<Boot> {
+    fn next_wakeup(&self) -> Option<Boot> {
         let due = match &self.phase {
             Phase::Running(job, termination) => {
                 job.dialogue.as_ref().and_then(Dialogue::next).into_iter().chain([termination.next()]).min()
             }
             Phase::Lingering(_, termination, silence) => Some(termination.next().min(silence.next())),
             Phase::Stopping(_, termination) => Some(termination.next().min(Boot::now().plus(STRAY_POLL_INTERVAL))),
-            Phase::Ending(killed) => Some(killed.look_at),
+            Phase::Ending(killed) => Some(killed.check_at),
             Phase::Idle => self.ends.next().into_iter().chain(self.frozen.as_ref().map(|(_, until)| *until)).min(),
         };
 
-        let reports_check = self.asked.map(|_| Boot::now().plus(REPORTS_POLL_INTERVAL));
+        let reports_check = self.adoption_deadline.map(|_| Boot::now().plus(REPORTS_POLL_INTERVAL));
         due.into_iter().chain(reports_check).min()
     }
 
     fn read_messages(&mut self) {
         while let Some(agent) = &self.agent {
             match agent.receive() {
-                Ok(Some(received)) => self.obey(received),
+                Ok(Some(received)) => self.handle_order(received),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                Ok(None) | Err(_) => self.agent_is_gone(),
+                Ok(None) | Err(_) => self.handle_agent_disconnect(),
             }
         }
     }
@@ -310,23 +311,23 @@ impl Watchdog {
     /// Accepts the connection of a new agent.
     fn accept(&mut self) {
         if let Ok(successor) = self.listener.accept() {
-            self.agent_is_gone();
+            self.handle_agent_disconnect();
             self.agent = Some(successor);
         }
     }
 
     /// Kills the job, because without a guardian its processes could outlive the watchdog.
-    fn guardian_is_gone(&mut self) {
+    fn handle_guardian_exit(&mut self) {
         self.guardian = None;
         self.is_closed = true;
-        complain(format_args!("the guardian died; stopping the job"));
+        log_error(format_args!("the guardian died; stopping the job"));
         if let Some(termination) = self.phase.termination() {
             termination.kill(Cause::Unguarded, Boot::now());
         }
     }
 
     /// Writes final reports for all ended and queued attempts. The running job is left for the next agent to adopt.
-    fn agent_is_gone(&mut self) {
+    fn handle_agent_disconnect(&mut self) {
         // Keep the connection open until this function returns: a new agent interprets EOF as the watchdog's exit.
         let _connection = self.agent.take();
         self.has_lost_agent = true;
@@ -336,7 +337,7 @@ impl Watchdog {
             let groups = queued.groups();
             let until = queued.launch.deadline;
             let outcome = AttemptOutcome::NotStarted(NotStarted::withdrawn());
-            self.note(EndedAttempt { attempt: queued.attempt, outcome, output: None, groups, until });
+            self.record_end(EndedAttempt { attempt: queued.attempt, outcome, output: None, groups, until });
         }
 
         self.ends.leave();
@@ -349,7 +350,7 @@ impl Watchdog {
         }
     }
 
-    fn obey(&mut self, received: Received) {
+    fn handle_order(&mut self, received: Received) {
         let Received { bytes, descriptors } = received;
         // The order is JSON. A zero byte and an encoded launch may follow.
         let end = memchr::memchr(0, &bytes).unwrap_or(bytes.len());
@@ -360,14 +361,14 @@ impl Watchdog {
 
         match message {
             Order::Launch => self.enqueue(attempt, bytes.get(end + 1..).unwrap_or_default(), descriptors),
-            Order::Adopt => self.asked = Some(Boot::now().plus(FINAL_REPORTS_TIMEOUT)),
+            Order::Adopt => self.adoption_deadline = Some(Boot::now().plus(FINAL_REPORTS_TIMEOUT)),
             Order::Enter => self.phase.enter(descriptors, attempt == self.attempt),
             Order::Forget => self.ends.forget(&attempt),
             Order::Evict => self.evict(),
             // The job is about to start, so there is no need to withdraw it.
             Order::Withdraw if matches!(self.phase, Phase::Idle) && self.queue.is_next(&attempt) => {}
             order => match self.queue.apply(&attempt, &order) {
-                OrderEffect::Removed => self.tell(&attempt, &Report::NotStarted(NotStarted::withdrawn())),
+                OrderEffect::Removed => self.report(&attempt, &Report::NotStarted(NotStarted::withdrawn())),
                 OrderEffect::NotQueued if attempt == self.attempt || crate::armed!("bug::late-order-obeyed") => {
                     self.apply_order(order, Boot::now());
                 }
@@ -380,7 +381,7 @@ impl Watchdog {
     fn enqueue(&mut self, attempt: String, encoded: &[u8], descriptors: Vec<OwnedFd>) {
         if let Err(error) = self.queue.add(attempt.clone(), encoded, descriptors) {
             let outcome = AttemptOutcome::NotStarted(NotStarted::lacking("cannot read the order to start", &error));
-            self.told(EndedAttempt { attempt, outcome, output: None, groups: Vec::new(), until: Boot::now() });
+            self.report_end(EndedAttempt { attempt, outcome, output: None, groups: Vec::new(), until: Boot::now() });
         }
     }
 
@@ -410,7 +411,7 @@ impl Watchdog {
 
         self.read_messages();
         if self.agent.is_none() {
-            return self.agent_is_gone();
+            return self.handle_agent_disconnect();
         }
 
         while matches!(self.phase, Phase::Idle)
@@ -420,12 +421,12 @@ impl Watchdog {
                 self.evict();
             }
             if !self.is_closed && self.frozen.is_none() && !tree::no_child_is_left() {
-                complain(format_args!("found a child process that belongs to no job; the guardian will kill it"));
+                log_error(format_args!("found a child process that belongs to no job; the guardian will kill it"));
                 self.is_closed = true;
             }
 
             if self.is_closed {
-                self.tell(&queued.attempt, &Report::NotStarted(NotStarted::closed()));
+                self.report(&queued.attempt, &Report::NotStarted(NotStarted::closed()));
             } else {
                 self.launch(queued);
             }
@@ -442,9 +443,9 @@ impl Watchdog {
             if Boot::now() < until { self.start(launch, stdin, sandbox) } else { Err(NotStarted::too_late()) };
         match started {
             Ok((job, termination)) => self.phase = Phase::Running(Box::new(job), termination),
-            Err(why) => {
-                let outcome = AttemptOutcome::NotStarted(why);
-                self.told(EndedAttempt { attempt, outcome, output: None, groups, until });
+            Err(error) => {
+                let outcome = AttemptOutcome::NotStarted(error);
+                self.report_end(EndedAttempt { attempt, outcome, output: None, groups, until });
             }
         }
     }
@@ -489,7 +490,7 @@ impl Watchdog {
 
     /// Runs the attempt in the frozen process. If that fails, the agent retries the attempt with a new process.
     fn resume(&mut self, launch: &Launch) -> Result<(Job, Termination), NotStarted> {
-        self.look_at_frozen(Boot::now());
+        self.check_frozen(Boot::now());
         let (mut job, _) = self.frozen.take().ok_or_else(NotStarted::withdrawn)?;
         if job.resume(&self.attempt, launch, Boot::now()).is_err() {
             job.tree.destroy();
@@ -509,35 +510,35 @@ impl Watchdog {
             | Phase::Lingering(job, termination, _) => (job, termination.deadline()),
             Phase::Ending(KilledJob { job, until, .. }) => (job, *until),
             // The job has just ended. The new agent finds the final report when this process is gone.
-            Phase::Idle => return self.agent_is_gone(),
+            Phase::Idle => return self.handle_agent_disconnect(),
         };
 
         job.report_at = None;
         let report = Report::Standing { pid: job.tree.main(), deadline };
-        tell(&mut self.agent, &attempt, &report, &job.output.descriptors());
+        send_report(&mut self.agent, &attempt, &report, &job.output.descriptors());
     }
 
     /// Reports the job's start and passes its output to the agent, unless this was done already.
     fn report_start(&mut self, job: &mut Job) {
         if let Some(report) = job.start_report() {
-            tell(&mut self.agent, &self.attempt, &report, &job.output.descriptors());
+            send_report(&mut self.agent, &self.attempt, &report, &job.output.descriptors());
         }
     }
 
     /// Replies to a pending adoption, and advances the job's [`Phase`].
-    fn look(&mut self, now: Boot) {
-        if self.asked.is_some_and(|until| now >= until || self.ends.are_left()) {
-            self.asked = None;
+    fn advance(&mut self, now: Boot) {
+        if self.adoption_deadline.is_some_and(|until| now >= until || self.ends.are_reports_written()) {
+            self.adoption_deadline = None;
             self.answer_adoption();
         }
 
         match std::mem::replace(&mut self.phase, Phase::Idle) {
-            Phase::Running(job, termination) => self.look_at_running(job, termination, now),
-            Phase::Lingering(job, termination, silence) => self.look_at_lingering(job, termination, silence, now),
-            Phase::Stopping(job, termination) => self.look_at_stopping(job, termination, now),
-            Phase::Ending(killed) => self.look_at_rest(killed, now),
+            Phase::Running(job, termination) => self.check_running(job, termination, now),
+            Phase::Lingering(job, termination, silence) => self.check_lingering(job, termination, silence, now),
+            Phase::Stopping(job, termination) => self.check_stopping(job, termination, now),
+            Phase::Ending(killed) => self.check_killed(killed, now),
             Phase::Idle => {
-                self.look_at_frozen(now);
+                self.check_frozen(now);
                 self.ends.sync(now);
             }
         }
@@ -545,7 +546,7 @@ impl Watchdog {
 
     /// Kills the frozen process if it has been idle for too long, has exited, or was thawed from outside. A thawed
     /// process would run without a lease.
-    fn look_at_frozen(&mut self, now: Boot) {
+    fn check_frozen(&mut self, now: Boot) {
         if let Some((job, until)) = &mut self.frozen
             && (now >= *until || job.tree.main_has_ended() || job.tree.main_was_continued())
         {
@@ -555,7 +556,7 @@ impl Watchdog {
 
     /// Writes an attempt's preliminary report, then sends the outcome to the agent. Without an agent, writes the final
     /// report.
-    fn told(&mut self, mut end: EndedAttempt) {
+    fn report_end(&mut self, mut end: EndedAttempt) {
         crate::failpoint!("watchdog::before-note");
         let report = match &mut end.outcome {
             AttemptOutcome::Ended(end) => {
@@ -565,35 +566,35 @@ impl Watchdog {
                 end.warm.keep_files.clear();
                 report
             }
-            AttemptOutcome::NotStarted(why) => Report::NotStarted(why.clone()),
+            AttemptOutcome::NotStarted(error) => Report::NotStarted(error.clone()),
         };
 
         let attempt = end.attempt.clone();
-        self.note(end);
+        self.record_end(end);
         crate::failpoint!("watchdog::after-note");
 
-        self.tell(&attempt, &report);
+        self.report(&attempt, &report);
         if self.agent.is_none() {
             self.ends.leave();
         }
     }
 
-    fn note(&mut self, end: EndedAttempt) {
+    fn record_end(&mut self, end: EndedAttempt) {
         if let Err(error) = self.ends.add(end, Boot::now()) {
-            complain(format_args!("cannot write a preliminary report, so this watchdog takes no more jobs: {error}"));
+            log_error(format_args!("cannot write a preliminary report, so this watchdog takes no more jobs: {error}"));
             self.is_closed = true;
         }
     }
 
-    fn tell(&mut self, attempt: &str, report: &Report) {
-        tell(&mut self.agent, attempt, report, &[]);
+    fn report(&mut self, attempt: &str, report: &Report) {
+        send_report(&mut self.agent, attempt, report, &[]);
     }
 
-    fn look_at_running(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
+    fn check_running(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
         let has_ended = job.tree.main_has_ended();
         let has_answered = job.dialogue.as_mut().is_some_and(|dialogue| dialogue.listen(&mut termination, now));
         if has_ended || has_answered {
-            self.signals.settle(now.until(job.started_at), termination.next());
+            self.signals.await_sigterm(now.until(job.started_at), termination.next());
         }
         if self.signals.has_sigterm {
             termination.hand_back(MAX_GRACE_PERIOD, now);
@@ -614,13 +615,13 @@ impl Watchdog {
             && dialogue.has_answered()
         {
             let expects_more_jobs = !self.is_closed && !self.has_lost_agent && self.agent.is_some();
-            let may_stay = expects_more_jobs && !job.oom_kills.concern(ExitStatus::default());
+            let may_stay = expects_more_jobs && !job.oom_kills.hit_job(ExitStatus::default());
             if dialogue.try_to_keep(&job.tree, may_stay, &mut termination, now) {
                 let end = dialogue.end_frozen(&job.tree);
                 let idle_until = now.plus(dialogue.idle_timeout());
                 let ended = self.ended_attempt(&mut job, end, termination.deadline());
                 self.frozen = Some((job, idle_until));
-                return self.told(ended);
+                return self.report_end(ended);
             }
         }
 
@@ -634,30 +635,30 @@ impl Watchdog {
     fn handle_main_exit(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
         crate::failpoint!("watchdog::before-reap");
         if *termination.cause() != Cause::Itself {
-            return self.look_at_stopping(job, termination, now);
+            return self.check_stopping(job, termination, now);
         }
 
         if job.tree.has_only_main() {
             // No process is left that could fork, so there is nothing to kill.
             let end = job.reap(Cause::Itself);
-            return self.has_ended(job, end, termination.deadline());
+            return self.finish_job(job, end, termination.deadline());
         }
 
         // A SIGTERM from outside gives the other processes a grace period too.
         if job.tree.main_ended_by_sigterm() {
             job.signalled_at = Some(now);
             termination.begin_grace(MAX_GRACE_PERIOD, now);
-            return self.look_at_stopping(job, termination, now);
+            return self.check_stopping(job, termination, now);
         }
 
         self.report_start(&mut job);
         let silence = Silence::new(&job.output, now);
-        self.look_at_lingering(job, termination, silence, now);
+        self.check_lingering(job, termination, silence, now);
     }
 
     /// When a job is stopped, SIGKILL comes at the end of the grace period or of the lease, not when the main process
     /// exits: a shell dies of SIGTERM at once, while its child writes a checkpoint.
-    fn look_at_stopping(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
+    fn check_stopping(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
         let is_finished = termination.has_killed() || job.tree.has_only_main();
         if !is_finished && termination.due(now) == Some(DueSignal::Terminate) {
             job.tree.terminate();
@@ -665,7 +666,7 @@ impl Watchdog {
 
         // The check for a due signal may have found that the grace period is over.
         if is_finished || termination.has_killed() {
-            return self.end(job, termination.cause().clone(), termination.deadline(), now);
+            return self.kill_remaining(job, termination.cause().clone(), termination.deadline(), now);
         }
 
         job.tree.terminate_strays();
@@ -675,47 +676,47 @@ impl Watchdog {
 
     /// Lets the remaining processes run while they write output. One of them may be a filter that still has to write
     /// the last lines, which often contain the error message.
-    fn look_at_lingering(&mut self, job: Box<Job>, mut termination: Termination, mut silence: Silence, now: Boot) {
-        let must_kill = termination.due(now).is_some() || silence.is_long_enough(&job.output, now);
+    fn check_lingering(&mut self, job: Box<Job>, mut termination: Termination, mut silence: Silence, now: Boot) {
+        let must_kill = termination.due(now).is_some() || silence.has_expired(&job.output, now);
         if must_kill || job.tree.has_only_main() {
-            return self.end(job, Cause::Itself, termination.deadline(), now);
+            return self.kill_remaining(job, Cause::Itself, termination.deadline(), now);
         }
         self.phase = Phase::Lingering(job, termination, silence);
     }
 
-    fn end(&mut self, mut job: Box<Job>, cause: Cause, until: Boot, now: Boot) {
+    fn kill_remaining(&mut self, mut job: Box<Job>, cause: Cause, until: Boot, now: Boot) {
         job.tree.kill();
         let end = job.reap(cause);
-        self.look_at_rest(KilledJob { job, end, until, backoff: POLL_BACKOFF, look_at: now }, now);
+        self.check_killed(KilledJob { job, end, until, backoff: POLL_BACKOFF, check_at: now }, now);
     }
 
     /// Kills the remaining processes until none is left.
-    fn look_at_rest(&mut self, mut killed: KilledJob, now: Boot) {
+    fn check_killed(&mut self, mut killed: KilledJob, now: Boot) {
         if killed.job.tree.is_empty() {
-            return self.has_ended(killed.job, killed.end, killed.until);
+            return self.finish_job(killed.job, killed.end, killed.until);
         }
 
         killed.job.tree.kill();
-        if now >= killed.look_at {
-            killed.look_at = now.plus(killed.backoff.next_delay());
+        if now >= killed.check_at {
+            killed.check_at = now.plus(killed.backoff.next_delay());
         }
         self.phase = Phase::Ending(killed);
     }
 
     /// Reports the end of a job that has no processes left.
-    fn has_ended(&mut self, mut job: Box<Job>, mut end: End, until: Boot) {
-        end.usage = end.usage.plus(job.tree.orphans_used());
+    fn finish_job(&mut self, mut job: Box<Job>, mut end: End, until: Boot) {
+        end.usage = end.usage.plus(job.tree.orphan_usage());
         if let Some(dialogue) = &job.dialogue {
             dialogue.amend(&mut end);
         }
-        end.out_of_memory = job.oom_kills.concern(end.status());
+        end.out_of_memory = job.oom_kills.hit_job(end.status());
         end.group_killed = job.tree.cgroup().is_some_and(Cgroup::was_killed);
 
         let ended = self.ended_attempt(&mut job, end, until);
-        if job.is_unknown() {
+        if job.is_unreported() {
             self.memory = job.into_unused_memory();
         }
-        self.told(ended);
+        self.report_end(ended);
     }
 
     /// Passes the job's output to the agent if there is any, and returns the attempt to report.
@@ -732,10 +733,10 @@ impl Watchdog {
 }
 
 /// Sends a report if an agent is connected. Drops the connection if sending fails.
-fn tell(agent: &mut Option<Socket>, attempt: &str, report: &Report, along: &[BorrowedFd<'_>]) {
+fn send_report(agent: &mut Option<Socket>, attempt: &str, report: &Report, descriptors: &[BorrowedFd<'_>]) {
     let message = Addressed { attempt, message: report };
     if let Some(socket) = agent
-        && send_message(socket, &message, along).is_err()
+        && send_message(socket, &message, descriptors).is_err()
     {
         *agent = None;
     }

@@ -50,18 +50,18 @@ impl Signals {
     /// Waits briefly for SIGTERM after the main process of a job has ended, but not beyond `limit`. Processes are
     /// signalled one after the other, so a shell may lose its child and exit with 0 before the watchdog has its own
     /// signal.
-    pub fn settle(&mut self, run_time: Duration, limit: Boot) {
-        let usual = Boot::now().plus((run_time / RUN_TIME_PER_DELAY).min(MAX_SIGTERM_DELAY));
+    pub fn await_sigterm(&mut self, run_time: Duration, limit: Boot) {
+        let default_deadline = Boot::now().plus((run_time / RUN_TIME_PER_DELAY).min(MAX_SIGTERM_DELAY));
         loop {
             while self.read() {}
 
-            let left = usual.max(self.expected_until).min(limit).until(Boot::now());
-            let left = PollTimeout::try_from(left).unwrap_or(PollTimeout::ZERO);
-            if self.has_sigterm || left == PollTimeout::ZERO {
+            let remaining = default_deadline.max(self.expected_until).min(limit).until(Boot::now());
+            let remaining = PollTimeout::try_from(remaining).unwrap_or(PollTimeout::ZERO);
+            if self.has_sigterm || remaining == PollTimeout::ZERO {
                 return;
             }
 
-            let _ = poll(&mut [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)], left);
+            let _ = poll(&mut [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)], remaining);
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::{host::clock::Boot, log::output::Output, process::spawn};
 const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How many consecutive polls must find no new output before the remaining processes are killed. This takes 200 ms, or
 /// longer on an overloaded machine.
-const QUIET_LOOKS: u32 = 10;
+const MAX_QUIET_POLLS: u32 = 10;
 /// A write of up to this size is never split. A pipe with less free space may block its writer, so it counts as full.
 const PIPE_BUF: u64 = 4096;
 /// The remaining processes are killed after this, even if they still write.
@@ -22,9 +22,9 @@ const MAX_LINGER_TIME: Duration = Duration::from_secs(5);
 /// Notices when the remaining processes of a job have written nothing for a while.
 pub struct Silence {
     written: Option<u64>,
-    quiet: u32,
-    look_at: Boot,
-    until: Boot,
+    quiet_polls: u32,
+    check_at: Boot,
+    deadline: Boot,
 }
 
 impl Silence {
@@ -33,27 +33,27 @@ impl Silence {
     pub fn new(output: &Output, now: Boot) -> Self {
         Self {
             written: written(output),
-            quiet: 0,
-            look_at: now.plus(OUTPUT_POLL_INTERVAL),
-            until: now.plus(MAX_LINGER_TIME),
+            quiet_polls: 0,
+            check_at: now.plus(OUTPUT_POLL_INTERVAL),
+            deadline: now.plus(MAX_LINGER_TIME),
         }
     }
 
     /// Whether the remaining processes must be killed now.
-    pub fn is_long_enough(&mut self, output: &Output, now: Boot) -> bool {
-        if now >= self.look_at {
+    pub fn has_expired(&mut self, output: &Output, now: Boot) -> bool {
+        if now >= self.check_at {
             let written = written(output);
-            self.quiet = if written.is_some() && written == self.written { self.quiet + 1 } else { 0 };
+            self.quiet_polls = if written.is_some() && written == self.written { self.quiet_polls + 1 } else { 0 };
             self.written = written;
-            self.look_at = now.plus(OUTPUT_POLL_INTERVAL);
+            self.check_at = now.plus(OUTPUT_POLL_INTERVAL);
         }
-        self.quiet >= QUIET_LOOKS || now >= self.until
+        self.quiet_polls >= MAX_QUIET_POLLS || now >= self.deadline
     }
 
     /// When to check again.
     #[must_use]
     pub fn next(&self) -> Boot {
-        self.look_at.min(self.until)
+        self.check_at.min(self.deadline)
     }
 }
 
@@ -61,13 +61,13 @@ impl Silence {
 /// blocked, not silent.
 fn written(output: &Output) -> Option<u64> {
     let mut written = 0;
-    for (pipe, store) in output.pipes.iter().zip(&output.buffers) {
-        let waiting = spawn::readable(pipe);
-        let room = fcntl(pipe, FcntlArg::F_GETPIPE_SZ).map_or(u64::MAX, |size| u64::try_from(size).unwrap_or(0));
-        if waiting + PIPE_BUF > room {
+    for (pipe, buffer) in output.pipes.iter().zip(&output.buffers) {
+        let unread = spawn::readable(pipe);
+        let capacity = fcntl(pipe, FcntlArg::F_GETPIPE_SZ).map_or(u64::MAX, |size| u64::try_from(size).unwrap_or(0));
+        if unread + PIPE_BUF > capacity {
             return None;
         }
-        written += waiting + store.metadata().map_or(0, |file| file.len());
+        written += unread + buffer.metadata().map_or(0, |file| file.len());
     }
     Some(written)
 }

@@ -27,7 +27,7 @@ pub struct Termination {
     timeout: Option<Boot>,
     grace: Duration,
     kill_at: Option<Boot>,
-    terminate: bool,
+    is_sigterm_due: bool,
     has_killed: bool,
     cause: Cause,
 }
@@ -36,7 +36,7 @@ impl Termination {
     #[must_use]
     pub fn new(deadline: Boot, timeout: Option<Duration>, grace: Duration, now: Boot) -> Self {
         let timeout = timeout.map(|timeout| now.plus(timeout));
-        Self { deadline, timeout, grace, kill_at: None, terminate: false, has_killed: false, cause: Cause::Itself }
+        Self { deadline, timeout, grace, kill_at: None, is_sigterm_due: false, has_killed: false, cause: Cause::Itself }
     }
 
     /// Until when the job may run.
@@ -76,7 +76,7 @@ impl Termination {
     pub fn cancel(&mut self, reason: String, grace: Duration, now: Boot) {
         if self.cause == Cause::Itself {
             self.cause = Cause::Cancelled(reason);
-            self.terminate = true;
+            self.is_sigterm_due = true;
             self.kill_at = Some(now.plus(grace)).filter(|_| !crate::armed!("bug::cancel-never-kills"));
         }
     }
@@ -86,7 +86,7 @@ impl Termination {
     pub fn hand_back(&mut self, within: Duration, now: Boot) {
         if self.cause == Cause::Itself {
             self.cause = Cause::HandedBack;
-            self.terminate = true;
+            self.is_sigterm_due = true;
             self.kill_at = Some(now.plus(self.grace.min(within)));
         }
     }
@@ -118,17 +118,17 @@ impl Termination {
 
         if self.kill_at.is_none() && self.timeout.is_some_and(|timeout| now >= timeout) {
             self.cause = Cause::Timeout;
-            self.terminate = true;
+            self.is_sigterm_due = true;
             self.kill_at = Some(now.plus(self.grace));
         }
 
         if self.kill_at.is_some_and(|at| now >= at) {
             self.kill_at = Some(now.plus(KILL_RETRY_DELAY));
-            self.terminate = false;
+            self.is_sigterm_due = false;
             self.has_killed = true;
             return Some(DueSignal::Kill);
         }
-        std::mem::take(&mut self.terminate).then_some(DueSignal::Terminate)
+        std::mem::take(&mut self.is_sigterm_due).then_some(DueSignal::Terminate)
     }
 
     /// When [`Termination::due`] must be called next.

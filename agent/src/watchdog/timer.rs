@@ -25,7 +25,7 @@ impl Timer {
     }
 
     /// Ensures that the timer fires no later than `moment`. Does nothing for `None`.
-    pub fn ring_at(&mut self, moment: Option<Boot>) -> io::Result<()> {
+    pub fn fire_by(&mut self, moment: Option<Boot>) -> io::Result<()> {
         let Some(moment) = moment else { return Ok(()) };
         if self.set.is_some_and(|armed_for| armed_for <= moment) {
             return Ok(());

@@ -67,10 +67,11 @@ impl Descendants {
     /// Whether nothing is left. Reaps all children that have ended.
     #[must_use]
     pub fn are_gone(&self) -> bool {
-        reap_all(|usage| self.count(usage)) && self.cgroup.as_ref().is_none_or(|cgroup| cgroup.is_empty() == Some(true))
+        reap_all(|usage| self.add_usage(usage))
+            && self.cgroup.as_ref().is_none_or(|cgroup| cgroup.is_empty() == Some(true))
     }
 
-    fn count(&self, usage: Usage) {
+    fn add_usage(&self, usage: Usage) {
         self.used.set(self.used.get().plus(usage));
     }
 
@@ -153,7 +154,7 @@ impl Tree {
     /// Whether the main process has ended. Reaps all other children that have ended.
     pub fn main_has_ended(&mut self) -> bool {
         // Errors count as an exit too, because nix returns an error for a signal that it does not know.
-        let has_ended = |whom| !matches!(waitid(whom, PEEK), Ok(WaitStatus::StillAlive));
+        let has_ended = |id| !matches!(waitid(id, PEEK), Ok(WaitStatus::StillAlive));
         if self.ended.is_some() || has_ended(Id::Pid(self.main)) {
             return true;
         }
@@ -189,7 +190,7 @@ impl Tree {
 
     /// The resource usage of all reaped processes except the main one.
     #[must_use]
-    pub fn orphans_used(&self) -> Usage {
+    pub fn orphan_usage(&self) -> Usage {
         self.descendants.used.get()
     }
 
@@ -222,7 +223,7 @@ impl Tree {
     fn reap_others(&self) {
         for child in children().into_iter().filter(|child| *child != self.main) {
             if let Ok(Some(usage)) = exit::reap_ended(Some(child)) {
-                self.descendants.count(usage);
+                self.descendants.add_usage(usage);
             }
         }
     }
@@ -234,10 +235,10 @@ pub fn no_child_is_left() -> bool {
     reap_all(|_| ())
 }
 
-fn reap_all(mut count: impl FnMut(Usage)) -> bool {
+fn reap_all(mut add_usage: impl FnMut(Usage)) -> bool {
     loop {
         match exit::reap_ended(None) {
-            Ok(Some(usage)) => count(usage),
+            Ok(Some(usage)) => add_usage(usage),
             Ok(None) => return false,
             Err(error) => return error.raw_os_error() == Some(Errno::ECHILD as i32) && function::orphans().is_empty(),
         }
@@ -249,11 +250,11 @@ fn reap_all(mut count: impl FnMut(Usage)) -> bool {
 pub fn children() -> Vec<Pid> {
     // The file can stay open, because this process does not fork a copy of itself after the first call.
     static LIST: KernelFile = KernelFile::new();
-    let own = getpid();
-    let mut children: Vec<Pid> = match LIST.text(format!("/proc/self/task/{own}/children")) {
+    let own_pid = getpid();
+    let mut children: Vec<Pid> = match LIST.text(format!("/proc/self/task/{own_pid}/children")) {
         Some(list) => list.split_whitespace().filter_map(|pid| pid.parse().ok()).map(Pid::from_raw).collect(),
         // This kernel has no such list.
-        None => children_of(own),
+        None => children_of(own_pid),
     };
 
     children.extend(function::orphans());

@@ -169,8 +169,8 @@ pub fn was_killed(status: ExitStatus) -> bool {
 }
 
 /// Sends a message, and file descriptors with it.
-pub fn send_message(socket: &Socket, message: &impl Serialize, along: &[BorrowedFd<'_>]) -> io::Result<()> {
-    socket.send(&serde_json::to_vec(message).map_err(io::Error::other)?, along)
+pub fn send_message(socket: &Socket, message: &impl Serialize, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+    socket.send(&serde_json::to_vec(message).map_err(io::Error::other)?, descriptors)
 }
 
 /// Parses a report. Returns the full name of its attempt, the report, and the file descriptors that came with it;

@@ -52,11 +52,11 @@ impl Limiter {
     pub fn detect(mounts: &Mounts, root: Option<&CgroupRoot>) -> Self {
         let unified = root.filter(|root| root.kind() == "cgroup2");
         let limit_group = |controller: &str| {
-            if unified.is_some_and(|root| hand_down(root.dir(), controller, mounts.is_given(root.dir()))) {
+            if unified.is_some_and(|root| enable_controller(root.dir(), controller, mounts.is_given(root.dir()))) {
                 return Some(LimitGroup::Own);
             }
-            let apart = mounts.group(controller).map(CgroupRoot::at).filter(CgroupRoot::usable)?;
-            Some(LimitGroup::Below(apart))
+            let separate = mounts.group(controller).map(CgroupRoot::at).filter(CgroupRoot::usable)?;
+            Some(LimitGroup::Below(separate))
         };
         Self { memory: limit_group("memory"), cpu: limit_group("cpu") }
     }
@@ -74,22 +74,22 @@ impl Limiter {
 
     /// Limits the resources of a job. `group` is the job's own cgroup. Returns the additional cgroups that the job must
     /// join.
-    pub fn apply(&self, name: &str, group: Option<&Cgroup>, wanted: &Resources) -> io::Result<Vec<Cgroup>> {
-        let mut further = Vec::new();
-        if let Err(error) = self.write_limits(name, group, wanted, &mut further) {
-            further.iter().for_each(Cgroup::remove);
+    pub fn apply(&self, name: &str, group: Option<&Cgroup>, resources: &Resources) -> io::Result<Vec<Cgroup>> {
+        let mut additional = Vec::new();
+        if let Err(error) = self.write_limits(name, group, resources, &mut additional) {
+            additional.iter().for_each(Cgroup::remove);
             return Err(error);
         }
-        Ok(further)
+        Ok(additional)
     }
 
-    /// Writes the limits, and adds each cgroup that it creates to `further`, even on error.
+    /// Writes the limits, and adds each cgroup that it creates to `additional`, even on error.
     fn write_limits(
         &self,
         name: &str,
         group: Option<&Cgroup>,
-        wanted: &Resources,
-        further: &mut Vec<Cgroup>,
+        resources: &Resources,
+        additional: &mut Vec<Cgroup>,
     ) -> io::Result<()> {
         let mut cgroup_for = |controller: Option<&LimitGroup>| -> io::Result<_> {
             match controller {
@@ -98,21 +98,21 @@ impl Limiter {
                 Some(LimitGroup::Below(root)) => {
                     let created = root.create(name)?;
                     let dir = created.dir().to_owned();
-                    further.push(created);
+                    additional.push(created);
                     Ok(Some((dir, CgroupVersion::V1)))
                 }
             }
         };
 
-        if wanted.memory_mb > 0
+        if resources.memory_mb > 0
             && let Some((dir, version)) = cgroup_for(self.memory.as_ref())?
         {
-            bound_memory(&dir, version, wanted.memory_mb)?;
+            limit_memory(&dir, version, resources.memory_mb)?;
         }
-        if wanted.cpu_millis > 0
+        if resources.cpu_millis > 0
             && let Some((dir, version)) = cgroup_for(self.cpu.as_ref())?
         {
-            bound_cpu(&dir, version, wanted.cpu_millis)?;
+            limit_cpu(&dir, version, resources.cpu_millis)?;
         }
         Ok(())
     }
@@ -126,7 +126,7 @@ impl Limiter {
     }
 }
 
-fn bound_memory(dir: &Path, version: CgroupVersion, mb: u64) -> io::Result<()> {
+fn limit_memory(dir: &Path, version: CgroupVersion, mb: u64) -> io::Result<()> {
     let bytes = mb.saturating_mul(1 << 20).to_string();
     if version == CgroupVersion::V2 {
         fs::write(dir.join("memory.max"), &bytes)?;
@@ -141,8 +141,8 @@ fn bound_memory(dir: &Path, version: CgroupVersion, mb: u64) -> io::Result<()> {
     Ok(())
 }
 
-fn bound_cpu(dir: &Path, version: CgroupVersion, millis: u64) -> io::Result<()> {
-    let (quota, period) = share(millis);
+fn limit_cpu(dir: &Path, version: CgroupVersion, millis: u64) -> io::Result<()> {
+    let (quota, period) = cpu_quota(millis);
     if version == CgroupVersion::V2 {
         return fs::write(dir.join("cpu.max"), format!("{quota} {period}"));
     }
@@ -151,7 +151,7 @@ fn bound_cpu(dir: &Path, version: CgroupVersion, millis: u64) -> io::Result<()> 
 }
 
 /// Converts thousandths of a core to CPU time per period. Both results are in microseconds.
-fn share(millis: u64) -> (u64, u64) {
+fn cpu_quota(millis: u64) -> (u64, u64) {
     let quota = |period: u64| millis.saturating_mul(period) / 1_000;
     if quota(CPU_PERIOD_US) >= MIN_CPU_QUOTA_US {
         (quota(CPU_PERIOD_US), CPU_PERIOD_US)
@@ -160,9 +160,9 @@ fn share(millis: u64) -> (u64, u64) {
     }
 }
 
-/// Enables a controller for the children of `root`, and returns whether they have it now. `given` says that `root` was
-/// set with `--cgroup`.
-fn hand_down(root: &Path, controller: &str, given: bool) -> bool {
+/// Enables a controller for the children of `root`, and returns whether they have it now. `is_dedicated` says that
+/// `root` was set with `--cgroup`.
+fn enable_controller(root: &Path, controller: &str, is_dedicated: bool) -> bool {
     let has = |file: &str| {
         let list = fs::read_to_string(root.join(file)).unwrap_or_default();
         list.split_whitespace().any(|name| name == controller)
@@ -174,22 +174,25 @@ fn hand_down(root: &Path, controller: &str, given: bool) -> bool {
         return false;
     }
 
-    let ask = || fs::write(root.join("cgroup.subtree_control"), format!("+{controller}"));
-    match ask() {
+    let enable = || fs::write(root.join("cgroup.subtree_control"), format!("+{controller}"));
+    match enable() {
         Ok(()) => true,
-        Err(error) if error.kind() == ErrorKind::ResourceBusy => make_room(root, given).and_then(|()| ask()).is_ok(),
+        Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+            move_to_leaf(root, is_dedicated).and_then(|()| enable()).is_ok()
+        }
         Err(_) => false,
     }
 }
 
 /// Moves all processes in `root` into a leaf cgroup. Fails if any of them is not this agent, a watchdog or a guardian.
 /// A dedicated cgroup is exempt from that check, because its processes only keep it alive.
-fn make_room(root: &Path, given: bool) -> io::Result<()> {
+fn move_to_leaf(root: &Path, is_dedicated: bool) -> io::Result<()> {
     let members = fs::read_to_string(root.join("cgroup.procs"))?;
     let own = std::process::id().to_string();
     let name = |pid: &str| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    let ours = |pid: &str| given || pid == own || [watchdog::NAME, guardian::NAME].contains(&name(pid).trim_end());
-    if !members.lines().all(ours) {
+    let may_move =
+        |pid: &str| is_dedicated || pid == own || [watchdog::NAME, guardian::NAME].contains(&name(pid).trim_end());
+    if !members.lines().all(may_move) {
         return Err(ErrorKind::ResourceBusy.into());
     }
 
@@ -207,10 +210,10 @@ mod tests {
 
     #[test]
     fn a_cpu_quota_is_at_least_the_kernels_minimum() {
-        assert_eq!(share(1_500), (150_000, CPU_PERIOD_US));
-        assert_eq!(share(10), (1_000, CPU_PERIOD_US));
-        assert_eq!(share(5), (5_000, MAX_CPU_PERIOD_US));
-        assert_eq!(share(1), (1_000, MAX_CPU_PERIOD_US));
+        assert_eq!(cpu_quota(1_500), (150_000, CPU_PERIOD_US));
+        assert_eq!(cpu_quota(10), (1_000, CPU_PERIOD_US));
+        assert_eq!(cpu_quota(5), (5_000, MAX_CPU_PERIOD_US));
+        assert_eq!(cpu_quota(1), (1_000, MAX_CPU_PERIOD_US));
     }
 
     /// The files that are written on a machine with cgroup v2 only.
@@ -218,9 +221,9 @@ mod tests {
     fn with_version_two_the_bounds_are_on_the_jobs_own_group() {
         let dir = tempfile::tempdir().unwrap();
         let limiter = Limiter { memory: Some(LimitGroup::Own), cpu: Some(LimitGroup::Own) };
-        let wanted = Resources { cpu_millis: 250, memory_mb: 64, ..Resources::default() };
+        let resources = Resources { cpu_millis: 250, memory_mb: 64, ..Resources::default() };
         let group = Cgroup::at(dir.path().to_owned());
-        assert!(limiter.apply("x", Some(&group), &wanted).unwrap().is_empty());
+        assert!(limiter.apply("x", Some(&group), &resources).unwrap().is_empty());
         let written = |file: &str| fs::read_to_string(dir.path().join(file)).unwrap();
         assert_eq!((written("memory.max"), written("cpu.max")), ("67108864".to_owned(), "25000 100000".to_owned()));
         assert_eq!(limiter.kinds(), "memory,cpu");
@@ -232,8 +235,8 @@ mod tests {
         let write = |file: &str, text: &str| fs::write(dir.path().join(file), text).unwrap();
         write("cgroup.controllers", "cpu memory\n");
         write("cgroup.subtree_control", "cpu\n");
-        assert!(hand_down(dir.path(), "cpu", false) && !hand_down(dir.path(), "io", false));
-        assert!(hand_down(dir.path(), "memory", false));
+        assert!(enable_controller(dir.path(), "cpu", false) && !enable_controller(dir.path(), "io", false));
+        assert!(enable_controller(dir.path(), "memory", false));
         assert_eq!(fs::read_to_string(dir.path().join("cgroup.subtree_control")).unwrap(), "+memory");
     }
 
@@ -241,9 +244,9 @@ mod tests {
     fn all_processes_leave_a_given_group() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("cgroup.procs"), "1\n").unwrap();
-        assert_eq!(make_room(dir.path(), false).unwrap_err().kind(), ErrorKind::ResourceBusy);
+        assert_eq!(move_to_leaf(dir.path(), false).unwrap_err().kind(), ErrorKind::ResourceBusy);
         assert!(!dir.path().join(LEAF).exists());
-        make_room(dir.path(), true).unwrap();
+        move_to_leaf(dir.path(), true).unwrap();
         assert_eq!(fs::read_to_string(dir.path().join(LEAF).join("cgroup.procs")).unwrap(), "1");
     }
 
@@ -252,8 +255,8 @@ mod tests {
     fn with_version_one_each_bound_has_a_group_of_its_own() {
         let limiter = Limiter::detect(&Mounts::read(), CgroupRoot::detect().as_ref());
         assert_eq!(limiter.roots().count(), 2, "this test needs the permission to create cgroups");
-        let wanted = Resources { cpu_millis: 250, memory_mb: 64, ..Resources::default() };
-        let groups = limiter.apply(&format!("limits-{}", std::process::id()), None, &wanted).unwrap();
+        let resources = Resources { cpu_millis: 250, memory_mb: 64, ..Resources::default() };
+        let groups = limiter.apply(&format!("limits-{}", std::process::id()), None, &resources).unwrap();
         let read = |at: usize, file: &str| fs::read_to_string(groups[at].dir().join(file)).unwrap().trim().to_owned();
         assert_eq!(read(0, "memory.limit_in_bytes"), "67108864");
         assert_eq!(read(1, "cpu.cfs_quota_us"), "25000");

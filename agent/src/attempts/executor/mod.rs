@@ -38,7 +38,7 @@ use self::{
     reader::{Reader, Spool},
     slots::{Slot, Slots, Workspace, scratch_name},
     transfers::Exit,
-    turn::{SlotAction, SteppedBack},
+    turn::{SlotAction, StartAborted},
     warm::WarmProcesses,
 };
 use super::{
@@ -107,13 +107,13 @@ pub struct Executor {
 }
 
 /// A job that was sent to a watchdog, with the state needed to supervise it.
-struct Running {
+struct SupervisedJob {
     dirs: AttemptDirs,
     intent: Intent,
     supervisor: Supervisor,
     orders: OrderSender,
     /// Whether the cgroup cannot be used for another job, because it may have limits or was killed.
-    changed: bool,
+    cgroup_is_dirty: bool,
     /// Whether the job's private directory is gone.
     cleared: bool,
     /// Whether the job's warm process is frozen, and can be reused.
@@ -138,29 +138,29 @@ impl Executor {
         let mut dirs = self.dir.of(attempt.key);
         dirs.private = self.dir.work().join(intent.private());
         attempt.works_in(&dirs.private);
-        let job = Running {
+        let job = SupervisedJob {
             dirs,
             intent,
             supervisor: Supervisor::Inherited(watchdog),
             orders,
-            changed: true,
+            cgroup_is_dirty: true,
             cleared: false,
             stays: false,
         };
 
         // An adopted job is already running, so its start cannot be aborted.
-        let _ = self.see_through(&attempt, job, &mut reports, Some(output)).await;
+        let _ = self.supervise(&attempt, job, &mut reports, Some(output)).await;
     }
 
     /// Supervises an attempt from the launch order until its result is reported. `output` is set if the attempt is
     /// adopted.
-    async fn see_through(
+    async fn supervise(
         &self,
         attempt: &Arc<Attempt>,
-        mut job: Running,
+        mut job: SupervisedJob,
         reports: &mut Reports,
         output: Option<Output>,
-    ) -> Result<(), SteppedBack> {
+    ) -> Result<(), StartAborted> {
         // Wait for the job to end. Meanwhile, upload its outputs if it fails and is kept for inspection, and connect a
         // member of a batch job to rank 0.
         let mut reader = output.map(|output| self.read(attempt, &job, output, Spool::Recovered));
@@ -169,8 +169,8 @@ impl Executor {
         let is_holder = job.intent.terms.batch == Some(Role::Holder);
         let mut outcome = tokio::select! {
             biased;
-            outcome = self.follow(attempt, &job, reports, &mut reader) => outcome,
-            never = self.pack_during_stay(attempt, &job, &mut packed) => match never {},
+            outcome = self.await_outcome(attempt, &job, reports, &mut reader) => outcome,
+            never = self.upload_if_kept(attempt, &job, &mut packed) => match never {},
             never = async { Box::pin(round::attach(&self.files.nodes, attempt)).await }, if is_holder => match never {},
         };
         attempt.set_orders(None);
@@ -183,22 +183,23 @@ impl Executor {
             end.cause = Cause::Itself;
         }
 
-        if let Some(AttemptOutcome::NotStarted(why)) = &outcome
-            && matches!(why.obstacle, Obstacle::Withdrawn | Obstacle::NoWatchdog)
+        if let Some(AttemptOutcome::NotStarted(error)) = &outcome
+            && matches!(error.obstacle, Obstacle::Withdrawn | Obstacle::NoWatchdog)
         {
-            let slot_action = if why.obstacle == Obstacle::NoWatchdog { SlotAction::Close } else { SlotAction::Reuse };
-            return self.step_back(attempt, job, slot_action).await;
+            let slot_action =
+                if error.obstacle == Obstacle::NoWatchdog { SlotAction::Close } else { SlotAction::Reuse };
+            return self.abort_start(attempt, job, slot_action).await;
         }
 
-        job.note_stay(outcome.as_ref());
+        job.update_warm_state(outcome.as_ref());
         if let Some(reader) = &reader {
             reader.job_ended(job.stays);
         }
 
         // No outcome means that the watchdog has died, possibly before it started the job.
-        let gone = outcome.is_some() || self.end_orphans(&job).await;
+        let all_exited = outcome.is_some() || self.clean_up_orphans(&job).await;
         if outcome.is_none() && reader.is_none() && self.never_began(&job).await {
-            return self.step_back(attempt, job, SlotAction::Close).await;
+            return self.abort_start(attempt, job, SlotAction::Close).await;
         }
 
         let lease_lost = self.leases.ended(attempt.key);
@@ -206,7 +207,7 @@ impl Executor {
             end.cause = Cause::LeaseLost;
         }
 
-        if gone {
+        if all_exited {
             self.complete(attempt, job, outcome, reader, packed).await;
         } else {
             self.give_up(attempt, job, reader).await;
@@ -219,7 +220,7 @@ impl Executor {
     async fn complete(
         &self,
         attempt: &Arc<Attempt>,
-        mut job: Running,
+        mut job: SupervisedJob,
         outcome: Option<AttemptOutcome>,
         reader: Option<Reader>,
         packed: Option<Packed>,
@@ -228,7 +229,7 @@ impl Executor {
         let mut values = Values::default();
         if reader.is_some() && job.intent.outputs.is_none() {
             let mask = attempt.mask().cloned();
-            (values, job) = blocking(move || (job.finish(mask.as_ref()), job)).await;
+            (values, job) = blocking(move || (job.take_values_and_clear(mask.as_ref()), job)).await;
         }
         attempt.processes_gone();
         self.roster.place_freed();
@@ -245,13 +246,13 @@ impl Executor {
 
         let (reason, end) = match outcome {
             Some(AttemptOutcome::Ended(end)) => {
-                job.changed |= end.group_killed;
+                job.cgroup_is_dirty |= end.group_killed;
                 let is_adopted = matches!(job.supervisor, Supervisor::Inherited(_));
                 (self.final_reason(end.clone(), is_adopted).await, Some(end))
             }
-            Some(AttemptOutcome::NotStarted(why)) => {
+            Some(AttemptOutcome::NotStarted(error)) => {
                 let unfit = false;
-                return self.not_started(attempt, why, unfit, Some(job)).await;
+                return self.not_started(attempt, error, unfit, Some(job)).await;
             }
             None => (outcome::lost("its watchdog died, and its remaining processes were killed"), None),
         };
@@ -272,57 +273,57 @@ impl Executor {
     }
 
     /// Waits for the end of the job, and passes requests to stop it to the watchdog. `None` if the watchdog has died.
-    async fn follow(
+    async fn await_outcome(
         &self,
         attempt: &Arc<Attempt>,
-        job: &Running,
+        job: &SupervisedJob,
         reports: &mut Reports,
         reader: &mut Option<Reader>,
     ) -> Option<AttemptOutcome> {
         let mut stops = attempt.stops();
-        let mut answers_by = reader.is_none().then(|| Instant::now() + QUEUE_TIMEOUT);
+        let mut reply_deadline = reader.is_none().then(|| Instant::now() + QUEUE_TIMEOUT);
         let mut is_withdrawn = false;
 
         loop {
             tokio::select! {
                 biased;
                 report = reports.next() => match report? {
-                    (Report::Launched { pid }, along) => {
-                        answers_by = None;
+                    (Report::Launched { pid }, descriptors) => {
+                        reply_deadline = None;
                         self.record_start(attempt, job, pid).await;
-                        match Output::received(along) {
+                        match Output::received(descriptors) {
                             Some(output) => *reader = Some(self.read(attempt, job, output, Spool::New)),
                             None => tracing::error!("the watchdog sent no file descriptors for the job's output"),
                         }
                     }
                     (Report::Ended(end), _) => return Some(AttemptOutcome::Ended(end)),
-                    (Report::NotStarted(why), _) => return Some(AttemptOutcome::NotStarted(why)),
+                    (Report::NotStarted(error), _) => return Some(AttemptOutcome::NotStarted(error)),
                     (Report::Ready { .. } | Report::Standing { .. }, _) => {}
                 },
 
                 Ok(()) = stops.changed() => job.request_stop(stops.borrow_and_update().clone()),
 
                 // The job has not started in time. First withdraw it; if that gets no reply, kill the watchdog.
-                () = sleep_until(answers_by.unwrap_or_else(Instant::now)), if answers_by.is_some() => {
+                () = sleep_until(reply_deadline.unwrap_or_else(Instant::now)), if reply_deadline.is_some() => {
                     if !is_withdrawn && !job.awaits_stopped_watchdog() {
                         // The watchdog ignores this order if the process has started.
                         job.orders.send(&Order::Withdraw);
                         is_withdrawn = true;
-                        answers_by = Some(Instant::now() + WATCHDOG_START_TIMEOUT);
+                        reply_deadline = Some(Instant::now() + WATCHDOG_START_TIMEOUT);
                         continue;
                     }
 
                     tracing::error!("the watchdog does not answer; killing it");
-                    answers_by = None;
+                    reply_deadline = None;
                     job.watchdog().kill();
                 }
             }
         }
     }
 
-    async fn record_start(&self, attempt: &Attempt, job: &Running, pid: u32) {
+    async fn record_start(&self, attempt: &Attempt, job: &SupervisedJob, pid: u32) {
         if job.intent.cgroup().is_none() {
-            self.mark(job, pid).await;
+            self.write_pid(job, pid).await;
         }
 
         attempt.works_in(&job.dirs.private);
@@ -331,7 +332,7 @@ impl Executor {
     }
 
     /// Writes the job's pid to disk, so that its processes can be found without a cgroup.
-    async fn mark(&self, job: &Running, pid: u32) {
+    async fn write_pid(&self, job: &SupervisedJob, pid: u32) {
         let record = job.dirs.record.clone();
         let written = blocking(move || {
             make_dir(&record, 0o700)?;
@@ -349,7 +350,7 @@ impl Executor {
 
     /// Cleans up after a dead watchdog. The kernel has killed the main process. The guardian kills the rest or, if it
     /// has died too, the agent does. Returns whether it is proven that no process is left.
-    async fn end_orphans(&self, job: &Running) -> bool {
+    async fn clean_up_orphans(&self, job: &SupervisedJob) -> bool {
         tracing::error!("the watchdog died");
         let intent = job.intent.clone();
         let record = job.dirs.record.clone();
@@ -359,7 +360,7 @@ impl Executor {
     }
 
     /// Whether the watchdog has died before it started the job.
-    async fn never_began(&self, job: &Running) -> bool {
+    async fn never_began(&self, job: &SupervisedJob) -> bool {
         let intent = job.intent.clone();
         let record = job.dirs.record.clone();
         let slots = self.dir.slots();
@@ -368,10 +369,10 @@ impl Executor {
 
     /// Declines an attempt that never had a process, or reports the error as its result. `unfit` says that the job
     /// might start on another machine.
-    async fn not_started(&self, attempt: &Arc<Attempt>, why: NotStarted, unfit: bool, job: Option<Running>) {
-        if let Some(declined) = Decline::of(&why) {
+    async fn not_started(&self, attempt: &Arc<Attempt>, error: NotStarted, unfit: bool, job: Option<SupervisedJob>) {
+        if let Some(declined) = Decline::of(&error) {
             if declined.lacks {
-                self.shortage.failed(&why.message);
+                self.shortage.failed(&error.message);
             }
             blocking(move || {
                 if let Some(job) = job {
@@ -383,7 +384,7 @@ impl Executor {
         }
 
         self.leases.ended(attempt.key);
-        let reason = Some(outcome::could_not_start(why));
+        let reason = Some(outcome::could_not_start(error));
         let wire = Some(attempt.wire.clone());
         let log = Some(LogEnd::default());
         let result = JobResult { attempt: wire, reason, log, unfit, ..JobResult::default() };
@@ -391,7 +392,7 @@ impl Executor {
     }
 
     /// Abandons an attempt that may still have processes. No result is reported, so its lease expires.
-    async fn give_up(&self, attempt: &Arc<Attempt>, job: Running, reader: Option<Reader>) {
+    async fn give_up(&self, attempt: &Arc<Attempt>, job: SupervisedJob, reader: Option<Reader>) {
         if let Some(reader) = reader
             && let Some(short) = reader.drain().await.short
         {
@@ -417,12 +418,12 @@ impl Executor {
         attempt: &Arc<Attempt>,
         mut result: JobResult,
         short: Option<LogBatch>,
-        mut job: Option<Running>,
+        mut job: Option<SupervisedJob>,
     ) {
         crate::failpoint!("agent::before-result");
-        let patience = Instant::now() + DISK_RETRY_TIMEOUT;
+        let deadline = Instant::now() + DISK_RETRY_TIMEOUT;
         while let Err(error) = self.record(attempt, &mut result, short.clone(), &mut job).await {
-            if Instant::now() >= patience {
+            if Instant::now() >= deadline {
                 tracing::error!(%error, "cannot write the result to disk; reporting it anyway");
                 break;
             }
@@ -452,7 +453,7 @@ impl Executor {
         attempt: &Attempt,
         result: &mut JobResult,
         short: Option<LogBatch>,
-        job: &mut Option<Running>,
+        job: &mut Option<SupervisedJob>,
     ) -> io::Result<()> {
         // A job that was not short, or that has inputs, may have left many files to remove.
         let needs_clearing = job.as_ref().is_some_and(|job| !job.cleared);
@@ -483,7 +484,7 @@ impl Executor {
         // the process must never be thawed.
         let Some(mut job) = job.take() else { return Ok(()) };
         job.stays &= result.reason.as_ref().is_some_and(|reason| reason.kind == "exited");
-        if job.changed && !job.stays {
+        if job.cgroup_is_dirty && !job.stays {
             // Removing a cgroup is slow.
             blocking(move || job.release()).await;
         } else {
@@ -555,7 +556,7 @@ fn write_result_and_clear(
     key: AttemptKey,
     result: &mut JobResult,
     short: Option<&LogBatch>,
-    mut job: Option<&mut Running>,
+    mut job: Option<&mut SupervisedJob>,
     mask: Option<&Mask>,
 ) -> io::Result<Option<Written>> {
     // Clear the directory first, because its files may fill the disk. Output files must stay until after the write:
@@ -563,7 +564,7 @@ fn write_result_and_clear(
     if let Some(job) = &mut job
         && job.intent.outputs.is_none()
     {
-        outcome::add_values(job.finish(mask), result);
+        outcome::add_values(job.take_values_and_clear(mask), result);
     }
     let written = dir.reserve().retry_when_full(|| dir.journal().conclude(key, result, short.cloned()));
 
@@ -591,7 +592,7 @@ fn write_result_and_clear(
     Ok(Some(written))
 }
 
-impl Running {
+impl SupervisedJob {
     fn watchdog(&self) -> &WatchdogHandle {
         match &self.supervisor {
             Supervisor::Own(slot, _) => &slot.watchdog,
@@ -613,30 +614,30 @@ impl Running {
     /// be killed at once.
     fn awaits_stopped_watchdog(&self) -> bool {
         let Supervisor::Own(slot, workspace) = &self.supervisor else { return false };
-        workspace.residence.as_ref().is_some_and(|residence| residence.is_reused) && slot.watchdog.is_stopped()
+        workspace.warm_state.as_ref().is_some_and(|warm_state| warm_state.is_reused) && slot.watchdog.is_stopped()
     }
 
     /// Records whether the job's warm process is frozen. If not, closes the slot so that no attempt waits for the
     /// process.
-    fn note_stay(&mut self, outcome: Option<&AttemptOutcome>) {
+    fn update_warm_state(&mut self, outcome: Option<&AttemptOutcome>) {
         let Supervisor::Own(slot, workspace) = &mut self.supervisor else { return };
-        let Some(residence) = &mut workspace.residence else { return };
+        let Some(warm_state) = &mut workspace.warm_state else { return };
 
         match outcome {
             Some(AttemptOutcome::Ended(end)) if end.warm.stays => {
                 self.stays = true;
-                residence.keep(&end.warm.keep_files);
+                warm_state.keep(&end.warm.keep_files);
                 slot.set_idle_memory_mb(end.usage.largest_kib >> 10);
             }
             _ => {
-                residence.keep(&[]);
+                warm_state.keep(&[]);
                 let _ = slot.close();
             }
         }
     }
 
     /// Takes the values that the job has written, and clears its private directory. Blocking.
-    fn finish(&mut self, mask: Option<&Mask>) -> Values {
+    fn take_values_and_clear(&mut self, mask: Option<&Mask>) -> Values {
         let values = if self.cleared { Values::default() } else { self.values(mask) };
         self.clear();
         values
@@ -676,15 +677,15 @@ impl Running {
 
         match self.supervisor {
             Supervisor::Own(slot, mut workspace) => {
-                match &mut workspace.residence {
-                    Some(residence) if self.stays => residence.is_reused = true,
+                match &mut workspace.warm_state {
+                    Some(warm_state) if self.stays => warm_state.is_reused = true,
                     Some(_) => {
                         slot.evict();
                         let _ = slot.close();
                     }
                     None => {
                         self.intent.remove_limits();
-                        workspace.check_group(self.changed);
+                        workspace.discard_cgroup_if_dirty(self.cgroup_is_dirty);
                     }
                 }
 

@@ -20,9 +20,9 @@ use crate::{
 /// attempt's container has exited, or no orphans remain in AWS Lambda. An empty process group is no proof, because
 /// processes can leave it. A changed boot id is no proof either.
 #[must_use]
-pub fn kill_orphans(intent: &Intent, watchdog: &WatchdogAddress, record: &Path, patience: &RecoveryTimeout) -> bool {
-    let alone = guardian::outlast(&watchdog.dir, patience);
-    if alone && (guardian::saw_the_end(&watchdog.dir) || intent.ended_with_its_container()) {
+pub fn kill_orphans(intent: &Intent, watchdog: &WatchdogAddress, record: &Path, timeout: &RecoveryTimeout) -> bool {
+    let guardian_exited = guardian::outlast(&watchdog.dir, timeout);
+    if guardian_exited && (guardian::saw_the_end(&watchdog.dir) || intent.ended_with_its_container()) {
         intent.remove_cgroups();
         return true;
     }
@@ -52,9 +52,9 @@ pub fn kill_orphans(intent: &Intent, watchdog: &WatchdogAddress, record: &Path, 
 #[must_use]
 pub fn never_began(intent: &Intent, watchdog: &WatchdogAddress, record: &Path) -> bool {
     let Some(name) = &watchdog.attempt else { return false };
-    let is_passed_over = guardian::last_started(&watchdog.dir).is_some_and(|last| last != *name);
+    let started_another = guardian::last_started(&watchdog.dir).is_some_and(|last| last != *name);
     // Preliminary reports may be lost in a reboot, so their absence counts only within the same boot.
-    is_passed_over
+    started_another
         && intent.is_of_this_boot()
         && !record.exists()
         && matches!(Note::read(&watchdog.dir, name), Ok(None))
@@ -64,8 +64,8 @@ pub fn never_began(intent: &Intent, watchdog: &WatchdogAddress, record: &Path) -
 /// their environment. A warm process is recognized by its slot id, because its environment names only its first
 /// attempt.
 fn kill_by_environment(key: AttemptKey, slot: Option<&str>) {
-    let of_warm = slot.map(|slot| format!("{ID_VARIABLE}={slot}"));
-    let wanted = [
+    let warm_variable = slot.map(|slot| format!("{ID_VARIABLE}={slot}"));
+    let attempt_variables = [
         format!("HODEI_JOB_ID={}", key.job),
         format!("HODEI_ATTEMPT={}", key.attempt),
         format!("HODEI_FENCE={}", key.fence),
@@ -74,7 +74,7 @@ fn kill_by_environment(key: AttemptKey, slot: Option<&str>) {
     for pid in procfs::processes() {
         let Ok(environment) = fs::read(format!("/proc/{pid}/environ")) else { continue };
         let has = |text: &String| environment.split(|byte| *byte == 0).any(|item| item == text.as_bytes());
-        if pid.as_raw() > 1 && (wanted.iter().all(has) || of_warm.iter().any(has)) {
+        if pid.as_raw() > 1 && (attempt_variables.iter().all(has) || warm_variable.iter().any(has)) {
             let _ = kill(pid, Signal::SIGKILL);
         }
     }

@@ -62,8 +62,8 @@ pub fn usage(outcome: &AttemptOutcome, sampled_kib: u64) -> Option<AttemptUsage>
 
 /// The reason of an attempt that never had a process.
 #[must_use]
-pub fn could_not_start(why: NotStarted) -> Reason {
-    let cause = match why.obstacle {
+pub fn could_not_start(error: NotStarted) -> Reason {
+    let cause = match error.obstacle {
         Obstacle::NotFound => "not_found",
         Obstacle::NotPermitted | Obstacle::NoAccount => "not_permitted",
         Obstacle::Other => "other",
@@ -75,12 +75,12 @@ pub fn could_not_start(why: NotStarted) -> Reason {
         | Obstacle::Unclear
         | Obstacle::NoWatchdog
         | Obstacle::Lacking
-        | Obstacle::Unreachable => return lost(why.message),
+        | Obstacle::Unreachable => return lost(error.message),
     };
 
     let kind = "could_not_start".to_owned();
     let cause = cause.to_owned();
-    Reason { kind, cause, message: why.message, ..Reason::default() }
+    Reason { kind, cause, message: error.message, ..Reason::default() }
 }
 
 /// The reason for an attempt whose exit status is unknown. It is only known that no process is left.
@@ -184,18 +184,18 @@ mod tests {
         let mut result = JobResult { reason: Some(reason), ..JobResult::default() };
         add_values(Values::read(dir.path(), mask), &mut result);
         let Reason { kind, message, .. } = result.reason.unwrap();
-        format!("{:?} {}", result.values, message.split_once("refused: ").map_or(&*kind, |(_, why)| why))
+        format!("{:?} {}", result.values, message.split_once("refused: ").map_or(&*kind, |(_, error)| error))
     }
 
     #[test]
     fn a_value_is_delivered_or_the_job_fails() {
         let mask = Mask::of([&b"hunter2"[..]].into_iter()).unwrap();
         let many: String = (0..10_000).map(|at| format!("at={at}\n")).collect();
-        let long = format!("a=1\nlong={}\n", "x".repeat(MOST_VALUES));
+        let idle_time = format!("a=1\nlong={}\n", "x".repeat(MOST_VALUES));
         for (text, expected) in [
             ("v=1\n\nv=a=b\n", r#"{"v": "a=b"} exited"#),
             (&format!("first=1\n{many}"), r#"{"at": "9999", "first": "1"} exited"#),
-            (&long, r#"{"a": "1"} the value "long" exceeds the limit of 2,000 bytes for all values"#),
+            (&idle_time, r#"{"a": "1"} the value "long" exceeds the limit of 2,000 bytes for all values"#),
             ("files=a\nb\n", r#"{"files": "a"} line 2 is not name=value"#),
             ("a=1\nurl=app:hunter2@db\nhunter2=1\n", r#"{"a": "1"} line 2 contains a secret"#),
         ] {

@@ -160,7 +160,7 @@ impl Plan {
         (slot, workspace): (Arc<Slot>, Workspace),
         journal: &Journal,
     ) -> io::Result<(Prepared, Written)> {
-        self.dirs.private.clone_from(&workspace.spare);
+        self.dirs.private.clone_from(&workspace.reusable_dir);
         self.warm_slot = Some(slot.id.clone());
         self.prepare_in((slot, workspace), journal)
     }
@@ -169,20 +169,20 @@ impl Plan {
     ///
     /// # Errors
     /// The attempt has no record on disk, and so no process.
-    pub fn prepare(&mut self, place: usize, journal: &Journal, slots: &Slots) -> io::Result<(Prepared, Written)> {
-        self.prepare_in(slots.take(place)?, journal)
+    pub fn prepare(&mut self, lane: usize, journal: &Journal, slots: &Slots) -> io::Result<(Prepared, Written)> {
+        self.prepare_in(slots.take(lane)?, journal)
     }
 
     /// Like [`Plan::prepare`], for an attempt that is queued behind a short job. Reuses the workspace's directory, and
     /// never starts a watchdog: returns `None` if the lane has none that accepts jobs.
     pub fn prepare_queued(
         &mut self,
-        place: usize,
+        lane: usize,
         journal: &Journal,
         slots: &Slots,
     ) -> io::Result<Option<(Prepared, Written)>> {
-        let Some((slot, workspace)) = slots.take_ready(place) else { return Ok(None) };
-        self.dirs.private.clone_from(&workspace.spare);
+        let Some((slot, workspace)) = slots.take_ready(lane) else { return Ok(None) };
+        self.dirs.private.clone_from(&workspace.reusable_dir);
         self.prepare_in((slot, workspace), journal).map(Some)
     }
 
@@ -192,15 +192,15 @@ impl Plan {
         journal: &Journal,
     ) -> io::Result<(Prepared, Written)> {
         // A warm process keeps the limits of its first attempt.
-        let limits = match &mut workspace.residence {
-            Some(residence) => {
-                if !residence.is_reused {
-                    residence.limits =
-                        self.bounds(&format!("{}-limits", group_name(&slot.id)), workspace.cgroup.as_ref());
+        let limits = match &mut workspace.warm_state {
+            Some(warm_state) => {
+                if !warm_state.is_reused {
+                    warm_state.limits =
+                        self.apply_limits(&format!("{}-limits", group_name(&slot.id)), workspace.cgroup.as_ref());
                 }
-                residence.limits.clone()
+                warm_state.limits.clone()
             }
-            None => self.bounds(&self.key.full_name(), workspace.cgroup.as_ref()),
+            None => self.apply_limits(&self.key.full_name(), workspace.cgroup.as_ref()),
         };
 
         let user = self.user();
@@ -223,7 +223,7 @@ impl Plan {
         let mut allocation = Allocation { slot, workspace, limits };
         match journal.intend(&intent) {
             Ok(written) => {
-                let ready = user.and_then(|user| self.furnish(&mut allocation, user));
+                let ready = user.and_then(|user| self.prepare_workspace(&mut allocation, user));
                 Ok((Prepared { allocation, intent, ready }, written))
             }
             Err(error) => {
@@ -237,8 +237,8 @@ impl Plan {
     fn move_behind_gate(&mut self, workspace: &mut Workspace, user: Option<&Account>) {
         let mut private = gate::path(job_dir::work_of(&self.dirs.private), user.map(|user| &user.ids));
         private.extend(self.dirs.private.file_name());
-        if self.dirs.private == workspace.spare {
-            workspace.set_spare(&private);
+        if self.dirs.private == workspace.reusable_dir {
+            workspace.set_reusable_dir(&private);
         }
         self.dirs.private = private;
     }
@@ -260,7 +260,7 @@ impl Plan {
         let ms = |value: u64| (value > 0).then(|| Duration::from_millis(value));
         let dir = |group: &Cgroup| group.dir().to_owned();
         let sandbox = allocation.workspace.sandbox.as_ref().map(|sandbox| &sandbox.entrance);
-        let residence = allocation.workspace.residence.as_ref();
+        let warm_state = allocation.workspace.warm_state.as_ref();
         let launch = Launch {
             image: ready.image,
             cgroup: allocation.workspace.cgroup.as_ref().map(dir),
@@ -269,8 +269,8 @@ impl Plan {
             deadline,
             timeout: ms(self.job.spec.timeout_ms),
             setup_timeout: self.setup_timeout(),
-            warmth: residence
-                .map(|residence| Warmth { is_reused: residence.is_reused, idle_timeout: warm::IDLE_TIMEOUT }),
+            warmth: warm_state
+                .map(|warm_state| Warmth { is_reused: warm_state.is_reused, idle_timeout: warm::IDLE_TIMEOUT }),
             grace: ms(self.job.spec.grace_period_ms).unwrap_or(DEFAULT_GRACE_PERIOD),
             masked: ready.masked,
             private: self.dirs.private.clone(),
@@ -296,7 +296,7 @@ impl Plan {
 
     /// Releases the resources of an attempt that was not started. Blocking.
     pub fn give_back(&self, Allocation { slot, mut workspace, limits }: Allocation) {
-        if workspace.residence.is_some() {
+        if workspace.warm_state.is_some() {
             slot.evict();
             let _ = slot.close();
         }
@@ -306,7 +306,7 @@ impl Plan {
             discard(&self.dirs.private);
         }
 
-        workspace.check_group(self.is_limited());
+        workspace.discard_cgroup_if_dirty(self.is_limited());
         let must_shut_down = slot.put(workspace);
         if must_shut_down {
             slot.end();
@@ -316,7 +316,7 @@ impl Plan {
     /// Whether the job's cgroup may have limits.
     #[must_use]
     pub fn is_limited(&self) -> bool {
-        self.job.spec.resources.as_ref().is_some_and(|wanted| wanted.memory_mb > 0 || wanted.cpu_millis > 0)
+        self.job.spec.resources.as_ref().is_some_and(|resources| resources.memory_mb > 0 || resources.cpu_millis > 0)
     }
 
     /// Interactive jobs have no setup timeout, because their wrapper process does not pass the setup socket on.
@@ -327,9 +327,9 @@ impl Plan {
 
     /// Limits the job's resources if this is possible. Otherwise only the scheduler's accounting keeps jobs within
     /// their limits.
-    fn bounds(&self, name: &str, cgroup: Option<&Cgroup>) -> Vec<Cgroup> {
-        let Some(wanted) = &self.job.spec.resources else { return Vec::new() };
-        self.settings.limiter.apply(name, cgroup, wanted).unwrap_or_else(|error| {
+    fn apply_limits(&self, name: &str, cgroup: Option<&Cgroup>) -> Vec<Cgroup> {
+        let Some(resources) = &self.job.spec.resources else { return Vec::new() };
+        self.settings.limiter.apply(name, cgroup, resources).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot limit the resources of this attempt");
             Vec::new()
         })
@@ -362,11 +362,11 @@ impl Plan {
         secrets?;
 
         let accounts = &self.settings.accounts;
-        let named = &self.job.spec.user;
-        let Some(owners) = &self.settings.owners else { return accounts.of(named) };
-        let user = owners.account(self.job.owner.as_ref(), named, accounts)?;
+        let requested = &self.job.spec.user;
+        let Some(owners) = &self.settings.owners else { return accounts.of(requested) };
+        let user = owners.account(self.job.owner.as_ref(), requested, accounts)?;
 
-        let uses_owner_home = named.is_empty() && !self.job.spec.env.contains_key("HOME");
+        let uses_owner_home = requested.is_empty() && !self.job.spec.env.contains_key("HOME");
         if uses_owner_home
             && let Some(user) = &user
             && !user.is_generated
@@ -377,12 +377,12 @@ impl Plan {
     }
 
     /// Creates the job's private directory and sandbox.
-    fn furnish(&self, allocation: &mut Allocation, user: Option<Account>) -> Result<Readiness, NotStarted> {
+    fn prepare_workspace(&self, allocation: &mut Allocation, user: Option<Account>) -> Result<Readiness, NotStarted> {
         let Allocation { slot, workspace, .. } = allocation;
         let ids = user.as_ref().map(|user| &user.ids);
-        let is_reused = workspace.residence.as_ref().is_some_and(|residence| residence.is_reused);
-        let created = match &mut workspace.residence {
-            Some(residence) => residence.prepare_dir(&self.dirs.private, &self.job.spec, ids),
+        let is_reused = workspace.warm_state.as_ref().is_some_and(|warm_state| warm_state.is_reused);
+        let created = match &mut workspace.warm_state {
+            Some(warm_state) => warm_state.prepare_dir(&self.dirs.private, &self.job.spec, ids),
             None => workspace.prepare_dir(&self.dirs.private, files::of(&self.job.spec).map(|_| files::FOLDER), ids),
         };
 
@@ -410,8 +410,8 @@ impl Plan {
     /// The sandbox of the job, if the agent isolates jobs.
     fn layout(&self, user: Option<&Account>) -> Option<Layout> {
         let owners = self.settings.owners.as_ref()?;
-        let named = Path::new(&self.job.spec.working_directory);
-        Some(Layout::new(user, job_dir::work_of(&self.dirs.private), &owners.homes, named))
+        let requested = Path::new(&self.job.spec.working_directory);
+        Some(Layout::new(user, job_dir::work_of(&self.dirs.private), &owners.homes, requested))
     }
 
     /// The folder for the job's inputs and outputs; `None` if it has neither.
@@ -431,10 +431,10 @@ impl Plan {
     pub fn check_machine(&self) -> Result<(), NotStarted> {
         let user = self.user()?;
         let ids = user.as_ref().map(|user| &user.ids);
-        let dir = look_as(ids, || self.working_directory(user.as_ref()))?;
+        let dir = access_as(ids, || self.working_directory(user.as_ref()))?;
 
         let path = self.environment(user.as_ref()).remove("PATH").unwrap_or_default();
-        let find = |name: &str| look_as(ids, || lookup::program(name, &path, &dir, ids));
+        let find = |name: &str| access_as(ids, || lookup::program(name, &path, &dir, ids));
         let program = match self.job.spec.command.as_ref().and_then(|command| command.kind.as_ref()) {
             Some(Kind::Shell(shell)) => shell.cmd.clone(),
             Some(Kind::Script(script)) => {
@@ -445,13 +445,14 @@ impl Plan {
         };
 
         // A program inside the job's private directory cannot be checked, because that directory does not exist now.
-        let is_own = self.job.spec.working_directory.is_empty() && program.contains('/') && !program.starts_with('/');
-        if is_own || program.is_empty() { Ok(()) } else { find(&program).map(drop) }
+        let is_in_private_dir =
+            self.job.spec.working_directory.is_empty() && program.contains('/') && !program.starts_with('/');
+        if is_in_private_dir || program.is_empty() { Ok(()) } else { find(&program).map(drop) }
     }
 
     fn image(&self, user: Option<&Account>) -> Result<Image, NotStarted> {
         let ids = user.map(|user| &user.ids);
-        let dir = look_as(ids, || self.working_directory(user))?;
+        let dir = access_as(ids, || self.working_directory(user))?;
         let env = self.environment(user);
         let path = env.get("PATH").map_or("", String::as_str);
         let (program, arguments) = self.command_line(path, &dir, ids)?;
@@ -467,7 +468,7 @@ impl Plan {
     /// script is written to the private directory.
     fn command_line(&self, path: &str, dir: &Path, ids: Option<&User>) -> Result<(CString, Vec<CString>), NotStarted> {
         let kind = self.job.spec.command.as_ref().and_then(|command| command.kind.as_ref());
-        let find = |name: &str, path: &str| look_as(ids, || lookup::program(name, path, dir, ids));
+        let find = |name: &str, path: &str| access_as(ids, || lookup::program(name, path, dir, ids));
 
         let (program, arguments): (_, io::Result<Vec<CString>>) = match kind {
             Some(Kind::Shell(shell)) if !shell.cmd.is_empty() => {
@@ -524,7 +525,7 @@ impl Plan {
     }
 
     fn script(&self, text: &str, user: Option<&User>) -> Result<PathBuf, NotStarted> {
-        let _nothing_is_forked = FORK.lock();
+        let _fork_guard = FORK.lock();
         match JobDir::open(&self.dirs.private).and_then(|dir| dir.write_new(script::NAME, text.as_bytes(), user)) {
             Ok(()) => Ok(self.dirs.private.join(script::NAME)),
             // Another process of the job's user has created the file. Fail only this job: a shortage would pause the
@@ -538,25 +539,25 @@ impl Plan {
     /// with the same error. A directory that the agent may not access is accepted, because FUSE may show it only to its
     /// owner's processes.
     fn working_directory(&self, user: Option<&Account>) -> Result<PathBuf, NotStarted> {
-        let named = self.job.spec.working_directory.as_str();
-        if named.is_empty() {
-            let of_image = self.settings.container.as_ref().and_then(|container| container.directory.as_ref());
+        let requested = self.job.spec.working_directory.as_str();
+        if requested.is_empty() {
+            let image_dir = self.settings.container.as_ref().and_then(|container| container.directory.as_ref());
             // Ignore the image's working directory if the job's user cannot enter it, and so could not use its files
             // anyway.
-            let of_image = of_image.filter(|dir| lookup::may_enter(dir, user.map(|user| &user.ids)));
-            return Ok(self.folder().unwrap_or_else(|| of_image.unwrap_or(&self.dirs.private).clone()));
+            let image_dir = image_dir.filter(|dir| lookup::may_enter(dir, user.map(|user| &user.ids)));
+            return Ok(self.folder().unwrap_or_else(|| image_dir.unwrap_or(&self.dirs.private).clone()));
         }
 
-        let dir = Path::new(named);
-        let not_there = |why: &str| NotStarted::no_directory(format!("working directory {named}: {why}"));
+        let dir = Path::new(requested);
+        let invalid = |error: &str| NotStarted::no_directory(format!("working directory {requested}: {error}"));
         match fs::metadata(dir) {
             Ok(meta) if meta.is_dir() && dir.is_absolute() => Ok(dir.to_owned()),
-            Ok(_) if dir.is_absolute() => Err(not_there("not a directory")),
-            Ok(_) => Err(not_there("not an absolute path")),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(not_there("does not exist")),
-            Err(error) if error.kind() == io::ErrorKind::NotADirectory => Err(not_there("not a directory")),
+            Ok(_) if dir.is_absolute() => Err(invalid("not a directory")),
+            Ok(_) => Err(invalid("not an absolute path")),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(invalid("does not exist")),
+            Err(error) if error.kind() == io::ErrorKind::NotADirectory => Err(invalid("not a directory")),
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied && dir.is_absolute() => Ok(dir.to_owned()),
-            Err(error) => Err(NotStarted::io(&format!("working directory {named}"), &error)),
+            Err(error) => Err(NotStarted::io(&format!("working directory {requested}"), &error)),
         }
     }
 
@@ -594,10 +595,10 @@ impl Plan {
             env.entry(name.to_owned()).or_insert_with(|| value.clone());
         }
 
-        let note = |name: &str| self.dirs.private.join(name).to_string_lossy().into_owned();
-        env.insert("HODEI_VALUES".to_owned(), note(notes::VALUES));
-        env.insert("HODEI_PROGRESS".to_owned(), note(notes::PROGRESS));
-        env.insert("HODEI_DECLINE".to_owned(), note(notes::DECLINE));
+        let private_file = |name: &str| self.dirs.private.join(name).to_string_lossy().into_owned();
+        env.insert("HODEI_VALUES".to_owned(), private_file(notes::VALUES));
+        env.insert("HODEI_PROGRESS".to_owned(), private_file(notes::PROGRESS));
+        env.insert("HODEI_DECLINE".to_owned(), private_file(notes::DECLINE));
         env
     }
 
@@ -642,18 +643,18 @@ fn exec_error(error: &io::Error) -> NotStarted {
 /// Checks that an account's home directory is available, so that jobs do not run on a machine that has lost the mount.
 /// A missing path directly below `/`, such as `/nonexistent`, is accepted: it marks an account without a home.
 fn check_home(Account { home, ids, login, .. }: &Account) -> Result<(), NotStarted> {
-    let what = format!("home directory {home} of {}", login.name);
-    look_as(Some(ids), || match fs::metadata(home).map_err(|error| NotStarted::io(&what, &error)) {
-        Err(why) if why.obstacle == Obstacle::Unreachable => Err(why),
-        Err(why) if why.obstacle == Obstacle::NotFound && Path::new(home).components().count() > 2 => {
-            Err(NotStarted::no_directory(format!("{what}: does not exist; create it, or give the job another HOME")))
+    let subject = format!("home directory {home} of {}", login.name);
+    access_as(Some(ids), || match fs::metadata(home).map_err(|error| NotStarted::io(&subject, &error)) {
+        Err(error) if error.obstacle == Obstacle::Unreachable => Err(error),
+        Err(error) if error.obstacle == Obstacle::NotFound && Path::new(home).components().count() > 2 => {
+            Err(NotStarted::no_directory(format!("{subject}: does not exist; create it, or give the job another HOME")))
         }
         _ => Ok(()),
     })
 }
 
-/// Runs `look` with the file permissions of the job's user. Use this for paths that a job names.
-fn look_as<T>(user: Option<&User>, look: impl FnOnce() -> Result<T, NotStarted>) -> Result<T, NotStarted> {
-    job_dir::as_user(user, look)
+/// Runs `access` with the file permissions of the job's user. Use this for paths that a job names.
+fn access_as<T>(user: Option<&User>, access: impl FnOnce() -> Result<T, NotStarted>) -> Result<T, NotStarted> {
+    job_dir::as_user(user, access)
         .map_err(|error| NotStarted::not_permitted(format!("cannot run as another user: {error}")))?
 }

@@ -6,7 +6,7 @@ use tokio::{task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::{Executor, Running};
+use super::{Executor, SupervisedJob};
 use crate::{
     attempts::attempt::Attempt,
     log::{
@@ -37,7 +37,7 @@ pub(super) enum Spool {
 
 impl Executor {
     /// Starts to read a job's output into its spool.
-    pub(super) fn read(&self, attempt: &Arc<Attempt>, job: &Running, output: Output, spool: Spool) -> Reader {
+    pub(super) fn read(&self, attempt: &Arc<Attempt>, job: &SupervisedJob, output: Output, spool: Spool) -> Reader {
         let (writer, index) = Writer::new(&job.dirs.record);
 
         // Always read the mask of an adopted job: intents of earlier releases do not say whether it has secrets.

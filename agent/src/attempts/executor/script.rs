@@ -14,9 +14,9 @@ const BASH: &str = "/bin/bash";
 /// Strict mode for sh. Some versions do not know `pipefail` and would exit.
 const STRICT_SH: &str = "set -eu; if (set -o pipefail) 2>/dev/null; then set -o pipefail; fi";
 /// Expressions with which a script can refer to its own file.
-const ITSELF: [&str; 5] = ["$0", "${0", "BASH_SOURCE", "__file__", "argv[0]"];
+const SELF_REFERENCES: [&str; 5] = ["$0", "${0", "BASH_SOURCE", "__file__", "argv[0]"];
 /// How many bytes of a file the kernel reads to find the interpreter.
-const LONGEST: usize = 256;
+const MAX_SHEBANG_BYTES: usize = 256;
 
 /// Returns the script with a `#!` line. The default interpreter is bash in strict mode. Many small images have no bash;
 /// the script then runs in sh, with the strict options that it supports. `find` resolves a program's path.
@@ -39,15 +39,15 @@ pub fn text(script: &Script, find: impl Fn(&str) -> Option<PathBuf>) -> String {
 /// numbers in error messages. It is kept if the script may execute its own file.
 #[must_use]
 pub fn file<'a>(script: &Script, text: &'a str) -> &'a str {
-    let needs_it = text == script.content || ITSELF.iter().any(|name| script.content.contains(name));
-    text.split_once('\n').filter(|_| !needs_it).map_or(text, |(_, rest)| rest)
+    let needs_shebang = text == script.content || SELF_REFERENCES.iter().any(|name| script.content.contains(name));
+    text.split_once('\n').filter(|_| !needs_shebang).map_or(text, |(_, rest)| rest)
 }
 
 /// The interpreter that the first line of a script names, with its arguments. Empty if it names none.
 #[must_use]
 pub fn interpreter(text: &str) -> Vec<String> {
     let line = text.strip_prefix("#!").and_then(|rest| rest.lines().next()).unwrap_or_default();
-    let line = &line[..line.floor_char_boundary(LONGEST)];
+    let line = &line[..line.floor_char_boundary(MAX_SHEBANG_BYTES)];
     let mut words = line.split([' ', '\t']).filter(|word| !word.is_empty());
     let Some(program) = words.next() else { return Vec::new() };
     let rest = line[line.find(program).unwrap_or_default() + program.len()..].trim_matches([' ', '\t', '\r']);

@@ -29,9 +29,10 @@ impl Secrets {
 
     /// Checks that the node has sent every secret that the spec names.
     pub fn check(&self, spec: &JobSpec) -> Result<(), NotStarted> {
-        let given = |name: &str, env: &str| self.values.iter().any(|value| value.name == name && value.env == env);
-        let lacking = || spec.secrets.iter().find(|named| !given(&named.name, &named.env)).map(|named| &named.name);
-        let missing = if self.missing.is_empty() { lacking() } else { Some(&self.missing) };
+        let was_sent = |name: &str, env: &str| self.values.iter().any(|value| value.name == name && value.env == env);
+        let first_missing =
+            || spec.secrets.iter().find(|named| !was_sent(&named.name, &named.env)).map(|named| &named.name);
+        let missing = if self.missing.is_empty() { first_missing() } else { Some(&self.missing) };
 
         match missing {
             Some(name) => {
@@ -101,8 +102,8 @@ mod tests {
     #[test]
     fn a_missing_secret_is_named() {
         let none = Secrets::new(Vec::new(), "db".to_owned());
-        let why = none.check(&spec(&[("db", "")])).unwrap_err();
-        assert!(why.obstacle == Obstacle::NoSecret && why.message.contains("db"), "{why:?}");
+        let error = none.check(&spec(&[("db", "")])).unwrap_err();
+        assert!(error.obstacle == Obstacle::NoSecret && error.message.contains("db"), "{error:?}");
         let other = Secrets::new(vec![value("db", "")], String::new());
         assert!(other.check(&spec(&[("db", "")])).is_ok());
         assert!(other.check(&spec(&[("db", ""), ("db", "DB")])).is_err(), "from a node that knows none");

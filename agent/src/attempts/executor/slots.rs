@@ -28,7 +28,7 @@ use std::{
 
 use parking_lot::{Condvar, Mutex};
 
-use super::warm::Residence;
+use super::warm::WarmState;
 use crate::{
     host::{
         cgroup::{Cgroup, CgroupRoot},
@@ -58,7 +58,7 @@ pub struct Slots {
     work: PathBuf,
     program: Program,
     cgroups: Option<CgroupRoot>,
-    places: Mutex<BTreeMap<usize, CurrentSlot>>,
+    lanes: Mutex<BTreeMap<usize, CurrentSlot>>,
 }
 
 /// The slot of one lane. It stays locked while the slot is created.
@@ -84,9 +84,9 @@ struct State {
     sandboxes: Vec<Sandbox>,
     /// The number of workspaces in use.
     used: usize,
-    since: Instant,
-    dirs: u32,
-    groups: u32,
+    last_used_at: Instant,
+    dir_count: u32,
+    cgroup_count: u32,
     is_closed: bool,
     /// Whether the slot's directory must stay for the next agent process.
     is_kept: bool,
@@ -99,28 +99,28 @@ struct State {
 pub struct Workspace {
     pub cgroup: Option<Cgroup>,
     /// When the cgroup was created.
-    grouped: Option<Instant>,
+    cgroup_created_at: Option<Instant>,
     /// The path of the empty directory. The directory may not exist yet.
-    pub spare: PathBuf,
+    pub reusable_dir: PathBuf,
     /// The initial state of the directory and its files folder; `None` if there is no reusable directory.
     created: Option<(Untouched, Option<Folder>)>,
     /// The sandbox of the current job.
     pub sandbox: Option<Sandbox>,
     /// Set if the workspace belongs to a warm process.
-    pub residence: Option<Residence>,
+    pub warm_state: Option<WarmState>,
 }
 
 impl Slots {
     /// Creates the slots' directories in `dir`, and the jobs' directories in `work`.
     #[must_use]
     pub fn new(dir: PathBuf, work: PathBuf, program: Program, cgroups: Option<CgroupRoot>) -> Self {
-        Self { dir, work, program, cgroups, places: Mutex::default() }
+        Self { dir, work, program, cgroups, lanes: Mutex::default() }
     }
 
     /// The slot of this lane, and a workspace for one job. Blocking if one of them has to be created.
-    pub fn take(&self, place: usize) -> io::Result<(Arc<Slot>, Workspace)> {
-        let place = self.place(place);
-        let mut current = place.lock();
+    pub fn take(&self, lane: usize) -> io::Result<(Arc<Slot>, Workspace)> {
+        let lane = self.lane(lane);
+        let mut current = lane.lock();
         if let Some(slot) = &*current {
             if let Some(workspace) = slot.workspace(&self.work, self.cgroups.as_ref()) {
                 return Ok((Arc::clone(slot), workspace));
@@ -139,7 +139,7 @@ impl Slots {
     /// Creates a slot outside the lanes, with a single workspace. Blocking.
     pub fn take_for_warm_process(&self) -> io::Result<(Arc<Slot>, Workspace)> {
         let (slot, workspace) = self.create()?;
-        Ok((slot, Workspace { residence: Some(Residence::default()), ..workspace }))
+        Ok((slot, Workspace { warm_state: Some(WarmState::default()), ..workspace }))
     }
 
     fn create(&self) -> io::Result<(Arc<Slot>, Workspace)> {
@@ -152,9 +152,9 @@ impl Slots {
             free: Vec::new(),
             sandboxes: Vec::new(),
             used: 0,
-            since: Instant::now(),
-            dirs: 0,
-            groups: 0,
+            last_used_at: Instant::now(),
+            dir_count: 0,
+            cgroup_count: 0,
             is_closed: false,
             is_kept: false,
             idle_memory_mb: 0,
@@ -170,23 +170,23 @@ impl Slots {
     }
 
     /// Like [`Slots::take`], but returns `None` if the slot does not exist or takes no jobs.
-    pub fn take_ready(&self, place: usize) -> Option<(Arc<Slot>, Workspace)> {
-        let place = self.place(place);
-        let slot = Arc::clone(place.try_lock()?.as_ref()?);
+    pub fn take_ready(&self, lane: usize) -> Option<(Arc<Slot>, Workspace)> {
+        let lane = self.lane(lane);
+        let slot = Arc::clone(lane.try_lock()?.as_ref()?);
         let workspace = slot.workspace(&self.work, self.cgroups.as_ref())?;
         Some((slot, workspace))
     }
 
-    fn place(&self, place: usize) -> CurrentSlot {
-        Arc::clone(self.places.lock().entry(place).or_default())
+    fn lane(&self, lane: usize) -> CurrentSlot {
+        Arc::clone(self.lanes.lock().entry(lane).or_default())
     }
 
-    /// Removes and returns the slots that have been idle for `long`. The caller must [shut them down](Slot::end).
+    /// Removes and returns the slots that have been idle for `idle_time`. The caller must [shut them down](Slot::end).
     #[must_use]
-    pub fn unused(&self, long: Duration) -> Vec<Arc<Slot>> {
-        let places: Vec<_> = self.places.lock().values().cloned().collect();
-        let unused = |place: &CurrentSlot| place.try_lock()?.take_if(|slot| slot.is_unused(long));
-        places.iter().filter_map(unused).collect()
+    pub fn unused(&self, idle_time: Duration) -> Vec<Arc<Slot>> {
+        let lanes: Vec<_> = self.lanes.lock().values().cloned().collect();
+        let unused = |lane: &CurrentSlot| lane.try_lock()?.take_if(|slot| slot.close_if_idle(idle_time));
+        lanes.iter().filter_map(unused).collect()
     }
 }
 
@@ -202,15 +202,15 @@ impl Slot {
         let mut workspace = state.free.pop().unwrap_or_default();
         if workspace.created.is_none() {
             // The old directory may still exist, so use a new name.
-            state.dirs += 1;
-            workspace.spare = work.join(format!("{}-{}", self.id, state.dirs));
+            state.dir_count += 1;
+            workspace.reusable_dir = work.join(format!("{}-{}", self.id, state.dir_count));
         }
 
-        if workspace.cgroup.is_none() || workspace.grouped.is_none_or(|at| at.elapsed() > MAX_GROUP_AGE) {
-            state.groups += 1;
-            let name = format!("{}-{}", group_name(&self.id), state.groups);
+        if workspace.cgroup.is_none() || workspace.cgroup_created_at.is_none_or(|at| at.elapsed() > MAX_GROUP_AGE) {
+            state.cgroup_count += 1;
+            let name = format!("{}-{}", group_name(&self.id), state.cgroup_count);
             drop(state);
-            workspace.regroup(root, &name);
+            workspace.replace_cgroup(root, &name);
         }
         Some(workspace)
     }
@@ -266,10 +266,10 @@ impl Slot {
         let mut state = self.state.lock();
         let matching = state.sandboxes.iter().rposition(|sandbox| *sandbox.layout() == layout);
         let oldest = (state.sandboxes.len() >= MAX_FREE_SANDBOXES).then_some(0);
-        let found = matching.or(oldest).map(|index| state.sandboxes.remove(index));
+        let taken = matching.or(oldest).map(|index| state.sandboxes.remove(index));
         drop(state);
 
-        match found {
+        match taken {
             Some(sandbox) if *sandbox.layout() == layout && sandbox.is_current() => return Ok(sandbox),
             Some(sandbox) => discard(&sandbox.scratch),
             None => {}
@@ -282,7 +282,7 @@ impl Slot {
     #[must_use]
     pub fn put(&self, mut workspace: Workspace) -> bool {
         let mut state = self.state.lock();
-        if workspace.residence.is_none()
+        if workspace.warm_state.is_none()
             && let Some(sandbox) = workspace.sandbox.take()
         {
             state.sandboxes.push(sandbox);
@@ -310,26 +310,26 @@ impl Slot {
         !was_closed && state.used == 0
     }
 
-    pub(super) fn is_unused(&self, long: Duration) -> bool {
+    pub(super) fn close_if_idle(&self, idle_time: Duration) -> bool {
         let mut state = self.state.lock();
-        let is_unused = state.used == 0 && !state.is_closed && state.since.elapsed() >= long;
-        state.is_closed |= is_unused;
-        is_unused
+        let is_idle = state.used == 0 && !state.is_closed && state.last_used_at.elapsed() >= idle_time;
+        state.is_closed |= is_idle;
+        is_idle
     }
 
     /// Stops the watchdog and its guardian, and removes their files and cgroups. Blocking.
     pub fn end(&self) {
-        if self.state.lock().free.iter().any(|workspace| workspace.residence.is_some()) {
+        if self.state.lock().free.iter().any(|workspace| workspace.warm_state.is_some()) {
             self.evict();
         }
         self.watchdog.end();
 
         let mut state = self.state.lock();
         for workspace in state.free.drain(..) {
-            let limits = workspace.residence.iter().flat_map(|residence| &residence.limits);
+            let limits = workspace.warm_state.iter().flat_map(|warm_state| &warm_state.limits);
             workspace.cgroup.iter().chain(limits).for_each(Cgroup::remove);
-            if workspace.created.is_some() || workspace.residence.is_some() {
-                discard(&workspace.spare);
+            if workspace.created.is_some() || workspace.warm_state.is_some() {
+                discard(&workspace.reusable_dir);
             }
         }
 
@@ -345,7 +345,7 @@ impl State {
     /// Counts a workspace as released. Returns whether it was the last one of a closed slot.
     fn freed(&mut self) -> bool {
         self.used -= 1;
-        self.since = Instant::now();
+        self.last_used_at = Instant::now();
         self.is_closed && self.used == 0
     }
 }
@@ -357,9 +357,9 @@ impl Workspace {
         }
     }
 
-    fn regroup(&mut self, root: Option<&CgroupRoot>, name: &str) {
+    fn replace_cgroup(&mut self, root: Option<&CgroupRoot>, name: &str) {
         self.remove_cgroup();
-        self.grouped = Some(Instant::now());
+        self.cgroup_created_at = Some(Instant::now());
 
         let Some(root) = root else { return };
         match root.create(name) {
@@ -369,20 +369,22 @@ impl Workspace {
     }
 
     /// Changes the path of the reusable directory, and removes the directory at the old path. Blocking.
-    pub fn set_spare(&mut self, path: &Path) {
-        if self.spare != path && self.created.take().is_some() {
-            discard(&self.spare);
+    pub fn set_reusable_dir(&mut self, path: &Path) {
+        if self.reusable_dir != path && self.created.take().is_some() {
+            discard(&self.reusable_dir);
         }
-        path.clone_into(&mut self.spare);
+        path.clone_into(&mut self.reusable_dir);
     }
 
     /// Gives a job its private directory, which belongs to `user` and holds nothing but `folder`.
     pub fn prepare_dir(&mut self, private: &Path, folder: Option<&'static str>, user: Option<&User>) -> io::Result<()> {
-        if private != self.spare {
+        if private != self.reusable_dir {
             return JobDir::create(private, folder, user);
         }
 
-        let fits = |(dir, has): &(Untouched, Option<Folder>)| dir.is_of(user) && has.is_some() == folder.is_some();
+        let fits = |(dir, old_folder): &(Untouched, Option<Folder>)| {
+            dir.is_of(user) && old_folder.is_some() == folder.is_some()
+        };
         // Check the directory again, because another job may have written to it since it was cleared.
         if self.created.as_ref().is_some_and(fits) && self.restore() {
             return Ok(());
@@ -406,14 +408,14 @@ impl Workspace {
     /// Cleans up after a job, and removes the sandbox unless it is empty. Returns whether the private directory is kept
     /// for the next job. If not, the caller must remove it.
     pub fn clear(&mut self, private: &Path) -> bool {
-        if let Some(residence) = &mut self.residence {
-            return residence.clear(private);
+        if let Some(warm_state) = &mut self.warm_state {
+            return warm_state.clear(private);
         }
 
         if let Some(used) = self.sandbox.take_if(|sandbox| !sandbox.is_empty()) {
             discard(&used.scratch);
         }
-        if private != self.spare {
+        if private != self.reusable_dir {
             return false;
         }
 
@@ -426,15 +428,15 @@ impl Workspace {
     /// Empties the files folder. Returns whether the directory is back in its initial state.
     fn restore(&mut self) -> bool {
         let Some((dir, folder)) = &mut self.created else { return false };
-        dir.holds(&self.spare) && folder.as_ref().is_none_or(|folder| folder.restore(&self.spare))
+        dir.holds(&self.reusable_dir) && folder.as_ref().is_none_or(|folder| folder.restore(&self.reusable_dir))
     }
 
-    /// Removes the cgroup if another job cannot use it. `changed` says that the group has limits or was killed
+    /// Removes the cgroup if another job cannot use it. `cgroup_is_dirty` says that the group has limits or was killed
     /// by the watchdog.
-    pub fn check_group(&mut self, changed: bool) {
+    pub fn discard_cgroup_if_dirty(&mut self, cgroup_is_dirty: bool) {
         // Each child cgroup increments the directory's link count.
         let has_groups = |group: &Cgroup| fs::metadata(group.dir()).map_or(true, |meta| meta.nlink() > 2);
-        if self.cgroup.as_ref().is_some_and(|group| changed || group.was_killed() || has_groups(group)) {
+        if self.cgroup.as_ref().is_some_and(|group| cgroup_is_dirty || group.was_killed() || has_groups(group)) {
             self.remove_cgroup();
         }
     }
@@ -464,7 +466,7 @@ mod tests {
     fn is_shared(users: [Option<&User>; 2], between: fn(&Path)) -> bool {
         let work = tempfile::tempdir().unwrap();
         let private = work.path().join("spare");
-        let mut workspace = Workspace { spare: private.clone(), ..Workspace::default() };
+        let mut workspace = Workspace { reusable_dir: private.clone(), ..Workspace::default() };
         workspace.prepare_dir(&private, None, users[0]).unwrap();
         let first = fs::File::open(&private).unwrap();
         if !workspace.clear(&private) {
@@ -493,7 +495,7 @@ mod tests {
             let work = tempfile::tempdir().unwrap();
             let private = work.path().join("spare");
             let folder = work.path().join("spare/files");
-            let mut workspace = Workspace { spare: private.clone(), ..Workspace::default() };
+            let mut workspace = Workspace { reusable_dir: private.clone(), ..Workspace::default() };
             workspace.prepare_dir(&private, Some("files"), None).unwrap();
             let first = fs::File::open(&private).unwrap();
             job(&folder).unwrap();

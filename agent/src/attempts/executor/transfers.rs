@@ -27,7 +27,7 @@ use hodei_proto::{
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{Executor, Running, outcome, plan::Plan};
+use super::{Executor, SupervisedJob, outcome, plan::Plan};
 use crate::{
     attempts::{
         attempt::{Attempt, Stop},
@@ -90,7 +90,7 @@ impl Executor {
         let fetched = loop {
             tokio::select! {
                 fetched = &mut fetch => break fetched,
-                () = sleep(STOP_POLL_INTERVAL) => if self.why_not_start(attempt).is_some() {
+                () = sleep(STOP_POLL_INTERVAL) => if self.decline_reason(attempt).is_some() {
                     stop.cancel();
                 },
             }
@@ -98,19 +98,19 @@ impl Executor {
         drop(fetch);
         attempt.set_transfer(None);
 
-        let (obstacle, message) = match (self.why_not_start(attempt), fetched) {
+        let (obstacle, message) = match (self.decline_reason(attempt), fetched) {
             (None, Ok(())) => return Ok(()),
             (Some(reason), _) => (Obstacle::Withdrawn, reason.to_owned()),
             // The attempt starts again, with a new process.
             (None, Err(Trouble::Kept)) => return Err(NotStarted::closed()),
             (None, Err(Trouble::Refused(message) | Trouble::Damaged(message))) => (Obstacle::NoInput, message),
-            (None, Err(why)) => (Obstacle::Withdrawn, format!("cannot fetch the inputs: {why}")),
+            (None, Err(error)) => (Obstacle::Withdrawn, format!("cannot fetch the inputs: {error}")),
         };
         Err(NotStarted { obstacle, message })
     }
 
     /// The reason to decline an attempt that has no process yet; `None` if it may still start.
-    pub(super) fn why_not_start(&self, attempt: &Attempt) -> Option<&'static str> {
+    pub(super) fn decline_reason(&self, attempt: &Attempt) -> Option<&'static str> {
         match &*attempt.stops().borrow() {
             _ if self.leases.deadline(attempt.key).is_none() => Some("its lease was over before it started"),
             Stop::Cancel { .. } => Some(UNSTARTED),
@@ -120,10 +120,10 @@ impl Executor {
     }
 
     /// If the job fails and is kept for inspection, uploads its outputs right away, before a user can change them.
-    pub(super) async fn pack_during_stay(
+    pub(super) async fn upload_if_kept(
         &self,
         attempt: &Attempt,
-        job: &Running,
+        job: &SupervisedJob,
         packed: &mut Option<Packed>,
     ) -> Infallible {
         if let Some(outputs) = &job.intent.outputs
@@ -138,7 +138,7 @@ impl Executor {
     async fn upload_after_failure(
         &self,
         attempt: &Attempt,
-        job: &Running,
+        job: &SupervisedJob,
         outputs: &Outputs,
         packed: &mut Option<Packed>,
     ) {
@@ -168,7 +168,7 @@ impl Executor {
         &self,
         attempt: &Arc<Attempt>,
         mut exit: Exit,
-        mut job: Running,
+        mut job: SupervisedJob,
         packed: Option<Packed>,
     ) {
         let key = attempt.key;
@@ -188,21 +188,21 @@ impl Executor {
         };
         let (mut exit, job) = self.disk_queue.run(write).await;
 
-        let remark = self.save(attempt, &job.intent, &job.dirs.private, packed, &mut exit.result).await;
+        let remark = self.save_outputs(attempt, &job.intent, &job.dirs.private, packed, &mut exit.result).await;
         self.conclude_with_remark(attempt, exit, remark, Some(job)).await;
     }
 
     /// Continues an attempt whose outputs an earlier process has not uploaded.
     pub async fn resume_outputs(&self, attempt: Arc<Attempt>, intent: Intent, mut exit: Exit) {
         let private = self.dir.work().join(intent.private());
-        let remark = self.save(&attempt, &intent, &private, None, &mut exit.result).await;
+        let remark = self.save_outputs(&attempt, &intent, &private, None, &mut exit.result).await;
         self.conclude_with_remark(&attempt, exit, remark, None).await;
         blocking(move || discard(&private)).await;
     }
 
     /// Packs and uploads the outputs, and completes the result. Missing outputs turn a success into a failure, while a
     /// failed job keeps its reason. Returns lines to append to the job's log.
-    async fn save(
+    async fn save_outputs(
         &self,
         attempt: &Attempt,
         intent: &Intent,
@@ -236,9 +236,9 @@ impl Executor {
                         result.bundle = stored.inline;
                         stored.missing.map(missing)
                     }
-                    Err(trouble) => Some(missing(trouble.to_string())),
+                    Err(error) => Some(missing(error.to_string())),
                 },
-                reason = self.until_unwanted(attempt, private) => Some(reason),
+                reason = self.watch_upload(attempt, private) => Some(reason),
             }
         } else {
             Some(outcome::lost("the machine was restarted before the outputs were uploaded"))
@@ -292,7 +292,7 @@ impl Executor {
                 uploaded = self.files.upload(&attempt, &packed) => {
                     uploaded.err().map(|error| outputs_missing(error.to_string()))
                 }
-                reason = self.until_unwanted(&attempt, private) => Some(reason),
+                reason = self.watch_upload(&attempt, private) => Some(reason),
             };
             attempt.set_transfer(None);
 
@@ -308,8 +308,8 @@ impl Executor {
 
     /// Runs beside an upload, and returns when the upload should be aborted. If the upload is slow, reports the
     /// process's exit to the cluster. A shutdown of the agent does not abort the upload.
-    async fn until_unwanted(&self, attempt: &Attempt, private: &Path) -> Reason {
-        let mut tell_at = Some(Instant::now() + PROCESS_ENDED_DELAY);
+    async fn watch_upload(&self, attempt: &Attempt, private: &Path) -> Reason {
+        let mut report_at = Some(Instant::now() + PROCESS_ENDED_DELAY);
         loop {
             sleep(STOP_POLL_INTERVAL).await;
             if attempt.is_released() {
@@ -330,7 +330,7 @@ impl Executor {
                 };
             }
 
-            if tell_at.take_if(|at| *at <= Instant::now()).is_some() {
+            if report_at.take_if(|at| *at <= Instant::now()).is_some() {
                 attempt.upload_lasts();
                 self.roster.changed(attempt);
             }
@@ -344,7 +344,7 @@ impl Executor {
         attempt: &Arc<Attempt>,
         exit: Exit,
         remark: Option<String>,
-        job: Option<Running>,
+        job: Option<SupervisedJob>,
     ) {
         let Exit { mut result, mut short } = exit;
         let end = result.log.unwrap_or_default();

@@ -10,7 +10,7 @@ use std::{ffi::CString, io, sync::Arc};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    Executor, Running, Supervisor,
+    Executor, SupervisedJob, Supervisor,
     plan::{Allocation, Job, Plan, Prepared, Readiness, Ready},
     slots::Workspace,
     warm,
@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// The attempt was not started, and must wait for a lane again.
-pub(super) struct SteppedBack;
+pub(super) struct StartAborted;
 
 /// What happens to a slot after its watchdog has not started an attempt.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,16 +43,16 @@ pub(super) enum SlotAction {
 impl Executor {
     /// Runs an admitted attempt to its end, once there is free capacity for it. Declines it if the wait is too long.
     pub async fn run(&self, attempt: Arc<Attempt>, job: Job) {
-        let until = Instant::now() + self.capacity_wait;
+        let deadline = Instant::now() + self.capacity_wait;
         let job = Arc::new(job);
 
         loop {
-            let Ok(place) = timeout_at(until, attempt.turn()).await else {
+            let Ok(lane) = timeout_at(deadline, attempt.turn()).await else {
                 // The next iteration sees either the decline, or a lane that was assigned just in time.
                 self.roster.decline_waiting(attempt.key, Decline::no_room());
                 continue;
             };
-            let Some(place) = place else {
+            let Some(lane) = lane else {
                 // The roster has declined the attempt.
                 self.dir.journal().forget(attempt.key);
                 return self.leases.forget(attempt.key);
@@ -63,12 +63,12 @@ impl Executor {
                 return self.decline(&attempt, Decline::lacking(&shortage)).await;
             }
 
-            match self.start(&attempt, &job, place).await {
+            match self.start(&attempt, &job, lane).await {
                 Ok(()) => return,
-                Err(SteppedBack) if Instant::now() >= until => {
+                Err(StartAborted) if Instant::now() >= deadline => {
                     return self.decline(&attempt, Decline::no_room()).await;
                 }
-                Err(SteppedBack) => {
+                Err(StartAborted) => {
                     self.dir.journal().waits(attempt.key);
                     self.roster.step_back(&attempt);
                 }
@@ -88,17 +88,17 @@ impl Executor {
     }
 
     /// Prepares the attempt, orders its start, and supervises it to its end.
-    async fn start(&self, attempt: &Arc<Attempt>, job: &Arc<Job>, place: usize) -> Result<(), SteppedBack> {
+    async fn start(&self, attempt: &Arc<Attempt>, job: &Arc<Job>, lane: usize) -> Result<(), StartAborted> {
         let gpus = (self.roster.gpu_count() > 0).then(|| attempt.gpus().to_owned());
         let plan = self.plan(attempt.key, Arc::clone(job), gpus);
 
         // Take a slot and write the intent.
-        let is_in_line = attempt.phase() == Phase::Queued;
+        let is_queued = attempt.phase() == Phase::Queued;
         let prepared =
-            if is_in_line { self.prepare_queued(plan, place).await } else { self.prepare(attempt, plan, place).await };
+            if is_queued { self.prepare_queued(plan, lane).await } else { self.prepare(attempt, plan, lane).await };
         let (plan, Prepared { mut allocation, intent, ready }, unsynced) = match prepared {
             Ok(Some(prepared)) => prepared,
-            Ok(None) => return Err(SteppedBack),
+            Ok(None) => return Err(StartAborted),
             Err(error) => {
                 tracing::error!(%error, "cannot write the record of an attempt to disk; the attempt is declined");
                 let message = format!("the agent cannot write its record to disk: {error}");
@@ -110,9 +110,9 @@ impl Executor {
         let ready = match ready {
             Ok(Readiness::Ready(ready)) => Ok(ready),
             Ok(Readiness::AwaitsInputs(user)) => {
-                Box::pin(self.bring_inputs(attempt, &plan, &mut allocation.workspace, user, unsynced)).await
+                Box::pin(self.prepare_inputs(attempt, &plan, &mut allocation.workspace, user, unsynced)).await
             }
-            Err(why) => Err(why),
+            Err(error) => Err(error),
         };
 
         // Set the mask now: a job without output gets no reader to set it, but its values must be checked for secrets
@@ -127,7 +127,7 @@ impl Executor {
 
         let (orders, mut reports) = match ready.and_then(|ready| plan.order(&allocation, ready, &self.leases)) {
             Ok(launched) => launched,
-            Err(error) => return self.handle_failed_start(attempt, plan, allocation, error, is_in_line).await,
+            Err(error) => return self.handle_failed_start(attempt, plan, allocation, error, is_queued).await,
         };
 
         let holds_lane = attempt.ordered();
@@ -143,10 +143,18 @@ impl Executor {
             let _ = allocation.slot.close();
         }
 
-        let changed = plan.is_limited() || plan.warm_slot.is_some();
+        let cgroup_is_dirty = plan.is_limited() || plan.warm_slot.is_some();
         let supervisor = Supervisor::Own(allocation.slot, Box::new(allocation.workspace));
-        let job = Running { dirs: plan.dirs, intent, supervisor, orders, changed, cleared: false, stays: false };
-        self.see_through(attempt, job, &mut reports, None).await
+        let job = SupervisedJob {
+            dirs: plan.dirs,
+            intent,
+            supervisor,
+            orders,
+            cgroup_is_dirty,
+            cleared: false,
+            stays: false,
+        };
+        self.supervise(attempt, job, &mut reports, None).await
     }
 
     /// Releases the resources of an attempt that could not be sent to its watchdog. The attempt is retried if it was
@@ -157,10 +165,10 @@ impl Executor {
         plan: Plan,
         allocation: Allocation,
         error: NotStarted,
-        is_in_line: bool,
-    ) -> Result<(), SteppedBack> {
+        is_queued: bool,
+    ) -> Result<(), StartAborted> {
         let watchdog_failed = error.obstacle == Obstacle::NoWatchdog;
-        let may_be_unfit = !is_in_line && error.obstacle.may_be_of_machine();
+        let may_be_unfit = !is_queued && error.obstacle.may_be_of_machine();
         let is_unfit = blocking(move || {
             if watchdog_failed {
                 let _ = allocation.slot.close();
@@ -172,8 +180,8 @@ impl Executor {
         })
         .await;
 
-        if is_in_line || watchdog_failed {
-            return Err(SteppedBack);
+        if is_queued || watchdog_failed {
+            return Err(StartAborted);
         }
         self.not_started(attempt, error, is_unfit, None).await;
         Ok(())
@@ -181,7 +189,7 @@ impl Executor {
 
     /// Fetches the missing inputs, and then resolves the program, which may be one of them. The intent is synced during
     /// the fetch.
-    async fn bring_inputs(
+    async fn prepare_inputs(
         &self,
         attempt: &Attempt,
         plan: &Plan,
@@ -189,21 +197,21 @@ impl Executor {
         user: Option<Account>,
         unsynced: Option<Written>,
     ) -> Result<Ready, NotStarted> {
-        let lasting = workspace.residence.as_ref().map_or(0, |_| warm::lasting_uploads(&plan.job.spec).len());
-        let kept = workspace.residence.as_ref().map(|residence| residence.kept.clone()).unwrap_or_default();
+        let retained = workspace.warm_state.as_ref().map_or(0, |_| warm::retained_uploads(&plan.job.spec).len());
+        let kept = workspace.warm_state.as_ref().map(|warm_state| warm_state.kept.clone()).unwrap_or_default();
 
         // A warm process keeps its first uploads across attempts. Unpack them once, and take a snapshot to restore
         // later.
-        if let Some(residence) = &mut workspace.residence
-            && residence.unpacked.is_none()
-            && lasting > 0
+        if let Some(warm_state) = &mut workspace.warm_state
+            && warm_state.unpacked.is_none()
+            && retained > 0
         {
-            self.fetch_inputs(attempt, plan, 0..lasting, user.as_ref(), &kept).await?;
+            self.fetch_inputs(attempt, plan, 0..retained, user.as_ref(), &kept).await?;
             let plan = plan.clone();
             let kept = kept.clone();
-            residence.unpacked = blocking(move || warm::snapshot(&plan.dirs.private, &plan.job.spec, &kept)).await;
+            warm_state.unpacked = blocking(move || warm::snapshot(&plan.dirs.private, &plan.job.spec, &kept)).await;
         }
-        self.fetch_inputs(attempt, plan, lasting..usize::MAX, user.as_ref(), &kept).await?;
+        self.fetch_inputs(attempt, plan, retained..usize::MAX, user.as_ref(), &kept).await?;
 
         let plan = plan.clone();
         let dir = Arc::clone(&self.dir);
@@ -224,7 +232,7 @@ impl Executor {
         &self,
         attempt: &Arc<Attempt>,
         mut plan: Plan,
-        place: usize,
+        lane: usize,
     ) -> io::Result<Option<(Plan, Prepared, Option<Written>)>> {
         let dir = Arc::clone(&self.dir);
         let slots = Arc::clone(&self.slots);
@@ -235,7 +243,7 @@ impl Executor {
         blocking(move || {
             let (prepared, written) = match warm.admit(&attempt, plan.identity(), &roster, &slots)? {
                 Some(allocation) => plan.prepare_warm(allocation, dir.journal())?,
-                None => plan.prepare(place, dir.journal(), &slots)?,
+                None => plan.prepare(lane, dir.journal(), &slots)?,
             };
 
             if matches!(prepared.ready, Ok(Readiness::AwaitsInputs(_))) {
@@ -258,11 +266,11 @@ impl Executor {
     async fn prepare_queued(
         &self,
         mut plan: Plan,
-        place: usize,
+        lane: usize,
     ) -> io::Result<Option<(Plan, Prepared, Option<Written>)>> {
         let dir = Arc::clone(&self.dir);
         let slots = Arc::clone(&self.slots);
-        let prepare = move || io::Result::Ok((plan.prepare_queued(place, dir.journal(), &slots)?, plan));
+        let prepare = move || io::Result::Ok((plan.prepare_queued(lane, dir.journal(), &slots)?, plan));
         let (Some((prepared, written)), plan) = self.disk_queue.run(prepare).await? else { return Ok(None) };
 
         if let Err(error) = self.dir.journal().synced(written).await {
@@ -273,12 +281,12 @@ impl Executor {
     }
 
     /// Cleans up after a watchdog has not started the attempt. Declines the attempt if it may no longer start.
-    pub(super) async fn step_back(
+    pub(super) async fn abort_start(
         &self,
         attempt: &Attempt,
-        job: Running,
+        job: SupervisedJob,
         slot_action: SlotAction,
-    ) -> Result<(), SteppedBack> {
+    ) -> Result<(), StartAborted> {
         self.leases.unwatch(attempt.key);
         blocking(move || {
             if slot_action == SlotAction::Close
@@ -290,12 +298,12 @@ impl Executor {
         })
         .await;
 
-        match self.why_not_start(attempt) {
+        match self.decline_reason(attempt) {
             Some(reason) => {
                 self.decline(attempt, reason.into()).await;
                 Ok(())
             }
-            None => Err(SteppedBack),
+            None => Err(StartAborted),
         }
     }
 }

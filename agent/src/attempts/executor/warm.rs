@@ -68,8 +68,8 @@ pub fn hash(spec: &JobSpec, owner: Option<&JobOwner>) -> Option<u64> {
 
 /// The uploads that stay unpacked for the next attempt: all but the last.
 #[must_use]
-pub fn lasting_uploads(spec: &JobSpec) -> &[String] {
-    spec.files.as_ref().and_then(|files| files.bundles.split_last()).map_or(&[], |(_, lasting)| lasting)
+pub fn retained_uploads(spec: &JobSpec) -> &[String] {
+    spec.files.as_ref().and_then(|files| files.bundles.split_last()).map_or(&[], |(_, retained)| retained)
 }
 
 /// The properties that must be equal for attempts to share a warm process.
@@ -117,12 +117,12 @@ impl Identity {
 
 /// The state that a [`Workspace`] keeps for its warm process between attempts.
 #[derive(Default)]
-pub struct Residence {
+pub struct WarmState {
     /// Whether the process already exists from an earlier attempt.
     pub is_reused: bool,
     /// The cgroups that limit its resources.
     pub limits: Vec<Cgroup>,
-    /// The digests of the [`lasting_uploads`], and a snapshot of the private directory with only those unpacked.
+    /// The digests of the [`retained_uploads`], and a snapshot of the private directory with only those unpacked.
     pub unpacked: Option<(Vec<String>, Snapshot)>,
     /// The files that belong to the process, relative to the private directory.
     pub kept: Vec<PathBuf>,
@@ -130,7 +130,7 @@ pub struct Residence {
     created: Option<Snapshot>,
 }
 
-impl Residence {
+impl WarmState {
     /// Records which entries of its working directory the process keeps. The agent's own files are never kept.
     pub fn keep(&mut self, names: &[String]) {
         let has_folder = self.created.as_ref().is_some_and(|created| created.contains(Path::new(files::FOLDER)));
@@ -138,11 +138,11 @@ impl Residence {
         self.kept = names.iter().filter(|name| !name.starts_with(OWN_PREFIX)).map(|name| folder.join(name)).collect();
     }
 
-    /// Resets the private directory, except for the kept files. Does nothing if the job's [`lasting_uploads`] are
+    /// Resets the private directory, except for the kept files. Does nothing if the job's [`retained_uploads`] are
     /// already unpacked there. Blocking.
     pub fn prepare_dir(&mut self, private: &Path, spec: &JobSpec, user: Option<&User>) -> io::Result<()> {
-        let lasting = lasting_uploads(spec);
-        if self.unpacked.as_ref().is_some_and(|(uploads, _)| uploads == lasting) {
+        let retained = retained_uploads(spec);
+        if self.unpacked.as_ref().is_some_and(|(uploads, _)| uploads == retained) {
             return Ok(());
         }
 
@@ -155,7 +155,7 @@ impl Residence {
             return Err(io::ErrorKind::DirectoryNotEmpty.into());
         }
 
-        if lasting.is_empty() {
+        if retained.is_empty() {
             self.unpacked = snapshot(private, spec, &self.kept);
         }
         Ok(())
@@ -179,13 +179,13 @@ impl Residence {
     }
 }
 
-/// Takes the snapshot for [`Residence::unpacked`]. Returns `None` if the uploads contain per-task files, which the next
+/// Takes the snapshot for [`WarmState::unpacked`]. Returns `None` if the uploads contain per-task files, which the next
 /// attempt cannot reuse. Blocking.
 #[must_use]
 pub fn snapshot(private: &Path, spec: &JobSpec, kept: &[PathBuf]) -> Option<(Vec<String>, Snapshot)> {
     let snapshot = Snapshot::take(private, kept).ok()?;
     let has_task_files = snapshot.contains(&Path::new(files::FOLDER).join(TASKS_FOLDER));
-    (!has_task_files).then(|| (lasting_uploads(spec).to_vec(), snapshot))
+    (!has_task_files).then(|| (retained_uploads(spec).to_vec(), snapshot))
 }
 
 /// The warm processes, the least recently used first. The lock is held during an eviction, so that no attempt starts
@@ -211,72 +211,77 @@ impl WarmProcesses {
         roster: &Roster,
         slots: &Slots,
     ) -> io::Result<Option<(Arc<Slot>, Workspace)>> {
-        let mut all = self.0.lock();
-        if let Some(found) = identity.as_ref().and_then(|identity| reuse(&mut all, attempt.key, identity, roster)) {
+        let mut processes = self.0.lock();
+        if let Some(found) = identity.as_ref().and_then(|identity| reuse(&mut processes, attempt.key, identity, roster))
+        {
             return Ok(Some(found));
         }
 
-        make_room(&mut all, attempt, roster);
+        evict_for(&mut processes, attempt, roster);
         let Some(identity) = identity else { return Ok(None) };
         let (slot, workspace) = slots.take_for_warm_process()?;
-        all.push(WarmProcess { identity, needs: attempt.needs, slot: Arc::clone(&slot), attempt: attempt.key });
+        processes.push(WarmProcess { identity, needs: attempt.needs, slot: Arc::clone(&slot), attempt: attempt.key });
         Ok(Some((slot, workspace)))
     }
 
     /// Like [`Slots::unused`], for the slots of warm processes.
     #[must_use]
-    pub fn unused(&self, long: Duration) -> Vec<Arc<Slot>> {
-        let Some(mut all) = self.0.try_lock() else { return Vec::new() };
-        all.retain(|process| !process.slot.is_closed());
-        all.extract_if(.., |process| process.slot.is_unused(long)).map(|process| process.slot).collect()
+    pub fn unused(&self, idle_time: Duration) -> Vec<Arc<Slot>> {
+        let Some(mut processes) = self.0.try_lock() else { return Vec::new() };
+        processes.retain(|process| !process.slot.is_closed());
+        processes.extract_if(.., |process| process.slot.close_if_idle(idle_time)).map(|process| process.slot).collect()
     }
 }
 
 /// Takes a matching idle process, or waits briefly for one whose attempt is finishing.
 fn reuse(
-    all: &mut MutexGuard<'_, Vec<WarmProcess>>,
+    processes: &mut MutexGuard<'_, Vec<WarmProcess>>,
     attempt: AttemptKey,
     identity: &Identity,
     roster: &Roster,
 ) -> Option<(Arc<Slot>, Workspace)> {
-    let until = Instant::now() + HANDOVER_TIMEOUT;
+    let deadline = Instant::now() + HANDOVER_TIMEOUT;
     loop {
         let is_match = |process: &WarmProcess| process.identity == *identity && process.slot.takes_jobs();
-        let like = || all.iter().enumerate().rev().filter(|(_, process)| is_match(process));
-        if let Some((at, workspace)) = like().find_map(|(at, process)| Some((at, process.slot.take_idle()?))) {
+        let candidates = || processes.iter().enumerate().rev().filter(|(_, process)| is_match(process));
+        if let Some((index, workspace)) =
+            candidates().find_map(|(index, process)| Some((index, process.slot.take_idle()?)))
+        {
             // Move the process to the end, as the most recently used.
-            let process = all.remove(at);
+            let process = processes.remove(index);
             let slot = Arc::clone(&process.slot);
-            all.push(WarmProcess { attempt, ..process });
+            processes.push(WarmProcess { attempt, ..process });
             return Some((slot, workspace));
         }
 
         // A busy process whose attempt no longer runs will be idle soon.
         let running = roster.running();
-        let (_, ending) = like().find(|(_, process)| !process.is_among(&running))?;
-        if Instant::now() >= until {
+        let (_, ending) = candidates().find(|(_, process)| !process.is_among(&running))?;
+        if Instant::now() >= deadline {
             return None;
         }
         let slot = Arc::clone(&ending.slot);
-        MutexGuard::unlocked(all, || slot.await_idle(HANDOVER_POLL_INTERVAL));
+        MutexGuard::unlocked(processes, || slot.await_idle(HANDOVER_POLL_INTERVAL));
     }
 }
 
 /// Evicts the idle processes that hold one of the attempt's GPUs, or that do not fit beside the running attempts.
-fn make_room(all: &mut Vec<WarmProcess>, attempt: &Attempt, roster: &Roster) {
-    all.retain(|process| !process.slot.is_closed());
-    if all.is_empty() {
+fn evict_for(processes: &mut Vec<WarmProcess>, attempt: &Attempt, roster: &Roster) {
+    processes.retain(|process| !process.slot.is_closed());
+    if processes.is_empty() {
         return;
     }
 
     // Ignore other warm attempts that have no process yet. Each will either reuse an idle process or evict for itself.
     let mut running = roster.running();
     running.retain(|other| {
-        other.key == attempt.key || other.needs.warm.is_none() || all.iter().any(|process| process.attempt == other.key)
+        other.key == attempt.key
+            || other.needs.warm.is_none()
+            || processes.iter().any(|process| process.attempt == other.key)
     });
 
     loop {
-        let mut idle = all.iter().enumerate().filter(|(_, process)| !process.is_among(&running));
+        let mut idle = processes.iter().enumerate().filter(|(_, process)| !process.is_among(&running));
         let running_requests = running.iter().map(|other| other.needs);
         let idle_requests = idle.clone().map(|(_, process)| process.idle_needs());
         let fits = roster.could_hold_all(running_requests.chain(idle_requests));
@@ -284,9 +289,9 @@ fn make_room(all: &mut Vec<WarmProcess>, attempt: &Attempt, roster: &Roster) {
         let has_gpu = |process: &WarmProcess| process.identity.gpus.iter().any(|gpu| attempt.gpus().contains(gpu));
         let gpu_holder = idle.clone().find(|(_, process)| has_gpu(process));
         let least_recently_used = if fits { None } else { idle.next() };
-        let Some((at, _)) = gpu_holder.or(least_recently_used) else { return };
+        let Some((index, _)) = gpu_holder.or(least_recently_used) else { return };
 
-        let slot = all.remove(at).slot;
+        let slot = processes.remove(index).slot;
         slot.evict();
         let must_shut_down = slot.close();
         if must_shut_down {

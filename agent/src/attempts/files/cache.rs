@@ -39,7 +39,7 @@ impl Cache {
     pub(super) fn entry(&self, bundle: Bundle) -> Arc<Entry> {
         let mut entries = self.entries.lock();
         let entry = match entries.iter().position(|entry| entry.bundle.digest == bundle.digest) {
-            Some(at) => entries.remove(at),
+            Some(index) => entries.remove(index),
             None => Arc::new(Entry { bundle, file: tokio::sync::Mutex::default() }),
         };
         entries.push(Arc::clone(&entry));
@@ -49,7 +49,8 @@ impl Cache {
     /// Caches a bundle that arrived inline with `RunJob`, in memory. If that fails, the job downloads the bundle
     /// instead.
     pub fn offer(&self, SmallBundle { bundle, data }: SmallBundle) {
-        let is_intact = |it: &Bundle| it.size == data.len() as u64 && it.digest == Digest::of(&data).to_string();
+        let is_intact =
+            |bundle: &Bundle| bundle.size == data.len() as u64 && bundle.digest == Digest::of(&data).to_string();
         let Some(bundle) = bundle.filter(is_intact) else { return };
 
         if let Ok(mut file) = self.entry(bundle).file.try_lock()

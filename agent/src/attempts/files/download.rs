@@ -19,7 +19,7 @@ const READ_BUNDLES: &str = "/hodei.v1.FileService/ReadBundles";
 #[derive(Clone, Default)]
 struct Position {
     /// The number of bundles that are complete and verified.
-    whole: usize,
+    completed: usize,
     /// The offset of the current bundle in the file.
     start: u64,
     /// How many bytes of the current bundle have been received and hashed.
@@ -53,18 +53,19 @@ async fn resume(
     scratch: &Arc<Scratch>,
     position: &mut Position,
 ) -> Result<Result<(), Trouble>, Status> {
-    let mut ranges = bundles[position.whole..].to_vec();
+    let mut ranges = bundles[position.completed..].to_vec();
     let Some(first) = ranges.first_mut() else { return Ok(Ok(())) };
     first.offset = position.offset;
     first.length -= position.offset;
     let request = ReadBundlesRequest { ranges, attempt: Some(tries.attempt.wire.clone()) };
     let (_, requests) = nodes::requests(&request);
-    let mut answers = tries.call(READ_BUNDLES, requests).await?;
+    let mut responses = tries.call(READ_BUNDLES, requests).await?;
 
     let size = bundles.iter().map(|bundle| bundle.length).sum();
-    while position.whole < bundles.len() {
-        let answer = nodes::next(&mut answers).await?.ok_or_else(|| Status::unavailable("the node sent too little"))?;
-        let ReadBundlesResponse { data } = rpc::decode(answer)?;
+    while position.completed < bundles.len() {
+        let response =
+            nodes::next(&mut responses).await?.ok_or_else(|| Status::unavailable("the node sent too little"))?;
+        let ReadBundlesResponse { data } = rpc::decode(response)?;
 
         // Write and hash the chunk on a blocking thread.
         let bundles = Arc::clone(bundles);
@@ -89,7 +90,7 @@ async fn resume(
     }
 
     // Read the end of the stream. Dropping it earlier would reset it, and nodes close connections with many resets.
-    let _ = nodes::next(&mut answers).await;
+    let _ = nodes::next(&mut responses).await;
     Ok(Ok(()))
 }
 
@@ -97,20 +98,20 @@ impl Position {
     /// Hashes the next bytes and advances past them. On a digest mismatch, rewinds to the start of that bundle.
     fn advance(&mut self, mut data: &[u8], bundles: &[BundleRange]) -> Result<(), Status> {
         while !data.is_empty()
-            && let Some(bundle) = bundles.get(self.whole)
+            && let Some(bundle) = bundles.get(self.completed)
         {
             let missing = usize::try_from(bundle.length - self.offset).unwrap_or(usize::MAX);
-            let (own, rest) = data.split_at(missing.min(data.len()));
+            let (chunk, rest) = data.split_at(missing.min(data.len()));
             data = rest;
-            self.hasher.update(own);
-            self.offset += own.len() as u64;
+            self.hasher.update(chunk);
+            self.offset += chunk.len() as u64;
 
             if self.offset == bundle.length {
                 self.offset = 0;
                 if std::mem::take(&mut self.hasher).finish().to_string() != bundle.digest {
                     return Err(Status::data_loss(format!("the bundle {} arrives damaged", bundle.digest)));
                 }
-                self.whole += 1;
+                self.completed += 1;
                 self.start += bundle.length;
             }
         }

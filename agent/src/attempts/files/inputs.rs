@@ -24,7 +24,7 @@ use super::{
     Destination, Files, Scratch, Trouble,
     cache::Cache,
     nodes::{self, Tries},
-    task::{Piece, Task},
+    task::{BundleLocation, Task},
 };
 use crate::{
     attempts::attempt::Attempt,
@@ -70,7 +70,7 @@ impl Files {
     ) -> Result<(), Trouble> {
         let Destination { private, user, kept } = destination;
         let mut fetch = Fetch { files: self, attempt, task, private, user, kept, stop, matched: BTreeSet::new() };
-        let fetched = fetch.all(wanted, &part).await;
+        let fetched = fetch.fetch_all(wanted, &part).await;
         self.cache.trim();
         let only_uploads = part.end <= wanted.bundles.len();
         if fetched.is_err() || only_uploads {
@@ -78,7 +78,7 @@ impl Files {
         }
 
         // Every required input must have matched a file.
-        let is_missing = |(at, input): &(u32, &Input)| !input.optional && !fetch.matched.contains(at);
+        let is_missing = |(index, input): &(u32, &Input)| !input.optional && !fetch.matched.contains(index);
         match (0..).zip(&wanted.inputs).find(is_missing) {
             Some((_, input)) if input.path.is_empty() => Err(Trouble::Refused(format!(
                 "job {} has no outputs; if it may be skipped, mark the input `optional`",
@@ -93,10 +93,10 @@ impl Files {
 }
 
 impl Fetch<'_> {
-    async fn all(&mut self, wanted: &JobFiles, part: &Range<usize>) -> Result<(), Trouble> {
+    async fn fetch_all(&mut self, wanted: &JobFiles, part: &Range<usize>) -> Result<(), Trouble> {
         if let Some(cached) = self.cached(wanted, part) {
             for placed in cached {
-                self.through_cache(placed).await?;
+                self.fetch_cached(placed).await?;
             }
             return Ok(());
         }
@@ -114,20 +114,20 @@ impl Fetch<'_> {
                     continue;
                 }
                 if index < CACHED_BUNDLES_PER_JOB {
-                    self.through_cache(placed).await?;
+                    self.fetch_cached(placed).await?;
                     continue;
                 }
 
                 batch_bytes += bundle(&placed).size;
                 batch.push(placed);
                 if batch.len() == MAX_BATCH_BUNDLES || batch_bytes >= BATCH_BYTES {
-                    self.past_cache(&std::mem::take(&mut batch)).await?;
+                    self.fetch_batch(&std::mem::take(&mut batch)).await?;
                     batch_bytes = 0;
                 }
             }
         }
 
-        if batch.is_empty() { Ok(()) } else { self.past_cache(&batch).await }
+        if batch.is_empty() { Ok(()) } else { self.fetch_batch(&batch).await }
     }
 
     /// The bundles in `part`, if the job has only uploads and all of these are cached.
@@ -154,7 +154,7 @@ impl Fetch<'_> {
     }
 
     /// Unpacks a bundle from the cache, downloading it first if necessary. An unreadable file is downloaded once more.
-    async fn through_cache(&mut self, placed: PlacedBundle) -> Result<(), Trouble> {
+    async fn fetch_cached(&mut self, placed: PlacedBundle) -> Result<(), Trouble> {
         let entry = self.files.cache.entry(bundle(&placed));
         let placed = [placed];
         let mut damaged: Option<Arc<Scratch>> = None;
@@ -190,7 +190,7 @@ impl Fetch<'_> {
         }
     }
 
-    async fn past_cache(&mut self, batch: &[PlacedBundle]) -> Result<(), Trouble> {
+    async fn fetch_batch(&mut self, batch: &[PlacedBundle]) -> Result<(), Trouble> {
         let file = self.unless_stopped(self.download(batch)).await?;
         self.unpack(batch, file).await
     }
@@ -205,7 +205,7 @@ impl Fetch<'_> {
         let needed = hodei_common::disk_for_files(ranges.iter().map(|range| range.length).sum(), known_size(batch));
         let work = self.files.work.clone();
         let cache = Arc::clone(&self.files.cache);
-        blocking(move || make_room(&work, &cache, needed)).await?;
+        blocking(move || ensure_disk_space(&work, &cache, needed)).await?;
         self.files.download(self.attempt, ranges).await
     }
 
@@ -215,7 +215,13 @@ impl Fetch<'_> {
         let piece = |placed: &PlacedBundle| {
             let start = end;
             end += bundle(placed).size;
-            Piece { start, end, folder: placed.folder.clone(), pattern: placed.pattern.clone(), input: placed.input }
+            BundleLocation {
+                start,
+                end,
+                folder: placed.folder.clone(),
+                pattern: placed.pattern.clone(),
+                input: placed.input,
+            }
         };
         let private = self.private.to_owned();
         let pieces = batch.iter().map(piece).collect();
@@ -229,16 +235,16 @@ impl Fetch<'_> {
         let stop = self.stop.clone();
         self.attempt.set_transfer(Some("unpacking inputs".to_owned()));
         let unpack = move || {
-            make_room(&work, &cache, needed)?;
-            let done = task.run_as(user.as_ref(), &program, file.file(), &stop);
+            ensure_disk_space(&work, &cache, needed)?;
+            let result = task.run_as(user.as_ref(), &program, file.file(), &stop);
 
             // Wait for a concurrent fork to exec. Until then its child has the new files open for writing, so executing
             // one would fail with ETXTBSY.
             drop(FORK.lock());
-            if matches!(done, Err(Trouble::NoSpace(_))) {
+            if matches!(result, Err(Trouble::NoSpace(_))) {
                 cache.clear();
             }
-            done
+            result
         };
         self.matched.extend(blocking(unpack).await?.matched);
         Ok(())
@@ -252,10 +258,10 @@ impl Fetch<'_> {
 async fn list(tries: &mut Tries<'_>) -> Result<Vec<Bytes>, Status> {
     let files = Some(FileSelector { of: Some(Of::Attempt(tries.attempt.wire.clone())), inputs: true });
     let (_, requests) = nodes::requests(&ListBundlesRequest { files });
-    let mut answers = tries.call(LIST_BUNDLES, requests).await?;
+    let mut responses = tries.call(LIST_BUNDLES, requests).await?;
 
     let mut pages = Vec::new();
-    while let Some(page) = nodes::next(&mut answers).await? {
+    while let Some(page) = nodes::next(&mut responses).await? {
         pages.push(page);
     }
     Ok(pages)
@@ -271,7 +277,7 @@ fn known_size(batch: &[PlacedBundle]) -> u64 {
 }
 
 /// Checks that the disk has `needed` bytes free, and clears the cache if necessary. Blocking.
-fn make_room(work: &Path, cache: &Cache, needed: u64) -> Result<(), Trouble> {
+fn ensure_disk_space(work: &Path, cache: &Cache, needed: u64) -> Result<(), Trouble> {
     let free = || statvfs(work).map_or(u64::MAX, |disk| disk.blocks_available() * disk.fragment_size());
     if free() >= needed || (cache.clear() && free() >= needed) {
         return Ok(());

@@ -136,6 +136,6 @@ impl Drop for Scratch {
 }
 
 /// Formats a transfer's progress for users.
-fn progress(what: &str, done: u64, all: u64) -> String {
-    format!("{what}: {} of {} MiB", done >> 20, all.div_ceil(1 << 20))
+fn progress(action: &str, done: u64, total: u64) -> String {
+    format!("{action}: {} of {} MiB", done >> 20, total.div_ceil(1 << 20))
 }

@@ -37,7 +37,7 @@ use crate::{
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The total [`cost`] of failures after which a transfer gives up. Progress resets the count. Most retries are 1 to 2 s
 /// apart.
-const PATIENCE: u32 = 1_800;
+const RETRY_BUDGET: u32 = 1_800;
 /// How long outputs wait on this machine while the nodes have no space.
 const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// [`NO_SPACE_TIMEOUT`] for a cancelled job, so that its owner can cut the wait short.
@@ -60,17 +60,17 @@ struct Route {
     servers: Servers,
     channel: Option<Channel>,
     /// Incremented whenever the node changes, so that calls that fail together cause only one failover.
-    turn: u64,
+    generation: u64,
 }
 
 /// The retry state of one transfer.
 pub struct Tries<'a> {
     nodes: &'a Nodes,
     pub attempt: &'a Attempt,
-    /// The [`Route::turn`] of the last call.
-    turn: u64,
+    /// The [`Route::generation`] of the last call.
+    generation: u64,
     furthest: u64,
-    /// The used part of the [`PATIENCE`].
+    /// The used part of the [`RETRY_BUDGET`].
     spent: u32,
     /// When the transfer started, or last made progress.
     advanced_at: Instant,
@@ -86,7 +86,7 @@ impl Nodes {
         });
         Self {
             dial,
-            route: Mutex::new(Route { servers, channel: None, turn: 0 }),
+            route: Mutex::new(Route { servers, channel: None, generation: 0 }),
             dialing: tokio::sync::Mutex::default(),
             takes_small_outputs: AtomicBool::new(false),
         }
@@ -96,14 +96,14 @@ impl Nodes {
     /// affected.
     pub fn follow(&self, servers: Servers) {
         let mut route = self.route.lock();
-        *route = Route { servers, channel: None, turn: route.turn + 1 };
+        *route = Route { servers, channel: None, generation: route.generation + 1 };
     }
 
     pub fn tries<'a>(&'a self, attempt: &'a Attempt) -> Tries<'a> {
         Tries {
             nodes: self,
             attempt,
-            turn: 0,
+            generation: 0,
             furthest: 0,
             spent: 0,
             advanced_at: Instant::now(),
@@ -130,10 +130,10 @@ impl Tries<'_> {
     }
 
     async fn channel(&mut self) -> Result<Channel, Status> {
-        let _alone = self.nodes.dialing.lock().await;
+        let _dial_guard = self.nodes.dialing.lock().await;
         let server = {
             let route = self.nodes.route.lock();
-            self.turn = route.turn;
+            self.generation = route.generation;
             if let Some(channel) = &route.channel {
                 return Ok(channel.clone());
             }
@@ -143,7 +143,7 @@ impl Tries<'_> {
         match (self.nodes.dial)(server).await {
             Ok(channel) => {
                 let mut route = self.nodes.route.lock();
-                if route.turn == self.turn {
+                if route.generation == self.generation {
                     route.channel = Some(channel.clone());
                 }
                 Ok(channel)
@@ -159,10 +159,10 @@ impl Tries<'_> {
     /// Switches to the next node, unless another call has already done so.
     pub fn move_on(&self) {
         let mut route = self.nodes.route.lock();
-        if route.turn == self.turn {
+        if route.generation == self.generation {
             route.servers.failed();
             route.channel = None;
-            route.turn = self.turn + 1;
+            route.generation = self.generation + 1;
         }
     }
 
@@ -194,12 +194,12 @@ impl Tries<'_> {
             // other nodes.
             let is_cancelled = matches!(*self.attempt.stops().borrow(), Stop::Cancel { .. });
             let limit = if is_cancelled { CANCELLED_NO_SPACE_TIMEOUT } else { NO_SPACE_TIMEOUT };
-            self.spent = if self.advanced_at.elapsed() < limit { 0 } else { PATIENCE };
+            self.spent = if self.advanced_at.elapsed() < limit { 0 } else { RETRY_BUDGET };
         } else {
             self.spent += cost(status);
         }
 
-        if self.spent >= PATIENCE {
+        if self.spent >= RETRY_BUDGET {
             let message = message.to_owned();
             return Err(match code {
                 _ if is_too_large => Trouble::TooLarge(message),
@@ -214,7 +214,7 @@ impl Tries<'_> {
     }
 }
 
-/// How much of the [`PATIENCE`] a failure uses.
+/// How much of the [`RETRY_BUDGET`] a failure uses.
 fn cost(status: &Status) -> u32 {
     match status.code() {
         // Retry a few times, because one node may lag behind or have a bad copy.
@@ -224,9 +224,9 @@ fn cost(status: &Status) -> u32 {
         | Code::OutOfRange
         | Code::PermissionDenied
         | Code::FailedPrecondition
-        | Code::Unimplemented => PATIENCE / 6,
+        | Code::Unimplemented => RETRY_BUDGET / 6,
         // The bundle is larger than all of that node's space.
-        _ if no_space(status).is_some() => PATIENCE / 6,
+        _ if no_space(status).is_some() => RETRY_BUDGET / 6,
         // Retry for about 45 minutes: the cluster, or the node that holds the bundle, may come back.
         _ => 1,
     }
@@ -245,8 +245,8 @@ pub fn requests(first: &impl Message) -> (mpsc::Sender<Bytes>, mpsc::Receiver<By
 }
 
 /// The next response of a call; `None` after the last one.
-pub(super) async fn next(answers: &mut Streaming<Bytes>) -> Result<Option<Bytes>, Status> {
-    timeout(STALL_TIMEOUT, answers.message()).await.map_err(|_| stalled())?
+pub(super) async fn next(responses: &mut Streaming<Bytes>) -> Result<Option<Bytes>, Status> {
+    timeout(STALL_TIMEOUT, responses.message()).await.map_err(|_| stalled())?
 }
 
 pub(super) fn stalled() -> Status {
@@ -264,7 +264,7 @@ mod tests {
     async fn outputs_wait_for_space_for_a_day_unless_their_job_is_cancelled() {
         let nodes = Nodes {
             dial: Box::new(|_| unreachable!("no call is made")),
-            route: Mutex::new(Route { servers: Servers::new(vec!["a".into()], &[]), channel: None, turn: 0 }),
+            route: Mutex::new(Route { servers: Servers::new(vec!["a".into()], &[]), channel: None, generation: 0 }),
             dialing: tokio::sync::Mutex::default(),
             takes_small_outputs: AtomicBool::new(false),
         };

@@ -29,7 +29,7 @@ use super::{
     Files, Scratch, Trouble,
     nodes::{self, STALL_TIMEOUT, Tries},
     progress, scratch_file,
-    task::{Done, Task},
+    task::{Task, TaskOutput},
 };
 use crate::{
     attempts::attempt::Attempt,
@@ -76,7 +76,7 @@ enum Source {
 }
 
 /// Reads the next chunk of a bundle, given its offset and length. Blocking.
-type NextBytes = Box<dyn FnMut(u64, u64) -> io::Result<Bytes> + Send>;
+type ChunkReader = Box<dyn FnMut(u64, u64) -> io::Result<Bytes> + Send>;
 
 struct Packer {
     private: PathBuf,
@@ -112,9 +112,9 @@ impl Files {
         loop {
             let unpacked = packed.bundle.as_ref().map_or(0, |(bundle, _)| bundle.unpacked);
             match self.upload(attempt, packed).await {
-                Err(Trouble::TooLarge(why)) if unpacked > MAX_INLINE_BYTES => {
+                Err(Trouble::TooLarge(message)) if unpacked > MAX_INLINE_BYTES => {
                     *packed = self.pack(&Outputs { max_bytes: Some(unpacked / 2), ..outputs.clone() }, private).await?;
-                    packed.warnings.insert(0, why);
+                    packed.warnings.insert(0, message);
                 }
                 uploaded => return uploaded,
             }
@@ -137,30 +137,30 @@ impl Packer {
     fn pack(self, work: &Path, stop: &CancellationToken) -> Result<Packed, Trouble> {
         // Try memory first: for a short job, creating a file on disk costs more than the packing.
         let mut file = disk::memory_file(c"hodei-outputs", &[])?;
-        let mut done = self.run(&file, None, stop)?;
-        if done.needs_disk {
-            let mut room = 0;
+        let mut output = self.run(&file, None, stop)?;
+        if output.needs_disk {
+            let mut free_bytes = 0;
             if let Ok(scratch) = scratch_file(work) {
                 file = scratch;
-                room = spare_disk_space(work);
+                free_bytes = spare_disk_space(work);
             }
-            done = self.run(&file, Some(0..room), stop)?;
+            output = self.run(&file, Some(0..free_bytes), stop)?;
         }
 
-        let Some((digest, size, unpacked, files)) = done.bundle else {
-            return Ok(Packed { bundle: None, missing: done.missing, warnings: done.warnings });
+        let Some((digest, size, unpacked, files)) = output.bundle else {
+            return Ok(Packed { bundle: None, missing: output.missing, warnings: output.warnings });
         };
         let content = match size {
-            _ if !done.is_written => Content::Streamed(Source::Repacked(Arc::new(self))),
+            _ if !output.is_written => Content::Streamed(Source::Repacked(Arc::new(self))),
             ..=MAX_INLINE_BYTES => Content::Inline(read(&file, 0, size)?),
             _ => Content::Streamed(Source::File(Arc::new(file.into()))),
         };
         let bundle = Some((Bundle { digest, size, unpacked, files }, content));
-        Ok(Packed { bundle, missing: done.missing, warnings: done.warnings })
+        Ok(Packed { bundle, missing: output.missing, warnings: output.warnings })
     }
 
     /// Runs [`Task::Pack`] as the job's user. Blocking.
-    fn run(&self, file: &File, part: Option<Range<u64>>, stop: &CancellationToken) -> Result<Done, Trouble> {
+    fn run(&self, file: &File, part: Option<Range<u64>>, stop: &CancellationToken) -> Result<TaskOutput, Trouble> {
         let task = Task::Pack { private: self.private.clone(), outputs: self.outputs.clone(), part };
         task.run_as(self.outputs.user.as_ref(), &self.program, file, stop)
     }
@@ -168,7 +168,7 @@ impl Packer {
 
 impl Source {
     /// Returns a reader for the bundle, starting at `offset`. Dropping the reader cancels any repacking.
-    fn open(&self, offset: u64) -> io::Result<NextBytes> {
+    fn open(&self, offset: u64) -> io::Result<ChunkReader> {
         let packer = match self {
             Self::File(file) => {
                 let file = Arc::clone(file);
@@ -192,9 +192,9 @@ impl Source {
             // Move the guard into the closure, so that it is dropped with the reader.
             let _owned = &stop_on_drop;
             let mut data = vec![0; len as usize];
-            let changed =
+            let repack_failed =
                 |_| io::Error::other("the worker's disk has no room for them, and packing them again has failed");
-            reader.read_exact(&mut data).map_err(changed)?;
+            reader.read_exact(&mut data).map_err(repack_failed)?;
             Ok(Bytes::from(data))
         }))
     }
@@ -209,27 +209,27 @@ async fn upload(tries: &mut Tries<'_>, bundle: &Bundle, content: &Content) -> Re
     let first = UploadRequest { bundle: Some(bundle.clone()), attempt: Some(tries.attempt.wire.clone()), data };
     let (sender, requests) = nodes::requests(&first);
     // For an inline bundle, this drops the sender and so ends the request stream.
-    let rest = source.zip(Some(sender));
-    let mut answers = tries.call(UPLOAD, requests).await?;
+    let streamed = source.zip(Some(sender));
+    let mut responses = tries.call(UPLOAD, requests).await?;
 
-    let kind = |answer: Option<Bytes>| match answer {
+    let kind = |response: Option<Bytes>| match response {
         Some(bytes) => rpc::decode::<UploadResponse>(bytes).map(|decoded| decoded.kind),
         None => Ok(None),
     };
-    let mut answer = kind(nodes::next(&mut answers).await?)?;
-    if let (Some(Kind::Offset(offset)), Some((source, sender))) = (&answer, rest) {
+    let mut response = kind(nodes::next(&mut responses).await?)?;
+    if let (Some(Kind::Offset(offset)), Some((source, sender))) = (&response, streamed) {
         let offset = *offset;
-        answer = tokio::select! {
-            answer = answers.message() => kind(answer?)?,
+        response = tokio::select! {
+            response = responses.message() => kind(response?)?,
             status = send(tries, sender, source, offset, bundle.size) => return Err(status),
         };
     }
 
-    if !matches!(answer, Some(Kind::Stored(_))) {
+    if !matches!(response, Some(Kind::Stored(_))) {
         return Err(Status::unavailable("the node has not stored the bundle"));
     }
     // Read the end of the stream. Dropping it earlier would reset it, and nodes close connections with many resets.
-    let _ = nodes::next(&mut answers).await;
+    let _ = nodes::next(&mut responses).await;
     Ok(())
 }
 

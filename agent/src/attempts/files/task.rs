@@ -38,7 +38,7 @@ pub const TASKS_FOLDER: &str = ".hodei-tasks";
 pub(super) enum Task {
     /// Reads bundles from the file. `task` is the number of the job in its array. `kept` are the entries of the folder
     /// that belong to a warm process.
-    Unpack { private: PathBuf, pieces: Vec<Piece>, task: Option<String>, kept: Vec<PathBuf> },
+    Unpack { private: PathBuf, pieces: Vec<BundleLocation>, task: Option<String>, kept: Vec<PathBuf> },
     /// Packs a bundle, and appends the byte range `part` of it to the file. If `part` is `None`, the file is in memory:
     /// a small bundle is written whole, and a large one not at all.
     Pack { private: PathBuf, outputs: Outputs, part: Option<Range<u64>> },
@@ -46,7 +46,7 @@ pub(super) enum Task {
 
 /// A bundle's byte range in the file, with the fields of its `PlacedBundle` that say how to unpack it.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Piece {
+pub(super) struct BundleLocation {
     pub start: u64,
     pub end: u64,
     pub folder: String,
@@ -54,21 +54,21 @@ pub(super) struct Piece {
     pub input: Option<u32>,
 }
 
-impl Piece {
+impl BundleLocation {
     /// Whether unpacking the bundle could overwrite one of the `kept` entries. An unreadable bundle returns false, and
     /// fails later when it is unpacked.
-    fn has_any(&self, kept: &[PathBuf], file: &File, stop: &CancellationToken) -> bool {
+    fn overwrites_any(&self, kept: &[PathBuf], file: &File, stop: &CancellationToken) -> bool {
         let is_kept = |entry: &Entry| {
             let top = Path::new(&self.folder).iter().chain(&entry.path).find(|name| *name != ".");
             kept.iter().any(|kept| kept.file_name() == top)
         };
-        let source = Window { file, start: self.start, end: self.end, at: self.start, stop };
+        let source = RangeReader { file, start: self.start, end: self.end, position: self.start, stop };
         !kept.is_empty() && Index::read(source).is_ok_and(|index| index.entries().iter().any(is_kept))
     }
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Done {
+pub(super) struct TaskOutput {
     /// After unpacking: the indexes of the inputs that have matched a file.
     pub matched: BTreeSet<u32>,
     /// After packing: the bundle's digest, size, unpacked size and file count, if any file matches.
@@ -91,24 +91,24 @@ impl Task {
         program: &Program,
         file: &File,
         stop: &CancellationToken,
-    ) -> Result<Done, Trouble> {
+    ) -> Result<TaskOutput, Trouble> {
         let Some(user) = user else { return self.run(file, stop) };
         helper::run((program, COMMAND), user, self, file, stop)?
             .map_err(|status| Trouble::Passing(format!("the process that moves files has ended ({status})")))?
     }
 
-    fn run(&self, file: &File, stop: &CancellationToken) -> Result<Done, Trouble> {
+    fn run(&self, file: &File, stop: &CancellationToken) -> Result<TaskOutput, Trouble> {
         let (Self::Pack { private, .. } | Self::Unpack { private, .. }) = self;
         let dir = folder(private)?;
 
-        let done = match self {
-            Self::Unpack { pieces, kept, .. } if pieces.iter().any(|piece| piece.has_any(kept, file, stop)) => {
+        let output = match self {
+            Self::Unpack { pieces, kept, .. } if pieces.iter().any(|piece| piece.overwrites_any(kept, file, stop)) => {
                 return Err(Trouble::Kept);
             }
             Self::Unpack { pieces, task, .. } => unpack(pieces, task.as_deref(), &dir, file, stop),
             Self::Pack { outputs, part, .. } => pack(outputs, &dir, part.clone(), file, stop),
         };
-        done.map_err(|error| trouble(&error, &dir))
+        output.map_err(|error| classify_error(&error, &dir))
     }
 }
 
@@ -127,14 +127,14 @@ fn folder(private: &Path) -> Result<PathBuf, Trouble> {
 }
 
 fn unpack(
-    pieces: &[Piece],
+    pieces: &[BundleLocation],
     task: Option<&str>,
     dir: &Path,
     file: &File,
     stop: &CancellationToken,
-) -> Result<Done, Error> {
-    let mut done = Done::default();
-    for Piece { start, end, folder, pattern, input } in pieces {
+) -> Result<TaskOutput, Error> {
+    let mut output = TaskOutput::default();
+    for BundleLocation { start, end, folder, pattern, input } in pieces {
         let pattern = (!pattern.is_empty()).then(|| Pattern::parse(pattern)).transpose()?;
         // Only uploads have per-task files.
         let task = task.filter(|_| input.is_none());
@@ -145,11 +145,11 @@ fn unpack(
             is_match && !task.is_some_and(|task| is_for_another_task(path, task))
         };
 
-        let source = Window { file, start: *start, end: *end, at: *start, stop };
+        let source = RangeReader { file, start: *start, end: *end, position: *start, stop };
         hodei_bundle::unpack_if(source, dir, Path::new(folder), &mut wanted, &mut |_| {})?;
-        done.matched.extend(input.filter(|_| has_match));
+        output.matched.extend(input.filter(|_| has_match));
     }
-    Ok(done)
+    Ok(output)
 }
 
 fn is_for_another_task(path: &Path, task: &str) -> bool {
@@ -163,7 +163,7 @@ fn pack(
     part: Option<Range<u64>>,
     file: &File,
     stop: &CancellationToken,
-) -> Result<Done, Error> {
+) -> Result<TaskOutput, Error> {
     let patterns = outputs.patterns.iter().map(|(text, is_optional)| Ok((Pattern::parse(text)?, *is_optional)));
     let patterns = patterns.collect::<Result<Vec<_>, Error>>()?;
     let excluded = outputs.excluded.iter().map(|text| Pattern::parse(text)).collect::<Result<Vec<_>, _>>()?;
@@ -181,70 +181,70 @@ fn pack(
         message.extend(found.into_iter().map(|has| if has { '1' } else { '0' }));
     }
 
-    let missing = missing.map(shortened);
-    let warnings = warnings.into_iter().take(MAX_WARNINGS).map(shortened).collect();
+    let missing = missing.map(truncated);
+    let warnings = warnings.into_iter().take(MAX_WARNINGS).map(truncated).collect();
     let needs_disk = part.is_none() && (selection.bytes() > MAX_MEMORY_BYTES || selection.files() > MAX_MEMORY_FILES);
-    let mut done = Done { missing, warnings, needs_disk, ..Done::default() };
+    let mut output = TaskOutput { missing, warnings, needs_disk, ..TaskOutput::default() };
 
     if !selection.is_empty() && !needs_disk {
-        let mut out = PartWriter { file, part: part.unwrap_or(0..u64::MAX), at: 0, stop };
+        let mut out = PartWriter { file, part: part.unwrap_or(0..u64::MAX), position: 0, stop };
         let Summary { digest, size, unpacked, files } = hodei_bundle::pack(&selection, &mut out, &mut |_| {})?;
-        done.bundle = Some((digest.to_string(), size, unpacked, u32::try_from(files).unwrap_or(u32::MAX)));
-        done.is_written = out.part.end >= size;
+        output.bundle = Some((digest.to_string(), size, unpacked, u32::try_from(files).unwrap_or(u32::MAX)));
+        output.is_written = out.part.end >= size;
     }
-    Ok(done)
+    Ok(output)
 }
 
-fn shortened(mut message: String) -> String {
+fn truncated(mut message: String) -> String {
     message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
     message
 }
 
 /// Classifies a bundle error. Paths in the message are made relative to the job's working directory.
-fn trouble(error: &Error, dir: &Path) -> Trouble {
-    let message = shortened(error.to_string().replace(&format!("{}/", dir.display()), ""));
+fn classify_error(error: &Error, dir: &Path) -> Trouble {
+    let message = truncated(error.to_string().replace(&format!("{}/", dir.display()), ""));
     match error {
         _ if error.is_no_space() => Trouble::NoSpace(message),
         Error::Damaged(_) => Trouble::Damaged(message),
         Error::Stream(_) => Trouble::Passing(message),
-        Error::File { error, .. } if is_of_the_machine(error) => Trouble::Passing(message),
+        Error::File { error, .. } if is_machine_fault(error) => Trouble::Passing(message),
         _ => Trouble::Refused(message),
     }
 }
 
-fn is_of_the_machine(error: &io::Error) -> bool {
+fn is_machine_fault(error: &io::Error) -> bool {
     Shortage::caused(error) || matches!(error.raw_os_error(), Some(EIO | ENOMEM | EROFS))
 }
 
 /// Reads a byte range of a file. It has its own position, because many tasks may read one cached file. Reads fail once
 /// `stop` is cancelled.
-struct Window<'a> {
+struct RangeReader<'a> {
     file: &'a File,
     start: u64,
     end: u64,
-    at: u64,
+    position: u64,
     stop: &'a CancellationToken,
 }
 
-impl Read for Window<'_> {
+impl Read for RangeReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        check(self.stop)?;
-        let len = usize::try_from(self.end.saturating_sub(self.at)).unwrap_or(usize::MAX).min(buffer.len());
-        let read = self.file.read_at(&mut buffer[..len], self.at)?;
-        self.at += read as u64;
+        check_not_stopped(self.stop)?;
+        let len = usize::try_from(self.end.saturating_sub(self.position)).unwrap_or(usize::MAX).min(buffer.len());
+        let read = self.file.read_at(&mut buffer[..len], self.position)?;
+        self.position += read as u64;
         Ok(read)
     }
 }
 
-impl Seek for Window<'_> {
+impl Seek for RangeReader<'_> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        let at = match to {
+        let position = match to {
             SeekFrom::Start(offset) => self.start.checked_add(offset),
             SeekFrom::End(offset) => self.end.checked_add_signed(offset),
-            SeekFrom::Current(offset) => self.at.checked_add_signed(offset),
+            SeekFrom::Current(offset) => self.position.checked_add_signed(offset),
         };
-        self.at = at.filter(|at| *at >= self.start).ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(self.at - self.start)
+        self.position = position.filter(|position| *position >= self.start).ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(self.position - self.start)
     }
 }
 
@@ -253,21 +253,22 @@ impl Seek for Window<'_> {
 struct PartWriter<'a> {
     file: &'a File,
     part: Range<u64>,
-    at: u64,
+    position: u64,
     stop: &'a CancellationToken,
 }
 
 impl Write for PartWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        check(self.stop)?;
-        let within = |place: u64| usize::try_from(place.saturating_sub(self.at)).unwrap_or(usize::MAX).min(bytes.len());
-        let wanted = &bytes[within(self.part.start)..within(self.part.end)];
+        check_not_stopped(self.stop)?;
+        let index_of =
+            |offset: u64| usize::try_from(offset.saturating_sub(self.position)).unwrap_or(usize::MAX).min(bytes.len());
+        let wanted = &bytes[index_of(self.part.start)..index_of(self.part.end)];
 
         match self.file.write_all(wanted) {
             Err(error) if is_full(&error) => self.part = 0..0,
             written => written?,
         }
-        self.at += bytes.len() as u64;
+        self.position += bytes.len() as u64;
         Ok(bytes.len())
     }
 
@@ -276,7 +277,7 @@ impl Write for PartWriter<'_> {
     }
 }
 
-fn check(stop: &CancellationToken) -> io::Result<()> {
+fn check_not_stopped(stop: &CancellationToken) -> io::Result<()> {
     if stop.is_cancelled() { Err(io::Error::other("stopped")) } else { Ok(()) }
 }
 
@@ -289,7 +290,7 @@ mod tests {
     fn a_broken_disk_is_not_the_fault_of_the_files() {
         let of = |code| {
             let error = io::Error::from_raw_os_error(code);
-            trouble(&Error::File { action: "write", path: "/work/a".into(), error }, Path::new("/work"))
+            classify_error(&Error::File { action: "write", path: "/work/a".into(), error }, Path::new("/work"))
         };
         assert!(matches!([EIO, EROFS].map(of), [Trouble::Passing(_), Trouble::Passing(_)]));
         assert!(matches!(of(nix::libc::ENAMETOOLONG), Trouble::Refused(why) if why.starts_with("cannot write a: ")));
@@ -306,7 +307,7 @@ mod tests {
                 "part":{"start":1, "end":2}}}"#,
         );
 
-        assert_round_trip::<Done>(
+        assert_round_trip::<TaskOutput>(
             r#"{"matched":[0], "bundle":["digest", 1, 2, 3], "is_written":true, "missing":"m", "warnings":["w"],
                 "needs_disk":true}"#,
         );

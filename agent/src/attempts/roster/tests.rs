@@ -76,29 +76,29 @@ fn attempts_with_equal_resources_are_queued_at_a_slot_and_run_in_order() {
         attempt
     };
     let all: Vec<_> = (0..20).map(ordered).collect();
-    let places = |of: &[usize]| of.iter().map(|at| all[*at].place()).collect::<Vec<_>>();
-    let holds = |place| (Phase::Starting, Some(place));
-    let lines = |place| (Phase::Queued, Some(place));
-    assert_eq!(places(&[0, 1, 2, 3, 4, 17]), [holds(0), holds(1), lines(0), lines(1), lines(0), lines(1)]);
-    assert_eq!(places(&[18, 19]), [(Phase::Waiting, None); 2], "the lines are long enough");
+    let lanes = |of: &[usize]| of.iter().map(|at| all[*at].lane()).collect::<Vec<_>>();
+    let holds = |lane| (Phase::Starting, Some(lane));
+    let lines = |lane| (Phase::Queued, Some(lane));
+    assert_eq!(lanes(&[0, 1, 2, 3, 4, 17]), [holds(0), holds(1), lines(0), lines(1), lines(0), lines(1)]);
+    assert_eq!(lanes(&[18, 19]), [(Phase::Waiting, None); 2], "the lines are long enough");
     // No process of the first attempt is left. This frees capacity, although the result is not written yet.
     all[0].processes_gone();
     roster.place_freed();
-    assert_eq!(places(&[1, 2, 3, 4, 18]), [holds(1), holds(0), lines(1), lines(0), lines(0)]);
+    assert_eq!(lanes(&[1, 2, 3, 4, 18]), [holds(1), holds(0), lines(1), lines(0), lines(0)]);
     // The next two have ended as well. The agent learns of their ends in the other order.
     all[4].processes_gone();
     all[2].processes_gone();
     roster.place_freed();
-    assert_eq!((places(&[6, 8]), all[19].phase()), (vec![holds(0), lines(0)], Phase::Queued));
+    assert_eq!((lanes(&[6, 8]), all[19].phase()), (vec![holds(0), lines(0)], Phase::Queued));
     assert!(!roster.decline_waiting(key(9), "cancelled"), "its watchdog may have started it");
     // One attempt steps back. It gets the next free lane and is in no line.
     roster.step_back(&all[8]);
-    assert_eq!(all[8].place(), (Phase::Waiting, None));
-    for place in [6, 10, 12, 14, 16, 18, 19] {
-        all[place].processes_gone();
+    assert_eq!(all[8].lane(), (Phase::Waiting, None));
+    for lane in [6, 10, 12, 14, 16, 18, 19] {
+        all[lane].processes_gone();
     }
     roster.place_freed();
-    assert_eq!(all[8].place(), holds(0));
+    assert_eq!(all[8].lane(), holds(0));
     roster.drain();
     roster.step_back(&all[5]);
     assert_eq!((all[5].phase(), declined(&roster).as_str()), (Phase::Ended, DRAINING));

@@ -51,7 +51,7 @@ fn the_next_process_finds_all_attempts_that_are_not_forgotten() {
         );
         conclude(&next, 2_000);
     }
-    assert_eq!(fs::metadata(dir.path().join(NAME)).unwrap().len(), LEN as u64);
+    assert_eq!(fs::metadata(dir.path().join(NAME)).unwrap().len(), MIN_FILE_LEN as u64);
 }
 
 #[test]
@@ -113,11 +113,11 @@ fn the_previous_session_is_known_unless_the_journal_is_damaged_or_a_copy() {
 
     let whole = fs::read(&path).unwrap();
     let intent = record(&whole, 0).unwrap().1;
-    for at in [9, 20, 30, intent + 9] {
+    for offset in [9, 20, 30, intent + 9] {
         let mut damaged = whole.clone();
-        damaged[at] ^= 1;
+        damaged[offset] ^= 1;
         fs::write(&path, damaged).unwrap();
-        assert_eq!(previous(), None, "{at}");
+        assert_eq!(previous(), None, "{offset}");
     }
     fs::write(&path, &whole[..intent]).unwrap();
     assert_eq!(previous(), None, "it lacks its end");
@@ -151,9 +151,9 @@ fn a_damaged_record_is_lost_with_all_records_after_it() {
     let path = dir.path().join(NAME);
     let whole = fs::read(&path).unwrap();
     let second = record(&whole, 0).unwrap().1;
-    for at in [second, second + 5, second + 50] {
+    for offset in [second, second + 5, second + 50] {
         let mut damaged = whole.clone();
-        damaged[at] ^= 1;
+        damaged[offset] ^= 1;
         assert_eq!(replay(&damaged).1, Some(second));
         fs::write(&path, damaged).unwrap();
         assert_eq!(found(&Journal::open(dir.path()).unwrap()), [(1, true, false)]);
