@@ -360,7 +360,7 @@ async fn an_attempt_that_gets_no_slot_in_time_is_declined() {
     let first = started(&cluster, cluster.run(script("exec sleep 600")).await).await;
     let late = cluster.run(shell("true", &[])).await;
     let reason = cluster.until("the attempt is declined", |seen| seen.declined.get(&late).cloned()).await;
-    assert_eq!(reason, "the agent had no room in time");
+    assert_eq!(reason, "timed out waiting for free capacity on the worker");
     signal(first, Signal::SIGKILL);
 }
 

@@ -107,7 +107,7 @@ async fn an_agent_whose_disk_has_turned_read_only_takes_no_jobs_until_it_can_wri
     remount(MsFlags::MS_RDONLY).unwrap();
     let declined = cluster.run(shell("true", &[])).await;
     let why = cluster.until("declined", |seen| seen.declined.get(&declined).cloned()).await;
-    assert!(why.starts_with("the worker lacks something: ") && why.contains("Read-only file system"), "{why}");
+    assert!(why.starts_with("the worker is short of resources: ") && why.contains("Read-only file system"), "{why}");
     cluster
         .until("a heartbeat that names the read-only disk", |seen| {
             seen.lacks.starts_with("a writable disk: ").then_some(())

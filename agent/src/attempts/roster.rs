@@ -56,7 +56,7 @@ impl Decline {
     /// A decline because of a resource shortage, which `shortage` describes.
     #[must_use]
     pub fn lacking(shortage: &str) -> Self {
-        Self { reason: format!("the worker lacks something: {shortage}"), lacks: true, no_room: false }
+        Self { reason: format!("the worker is short of resources: {shortage}"), lacks: true, no_room: false }
     }
 
     /// Converts a failed start into a decline. Returns `None` if the failure may be the job's fault, or if a process
@@ -73,7 +73,7 @@ impl Decline {
     /// A decline because no capacity became free in time.
     #[must_use]
     pub fn no_room() -> Self {
-        Self { reason: "the agent had no room in time".to_owned(), lacks: false, no_room: true }
+        Self { reason: "timed out waiting for free capacity on the worker".to_owned(), lacks: false, no_room: true }
     }
 }
 
@@ -461,7 +461,7 @@ impl Inner {
         } else if self.waiting.len() >= MAX_WAITING {
             Some("the agent is full")
         } else if !self.capacity.could_hold(needs) {
-            Some("the agent does not have what the job asks for")
+            Some("the job requests more resources than the worker has")
         } else if self.attempts.keys().any(same) {
             Some("the agent has this attempt under another fence")
         } else {

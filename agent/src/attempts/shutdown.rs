@@ -70,7 +70,7 @@ impl Shutdown {
     pub async fn due(&self, lifetime: &Lifetime) {
         tokio::select! {
             () = self.requested() => {}
-            () = clock::sleep_until(lifetime.drain_at) => tracing::info!("the time of --ends-in is almost over"),
+            () = clock::sleep_until(lifetime.drain_at) => tracing::info!("the --ends-in deadline is near"),
         }
     }
 
@@ -123,7 +123,7 @@ async fn hand_back(roster: &Roster, drain_timeout: Duration, end: Boot) {
         return;
     }
 
-    tracing::warn!("jobs still run: they get SIGTERM, their grace period and SIGKILL, and are handed back");
+    tracing::warn!("drain timed out: the remaining jobs are stopped and handed back");
     // Of the time until the end, half is for the jobs, a quarter for their results, and the rest for leaving the
     // cluster.
     let remaining = end.until(Boot::now());

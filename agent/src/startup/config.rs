@@ -36,7 +36,7 @@ pub struct Config {
     /// Node addresses, comma-separated: host or host:port
     #[arg(long, env = "HODEI_SERVER", value_delimiter = ',', value_parser = server, default_value = "127.0.0.1:50051")]
     pub server: Vec<String>,
-    /// Enrolment token, or @FILE to read it from a file; needed only for the first start
+    /// Enrollment token, or @FILE to read it from a file; needed only for the first start
     #[arg(long, env = "HODEI_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
     /// The worker id to request when enrolling (a UUID); default: chosen by the cluster

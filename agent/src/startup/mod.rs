@@ -81,7 +81,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
     let gpus = config.gpus.clone();
     let gpus = spawn_blocking(move || gpus.resolve())
         .await
-        .map_err(|error| Exit::other(format!("cannot look for GPUs: {error}")))?;
+        .map_err(|error| Exit::other(format!("cannot detect GPUs: {error}")))?;
     let (found_gpus, gpus) = watch::channel(gpus);
 
     let (renewed, tls) = watch::channel(tls::client_config(identity.clone())?);
@@ -193,7 +193,7 @@ async fn load_or_enroll(config: &Config, dir: &Arc<DataDir>, servers: &[String])
             return Ok(identity);
         }
 
-        tracing::info!(worker = identity.worker_id, "the cluster has removed this agent; it enrols with its new token");
+        tracing::info!(worker = identity.worker_id, "the cluster has removed this agent; enrolling with the new token");
         dir.set_worker(None)?;
         let pki = dir.pki();
         // Remove the certificate first: without it there is no identity, even if a crash leaves the other files.

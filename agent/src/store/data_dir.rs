@@ -263,7 +263,7 @@ fn reject_copy(root: &Path) -> Result<(), Exit> {
             let from = if known.machine == here.machine { "elsewhere on this machine" } else { "another machine" };
             Err(Exit::bad_input(format!(
                 "data directory {}: it was copied or moved from {from}, and an agent may still run there with the same \
-                 identity; if none does nor ever will, remove {}",
+                 identity; if the original will never be used again, remove {}",
                 root.display(),
                 file.display()
             )))

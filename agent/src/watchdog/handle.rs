@@ -130,7 +130,7 @@ impl WatchdogHandle {
                 guardian.reap();
                 Err(io::Error::other(match failure {
                     Err(error) => format!("the watchdog: {error}"),
-                    Ok(_) => "the watchdog does not start".to_owned(),
+                    Ok(_) => "the watchdog failed to start".to_owned(),
                 }))
             }
         }

@@ -112,7 +112,7 @@ impl Executor {
     /// The reason to decline an attempt that has no process yet; `None` if it may still start.
     pub(super) fn decline_reason(&self, attempt: &Attempt) -> Option<&'static str> {
         match &*attempt.stops().borrow() {
-            _ if self.leases.deadline(attempt.key).is_none() => Some("its lease was over before it started"),
+            _ if self.leases.deadline(attempt.key).is_none() => Some("its lease expired before it started"),
             Stop::Cancel { .. } => Some(UNSTARTED),
             Stop::HandBack { .. } => Some(DRAINING),
             Stop::No => self.roster.is_draining().then_some(DRAINING),
@@ -156,7 +156,7 @@ impl Executor {
 
             let dir = Arc::clone(&self.dir);
             if let Err(error) = self.disk_queue.run(move || dir.journal().intend(&intent)).await {
-                tracing::warn!(%error, "cannot note the upload on disk; the next agent process would pack again");
+                tracing::warn!(%error, "cannot record the upload on disk; the next agent process would pack again");
             }
         }
         attempt.set_transfer(None);

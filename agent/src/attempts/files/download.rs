@@ -63,8 +63,9 @@ async fn resume(
 
     let size = bundles.iter().map(|bundle| bundle.length).sum();
     while position.completed < bundles.len() {
-        let response =
-            nodes::next(&mut responses).await?.ok_or_else(|| Status::unavailable("the node sent too little"))?;
+        let response = nodes::next(&mut responses)
+            .await?
+            .ok_or_else(|| Status::unavailable("the node ended the download early"))?;
         let ReadBundlesResponse { data } = rpc::decode(response)?;
 
         // Write and hash the chunk on a blocking thread.
@@ -109,7 +110,7 @@ impl Position {
             if self.offset == bundle.length {
                 self.offset = 0;
                 if std::mem::take(&mut self.hasher).finish().to_string() != bundle.digest {
-                    return Err(Status::data_loss(format!("the bundle {} arrives damaged", bundle.digest)));
+                    return Err(Status::data_loss(format!("the downloaded bundle {} is damaged", bundle.digest)));
                 }
                 self.completed += 1;
                 self.start += bundle.length;

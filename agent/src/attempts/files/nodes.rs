@@ -183,7 +183,7 @@ impl Tries<'_> {
     pub async fn failed(&mut self, status: &Status) -> Result<(), Trouble> {
         let code = status.code();
         let message = status.message();
-        tracing::info!(?code, why = message, "a transfer of files has failed");
+        tracing::info!(?code, why = message, "a file transfer failed");
         self.move_on();
 
         // A `no_space` error names a field if the bundle can never fit. Otherwise the node is only full for now.
@@ -208,7 +208,7 @@ impl Tries<'_> {
             });
         }
 
-        self.attempt.set_transfer(Some(format!("waiting for a node to move files: {message}")));
+        self.attempt.set_transfer(Some(format!("waiting for a node to transfer files: {message}")));
         sleep(self.backoff.next_jittered(MIN_DELAY_SHARE)).await;
         Ok(())
     }
@@ -240,7 +240,7 @@ fn no_space(status: &Status) -> Option<ErrorDetail> {
 /// Creates a request stream that starts with `first`. The stream ends when the sender is dropped.
 pub fn requests(first: &impl Message) -> (mpsc::Sender<Bytes>, mpsc::Receiver<Bytes>) {
     let (sender, receiver) = mpsc::channel(1);
-    sender.try_send(first.encode_to_vec().into()).expect("a new channel has room");
+    sender.try_send(first.encode_to_vec().into()).expect("a new channel has capacity");
     (sender, receiver)
 }
 

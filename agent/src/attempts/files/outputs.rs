@@ -184,7 +184,7 @@ impl Source {
         let stop_on_drop = stop.clone().drop_guard();
         drop(spawn_blocking(move || {
             if let Err(error) = packer.run(&writer, Some(offset..u64::MAX), &stop) {
-                tracing::info!(why = %error, "packing into an upload has ended early");
+                tracing::info!(why = %error, "repacking the outputs for an upload stopped early");
             }
         }));
 
@@ -193,7 +193,7 @@ impl Source {
             let _owned = &stop_on_drop;
             let mut data = vec![0; len as usize];
             let repack_failed =
-                |_| io::Error::other("the worker's disk has no room for them, and packing them again has failed");
+                |_| io::Error::other("the worker's disk is too full to store them, and repacking failed");
             reader.read_exact(&mut data).map_err(repack_failed)?;
             Ok(Bytes::from(data))
         }))

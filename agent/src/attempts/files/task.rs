@@ -94,7 +94,7 @@ impl Task {
     ) -> Result<TaskOutput, Trouble> {
         let Some(user) = user else { return self.run(file, stop) };
         helper::run((program, COMMAND), user, self, file, stop)?
-            .map_err(|status| Trouble::Passing(format!("the process that moves files has ended ({status})")))?
+            .map_err(|status| Trouble::Passing(format!("the file transfer helper exited unexpectedly ({status})")))?
     }
 
     fn run(&self, file: &File, stop: &CancellationToken) -> Result<TaskOutput, Trouble> {
