@@ -466,7 +466,6 @@ fn recover_ended(
 
     // A watchdog writes a report for each job before it starts the next one. So if it has moved on and this attempt
     // left no trace, the attempt never started.
-
     if left_no_trace && (watchdog_is_alive || never_began(intent, watchdog, record)) {
         return Ok(as_declined(key, intent.slot(), NEVER_STARTED));
     }

@@ -84,6 +84,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
         .map_err(|error| Exit::other(format!("cannot detect GPUs: {error}")))?;
     let (found_gpus, gpus) = watch::channel(gpus);
 
+    // The dialer picks up each renewed certificate through this channel.
     let (renewed, tls) = watch::channel(tls::client_config(identity.clone())?);
     let dialer = tls::TlsDialer::new(tls);
     let issued = IssueTime::of(&identity.certificate);

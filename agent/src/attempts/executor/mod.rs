@@ -183,6 +183,7 @@ impl Executor {
             end.cause = Cause::Itself;
         }
 
+        // These failures are not the job's fault, so the attempt waits for a lane again.
         if let Some(AttemptOutcome::NotStarted(error)) = &outcome
             && matches!(error.obstacle, Obstacle::Withdrawn | Obstacle::NoWatchdog)
         {

@@ -91,7 +91,7 @@ impl Cache {
         // Close the files on this thread. Dropping a `Scratch` would close them in the background.
         let files = unused.into_iter().filter_map(|entry| Arc::into_inner(entry)?.file.into_inner());
         for mut scratch in files.filter_map(Arc::into_inner) {
-            scratch.0 = None;
+            drop(scratch.0.take());
         }
         has_freed
     }
