@@ -199,7 +199,8 @@ impl Totals {
     }
 
     pub(crate) fn without(self, info: &BundleInfo) -> Self {
-        let (files, bytes) = (self.files.saturating_sub(info.files.into()), self.bytes.saturating_sub(info.unpacked));
+        let files = self.files.saturating_sub(info.files.into());
+        let bytes = self.bytes.saturating_sub(info.unpacked);
         Self { bundles: self.bundles.saturating_sub(1), files, bytes }
     }
 }
@@ -258,7 +259,8 @@ impl JobFiles {
         /// The number of inputs in a row takes up to two bytes more than none does.
         const ROOM: usize = codec::MAX_ROW - 2;
         let inputs = std::mem::take(&mut self.inputs);
-        let (mut parts, mut part) = (Vec::new(), FilesPart { files: self, more: More::default() });
+        let mut parts = Vec::new();
+        let mut part = FilesPart { files: self, more: More::default() };
         let mut size = codec::encoded_len(&part);
         for input in inputs {
             let needed = codec::encoded_len(&input);

@@ -219,8 +219,10 @@ pub(crate) fn order(a: &str, b: &str) -> Ordering {
 
 fn order_versions(mut a: &str, mut b: &str) -> Ordering {
     while !a.is_empty() && !b.is_empty() {
-        let (digits_a, digits_b) = (run(a, true), run(b, true));
-        let (text_a, text_b) = (run(&a[digits_a.len()..], false), run(&b[digits_b.len()..], false));
+        let digits_a = run(a, true);
+        let digits_b = run(b, true);
+        let text_a = run(&a[digits_a.len()..], false);
+        let text_b = run(&b[digits_b.len()..], false);
         let ordering = order_digits(digits_a, digits_b).then_with(|| text_a.cmp(text_b));
         if ordering.is_ne() {
             return ordering;
@@ -238,7 +240,8 @@ fn run(text: &str, digits: bool) -> &str {
 
 /// Compares runs of digits of any length by value.
 fn order_digits(a: &str, b: &str) -> Ordering {
-    let (a, b) = (a.trim_start_matches('0'), b.trim_start_matches('0'));
+    let a = a.trim_start_matches('0');
+    let b = b.trim_start_matches('0');
     a.len().cmp(&b.len()).then_with(|| a.cmp(b))
 }
 

@@ -98,7 +98,8 @@ pub fn check_spec(machines: u32, spec: &JobSpec) -> Result<(), Invalid> {
 
 /// Adds the constraint that keeps a gang from the workers of pools, so that no pool orders machines for a part of it.
 pub fn keep_off_pools(spec: &mut JobSpec) {
-    let (attribute, operator) = (format!("label.{}", Pool::LABEL), "not_exists".to_owned());
+    let attribute = format!("label.{}", Pool::LABEL);
+    let operator = "not_exists".to_owned();
     let constraint = Constraint { attribute, operator, value: String::new() };
     let constraints = &mut spec.extras.get_or_insert_default().constraints;
     if !constraints.contains(&constraint) {

@@ -144,7 +144,8 @@ id!(
 );
 
 fn format_uuid(value: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    let (mut text, mut rest) = ([b'-'; 36], value);
+    let mut text = [b'-'; 36];
+    let mut rest = value;
     for (at, place) in text.iter_mut().enumerate().rev() {
         if ![8, 13, 18, 23].contains(&at) {
             *place = b"0123456789abcdef"[(rest & 15) as usize];

@@ -314,7 +314,8 @@ impl Pipeline {
 
     /// The limit of one that stands for [`Self::REPLACE`]. No name of a limit has a colon.
     pub(crate) fn replace_group(&self) -> Option<Group> {
-        let (name, user) = (self.replace()?, self.owner.user()?);
+        let name = self.replace()?;
+        let user = self.owner.user()?;
         let scope = self.team().map_or_else(|| format!("user:{user}"), |team| format!("team:{team}"));
         Some(Group::Named(name_key(&format!("{scope}:{name}"))))
     }

@@ -143,7 +143,8 @@ impl Period {
 
     /// The milliseconds that some of its stamps have on each day.
     fn days(self, stamps: Range<Millis>) -> impl Iterator<Item = (Day, u64)> {
-        let (first, end) = (self.wall_time(stamps.start), self.wall_time(stamps.end));
+        let first = self.wall_time(stamps.start);
+        let end = self.wall_time(stamps.end);
         let midnight = |at: WallTime| start_of(day_of(at)).plus(DAY_MS);
         let starts = successors(Some(first), move |at| Some(midnight(*at))).take_while(move |at| *at < end);
         starts.take(MAX_DAYS).map(move |at| (day_of(at), midnight(at).min(end).0.saturating_sub(at.0)))

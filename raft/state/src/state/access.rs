@@ -109,7 +109,8 @@ impl State {
         for child in self.api_keys() {
             children.entry(child.parent()).or_default().push(child);
         }
-        let (mut found, mut parents) = (Vec::new(), vec![key]);
+        let mut found = Vec::new();
+        let mut parents = vec![key];
         while let Some(parent) = parents.pop() {
             let next = children.remove(&Some(parent)).unwrap_or_default();
             parents.extend(next.iter().map(|child| child.id));

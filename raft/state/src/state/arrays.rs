@@ -136,7 +136,8 @@ impl State {
 
     /// Inserts the job of a task. It is on no list, and its submission is no event.
     pub(crate) fn insert_task(&mut self, job: Job, spec: &JobSpec, terms: Terms) {
-        let (id, stamp) = (job.id, self.stamp());
+        let id = job.id;
+        let stamp = self.stamp();
         self.indexes.add_job(&job, spec, Some(&terms), stamp);
         self.specs.insert(id, spec, &mut self.dirty);
         self.jobs.put(id, job, &mut self.dirty);
@@ -195,7 +196,9 @@ impl State {
     /// Writes the row of an array. Ends its job if the array is over, and takes the job out of the queue as long as no
     /// task may start.
     pub(crate) fn change_array(&mut self, array: Array) {
-        let (id, is_over, waits) = (array.job, array.is_over(), u32::from(array.startable() == 0));
+        let id = array.job;
+        let is_over = array.is_over();
+        let waits = u32::from(array.startable() == 0);
         self.put_array(array);
         if is_over {
             return self.end_array(id);

@@ -179,7 +179,8 @@ impl State {
     /// Whether a job gets this bundle. The cost does not depend on the number of tasks whose outputs it gets.
     #[must_use]
     pub fn is_input_of(&self, job: JobId, digest: &Digest) -> bool {
-        let (job, index) = (self.whole(job), &self.indexes.files);
+        let job = self.whole(job);
+        let index = &self.indexes.files;
         // Most outputs have one owner, which is found without a look at each input.
         let is_taken = |why| match why {
             BundleUse::Output { owner, .. } => index.takers.contains(&(Owner::Job(owner), Taker::Input(job))),

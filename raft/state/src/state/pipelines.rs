@@ -160,7 +160,8 @@ impl State {
 
     /// A job's retries and their retries, each with its place in the order of submission.
     pub(crate) fn retries_of(&self, job: JobId) -> Vec<((u64, u32), JobId)> {
-        let (mut all, mut open) = (Vec::new(), vec![(job, (0, 0))]);
+        let mut all = Vec::new();
+        let mut open = vec![(job, (0, 0))];
         while let Some((of, after)) = open.pop() {
             let retries = self.indexes.retries.range((Excluded((of, after)), Included((of, (u64::MAX, u32::MAX)))));
             for (&(_, position), &retry) in retries {

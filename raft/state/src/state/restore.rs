@@ -31,7 +31,8 @@ impl State {
     /// A row cannot be decoded.
     pub fn hash_of_rows(rows: impl IntoIterator<Item = (RowKey, Vec<u8>)>) -> Result<u128, CorruptRow> {
         const AT_A_TIME: usize = 256;
-        let (mut rows, mut hash) = (rows.into_iter().peekable(), 0_u128);
+        let mut rows = rows.into_iter().peekable();
+        let mut hash = 0_u128;
         while rows.peek().is_some() {
             let mut some = Self::default();
             for (key, bytes) in rows.by_ref().take(AT_A_TIME) {

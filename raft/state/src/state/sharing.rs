@@ -250,7 +250,8 @@ impl State {
 
     /// Outputs outlive their job as long as a retry or another job needs them. Whoever may read that one may read them.
     fn may_read_outputs(&self, viewer: Viewer, job: JobId) -> bool {
-        let (mut open, mut seen) = (vec![Owner::Job(job)], BTreeSet::new());
+        let mut open = vec![Owner::Job(job)];
+        let mut seen = BTreeSet::new();
         while let Some(owner) = open.pop() {
             if !seen.insert(owner) {
                 continue;

@@ -202,12 +202,14 @@ impl State {
     pub(crate) fn put_attempt(&mut self, attempt: Attempt) {
         let key = (attempt.id.job, attempt.id.attempt);
         let live = self.attempts.get(&key).filter(|old| old.is_live());
-        let (was_live, was_running) = (live.is_some(), live.is_some_and(|old| old.started_at.is_some()));
+        let was_live = live.is_some();
+        let was_running = live.is_some_and(|old| old.started_at.is_some());
         let spec = if was_live == attempt.is_live() { None } else { self.spec(attempt.id.job) };
         let needed = spec.as_ref().map(|spec| self.needed_on(key.0, spec, attempt.worker));
         if let Some((needed, job)) = needed.zip(self.jobs.get(&key.0)) {
             let terms = self.terms.get(&key.0);
-            let (groups, gang) = (groups_of(job.owner, terms), terms.and_then(Terms::gang));
+            let groups = groups_of(job.owner, terms);
+            let gang = terms.and_then(Terms::gang);
             self.indexes.groups.count(groups, &needed, gang, attempt.is_live());
             if needed.memory_mb == 0 {
                 self.count_slot_memory(key.0, attempt.worker, attempt.is_live());
@@ -266,7 +268,8 @@ impl State {
         let terms = terms.map(|terms| self.with_deadline(&job, terms));
         self.indexes.add_job(&job, spec, terms.as_ref(), stamp);
         self.specs.insert(job.id, spec, &mut self.dirty);
-        let (id, state) = (job.id, job.state);
+        let id = job.id;
+        let state = job.state;
         self.jobs.put(id, job, &mut self.dirty);
         if let Some(terms) = terms {
             self.terms.put(id, terms, &mut self.dirty);
@@ -284,7 +287,9 @@ impl State {
         let job = self.held_back(job, &spec);
         self.indexes.change_job(old, &job, &spec, self.terms.get(&job.id), stamp);
         self.indexes.set_declined(&job, || self.attempts.get(&(job.id, job.attempt)));
-        let (id, before, after) = (job.id, old.state, job.state);
+        let id = job.id;
+        let before = old.state;
+        let after = job.state;
         self.jobs.put(id, job, &mut self.dirty);
         self.count_in_pipeline(id, Some(before), Some(after));
         self.follow_task(id, before, after);
@@ -295,7 +300,8 @@ impl State {
 
     /// Replaces the terms of a job that belongs to the same pipeline as before, and its spec if there is a new one.
     pub(crate) fn update_terms(&mut self, terms: Terms, new_spec: Option<&JobSpec>) {
-        let (id, stamp) = (terms.job, self.stamp());
+        let id = terms.job;
+        let stamp = self.stamp();
         let (Some(old), Some(old_spec)) = (self.jobs.get(&id), self.specs.get(&id)) else {
             debug_assert!(false, "terms of job {id}, which does not exist");
             return;

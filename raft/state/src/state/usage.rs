@@ -73,7 +73,8 @@ impl State {
     /// after a gap O(running attempts).
     #[must_use]
     pub fn ledger(&self, now: WallTime) -> Option<Ledger> {
-        let (mut state, now) = (self.clone(), self.usage_clock()?.stamp(now).max(self.stamp()));
+        let mut state = self.clone();
+        let now = self.usage_clock()?.stamp(now).max(self.stamp());
         state.advance_usage(now);
         state.settle_usage(now, now);
         state.charge_outages();
@@ -99,9 +100,11 @@ impl State {
     /// Begins to count when the cluster has reached [`USAGE_LEVEL`]. Attempts that run already count from now on.
     pub(super) fn begin_usage(&mut self) {
         if self.feature_level() >= USAGE_LEVEL && self.usage_clock().is_none() {
-            let (settled, since) = (self.stamp(), WallTime(self.stamp().0));
+            let settled = self.stamp();
+            let since = WallTime(self.stamp().0);
             self.indexes.meters.reset(settled, settled);
-            let (day, present) = (day_of(since), Period { from: settled, ahead_ms: 0, is_gap: false });
+            let day = day_of(since);
+            let present = Period { from: settled, ahead_ms: 0, is_gap: false };
             self.put_usage_clock(UsageClock { since, settled, day, past: Vec::new(), present, more: More::default() });
         }
     }
@@ -109,7 +112,8 @@ impl State {
     /// Call this before the stamp advances to `now`.
     pub(super) fn advance_usage(&mut self, now: Millis) {
         let Some(clock) = self.usage_clock() else { return };
-        let (before, midnight) = (self.stamp(), clock.stamp(start_of(clock.day).plus(DAY_MS)));
+        let before = self.stamp();
+        let midnight = clock.stamp(start_of(clock.day).plus(DAY_MS));
         let day = day_of(clock.wall_time(now));
         if now > before.plus(MAX_GAP_MS) {
             let present = clock.present;

@@ -94,7 +94,8 @@ impl Admission {
 
     /// The waiting pipelines that may take their limits as soon as these are free, oldest first. No two have a limit in common.
     pub(crate) fn in_turn(&self) -> Vec<(&LimitDemand, Position, PipelineId)> {
-        let (mut heads, mut awaited) = (self.heads().collect::<Vec<_>>(), BTreeSet::<Group>::new());
+        let mut heads = self.heads().collect::<Vec<_>>();
+        let mut awaited = BTreeSet::<Group>::new();
         heads.sort_unstable_by_key(|(_, position, _)| *position);
         heads.retain(|(demand, ..)| {
             let is_first = demand.own.iter().all(|limit| !awaited.contains(limit));
@@ -137,7 +138,8 @@ impl State {
         let replaced = pipeline.replace().map(|name| (pipeline.replace_group(), format!("replace:{name}")));
         let groups = &self.indexes.groups;
         let limits = named.chain(replaced).filter_map(|(group, name)| {
-            let (running, most) = (groups.running(group?).into(), groups.most(group?)?);
+            let running = groups.running(group?).into();
+            let most = groups.most(group?)?;
             Some(FullLimit { name, group: group?, measure: Measure::Jobs, running, most, needed: 1, hint: None })
         });
         limits.min_by_key(|limit| limit.running < limit.most)

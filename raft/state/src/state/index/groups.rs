@@ -114,7 +114,8 @@ impl Groups {
         begins: bool,
     ) {
         let jobs = u32::from(gang.is_none_or(|gang| self.count_member(gang, begins)));
-        let (cpu_millis, mut parties) = (Measure::Cpu.of(needed), Vec::new());
+        let cpu_millis = Measure::Cpu.of(needed);
+        let mut parties = Vec::new();
         for group in groups {
             parties.extend(Some(group).filter(|group| !matches!(group, Group::Named(_))));
             let old = self.running.get(&group).copied().unwrap_or_default();

@@ -25,8 +25,10 @@ pub(crate) type Fit = u32;
 
 /// The class of a job with this spec.
 pub(crate) fn class_of(spec: &JobSpec, owner: Caller, terms: Option<&Terms>) -> Class {
-    let (constraints, preferences) = (fit::constraints(spec), fit::preferences(spec));
-    let (image, times) = (fit::image(spec), (spec.lost_after_ms, spec.timeout_ms));
+    let constraints = fit::constraints(spec);
+    let preferences = fit::preferences(spec);
+    let image = fit::image(spec);
+    let times = (spec.lost_after_ms, spec.timeout_ms);
     let fit = xxh3_64(&codec::encode_row(&(&spec.resources, times, constraints, preferences, image)));
     let fit = fit ^ terms.and_then(Terms::team).map_or(0, |team| xxh3_64(team.as_bytes()));
     // A job that is only charged to a team suits fewer of its workers.

@@ -103,7 +103,8 @@ impl Events {
     fn drop_oldest(&mut self, dirty: &mut Dirty) -> Option<EventPosition> {
         let mut dropped = None;
         while let Some((key, row)) = self.rows.get_min() {
-            let (key, row) = (*key, Arc::clone(row));
+            let key = *key;
+            let row = Arc::clone(row);
             if self.kept - u64::from(row.count) < KEPT {
                 break;
             }
@@ -230,7 +231,8 @@ fn row_key(key: EventPosition) -> RowKey {
 fn decode(key: EventPosition, bytes: &[u8]) -> Result<Vec<Occurred>, CodecError> {
     let mut rest = codec::body(bytes)?;
     let mut events: Vec<Occurred> = Vec::new();
-    let (mut position, mut at) = (key, Millis(0));
+    let mut position = key;
+    let mut at = Millis(0);
     while !rest.is_empty() {
         let (entries, millis): (u64, u64) = codec::next(&mut rest)?;
         at = at.plus(millis);
@@ -263,7 +265,9 @@ mod tests {
 
     /// As many events per entry as `per_entry` says, up to `count`; what was dropped, and what the write-behind would hold.
     fn filled(count: u64, per_entry: u64) -> (Events, EventPosition, Dirty) {
-        let (mut events, mut dirty, mut dropped) = (Events::default(), Dirty::new(), EventPosition::default());
+        let mut events = Events::default();
+        let mut dirty = Dirty::new();
+        let mut dropped = EventPosition::default();
         for at in 0..count {
             events.begin(10 + at / per_entry);
             dropped = events.append(&submitted(at.into()), Millis(at), &mut dirty).unwrap_or(dropped);
