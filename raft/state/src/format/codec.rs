@@ -13,8 +13,8 @@ const VERSION: u8 = 1;
 /// Maximum size of a row in bytes. Data that could exceed it is split into several rows or refused by validation.
 pub const MAX_ROW: usize = 3 * 1024;
 
-/// Most rows and commands are shorter. To let a vector grow step by step would cost more than to encode them.
-const USUAL: usize = 1024;
+/// Most rows and commands fit into this buffer. Growing a vector step by step would cost more than encoding them.
+const INITIAL_CAPACITY: usize = 1024;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
@@ -77,7 +77,7 @@ pub(crate) fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, CodecErro
 }
 
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(USUAL);
+    let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
     bytes.push(VERSION);
     append(&mut bytes, value);
     bytes
@@ -89,17 +89,18 @@ pub(crate) fn decode<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> R
     let config = bincode::config::standard().with_limit::<LIMIT>();
     let (value, consumed) =
         bincode::serde::decode_from_slice(body, config).map_err(|error| CodecError::Malformed(error.to_string()))?;
+
     match body.len() - consumed {
         0 => Ok(value),
         rest => Err(CodecError::Trailing(rest)),
     }
 }
 
-/// Whether stored numbers count up from `first`, so that none is left out or used twice.
+/// Whether `numbers` is `first`, `first + 1`, …, without gaps or duplicates.
 pub(crate) const fn counts_from(first: u16, numbers: &[u16]) -> bool {
-    let mut at = 0;
-    while at < numbers.len() && numbers[at] as usize == first as usize + at {
-        at += 1;
+    let mut index = 0;
+    while index < numbers.len() && numbers[index] as usize == first as usize + index {
+        index += 1;
     }
-    at == numbers.len()
+    index == numbers.len()
 }

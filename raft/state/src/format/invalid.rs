@@ -1,6 +1,6 @@
-//! The error for a value that is out of its limits, and the limits of strings.
+//! The validation error, and helpers that validate and truncate strings.
 
-/// A value that is out of its limits.
+/// A field with an invalid value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: expected {expected}")]
 pub struct Invalid {
@@ -9,15 +9,15 @@ pub struct Invalid {
     pub expected: String,
 }
 
-pub(crate) fn check(holds: bool, field: &str, expected: &str) -> Result<(), Invalid> {
-    if holds { Ok(()) } else { Err(Invalid { field: field.to_string(), expected: expected.to_string() }) }
+pub(crate) fn check(is_valid: bool, field: &str, expected: &str) -> Result<(), Invalid> {
+    if is_valid { Ok(()) } else { Err(Invalid { field: field.to_string(), expected: expected.to_string() }) }
 }
 
 pub(crate) fn plain_text(text: &str, max: usize) -> bool {
     (1..=max).contains(&text.len()) && !text.chars().any(char::is_control)
 }
 
-/// The first `max` bytes of a text at most, cut between characters.
+/// Truncates a string to at most `max` bytes, at a character boundary.
 pub(crate) fn shorten(text: &str, max: usize) -> String {
     let mut end = text.len().min(max);
     while !text.is_char_boundary(end) {

@@ -1,6 +1,6 @@
-//! Fields that later releases add to a struct that is already stored. [`crate::level`] has the rules for stored data.
+//! Extension fields: fields that later releases add to a stored struct. [`crate::level`] has the rules for stored data.
 //!
-//! A field is one line with its number, level, name and type:
+//! One line declares a field with its number, feature level, name and type:
 //!
 //! ```text
 //! 6, level 4, pub START_WITHIN: u64 => start_within;
@@ -24,7 +24,8 @@ use super::{
 /// Maximum size in memory of the value of a [`Field::large`].
 const MAX_LARGE_FIELD: usize = 1 << 20;
 
-/// One of the fields of `F`, with a value of type `T`. Errors use the name in lower case. It is not stored.
+/// An extension field of the struct `F`, with a value of type `T`. Only its number is stored. Its name appears in error
+/// messages, in lower case.
 pub struct Field<F, T> {
     number: u16,
     name: &'static str,
@@ -38,12 +39,12 @@ impl<F, T> Field<F, T> {
         Self { number, name, is_large: false, types: PhantomData }
     }
 
-    /// A field of a command whose value may take many rows.
+    /// Raises the size limit, for a command field whose value may fill many rows.
     pub(crate) const fn large(self) -> Self {
         Self { is_large: true, ..self }
     }
 
-    /// A field that users know by another name than that of its constant.
+    /// Overrides the name in error messages, which defaults to the name of the field's constant.
     pub(crate) const fn named(self, name: &'static str) -> Self {
         Self { name, ..self }
     }
@@ -57,20 +58,21 @@ impl<F, T> Clone for Field<F, T> {
 
 impl<F, T> Copy for Field<F, T> {}
 
-/// A [`Field`] of any type, with its feature level.
+/// A type-erased [`Field`] with its feature level.
 pub struct Declaration {
     pub(crate) level: u32,
     pub(crate) name: &'static str,
     pub(crate) check: fn(&[u8]) -> Result<(), CodecError>,
 }
 
-/// The fields of one struct.
+/// The extension fields that a struct declares.
 pub trait Fields {
-    /// In the order of their numbers, from 1.
+    /// The declarations, ordered by field number. Numbers start at 1.
     const ALL: &[Declaration];
 }
 
-/// Fields that count towards the level of their command. No command compiles with others.
+/// Marks fields that count towards the feature level of their command. Commands require this trait, so the compiler
+/// catches a field whose level would go unchecked.
 #[diagnostic::on_unimplemented(note = "list the command in command/fields.rs, or use `RowMore` in a row")]
 pub trait CommandFields: Fields {}
 
@@ -112,14 +114,14 @@ macro_rules! fields {
     };
 }
 
-/// Declares the fields of a row.
+/// Declares the extension fields of a row.
 macro_rules! row_fields {
     ($row:ty { $($fields:tt)+ }) => {
         $crate::format::more::fields!($row, $row { $($fields)+ });
 
         #[allow(dead_code, reason = "not every row needs both")]
         impl $row {
-            /// The row with a value in this field. `None` changes nothing.
+            /// Returns the row with `field` set. If `value` is `None`, the row is unchanged.
             pub(crate) fn with<'a, T: serde::Serialize + 'a>(
                 mut self,
                 field: $crate::format::more::Field<Self, T>,
@@ -140,8 +142,8 @@ macro_rules! row_fields {
 
 pub(crate) use {fields, row_fields};
 
-/// The values of the [`Fields`] that were added to a struct after its release, by number. A new field changes no byte of
-/// records without it.
+/// The values of a struct's extension [`Fields`], by field number. Declaring a new field does not change the encoding
+/// of records that do not set it.
 ///
 /// A field with an unknown number was written by a later release and may change what the record means. Decoding fails
 /// then, which stops the node.
@@ -149,8 +151,8 @@ pub(crate) use {fields, row_fields};
 /// Values stay encoded until they are read. A value that cannot be decoded is an error:
 ///
 /// - A **row** is checked when it is loaded ([`RowMore`]), so [`More::stored`] cannot fail.
-/// - A **command** is rejected when it is applied ([`More::get`]). Its log entry still decodes: a client can send a value
-///   that is too large to decode, and that must not stop the nodes.
+/// - A **command** is rejected when it is applied ([`More::get`]). Its log entry still decodes: a client can send a
+///   value that is too large to decode, and that must not stop the nodes.
 ///
 /// ```
 /// use hodei_state::{command::Command, more::More};
@@ -160,12 +162,12 @@ pub(crate) use {fields, row_fields};
 /// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct More<F = (), const IS_CHECKED: bool = false>(
-    /// In the order of their numbers. Most records have none or one, for which a map would take 300 bytes.
+    /// Sorted by field number. Most records set at most one field, for which a map would take 300 bytes.
     Vec<(u16, Box<[u8]>)>,
     PhantomData<fn(F)>,
 );
 
-/// The fields of a row. Each value can be decoded.
+/// The extension fields of a row. All values are known to decode.
 pub type RowMore<F> = More<F, true>;
 
 impl<F: Fields, const IS_CHECKED: bool> More<F, IS_CHECKED> {
@@ -178,14 +180,15 @@ impl<F: Fields, const IS_CHECKED: bool> More<F, IS_CHECKED> {
     }
 
     pub(crate) fn set<T: Serialize>(&mut self, field: Field<F, T>, value: &T) {
-        let field = field.number;
-        assert!(Self::declaration(field).is_some(), "field {field} is not declared");
+        let number = field.number;
+        assert!(Self::declaration(number).is_some(), "field {number} is not declared");
+
         let bytes = codec::encode_row(value).into_boxed_slice();
-        match self.0.binary_search_by_key(&field, |(number, _)| *number) {
-            Ok(at) => self.0[at].1 = bytes,
-            Err(at) => {
+        match self.0.binary_search_by_key(&number, |(number, _)| *number) {
+            Ok(index) => self.0[index].1 = bytes,
+            Err(index) => {
                 self.0.reserve_exact(1);
-                self.0.insert(at, (field, bytes));
+                self.0.insert(index, (number, bytes));
             }
         }
     }
@@ -214,9 +217,10 @@ impl<F: Fields, const IS_CHECKED: bool> More<F, IS_CHECKED> {
         self.0.iter().filter_map(|(number, _)| Some(Self::declaration(*number)?.level)).max().unwrap_or(0)
     }
 
-    /// The fields of a command for a row that has the same ones.
+    /// Checks that a command's values decode, and copies them for a row that declares the same fields.
     pub(crate) fn for_row(&self) -> Result<RowMore<F>, Invalid> {
-        for (field, bytes) in self.0.iter().filter_map(|(number, bytes)| Self::declaration(*number).zip(Some(bytes))) {
+        for (number, bytes) in &self.0 {
+            let Some(field) = Self::declaration(*number) else { continue };
             (field.check)(bytes).map_err(|_| malformed(field.name))?;
         }
         Ok(More(self.0.clone(), PhantomData))
@@ -285,8 +289,8 @@ impl<'de, F: Fields> Deserialize<'de> for RowMore<F> {
 
 /// `#[serde(with = "more::trailer")]` writes `more` only if a field is set, so old rows keep their bytes and hashes.
 ///
-/// The end of the record shows that no field is set. So this is only for a struct that nothing ever follows: for `Job` or
-/// `Worker`, but not for `JobSpec`, which is also a part of commands.
+/// The decoder detects absent fields by reaching the end of the record, so the struct must always come last in its
+/// record. That holds for `Job` or `Worker`, but not for `JobSpec`, which is also embedded in commands.
 pub mod trailer {
     use serde::de::{Error as _, SeqAccess, Visitor};
 
@@ -311,11 +315,12 @@ pub mod trailer {
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut rest: A) -> Result<Self::Value, A::Error> {
-            // Any byte is a count, so this fails only at the end of the record.
+            // Every byte decodes as a `u8`, so reading the count fails only at the end of the record.
             let Ok(Some(count)) = rest.next_element::<u8>() else { return Ok(RowMore::default()) };
             if count == 0 {
                 return Err(A::Error::invalid_length(0, &self));
             }
+
             let values = (0..count).filter_map(|_| rest.next_element().transpose()).collect::<Result<_, _>>()?;
             RowMore::from_values(values).map_err(A::Error::custom)
         }

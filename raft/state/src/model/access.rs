@@ -1,7 +1,7 @@
 //! The rows that say who users are and what they may use: names, the users of a secret, and the cluster's [`Rights`].
 //!
-//! A name belongs to a user id. A token with a name creates that id in advance, so secrets and limits can name a user who
-//! has not enrolled yet. After the enrolment, the user keeps every name for good, so that no name ever means two users.
+//! A name belongs to a user id. A named token creates that id in advance, so secrets and limits can refer to a user who
+//! has not enrolled yet. An enrolled user keeps all former names forever, so a name never refers to two users.
 //!
 //! `apply/caller.rs` decides who may change what, and `apply/secrets.rs` who may use a secret.
 
@@ -16,14 +16,14 @@ use crate::format::{
     more::{More, RowMore, row_fields},
 };
 
-/// The feature level from which on the state has these rows.
+/// The feature level that introduces user names, restricted secrets and [`Rights`].
 pub const ACCESS_LEVEL: u32 = 4;
 /// Maximum number of users of one secret. They have to fit into a row.
 pub const MAX_SECRET_USERS: usize = 150;
 /// Maximum number of a user's keys that are not revoked.
 pub const MAX_USER_KEYS: usize = 32;
 
-/// The present name of a user or an administrator.
+/// The current name of a user or an administrator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     pub id: UserId,
@@ -33,31 +33,31 @@ pub struct User {
     pub more: More,
 }
 
-/// A present or former name. Its key is [`user_key`].
+/// Maps a current or former name to its user. The row's key is [`user_key`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserName {
     pub user: UserId,
     pub more: More,
 }
 
-/// What administrators have decided about a user. Most users have no such row.
+/// Settings that administrators have made for a user. Most users have no such row.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Profile {
     /// The Unix account under which isolating workers run the user's jobs.
     pub account: Option<String>,
-    /// Who has taken over the jobs and pipelines that the user had at this time.
+    /// The user who has taken over this user's jobs and pipelines, and when. Work created later is not included.
     pub successor: Option<(UserId, Millis)>,
-    /// How often the user has lost the right to read something. Open streams end when this grows.
+    /// How often the user has lost read access. The user's open streams are closed when this counter grows.
     pub losses: u32,
     pub more: RowMore<Self>,
 }
 
 row_fields!(Profile {
-    /// The user's default team, which exists.
+    /// The user's default team. It always names an existing team.
     1, level 6, pub(crate) TEAM: String => team;
 });
 
-/// A key that a user has got after the first one, or any revoked key of a user. The row's key is its SHA-256.
+/// An additional or revoked public key of a user. The row's key is the SHA-256 of the public key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserKey {
     pub who: Caller,
@@ -65,21 +65,21 @@ pub struct UserKey {
     pub more: More,
 }
 
-/// What a token is bound to.
+/// The existing user or team that a token is for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TokenBinding {
-    /// It gives an enrolled user a further key. With `replace`, that is the only one.
+    /// The token adds a key to an enrolled user. With `replace`, the user's other keys are revoked.
     User { user: UserId, replace: bool },
-    /// Its workers run only this team's jobs.
+    /// Workers that enroll with the token run only this team's jobs.
     Team(String),
 }
 
-/// The only users whose jobs get a secret. A secret without this row is for everybody.
+/// The users whose jobs may use a secret. Without this row, every user's jobs may.
 ///
 /// The key is the hash of the secret's name, so a new version of the secret keeps its users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretUsers {
-    /// Sorted. The id of a team stands for its members. If there are none, no job gets the secret.
+    /// Sorted ids. A team's id covers all of its members. If the list is empty, no job may use the secret.
     pub users: Vec<UserId>,
     pub more: More,
 }
@@ -129,44 +129,43 @@ pub struct RightsSetting {
     pub more: More,
 }
 
-/// What a user may need an owner's rights for ([`crate::State::check_owner`]).
+/// An operation on an object that may require ownership ([`crate::State::check_owner`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owned<'a> {
-    /// A job, an array or a task.
+    /// Changing a job, an array or a task.
     Job(JobId),
-    /// The same to cancel or retry, which its team may, too.
+    /// Cancelling or retrying a job. Members of the job's team may do this too.
     TeamJob(JobId),
-    /// The processes of a job, with their secrets: `job exec` and `job attach`.
+    /// `job exec` and `job attach`, which give access to the job's processes and secrets.
     Terminal(JobId),
-    /// A job to remove, which cannot be undone.
+    /// Removing a job, which cannot be undone.
     JobRecord(JobId),
     PipelineRecord(PipelineId),
     Pipeline(PipelineId),
-    /// A pipeline to cancel, which its team may, too.
+    /// Cancelling a pipeline. Members of the pipeline's team may do this too.
     TeamPipeline(PipelineId),
-    /// A pipeline to retry. Retries form a chain, so the owners of the pipelines that it retries may continue from it, and so may its team.
+    /// Retrying a pipeline. Members of its team may do this too, and so may the owners of the earlier pipelines in its
+    /// chain of retries.
     Retried(PipelineId),
     Schedule(&'a str),
-    /// A schedule to run now, which its team may, too.
+    /// Running a schedule now. Members of the schedule's team may do this too.
     TeamSchedule(&'a str),
     Template(&'a str),
     Limit(&'a str),
 }
 
-/// The key of a name, whatever its letter case.
+/// The case-insensitive row key of a user name.
 pub(crate) fn user_key(name: &str) -> u128 {
     name_key(&name.to_ascii_lowercase())
 }
 
 /// Checks a user's name. It has no `/` or `:` and is no UUID, so it cannot be mistaken for another user's id.
 pub(crate) fn check_user_name(name: &str) -> Result<(), Invalid> {
-    let is_known = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-@".contains(&byte);
-    let is_name = name.len() <= 63 && name.starts_with(|first: char| first.is_ascii_alphabetic());
-    check(
-        is_name && name.bytes().all(is_known),
-        "name",
-        "1 to 63 ASCII letters, digits, _, ., - or @, with a letter first",
-    )?;
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-@".contains(&byte);
+    let starts_with_letter = name.starts_with(|first: char| first.is_ascii_alphabetic());
+    let is_valid = name.len() <= 63 && starts_with_letter && name.bytes().all(is_allowed);
+
+    check(is_valid, "name", "1 to 63 ASCII letters, digits, _, ., - or @, with a letter first")?;
     check(name.parse::<UserId>().is_err(), "name", "a name that is not a UUID")
 }
 

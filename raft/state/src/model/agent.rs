@@ -1,9 +1,9 @@
-//! What an agent says of itself in its labels.
+//! The labels with which an agent describes itself.
 //!
-//! - `hodei.agent` says what it can do. This keeps jobs away from agents that would ignore a part of them.
-//! - `hodei.isolate` says that it keeps the jobs of different owners apart.
-//! - `hodei.lifetime` says for how many seconds its session runs jobs (`--ends-in`). It is a duration, so the agent's wall
-//!   clock does not matter.
+//! - `hodei.agent` is the agent's capability version. It keeps jobs away from agents that would ignore their options.
+//! - `hodei.isolate` says that the agent isolates the jobs of different owners from each other.
+//! - `hodei.lifetime` says for how many seconds the session runs jobs (`--ends-in`). It is a duration, so the agent's
+//!   wall clock does not matter.
 
 use super::{
     ids::{Caller, Millis},
@@ -12,58 +12,64 @@ use super::{
 };
 
 const LIFETIME: &str = "hodei.lifetime";
-/// The time that a job needs to reach its worker and start. The agent rejects a job whose timeout does not fit by then.
+/// The time allowed for a job to reach its worker and start. The agent rejects a job whose timeout exceeds the lifetime
+/// that remains on arrival.
 const START_MARGIN_MS: u64 = 2_000;
 const ATTRIBUTE: &str = "label.hodei.agent";
 const AT_LEAST: &str = ">=";
 
-/// From this feature level on, an attempt that ends because its worker is stopped is taken back: if the agent reports this
-/// without having announced its end, and if it has announced its end and does not live to report it.
+/// From this feature level on, an attempt whose worker is stopped counts as evicted in two more cases: the agent
+/// reports the stop without having announced a shutdown, or it announces a shutdown and dies before it reports the
+/// attempt.
 pub const STOPPED_LEVEL: u32 = 4;
 
-/// From this feature level on, every node passes a question about a job's live usage on to the agent.
+/// From this feature level on, every node forwards requests for a job's live usage to the agent.
 pub const LIVE_USAGE_LEVEL: u32 = 6;
 
-/// The first agents that run interactive jobs.
+/// The first agent version that runs interactive jobs.
 pub const ATTENDED: u32 = 2;
-/// The first agents that read what a job writes for later jobs.
+/// The first agent version that collects the values that a job writes for its dependents.
 pub const VALUES: u32 = 2;
-/// The first agents that transfer files.
+/// The first agent version that transfers files.
 pub const FILES: u32 = 3;
-/// The first agents that start although the CA of their token was removed.
+/// The first agent version that still starts after the CA of its token was removed.
 pub const CA_REMOVAL: u32 = 3;
-/// The first agents that check whether they could start a job.
+/// The first agent version that can check in advance whether a job could start.
 pub const START_CHECKS: u32 = 4;
-/// The first agents that leave out excluded outputs.
+/// The first agent version that supports exclusion patterns for outputs.
 pub const EXCLUSIONS: u32 = 4;
-/// The first agents that exit when their node tells them to.
+/// The first agent version that exits at its gateway's request.
 pub const DISMISSAL: u32 = 4;
-/// The first agents that forward ports.
+/// The first agent version that forwards ports.
 pub const PORTS: u32 = 5;
-/// The first agents that tell what a running job uses.
+/// The first agent version that reports the resource usage of a running job.
 pub const LIVE_USAGE: u32 = 5;
-/// The agents of this release.
+/// The agent version of this release.
 pub const NEWEST: u32 = 5;
 
-/// The version in a worker's labels. The first agents have no such label.
+/// The agent version in a worker's labels, or 0 for agents that predate the label.
 #[must_use]
 pub fn version(labels: &std::collections::BTreeMap<String, String>) -> u32 {
     labels.get("hodei.agent").and_then(|version| version.parse().ok()).unwrap_or(0)
 }
 
-/// The constraint that admits no agent older than `version`.
+/// A constraint that requires at least this agent version.
 #[must_use]
 pub fn at_least(version: u32) -> Constraint {
     Constraint { attribute: ATTRIBUTE.to_owned(), operator: AT_LEAST.to_owned(), value: version.to_string() }
 }
 
-/// The oldest agent that a constraint admits; `None` if it is about something else.
+/// The minimum agent version that a constraint requires; `None` for any other kind of constraint.
 #[must_use]
 pub fn required_by(constraint: &Constraint) -> Option<u32> {
-    (constraint.attribute == ATTRIBUTE && constraint.operator == AT_LEAST).then(|| constraint.value.parse().ok())?
+    if constraint.attribute != ATTRIBUTE || constraint.operator != AT_LEAST {
+        return None;
+    }
+    constraint.value.parse().ok()
 }
 
-/// Makes the constraints admit no agent older than `version`. It adds none that is there, so a spec can be submitted again.
+/// Requires at least this agent version. An existing version constraint is raised, so resubmitting a spec adds no
+/// duplicate.
 pub fn require(constraints: &mut Vec<Constraint>, version: u32) {
     match constraints.iter_mut().find_map(|constraint| Some((required_by(constraint)?, constraint))) {
         Some((required, constraint)) => *constraint = at_least(required.max(version)),
@@ -72,37 +78,37 @@ pub fn require(constraints: &mut Vec<Constraint>, version: u32) {
 }
 
 impl Worker {
-    /// Whether its agent keeps the jobs of different owners apart.
+    /// Whether the worker's agent isolates the jobs of different owners from each other.
     #[must_use]
     pub fn isolates(&self) -> bool {
         self.labels.get("hodei.isolate").is_some_and(|value| value == "true")
     }
 
-    /// The name by which the other members of a gang reach it.
+    /// The address at which the other members of a gang reach this worker.
     #[must_use]
     pub fn address(&self) -> &str {
         self.labels.get("address").unwrap_or(&self.hostname)
     }
 
-    /// When the worker hands back the jobs that still run; `None` if it has no known end.
+    /// When the worker's lifetime ends and its running jobs are evicted; `None` if the lifetime is unlimited.
     #[must_use]
     pub fn ends_at(&self) -> Option<Millis> {
         let seconds: u32 = self.labels.get(LIFETIME)?.parse().ok()?;
         Some(self.opened_at.plus(u64::from(seconds) * 1_000))
     }
 
-    /// The longest timeout of a job that is assigned to the worker at `now`; `None`: any.
+    /// The longest timeout that a job assigned at `now` may have; `None` if the worker's lifetime is unlimited.
     pub(crate) fn time_left_ms(&self, now: Millis) -> Option<u64> {
         Some(self.ends_at()?.0.saturating_sub(now.plus(START_MARGIN_MS).0))
     }
 
-    /// The longest timeout that the worker's session could take when it opened; `None`: any.
+    /// The longest job timeout that the session could accept when it opened; `None` if the lifetime is unlimited.
     #[must_use]
     pub fn lifetime_ms(&self) -> Option<u64> {
         self.time_left_ms(self.opened_at)
     }
 
-    /// Whether the agent has announced its end, because it got SIGTERM or its lifetime is over.
+    /// Whether the agent has announced its shutdown, because it got SIGTERM or its lifetime is over.
     #[must_use]
     pub fn is_ending(&self) -> bool {
         self.drain.is_some_and(|drain| matches!(drain.by, Caller::Agent(_)))

@@ -1,17 +1,18 @@
 //! Arrays: many tasks with one spec.
 //!
-//! An array is a job with one place in the queue. A **task** is four bits until a worker has room for it. Then it becomes a
-//! job of its own, with a lease, retries and a log like any other. So a million waiting tasks take half a megabyte.
+//! An array is a job with one queue position. A **task** takes only four bits until a worker has capacity for it. Then
+//! it becomes a job of its own, with a lease, retries and a log. So a million waiting tasks take half a megabyte.
 //!
 //! ```text
-//! SubmitOnTerms ──► pending job and Array ── plan: StartTask ──► job of task 1 ──► its end is noted in TaskStates
-//!                   └ AddEntries, if it has any └ plan: StartTask ──► job of task 2 ──► …  the last end is that of the array
+//! submission ──► pending job and Array ── plan: StartTask ──► job of task 1 ──► TaskStates records its result
+//!                └ AddEntries, if any   └ plan: StartTask ──► job of task 2 ──► …  the array ends with its last task
 //! ```
 //!
 //! Tasks start in the order of their numbers. A task's **position** is its place in that order: 0, 1, 2 …
+//! An **entry** is a string that is passed to one task as its input.
 //!
-//! While no further task may start, that counts as one of the array's [`Terms::open_needs`](crate::pipeline::Terms): the
-//! array waits for the end of a task, and is not in the queue.
+//! While an array may not start another task, it leaves the queue. This wait counts as one open dependency in
+//! [`Terms::open_needs`](crate::pipeline::Terms).
 
 use serde::{Deserialize, Serialize};
 
@@ -26,23 +27,23 @@ use crate::format::{
     more::{More, RowMore, row_fields},
 };
 
-/// The feature level from which on `apply` gives no job an id that the cluster derives, such as that of a task.
+/// From this feature level on, `apply` rejects a submitted id that the cluster would derive itself, such as a task id.
 pub const DERIVED_IDS_LEVEL: u32 = 4;
 /// Maximum number of tasks of an array.
 pub const MAX_TASKS: u32 = 1_000_000;
-/// Maximum number of ranges of task numbers. The row of an array has to fit them.
+/// Maximum number of ranges of task numbers. They must fit into the array's row.
 pub const MAX_RANGES: usize = 100;
 /// Maximum size of the entries of an array, in bytes.
 pub const MAX_ENTRY_BYTES: u64 = 64 << 20;
-/// Maximum size of the entries that one command brings, in bytes.
+/// Maximum size of the entries in one command, in bytes.
 pub const MAX_PART: usize = 64 << 10;
-/// Maximum number of commands that bring the entries of an array.
+/// Maximum number of commands over which the entries of an array may be split.
 const MAX_PARTS: u32 = 2_048;
 /// Separates entries in a row.
 const END_OF_ENTRY: u8 = 0;
 /// How many tasks share a row of states.
 pub(crate) const PER_ROW: u32 = 4_096;
-/// If so many tasks wait for another attempt, no further one is started.
+/// An array starts no new task while this many of its tasks wait for a retry.
 const MAX_WAITING: u32 = 10_000;
 
 /// The numbers `first`, `first + step`, … of `count` tasks.
@@ -57,33 +58,33 @@ pub struct TaskNumbers {
 /// The tasks that a submission asks for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskSet {
-    /// Their numbers. They grow.
+    /// The task numbers, in ascending order.
     pub numbers: Vec<TaskNumbers>,
-    /// The most tasks at once; 0: no limit.
+    /// Maximum number of concurrent tasks; 0 means unlimited.
     pub max_parallel: u32,
-    /// After so many failures, the other tasks are cancelled; 0: never.
+    /// The number of failures after which the remaining tasks are cancelled; 0 means unlimited.
     pub max_fails: u32,
-    /// Whether each task gets an entry. The array starts when all of them are there.
+    /// Whether each task gets an entry. If so, the array starts only after all entries have arrived.
     pub has_entries: bool,
 }
 
-/// Some entries of an array.
+/// The entries of consecutive tasks of an array.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entries {
-    /// The position of the first task that gets one of them.
+    /// The position of the task that gets the first entry.
     pub first: u32,
     pub count: u32,
-    /// The entries ([`join_entries`]).
+    /// The entries, encoded by [`join_entries`].
     pub body: Body,
     pub more: More,
 }
 
-/// What is known of a task without its job.
+/// The state of a task as its array records it. It is available even if the task has no job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TaskState {
-    /// It has no job yet.
+    /// The task has not started, and has no job yet.
     Open,
-    /// Its job waits for another attempt, or runs.
+    /// The task's job runs, or waits for another attempt.
     Started,
     Succeeded,
     Failed,
@@ -95,45 +96,45 @@ pub enum TaskState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Array {
     pub job: JobId,
-    /// The numbers of its tasks. They grow.
+    /// The task numbers, in ascending order.
     pub numbers: Vec<TaskNumbers>,
-    /// The most tasks that are started and have not ended; 0: no limit.
+    /// Maximum number of tasks that have started and not ended; 0 means unlimited.
     pub max_parallel: u32,
-    /// After so many failures, the other tasks are cancelled; 0: never.
+    /// The number of failures after which the remaining tasks are cancelled; 0 means unlimited.
     pub max_fails: u32,
-    /// If the tasks get entries: how many of these have come.
+    /// The entries received so far; `None` if the tasks have no entries.
     pub entries: Option<ArrivedEntries>,
-    /// How many tasks are in which state.
+    /// The number of tasks in each state.
     pub tasks: TaskCounts,
-    /// The position of the next task to start. All tasks from there on are open, or had succeeded from the beginning.
+    /// The position of the next task to start. All later tasks are unstarted too, except those that had already
+    /// succeeded in the array that this one retries.
     pub next: u32,
-    /// Whether no further task is started, and those that were started are cancelled.
+    /// If set, the array starts no more tasks and cancels those that have started.
     pub stopped: bool,
-    /// If the array is stopped: the position up to which tasks were told to end.
+    /// The position up to which a stopped array has cancelled its tasks.
     pub told: u32,
     /// The position up to which the jobs of tasks were removed.
     pub removed: u32,
-    /// How the first task that did not succeed has ended. A failure goes before a cancelled task.
+    /// Why the first unsuccessful task ended. A failure takes precedence over an earlier cancellation.
     pub failure: Option<Box<Reason>>,
     pub more: RowMore<Self>,
 }
 
 row_fields!(Array {
-    /// The array is a gang ([`crate::gang`]), and this is the port of its newest round; 0 before the first.
+    /// Set only if the array is a gang ([`crate::gang`]): the port of its newest round, or 0 before the first round.
     1, level 5, pub PORT: u16 => port;
 });
 
-/// The entries of an array that have come.
+/// Totals of the entries that an array has received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArrivedEntries {
     pub count: u32,
-    /// Their size.
     pub bytes: u64,
-    /// In how many rows they are.
+    /// The number of rows that hold the entries.
     pub parts: u32,
 }
 
-/// Numbers of tasks. The rest of `all` was never started.
+/// The number of tasks in each state. Unstarted tasks count only in `all`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskCounts {
     pub all: u32,
@@ -156,7 +157,7 @@ pub(crate) struct TaskStates {
 }
 
 impl TaskCounts {
-    fn of(&mut self, state: JobState) -> &mut u32 {
+    fn counter_mut(&mut self, state: JobState) -> &mut u32 {
         match state {
             JobState::Pending => &mut self.waiting,
             JobState::Scheduled | JobState::Running => &mut self.live,
@@ -169,10 +170,10 @@ impl TaskCounts {
     /// Counts a task whose job is new, or has changed its state.
     pub(crate) fn count(&mut self, before: Option<JobState>, after: JobState) {
         if let Some(before) = before {
-            let count = self.of(before);
+            let count = self.counter_mut(before);
             *count = count.saturating_sub(1);
         }
-        *self.of(after) += 1;
+        *self.counter_mut(after) += 1;
     }
 
     /// Tasks that were not started yet, or never will be.
@@ -219,37 +220,43 @@ impl Array {
         self.more.has(Self::PORT)
     }
 
-    /// How many entries have not come yet.
+    /// The number of entries that have not arrived yet.
     #[must_use]
     pub fn missing_entries(&self) -> u32 {
-        self.entries.map_or(0, |come| self.tasks.all.saturating_sub(come.count))
+        self.entries.map_or(0, |arrived| self.tasks.all.saturating_sub(arrived.count))
     }
 
-    /// How many tasks may be started now. For a gang, how many rounds.
+    /// The number of tasks that may start now. For a gang, 1 if a round may start and 0 otherwise.
     #[must_use]
     pub fn startable(&self) -> u32 {
         if self.stopped || self.tasks.waiting >= MAX_WAITING || self.missing_entries() > 0 {
             return 0;
         }
         if self.is_gang() {
-            return (self.tasks.waiting + self.tasks.open() == self.tasks.all).into();
+            let all_members_wait = self.tasks.waiting + self.tasks.open() == self.tasks.all;
+            return all_members_wait.into();
         }
-        let most = if self.max_parallel == 0 { u32::MAX } else { self.max_parallel.saturating_sub(self.tasks.busy()) };
-        if self.next >= self.tasks.all { 0 } else { self.tasks.open().min(most) }
+        if self.next >= self.tasks.all {
+            return 0;
+        }
+
+        let allowed =
+            if self.max_parallel == 0 { u32::MAX } else { self.max_parallel.saturating_sub(self.tasks.busy()) };
+        self.tasks.open().min(allowed)
     }
 
-    /// Whether no further task starts.
+    /// Whether the array will never start another task.
     #[must_use]
     pub fn starts_no_more(&self) -> bool {
         self.stopped || self.next >= self.tasks.all
     }
 
-    /// Whether the last task has ended, and no further one starts.
+    /// Whether all started tasks have ended, and no more will start.
     pub(crate) fn is_over(&self) -> bool {
         self.tasks.busy() == 0 && self.starts_no_more()
     }
 
-    /// Whether tasks still have to be told to end.
+    /// Whether the array is stopped and still has tasks to cancel.
     pub(crate) fn is_stopping(&self) -> bool {
         self.stopped && self.told < self.next && self.tasks.busy() > 0
     }
@@ -267,8 +274,9 @@ impl Array {
         None
     }
 
-    /// Whether an id is that of one of the tasks. It tells bits 8 to 19 of the task's number ([`task_id`]).
+    /// Whether `id` belongs to one of the array's tasks.
     pub(crate) fn has_task_id(&self, id: JobId) -> bool {
+        // The id contains bits 8 to 19 of the task number (see `task_id`), so only numbers with these bits are tried.
         let block = ((id.0 >> 64) as u32 & 0xfff) << 8;
         let last = self.number(self.tasks.all.saturating_sub(1)).unwrap_or_default();
         let mut numbers = (block..=last).step_by(1 << 20).flat_map(|first| first..=last.min(first | 0xff));
@@ -280,9 +288,11 @@ impl Array {
     pub fn position(&self, number: u32) -> Option<u32> {
         let mut before = 0;
         for range in &self.numbers {
-            let at = number.checked_sub(range.first).filter(|past| past.is_multiple_of(range.step));
-            if let Some(at) = at.map(|past| past / range.step).filter(|at| *at < range.count) {
-                return Some(before + at);
+            if let Some(distance) = number.checked_sub(range.first)
+                && distance.is_multiple_of(range.step)
+                && distance / range.step < range.count
+            {
+                return Some(before + distance / range.step);
             }
             before += range.count;
         }
@@ -295,9 +305,10 @@ impl TaskStates {
         Self { packed: vec![0; PER_ROW as usize / 2] }
     }
 
-    pub(crate) fn get(&self, at: u32) -> TaskState {
-        let both = self.packed.get(at as usize / 2).copied().unwrap_or_default();
-        match if at.is_multiple_of(2) { both & 15 } else { both >> 4 } {
+    pub(crate) fn get(&self, index: u32) -> TaskState {
+        let byte = self.packed.get(index as usize / 2).copied().unwrap_or_default();
+        let nibble = if index.is_multiple_of(2) { byte & 15 } else { byte >> 4 };
+        match nibble {
             0 => TaskState::Open,
             1 => TaskState::Started,
             2 => TaskState::Succeeded,
@@ -307,22 +318,23 @@ impl TaskStates {
         }
     }
 
-    /// The same tasks before another run: what has succeeded stays so, and the rest is open. Also how many succeeded.
+    /// Returns the states for a retry, with all unsuccessful tasks reset, and the number of successful tasks.
     pub(crate) fn only_successes(&self) -> (Self, u32) {
         let mut count = 0;
-        let mut kept = |bits: u8| {
+        let mut keep_success = |bits: u8| {
             let has_succeeded = bits == TaskState::Succeeded as u8;
             count += u32::from(has_succeeded);
             if has_succeeded { bits } else { 0 }
         };
-        let packed = self.packed.iter().map(|both| kept(both & 15) | (kept(both >> 4) << 4)).collect();
+
+        let packed = self.packed.iter().map(|byte| keep_success(byte & 15) | (keep_success(byte >> 4) << 4)).collect();
         (Self { packed }, count)
     }
 
-    pub(crate) fn set(&mut self, at: u32, state: TaskState) {
-        if let Some(both) = self.packed.get_mut(at as usize / 2) {
-            let shift = if at.is_multiple_of(2) { 0 } else { 4 };
-            *both = (*both & !(15 << shift)) | ((state as u8) << shift);
+    pub(crate) fn set(&mut self, index: u32, state: TaskState) {
+        if let Some(byte) = self.packed.get_mut(index as usize / 2) {
+            let shift = if index.is_multiple_of(2) { 0 } else { 4 };
+            *byte = (*byte & !(15 << shift)) | ((state as u8) << shift);
         }
     }
 }
@@ -339,7 +351,7 @@ impl From<JobState> for TaskState {
     }
 }
 
-/// Puts entries into one body. An entry has no NUL.
+/// Joins entries into one body. Entries must not contain NUL, which terminates each of them.
 #[must_use]
 pub fn join_entries<'a>(entries: impl IntoIterator<Item = &'a str>) -> Vec<u8> {
     entries.into_iter().flat_map(|entry| entry.bytes().chain([END_OF_ENTRY])).collect()
@@ -349,10 +361,10 @@ pub fn split_entries(body: &[u8]) -> impl Iterator<Item = String> {
     body.split(|byte| *byte == END_OF_ENTRY).map(|entry| String::from_utf8_lossy(entry).into_owned())
 }
 
-/// One of the entries in a body, from 0.
+/// The entry at a zero-based index of a body.
 #[must_use]
-pub fn entry_at(body: &[u8], at: usize) -> Option<&str> {
-    let entry = body.split(|byte| *byte == END_OF_ENTRY).nth(at)?;
+pub fn entry_at(body: &[u8], index: usize) -> Option<&str> {
+    let entry = body.split(|byte| *byte == END_OF_ENTRY).nth(index)?;
     std::str::from_utf8(entry).ok()
 }
 
@@ -366,46 +378,53 @@ impl Entries {
     }
 }
 
-/// Checks that an array can take further entries.
-pub(crate) fn check_entries(array: &Array, come: ArrivedEntries, entries: &Entries) -> Result<(), Invalid> {
+/// Checks that an array stays within its limits if `entries` are added.
+pub(crate) fn check_entries(array: &Array, arrived: ArrivedEntries, entries: &Entries) -> Result<(), Invalid> {
     let bytes = entries.bytes();
-    let fits = bytes <= MAX_PART as u64 && entries.count > 0 && come.parts < MAX_PARTS;
+    let fits = bytes <= MAX_PART as u64 && entries.count > 0 && arrived.parts < MAX_PARTS;
     check(fits, "array.entries", "non-empty parts of at most 64 KiB, within the limit on their number")?;
-    check(come.bytes.saturating_add(bytes) <= MAX_ENTRY_BYTES, "array.entries", "at most 64 MiB")?;
-    let all = come.count.checked_add(entries.count);
-    check(all.is_some_and(|all| all <= array.tasks.all), "array.entries", "no more entries than tasks")
+    check(arrived.bytes.saturating_add(bytes) <= MAX_ENTRY_BYTES, "array.entries", "at most 64 MiB")?;
+
+    let total = arrived.count.checked_add(entries.count);
+    check(total.is_some_and(|total| total <= array.tasks.all), "array.entries", "no more entries than tasks")
 }
 
 /// Checks the numbers of an array's tasks.
 ///
 /// # Errors
-/// They do not grow, or there are too many.
+/// If the numbers are not ascending, or there are too many.
 pub fn check_numbers(numbers: &[TaskNumbers]) -> Result<(), Invalid> {
     const RANGES: &str = "ranges such as 1-100 or 0-90:10";
     check((1..=MAX_RANGES).contains(&numbers.len()), "array.ids", RANGES)?;
-    let all = numbers.iter().fold(0_u32, |all, range| all.saturating_add(range.count));
-    check(all <= MAX_TASKS, "array.ids", "at most 1,000,000 tasks")?;
-    let mut from = Some(0);
+    let total = numbers.iter().fold(0_u32, |total, range| total.saturating_add(range.count));
+    check(total <= MAX_TASKS, "array.ids", "at most 1,000,000 tasks")?;
+
+    // Each range must start after the previous one, and must not overflow.
+    let mut min_first = Some(0);
     for range in numbers {
-        let last = range.step.checked_mul(range.count.saturating_sub(1)).and_then(|past| past.checked_add(range.first));
-        let grows = from.is_some_and(|from| range.first >= from) && range.step > 0 && range.count > 0;
-        check(grows && last.is_some(), "array.ids", RANGES)?;
-        from = last.and_then(|last| last.checked_add(1));
+        let last = range.step.checked_mul(range.count.saturating_sub(1)).and_then(|span| span.checked_add(range.first));
+        let is_ascending = min_first.is_some_and(|min| range.first >= min) && range.step > 0 && range.count > 0;
+        check(is_ascending && last.is_some(), "array.ids", RANGES)?;
+        min_first = last.and_then(|last| last.checked_add(1));
     }
     Ok(())
 }
 
-/// The id of a task's job. It follows from the array and the number, and begins like the id of the array.
+/// Derives the id of a task's job from the array's id and the task number. It has the timestamp of the array's id.
 ///
-/// The twelve bits after the version are equal for 256 numbers in a row. So tasks that run at about the same time are
-/// neighbours in all tables, and share the pages that are written to disk. 62 bits are a hash.
+/// The twelve bits after the UUID version are equal for 256 consecutive numbers. So tasks that run at about the same
+/// time are neighbours in all tables, and share the pages that are written to disk. The last 62 bits are a hash.
 #[must_use]
 pub fn task_id(array: JobId, number: u32) -> JobId {
-    const NEIGHBOURS: u128 = 0xfff << 64;
+    const BLOCK_MASK: u128 = 0xfff << 64;
+
     let mut seed = [0; 20];
     seed[..16].copy_from_slice(&array.0.to_be_bytes());
     seed[16..].copy_from_slice(&number.to_be_bytes());
-    JobId((needs::derived(array.0, &seed).0 & !NEIGHBOURS) | ((u128::from(number / 256) << 64) & NEIGHBOURS))
+
+    let hashed = needs::derived(array.0, &seed).0;
+    let block = u128::from(number / 256) << 64;
+    JobId((hashed & !BLOCK_MASK) | (block & BLOCK_MASK))
 }
 
 #[cfg(test)]

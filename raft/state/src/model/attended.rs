@@ -1,4 +1,4 @@
-//! Interactive ("attended") jobs: a user types into the job, or inspects it after a failure.
+//! Interactive jobs: a user types into the job, or inspects it after a failure.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,37 +9,37 @@ use crate::format::{
 
 /// The longest time for which a failed job is kept.
 const MAX_KEEP_DURATION_MS: u64 = 24 * 3_600 * 1_000;
-/// The longest name of a kind of terminal, in bytes.
-const LONGEST_KIND: usize = 64;
+/// Maximum length of a terminal type, in bytes.
+const MAX_KIND_BYTES: usize = 64;
 
-/// How a person takes part in a job. The agent acts on it.
+/// The options of an interactive job. The agent implements them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attended {
-    /// The job's standard input comes from a client. It cannot be repeated, so the job never runs twice.
+    /// Whether the job's stdin comes from a client. Input cannot be replayed, so such a job never runs twice.
     pub input: bool,
     /// The terminal in which the job runs.
     pub terminal: Option<Terminal>,
-    /// How long the job stays after a failure, so that somebody can look into it.
+    /// How long the job is kept after a failure, so that a user can inspect it.
     pub keep_on_failure_ms: u64,
     pub more: More,
 }
 
-/// A terminal, as the client had it.
+/// The type and size of the client's terminal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terminal {
-    /// Its kind, for `TERM`.
+    /// The value of `TERM`.
     pub kind: String,
     pub rows: u16,
     pub columns: u16,
 }
 
 impl Attended {
-    /// Checks what a submission says.
+    /// Validates the submitted options.
     ///
     /// # Errors
-    /// The first value that is out of its limits.
+    /// Names the first invalid field.
     pub fn check(&self) -> Result<(), Invalid> {
-        let is_kind = |kind: &str| kind.len() <= LONGEST_KIND && kind.chars().all(|letter| letter.is_ascii_graphic());
+        let is_kind = |kind: &str| kind.len() <= MAX_KIND_BYTES && kind.chars().all(|letter| letter.is_ascii_graphic());
         check(self.terminal.as_ref().is_none_or(|terminal| is_kind(&terminal.kind)), "term", "at most 64 letters")?;
         check(self.keep_on_failure_ms <= MAX_KEEP_DURATION_MS, "keep_on_failure", "at most 24h")
     }

@@ -1,7 +1,7 @@
-//! The rows of the cluster's certificate authorities (CAs). Private keys are sealed, and the core never reads a certificate.
+//! The rows of the cluster's CAs. Private keys are sealed, and the core never parses a certificate.
 //!
-//! A cluster has no such rows until a second CA is added: its only CA is then in the files of its nodes. From then on exactly
-//! one row is in use, and each later CA has a cross certificate from the CA that was in use when it was added.
+//! A cluster has no such rows until a second CA is added: its only CA is then in the files of its nodes. From then on
+//! exactly one row is in use, and each later CA has a cross certificate from the CA that was in use when it was added.
 //!
 //! ```text
 //!                 CA 1      CA 2
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::format::more::More;
 
-/// 1, 2, 3 …; never used twice.
+/// CAs are numbered from 1, and a number is never reused.
 pub type CaNumber = u32;
 
 /// The CA with which the cluster was founded.
@@ -33,7 +33,7 @@ pub const MAX_BYTES: usize = 2_900;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterCa {
     pub number: CaNumber,
-    /// DER.
+    /// DER-encoded.
     pub certificate: Vec<u8>,
     /// `None` for the first CA.
     pub cross: Option<CrossCertificate>,
@@ -52,27 +52,27 @@ pub struct ClusterCa {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CaState {
-    /// It has never been in use, so it has issued nothing.
+    /// The CA has never been in use, so it has issued no certificates.
     Unused,
-    /// Nodes issue and show its certificates.
+    /// Nodes issue certificates with this CA, and present certificates that it has issued.
     InUse,
-    /// It was in use. Agents and users still trust it.
+    /// The CA is no longer in use, but agents and users still trust it.
     Retired,
     Removed,
 }
 
-/// An older CA's signature of a CA's key. With it, a party that knows only the older CA verifies the newer one's certificates.
+/// A CA's key, signed by an older CA. It lets a peer that trusts only the older CA verify the newer CA's certificates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CrossCertificate {
     pub signed_by: CaNumber,
-    /// DER.
+    /// DER-encoded.
     pub certificate: Vec<u8>,
 }
 
 /// A certificate above an intermediate CA. Browsers need it to reach a root that they trust; Hodei never trusts it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaIssuer {
-    /// DER.
+    /// DER-encoded.
     pub certificate: Vec<u8>,
     pub more: More,
 }

@@ -1,7 +1,7 @@
 //! The list that says which variables of a job were captured from its submitter's environment.
 //!
-//! It has their names, or `*` and then the exceptions: `["*", "!RATE"]` stands for all variables but `RATE`. So a spec does not
-//! repeat the names of a large environment.
+//! The list contains either the names, or `*` followed by exceptions: `["*", "!RATE"]` means all variables but `RATE`.
+//! So a spec need not repeat the names of a large environment.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,17 +10,18 @@ const EXCEPT: char = '!';
 
 type Variables = BTreeMap<String, String>;
 
-/// The names that a list stands for. In a job that has a variable named `*`, the list has only names.
+/// Expands a list into variable names. If the job has a variable named `*`, all entries are literal names.
 #[must_use]
 pub fn names(list: &[String], env: &Variables) -> BTreeSet<String> {
     if env.contains_key(ALL) || !list.iter().any(|entry| entry == ALL) {
         return list.iter().cloned().collect();
     }
+
     let exceptions: BTreeSet<_> = list.iter().filter_map(|entry| entry.strip_prefix(EXCEPT)).collect();
     env.keys().filter(|name| !exceptions.contains(name.as_str())).cloned().collect()
 }
 
-/// The shorter of the two lists that stand for these names.
+/// Encodes variable names as a list, either literally or as `*` with exceptions, whichever is shorter.
 #[must_use]
 pub fn list(names: &BTreeSet<String>, env: &Variables) -> Vec<String> {
     let exceptions = env.keys().filter(|name| !names.contains(*name)).map(|name| format!("{EXCEPT}{name}"));

@@ -1,9 +1,10 @@
-//! Steps of the stamp within a term.
+//! Clock steps: forward jumps of the stamp within a Raft term.
 //!
-//! A leader takes its first stamp from the wall clocks, and counts on with its monotonic clock. If the wall clocks were behind then,
-//! the stamp would stay behind. So the leader watches them ([`crate::ClockWatch`]), and proposes a step forward.
+//! A leader takes its first stamp from the wall clocks, and then advances it with its monotonic clock. If the wall
+//! clocks were behind at that moment, the stamp would stay behind after they are corrected. So the leader watches them
+//! ([`crate::ClockWatch`]), and proposes a step forward.
 //!
-//! No time passes in a step. Each stored stamp is of one of two kinds:
+//! A step must not count as elapsed time. Therefore each stored stamp is of one of two kinds:
 //!
 //! | kind | examples | in a step |
 //! | --- | --- | --- |
@@ -36,7 +37,7 @@ impl ClockSteps {
         self.recent.drain(..self.recent.len().saturating_sub(MAX_RECENT_STEPS));
     }
 
-    /// The sum of the recent steps after a date.
+    /// The total length of the recent steps that happened after `date`.
     pub(crate) fn ms_since(&self, date: Millis) -> u64 {
         self.recent.iter().rev().take_while(|(from, _)| date <= *from).map(|(_, step_ms)| step_ms).sum()
     }

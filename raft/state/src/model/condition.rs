@@ -1,7 +1,8 @@
-//! Conditions on values that upstream jobs wrote: the part of a job's `if` that is decided when its dependencies have ended.
+//! Conditions on values that upstream jobs wrote: the part of a job's `if` that is decided when its dependencies have
+//! ended.
 //!
 //! A list of `==` and `!=` that must all hold is stored as [`Comparison`]s, which level 3 reads. Anything else is a
-//! [`Condition`] and needs level 4. Negation is worked into the operators, so the tree has no node for it.
+//! [`Condition`] and needs level 4. Negation is pushed down into the operators, so the tree has no node for it.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +17,7 @@ use crate::format::{
 
 /// The feature level of [`Test::Matches`], [`Test::NotMatches`] and [`HAS_RUN`].
 pub const PATTERNS_LEVEL: u32 = 5;
-/// The key of a value that no file can name. A job has it, as `true`, unless it was skipped.
+/// A reserved key that pipeline files cannot refer to. Its value is `true` for every ended job that was not skipped.
 pub const HAS_RUN: &str = "";
 
 /// A condition. `J` identifies an upstream job.
@@ -59,7 +60,7 @@ pub enum Test {
     NotMatches(String),
 }
 
-/// Whether a text matches a pattern in which `*` stands for any characters.
+/// Whether a string matches a pattern in which `*` matches any sequence of characters.
 #[must_use]
 pub fn matches(text: &str, pattern: &str) -> bool {
     let mut parts = pattern.split('*');
@@ -86,32 +87,34 @@ impl Test {
 }
 
 impl<J: Copy> Condition<J> {
-    /// Evaluates the condition. `written` looks up a value of a job.
+    /// Evaluates the condition. `value_of` returns the value that a job wrote under a key.
     ///
     /// # Errors
     /// A message for the user: a value that decides the result is missing or is not an integer.
-    pub fn holds<'a>(&'a self, written: &impl Fn(J, &str) -> Option<&'a str>) -> Result<bool, String> {
-        let (parts, decisive) = match self {
+    pub fn holds<'a>(&'a self, value_of: &impl Fn(J, &str) -> Option<&'a str>) -> Result<bool, String> {
+        let (parts, short_circuits_on) = match self {
             Self::Value { job, key, default, test } => {
-                let value = job.and_then(|job| written(job, key)).or(default.as_deref());
+                let value = job.and_then(|job| value_of(job, key)).or(default.as_deref());
                 let value = value.ok_or_else(|| format!("an earlier job wrote no value {key}"))?;
                 return test.holds(value).ok_or_else(|| format!("the value {key} of an earlier job is not an integer"));
             }
             Self::All(parts) => (parts, false),
             Self::Any(parts) => (parts, true),
         };
+
         for part in parts {
-            if part.holds(written)? == decisive {
-                return Ok(decisive);
+            if part.holds(value_of)? == short_circuits_on {
+                return Ok(short_circuits_on);
             }
         }
-        Ok(!decisive)
+        Ok(!short_circuits_on)
     }
 
-    /// Replaces the jobs. For a job that has already run, `change` returns `Err` with the value that it wrote.
+    /// Maps each job reference with `change`. For a job that has already run, `change` returns `Err` with the value
+    /// that the job wrote, and that value becomes the default.
     #[must_use]
     pub fn map_jobs<K>(&self, change: &impl Fn(J, &str) -> Result<K, Option<String>>) -> Condition<K> {
-        let all = |parts: &[Self]| parts.iter().map(|part| part.map_jobs(change)).collect();
+        let map_all = |parts: &[Self]| parts.iter().map(|part| part.map_jobs(change)).collect();
         match self {
             Self::Value { job, key, default, test } => {
                 let (job, default) = match job.map(|job| change(job, key)).transpose() {
@@ -120,14 +123,15 @@ impl<J: Copy> Condition<J> {
                 };
                 Condition::Value { job, key: key.clone(), default, test: test.clone() }
             }
-            Self::All(parts) => Condition::All(all(parts)),
-            Self::Any(parts) => Condition::Any(all(parts)),
+            Self::All(parts) => Condition::All(map_all(parts)),
+            Self::Any(parts) => Condition::Any(map_all(parts)),
         }
     }
 }
 
 impl Condition {
-    /// The failure handlers of which it asks whether they have run. A job with such a condition continues them.
+    /// The failure handlers whose [`HAS_RUN`] the condition tests. A job with such a condition is a follow-up step of
+    /// these handlers.
     pub(crate) fn handlers(&self) -> Vec<JobId> {
         match self {
             Self::Value { job, key, .. } => job.iter().copied().filter(|_| key == HAS_RUN).collect(),
@@ -142,10 +146,10 @@ impl Condition {
         }
     }
 
-    /// Checks the size of the condition, which shares a row with the job's other terms.
+    /// Checks the size of the condition, which shares a row with the other job options.
     ///
     /// # Errors
-    /// It is too large.
+    /// If the condition is too large.
     pub fn check(&self) -> Result<(), Invalid> {
         check(codec::encoded_len(self) <= MAX_COMPARISONS, "if", "comparisons of at most 1,000 bytes")
     }

@@ -30,7 +30,7 @@ pub struct EventPosition {
 pub struct Occurred {
     /// The position of the event. A reader resumes after it.
     pub position: EventPosition,
-    /// The stamp of its entry.
+    /// The stamp of the event's log entry.
     pub at: Millis,
     pub event: Event,
 }
@@ -45,13 +45,13 @@ pub enum Event {
     NodeJoined { node: NodeId },
     /// A node started and reported its address.
     NodeStarted { node: NodeId },
-    /// A node was removed for good.
+    /// A node was permanently removed.
     NodeRemoved { node: NodeId, by: Caller },
     /// The cluster's feature level was raised.
     FeatureLevelRaised { level: u32, by: Caller },
     /// A token was created.
     TokenCreated { token: TokenId, role: Role, by: Caller },
-    /// A token was used to register a party.
+    /// A node, an agent or a user enrolled with a token.
     TokenUsed { token: TokenId, issued: Caller },
     /// A token was revoked.
     TokenRevoked { token: TokenId, by: Caller },
@@ -59,9 +59,9 @@ pub enum Event {
     JobSubmitted { job: JobId, by: Caller },
     /// A job was assigned to a worker.
     JobScheduled { job: JobId, attempt: u32, worker: WorkerId },
-    /// The process of a job was reported to run.
+    /// The agent reported that the job's process has started.
     JobStarted { job: JobId, attempt: u32, worker: WorkerId },
-    /// Somebody requested to cancel a job.
+    /// The cancellation of a job was requested.
     JobCancelRequested { job: JobId, by: Caller },
     /// An attempt's lease expired. The next event says what happened to the job.
     AttemptLost { job: JobId, attempt: u32, worker: WorkerId },
@@ -81,16 +81,16 @@ pub enum Event {
     WorkerClosed { worker: WorkerId },
     /// A worker is being drained.
     WorkerDrained { worker: WorkerId, by: Caller, deadline: Option<Millis>, requeue: bool },
-    /// The deadline of a worker's drain has passed. Its live attempts are taken back.
+    /// The deadline of a worker's drain has passed. Its live attempts are evicted.
     WorkerDrainOverdue { worker: WorkerId },
     /// A worker is no longer drained.
     WorkerUndrained { worker: WorkerId, by: Caller },
-    /// A worker was removed for good.
+    /// A worker was permanently removed.
     WorkerRemoved { worker: WorkerId, by: Caller, force: bool },
     /// A worker is set aside because it lost this many sessions and attempts, or it stays set aside for longer than
     /// before.
     WorkerSetAside { worker: WorkerId, until: Millis, sessions: u32, attempts: u32 },
-    /// A worker is no longer set aside: the time is over (`by` is `None`), or somebody ended it early.
+    /// A worker is no longer set aside: the period has expired (`by` is `None`), or an administrator ended it early.
     WorkerSetAsideEnded { worker: WorkerId, by: Option<Caller> },
     /// An attempt is preempted for a job of higher priority.
     JobPreempted { job: JobId, attempt: u32, worker: WorkerId, for_job: JobId },
@@ -98,13 +98,13 @@ pub enum Event {
     SecretUsed { job: JobId, attempt: u32, worker: WorkerId, name: String, version: u64 },
     /// A node lost Raft data and continues under a new id.
     NodeReplaced { node: NodeId, replacement: NodeId },
-    /// A node continues alone, because all others were lost for good. What only the lost nodes knew is lost too.
+    /// A node continues alone, because all others were permanently lost. Entries that only they had are lost too.
     ClusterRecovered { survivor: NodeId },
     /// A user or an administrator was revoked. Level 2, like all variants below.
     PersonRevoked { person: Caller, by: Caller },
     /// A provider was added or changed.
     ProviderPut { name: String, by: Caller },
-    /// Somebody said whether a provider may make workers.
+    /// A provider was activated, put into maintenance or disabled.
     ProviderStateSet { name: String, state: ProviderState, by: Caller },
     /// An engine fails, or works again (`failure` is `None`).
     ProviderHealth { name: String, failure: Option<Failure> },
@@ -114,11 +114,11 @@ pub enum Event {
     PoolPut { name: String, by: Caller },
     /// A pool was removed.
     PoolRemoved { name: String, by: Caller },
-    /// A worker is being made.
+    /// A worker was ordered from a provider.
     WorkerWanted { worker: WorkerId, pool: String },
-    /// A worker could not be made, or ended early.
+    /// A worker could not be provisioned, or exited early.
     WorkerNotMade { worker: WorkerId, failure: Failure },
-    /// A worker that the cluster made gets no more jobs and is removed.
+    /// A provisioned worker gets no more jobs and will be deleted.
     WorkerReleased { worker: WorkerId },
     /// A pipeline was created.
     PipelineCreated { pipeline: PipelineId, by: Caller },
@@ -136,19 +136,19 @@ pub enum Event {
     KeyRevoked { key: KeyId, by: Caller },
     /// A limit was set. Level 3, like all variants below.
     LimitPut { name: String, by: Caller },
-    /// What was set of a limit was removed.
+    /// A limit was removed.
     LimitRemoved { name: String, by: Caller },
-    /// Somebody changed the priority of a job.
+    /// The priority of a job was changed.
     PriorityChanged { job: JobId, priority: i32, by: Caller },
     /// A schedule was added or replaced.
     SchedulePut { name: String, by: Caller },
     /// A schedule was removed.
     ScheduleRemoved { name: String, by: Caller },
-    /// A schedule pauses, or goes on.
+    /// A schedule was paused or resumed.
     SchedulePaused { name: String, paused: bool, by: Caller },
-    /// What became of a schedule's run.
+    /// A schedule was due. `result` says whether a run was started.
     ScheduleRan { name: String, at: WallTime, result: RunResult },
-    /// A template got a version.
+    /// A new version of a template was stored.
     TemplatePut { name: String, version: u32, by: Caller },
     /// A template was removed.
     TemplateRemoved { name: String, by: Caller },
@@ -183,7 +183,7 @@ pub enum End {
     CouldNotStart(StartFailure),
     /// See [`Reason::TakenBack`].
     TakenBack(TakenBack),
-    /// See [`Reason::Skipped`]. Whether a job that it needs has failed. Level 3.
+    /// See [`Reason::Skipped`]. The flag is `true` if an upstream job has failed. Level 3.
     Skipped(bool),
     /// See [`Reason::OutputsMissing`]. Level 4.
     OutputsMissing,

@@ -1,5 +1,5 @@
-//! Files that go into jobs and come out of them. The state has no byte of them: it knows which bundles exist, who holds
-//! them, and what needs them.
+//! The input and output files of jobs. The state does not contain their content. It records which bundles exist, which
+//! nodes hold them, and what refers to them.
 //!
 //! ```text
 //! schedule ──► bundle ◄── job ── input ──► outputs of a job or an array ── a row for each task ──► bundle
@@ -9,9 +9,10 @@
 //!               └ earlier ──► the run that it retries
 //! ```
 //!
-//! An arrow keeps what it points to. Arrows are counted in an index. [`Command::RemoveFiles`](crate::command::Command) deletes what
-//! none points to, a part at a time, and no command draws a new arrow to outputs that have lost their last one. So removal never
-//! races with a submission. A retry links to the outputs that it takes over and copies none, so its cost does not depend on them.
+//! Each arrow is a reference that keeps its target alive, and an index counts the references.
+//! [`Command::RemoveFiles`](crate::command::Command) deletes unreferenced rows in batches. No command adds a reference
+//! to outputs that have lost their last one, so removal never races with a submission. A retry links to the outputs
+//! that it inherits instead of copying them, so its cost does not depend on their number.
 
 use std::fmt::Write as _;
 
@@ -27,20 +28,21 @@ use crate::format::{
     more::{More, RowMore, row_fields},
 };
 
-/// The feature level from which on jobs have files.
+/// The feature level that introduces input and output files.
 pub const FILES_LEVEL: u32 = 4;
-/// The feature level from which on a job's storage counts the bundles that it downloads, and a retry reruns what is lost.
+/// From this feature level on, a job's disk space includes the bundles that it downloads, and a retry reruns the tasks
+/// whose outputs were lost.
 pub const LOST_OUTPUTS_LEVEL: u32 = 5;
 /// The feature level of [`Output::exclusion`].
 pub const EXCLUSIONS_LEVEL: u32 = 5;
 /// The feature level of [`StoredBundle`].
 pub const STORED_BUNDLE_LEVEL: u32 = 5;
-/// How long an upload waits for its job: one day.
+/// How long an upload is kept if no job claims it: one day.
 pub const UPLOAD_TTL_MS: u64 = 24 * 3_600_000;
-/// Maximum number of uploads that a job or a schedule gets.
+/// Maximum number of uploads per job or schedule.
 pub const MAX_BUNDLES: usize = 8;
 pub const MAX_INPUTS: usize = 1_000;
-/// Maximum size of the patterns of a job's outputs together, and of the pattern and the folder of one input, in bytes.
+/// Maximum total size of a job's output patterns, in bytes. It also limits each input's pattern plus folder.
 pub const MAX_PATTERN_BYTES: usize = 2_048;
 /// Maximum number of bundles in each list of [`Command::PlaceBundles`](crate::command::Command::PlaceBundles).
 pub const MAX_PLACED: usize = 1_000;
@@ -51,17 +53,17 @@ const MAX_INPUT_BYTES: usize = 256 << 10;
 /// The SHA-256 of a bundle's bytes.
 pub type Digest = [u8; 32];
 
-/// What a bundle says of itself.
+/// The metadata of a bundle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BundleInfo {
     pub digest: Digest,
     pub size: u64,
-    /// The size of its files.
+    /// The total size of the unpacked files, in bytes.
     pub unpacked: u64,
     pub files: u32,
 }
 
-/// A bundle that is durable on its holders and may have no row yet. The command that uses it brings it along.
+/// A bundle that is durable on its holders but may have no row yet. The command that uses the bundle creates the row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredBundle {
     pub info: BundleInfo,
@@ -72,22 +74,24 @@ pub struct StoredBundle {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bundle {
     pub info: BundleInfo,
-    /// The nodes that had it when the row was written, sorted. [`State::holders`](crate::State::holders) says who has it now.
+    /// The nodes that held the bundle when the row was written, sorted. [`State::holders`](crate::State::holders)
+    /// returns the current ones.
     pub holders: Vec<NodeId>,
     /// The time of its newest upload.
     pub uploaded_at: Millis,
-    /// How many of its uploads no job has taken, as inputs or as outputs. Whoever made one of them may still refer to the bundle.
+    /// The number of uploads of this bundle that no job has claimed as an input or output yet. Their uploaders may
+    /// still refer to the bundle, so it is kept for [`UPLOAD_TTL_MS`].
     pub unclaimed: u32,
     pub more: RowMore<Self>,
 }
 
 row_fields!(Bundle {
-    /// The users who have uploaded it last, newest first.
+    /// The users who uploaded the bundle most recently, newest first.
     1, level 5, pub(crate) UPLOADERS: Vec<UserId> => uploaders;
 });
 
 impl Bundle {
-    /// From when on it is removed if nothing refers to it.
+    /// When the bundle may be removed if nothing refers to it.
     pub(crate) fn expires_at(&self) -> Millis {
         self.uploaded_at.plus(if self.unclaimed > 0 { UPLOAD_TTL_MS } else { 0 })
     }
@@ -102,30 +106,31 @@ pub struct JobFiles {
     pub outputs: Vec<Output>,
 }
 
-/// Outputs of an earlier job that a job gets.
+/// Selects outputs of an upstream job as input files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Input {
-    /// A job or an array, not a task. It is a dependency, or has ended.
+    /// The producing job or array, never a task. It must be a dependency or have ended.
     pub job: JobId,
-    /// A pattern; empty: all files.
+    /// A path pattern. An empty pattern selects all files.
     pub path: String,
-    /// The relative folder in which they arrive; empty: the working directory.
+    /// The destination folder, relative to the working directory. It may be empty.
     pub to: String,
-    /// The job also starts if nothing matches.
+    /// If set, the job starts even if no file matches.
     pub optional: bool,
 }
 
 /// Files that are kept when a job ends.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Output {
-    /// A pattern.
+    /// A path pattern.
     pub path: String,
-    /// The job also succeeds if nothing matches.
+    /// If set, the job succeeds even if no file matches.
     pub optional: bool,
 }
 
 impl Output {
-    /// What is not kept although it matches. It is stored as an optional output that begins with a slash, as no pattern does.
+    /// Creates a pattern that excludes files from the outputs. It is stored as an optional output with a leading slash,
+    /// which ordinary patterns cannot have.
     #[must_use]
     pub fn exclusion(pattern: &str) -> Self {
         Self { path: format!("/{pattern}"), optional: true }
@@ -141,28 +146,28 @@ impl Output {
 /// One bundle of outputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutputRef {
-    /// The number of the task that made it; `None` if a job without tasks did.
+    /// The number of the task that produced the bundle; `None` if `owner` is not an array.
     pub task: Option<u32>,
-    /// That job, or the array in which the task ran. It may have been removed.
+    /// The job or array that produced the bundle. It may have been removed.
     pub owner: JobId,
     pub bundle: BundleInfo,
-    /// Whether the job or task that made it has succeeded. A retry takes over only such outputs.
+    /// Whether the producing job or task succeeded. A retry inherits only such outputs.
     pub has_succeeded: bool,
 }
 
-/// How far the archive has come.
+/// The progress of archiving.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveMark {
-    /// Stands for the place of the archive. Never 0.
+    /// Identifies the archive's location. Never 0.
     pub place: u64,
-    /// All jobs up to this end and id are in the archive.
+    /// Jobs are archived in the order of end time and id. This is the last archived pair.
     pub through: (Millis, JobId),
     /// How many jobs were removed before they were archived.
     pub lost: u64,
     pub more: More,
 }
 
-/// A row of a job's files. The first one has the uploads and the outputs; inputs fill as many as they need.
+/// One row of a job's files. The first row has the uploads and the outputs. Inputs overflow into further rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FilesPart {
     pub(crate) files: JobFiles,
@@ -173,13 +178,13 @@ pub(crate) struct FilesPart {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Outputs {
     pub(crate) is_array: bool,
-    /// The array whose successful tasks this one has taken over.
+    /// The retried array, from which this array inherits the outputs of successful tasks.
     pub(crate) earlier: Option<JobId>,
     /// The run of a pipeline file that keeps these outputs, and the job's name there.
     pub(crate) run: Option<(PipelineId, String)>,
-    /// The sum of all bundles, with those that were taken over.
+    /// The totals of all bundles, including inherited ones.
     pub(crate) all: Totals,
-    /// The part of it that a retry takes over.
+    /// The totals of the bundles of successful tasks, which a retry inherits.
     pub(crate) succeeded: Totals,
     pub(crate) more: More,
 }
@@ -205,7 +210,7 @@ impl Totals {
     }
 }
 
-/// The row of what one job or task has left.
+/// The row for the outputs of one job or task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutputBundle {
     pub(crate) digest: Digest,
@@ -213,7 +218,8 @@ pub(crate) struct OutputBundle {
     pub(crate) more: More,
 }
 
-/// The row of a pipeline with a file, if its jobs or those of earlier runs declare outputs. It may outlive the pipeline.
+/// Keeps the outputs of one run of a pipeline file. The row exists if a job of this run or of an earlier run declares
+/// outputs. It may outlive the pipeline.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RunOutputs {
     /// The run that this one retries.
@@ -221,7 +227,7 @@ pub(crate) struct RunOutputs {
     pub(crate) more: More,
 }
 
-/// The row of a live attempt whose processes have ended, and whose outputs are on their way.
+/// Marks a live attempt whose processes have exited and whose outputs are being uploaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Uploading {
     pub(crate) more: More,
@@ -238,33 +244,37 @@ impl JobFiles {
         self.outputs.iter().any(|output| output.excluded().is_some())
     }
 
-    /// Checks the limits. The syntax of patterns is not known here.
+    /// Checks counts and sizes, but not the syntax of patterns.
     ///
     /// # Errors
-    /// The first value that is out of its limits.
+    /// Names the first invalid field.
     pub fn check(&self) -> Result<(), Invalid> {
         check_bundles(&self.bundles)?;
+
         check(self.outputs.len() <= MAX_OUTPUTS, "outputs", "at most 256 patterns")?;
         check(self.outputs.iter().all(|output| !output.path.is_empty()), "outputs", "patterns that are not empty")?;
         let patterns: usize = self.outputs.iter().map(|output| output.path.len()).sum();
         check(patterns <= MAX_PATTERN_BYTES, "outputs", "at most 2 KiB of patterns")?;
+
         check(self.inputs.len() <= MAX_INPUTS, "inputs", "at most 1,000, with one for each cell of a matrix")?;
         let sizes = || self.inputs.iter().map(|input| input.path.len() + input.to.len());
         check(sizes().all(|size| size <= MAX_PATTERN_BYTES), "inputs", "at most 2 KiB of pattern and folder for each")?;
         check(sizes().sum::<usize>() <= MAX_INPUT_BYTES, "inputs", "at most 256 KiB of patterns and folders together")
     }
 
-    /// Splits checked files into rows.
+    /// Splits the files into rows. They must have passed [`Self::check`].
     pub(crate) fn into_parts(mut self) -> Vec<FilesPart> {
-        /// The number of inputs in a row takes up to two bytes more than none does.
-        const ROOM: usize = codec::MAX_ROW - 2;
+        /// Leaves two bytes for the length prefix of `inputs` to grow.
+        const MAX_PART_BYTES: usize = codec::MAX_ROW - 2;
+
         let inputs = std::mem::take(&mut self.inputs);
         let mut parts = Vec::new();
         let mut part = FilesPart { files: self, more: More::default() };
         let mut size = codec::encoded_len(&part);
+
         for input in inputs {
             let needed = codec::encoded_len(&input);
-            if size + needed > ROOM {
+            if size + needed > MAX_PART_BYTES {
                 parts.push(std::mem::take(&mut part));
                 size = codec::encoded_len(&part);
             }

@@ -35,8 +35,8 @@ const OPERATORS: &str = "=, !=, in, not_in, exists, not_exists, <, <=, > or >=";
 /// The largest weight of a preference. A weight counts relative to the job's other preferences.
 const MAX_WEIGHT: u32 = 100;
 
-/// Whether the worker has the architecture that the spec asks for and meets all its constraints. One that is only ordered is
-/// presumed to meet those that its agent has yet to answer.
+/// Whether the worker has the spec's architecture and meets all its constraints. A worker that is still being created
+/// is presumed to meet the constraints on attributes that its agent has yet to report.
 pub(crate) fn suits(spec: &JobSpec, worker: &Worker) -> bool {
     let is_presumed =
         |constraint| worker.state == WorkerState::Creating && needs_report(constraint, worker.capacity.gpu);
@@ -44,13 +44,13 @@ pub(crate) fn suits(spec: &JobSpec, worker: &Worker) -> bool {
         && constraints(spec).iter().all(|constraint| holds(constraint, worker) || is_presumed(constraint))
 }
 
-/// Whether only the agent of a new machine with so many GPUs can tell if the constraint holds. A host name is not among these: it
-/// stands for a machine that exists.
+/// Whether the constraint can be evaluated for a new machine only after its agent has reported. Host names are
+/// excluded, because a constraint on the host name refers to an existing machine.
 pub(crate) fn needs_report(constraint: &Constraint, gpus: u32) -> bool {
     constraint.attribute == "kernel" || (constraint.attribute == "label.hodei.gpu" && gpus > 0)
 }
 
-/// Whether the job's timeout, if it has one, passes before the worker ends.
+/// Whether the job's timeout, if it has one, fits into the worker's remaining lifetime.
 pub(crate) fn lasts(spec: &JobSpec, worker: &Worker, now: Millis) -> bool {
     spec.timeout_ms.is_none_or(|timeout| worker.time_left_ms(now).is_none_or(|left| timeout <= left))
 }
@@ -75,12 +75,14 @@ const ARCHITECTURES: [&[&str]; 6] = [
 pub fn architecture_name(name: &str) -> &str {
     ARCHITECTURES.iter().map(|names| names[0]).find(|first| is_same_architecture(first, name)).unwrap_or(name)
 }
-/// Whether two names stand for one architecture. Docker writes `linux/` before it.
+
+/// Whether two names denote the same architecture. Ignores Docker's prefix `linux/`.
 fn is_same_architecture(a: &str, b: &str) -> bool {
-    let plain =
-        |name: &'static str, other: &str| name.eq_ignore_ascii_case(other.strip_prefix("linux/").unwrap_or(other));
-    let has = |names: &&[&'static str], one: &str| names.iter().any(|name| plain(name, one));
-    a == b || ARCHITECTURES.iter().any(|names| has(names, a) && has(names, b))
+    let contains = |aliases: &[&str], name: &str| {
+        let name = name.strip_prefix("linux/").unwrap_or(name);
+        aliases.iter().any(|alias| alias.eq_ignore_ascii_case(name))
+    };
+    a == b || ARCHITECTURES.iter().any(|aliases| contains(aliases, a) && contains(aliases, b))
 }
 
 pub(crate) fn constraints(spec: &JobSpec) -> &[Constraint] {
@@ -97,14 +99,15 @@ pub(crate) fn pools(spec: &JobSpec) -> impl Iterator<Item = &str> {
 
 /// Whether the job demands or prefers this pool by name, alone or in a list.
 pub(crate) fn names_pool(spec: &JobSpec, pool: &str) -> bool {
-    let preferred = preferences(spec).iter().filter(|one| one.weight > 0).map(|one| &one.constraint);
-    let mut about_pools = constraints(spec)
+    let preferred = preferences(spec).iter().filter(|preference| preference.weight > 0);
+    let mut pool_constraints = constraints(spec)
         .iter()
-        .chain(preferred)
-        .filter(|one| one.attribute.strip_prefix("label.") == Some(Pool::LABEL));
-    about_pools.any(|one| match one.operator.as_str() {
-        "=" => one.value == pool,
-        "in" => one.value.split(',').any(|name| name.trim() == pool),
+        .chain(preferred.map(|preference| &preference.constraint))
+        .filter(|constraint| constraint.attribute.strip_prefix("label.") == Some(Pool::LABEL));
+
+    pool_constraints.any(|constraint| match constraint.operator.as_str() {
+        "=" => constraint.value == pool,
+        "in" => constraint.value.split(',').any(|name| name.trim() == pool),
         _ => false,
     })
 }
@@ -122,27 +125,28 @@ pub(crate) fn preferences(spec: &JobSpec) -> &[Preference] {
 /// divided by the sum of the absolute values of all weights. Negative if preferences with negative weights outweigh the
 /// others.
 pub(crate) fn affinity(preferences: &[Preference], worker: &Worker) -> i64 {
-    let all: i64 = preferences.iter().map(|preference| i64::from(preference.weight.unsigned_abs())).sum();
-    let held = preferences.iter().filter(|preference| holds(&preference.constraint, worker));
-    let held: i64 = held.map(|preference| i64::from(preference.weight)).sum();
-    if all == 0 { 0 } else { held * 1_000 / all }
+    let total_weight: i64 = preferences.iter().map(|preference| i64::from(preference.weight.unsigned_abs())).sum();
+    let met = preferences.iter().filter(|preference| holds(&preference.constraint, worker));
+    let met_weight: i64 = met.map(|preference| i64::from(preference.weight)).sum();
+    if total_weight == 0 { 0 } else { met_weight * 1_000 / total_weight }
 }
 
 /// Checks that [`holds`] can evaluate the constraint.
 ///
 /// # Errors
-/// If it cannot. The error says what is wrong; `field` is the path of the constraint.
+/// Names the invalid part of the constraint, whose path is `field`.
 pub(crate) fn understood(constraint: &Constraint, field: &str) -> Result<(), Invalid> {
     let attribute = constraint.attribute.as_str();
     let known = matches!(attribute, "architecture" | "kernel" | "provider" | "hostname" | "region" | "team")
         || attribute.strip_prefix("label.").is_some_and(|key| !key.is_empty());
     check(known, &format!("{field}.attribute"), ATTRIBUTES)?;
+
     let value = format!("{field}.value");
     match constraint.operator.as_str() {
         "=" | "!=" => Ok(()),
         "in" | "not_in" => {
-            let named = constraint.value.split(',').all(|one| !one.trim().is_empty());
-            check(named, &value, "values separated by commas, none of them empty")
+            let is_list = constraint.value.split(',').all(|item| !item.trim().is_empty());
+            check(is_list, &value, "values separated by commas, none of them empty")
         }
         "exists" | "not_exists" => check(constraint.value.is_empty(), &value, "nothing with exists and not_exists"),
         "<" | "<=" | ">" | ">=" => check(is_ordered(&constraint.value), &value, "a number or a version, such as 5.10"),
@@ -153,11 +157,11 @@ pub(crate) fn understood(constraint: &Constraint, field: &str) -> Result<(), Inv
 /// Checks that [`affinity`] can evaluate the preference.
 ///
 /// # Errors
-/// If it cannot. The error says what is wrong; `field` is the path of the preference.
+/// Names the invalid part of the preference, whose path is `field`.
 pub(crate) fn understood_preference(preference: &Preference, field: &str) -> Result<(), Invalid> {
     understood(&preference.constraint, field)?;
-    let weight = (1..=MAX_WEIGHT).contains(&preference.weight.unsigned_abs());
-    check(weight, &format!("{field}.weight"), "-100 to 100, and not 0")
+    let is_in_range = (1..=MAX_WEIGHT).contains(&preference.weight.unsigned_abs());
+    check(is_in_range, &format!("{field}.weight"), "-100 to 100, and not 0")
 }
 
 /// The worker's value of an attribute; `None` if it is not set.
@@ -180,13 +184,15 @@ pub(crate) fn holds(constraint: &Constraint, worker: &Worker) -> bool {
     let Constraint { attribute, operator, value } = constraint;
     let actual = actual(attribute, worker);
     let actual = actual.as_deref();
+
     let is_architecture = attribute == "architecture";
-    let equals = |one: &str| match actual {
-        Some(actual) if is_architecture => is_same_architecture(actual, one),
-        actual => actual == Some(one),
+    let equals = |expected: &str| match actual {
+        Some(actual) if is_architecture => is_same_architecture(actual, expected),
+        actual => actual == Some(expected),
     };
-    let listed = || value.split(',').any(|one| equals(one.trim()));
+    let listed = || value.split(',').any(|item| equals(item.trim()));
     let ordered = || actual.filter(|actual| is_ordered(actual) && is_ordered(value)).map(|actual| order(actual, value));
+
     match operator.as_str() {
         "=" => equals(value),
         "!=" => !equals(value),
@@ -202,13 +208,13 @@ pub(crate) fn holds(constraint: &Constraint, worker: &Worker) -> bool {
     }
 }
 
-/// Whether a text can be compared as a number or a version: it starts with a digit, or with a minus and a digit.
+/// Whether a string can be compared as a number or a version: it starts with a digit, or with a minus and a digit.
 fn is_ordered(text: &str) -> bool {
     text.strip_prefix('-').unwrap_or(text).starts_with(|first: char| first.is_ascii_digit())
 }
 
-/// Compares two texts. Two whole numbers are compared by value. Everything else is compared as versions: runs of digits
-/// by value, the text between them as text, and if one version is the beginning of the other, the shorter one is less.
+/// Compares two strings. Two integers are compared by value. Everything else is compared as versions: runs of digits by
+/// value, and the text between them lexically. If one version is a prefix of the other, the shorter one is less.
 /// So `5.10` comes after `5.9`, and `6.1.0-18-amd64` after `6.1`.
 pub(crate) fn order(a: &str, b: &str) -> Ordering {
     match (a.parse::<i64>(), b.parse::<i64>()) {
@@ -219,23 +225,22 @@ pub(crate) fn order(a: &str, b: &str) -> Ordering {
 
 fn order_versions(mut a: &str, mut b: &str) -> Ordering {
     while !a.is_empty() && !b.is_empty() {
-        let digits_a = run(a, true);
-        let digits_b = run(b, true);
-        let text_a = run(&a[digits_a.len()..], false);
-        let text_b = run(&b[digits_b.len()..], false);
+        let (digits_a, text_a) = take_component(&mut a);
+        let (digits_b, text_b) = take_component(&mut b);
         let ordering = order_digits(digits_a, digits_b).then_with(|| text_a.cmp(text_b));
         if ordering.is_ne() {
             return ordering;
         }
-        a = &a[digits_a.len() + text_a.len()..];
-        b = &b[digits_b.len() + text_b.len()..];
     }
     a.len().cmp(&b.len())
 }
 
-/// The longest beginning of a text that consists only of digits, or only of other characters.
-fn run(text: &str, digits: bool) -> &str {
-    &text[..text.find(|c: char| c.is_ascii_digit() != digits).unwrap_or(text.len())]
+/// Removes the leading digits of a version and the non-digits that follow them, and returns both.
+fn take_component<'a>(version: &mut &'a str) -> (&'a str, &'a str) {
+    let (digits, rest) = version.split_at(version.find(|c: char| !c.is_ascii_digit()).unwrap_or(version.len()));
+    let (text, rest) = rest.split_at(rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len()));
+    *version = rest;
+    (digits, text)
 }
 
 /// Compares runs of digits of any length by value.

@@ -3,25 +3,25 @@
 //! # What counts as a flap
 //!
 //! - **A lost session**: a new agent process takes over its worker, but the process before it neither ended its session
-//!   nor announced its end. This does not count if the old process had live attempts and the new one adopts all of
+//!   nor announced its shutdown. This does not count if the old process had live attempts and the new one adopts all of
 //!   them, because then nothing was lost.
 //! - **A lost attempt**: its lease expired, or a later session found it dead. This does not count if there is another
-//!   explanation: the job was cancelled, the attempt was taken back, or it had exceeded its time-out.
+//!   explanation: the job was cancelled, the attempt was evicted, or it had exceeded its timeout.
 //!
 //! Losses with one cause count once: if a session or an attempt began before the newest flap, its loss is part of that
 //! flap. A machine that dies with a hundred jobs and comes back has flapped once. Broken streams do not count, and
 //! neither does anything that an agent reports itself. An agent that is restarted properly, an outage of the nodes and
 //! an upgrade of the nodes therefore cause no flaps.
 //!
-//! # What follows
+//! # Consequences
 //!
 //! A certain number of flaps within a window sets the worker aside for a span of time. If the worker flaps again during
 //! this time, the span starts again. Each time the worker is set aside anew, the span doubles, up to a maximum. After
 //! the worker has had jobs for as long as this maximum without being set aside, the next span has the initial length
 //! again. An operator can end the time early ([`Command::UndrainWorker`]).
 //!
-//! The leader reports when the time is over ([`Command::SetAsideOver`]). The stamp of that command decides whether it
-//! is.
+//! When the span is over, the leader proposes [`Command::SetAsideOver`]. `apply` verifies this against the command's
+//! stamp.
 //!
 //! [`Command::UndrainWorker`]: crate::command::Command::UndrainWorker
 //! [`Command::SetAsideOver`]: crate::command::Command::SetAsideOver
@@ -57,9 +57,9 @@ impl Default for SetAsidePolicy {
 }
 
 impl SetAsidePolicy {
-    /// How long a worker is set aside when this happens for the nth time in a row.
-    fn span_ms(&self, spells: u32) -> u64 {
-        let doublings = spells.saturating_sub(1).min(63);
+    /// How long a worker is set aside for the `streak`th consecutive time.
+    fn span_ms(&self, streak: u32) -> u64 {
+        let doublings = streak.saturating_sub(1).min(63);
         self.first_ms.saturating_mul(1 << doublings).min(self.longest_ms)
     }
 }
@@ -90,11 +90,12 @@ impl SetAsideChange {
             first_ms: self.first_ms.unwrap_or(policy.first_ms),
             longest_ms: self.longest_ms.unwrap_or(policy.longest_ms),
         };
+
         check(policy.flaps <= MAX_FLAPS, "set_aside.flaps", "0 to 16")?;
         check((SECOND_MS..=DAY_MS).contains(&policy.window_ms), "set_aside.window", "1 s to 24 h")?;
         check((SECOND_MS..=DAY_MS).contains(&policy.longest_ms), "set_aside.longest", "1 s to 24 h")?;
-        let first = (SECOND_MS..=policy.longest_ms).contains(&policy.first_ms);
-        check(first, "set_aside.first", "1 s to set_aside.longest")?;
+        let is_first_in_range = (SECOND_MS..=policy.longest_ms).contains(&policy.first_ms);
+        check(is_first_in_range, "set_aside.first", "1 s to set_aside.longest")?;
         Ok(policy)
     }
 }
@@ -107,7 +108,7 @@ pub enum Loss {
     Attempt,
 }
 
-/// A loss that counts against a worker. See the module's text.
+/// A lost session or attempt that counts against its worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flap {
     /// When the loss was committed.
@@ -115,33 +116,33 @@ pub struct Flap {
     pub loss: Loss,
 }
 
-/// The flaps that a worker's row remembers.
+/// The flap history in a worker's row.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flaps {
-    /// Flaps within the window before the newest one, newest last. At most as many as set a worker aside.
+    /// The newest flap and those in the window before it, oldest first. At most [`SetAsidePolicy::flaps`] are kept.
     pub recent: Vec<Flap>,
-    /// How often the worker has been set aside in a row.
+    /// The number of consecutive times that the worker has been set aside.
     pub spells: u32,
-    /// The end of the last time for which the worker was set aside.
+    /// The end of the most recent span for which the worker was set aside.
     pub spell_end: Millis,
 }
 
 /// A worker gets no jobs for a while because it has flapped too often.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetAside {
-    /// When it was set aside.
+    /// When the worker was set aside.
     pub since: Millis,
-    /// When it gets jobs again, unless it flaps again before.
+    /// When the worker gets jobs again. Another flap postpones this time.
     pub until: Millis,
-    /// Number of lost sessions among the flaps that led to this.
+    /// Number of lost sessions among the flaps that set the worker aside.
     pub sessions: u32,
-    /// Number of lost attempts among these flaps.
+    /// Number of lost attempts among the flaps that set the worker aside.
     pub attempts: u32,
 }
 
 impl Flaps {
     /// Records the loss of a session or an attempt that began at `began`. Returns `Some` if this sets the worker aside
-    /// or prolongs the time for which it is set aside. `current`: whether it is set aside now.
+    /// or prolongs the span. `current` is `Some` if the worker is already set aside.
     pub(crate) fn record(
         &mut self,
         current: Option<SetAside>,
@@ -149,23 +150,27 @@ impl Flaps {
         (began, now): (Millis, Millis),
         policy: SetAsidePolicy,
     ) -> Option<SetAside> {
-        let counted = self.recent.last().is_some_and(|newest| began < newest.at);
-        if policy.flaps == 0 || counted {
+        let is_part_of_last_flap = self.recent.last().is_some_and(|newest| began < newest.at);
+        if policy.flaps == 0 || is_part_of_last_flap {
             return None;
         }
+
         self.recent.retain(|flap| flap.at.plus(policy.window_ms) > now);
         self.recent.push(Flap { at: now, loss });
-        let most = policy.flaps as usize;
-        self.recent.drain(..self.recent.len().saturating_sub(most));
-        if self.recent.len() < most {
+        let threshold = policy.flaps as usize;
+        self.recent.drain(..self.recent.len().saturating_sub(threshold));
+        if self.recent.len() < threshold {
             return None;
         }
+
+        // Each new span doubles, unless the worker has been stable for long enough.
         if current.is_none() {
-            let quiet = now > self.spell_end.plus(policy.longest_ms);
-            self.spells = if quiet { 1 } else { self.spells.saturating_add(1) };
+            let was_stable = now > self.spell_end.plus(policy.longest_ms);
+            self.spells = if was_stable { 1 } else { self.spells.saturating_add(1) };
         }
+
         let until = now.plus(policy.span_ms(self.spells));
-        let lost = |what: Loss| self.recent.iter().filter(|flap| flap.loss == what).count();
+        let lost = |kind: Loss| self.recent.iter().filter(|flap| flap.loss == kind).count();
         let set_aside = SetAside {
             since: current.map_or(now, |current| current.since),
             until: current.map_or(until, |current| current.until.max(until)),

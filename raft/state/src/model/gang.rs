@@ -1,18 +1,20 @@
 //! Gangs: jobs that run on several workers at once.
 //!
-//! A gang is an array ([`crate::array`]) whose tasks, its **members**, start and end together. A member's number is its **rank**.
-//! The attempts of all members with the same number are a **round**. Each has a lease and a log like any other attempt.
+//! A gang is an array ([`crate::array`]) whose tasks, its **members**, start and end together. A member's number is its
+//! **rank**. A **round** is the nth attempt of all members. Each of these attempts has its own lease and log.
 //!
 //! ```text
-//! gang in the queue ── StartRound ──► all members live ── one does not succeed ──► the others are taken back
+//! gang in the queue ── StartRound ──► all members live ── one does not succeed ──► the others are evicted
 //!        ▲                                   │ all succeed                              │ the last one ends
 //!        └──── another round ──────── the round is judged by its Cause ◄────────────────┘
 //! ```
 //!
-//! Only the gang is ever in the queue, and only while no member is live. So two rounds never overlap. A member whose attempt
-//! has ended is pending until the round is judged. Then all members end, or none does, and they succeed only together.
+//! Only the gang is ever in the queue, and only while no member is live. So two rounds never overlap. A member whose
+//! attempt has ended is pending until the round is judged. Then all members end, or none does, and they succeed only
+//! together.
 //!
-//! A gang is one job. It takes one place of a limit, returns the files of all members, and has a required output if any member has.
+//! A gang counts as one job in a concurrency limit. Its outputs are those of all members, and a required output is
+//! present if any member has produced it.
 
 use std::ops::Range;
 
@@ -29,7 +31,8 @@ use super::{
 use crate::format::invalid::{Invalid, check};
 
 pub const MAX_MACHINES: u32 = 64;
-/// The ports of rounds. They lie below those of outgoing connections, of Kubernetes and the default of `torchrun`.
+/// The range from which each round gets a port. It lies below ephemeral ports, the node ports of Kubernetes, and the
+/// default port of `torchrun`.
 pub(crate) const PORTS: Range<u16> = 20_000..29_000;
 
 /// The scheduler's decision for one member. The fields are those of `Assign`.
@@ -43,26 +46,26 @@ pub struct Assignment {
 /// Why an agent cannot attach a member to rank 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoAccess {
-    /// The state has no such attempt, or not yet.
+    /// The attempt does not exist, or this node has not applied its assignment yet.
     Unknown,
-    /// The attempt is on another worker, or is no member.
+    /// The attempt is on another worker, or does not belong to a gang.
     Foreign,
-    /// The attempt or that of rank 0 has ended.
+    /// The member's attempt or the attempt of rank 0 has ended.
     Ended,
 }
 
-/// What the end of a member's attempt says about its round. The first kind that occurs in a round decides, because a member that
-/// disappears makes the others fail, and their results may arrive first.
+/// Why a member's attempt ended, in order of precedence: the lowest variant among all members decides the round. The
+/// order of arrival cannot decide, because a lost member makes the others fail, and their results may arrive first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Cause {
     Declined,
-    /// Its worker was drained, or it was preempted.
+    /// The member's worker was drained, or the member was preempted.
     TakenBack,
     Lost,
-    /// It has timed out, has run out of memory or could not start.
+    /// The member timed out, ran out of memory or could not start.
     Killed,
     FirstFailure,
-    /// It has ended without success after the round was over.
+    /// The member ended without success after another member had ended the round.
     Stopped,
     Succeeded,
 }
@@ -89,18 +92,19 @@ impl Cause {
 /// Checks the size and the spec of a gang.
 ///
 /// # Errors
-/// The first field that a gang cannot have.
+/// Names the first field that is invalid for a gang.
 pub fn check_spec(machines: u32, spec: &JobSpec) -> Result<(), Invalid> {
     check((2..=MAX_MACHINES).contains(&machines), "machines", "2 to 64")?;
     check(fit::image(spec).is_none(), "image", "no image, because the job has machines")?;
     check(fit::pools(spec).next().is_none(), "pool", "no pool, because the job has machines")
 }
 
-/// Adds the constraint that keeps a gang from the workers of pools, so that no pool orders machines for a part of it.
+/// Adds a constraint that excludes the workers of pools, so that no pool orders machines for only a part of a gang.
 pub fn keep_off_pools(spec: &mut JobSpec) {
     let attribute = format!("label.{}", Pool::LABEL);
     let operator = "not_exists".to_owned();
     let constraint = Constraint { attribute, operator, value: String::new() };
+
     let constraints = &mut spec.extras.get_or_insert_default().constraints;
     if !constraints.contains(&constraint) {
         constraints.insert(0, constraint);

@@ -1,4 +1,4 @@
-//! The rows of jobs, of their attempts and of the places of their logs.
+//! The rows of jobs, of their attempts and of the locations of their logs.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::format::more::More;
 
-/// The smallest margin. The margin is a tenth of the lease, but at least this long. It covers the drift between clocks
+/// The safety margin of a lease is a tenth of its length, but at least this long. It covers the drift between clocks
 /// and the time that a process takes to die.
 const MIN_MARGIN_MS: u64 = 2_000;
 
@@ -43,7 +43,7 @@ impl JobState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
     pub id: JobId,
-    /// Who submitted it.
+    /// The submitter.
     pub owner: Caller,
     /// SHA-256 of the submission as received, before defaults.
     pub digest: [u8; 32],
@@ -70,7 +70,7 @@ pub struct Job {
     /// When the first process of the job started.
     pub started_at: Option<Millis>,
     pub finished_at: Option<Millis>,
-    /// The ended job that this job runs again. Boxed, because few jobs have one.
+    /// The job that this job retries. Boxed, because few jobs are retries.
     pub retry_of: Option<Box<JobId>>,
 }
 
@@ -80,7 +80,7 @@ pub struct CancelRequest {
     pub by: Caller,
     /// The reason given, at most 256 bytes.
     pub reason: String,
-    /// When it was committed.
+    /// When the request was committed.
     pub at: Millis,
 }
 
@@ -90,7 +90,6 @@ pub struct RetriesUsed {
     pub infrastructure: u32,
     pub failure: u32,
     pub timeout: u32,
-    /// For attempts that made room for a job of higher priority.
     pub preemption: u32,
 }
 
@@ -100,7 +99,6 @@ pub enum Budget {
     Infrastructure,
     Failure,
     Timeout,
-    /// For attempts that made room for a job of higher priority.
     Preemption,
 }
 
@@ -144,8 +142,8 @@ pub struct Attempt {
     /// When the leader found that the attempt should have timed out long ago. Its lease is no longer extended. Unless
     /// its session reports a result first, the attempt ends as timed out when the lease expires.
     pub overdue_at: Option<Millis>,
-    /// If set, the attempt is to be stopped and its job goes back to the queue, although neither has failed. The agent
-    /// stops the attempt as for a cancel, and its lease is extended for the grace period only.
+    /// If set, the attempt is being evicted: it is stopped and its job is requeued, although neither has failed. The
+    /// agent stops the attempt as for a cancel, and its lease is extended for the grace period only.
     pub taken_back: Option<TakenBack>,
     /// How the attempt ended; `None` while it is live.
     pub end: Option<AttemptEnd>,
@@ -158,9 +156,9 @@ impl Attempt {
         self.end.is_none()
     }
 
-    /// Whether it had a process, or nobody can tell.
+    /// Whether the attempt may have started a process. `false` only if it certainly has not.
     pub(crate) fn may_have_started(&self) -> bool {
-        let had_none = |end: &AttemptEnd| match (end.by, &end.reason) {
+        let had_no_process = |end: &AttemptEnd| match (end.by, &end.reason) {
             (EndedBy::Declined, _) => true,
             (EndedBy::Result, Reason::CouldNotStart { message, .. }) => {
                 !message.starts_with(hodei_common::VALUES_REFUSED)
@@ -168,38 +166,37 @@ impl Attempt {
             (EndedBy::Result, Reason::Cancelled { .. }) => !end.reason.had_process(),
             _ => false,
         };
-        self.started_at.is_some() || !self.end.as_ref().is_some_and(had_none)
+        self.started_at.is_some() || !self.end.as_ref().is_some_and(had_no_process)
     }
 
-    /// Whether it never had a process because its worker declined it, or its process has declined the worker.
+    /// Whether the worker declined the attempt without starting it, or the job's process declined the worker.
     #[must_use]
     pub fn was_declined(&self) -> bool {
         self.end.as_ref().is_some_and(|end| end.by == EndedBy::Declined)
     }
 
-    /// Whether its worker declined it for lack of the job's working directory, account or program, or its process has declined
-    /// the worker. Only such a decline comes as a result, and so has the figures of a log.
+    /// Whether the attempt was declined because the worker is unfit for this job: the worker lacks the job's working
+    /// directory, account or program, or the job's process declined the worker.
     #[must_use]
     pub fn was_unfit(&self) -> bool {
+        // Only these declines are reported as results, so only they have a `log`.
         self.was_declined() && self.end.as_ref().is_some_and(|end| end.log.is_some())
     }
 
-    /// Why it is taken back, unless that is only because of another member of its gang.
+    /// Why the attempt is evicted. Ignores an eviction that another member of its gang has caused.
     pub(crate) fn own_take_back(&self) -> Option<TakenBack> {
-        self.taken_back.filter(|why| *why != TakenBack::RoundEnded)
+        self.taken_back.filter(|eviction| *eviction != TakenBack::RoundEnded)
     }
 
-    /// Whether it has failed in a warm process, and its job was put back for that.
+    /// Whether the attempt failed in a warm process, and its job was requeued to run in a fresh one.
     pub(crate) fn was_retried_cold(&self) -> bool {
-        let is_taken_back =
-            |end: &AttemptEnd| self.taken_back.is_some() || matches!(end.reason, Reason::TakenBack { .. });
-        self.end
-            .as_ref()
-            .is_some_and(|end| end.by == EndedBy::Result && end.next == Next::PutBack && !is_taken_back(end))
+        let Some(end) = &self.end else { return false };
+        let was_evicted = self.taken_back.is_some() || matches!(end.reason, Reason::TakenBack { .. });
+        end.by == EndedBy::Result && end.next == Next::PutBack && !was_evicted
     }
 }
 
-/// What the processes of an ended attempt used, as its agent has measured it. Level 4.
+/// The resource usage of an ended attempt, as measured by its agent. Level 4.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptUsage {
     /// User and system CPU time of all processes.
@@ -209,13 +206,13 @@ pub struct AttemptUsage {
     pub more: More,
 }
 
-/// Why an attempt is taken back from its worker: it is stopped, and its job goes back to the queue.
+/// Why an attempt is evicted. An evicted attempt is stopped, and its job is requeued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TakenBack {
     /// The worker is drained or was removed. This costs the job no retry.
     Drained,
-    /// The attempt makes room for a job of higher priority. Preemption has its own budget, which is checked before an
-    /// attempt is preempted, so that preemption never ends a job.
+    /// A job of higher priority needs the capacity. Preemption has its own budget, which is checked before an attempt
+    /// is preempted, so that preemption never ends a job.
     Preempted {
         /// The job that needs the capacity.
         for_job: JobId,
@@ -223,19 +220,19 @@ pub enum TakenBack {
     /// The worker lacks something that every job needs, and has not started the attempt. This costs the job no retry.
     /// Level 2.
     Lacking,
-    /// The attempt was assigned ahead, and there was no room for it in time. Its process was never started. This costs
-    /// the job no retry. Level 2.
+    /// The attempt was assigned in advance, but no capacity became free in time. Its process was never started. This
+    /// costs the job no retry. Level 2.
     NoRoom,
-    /// Another member of its gang has ended the round, whose cause decides what that costs. Level 5.
+    /// Another member of the gang has ended the round. That member's result decides which retry is charged. Level 5.
     RoundEnded,
 }
 
-/// What ended an attempt. Nothing else ever ends one (`docs/internals/leases.md`).
+/// The only four ways in which an attempt can end (`docs/internals/leases.md`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EndedBy {
     /// The attempt's session reported a result.
     Result,
-    /// The attempt's session has not started it and never will, or its process has found the worker unfit and has ended.
+    /// The session will never start the attempt, or the job's process found the worker unfit and exited.
     Declined,
     /// The attempt's lease expired.
     Expiry,
@@ -245,12 +242,12 @@ pub enum EndedBy {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptEnd {
-    /// When it was committed.
+    /// When the end was committed.
     pub at: Millis,
     /// What ended the attempt.
     pub by: EndedBy,
     pub reason: Reason,
-    /// The figures of the attempt's complete log; `None` if no result was reported.
+    /// The totals and checksum of the attempt's complete log; `None` if no result was reported.
     pub log: Option<LogEnd>,
     /// What happened to the job.
     pub next: Next,
@@ -274,10 +271,10 @@ pub enum Reason {
     },
     /// No worker could be provisioned for the job.
     NotProvisioned {
-        /// What the provider said.
+        /// The provider's error message.
         message: String,
     },
-    /// The job was cancelled. Keeps how the process ended, if there was one.
+    /// The job was cancelled. Includes the exit status of its process, if it had one.
     Cancelled {
         by: Caller,
         reason: String,
@@ -293,8 +290,8 @@ pub enum Reason {
         cause: StartFailure,
         message: String,
     },
-    /// The attempt was taken back from its worker. Keeps how the process ended, if there was one. This ends the job
-    /// only if the job may not be started again.
+    /// The attempt was evicted. Includes the exit status of its process, if it had one. This ends the job only if the
+    /// job may not be started again.
     TakenBack {
         why: TakenBack,
         /// The exit code, if the process exited.
@@ -306,9 +303,9 @@ pub enum Reason {
     ExitedAfterKill {
         code: i32,
     },
-    /// The job was not needed, or one that it needs has failed.
+    /// The job did not run, because its condition was false or an upstream job failed.
     Skipped {
-        /// The job that has failed; `None`: what has to hold for this job does not.
+        /// The upstream job that failed; `None` if the condition was false.
         failed: Option<JobId>,
     },
     /// The command succeeded, but its outputs could not be kept. Level 4.
@@ -317,7 +314,7 @@ pub enum Reason {
         code: i32,
         message: String,
     },
-    /// The attempt was given back, because a secret could not be read from its source. This never ends a job. Level 4.
+    /// The job was requeued, because a secret could not be read from its source. This never ends a job. Level 4.
     SecretUnavailable {
         message: String,
     },
@@ -331,7 +328,7 @@ impl Reason {
         matches!(self, Self::Exited { code: 0 } | Self::ExitedAfterKill { code: 0 } | Self::Skipped { failed: None })
     }
 
-    /// Whether all that is wrong is a required output without a match. Agents of all versions say so with these words.
+    /// Whether the only problem is a required output that matches no file. All agent versions use this message prefix.
     pub(crate) fn is_unmatched(&self) -> bool {
         matches!(self, Self::OutputsMissing { message, .. } if message.starts_with(UNMATCHED))
     }
@@ -340,8 +337,8 @@ impl Reason {
         Self::OutputsMissing { code: 0, message: format!("{UNMATCHED}{pattern}`") }
     }
 
-    /// For a member that [lacks outputs](Self::is_unmatched), a digit for each required one: `1` if it has a match. Agents of
-    /// version 0.4 do not tell.
+    /// Which required outputs a gang member has found, if [some are missing](Self::is_unmatched): one ASCII digit per
+    /// output, `1` for a match. `None` for agents of version 0.4, which do not report this.
     pub(crate) fn found_outputs(&self) -> Option<&[u8]> {
         let Self::OutputsMissing { message, .. } = self else { return None };
         let digits = message.rsplit_once("`; found: ")?.1.as_bytes();
@@ -388,11 +385,11 @@ impl Reason {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Deadline {
-    /// The job's own time-out, enforced by the agent.
+    /// The job's timeout, enforced by the agent.
     Run,
-    /// The same time-out, enforced by the leader because the agent did not act on it.
+    /// The job's timeout, enforced by the leader because the agent did not act on it.
     Backstop,
-    /// The job had to start by then. Level 3.
+    /// The job's start deadline (`--start-within`). Level 3.
     Start,
 }
 
@@ -407,7 +404,7 @@ pub enum StartFailure {
     Other,
     /// A secret of the job was removed before the process started: exit code 126.
     NoSecret,
-    /// The working directory does not exist or is no directory: exit code 126.
+    /// The working directory does not exist or is not a directory: exit code 126.
     NoDirectory,
     /// An input is gone, or matches nothing and is not optional: exit code 126. Level 4.
     NoInput,
@@ -415,14 +412,14 @@ pub enum StartFailure {
     Declined,
 }
 
-/// The figures that an attempt's complete log must match.
+/// The totals and checksum that an attempt's complete log must match.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEnd {
     /// Sequence of the last entry; 0 if there was no output.
     pub last_sequence: u64,
-    /// Number of entries that are output.
+    /// Number of entries that contain output.
     pub lines: u64,
-    /// Number of dropped lines, which gap records stand for.
+    /// Number of lines that were dropped and replaced by gap records.
     pub dropped: u64,
     /// Bytes of output.
     pub bytes: u64,
@@ -430,7 +427,7 @@ pub struct LogEnd {
     pub checksum: u32,
 }
 
-/// Where one part of an attempt's log is. The parts are numbered 1, 2, 3 … within the attempt.
+/// The location of one part of an attempt's log. The parts of an attempt are numbered from 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogPart {
     pub job: JobId,
@@ -463,7 +460,7 @@ pub(crate) fn finish(job: &mut Job, reason: Reason, now: Millis) {
     job.not_before = None;
 }
 
-/// The reason of a cancelled job. Keeps how the process ended, if there was one.
+/// Builds the reason of a cancelled job. Includes the exit status from `end`, if there is one.
 pub(crate) fn cancelled(request: &CancelRequest, end: Option<&Reason>) -> Reason {
     let (exit_code, signal) = end.map_or((None, None), exit_of);
     Reason::Cancelled { by: request.by, reason: request.reason.clone(), exit_code, signal }

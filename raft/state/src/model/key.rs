@@ -1,29 +1,28 @@
 //! The rows of API keys, by which programs without a client certificate act on behalf of a user.
 //!
-//! The state holds only the hash of a key's secret. A key acts for its owner, can do at most what its scope says, and
-//! ends with its owner. A key that another key has created names that key as its parent, and outlives it.
+//! The state holds only the hash of a key's secret. A key acts for its owner within its scope, and stops working when
+//! the owner is revoked. A key that was created with another key records that key as its parent, and may outlive it.
 
 use serde::{Deserialize, Serialize};
 
 use super::ids::{Caller, KeyId, Millis};
 use crate::format::more::{RowMore, row_fields};
 
-/// Maximum number of keys that one person may have at a time.
+/// Maximum number of keys that one user may have at a time.
 pub const MAX_KEYS: usize = 100;
-/// The feature level from which on keys have parents.
+/// The feature level of [`ApiKey::PARENT`].
 pub const PARENT_LEVEL: u32 = 5;
 
 /// What a key may do. Each scope includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Scope {
-    /// Look at everything that a user may see.
+    /// Read-only access to everything that a user may see.
     Read,
     User,
     Admin,
 }
 
 impl Scope {
-    /// Its name: `read`, `user` or `admin`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -33,7 +32,7 @@ impl Scope {
         }
     }
 
-    /// The widest scope that a person may give a key; `None` if the caller is no person.
+    /// The widest scope that `owner` may give a key; `None` for nodes and agents.
     #[must_use]
     pub fn widest(owner: Caller) -> Option<Self> {
         match owner {
@@ -59,12 +58,12 @@ pub struct UnknownScope;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiKey {
     pub id: KeyId,
-    /// SHA-256 of its secret.
+    /// SHA-256 of the key's secret.
     pub secret: [u8; 32],
-    /// Its name, for people.
+    /// The display name.
     pub name: String,
     pub scope: Scope,
-    /// The person for whom it acts.
+    /// The user on whose behalf the key acts.
     pub owner: Caller,
     pub created_at: Millis,
     pub expires_at: Millis,
@@ -73,12 +72,12 @@ pub struct ApiKey {
 }
 
 row_fields!(ApiKey {
-    /// The key that created this one. When that key is forgotten, its own parent takes its place.
+    /// The key that created this one. When the parent is deleted, the grandparent takes its place.
     1, level 5, pub PARENT: KeyId => parent;
 });
 
 impl ApiKey {
-    /// How long a key is kept after its end: seven days. During this time, whoever uses it learns why it is refused.
+    /// How long an expired or revoked key is kept, so that callers learn why it is refused: seven days.
     pub const RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 
     /// When the key is deleted.
@@ -90,14 +89,13 @@ impl ApiKey {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyRefusal {
-    /// The cluster knows no such key, or has forgotten it.
+    /// The key has never existed, or its row was deleted.
     #[error("this API key is unknown to the cluster")]
     Unknown,
     #[error("this API key has expired")]
     Expired { at: Millis },
     #[error("this API key was revoked")]
     Revoked { at: Millis },
-    /// The person for whom the key acts was revoked.
     #[error("the owner of this API key, {owner}, was revoked")]
     OwnerRevoked { owner: Caller },
 }

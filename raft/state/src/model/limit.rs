@@ -1,22 +1,23 @@
-//! Limits and weights: how much the jobs of a group may take at once, and which part of the workers the group gets.
+//! Limits and weights: how much the jobs of a group may use concurrently, and the group's fair share of the workers.
 //!
 //! | name | counts |
 //! | --- | --- |
-//! | `deploy` | the jobs that name this limit. As long as nobody has set it, one at a time runs |
+//! | `deploy` | the jobs that name this limit. Until it is set, it allows one job at a time |
 //! | `queue:ci` | the jobs in this queue. Jobs that name no queue are in `default` |
 //! | `user:ID` | the jobs of a user or an administrator |
 //! | `user:*` | the jobs of each user separately, unless the user has a limit ([`Limit::replaces_default`]). Likewise for the weight |
 //! | `team:web` | the jobs that are charged to a team |
 //!
-//! Live attempts count, so a job that has ended never keeps a place. `apply` checks the limits with each assignment. A limit
-//! that is lowered ends nothing.
+//! Only live attempts count, so an ended job never occupies a limit. `apply` checks the limits for each assignment.
+//! Lowering a limit does not stop running jobs.
 //!
-//! A limit bounds each [`Measure`] separately, and a job is subject only to the [`Bound`]s on what it needs. So a job without a
-//! GPU never waits for a bound on GPUs. A job that requests no memory may use any amount, up to its lowest bound on
-//! memory, to which its agent holds it. It counts with its slot's part of the worker's memory, at most with that bound. Before
-//! feature level 6, it counts with the whole bound.
+//! A limit bounds each [`Measure`] separately, and a job is subject only to the [`Bound`]s on resources that it needs.
+//! So a job without a GPU never waits for a bound on GPUs.
 //!
-//! As soon as any group has a weight, jobs are taken in another order ([`crate::leader::order::shares`]).
+//! A job that requests no memory may use memory up to its lowest memory bound, which its agent enforces. It counts as
+//! the worker's memory per slot, capped at that bound. Below feature level 6, it counts as the whole bound.
+//!
+//! As soon as any group has a weight, the scheduler orders jobs by fair share (`order::shares`).
 
 use std::collections::BTreeMap;
 
@@ -45,14 +46,14 @@ pub const DEFAULT_QUEUE: &str = "default";
 pub const EACH_USER: &str = "user:*";
 /// From this feature level on, [`EACH_USER`] names a limit.
 pub(crate) const EACH_USER_LEVEL: u32 = 6;
-/// From this feature level on, a job that requests no memory counts with its slot's part of the worker's memory.
+/// From this feature level on, a job that requests no memory counts as its worker's memory per slot.
 pub(crate) const SLOT_MEMORY_LEVEL: u32 = 6;
-/// A job gets at least this time to start, because a worker may have to answer first.
+/// The minimum of `--start-within`, because the scheduler may first have to wait for a worker's heartbeat.
 pub(crate) const MIN_START_WITHIN_MS: u64 = 1_000;
-/// How long a job may be told to wait.
+/// The maximum of `--start-within`.
 const MAX_START_WITHIN_MS: u64 = 366 * 24 * 3_600_000;
 
-/// What jobs are counted by. Names are hashed, because keys have a fixed length.
+/// A set of jobs that a limit applies to. Names are hashed, because keys have a fixed length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Group {
     /// A limit that jobs name.
@@ -61,7 +62,7 @@ pub enum Group {
     /// A user or an administrator.
     User(UserId),
     Team(u128),
-    /// Stands for each user without a limit. It counts no job itself.
+    /// The default for users without a limit of their own. No job belongs to this group itself.
     EachUser,
 }
 
@@ -69,7 +70,7 @@ impl Group {
     /// The group that a limit with this name counts.
     ///
     /// # Errors
-    /// The text is no such name.
+    /// If `name` is not a valid limit name.
     pub fn of_limit(name: &str) -> Result<Self, Invalid> {
         const EXPECTED: &str = "a name of letters, digits, _, . and -, queue:NAME, user:ID, user:* or team:NAME";
         let group = match name.split_once(':') {
@@ -84,7 +85,8 @@ impl Group {
     }
 }
 
-/// What limits bound, and what usage sums. A job that waits for several collects them in this order, the scarcest first.
+/// A quantity that limits bound and usage sums. A job that waits for several reserves them in this order, scarcest
+/// first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Measure {
     Gpus,
@@ -98,7 +100,8 @@ pub enum Measure {
 impl Measure {
     pub(crate) const ALL: [Self; 4] = [Self::Gpus, Self::Memory, Self::Cpu, Self::Jobs];
 
-    /// How much one attempt counts. One that requests no cores counts as one core, because it still uses some.
+    /// The amount that one attempt counts. An attempt that requests no CPU counts as one core, because it still uses
+    /// CPU.
     pub(crate) fn of(self, needed: &Capacity) -> u64 {
         match self {
             Self::Gpus => needed.gpu.into(),
@@ -109,7 +112,7 @@ impl Measure {
         }
     }
 
-    /// An amount with its unit, for people.
+    /// Formats an amount with its unit.
     #[must_use]
     pub fn text(self, amount: u64) -> String {
         let (number, unit) = match self {
@@ -129,21 +132,21 @@ impl Measure {
 /// One measure of one group.
 pub(crate) type LimitKey = (Group, Measure);
 
-/// A bound on something that a job needs.
+/// A limit's maximum for one measure, with the amount that a job needs of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Bound {
     pub(crate) key: LimitKey,
     pub(crate) most: u64,
-    /// What must be free for one start of the job. Never 0.
+    /// The amount that must be free for the job to start. Never 0.
     pub(crate) needed: u64,
-    /// What one start takes at most. It exceeds `needed` only if the amount depends on the worker.
+    /// The largest amount that one start can use. It exceeds `needed` only if the amount depends on the worker.
     pub(crate) takes: u64,
 }
 
 /// From this feature level on, a group has one row, under its [`canonical_name`].
 pub(crate) const CANONICAL_NAMES_LEVEL: u32 = 4;
 
-/// The one spelling of a limit's name. Only user ids have several, because hex digits have two cases.
+/// Normalises a limit's name. Only user ids have several spellings, because hex digits may be in either case.
 pub(crate) fn canonical_name(name: &str) -> String {
     match Group::of_limit(name) {
         Ok(Group::User(id)) => format!("user:{id}"),
@@ -151,14 +154,14 @@ pub(crate) fn canonical_name(name: &str) -> String {
     }
 }
 
-/// Whether a text can be the name of a limit or a queue.
+/// Whether a string is a valid name for a limit, a queue, a team, a schedule or a template.
 #[must_use]
 pub fn is_name(name: &str) -> bool {
-    let known = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    (1..=63).contains(&name.len()) && name.bytes().all(known)
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    (1..=63).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
-/// The groups that count a job, with their names.
+/// The groups that a job belongs to: its named limits, its queue, its user and its team.
 pub(crate) fn groups_of(owner: Caller, terms: Option<&Terms>) -> impl Iterator<Item = Group> + '_ {
     let named = terms.into_iter().flat_map(|terms| &terms.limits).map(|limit| Group::Named(name_key(limit)));
     named.chain([queue_of(terms)]).chain(owner.user().map(Group::User)).chain(team_of(terms))
@@ -175,30 +178,30 @@ pub(crate) fn queue_of(terms: Option<&Terms>) -> Group {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limit {
-    /// Its name, see the module.
+    /// For example `deploy` or `queue:ci`. The module documentation lists all forms.
     pub name: String,
-    /// The most jobs at once; `None`: any number.
+    /// Maximum number of concurrent jobs; `None` means unlimited.
     pub running: Option<u32>,
-    /// For a queue, a user or a team: how much it gets compared to others. Without a weight, it counts as 1.
+    /// The fair-share weight of a queue, a user or a team. The default is 1.
     pub weight: Option<u32>,
     pub more: RowMore<Self>,
 }
 
 row_fields!(Limit {
-    /// For a queue, a user or a team: the most of each resource at once. Never empty, and without [`Measure::Jobs`].
+    /// The resource quotas of a queue, a user or a team. Never empty, and without [`Measure::Jobs`].
     1, level 5, pub(crate) RESOURCES: BTreeMap<Measure, u64> => resources;
-    /// For a user with a weight and no bound: the bounds were set to `any`.
+    /// The user's bounds were explicitly set to `any`. This distinguishes the row from one that only sets a weight.
     2, level 6, pub(crate) LIFTED: ();
 });
 
 impl Limit {
-    /// Whether this row of a user replaces the bounds of [`EACH_USER`]. It does unless nothing but a weight was set.
+    /// Whether this user limit overrides the bounds of [`EACH_USER`]. A row that only sets a weight does not.
     #[must_use]
     pub fn replaces_default(&self) -> bool {
         self.weight.is_none() || self.running.is_some() || self.more.has(Self::RESOURCES) || self.more.has(Self::LIFTED)
     }
 
-    /// `None`: any amount.
+    /// The maximum for a measure; `None` means unlimited.
     #[must_use]
     pub fn most(&self, measure: Measure) -> Option<u64> {
         match measure {
@@ -208,12 +211,12 @@ impl Limit {
     }
 }
 
-/// What limits look at in a job that is not submitted yet.
+/// The properties of an unsubmitted job that are needed to check its limits.
 #[derive(Clone, Copy, Debug)]
 pub struct NewJob<'a> {
     pub owner: Caller,
     pub queuing: &'a Queuing,
-    /// The team that it is charged to.
+    /// The team that the job is charged to.
     pub team: Option<&'a String>,
     pub machines: Option<u32>,
     pub resources: &'a Resources,
@@ -223,16 +226,16 @@ pub struct NewJob<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FullLimit {
     pub name: String,
-    /// Whose jobs it counts. For [`EACH_USER`], that is the job's owner.
+    /// The group whose jobs are counted. For [`EACH_USER`], this is the job's owner.
     pub group: Group,
     pub measure: Measure,
-    /// How much it counts now.
+    /// The amount in use.
     pub running: u64,
-    /// How much it allows.
+    /// The amount that the limit allows.
     pub most: u64,
-    /// How much the job needs.
+    /// The amount that the job needs.
     pub needed: u64,
-    /// How jobs without a request count, if that may be why the job waits.
+    /// Explains how jobs without a memory request are counted, if that may be why the job waits.
     pub hint: Option<&'static str>,
 }
 
@@ -246,41 +249,43 @@ impl FullLimit {
 
 impl std::fmt::Display for FullLimit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let [running, most, needed] = [self.running, self.most, self.needed].map(|amount| self.measure.text(amount));
-        write!(f, "the job needs {needed}, and its limit allows {most}")?;
+        let [running, max, needed] = [self.running, self.most, self.needed].map(|amount| self.measure.text(amount));
+        write!(f, "the job needs {needed}, and its limit allows {max}")?;
+
         match self.most.checked_sub(self.needed) {
             None => write!(f, ": it cannot start unless the limit is raised"),
-            Some(others) if self.running > others => write!(f, ", with {running} in use"),
+            Some(left_for_others) if self.running > left_for_others => write!(f, ", with {running} in use"),
             Some(_) => write!(f, ", with {running} in use and more reserved for jobs ahead"),
         }?;
         self.hint.map_or(Ok(()), |hint| write!(f, "; {hint}"))
     }
 }
 
-/// What a submission says of the job's place in the queue, besides its priority.
+/// The submitted options, other than priority, that decide when a job may start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Queuing {
-    /// The queue; `None`: `default`.
+    /// The queue's name; `None` means [`DEFAULT_QUEUE`].
     pub queue: Option<String>,
-    /// The limits that count the job, each once.
+    /// The named limits that apply to the job, without duplicates.
     pub limits: Vec<String>,
     /// The job does not start before this time.
     pub start_at: Option<WallTime>,
-    /// The job ends if it has not started so long after it could ([`crate::start_time`]).
+    /// The job times out if it waits this long in the queue without starting ([`crate::start_time`]).
     pub start_within_ms: Option<u64>,
 }
 
 /// Checks the limits that the jobs of a pipeline name, if the pipeline has limits of its own.
 ///
 /// # Errors
-/// There are too many for the pipeline's row, or a name is wrong.
+/// If there are too many for the pipeline's row, or a name is invalid.
 pub fn check_job_limits(limits: &[String]) -> Result<(), Invalid> {
     check(limits.len() <= 16, "limits", "jobs that name at most 16 other limits")?;
     limits.iter().try_for_each(|name| Queuing { limits: vec![name.clone()], ..Queuing::default() }.check())
 }
 
 impl Queuing {
-    /// What a job was submitted with. A job from before level 4 has only its deadline, from which its time to start follows.
+    /// Reconstructs the options that a job was submitted with. Jobs from before level 4 store only their start
+    /// deadline, so their `start_within_ms` is computed from it.
     #[must_use]
     pub fn of(terms: &Terms, submitted_at: Millis) -> Self {
         let from = terms.start_at.map_or(0, |at| at.0).max(submitted_at.0);
@@ -288,18 +293,20 @@ impl Queuing {
         Self { queue: terms.queue.clone(), limits: terms.limits.clone(), start_at: terms.start_at, start_within_ms }
     }
 
-    /// Checks what a submission says.
+    /// Validates the submitted options.
     ///
     /// # Errors
-    /// The first value that is out of its limits.
+    /// Names the first invalid field.
     pub fn check(&self) -> Result<(), Invalid> {
         const NAME: &str = "1 to 63 letters, digits, _, . or -";
         check(self.queue.as_deref().is_none_or(is_name), "queue", NAME)?;
+
         check(self.limits.len() <= MAX_PER_JOB, "limits", "at most 4")?;
-        for (at, limit) in self.limits.iter().enumerate() {
-            check(is_name(limit), &format!("limits[{at}]"), NAME)?;
-            check(!self.limits[..at].contains(limit), &format!("limits[{at}]"), "each limit once")?;
+        for (index, limit) in self.limits.iter().enumerate() {
+            check(is_name(limit), &format!("limits[{index}]"), NAME)?;
+            check(!self.limits[..index].contains(limit), &format!("limits[{index}]"), "each limit once")?;
         }
+
         check(self.start_within_ms.is_none_or(|ms| ms <= MAX_START_WITHIN_MS), "start_within", "at most 366 days")
     }
 }

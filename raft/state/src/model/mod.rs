@@ -1,4 +1,5 @@
-//! The values that the state stores, and the rules that need nothing but these values. This layer does not know the state.
+//! The values that the state stores, and the rules that need nothing but these values. This layer does not know the
+//! state.
 
 pub mod access;
 pub mod agent;

@@ -1,22 +1,27 @@
-//! Jobs that wait for others.
+//! Dependencies between jobs.
 //!
-//! A job may **need** other jobs: it waits until they have ended. Each need is a row, which disappears when it is
-//! settled. How many are left stands in [`Dependent::open`].
+//! A **dependent** waits until its **upstream jobs** have ended. Each open dependency is a row. When the upstream job
+//! has ended, the dependency is **settled**: its row is deleted, and [`Dependent::open`] is decremented.
 //!
 //! ```text
-//! job a ends ──► needs (a, b), (a, c) are settled, ten at once ──► b: none is left ──► b enters the queue, or is skipped
-//!                └ the rest: plan proposes SettleNeeds           └► c: needs another job
+//! job a ends ──► (a, b) and (a, c) are settled, ten at a time ──► b has no other dependency: it is queued or skipped
+//!                └ the leader proposes to settle the rest      └► c still waits for another job
 //! ```
 //!
-//! A pipeline with a file is **planned**: its jobs are submitted one by one, and start when all of them are there. Its
-//! start counts as a job that others need ([`start_of`]), and so does the end of all jobs but those that come after the
-//! rest ([`rest_of`]).
+//! A pipeline with a file is **planned**: its jobs are submitted one by one, and start once all have been submitted.
+//! Its jobs may also depend on **barriers**, which are pseudo job ids:
 //!
-//! From [`ANCESTRY_LEVEL`] on, a job stands for all of its ancestors ([`crate::State::end_of`]). If it does not run, it
-//! passes their failure on. If it is cancelled while it waits, its end counts only after they have ended, too.
+//! | barrier | ends when |
+//! | --- | --- |
+//! | [`start_of`] | the pipeline starts |
+//! | [`rest_of`] | the **rest** has ended: all jobs of the pipeline without [`Needs::after_rest`] |
+//! | [`ancestors_of`] | all dependencies of a given job are settled |
 //!
-//! From [`SHARED_NEEDS_LEVEL`] on, jobs of a pipeline file that need the same jobs share the rows of the first: the others
-//! need only its [`ancestors_of`]. So a matrix that depends on a matrix costs the sum of their sizes.
+//! From [`ANCESTRY_LEVEL`] on, dependencies are transitive ([`crate::State::end_of`]). A job that does not run
+//! propagates the failure of its ancestors. If it is cancelled while it waits, its dependents still wait for them.
+//!
+//! From [`SHARED_NEEDS_LEVEL`] on, if jobs of a pipeline file have the same dependencies, only the first job gets their
+//! rows. The others depend on its [`ancestors_of`]. So a matrix that depends on a matrix costs the sum of their sizes.
 
 use std::collections::BTreeMap;
 
@@ -33,80 +38,81 @@ use crate::format::{
     more::{More, RowMore, row_fields},
 };
 
-/// The feature level from which on a job stands for its ancestors, and a retry keeps its dependencies.
+/// From this feature level on, dependencies are transitive, and a retry keeps its dependencies.
 pub const ANCESTRY_LEVEL: u32 = 4;
-/// The feature level from which on new pipelines know [`ancestors_of`].
+/// From this feature level on, new pipelines support the barrier [`ancestors_of`].
 pub const SHARED_NEEDS_LEVEL: u32 = 5;
-/// The feature level from which on new runs of `version = 2` tell rollbacks from other handlers, and their retries keep finished work.
+/// From this feature level on, new runs of files with `version = 2` distinguish rollbacks from other failure handlers,
+/// and their retries keep finished work.
 pub const ROLLBACK_LEVEL: u32 = 6;
 /// Maximum number of jobs that a rollback undoes.
 pub const MAX_UNDONE: usize = 10_000;
-/// Maximum number of jobs that a job needs.
+/// Maximum number of dependencies of a job.
 pub const MAX_NEEDS: usize = 1_000;
-/// Maximum size of the values that a job writes for later jobs, in bytes.
+/// Maximum size of the values that a job writes for its dependents, in bytes.
 pub const MAX_VALUES: usize = 2_048;
-/// Maximum size of a job's comparisons, in bytes. They share a row with its other terms.
+/// Maximum size of a job's comparisons, in bytes. They share a row with the other job options.
 pub(crate) const MAX_COMPARISONS: usize = 1_000;
 
-/// Whether a job runs once all that it needs has ended. Otherwise it is skipped.
+/// Decides whether a job runs or is skipped, once its upstream jobs have ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum When {
-    /// If nothing that it needs has failed.
+    /// Run if no upstream job has failed.
     #[default]
     Success,
-    /// If something that it needs has failed.
+    /// Run if an upstream job has failed.
     Failure,
-    /// In any case, even if its pipeline was cancelled.
+    /// Always run, even if the pipeline was cancelled.
     Always,
-    /// Never: a comparison in its file does not hold.
+    /// Never run, because a comparison in the pipeline file is already known to be false.
     Never,
 }
 
-/// Compares a value that an earlier job wrote.
+/// Compares a value that an upstream job wrote with a constant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Comparison {
-    /// The earlier job.
+    /// The upstream job.
     pub job: JobId,
     pub key: String,
-    /// What counts if the job wrote no such value; `None`: then this job fails.
+    /// Used if the upstream job wrote no such value. Without a default, the dependent fails in that case.
     pub default: Option<String>,
-    /// Whether both sides must be equal, or different.
+    /// `true` for `==`, and `false` for `!=`.
     pub is_equal: bool,
     pub other: String,
 }
 
-/// What a submission says of the jobs that the new job needs.
+/// The dependencies of a new job, as submitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Needs {
-    /// These jobs. In a planned pipeline, they may be submitted later.
+    /// The upstream jobs. In a planned pipeline, they may be submitted after their dependent.
     pub jobs: Vec<JobId>,
-    /// All jobs of the pipeline that do not say this of themselves.
+    /// If set, the job also depends on all jobs of its pipeline that do not set this flag.
     pub after_rest: bool,
-    /// Whether the job then runs.
+    /// For which results of the upstream jobs the job runs.
     pub when: When,
-    /// What must hold, too.
+    /// The job runs only if all of these comparisons are true.
     pub comparisons: Vec<Comparison>,
-    /// Whether a failure of the job counts as success for those that need it, and for the pipeline.
+    /// Whether a failure of the job counts as success for its dependents and its pipeline.
     pub allow_failure: bool,
-    /// Whether the job's command has references to values of earlier jobs.
+    /// Whether the job's command refers to values of upstream jobs.
     pub uses_values: bool,
 }
 
-/// What a rollback undoes. It runs only if one of these jobs may have started.
+/// The jobs that a rollback undoes. The rollback runs only if one of them may have started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Undoes {
-    /// Jobs of its pipeline, which may be submitted later.
+    /// Jobs of the same pipeline. They may be submitted after the rollback.
     pub jobs: Vec<JobId>,
-    /// One of them may have started in a run that the pipeline retries.
+    /// Whether one of the jobs to undo may have started in an earlier run that this pipeline retries.
     pub has_earlier_work: bool,
 }
 
-/// The part of a job's terms that is about what it needs.
+/// The state of a job's dependencies, stored with its job options.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dependent {
-    /// How many jobs still have to end.
+    /// The number of unsettled dependencies.
     pub open: u32,
-    /// One that it needs, and that has failed.
+    /// An upstream job that has failed.
     pub failed: Option<JobId>,
     /// See [`Needs::after_rest`].
     pub after_rest: bool,
@@ -120,14 +126,15 @@ pub struct Dependent {
     pub uses_values: bool,
 }
 
-/// The row of a need that is not settled.
+/// The row of an unsettled dependency, or a lasting record of a dependency.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Need {
     pub more: RowMore<Self>,
 }
 
 row_fields!(Need {
-    /// The row is no open need. It records a dependency for a retry, and its key is reversed: the later job comes first.
+    /// The row only records a dependency so that a retry can restore it. Its key is reversed: the dependent comes
+    /// first.
     1, level 4, RECORD: ();
 });
 
@@ -141,7 +148,7 @@ impl Need {
     }
 }
 
-/// What an ended job wrote for later ones.
+/// The values that an ended job wrote for its dependents.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Values {
     pub values: BTreeMap<String, String>,
@@ -151,28 +158,28 @@ pub struct Values {
 /// The file of a planned pipeline.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PipelineFile {
-    /// The file with its parameters, as the node wrote it.
+    /// The file with its parameters, as encoded by the node.
     pub body: Body,
     pub more: More,
 }
 
-/// The part of a pipeline's row that only a planned pipeline has.
+/// The progress of a planned pipeline, that is, a pipeline with a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Planned {
-    /// Whether all of its jobs are there, so that it has started.
+    /// Whether all jobs have been submitted, which starts the pipeline.
     pub started: bool,
-    /// How many of its jobs have not ended, without those that come after the rest.
+    /// The number of unfinished jobs without [`Needs::after_rest`].
     pub rest: u32,
-    /// One of these that has failed.
+    /// The first failed job among those without [`Needs::after_rest`].
     pub failed: Option<JobId>,
     /// Whether any job has failed.
     pub has_failed: bool,
-    /// The pipeline of which this one runs what did not succeed.
+    /// The pipeline whose unsuccessful jobs this pipeline retries.
     pub retry_of: Option<PipelineId>,
 }
 
-/// The id of a job in a planned pipeline. It follows from the pipeline and the job's name, and begins like the id of
-/// the pipeline.
+/// Derives the id of a job in a planned pipeline from the pipeline's id and the job's name. It has the timestamp of the
+/// pipeline's id.
 #[must_use]
 pub fn planned_job(pipeline: PipelineId, name: &str) -> JobId {
     let mut seed = pipeline.0.to_be_bytes().to_vec();
@@ -180,54 +187,58 @@ pub fn planned_job(pipeline: PipelineId, name: &str) -> JobId {
     derived(pipeline.0, &seed)
 }
 
-/// An id that follows from `seed`, with the time of the id `of`.
-pub(crate) fn derived(of: u128, seed: &[u8]) -> JobId {
-    /// The time and the version of a UUID, and its variant.
-    const KEPT: u128 = !((1 << 76) - 1) | (3 << 62);
-    JobId((of & KEPT) | (xxh3_128(seed) & !KEPT))
+/// Derives an id that has the timestamp of the UUID `parent`, and a hash of `seed` as its random bits.
+pub(crate) fn derived(parent: u128, seed: &[u8]) -> JobId {
+    /// The timestamp, version and variant bits of a UUID.
+    const PARENT_MASK: u128 = !((1 << 76) - 1) | (3 << 62);
+    JobId((parent & PARENT_MASK) | (xxh3_128(seed) & !PARENT_MASK))
 }
 
-/// What stands for the start of a planned pipeline among the jobs that others need. It is no valid id of a job.
+/// The barrier on which jobs wait for the start of their planned pipeline. A barrier is never a valid job id.
 pub(crate) fn start_of(pipeline: PipelineId) -> JobId {
     JobId(!pipeline.0)
 }
 
-/// What stands for the end of all of a pipeline's jobs but those that come after the rest.
+/// The barrier that ends when all jobs of the pipeline without [`Needs::after_rest`] have ended.
 pub(crate) fn rest_of(pipeline: PipelineId) -> JobId {
     JobId(!(pipeline.0 ^ (1 << 63)))
 }
 
-/// What stands for all that a job of a planned pipeline needs. The function is its own inverse.
+/// The barrier that ends when all dependencies of `job` are settled. The function is its own inverse: given the
+/// barrier, it returns the job.
 #[must_use]
 pub fn ancestors_of(job: JobId) -> JobId {
     JobId(!(job.0 ^ (1 << 62)))
 }
 
-/// The id under which the jobs that a rollback undoes are recorded, as dependencies are. It is no valid id of a job.
+/// A pseudo job id whose recorded dependencies are the jobs that `rollback` undoes.
 pub(crate) fn undone_key(rollback: JobId) -> JobId {
     JobId(!rollback.0)
 }
 
-/// The pipeline whose start or rest this is, and whether it is the start. There may be no such pipeline.
-pub(crate) fn pipeline_of(stands_for: JobId) -> [(PipelineId, bool); 2] {
-    [(PipelineId(!stands_for.0), true), (PipelineId(!stands_for.0 ^ (1 << 63)), false)]
+/// The inverse of [`start_of`] and [`rest_of`]. Returns both candidates for a barrier's pipeline, each with `true` if
+/// the barrier would be its start. Neither pipeline need exist.
+pub(crate) fn pipeline_of(barrier: JobId) -> [(PipelineId, bool); 2] {
+    [(PipelineId(!barrier.0), true), (PipelineId(!barrier.0 ^ (1 << 63)), false)]
 }
 
-/// Checks what a submission says of its needs.
+/// Validates the dependencies of a submission.
 ///
 /// # Errors
-/// There are too many dependencies or comparisons.
-pub fn check_needs(needs: &Needs, job: JobId) -> Result<(), Invalid> {
-    check(needs.jobs.len() <= MAX_NEEDS, "depends_on", "at most 1,000 jobs")?;
-    let is_once = needs.jobs.is_sorted_by(|a, b| a < b) && needs.jobs.binary_search(&job).is_err();
-    check(is_once, "depends_on", "other jobs, each once")?;
-    check(codec::encoded_len(&needs.comparisons) <= MAX_COMPARISONS, "if", "comparisons of at most 1,000 bytes")
+/// If there are too many dependencies or comparisons, or if a dependency is repeated or names the job itself.
+pub fn check_needs(dependencies: &Needs, job: JobId) -> Result<(), Invalid> {
+    let Needs { jobs, comparisons, .. } = dependencies;
+    check(jobs.len() <= MAX_NEEDS, "depends_on", "at most 1,000 jobs")?;
+
+    let is_sorted_set = jobs.is_sorted_by(|a, b| a < b);
+    check(is_sorted_set && jobs.binary_search(&job).is_err(), "depends_on", "other jobs, each once")?;
+    check(codec::encoded_len(comparisons) <= MAX_COMPARISONS, "if", "comparisons of at most 1,000 bytes")
 }
 
-/// Checks what a job wrote for later ones.
+/// Checks the size of the values that a job wrote for its dependents.
 ///
 /// # Errors
-/// There is too much.
+/// If the values exceed [`MAX_VALUES`].
 pub fn check_values(values: &BTreeMap<String, String>) -> Result<(), Invalid> {
     let bytes: usize = values.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
     check(bytes <= MAX_VALUES, "values", "at most 2 KiB of values")

@@ -29,11 +29,11 @@ pub enum Outcome {
     },
     /// The token exists.
     TokenCreated { expires_at: Millis },
-    /// The party is registered.
+    /// A node, an agent or a user has enrolled.
     Enrolled {
-        /// The identity that the party got.
+        /// The new identity.
         issued: Caller,
-        /// The cluster that the party belongs to now.
+        /// The cluster that has issued the identity.
         cluster: ClusterId,
     },
     SessionOpened {
@@ -44,7 +44,7 @@ pub enum Outcome {
     Removed { jobs: u32 },
     /// Refused; nothing changed.
     Refused(Refusal),
-    /// The secret has a new version, or had it already.
+    /// The secret's version is stored, by this command or by an earlier copy of it.
     SecretPut {
         /// The newest version of the secret.
         version: u64,
@@ -61,7 +61,7 @@ pub enum Outcome {
     /// The template has this version. Level 3.
     TemplatePut {
         version: u32,
-        /// Whether it was the newest one before.
+        /// Whether the file was already the newest version before this command.
         existing: bool,
     },
 }
@@ -105,7 +105,7 @@ pub enum Refusal {
     /// ready.
     #[error("the decision is out of date: {why}")]
     OutOfDate {
-        /// What no longer fits.
+        /// The precondition that no longer holds.
         why: String,
     },
     /// The worker still runs jobs.
@@ -113,10 +113,10 @@ pub enum Refusal {
     WorkerBusy { worker: WorkerId, live: u32 },
     #[error("worker {worker} was removed")]
     WorkerRemoved { worker: WorkerId },
-    /// The worker's agent drains the worker itself, because the agent is ending.
+    /// The agent is shutting down, and drains its worker itself.
     #[error("worker {worker} is being drained by its agent, which is shutting down")]
     WorkerEnding { worker: WorkerId },
-    /// The worker has not enough free capacity.
+    /// The worker does not have enough free capacity.
     #[error("worker {worker} has no free capacity")]
     NoCapacity { worker: WorkerId },
     /// The attempt is not live, or does not have this fence.
@@ -142,7 +142,7 @@ pub enum Refusal {
     TokenUnknown,
     #[error("the token has expired")]
     TokenExpired,
-    /// The token has registered as many parties as it may.
+    /// The token has no uses left.
     #[error("the token has been used")]
     TokenUsed,
     #[error("the token has been revoked")]
@@ -175,18 +175,18 @@ pub enum Refusal {
     /// Without an administrator, nobody could create a token for another one.
     #[error("the last administrator cannot be revoked")]
     LastAdministrator,
-    /// Nothing has this name.
+    /// No object has this name.
     #[error("no {what}")]
     Unknown {
-        /// The kind of thing and its name.
+        /// The object's kind and name.
         what: String,
     },
-    /// Something else needs it.
+    /// An object cannot be removed, because another object refers to it.
     #[error("{what} is used by {by}")]
     InUse {
-        /// What cannot be removed.
+        /// The object to remove.
         what: String,
-        /// What needs it.
+        /// The object that refers to it.
         by: String,
     },
     /// The pipeline id or the idempotency key was used before with another payload.
@@ -197,18 +197,17 @@ pub enum Refusal {
     },
     #[error("no pipeline {pipeline}")]
     UnknownPipeline { pipeline: PipelineId },
-    /// No such API key, or none of the caller.
+    /// The API key does not exist, or belongs to another user.
     #[error("no API key {key}")]
     UnknownKey { key: KeyId },
     #[error("pipeline {pipeline} was cancelled")]
     PipelineCancelled { pipeline: PipelineId },
-    /// Only a job that waits can be held.
     #[error("job {job} is {state:?}: only a pending job can be held")]
     NotWaiting { job: JobId, state: JobState },
     /// The pipeline was removed. Its idempotency key stays reserved for a week. Level 3.
     #[error("pipeline {pipeline} has ended and was removed")]
     PipelineRemoved { pipeline: PipelineId },
-    /// The object belongs to another user, or the secret is for others. Level 4.
+    /// The object belongs to another user, or the secret is restricted to other users. Level 4.
     #[error("{why}")]
     Forbidden { why: String },
 }

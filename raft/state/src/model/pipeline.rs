@@ -1,10 +1,10 @@
-//! The rows of pipelines, and the [`Terms`] of jobs: pipeline, hold, queue, limits and dependencies.
+//! The rows of pipelines, and of job options ([`Terms`]): a job's pipeline, hold, queue, limits and dependencies.
 //!
 //! A **pipeline** is a named group of jobs. It can be created empty and get jobs later. A **held** job is pending, but
-//! not in the queue: it waits until a user starts it. Its place in the queue then counts from its release, and until
+//! not in the queue: it waits until a user starts it. Its queue position then counts from its release, and until
 //! its first release its spec can still be replaced.
 //!
-//! [`Terms`] hold both facts for a job. A plain job has no such row.
+//! A **plain** job has no options, and therefore no [`Terms`] row.
 //!
 //! ```text
 //! submitted with a hold ──► held ──► released ──► queued, and so on like every job
@@ -30,32 +30,33 @@ use crate::format::more::{More, RowMore, row_fields};
 /// Maximum number of jobs in a pipeline.
 pub const MAX_JOBS: u32 = 100_000;
 pub const MAX_PIPELINES: usize = 100_000;
-/// From this feature level on, the scheduler hands out the limits of pipelines, and their ends are events.
+/// From this feature level on, the scheduler grants pipelines their limits, and the end of a pipeline emits an event.
 pub const SCHEDULED_PIPELINES_LEVEL: u32 = 5;
 
-/// What a job is subject to besides its spec.
+/// The options that apply to a job besides its spec. Unlike the spec, they can change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
     pub job: JobId,
     /// The pipeline that the job belongs to.
     pub pipeline: Option<PipelineId>,
-    /// Free text for people, at most 1,024 bytes.
+    /// Free text, at most 1,024 bytes.
     pub description: Option<String>,
     /// If set, a pending job is held.
     pub hold: Option<Hold>,
     /// When the job was last released; `None` if it never was.
     pub released: Option<Released>,
-    /// The newest request to start the job, so that a repeated one is recognised.
+    /// The id of the newest request to start the job, for recognising a repeated request.
     pub start: Option<JobId>,
-    /// The queue that the job is in; `None`: `default`.
+    /// The name of the job's queue; `None` means `default`.
     pub queue: Option<String>,
-    /// The limits that count the job.
+    /// The named limits that apply to the job.
     pub limits: Vec<String>,
-    /// How many jobs still have to end before this one may start. An array also waits for the end of a task.
+    /// The number of unsettled dependencies, plus 1 for an array that may not start another task now. The job is queued
+    /// only while this is 0.
     pub open_needs: u32,
     /// The job is not started before this time.
     pub start_at: Option<WallTime>,
-    /// The job ends if it has not started by this time.
+    /// The job times out if it has not started by this time.
     pub start_by: Option<Millis>,
     /// The priority, if it was changed after the submission.
     pub priority: Option<i32>,
@@ -63,49 +64,52 @@ pub struct Terms {
 }
 
 row_fields!(Terms {
-    /// The array and the position of a task; `None` if the job is no task.
+    /// Set for a task: its array, and its position in that array.
     1, level 3, pub TASK: (JobId, u32) => task;
-    /// What the job needs, and whether it then runs; `None` if it never needed anything.
+    /// The state of the job's dependencies. Unset if it never had any.
     2, level 3, pub DEPENDENT: Dependent => dependent;
-    /// How a person takes part in the job, if one does.
+    /// The options of an interactive job.
     3, level 3, pub ATTENDED: Attended => attended;
-    /// What must hold of the values of upstream jobs.
+    /// A condition on the values of upstream jobs. The job runs only if it is true.
     4, level 4, pub(crate) CONDITION: Condition => condition;
     /// The job follows the rules of [`crate::needs::ANCESTRY_LEVEL`].
     5, level 4, pub(crate) ANCESTRY: ();
-    /// `--start-within` in milliseconds, if it counts only while the job is in the queue ([`crate::start_time`]).
+    /// `--start-within` in milliseconds. The time counts only while the job is in the queue ([`crate::start_time`]).
     /// Jobs from before level 4 have only `start_by`.
     6, level 4, pub START_WITHIN: u64 => start_within;
     /// The job's team. Tasks, and the jobs of a pipeline, have a copy of it.
     7, level 5, pub TEAM: String => team;
-    /// The key under which the job's process may stay for later jobs. Tasks use that of their array.
+    /// Jobs with the same key may reuse each other's warm process. Tasks use their array's key.
     8, level 5, pub WARM: String => warm;
-    /// How many milliseconds the process may take to set itself up, before its time-out counts. Tasks have a copy of it.
+    /// The setup time in milliseconds that the process gets before the job's timeout starts. Copied to tasks.
     9, level 5, pub SETUP_TIMEOUT: u64 => setup_timeout;
-    /// The job is a gang of so many members. These have a copy of it.
+    /// Set for a gang: its number of members. Copied to the members.
     10, level 5, pub MACHINES: u32 => machines;
-    /// The job has [captured variables](crate::spec::Execution::captured), which `apply` cannot see in a payload file. Tasks use the
-    /// field of their array.
+    /// The job has [captured variables](crate::spec::Execution::captured). `apply` needs this flag because it cannot
+    /// read payload files. Tasks use their array's flag.
     11, level 6, pub CAPTURED: ();
-    /// The team that a job without [`Self::TEAM`] is charged to. It shares nothing with that team. Tasks have a copy of it.
+    /// The team that a job without [`Self::TEAM`] is charged to. That team gets no access to the job. Copied to tasks.
     12, level 6, pub CHARGED_TEAM: String => only_charged_team;
-    /// Each attempt takes a whole worker. Tasks have a copy of it.
+    /// Each attempt occupies a whole worker. Copied to tasks.
     13, level 6, pub EXCLUSIVE: ();
     /// The job is a rollback. The value is [`crate::needs::Undoes::has_earlier_work`].
     14, level 6, pub(crate) ROLLBACK: bool;
-    /// The job is a handler that was due when its pipeline was replaced.
+    /// The job is a failure handler that was due when its pipeline was replaced, so it runs despite the cancellation.
     15, level 6, pub(crate) SPARED: ();
 });
 
 impl Terms {
-    /// The team that the job counts for, whether it shares its content or not.
+    /// The team that the job is charged to, whether or not that team may read the job.
     pub(crate) fn charged_team(&self) -> Option<String> {
         self.team().or_else(|| self.only_charged_team())
     }
 
     /// The gang of which the job is a member.
     pub(crate) fn gang(&self) -> Option<JobId> {
-        Some(self.more.has(Self::MACHINES).then(|| self.task())??.0)
+        if !self.more.has(Self::MACHINES) {
+            return None;
+        }
+        self.task().map(|(gang, _rank)| gang)
     }
 
     pub(crate) fn of_task(job: JobId, array: JobId, position: u32) -> Self {
@@ -124,12 +128,12 @@ impl Terms {
         self.more.has(Self::TASK)
     }
 
-    /// Whether the job stands for its ancestors.
+    /// Whether the job's dependents also depend on its ancestors ([`crate::needs::ANCESTRY_LEVEL`]).
     pub(crate) fn has_ancestry(&self) -> bool {
         self.more.has(Self::ANCESTRY)
     }
 
-    /// Whether the job stands for ancestors that have not ended.
+    /// Whether the job has unfinished ancestors for which its dependents must wait too.
     pub(crate) fn has_open_ancestors(&self) -> bool {
         self.has_ancestry() && self.dependent().is_some_and(|dependent| dependent.open > 0)
     }
@@ -140,7 +144,7 @@ impl Terms {
     }
 }
 
-/// Why a job is not in the queue.
+/// Keeps a pending job out of the queue until a user starts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
     pub by: Caller,
@@ -150,7 +154,7 @@ pub struct Hold {
 }
 
 impl Hold {
-    /// Whether nobody held the job, but the cluster was restored from a backup. Nodes hold no jobs otherwise.
+    /// Whether a restore from a backup placed the hold. That is the only case in which a node holds a job.
     #[must_use]
     pub fn is_of_restore(self) -> bool {
         matches!(self.by, Caller::Node(_))
@@ -171,16 +175,16 @@ pub struct Released {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum PipelineState {
-    /// None of its jobs was started yet.
+    /// No job has been started yet.
     Created,
-    /// At least one of its jobs was started. A pipeline that can get more jobs stays active.
+    /// At least one job was started. A pipeline that can get more jobs stays active.
     Active,
     /// All jobs have succeeded. No command writes this or the next state yet: [`crate::State::pipeline_state`] derives
     /// them.
     Succeeded,
     /// All jobs have ended, and one of them without success.
     Failed,
-    /// It was cancelled with its jobs, and gets no more of them.
+    /// The pipeline and its jobs were cancelled. It accepts no new jobs.
     Cancelled,
 }
 
@@ -188,9 +192,9 @@ pub enum PipelineState {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pipeline {
     pub id: PipelineId,
-    /// Its name. Several pipelines may have the same.
+    /// Names need not be unique.
     pub name: String,
-    /// Free text for people, at most 1,024 bytes.
+    /// Free text, at most 1,024 bytes.
     pub description: Option<String>,
     pub owner: Caller,
     /// The idempotency key that the owner chose, scoped to the owner.
@@ -204,39 +208,40 @@ pub struct Pipeline {
     pub state: PipelineState,
     pub jobs: JobCounts,
     pub created_at: Millis,
-    /// When it last changed: it got a job, or one of its jobs was started or ended.
+    /// When a job of the pipeline was last added, started or ended.
     pub updated_at: Millis,
     /// When the first of its jobs was started.
     pub started_at: Option<Millis>,
-    /// When it was cancelled, or when the last job of a complete pipeline ended.
+    /// When the pipeline was cancelled, or when the last job of a planned pipeline ended.
     pub ended_at: Option<Millis>,
     /// The job that was started last.
     pub last: Option<JobId>,
-    /// When its removal began. It takes several commands if there are many jobs.
+    /// When the pipeline's removal began. Removal takes several commands if there are many jobs.
     pub removed_at: Option<Millis>,
     pub more: RowMore<Self>,
 }
 
 row_fields!(Pipeline {
-    /// How far a pipeline with a file is; `None` if it has none.
+    /// The progress of a pipeline with a file. Unset for other pipelines.
     1, level 3, pub PLANNED: Planned => planned;
-    /// Its jobs follow the rules of [`crate::needs::ANCESTRY_LEVEL`].
+    /// The pipeline's jobs follow the rules of [`crate::needs::ANCESTRY_LEVEL`].
     2, level 4, pub(crate) ANCESTRY: ();
-    /// The names of the limits that it holds as a whole.
+    /// The names of the limits that the pipeline holds from its start to its end.
     3, level 4, pub(crate) LIMITS: Vec<String>;
-    /// It has acquired these limits.
+    /// The pipeline has acquired its [`Self::LIMITS`].
     4, level 4, pub(crate) ADMITTED: ();
-    /// The names of the other limits that its jobs need.
+    /// The names of the other limits that the pipeline's jobs need.
     5, level 4, pub(crate) JOB_LIMITS: Vec<String>;
     6, level 5, pub TEAM: String => team;
-    /// Its jobs may need [`crate::needs::ancestors_of`] each other.
+    /// The pipeline's jobs may share dependency rows through [`crate::needs::ancestors_of`].
     7, level 5, pub(crate) SHARED_NEEDS: ();
     8, level 5, pub LABELS: BTreeMap<String, String> => labels;
-    /// The group in which it cancels the earlier pipelines of its team or owner, and waits for their end.
+    /// The replacement group. The pipeline cancels earlier pipelines of its team or owner in the same group, and waits
+    /// until they have ended.
     9, level 5, pub REPLACE: String => replace;
-    /// As [`Terms::CHARGED_TEAM`], for its jobs.
+    /// The [`Terms::CHARGED_TEAM`] of the pipeline's jobs.
     10, level 6, pub CHARGED_TEAM: String => only_charged_team;
-    /// It follows the rules of [`crate::needs::ROLLBACK_LEVEL`].
+    /// The pipeline follows the rules of [`crate::needs::ROLLBACK_LEVEL`].
     11, level 6, pub(crate) ROLLBACK_RULES: ();
 });
 
@@ -283,13 +288,13 @@ impl Pipeline {
         self.more.has(Self::ANCESTRY)
     }
 
-    /// Whether its jobs may need [`crate::needs::ancestors_of`] each other.
+    /// Whether the pipeline's jobs may share dependency rows through [`crate::needs::ancestors_of`].
     #[must_use]
     pub fn shares_needs(&self) -> bool {
         self.more.has(Self::SHARED_NEEDS)
     }
 
-    /// Whether it follows the rules of [`crate::needs::ROLLBACK_LEVEL`].
+    /// Whether the pipeline follows the rules of [`crate::needs::ROLLBACK_LEVEL`].
     #[must_use]
     pub fn has_rollback_rules(&self) -> bool {
         self.more.has(Self::ROLLBACK_RULES)
@@ -301,7 +306,7 @@ impl Pipeline {
         self.more.stored(Self::LIMITS).unwrap_or_default()
     }
 
-    /// If it has limits of its own: the names of the other limits that its jobs need.
+    /// The names of the other limits that the jobs need. Recorded only if the pipeline has limits of its own.
     pub(crate) fn job_limits(&self) -> Vec<String> {
         self.more.stored(Self::JOB_LIMITS).unwrap_or_default()
     }
@@ -312,7 +317,8 @@ impl Pipeline {
         LimitDemand { own, of_jobs: groups(self.job_limits()).collect() }
     }
 
-    /// The limit of one that stands for [`Self::REPLACE`]. No name of a limit has a colon.
+    /// The implicit limit that lets only one pipeline of a [`Self::REPLACE`] group run at a time. Its name contains a
+    /// colon, so it cannot collide with a named limit.
     pub(crate) fn replace_group(&self) -> Option<Group> {
         let name = self.replace()?;
         let user = self.owner.user()?;
@@ -320,11 +326,11 @@ impl Pipeline {
         Some(Group::Named(name_key(&format!("{scope}:{name}"))))
     }
 
-    /// Whether the jobs of a pipeline with a file may run: all are there, and the pipeline has acquired its limits.
+    /// Whether the pipeline's jobs may run: all have been submitted, and the pipeline has acquired its limits.
     pub(crate) fn is_admitted(&self) -> bool {
-        let has_limits =
-            !(self.more.has(Self::LIMITS) || self.more.has(Self::REPLACE)) || self.more.has(Self::ADMITTED);
-        has_limits && self.planned().is_none_or(|planned| planned.started)
+        let needs_limits = self.more.has(Self::LIMITS) || self.more.has(Self::REPLACE);
+        let has_acquired_limits = !needs_limits || self.more.has(Self::ADMITTED);
+        has_acquired_limits && self.planned().is_none_or(|planned| planned.started)
     }
 
     /// Whether only its limits keep the pipeline from running.
@@ -333,24 +339,24 @@ impl Pipeline {
         self.state == PipelineState::Active && !self.is_admitted() && !self.is_at_rest()
     }
 
-    /// Whether its limits count the pipeline.
+    /// Whether the pipeline currently counts against its limits.
     pub(crate) fn holds_limits(&self) -> bool {
         self.more.has(Self::ADMITTED) && !self.is_at_rest()
     }
 
-    /// Whether a pipeline with a file was cancelled before all of its jobs were there.
+    /// Whether a pipeline with a file was cancelled before all of its jobs were submitted.
     #[must_use]
     pub fn is_abandoned(&self) -> bool {
         self.state == PipelineState::Cancelled && self.planned().is_some_and(|planned| !planned.started)
     }
 
-    /// Whether a pipeline with a file has run to its end. Other pipelines can get more jobs.
+    /// Whether a pipeline with a file has run to its end. Other pipelines are never complete: they can get more jobs.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.is_at_rest() && self.planned().is_some_and(|planned| planned.started)
     }
 
-    /// Whether it has a result. A pipeline without a file goes on if it gets another job.
+    /// Whether the pipeline has a result. A pipeline without a file becomes active again if it gets another job.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         let has_jobs = || self.jobs.all > 0 && self.planned().is_none_or(|planned| planned.started);
@@ -367,13 +373,14 @@ impl Pipeline {
         (self.created_index, self.created_offset)
     }
 
-    /// The place among the pipelines at rest: those with jobs first, then by time.
+    /// The pipeline's key in the index that retention reads; `None` while a job is unfinished. Pipelines with jobs sort
+    /// before empty ones, and then by time.
     pub(crate) fn rest(&self) -> Option<(bool, Millis, PipelineId)> {
         let since = self.removed_at.filter(|_| self.is_empty_shell()).unwrap_or(self.updated_at);
         self.is_at_rest().then_some((self.jobs.all == 0, since, self.id))
     }
 
-    /// Whether only its idempotency key is still needed: it was removed with all of its jobs.
+    /// Whether the pipeline and all its jobs were removed, and the row remains only for its idempotency key.
     pub(crate) fn is_empty_shell(&self) -> bool {
         self.removed_at.is_some() && self.jobs.all == 0
     }

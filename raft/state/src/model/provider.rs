@@ -1,9 +1,9 @@
-//! The rows with which the cluster provisions workers: providers, pools, and the workers that it wants.
+//! The rows of providers, pools and provisioned workers.
 //!
-//! A **provider** is one engine, such as a Docker daemon, with its settings. A **pool** says what its workers look
-//! like, how many there may be, and which providers may make them. A [`MadeWorker`] is a worker that the cluster wants
-//! from a provider. Its row exists before anything is created, so nothing that an engine holds is ever without an
-//! owner.
+//! A **provider** drives one engine, such as a Docker daemon. A **pool** defines the size, image and number of its
+//! workers, and which providers may create them. A [`MadeWorker`] is a worker that the cluster has ordered from a
+//! provider. Its row exists before anything is created, so the engine never has a resource that the cluster does not
+//! know of.
 //!
 //! ```text
 //! Wanted → Pulling → Created → Started → Enrolled → Released → (gone: the row is deleted later)
@@ -18,28 +18,32 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
+    condition::matches,
     delivery::{Delivery, UnfitMachines},
     ids::{Caller, Millis, NodeId, WorkerId},
     registry::Capacity,
 };
 use crate::format::more::{More, RowMore, row_fields};
 
-/// The feature level from which pools have a shape and a start deadline, and the state keeps what providers say and deliver.
+/// From this feature level on, pools have an architecture, a fixed size and a start deadline, and the state records the
+/// messages and deliveries of providers.
 pub const POOL_SHAPES_LEVEL: u32 = 4;
-/// The feature level from which unwanted workers drain, and machines that run no job are failed orders.
+/// From this feature level on, unwanted workers are drained, and a machine that runs no job counts as a failed order.
 pub const COST_CONTROL_LEVEL: u32 = 5;
-/// The first and the longest time that an engine is left alone after a failure.
+/// The initial and the maximum backoff after an engine has failed.
 pub(crate) const PROVIDER_BACKOFF_RANGE_MS: (u64, u64) = (1_000, 300_000);
-/// What a worker offers if neither the job nor the pool says it: two cores and 4 GiB.
-const DEFAULT_SIZE: (u64, u64) = (2_000, 4_096);
+/// A worker's CPU if neither the job nor the pool specifies it.
+const DEFAULT_CPU_MILLIS: u64 = 2_000;
+/// A worker's memory if neither the job nor the pool specifies it.
+const DEFAULT_MEMORY_MB: u64 = 4_096;
 
-/// The key of a provider's or pool's row: a hash of its name, because keys of rows have a fixed length.
+/// The row key of a named object, such as a provider or a pool. Names are hashed, because keys have a fixed length.
 #[must_use]
 pub fn name_key(name: &str) -> u128 {
     xxh3_128(name.as_bytes())
 }
 
-/// An engine that makes workers.
+/// The settings and health of an engine that creates workers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Provider {
     /// 1 to 63 lower-case letters, digits and hyphens.
@@ -48,11 +52,11 @@ pub struct Provider {
     pub kind: String,
     /// Settings that depend on the kind.
     pub settings: BTreeMap<String, String>,
-    /// The node on whose machine the engine runs. `None`: any node can reach it, so the leader acts.
+    /// The node on whose machine the engine runs. If `None`, every node can reach the engine, and the leader drives it.
     pub node: Option<NodeId>,
-    /// Whether it may make workers.
+    /// Whether the provider may create workers.
     pub state: ProviderState,
-    /// The newest failure that concerns the engine itself, until something works again.
+    /// The newest failure of the engine itself. The next success clears it.
     pub trouble: Option<Trouble>,
     pub added_at: Millis,
     pub more: RowMore<Self>,
@@ -61,61 +65,61 @@ pub struct Provider {
 row_fields!(Provider {
     1, level 4, pub(crate) DELIVERIES: Vec<Delivery>;
     2, level 5, pub(crate) UNFIT_MACHINES: Vec<UnfitMachines>;
-    /// Its executable has said that it runs no images.
+    /// The provider's executable has reported that it does not support images.
     3, level 5, pub(crate) NO_IMAGES: ();
-    /// Its executable has said that it can neither find nor stop its workers.
+    /// The provider's executable has reported that it can neither list nor stop its workers.
     4, level 5, pub(crate) NO_LIST: ();
 });
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProviderState {
-    /// It makes workers.
+    /// The provider creates workers.
     #[default]
     Active,
-    /// It makes no new workers. Those that it has made go on.
+    /// The provider creates no new workers. Existing ones keep running.
     Maintenance,
-    /// It makes no workers, and those that it has made are released.
+    /// The provider creates no new workers, and existing ones are released.
     Disabled,
 }
 
-/// Why an engine makes no workers now.
+/// A failure of an engine, with the resulting backoff.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trouble {
     pub failure: Failure,
-    /// The engine's own words.
+    /// The engine's error message.
     pub message: String,
-    /// How often it has failed in a row.
+    /// The number of consecutive failures.
     pub times: u32,
-    /// When it last failed.
+    /// The time of the last failure.
     pub at: Millis,
-    /// No worker is wanted from this provider before this time.
+    /// No worker is ordered from this provider before this time.
     pub next_try: Millis,
 }
 
-/// The kinds of failures when a worker is made. New kinds go to the end and need a new feature level.
+/// Why a worker could not be provisioned. New variants go to the end and need a new feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Failure {
     /// The registry has no such image, or the engine does not have it and may not pull it.
     ImageMissing,
-    /// The registry refuses to give the image.
+    /// The registry denies access to the image.
     ImageDenied,
     /// The image is for another architecture.
     WrongArchitecture,
-    /// The agent ended before the worker was ready.
+    /// The agent exited before the worker was ready.
     AgentFailed,
     Unreachable,
-    /// The engine refuses the request.
+    /// The engine denies permission.
     NotAllowed,
     /// A quota is used up.
     Quota,
     DiskFull,
     /// The engine has no GPU for the worker.
     NoGpu,
-    /// The engine has no place for the worker.
+    /// The engine has no capacity for the worker.
     Unschedulable,
-    /// The worker was not ready in time, or something else fails for the moment.
+    /// The worker was not ready in time, or another transient failure occurred.
     StartTimeout,
-    /// The engine refuses for another reason, or the provider's settings are of no use.
+    /// The engine rejects the request for another reason, or the provider's settings are invalid.
     Refused,
 }
 
@@ -132,14 +136,14 @@ impl Failure {
         matches!(self, Self::ImageMissing | Self::ImageDenied | Self::WrongArchitecture | Self::AgentFailed)
     }
 
-    /// Whether something fails for the moment: a registry, a limit, the disk. Then jobs with this image wait for the
-    /// next try, and others go on.
+    /// Whether the failure is transient, as with a slow registry, a quota or a full disk. Jobs with the same image then
+    /// wait for the next try, and other jobs are not affected.
     #[must_use]
     pub fn is_passing(self) -> bool {
         matches!(self, Self::Quota | Self::DiskFull | Self::StartTimeout)
     }
 
-    /// The name that people and programs see.
+    /// The name in the API and on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -159,26 +163,27 @@ impl Failure {
     }
 }
 
-/// Fields of pools that were added after the release, as the command has them.
+/// The extension fields of a pool, in the unchecked form that commands carry.
 pub type PoolFields = More<Pool>;
 
-/// What the workers of a pool look like, and how many there may be.
+/// The size, image and number of the workers to provision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
     /// 1 to 63 lower-case letters, digits and hyphens.
     pub name: String,
-    /// The providers that may make its workers, by name.
+    /// The names of the providers that may create the pool's workers.
     pub providers: Vec<String>,
-    /// The image of workers for jobs that name none. `None`: the pool has no such workers.
+    /// The default image, for jobs that name none. If `None`, the pool has no containers for such jobs.
     pub image: Option<String>,
-    /// Images that jobs may name. `*` stands for any text. Empty: every image.
+    /// Patterns of the images that jobs may name, with `*` as a wildcard. An empty list allows every image.
     pub allowed_images: Vec<String>,
-    /// The size of a worker, for what a job does not say itself. `slots` is how many jobs it runs at once.
+    /// The default size of a worker, for resources that a job does not request. `slots` is its number of concurrent
+    /// jobs.
     pub size: Capacity,
     pub labels: BTreeMap<String, String>,
-    /// The most workers at once.
+    /// Maximum number of workers.
     pub max: u32,
-    /// How many workers of the pool's own image are kept ready.
+    /// How many workers with the default image are kept ready.
     pub warm: u32,
     /// How long a worker may be idle, in milliseconds, before it is released.
     pub idle_ms: u64,
@@ -186,84 +191,83 @@ pub struct Pool {
     pub jobs_per_worker: u32,
     /// When images are pulled.
     pub pull: Pull,
-    /// The number of the next worker. It grows with each worker that is wanted.
+    /// The number of the next worker. Each order increments it.
     pub next: u64,
     pub more: RowMore<Self>,
 }
 
 row_fields!(Pool {
-    /// How long a created worker may take from its order until its agent enrols. `None`: the defaults of [`MadeWorker`].
+    /// The time allowed from ordering a worker until its agent enrolls. If unset, the timeouts of [`MadeWorker`] apply.
     1, level 4, pub START_WITHIN: u64 => start_within_ms;
-    /// The architecture of its workers, as agents report it.
+    /// The architecture of the pool's workers, as agents report it.
     2, level 4, pub ARCHITECTURE: String => architecture;
     3, level 4, pub FIXED_SIZE: bool;
-    /// Its workers run only the jobs of this team.
+    /// The pool's workers run only the jobs of this team.
     4, level 5, pub TEAM: String => team;
-    /// How long after its first session a worker drains and is replaced.
+    /// The age, counted from its first session, at which a worker is drained and replaced.
     5, level 5, pub MAX_AGE: u64 => max_age_ms;
-    /// It serves only jobs that name it.
+    /// The pool serves only jobs that name it.
     6, level 6, pub ON_REQUEST: ();
 });
 
 /// When an engine pulls an image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Pull {
-    /// If the engine does not have it.
+    /// Only if the engine does not have the image.
     #[default]
     Missing,
-    /// Before each worker.
+    /// Each time a worker is created.
     Always,
     Never,
 }
 
-/// A worker that the cluster wants from a provider, from the decision to make it until it is gone.
+/// A worker that the cluster provisions. The row exists from the order until some time after the worker is deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MadeWorker {
-    /// Its id. The engine knows the worker as `hodei-worker-<id>`.
+    /// The engine knows the worker as `hodei-worker-<id>`.
     pub id: WorkerId,
     pub pool: String,
-    /// The provider that makes it.
     pub provider: String,
-    /// The image that the worker's jobs name. `None`: it runs jobs that name none, in the pool's own image.
+    /// The image that the worker's jobs name. If `None`, the worker runs jobs that name none, in the default image.
     pub image: Option<String>,
-    /// What the worker offers to jobs.
+    /// The ordered capacity.
     pub size: Capacity,
-    /// How many jobs it may run in its life; 0: no limit. A drain lowers it to `assigned`.
+    /// How many jobs the worker may run in its life; 0 means unlimited. A drain lowers this to `assigned`.
     pub jobs: u32,
-    /// How many jobs it was assigned.
+    /// How many jobs have been assigned to the worker.
     pub assigned: u32,
-    /// How far it has come.
     pub phase: Phase,
     /// The engine's own id of the worker.
     pub engine_id: Option<String>,
     pub wanted_at: Millis,
-    /// When it was last doing something: making progress, or running a job.
+    /// When the worker last made progress in starting, or ran a job.
     pub active_at: Millis,
-    /// When its provider had removed everything of it. The row's retention starts then, and again while its failure counts.
+    /// When the provider finished deleting the worker. The row's retention counts from this time, which is moved
+    /// forward as long as the worker's failure counts against its image.
     pub gone_at: Option<Millis>,
     pub more: RowMore<Self>,
 }
 
 row_fields!(MadeWorker {
-    /// What the worker waits for, in the engine's own words. Also a field of [`crate::command::Command::WorkerStep`].
+    /// The engine's status message for a starting worker. Also a field of [`crate::command::Command::WorkerStep`].
     1, level 4, pub MESSAGE: String;
-    /// The team of its pool when it was ordered.
+    /// The pool's team at the time of the order.
     2, level 5, pub(crate) TEAM: String => team;
-    /// The user who owns all jobs that it was assigned, if one does.
+    /// The owner of the worker's jobs, if all of them belong to the same user.
     3, level 5, pub(crate) SOLE_USER: Option<Caller> => sole_user;
-    /// A job has had a process on it.
+    /// A job has started a process on the worker.
     4, level 5, pub(crate) HAS_RUN: ();
-    /// When a worker that its provider cannot list is certainly gone.
+    /// If the provider cannot list its workers: the time by which this worker is certain to be gone.
     5, level 5, pub(crate) GONE_BY: Millis => gone_by;
-    /// Only a field of [`crate::command::Command::WorkerStep`]: the milliseconds until [`Self::GONE_BY`].
+    /// The milliseconds until [`Self::GONE_BY`]. Set only in [`crate::command::Command::WorkerStep`], never in a row.
     6, level 5, pub ENDS_IN: u64;
-    /// Its pool was changed since its order, and would order another kind of worker.
+    /// The pool has changed since the order, and would now order a different kind of worker.
     7, level 5, pub(crate) OUTDATED: ();
-    /// A job has finished on it, or has run for long.
+    /// A job has finished on the worker, or has run there for a long time.
     8, level 5, pub(crate) HAS_WORKED: ();
 });
 
-/// How far a wanted worker has come.
+/// The lifecycle of a provisioned worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
     /// Nothing was created yet.
@@ -274,12 +278,12 @@ pub enum Phase {
     Created,
     /// The worker's agent was started.
     Started,
-    /// The agent has enrolled. From now on, the worker's own row says how it is.
+    /// The agent has enrolled. From now on, [`crate::registry::Worker`] tracks the worker's state.
     Enrolled,
-    /// The worker could not be made, or ended before it was released.
+    /// The worker could not be created, or exited before it was released.
     Failed {
         failure: Failure,
-        /// The engine's own words.
+        /// The engine's error message.
         message: String,
     },
     /// The worker gets no more jobs, and its provider removes it.
@@ -287,33 +291,33 @@ pub enum Phase {
 }
 
 impl MadeWorker {
-    /// How long the row of a worker that is gone is kept, so that people can see what happened: ten minutes.
+    /// How long the row of a deleted worker is kept, so that users can see what happened: ten minutes.
     pub const RETENTION_MS: u64 = 600_000;
     /// How long a worker may take from one step to the next before it counts as failed: five minutes.
     pub const STEP_TIMEOUT_MS: u64 = 300_000;
     /// How long the machine of a custom provider may be queued or boot, unless its pool says otherwise: a day.
     pub const QUEUE_TIMEOUT_MS: u64 = 86_400_000;
 
-    /// What the engine last said that the worker waits for.
+    /// The engine's last status message, while the worker is starting.
     #[must_use]
     pub fn message(&self) -> Option<String> {
         self.more.stored(Self::MESSAGE).filter(|_| self.is_coming())
     }
 
-    /// The row with this message in place of the last one.
+    /// Returns the row with its status message replaced.
     pub(crate) fn with_message(&self, message: Option<&String>) -> Self {
         let mut made = self.clone();
         made.more.remove(Self::MESSAGE);
         made.with(Self::MESSAGE, message)
     }
 
-    /// Whether the worker is being made and will take jobs.
+    /// Whether the worker is still being provisioned.
     #[must_use]
     pub fn is_coming(&self) -> bool {
         matches!(self.phase, Phase::Wanted | Phase::Pulling | Phase::Created | Phase::Started)
     }
 
-    /// Whether the provider must remove what the engine has of this worker.
+    /// Whether the worker has failed or was released, so that the provider must delete it.
     #[must_use]
     pub fn is_over(&self) -> bool {
         matches!(self.phase, Phase::Failed { .. } | Phase::Released)
@@ -327,7 +331,7 @@ impl MadeWorker {
 }
 
 impl Provider {
-    /// Whether an executable makes its workers. They may take hours to start, and differ from what was ordered.
+    /// Whether an external executable creates the workers. They may take hours to start, and may differ from the order.
     #[must_use]
     pub fn is_custom(&self) -> bool {
         self.kind == "custom"
@@ -339,19 +343,19 @@ impl Provider {
             || self.settings.get("dedicated").is_some_and(|value| value == "true")
     }
 
-    /// Whether its workers are made from images. Processes of a machine are not.
+    /// Whether the provider can create workers from images.
     #[must_use]
     pub fn has_images(&self) -> bool {
         self.kind != "process" && !self.more.has(Self::NO_IMAGES)
     }
 
-    /// Whether it can find and stop its workers. Otherwise the leader decides when they are gone.
+    /// Whether the provider can list and stop its workers. Otherwise the leader decides when they count as gone.
     #[must_use]
     pub fn can_list(&self) -> bool {
         !self.more.has(Self::NO_LIST)
     }
 
-    /// The row with what its executable has said of itself.
+    /// Returns the row with the capabilities that the provider's executable has reported.
     pub(crate) fn described(mut self, has_images: bool, can_list: bool) -> Self {
         for (field, is_able) in [(Self::NO_IMAGES, has_images), (Self::NO_LIST, can_list)] {
             self.more.remove(field);
@@ -360,19 +364,19 @@ impl Provider {
         self
     }
 
-    /// Whether it can make no worker without an image.
+    /// Whether every worker of this provider requires an image.
     #[must_use]
     pub fn needs_image(&self) -> bool {
         !matches!(self.kind.as_str(), "process" | "firecracker" | "custom")
     }
 
-    /// Whether this failure means that the provider's other workers take all the room. Docker has no quotas: it is a
-    /// registry that has had enough of the engine.
+    /// Whether this failure means that the provider's other workers use up its capacity. Docker has no quotas, so there
+    /// a quota failure is a registry's rate limit instead.
     pub(crate) fn lacked_room(&self, failure: Failure) -> bool {
         failure.is_of_size() || failure == Failure::DiskFull || (failure == Failure::Quota && self.kind != "docker")
     }
 
-    /// Whether this provider can make workers of the pool for jobs with this image, or without one.
+    /// Whether this provider can create the pool's workers for jobs that name `image`.
     #[must_use]
     pub fn serves(&self, pool: &Pool, image: Option<&str>) -> bool {
         match image {
@@ -385,14 +389,14 @@ impl Provider {
 impl Pool {
     /// The label that names the pool of a worker.
     pub const LABEL: &str = "hodei.pool";
-    /// The most jobs that a worker runs at once.
+    /// Maximum number of concurrent jobs on a worker.
     pub const MAX_SLOTS: u32 = 1_000;
-    /// The disk space for each slot that a worker is assumed to have if its order names none. The files that a job sends count as
-    /// storage, and must not change every order.
+    /// The disk space per slot that a worker is assumed to have if its order specifies none. A job's uploads count as
+    /// disk space, and without this assumption even a small upload would change the order.
     pub(crate) const ASSUMED_STORAGE_MB: u64 = 1_024;
     /// The longest [`Self::start_within_ms`]: 30 days.
     pub const MAX_START_WITHIN_MS: u64 = 30 * 86_400_000;
-    /// The shortest and the longest [`Self::max_age_ms`]. A worker needs time to get its first job.
+    /// The allowed range of [`Self::max_age_ms`]. The minimum leaves a worker time to get its first job.
     pub const MAX_AGE_RANGE_MS: (u64, u64) = (10_000, 366 * 86_400_000);
 
     /// Whether each worker is a machine of exactly [`Self::size`], whatever its jobs ask for.
@@ -401,83 +405,66 @@ impl Pool {
         self.more.stored(Self::FIXED_SIZE).unwrap_or_default()
     }
 
-    /// Whether it orders workers only for jobs that name it, and its workers run no others.
+    /// Whether the pool orders workers for, and runs, only jobs that name it.
     #[must_use]
     pub fn is_on_request(&self) -> bool {
         self.more.has(Self::ON_REQUEST)
     }
 
-    /// Whether the pool has containers for jobs with this image, or without one.
+    /// Whether the pool allows `image`. For `None`, whether it has a default image.
     fn offers(&self, image: Option<&str>) -> bool {
         match image {
             None => self.image.is_some(),
             Some(image) => {
-                self.allowed_images.is_empty() || self.allowed_images.iter().any(|pattern| matches(pattern, image))
+                self.allowed_images.is_empty() || self.allowed_images.iter().any(|pattern| matches(image, pattern))
             }
         }
     }
 
-    /// What a job needs in this pool: what it asks for, and the pool's size for what it does not say. The pool orders this, and
-    /// its workers take the job only if they have its cores and memory. A job that asks for storage gets no smaller disk than others,
-    /// and shares it with them.
+    /// The worker size that a job needs in this pool: the job's request, with the pool's size for unspecified
+    /// resources. The pool orders this size, and its workers accept the job only if they have this much CPU and memory.
     #[must_use]
     pub fn size_for(&self, needed: &Capacity) -> Capacity {
+        // A request for disk space never shrinks the pool's disk, because the job shares the disk with other jobs.
         let storage_mb = match self.size.storage_mb {
             0 if needed.storage_mb < Self::ASSUMED_STORAGE_MB => 0,
-            own if own > 0 && self.has_fixed_size() => own,
-            own => needed.storage_mb.max(own),
+            pool_mb if pool_mb > 0 && self.has_fixed_size() => pool_mb,
+            pool_mb => needed.storage_mb.max(pool_mb),
         };
         if self.has_fixed_size() {
             return Capacity { storage_mb, ..self.size };
         }
-        let or = |asked: u64, own: u64| if asked > 0 { asked } else { own };
+
         with_default(Capacity {
             slots: self.size.slots,
-            cpu_millis: or(needed.cpu_millis, self.size.cpu_millis),
-            memory_mb: or(needed.memory_mb, self.size.memory_mb),
+            cpu_millis: nonzero_or(needed.cpu_millis, self.size.cpu_millis),
+            memory_mb: nonzero_or(needed.memory_mb, self.size.memory_mb),
             storage_mb,
             gpu: needed.gpu.max(self.size.gpu),
         })
     }
 }
 
-/// A worker's size, with the default for what is zero.
+/// Fills in defaults for the slots, CPU and memory of a worker size if they are zero.
 #[must_use]
 pub fn with_default(size: Capacity) -> Capacity {
-    let or = |own: u64, default: u64| if own > 0 { own } else { default };
     Capacity {
         slots: size.slots.max(1),
-        cpu_millis: or(size.cpu_millis, DEFAULT_SIZE.0),
-        memory_mb: or(size.memory_mb, DEFAULT_SIZE.1),
+        cpu_millis: nonzero_or(size.cpu_millis, DEFAULT_CPU_MILLIS),
+        memory_mb: nonzero_or(size.memory_mb, DEFAULT_MEMORY_MB),
         ..size
     }
 }
 
-/// Whether a text fits a pattern in which `*` stands for any text.
-fn matches(pattern: &str, text: &str) -> bool {
-    let mut parts = pattern.split('*');
-    let first = parts.next().unwrap_or_default();
-    let Some(mut rest) = text.strip_prefix(first) else { return false };
-    let mut parts = parts.peekable();
-    if parts.peek().is_none() {
-        return rest.is_empty();
-    }
-    while let Some(part) = parts.next() {
-        if parts.peek().is_none() {
-            return rest.ends_with(part);
-        }
-        match rest.find(part) {
-            Some(at) => rest = &rest[at + part.len()..],
-            None => return false,
-        }
-    }
-    true
+fn nonzero_or(amount: u64, default: u64) -> u64 {
+    if amount > 0 { amount } else { default }
 }
 
-/// How long an engine is left alone after so many failures in a row: a second, then twice as long each time, up to five
-/// minutes.
-pub(crate) fn backoff_ms(times: u32) -> u64 {
-    PROVIDER_BACKOFF_RANGE_MS.0.saturating_mul(1 << times.saturating_sub(1).min(20)).min(PROVIDER_BACKOFF_RANGE_MS.1)
+/// An engine's backoff after this many consecutive failures. It doubles from one second up to five minutes.
+pub(crate) fn backoff_ms(failures: u32) -> u64 {
+    let (initial_ms, max_ms) = PROVIDER_BACKOFF_RANGE_MS;
+    let doublings = failures.saturating_sub(1).min(20);
+    initial_ms.saturating_mul(1 << doublings).min(max_ms)
 }
 
 #[cfg(test)]
@@ -496,7 +483,7 @@ mod tests {
             ("a*a", "a", false),
         ];
         for (pattern, image, fits) in cases {
-            assert_eq!(matches(pattern, image), fits, "{pattern} {image}");
+            assert_eq!(matches(image, pattern), fits, "{pattern} {image}");
         }
     }
 }

@@ -38,7 +38,7 @@ pub enum WorkerState {
 /// An amount of each resource: what a worker offers, or what attempts take.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capacity {
-    /// Slots. Each live attempt takes one, and an exclusive one all.
+    /// Each live attempt occupies one slot. An exclusive attempt occupies all slots of its worker.
     pub slots: u32,
     /// CPU in thousandths of a core.
     pub cpu_millis: u64,
@@ -50,7 +50,8 @@ pub struct Capacity {
 }
 
 impl Capacity {
-    /// What one attempt requests: a slot and the resources of its spec. [`crate::State::needed_on`] says what it takes.
+    /// The request of one attempt: a slot and the resources of its spec. An exclusive attempt occupies more than it
+    /// requests ([`crate::State::needed_on`]).
     #[must_use]
     pub fn needed(resources: &Resources) -> Self {
         Self {
@@ -120,7 +121,7 @@ impl Capacity {
             (self.storage_mb, needed.storage_mb),
             (u64::from(self.gpu), u64::from(needed.gpu)),
         ];
-        kinds.into_iter().filter_map(|(there, needed)| there.checked_div(needed)).min().unwrap_or(u64::MAX)
+        kinds.into_iter().filter_map(|(available, needed)| available.checked_div(needed)).min().unwrap_or(u64::MAX)
     }
 
     /// Whether `needed` fits into this capacity.
@@ -137,14 +138,14 @@ impl Capacity {
 /// A request to drain a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
-    /// Made by the requester. The same nonce again changes nothing.
+    /// Chosen by the requester. A repeated request with the same nonce changes nothing.
     pub nonce: u128,
     /// Who asked for the drain. If it was the worker's own agent, the drain ends with the agent's session.
     pub by: Caller,
     pub at: Millis,
-    /// When attempts that still run are taken back; `None`: they may run to their end.
+    /// When the remaining attempts are evicted. If `None`, they may run to completion.
     pub deadline: Option<Millis>,
-    /// Whether live attempts are being taken back.
+    /// Whether live attempts are being evicted.
     pub requeue: bool,
 }
 
@@ -159,7 +160,7 @@ pub struct Worker {
     pub stream: u64,
     /// The node that holds the worker's stream; `None` if there is no stream.
     pub gateway: Option<NodeId>,
-    /// What it offers.
+    /// The total capacity, including `used`.
     pub capacity: Capacity,
     /// The part of the capacity that live attempts hold.
     pub used: Capacity,
@@ -181,7 +182,7 @@ pub struct Worker {
     /// If set, the worker is drained: it gets no new jobs, even after it reconnects or its agent restarts, until the
     /// drain is ended.
     pub drain: Option<Drain>,
-    /// When the worker was removed for good.
+    /// When the worker was permanently removed.
     pub removed_at: Option<Millis>,
     /// The success rate of the newest attempts in thousandths: 1,000 if all succeeded, 0 if all failed. It is a moving
     /// average in which the newest attempt weighs an eighth.
@@ -197,10 +198,10 @@ pub struct Worker {
 row_fields!(Worker {
     /// The worker runs only the jobs of this team.
     1, level 5, pub TEAM: String => team;
-    /// Since when a worker with live attempts has no stream, or none that is newer than a gap in the stamps. Those that it loses
-    /// count as usage up to then.
+    /// When a worker with live attempts fell silent: its stream broke, or a cluster outage began and the worker has not
+    /// reconnected since. If its attempts are lost, their usage is counted up to this time.
     2, level 5, pub(crate) SILENT_SINCE: Millis => silent_since;
-    /// The capacity that the worker gets when its exclusive attempt ends, if its agent has reported another one meanwhile.
+    /// A capacity that the agent has reported during an exclusive attempt. It takes effect when that attempt ends.
     3, level 6, pub(crate) NEXT_CAPACITY: Capacity => next_capacity;
 });
 
@@ -222,7 +223,7 @@ impl Worker {
 
     /// Updates [`Worker::recent`] when an attempt ends. About the last twenty attempts matter. Only exit code 0 counts
     /// as a success. Do not call this for attempts whose end says nothing about the worker: those that were cancelled
-    /// or taken back.
+    /// or evicted.
     pub(crate) fn learn(&mut self, succeeded: bool) {
         let kept = u32::from(self.recent.min(Self::RECENT_BEST)) * 7;
         // Round towards the newest result, so that the average can reach 0 and 1,000 again.
@@ -243,7 +244,7 @@ impl Worker {
         SessionRef { worker: self.id, session: self.session }
     }
 
-    /// What its agent has reported.
+    /// The properties that the worker's agent has reported.
     #[must_use]
     pub fn info(&self) -> AgentInfo {
         let Self { capacity, labels, version, architecture, kernel, hostname, boot_id, provider, .. } = self.clone();
@@ -276,7 +277,7 @@ pub struct Member {
     pub id: NodeId,
     /// The address that the node last reported, as host:port. A hint: it may be out of date.
     pub address: String,
-    /// The node's start counter. It grows with each start and tells which reported address is the newest.
+    /// Grows with each start of the node, and so identifies the newest reported address.
     pub start_counter: u64,
     /// SHA-256 of its public key (SubjectPublicKeyInfo).
     pub key: [u8; 32],
@@ -285,7 +286,7 @@ pub struct Member {
     pub feature_level: u32,
     /// When the node enrolled.
     pub joined_at: Millis,
-    /// When the node was removed for good. Its requests are refused since then.
+    /// When the node was permanently removed. Its requests are refused from then on.
     pub removed_at: Option<Millis>,
     /// The member that this one replaced, and the nonce of that request.
     pub replaces: Option<(NodeId, [u8; 16])>,
@@ -297,7 +298,8 @@ pub struct Member {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
     pub id: ClusterId,
-    /// The DER certificate of the CA with which the cluster was founded. It never changes: [`crate::ca`] has the later CAs.
+    /// The DER certificate of the CA with which the cluster was founded. It never changes: [`crate::ca`] has the later
+    /// CAs.
     pub ca_bundle: Vec<Vec<u8>>,
     /// The feature level that every member can read.
     pub feature_level: u32,
@@ -319,7 +321,7 @@ row_fields!(Cluster {
     2, level 6, pub(crate) HALF_LIFE_MS: u64 => half_life_ms;
 });
 
-/// An enrolment token. The state stores only the hash of its secret, never the secret.
+/// An enrollment token. The state stores only the hash of its secret, never the secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     pub id: TokenId,
@@ -329,9 +331,9 @@ pub struct Token {
     pub created_by: Caller,
     pub created_at: Millis,
     pub expires_at: Millis,
-    /// How many parties the token may register.
+    /// How many enrollments the token allows.
     pub uses: u32,
-    /// How many parties the token has registered. Each has a [`TokenUse`] row.
+    /// How many enrollments have used the token. Each has a [`TokenUse`] row.
     pub used: u32,
     pub revoked_at: Option<Millis>,
     pub used_up_at: Option<Millis>,
@@ -344,38 +346,37 @@ row_fields!(Token {
 });
 
 impl Token {
-    /// How long a token is kept after it has become invalid: seven days. During this time, a party that did not get the
+    /// How long a token is kept after it has become invalid: seven days. During this time, a caller that missed the
     /// answer to its request may repeat it, and an administrator can see what happened to the token.
     pub const RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 
     #[must_use]
     pub fn forgotten_at(&self) -> Millis {
-        let over = [self.revoked_at, self.used_up_at].into_iter().flatten().fold(self.expires_at, Millis::min);
-        over.plus(Self::RETENTION_MS)
+        let invalid_since = [self.revoked_at, self.used_up_at].into_iter().flatten().fold(self.expires_at, Millis::min);
+        invalid_since.plus(Self::RETENTION_MS)
     }
 }
 
 /// One use of a token. A repeated request with the same nonce and key succeeds again; with another key it is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenUse {
-    /// Made by the party, which stores it on disk before it sends the request.
+    /// Chosen by the enrolling caller, which stores it on disk before it sends the request.
     pub nonce: [u8; 16],
-    /// SHA-256 of its public key.
+    /// SHA-256 of the caller's public key.
     pub key: [u8; 32],
-    /// The identity that the party got.
+    /// The identity that was issued.
     pub issued: Caller,
 }
 
-/// The identity of a party to which a certificate was issued.
+/// A node, agent or user to which a certificate was issued.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The party.
     pub who: Caller,
     /// SHA-256 of the public key.
     pub key: [u8; 32],
     /// When the identity was registered.
     pub issued_at: Millis,
-    /// When the identity was revoked. Its requests are refused since then.
+    /// When the identity was revoked. Its requests are refused from then on.
     pub revoked_at: Option<Millis>,
     #[serde(with = "trailer")]
     pub more: RowMore<Self>,
@@ -392,7 +393,7 @@ impl Identity {
     }
 }
 
-/// What is kept of a removed job for an hour, so that a repeated submission is recognised.
+/// Remains for a while after a job is removed, so that a repeated submission is recognised.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tombstone {
     pub owner: Caller,
@@ -405,7 +406,6 @@ pub struct Tombstone {
 /// What an agent reports about its worker when it opens a session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentInfo {
-    /// What it offers.
     pub capacity: Capacity,
     /// Labels, for constraints.
     pub labels: BTreeMap<String, String>,

@@ -1,11 +1,11 @@
-//! How long ended jobs are kept, and whether some had to go earlier. One row.
+//! The single row that says how long ended jobs are kept, and whether a shortage has forced an early removal.
 
 use serde::{Deserialize, Serialize};
 
 use super::ids::Millis;
 use crate::format::more::More;
 
-/// The feature level from which on retention has settings, and owners remove their jobs.
+/// From this feature level on, retention is configurable, and owners can remove their jobs.
 pub const RETENTION_LEVEL: u32 = 5;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,7 +14,7 @@ pub struct Policy {
     pub age_ms: u64,
     /// Maximum number of ended jobs.
     pub count: u64,
-    /// When jobs were last removed before their time, and why.
+    /// When jobs were last removed earlier than the policy says, and why.
     pub early: Option<(Millis, Shortage)>,
     pub more: More,
 }

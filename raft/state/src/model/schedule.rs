@@ -1,11 +1,12 @@
-//! Schedules: recurring jobs and pipelines. The core knows no calendar: the leader computes when a schedule is due next.
+//! Schedules: recurring jobs and pipelines. The core knows no calendar: the leader computes when a schedule is due
+//! next.
 //!
 //! ```text
-//! next ── Fire ──► due ── the leader submits the run, as the schedule's owner ── Fired ──► among the newest runs
+//! next ── Fire ──► due ── the leader submits the run, as the schedule's owner ── Fired ──► recorded in runs
 //! ```
 //!
-//! The id of a run follows from the schedule and the time ([`run_id`]). So there is one run for each time, whoever leads: a
-//! leader that finds a time due submits the run again, and that changes nothing if it exists.
+//! A run's id is derived from the schedule and the due time ([`run_id`]). So each due time has one run even if the
+//! leader changes: a new leader submits a due run again, which has no effect if the run exists.
 //!
 //! [`crate::schedule_step`] decides what the leader does next. `state/runs.rs` follows each run to its end.
 
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     files::Digest,
     ids::{Caller, Millis, WallTime},
+    limit::is_name,
     needs::derived,
     provider::name_key,
     spec::Body,
@@ -27,37 +29,37 @@ use crate::format::{
 };
 
 pub const MAX_SCHEDULES: usize = 10_000;
-/// How many of its newest runs a schedule remembers.
+/// The number of runs in a schedule's history.
 pub const MAX_RUNS: usize = 50;
-/// The feature level from which on schedules record how their runs end, a put keeps a pause and a due run, and templates
-/// never use a version twice.
+/// From this feature level on, schedules record the results of their runs, updating a schedule preserves its pause and
+/// its due run, and templates never reuse a version number.
 pub const TRACKING_LEVEL: u32 = 4;
-/// The variable that tells the jobs of a run the name of their schedule.
+/// The environment variable that holds the schedule's name in the jobs of a run.
 pub const NAME_VARIABLE: &str = "HODEI_SCHEDULE";
-/// The feature level from which on the end of an older run does not outweigh that of a newer one.
+/// From this feature level on, an older run that ends late does not override the result of a newer run.
 pub const NEWEST_RUN_LEVEL: u32 = 6;
-/// The size limit of a problem's text, in bytes.
+/// Maximum length of [`Schedule::problem`], in bytes.
 pub(crate) const LONGEST_PROBLEM: usize = 256;
 
-/// What happens to runs that nobody could start in time, for example because the cluster was off.
+/// What happens to runs that could not start on time, for example because the cluster was down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MissedRuns {
-    /// The last one is made up for.
+    /// Catch up on the latest missed run only.
     #[default]
     Latest,
-    /// None is.
+    /// Skip all missed runs.
     Never,
 }
 
 /// What happens if the last run has not ended when the next one is due.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Overlap {
-    /// The next one is left out.
+    /// Skip the new run.
     #[default]
     Skip,
-    /// The last one is cancelled, and the next one starts when it has ended.
+    /// Cancel the previous run, and start the new run when it has ended.
     Replace,
-    /// Both run.
+    /// Let both run concurrently.
     Allow,
 }
 
@@ -81,20 +83,20 @@ impl Timing {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
     pub name: String,
-    /// Who has put it. Its runs belong to this person.
+    /// The user who last put the schedule, and who owns its runs.
     pub owner: Caller,
-    /// When that was.
+    /// When the schedule was last put.
     pub put_at: Millis,
     pub timing: Timing,
-    /// Who has paused it; `None`: it goes on.
+    /// The caller who paused the schedule; `None` if it is active.
     pub paused: Option<Caller>,
-    /// When it is due next; `None`: never.
+    /// The next due time; `None` if the schedule will never be due again.
     pub next: Option<WallTime>,
-    /// A time that was due, and whose run may not be submitted yet.
+    /// A due time that has passed, and whose run is not yet known to be submitted.
     pub due: Option<WallTime>,
-    /// What was missed before this time is not made up for.
+    /// Runs that were missed before this time are not caught up on.
     pub since: WallTime,
-    /// The newest runs, oldest first.
+    /// The history: the last [`MAX_RUNS`] runs, oldest first.
     pub runs: Vec<Run>,
     /// Why the newest run could not be submitted.
     pub problem: Option<String>,
@@ -102,14 +104,14 @@ pub struct Schedule {
 }
 
 row_fields!(Schedule {
-    /// The field with the [`Outcomes`] of the settled runs.
+    /// The recorded results of ended runs.
     1, level 4, pub(crate) SETTLED: Outcomes;
-    /// The field that says whether `schedule pause` made the pause.
+    /// Whether the pause comes from `schedule pause`, as opposed to the revocation of the owner.
     2, level 4, pub(crate) PAUSED_ON_REQUEST: bool;
-    /// The field with an optional [`Expectation`]. Every put from [`TRACKING_LEVEL`] on writes it.
+    /// From [`TRACKING_LEVEL`] on, every put sets this field, even if the value is `None`.
     3, level 4, pub(crate) EXPECTATION: Option<Expectation>;
     4, level 5, pub TEAM: String => team;
-    /// The owner has got the schedule from another user, and has not put it since. It starts no run.
+    /// The schedule was transferred from another user. It starts no runs until its new owner has confirmed it.
     5, level 5, pub(crate) TRANSFERRED: bool;
 });
 
@@ -129,9 +131,9 @@ impl Schedule {
 /// How often a schedule is expected to succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expectation {
-    /// The longest time without a success.
+    /// The longest acceptable time without a success.
     pub within_ms: u64,
-    /// The wall-clock time of the last success, of the last resume, or of the put that first had an expectation.
+    /// When that time began: at the last success, at the last resume, or when the expectation was first set.
     pub since: WallTime,
 }
 
@@ -143,7 +145,7 @@ impl Run {
     }
 }
 
-/// What became of a time at which a schedule was due.
+/// A due time of a schedule, and whether a job or pipeline was started for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     pub at: WallTime,
@@ -156,14 +158,14 @@ pub enum RunResult {
     Job,
     /// A pipeline was started. Its id is [`run_id`].
     Pipeline,
-    /// Nobody could start it in time.
+    /// The run could not start on time.
     Missed,
-    /// The last run had not ended.
+    /// The run was skipped, because the previous run had not ended.
     Overlapped,
     Refused,
 }
 
-/// What a schedule starts: the node that makes a job or a pipeline of it has written this text.
+/// The job or pipeline that a schedule starts. Only the node encodes and decodes the body.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduledWork {
     pub body: Body,
@@ -173,7 +175,7 @@ pub struct ScheduledWork {
 row_fields!(ScheduledWork {
     /// The uploads that each run gets.
     1, level 4, BUNDLES: Vec<Digest>;
-    /// As [`crate::template::TemplateVersion::CURRENT_DIALECT`].
+    /// See [`crate::template::TemplateVersion::CURRENT_DIALECT`].
     2, level 5, pub(crate) CURRENT_DIALECT: ();
 });
 
@@ -189,38 +191,38 @@ impl ScheduledWork {
     }
 }
 
-/// What [`crate::command::Fire`] says of the time at which a schedule was due.
+/// The leader's decision about a due time, in [`crate::command::Fire`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Due {
     /// The run for this time starts now.
     Run(WallTime),
-    /// It was missed, and this is not made up for.
+    /// The run was missed, and is not caught up on.
     Missed,
-    /// The clock was wrong: only the next time changes.
+    /// The clock was wrong. Only the next due time changes.
     Moved,
 }
 
 impl Schedule {
-    /// What became of a time, if it is remembered.
+    /// The result for a due time, if that time is still in the history.
     #[must_use]
     pub fn run(&self, at: WallTime) -> Option<RunResult> {
         self.runs.iter().find(|run| run.at == at).map(|run| run.result)
     }
 
-    /// How often it is expected to succeed.
+    /// How often the schedule is expected to succeed.
     #[must_use]
     pub fn expectation(&self) -> Option<Expectation> {
         self.more.stored(Self::EXPECTATION).flatten()
     }
 
-    /// Counts the time without a success from `since` on.
+    /// Restarts the period within which a success is expected.
     pub(crate) fn restart_expectation(&mut self, since: WallTime) {
         if let Some(expected) = self.expectation() {
             self.more.set(Self::EXPECTATION, &Some(Expectation { since, ..expected }));
         }
     }
 
-    /// Whether it was last put below [`TRACKING_LEVEL`].
+    /// Whether the schedule was last put below [`TRACKING_LEVEL`].
     pub(crate) fn is_legacy(&self) -> bool {
         !self.more.has(Self::EXPECTATION)
     }
@@ -234,7 +236,7 @@ impl Schedule {
     }
 }
 
-/// The id of the job or the pipeline that a schedule starts for a time. It begins with this time, as if it were made then.
+/// The id of the job or pipeline that a schedule starts for a due time: a UUIDv7 with that time as its timestamp.
 #[must_use]
 pub fn run_id(schedule: &str, at: WallTime) -> u128 {
     let uuid = (u128::from(at.0) << 80) | (7 << 76) | (2 << 62);
@@ -245,23 +247,21 @@ pub fn run_id(schedule: &str, at: WallTime) -> u128 {
 
 /// Checks the name of a schedule or a template.
 pub(crate) fn check_name(name: &str) -> Result<(), Invalid> {
-    let known = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    let good = (1..=63).contains(&name.len()) && name.bytes().all(known);
-    check(good, "name", "1 to 63 letters, digits, _, . or -")
+    check(is_name(name), "name", "1 to 63 letters, digits, _, . or -")
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RunEnd {
     Succeeded,
-    /// It failed or timed out.
+    /// The run failed or timed out.
     Failed,
     Cancelled,
-    /// It was removed before its end was recorded.
+    /// The run was removed before its result was recorded.
     Unknown,
 }
 
 impl RunEnd {
-    /// Its name in the API and for failure handlers.
+    /// The name that the API and failure handlers see.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -273,21 +273,21 @@ impl RunEnd {
     }
 }
 
-/// What a schedule knows about the ends of its runs.
+/// The results of a schedule's runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcomes {
-    /// The ends of the runs in the history, by due time.
+    /// The results of the runs in the history, by due time.
     pub ends: BTreeMap<WallTime, RunEnd>,
-    /// For each run in the history that stands for several times: the first of them.
+    /// One history entry can cover several missed due times. This maps such an entry to the first of these times.
     pub missed_since: BTreeMap<WallTime, WallTime>,
     /// The newest run that has succeeded.
     pub last_success: Option<Run>,
-    /// The newest run that has failed, unless it or a newer one has succeeded since.
+    /// The newest failed run. Cleared when its retry or a newer run succeeds.
     pub failure: Option<Run>,
     pub more: More,
 }
 
-/// The row of an open run that is no longer in its schedule's history.
+/// The row of a run that has dropped out of its schedule's history before its result was recorded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenRun {
     pub run: Run,
@@ -297,11 +297,11 @@ pub struct OpenRun {
 /// Whether a schedule needs attention. If several variants apply, the first one counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Health {
-    /// Its owner is revoked, so it cannot run.
+    /// The schedule cannot run, because its owner is revoked.
     OwnerRevoked,
-    /// It was paused on request.
+    /// A user has paused the schedule.
     Paused,
-    /// Its newest run could not be submitted ([`Schedule::problem`]).
+    /// The newest run could not be submitted ([`Schedule::problem`]).
     Refused,
     /// This run failed, and no newer one has succeeded.
     Failed(Run),
@@ -311,7 +311,7 @@ pub enum Health {
 }
 
 impl Health {
-    /// Its name in the API and in metrics.
+    /// The name in the API and in metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

@@ -10,10 +10,10 @@
 //! | affinity | all preferences of the job hold for the worker (see `fit`) |
 //! | reliability | the newest attempts on the worker have succeeded ([`crate::registry::Worker::recent`]) |
 //!
-//! For a job without GPUs, bin packing and spread are negative on a worker with a free GPU, which other jobs need.
+//! A job without GPUs gets negative bin packing and spread on a worker with a free GPU, to keep it free for GPU jobs.
 //!
-//! A team's worker gets more affinity than bin packing, spread and load can give together. So the team leaves shared workers to
-//! others while its own have capacity.
+//! A team's own worker gets an affinity bonus that outweighs bin packing, spread and load together. So a team uses
+//! shared workers only when its own are full.
 //!
 //! Reliability is necessary because a worker on which every job fails is always free, and would otherwise attract all
 //! jobs.
@@ -83,6 +83,7 @@ impl WeightsChange {
             affinity: self.affinity.unwrap_or(weights.affinity),
             reliability: self.reliability.unwrap_or(weights.reliability),
         };
+
         for (name, weight) in [
             ("bin_packing", weights.bin_packing),
             ("spread", weights.spread),
@@ -102,7 +103,7 @@ pub enum Backfill {
     /// If estimated run times or timeouts show that the earlier job is not delayed.
     #[default]
     Estimates,
-    /// Only if timeouts prove it.
+    /// Only if timeouts prove that the earlier job is not delayed.
     Timeouts,
     /// Never.
     Off,

@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use super::ids::{AttemptRef, Caller, Millis, SecretId, WorkerId};
 
-/// From this feature level on, a secret that a node puts is for no job, and no use is recorded for the jobs of a revoked user.
+/// From this feature level on, no job may use a secret that a node has stored, and no uses are recorded for the jobs of
+/// a revoked user.
 pub const WITHHOLDING_LEVEL: u32 = 5;
-/// The largest value of a secret, in bytes.
+/// Maximum size of a secret's value, in bytes.
 pub const MAX_VALUE: usize = 64 * 1024;
 /// Maximum number of bytes that sealing adds to a value.
 pub const MAX_SEAL: usize = 64;
@@ -36,7 +37,7 @@ pub struct Secret {
     pub version: u64,
     /// Identifies the key that the value is sealed with.
     pub key: [u8; 8],
-    /// Size of the sealed value in bytes. The value itself is in the [`SecretPart`] rows. 0: it is in a secret source.
+    /// Size of the sealed value in the [`SecretPart`] rows, in bytes. 0 for a linked secret, whose value is not stored.
     pub len: u32,
     pub created_at: Millis,
     pub put_at: Millis,

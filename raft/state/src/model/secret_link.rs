@@ -1,11 +1,12 @@
 //! Linked secrets: secrets whose value stays in a secret source, such as Vault.
 //!
-//! A linked secret is a [`Secret`] without a sealed value, and a [`SecretLink`] beside it. So jobs name it, and its uses are recorded, as
-//! for any secret. The core never sees the value: the gateway reads it from the source when an attempt starts.
+//! A linked secret is a [`Secret`] without a sealed value, plus a [`SecretLink`]. Jobs refer to it and its uses are
+//! recorded as for any secret. The core never sees the value: the gateway reads it from the source when an attempt
+//! starts.
 //!
-//! Whether a source works is not stored. The leader keeps the [`Outages`] in its memory, and jobs that need such a source stay in the
-//! queue without getting a worker, a reservation or a place in a limit. The names of a job's secrets are part of its class (`queue`), so
-//! these jobs cost a plan one check per class.
+//! The health of sources is not replicated. The leader keeps the [`Outages`] in its memory. Jobs that need a failing
+//! source stay in the queue without getting a worker, a reservation or a share of a limit. The names of a job's secrets
+//! are part of its queue class, so the scheduler skips all such jobs with one check per class.
 
 use std::collections::BTreeMap;
 
@@ -30,10 +31,10 @@ pub struct SecretLink {
     pub more: More,
 }
 
-/// What works on no node, each with its error: sources by their names, and single references by [`reference_key`].
+/// The errors of the sources and references that fail on every node. A key is a source's name or a [`reference_key`].
 pub type Outages = BTreeMap<String, String>;
 
-/// Names one reference of a source. The name of a source has no space.
+/// The key of one reference in [`Outages`]. It is unambiguous, because source names contain no spaces.
 #[must_use]
 pub fn reference_key(source: &str, reference: &str) -> String {
     format!("{source} {reference}")
@@ -47,13 +48,14 @@ pub struct Outage {
     pub error: String,
 }
 
-/// Checks the parts of a link. The name of a source cannot leave the directory of sources, or name a configuration file there.
+/// Validates a link. A source's name may not contain `/` or `.`, so it can neither escape the directory of sources nor
+/// name a configuration file there.
 ///
 /// # Errors
 /// The first field that is invalid.
 pub fn validate(source: &str, reference: &str) -> Result<(), Invalid> {
-    let known = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
-    let is_name = (1..=MAX_SOURCE_BYTES).contains(&source.len()) && source.bytes().all(known);
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
+    let is_name = (1..=MAX_SOURCE_BYTES).contains(&source.len()) && source.bytes().all(is_allowed);
     check(is_name, "source", "the name of a secret source: 1 to 64 letters, digits, _ or -")?;
     check(plain_text(reference, MAX_REFERENCE_BYTES), "reference", "1 to 1,024 bytes without control characters")
 }

@@ -1,21 +1,22 @@
 //! The keys that seal secrets and the private keys of CAs.
 //!
 //! Key 1 is created with the cluster. It is on the disk of each node and has no row. Each rotation adds a
-//! [`SecretsKey`], so Raft brings the new key to all nodes, also to those that lag or join later:
+//! [`SecretsKey`], so Raft replicates the new key to all nodes, including those that lag or join later:
 //!
 //! ```text
 //! key 1 (on disk) ◄─ row 2 ─► key 2 ◄─ row 3 ─► key 3 (seals)
 //! ```
 //!
-//! The core cannot open anything. It lists what an older key still seals ([`crate::State::stale_seals`]), and the leader
-//! proposes a [`crate::command::Reseal`] for each. So a rotation has no progress of its own that a new leader could lose.
+//! The core cannot decrypt anything. It lists the items that are still sealed with an old key
+//! ([`crate::State::stale_seals`]), and the leader proposes a [`crate::command::Reseal`] for each. So a new leader can
+//! resume a rotation from the state alone.
 
 use serde::{Deserialize, Serialize};
 
 use super::ids::{Caller, Millis, SecretId};
 use crate::format::more::More;
 
-/// Identifies a secrets key, and reveals nothing else of it.
+/// Identifies a secrets key without revealing it.
 pub type SecretsKeyId = [u8; 8];
 
 /// The number of the key that the cluster was created with.
@@ -26,12 +27,12 @@ pub const MAX_KEYS: u32 = 10_000;
 /// An encrypted value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sealed {
-    /// The key that opens it.
+    /// The key that decrypts `bytes`.
     pub key: SecretsKeyId,
     pub bytes: Vec<u8>,
 }
 
-/// Two consecutive keys, each sealed with the other: a node that has one of them finds the other.
+/// Two consecutive keys, each sealed with the other. A node that has either key can decrypt the other.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyLink {
     /// The new key, sealed with the old one.
@@ -55,7 +56,7 @@ impl KeyLink {
 /// A key that a rotation has added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretsKey {
-    /// 2, 3, 4 …
+    /// Starts at 2, because key 1 has no row.
     pub number: u32,
     /// [`crate::command::AddSecretsKey::request`].
     pub request: u128,
@@ -65,7 +66,7 @@ pub struct SecretsKey {
     pub more: More,
 }
 
-/// Something that a secrets key seals.
+/// An item that is sealed with a secrets key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SealedItem {
     /// The value of this version of a secret.

@@ -18,7 +18,7 @@ pub const CAPTURE_LEVEL: u32 = 6;
 /// needs, is an encoded body; the node moves a large body to a payload file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSpec {
-    /// At most 128 bytes; neither `last` nor a whole id, which select other jobs.
+    /// At most 128 bytes. It must not be `last` or a full id, because those select other jobs.
     pub name: Option<String>,
     /// Jobs with a higher priority go first.
     pub priority: i32,
@@ -26,7 +26,7 @@ pub struct JobSpec {
     pub resources: Resources,
     /// Free text for selecting jobs, at most 64 pairs.
     pub labels: BTreeMap<String, String>,
-    /// Time-out in milliseconds, counted from the start of the process.
+    /// Timeout in milliseconds, counted from the start of the process.
     pub timeout_ms: Option<u64>,
     /// The length of the lease (`docs/internals/leases.md`), at least 5,000 ms.
     pub lost_after_ms: u64,
@@ -87,8 +87,9 @@ pub struct Execution {
     pub env: BTreeMap<String, String>,
     /// An absolute path; `None`: the attempt's private directory.
     pub working_directory: Option<String>,
-    /// The names in `env` whose values come from the submitter's own environment, and are for the job's owner alone. If there are
-    /// any, their [list](captured) follows the other fields in the body, and the job has [`crate::pipeline::Terms::CAPTURED`].
+    /// The variables in `env` that were captured from the submitter's environment. Only the job's owner may read their
+    /// values. If there are any, their [list](captured) is appended to the encoded body, and the job has
+    /// [`crate::pipeline::Terms::CAPTURED`].
     #[serde(skip)]
     pub captured: BTreeSet<String>,
 }
@@ -133,7 +134,7 @@ pub struct Retry {
     /// Exit codes that use the `failure` budget. If empty, every exit code but 0 does.
     pub exit_codes: Vec<i32>,
     pub timeout: u32,
-    /// How often a preemptible job may make room for a job of higher priority.
+    /// How often a preemptible job may be preempted.
     pub preemption: u32,
     pub backoff_initial_ms: u64,
     pub backoff_max_ms: u64,
@@ -159,7 +160,7 @@ impl Default for Retry {
 /// What happens to a job's output when the agent's spool is full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OutputPolicy {
-    /// The job blocks until there is room.
+    /// The job blocks until the spool has space again.
     #[default]
     Block,
     /// Lines are dropped and counted in a gap record.
@@ -215,7 +216,7 @@ pub struct Array {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretRef {
     pub name: String,
-    /// The environment variable that holds the value; `None`: the value is given in JSON on standard input.
+    /// The environment variable that holds the value. If `None`, the value is passed as JSON on stdin.
     pub env: Option<String>,
 }
 
@@ -226,7 +227,8 @@ pub fn encode_execution(execution: &Execution) -> Vec<u8> {
     if !execution.captured.is_empty() {
         append(&mut bytes, &captured::list(&execution.captured, &execution.env));
     }
-    // The state keeps them.
+
+    // These bytes stay in memory for a long time, so release the spare capacity.
     bytes.shrink_to_fit();
     bytes
 }

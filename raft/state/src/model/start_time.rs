@@ -1,12 +1,12 @@
 //! Jobs that wait for a time on the wall clock (`--start-at`).
 //!
-//! The stamp of the log cannot decide when such a job starts: it stays ahead after a wrong clock, and follows a corrected
-//! clock only late. So the job is *deferred*: its `not_before` is [`DEFERRED`], which no stamp reaches. The leader reads
-//! the majority's wall clock and proposes [`Command::ReachTime`](crate::command::Command::ReachTime), which puts the jobs
-//! that are due into the queue.
+//! The stamp cannot decide when such a job starts: it stays ahead if a clock was fast, and catches up with a slow
+//! clock's correction only late. So the job is *deferred*: its `not_before` is [`DEFERRED`], which no stamp reaches.
+//! The leader reads the majority's wall clock and proposes [`Command::ReachTime`](crate::command::Command::ReachTime),
+//! which puts the jobs that are due into the queue.
 //!
-//! `--start-within` counts from when the job could start: it has no deadline while it is deferred, is held or waits for
-//! dependencies.
+//! `--start-within` counts from when the job could start. A job has no start deadline while it is deferred, is held or
+//! waits for dependencies.
 //!
 //! Jobs that were submitted before feature level 4 wait for the stamp, and their deadline counts from the submission.
 

@@ -1,6 +1,6 @@
-//! Teams, and whom a job, a pipeline, a schedule or a template belongs to.
+//! Teams, and the ownership of jobs, pipelines, schedules and templates.
 //!
-//! A team is a named set of users. Objects and workers refer to a team by its name, and keep that name for good.
+//! A team is a named set of users. Objects and workers refer to a team by name, and that reference never changes.
 //! `state/sharing.rs` decides who may read an object, and `apply/caller.rs` who may change it.
 
 use serde::{Deserialize, Serialize};
@@ -15,14 +15,15 @@ use crate::format::{
     more::More,
 };
 
-/// The feature level from which on there are teams, accounts, further keys of users, and private rights.
+/// The feature level that introduces teams, accounts, additional user keys and private rights.
 pub const TEAMS_LEVEL: u32 = 5;
-/// From this feature level on, a job can be charged to a team with which it shares nothing.
+/// From this feature level on, a job can be charged to a team without giving that team access to it.
 pub const CHARGING_LEVEL: u32 = 6;
-/// From this feature level on, a revocation holds the user's jobs, a new owner may resume a schedule, and one member can be changed.
+/// From this feature level on, revoking a user holds that user's jobs, a new owner may resume a schedule, and team
+/// members can be added and removed individually.
 pub const HANDOVER_LEVEL: u32 = 6;
 pub const MAX_TEAMS: usize = 1_000;
-/// What stands before a team's name where a user could stand, too.
+/// Marks a team's name in places that accept either a user or a team.
 pub const PREFIX: &str = "team:";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,30 +41,30 @@ impl Team {
     }
 }
 
-/// The key of a team's row. It also stands for the team among the users of a secret.
+/// The key of a team's row. It also represents the team in a secret's list of users.
 #[must_use]
 pub fn team_id(name: &str) -> UserId {
     UserId(name_key(name))
 }
 
-/// Checks the name of a team in this field.
+/// Validates a team's name. `field` is the path for the error message.
 ///
 /// # Errors
-/// It is no such name.
+/// If the name is invalid.
 pub fn check_team_name(name: &str, field: &str) -> Result<(), Invalid> {
     check(is_name(name), field, "1 to 63 letters, digits, _, . or -")
 }
 
-/// Whom an object belongs to.
+/// The user and the team that an object belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ownership {
     pub owner: Caller,
     pub team: Option<String>,
-    /// When the object was created. A transfer of the owner's work covers only what existed.
+    /// When the object was created. The owner's successor gets only objects that were created before the transfer.
     pub since: Millis,
 }
 
-/// A caller, and whether it acts as an administrator. An administrator's API key of a lesser scope does not.
+/// A caller, and whether it acts as an administrator. An administrator who uses an API key of a lower scope does not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Viewer {
     pub caller: Caller,

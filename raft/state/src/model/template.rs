@@ -8,13 +8,13 @@ use super::{
 };
 use crate::format::more::{RowMore, row_fields};
 
-/// From this feature level on, a put records the rules by which the file is read.
+/// From this feature level on, each new version records the dialect in which its file is parsed.
 pub const DIALECT_LEVEL: u32 = 5;
 pub const MAX_TEMPLATES: usize = 10_000;
 /// How many of its newest versions a template keeps.
 pub const MAX_VERSIONS: u32 = 100;
 
-/// The row of a template. A row without versions is what is left of a removed template.
+/// The row of a template. A removed template keeps this row, but has no versions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Template {
     pub name: String,
@@ -24,17 +24,17 @@ pub struct Template {
 }
 
 row_fields!(Template {
-    /// Who put the first version, which may no longer be kept.
+    /// The user who put the first version. It is recorded here, because old versions are deleted.
     1, level 4, pub(crate) OWNER: Caller;
     2, level 5, pub TEAM: String => team;
 });
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TemplateVersion {
-    /// 1, 2, 3 …
+    /// Starts at 1.
     pub version: u32,
     pub by: Caller,
-    /// When that was.
+    /// When the version was put.
     pub at: Millis,
     /// SHA-256 of the file.
     pub digest: [u8; 32],
@@ -43,6 +43,6 @@ pub struct TemplateVersion {
 }
 
 row_fields!(TemplateVersion {
-    /// The file was checked by the current rules, and is never read by those of release 0.3.0.
+    /// The file was validated in the current dialect, so parsing never falls back to the dialect of release 0.3.0.
     1, level 5, pub CURRENT_DIALECT: () => current_dialect;
 });

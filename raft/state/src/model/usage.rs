@@ -1,7 +1,7 @@
-//! Usage: what attempts have requested, times how long they ran, summed for each day and [`Account`].
+//! Usage: the requested resources of attempts multiplied by their run time, summed for each day and [`Account`].
 //!
-//! An attempt counts from the start of its process to its end, however it ends. Durations come from the stamps of the log, and days
-//! from the majority's wall clock, in UTC ([`UsageClock`]). `state/usage.rs` keeps the sums.
+//! An attempt counts from the start of its process to its end, however it ends. Durations come from the stamps of the
+//! log, and days from the majority's wall clock, in UTC ([`UsageClock`]). `state/usage.rs` keeps the sums.
 
 use std::{iter::successors, ops::Range};
 
@@ -17,21 +17,22 @@ use crate::format::more::{More, RowMore, row_fields};
 /// From this feature level on, usage is counted.
 pub const USAGE_LEVEL: u32 = 5;
 pub const DAY_MS: u64 = 86_400_000;
-/// How many days with usage are kept. They are counted and not dated, so a clock that jumps ahead deletes no history.
+/// How many days with usage are kept. Days expire by count and not by age, so a clock that jumps ahead deletes nothing.
 pub const MAX_DAYS: usize = 400;
-/// How many rows a user has for one day before further queues count as [`OTHER_QUEUES`]. Users can invent queues, but no teams or pools.
+/// Maximum number of rows per user and day. Further queues are summed as [`OTHER_QUEUES`]. Only queues need a bound,
+/// because users can create any number of them, unlike teams and pools.
 pub const MAX_ROWS_PER_USER: usize = 32;
-/// No queue has this name.
+/// The placeholder for queues that are not shown separately. It is not a valid queue name.
 pub const OTHER_QUEUES: &str = "(other)";
 /// While attempts are live, the leader writes to the log at least this often.
 pub const TICK_INTERVAL_MS: u64 = 30_000;
-/// So a longer gap between two stamps is an outage, a restore or a jump of the clocks. It counts only for attempts that
-/// turn out to have run through it.
+/// A longer gap between two stamps means an outage, a restore or a clock jump. Such a gap is charged only to attempts
+/// that turn out to have run through it.
 pub(crate) const MAX_GAP_MS: u64 = 4 * TICK_INTERVAL_MS;
-/// A smaller difference between two readings of the wall clock is their delay.
+/// The usage clock is not corrected if it is this close to the wall clock, because readings arrive with a delay.
 const CLOCK_TOLERANCE_MS: u64 = 1_000;
 
-/// How many [`Period`]s the clock keeps. The end of an attempt corrects no earlier time.
+/// How many past [`Period`]s the clock keeps. Usage in older periods is not corrected when an attempt ends.
 const MAX_PERIODS: usize = 64;
 
 /// Days since the Unix epoch.
@@ -47,18 +48,19 @@ pub fn start_of(day: Day) -> WallTime {
     WallTime(u64::from(day) * DAY_MS)
 }
 
-/// Whom an attempt counts for.
+/// The owner, team, queue and pool that an attempt is charged to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Account {
     pub owner: Caller,
-    /// The team that its job is charged to.
+    /// The team that the job is charged to.
     pub team: Option<String>,
     pub queue: String,
-    /// The pool that has created its worker.
+    /// The pool of the attempt's worker.
     pub pool: Option<String>,
 }
 
-/// What has a meter, and a row for each day. Jobs that share nothing with their team count apart, because it must not see their queues.
+/// The key of a meter and of its daily rows. Jobs that are only charged to a team are summed separately from jobs that
+/// are shared with it, because the team must not see the queues of the former.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Subaccount {
     pub(crate) account: Account,
@@ -70,7 +72,7 @@ pub(crate) struct Subaccount {
 pub struct Amounts([u128; 4]);
 
 impl Amounts {
-    /// What an attempt counts in one millisecond.
+    /// The usage of an attempt per millisecond.
     pub(crate) fn rate(needed: &Capacity) -> Self {
         Self(Measure::ALL.map(|measure| measure.of(needed).into()))
     }
@@ -82,11 +84,11 @@ impl Amounts {
 
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
-        Self(Measure::ALL.map(|it| self.of(it).saturating_add(other.of(it))))
+        Self(Measure::ALL.map(|measure| self.of(measure).saturating_add(other.of(measure))))
     }
 
     pub(crate) fn minus(self, other: Self) -> Self {
-        Self(Measure::ALL.map(|it| self.of(it).saturating_sub(other.of(it))))
+        Self(Measure::ALL.map(|measure| self.of(measure).saturating_sub(other.of(measure))))
     }
 
     pub(crate) fn times(self, ms: u64) -> Self {
@@ -94,7 +96,7 @@ impl Amounts {
     }
 }
 
-/// What an account has used on one day.
+/// The usage of an account on one day.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DailyUsage {
     pub account: Account,
@@ -103,36 +105,38 @@ pub struct DailyUsage {
 }
 
 row_fields!(DailyUsage {
-    /// The jobs have shared nothing with the account's team.
+    /// The jobs were charged to the account's team, but not shared with it.
     1, level 6, pub(crate) ONLY_CHARGED: ();
 });
 
-/// Relates the stamps to days. The leader corrects it by [`crate::command::Command::ReachTime`].
+/// Maps stamps to wall-clock days. The leader corrects it with [`crate::command::Command::ReachTime`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageClock {
-    /// Nothing is known of earlier usage.
+    /// The start of the recorded history.
     pub since: WallTime,
-    /// The rows have the time of running attempts up to this stamp. All later time belongs to `day`.
+    /// The usage of running attempts up to this stamp has been written to the rows. All later usage belongs to `day`.
     pub(crate) settled: Millis,
     pub(crate) day: Day,
-    /// The periods before the present one in which attempts that are still live may have run, oldest first.
+    /// Earlier periods, oldest first. They are kept because attempts that are still live may have run in them.
     pub(crate) past: Vec<Period>,
     pub(crate) present: Period,
     pub(crate) more: More,
 }
 
-/// The stamps between two gaps or corrections of the clock, or those of a gap. It lasts until the next one.
+/// A range of stamps with a constant offset from the wall clock. It lasts until the next period begins. Each clock
+/// correction begins a new period, and each gap in the stamps is a period of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Period {
     pub(crate) from: Millis,
     /// How far the stamps are ahead of the wall clock.
     pub(crate) ahead_ms: i64,
-    /// The meters have stood still.
+    /// Whether the period is a gap in the stamps, during which the meters were paused.
     pub(crate) is_gap: bool,
 }
 
 impl Period {
-    /// Whether it is a gap that an attempt with this lease can have survived. In a longer one, the clocks have jumped.
+    /// Whether the period, which ends at `until`, is a gap that an attempt with this lease can have survived. If an
+    /// attempt has survived a longer gap, the clocks must have jumped.
     pub(crate) fn is_outage(self, until: Millis, lease_ms: u64) -> bool {
         self.is_gap && until <= self.from.plus(lease_ms).plus(TICK_INTERVAL_MS)
     }
@@ -141,10 +145,11 @@ impl Period {
         WallTime(stamp.0.saturating_sub_signed(self.ahead_ms))
     }
 
-    /// The milliseconds that some of its stamps have on each day.
+    /// Splits a range of this period's stamps into days, and returns the milliseconds on each day.
     fn days(self, stamps: Range<Millis>) -> impl Iterator<Item = (Day, u64)> {
         let first = self.wall_time(stamps.start);
         let end = self.wall_time(stamps.end);
+
         let midnight = |at: WallTime| start_of(day_of(at)).plus(DAY_MS);
         let starts = successors(Some(first), move |at| Some(midnight(*at))).take_while(move |at| *at < end);
         starts.take(MAX_DAYS).map(move |at| (day_of(at), midnight(at).min(end).0.saturating_sub(at.0)))
@@ -165,18 +170,22 @@ impl UsageClock {
         self.past.drain(..self.past.len().saturating_sub(MAX_PERIODS));
     }
 
-    /// The milliseconds that these stamps have on each known day, in the periods that are wanted. `is_wanted` also gets the period's end.
-    pub(crate) fn days(&self, stamps: Range<Millis>, is_wanted: impl Fn(Period, Millis) -> bool) -> Vec<(Day, u64)> {
-        let all = [&self.present].into_iter().chain(self.past.iter().rev());
-        all.scan(Millis(u64::MAX), |until, period| Some((*period, std::mem::replace(until, period.from))))
+    /// Splits a range of stamps into days, and returns the milliseconds on each recorded day. Counts only the periods
+    /// that `include` accepts. `include` is called with a period and its end.
+    pub(crate) fn days(&self, stamps: Range<Millis>, include: impl Fn(Period, Millis) -> bool) -> Vec<(Day, u64)> {
+        let newest_first = [&self.present].into_iter().chain(self.past.iter().rev());
+        let with_ends =
+            newest_first.scan(Millis(u64::MAX), |until, period| Some((*period, std::mem::replace(until, period.from))));
+
+        with_ends
             .take_while(|(_, until)| *until > stamps.start)
-            .filter(|(period, until)| is_wanted(*period, *until))
+            .filter(|(period, until)| include(*period, *until))
             .flat_map(|(period, until)| period.days(stamps.start.max(period.from)..stamps.end.min(until)))
             .filter(|(day, _)| *day >= day_of(self.since))
             .collect()
     }
 
-    /// Whether it shows this time at this stamp.
+    /// Whether the clock maps `stamp` to `now`, within the tolerance.
     #[must_use]
     pub fn is_right(&self, stamp: Millis, now: WallTime) -> bool {
         self.wall_time(stamp).0.abs_diff(now.0) <= CLOCK_TOLERANCE_MS

@@ -12,39 +12,39 @@ use crate::model::{
 };
 
 impl State {
-    /// The present name of a user or an administrator.
+    /// The current name of a user or an administrator.
     #[must_use]
     pub fn name_of(&self, who: Caller) -> Option<&str> {
         self.users.get(&who.user()?).map(|user| user.name.as_str())
     }
 
-    /// A party as messages show it: by its name, or else as `role/id`.
+    /// The name by which messages refer to a caller: the user name, or else `role/id`.
     #[must_use]
     pub fn shown(&self, who: Caller) -> String {
         self.name_of(who).map_or_else(|| who.to_string(), str::to_owned)
     }
 
-    /// The user who has or had a name, in any letter case.
+    /// The user who has or had a name. The comparison ignores case.
     #[must_use]
     pub fn user_named(&self, name: &str) -> Option<UserId> {
         self.user_names.get(&user_key(name)).map(|name| name.user)
     }
 
-    /// The user that a token with a name is for.
+    /// The user that a named token was created for.
     #[must_use]
     pub fn user_of_token(&self, token: TokenId) -> Option<&User> {
-        // Pools create thousands of tokens for agents.
+        // Skip the search for agent tokens, of which pools create thousands.
         self.token(token).filter(|token| matches!(token.role, Role::User | Role::Admin))?;
         self.users.iter().map(|(_, user)| user).find(|user| user.token == Some(token))
     }
 
-    /// A user id with its role; `None` if nobody has enrolled with this id.
+    /// The user or administrator with this id; `None` if no such user has enrolled.
     #[must_use]
     pub fn person(&self, user: UserId) -> Option<Caller> {
         [Caller::Admin(user), Caller::User(user)].into_iter().find(|who| self.identity(*who).is_some())
     }
 
-    /// The only users whose jobs get a secret; `None` if it is for everybody.
+    /// The users whose jobs may use a secret; `None` if the secret is unrestricted.
     #[must_use]
     pub fn secret_users(&self, secret: &str) -> Option<&[UserId]> {
         self.secret_users.get(&name_key(secret)).map(|row| row.users.as_slice())
@@ -97,41 +97,42 @@ impl State {
         self.api_keys.get(&key)
     }
 
-    /// All API keys, including those that have ended lately.
+    /// All API keys, including recently expired or revoked ones.
     pub fn api_keys(&self) -> impl Iterator<Item = &ApiKey> {
         self.api_keys.iter().map(|(_, key)| key)
     }
 
-    /// The keys that a key has created, and theirs, whether they have ended or not.
+    /// The keys that were created with `key`, directly or indirectly. Includes expired and revoked ones.
     #[must_use]
     pub fn key_descendants(&self, key: KeyId) -> Vec<&ApiKey> {
         let mut children = BTreeMap::<_, Vec<_>>::new();
         for child in self.api_keys() {
             children.entry(child.parent()).or_default().push(child);
         }
-        let mut found = Vec::new();
+
+        let mut descendants = Vec::new();
         let mut parents = vec![key];
         while let Some(parent) = parents.pop() {
             let next = children.remove(&Some(parent)).unwrap_or_default();
             parents.extend(next.iter().map(|child| child.id));
-            found.extend(next);
+            descendants.extend(next);
         }
-        found
+        descendants
     }
 
-    /// The API key with this hash of a secret, if it may be used at the time `now`.
+    /// Finds an API key by the hash of its secret, and checks that it may be used at `now`.
     ///
     /// # Errors
-    /// Why the key is refused.
+    /// If the key is unknown, expired or revoked, or its owner is revoked.
     pub fn usable_key(&self, secret: &[u8; 32], now: Millis) -> Result<&ApiKey, KeyRefusal> {
         let key = self.indexes.key_secrets.get(secret).and_then(|id| self.api_key(*id)).ok_or(KeyRefusal::Unknown)?;
         self.check_key_use(key, now).map(|()| key)
     }
 
-    /// Whether an API key may be used at the time `now`.
+    /// Checks that an API key may be used at `now`.
     ///
     /// # Errors
-    /// Why the key is refused.
+    /// If the key is expired or revoked, or its owner is revoked.
     pub fn check_key_use(&self, key: &ApiKey, now: Millis) -> Result<(), KeyRefusal> {
         if let Some(at) = key.revoked_at {
             return Err(KeyRefusal::Revoked { at });

@@ -14,17 +14,17 @@ use crate::model::{
     spec::JobSpec,
 };
 
-/// The failures of so many tasks are events. The other ends of tasks are not.
-const FAILURES_TOLD: u32 = 100;
+/// Only this many task failures per array emit an event. Tasks emit no other events.
+const MAX_FAILURE_EVENTS: u32 = 100;
 
-/// The bits of a UUID after its time and version.
-const AFTER_VERSION: u128 = (1 << 76) - 1;
-/// Maximum number of arrays of the same millisecond whose task ids a new id is compared with. If an id slips through, the
-/// task fails when it is due.
-const MAX_SAME_TIME: usize = 16;
+/// The bits of a UUID that follow its timestamp and version.
+const AFTER_VERSION_MASK: u128 = (1 << 76) - 1;
+/// A new id is compared with the task ids of at most this many arrays that have the same timestamp. If a collision
+/// goes undetected, the affected task fails when it should start.
+const MAX_ARRAYS_SEARCHED: usize = 16;
 
 impl State {
-    /// The array of a job; `None` for any other job.
+    /// The array row of a job; `None` if the job is not an array.
     #[must_use]
     pub fn array(&self, job: JobId) -> Option<&Array> {
         self.arrays.get(&job)
@@ -34,69 +34,75 @@ impl State {
         self.arrays.iter().map(|(_, array)| array)
     }
 
-    /// The state of a job as people see it. An array is pending until it ends, and they see it run once a task was
-    /// started. A gang and all of its members run as long as one member does.
+    /// The state of a job as users see it. An array is stored as pending until it ends, but is shown as running once a
+    /// task has started. A gang and all of its members are shown as running while any member is live.
     #[must_use]
     pub fn shown_state(&self, job: &Job) -> JobState {
-        let array = || self.array(job.id).filter(|_| job.started_at.is_some());
-        let runs = job.state == JobState::Pending
-            && (array().is_some_and(|array| !array.is_gang() || array.tasks.live > 0)
-                || self.gang_of(job.id).is_some_and(|gang| self.is_round_live(gang)));
-        if runs { JobState::Running } else { job.state }
+        if job.state != JobState::Pending {
+            return job.state;
+        }
+
+        let started_array = self.array(job.id).filter(|_| job.started_at.is_some());
+        let is_running_array = started_array.is_some_and(|array| !array.is_gang() || array.tasks.live > 0);
+        let is_in_live_round = || self.gang_of(job.id).is_some_and(|gang| self.is_round_live(gang));
+        if is_running_array || is_in_live_round() { JobState::Running } else { JobState::Pending }
     }
 
-    /// The array to which a job belongs, and its number there; `None` if the job is no task.
+    /// The array and the number of a task; `None` if the job is not a task.
     #[must_use]
     pub fn task(&self, job: JobId) -> Option<(JobId, u32)> {
         let (array, position) = self.terms(job).and_then(Terms::task)?;
         Some((array, self.array(array)?.number(position)?))
     }
 
-    /// The state of the task at a position. A task that was started has a job, unless that was removed.
+    /// The state of the task at a position. It stays available after the task's job is removed.
     #[must_use]
     pub fn task_state(&self, array: JobId, position: u32) -> TaskState {
         let states = self.task_states.get(&(array, position / PER_ROW));
         states.map_or(TaskState::Open, |states| states.get(position % PER_ROW))
     }
 
-    /// The job of an array's task with this number; `None` if it has none. A task that had succeeded before a retry has
-    /// the job of that run.
+    /// The job of the task with this number, if it has one. If the array is a retry and the task had already succeeded,
+    /// this is the task's job in the earlier array.
     #[must_use]
     pub fn task_job(&self, array: JobId, number: u32) -> Option<&Job> {
         let position = self.array(array)?.position(number)?;
-        let earlier = |later: &JobId| {
+
+        // A retry inherits successful tasks, unless it retries a gang or an array in which all tasks succeeded.
+        let inherited_from = |later: &JobId| {
             let later = self.job(*later)?;
             let earlier =
-                self.job(*later.retry_of.as_deref()?).filter(|it| index::position(it) < index::position(later))?;
+                self.job(*later.retry_of.as_deref()?).filter(|job| index::position(job) < index::position(later))?;
             let tasks = self.array(earlier.id).filter(|array| !array.is_gang())?.tasks;
-            let is_kept = tasks.succeeded < tasks.all && self.task_state(earlier.id, position) == TaskState::Succeeded;
-            is_kept.then_some(earlier.id)
+            let is_inherited =
+                tasks.succeeded < tasks.all && self.task_state(earlier.id, position) == TaskState::Succeeded;
+            is_inherited.then_some(earlier.id)
         };
-        let own = |array| self.job(task_id(array, number)).filter(|job| self.terms(job.id).is_some_and(Terms::is_task));
-        iter::successors(Some(array), earlier).find_map(own)
+
+        let job_in =
+            |array| self.job(task_id(array, number)).filter(|job| self.terms(job.id).is_some_and(Terms::is_task));
+        iter::successors(Some(array), inherited_from).find_map(job_in)
     }
 
-    /// Checks that a client's id is not that of a task or of a future run, and does not stand for a part of a pipeline.
+    /// Checks that a client's id does not collide with a task, a pipeline's barrier or a future run of a schedule.
     ///
     /// # Errors
-    /// The cluster derives this id.
+    /// If the cluster derives this id itself.
     pub fn check_not_derived(&self, id: JobId) -> Result<(), Invalid> {
-        let same_time = JobId(id.0 & !AFTER_VERSION)..=JobId(id.0 | AFTER_VERSION);
-        let is_task = self.arrays.range(same_time).take(MAX_SAME_TIME).any(|(_, array)| array.has_task_id(id));
-        let is_part = pipeline_of(id).iter().any(|(pipeline, _)| self.planned(Some(*pipeline)).is_some());
-        check(
-            !is_task && !is_part && !self.is_future_run(id.0),
-            "id",
-            "a new UUIDv7, not an id that the cluster derives",
-        )
+        let same_timestamp = JobId(id.0 & !AFTER_VERSION_MASK)..=JobId(id.0 | AFTER_VERSION_MASK);
+        let is_task =
+            self.arrays.range(same_timestamp).take(MAX_ARRAYS_SEARCHED).any(|(_, array)| array.has_task_id(id));
+        let is_barrier = pipeline_of(id).iter().any(|(pipeline, _)| self.planned(Some(*pipeline)).is_some());
+        let is_derived = is_task || is_barrier || self.is_future_run(id.0);
+        check(!is_derived, "id", "a new UUIDv7, not an id that the cluster derives")
     }
 
-    /// The entries of an array among which that of a position is, and its place among them.
+    /// The row that contains the entry of the task at `position`, and the entry's index in that row.
     #[must_use]
     pub fn entries_at(&self, array: JobId, position: u32) -> Option<(&Entries, usize)> {
         let (_, entries) = self.entries.range((array, 0)..=(array, position)).next_back()?;
-        let at = position.checked_sub(entries.first).filter(|at| *at < entries.count)?;
-        Some((entries, at as usize))
+        let index = position.checked_sub(entries.first).filter(|index| *index < entries.count)?;
+        Some((entries, index as usize))
     }
 
     pub(crate) fn put_entries(&mut self, array: JobId, entries: Entries) {
@@ -104,22 +110,26 @@ impl State {
         self.entries.put((array, entries.first), entries, &mut self.dirty);
     }
 
-    /// Gives an array the entries of another one.
+    /// Copies all entries from one array to another.
     pub(crate) fn copy_entries(&mut self, from: JobId, to: JobId) {
-        let all: Vec<_> = self.entries.range((from, 0)..=(from, u32::MAX)).map(|(_, part)| part.clone()).collect();
-        all.into_iter().for_each(|entries| self.put_entries(to, entries));
+        let parts: Vec<_> = self.entries.range((from, 0)..=(from, u32::MAX)).map(|(_, part)| part.clone()).collect();
+        for part in parts {
+            self.put_entries(to, part);
+        }
     }
 
-    /// Notes of an array which tasks of another one with the same numbers have succeeded. Returns how many.
+    /// Marks the tasks that succeeded in `from` as succeeded in `to`, and returns their number. Both arrays must have
+    /// the same task numbers.
     pub(crate) fn copy_successes(&mut self, from: JobId, to: JobId) -> u32 {
         let rows = self.task_states.range((from, 0)..=(from, u32::MAX));
         let rows: Vec<_> = rows.map(|((_, row), states)| (*row, states.only_successes())).collect();
-        let mut all = 0;
+
+        let mut total = 0;
         for (row, (states, count)) in rows.into_iter().filter(|(_, (_, count))| *count > 0) {
             self.task_states.put((to, row), states, &mut self.dirty);
-            all += count;
+            total += count;
         }
-        all
+        total
     }
 
     pub(crate) fn put_array(&mut self, array: Array) {
@@ -134,7 +144,7 @@ impl State {
         self.task_states.put(key, states, &mut self.dirty);
     }
 
-    /// Inserts the job of a task. It is on no list, and its submission is no event.
+    /// Inserts the job of a task. Unlike other jobs, it appears in no job list and emits no submission event.
     pub(crate) fn insert_task(&mut self, job: Job, spec: &JobSpec, terms: Terms) {
         let id = job.id;
         let stamp = self.stamp();
@@ -148,63 +158,79 @@ impl State {
     pub(crate) fn delete_array(&mut self, id: JobId) {
         let Some(array) = self.arrays.get(&id) else { return };
         self.indexes.stopping.remove(&id);
+
         for row in 0..=array.tasks.all / PER_ROW {
             self.task_states.remove(&(id, row), &mut self.dirty);
         }
+
         let parts: Vec<_> =
             self.entries.range((id, 0)..=(id, u32::MAX)).map(|(key, part)| (*key, part.bytes())).collect();
         for (key, bytes) in parts {
             self.indexes.entry_bytes = self.indexes.entry_bytes.saturating_sub(bytes);
             self.entries.remove(&key, &mut self.dirty);
         }
+
         self.arrays.remove(&id, &mut self.dirty);
     }
 
-    /// Whether an event is about a task and not told.
+    /// Whether an event is suppressed. All events about tasks are, except the first failures of each array.
     pub(crate) fn is_untold(&self, event: &Event) -> bool {
         let Some((array, _)) = event.job().and_then(|job| self.terms(job)).and_then(Terms::task) else { return false };
         let failed = self.array(array).map_or(0, |array| array.tasks.failed);
         let fails = |state: JobState| is_failure(state) && state != JobState::Cancelled;
-        !matches!(event, Event::JobEnded { state, .. } if fails(*state) && failed <= FAILURES_TOLD)
+        !matches!(event, Event::JobEnded { state, .. } if fails(*state) && failed <= MAX_FAILURE_EVENTS)
     }
 
-    /// Counts the new state of a task's job for its array, which may end with it.
+    /// Updates an array after one of its tasks has changed state, which may end the array. Ignores other jobs.
     pub(super) fn follow_task(&mut self, id: JobId, before: JobState, after: JobState) {
         if before == after {
             return;
         }
-        let Some((of, position)) = self.terms(id).and_then(Terms::task) else { return };
-        let Some(mut array) = self.array(of).cloned() else { return };
+        let Some((array_id, position)) = self.terms(id).and_then(Terms::task) else { return };
+        let Some(mut array) = self.array(array_id).cloned() else { return };
+
         array.tasks.count(Some(before), after);
         if after.is_terminal() {
-            let noted = if crate::armed!("bug::ended-task-open-again") { TaskState::Open } else { after.into() };
-            self.note_task(of, position, noted);
-            let is_cancelled = |reason: &Reason| matches!(reason, Reason::Cancelled { .. });
-            let is_first =
-                array.failure.as_deref().is_none_or(|first| is_cancelled(first) && after != JobState::Cancelled);
-            if is_failure(after) && is_first {
-                array.failure = self.job(id).and_then(|job| job.reason.clone());
+            let task_state = if crate::armed!("bug::ended-task-open-again") { TaskState::Open } else { after.into() };
+            self.note_task(array_id, position, task_state);
+
+            // Keep the first failure. A real failure replaces an earlier cancellation.
+            let reason = || self.job(id)?.reason.as_deref();
+            let takes_precedence = match array.failure.as_deref() {
+                None => true,
+                Some(Reason::Cancelled { .. }) => after != JobState::Cancelled,
+                Some(_) => false,
+            };
+            if is_failure(after) && takes_precedence {
+                array.failure = reason().cloned().map(Box::new);
             }
-            array.stopped |= array.max_fails > 0 && array.tasks.failed >= array.max_fails;
-            // No worker is fit for the other tasks either. An array with a limit of its own says that its tasks differ.
-            let is_declined = || self.job(id).and_then(|job| job.reason.as_deref()).is_some_and(Reason::is_own_decline);
-            array.stopped |= array.max_fails == 0 && after == JobState::Failed && is_declined();
+
+            if array.max_fails > 0 {
+                array.stopped |= array.tasks.failed >= array.max_fails;
+            } else {
+                // If a task failed because it found no fit worker, the other tasks would fail too. This is not assumed
+                // with `max_fails`, by which the user says that the tasks differ.
+                array.stopped |= after == JobState::Failed && reason().is_some_and(Reason::is_own_decline);
+            }
         }
+
         self.change_array(array);
     }
 
-    /// Writes the row of an array. Ends its job if the array is over, and takes the job out of the queue as long as no
-    /// task may start.
+    /// Writes the row of an array. Ends the array's job if all tasks are done. Otherwise keeps that job in the queue
+    /// exactly while a task may start.
     pub(crate) fn change_array(&mut self, array: Array) {
         let id = array.job;
         let is_over = array.is_over();
-        let waits = u32::from(array.startable() == 0);
+        let is_blocked = array.startable() == 0;
+
         self.put_array(array);
         if is_over {
             return self.end_array(id);
         }
+
         let Some(terms) = self.terms(id) else { return };
-        let open_needs = waits + terms.dependent().map_or(0, |dependent| dependent.open);
+        let open_needs = u32::from(is_blocked) + terms.dependent().map_or(0, |dependent| dependent.open);
         if terms.open_needs != open_needs {
             self.update_terms(Terms { open_needs, ..terms.clone() }, None);
         }
@@ -213,12 +239,14 @@ impl State {
     fn end_array(&mut self, id: JobId) {
         let job = self.job(id).filter(|job| !job.state.is_terminal()).cloned();
         let Some((mut job, array)) = job.zip(self.array(id)) else { return };
+
         let reason = match (&job.cancel, &array.failure) {
             (Some(request), _) => cancelled(request, None),
             (None, Some(failure)) => (**failure).clone(),
             (None, None) => Reason::Exited { code: 0 },
         };
         let end = End::from(&reason);
+
         finish(&mut job, reason, self.stamp());
         let state = job.state;
         self.update_job(job);

@@ -22,7 +22,7 @@ impl State {
         self.cas.get(&number)
     }
 
-    /// `None` until a second CA is added.
+    /// The CA that issues certificates; `None` until a second CA is added.
     #[must_use]
     pub fn ca_in_use(&self) -> Option<&ClusterCa> {
         self.cas().rev().find(|ca| ca.state == CaState::InUse)
@@ -38,13 +38,13 @@ impl State {
         iter::successors(cross_of(number), move |cross| cross_of(cross.signed_by)).map(|cross| &cross.certificate[..])
     }
 
-    /// The certificates above an intermediate CA, DER.
+    /// The DER certificates above an intermediate CA.
     pub fn ca_issuers(&self, number: CaNumber) -> impl Iterator<Item = &[u8]> {
         self.ca_issuers.range((number, 0)..=(number, u32::MAX)).map(|(_, issuer)| &issuer.certificate[..])
     }
 
-    /// The CA that makes it needless to create another one: it was never used, and this secrets key has sealed its key. An older
-    /// one does not count, because the secrets key is rotated after a theft, and the thief has the keys that it had sealed.
+    /// An unused CA that a rotation can take instead of creating a new one. It must have been created under the given
+    /// secrets key: an older secrets key may have been stolen, and with it all CA keys that it sealed.
     #[must_use]
     pub fn spare_ca(&self, secrets_key: [u8; 8]) -> Option<&ClusterCa> {
         let mut unused = self.cas().filter(|ca| ca.state == CaState::Unused && !ca.external);
@@ -57,13 +57,13 @@ impl State {
         self.ca_request.get(&())
     }
 
-    /// The workers whose agents do not start without the CA that their token names. Workers that are stopped count, too.
+    /// The workers whose agents are too old to start without the CA that their token names. Includes stopped workers.
     pub fn workers_bound_to_token_ca(&self) -> impl Iterator<Item = &Worker> {
         self.workers()
             .filter(|worker| worker.removed_at.is_none() && agent::version(&worker.labels) < agent::CA_REMOVAL)
     }
 
-    /// The CAs that have a private key: number, certificate and that key.
+    /// The number, certificate and sealed private key of each CA that is not removed.
     pub fn sealed_ca_keys(&self) -> impl Iterator<Item = (CaNumber, &[u8], &Sealed)> {
         self.cas().filter_map(|ca| Some((ca.number, &ca.certificate[..], ca.key.as_ref()?)))
     }

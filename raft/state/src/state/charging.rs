@@ -6,7 +6,7 @@
 //! | names a team to charge, and its owner is a member | that team | with nobody |
 //! | has an owner with a default team ([`Profile::TEAM`]) | that team | with nobody |
 //!
-//! The first row that applies counts. It is decided at the submission, and stored as [`Terms::CHARGED_TEAM`] in the last two cases.
+//! The first matching case applies. It is decided at submission, and the last two cases store [`Terms::CHARGED_TEAM`].
 
 use super::State;
 use crate::model::{
@@ -28,13 +28,14 @@ impl State {
         self.profile(user).and_then(Profile::team)
     }
 
-    /// Whether a user's jobs may be charged to a team without sharing anything.
+    /// Whether a user may charge jobs to a team: the user is a member, or it is the user's default team.
     #[must_use]
     pub fn may_charge(&self, user: Caller, team: &str) -> bool {
         self.team(team).is_some_and(|team| team.has(user)) || self.default_team(user).as_deref() == Some(team)
     }
 
-    /// The team that new work without a team of its own is charged to.
+    /// The team to charge for new work that belongs to no team: the `named` team or else the pipeline's, if the owner
+    /// may charge it, and otherwise the owner's default team.
     #[must_use]
     pub fn team_to_charge(&self, owner: Caller, named: Option<String>, pipeline: Option<PipelineId>) -> Option<String> {
         let of_pipeline = pipeline.and_then(|id| self.pipeline(id)?.only_charged_team());
@@ -42,7 +43,7 @@ impl State {
         teams.find(|team| self.may_charge(owner, team)).or_else(|| self.default_team(owner))
     }
 
-    /// The terms of a new job without options; `None` if it is charged to no team.
+    /// The job options for a submission that has none: only the owner's default team. `None` if there is no such team.
     pub(crate) fn plain_terms(&self, job: JobId, owner: Caller) -> Option<Terms> {
         let team = self.default_team(owner)?;
         Some(Terms { job, ..Terms::default() }.with(Terms::CHARGED_TEAM, &team))

@@ -15,30 +15,33 @@ use crate::model::{
 const MAX_STEP_TARGET: Millis = Millis(1 << 53);
 
 impl State {
-    /// The sum of all steps of the stamp.
+    /// The total length of all clock steps.
     #[must_use]
     pub fn stepped_ms(&self) -> u64 {
         self.clock_steps.get(&()).map_or(0, |steps| steps.total_ms)
     }
 
-    /// A date plus the steps of the stamp since then. Its distance from the stamp is the time that has passed.
+    /// Converts a date to a timer by adding all later clock steps. The stamp minus the result is the real elapsed time.
     #[must_use]
     pub fn as_timer(&self, date: Millis) -> Millis {
         date.plus(self.clock_steps.get(&()).map_or(0, |steps| steps.ms_since(date)))
     }
 
-    /// The time of the newest recovery, as a timer. The date itself identifies the recovery in backups and for agents.
+    /// The time of the newest recovery, as a timer. It is stored as a date, because backups and agents identify the
+    /// recovery by it.
     pub(crate) fn recovery_timer(&self) -> Option<Millis> {
         Some(self.as_timer(self.cluster()?.recovered_at?))
     }
 
-    /// Returns whether the stamp was behind `target`. Costs O(timers).
+    /// Moves the stamp forward to `target`, and all timers with it. Returns `false` if the stamp was not behind. Costs
+    /// O(timers).
     pub(crate) fn step_clock(&mut self, target: Millis) -> bool {
         let from = self.stamp();
         let step_ms = target.min(MAX_STEP_TARGET).0.saturating_sub(from.0);
         if step_ms == 0 {
             return false;
         }
+
         // The stamp moves last, because the indexes compare each timer with it.
         self.shift_backoffs(step_ms);
         self.shift_start_deadlines(step_ms);
@@ -50,6 +53,7 @@ impl State {
         let mut steps = self.clock_steps.get(&()).cloned().unwrap_or_default();
         steps.record(from, step_ms);
         self.clock_steps.put((), steps, &mut self.dirty);
+
         let meta = self.meta.get(&()).cloned().unwrap_or_default();
         self.meta.put((), Meta { stamp: from.plus(step_ms), ..meta }, &mut self.dirty);
         self.advance(self.stamp());
@@ -59,7 +63,8 @@ impl State {
     fn shift_backoffs(&mut self, step_ms: u64) {
         for (until, position) in self.indexes.backoff.clone() {
             let Some(job) = self.submitted_at_position(position) else { continue };
-            // A job from before feature level 4 waits here for its start time, which is a date.
+            // For a job from before feature level 4, the backoff may be its start time. That is a date, and must not
+            // move.
             let start_at = self.terms(job.id).and_then(|terms| terms.start_at);
             if start_at.is_none_or(|at| at.0 != until.0) {
                 self.update_job(Job { not_before: Some(until.plus(step_ms)), ..job.clone() });
@@ -69,8 +74,9 @@ impl State {
 
     fn shift_start_deadlines(&mut self, step_ms: u64) {
         let waiting = self.indexes.start_by.iter().map(|&(_, job)| job);
-        // An assigned job keeps its deadline if its worker gives it back.
+        // An assigned job needs its deadline again if its worker declines it.
         let assigned = self.indexes.live.keys().map(|&(_, job, _)| job);
+
         for job in waiting.chain(assigned).collect::<BTreeSet<JobId>>() {
             if let Some(terms) = self.terms(job)
                 && let Some(by) = terms.start_by
@@ -84,9 +90,12 @@ impl State {
         for &(_, id, number) in self.indexes.live.clone().keys() {
             let Some(mut attempt) = self.attempt(id, number).cloned() else { continue };
             let started_at = attempt.started_at.map(|at| at.plus(step_ms));
+
+            // The job's start time moves only if it is the start time of this attempt.
             if let Some(job) = self.job(id).filter(|job| started_at.is_some() && job.started_at == attempt.started_at) {
                 self.update_job(Job { started_at, ..job.clone() });
             }
+
             attempt.started_at = started_at;
             attempt.assigned_at = attempt.assigned_at.plus(step_ms);
             self.put_attempt(attempt);
@@ -103,11 +112,19 @@ impl State {
             if self.made_worker(worker.id).is_some() {
                 shift(&mut worker.registered_at);
             }
-            worker.drain.iter_mut().filter_map(|drain| drain.deadline.as_mut()).for_each(shift);
-            worker.set_aside.iter_mut().for_each(|set_aside| shift(&mut set_aside.until));
-            worker.flaps.recent.iter_mut().for_each(|flap| shift(&mut flap.at));
+
+            if let Some(deadline) = worker.drain.as_mut().and_then(|drain| drain.deadline.as_mut()) {
+                shift(deadline);
+            }
+            if let Some(set_aside) = &mut worker.set_aside {
+                shift(&mut set_aside.until);
+            }
+            for flap in &mut worker.flaps.recent {
+                shift(&mut flap.at);
+            }
             shift(&mut worker.flaps.spell_end);
-            // `put_worker` would take the silence from the old row.
+
+            // Bypass `put_worker`, which would restore the unshifted `SILENT_SINCE` from the old row.
             self.indexes.set_worker(Some(old), &worker);
             self.workers.put(worker.id, worker, &mut self.dirty);
         }
@@ -117,6 +134,8 @@ impl State {
         for (_, provider) in self.providers.clone().iter() {
             self.write_provider(provider.shifted(step_ms));
         }
+
+        // Writing the rows fills this index again, with the shifted times.
         self.indexes.gone.clear();
         for (_, old) in self.made_workers.clone().iter() {
             let gone_by = old.gone_by().map(|at| at.plus(step_ms));
@@ -126,7 +145,8 @@ impl State {
                 gone_at: old.gone_at.map(|at| at.plus(step_ms)),
                 ..old.clone().with(MadeWorker::GONE_BY, &gone_by)
             });
-            // The token of an order lasts as long as the order may take.
+
+            // The enrollment token must stay valid for as long as the worker may take to start.
             if let Some(token) = self.token(TokenId(old.id.0)).filter(|_| old.is_coming()) {
                 self.put_token(Token { expires_at: token.expires_at.plus(step_ms), ..token.clone() });
             }

@@ -1,4 +1,4 @@
-//! Reads and writes the rows of bundles, of the files of jobs, of the archive and of retention, and keeps their references counted.
+//! Reads and writes the rows of bundles, job files, the archive and retention, and maintains their reference counts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +26,7 @@ use crate::model::{
     schedule::ScheduledWork,
 };
 
-/// Among how many bundles of a job's inputs the largest is looked for.
+/// Maximum number of input bundles that are read to find a job's largest download.
 const MAX_SIZES_READ: usize = 1_000;
 
 impl State {
@@ -40,31 +40,31 @@ impl State {
         self.bundles.iter().map(|(_, bundle)| bundle)
     }
 
-    /// The members that have a bundle, sorted. A node that was replaced is named by the node that took over its data.
+    /// The members that hold a bundle, sorted. A replaced node is mapped to the node that took over its data.
     #[must_use]
     pub fn holders(&self, bundle: &Bundle) -> Vec<NodeId> {
         self.living(&bundle.holders)
     }
 
     pub(crate) fn living(&self, holders: &[NodeId]) -> Vec<NodeId> {
-        let now = holders.iter().map(|holder| self.data_holder(*holder)).filter(|holder| self.is_member(*holder));
-        now.collect::<BTreeSet<_>>().into_iter().collect()
+        let current = holders.iter().map(|holder| self.data_holder(*holder)).filter(|holder| self.is_member(*holder));
+        current.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// The bundles whose [`State::holders`] pass a test. The others cost nothing.
-    pub fn bundles_held(&self, by: impl Fn(&[NodeId]) -> bool) -> impl Iterator<Item = &Bundle> {
-        let alike = self.indexes.files.by_holders.iter().filter(move |(holders, _)| by(&self.living(holders)));
-        alike.flat_map(|(_, digests)| digests.iter()).filter_map(|digest| self.bundle(digest))
+    /// The bundles whose [`State::holders`] satisfy `predicate`. Other bundles are not read.
+    pub fn bundles_held(&self, predicate: impl Fn(&[NodeId]) -> bool) -> impl Iterator<Item = &Bundle> {
+        let groups = self.indexes.files.by_holders.iter().filter(move |(holders, _)| predicate(&self.living(holders)));
+        groups.flat_map(|(_, digests)| digests.iter()).filter_map(|digest| self.bundle(digest))
     }
 
-    /// The number of [`State::bundles_held`]. The cost does not depend on it.
+    /// Counts [`State::bundles_held`] without iterating over the bundles.
     #[must_use]
-    pub fn count_bundles_held(&self, by: impl Fn(&[NodeId]) -> bool) -> usize {
-        let alike = self.indexes.files.by_holders.iter().filter(|(holders, _)| by(&self.living(holders)));
-        alike.map(|(_, digests)| digests.len()).sum()
+    pub fn count_bundles_held(&self, predicate: impl Fn(&[NodeId]) -> bool) -> usize {
+        let groups = self.indexes.files.by_holders.iter().filter(|(holders, _)| predicate(&self.living(holders)));
+        groups.map(|(_, digests)| digests.len()).sum()
     }
 
-    /// The uploads that a job or a schedule names. Outputs cost nothing.
+    /// The uploads that a job or a schedule refers to. Output bundles are not read.
     pub fn used_uploads(&self) -> impl Iterator<Item = BundleInfo> {
         self.indexes.files.sent.iter().filter_map(|digest| self.bundle(digest)).map(|bundle| bundle.info)
     }
@@ -72,13 +72,13 @@ impl State {
     /// Checks that a job or a schedule can refer to these uploads.
     ///
     /// # Errors
-    /// There are too many, or one is not known.
+    /// If there are too many uploads, or one is unknown.
     pub fn check_bundles(&self, digests: &[Digest]) -> Result<(), Refusal> {
         files::check_bundles(digests)?;
-        digests
-            .iter()
-            .find(|digest| self.bundle(digest).is_none())
-            .map_or(Ok(()), |digest| Err(files::unknown_bundle(digest)))
+        match digests.iter().find(|digest| self.bundle(digest).is_none()) {
+            Some(unknown) => Err(files::unknown_bundle(unknown)),
+            None => Ok(()),
+        }
     }
 
     /// The uploads that each run of a schedule gets.
@@ -86,7 +86,7 @@ impl State {
         self.scheduled_work.get(&name_key(name)).map(ScheduledWork::bundles).unwrap_or_default()
     }
 
-    /// The files of a job; `None` if it has none. A task has those of its array.
+    /// The files of a job; `None` if it has none. For a task, returns the files of its array.
     #[must_use]
     pub fn job_files(&self, job: JobId) -> Option<JobFiles> {
         let job = self.whole(job);
@@ -104,7 +104,7 @@ impl State {
         first.is_some_and(|part| part.files.outputs.iter().any(|output| !output.optional))
     }
 
-    /// The array of a task; any other job itself.
+    /// The job's array if the job is a task, and otherwise the job itself.
     pub(crate) fn whole(&self, job: JobId) -> JobId {
         self.terms(job).and_then(Terms::task).map_or(job, |(array, _)| array)
     }
@@ -121,33 +121,47 @@ impl State {
         self.job_files.range((job, 0)..=(job, u32::MAX)).flat_map(|(_, part)| &part.files.inputs)
     }
 
-    /// The row of a job or an array that declares outputs. A removed one has it as long as its outputs are needed.
+    /// The outputs row of a job or an array. It outlives the job as long as something refers to the outputs.
     pub(crate) fn kept_outputs(&self, owner: JobId) -> Option<&Outputs> {
         self.outputs.get(&owner).filter(|_| !self.indexes.files.orphans.contains(&Owner::Job(owner)))
     }
 
-    /// A job that declares outputs, and then the arrays whose successful tasks it has taken over, newest first.
+    /// `owner`, followed by the retried arrays from which it inherits outputs, newest first. Empty if it keeps no
+    /// outputs.
     fn lineage(&self, owner: JobId) -> impl Iterator<Item = JobId> {
         iter::successors(self.kept_outputs(owner).map(|_| owner), |later| self.outputs.get(later)?.earlier)
     }
 
-    /// The outputs of a job, of a task, or of the tasks of an array whose numbers come after `after`, ordered by number. An array
-    /// also has those of the tasks that had succeeded in the arrays that it retries.
+    /// The outputs of a job, a task or an array, ordered by task number and starting after the number `after`. An array
+    /// also inherits the outputs of the successful tasks of the arrays that it retries.
     pub fn outputs(&self, job: JobId, after: Option<u32>) -> impl Iterator<Item = OutputRef> {
         let (owner, first, last) = self.task(job).map_or((job, 0, u32::MAX), |(array, number)| (array, number, number));
         let is_array = self.outputs.get(&owner).is_some_and(|outputs| outputs.is_array);
         let first = after.map_or(Some(first), |after| after.checked_add(1).map(|next| next.max(first)));
-        let of_run = |run: JobId| {
-            let rows = self.output_bundles.range((run, first.filter(|first| *first <= last)?)..=(run, last));
+        let first = first.filter(|first| *first <= last);
+
+        // Open a cursor for the owner and for each array that it retries, newest first.
+        let open_cursor = |run: JobId| {
+            let rows = self.output_bundles.range((run, first?)..=(run, last));
             let rows = rows.filter(|((_, task), _)| *task != 3 || !crate::armed!("bug::output-left-out"));
             Some(rows.filter(move |(_, row)| run == owner || row.has_succeeded).peekable())
         };
-        let mut runs: Vec<_> = self.lineage(owner).filter_map(of_run).collect();
+        let mut cursors: Vec<_> = self.lineage(owner).filter_map(open_cursor).collect();
+
+        // Merge the cursors by task number.
         iter::from_fn(move || {
-            let heads = runs.iter_mut().filter_map(|rows| Some((rows.peek()?.0.1, rows)));
-            let (&(owner, number), row) = heads.min_by_key(|(number, _)| *number)?.1.next()?;
-            // A task whose outputs were lost has run again.
-            runs.iter_mut().for_each(|rows| _ = rows.next_if(|((_, task), _)| *task == number));
+            let heads = cursors.iter_mut().filter_map(|cursor| {
+                let &(&(_, number), _) = cursor.peek()?;
+                Some((number, cursor))
+            });
+            let (_, lowest) = heads.min_by_key(|(number, _)| *number)?;
+            let (&(owner, number), row) = lowest.next()?;
+
+            // A task that was rerun because its outputs were lost appears in several runs. Skip the older rows.
+            for cursor in &mut cursors {
+                cursor.next_if(|((_, task), _)| *task == number);
+            }
+
             let bundle = self.bundle(&row.digest)?.info;
             Some(OutputRef { task: is_array.then_some(number), owner, bundle, has_succeeded: row.has_succeeded })
         })
@@ -160,115 +174,132 @@ impl State {
             let info = self.bundle(&self.output_bundles.get(&task)?.digest)?.info;
             return Some((info.files.into(), info.unpacked));
         }
+
         let all = self.kept_outputs(job)?.all;
         (all.bundles > 0).then_some((all.files, all.bytes))
     }
 
-    /// The jobs of earlier runs that declare outputs and that a retried pipeline has left out, with their names. These jobs and
-    /// their pipelines may have been removed.
+    /// The ids and names of the jobs from which a pipeline retry inherits outputs, because it does not rerun them.
+    /// These jobs and their pipelines may have been removed.
     pub fn taken_over(&self, pipeline: PipelineId) -> impl Iterator<Item = (JobId, String)> {
         let earlier = |later: &PipelineId| self.run_outputs.get(later)?.earlier;
         let runs = iter::successors(self.pipeline(pipeline).and_then(|_| earlier(&pipeline)), earlier);
-        let mut names = BTreeSet::new();
+
+        // If several earlier runs have a job of the same name, the newest run wins.
+        let mut seen_names = BTreeSet::new();
         runs.flat_map(|run| self.indexes.files.jobs_of(run)).filter_map(move |job| {
             let (_, name) = self.outputs.get(&job)?.run.as_ref()?;
-            (self.job(planned_job(pipeline, name)).is_none() && names.insert(name)).then(|| (job, name.clone()))
+            let is_rerun = self.job(planned_job(pipeline, name)).is_some();
+            (!is_rerun && seen_names.insert(name)).then(|| (job, name.clone()))
         })
     }
 
-    /// Whether a job gets this bundle. The cost does not depend on the number of tasks whose outputs it gets.
+    /// Whether a bundle is among a job's uploads or inputs. The cost does not depend on the size of upstream arrays.
     #[must_use]
     pub fn is_input_of(&self, job: JobId, digest: &Digest) -> bool {
         let job = self.whole(job);
+        if self.sent(job).contains(digest) {
+            return true;
+        }
+
+        // Fast path: most bundles have a single producer, which can be checked without reading the job's inputs.
         let index = &self.indexes.files;
-        // Most outputs have one owner, which is found without a look at each input.
-        let is_taken = |why| match why {
+        let is_direct_input = |bundle_use| match bundle_use {
             BundleUse::Output { owner, .. } => index.takers.contains(&(Owner::Job(owner), Taker::Input(job))),
             BundleUse::Sent => false,
         };
-        let has =
-            |owner, has_succeeded| index.uses.contains_key(&(*digest, BundleUse::Output { owner, has_succeeded }));
-        self.sent(job).contains(digest)
-            || index.uses_of(*digest).take(2).any(is_taken)
-            || self
-                .inputs(job)
-                .any(|input| has(input.job, false) || self.lineage(input.job).any(|owner| has(owner, true)))
+        if index.uses_of(*digest).take(2).any(is_direct_input) {
+            return true;
+        }
+
+        // An input covers the failed tasks of its own job, and the successful tasks of that job's whole lineage.
+        self.inputs(job).any(|input| {
+            let failed = BundleUse::Output { owner: input.job, has_succeeded: false };
+            let succeeded = self.lineage(input.job).map(|owner| BundleUse::Output { owner, has_succeeded: true });
+            iter::once(failed).chain(succeeded).any(|bundle_use| index.uses.contains_key(&(*digest, bundle_use)))
+        })
     }
 
-    /// The disk space that the files of a job are known to need, in bytes. Of an input with a pattern only the download counts,
-    /// because it may be any part of the outputs.
+    /// The disk space that a job's uploads and inputs are known to need, in bytes. For an input with a pattern, only
+    /// the download counts, because the size of the matching files is unknown.
     #[must_use]
     pub fn input_bytes(&self, job: JobId) -> u64 {
         let job = self.whole(job);
         self.bytes_of(self.sent(job), self.inputs(job))
     }
 
-    pub(crate) fn bytes_of<'a>(&self, sent: &[Digest], inputs: impl Iterator<Item = &'a Input>) -> u64 {
+    pub(crate) fn bytes_of<'a>(&self, uploads: &[Digest], inputs: impl Iterator<Item = &'a Input>) -> u64 {
         let inputs: Vec<_> = inputs.collect();
-        let sent = || sent.iter().filter_map(|digest| self.bundle(digest)).map(|bundle| bundle.info);
-        let taken = inputs.iter().filter(|input| input.path.is_empty()).filter_map(|it| self.output_totals(it.job));
-        let unpacked =
-            sent().map(|info| info.unpacked).chain(taken.map(|(_, bytes)| bytes)).fold(0, u64::saturating_add);
-        let each = (MAX_SIZES_READ / inputs.len().max(1)).max(1);
-        let outputs = inputs.iter().flat_map(|input| self.outputs(input.job, None).take(each));
-        let largest = sent().chain(outputs.map(|output| output.bundle)).map(|info| info.size).max();
+        let uploads = || uploads.iter().filter_map(|digest| self.bundle(digest)).map(|bundle| bundle.info);
+
+        let whole_inputs = inputs.iter().filter(|input| input.path.is_empty());
+        let input_sizes = whole_inputs.filter_map(|input| self.output_totals(input.job)).map(|(_, bytes)| bytes);
+        let unpacked = uploads().map(|info| info.unpacked).chain(input_sizes).fold(0, u64::saturating_add);
+
+        let max_per_input = (MAX_SIZES_READ / inputs.len().max(1)).max(1);
+        let outputs = inputs.iter().flat_map(|input| self.outputs(input.job, None).take(max_per_input));
+        let largest = uploads().chain(outputs.map(|output| output.bundle)).map(|info| info.size).max();
         let largest = largest.filter(|_| self.feature_level() >= files::LOST_OUTPUTS_LEVEL);
+
         hodei_common::disk_for_files(largest.unwrap_or(0), unpacked)
     }
 
-    /// Whether any bundle is gone for good. That is rare, and only then are the outputs of tasks looked at.
+    /// Whether any bundle is permanently lost. This cheap check usually spares a scan of an array's outputs.
     #[must_use]
     pub fn lacks_bundles(&self) -> bool {
         self.archive_mark().is_none() && self.count_bundles_held(<[NodeId]>::is_empty) > 0
     }
 
-    /// Whether no member holds a bundle, and no archive could.
+    /// Whether no member holds a bundle, and there is no archive that might have it.
     #[must_use]
     pub fn is_bundle_lost(&self, digest: &Digest) -> bool {
         self.archive_mark().is_none() && self.bundle(digest).is_some_and(|bundle| self.holders(bundle).is_empty())
     }
 
-    /// The lost outputs of a job that has succeeded, or of such tasks of an array.
+    /// The lost outputs of a successful job, or of the successful tasks of an array.
     pub fn lost_outputs(&self, job: JobId) -> impl Iterator<Item = OutputRef> {
         let outputs = self.lacks_bundles().then(|| self.outputs(job, None)).into_iter().flatten();
         outputs.filter(|output| output.has_succeeded && self.is_bundle_lost(&output.bundle.digest))
     }
 
-    /// Those of them that a retry makes again.
+    /// The [lost outputs](State::lost_outputs) that a retry produces again.
     pub fn outputs_to_remake(&self, job: JobId) -> impl Iterator<Item = OutputRef> {
         self.lost_outputs(job).take_while(|_| self.feature_level() >= files::LOST_OUTPUTS_LEVEL)
     }
 
-    /// Whether a job that has not ended gets the outputs of this one, or has taken them over.
+    /// Whether an unfinished job uses the outputs of `job` as inputs, or has inherited them as a retry.
     pub(crate) fn has_unfinished_taker(&self, job: JobId) -> bool {
         self.indexes.files.takers_of(Owner::Job(job)).any(|taker| match taker {
             Taker::Input(later) | Taker::Retry(Owner::Job(later)) => {
-                self.job(later).is_some_and(|it| !it.state.is_terminal())
+                self.job(later).is_some_and(|later| !later.state.is_terminal())
             }
             Taker::Retry(Owner::Run(_)) => false,
         })
     }
 
-    /// The jobs with files that have not ended, without tasks.
+    /// The unfinished jobs that have files, excluding tasks.
     fn open_jobs_with_files(&self) -> impl Iterator<Item = JobId> {
         let jobs = self.job_files.iter().filter(|((_, part), _)| *part == 0).filter_map(|((job, _), _)| self.job(*job));
         jobs.filter(|job| !job.state.is_terminal()).map(|job| job.id)
     }
 
-    /// The bundles that would stay if all ended jobs were removed now, apart from what pipelines keep for their own ended jobs.
-    /// Reads all bundles and all jobs with files.
+    /// The bundles that would remain if all ended jobs were removed now. Ignores outputs that pipelines keep for their
+    /// ended jobs. Reads all bundles and all jobs with files.
     #[must_use]
     pub fn pinned_bundles(&self) -> BTreeSet<Digest> {
-        let young = self.bundles().filter(|bundle| bundle.expires_at() > self.stamp()).map(|bundle| bundle.info.digest);
-        let mut pinned: BTreeSet<_> =
-            young.chain(self.scheduled_work.iter().flat_map(|(_, work)| work.bundles())).collect();
+        let unexpired = self.bundles().filter(|bundle| bundle.expires_at() > self.stamp());
+        let mut pinned: BTreeSet<_> = unexpired.map(|bundle| bundle.info.digest).collect();
+        pinned.extend(self.scheduled_work.iter().flat_map(|(_, work)| work.bundles()));
+
         let mut owners = BTreeSet::new();
         for job in self.open_jobs_with_files() {
             pinned.extend(self.sent(job));
             owners.extend(self.inputs(job).map(|input| input.job).chain([job]));
         }
-        pinned
-            .extend(owners.into_iter().flat_map(|owner| self.outputs(owner, None)).map(|output| output.bundle.digest));
+
+        for owner in owners {
+            pinned.extend(self.outputs(owner, None).map(|output| output.bundle.digest));
+        }
         pinned
     }
 
@@ -276,9 +307,11 @@ impl State {
     #[must_use]
     pub fn bundle_bytes_on(&self, node: NodeId) -> BTreeMap<JobId, u64> {
         let outputs = self.output_bundles.iter().map(|((job, _), row)| (*job, &row.digest));
-        let sent = self.job_files.iter().flat_map(|((job, _), part)| part.files.bundles.iter().map(|it| (*job, it)));
+        let uploads =
+            self.job_files.iter().flat_map(|((job, _), part)| part.files.bundles.iter().map(|digest| (*job, digest)));
+
         let mut bytes = BTreeMap::new();
-        for (job, digest) in outputs.chain(sent) {
+        for (job, digest) in outputs.chain(uploads) {
             if let Some(bundle) = self.bundle(digest).filter(|bundle| self.holders(bundle).contains(&node)) {
                 *bytes.entry(job).or_default() += bundle.info.size;
             }
@@ -286,36 +319,37 @@ impl State {
         bytes
     }
 
-    /// How many jobs that have not ended, and how many schedules, refer to bundles. A restored cluster has none of these on its
-    /// disks. An array counts once.
+    /// The numbers of unfinished jobs and of schedules that refer to bundles. After a restore, these bundles are
+    /// missing from the nodes' disks. An array counts as one job.
     #[must_use]
     pub fn without_inputs(&self) -> (usize, usize) {
-        let refers = |job: &JobId| {
+        let needs_bundles = |job: &JobId| {
             !self.sent(*job).is_empty() || self.inputs(*job).any(|input| self.output_totals(input.job).is_some())
         };
-        let jobs = self.open_jobs_with_files().filter(refers).count();
-        (jobs, self.scheduled_work.iter().filter(|(_, work)| !work.bundles().is_empty()).count())
+        let jobs = self.open_jobs_with_files().filter(needs_bundles).count();
+        let schedules = self.scheduled_work.iter().filter(|(_, work)| !work.bundles().is_empty()).count();
+        (jobs, schedules)
     }
 
-    /// Whether the processes of a live attempt have ended, and its outputs are on their way.
+    /// Whether the processes of a live attempt have exited, and its outputs are being uploaded.
     #[must_use]
     pub fn has_process_ended(&self, job: JobId, attempt: u32) -> bool {
         self.uploading.contains(&(job, attempt))
     }
 
-    /// How far the archive has come; `None` if there is none, or it has not begun.
+    /// The progress of archiving; `None` if there is no archive, or archiving has not begun.
     #[must_use]
     pub fn archive_mark(&self) -> Option<&ArchiveMark> {
         self.archive_mark.get(&())
     }
 
-    /// The ended jobs, tasks too, that come after this end and id, in that order. Further jobs may still end at the newest
-    /// [`State::stamp`], with any id. So the order is final only for earlier ends.
+    /// The ended jobs and tasks, ordered by end time and id, starting after `after`. The order is final only for times
+    /// before [`State::stamp`], because more jobs with any id may still end at the current stamp.
     pub fn ended_after(&self, after: (Millis, JobId)) -> impl Iterator<Item = &Job> {
         self.indexes.ended.range((Excluded(after), Unbounded)).filter_map(|(_, job)| self.job(*job))
     }
 
-    /// The rows of an owner's outputs, by number.
+    /// The task numbers for which `owner` has an output bundle, in order.
     pub(crate) fn output_numbers(&self, owner: JobId) -> impl Iterator<Item = u32> {
         self.output_bundles.range((owner, 0)..=(owner, u32::MAX)).map(|((_, number), _)| *number)
     }
@@ -347,16 +381,19 @@ impl State {
         }
     }
 
-    /// Stores the checked files of a new job. The outputs that it takes are still kept, so none becomes needed again.
+    /// Stores the validated files of a new job. Validation ensures that no input refers to orphaned outputs.
     pub(crate) fn put_job_files(&mut self, job: JobId, files: JobFiles) {
         self.count_job_files(job, &files);
-        files.bundles.iter().for_each(|digest| self.claim(digest));
+        for digest in &files.bundles {
+            self.claim(digest);
+        }
         for (n, part) in (0..).zip(files.into_parts()) {
             self.job_files.put((job, n), part, &mut self.dirty);
         }
     }
 
-    /// One upload of a bundle has got the job or schedule that it was for. From then on that keeps it, so its removal frees disks.
+    /// Records that a job or a schedule has claimed one upload of a bundle. Once all uploads are claimed, only
+    /// references keep the bundle, so removing the job frees the disk space at once.
     pub(crate) fn claim(&mut self, digest: &Digest) {
         if let Some(bundle) = self.bundle(digest).filter(|bundle| bundle.unclaimed > 0).cloned() {
             self.put_bundle(Bundle { unclaimed: bundle.unclaimed - 1, ..bundle });
@@ -368,7 +405,7 @@ impl State {
         self.indexes.files.takers.extend(files.inputs.iter().map(|input| (Owner::Job(input.job), Taker::Input(job))));
     }
 
-    /// Deletes the files of a job that is gone. Its outputs stay until nothing needs them.
+    /// Deletes the file rows of a removed job. Its outputs stay until nothing refers to them.
     pub(super) fn delete_job_files(&mut self, job: JobId) {
         let parts = self.job_files.range((job, 0)..=(job, u32::MAX));
         for (key, part) in parts.map(|(key, part)| (*key, part.clone())).collect::<Vec<_>>() {
@@ -378,6 +415,7 @@ impl State {
                 self.release(Owner::Job(input.job), Taker::Input(job));
             }
         }
+
         self.may_be_orphan(Owner::Job(job));
     }
 
@@ -386,20 +424,21 @@ impl State {
         self.may_be_orphan(owner);
     }
 
-    /// Notes outputs for removal if nothing needs them.
+    /// Marks outputs for removal if their owner is gone and nothing refers to them.
     pub(crate) fn may_be_orphan(&mut self, owner: Owner) {
-        let is_left = match owner {
+        let is_owner_gone = match owner {
             Owner::Job(job) => {
                 self.outputs.get(&job).is_some_and(|outputs| outputs.run.is_none()) && !self.has_files(job)
             }
             Owner::Run(run) => self.run_outputs.contains(&run) && self.pipeline(run).is_none(),
         };
-        if is_left && !self.indexes.files.has_takers(owner) {
+
+        if is_owner_gone && !self.indexes.files.has_takers(owner) {
             self.indexes.files.orphans.insert(owner);
         }
     }
 
-    /// Inserts the row of a new job that declares outputs, and that of its run.
+    /// Inserts the outputs row of a new job, and the row of its pipeline run if that is missing.
     pub(crate) fn insert_outputs(&mut self, job: JobId, outputs: Outputs) {
         if let Some((run, _)) = outputs.run.as_ref().filter(|(run, _)| !self.run_outputs.contains(run)) {
             self.insert_run_outputs(*run, RunOutputs::default());
@@ -410,8 +449,12 @@ impl State {
 
     fn count_outputs(&mut self, job: JobId, outputs: &Outputs) {
         let index = &mut self.indexes.files;
-        index.takers.extend(outputs.earlier.map(|earlier| (Owner::Job(earlier), Taker::Retry(Owner::Job(job)))));
-        index.by_run.extend(outputs.run.as_ref().map(|(run, _)| (*run, job)));
+        if let Some(earlier) = outputs.earlier {
+            index.takers.insert((Owner::Job(earlier), Taker::Retry(Owner::Job(job))));
+        }
+        if let Some((run, _)) = &outputs.run {
+            index.by_run.insert((*run, job));
+        }
     }
 
     pub(crate) fn insert_run_outputs(&mut self, run: PipelineId, outputs: RunOutputs) {
@@ -420,21 +463,22 @@ impl State {
     }
 
     fn count_run_outputs(&mut self, run: PipelineId, outputs: &RunOutputs) {
-        let taken = outputs.earlier.map(|earlier| (Owner::Run(earlier), Taker::Retry(Owner::Run(run))));
-        self.indexes.files.takers.extend(taken);
+        if let Some(earlier) = outputs.earlier {
+            self.indexes.files.takers.insert((Owner::Run(earlier), Taker::Retry(Owner::Run(run))));
+        }
     }
 
-    /// Records what a job, or the task of an array with this number, has left. A job without tasks has the number 0.
+    /// Records the output bundle of an array's task, or of a single job under the number 0.
     pub(crate) fn put_output(&mut self, (owner, number): (JobId, u32), row: OutputBundle) {
-        let (Some(mut outputs), Some(bundle)) = (self.outputs.get(&owner).cloned(), self.bundle(&row.digest).cloned())
-        else {
-            return;
-        };
+        let Some(mut outputs) = self.outputs.get(&owner).cloned() else { return };
+        let Some(bundle) = self.bundle(&row.digest).cloned() else { return };
+
         outputs.all.add(&bundle.info);
         if row.has_succeeded {
             outputs.succeeded.add(&bundle.info);
         }
         self.outputs.put(owner, outputs, &mut self.dirty);
+
         self.add_uses(&[row.digest], BundleUse::Output { owner, has_succeeded: row.has_succeeded });
         self.claim(&row.digest);
         self.output_bundles.put((owner, number), row, &mut self.dirty);
@@ -443,12 +487,16 @@ impl State {
     /// Deletes the outputs of a gang's last round.
     pub(crate) fn clear_outputs(&mut self, gang: JobId) {
         let Some(outputs) = self.outputs.get(&gang).cloned() else { return };
-        self.output_numbers(gang).collect::<Vec<_>>().into_iter().for_each(|rank| self.delete_output(gang, rank));
-        let none = files::Totals::default();
-        self.outputs.put(gang, Outputs { all: none, succeeded: none, ..outputs }, &mut self.dirty);
+        for rank in self.output_numbers(gang).collect::<Vec<_>>() {
+            self.delete_output(gang, rank);
+        }
+
+        let zero = files::Totals::default();
+        self.outputs.put(gang, Outputs { all: zero, succeeded: zero, ..outputs }, &mut self.dirty);
     }
 
-    /// Deletes or changes one row of outputs that nothing needs. Their own row goes last.
+    /// Takes one step in deleting orphaned outputs: deletes one output of a job, or detaches one job from a run. When
+    /// none is left, deletes the orphan's own row, which releases the outputs that it has inherited.
     pub(crate) fn dismantle(&mut self, orphan: Owner) {
         let earlier = match orphan {
             Owner::Job(owner) => {
@@ -456,6 +504,7 @@ impl State {
                 if let Some(number) = first {
                     return self.delete_output(owner, number);
                 }
+
                 let earlier = self.outputs.get(&owner).and_then(|outputs| outputs.earlier);
                 self.outputs.remove(&owner, &mut self.dirty);
                 earlier.map(Owner::Job)
@@ -465,11 +514,13 @@ impl State {
                 if let Some(job) = first {
                     return self.leave_run(run, job);
                 }
+
                 let earlier = self.run_outputs.get(&run).and_then(|outputs| outputs.earlier);
                 self.run_outputs.remove(&run, &mut self.dirty);
                 earlier.map(Owner::Run)
             }
         };
+
         self.indexes.files.orphans.remove(&orphan);
         if let Some(earlier) = earlier {
             self.release(earlier, Taker::Retry(orphan));
@@ -491,7 +542,7 @@ impl State {
         self.may_be_orphan(Owner::Job(job));
     }
 
-    /// Notes that the processes of a live attempt have ended. The row goes when the attempt ends.
+    /// Records that the processes of a live attempt have exited. The row is deleted when the attempt ends.
     pub(crate) fn put_uploading(&mut self, attempt: &Attempt) {
         self.indexes.set_uploading(attempt);
         self.uploading.put((attempt.id.job, attempt.id.attempt), Uploading::default(), &mut self.dirty);
@@ -504,14 +555,14 @@ impl State {
         }
     }
 
-    /// Counts a job that is about to be removed, if the archive does not have it.
+    /// Counts a job that is about to be removed as lost, if it has not been archived.
     pub(super) fn count_if_unarchived(&mut self, job: JobId) {
         if let Some(mark) = self.archive_mark().filter(|_| self.awaits_archive(job)) {
             self.set_archive_mark(Some(ArchiveMark { lost: mark.lost.saturating_add(1), ..mark.clone() }));
         }
     }
 
-    /// Whether a job has ended, and an archive does not have it yet.
+    /// Whether a job has ended but has not been archived yet. `false` if there is no archive.
     #[must_use]
     pub fn awaits_archive(&self, job: JobId) -> bool {
         let ended = self.job(job).and_then(|job| job.finished_at);
@@ -539,52 +590,70 @@ impl State {
         self.tombstones.hash()
     }
 
-    /// Rebuilds the indexes of files, after those of attempts.
+    /// Rebuilds the file indexes. The attempt indexes must have been rebuilt first.
     pub(super) fn rebuild_files(&mut self) -> Result<(), CorruptRow> {
+        // Read from a cheap clone, so that the indexes of `self` can be updated meanwhile.
         let rows = self.clone();
-        let require = |holds: bool, key: RowKey| {
-            if holds {
-                Ok(())
-            } else {
-                Err(CorruptRow { key, why: "it refers to a row that does not exist".to_owned() })
-            }
-        };
-        let exist = |digests: &[Digest]| digests.iter().all(|digest| rows.bundles.contains(digest));
-        for (&(job, n), part) in rows.job_files.iter() {
-            require(rows.jobs.contains(&job) && exist(&part.files.bundles), RowKey::JobFiles(job, n))?;
-            self.count_job_files(job, &part.files);
-        }
-        for (&name, work) in rows.scheduled_work.iter() {
-            require(exist(&work.bundles()), RowKey::ScheduledWork(name))?;
-            self.add_uses(&work.bundles(), BundleUse::Sent);
-        }
-        for (&(owner, n), &OutputBundle { digest, has_succeeded, .. }) in rows.output_bundles.iter() {
-            require(rows.outputs.contains(&owner) && exist(&[digest]), RowKey::OutputBundle(owner, n))?;
-            self.add_uses(&[digest], BundleUse::Output { owner, has_succeeded });
-        }
-        rows.bundles().for_each(|bundle| self.indexes.files.add_bundle(bundle));
-        for (&job, outputs) in rows.outputs.iter() {
-            let has_run = outputs.run.as_ref().is_none_or(|(run, _)| rows.run_outputs.contains(run));
-            require(
-                has_run && outputs.earlier.is_none_or(|earlier| rows.outputs.contains(&earlier)),
-                RowKey::Outputs(job),
-            )?;
-            self.count_outputs(job, outputs);
-        }
-        for (&run, outputs) in rows.run_outputs.iter() {
-            require(
-                outputs.earlier.is_none_or(|earlier| rows.run_outputs.contains(&earlier)),
-                RowKey::RunOutputs(run),
-            )?;
-            self.count_run_outputs(run, outputs);
-        }
-        rows.outputs.iter().for_each(|(job, _)| self.may_be_orphan(Owner::Job(*job)));
-        rows.run_outputs.iter().for_each(|(run, _)| self.may_be_orphan(Owner::Run(*run)));
+        self.rebuild_bundle_uses(&rows)?;
+        self.rebuild_output_references(&rows)?;
+
         for (&(job, n), _) in rows.uploading.iter() {
             let live = rows.attempt(job, n).filter(|attempt| attempt.is_live());
-            require(live.is_some(), RowKey::Uploading(job, n))?;
-            live.into_iter().for_each(|attempt| self.indexes.set_uploading(attempt));
+            let attempt = live.ok_or_else(|| dangling_reference(RowKey::Uploading(job, n)))?;
+            self.indexes.set_uploading(attempt);
         }
         Ok(())
     }
+
+    fn rebuild_bundle_uses(&mut self, rows: &Self) -> Result<(), CorruptRow> {
+        let exist = |digests: &[Digest]| digests.iter().all(|digest| rows.bundles.contains(digest));
+        for (&(job, n), part) in rows.job_files.iter() {
+            check_references(rows.jobs.contains(&job) && exist(&part.files.bundles), RowKey::JobFiles(job, n))?;
+            self.count_job_files(job, &part.files);
+        }
+        for (&name, work) in rows.scheduled_work.iter() {
+            check_references(exist(&work.bundles()), RowKey::ScheduledWork(name))?;
+            self.add_uses(&work.bundles(), BundleUse::Sent);
+        }
+        for (&(owner, n), &OutputBundle { digest, has_succeeded, .. }) in rows.output_bundles.iter() {
+            check_references(rows.outputs.contains(&owner) && exist(&[digest]), RowKey::OutputBundle(owner, n))?;
+            self.add_uses(&[digest], BundleUse::Output { owner, has_succeeded });
+        }
+
+        for bundle in rows.bundles() {
+            self.indexes.files.add_bundle(bundle);
+        }
+        Ok(())
+    }
+
+    fn rebuild_output_references(&mut self, rows: &Self) -> Result<(), CorruptRow> {
+        for (&job, outputs) in rows.outputs.iter() {
+            let run_exists = outputs.run.as_ref().is_none_or(|(run, _)| rows.run_outputs.contains(run));
+            let earlier_exists = outputs.earlier.is_none_or(|earlier| rows.outputs.contains(&earlier));
+            check_references(run_exists && earlier_exists, RowKey::Outputs(job))?;
+            self.count_outputs(job, outputs);
+        }
+        for (&run, outputs) in rows.run_outputs.iter() {
+            let earlier_exists = outputs.earlier.is_none_or(|earlier| rows.run_outputs.contains(&earlier));
+            check_references(earlier_exists, RowKey::RunOutputs(run))?;
+            self.count_run_outputs(run, outputs);
+        }
+
+        // Orphans can be recognised only after all references are indexed.
+        for (&job, _) in rows.outputs.iter() {
+            self.may_be_orphan(Owner::Job(job));
+        }
+        for (&run, _) in rows.run_outputs.iter() {
+            self.may_be_orphan(Owner::Run(run));
+        }
+        Ok(())
+    }
+}
+
+fn check_references(all_exist: bool, key: RowKey) -> Result<(), CorruptRow> {
+    if all_exist { Ok(()) } else { Err(dangling_reference(key)) }
+}
+
+fn dangling_reference(key: RowKey) -> CorruptRow {
+    CorruptRow { key, why: "it refers to a row that does not exist".to_owned() }
 }

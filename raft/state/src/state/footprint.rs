@@ -1,7 +1,7 @@
-//! What jobs need of workers and of limits ([`crate::model::footprint`]).
+//! How much of a worker and of its limits a job occupies ([`crate::model::footprint`]).
 //!
-//! The scheduler checks limits before it chooses a worker. So an exclusive job waits until its limits have room for the largest worker
-//! that it may get, and counts with its own worker once it has one. No limit is ever exceeded.
+//! The scheduler checks limits before it chooses a worker. To never exceed a limit, an exclusive job therefore waits
+//! until its limits allow the largest worker that it could get. Once assigned, it counts as its actual worker.
 
 use super::State;
 use crate::model::{
@@ -28,7 +28,7 @@ impl State {
         self.indexes.live_on(worker).next().is_some_and(|(attempt, _)| self.is_exclusive(attempt.job))
     }
 
-    /// What an attempt of a job needs, and then holds, on a worker.
+    /// The resources that an attempt of a job occupies on a worker.
     #[must_use]
     pub fn needed_on(&self, job: JobId, spec: &JobSpec, worker: WorkerId) -> Capacity {
         let capacity = self.worker(worker).map(|worker| worker.capacity).unwrap_or_default();
@@ -38,23 +38,27 @@ impl State {
     pub(crate) fn ceiling(&self, job: &Job) -> Ceiling {
         let Some(terms) = self.terms(job.id).filter(|terms| terms.is_exclusive()) else { return Ceiling::default() };
         let machines = u64::from(terms.machines().unwrap_or(1));
+
         let groups = groups_of(job.owner, Some(terms));
         let bounds = groups.flat_map(|group| Measure::ALL.into_iter().zip(self.indexes.groups.bounds(group)));
         let on_resources = bounds.filter(|(measure, _)| *measure != Measure::Jobs);
-        Ceiling(on_resources.filter_map(|(measure, most)| Some((measure, most? / machines))).collect())
+        Ceiling(on_resources.filter_map(|(measure, max)| Some((measure, max? / machines))).collect())
     }
 
-    /// The most that the next attempt of a job may hold. Pools count only while there is no worker for it. This reads constraints, so
-    /// `apply` must not use it.
+    /// The most resources that a job's next attempt could occupy. For an exclusive job, this covers all suitable
+    /// workers or, if there are none, the workers that pools would order. `apply` must not use it, because it reads
+    /// constraints.
     pub(crate) fn most_needed(&self, job: &Job) -> Capacity {
         let Some(spec) = self.spec(job.id) else { return Capacity::default() };
         let Footprint { requested, is_exclusive } = Footprint::of(&spec, self.terms(job.id));
         if !is_exclusive {
             return requested;
         }
+
         let ceiling = self.ceiling(job);
         let is_possible = |size: &Capacity| size.holds(&requested) && ceiling.admits(size);
-        let larger = |most: Capacity, size: Capacity| most.or_more(&size);
+        let larger = |max: Capacity, size: Capacity| max.or_more(&size);
+
         let workers = self.known_workers().filter(|worker| fit::suits(&spec, worker)).map(|worker| worker.capacity);
         let orders = self.pools().map(|pool| pool.size_for(&requested).or_more(&requested));
         let largest = workers.filter(is_possible).reduce(larger);

@@ -16,13 +16,13 @@ impl State {
         self.terms(job).and_then(Terms::machines).unwrap_or(1)
     }
 
-    /// The gang of a member; `None` for any other job, also for a gang.
+    /// The gang that a member belongs to; `None` for any other job, including the gang itself.
     #[must_use]
     pub fn gang_of(&self, member: JobId) -> Option<JobId> {
         self.terms(member)?.gang()
     }
 
-    /// The members of a gang by rank. There are none before its first round, and none for any other job.
+    /// The members of a gang, ordered by rank. Empty before the first round, or if the job is not a gang.
     pub(crate) fn ranks(&self, gang: JobId) -> impl Iterator<Item = &Job> {
         let started = self.array(gang).filter(|array| array.is_gang()).map_or(0, |array| array.next);
         (0..started).filter_map(move |rank| self.job(task_id(gang, rank)))
@@ -33,17 +33,19 @@ impl State {
         self.ranks(gang).filter_map(|member| self.attempt(member.id, member.attempt))
     }
 
-    /// The attempt of rank 0 to which `caller` may attach `member`. Only the agent that holds a live attempt of the round may: the
-    /// fence is public, and grants nothing.
+    /// The attempt of rank 0 in the round of `member`. `caller` must be the agent that runs `member`. Knowing the fence
+    /// is not enough, because fences are public.
     ///
     /// # Errors
-    /// Why it may not.
+    /// If the attempt is unknown, has ended or is not the caller's.
     pub fn first_rank_for(&self, caller: Caller, member: AttemptRef) -> Result<&Attempt, NoAccess> {
         let attempt = self.attempt(member.job, member.attempt).filter(|attempt| attempt.id == member);
         let attempt = attempt.ok_or(NoAccess::Unknown)?;
         let gang = self.gang_of(member.job).filter(|_| caller == Caller::Agent(attempt.worker));
-        let first = self.attempt(task_id(gang.ok_or(NoAccess::Foreign)?, 0), member.attempt);
-        first.filter(|first| first.is_live() && attempt.is_live()).ok_or(NoAccess::Ended)
+        let gang = gang.ok_or(NoAccess::Foreign)?;
+
+        let rank_zero = self.attempt(task_id(gang, 0), member.attempt);
+        rank_zero.filter(|rank_zero| rank_zero.is_live() && attempt.is_live()).ok_or(NoAccess::Ended)
     }
 
     /// The number of a gang's next round.
@@ -56,18 +58,21 @@ impl State {
         self.array(gang).is_some_and(|array| array.tasks.live > 0)
     }
 
-    /// Whether an attempt was declined, or for a member, any attempt of the same round.
+    /// Whether an attempt was declined. For a gang member, whether any attempt of the same round was declined.
     pub(crate) fn counts_as_declined(&self, attempt: &Attempt) -> bool {
         let Some(gang) = self.gang_of(attempt.id.job) else { return attempt.was_declined() };
         let mut round = self.ranks(gang).filter_map(|member| self.attempt(member.id, attempt.id.attempt));
         round.any(|attempt| Cause::of(attempt) == Cause::Declined)
     }
 
-    /// A port that no live round has on any worker, because two workers may share a host. Another program may have the port of
-    /// the `last` round and its neighbours, so the ports of successive fences lie far apart.
+    /// Picks a port for a new round. No live round may use it on any worker, because two workers may share a host.
+    ///
+    /// The previous round may have failed because another program uses its port, `last`, and perhaps neighbouring
+    /// ports. So `last` is skipped, and consecutive fences yield ports that lie far apart.
     pub(crate) fn free_port(&self, fence: u64, last: Option<u16>) -> Option<u16> {
         const STRIDE: u64 = 2_503;
         let skipped = usize::try_from(fence.wrapping_mul(STRIDE) % PORTS.len() as u64).unwrap_or_default();
+
         let is_used =
             |port: u16| self.indexes.ports.range((port, JobId(0))..=(port, JobId(u128::MAX))).next().is_some();
         let is_free = |port: &u16| last != Some(*port) && !is_used(*port);

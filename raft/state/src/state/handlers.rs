@@ -1,7 +1,9 @@
-//! Failure handlers of pipeline files: whether a rollback has anything to undo, and which handlers a replacement must let run.
+//! Failure handlers in pipeline files: whether a rollback has anything to undo, and which handlers must still run when
+//! their pipeline is replaced.
 //!
-//! A **rollback** is a `failure` handler, or a step that continues one, that undoes jobs. A handler is **due** once one of its
-//! ancestors has failed, even while others still run. Its steps are due with it.
+//! A **handler** is a job with `if = "failure"`, and its **follow-up steps** run only if the handler has run. A
+//! **rollback** is a handler or step that undoes other jobs. A handler and its steps are **due** as soon as one of its
+//! ancestors has failed, even while other ancestors still run.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +15,9 @@ use crate::model::{
     pipeline::{Pipeline, Terms},
 };
 
-/// Before [`crate::needs::ROLLBACK_LEVEL`], handlers are looked for among so many jobs.
+/// Maximum number of jobs that are searched for handlers, below [`crate::needs::ROLLBACK_LEVEL`].
 const MAX_SEARCHED: usize = 10_000;
-/// An array with more tasks that have left the queue is assumed to have started.
+/// If an array has assigned more tasks than this, it is assumed that one of them has started a process.
 const MAX_TASKS_SEARCHED: u32 = 1_000;
 
 impl State {
@@ -25,74 +27,85 @@ impl State {
         let Some(array) = self.array(job.id) else {
             return job.started_at.is_some() || self.attempts(job.id).any(Attempt::may_have_started);
         };
+
         let task = |position| self.task_job(job.id, array.number(position)?);
-        let any_task = || (0..array.next).any(|position| task(position).is_none_or(|it| self.may_have_started(it)));
+        let any_task = || (0..array.next).any(|position| task(position).is_none_or(|task| self.may_have_started(task)));
         job.started_at.is_some() && (array.is_gang() || array.next > MAX_TASKS_SEARCHED || any_task())
     }
 
-    /// Whether a job that a rollback undoes may have started. `None` if the job is no rollback.
+    /// Whether any job that a rollback undoes may have started. `None` if the job is not a rollback.
     pub(crate) fn has_work_to_undo(&self, rollback: JobId) -> Option<bool> {
         let has_earlier_work = self.terms(rollback)?.more.stored(Terms::ROLLBACK)?;
         let may_have_started = |id| self.job(id).is_none_or(|job| self.may_have_started(job));
         Some(has_earlier_work || self.undone_by(rollback).any(may_have_started))
     }
 
-    /// The handlers that a job continues.
+    /// The handlers of which `job` is a follow-up step.
     pub(super) fn continued_by(&self, job: JobId) -> Vec<JobId> {
         self.terms(job).and_then(Terms::condition).map(|condition| condition.handlers()).unwrap_or_default()
     }
 
-    /// Whether a replacement has to wait for the whole pipeline, because a rollback is due or under way.
+    /// Whether a rollback is due or running. A pipeline that replaces this one must then wait for all of its jobs.
     #[must_use]
     pub fn is_handling_failure(&self, pipeline: &Pipeline) -> bool {
         if !pipeline.has_rollback_rules() {
             return self.has_any_due_handler(pipeline);
         }
+
         let rolls_back = |job: JobId| self.has_work_to_undo(job) == Some(true);
         self.due_handlers(pipeline)
             .into_iter()
             .any(|job| rolls_back(job) || self.continued_by(job).into_iter().any(rolls_back))
     }
 
-    /// Before [`crate::needs::ROLLBACK_LEVEL`], each `failure` handler counts as a rollback.
+    /// The rule below [`crate::needs::ROLLBACK_LEVEL`], by which every failure handler counts as a rollback.
     fn has_any_due_handler(&self, pipeline: &Pipeline) -> bool {
-        let handles = |job: &Job| {
-            let Some(it) = self.dependent(job.id) else { return false };
-            let is_due = it.when == When::Failure && (it.failed.is_some() || it.after_rest);
-            is_due || (it.open == 0 && !self.continued_by(job.id).is_empty())
+        let is_due = |job: &Job| {
+            let Some(dependent) = self.dependent(job.id) else { return false };
+            let is_due_handler =
+                dependent.when == When::Failure && (dependent.failed.is_some() || dependent.after_rest);
+            let is_due_step = || dependent.open == 0 && !self.continued_by(job.id).is_empty();
+            is_due_handler || is_due_step()
         };
+
         let jobs = self.pipeline_jobs(pipeline.id, None).take(MAX_SEARCHED);
-        self.has_failed(pipeline) && jobs.filter(|job| !job.state.is_terminal()).any(handles)
+        self.has_failed(pipeline) && jobs.filter(|job| !job.state.is_terminal()).any(is_due)
     }
 
-    /// The `failure` handlers and steps that are due and have not ended.
+    /// The failure handlers and follow-up steps that are due and have not ended.
     pub(crate) fn due_handlers(&self, pipeline: &Pipeline) -> Vec<JobId> {
         if !self.has_failed(pipeline) {
             return Vec::new();
         }
-        let reached = self.below_failures(pipeline);
-        let is_due =
-            |job: JobId| reached.contains(&job) && self.dependent(job).is_some_and(|it| it.when == When::Failure);
+
+        let downstream = self.downstream_of_failures(pipeline);
+        let is_handler = |job| self.dependent(job).is_some_and(|dependent| dependent.when == When::Failure);
+        let is_due = |job: JobId| downstream.contains(&job) && is_handler(job);
+
         let live = self.pipeline_jobs(pipeline.id, None).filter(|job| !job.state.is_terminal()).map(|job| job.id);
         live.filter(|job| is_due(*job) || self.continued_by(*job).into_iter().any(is_due)).collect()
     }
 
-    /// The jobs of a pipeline that a failure has reached, or will reach when their open needs are settled.
-    fn below_failures(&self, pipeline: &Pipeline) -> BTreeSet<JobId> {
+    /// The jobs of a pipeline that a failure has reached, or will reach when their dependencies are settled.
+    fn downstream_of_failures(&self, pipeline: &Pipeline) -> BTreeSet<JobId> {
         let has_rest_failed = pipeline.planned().is_some_and(|planned| planned.failed.is_some());
-        let mut open = Vec::new();
+        let has_failed_upstream =
+            |dependent: Dependent| dependent.failed.is_some() || (dependent.after_rest && has_rest_failed);
+
+        let mut to_visit = Vec::new();
         for job in self.pipeline_jobs(pipeline.id, None) {
-            if self.dependent(job.id).is_some_and(|it| it.failed.is_some() || (it.after_rest && has_rest_failed)) {
-                open.push(job.id);
+            if self.dependent(job.id).is_some_and(has_failed_upstream) {
+                to_visit.push(job.id);
             }
             if self.counts_as_failure(job) {
-                open.extend(self.waiting_for(job.id));
+                to_visit.extend(self.waiting_for(job.id));
             }
         }
+
         let mut reached = BTreeSet::new();
-        while let Some(job) = open.pop() {
+        while let Some(job) = to_visit.pop() {
             if reached.insert(job) {
-                open.extend(self.waiting_for(job).chain(self.waiting_for(ancestors_of(job))));
+                to_visit.extend(self.waiting_for(job).chain(self.waiting_for(ancestors_of(job))));
             }
         }
         reached

@@ -15,8 +15,8 @@ impl State {
         self.limits.get(&name_key(name))
     }
 
-    /// The names of the rows that limit a user, in key order: the last one counts. Before feature level 4, a user can
-    /// have a row for each spelling of the id.
+    /// The names of a user's limit rows, in key order. Below feature level 4, there can be a row for each spelling of
+    /// the user's id, and the last one applies.
     #[must_use]
     pub fn limits_of_user(&self, user: UserId) -> Vec<String> {
         let own = self.limits().filter(|limit| Group::of_limit(&limit.name) == Ok(Group::User(user)));
@@ -28,13 +28,13 @@ impl State {
         self.limits.iter().map(|(_, limit)| limit)
     }
 
-    /// How many jobs that a limit counts have a worker.
+    /// The number of a group's jobs that have a live attempt.
     #[must_use]
     pub fn running_in(&self, group: Group) -> u32 {
         self.counted_in(group, Measure::Jobs).try_into().unwrap_or(u32::MAX)
     }
 
-    /// How much these jobs count. For [`Group::EachUser`], the most of any user whom it limits.
+    /// How much of a measure a group uses. For [`Group::EachUser`], the maximum over the users to whom it applies.
     #[must_use]
     pub fn counted_in(&self, group: Group, measure: Measure) -> u64 {
         let groups = &self.indexes.groups;
@@ -56,12 +56,14 @@ impl State {
         if self.limits.len() == 0 && queuing.limits.is_empty() {
             return None;
         }
+
         let terms = Terms { queue: queuing.queue.clone(), limits: queuing.limits.clone(), ..Terms::default() };
         let terms = terms.with(Terms::TEAM, team).with(Terms::MACHINES, &machines);
-        self.first_of(self.bounds_on(owner, Some(&terms), || Capacity::needed(resources)), Some(&terms), |_, free| free)
+        let bounds = self.bounds_on(owner, Some(&terms), || Capacity::needed(resources));
+        self.first_of(bounds, Some(&terms), |_, free| free)
     }
 
-    /// The most memory that an attempt of a job may use if it requests none, in MiB; `None`: no limit bounds it.
+    /// The memory in MiB that an attempt may use if its job requests none; `None` if no limit bounds its memory.
     #[must_use]
     pub fn memory_limit_mb(&self, job: JobId) -> Option<u64> {
         let lowest = self.indexes.groups.lowest_memory_bound(groups_of(self.job(job)?.owner, self.terms(job)))?;

@@ -13,7 +13,7 @@ use crate::model::{
     job::{Attempt, EndedBy, LogPart},
 };
 
-/// Where an attempt's log is. A node that was replaced is named by the node that took over its data.
+/// The nodes that hold an attempt's log. A replaced node is mapped to the node that took over its data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogLocation {
     /// The nodes that hold at least some of the log, in the order in which to ask them: the worker's gateway, then the
@@ -26,11 +26,11 @@ pub struct LogLocation {
 }
 
 impl State {
-    /// Where an attempt's log is, and who has the most of it.
     #[must_use]
     pub fn log_location(&self, job: JobId, attempt: u32) -> LogLocation {
         let worker = self.attempt(job, attempt).and_then(|attempt| self.worker(attempt.worker));
         let gateway = worker.and_then(|worker| worker.gateway);
+
         let mut holders: Vec<NodeId> = Vec::new();
         for part in self.log_parts(job, attempt).rev() {
             for holder in part.holders.iter().rev().map(|holder| self.data_holder(*holder)) {
@@ -39,8 +39,9 @@ impl State {
                 }
             }
         }
+
         let last = holders.first().copied();
-        // The sort is stable: the others keep their order.
+        // Move the gateway to the front. The sort is stable, so the other holders keep their order.
         holders.sort_by_key(|holder| Some(*holder) != gateway);
         LogLocation { holders, last, gateway }
     }
@@ -50,32 +51,33 @@ impl State {
         self.log_parts.range((job, attempt, 0)..=(job, attempt, u32::MAX)).map(|(_, part)| part)
     }
 
-    /// The attempts that have ended with output, and the sequence of its last entry. Nobody knows that of a lost attempt.
+    /// The ended attempts that have a log, each with the log's last sequence number. It is unknown for lost attempts.
     pub fn ended_logs(&self) -> impl Iterator<Item = (&Attempt, Option<u64>)> {
         self.indexes.ended_logs.iter().filter_map(|key| {
             let attempt = self.attempts.get(key)?;
             let last = attempt.end.as_ref()?.log.as_ref().map(|log| log.last_sequence);
-            let is_placed = || self.log_parts(attempt.id.job, attempt.id.attempt).next().is_some();
-            (last.is_some() || is_placed()).then_some((attempt, last))
+            let has_parts = || self.log_parts(attempt.id.job, attempt.id.attempt).next().is_some();
+            (last.is_some() || has_parts()).then_some((attempt, last))
         })
     }
 
-    /// Attempts whose log is partly on this node and, as far as the state can tell, complete on no other member.
-    /// Returns their number, and the newest of them, at most `some`.
+    /// Finds the attempts with a log part that is on `node`, and that no other member is known to hold completely.
+    /// Returns their number, and the newest `max_examples` of them.
     #[must_use]
-    pub fn only_holder_of(&self, node: NodeId, some: usize) -> (usize, Vec<(JobId, u32)>) {
+    pub fn only_holder_of(&self, node: NodeId, max_examples: usize) -> (usize, Vec<(JobId, u32)>) {
         let is_lost = |part: &LogPart| {
             let end = self.attempt(part.job, part.attempt).and_then(|attempt| attempt.end.as_ref());
             end.is_some_and(|end| end.by != EndedBy::Result)
         };
-        let alone = |part: &&LogPart| {
+        let is_only_here = |part: &&LogPart| {
             let last = part.holders.last().map(|holder| self.data_holder(*holder));
-            let elsewhere = last.is_some_and(|last| last != node && self.is_member(last)) && !is_lost(part);
-            part.holders.iter().any(|holder| self.data_holder(*holder) == node) && !elsewhere
+            let is_complete_elsewhere = last.is_some_and(|last| last != node && self.is_member(last)) && !is_lost(part);
+            part.holders.iter().any(|holder| self.data_holder(*holder) == node) && !is_complete_elsewhere
         };
+
         let parts = self.log_parts.iter().map(|(_, part)| part).filter(|_| self.is_member(node));
-        let attempts: BTreeSet<_> = parts.filter(alone).map(|part| (part.job, part.attempt)).collect();
-        (attempts.len(), attempts.into_iter().rev().take(some).collect())
+        let attempts: BTreeSet<_> = parts.filter(is_only_here).map(|part| (part.job, part.attempt)).collect();
+        (attempts.len(), attempts.into_iter().rev().take(max_examples).collect())
     }
 
     /// The node that now holds the data of `node`: the node itself, or the newest node that has replaced it.

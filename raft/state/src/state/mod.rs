@@ -124,7 +124,7 @@ impl State {
         self.cluster().and_then(Cluster::backfill).unwrap_or_default()
     }
 
-    /// After this time, past usage counts half for fair share.
+    /// The half-life with which past usage decays in fair share.
     #[must_use]
     pub fn half_life_ms(&self) -> u64 {
         self.cluster().and_then(Cluster::half_life_ms).unwrap_or(DEFAULT_HALF_LIFE_MS)
@@ -141,7 +141,7 @@ impl State {
         self.jobs.get(&job)
     }
 
-    /// A job's spec, with the priority that the job has now. Each call decodes it, so call this once and keep the result.
+    /// A job's spec, with its current priority. Each call decodes the spec, so call this once and keep the result.
     #[must_use]
     pub fn spec(&self, job: JobId) -> Option<JobSpec> {
         let priority = self.terms.get(&job).and_then(|terms| terms.priority);
@@ -153,7 +153,7 @@ impl State {
         self.attempts.get(&(job, attempt))
     }
 
-    /// What an ended attempt used, if its agent has reported that.
+    /// The resource usage of an ended attempt, if its agent has reported it.
     #[must_use]
     pub fn attempt_usage(&self, job: JobId, attempt: u32) -> Option<&AttemptUsage> {
         self.attempt_usage.get(&(job, attempt))
@@ -176,16 +176,17 @@ impl State {
     pub fn pending(&self) -> impl Iterator<Item = &Job> {
         let mut walk = self.indexes.queue.walk();
         let queued = iter::from_fn(move || {
-            let item = walk.next()?;
-            walk.go_on(item);
-            Some(item.0)
+            let (order, class) = walk.next()?;
+            walk.go_on((order, class));
+            Some(order)
         });
+
         let waiting = self.indexes.backoff.iter().map(|(_, position)| position).chain(&self.indexes.deferred);
         let waiting = waiting.filter_map(|position| self.submitted_at_position(*position));
         queued.filter_map(|order| self.queued_job(order)).chain(waiting)
     }
 
-    /// The job at a place of the queue: the position of its submission or, if the job was held, of its release.
+    /// The job at a queue position, which contains the log position of the job's submission or of its last release.
     pub(crate) fn queued_job(&self, (_, index, offset): Order) -> Option<&Job> {
         let released = || self.indexes.released.get(&(index, offset)).and_then(|id| self.jobs.get(id));
         self.submitted_at_position((index, offset)).or_else(released)
@@ -278,6 +279,7 @@ pub fn payload_digests(state: &State) -> impl Iterator<Item = [u8; 32]> + '_ {
         Body::Payload { digest, .. } => Some(*digest),
         Body::Inline(_) => None,
     };
+
     let of_specs = state.specs.values().filter_map(move |spec| digest(&spec.body));
     let of_entries = state.entries.iter().filter_map(move |(_, entries)| digest(&entries.body));
     let of_schedules = state.scheduled_work.iter().filter_map(move |(_, work)| digest(&work.body));
@@ -286,7 +288,7 @@ pub fn payload_digests(state: &State) -> impl Iterator<Item = [u8; 32]> + '_ {
     of_specs.chain(of_entries).chain(of_pipelines).chain(of_schedules).chain(of_templates)
 }
 
-/// A spec with the priority that a job has now.
+/// Applies a priority that was changed after submission.
 fn with_priority(spec: JobSpec, priority: Option<i32>) -> JobSpec {
     JobSpec { priority: priority.unwrap_or(spec.priority), ..spec }
 }

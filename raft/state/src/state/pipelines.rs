@@ -1,4 +1,4 @@
-//! Reads pipelines, and the terms of jobs, such as holds and releases.
+//! Reads pipelines and job options, such as holds and releases.
 
 use std::{
     collections::BTreeSet,
@@ -21,38 +21,43 @@ use crate::model::{
     spec::JobSpec,
 };
 
-/// If a pipeline has more jobs, and one has failed, the pipeline has failed even if that job was run again.
-const MAX_LOOKED_AT: usize = 10_000;
+/// Maximum number of jobs that are searched for retries. A larger pipeline with a failed job counts as failed even if
+/// that job was retried.
+const MAX_JOBS_SEARCHED: usize = 10_000;
 
 impl State {
-    /// What a job is subject to besides its spec. `None` for a plain job.
+    /// A job's options; `None` if it has none.
     #[must_use]
     pub fn terms(&self, job: JobId) -> Option<&Terms> {
         self.terms.get(&job)
     }
 
-    /// Assembles from a job's rows the submission of an equal job. It lacks what concerns only the first one: the
-    /// idempotency key, a hold, and the condition and the dependencies that a pipeline file gave it. Entries are not read.
+    /// Reconstructs from a job's rows a submission that would create an equal job. It omits an array's entries, and
+    /// what applies only to the original: the idempotency key, a hold, and the condition and dependencies from a
+    /// pipeline file.
     #[must_use]
     pub fn submission(&self, job: &Job) -> Option<Submission> {
         let id = job.id;
         let submitted = SubmitJob { job: id, digest: job.digest, idempotency_key: None, spec: self.spec(id)? };
         let plain = Submission { job: submitted, files: self.job_files(id), ..Submission::default() };
         let Some(terms) = self.terms(id) else { return Some(plain) };
-        let needs = |Dependent { after_rest, when, comparisons, allow_failure, uses_values, .. }| {
+
+        let to_dependencies = |Dependent { after_rest, when, comparisons, allow_failure, uses_values, .. }| {
             let jobs = self.dependencies(id).collect();
             Needs { jobs, after_rest, when, comparisons, allow_failure, uses_values }
         };
+        let tasks = self.array(id).filter(|array| !array.is_gang()).map(|array| TaskSet {
+            numbers: array.numbers.clone(),
+            max_parallel: array.max_parallel,
+            max_fails: array.max_fails,
+            has_entries: array.entries.is_some(),
+        });
+
         Some(Submission {
             pipeline: terms.pipeline,
             description: terms.description.clone(),
-            tasks: self.array(id).filter(|array| !array.is_gang()).map(|array| TaskSet {
-                numbers: array.numbers.clone(),
-                max_parallel: array.max_parallel,
-                max_fails: array.max_fails,
-                has_entries: array.entries.is_some(),
-            }),
-            needs: terms.dependent().map(needs),
+            tasks,
+            needs: terms.dependent().map(to_dependencies),
             queuing: Queuing::of(terms, job.submitted_at),
             attended: terms.attended(),
             team: terms.team(),
@@ -66,7 +71,8 @@ impl State {
         })
     }
 
-    /// The key under which the next attempt of a job may use a warm process. After a failure in one, the job runs cold.
+    /// The key under which a job's next attempt may reuse a warm process. `None` once the job has failed in a warm
+    /// process.
     #[must_use]
     pub fn warm_key(&self, job: JobId) -> Option<String> {
         let key = self.terms(self.whole(job))?.warm()?;
@@ -79,13 +85,13 @@ impl State {
         self.indexes.keys.get(&(caller, key.into())).copied()
     }
 
-    /// The same for a pipeline.
+    /// The pipeline that a caller has created with an idempotency key. It may have been removed.
     #[must_use]
     pub fn pipeline_with_key(&self, caller: Caller, key: &str) -> Option<PipelineId> {
         self.indexes.pipeline_keys.get(&(caller, key.into())).copied()
     }
 
-    /// Why a job is held; `None` if it is not held.
+    /// The hold on a pending job, if there is one.
     #[must_use]
     pub fn hold(&self, job: &Job) -> Option<Hold> {
         self.terms(job.id).and_then(|terms| terms.hold).filter(|_| job.state == JobState::Pending)
@@ -96,7 +102,7 @@ impl State {
         self.pipelines.get(&pipeline).filter(|pipeline| pipeline.removed_at.is_none())
     }
 
-    /// The state of a pipeline as people see it. If all of its jobs have ended, the pipeline has succeeded or failed.
+    /// The state of a pipeline as users see it. If all of its jobs have ended, the pipeline has succeeded or failed.
     /// It is active again as soon as it gets another job.
     #[must_use]
     pub fn pipeline_state(&self, pipeline: &Pipeline) -> PipelineState {
@@ -108,19 +114,24 @@ impl State {
         }
     }
 
-    /// Whether one of the jobs of a pipeline ended without success and was not run again.
+    /// Whether a job of the pipeline ended without success and was not retried.
     pub(super) fn has_failed(&self, pipeline: &Pipeline) -> bool {
         if let Some(planned) = pipeline.planned() {
             return planned.has_failed;
         }
-        let mut run_again = BTreeSet::new();
-        // The newest ones come first, so a job comes after those that run it again.
-        let mut jobs = self.pipeline_jobs(pipeline.id, None).take(MAX_LOOKED_AT + 1).zip(0..);
-        pipeline.jobs.failed > 0
-            && jobs.any(|(job, at)| {
-                run_again.extend(job.retry_of.as_deref().copied());
-                at == MAX_LOOKED_AT || (is_failure(job.state) && !run_again.contains(&job.id))
-            })
+        if pipeline.jobs.failed == 0 {
+            return false;
+        }
+
+        // The newest jobs come first, so a retry is seen before the job that it retries.
+        let mut retried = BTreeSet::new();
+        for (index, job) in self.pipeline_jobs(pipeline.id, None).enumerate() {
+            retried.extend(job.retry_of.as_deref().copied());
+            if index == MAX_JOBS_SEARCHED || (is_failure(job.state) && !retried.contains(&job.id)) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Pipelines that were created before a position (log index and offset), newest first.
@@ -137,42 +148,45 @@ impl State {
         jobs.filter_map(|(_, position)| self.submitted_at_position(*position))
     }
 
-    /// The newest jobs of a pipeline that its cancellation still has to cancel, at most `most`. Those that always run are
-    /// spared, unless `all`, or nothing of the pipeline has started.
-    pub(crate) fn to_cancel(&self, pipeline: &Pipeline, all: bool, most: usize) -> Vec<JobId> {
-        let newest = |always: bool| {
-            let range = (pipeline.id, always, (0, 0))..=(pipeline.id, always, (u64::MAX, u32::MAX));
-            self.indexes.cancellable.range(range).rev().take(most).map(|(.., position)| *position)
+    /// Up to `max` jobs that a pipeline's cancellation has yet to cancel, newest first. Jobs that always run are
+    /// spared, unless `all` is set or the pipeline was never admitted.
+    pub(crate) fn to_cancel(&self, pipeline: &Pipeline, all: bool, max: usize) -> Vec<JobId> {
+        let newest = |runs_always: bool| {
+            let range = (pipeline.id, runs_always, (0, 0))..=(pipeline.id, runs_always, (u64::MAX, u32::MAX));
+            self.indexes.cancellable.range(range).rev().take(max).map(|(.., position)| *position)
         };
+
         let mut positions: Vec<_> = newest(false).collect();
         if all || !pipeline.is_admitted() {
             positions.extend(newest(true));
             positions.sort_unstable();
             positions.reverse();
         }
-        positions.into_iter().take(most).filter_map(|at| self.submitted_at_position(at)).map(|job| job.id).collect()
+
+        positions.into_iter().take(max).filter_map(|at| self.submitted_at_position(at)).map(|job| job.id).collect()
     }
 
-    /// The newest of a job's retries and of their retries; the job itself if it has none. It may have been removed.
+    /// The newest direct or indirect retry of a job, or the job itself if it has none. The job may have been removed.
     pub(crate) fn newest_retry(&self, job: JobId) -> JobId {
         self.retries_of(job).into_iter().max().map_or(job, |(_, newest)| newest)
     }
 
-    /// A job's retries and their retries, each with its place in the order of submission.
+    /// All direct and indirect retries of a job, each with the log position of its submission.
     pub(crate) fn retries_of(&self, job: JobId) -> Vec<((u64, u32), JobId)> {
         let mut all = Vec::new();
-        let mut open = vec![(job, (0, 0))];
-        while let Some((of, after)) = open.pop() {
-            let retries = self.indexes.retries.range((Excluded((of, after)), Included((of, (u64::MAX, u32::MAX)))));
+        let mut to_visit = vec![(job, (0, 0))];
+        while let Some((job, after)) = to_visit.pop() {
+            let retries = self.indexes.retries.range((Excluded((job, after)), Included((job, (u64::MAX, u32::MAX)))));
             for (&(_, position), &retry) in retries {
                 all.push((position, retry));
-                open.push((retry, position));
+                to_visit.push((retry, position));
             }
         }
         all
     }
 
-    /// If a job was skipped because another one had failed: the newest retry of that one, or else that one itself.
+    /// The upstream job whose failure caused `job` to be skipped. If the upstream job was retried, returns its newest
+    /// retry.
     #[must_use]
     pub fn skipped_for(&self, job: JobId) -> Option<JobId> {
         match self.job(job)?.reason.as_deref()? {
@@ -181,40 +195,46 @@ impl State {
         }
     }
 
-    /// The newest retry of a pipeline, unless that was cancelled before all of its jobs were there.
+    /// The newest retry of a pipeline, ignoring [abandoned](Pipeline::is_abandoned) retries.
     #[must_use]
-    pub fn retry_of_pipeline(&self, of: &Pipeline) -> Option<&Pipeline> {
-        let retries = self.indexes.pipeline_retries.range((of.id, of.position())..=(of.id, (u64::MAX, u32::MAX)));
+    pub fn retry_of_pipeline(&self, pipeline: &Pipeline) -> Option<&Pipeline> {
+        let range = (pipeline.id, pipeline.position())..=(pipeline.id, (u64::MAX, u32::MAX));
+        let retries = self.indexes.pipeline_retries.range(range);
         retries.rev().filter_map(|(_, id)| self.pipeline(*id)).find(|retry| !retry.is_abandoned())
     }
 
-    /// The newest pipeline of the same group that was submitted after the first run of this one, and is no retry.
+    /// The newest pipeline that supersedes this one: it is in the same replacement group, is not a retry, and was
+    /// submitted after this pipeline's first run.
     #[must_use]
     pub fn replacement_of(&self, pipeline: &Pipeline) -> Option<&Pipeline> {
         let group = pipeline.replace_group()?;
-        let runs = iter::successors(Some(pipeline), |later| {
-            self.pipeline(later.planned()?.retry_of?).filter(|earlier| earlier.position() < later.position())
-        });
-        let first = runs.last()?.position();
-        let is_first_run = |it: &Pipeline| it.planned().is_some_and(|it| it.started && it.retry_of.is_none());
-        let mut later = self.pipelines_newest_first(None).take_while(|it| it.position() > first);
-        later.find(|it| it.replace_group() == Some(group) && is_first_run(it))
+        let first_run = self.earlier_runs(pipeline).last().unwrap_or(pipeline).position();
+
+        let is_first_run =
+            |other: &Pipeline| other.planned().is_some_and(|planned| planned.started && planned.retry_of.is_none());
+        let mut newer = self.pipelines_newest_first(None).take_while(|other| other.position() > first_run);
+        newer.find(|other| other.replace_group() == Some(group) && is_first_run(other))
     }
 
-    /// The jobs that a retry has left out because they had succeeded, as far as the earlier pipelines are kept.
+    /// The jobs of earlier runs that a pipeline retry does not rerun because they succeeded. Removed runs are not
+    /// included.
     pub fn jobs_before_retry<'a>(&'a self, retry: &'a Pipeline) -> impl Iterator<Item = &'a Job> {
-        let earlier = |later: &&'a Pipeline| {
-            self.pipeline(later.planned()?.retry_of?).filter(|earlier| earlier.position() < later.position())
-        };
-        let runs = iter::successors(earlier(&retry), earlier);
-        let mut names = BTreeSet::new();
-        runs.flat_map(|run| self.pipeline_jobs(run.id, None)).filter(move |job| {
+        let mut seen_names = BTreeSet::new();
+        self.earlier_runs(retry).flat_map(|run| self.pipeline_jobs(run.id, None)).filter(move |job| {
             let name = self.spec(job.id).and_then(|spec| spec.name).unwrap_or_default();
-            self.job(planned_job(retry.id, &name)).is_none() && names.insert(name)
+            let is_rerun = self.job(planned_job(retry.id, &name)).is_some();
+            !is_rerun && seen_names.insert(name)
         })
     }
 
-    /// The place of a job in the queue.
+    /// The pipelines that `retry` retries, directly or indirectly, newest first.
+    fn earlier_runs<'a>(&'a self, retry: &'a Pipeline) -> impl Iterator<Item = &'a Pipeline> {
+        let earlier = |later: &&'a Pipeline| {
+            self.pipeline(later.planned()?.retry_of?).filter(|earlier| earlier.position() < later.position())
+        };
+        iter::successors(earlier(&retry), earlier)
+    }
+
     pub(crate) fn order(&self, job: &Job, spec: &JobSpec) -> Order {
         index::order(job, spec, self.terms(job.id))
     }

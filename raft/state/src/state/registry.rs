@@ -17,7 +17,7 @@ impl State {
         self.tokens.iter().map(|(_, token)| token)
     }
 
-    /// The uses of a token: which parties it has registered.
+    /// The enrollments that have used a token.
     pub fn token_uses(&self, token: TokenId) -> impl Iterator<Item = &TokenUse> {
         self.token_uses.range((token, [0; 16])..=(token, [0xff; 16])).map(|(_, used)| used)
     }
@@ -34,8 +34,8 @@ impl State {
         self.member(node).is_some_and(|member| member.removed_at.is_none())
     }
 
-    /// The older member whose address `newcomer` has. If `newcomer` has just joined and can be reached there, both are
-    /// the same machine, which has lost its disk: an address leads to one node only.
+    /// An older member with the same address as `newcomer`. An address leads to one node only. So if `newcomer` has
+    /// just joined and is reachable there, it is the older member's machine, which has lost its disk.
     #[must_use]
     pub fn old_self(&self, newcomer: NodeId) -> Option<&Member> {
         let newcomer = self.member(newcomer).filter(|member| member.removed_at.is_none())?;
@@ -48,24 +48,24 @@ impl State {
         self.members.iter().map(|(_, member)| member)
     }
 
-    /// The identity of a party to which a certificate was issued.
+    /// The identity of an enrolled node, agent or user.
     #[must_use]
     pub fn identity(&self, who: Caller) -> Option<&Identity> {
         self.identities.get(&who)
     }
 
-    /// All parties to which certificates were issued, including revoked ones.
+    /// All identities, including revoked ones.
     pub fn identities(&self) -> impl Iterator<Item = &Identity> {
         self.identities.iter().map(|(_, identity)| identity)
     }
 
     /// Users and administrators, including revoked ones.
     pub fn people(&self) -> impl Iterator<Item = &Identity> {
-        // They come after the nodes and the agents.
+        // Users and administrators sort after nodes and agents.
         self.identities.range(Caller::User(UserId(0))..).map(|(_, identity)| identity)
     }
 
-    /// Whether this is the key of a party, or a further key of a user, and is not revoked. The party itself may be revoked.
+    /// Whether a public key belongs to the caller and is not revoked. Does not check whether the caller is revoked.
     #[must_use]
     pub fn has_key(&self, who: Caller, key: &[u8; 32]) -> bool {
         match self.user_keys.get(key) {
@@ -87,7 +87,7 @@ impl State {
         self.user_keys.get(key).is_some_and(|row| row.revoked_at.is_some())
     }
 
-    /// Whether requests of this party must be refused, because its identity is unknown or was revoked.
+    /// Whether this caller's requests must be refused, because its identity is unknown or was revoked.
     #[must_use]
     pub fn is_revoked(&self, who: Caller) -> bool {
         self.identity(who).is_none_or(|identity| identity.revoked_at.is_some())

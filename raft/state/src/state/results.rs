@@ -1,6 +1,7 @@
-//! How a job or a pipeline has ended: the one answer for exit codes, failure handlers, events and the health of schedules.
+//! Determines the result of a job or a pipeline. Exit codes, failure handlers, events and schedule health all use it.
 //!
-//! A cancel hides no failure. Otherwise a run that fails and is then replaced would never count.
+//! A failure takes precedence over a cancellation. Otherwise a run that fails and is then replaced would not count as
+//! failed.
 
 use std::iter::successors;
 
@@ -13,19 +14,21 @@ use crate::model::{
 };
 
 impl State {
-    /// The job whose result counts for this one: a retry that is live, or else one that has succeeded, or else the newest. The job
-    /// itself if it has no retry. It may have been removed.
+    /// The retry whose result counts for `job`: a live one, or else a successful one, or else the newest. Without
+    /// retries, returns `job` itself, even if it was removed.
     #[must_use]
     pub fn current_run(&self, job: JobId) -> JobId {
-        let rank = |job: &Job| {
+        let precedence = |job: &Job| {
             let is_live = !job.state.is_terminal();
             (is_live, is_live && job.cancel.is_none(), job.state == JobState::Succeeded)
         };
         let retries = self.retries_of(job).into_iter();
-        retries.max_by_key(|(place, retry)| (self.job(*retry).map(rank), *place)).map_or(job, |(_, retry)| retry)
+        let current = retries.max_by_key(|(position, retry)| (self.job(*retry).map(precedence), *position));
+        current.map_or(job, |(_, retry)| retry)
     }
 
-    /// Whether no retry in the same pipeline stands for this job. The retry of a pipeline file is another pipeline.
+    /// Whether the job has not been superseded by a retry in its pipeline. Always `true` for the jobs of a pipeline
+    /// file, which are retried in a new pipeline.
     #[must_use]
     pub fn is_current_in_pipeline(&self, job: JobId) -> bool {
         let earlier = successors(Some(job), |job| self.job(*job)?.retry_of.as_deref().copied());
@@ -33,7 +36,8 @@ impl State {
         self.planned(self.terms(job).and_then(|terms| terms.pipeline)).is_some() || self.current_run(first) == job
     }
 
-    /// Whether a job has failed by itself, and that is not allowed. A cancelled array has if one of its tasks had failed.
+    /// Whether the job itself has failed, without `allow_failure`. A cancelled array counts if one of its tasks had
+    /// failed.
     pub(super) fn is_at_fault(&self, job: &Job) -> bool {
         let has_failed_task = || {
             self.feature_level() >= SCHEDULED_PIPELINES_LEVEL
@@ -44,9 +48,9 @@ impl State {
         has_failed && !self.is_allowed_failure(job)
     }
 
-    /// `None` while the job is live.
+    /// The result of a job; `None` if it has not ended.
     pub(super) fn result_of_job(&self, job: &Job) -> Option<RunEnd> {
-        // A job that it depends on has failed.
+        // A job that was skipped after an upstream failure is stored as cancelled, but counts as failed.
         let is_skipped = matches!(job.reason.as_deref(), Some(Reason::Skipped { .. }));
         match job.state {
             JobState::Pending | JobState::Scheduled | JobState::Running => None,
@@ -56,7 +60,7 @@ impl State {
         }
     }
 
-    /// The result of a pipeline if nothing else goes wrong. For a cancelled one, this may read all of its jobs.
+    /// The result of a pipeline, assuming that no further job fails. For a cancelled pipeline, this may read all jobs.
     #[must_use]
     pub fn pipeline_result(&self, pipeline: &Pipeline) -> RunEnd {
         match pipeline.state {
@@ -67,7 +71,8 @@ impl State {
         }
     }
 
-    /// A job of a pipeline that is at fault and was not run again: the first, if that is known.
+    /// A job of the pipeline that has itself failed and was not retried. Prefers the first failure, if that is
+    /// recorded.
     pub(super) fn pipeline_failure(&self, pipeline: &Pipeline) -> Option<&Job> {
         let first = pipeline.planned().and_then(|planned| self.job(planned.failed?));
         let mut jobs = first.into_iter().chain(self.pipeline_jobs(pipeline.id, None));

@@ -1,6 +1,6 @@
 //! Follows the runs of a schedule to their end.
 //!
-//! A run is **open** from its submission until [`crate::command::SettleRuns`] copies its end into the schedule's
+//! A run is **open** from its submission until [`crate::command::SettleRuns`] copies its result into the schedule's
 //! [`Outcomes`], where it outlives the job. An open run that drops out of the bounded history gets a row of its own
 //! ([`OpenRun`]). Readers do not wait for that command: [`State::outcomes`] includes the open runs that have ended.
 //! A retry of a run's job or pipeline opens the run again.
@@ -20,20 +20,21 @@ use crate::model::{
     },
 };
 
-/// Among how many tasks of an array a failed one is looked for.
+/// Maximum number of an array's tasks that are searched for a failed one.
 const MAX_TASKS_SEARCHED: u32 = 10_000;
 /// How far a chain of retries is followed back.
 pub(super) const MAX_RETRIES_SEARCHED: usize = 1_000;
 
-/// The time with which the id of a run begins.
+/// The due time of a run, which is the timestamp in its id.
 pub(super) fn due_time(id: u128) -> WallTime {
     WallTime(u64::try_from(id >> 80).unwrap_or_default())
 }
 
-/// Whether a run was due after another. The history decides, because a clock that was ahead leaves times in the future.
+/// Whether `run` was due after `other`. The order in the history takes precedence over the due times, which may have
+/// come from a clock that was ahead.
 fn is_newer(schedule: &Schedule, run: Run, other: Run) -> bool {
-    let place = |run: Run| (schedule.runs.iter().position(|known| known.at == run.at), run.at);
-    place(run) > place(other)
+    let sort_key = |run: Run| (schedule.runs.iter().position(|known| known.at == run.at), run.at);
+    sort_key(run) > sort_key(other)
 }
 
 impl State {
@@ -67,10 +68,14 @@ impl State {
     /// Whether a schedule will use this id for a time that is not due yet.
     pub(crate) fn is_future_run(&self, id: u128) -> bool {
         let at = due_time(id);
-        let is_ahead = |schedule: &Schedule| schedule.due != Some(at) && schedule.next.is_some_and(|next| next <= at);
         // Cron times are whole minutes, so nearly all ids need no search.
-        at.0.is_multiple_of(60_000)
-            && self.schedules().any(|it| it.paused.is_none() && is_ahead(it) && run_id(&it.name, at) == id)
+        if !at.0.is_multiple_of(60_000) {
+            return false;
+        }
+
+        let is_ahead = |schedule: &Schedule| schedule.due != Some(at) && schedule.next.is_some_and(|next| next <= at);
+        self.schedules()
+            .any(|schedule| schedule.paused.is_none() && is_ahead(schedule) && run_id(&schedule.name, at) == id)
     }
 
     /// The id of the job or pipeline of a run, or of its newest retry.
@@ -80,21 +85,26 @@ impl State {
         if run.result != RunResult::Pipeline {
             return self.current_run(JobId(id)).0;
         }
+
         let has_started = |retry: &&Pipeline| retry.planned().is_some_and(|planned| planned.started);
-        let retries = successors(self.pipeline(PipelineId(id)), |it| self.retry_of_pipeline(it).filter(has_started));
+        let retries =
+            successors(self.pipeline(PipelineId(id)), |pipeline| self.retry_of_pipeline(pipeline).filter(has_started));
         retries.last().map_or(id, |newest| newest.id.0)
     }
 
-    /// Opens the run again that a new job or pipeline retries, if it is in a schedule's history.
+    /// If the new job or pipeline `retry` retries a run in a schedule's history, clears the recorded result of that
+    /// run.
     pub(crate) fn reopen_run(&mut self, retry: u128) {
         let earlier = |id: &u128| match self.job(JobId(*id)) {
-            Some(job) => job.retry_of.as_deref().map(|of| of.0),
-            None => self.planned(Some(PipelineId(*id)))?.retry_of.map(|of| of.0),
+            Some(job) => job.retry_of.as_deref().map(|job| job.0),
+            None => self.planned(Some(PipelineId(*id)))?.retry_of.map(|pipeline| pipeline.0),
         };
         let first = successors(Some(retry), earlier).take(MAX_RETRIES_SEARCHED).last().unwrap_or(retry);
+
         let at = due_time(first);
         let of_run = |schedule: &&Schedule| run_id(&schedule.name, at) == first;
         let Some(mut schedule) = self.schedules().find(of_run).cloned() else { return };
+
         let mut outcomes = schedule.settled();
         if outcomes.ends.remove(&at).is_some() {
             schedule.more.set(Schedule::SETTLED, &outcomes);
@@ -102,30 +112,33 @@ impl State {
         }
     }
 
-    /// The newest run that has started since that of this pipeline, if each run of its schedule replaces the one before.
+    /// If the pipeline is a run of a schedule with [`Overlap::Replace`], returns the newest run that supersedes it.
     #[must_use]
     pub fn replacing_run(&self, pipeline: &Pipeline) -> Option<PipelineId> {
         let earlier = |later: &&Pipeline| self.pipeline(later.planned()?.retry_of?);
         let oldest = successors(Some(pipeline), earlier).take(MAX_RETRIES_SEARCHED).last()?;
         let first = oldest.planned()?.retry_of.unwrap_or(oldest.id).0;
+
         let schedule = self.schedules().find(|schedule| run_id(&schedule.name, due_time(first)) == first)?;
-        let newest = run_id(&schedule.name, schedule.runs.iter().rfind(|run| run.result == RunResult::Pipeline)?.at);
+        let newest_run = schedule.runs.iter().rfind(|run| run.result == RunResult::Pipeline)?;
+        let newest = run_id(&schedule.name, newest_run.at);
         (schedule.timing.overlap == Overlap::Replace && newest != first).then_some(PipelineId(newest))
     }
 
-    /// How the job or pipeline of a run ended; `None` while it is live.
+    /// The result of a run's job or pipeline; `None` if it has not ended.
     #[must_use]
     pub fn run_end(&self, schedule: &str, run: Run) -> Option<RunEnd> {
         let id = self.newest_of_run(schedule, run);
         if run.result != RunResult::Pipeline {
             return self.job(JobId(id)).map_or(Some(RunEnd::Unknown), |job| self.result_of_job(job));
         }
+
         let Some(pipeline) = self.pipeline(PipelineId(id)) else { return Some(RunEnd::Unknown) };
         let has_ended = !matches!(self.pipeline_state(pipeline), PipelineState::Created | PipelineState::Active);
         pipeline.is_at_rest().then(|| if has_ended { self.pipeline_result(pipeline) } else { RunEnd::Unknown })
     }
 
-    /// The job or task that made a run fail, as long as it is kept.
+    /// The job or task that caused a run to fail, unless it was removed.
     #[must_use]
     pub fn failed_job(&self, schedule: &str, run: Run) -> Option<&Job> {
         self.failure_in(self.newest_of_run(schedule, run), run)
@@ -136,10 +149,12 @@ impl State {
     fn failure_in(&self, id: u128, run: Run) -> Option<&Job> {
         let has_failed = |job: &&Job| self.is_at_fault(job);
         let job = if run.result == RunResult::Pipeline {
-            self.pipeline_failure(self.pipeline(PipelineId(id)).filter(|it| it.planned().is_some())?)?
+            let pipeline = self.pipeline(PipelineId(id)).filter(|pipeline| pipeline.planned().is_some())?;
+            self.pipeline_failure(pipeline)?
         } else {
             self.job(JobId(id)).filter(has_failed)?
         };
+
         let task = self.array(job.id).and_then(|array| {
             let mut positions = 0..array.tasks.all.min(MAX_TASKS_SEARCHED);
             positions.find_map(|position| self.task_job(job.id, array.number(position)?).filter(has_failed))
@@ -147,7 +162,7 @@ impl State {
         Some(task.unwrap_or(job))
     }
 
-    /// The ends of a schedule's runs, including those that are not settled yet.
+    /// The results of a schedule's runs, including results that are not recorded in its row yet.
     #[must_use]
     pub fn outcomes(&self, schedule: &Schedule) -> Outcomes {
         let mut outcomes = schedule.settled();
@@ -155,6 +170,8 @@ impl State {
             if schedule.run(run.at).is_some() {
                 outcomes.ends.insert(run.at, end);
             }
+
+            // A run that ends late must not override the result of a newer run.
             let is_newer = |other: &Run| self.feature_level() >= NEWEST_RUN_LEVEL && is_newer(schedule, *other, run);
             let newer_success = outcomes.last_success.filter(is_newer);
             let newer_failure = outcomes.failure.filter(is_newer);
@@ -188,11 +205,12 @@ impl State {
         }
     }
 
-    /// Whether a put leaves a schedule paused: it does unless only the revocation of the owner paused it.
+    /// Whether a schedule stays paused when it is put again. A pause that only a revocation or a transfer caused is
+    /// lifted.
     #[must_use]
     pub fn keeps_pause(&self, schedule: &Schedule) -> bool {
-        schedule.paused.is_some()
-            && (schedule.is_paused_on_request() || !(self.is_revoked(schedule.owner) || schedule.is_transferred()))
+        let has_lost_owner = || self.is_revoked(schedule.owner) || schedule.is_transferred();
+        schedule.paused.is_some() && (schedule.is_paused_on_request() || !has_lost_owner())
     }
 
     /// Adds a run to the history, and drops the oldest one if the history is full.
@@ -201,12 +219,20 @@ impl State {
         if schedule.run(run.at).is_none() && !self.open_runs.contains(&(key, run.at)) {
             schedule.runs.push(run);
         }
-        let dropped = (schedule.runs.len() > MAX_RUNS).then(|| schedule.runs.remove(0));
-        let Some(run) = dropped.filter(|_| self.feature_level() >= TRACKING_LEVEL) else { return };
+
+        if schedule.runs.len() <= MAX_RUNS {
+            return;
+        }
+        let oldest = schedule.runs.remove(0);
+        if self.feature_level() < TRACKING_LEVEL {
+            return;
+        }
+
+        // If the dropped run is still open, it moves to a row of its own.
         let mut outcomes = schedule.settled();
-        outcomes.missed_since.remove(&run.at);
-        if outcomes.ends.remove(&run.at).is_none() && run.is_started() {
-            self.open_runs.put((key, run.at), OpenRun { run, more: More::default() }, &mut self.dirty);
+        outcomes.missed_since.remove(&oldest.at);
+        if outcomes.ends.remove(&oldest.at).is_none() && oldest.is_started() {
+            self.open_runs.put((key, oldest.at), OpenRun { run: oldest, more: More::default() }, &mut self.dirty);
         }
         schedule.more.set(Schedule::SETTLED, &outcomes);
     }

@@ -11,7 +11,7 @@ use crate::model::{
 const MINUTE_MS: u64 = 60_000;
 
 impl State {
-    /// Whether the file that a schedule holds is never read by the rules of release 0.3.0.
+    /// Whether a schedule's file must be parsed in the current dialect, without falling back to that of release 0.3.0.
     #[must_use]
     pub fn has_current_dialect(&self, schedule: &str) -> bool {
         self.scheduled_work.get(&name_key(schedule)).is_some_and(|work| work.more.has(ScheduledWork::CURRENT_DIALECT))
@@ -27,7 +27,7 @@ impl State {
         self.schedules.iter().map(|(_, schedule)| schedule)
     }
 
-    /// What a schedule starts, as the node wrote it.
+    /// The job or pipeline that a schedule starts, as encoded by the node.
     #[must_use]
     pub fn scheduled_work(&self, name: &str) -> Option<&Body> {
         self.scheduled_work.get(&name_key(name)).map(|work| &work.body)
@@ -43,15 +43,18 @@ impl State {
         self.pipeline_jobs(pipeline, None).next().is_some_and(|job| self.is_due_run(pipeline.0, job.id))
     }
 
-    /// Only its id tells a run from other work. Cron's times are whole minutes, and that of `schedule run` is the present
-    /// millisecond. `job` is a job of the run: it still names its schedule after that was removed.
+    /// Whether `run` is the id of a run that a schedule started at a cron time. `job` is any job of that run.
     fn is_due_run(&self, run: u128, job: JobId) -> bool {
+        // Cron times are whole minutes, whereas `schedule run` uses the current millisecond.
         let at = due_time(run);
         if !at.0.is_multiple_of(MINUTE_MS) {
             return false;
         }
-        let is_of = |schedule: &str| run_id(schedule, at) == run;
-        self.schedule_in_env(job).is_some_and(|name| is_of(&name)) || self.schedules().any(|it| is_of(&it.name))
+
+        // The job's environment still names the schedule after the schedule is removed.
+        let is_run_of = |schedule: &str| run_id(schedule, at) == run;
+        self.schedule_in_env(job).is_some_and(|name| is_run_of(&name))
+            || self.schedules().any(|schedule| is_run_of(&schedule.name))
     }
 
     fn schedule_in_env(&self, job: JobId) -> Option<String> {
@@ -78,21 +81,21 @@ impl State {
         self.scheduled_work.remove(&name_key(name), &mut self.dirty);
     }
 
-    /// Pauses the schedules of a person, whose runs would be refused.
+    /// Pauses the schedules of a revoked user, because their runs would be refused.
     pub(crate) fn pause_schedules_of(&mut self, owner: Caller, by: Caller) {
         let own = self.schedules().filter(|schedule| schedule.owner == owner);
         for mut schedule in own.cloned().collect::<Vec<_>>() {
             if schedule.paused.is_none() {
                 self.write_schedule(Schedule { paused: Some(by), ..schedule });
             } else if self.feature_level() >= TRACKING_LEVEL {
-                // A pause from before that level has no mark yet.
+                // A user has already paused this schedule. Record that, because older pauses lack the flag.
                 schedule.more.set(Schedule::PAUSED_ON_REQUEST, &true);
                 self.write_schedule(schedule);
             }
         }
     }
 
-    /// What was missed until now is not made up for.
+    /// Prevents all schedules from catching up on the runs that they have missed so far.
     pub(crate) fn forget_missed_runs(&mut self) {
         let since = crate::model::ids::WallTime(self.stamp().0);
         for schedule in self.schedules().cloned().collect::<Vec<_>>() {
@@ -103,13 +106,14 @@ impl State {
     /// Changes whenever the result of validating the stored schedules and templates may change.
     #[must_use]
     pub fn definitions_hash(&self) -> u128 {
-        let admins = self.schedules().filter(|schedule| matches!(schedule.owner, Caller::Admin(_)));
-        let schedules = admins.map(|schedule| name_key(&schedule.name));
+        let of_admins = self.schedules().filter(|schedule| matches!(schedule.owner, Caller::Admin(_)));
+        let schedules = of_admins.map(|schedule| name_key(&schedule.name));
         let pools = self.pools().map(|pool| name_key(&pool.name).rotate_left(1));
         let providers = self.providers().map(|provider| name_key(&provider.kind).rotate_left(2));
         let times = self.schedules().map(|schedule| u128::from(schedule.put_at.0));
-        let transferred = self.schedules().filter(|it| it.is_transferred()).map(|it| name_key(&it.name).rotate_left(3));
-        let schedules = schedules.chain(transferred);
+        let transferred = self.schedules().filter(|schedule| schedule.is_transferred());
+        let schedules = schedules.chain(transferred.map(|schedule| name_key(&schedule.name).rotate_left(3)));
+
         let tables =
             [self.scheduled_work.hash(), self.template_versions.hash(), self.secrets.hash(), self.rights_hash()];
         schedules.chain(pools).chain(providers).chain(times).chain(tables).fold(0, u128::wrapping_add)

@@ -36,7 +36,7 @@ impl State {
         self.secret_uses.iter().rev().map(|(_, used)| used)
     }
 
-    /// The link of a secret, by the id of its newest version; `None` if the state has the value.
+    /// The link of a secret, by the id of its newest version; `None` if the secret is not linked.
     #[must_use]
     pub fn secret_link(&self, secret: SecretId) -> Option<&SecretLink> {
         self.secret_links.get(&secret)
@@ -51,13 +51,13 @@ impl State {
         self.secrets_keys.iter().map(|(_, key)| key)
     }
 
-    /// The key that seals. `None` before the first rotation.
+    /// The key with which new values are sealed; `None` before the first rotation.
     #[must_use]
     pub fn newest_secrets_key(&self) -> Option<&SecretsKey> {
         self.secrets_keys().next_back()
     }
 
-    /// Everything that is sealed, with its key.
+    /// All sealed items, each with the id of its key.
     pub fn seals(&self) -> impl Iterator<Item = (SealedItem, SecretsKeyId)> {
         let ca_keys = self.sealed_ca_keys().map(|(number, _, sealed)| (SealedItem::CaKey(number), sealed.key));
         // A secret that is linked to a source has no value here.
@@ -65,7 +65,7 @@ impl State {
         ca_keys.chain(secrets.map(|secret| (SealedItem::Secret(secret.id), secret.key)))
     }
 
-    /// What another key than the newest one seals.
+    /// The items that are still sealed with an old key.
     pub fn stale_seals(&self) -> impl Iterator<Item = SealedItem> {
         let newest = self.newest_secrets_key().map(|key| key.link.new_id());
         newest

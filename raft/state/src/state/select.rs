@@ -1,4 +1,4 @@
-//! Resolves a selector (an id, a name or the end of an id) to a job or a worker, and a worker to its jobs.
+//! Resolves a selector (an id, a name or a suffix of an id) to a job or a worker, and a worker to its jobs.
 
 use std::collections::BTreeMap;
 
@@ -15,14 +15,14 @@ use crate::model::{
     team::team_id,
 };
 
-/// Maximum number of candidates that are listed for an ambiguous text.
-const CANDIDATES: usize = 20;
-/// Among how many of a user's newest jobs `last` is looked for.
+/// Maximum number of candidates that are listed for an ambiguous selector.
+const MAX_CANDIDATES: usize = 20;
+/// Maximum number of a user's newest jobs that are searched for `last`.
 const MAX_OWN_SEARCHED: usize = 100_000;
-/// Among how many of a user's newest jobs with one name the live ones are looked for.
+/// Maximum number of a user's jobs with the same name that are searched for unfinished ones.
 const MAX_NAMESAKES_SEARCHED: usize = 10_000;
 
-/// Why a text does not select a worker.
+/// Why a selector does not resolve to one worker.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SelectWorkerError {
     /// No worker has this id, suffix or host name.
@@ -31,12 +31,11 @@ pub enum SelectWorkerError {
     /// Several workers have this suffix or host name. Lists at most 20 of them.
     #[error("{} or more workers match this name", .0.len())]
     Ambiguous(Vec<WorkerId>),
-    /// The text is neither an id nor another valid selector.
     #[error("expected a worker's id, at least four of its last hex digits, or its host's name")]
     Malformed,
 }
 
-/// Why a text does not select a job.
+/// Why a selector does not resolve to one job.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SelectError {
     /// No job has this id, name or suffix.
@@ -45,42 +44,40 @@ pub enum SelectError {
     /// Several jobs have this suffix. Lists at most 20 of them, newest id first.
     #[error("{} or more job ids end with these digits", .0.len())]
     Ambiguous(Vec<JobId>),
-    /// The text is neither an id nor another valid selector.
     #[error("expected a job's id, its name, at least four of its last hex digits, or `last`")]
     Malformed,
-    /// The text names a task without a job: it was not started yet, or its job was removed.
+    /// The selector names a task without a job: the task has not started yet, or its job was removed.
     #[error("task {number} has no job")]
     NoJob {
         array: JobId,
-        /// The number of the task.
         number: u32,
-        /// The state of the task; `None`: the array has no such task.
+        /// The state of the task; `None` if the array has no such task.
         state: Option<TaskState>,
     },
 }
 
-// A full id may have the prefix that it has in the HTTP API.
 impl State {
-    /// Finds a job by a full id, by `last` (`find_last`), by an exact name (`find_by_name`),
-    /// or by a unique suffix of at least four hex digits. The first of these that fits counts. A task is the array with
-    /// the task's number behind: `scan[7]`.
+    /// Finds a job. Tries, in this order: a full id, `last`, an exact name, a unique id suffix of at least four hex
+    /// digits, and a task such as `scan[7]`. A full id may have the prefix that the HTTP API uses.
     ///
     /// # Errors
-    /// If the text names no job, or several.
+    /// If the selector matches no job, or several.
     pub fn find_job(&self, selector: &str, caller: Caller) -> Result<JobId, SelectError> {
         if let Ok(id) = selector.parse::<JobId>() {
             return if self.jobs.contains(&id) { Ok(id) } else { Err(SelectError::Unknown) };
         }
-        let bare = ["job_", "exec_"].iter().find_map(|prefix| selector.strip_prefix(prefix)?.parse().ok());
-        if let Some(id) = bare.filter(|id| self.jobs.contains(id)) {
+        let prefixed_id = ["job_", "exec_"].iter().find_map(|prefix| selector.strip_prefix(prefix)?.parse().ok());
+        if let Some(id) = prefixed_id.filter(|id| self.jobs.contains(id)) {
             return Ok(id);
         }
+
         if selector == "last" {
             return self.find_last(caller).ok_or(SelectError::Unknown);
         }
         if selector.is_empty() {
             return Err(SelectError::Malformed);
         }
+
         match self.find_by_name(selector, caller) {
             Some(job) => Ok(job),
             None if is_suffix(selector) => self.find_by_suffix(selector),
@@ -88,37 +85,41 @@ impl State {
         }
     }
 
-    /// The newest job that the caller has submitted, or else the newest one that a schedule has submitted for the caller.
+    /// The newest job that the caller has submitted, or else the newest one that a schedule has submitted for the
+    /// caller.
     fn find_last(&self, caller: Caller) -> Option<JobId> {
         let positions = self.indexes.owners.get(&caller)?;
         let own = || positions.iter().rev().filter_map(|position| self.indexes.submitted.get(position).copied());
         own().take(MAX_OWN_SEARCHED).find(|job| !self.is_scheduled_job(*job)).or_else(|| own().next())
     }
 
-    /// As `last` for jobs.
+    /// The newest pipeline that the caller has submitted, or else the newest one from the caller's schedules.
     #[must_use]
     pub fn last_pipeline(&self, caller: Caller) -> Option<&Pipeline> {
-        let own = || self.pipelines_newest_first(None).filter(|it| it.owner == caller && !it.is_abandoned());
+        let is_own = |pipeline: &&Pipeline| pipeline.owner == caller && !pipeline.is_abandoned();
+        let own = || self.pipelines_newest_first(None).filter(is_own);
         own().find(|pipeline| !self.is_scheduled_pipeline(pipeline.id)).or_else(|| own().next())
     }
 
     fn find_task(&self, selector: &str, caller: Caller) -> Result<JobId, SelectError> {
         let parts = selector.strip_suffix(']').and_then(|text| text.rsplit_once('['));
-        let number =
-            parts.and_then(|(_, number)| number.parse().ok().filter(|known: &u32| known.to_string() == number));
-        let (Some((array, _)), Some(number)) = (parts, number) else { return Err(SelectError::Unknown) };
+        let (array, digits) = parts.ok_or(SelectError::Unknown)?;
+        // Reject other spellings of the number, such as `+7` or `07`.
+        let number = digits.parse().ok().filter(|number: &u32| number.to_string() == digits);
+        let number = number.ok_or(SelectError::Unknown)?;
+
         let array = self.find_job(array, caller)?;
         let tasks = self.array(array).ok_or(SelectError::Unknown)?;
         let state = tasks.position(number).map(|position| self.task_state(array, position));
         self.task_job(array, number).map(|job| job.id).ok_or(SelectError::NoJob { array, number, state })
     }
 
-    /// Finds a worker by a full id, by its host name, or by a suffix of at least four hex digits. The first of these
-    /// that fits counts. Removed workers are considered only if no other worker matches. Unless the text is an id,
-    /// this looks at all workers.
+    /// Finds a worker. Tries, in this order: a full id, a host name, and an id suffix of at least four hex digits.
+    /// Removed workers are considered only if no other worker matches. Unless the selector is an id, this reads all
+    /// workers.
     ///
     /// # Errors
-    /// If the text names no worker, or several.
+    /// If the selector matches no worker, or several.
     pub fn find_worker(&self, selector: &str) -> Result<WorkerId, SelectWorkerError> {
         if let Ok(id) = selector.strip_prefix("worker_").unwrap_or(selector).parse::<WorkerId>() {
             return self.workers.contains(&id).then_some(id).ok_or(SelectWorkerError::Unknown);
@@ -126,26 +127,29 @@ impl State {
         if selector.is_empty() {
             return Err(SelectWorkerError::Malformed);
         }
+
         let suffix = is_suffix(selector).then(|| selector.to_ascii_lowercase());
-        let is_named = |worker: &Worker| worker.hostname == selector;
-        let ends_so =
+        let has_hostname = |worker: &Worker| worker.hostname == selector;
+        let has_suffix =
             |worker: &Worker| suffix.as_ref().is_some_and(|suffix| format!("{:032x}", worker.id.0).ends_with(suffix));
+
         for is_removed in [false, true] {
-            for fits in [&is_named as &dyn Fn(&Worker) -> bool, &ends_so] {
-                let fitting = self.workers().filter(|worker| worker.removed_at.is_some() == is_removed && fits(worker));
-                let fitting: Vec<_> = fitting.take(CANDIDATES).map(|worker| worker.id).collect();
-                match fitting[..] {
+            for matches in [&has_hostname as &dyn Fn(&Worker) -> bool, &has_suffix] {
+                let matching =
+                    self.workers().filter(|worker| worker.removed_at.is_some() == is_removed && matches(worker));
+                let candidates: Vec<_> = matching.take(MAX_CANDIDATES).map(|worker| worker.id).collect();
+                match candidates[..] {
                     [] => {}
                     [only] => return Ok(only),
-                    _ => return Err(SelectWorkerError::Ambiguous(fitting)),
+                    _ => return Err(SelectWorkerError::Ambiguous(candidates)),
                 }
             }
         }
         Err(SelectWorkerError::Unknown)
     }
 
-    /// The jobs with a live attempt on a worker that were submitted before a position, newest first. An array stands for its
-    /// tasks.
+    /// The jobs with a live attempt on a worker that were submitted before a log position, newest first. An array is
+    /// listed in place of its tasks.
     pub fn jobs_placed_on(&self, worker: WorkerId, before: Option<(u64, u32)>) -> impl Iterator<Item = &Job> {
         let listed = |job: JobId| self.job(self.task(job).map_or(job, |(array, _)| array));
         let jobs = self.live_attempts(worker).filter_map(|attempt| listed(attempt.id.job));
@@ -153,8 +157,8 @@ impl State {
         by_age.collect::<BTreeMap<_, _>>().into_values().rev()
     }
 
-    /// The caller's newest job with a name. If there is none, the newest one of another user: under private rights only among
-    /// the jobs of the caller's teams.
+    /// The caller's newest job with this name, or else the newest such job of another user. Under private rights, only
+    /// the jobs of the caller's teams are considered for the latter.
     fn find_by_name(&self, name: &str, caller: Caller) -> Option<JobId> {
         let own = self.own_named(name, caller).next();
         let of_teams = || {
@@ -168,7 +172,7 @@ impl State {
         own.or_else(|| if self.is_private() { of_teams() } else { self.newest_named(name) }).map(|job| job.id)
     }
 
-    /// The caller's jobs with a name that have not ended, newest first.
+    /// The caller's unfinished jobs with this name, newest first.
     pub fn live_named<'a>(&'a self, name: &str, caller: Caller) -> impl Iterator<Item = &'a Job> {
         self.own_named(name, caller).take(MAX_NAMESAKES_SEARCHED).filter(|job| !job.state.is_terminal())
     }
@@ -178,13 +182,14 @@ impl State {
         of_user.into_iter().flatten().filter(move |job| job.owner == caller)
     }
 
-    /// The newest job with a name, whoever owns it.
+    /// The newest job with this name, regardless of its owner.
     #[must_use]
     pub fn newest_named(&self, name: &str) -> Option<&Job> {
         self.named(name, NameScope::All).next()
     }
 
-    /// The jobs with a name, newest first. If hashes collide, some are outside of the scope.
+    /// The jobs with this name, newest first. Hash collisions may add jobs from outside `scope`, so callers must
+    /// filter.
     fn named<'a>(&'a self, name: &str, scope: NameScope) -> impl Iterator<Item = &'a Job> {
         let hash = hash_name(name, scope);
         let same_hash = self.indexes.names.range((hash, (0, 0))..=(hash, (u64::MAX, u32::MAX))).rev();
@@ -193,27 +198,30 @@ impl State {
     }
 
     fn find_by_suffix(&self, suffix: &str) -> Result<JobId, SelectError> {
+        // The index stores ids with reversed digits, so the ids with this suffix form one range.
         let digits = u128::from_str_radix(suffix, 16).map_err(|_| SelectError::Malformed)?;
         let free_bits = 128 - 4 * u32::try_from(suffix.len()).map_err(|_| SelectError::Malformed)?;
         let first = reverse_digits(digits);
         let last = first | 1u128.checked_shl(free_bits).map_or(u128::MAX, |bit| bit - 1);
-        let mut found: Vec<JobId> = self
+
+        let mut candidates: Vec<JobId> = self
             .indexes
             .suffixes
             .range(first..=last)
-            .take(CANDIDATES)
+            .take(MAX_CANDIDATES)
             .map(|&reversed| JobId(reverse_digits(reversed)))
             .collect();
-        found.sort_unstable_by(|a, b| b.cmp(a));
-        match found[..] {
+        candidates.sort_unstable_by(|a, b| b.cmp(a));
+
+        match candidates[..] {
             [] => Err(SelectError::Unknown),
             [only] => Ok(only),
-            _ => Err(SelectError::Ambiguous(found)),
+            _ => Err(SelectError::Ambiguous(candidates)),
         }
     }
 }
 
-/// Whether a text can be the end of an id.
+/// Whether a selector can be a suffix of an id.
 fn is_suffix(text: &str) -> bool {
     (4..=32).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }

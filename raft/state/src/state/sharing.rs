@@ -1,7 +1,7 @@
 //! Reads teams and profiles, and decides who may read the content of an object.
 //!
-//! Under [`Rights::Private`], content is for administrators and for those who share the object ([`State::shares`]).
-//! Under all rights, a job's captured environment is for its owner alone ([`State::may_use_env`]).
+//! Under [`Rights::Private`], only administrators and users who share an object ([`State::shares`]) may read its
+//! content. Under any rights, only a job's owner may read its captured environment ([`State::may_use_env`]).
 
 use std::collections::BTreeSet;
 
@@ -40,7 +40,7 @@ impl State {
     }
 
     /// # Errors
-    /// There is no team with this name.
+    /// If there is no team with this name.
     pub fn check_team_exists(&self, name: &str) -> Result<(), Refusal> {
         let expected = || format!("the name of a team, and there is none named {name:?}");
         self.team(name).map(drop).ok_or_else(|| Refusal::Invalid { field: "team".to_owned(), expected: expected() })
@@ -52,10 +52,10 @@ impl State {
         user.is_admin || self.team(team).is_some_and(|team| team.has(user.caller))
     }
 
-    /// Checks that a user may add work to a team, or change it. A team that does not exist passes.
+    /// Checks that a user may submit or change a team's work. The check passes if the team does not exist.
     ///
     /// # Errors
-    /// The user is neither a member nor acts as an administrator.
+    /// If the user is not a member and does not act as an administrator.
     pub fn check_member(&self, user: Viewer, team: &str) -> Result<(), Refusal> {
         if self.team(team).is_none() || self.is_in_team(user, team) {
             return Ok(());
@@ -95,7 +95,7 @@ impl State {
         self.rights() == Rights::Private
     }
 
-    /// Grows whenever a plain user may read less than before.
+    /// A counter that grows whenever the user loses read access to something.
     #[must_use]
     pub fn view_losses(&self, who: Caller) -> u64 {
         if self.is_private() { 1 + self.profile(who).map_or(0, |profile| u64::from(profile.losses)) } else { 0 }
@@ -104,7 +104,7 @@ impl State {
     #[must_use]
     pub fn job_ownership(&self, id: JobId) -> Option<Ownership> {
         let job = self.job(id)?;
-        // A task is as old as its array.
+        // A task counts as created together with its array, so that a transfer covers either both or neither.
         let since = self.task(id).and_then(|(array, _)| self.job(array)).unwrap_or(job).submitted_at;
         Some(Ownership { owner: job.owner, team: self.team_of(id), since })
     }
@@ -124,17 +124,18 @@ impl State {
             || successor().is_some_and(|(user, _)| caller.user() == Some(user))
     }
 
-    /// Whether the caller is in an object's team, which its owner has left. Then the caller may take it over.
+    /// Whether the caller may take over an object, because the caller is in the object's team and the owner has left
+    /// it.
     pub(crate) fn is_left_to(&self, caller: Caller, ownership: Option<Ownership>) -> bool {
         let Some(Ownership { owner, team: Some(team), .. }) = ownership else { return false };
         !self.is_in_team(owner.into(), &team) && self.team(&team).is_some_and(|team| team.has(caller))
     }
 
-    /// Checks that a user may make an object run under its owner's account, as a retry does under private rights. That takes
-    /// the owner, or a team that both are in: a successor may not.
+    /// Checks that a user may rerun an object under its owner's account, as a retry does under private rights. The user
+    /// must be the owner, or both must be in the object's team. Being the owner's successor is not enough.
     ///
     /// # Errors
-    /// Why not.
+    /// If the user may not act as the owner.
     pub fn check_rerun(&self, user: Viewer, Ownership { owner, team, .. }: &Ownership) -> Result<(), Refusal> {
         if user.is_admin {
             return Ok(());
@@ -142,6 +143,7 @@ impl State {
         if matches!(user.caller, Caller::Admin(_)) {
             return Err(Refusal::Forbidden { why: LESSER_KEY.to_owned() });
         }
+
         match team {
             Some(team) if self.is_in_team(user, team) => self.check_member((*owner).into(), team),
             _ if *owner == user.caller => Ok(()),
@@ -155,7 +157,7 @@ impl State {
         viewer.is_admin || !self.is_private()
     }
 
-    /// Whether the viewer may read the content of an object. `ownership` is called only if that depends on it.
+    /// Whether the viewer may read the content of an object. `ownership` is called only if the answer depends on it.
     pub fn may_read(&self, viewer: Viewer, ownership: impl FnOnce() -> Option<Ownership>) -> bool {
         self.may_read_all(viewer) || ownership().is_some_and(|ownership| self.shares(viewer.caller, &ownership))
     }
@@ -169,26 +171,26 @@ impl State {
         self.terms(self.whole(job)).is_some_and(|terms| terms.more.has(Terms::CAPTURED))
     }
 
-    /// Whether the caller may read the values that a job has captured, and choose what runs with them. Administrators, members of
-    /// the job's team and successors may not.
+    /// Whether the caller may read a job's captured variables, or run other code with them. Only the owner may, not
+    /// administrators, team members or successors.
     #[must_use]
     pub fn may_use_env(&self, caller: Caller, job: JobId) -> bool {
         !self.has_captured_env(job) || self.job(job).is_some_and(|job| job.owner == caller)
     }
 
-    /// Checks [`State::may_use_env`] for a caller who wants to change or enter a job.
+    /// Checks [`State::may_use_env`] for a caller who wants to change a job or run a command in it.
     ///
     /// # Errors
-    /// The job has the environment of another user.
+    /// If the job has captured another user's environment.
     pub fn check_env(&self, caller: Caller, job: JobId) -> Result<(), Refusal> {
         let Some(row) = self.job(job).filter(|_| !self.may_use_env(caller, job)) else { return Ok(()) };
         let owner = self.shown(row.owner);
-        let why = format!("only {owner} may change or enter job {job}, because it has its owner's environment");
-        Err(Refusal::Forbidden { why })
+        let reason = format!("only {owner} may change or enter job {job}, because it has its owner's environment");
+        Err(Refusal::Forbidden { why: reason })
     }
 
-    /// The queue in a row of usage as the viewer may see it. The rest of usage is for every user, like the owners, teams, workers, resources
-    /// and times of the jobs from which it follows.
+    /// The queue name of a usage row, or [`OTHER_QUEUES`] if the viewer may not see it. The rest of the row is public,
+    /// because it follows from public facts about jobs: their owners, teams, workers, resources and times.
     #[must_use]
     pub fn visible_queue<'a>(&self, viewer: Viewer, row: &'a DailyUsage, day: Day) -> &'a str {
         let account = &row.account;
@@ -197,80 +199,97 @@ impl State {
         if self.may_read(viewer, ownership) { &account.queue } else { OTHER_QUEUES }
     }
 
-    /// Checks that a job's owner may still read the jobs whose outputs it takes. The job passes them on to whoever reads it.
+    /// Checks that a job's owner may still read the jobs that provide its inputs. Otherwise the job would leak their
+    /// outputs to its own readers.
     ///
     /// # Errors
-    /// One of them is private to others now, or that is no longer known.
+    /// If the owner has lost access to such a job, or may have.
     pub fn check_inputs(&self, job: JobId) -> Result<(), Refusal> {
         let Some(owner) = self.job(job).map(|job| Viewer::from(job.owner)) else { return Ok(()) };
         if self.may_read_all(owner) {
             return Ok(());
         }
+
+        // The ownership of a removed job is unknown. Its outputs are allowed if the owner has never lost any access.
         let has_lost_nothing = self.profile(owner.caller).is_none_or(|profile| profile.losses == 0);
-        let may_take = |id| self.job_ownership(id).map_or(has_lost_nothing, |it| self.shares(owner.caller, &it));
-        self.inputs(self.whole(job)).find(|input| !may_take(input.job)).map_or(Ok(()), |input| {
-            let why = format!("{} may no longer read the outputs of job {}", self.shown(owner.caller), input.job);
-            Err(Refusal::Forbidden { why })
-        })
+        let may_read =
+            |id| self.job_ownership(id).map_or(has_lost_nothing, |ownership| self.shares(owner.caller, &ownership));
+
+        let Some(input) = self.inputs(self.whole(job)).find(|input| !may_read(input.job)) else { return Ok(()) };
+        let reason = format!("{} may no longer read the outputs of job {}", self.shown(owner.caller), input.job);
+        Err(Refusal::Forbidden { why: reason })
     }
 
-    /// A template without a team is for everybody.
+    /// Whether the viewer may read a template. Every user may read a template that has no team.
     #[must_use]
     pub fn may_read_template(&self, viewer: Viewer, name: &str) -> bool {
-        self.template(name).is_none_or(|it| it.team().is_none())
+        self.template(name).is_none_or(|template| template.team().is_none())
             || self.may_read(viewer, || self.template_ownership(name))
     }
 
-    /// Whether the viewer has uploaded a bundle. Then it may use the bundle, and this is cheap to find out.
+    /// Whether the viewer has uploaded a bundle. This is the cheap case of [`State::may_use_bundle`].
     #[must_use]
     pub fn has_uploaded(&self, viewer: Viewer, digest: &Digest) -> bool {
         let uploaders = self.bundle(digest).and_then(Bundle::uploaders).unwrap_or_default();
         viewer.caller.user().is_some_and(|user| uploaders.contains(&user))
     }
 
-    /// Whether the viewer may read a bundle and give it to jobs: it has uploaded the bundle, or may read something that refers to
-    /// it. To know the digest is not enough. This may read all jobs with files.
+    /// Whether the viewer may read a bundle and pass it to jobs. The viewer must have uploaded the bundle, or be
+    /// allowed to read an object that refers to it. Knowing the digest is not enough. This may read all jobs with
+    /// files.
     #[must_use]
     pub fn may_use_bundle(&self, viewer: Viewer, digest: &Digest) -> bool {
         if self.may_read_all(viewer) || self.has_uploaded(viewer, digest) {
             return true;
         }
+
         let index = &self.indexes.files;
-        let is_output = index.uses_of(*digest).any(|why| match why {
+        let is_readable_output = index.uses_of(*digest).any(|bundle_use| match bundle_use {
             BundleUse::Output { owner, .. } => self.may_read_outputs(viewer, owner),
             BundleUse::Sent => false,
         });
+        if is_readable_output {
+            return true;
+        }
+
+        // Otherwise the bundle must be an upload of a schedule or a job that the viewer may read.
+        if !index.sent.contains(digest) {
+            return false;
+        }
         let mut jobs = self.job_files.iter().rev().filter(|(_, part)| part.files.bundles.contains(digest));
         let mut schedules = self.schedules().filter(|schedule| self.schedule_bundles(&schedule.name).contains(digest));
-        is_output
-            || index.sent.contains(digest)
-                && (schedules.any(|schedule| self.shares(viewer.caller, &schedule.ownership()))
-                    || jobs.any(|((job, _), _)| self.may_read_job(viewer, *job)))
+        schedules.any(|schedule| self.shares(viewer.caller, &schedule.ownership()))
+            || jobs.any(|((job, _), _)| self.may_read_job(viewer, *job))
     }
 
-    /// Outputs outlive their job as long as a retry or another job needs them. Whoever may read that one may read them.
+    /// Whether the viewer may read a job's outputs. Outputs can outlive their job, so access is also granted through
+    /// the job's pipeline run, through retries that inherit them, and through jobs that use them as inputs.
     fn may_read_outputs(&self, viewer: Viewer, job: JobId) -> bool {
-        let mut open = vec![Owner::Job(job)];
+        let mut to_visit = vec![Owner::Job(job)];
         let mut seen = BTreeSet::new();
-        while let Some(owner) = open.pop() {
+        while let Some(owner) = to_visit.pop() {
             if !seen.insert(owner) {
                 continue;
             }
+
             match owner {
                 Owner::Job(job) if self.may_read_job(viewer, job) => return true,
                 Owner::Run(run) if self.may_read(viewer, || Some(self.pipeline(run)?.ownership())) => return true,
                 Owner::Job(job) => {
-                    open.extend(self.outputs.get(&job).and_then(|it| Some(Owner::Run(it.run.as_ref()?.0))));
+                    if let Some((run, _)) = self.outputs.get(&job).and_then(|outputs| outputs.run.as_ref()) {
+                        to_visit.push(Owner::Run(*run));
+                    }
                 }
                 Owner::Run(_) => {}
             }
+
             for taker in self.indexes.files.takers_of(owner) {
                 match taker {
                     Taker::Input(job) if self.may_read_job(viewer, job) && self.check_inputs(job).is_ok() => {
                         return true;
                     }
                     Taker::Input(_) => {}
-                    Taker::Retry(retry) => open.push(retry),
+                    Taker::Retry(retry) => to_visit.push(retry),
                 }
             }
         }

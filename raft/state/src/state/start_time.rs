@@ -1,4 +1,4 @@
-//! Keeps the start times and the deadlines of jobs, by the rules of [`crate::start_time`].
+//! Maintains the start times and start deadlines of jobs, by the rules of [`crate::start_time`].
 
 use super::State;
 use crate::model::{
@@ -15,10 +15,12 @@ use crate::model::{
 const MAX_DUE: usize = 1_000;
 
 impl State {
-    /// Whether the time is over in which a job had to start, and it has not.
+    /// Whether a job has missed its start deadline.
     pub(crate) fn had_to_start(&self, job: &Job) -> bool {
-        let by = self.terms(job.id).and_then(|terms| terms.start_by).filter(|by| *by <= self.stamp());
-        by.is_some_and(|by| self.indexes.start_by.contains(&(by, job.id))) && self.awaits_first_start(job.id)
+        let Some(deadline) = self.terms(job.id).and_then(|terms| terms.start_by) else { return false };
+        deadline <= self.stamp()
+            && self.indexes.start_by.contains(&(deadline, job.id))
+            && self.awaits_first_start(job.id)
     }
 
     /// The earliest time that a deferred job waits for.
@@ -36,15 +38,19 @@ impl State {
         Some(Millis(at.0)).filter(|at| *at > self.stamp())
     }
 
-    /// Ends the wait of the jobs whose start time is `now` or earlier, and corrects the clock of usage.
+    /// Queues the deferred jobs whose start time is `now` or earlier, and corrects the usage clock.
     pub(crate) fn reach_time(&mut self, now: WallTime) -> Outcome {
         let due = self.indexes.start_times.iter().take_while(|(at, _)| *at <= now).take(MAX_DUE);
         let due: Vec<_> =
             due.filter_map(|&(at, id)| Some((at, self.job(id)?.clone(), self.terms(id)?.clone()))).collect();
-        let outcome = if self.correct_usage_clock(now) || !due.is_empty() { Outcome::Done } else { Outcome::Unchanged };
-        for (at, job, terms) in due {
-            // The time counts from the start time, or from the submission if that was later.
-            let elapsed = (now.0 - at.0).min(self.stamp().0.saturating_sub(self.as_timer(job.submitted_at).0));
+        let was_clock_corrected = self.correct_usage_clock(now);
+        let outcome = if was_clock_corrected || !due.is_empty() { Outcome::Done } else { Outcome::Unchanged };
+
+        for (start_at, job, terms) in due {
+            // `--start-within` counts from the start time, or from the submission if that was later.
+            let since_submission = self.stamp().0.saturating_sub(self.as_timer(job.submitted_at).0);
+            let elapsed = (now.0 - start_at.0).min(since_submission);
+
             self.update_job(Job { not_before: None, ..job });
             if let Some(within) = terms.start_within() {
                 let start_by = Some(self.stamp().plus(within.max(MIN_START_WITHIN_MS).saturating_sub(elapsed)));
@@ -54,19 +60,21 @@ impl State {
         outcome
     }
 
-    /// Adds queue, limits and start times to the terms of a new job. [`Queuing::of`] reads them back.
+    /// Adds queue, limits and start times to the options of a new job. [`Queuing::of`] reads them back.
     pub(crate) fn with_queuing(&self, terms: Terms, queuing: Queuing) -> Terms {
         let Queuing { queue, limits, start_at, start_within_ms } = queuing;
         let terms = Terms { queue, limits, start_at, ..terms };
+
         let Some(within_ms) = start_within_ms else { return terms };
         if self.feature_level() >= WALL_CLOCK_LEVEL {
             return terms.with(Terms::START_WITHIN, &within_ms);
         }
+
         let from = Millis(start_at.unwrap_or_default().0).max(self.stamp());
         Terms { start_by: Some(from.plus(within_ms.max(MIN_START_WITHIN_MS))), ..terms }
     }
 
-    /// Sets the deadline of a job that enters the queue, and clears that of a job that leaves it before its first start.
+    /// Sets the start deadline when a job enters the queue, and clears it if the job leaves the queue without starting.
     pub(crate) fn with_deadline(&self, job: &Job, terms: Terms) -> Terms {
         let Some(within) = terms.start_within().filter(|_| job.started_at.is_none()) else { return terms };
         let is_queued = terms.hold.is_none() && terms.open_needs == 0 && job.not_before != Some(DEFERRED);
@@ -74,8 +82,8 @@ impl State {
         Terms { start_by: is_queued.then_some(start_by), ..terms }
     }
 
-    /// Whether the job has had no attempt, apart from those that were given back because a source was down or a worker was unfit.
-    /// Its deadline to start still holds then.
+    /// Whether the job's start deadline still applies: the job has had no attempts, except those that were declined
+    /// because a secret source was down or a worker was unfit.
     pub(crate) fn awaits_first_start(&self, job: JobId) -> bool {
         self.attempts(job).all(|attempt| {
             attempt.was_unfit()
@@ -91,9 +99,11 @@ impl State {
         }
     }
 
-    /// Until when a pending job waits because of a recovery, unless it waits longer for another reason. That time may have passed.
+    /// The end of a pending job's delay after a recovery, which may have passed. `None` if the job was not delayed, or
+    /// waits longer for another reason.
     #[must_use]
     pub fn held_back_until(&self, job: &Job) -> Option<Millis> {
+        // Most clusters have had no recovery, and need not decode the spec.
         self.recovery_timer()?;
         let until = self.end_of_lost_leases(&self.spec(job.id)?)?;
         (job.state == JobState::Pending && job.not_before == Some(until)).then_some(until)

@@ -1,11 +1,11 @@
 //! All writes of `apply` to the tables. Each function also updates the indexes. The functions are private to the crate;
 //! other crates change the state through [`State::apply`].
 
-use super::{State, providers::still_counts, rows::Meta};
+use super::{State, index::Change, providers::still_counts, rows::Meta};
 use crate::format::more::More;
 use crate::model::{
     events::Event,
-    ids::{Caller, JobId, KeyId, Millis, PipelineId, SecretId, TokenId, WorkerId},
+    ids::{AttemptRef, Caller, JobId, KeyId, Millis, PipelineId, SecretId, TokenId, WorkerId},
     job::{Attempt, AttemptUsage, Job, JobState, LogPart},
     key::ApiKey,
     limit::groups_of,
@@ -21,19 +21,17 @@ use crate::model::{
 /// Maximum number of tombstones deleted per command, so that a burst of removals an hour ago does not delay one command
 /// now.
 const TOMBSTONES_PER_COMMAND: usize = 64;
-/// Maximum number of token rows deleted per command, for the same reason: a token may have 10,000 uses.
+/// Maximum number of token rows deleted per command. A single token may have 10,000 rows, one for each use.
 const TOKEN_ROWS_PER_COMMAND: usize = 64;
 /// Maximum number of API keys deleted per command.
 const KEYS_PER_COMMAND: usize = 64;
 /// Maximum number of removed workers deleted per command.
 const WORKERS_PER_COMMAND: usize = 64;
-/// The highest stamp. Whatever an entry says, the stamp never reaches [`DEFERRED`].
+/// The maximum stamp. Later stamps are clamped to it, so that the stamp never reaches [`DEFERRED`].
 const LAST_STAMP: Millis = Millis(DEFERRED.0 - 1);
 
 impl State {
-    /// Advances the stamp, which never goes back, and does what is due by then: jobs whose backoff has ended return to
-    /// the queue, and old rows of tombstones, invalid tokens, API keys that have ended and removed workers are deleted.
-    /// Removed workers are also deleted if there are too many.
+    /// Advances the stamp, which never goes back, and does the housekeeping that is due by then.
     pub(crate) fn advance(&mut self, at: Millis) {
         let at = at.min(LAST_STAMP);
         if at > self.stamp() || self.meta.get(&()).is_none() {
@@ -42,31 +40,49 @@ impl State {
             let meta = self.meta.get(&()).cloned().unwrap_or_default();
             self.meta.put((), Meta { stamp, ..meta }, &mut self.dirty);
         }
+
         let stamp = self.stamp();
+        self.end_backoffs(stamp);
+        self.delete_expired_rows(stamp);
+        self.delete_expired_workers(stamp);
+    }
+
+    /// Returns the jobs whose backoff has ended to the queue.
+    fn end_backoffs(&mut self, stamp: Millis) {
         while let Some(&(until, position)) = self.indexes.backoff.get_min().filter(|(until, _)| *until <= stamp) {
-            let found = self.submitted_at_position(position).and_then(|job| Some((job, self.specs.get(&job.id)?)));
-            let (job, spec) = found.expect("what waits is a job with a spec");
-            let job = job.clone();
+            let job =
+                self.submitted_at_position(position).expect("the backoff index contains only existing jobs").clone();
+            let spec = self.specs.get(&job.id).expect("every job has a spec");
             self.indexes.backoff_over(until, &job, &spec, self.terms.get(&job.id));
         }
+    }
+
+    /// Deletes a batch of the tombstones, tokens and API keys whose retention has ended.
+    fn delete_expired_rows(&mut self, stamp: Millis) {
         for _ in 0..TOMBSTONES_PER_COMMAND {
             match self.indexes.tombstones.get_min() {
                 Some(&(until, job)) if until <= stamp => self.remove_tombstone(job),
                 _ => break,
             }
         }
+
         for _ in 0..TOKEN_ROWS_PER_COMMAND {
             match self.indexes.forgotten.get_min() {
                 Some(&(at, token)) if at <= stamp => self.forget_row_of(token),
                 _ => break,
             }
         }
+
         for _ in 0..KEYS_PER_COMMAND {
             match self.indexes.forgotten_keys.get_min() {
                 Some(&(at, key)) if at <= stamp => self.forget_api_key(key),
                 _ => break,
             }
         }
+    }
+
+    /// Deletes a batch of the removed workers whose retention has ended, or that exceed [`Worker::MAX_REMOVED`].
+    fn delete_expired_workers(&mut self, stamp: Millis) {
         for _ in 0..WORKERS_PER_COMMAND {
             let removed = &self.indexes.removed_workers;
             let too_many = removed.len() > Worker::MAX_REMOVED;
@@ -77,6 +93,7 @@ impl State {
                 _ => break,
             }
         }
+
         for _ in 0..WORKERS_PER_COMMAND {
             match self.indexes.gone.get_min().copied() {
                 Some((at, worker)) if at.plus(MadeWorker::RETENTION_MS) <= stamp => self.forget_made(at, worker),
@@ -180,18 +197,20 @@ impl State {
         self.made_workers.put(made.id, made, &mut self.dirty);
     }
 
-    /// Deletes what is left of a made worker that is gone: its rows, its token and its identity. Nobody has its key any
-    /// more.
+    /// Deletes the rows, the token and the identity of a provisioned worker that is gone. The identity need not stay
+    /// revoked, because its private key was destroyed with the worker.
     fn forget_made(&mut self, at: Millis, id: WorkerId) {
         self.indexes.gone.remove(&(at, id));
         if let Some(made) = self.made_worker(id).filter(|made| still_counts(self, made)).cloned() {
             return self.put_made(MadeWorker { gone_at: Some(self.stamp()), ..made });
         }
+
         self.made_workers.remove(&id, &mut self.dirty);
         self.forget_worker(id);
         while self.token(TokenId(id.0)).is_some() {
             self.forget_row_of(TokenId(id.0));
         }
+
         let who = Caller::Agent(id);
         if let Some(identity) = self.identity(who) {
             self.indexes.party_keys.remove(&(identity.key, who));
@@ -200,25 +219,31 @@ impl State {
     }
 
     pub(crate) fn put_attempt(&mut self, attempt: Attempt) {
-        let key = (attempt.id.job, attempt.id.attempt);
+        let AttemptRef { job: job_id, attempt: number, .. } = attempt.id;
+        let key = (job_id, number);
         let live = self.attempts.get(&key).filter(|old| old.is_live());
         let was_live = live.is_some();
         let was_running = live.is_some_and(|old| old.started_at.is_some());
-        let spec = if was_live == attempt.is_live() { None } else { self.spec(attempt.id.job) };
-        let needed = spec.as_ref().map(|spec| self.needed_on(key.0, spec, attempt.worker));
-        if let Some((needed, job)) = needed.zip(self.jobs.get(&key.0)) {
-            let terms = self.terms.get(&key.0);
+
+        // Limits change only when an attempt begins or ends, so the spec is decoded only then.
+        let spec = if was_live == attempt.is_live() { None } else { self.spec(job_id) };
+        let needed = spec.as_ref().map(|spec| self.needed_on(job_id, spec, attempt.worker));
+        if let Some((needed, job)) = needed.zip(self.jobs.get(&job_id)) {
+            let change = if attempt.is_live() { Change::Add } else { Change::Remove };
+            let terms = self.terms.get(&job_id);
             let groups = groups_of(job.owner, terms);
             let gang = terms.and_then(Terms::gang);
-            self.indexes.groups.count(groups, &needed, gang, attempt.is_live());
+            self.indexes.groups.count(groups, &needed, gang, change);
             if needed.memory_mb == 0 {
-                self.count_slot_memory(key.0, attempt.worker, attempt.is_live());
+                self.count_slot_memory(job_id, attempt.worker, change);
             }
         }
+
         if attempt.is_live() && !was_running {
             self.start_meter(&attempt);
         }
-        self.indexes.set_attempt(&attempt, self.terms.get(&key.0), || spec.zip(needed));
+
+        self.indexes.set_attempt(&attempt, self.terms.get(&job_id), || spec.zip(needed));
         if !attempt.is_live() {
             self.uploading.remove(&key, &mut self.dirty);
         }
@@ -243,10 +268,12 @@ impl State {
     pub(crate) fn delete_secret(&mut self, id: SecretId) {
         let Some(secret) = self.secrets.get(&id) else { return };
         self.indexes.secret_names.remove(secret.name.as_str());
+
         let parts: Vec<_> = self.secret_parts.range((id, 0)..=(id, u32::MAX)).map(|(key, _)| *key).collect();
         for part in parts {
             self.secret_parts.remove(&part, &mut self.dirty);
         }
+
         self.secret_links.remove(&id, &mut self.dirty);
         self.secrets.remove(&id, &mut self.dirty);
     }
@@ -254,18 +281,21 @@ impl State {
     /// Records a use of secrets, and deletes the oldest record if there are too many.
     pub(crate) fn put_secret_use(&mut self, at: (u64, u32), used: SecretUse) {
         self.secret_uses.put(at, used, &mut self.dirty);
+
         let oldest = self.secret_uses.iter().next().map(|(key, _)| *key);
         if let Some(oldest) = oldest.filter(|_| self.secret_uses.len() > MAX_USES) {
             self.secret_uses.remove(&oldest, &mut self.dirty);
         }
     }
 
-    /// Inserts a new job, its spec and, unless it is a plain job, its terms.
+    /// Inserts a new job with its spec and its options.
     pub(crate) fn insert_job(&mut self, job: Job, spec: &JobSpec, terms: Option<Terms>) {
         self.emit(&Event::JobSubmitted { job: job.id, by: job.owner });
+
         let stamp = self.stamp();
         let job = self.held_back(job, spec);
         let terms = terms.map(|terms| self.with_deadline(&job, terms));
+
         self.indexes.add_job(&job, spec, terms.as_ref(), stamp);
         self.specs.insert(job.id, spec, &mut self.dirty);
         let id = job.id;
@@ -284,13 +314,16 @@ impl State {
             debug_assert!(false, "job {} is updated before it is inserted", job.id);
             return;
         };
+
         let job = self.held_back(job, &spec);
         self.indexes.change_job(old, &job, &spec, self.terms.get(&job.id), stamp);
         self.indexes.set_declined(&job, || self.attempts.get(&(job.id, job.attempt)));
+
         let id = job.id;
         let before = old.state;
         let after = job.state;
         self.jobs.put(id, job, &mut self.dirty);
+
         self.count_in_pipeline(id, Some(before), Some(after));
         self.follow_task(id, before, after);
         if after.is_terminal() {
@@ -298,19 +331,22 @@ impl State {
         }
     }
 
-    /// Replaces the terms of a job that belongs to the same pipeline as before, and its spec if there is a new one.
+    /// Replaces a job's options, and optionally its spec. The job's pipeline must not change.
     pub(crate) fn update_terms(&mut self, terms: Terms, new_spec: Option<&JobSpec>) {
         let id = terms.job;
         let stamp = self.stamp();
         let (Some(old), Some(old_spec)) = (self.jobs.get(&id), self.specs.get(&id)) else {
-            debug_assert!(false, "terms of job {id}, which does not exist");
+            debug_assert!(false, "options of job {id}, which does not exist");
             return;
         };
+
         let spec = new_spec.unwrap_or(&old_spec);
         let job = self.held_back(old.clone(), spec);
         let terms = self.with_deadline(&job, terms);
+
         self.indexes.remove_job(old, &old_spec, self.terms.get(&id), stamp);
         self.indexes.add_job(&job, spec, Some(&terms), stamp);
+
         if let Some(spec) = new_spec {
             self.specs.insert(id, spec, &mut self.dirty);
         }
@@ -322,16 +358,23 @@ impl State {
     fn count_in_pipeline(&mut self, job: JobId, before: Option<JobState>, after: Option<JobState>) {
         let pipeline = self.terms.get(&job).and_then(|terms| terms.pipeline);
         let Some(old) = pipeline.and_then(|id| self.pipelines.get(&id)) else { return };
+
         let mut jobs = old.jobs;
-        before.into_iter().for_each(|state| jobs.sub(state));
-        after.into_iter().for_each(|state| jobs.add(state));
-        if jobs != old.jobs {
-            // A removal must not make the pipeline look younger, because its age decides when the rest is removed.
-            let updated_at = if after.is_some() { self.stamp() } else { old.updated_at };
-            let pipeline = Pipeline { jobs, updated_at, ..old.clone() };
-            let planned = old.planned().map(|planned| self.count_in_plan(planned, job, before, after));
-            self.put_pipeline(pipeline.with(Pipeline::PLANNED, &planned));
+        if let Some(state) = before {
+            jobs.sub(state);
         }
+        if let Some(state) = after {
+            jobs.add(state);
+        }
+        if jobs == old.jobs {
+            return;
+        }
+
+        // Removing a job must not touch `updated_at`, which decides when retention removes the remaining jobs.
+        let updated_at = if after.is_some() { self.stamp() } else { old.updated_at };
+        let pipeline = Pipeline { jobs, updated_at, ..old.clone() };
+        let planned = old.planned().map(|planned| self.count_in_plan(planned, job, before, after));
+        self.put_pipeline(pipeline.with(Pipeline::PLANNED, &planned));
     }
 
     fn count_in_plan(
@@ -343,7 +386,8 @@ impl State {
     ) -> Planned {
         let failed = self.job(id).and_then(|job| self.failure_of(job));
         planned.has_failed |= failed.is_some();
-        if self.terms(id).and_then(Terms::dependent).is_some_and(|needs| needs.after_rest) {
+
+        if self.terms(id).and_then(Terms::dependent).is_some_and(|dependent| dependent.after_rest) {
             return planned;
         }
         let is_open = |state: Option<JobState>| u32::from(state.is_some_and(|state| !state.is_terminal()));
@@ -355,12 +399,12 @@ impl State {
     pub(crate) fn put_pipeline(&mut self, pipeline: Pipeline) {
         self.indexes.set_pipeline(self.pipelines.get(&pipeline.id), Some(&pipeline));
         let id = pipeline.id;
-        if pipeline.has_ended()
-            && !self.pipelines.get(&id).is_some_and(Pipeline::has_ended)
-            && !self.ending.contains(&id)
-        {
+
+        let has_just_ended = pipeline.has_ended() && !self.pipelines.get(&id).is_some_and(Pipeline::has_ended);
+        if has_just_ended && !self.ending.contains(&id) {
             self.ending.push(id);
         }
+
         self.pipelines.put(id, pipeline, &mut self.dirty);
         self.may_settle_pipeline(id);
     }
@@ -385,28 +429,32 @@ impl State {
         let parent = key.parent();
         self.indexes.remove_api_key(key);
         self.api_keys.remove(&id, &mut self.dirty);
-        // Otherwise a short-lived key in between would hide its children from the revocation of an ancestor.
+
+        // Attach the key's children to its parent, so that revoking an ancestor still reaches them.
         for child in self.api_keys().filter(|child| child.parent() == Some(id)).cloned().collect::<Vec<_>>() {
             let orphan = ApiKey { more: More::default(), ..child };
             self.put_api_key(orphan.with(ApiKey::PARENT, parent.as_ref()));
         }
     }
 
-    /// Deletes a job with its spec, its terms, its attempts and the places of its logs. Its idempotency key stays in
+    /// Deletes a job with its spec, its options, its attempts and its log locations. Its idempotency key stays in
     /// the index, because the tombstone has it.
     pub(crate) fn remove_job(&mut self, id: JobId) {
         self.count_if_unarchived(id);
+
         let stamp = self.stamp();
         let (Some(job), Some(spec)) = (self.jobs.get(&id), self.specs.get(&id)) else {
             return;
         };
         self.indexes.remove_job(job, &spec, self.terms.get(&id), stamp);
         let state = job.state;
+
         let log_parts: Vec<_> =
             self.log_parts.range((id, 0, 0)..=(id, u32::MAX, u32::MAX)).map(|(key, _)| *key).collect();
         for key in log_parts {
             self.log_parts.remove(&key, &mut self.dirty);
         }
+
         let attempts: Vec<_> = self.attempts.range((id, 0)..=(id, u32::MAX)).map(|(key, _)| *key).collect();
         for key in attempts {
             self.attempts.remove(&key, &mut self.dirty);
@@ -415,9 +463,11 @@ impl State {
                 self.attempt_usage.remove(&key, &mut self.dirty);
             }
         }
+
         self.count_in_pipeline(id, Some(state), None);
         self.remove_needs_of(id);
         self.delete_array(id);
+
         self.values.remove(&id, &mut self.dirty);
         self.terms.remove(&id, &mut self.dirty);
         self.jobs.remove(&id, &mut self.dirty);
@@ -434,6 +484,7 @@ impl State {
         let Some(tombstone) = self.tombstones.get(&job) else {
             return;
         };
+
         self.indexes.tombstones.remove(&(tombstone.until, job));
         if let Some(key) = &tombstone.idempotency_key {
             // A newer job may have the key by now, because expired tombstones are deleted a few at a time.

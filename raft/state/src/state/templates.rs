@@ -34,8 +34,11 @@ impl State {
 
     pub(crate) fn delete_template(&mut self, name: &str) {
         let versions: Vec<_> = self.template_versions(name).map(|version| version.version).collect();
-        versions.into_iter().for_each(|version| self.delete_version(name, version));
-        // The row remembers the last version, so that no number is used twice.
+        for version in versions {
+            self.delete_version(name, version);
+        }
+
+        // From this level on, the template's row stays, so that its version numbers are never reused.
         if self.feature_level() < TRACKING_LEVEL {
             self.templates.remove(&name_key(name), &mut self.dirty);
         }
@@ -45,21 +48,23 @@ impl State {
         self.template_versions.remove(&(name_key(name), version), &mut self.dirty);
     }
 
-    /// Who put the first version of a template.
+    /// The user who put the first version of a template.
     #[must_use]
     pub fn template_owner(&self, name: &str) -> Option<Caller> {
         let recorded = self.template(name)?.more.stored(Template::OWNER);
         recorded.or_else(|| self.template_versions(name).next().map(|oldest| oldest.by))
     }
 
-    /// Whether the schedules of `owner` follow a version. They do not follow that of another user if the owner is an
-    /// administrator, or if the rights are not shared.
+    /// Whether the schedules of `owner` pick up a version automatically. Versions by the owner or an administrator
+    /// always qualify. Versions by other users qualify only under shared rights, and never for an administrator's
+    /// schedules.
     fn is_followed(&self, version: &TemplateVersion, owner: Caller) -> bool {
         let is_trusted = version.by == owner || matches!(version.by, Caller::Admin(_));
         is_trusted || (!matches!(owner, Caller::Admin(_)) && self.rights() == Rights::Shared)
     }
 
-    /// The version of a template that runs for `owner`: the `pinned` one, or else the newest one that the owner follows.
+    /// The version of a template that runs for `owner`: the `pinned` one, or else the newest one that the owner
+    /// follows.
     #[must_use]
     pub fn version_for(&self, owner: Caller, template: &str, pinned: Option<u32>) -> Option<&TemplateVersion> {
         self.template_versions(template).rev().find(|version| match pinned {
@@ -68,7 +73,7 @@ impl State {
         })
     }
 
-    /// As [`State::version_for`], for a stored schedule.
+    /// Like [`State::version_for`], but also handles schedules that were stored by earlier releases.
     #[must_use]
     pub fn scheduled_version(
         &self,
@@ -77,12 +82,15 @@ impl State {
         pinned: Option<u32>,
     ) -> Option<&TemplateVersion> {
         // Below level 4, a removed template starts at version 1 again, so the pinned number may be another file by now.
-        let is_chosen =
+        let is_trusted =
             |version: &&TemplateVersion| version.at <= schedule.put_at || self.is_followed(version, schedule.owner);
-        self.version_for(schedule.owner, template, pinned).filter(is_chosen).or_else(|| {
-            // Earlier releases accepted a template that only users had put. Such a schedule keeps the version it was put with.
-            let mut versions = self.template_versions(template).rev();
-            versions.find(|version| version.at < schedule.put_at).filter(|_| pinned.is_none() && schedule.is_legacy())
-        })
+        let version = self.version_for(schedule.owner, template, pinned).filter(is_trusted);
+        if version.is_some() || pinned.is_some() || !schedule.is_legacy() {
+            return version;
+        }
+
+        // Earlier releases accepted a schedule even if its owner follows no version of the template. Such a schedule
+        // keeps the version that was current when it was put.
+        self.template_versions(template).rev().find(|version| version.at < schedule.put_at)
     }
 }

@@ -1,10 +1,11 @@
 //! Whose jobs a worker may run. The scheduler, provisioning, explanations and `apply` all ask [`Tenancy::bar`].
 //!
 //! - A team's worker runs only the jobs that are charged to that team, and only while their owner may submit such jobs.
-//! - Under private rights, it runs a job that shares nothing with the team only if it isolates jobs.
+//! - Under private rights, a team's worker runs a job that the team may not read only if the worker isolates jobs.
 //! - Under private rights, any other worker runs a user's job only if it isolates jobs, or if it is a container or a
 //!   machine that serves no other owner. Administrators' jobs need neither, but stay out of a user's container.
-//! - Under private rights, a team is not enough for a worker that runs as a node's user, and so can read its keys.
+//! - Under private rights, a worker that runs as a node's Unix user can read the node's keys. Unless it isolates jobs,
+//!   it serves only administrators, even if it belongs to a team.
 
 use super::State;
 use crate::model::{
@@ -15,19 +16,19 @@ use crate::model::{
     registry::Worker,
 };
 
-/// Whose a job is.
+/// The user and the team on whose behalf a job runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Tenant {
-    /// The owner; `None`: an administrator.
+    /// The job's owner; `None` for an administrator.
     user: Option<Caller>,
-    /// The team that it is charged to.
+    /// The team that the job is charged to.
     team: Option<String>,
-    /// Whether that team may read it.
+    /// Whether `team` may read the job.
     is_shared: bool,
 }
 
 impl Tenant {
-    /// `charged_team` counts only without a `team`.
+    /// `charged_team` is ignored if `team` is set.
     pub(crate) fn new(owner: Option<Caller>, team: Option<String>, charged_team: Option<String>) -> Self {
         let user = owner.filter(|owner| matches!(owner, Caller::User(_)));
         Self { user, is_shared: team.is_some(), team: team.or(charged_team) }
@@ -40,14 +41,15 @@ pub(crate) enum Tenancy {
     Everybody,
     Team {
         name: String,
-        /// Its jobs can read each other, although the rights are private.
+        /// The rights are private and the worker does not isolate jobs, so it runs only jobs that the team may read.
         needs_sharing: bool,
     },
-    /// It does not keep jobs apart.
+    /// The rights are private and the worker does not isolate jobs, so it runs only the jobs of administrators.
     Administrators,
-    /// A container that has had no job. It belongs to the owner of the first.
+    /// A dedicated container or machine that has had no job yet. It will belong to the owner of its first job.
     Unused,
-    /// A container that has run only this user's jobs; `None`: those of administrators, or of several owners.
+    /// A dedicated container or machine that has run only this user's jobs. `None` if it has run the jobs of
+    /// administrators, or of several owners.
     Used(Option<Caller>),
 }
 
@@ -55,7 +57,7 @@ pub(crate) enum Tenancy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bar {
     OtherTeam,
-    /// The rights are private, and the worker does not keep the jobs of users apart.
+    /// The rights are private, and the worker does not isolate the jobs of different users.
     NotIsolating,
     /// The rights are private, and the container or machine has served another owner.
     OtherOwner,
@@ -76,7 +78,7 @@ impl Tenancy {
         }
     }
 
-    /// Takes into account a job that the worker is about to get.
+    /// Binds an unused worker to the owner of the job that it is about to get.
     pub(crate) fn serve(&mut self, tenant: &Tenant) {
         if *self == Self::Unused {
             *self = Self::Used(tenant.user);
@@ -94,6 +96,7 @@ impl State {
     pub(crate) fn tenancy(&self, worker: &Worker) -> Tenancy {
         let provider = || self.provider(&self.made_worker(worker.id)?.provider);
         let team = worker.team().filter(|_| worker.isolates() || self.may_serve_team(provider()));
+
         self.tenancy_or(team, || {
             if worker.isolates() {
                 return Some(Tenancy::Everybody);
@@ -104,7 +107,7 @@ impl State {
         })
     }
 
-    /// Whether plain users' jobs may run on a worker that is no container or machine of their own.
+    /// Whether a worker may run the jobs of ordinary users without being dedicated to a single user.
     #[must_use]
     pub fn is_open_to_users(&self, worker: &Worker) -> bool {
         let provider = worker.provider.as_ref().and_then(|name| self.provider(name));
@@ -122,7 +125,8 @@ impl State {
         !self.is_private() || provider.is_none_or(|provider| provider.kind != "process")
     }
 
-    /// `if_private`: how the worker keeps jobs apart, if it does.
+    /// Combines a worker's team with the cluster's rights. `if_private` returns the tenancy that the worker's isolation
+    /// allows under private rights, or `None` if the worker has no isolation.
     fn tenancy_or(&self, team: Option<String>, if_private: impl Fn() -> Option<Tenancy>) -> Tenancy {
         match team {
             Some(name) => {
@@ -133,7 +137,8 @@ impl State {
         }
     }
 
-    /// Records whose job a made worker is about to get. This is needed under any rights, because they can change.
+    /// Records whose job a provisioned worker is about to get. This is needed under any rights, because they can
+    /// change.
     pub(crate) fn record_tenant(&mut self, worker: WorkerId, tenant: &Tenant) {
         let Some(made) = self.made_worker(worker) else { return };
         let known = made.sole_user().flatten();
@@ -143,7 +148,7 @@ impl State {
         }
     }
 
-    /// The workers and the pools that the rights keep from all jobs of users.
+    /// The workers and pools that may run only the jobs of administrators, because the rights are private.
     #[must_use]
     pub fn excluded_by_private(&self) -> (Vec<WorkerId>, Vec<String>) {
         let workers = self.known_workers().filter(|worker| self.tenancy(worker) == Tenancy::Administrators);
@@ -151,9 +156,7 @@ impl State {
             let mut providers = pool.providers.iter().map(|name| self.provider(name));
             providers.all(|provider| self.tenancy_of_order(pool, provider) == Tenancy::Administrators)
         };
-        (
-            workers.map(|worker| worker.id).collect(),
-            self.pools().filter(is_excluded).map(|pool| pool.name.clone()).collect(),
-        )
+        let pools = self.pools().filter(is_excluded);
+        (workers.map(|worker| worker.id).collect(), pools.map(|pool| pool.name.clone()).collect())
     }
 }

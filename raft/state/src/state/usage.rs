@@ -1,9 +1,14 @@
-//! Keeps the sums of [`crate::usage`].
+//! Maintains the daily sums of [`crate::usage`].
 //!
-//! A running attempt is on its account's meter (`index/meters.rs`). All meters are *settled*, that is moved into the rows, at midnight,
-//! before a gap in the stamps, and in the copy that a query reads. That is an estimate. When the attempt ends, the rows are corrected
-//! to the time that it has run: as its agent has measured it, or else up to its last sign of life. Meters stand still in a gap: a
-//! query and the end of an attempt add the gaps after which its worker was heard.
+//! Running attempts accumulate usage on their account's **meter** (`index/meters.rs`). To **settle** the meters is to
+//! move their readings into the daily rows. This happens at midnight, before a gap in the stamps, and in the copy of
+//! the state that a query reads.
+//!
+//! Settled usage is an estimate. When an attempt ends, the rows are corrected to its real run time: the time that its
+//! agent has measured, or else the time up to its last sign of life.
+//!
+//! Meters pause during a gap, such as a cluster outage. If the attempt's worker is heard from after the gap, queries
+//! and the final correction add the gap.
 //!
 //! ```text
 //! start ──── last stamp   (outage)   next stamp ──── exit ──── midnight ──── result
@@ -32,10 +37,10 @@ use crate::model::{
     },
 };
 
-/// So long after a gap, the leader has the results that waited, and has detached the workers that died.
+/// Within this time after a gap, the leader has received all delayed results and has detached all dead workers.
 const AFTER_GAP_MS: u64 = 60_000;
 
-/// All usage up to one moment, with that of running attempts.
+/// A snapshot of all usage, including the usage of running attempts.
 #[derive(Debug)]
 pub struct Ledger {
     pub clock: UsageClock,
@@ -43,7 +48,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// The rows of these days, in their order.
+    /// The rows of these days, oldest day first.
     pub fn rows(&self, days: RangeInclusive<Day>) -> impl Iterator<Item = (Day, &DailyUsage)> {
         let rows = self.rows.range(first_key(*days.start())..).map(|((day, ..), row)| (*day, row));
         rows.take_while(move |(day, _)| days.contains(day))
@@ -69,8 +74,8 @@ impl State {
         self.usage_clock.get(&())
     }
 
-    /// The usage up to the present time on the wall clock; `None` below [`USAGE_LEVEL`]. Costs O(accounts with running attempts), and
-    /// after a gap O(running attempts).
+    /// The usage up to the wall-clock time `now`; `None` below [`USAGE_LEVEL`]. Costs O(accounts with running
+    /// attempts), or O(running attempts) after a gap.
     #[must_use]
     pub fn ledger(&self, now: WallTime) -> Option<Ledger> {
         let mut state = self.clone();
@@ -81,23 +86,28 @@ impl State {
         Some(Ledger { clock: state.usage_clock()?.clone(), rows: state.usage })
     }
 
-    /// Charges the live attempts for the outages that they have run through. Only for the copy that a query reads.
+    /// Charges live attempts for the outages that they have run through. Call this only on a query's copy of the state.
     fn charge_outages(&mut self) {
         let Some(clock) = self.usage_clock().cloned() else { return };
-        let Some(last) = clock.past.iter().rfind(|period| period.is_gap) else { return };
+        let Some(last_gap) = clock.past.iter().rfind(|period| period.is_gap) else { return };
+
         for &(_, job, number) in self.indexes.live.clone().keys() {
-            let attempt = self.attempt(job, number).filter(|it| it.started_at.is_some_and(|at| at <= last.from));
-            let Some((attempt, spec)) = attempt.and_then(|attempt| Some((attempt, self.spec(job)?))) else { continue };
+            let Some(attempt) = self.attempt(job, number) else { continue };
+            if attempt.started_at.is_none_or(|at| at > last_gap.from) {
+                continue;
+            }
+            let Some(spec) = self.spec(job) else { continue };
             let Some((account, rate, settled)) = self.meter_of(attempt, &spec) else { continue };
-            let ran =
-                settled.start..self.worker(attempt.worker).and_then(|it| self.silent_since(it)).unwrap_or(settled.end);
+
+            let silent_since = self.worker(attempt.worker).and_then(|worker| self.silent_since(worker));
+            let ran = settled.start..silent_since.unwrap_or(settled.end);
             for (day, ms) in clock.days(ran, |period, until| period.is_outage(until, lease_ms(spec.lost_after_ms))) {
                 self.charge(day, account.clone(), rate.times(ms));
             }
         }
     }
 
-    /// Begins to count when the cluster has reached [`USAGE_LEVEL`]. Attempts that run already count from now on.
+    /// Starts recording usage once the cluster has reached [`USAGE_LEVEL`]. Running attempts count from now on.
     pub(super) fn begin_usage(&mut self) {
         if self.feature_level() >= USAGE_LEVEL && self.usage_clock().is_none() {
             let settled = self.stamp();
@@ -109,19 +119,18 @@ impl State {
         }
     }
 
-    /// Call this before the stamp advances to `now`.
+    /// Settles the meters if advancing the stamp to `now` crosses a gap or midnight. Call this before the stamp
+    /// advances.
     pub(super) fn advance_usage(&mut self, now: Millis) {
         let Some(clock) = self.usage_clock() else { return };
         let before = self.stamp();
         let midnight = clock.stamp(start_of(clock.day).plus(DAY_MS));
         let day = day_of(clock.wall_time(now));
+
         if now > before.plus(MAX_GAP_MS) {
             let present = clock.present;
             self.settle_usage(before, now);
-            for worker in self.known_workers().filter(|worker| worker.used.slots > 0).cloned().collect::<Vec<_>>() {
-                let since = self.silent_since(&worker).unwrap_or(before);
-                self.workers.put(worker.id, worker.with(Worker::SILENT_SINCE, &since), &mut self.dirty);
-            }
+            self.mark_busy_workers_silent(before);
             self.begin_period(Period { from: before, is_gap: true, ..present });
             self.begin_period(Period { from: now, ..present });
         } else if day != clock.day {
@@ -133,11 +142,20 @@ impl State {
         self.turn_to(day);
     }
 
-    /// Sets the clock to a reading of the wall clock. Returns whether it was wrong.
+    /// Marks all workers with live attempts as silent since the start of a gap, unless they fell silent earlier.
+    fn mark_busy_workers_silent(&mut self, gap_start: Millis) {
+        for worker in self.known_workers().filter(|worker| worker.used.slots > 0).cloned().collect::<Vec<_>>() {
+            let since = self.silent_since(&worker).unwrap_or(gap_start);
+            self.workers.put(worker.id, worker.with(Worker::SILENT_SINCE, &since), &mut self.dirty);
+        }
+    }
+
+    /// Corrects the usage clock with a reading of the wall clock. Returns whether a correction was needed.
     pub(crate) fn correct_usage_clock(&mut self, now: WallTime) -> bool {
         let stamp = self.stamp();
-        let wrong = self.usage_clock().filter(|clock| !clock.is_right(stamp, now)).cloned();
-        let Some((clock, ahead_ms)) = wrong.zip(stamp.0.checked_signed_diff(now.0)) else { return false };
+        let Some(clock) = self.usage_clock().filter(|clock| !clock.is_right(stamp, now)).cloned() else { return false };
+        let Some(ahead_ms) = stamp.0.checked_signed_diff(now.0) else { return false };
+
         self.put_usage_clock(UsageClock { since: clock.since.min(now), ..clock });
         self.settle_usage(stamp, stamp);
         self.begin_period(Period { from: stamp, ahead_ms, is_gap: false });
@@ -145,7 +163,7 @@ impl State {
         true
     }
 
-    /// Follows a step of the stamp, after the live attempts have. Their time so far stays on its days.
+    /// Shifts the usage clock by a clock step, so that past usage stays on its days. Shift the live attempts first.
     pub(super) fn shift_usage(&mut self, step_ms: u64) {
         let Some(mut clock) = self.usage_clock().cloned() else { return };
         clock.settled = clock.settled.plus(step_ms);
@@ -153,6 +171,7 @@ impl State {
             period.from = period.from.plus(step_ms);
             period.ahead_ms = period.ahead_ms.saturating_add_unsigned(step_ms);
         }
+
         self.put_usage_clock(clock);
         self.rebuild_meters();
     }
@@ -166,55 +185,64 @@ impl State {
         self.put_usage_clock(clock);
     }
 
-    /// Since when a worker with attempts has no stream, or only one from before a gap. Such a stream counts again once the leader has had
-    /// the time to detach it.
+    /// Since when a worker with live attempts has not been heard from. A stream from before a gap is no sign of life at
+    /// first. It becomes one after [`AFTER_GAP_MS`], because the leader would have detached a dead worker by then.
     fn silent_since(&self, worker: &Worker) -> Option<Millis> {
-        let is_after_gap = || self.usage_clock().is_some_and(|it| self.stamp() < it.present.from.plus(AFTER_GAP_MS));
+        let is_after_gap =
+            || self.usage_clock().is_some_and(|clock| self.stamp() < clock.present.from.plus(AFTER_GAP_MS));
         worker.silent_since().filter(|_| worker.gateway.is_none() || is_after_gap())
     }
 
-    /// Carries [`Self::silent_since`] over to the next row of a worker.
+    /// Sets [`Worker::SILENT_SINCE`] in a worker's new row, based on its stored row.
     pub(super) fn with_silence(&self, mut worker: Worker) -> Worker {
         worker.more.remove(Worker::SILENT_SINCE);
         let Some(old) = self.worker(worker.id).filter(|_| worker.used.slots > 0 && self.usage_clock().is_some()) else {
             return worker;
         };
+
         let since = match worker.gateway {
             None => self.silent_since(old).or(Some(self.stamp())),
-            // Only a worker that was heard gets a new stream or another attempt.
+            // A new stream or a new attempt proves that the worker has been heard from.
             Some(_) if worker.stream != old.stream || worker.used.slots > old.used.slots => None,
             Some(_) => self.silent_since(old),
         };
         worker.with(Worker::SILENT_SINCE, &since)
     }
 
-    /// Puts a live attempt on its meter, if it has a process.
+    /// Starts metering a live attempt, if its process has started.
     pub(super) fn start_meter(&mut self, attempt: &Attempt) {
         let spec = attempt.started_at.and_then(|_| self.spec(attempt.id.job));
-        if let Some((account, rate, metered)) = spec.and_then(|spec| self.meter_of(attempt, &spec)) {
-            self.indexes.meters.start(account, rate, metered.end);
+        if let Some((account, rate, settled)) = spec.and_then(|spec| self.meter_of(attempt, &spec)) {
+            self.indexes.meters.start(account, rate, settled.end);
         }
     }
 
-    /// Takes an attempt that ends off its meter, and corrects the rows. `measured_ms`: how long it has run, if its agent says so.
+    /// Stops metering an ending attempt, and corrects the rows to its real run time. `measured_ms` is the run time that
+    /// the agent has reported, if any.
     pub(crate) fn stop_meter(&mut self, attempt: &Attempt, end: &AttemptEnd, spec: &JobSpec, measured_ms: Option<u64>) {
         let Some((account, rate, settled)) = self.meter_of(attempt, spec) else { return };
         self.indexes.meters.stop(&account, rate, settled.end);
         let Some(clock) = self.usage_clock() else { return };
+
+        // Determine when the attempt really ran.
         let lease_ms = lease_ms(spec.lost_after_ms);
         let ran = if let Some(ms) = measured_ms {
-            // The report of the start may have been late too.
+            // The start may have been reported late, so the process may have started before its recorded start.
             let start = settled.start.min(Millis(end.at.0.saturating_sub(ms)).max(attempt.assigned_at));
             start..start.plus(ms).min(end.at)
         } else {
             settled.start..self.last_sign_of_life(attempt, end, lease_ms).max(settled.start)
         };
-        // A result that has waited for the nodes does not show how long its attempt has run.
+
+        // Add the gaps through which the attempt ran. Without a measurement, a result that arrives just after a gap
+        // proves nothing: the process may have exited at any time during the gap.
         let is_late = |until: Millis| end.by == EndedBy::Result && end.at < until.plus(AFTER_GAP_MS);
         let mut added = clock.days(ran.clone(), |period, until| match measured_ms {
             Some(_) => period.is_gap,
             None => period.is_outage(until, lease_ms) && !is_late(until),
         });
+
+        // Outside of gaps, add the run time that is not settled yet, and refund the settled time after the real end.
         let metered = |stamps| clock.days(stamps, |period, _| !period.is_gap);
         let mut refunded = Vec::new();
         if settled.is_empty() {
@@ -223,6 +251,7 @@ impl State {
             added.extend([ran.start..settled.start, settled.end..ran.end].into_iter().flat_map(metered));
             refunded = metered(ran.end..settled.end);
         }
+
         for (day, ms) in added {
             self.charge(day, account.clone(), rate.times(ms));
         }
@@ -231,17 +260,20 @@ impl State {
         }
     }
 
-    /// Each leader renews all leases, so after an election only the worker's row shows how long it has been silent.
+    /// The last time at which an ending attempt is known to have been alive.
     fn last_sign_of_life(&self, attempt: &Attempt, end: &AttemptEnd, lease_ms: u64) -> Millis {
         let by_lease = match end.by {
             EndedBy::Result | EndedBy::Declined => return end.at,
             EndedBy::Expiry if attempt.overdue_at.is_none() => Millis(end.at.0.saturating_sub(lease_ms)),
             EndedBy::Expiry | EndedBy::Dead => end.at,
         };
-        self.worker(attempt.worker).and_then(|it| self.silent_since(it)).map_or(by_lease, |since| since.min(by_lease))
+
+        // A new leader renews all leases, so after an election the worker may have been silent for longer than a lease.
+        let silent_since = self.worker(attempt.worker).and_then(|worker| self.silent_since(worker));
+        silent_since.map_or(by_lease, |since| since.min(by_lease))
     }
 
-    /// For an attempt with a process: its account, its rate, and the time from its start that is settled.
+    /// An attempt's account, its rate, and the part of its run time that is settled. `None` if it has not started.
     fn meter_of(&self, attempt: &Attempt, spec: &JobSpec) -> Option<(Subaccount, Amounts, Range<Millis>)> {
         let started_at = attempt.started_at?;
         let settled = self.usage_clock().map_or(started_at, |clock| clock.settled.max(started_at));
@@ -255,7 +287,9 @@ impl State {
         self.indexes.meters = Default::default();
         let attempts = self.attempts.clone();
         for &(_, job, number) in self.indexes.live.clone().keys() {
-            attempts.get(&(job, number)).into_iter().for_each(|attempt| self.start_meter(attempt));
+            if let Some(attempt) = attempts.get(&(job, number)) {
+                self.start_meter(attempt);
+            }
         }
     }
 
@@ -268,7 +302,7 @@ impl State {
         Some(Subaccount { account, is_only_charged })
     }
 
-    /// Charges all running attempts up to `until`. They count again from `resume` on.
+    /// Charges all running attempts up to `until`, and restarts their meters at `resume`.
     fn settle_usage(&mut self, until: Millis, resume: Millis) {
         let Some(clock) = self.usage_clock().cloned() else { return };
         for (account, used) in self.indexes.meters.reset(until, resume) {
@@ -281,12 +315,15 @@ impl State {
         if used == Amounts::default() {
             return;
         }
+
         let mut key = key_of(day, &payer);
-        let rows = || self.usage.range((day, payer.account.owner, 0)..=(day, payer.account.owner, u64::MAX));
-        if !self.usage.contains(&key) && rows().nth(MAX_ROWS_PER_USER - 1).is_some() {
+        let user_rows = || self.usage.range((day, payer.account.owner, 0)..=(day, payer.account.owner, u64::MAX));
+        let exceeds_row_limit = !self.usage.contains(&key) && user_rows().nth(MAX_ROWS_PER_USER - 1).is_some();
+        if exceeds_row_limit {
             OTHER_QUEUES.clone_into(&mut payer.account.queue);
             key = key_of(day, &payer);
         }
+
         let used = self.usage.get(&key).map_or(used, |row| row.used.plus(used));
         self.usage.put(key, row_of(payer, used), &mut self.dirty);
     }
@@ -296,6 +333,7 @@ impl State {
         if !self.usage.contains(&key_of(day, &payer)) {
             OTHER_QUEUES.clone_into(&mut payer.account.queue);
         }
+
         let key = key_of(day, &payer);
         let Some(used) = self.usage.get(&key).map(|row| row.used.minus(unused)) else { return };
         if used == Amounts::default() {
@@ -305,9 +343,10 @@ impl State {
         }
     }
 
-    /// Makes this the present day, and deletes the days beyond [`MAX_DAYS`]. The meters must be settled.
+    /// Makes `day` the current day, and deletes the days beyond [`MAX_DAYS`]. The meters must be settled.
     fn turn_to(&mut self, day: Day) {
         let Some(mut clock) = self.usage_clock().filter(|clock| clock.day != day).cloned() else { return };
+
         let day_before = |day: &Day| self.usage.range(..first_key(*day)).next_back().map(|((day, ..), _)| *day);
         if let Some(expired) = successors(day_before(&day), day_before).nth(MAX_DAYS) {
             for key in self.usage.range(..first_key(expired + 1)).map(|(key, _)| *key).collect::<Vec<_>>() {
@@ -315,6 +354,7 @@ impl State {
             }
             clock.since = clock.since.max(start_of(expired + 1));
         }
+
         self.put_usage_clock(UsageClock { day, ..clock });
     }
 

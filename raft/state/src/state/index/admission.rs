@@ -1,10 +1,11 @@
-//! Which pipelines wait for limits and which hold them, and whose turn it is.
+//! Admission of pipelines: which pipelines hold limits, which wait for them, and which may acquire them next.
 //!
-//! - Pipelines take a limit in the order of their creation. One that waits keeps later ones from all of its limits.
-//! - A pipeline does not start if it could close a cycle: its jobs need a limit that a pipeline holds, and it would hold one
-//!   that the jobs of a running pipeline need. So pipelines never deadlock, however limits change.
+//! - Pipelines acquire a limit in the order of their creation. A waiting pipeline blocks later pipelines on all of its
+//!   limits.
+//! - A pipeline does not start if it could close a cycle: its jobs need a limit that a running pipeline holds, and it
+//!   would hold a limit that the jobs of a running pipeline need. So pipelines never deadlock, however limits change.
 //!
-//! The scheduler decides between the pipelines in turn and single jobs (`leader/scheduler/pipelines.rs`).
+//! The scheduler decides between the eligible pipelines and single jobs.
 
 use std::{
     collections::BTreeSet,
@@ -14,7 +15,7 @@ use std::{
 
 use imbl::{OrdMap, OrdSet};
 
-use super::groups::Groups;
+use super::{Change, groups::Groups};
 use crate::model::{
     ids::{PipelineId, Position},
     job::Job,
@@ -30,19 +31,18 @@ pub(crate) struct Admission {
     pub(crate) waiting: OrdMap<(LimitDemand, Position), PipelineId>,
     /// Limits with the pipelines that hold them.
     held: OrdSet<(Group, PipelineId)>,
-    /// The limits that the jobs of these pipelines need.
+    /// Limits with the admitted pipelines whose jobs need them.
     needed: OrdSet<(Group, PipelineId)>,
-    /// The active pipelines of each group of [`Pipeline::REPLACE`].
+    /// The active pipelines of each [`Pipeline::REPLACE`] group.
     replaceable: OrdSet<(Group, PipelineId)>,
-    /// Cancelled pipelines of such groups whose jobs have not all ended.
+    /// Cancelled pipelines with a [`Pipeline::REPLACE`] group that still have unfinished jobs.
     pub(crate) replaced: OrdSet<PipelineId>,
 }
 
-fn set<T: Ord + Clone>(set: &mut OrdSet<T>, item: T, is_in: bool) {
-    if is_in {
-        set.insert(item)
-    } else {
-        set.remove(&item)
+fn update<T: Ord + Clone>(set: &mut OrdSet<T>, item: T, change: Change) {
+    match change {
+        Change::Add => set.insert(item),
+        Change::Remove => set.remove(&item),
     };
 }
 
@@ -51,27 +51,36 @@ fn pipelines_of(index: &OrdSet<(Group, PipelineId)>, group: Group) -> impl Itera
 }
 
 impl Admission {
-    /// Adds the row of a pipeline, or removes it.
-    pub(super) fn count(&mut self, pipeline: &Pipeline, groups: &mut Groups, is_in: bool) {
+    /// Adds a pipeline's row to the index, or removes it.
+    pub(super) fn count(&mut self, pipeline: &Pipeline, groups: &mut Groups, change: Change) {
         let id = pipeline.id;
         if pipeline.waits_for_limits() {
             let key = (pipeline.demand(), pipeline.position());
-            if is_in {
-                self.waiting.insert(key, id)
-            } else {
-                self.waiting.remove(&key)
+            match change {
+                Change::Add => self.waiting.insert(key, id),
+                Change::Remove => self.waiting.remove(&key),
             };
         }
+
         if pipeline.holds_limits() {
             let LimitDemand { own, of_jobs } = pipeline.demand();
-            groups.count(own.iter().copied(), &Capacity::default(), None, is_in);
-            own.into_iter().for_each(|group| set(&mut self.held, (group, id), is_in));
-            of_jobs.into_iter().for_each(|group| set(&mut self.needed, (group, id), is_in));
+            groups.count(own.iter().copied(), &Capacity::default(), None, change);
+            for group in own {
+                update(&mut self.held, (group, id), change);
+            }
+            for group in of_jobs {
+                update(&mut self.needed, (group, id), change);
+            }
         }
-        match pipeline.replace_group().filter(|_| !pipeline.is_at_rest()).zip(Some(pipeline.state)) {
-            Some((group, PipelineState::Active)) => set(&mut self.replaceable, (group, id), is_in),
-            Some((_, PipelineState::Cancelled)) => set(&mut self.replaced, id, is_in),
-            _ => {}
+
+        if let Some(group) = pipeline.replace_group()
+            && !pipeline.is_at_rest()
+        {
+            match pipeline.state {
+                PipelineState::Active => update(&mut self.replaceable, (group, id), change),
+                PipelineState::Cancelled => update(&mut self.replaced, id, change),
+                _ => {}
+            }
         }
     }
 
@@ -92,16 +101,21 @@ impl Admission {
             && demand.own.iter().any(|limit| pipelines_of(&self.needed, *limit).next().is_some())
     }
 
-    /// The waiting pipelines that may take their limits as soon as these are free, oldest first. No two have a limit in common.
+    /// The waiting pipelines that are first in line for all of their limits, oldest first. No two have a limit in
+    /// common.
     pub(crate) fn in_turn(&self) -> Vec<(&LimitDemand, Position, PipelineId)> {
         let mut heads = self.heads().collect::<Vec<_>>();
-        let mut awaited = BTreeSet::<Group>::new();
         heads.sort_unstable_by_key(|(_, position, _)| *position);
+
+        let mut awaited = BTreeSet::<Group>::new();
         heads.retain(|(demand, ..)| {
             let is_first = demand.own.iter().all(|limit| !awaited.contains(limit));
             let could_deadlock = is_first && self.could_deadlock(demand);
-            // Otherwise later pipelines could hold the limits of its jobs in turns, for ever.
-            awaited.extend(demand.own.iter().chain(demand.of_jobs.iter().filter(|_| could_deadlock)));
+            awaited.extend(&demand.own);
+            if could_deadlock {
+                // Also block the limits of its jobs. Otherwise later pipelines could keep holding them and starve it.
+                awaited.extend(&demand.of_jobs);
+            }
             is_first && !could_deadlock
         });
         heads
@@ -113,14 +127,18 @@ impl Admission {
 }
 
 impl State {
-    /// Below [`SCHEDULED_PIPELINES_LEVEL`]: the oldest waiting pipeline whose limits, and those of its jobs, all have a free slot.
+    /// The oldest waiting pipeline for which its own limits and its jobs' limits all have a free slot. Always `None`
+    /// from [`SCHEDULED_PIPELINES_LEVEL`] on, because the scheduler then admits pipelines.
     pub(crate) fn next_admission(&self) -> Option<&Pipeline> {
         if self.feature_level() >= SCHEDULED_PIPELINES_LEVEL {
             return None;
         }
+
         let is_free = |limit: &Group| self.indexes.groups.has_free_slot(*limit);
-        let free = self.indexes.admission.heads().filter(|(it, ..)| it.own.iter().chain(&it.of_jobs).all(is_free));
-        self.pipelines.get(&free.min_by_key(|(_, position, _)| *position)?.2)
+        let admissible =
+            self.indexes.admission.heads().filter(|(demand, ..)| demand.own.iter().chain(&demand.of_jobs).all(is_free));
+        let (.., oldest) = admissible.min_by_key(|(_, position, _)| *position)?;
+        self.pipelines.get(&oldest)
     }
 
     /// The names of the limits for which a pipeline may have to wait.
@@ -131,16 +149,19 @@ impl State {
         [pipeline.limits(), if awaits_jobs { pipeline.job_limits() } else { Vec::new() }].concat()
     }
 
-    /// The limit that the job's pipeline waits for: the first that is full, or else one that others get first.
+    /// The limit that the job's pipeline waits for. Prefers a full limit to a free one for which others are ahead in
+    /// line.
     pub(crate) fn pipeline_limit(&self, job: &Job) -> Option<FullLimit> {
-        let pipeline = self.pipeline(self.terms(job.id)?.pipeline?).filter(|it| it.waits_for_limits())?;
+        let pipeline = self.pipeline(self.terms(job.id)?.pipeline?).filter(|pipeline| pipeline.waits_for_limits())?;
         let named = self.awaited_limits(pipeline).into_iter().map(|name| (Group::of_limit(&name).ok(), name));
         let replaced = pipeline.replace().map(|name| (pipeline.replace_group(), format!("replace:{name}")));
+
         let groups = &self.indexes.groups;
         let limits = named.chain(replaced).filter_map(|(group, name)| {
-            let running = groups.running(group?).into();
-            let most = groups.most(group?)?;
-            Some(FullLimit { name, group: group?, measure: Measure::Jobs, running, most, needed: 1, hint: None })
+            let group = group?;
+            let running = groups.running(group).into();
+            let max = groups.most(group)?;
+            Some(FullLimit { name, group, measure: Measure::Jobs, running, most: max, needed: 1, hint: None })
         });
         limits.min_by_key(|limit| limit.running < limit.most)
     }

@@ -12,8 +12,8 @@ use crate::model::{
 };
 use crate::state::State;
 
-/// What the leader's lease table and its forecasts need to know about a live attempt. The lease table finds changes by comparing this
-/// index with an older copy, which is cheap because the copies share their unchanged parts.
+/// The summary of a live attempt that the leader's lease table and forecasts read. The lease table finds changes by
+/// comparing this index with an older copy, which is cheap because the copies share their unchanged parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Live {
     pub(crate) fence: u64,
@@ -27,16 +27,16 @@ pub(crate) struct Live {
     pub(crate) overdue: bool,
     is_cancelled: bool,
     is_taken_back: bool,
-    /// Its processes have ended.
+    /// The attempt's processes have exited, and only the upload of its outputs remains.
     pub(crate) is_uploading: bool,
     /// The job's priority, if the attempt is preemptible.
     pub(crate) preemptible: Option<i32>,
 }
 
-/// The longest that an attempt runs: the job's time-out plus its set-up and its grace period.
+/// The maximum run time of an attempt: the sum of the job's timeout, setup timeout and grace period.
 pub(crate) fn allowed_ms(spec: &JobSpec, terms: Option<&Terms>) -> Option<u64> {
-    let beyond_ms = spec.grace_period_ms.saturating_add(terms.and_then(Terms::setup_timeout).unwrap_or(0));
-    spec.timeout_ms.map(|timeout| timeout.saturating_add(beyond_ms))
+    let extra_ms = spec.grace_period_ms.saturating_add(terms.and_then(Terms::setup_timeout).unwrap_or(0));
+    spec.timeout_ms.map(|timeout| timeout.saturating_add(extra_ms))
 }
 
 impl Live {
@@ -57,21 +57,21 @@ impl Live {
         }
     }
 
-    /// Whether the attempt has only its grace period left. That period is for processes: the upload of outputs may take longer.
+    /// Whether the attempt must stop within its grace period. The period does not apply to the upload of outputs.
     pub(crate) fn must_stop(&self) -> bool {
         (self.is_cancelled || self.is_taken_back) && !self.is_uploading
     }
 
-    /// When the process started, and after how many milliseconds its agent should have ended it. `None` if the job has no
-    /// time-out, if its process is not known to run, or if the leader has enforced the time-out.
+    /// When the process started, and after how many milliseconds its agent should have stopped it. `None` if the job
+    /// has no timeout, if its process is not known to run, or if the leader has already enforced the timeout.
     pub(crate) fn time_limit(&self) -> Option<(Millis, u64)> {
         self.started_at.filter(|_| !self.overdue && !self.is_uploading).zip(self.allowed_ms)
     }
 }
 
 impl State {
-    /// A job that waits because its last worker was unfit for it, with that attempt and its end. A member counts only once
-    /// its round is over.
+    /// If a job is pending because its last worker was unfit, returns the job, the declined attempt and its end. For a
+    /// gang member, returns `None` until its round is over.
     pub(crate) fn declined(&self, id: JobId) -> Option<(&Job, &Attempt, &AttemptEnd)> {
         let job = self.job(id).filter(|_| self.indexes.declined.contains(&id))?;
         if self.gang_of(id).is_some_and(|gang| self.is_round_live(gang)) {
@@ -91,8 +91,8 @@ impl State {
 pub(crate) type LiveKey = (WorkerId, JobId, u32);
 
 impl Indexes {
-    /// Updates the indexes for a new or changed attempt. `spec` returns the spec and what the attempt holds. It is called
-    /// only once in an attempt's life, because it decodes the spec.
+    /// Updates the indexes for a new or changed attempt. `spec` returns the job's spec and the attempt's footprint. It
+    /// is called only for a new attempt, because decoding the spec is expensive.
     pub(crate) fn set_attempt(
         &mut self,
         attempt: &Attempt,
@@ -101,18 +101,26 @@ impl Indexes {
     ) {
         let key = (attempt.worker, attempt.id.job, attempt.id.attempt);
         self.set_ended_log(attempt);
+
         let old = self.live.get(&key).copied();
-        let live = old.or_else(|| Some(Live::new(attempt, &attempt.is_live().then(spec)??, terms)));
+        let live = match old {
+            None if attempt.is_live() => spec().map(|spec| Live::new(attempt, &spec, terms)),
+            old => old,
+        };
         self.set_preemption(attempt, key, live.and_then(|live| live.preemptible));
-        let was_live = old.is_some();
+
         if let Some(mut live) = live.filter(|_| attempt.is_live()) {
-            (live.session, live.started_at) = (attempt.session, attempt.started_at);
+            live.session = attempt.session;
+            live.started_at = attempt.started_at;
             live.assigned_at = attempt.assigned_at;
-            (live.overdue, live.is_taken_back) = (attempt.overdue_at.is_some(), attempt.taken_back.is_some());
+            live.overdue = attempt.overdue_at.is_some();
+            live.is_taken_back = attempt.taken_back.is_some();
             self.live.insert(key, live);
         } else {
             self.live.remove(&key);
         }
+
+        let was_live = old.is_some();
         match (was_live, attempt.is_live()) {
             (false, true) => self.counts.live_attempts += 1,
             (true, false) => self.counts.live_attempts = self.counts.live_attempts.saturating_sub(1),
@@ -135,7 +143,7 @@ impl Indexes {
         on_worker.map(|(&(_, job, attempt), live)| (AttemptRef { job, attempt, fence: live.fence }, live))
     }
 
-    /// The workers that have live attempts, in order. Skips the attempts.
+    /// The workers that have live attempts, in order. Costs one lookup per worker, however many attempts it has.
     pub(crate) fn busy_workers(&self) -> impl Iterator<Item = WorkerId> {
         let first_from = move |from: Bound<LiveKey>| {
             self.live.range::<_, LiveKey>((from, Bound::Unbounded)).next().map(|(key, _)| key.0)
@@ -145,14 +153,14 @@ impl Indexes {
         })
     }
 
-    /// Takes into account that the attempt's job is cancelled.
+    /// Records that the attempt's job is cancelled.
     pub(crate) fn set_cancelled(&mut self, attempt: &Attempt) {
         if let Some(live) = self.live.get_mut(&(attempt.worker, attempt.id.job, attempt.id.attempt)) {
             live.is_cancelled = true;
         }
     }
 
-    /// Takes into account that the processes of a live attempt have ended. Nothing is left to preempt.
+    /// Records that the processes of a live attempt have exited, so that it can no longer be preempted.
     pub(crate) fn set_uploading(&mut self, attempt: &Attempt) {
         let key = (attempt.worker, attempt.id.job, attempt.id.attempt);
         let Some(live) = self.live.get_mut(&key) else { return };
@@ -162,7 +170,7 @@ impl Indexes {
         }
     }
 
-    /// Takes a new priority of the job into account.
+    /// Updates the priority at which a live attempt may be preempted.
     pub(crate) fn change_priority(&mut self, attempt: &Attempt, priority: i32) {
         let key = (attempt.worker, attempt.id.job, attempt.id.attempt);
         let Some(live) = self.live.get_mut(&key) else { return };
@@ -180,6 +188,7 @@ impl Indexes {
                 self.victims.remove(&(priority, key));
             }
         }
+
         if let Some(TakenBack::Preempted { for_job }) = attempt.taken_back {
             if attempt.is_live() {
                 self.preempted.insert((for_job, key));
@@ -189,7 +198,7 @@ impl Indexes {
         }
     }
 
-    /// Takes into account that an attempt has ended, if it has.
+    /// Adds an attempt to [`Indexes::ended_logs`] if it has ended and may have output.
     fn set_ended_log(&mut self, attempt: &Attempt) {
         if attempt.end.as_ref().is_some_and(|end| end.log.is_none_or(|log| log.last_sequence > 0)) {
             self.ended_logs.insert((attempt.id.job, attempt.id.attempt));

@@ -34,7 +34,7 @@ impl Counts {
         self.pending + self.scheduled + self.running + self.succeeded + self.failed + self.cancelled + self.timeout
     }
 
-    fn of(&mut self, state: JobState) -> &mut u64 {
+    fn counter_mut(&mut self, state: JobState) -> &mut u64 {
         match state {
             JobState::Pending => &mut self.pending,
             JobState::Scheduled => &mut self.scheduled,
@@ -46,18 +46,18 @@ impl Counts {
         }
     }
 
-    pub(crate) fn add(&mut self, job: &Job, body: u64) {
-        *self.of(job.state) += 1;
+    pub(crate) fn add(&mut self, job: &Job, body_bytes: u64) {
+        *self.counter_mut(job.state) += 1;
         if !job.state.is_terminal() {
-            self.queued_bytes = self.queued_bytes.saturating_add(body);
+            self.queued_bytes = self.queued_bytes.saturating_add(body_bytes);
         }
     }
 
-    pub(crate) fn sub(&mut self, job: &Job, body: u64) {
-        let count = self.of(job.state);
+    pub(crate) fn sub(&mut self, job: &Job, body_bytes: u64) {
+        let count = self.counter_mut(job.state);
         *count = count.saturating_sub(1);
         if !job.state.is_terminal() {
-            self.queued_bytes = self.queued_bytes.saturating_sub(body);
+            self.queued_bytes = self.queued_bytes.saturating_sub(body_bytes);
         }
     }
 }

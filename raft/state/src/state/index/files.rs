@@ -1,4 +1,4 @@
-//! What refers to bundles and to outputs, and what is no longer referred to ([`crate::files`]).
+//! The references to bundles and outputs, and the garbage that has none ([`crate::files`]).
 
 use std::ops::Bound::{Included, Unbounded};
 
@@ -9,25 +9,25 @@ use crate::model::{
     ids::{JobId, Millis, NodeId, PipelineId},
 };
 
-/// Something that has outputs.
+/// A job or a pipeline run that has outputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Owner {
     Job(JobId),
     Run(PipelineId),
 }
 
-/// Who needs the outputs of another one.
+/// A job or a run that refers to the outputs of an [`Owner`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Taker {
-    /// A job gets them as an input.
+    /// The job uses the outputs as an input.
     Input(JobId),
     Retry(Owner),
 }
 
-/// Why a bundle is needed.
+/// A reference to a bundle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum BundleUse {
-    /// A job or a schedule names it.
+    /// The bundle is an upload of a job or a schedule.
     Sent,
     Output {
         owner: JobId,
@@ -37,18 +37,19 @@ pub(crate) enum BundleUse {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FileIndexes {
-    /// How often bundles are referred to. There are no entries with 0.
+    /// Reference counts. Entries are removed when they reach 0.
     pub(crate) uses: OrdMap<(Digest, BundleUse), u32>,
     /// The bundles with a [`BundleUse::Sent`].
     pub(crate) sent: OrdSet<Digest>,
-    /// Bundles without a use, by the time from which on they are removed.
+    /// Unreferenced bundles, by expiry time.
     pub(crate) unused: OrdSet<(Millis, Digest)>,
-    /// Bundles by their holders as stored. There are few different lists, and a change of the members changes none.
+    /// Bundles by the list of holders in their row. There are few distinct lists. Membership changes do not update
+    /// them.
     pub(crate) by_holders: OrdMap<Vec<NodeId>, OrdSet<Digest>>,
     pub(crate) takers: OrdSet<(Owner, Taker)>,
     /// The outputs that each run keeps.
     pub(crate) by_run: OrdSet<(PipelineId, JobId)>,
-    /// Outputs that nothing needs. Some of their rows may be deleted already.
+    /// Unreferenced outputs. Some of their rows may have been deleted already.
     pub(crate) orphans: OrdSet<Owner>,
 }
 
@@ -64,9 +65,9 @@ impl FileIndexes {
     pub(crate) fn remove_bundle(&mut self, bundle: &Bundle) {
         let digest = bundle.info.digest;
         self.unused.remove(&(bundle.expires_at(), digest));
-        if let Some(alike) = self.by_holders.get_mut(&bundle.holders) {
-            alike.remove(&digest);
-            if alike.is_empty() {
+        if let Some(digests) = self.by_holders.get_mut(&bundle.holders) {
+            digests.remove(&digest);
+            if digests.is_empty() {
                 self.by_holders.remove(&bundle.holders);
             }
         }
@@ -75,7 +76,9 @@ impl FileIndexes {
     pub(crate) fn add_use(&mut self, bundle: &Bundle, why: BundleUse) {
         let digest = bundle.info.digest;
         *self.uses.entry((digest, why)).or_default() += 1;
-        self.sent.extend((why == BundleUse::Sent).then_some(digest));
+        if why == BundleUse::Sent {
+            self.sent.insert(digest);
+        }
         self.unused.remove(&(bundle.expires_at(), digest));
     }
 
@@ -85,6 +88,7 @@ impl FileIndexes {
             Some(count) if *count > 1 => *count -= 1,
             _ => drop(self.uses.remove(&(digest, why))),
         }
+
         if !self.uses.contains_key(&(digest, BundleUse::Sent)) {
             self.sent.remove(&digest);
         }
@@ -95,7 +99,7 @@ impl FileIndexes {
 
     pub(crate) fn uses_of(&self, digest: Digest) -> impl Iterator<Item = BundleUse> {
         let uses = self.uses.range((Included((digest, BundleUse::Sent)), Unbounded));
-        uses.map_while(move |(&(of, why), _)| (of == digest).then_some(why))
+        uses.map_while(move |(&(key, why), _)| (key == digest).then_some(why))
     }
 
     pub(crate) fn has_takers(&self, owner: Owner) -> bool {
@@ -104,7 +108,7 @@ impl FileIndexes {
 
     pub(crate) fn takers_of(&self, owner: Owner) -> impl Iterator<Item = Taker> {
         let takers = self.takers.range((owner, Taker::Input(JobId(0)))..);
-        takers.map_while(move |&(of, taker)| (of == owner).then_some(taker))
+        takers.map_while(move |&(key, taker)| (key == owner).then_some(taker))
     }
 
     /// The jobs whose outputs a run keeps.
@@ -112,7 +116,7 @@ impl FileIndexes {
         self.by_run.range((run, JobId(0))..=(run, JobId(u128::MAX))).map(|(_, job)| *job)
     }
 
-    /// Whether a removal at this time would delete anything.
+    /// Whether any outputs or bundles can be deleted at `now`.
     pub(crate) fn has_garbage(&self, now: Millis) -> bool {
         !self.orphans.is_empty() || self.unused.get_min().is_some_and(|(at, _)| *at <= now)
     }

@@ -1,8 +1,8 @@
-//! The index of what limits count ([`crate::limit`]): how many jobs of each group run, and what they use.
+//! The index for limits ([`crate::limit`]): the bounds of each group, its running jobs and their resources.
 
 use imbl::{OrdMap, OrdSet};
 
-use super::slot_memory::SlotMemory;
+use super::{Change, slot_memory::SlotMemory};
 use crate::model::{
     ids::{Caller, JobId},
     job::Job,
@@ -18,14 +18,14 @@ pub(crate) struct Groups {
     /// The groups that have a weight.
     weighted: OrdSet<Group>,
     running: OrdMap<Group, GroupUsage>,
-    /// What the live attempts of each payer use.
+    /// The resources that the live attempts of each payer occupy.
     by_payer: OrdMap<Payer, Capacity>,
     /// The number of live members of each gang that has any.
     members: OrdMap<JobId, u32>,
     /// The number of running jobs that request no memory, by their queue, user and team.
     without_memory: OrdMap<Vec<Group>, u32>,
     pub(super) slot_memory: SlotMemory,
-    /// Whether such jobs count by `slot_memory`, and not with a whole limit each.
+    /// Whether jobs without a memory request are counted by `slot_memory`. Otherwise each counts as its whole limit.
     counts_slots: bool,
 }
 
@@ -56,23 +56,23 @@ impl Payer {
     }
 }
 
-/// What the row of a limit says.
+/// The decoded settings of a limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Bounds {
-    /// By [`Measure`].
+    /// The maxima, indexed by [`Measure`].
     most: [Option<u64>; 4],
     weight: Option<u32>,
     /// See [`Limit::replaces_default`].
     replaces_default: bool,
 }
 
-/// The live attempts of a group.
+/// The totals of a group's live attempts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct GroupUsage {
-    /// The members of a gang are one.
+    /// A gang counts as one job.
     jobs: u32,
     used: Capacity,
-    /// As [`Measure::Cpu`] counts them.
+    /// Unlike in `used`, an attempt that requests no CPU counts as one core here ([`Measure::of`]).
     cpu_millis: u64,
 }
 
@@ -84,111 +84,129 @@ impl Groups {
     pub(crate) fn set_limit(&mut self, group: Group, limit: Option<&Limit>) {
         match limit {
             Some(limit) => {
-                let most = Measure::ALL.map(|measure| limit.most(measure));
-                self.limits
-                    .insert(group, Bounds { most, weight: limit.weight, replaces_default: limit.replaces_default() });
+                let bounds = Bounds {
+                    most: Measure::ALL.map(|measure| limit.most(measure)),
+                    weight: limit.weight,
+                    replaces_default: limit.replaces_default(),
+                };
+                self.limits.insert(group, bounds);
             }
             None => drop(self.limits.remove(&group)),
         }
+
         match limit.and_then(|limit| limit.weight) {
             Some(_) => self.weighted.insert(group),
             None => self.weighted.remove(&group),
         };
     }
 
-    /// Counts a member of a gang that begins or has ended. Returns whether it is the first or the last.
-    fn count_member(&mut self, gang: JobId, begins: bool) -> bool {
-        let others = self.members.remove(&gang).unwrap_or_default().saturating_sub((!begins).into());
-        if begins || others > 0 {
-            self.members.insert(gang, others + u32::from(begins));
+    /// Adds or removes a live member of a gang. Returns whether the gang has no other live member.
+    fn count_member(&mut self, gang: JobId, change: Change) -> bool {
+        let old = self.members.remove(&gang).unwrap_or_default();
+        let new = change.apply(old, 1);
+        if new > 0 {
+            self.members.insert(gang, new);
         }
-        others == 0
+        old == 0 || new == 0
     }
 
-    /// Counts an attempt that begins or has ended. `gang`: that of which it is a member.
+    /// Adds a starting attempt to its groups, or removes an ended one. `gang` is set if the attempt is a gang member.
     pub(crate) fn count(
         &mut self,
         groups: impl Iterator<Item = Group>,
         needed: &Capacity,
         gang: Option<JobId>,
-        begins: bool,
+        change: Change,
     ) {
-        let jobs = u32::from(gang.is_none_or(|gang| self.count_member(gang, begins)));
-        let cpu_millis = Measure::Cpu.of(needed);
-        let mut parties = Vec::new();
+        // A gang counts as one job, from its first live member to its last.
+        let jobs = u32::from(gang.is_none_or(|gang| self.count_member(gang, change)));
+
+        let mut payer_groups = Vec::new();
         for group in groups {
-            parties.extend(Some(group).filter(|group| !matches!(group, Group::Named(_))));
-            let old = self.running.get(&group).copied().unwrap_or_default();
-            let new = if begins {
-                GroupUsage {
-                    jobs: old.jobs.saturating_add(jobs),
-                    used: old.used.plus(needed),
-                    cpu_millis: old.cpu_millis.saturating_add(cpu_millis),
-                }
-            } else {
-                GroupUsage {
-                    jobs: old.jobs.saturating_sub(jobs),
-                    used: old.used.minus(needed),
-                    cpu_millis: old.cpu_millis.saturating_sub(cpu_millis),
-                }
-            };
-            if new.jobs == 0 {
-                self.running.remove(&group);
-            } else {
-                self.running.insert(group, new);
+            self.count_group(group, jobs, needed, change);
+            if !matches!(group, Group::Named(_)) {
+                payer_groups.push(group);
             }
         }
-        self.count_payer(Payer::of(parties.iter().copied()), needed, begins);
+        self.count_payer(Payer::of(payer_groups.iter().copied()), needed, change);
+
         if needed.memory_mb == 0 {
-            let old = self.without_memory.remove(&parties).unwrap_or_default();
-            let new = if begins { old.saturating_add(jobs) } else { old.saturating_sub(jobs) };
+            let old = self.without_memory.remove(&payer_groups).unwrap_or_default();
+            let new = change.apply(old, jobs);
             if new > 0 {
-                self.without_memory.insert(parties, new);
+                self.without_memory.insert(payer_groups, new);
             }
         }
     }
 
-    fn count_payer(&mut self, payer: Payer, needed: &Capacity, begins: bool) {
+    fn count_group(&mut self, group: Group, jobs: u32, needed: &Capacity, change: Change) {
+        let old = self.running.get(&group).copied().unwrap_or_default();
+        let cpu_millis = Measure::Cpu.of(needed);
+        let new = match change {
+            Change::Add => GroupUsage {
+                jobs: old.jobs.saturating_add(jobs),
+                used: old.used.plus(needed),
+                cpu_millis: old.cpu_millis.saturating_add(cpu_millis),
+            },
+            Change::Remove => GroupUsage {
+                jobs: old.jobs.saturating_sub(jobs),
+                used: old.used.minus(needed),
+                cpu_millis: old.cpu_millis.saturating_sub(cpu_millis),
+            },
+        };
+
+        if new.jobs == 0 {
+            self.running.remove(&group);
+        } else {
+            self.running.insert(group, new);
+        }
+    }
+
+    fn count_payer(&mut self, payer: Payer, needed: &Capacity, change: Change) {
         let used = self.by_payer.entry(payer).or_default();
-        *used = if begins { used.plus(needed) } else { used.minus(needed) };
+        *used = match change {
+            Change::Add => used.plus(needed),
+            Change::Remove => used.minus(needed),
+        };
         if used.slots == 0 {
             self.by_payer.remove(&payer);
         }
     }
 
-    /// The most that a job of these groups may use, and counts for, if it requests no memory.
+    /// The lowest memory bound of these groups. It caps what a job without a memory request may use and is counted as.
     pub(crate) fn lowest_memory_bound(&self, groups: impl Iterator<Item = Group>) -> Option<u64> {
         groups.filter_map(|group| self.bounds(group)[Measure::Memory as usize]).min()
     }
 
-    /// How many jobs of a group may run at once; `None`: any number.
+    /// The maximum number of concurrent jobs of a group; `None` means unlimited.
     pub(crate) fn most(&self, group: Group) -> Option<u64> {
         self.bounds(group)[Measure::Jobs as usize]
     }
 
+    /// The maxima of a group, indexed by [`Measure`]. A named limit that was never set allows one job.
     pub(crate) fn bounds(&self, group: Group) -> [Option<u64>; 4] {
         let is_named = matches!(group, Group::Named(_));
         let unset = || Measure::ALL.map(|measure| (is_named && measure == Measure::Jobs).then_some(1));
         self.limits.get(&self.bounded_as(group)).map_or_else(unset, |bounds| bounds.most)
     }
 
-    /// The group whose row has the bounds of this one.
+    /// The group whose limit applies: [`Group::EachUser`] for a user without a limit, and otherwise `group` itself.
     fn bounded_as(&self, group: Group) -> Group {
         let has_own = || self.limits.get(&group).is_some_and(|bounds| bounds.replaces_default);
         if matches!(group, Group::User(_)) && !has_own() { Group::EachUser } else { group }
     }
 
-    /// Whether a group's limit allows one more.
+    /// Whether a group's limit allows one more job.
     pub(crate) fn has_free_slot(&self, group: Group) -> bool {
-        self.most(group).is_none_or(|most| u64::from(self.running(group)) < most)
+        self.most(group).is_none_or(|max| u64::from(self.running(group)) < max)
     }
 
-    /// How many jobs of a group have a worker.
+    /// The number of a group's jobs that have a live attempt.
     pub(crate) fn running(&self, group: Group) -> u32 {
         self.running.get(&group).map_or(0, |running| running.jobs)
     }
 
-    /// How much the running jobs of a group count.
+    /// The amount of a measure that a group's running jobs count against its limit.
     pub(crate) fn counted(&self, (group, measure): LimitKey) -> u64 {
         self.running.get(&group).map_or(0, |running| match measure {
             Measure::Jobs => running.jobs.into(),
@@ -208,37 +226,40 @@ impl Groups {
         })
     }
 
-    /// What one start of a job without a request for memory needs to be free, and what it takes at most.
+    /// For a job without a memory request: the memory that must be free for it to start, and the most that it can
+    /// count.
     fn unrequested_memory(&self, groups: impl Iterator<Item = Group>, machines: u64) -> Option<(u64, u64)> {
         let limit_mb = self.lowest_memory_bound(groups)?.max(1);
         let range = self.slot_memory.range(machines, limit_mb).filter(|_| self.counts_slots);
         Some(range.unwrap_or((limit_mb, limit_mb)))
     }
 
-    /// What to tell a job that waits for this bound about jobs without a request for memory.
-    fn hint(&self, Bound { key, most, needed, .. }: Bound) -> Option<&'static str> {
-        if key.1 != Measure::Memory || needed > most {
+    /// Explains how jobs without a memory request are counted, if that may be why a job waits for this bound.
+    fn hint(&self, Bound { key, most: max, needed, .. }: Bound) -> Option<&'static str> {
+        let (group, measure) = key;
+        if measure != Measure::Memory || needed > max {
             None
         } else if self.counts_slots {
-            let requested = self.running.get(&key.0).map_or(0, |running| running.used.memory_mb);
+            let requested = self.running.get(&group).map_or(0, |running| running.used.memory_mb);
             (self.counted(key) > requested)
                 .then_some("a job without --memory counts with its slot's part of the worker's memory")
         } else {
-            (needed == most || self.counted(key) >= most).then_some("a job without --memory takes the whole limit")
+            (needed == max || self.counted(key) >= max).then_some("a job without --memory takes the whole limit")
         }
     }
 
-    /// The users with live attempts whom [`Group::EachUser`] limits.
+    /// The users who have live attempts and no limit of their own, so that [`Group::EachUser`] applies.
     pub(crate) fn users_without_limit(&self) -> impl Iterator<Item = Group> + '_ {
         self.running.keys().copied().filter(|user| self.bounded_as(*user) == Group::EachUser)
     }
 
-    /// The payers that have live attempts, with what these use.
+    /// The payers that have live attempts, with the resources of those attempts.
     pub(crate) fn payers(&self) -> impl Iterator<Item = (Payer, Capacity)> + '_ {
         self.by_payer.iter().map(|(payer, used)| (*payer, *used))
     }
 
-    /// The queue and the user of a payer. A team with a weight takes its turns as one user.
+    /// The queue and the user under which a payer competes in fair share. A team with a weight competes as a single
+    /// user.
     pub(crate) fn party(&self, payer: Payer) -> (Group, Option<Group>) {
         (payer.queue, payer.team.filter(|team| self.has_weight(*team)).or(payer.user))
     }
@@ -247,11 +268,11 @@ impl Groups {
         self.weighted.contains(&group)
     }
 
-    /// How much a group gets compared to others.
+    /// A group's fair-share weight.
     pub(crate) fn weight(&self, group: Group) -> u32 {
-        let set = |group| self.limits.get(&group)?.weight;
-        let default = || matches!(group, Group::User(_)).then_some(Group::EachUser).and_then(set);
-        set(group).or_else(default).unwrap_or(1).max(1)
+        let configured = |group| self.limits.get(&group)?.weight;
+        let default = || if matches!(group, Group::User(_)) { configured(Group::EachUser) } else { None };
+        configured(group).or_else(default).unwrap_or(1).max(1)
     }
 
     pub(crate) fn has_weights(&self) -> bool {
@@ -260,12 +281,13 @@ impl Groups {
 }
 
 impl State {
-    /// The bounds on what a job needs.
+    /// The bounds that apply to a job.
     pub(crate) fn limits_on<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = Bound> + 'a {
         self.bounds_on(job.owner, self.terms(job.id), || self.most_needed(job))
     }
 
-    /// The same for a job that need not exist. `capacity` is called only if a resource is bounded.
+    /// The bounds that apply to a job with this owner and these options. `capacity` returns the footprint of one
+    /// attempt, and is called only if a resource is bounded.
     pub(crate) fn bounds_on<'a>(
         &'a self,
         owner: Caller,
@@ -273,24 +295,27 @@ impl State {
         capacity: impl Fn() -> Capacity + 'a,
     ) -> impl Iterator<Item = Bound> + 'a {
         let groups = &self.indexes.groups;
-        // Most jobs have none, and most clusters neither.
-        let is_free = groups.limits.is_empty() && terms.is_none_or(|terms| terms.limits.is_empty())
-            || crate::armed!("bug::limit-unchecked");
-        let counted = groups_of(owner, terms).filter(move |_| !is_free);
-        let bounds = counted.flat_map(|group| Measure::ALL.map(|it| (group, it)).into_iter().zip(groups.bounds(group)));
-        let at_once = u64::from(terms.and_then(Terms::machines).unwrap_or(1));
-        let mut each = None;
-        bounds.filter_map(move |(key, most)| {
-            let most = most?;
-            let needed = match key.1 {
+        // Fast path: most clusters set no limits, and most jobs name none.
+        let has_no_limits = groups.limits.is_empty() && terms.is_none_or(|terms| terms.limits.is_empty());
+        let is_unlimited = has_no_limits || crate::armed!("bug::limit-unchecked");
+        let maxima = groups_of(owner, terms)
+            .filter(move |_| !is_unlimited)
+            .flat_map(|group| Measure::ALL.map(|measure| (group, measure)).into_iter().zip(groups.bounds(group)));
+
+        // Pair each maximum with the amount that the job needs, and skip measures that it does not use.
+        let machines = u64::from(terms.and_then(Terms::machines).unwrap_or(1));
+        let mut footprint = None;
+        maxima.filter_map(move |((group, measure), max)| {
+            let max = max?;
+            let requested = match measure {
                 Measure::Jobs => 1,
-                measure => measure.of(each.get_or_insert_with(&capacity)).saturating_mul(at_once),
+                _ => measure.of(footprint.get_or_insert_with(&capacity)).saturating_mul(machines),
             };
-            let (needed, takes) = match (key.1, needed) {
-                (Measure::Memory, 0) => groups.unrequested_memory(groups_of(owner, terms), at_once.max(1))?,
-                _ => (needed, needed),
+            let (needed, max_used) = match (measure, requested) {
+                (Measure::Memory, 0) => groups.unrequested_memory(groups_of(owner, terms), machines.max(1))?,
+                _ => (requested, requested),
             };
-            (needed > 0).then_some(Bound { key, most, needed, takes })
+            (needed > 0).then_some(Bound { key: (group, measure), most: max, needed, takes: max_used })
         })
     }
 
@@ -299,41 +324,59 @@ impl State {
         self.first_limit(job, |_, free| free)
     }
 
-    /// The first limit of which too little is `left` for a job, given what is free. One that the job alone exceeds goes first.
-    pub(crate) fn first_limit(&self, job: &Job, left: impl Fn(Bound, u64) -> u64) -> Option<FullLimit> {
-        self.first_of(self.limits_on(job), self.terms(job.id), left)
+    /// Like [`State::full_limit`], but `available` says how much of each bound's free amount the job may use.
+    pub(crate) fn first_limit(&self, job: &Job, available: impl Fn(Bound, u64) -> u64) -> Option<FullLimit> {
+        self.first_of(self.limits_on(job), self.terms(job.id), available)
     }
 
-    /// The same for the bounds on a job with these terms.
+    /// The first of `bounds` that blocks a job. `available` says how much of a bound's free amount the job may use.
     pub(crate) fn first_of(
         &self,
         bounds: impl Iterator<Item = Bound>,
         terms: Option<&Terms>,
-        left: impl Fn(Bound, u64) -> u64,
+        available: impl Fn(Bound, u64) -> u64,
     ) -> Option<FullLimit> {
-        let is_full = |it: &Bound| left(*it, it.most.saturating_sub(self.indexes.groups.counted(it.key))) < it.needed;
-        let bound = bounds.filter(is_full).min_by_key(|it| it.needed <= it.most)?;
-        let Bound { key, most, needed, .. } = bound;
-        let (group, measure) = key;
         let groups = &self.indexes.groups;
-        let name = match groups.bounded_as(group) {
-            Group::Named(_) => {
-                let names = terms.map(|terms| &terms.limits[..]).unwrap_or_default();
-                names.iter().find(|name| Group::of_limit(name) == Ok(group)).cloned().unwrap_or_default()
-            }
-            Group::Queue(_) => {
-                let queue = terms.and_then(|terms| terms.queue.as_deref());
-                format!("queue:{}", queue.unwrap_or(crate::model::limit::DEFAULT_QUEUE))
-            }
-            Group::User(id) => format!("user:{id}"),
-            Group::EachUser => EACH_USER.to_owned(),
-            Group::Team(_) => format!("team:{}", terms.and_then(Terms::charged_team).unwrap_or_default()),
+        let is_full = |bound: &Bound| {
+            let free = bound.most.saturating_sub(groups.counted(bound.key));
+            available(*bound, free) < bound.needed
         };
-        Some(FullLimit { name, group, measure, running: groups.counted(key), most, needed, hint: groups.hint(bound) })
+        // Prefer a bound that the job exceeds on its own, because waiting does not help then.
+        let bound = bounds.filter(is_full).min_by_key(|bound| bound.needed <= bound.most)?;
+
+        let Bound { key, most: max, needed, .. } = bound;
+        let (group, measure) = key;
+        let name = limit_name(groups.bounded_as(group), terms);
+        Some(FullLimit {
+            name,
+            group,
+            measure,
+            running: groups.counted(key),
+            most: max,
+            needed,
+            hint: groups.hint(bound),
+        })
     }
 
     /// The queue and the user of a job, for fair share.
     pub(crate) fn queue_and_user(&self, job: &Job) -> (Group, Option<Group>) {
         self.indexes.groups.party(Payer::of(groups_of(job.owner, self.terms(job.id))))
+    }
+}
+
+/// The name of one of a job's limits. A group holds only a hash of the name, so it is looked up in the job's options.
+fn limit_name(group: Group, terms: Option<&Terms>) -> String {
+    match group {
+        Group::Named(_) => {
+            let names = terms.map(|terms| &terms.limits[..]).unwrap_or_default();
+            names.iter().find(|name| Group::of_limit(name) == Ok(group)).cloned().unwrap_or_default()
+        }
+        Group::Queue(_) => {
+            let queue = terms.and_then(|terms| terms.queue.as_deref());
+            format!("queue:{}", queue.unwrap_or(crate::model::limit::DEFAULT_QUEUE))
+        }
+        Group::User(id) => format!("user:{id}"),
+        Group::EachUser => EACH_USER.to_owned(),
+        Group::Team(_) => format!("team:{}", terms.and_then(Terms::charged_team).unwrap_or_default()),
     }
 }

@@ -1,4 +1,5 @@
-//! The index of what running attempts use ([`crate::usage`]). It has an entry for each account, so nothing has to read the attempts.
+//! Meters for the usage of running attempts ([`crate::usage`]). There is one meter per account, so settling need not
+//! read the attempts.
 
 use imbl::OrdMap;
 
@@ -10,7 +11,7 @@ use crate::model::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Meters(OrdMap<Subaccount, Meter>);
 
-/// Up to the stamp `t`, its attempts have used `rate × t − origin` that no row has yet.
+/// At the stamp `t`, the account's unsettled usage is `rate × t − origin`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Meter {
     rate: Amounts,
@@ -18,7 +19,7 @@ struct Meter {
 }
 
 impl Meters {
-    /// Adds an attempt that counts from this stamp on.
+    /// Adds an attempt whose usage counts from the stamp `from`.
     pub(crate) fn start(&mut self, account: Subaccount, rate: Amounts, from: Millis) {
         let meter = self.0.entry(account).or_default();
         *meter = Meter { rate: meter.rate.plus(rate), origin: meter.origin.plus(rate.times(from.0)) };
@@ -33,7 +34,7 @@ impl Meters {
         }
     }
 
-    /// Returns what each account has used up to `until`, and lets all attempts count from `resume` on.
+    /// Returns each account's unsettled usage up to `until`, and restarts all meters at `resume`.
     pub(crate) fn reset(&mut self, until: Millis, resume: Millis) -> Vec<(Subaccount, Amounts)> {
         let mut used = Vec::with_capacity(self.0.len());
         for (account, Meter { rate, origin }) in std::mem::take(&mut self.0) {

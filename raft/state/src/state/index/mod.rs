@@ -1,5 +1,5 @@
 //! Indexes over the rows, so that no query has to read all of them. Indexes are never stored. They are rebuilt from the
-//! rows, and the result must equal the indexes that single writes have updated (`invariants` checks this).
+//! rows, and the result must equal the incrementally updated indexes (`invariants` checks this).
 
 mod admission;
 mod attempts;
@@ -41,7 +41,23 @@ pub(crate) use self::{
     files::{BundleUse, Owner, Taker},
 };
 
-/// The index that contains a job because of its state. Jobs with a live attempt are in none of them.
+/// Whether an item enters or leaves an index.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Change {
+    Add,
+    Remove,
+}
+
+impl Change {
+    fn apply(self, count: u32, amount: u32) -> u32 {
+        match self {
+            Self::Add => count.saturating_add(amount),
+            Self::Remove => count.saturating_sub(amount),
+        }
+    }
+}
+
+/// The index that a job belongs to in its current state, with its key. Jobs with a live attempt belong to none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum JobIndex {
     Queue(Class, Order),
@@ -49,9 +65,11 @@ enum JobIndex {
     Backoff(Millis, Position),
     /// Jobs that wait only for their start time.
     Deferred(Position),
-    /// Held jobs, and whether a restore holds them.
-    Held(Position, bool),
-    /// Jobs that ended at this time, without those of pipelines.
+    Held {
+        position: Position,
+        by_restore: bool,
+    },
+    /// Ended jobs that retention removes individually, by end time.
     Finished(Millis),
 }
 
@@ -59,25 +77,26 @@ enum JobIndex {
 pub(crate) struct Indexes {
     /// Jobs by age.
     pub(crate) submitted: OrdMap<Position, JobId>,
-    /// The jobs of tasks by age. They are on no list.
+    /// The jobs of tasks, by age. They are kept apart from `submitted`, because job lists omit them.
     pub(crate) tasks: OrdMap<Position, JobId>,
     /// Arrays with tasks that still have to be cancelled.
     pub(crate) stopping: OrdSet<JobId>,
-    /// Gangs with a live round, by its port.
+    /// Gangs with a live round, by the round's port.
     pub(crate) ports: OrdSet<(u16, JobId)>,
     /// Gangs with a member that waits for the end of its round, or for the next one.
     pub(crate) paused_gangs: OrdSet<JobId>,
     /// Jobs of tasks that have ended: first those that succeeded, then by the time of their end.
     pub(crate) ended_tasks: OrdSet<(bool, Millis, JobId)>,
-    /// Size of the entries of all arrays.
+    /// The total size of the entries of all arrays.
     pub(crate) entry_bytes: u64,
-    /// Ended jobs that others need and that have not been told yet. Also what stands for parts of a pipeline.
+    /// Ended jobs and barriers that still have unsettled dependents.
     pub(crate) settling: OrdSet<JobId>,
-    /// Jobs that wait for others, with these.
+    /// Unsettled dependencies, as pairs of dependent and upstream job.
     pub(crate) needs_of: OrdSet<(JobId, JobId)>,
     /// Job ids with their hex digits reversed, so that all ids with a common suffix are one range.
     pub(crate) suffixes: OrdSet<u128>,
-    /// Jobs by a hash of their name in each [`NameScope`], then by age. Hashes may collide, so readers must compare the jobs.
+    /// Jobs by a hash of their name in each [`NameScope`], then by age. Hashes may collide, so readers must compare the
+    /// jobs.
     pub(crate) names: OrdSet<(u64, Position)>,
     /// Jobs by submitter, then by age.
     pub(crate) owners: OrdMap<Caller, OrdSet<Position>>,
@@ -85,27 +104,28 @@ pub(crate) struct Indexes {
     pub(crate) keys: OrdMap<(Caller, Arc<str>), JobId>,
     /// Pending jobs that may be scheduled.
     pub(crate) queue: Queue,
-    /// Pending jobs by age, including those in backoff, without those that are held.
+    /// Jobs that are queued or in backoff, by age.
     pub(crate) pending: OrdSet<Position>,
     /// Pending jobs in backoff, by the end of the backoff.
     pub(crate) backoff: OrdSet<(Millis, Position)>,
     /// Held jobs by age.
     pub(crate) held: OrdSet<Position>,
-    /// Those of them that a restore holds.
+    /// The subset of `held` that a restore from a backup has put on hold.
     pub(crate) restored: OrdSet<Position>,
     /// Jobs that were held, by the position of their release in the log.
     pub(crate) released: OrdMap<Position, JobId>,
-    /// Ended jobs by the time of their end, without those of pipelines.
+    /// Ended jobs by end time, excluding tasks and the jobs of pipelines.
     pub(crate) finished: OrdSet<(Millis, JobId)>,
     /// Pipelines by age.
     pub(crate) pipelines: OrdMap<Position, PipelineId>,
     /// Jobs of pipelines, by pipeline and then by age.
     pub(crate) by_pipeline: OrdSet<(PipelineId, Position)>,
-    /// Jobs of pipelines that have neither ended nor been cancelled: by pipeline, by whether they always run, then by age.
+    /// Jobs of pipelines that have neither ended nor been cancelled: by pipeline, by whether they always run, then by
+    /// age.
     pub(crate) cancellable: OrdSet<(PipelineId, bool, Position)>,
-    /// Retries, by the job that they run again and then by age.
+    /// Job retries, by the retried job and then by age.
     pub(crate) retries: OrdMap<(JobId, Position), JobId>,
-    /// The same for pipelines.
+    /// Pipeline retries, by the retried pipeline and then by age.
     pub(crate) pipeline_retries: OrdMap<(PipelineId, Position), PipelineId>,
     pub(crate) admission: Admission,
     /// Idempotency keys of pipelines, scoped to the caller.
@@ -116,23 +136,23 @@ pub(crate) struct Indexes {
     pub(crate) tombstones: OrdSet<(Millis, JobId)>,
     /// Live attempts by worker.
     pub(crate) live: OrdMap<LiveKey, Live>,
-    /// Live attempts of preemptible jobs that are not taken back yet, by priority.
+    /// Live attempts of preemptible jobs that are not being evicted yet, by priority.
     pub(crate) victims: OrdSet<(i32, LiveKey)>,
     /// Live attempts that are being preempted, by the job that waits for their capacity.
     pub(crate) preempted: OrdSet<(JobId, LiveKey)>,
     /// Pending jobs whose newest attempt was on an unfit worker.
     pub(crate) declined: OrdSet<JobId>,
-    /// Ended attempts that have output, or may have.
+    /// Ended attempts whose log is not known to be empty.
     pub(crate) ended_logs: OrdSet<(JobId, u32)>,
     /// Workers that take jobs and have a free slot.
     pub(crate) available: OrdSet<WorkerId>,
-    /// Drained workers by the deadline after which their live attempts are taken back.
+    /// Drained workers by the deadline after which their live attempts are evicted.
     pub(crate) drains: OrdSet<(Millis, WorkerId)>,
-    /// Workers that are set aside, by the time when this ends.
+    /// Workers that are set aside, by the time when they get jobs again.
     pub(crate) set_aside: OrdSet<(Millis, WorkerId)>,
     /// Removed workers without live attempts, by the time of their removal.
     pub(crate) removed_workers: OrdSet<(Millis, WorkerId)>,
-    /// Made workers that are gone, by the time when that was.
+    /// Provisioned workers that their provider has deleted, by deletion time.
     pub(crate) gone: OrdSet<(Millis, WorkerId)>,
     /// API keys by the hash of their secret.
     pub(crate) key_secrets: OrdMap<[u8; 32], KeyId>,
@@ -146,16 +166,16 @@ pub(crate) struct Indexes {
     /// Identities by the hash of their public key.
     pub(crate) party_keys: OrdSet<([u8; 32], Caller)>,
     pub(crate) counts: Counts,
-    /// What limits say, and what they count.
+    /// The bounds and the current use of limits.
     pub(crate) groups: Groups,
     pub(crate) meters: Meters,
-    /// Jobs that have not started, by the time until which they have to.
+    /// Jobs that have not started, by start deadline.
     pub(crate) start_by: OrdSet<(Millis, JobId)>,
-    /// Deferred jobs by their start time, also those that are held or have open dependencies.
+    /// Deferred jobs by start time, including those that are held or have open dependencies.
     pub(crate) start_times: OrdSet<(WallTime, JobId)>,
     /// Jobs that wait only for their start time.
     pub(crate) deferred: OrdSet<Position>,
-    /// All ended jobs, tasks too, by the time of their end.
+    /// All ended jobs and tasks, by end time.
     pub(crate) ended: OrdSet<(Millis, JobId)>,
     pub(crate) files: FileIndexes,
 }
@@ -168,10 +188,12 @@ impl Indexes {
             self.released.insert((released.index, released.offset), job.id);
         }
         self.enter(job, spec, terms, stamp);
+
         if terms.is_some_and(Terms::is_task) {
             self.tasks.insert(position, job.id);
             return;
         }
+
         self.submitted.insert(position, job.id);
         if let Some(of) = job.retry_of.as_deref() {
             self.retries.insert((*of, position), job.id);
@@ -194,10 +216,12 @@ impl Indexes {
             self.released.remove(&(released.index, released.offset));
         }
         self.leave(job, spec, terms, stamp);
+
         if terms.is_some_and(Terms::is_task) {
             self.tasks.remove(&position);
             return;
         }
+
         self.submitted.remove(&position);
         if let Some(of) = job.retry_of.as_deref() {
             self.retries.remove(&(*of, position));
@@ -223,6 +247,7 @@ impl Indexes {
         } else {
             self.stopping.remove(&array.job);
         }
+
         let Some(port) = array.port() else { return };
         match array.tasks.live {
             0 => self.ports.remove(&(port, array.job)),
@@ -243,39 +268,48 @@ impl Indexes {
 
     fn enter(&mut self, job: &Job, spec: &JobSpec, terms: Option<&Terms>, stamp: Millis) {
         let is_task = terms.is_some_and(Terms::is_task);
-        // An array has the body of its tasks.
+        // Tasks share the body of their array, so it is counted only for the array.
         self.counts.add(job, if is_task { 0 } else { body_len(spec) });
+
         if let Some(end) = end_of_task(job).filter(|_| is_task) {
             self.ended_tasks.insert(end);
         }
         if let Some(by) = start_by(job, terms) {
             self.start_by.insert((by, job.id));
         }
-        self.ended.extend(job.finished_at.map(|at| (at, job.id)));
-        self.cancellable.extend(cancellable(job, terms));
+        if let Some(at) = job.finished_at {
+            self.ended.insert((at, job.id));
+        }
+        if let Some(key) = cancellable(job, terms) {
+            self.cancellable.insert(key);
+        }
         if let Some(at) = deferred_until(job, terms) {
             self.start_times.insert((at, job.id));
         }
+
         let index = index_of(job, spec, terms, stamp);
         if matches!(index, Some(JobIndex::Queue(..) | JobIndex::Backoff(..))) {
             self.pending.insert(position(job));
         }
         match index {
             Some(JobIndex::Deferred(position)) => drop(self.deferred.insert(position)),
-            Some(JobIndex::Held(position, is_restored)) => {
+            Some(JobIndex::Held { position, by_restore }) => {
                 self.held.insert(position);
-                self.restored.extend(is_restored.then_some(position));
+                if by_restore {
+                    self.restored.insert(position);
+                }
             }
             Some(JobIndex::Queue(class, order)) => self.queue.insert(class, order),
             Some(JobIndex::Backoff(until, position)) => drop(self.backoff.insert((until, position))),
-            None => {}
             Some(JobIndex::Finished(at)) => drop(self.finished.insert((at, job.id))),
+            None => {}
         }
     }
 
     fn leave(&mut self, job: &Job, spec: &JobSpec, terms: Option<&Terms>, stamp: Millis) {
         let is_task = terms.is_some_and(Terms::is_task);
         self.counts.sub(job, if is_task { 0 } else { body_len(spec) });
+
         if let Some(end) = end_of_task(job).filter(|_| is_task) {
             self.ended_tasks.remove(&end);
         }
@@ -294,39 +328,48 @@ impl Indexes {
         if let Some(at) = deferred_until(job, terms) {
             self.start_times.remove(&(at, job.id));
         }
+
         match index_of(job, spec, terms, stamp) {
             Some(JobIndex::Deferred(position)) => drop(self.deferred.remove(&position)),
-            Some(JobIndex::Held(position, _)) => {
+            Some(JobIndex::Held { position, .. }) => {
                 self.held.remove(&position);
                 self.restored.remove(&position);
             }
             Some(JobIndex::Queue(class, order)) => self.queue.remove(class, order),
             Some(JobIndex::Backoff(until, position)) => drop(self.backoff.remove(&(until, position))),
-            None => {}
             Some(JobIndex::Finished(at)) => drop(self.finished.remove(&(at, job.id))),
+            None => {}
         }
     }
 
-    /// Moves a job whose backoff has ended back to its place in the queue.
+    /// Moves a job whose backoff has ended back to its queue position.
     pub(crate) fn backoff_over(&mut self, until: Millis, job: &Job, spec: &JobSpec, terms: Option<&Terms>) {
         self.backoff.remove(&(until, position(job)));
         self.queue.insert(class_of(spec, job.owner, terms), order(job, spec, terms));
     }
 
-    /// Updates the indexes for a pipeline that was created, changed or removed. `old` is the row before.
+    /// Updates the indexes for a pipeline that was created, changed or removed.
     pub(crate) fn set_pipeline(&mut self, old: Option<&Pipeline>, new: Option<&Pipeline>) {
         if let Some(old) = old {
-            old.rest().map(|rest| self.at_rest.remove(&rest));
-            self.admission.count(old, &mut self.groups, false);
+            if let Some(key) = old.rest() {
+                self.at_rest.remove(&key);
+            }
+            self.admission.count(old, &mut self.groups, Change::Remove);
         }
         if let Some(new) = new {
-            new.rest().map(|rest| self.at_rest.insert(rest));
-            self.admission.count(new, &mut self.groups, true);
+            if let Some(key) = new.rest() {
+                self.at_rest.insert(key);
+            }
+            self.admission.count(new, &mut self.groups, Change::Add);
         }
+
+        // The keys of the remaining indexes never change, so only creation and removal affect them.
         match (old, new) {
             (None, Some(pipeline)) => {
                 self.pipelines.insert(pipeline.position(), pipeline.id);
-                self.pipeline_retries.extend(retry_key(pipeline).map(|key| (key, pipeline.id)));
+                if let Some(key) = retry_key(pipeline) {
+                    self.pipeline_retries.insert(key, pipeline.id);
+                }
                 if let Some(key) = &pipeline.idempotency_key {
                     self.pipeline_keys.insert((pipeline.owner, key.as_str().into()), pipeline.id);
                 }
@@ -366,21 +409,25 @@ impl Indexes {
 
     pub(crate) fn set_worker(&mut self, old: Option<&Worker>, worker: &Worker) {
         self.groups.slot_memory.set_worker(old, worker);
+
         if let Some(due) = old.and_then(drain_due) {
             self.drains.remove(&(due, worker.id));
         }
         if let Some(due) = drain_due(worker) {
             self.drains.insert((due, worker.id));
         }
+
         if let Some(set_aside) = old.and_then(|old| old.set_aside) {
             self.set_aside.remove(&(set_aside.until, worker.id));
         }
         if let Some(set_aside) = worker.set_aside {
             self.set_aside.insert((set_aside.until, worker.id));
         }
+
         if let Some(since) = worker.forgettable_since() {
             self.removed_workers.insert((since, worker.id));
         }
+
         if worker.takes_jobs() && worker.used.slots < worker.capacity.slots {
             self.available.insert(worker.id);
         } else {
@@ -389,14 +436,13 @@ impl Indexes {
     }
 }
 
-/// When a drained worker's live attempts must be taken back; `None` if there is no deadline or if this has already
-/// happened.
+/// When a drained worker's live attempts must be evicted; `None` if there is no deadline or the eviction has begun.
 fn drain_due(worker: &Worker) -> Option<Millis> {
     worker.drain.as_ref().filter(|drain| !drain.requeue && worker.removed_at.is_none())?.deadline
 }
 
-/// Until when a job has to start; `None` if it need not, or has started. [`crate::State::awaits_first_start`] decides for jobs with
-/// attempts.
+/// The start deadline of a job that has not started. If the job has had attempts, the deadline applies only if
+/// [`crate::State::awaits_first_start`] also holds.
 fn start_by(job: &Job, terms: Option<&Terms>) -> Option<Millis> {
     let waits = job.state == JobState::Pending && job.retries == RetriesUsed::default() && job.started_at.is_none();
     terms?.start_by.filter(|_| waits && deferred_until(job, terms).is_none())
@@ -413,17 +459,17 @@ fn retry_key(pipeline: &Pipeline) -> Option<(PipelineId, Position)> {
     Some((pipeline.planned()?.retry_of?, pipeline.position()))
 }
 
-/// The place of an ended task among those that are removed first.
+/// The key of a task in [`Indexes::ended_tasks`], which is the order in which retention removes tasks.
 fn end_of_task(job: &Job) -> Option<(bool, Millis, JobId)> {
     let has_failed = job.state != JobState::Succeeded;
     job.state.is_terminal().then(|| (has_failed, job.finished_at.unwrap_or_default(), job.id))
 }
 
-/// Among which jobs a name is looked up.
+/// The set of jobs in which a name is looked up.
 #[derive(Clone, Copy)]
 pub(crate) enum NameScope {
     All,
-    /// Those of a user, or of the team with this id.
+    /// The jobs of the user or the team with this id.
     Of(UserId),
 }
 
@@ -441,7 +487,7 @@ fn name_hashes<'a>(job: &Job, spec: &'a JobSpec, terms: Option<&Terms>) -> impl 
     ids.map(NameScope::Of).chain([NameScope::All]).filter_map(|scope| Some(hash_name(spec.name.as_ref()?, scope)))
 }
 
-/// The place of a job in the queue. The age of a job that was held counts from its release.
+/// The queue position of a job. The age of a job that was held counts from its release.
 pub(crate) fn order(job: &Job, spec: &JobSpec, terms: Option<&Terms>) -> Order {
     let released = terms.and_then(|terms| terms.released);
     let (index, offset) = released.map_or_else(|| position(job), |released| (released.index, released.offset));
@@ -449,24 +495,25 @@ pub(crate) fn order(job: &Job, spec: &JobSpec, terms: Option<&Terms>) -> Order {
     (std::cmp::Reverse(priority), index, offset)
 }
 
-/// The position of a job's submission.
+/// The log position of a job's submission.
 pub(crate) fn position(job: &Job) -> Position {
     (job.submitted_index, job.submitted_offset)
 }
 
 fn index_of(job: &Job, spec: &JobSpec, terms: Option<&Terms>, stamp: Millis) -> Option<JobIndex> {
     if let Some(hold) = terms.and_then(|terms| terms.hold).filter(|_| job.state == JobState::Pending) {
-        return Some(JobIndex::Held(position(job), hold.is_of_restore()));
+        return Some(JobIndex::Held { position: position(job), by_restore: hold.is_of_restore() });
     }
+
     match (job.state, job.not_before) {
         (JobState::Pending, _) if terms.is_some_and(|terms| terms.open_needs > 0) => None,
         (JobState::Pending, _) if deferred_until(job, terms).is_some() => Some(JobIndex::Deferred(position(job))),
         (JobState::Pending, Some(until)) if until > stamp => Some(JobIndex::Backoff(until, position(job))),
         (JobState::Pending, _) => Some(JobIndex::Queue(class_of(spec, job.owner, terms), order(job, spec, terms))),
         (JobState::Scheduled | JobState::Running, _) => None,
-        // Jobs of pipelines and of arrays are removed together with these.
+        // Retention removes these jobs together with their pipeline or array.
         (_, _) if terms.is_some_and(|terms| terms.pipeline.is_some() || terms.is_task()) => None,
-        // Later jobs may still wait for the ancestors through this one.
+        // The job must not be removed yet, because its dependents wait for its ancestors through it.
         (_, _) if terms.is_some_and(Terms::has_open_ancestors) => None,
         (_, _) => Some(JobIndex::Finished(job.finished_at.unwrap_or_default())),
     }

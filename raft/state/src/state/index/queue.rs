@@ -1,9 +1,10 @@
 //! The queue: the pending jobs that may be scheduled now. Its structure lets a plan skip jobs that cannot be placed.
 //!
-//! Jobs with equal requirements for their worker, the same limits and the same secrets form a class. The queue keeps the jobs of each
-//! class in order (by priority, then by age). Separately, it keeps the first job of each class, its head, in the same order. A walk
-//! starts with the heads and continues within a class only as long as its jobs can be placed: if one job of a class fits
-//! nowhere, no other does either. A million jobs that wait for a worker with a GPU therefore cost a single check.
+//! Jobs with equal requirements for their worker, the same limits and the same secrets form a class. The queue keeps
+//! the jobs of each class in order (by priority, then by age). Separately, it keeps the first job of each class, its
+//! head, in the same order. A walk starts with the heads and continues within a class only as long as its jobs can be
+//! placed: if one job of a class fits nowhere, no other does either. A million jobs that wait for a worker with a GPU
+//! therefore cost a single check.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
@@ -13,11 +14,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::format::codec;
 use crate::model::{fit, ids::Caller, pipeline::Terms, spec::JobSpec};
 
-/// The order of the queue: by priority, then by age.
+/// A job's position in the queue: its priority, then the log index and offset of its submission or release.
 pub(crate) type Order = (Reverse<i32>, u64, u32);
 
-/// A hash of everything that decides when a job can start. The upper half is its [`Fit`], the lower half stands for its
-/// user, queue, limits and secrets. If two classes collide, their jobs can at worst delay each other.
+/// A hash of everything that decides when a job can start. The upper half is the job's [`Fit`]. The lower half covers
+/// its user, queue, limits and secrets. If two classes collide, their jobs can at worst delay each other.
 pub(crate) type Class = u64;
 
 /// A hash of everything that decides which workers a job fits and how well, apart from its owner.
@@ -25,25 +26,36 @@ pub(crate) type Fit = u32;
 
 /// The class of a job with this spec.
 pub(crate) fn class_of(spec: &JobSpec, owner: Caller, terms: Option<&Terms>) -> Class {
+    let named_groups = terms
+        .filter(|terms| terms.queue.is_some() || !terms.limits.is_empty())
+        .map(|terms| (&terms.queue, &terms.limits));
+    let secrets = spec.extras.as_ref().map_or(&[][..], |extras| &extras.secrets);
+    let limits_hash = xxh3_64(&codec::encode_row(&(owner, named_groups, secrets)));
+
+    let mut fit_hash = hash_fit(spec, terms);
+    // Limits decide which workers an exclusive job may hold.
+    if terms.is_some_and(Terms::is_exclusive) {
+        fit_hash ^= !limits_hash;
+    }
+
+    (fit_hash >> 32 << 32) | (limits_hash >> 32)
+}
+
+fn hash_fit(spec: &JobSpec, terms: Option<&Terms>) -> u64 {
     let constraints = fit::constraints(spec);
     let preferences = fit::preferences(spec);
     let image = fit::image(spec);
     let times = (spec.lost_after_ms, spec.timeout_ms);
-    let fit = xxh3_64(&codec::encode_row(&(&spec.resources, times, constraints, preferences, image)));
-    let fit = fit ^ terms.and_then(Terms::team).map_or(0, |team| xxh3_64(team.as_bytes()));
-    // A job that is only charged to a team suits fewer of its workers.
-    let fit = fit ^ terms.and_then(Terms::only_charged_team).map_or(0, |team| !xxh3_64(team.as_bytes()));
-    let fit = fit ^ terms.and_then(Terms::machines).map_or(0, |machines| xxh3_64(&machines.to_le_bytes()));
-    let counted = terms.filter(|terms| terms.queue.is_some() || !terms.limits.is_empty());
-    let counted = counted.map(|terms| (&terms.queue, &terms.limits));
-    let secrets = spec.extras.as_ref().map_or(&[][..], |extras| &extras.secrets);
-    let counted = xxh3_64(&codec::encode_row(&(owner, counted, secrets)));
-    // Limits decide which workers an exclusive job may hold.
-    let fit = if terms.is_some_and(Terms::is_exclusive) { fit ^ !counted } else { fit };
-    (fit >> 32 << 32) | (counted >> 32)
+    let mut hash = xxh3_64(&codec::encode_row(&(&spec.resources, times, constraints, preferences, image)));
+
+    hash ^= terms.and_then(Terms::team).map_or(0, |team| xxh3_64(team.as_bytes()));
+    // A job that is only charged to a team suits fewer of the team's workers, so it must hash differently.
+    hash ^= terms.and_then(Terms::only_charged_team).map_or(0, |team| !xxh3_64(team.as_bytes()));
+    hash ^= terms.and_then(Terms::machines).map_or(0, |machines| xxh3_64(&machines.to_le_bytes()));
+    hash
 }
 
-/// What a class needs of a worker.
+/// The half of a class that covers its requirements for a worker.
 pub(crate) fn fit_of(class: Class) -> Fit {
     Fit::try_from(class >> 32).unwrap_or_default()
 }
@@ -66,6 +78,7 @@ impl Queue {
             *self.sizes.entry((class, order.0)).or_default() += 1;
             *self.priorities.entry(order.0).or_default() += 1;
         }
+
         if head.is_none_or(|head| order < head) {
             if let Some(head) = head {
                 self.heads.remove(&(head, class));
@@ -78,8 +91,9 @@ impl Queue {
         if self.by_class.remove(&(class, order)).is_none() {
             return;
         }
-        one_less(&mut self.sizes, &(class, order.0));
-        one_less(&mut self.priorities, &order.0);
+        decrement(&mut self.sizes, &(class, order.0));
+        decrement(&mut self.priorities, &order.0);
+
         let was_head = self.heads.remove(&(order, class)).is_some();
         if let Some(next) = self.head(class).filter(|_| was_head) {
             self.heads.insert((next, class));
@@ -102,12 +116,18 @@ impl Queue {
     /// Number of jobs of a class, and the highest and the lowest priority among them.
     pub(crate) fn size(&self, class: Class) -> (u64, (i32, i32)) {
         let by_priority = self.sizes.range((class, Reverse(i32::MAX))..=(class, Reverse(i32::MIN)));
-        let mut size = (0, (0, 0));
+
+        let mut total = 0;
+        let mut highest = 0;
+        let mut lowest = 0;
         for (&(_, Reverse(priority)), jobs) in by_priority {
-            let (so_far, (highest, _)) = size;
-            size = (so_far + jobs, (if so_far == 0 { priority } else { highest }, priority));
+            if total == 0 {
+                highest = priority;
+            }
+            lowest = priority;
+            total += jobs;
         }
-        size
+        (total, (highest, lowest))
     }
 
     /// Number of jobs of each priority, highest priority first.
@@ -125,11 +145,12 @@ impl Queue {
         self.after(class, None)
     }
 
-    /// The job of a class after this one, or the first one.
+    /// The next job of a class after `order`, or the class's first job if `order` is `None`.
     pub(crate) fn after(&self, class: Class, order: Option<Order>) -> Option<Order> {
         use std::ops::Bound::{Excluded, Included};
         const FIRST: Order = (Reverse(i32::MAX), 0, 0);
         const LAST: Order = (Reverse(i32::MIN), u64::MAX, u32::MAX);
+
         let start = order.map_or(Included((class, FIRST)), |order| Excluded((class, order)));
         self.by_class.range((start, Included((class, LAST)))).next().map(|&(_, order)| order)
     }
@@ -143,7 +164,7 @@ impl Queue {
     }
 }
 
-fn one_less<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K) {
+fn decrement<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K) {
     match counts.get_mut(key) {
         Some(count) if *count > 1 => *count -= 1,
         _ => drop(counts.remove(key)),

@@ -1,11 +1,13 @@
-//! What a job without a request for memory counts against a limit: its slot's part of its worker's memory.
+//! Counts jobs without a memory request against memory limits. Each counts as its worker's memory per slot.
 //!
-//! Limits are checked before a worker is chosen. So the job needs the smallest part of any worker to be free, and a plan counts the
-//! largest for each start ([`Bound`](crate::model::limit::Bound)). `apply` therefore accepts each start of a plan. If workers differ,
-//! the last job may exceed the limit by less than its part.
+//! Limits are checked before a worker is chosen, so the exact amount is not known yet. A job may start if the smallest
+//! slot of any worker is free in its limit, but a plan deducts the largest slot for each start
+//! ([`Bound`](crate::model::limit::Bound)). So `apply` accepts every start that a plan proposes. If workers differ, the
+//! last job may exceed the limit by less than one slot.
 
 use imbl::{OrdMap, OrdSet};
 
+use super::Change;
 use crate::model::{
     ids::{JobId, WorkerId},
     job::Attempt,
@@ -17,9 +19,9 @@ use crate::state::State;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SlotMemory {
-    /// The workers that have not ended, by their part in MiB.
+    /// The workers that are not terminated, by their memory per slot in MiB.
     workers: OrdSet<(u64, WorkerId)>,
-    /// The number of live attempts without a request, by their groups.
+    /// The number of live attempts without a memory request, by their groups and their slot.
     attempts: OrdMap<Vec<Group>, OrdMap<Slot, u32>>,
 }
 
@@ -32,7 +34,8 @@ struct Slot {
 }
 
 impl Slot {
-    /// What the attempt counts, so that its job counts at most `limit_mb`. Never 0, so that a limit of 0 starts no job.
+    /// The memory that the attempt counts as, capped so that its whole gang stays within `limit_mb`. Never 0, so that a
+    /// limit of 0 blocks every job.
     fn counts(self, limit_mb: u64) -> u64 {
         self.part_mb.min(limit_mb / self.machines).max(1)
     }
@@ -48,6 +51,7 @@ impl SlotMemory {
             let has_slots = worker.capacity.slots > 0 && worker.state != WorkerState::Terminated;
             has_slots.then(|| (part_mb(worker), worker.id))
         };
+
         let old = old.and_then(key);
         if old != key(worker) {
             if let Some(old) = old {
@@ -57,13 +61,15 @@ impl SlotMemory {
         }
     }
 
-    /// The least and the most that one start of a job may count, given its lowest bound. `None` if there is no worker.
+    /// The minimum and maximum memory that a job could count as, over all workers. `limit_mb` is the job's lowest
+    /// memory bound. `None` if there are no workers.
     pub(super) fn range(&self, machines: u64, limit_mb: u64) -> Option<(u64, u64)> {
         let counts = |&(part_mb, _): &(u64, WorkerId)| Slot { part_mb, machines }.counts(limit_mb) * machines;
         self.workers.get_min().map(counts).zip(self.workers.get_max().map(counts))
     }
 
-    /// What the live attempts of a group count. `limit_mb` gives the lowest bound of a job with these groups.
+    /// The total for a group's live attempts. `limit_mb` returns the lowest memory bound of a job with the given
+    /// groups.
     pub(super) fn counted(&self, group: Group, limit_mb: impl Fn(&[Group]) -> Option<u64>) -> u64 {
         let own = self.attempts.iter().filter(|(groups, _)| groups.contains(&group));
         own.filter_map(|(groups, slots)| Some((limit_mb(groups)?, slots)))
@@ -73,10 +79,10 @@ impl SlotMemory {
             .fold(0, u64::saturating_add)
     }
 
-    fn count(&mut self, groups: Vec<Group>, slot: Slot, begins: bool) {
+    fn count(&mut self, groups: Vec<Group>, slot: Slot, change: Change) {
         let mut slots = self.attempts.remove(&groups).unwrap_or_default();
         let old = slots.remove(&slot).unwrap_or_default();
-        let new = if begins { old.saturating_add(1) } else { old.saturating_sub(1) };
+        let new = change.apply(old, 1);
         if new > 0 {
             slots.insert(slot, new);
         }
@@ -87,31 +93,31 @@ impl SlotMemory {
 }
 
 impl State {
-    /// Counts an attempt that begins or has ended on this worker, of a job that requests no memory.
-    pub(crate) fn count_slot_memory(&mut self, job: JobId, worker: WorkerId, begins: bool) {
-        self.count_part(job, self.worker(worker).map_or(0, part_mb), begins);
+    /// Adds a starting attempt without a memory request to the index, or removes an ended one.
+    pub(crate) fn count_slot_memory(&mut self, job: JobId, worker: WorkerId, change: Change) {
+        self.count_part(job, self.worker(worker).map_or(0, part_mb), change);
     }
 
-    /// What such an attempt counts. `None` if no limit bounds its memory.
+    /// The memory that an attempt without a memory request counts as on a worker; `None` if no limit bounds its memory.
     pub(crate) fn slot_memory_mb(&self, job: JobId, worker: WorkerId) -> Option<u64> {
         let limit_mb = self.indexes.groups.lowest_memory_bound(groups_of(self.job(job)?.owner, self.terms(job)))?;
         let slot = Slot { part_mb: part_mb(self.worker(worker)?), machines: self.machines(job).into() };
         Some(slot.counts(limit_mb))
     }
 
-    /// Moves the live attempts of a worker to its new part. Call this before the worker's row changes.
+    /// Recounts a worker's live attempts if its memory per slot changes. Call this before the worker's row is written.
     pub(crate) fn recount_slot_memory(&mut self, worker: &Worker) {
         let Some(old_mb) = self.worker(worker.id).map(part_mb).filter(|old| *old != part_mb(worker)) else { return };
         for (job, _) in self.without_memory(self.live_attempts(worker.id)) {
-            self.count_part(job, old_mb, false);
-            self.count_part(job, part_mb(worker), true);
+            self.count_part(job, old_mb, Change::Remove);
+            self.count_part(job, part_mb(worker), Change::Add);
         }
     }
 
     pub(crate) fn rebuild_slot_memory(&mut self) {
         self.indexes.groups.set_feature_level(self.feature_level());
         for (job, worker) in self.without_memory(self.all_live_attempts()) {
-            self.count_slot_memory(job, worker, true);
+            self.count_slot_memory(job, worker, Change::Add);
         }
     }
 
@@ -121,11 +127,11 @@ impl State {
         attempts.map(|attempt| (attempt.id.job, attempt.worker)).filter(lacks_request).collect()
     }
 
-    fn count_part(&mut self, job: JobId, part_mb: u64, begins: bool) {
+    fn count_part(&mut self, job: JobId, part_mb: u64, change: Change) {
         let Some(owner) = self.job(job).map(|job| job.owner) else { return };
         let terms = self.terms(job);
         let groups = groups_of(owner, terms).filter(|group| !matches!(group, Group::Named(_))).collect();
         let machines = terms.and_then(Terms::machines).unwrap_or(1).max(1).into();
-        self.indexes.groups.slot_memory.count(groups, Slot { part_mb, machines }, begins);
+        self.indexes.groups.slot_memory.count(groups, Slot { part_mb, machines }, change);
     }
 }

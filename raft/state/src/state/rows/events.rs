@@ -42,7 +42,7 @@ struct OpenRow {
     newest: (EventPosition, Millis),
 }
 
-/// The table of events, stored as described above.
+/// The table of events.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Events {
     /// Full rows, by the position of their first event.
@@ -51,7 +51,7 @@ pub(crate) struct Events {
     /// The newest row. Clones of the state share it until an event is appended.
     open: Option<Arc<OpenRow>>,
     kept: u64,
-    /// The entry that is being applied.
+    /// The log index of the entry that is being applied.
     index: u64,
 }
 
@@ -72,6 +72,8 @@ impl Events {
             self.open = Some(open);
             return None;
         }
+
+        // The open row is full, so the event starts a new one.
         let mut next = OpenRow::new(open.following(index));
         let fits = next.push(index, at, event);
         debug_assert!(fits, "an event fits a row of its own");
@@ -81,13 +83,15 @@ impl Events {
         self.drop_oldest(dirty)
     }
 
-    /// The row to which a rebuilt replica appends: its newest row, or a new one if there is none.
+    /// Reopens the newest row after the state was loaded, or creates a row if there is none.
     fn reopen(&mut self, index: u64) -> OpenRow {
         let Some((key, row)) = self.rows.get_max().map(|(key, row)| (*key, Arc::clone(row))) else {
             return OpenRow::new(EventPosition { index, offset: 0 });
         };
+
         self.rows.remove(&key);
         self.sum = self.sum.wrapping_sub(row.hash);
+
         let Occurred { position, at, .. } = row.newest(key);
         OpenRow { key, bytes: row.bytes.to_vec(), count: row.count, newest: (position, at) }
     }
@@ -108,6 +112,7 @@ impl Events {
             if self.kept - u64::from(row.count) < KEPT {
                 break;
             }
+
             dropped = Some(row.newest(key).position);
             self.sum = self.sum.wrapping_sub(row.hash);
             self.kept -= u64::from(row.count);
@@ -117,7 +122,7 @@ impl Events {
         dropped
     }
 
-    /// Loads a stored row. `None`: the row belongs to another table. An error says what is wrong with the row.
+    /// Loads a stored row. Returns `None` if the row belongs to another table, and an error if it is corrupt.
     pub(crate) fn load(&mut self, row: RowKey, bytes: &[u8]) -> Option<Result<(), String>> {
         let RowKey::Events(index, offset) = row else { return None };
         Some(self.load_events(EventPosition { index, offset }, bytes))
@@ -132,6 +137,7 @@ impl Events {
         if self.rows.contains_key(&key) {
             return Err(TWICE.to_owned());
         }
+
         let hash = hash_row(row_key(key), bytes);
         self.sum = self.sum.wrapping_add(hash);
         self.kept += u64::from(count);
@@ -145,6 +151,7 @@ impl Events {
         let first = self.rows.get_min().map(|(key, _)| row_key(*key));
         let sealed = start(own, first, from).map(|start| self.rows.range((start, Bound::Unbounded)));
         let sealed = sealed.into_iter().flatten().map(|(key, row)| (row_key(*key), row.bytes.to_vec()));
+
         let open = self.open.iter().map(|open| (row_key(open.key), open.bytes.clone()));
         sealed.chain(open.filter(move |(key, _)| *key >= from))
     }
@@ -173,7 +180,7 @@ impl Events {
         let sealed = self.rows.range(first..).map(|(key, row)| (*key, &row.bytes[..]));
         let rows = sealed.chain(self.open.iter().map(|open| (open.key, &open.bytes[..])));
         let events = rows.flat_map(|(key, bytes)| decode(key, bytes).expect("only rows that decode are kept"));
-        events.skip_while(move |occurred| occurred.position <= position)
+        events.skip_while(move |event| event.position <= position)
     }
 }
 
@@ -189,8 +196,8 @@ impl OpenRow {
         Self { key, bytes: codec::begin(), count: 0, newest: (key, Millis(0)) }
     }
 
-    /// The position that the next event of this entry gets. Log indexes never fall. If one did, its event would be
-    /// counted as part of the newest entry.
+    /// The position for the next event of the log entry `index`. Log indexes never decrease. If one did, its event
+    /// would be counted as part of the newest entry.
     fn following(&self, index: u64) -> EventPosition {
         let (newest, _) = self.newest;
         if self.count == 0 {
@@ -205,20 +212,22 @@ impl OpenRow {
     /// Appends an event. Returns `false` if the row is full.
     fn push(&mut self, index: u64, at: Millis, event: &Event) -> bool {
         let position = self.following(index);
-        let (newest, then) = self.newest;
+        let (newest, newest_at) = self.newest;
         if self.count == 20 && crate::armed!("bug::event-skipped") {
-            self.newest = (position, at.max(then));
+            self.newest = (position, at.max(newest_at));
             self.count += 1;
             return true;
         }
-        let end = self.bytes.len();
-        codec::append(&mut self.bytes, &(position.index - newest.index, at.0.saturating_sub(then.0)));
+
+        let old_len = self.bytes.len();
+        codec::append(&mut self.bytes, &(position.index - newest.index, at.0.saturating_sub(newest_at.0)));
         codec::append(&mut self.bytes, event);
         if self.bytes.len() > MAX_ROW {
-            self.bytes.truncate(end);
+            self.bytes.truncate(old_len);
             return false;
         }
-        self.newest = (position, at.max(then));
+
+        self.newest = (position, at.max(newest_at));
         self.count += 1;
         true
     }
@@ -233,13 +242,14 @@ fn decode(key: EventPosition, bytes: &[u8]) -> Result<Vec<Occurred>, CodecError>
     let mut events: Vec<Occurred> = Vec::new();
     let mut position = key;
     let mut at = Millis(0);
+
     while !rest.is_empty() {
-        let (entries, millis): (u64, u64) = codec::next(&mut rest)?;
-        at = at.plus(millis);
-        position = match entries {
+        let (index_delta, elapsed_ms): (u64, u64) = codec::next(&mut rest)?;
+        at = at.plus(elapsed_ms);
+        position = match index_delta {
             _ if events.is_empty() => key,
             0 => EventPosition { offset: position.offset.saturating_add(1), ..position },
-            more => EventPosition { index: position.index.saturating_add(more), offset: 0 },
+            _ => EventPosition { index: position.index.saturating_add(index_delta), offset: 0 },
         };
         events.push(Occurred { position, at, event: codec::next(&mut rest)? });
     }
@@ -263,7 +273,8 @@ mod tests {
         Event::JobSubmitted { job: JobId(ID | job), by: Caller::User(UserId(ID)) }
     }
 
-    /// As many events per entry as `per_entry` says, up to `count`; what was dropped, and what the write-behind would hold.
+    /// As many events per entry as `per_entry` says, up to `count`; what was dropped, and what the write-behind would
+    /// hold.
     fn filled(count: u64, per_entry: u64) -> (Events, EventPosition, Dirty) {
         let mut events = Events::default();
         let mut dirty = Dirty::new();

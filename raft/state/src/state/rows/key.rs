@@ -1,4 +1,4 @@
-//! The bytes of keys. Encoded keys sort like the keys themselves, so storage keeps each table together and in key order.
+//! The encoding of row keys. It preserves their order, so storage keeps each table together and sorted.
 
 use crate::model::ids::{Caller, JobId, KeyId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId};
 

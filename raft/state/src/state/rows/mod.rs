@@ -1,4 +1,4 @@
-//! The kinds of rows. One line for each declares its key, the key's bytes and its table in the [`State`].
+//! The kinds of rows. One line of `rows!` declares a kind's key, the key's encoding and its table in the [`State`].
 
 mod events;
 mod key;
@@ -61,7 +61,8 @@ macro_rules! row_value {
     };
 }
 
-/// For each kind of row: its stored number, its feature level, its key, its table, and how a value shows that it has that key.
+/// Generates [`RowKey`] and [`State`]. Each line gives a row kind's stored number, feature level, key and table, and
+/// optionally a check that a loaded value matches its key.
 macro_rules! rows {
     ($($(#[$doc:meta])* $number:literal, level $level:literal, $variant:ident $(($($part:ident: $type:ty),+))?
         => $table:ident: $store:ident $(<$value:ty>)? $(, |$row:ident| $fits:expr)?;)+) => {
@@ -107,7 +108,7 @@ macro_rules! rows {
             $(pub(crate) $table: $store $(<$value>)?,)*
             pub(crate) indexes: Indexes,
             pub(crate) dirty: Dirty,
-            /// The pipelines that the current command has ended. Their events come after those of their jobs.
+            /// The pipelines that the current command has ended. Their events are emitted after their jobs' events.
             pub(crate) ending: Vec<PipelineId>,
         }
 
@@ -126,7 +127,7 @@ macro_rules! rows {
                 0_u128$(.wrapping_add(self.$table.hash()))*
             }
 
-            /// Without specs and events.
+            /// The number of rows, excluding specs and events.
             pub(crate) fn row_count(&self) -> usize {
                 0 $($(+ Table::<$value>::len(&self.$table))?)*
             }
@@ -139,7 +140,8 @@ macro_rules! rows {
                 Err(CorruptRow { key, why: "unknown kind of row".to_owned() })
             }
 
-            /// The highest declared level of any row or field. It reads all rows: tests compare it with the cluster's level.
+            /// The highest feature level of any stored row or field. This reads all rows, and is meant for tests that
+            /// compare it with the cluster's level.
             #[must_use]
             pub fn stored_level(&self) -> u32 {
                 let mut level = 0;
@@ -159,7 +161,7 @@ rows! {
     1, level 1, Cluster => cluster: Table<registry::Cluster>;
     /// A member, even if it was removed.
     2, level 1, Member(node: NodeId) => members: Table<registry::Member>, |row| row.id == node;
-    /// The identity of a party to which a certificate was issued.
+    /// A node, agent or user to which a certificate was issued.
     3, level 1, Identity(who: Caller) => identities: Table<registry::Identity>, |row| row.who == who;
     4, level 1, Token(token: TokenId) => tokens: Table<registry::Token>, |row| row.id == token;
     /// One use of a token, by nonce.
@@ -169,11 +171,11 @@ rows! {
     7, level 1, Spec(job: JobId) => specs: Specs;
     8, level 1, Attempt(job: JobId, n: u32) => attempts: Table<job::Attempt>,
         |row| (row.id.job, row.id.attempt) == (job, n);
-    /// Where a part of an attempt's log is.
+    /// The location of a part of an attempt's log.
     9, level 1, LogPart(job: JobId, n: u32, part: u32) => log_parts: Table<job::LogPart>,
         |row| (row.job, row.attempt, row.number) == (job, n, part);
     10, level 1, Worker(worker: WorkerId) => workers: Table<registry::Worker>, |row| row.id == worker;
-    /// What is kept of a removed job.
+    /// The marker of a removed job.
     11, level 1, Tombstone(job: JobId) => tombstones: Table<registry::Tombstone>;
     /// A secret's newest version.
     12, level 1, Secret(id: SecretId) => secrets: Table<secret::Secret>, |row| row.id == id;
@@ -187,28 +189,28 @@ rows! {
     16, level 2, Provider(name: u128) => providers: Table<provider::Provider>, |row| name_key(&row.name) == name;
     /// A pool, by the hash of its name.
     17, level 2, Pool(name: u128) => pools: Table<provider::Pool>, |row| name_key(&row.name) == name;
-    /// A worker that the cluster makes.
+    /// A worker that the cluster has ordered from a provider.
     18, level 2, MadeWorker(id: WorkerId) => made_workers: Table<provider::MadeWorker>, |row| row.id == id;
-    /// What a job is subject to besides its spec. Plain jobs have no such row.
+    /// A job's options. Jobs without options have no such row.
     19, level 2, Terms(job: JobId) => terms: Table<pipeline::Terms>, |row| row.job == job;
     20, level 2, Pipeline(id: PipelineId) => pipelines: Table<pipeline::Pipeline>, |row| row.id == id;
     21, level 2, ApiKey(id: KeyId) => api_keys: Table<ApiKey>, |row| row.id == id;
     /// An array, by its job.
     22, level 3, Array(job: JobId) => arrays: Table<array::Array>, |row| row.job == job;
-    /// The states of some tasks of an array.
+    /// The states of a block of an array's tasks.
     23, level 3, TaskStates(job: JobId, n: u32) => task_states: Table<array::TaskStates>;
-    /// Some entries of an array, by the position of the first.
+    /// A block of an array's entries, by the position of its first task.
     24, level 3, Entries(job: JobId, first: u32) => entries: Table<array::Entries>, |row| row.first == first;
-    /// A job that another one needs, and that other one.
+    /// A dependency, by upstream job and dependent.
     25, level 3, Need(earlier: JobId, later: JobId) => needs: Table<needs::Need>;
-    /// What an ended job wrote for later ones.
+    /// The values that an ended job wrote for its dependents.
     26, level 3, Values(job: JobId) => values: Table<needs::Values>;
     27, level 3, PipelineFile(id: PipelineId) => pipeline_files: Table<needs::PipelineFile>;
     /// A limit, by the hash of its name.
     28, level 3, Limit(name: u128) => limits: Table<limit::Limit>, |row| name_key(&row.name) == name;
     /// A schedule, by the hash of its name.
     29, level 3, Schedule(name: u128) => schedules: Table<schedule::Schedule>, |row| name_key(&row.name) == name;
-    /// What a schedule starts.
+    /// The job or pipeline that a schedule starts.
     30, level 3, ScheduledWork(name: u128) => scheduled_work: Table<schedule::ScheduledWork>;
     /// A template, by the hash of its name.
     31, level 3, Template(name: u128) => templates: Table<template::Template>, |row| name_key(&row.name) == name;
@@ -216,23 +218,23 @@ rows! {
         |row| row.version == n;
     /// An open run that is no longer in the history of its schedule, by its due time.
     33, level 4, OpenRun(name: u128, at: WallTime) => open_runs: Table<schedule::OpenRun>, |row| row.run.at == at;
-    /// What an attempt used.
+    /// The measured resource usage of an attempt.
     34, level 4, AttemptUsage(job: JobId, n: u32) => attempt_usage: Table<job::AttemptUsage>;
     35, level 4, Bundle(digest: Digest) => bundles: Table<files::Bundle>, |row| row.info.digest == digest;
     /// A part of the files that a job was submitted with.
     36, level 4, JobFiles(job: JobId, n: u32) => job_files: Table<files::FilesPart>;
-    /// The sum of the outputs of a job or an array.
+    /// The totals of the outputs of a job or an array.
     37, level 4, Outputs(job: JobId) => outputs: Table<files::Outputs>;
     /// The outputs of a job, or of an array's task with this number.
     38, level 4, OutputBundle(job: JobId, number: u32) => output_bundles: Table<files::OutputBundle>;
-    /// What keeps the outputs of a pipeline with a file.
+    /// Keeps the outputs of one run of a pipeline file.
     39, level 4, RunOutputs(id: PipelineId) => run_outputs: Table<files::RunOutputs>;
-    /// A live attempt whose processes have ended.
+    /// A live attempt whose processes have exited.
     40, level 4, Uploading(job: JobId, n: u32) => uploading: Table<files::Uploading>;
     41, level 4, ArchiveMark => archive_mark: Table<files::ArchiveMark>;
-    /// The present name of a user.
+    /// The current name of a user.
     42, level 4, User(id: UserId) => users: Table<access::User>, |row| row.id == id;
-    /// A present or former name, by the hash of its lower-case spelling.
+    /// A current or former user name, by the hash of its lower-case spelling.
     43, level 4, UserName(name: u128) => user_names: Table<access::UserName>;
     /// The users of a restricted secret, by the hash of its name.
     44, level 4, SecretUsers(name: u128) => secret_users: Table<access::SecretUsers>;
@@ -250,7 +252,7 @@ rows! {
     53, level 5, UserKey(key: [u8; 32]) => user_keys: Table<access::UserKey>;
     54, level 5, Retention => retention: Table<retention::Policy>;
     55, level 5, UsageClock => usage_clock: Table<usage::UsageClock>;
-    /// What an account has used on a day, by its owner and its hash.
+    /// An account's usage on one day, by day, owner and hash of the account.
     56, level 5, Usage(day: u32, owner: Caller, account: u64) => usage: Table<usage::DailyUsage>,
         |row| row.account.owner == owner;
     57, level 6, ClockSteps => clock_steps: Table<clock_step::ClockSteps>;

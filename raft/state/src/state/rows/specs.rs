@@ -36,7 +36,7 @@ impl Specs {
         dirty.insert(RowKey::Spec(job));
     }
 
-    /// Loads a stored row. `None`: the row belongs to another table. An error says what is wrong with the row.
+    /// Loads a stored row. Returns `None` if the row belongs to another table, and an error if it is corrupt.
     pub(crate) fn load(&mut self, row: RowKey, bytes: &[u8]) -> Option<Result<(), String>> {
         let RowKey::Spec(job) = row else { return None };
         Some(match codec::decode_row::<JobSpec>(bytes) {

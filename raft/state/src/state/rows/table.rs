@@ -26,15 +26,15 @@ pub(crate) trait RowValue: Clone + Serialize + DeserializeOwned {
     fn row_key(key: Self::Key) -> RowKey;
     /// The reverse of [`Self::row_key`]; `None` for a row of another table.
     fn key_of(row: RowKey) -> Option<Self::Key>;
-    /// Whether the parts of the key that the value repeats are those of `key`.
+    /// Whether the value matches `key`. Many values repeat parts of their key, such as an id.
     fn has_key(&self, key: Self::Key) -> bool;
-    /// The highest feature level of the fields in `more`. `row_fields!` shadows this with an inherent method.
+    /// The highest feature level of the row's extension fields. `row_fields!` shadows this with an inherent method.
     fn fields_level(&self) -> u32 {
         0
     }
 }
 
-/// What is wrong with a row whose key was loaded before.
+/// The error for a row whose key was already loaded.
 pub(crate) const TWICE: &str = "duplicate row";
 
 /// Keys of rows that were written or removed since the last [`crate::State::take_changes`].
@@ -87,12 +87,13 @@ impl<V: RowValue> Table<V> {
         let bytes = codec::encode_row(&value);
         // Validation and splitting keep every row below this limit, and storage relies on it.
         debug_assert!(bytes.len() <= codec::MAX_ROW, "row {:?} has {} bytes", V::row_key(key), bytes.len());
+
         let hash = hash_row(V::row_key(key), &bytes);
         let old = self.rows.insert(key, Arc::new(HashedRow { hash, value }));
         self.sum = self.sum.wrapping_sub(old.map_or(0, |row| row.hash)).wrapping_add(hash);
     }
 
-    /// Loads a stored row. `None`: the row belongs to another table. An error says what is wrong with the row.
+    /// Loads a stored row. Returns `None` if the row belongs to another table, and an error if it is corrupt.
     pub(crate) fn load(&mut self, row: RowKey, bytes: &[u8]) -> Option<Result<(), String>> {
         let key = V::key_of(row)?;
         Some(match codec::decode_row::<V>(bytes) {
@@ -134,9 +135,10 @@ impl<V: RowValue> Table<V> {
     }
 }
 
-/// Where to start in a table to read all rows from `from` on. If `from` is a row of this table, start at its `key`.
-/// Otherwise the whole table comes either after `from` or before it; its `first` row tells which. `None`: there is
-/// nothing to read.
+/// The bound at which a scan from the row `from` starts in one table; `None` if the scan skips the table.
+///
+/// `key` is set if `from` belongs to this table. Otherwise the whole table sorts either before or after `from`, and
+/// its `first` row shows which.
 pub(crate) fn start<K>(key: Option<K>, first: Option<RowKey>, from: RowKey) -> Option<Bound<K>> {
     match key {
         Some(key) => Some(Bound::Included(key)),
