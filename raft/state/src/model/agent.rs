@@ -11,11 +11,11 @@ use super::{
     spec::Constraint,
 };
 
-const LIFETIME: &str = "hodei.lifetime";
+const LIFETIME_LABEL: &str = "hodei.lifetime";
 /// The time allowed for a job to reach its worker and start. The agent rejects a job whose timeout exceeds the lifetime
 /// that remains on arrival.
 const START_MARGIN_MS: u64 = 2_000;
-const ATTRIBUTE: &str = "label.hodei.agent";
+const VERSION_ATTRIBUTE: &str = "label.hodei.agent";
 const AT_LEAST: &str = ">=";
 
 /// From this feature level on, an attempt whose worker is stopped counts as evicted in two more cases: the agent
@@ -56,13 +56,13 @@ pub fn version(labels: &std::collections::BTreeMap<String, String>) -> u32 {
 /// A constraint that requires at least this agent version.
 #[must_use]
 pub fn at_least(version: u32) -> Constraint {
-    Constraint { attribute: ATTRIBUTE.to_owned(), operator: AT_LEAST.to_owned(), value: version.to_string() }
+    Constraint { attribute: VERSION_ATTRIBUTE.to_owned(), operator: AT_LEAST.to_owned(), value: version.to_string() }
 }
 
 /// The minimum agent version that a constraint requires; `None` for any other kind of constraint.
 #[must_use]
 pub fn required_by(constraint: &Constraint) -> Option<u32> {
-    if constraint.attribute != ATTRIBUTE || constraint.operator != AT_LEAST {
+    if constraint.attribute != VERSION_ATTRIBUTE || constraint.operator != AT_LEAST {
         return None;
     }
     constraint.value.parse().ok()
@@ -93,7 +93,7 @@ impl Worker {
     /// When the worker's lifetime ends and its running jobs are evicted; `None` if the lifetime is unlimited.
     #[must_use]
     pub fn ends_at(&self) -> Option<Millis> {
-        let seconds: u32 = self.labels.get(LIFETIME)?.parse().ok()?;
+        let seconds: u32 = self.labels.get(LIFETIME_LABEL)?.parse().ok()?;
         Some(self.opened_at.plus(u64::from(seconds) * 1_000))
     }
 

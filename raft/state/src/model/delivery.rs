@@ -118,20 +118,20 @@ impl Provider {
     /// Returns the row with one more defective machine recorded. Drops the oldest record if there are too many.
     pub(crate) fn with_unfit_machine(
         &self,
-        made: &MadeWorker,
+        provisioned: &MadeWorker,
         defect: Defect,
         (failure, message): (Failure, String),
         now: Millis,
     ) -> Self {
         let mut records = self.unfit_machines();
-        let index = records.iter().position(|record| record.pool == made.pool && record.defect == defect);
+        let index = records.iter().position(|record| record.pool == provisioned.pool && record.defect == defect);
         let last = index.map(|index| records.remove(index).trouble);
 
         // The streak ends if no machine was ordered for a long time after the backoff.
-        let streak = last.filter(|last| made.wanted_at < last.next_try.plus(UNFIT_BACKOFF_RANGE_MS.1));
+        let streak = last.filter(|last| provisioned.wanted_at < last.next_try.plus(UNFIT_BACKOFF_RANGE_MS.1));
         let (times, at) = match streak {
             // A machine that was ordered before the newest try failed belongs to that try.
-            Some(last) if made.wanted_at <= last.at => (last.times, last.at),
+            Some(last) if provisioned.wanted_at <= last.at => (last.times, last.at),
             Some(last) => (last.times.saturating_add(1), now),
             None => (1, now),
         };
@@ -139,7 +139,7 @@ impl Provider {
         let error = Trouble { failure, message, times, at, next_try };
 
         records.drain(..records.len().saturating_sub(MAX_UNFIT_RECORDS - 1));
-        records.push(UnfitMachines { pool: made.pool.clone(), defect, trouble: error, more: More::default() });
+        records.push(UnfitMachines { pool: provisioned.pool.clone(), defect, trouble: error, more: More::default() });
         self.with_unfit_machines(records)
     }
 

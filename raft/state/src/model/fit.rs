@@ -149,7 +149,9 @@ pub(crate) fn understood(constraint: &Constraint, field: &str) -> Result<(), Inv
             check(is_list, &value, "values separated by commas, none of them empty")
         }
         "exists" | "not_exists" => check(constraint.value.is_empty(), &value, "nothing with exists and not_exists"),
-        "<" | "<=" | ">" | ">=" => check(is_ordered(&constraint.value), &value, "a number or a version, such as 5.10"),
+        "<" | "<=" | ">" | ">=" => {
+            check(is_comparable(&constraint.value), &value, "a number or a version, such as 5.10")
+        }
         _ => check(false, &format!("{field}.operator"), OPERATORS),
     }
 }
@@ -191,7 +193,8 @@ pub(crate) fn holds(constraint: &Constraint, worker: &Worker) -> bool {
         actual => actual == Some(expected),
     };
     let listed = || value.split(',').any(|item| equals(item.trim()));
-    let ordered = || actual.filter(|actual| is_ordered(actual) && is_ordered(value)).map(|actual| order(actual, value));
+    let ordered =
+        || actual.filter(|actual| is_comparable(actual) && is_comparable(value)).map(|actual| order(actual, value));
 
     match operator.as_str() {
         "=" => equals(value),
@@ -209,7 +212,7 @@ pub(crate) fn holds(constraint: &Constraint, worker: &Worker) -> bool {
 }
 
 /// Whether a string can be compared as a number or a version: it starts with a digit, or with a minus and a digit.
-fn is_ordered(text: &str) -> bool {
+fn is_comparable(text: &str) -> bool {
     text.strip_prefix('-').unwrap_or(text).starts_with(|first: char| first.is_ascii_digit())
 }
 
@@ -219,15 +222,15 @@ fn is_ordered(text: &str) -> bool {
 pub(crate) fn order(a: &str, b: &str) -> Ordering {
     match (a.parse::<i64>(), b.parse::<i64>()) {
         (Ok(a), Ok(b)) => a.cmp(&b),
-        _ => order_versions(a, b),
+        _ => compare_versions(a, b),
     }
 }
 
-fn order_versions(mut a: &str, mut b: &str) -> Ordering {
+fn compare_versions(mut a: &str, mut b: &str) -> Ordering {
     while !a.is_empty() && !b.is_empty() {
         let (digits_a, text_a) = take_component(&mut a);
         let (digits_b, text_b) = take_component(&mut b);
-        let ordering = order_digits(digits_a, digits_b).then_with(|| text_a.cmp(text_b));
+        let ordering = compare_digits(digits_a, digits_b).then_with(|| text_a.cmp(text_b));
         if ordering.is_ne() {
             return ordering;
         }
@@ -244,7 +247,7 @@ fn take_component<'a>(version: &mut &'a str) -> (&'a str, &'a str) {
 }
 
 /// Compares runs of digits of any length by value.
-fn order_digits(a: &str, b: &str) -> Ordering {
+fn compare_digits(a: &str, b: &str) -> Ordering {
     let a = a.trim_start_matches('0');
     let b = b.trim_start_matches('0');
     a.len().cmp(&b.len()).then_with(|| a.cmp(b))
@@ -274,6 +277,6 @@ mod tests {
         let huge = "123456789012345678901234567890";
         assert_eq!(order(huge, &format!("{huge}1")), Ordering::Less);
         assert_eq!(order("1.02", "1.2"), Ordering::Equal);
-        assert!(!is_ordered("amd64") && !is_ordered("") && !is_ordered("-") && is_ordered("5.10"));
+        assert!(!is_comparable("amd64") && !is_comparable("") && !is_comparable("-") && is_comparable("5.10"));
     }
 }

@@ -18,8 +18,8 @@ pub(crate) struct Footprint {
 }
 
 impl Footprint {
-    pub(crate) fn of(spec: &JobSpec, terms: Option<&Terms>) -> Self {
-        Self { requested: Capacity::needed(&spec.resources), is_exclusive: terms.is_some_and(Terms::is_exclusive) }
+    pub(crate) fn of(spec: &JobSpec, options: Option<&Terms>) -> Self {
+        Self { requested: Capacity::needed(&spec.resources), is_exclusive: options.is_some_and(Terms::is_exclusive) }
     }
 
     /// The resources that an attempt occupies on a worker of this capacity.

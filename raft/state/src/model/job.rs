@@ -320,7 +320,7 @@ pub enum Reason {
     },
 }
 
-const UNMATCHED: &str = "nothing matches `";
+const UNMATCHED_OUTPUT_PREFIX: &str = "nothing matches `";
 
 impl Reason {
     #[must_use]
@@ -330,11 +330,11 @@ impl Reason {
 
     /// Whether the only problem is a required output that matches no file. All agent versions use this message prefix.
     pub(crate) fn is_unmatched(&self) -> bool {
-        matches!(self, Self::OutputsMissing { message, .. } if message.starts_with(UNMATCHED))
+        matches!(self, Self::OutputsMissing { message, .. } if message.starts_with(UNMATCHED_OUTPUT_PREFIX))
     }
 
     pub(crate) fn unmatched(pattern: &str) -> Self {
-        Self::OutputsMissing { code: 0, message: format!("{UNMATCHED}{pattern}`") }
+        Self::OutputsMissing { code: 0, message: format!("{UNMATCHED_OUTPUT_PREFIX}{pattern}`") }
     }
 
     /// Which required outputs a gang member has found, if [some are missing](Self::is_unmatched): one ASCII digit per

@@ -162,18 +162,18 @@ pub fn is_name(name: &str) -> bool {
 }
 
 /// The groups that a job belongs to: its named limits, its queue, its user and its team.
-pub(crate) fn groups_of(owner: Caller, terms: Option<&Terms>) -> impl Iterator<Item = Group> + '_ {
-    let named = terms.into_iter().flat_map(|terms| &terms.limits).map(|limit| Group::Named(name_key(limit)));
-    named.chain([queue_of(terms)]).chain(owner.user().map(Group::User)).chain(team_of(terms))
+pub(crate) fn groups_of(owner: Caller, options: Option<&Terms>) -> impl Iterator<Item = Group> + '_ {
+    let named = options.into_iter().flat_map(|options| &options.limits).map(|limit| Group::Named(name_key(limit)));
+    named.chain([queue_of(options)]).chain(owner.user().map(Group::User)).chain(team_of(options))
 }
 
-pub(crate) fn team_of(terms: Option<&Terms>) -> Option<Group> {
-    terms?.charged_team().map(|team| Group::Team(name_key(&team)))
+pub(crate) fn team_of(options: Option<&Terms>) -> Option<Group> {
+    options?.charged_team().map(|team| Group::Team(name_key(&team)))
 }
 
 /// The queue that a job is in.
-pub(crate) fn queue_of(terms: Option<&Terms>) -> Group {
-    Group::Queue(name_key(terms.and_then(|terms| terms.queue.as_deref()).unwrap_or(DEFAULT_QUEUE)))
+pub(crate) fn queue_of(options: Option<&Terms>) -> Group {
+    Group::Queue(name_key(options.and_then(|options| options.queue.as_deref()).unwrap_or(DEFAULT_QUEUE)))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -287,10 +287,15 @@ impl Queuing {
     /// Reconstructs the options that a job was submitted with. Jobs from before level 4 store only their start
     /// deadline, so their `start_within_ms` is computed from it.
     #[must_use]
-    pub fn of(terms: &Terms, submitted_at: Millis) -> Self {
-        let from = terms.start_at.map_or(0, |at| at.0).max(submitted_at.0);
-        let start_within_ms = terms.start_within().or(terms.start_by.map(|by| by.0.saturating_sub(from)));
-        Self { queue: terms.queue.clone(), limits: terms.limits.clone(), start_at: terms.start_at, start_within_ms }
+    pub fn of(options: &Terms, submitted_at: Millis) -> Self {
+        let from = options.start_at.map_or(0, |at| at.0).max(submitted_at.0);
+        let start_within_ms = options.start_within().or(options.start_by.map(|by| by.0.saturating_sub(from)));
+        Self {
+            queue: options.queue.clone(),
+            limits: options.limits.clone(),
+            start_at: options.start_at,
+            start_within_ms,
+        }
     }
 
     /// Validates the submitted options.

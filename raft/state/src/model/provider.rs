@@ -306,9 +306,9 @@ impl MadeWorker {
 
     /// Returns the row with its status message replaced.
     pub(crate) fn with_message(&self, message: Option<&String>) -> Self {
-        let mut made = self.clone();
-        made.more.remove(Self::MESSAGE);
-        made.with(Self::MESSAGE, message)
+        let mut provisioned = self.clone();
+        provisioned.more.remove(Self::MESSAGE);
+        provisioned.with(Self::MESSAGE, message)
     }
 
     /// Whether the worker is still being provisioned.
@@ -380,8 +380,8 @@ impl Provider {
     #[must_use]
     pub fn serves(&self, pool: &Pool, image: Option<&str>) -> bool {
         match image {
-            Some(_) => self.has_images() && pool.offers(image),
-            None => !self.needs_image() || pool.offers(image),
+            Some(_) => self.has_images() && pool.allows_image(image),
+            None => !self.needs_image() || pool.allows_image(image),
         }
     }
 }
@@ -412,7 +412,7 @@ impl Pool {
     }
 
     /// Whether the pool allows `image`. For `None`, whether it has a default image.
-    fn offers(&self, image: Option<&str>) -> bool {
+    fn allows_image(&self, image: Option<&str>) -> bool {
         match image {
             None => self.image.is_some(),
             Some(image) => {

@@ -36,8 +36,8 @@ pub struct Team {
 
 impl Team {
     #[must_use]
-    pub fn has(&self, who: Caller) -> bool {
-        who.user().is_some_and(|user| self.members.binary_search(&user).is_ok())
+    pub fn has(&self, caller: Caller) -> bool {
+        caller.user().is_some_and(|user| self.members.binary_search(&user).is_ok())
     }
 }
 

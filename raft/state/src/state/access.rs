@@ -14,14 +14,14 @@ use crate::model::{
 impl State {
     /// The current name of a user or an administrator.
     #[must_use]
-    pub fn name_of(&self, who: Caller) -> Option<&str> {
-        self.users.get(&who.user()?).map(|user| user.name.as_str())
+    pub fn name_of(&self, caller: Caller) -> Option<&str> {
+        self.users.get(&caller.user()?).map(|user| user.name.as_str())
     }
 
     /// The name by which messages refer to a caller: the user name, or else `role/id`.
     #[must_use]
-    pub fn shown(&self, who: Caller) -> String {
-        self.name_of(who).map_or_else(|| who.to_string(), str::to_owned)
+    pub fn shown(&self, caller: Caller) -> String {
+        self.name_of(caller).map_or_else(|| caller.to_string(), str::to_owned)
     }
 
     /// The user who has or had a name. The comparison ignores case.
@@ -41,7 +41,7 @@ impl State {
     /// The user or administrator with this id; `None` if no such user has enrolled.
     #[must_use]
     pub fn person(&self, user: UserId) -> Option<Caller> {
-        [Caller::Admin(user), Caller::User(user)].into_iter().find(|who| self.identity(*who).is_some())
+        [Caller::Admin(user), Caller::User(user)].into_iter().find(|caller| self.identity(*caller).is_some())
     }
 
     /// The users whose jobs may use a secret; `None` if the secret is unrestricted.

@@ -145,13 +145,13 @@ impl State {
     }
 
     /// Inserts the job of a task. Unlike other jobs, it appears in no job list and emits no submission event.
-    pub(crate) fn insert_task(&mut self, job: Job, spec: &JobSpec, terms: Terms) {
+    pub(crate) fn insert_task(&mut self, job: Job, spec: &JobSpec, options: Terms) {
         let id = job.id;
         let stamp = self.stamp();
-        self.indexes.add_job(&job, spec, Some(&terms), stamp);
+        self.indexes.add_job(&job, spec, Some(&options), stamp);
         self.specs.insert(id, spec, &mut self.dirty);
         self.jobs.put(id, job, &mut self.dirty);
-        self.terms.put(id, terms, &mut self.dirty);
+        self.terms.put(id, options, &mut self.dirty);
     }
 
     /// Deletes the rows of an array whose job is removed.
@@ -229,10 +229,10 @@ impl State {
             return self.end_array(id);
         }
 
-        let Some(terms) = self.terms(id) else { return };
-        let open_needs = u32::from(is_blocked) + terms.dependent().map_or(0, |dependent| dependent.open);
-        if terms.open_needs != open_needs {
-            self.update_terms(Terms { open_needs, ..terms.clone() }, None);
+        let Some(options) = self.terms(id) else { return };
+        let open_needs = u32::from(is_blocked) + options.dependent().map_or(0, |dependent| dependent.open);
+        if options.open_needs != open_needs {
+            self.update_terms(Terms { open_needs, ..options.clone() }, None);
         }
     }
 

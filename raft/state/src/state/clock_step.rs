@@ -65,7 +65,7 @@ impl State {
             let Some(job) = self.submitted_at_position(position) else { continue };
             // For a job from before feature level 4, the backoff may be its start time. That is a date, and must not
             // move.
-            let start_at = self.terms(job.id).and_then(|terms| terms.start_at);
+            let start_at = self.terms(job.id).and_then(|options| options.start_at);
             if start_at.is_none_or(|at| at.0 != until.0) {
                 self.update_job(Job { not_before: Some(until.plus(step_ms)), ..job.clone() });
             }
@@ -78,10 +78,10 @@ impl State {
         let assigned = self.indexes.live.keys().map(|&(_, job, _)| job);
 
         for job in waiting.chain(assigned).collect::<BTreeSet<JobId>>() {
-            if let Some(terms) = self.terms(job)
-                && let Some(by) = terms.start_by
+            if let Some(options) = self.terms(job)
+                && let Some(by) = options.start_by
             {
-                self.update_terms(Terms { start_by: Some(by.plus(step_ms)), ..terms.clone() }, None);
+                self.update_terms(Terms { start_by: Some(by.plus(step_ms)), ..options.clone() }, None);
             }
         }
     }

@@ -269,7 +269,7 @@ impl State {
 
     /// Whether an unfinished job uses the outputs of `job` as inputs, or has inherited them as a retry.
     pub(crate) fn has_unfinished_taker(&self, job: JobId) -> bool {
-        self.indexes.files.takers_of(Owner::Job(job)).any(|taker| match taker {
+        self.indexes.files.takers_of(Owner::Job(job)).any(|consumer| match consumer {
             Taker::Input(later) | Taker::Retry(Owner::Job(later)) => {
                 self.job(later).is_some_and(|later| !later.state.is_terminal())
             }
@@ -278,7 +278,7 @@ impl State {
     }
 
     /// The unfinished jobs that have files, excluding tasks.
-    fn open_jobs_with_files(&self) -> impl Iterator<Item = JobId> {
+    fn unfinished_jobs_with_files(&self) -> impl Iterator<Item = JobId> {
         let jobs = self.job_files.iter().filter(|((_, part), _)| *part == 0).filter_map(|((job, _), _)| self.job(*job));
         jobs.filter(|job| !job.state.is_terminal()).map(|job| job.id)
     }
@@ -292,7 +292,7 @@ impl State {
         pinned.extend(self.scheduled_work.iter().flat_map(|(_, work)| work.bundles()));
 
         let mut owners = BTreeSet::new();
-        for job in self.open_jobs_with_files() {
+        for job in self.unfinished_jobs_with_files() {
             pinned.extend(self.sent(job));
             owners.extend(self.inputs(job).map(|input| input.job).chain([job]));
         }
@@ -326,7 +326,7 @@ impl State {
         let needs_bundles = |job: &JobId| {
             !self.sent(*job).is_empty() || self.inputs(*job).any(|input| self.output_totals(input.job).is_some())
         };
-        let jobs = self.open_jobs_with_files().filter(needs_bundles).count();
+        let jobs = self.unfinished_jobs_with_files().filter(needs_bundles).count();
         let schedules = self.scheduled_work.iter().filter(|(_, work)| !work.bundles().is_empty()).count();
         (jobs, schedules)
     }
@@ -369,21 +369,21 @@ impl State {
         self.bundles.remove(digest, &mut self.dirty);
     }
 
-    pub(super) fn add_uses(&mut self, digests: &[Digest], why: BundleUse) {
+    pub(super) fn add_uses(&mut self, digests: &[Digest], bundle_use: BundleUse) {
         for bundle in digests.iter().filter_map(|digest| self.bundles.get(digest)) {
-            self.indexes.files.add_use(bundle, why);
+            self.indexes.files.add_use(bundle, bundle_use);
         }
     }
 
-    pub(super) fn remove_uses(&mut self, digests: &[Digest], why: BundleUse) {
+    pub(super) fn remove_uses(&mut self, digests: &[Digest], bundle_use: BundleUse) {
         for bundle in digests.iter().filter_map(|digest| self.bundles.get(digest)) {
-            self.indexes.files.remove_use(bundle, why);
+            self.indexes.files.remove_use(bundle, bundle_use);
         }
     }
 
     /// Stores the validated files of a new job. Validation ensures that no input refers to orphaned outputs.
     pub(crate) fn put_job_files(&mut self, job: JobId, files: JobFiles) {
-        self.count_job_files(job, &files);
+        self.index_job_files(job, &files);
         for digest in &files.bundles {
             self.claim(digest);
         }
@@ -400,7 +400,7 @@ impl State {
         }
     }
 
-    fn count_job_files(&mut self, job: JobId, files: &JobFiles) {
+    fn index_job_files(&mut self, job: JobId, files: &JobFiles) {
         self.add_uses(&files.bundles, BundleUse::Sent);
         self.indexes.files.takers.extend(files.inputs.iter().map(|input| (Owner::Job(input.job), Taker::Input(job))));
     }
@@ -419,8 +419,8 @@ impl State {
         self.may_be_orphan(Owner::Job(job));
     }
 
-    fn release(&mut self, owner: Owner, taker: Taker) {
-        self.indexes.files.takers.remove(&(owner, taker));
+    fn release(&mut self, owner: Owner, consumer: Taker) {
+        self.indexes.files.takers.remove(&(owner, consumer));
         self.may_be_orphan(owner);
     }
 
@@ -443,11 +443,11 @@ impl State {
         if let Some((run, _)) = outputs.run.as_ref().filter(|(run, _)| !self.run_outputs.contains(run)) {
             self.insert_run_outputs(*run, RunOutputs::default());
         }
-        self.count_outputs(job, &outputs);
+        self.index_outputs(job, &outputs);
         self.outputs.put(job, outputs, &mut self.dirty);
     }
 
-    fn count_outputs(&mut self, job: JobId, outputs: &Outputs) {
+    fn index_outputs(&mut self, job: JobId, outputs: &Outputs) {
         let index = &mut self.indexes.files;
         if let Some(earlier) = outputs.earlier {
             index.takers.insert((Owner::Job(earlier), Taker::Retry(Owner::Job(job))));
@@ -458,11 +458,11 @@ impl State {
     }
 
     pub(crate) fn insert_run_outputs(&mut self, run: PipelineId, outputs: RunOutputs) {
-        self.count_run_outputs(run, &outputs);
+        self.index_run_outputs(run, &outputs);
         self.run_outputs.put(run, outputs, &mut self.dirty);
     }
 
-    fn count_run_outputs(&mut self, run: PipelineId, outputs: &RunOutputs) {
+    fn index_run_outputs(&mut self, run: PipelineId, outputs: &RunOutputs) {
         if let Some(earlier) = outputs.earlier {
             self.indexes.files.takers.insert((Owner::Run(earlier), Taker::Retry(Owner::Run(run))));
         }
@@ -609,7 +609,7 @@ impl State {
         let exist = |digests: &[Digest]| digests.iter().all(|digest| rows.bundles.contains(digest));
         for (&(job, n), part) in rows.job_files.iter() {
             check_references(rows.jobs.contains(&job) && exist(&part.files.bundles), RowKey::JobFiles(job, n))?;
-            self.count_job_files(job, &part.files);
+            self.index_job_files(job, &part.files);
         }
         for (&name, work) in rows.scheduled_work.iter() {
             check_references(exist(&work.bundles()), RowKey::ScheduledWork(name))?;
@@ -631,12 +631,12 @@ impl State {
             let run_exists = outputs.run.as_ref().is_none_or(|(run, _)| rows.run_outputs.contains(run));
             let earlier_exists = outputs.earlier.is_none_or(|earlier| rows.outputs.contains(&earlier));
             check_references(run_exists && earlier_exists, RowKey::Outputs(job))?;
-            self.count_outputs(job, outputs);
+            self.index_outputs(job, outputs);
         }
         for (&run, outputs) in rows.run_outputs.iter() {
             let earlier_exists = outputs.earlier.is_none_or(|earlier| rows.run_outputs.contains(&earlier));
             check_references(earlier_exists, RowKey::RunOutputs(run))?;
-            self.count_run_outputs(run, outputs);
+            self.index_run_outputs(run, outputs);
         }
 
         // Orphans can be recognised only after all references are indexed.

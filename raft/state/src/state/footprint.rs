@@ -36,10 +36,12 @@ impl State {
     }
 
     pub(crate) fn ceiling(&self, job: &Job) -> Ceiling {
-        let Some(terms) = self.terms(job.id).filter(|terms| terms.is_exclusive()) else { return Ceiling::default() };
-        let machines = u64::from(terms.machines().unwrap_or(1));
+        let Some(options) = self.terms(job.id).filter(|options| options.is_exclusive()) else {
+            return Ceiling::default();
+        };
+        let machines = u64::from(options.machines().unwrap_or(1));
 
-        let groups = groups_of(job.owner, Some(terms));
+        let groups = groups_of(job.owner, Some(options));
         let bounds = groups.flat_map(|group| Measure::ALL.into_iter().zip(self.indexes.groups.bounds(group)));
         let on_resources = bounds.filter(|(measure, _)| *measure != Measure::Jobs);
         Ceiling(on_resources.filter_map(|(measure, max)| Some((measure, max? / machines))).collect())

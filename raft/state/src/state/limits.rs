@@ -57,10 +57,10 @@ impl State {
             return None;
         }
 
-        let terms = Terms { queue: queuing.queue.clone(), limits: queuing.limits.clone(), ..Terms::default() };
-        let terms = terms.with(Terms::TEAM, team).with(Terms::MACHINES, &machines);
-        let bounds = self.bounds_on(owner, Some(&terms), || Capacity::needed(resources));
-        self.first_of(bounds, Some(&terms), |_, free| free)
+        let options = Terms { queue: queuing.queue.clone(), limits: queuing.limits.clone(), ..Terms::default() };
+        let options = options.with(Terms::TEAM, team).with(Terms::MACHINES, &machines);
+        let bounds = self.bounds_on(owner, Some(&options), || Capacity::needed(resources));
+        self.first_of(bounds, Some(&options), |_, free| free)
     }
 
     /// The memory in MiB that an attempt may use if its job requests none; `None` if no limit bounds its memory.

@@ -144,7 +144,7 @@ impl State {
     /// A job's spec, with its current priority. Each call decodes the spec, so call this once and keep the result.
     #[must_use]
     pub fn spec(&self, job: JobId) -> Option<JobSpec> {
-        let priority = self.terms.get(&job).and_then(|terms| terms.priority);
+        let priority = self.terms.get(&job).and_then(|options| options.priority);
         self.specs.get(&job).map(|spec| with_priority(spec, priority))
     }
 

@@ -40,7 +40,7 @@ impl State {
     /// Whether a job has failed and `allow_failure` excuses the failure. A job that never ran is not excused.
     #[must_use]
     pub fn is_allowed_failure(&self, job: &Job) -> bool {
-        let Some(terms) = self.terms(job.id).filter(|_| is_failure(job.state)) else { return false };
+        let Some(options) = self.terms(job.id).filter(|_| is_failure(job.state)) else { return false };
 
         let could_not_start = matches!(
             job.reason.as_deref(),
@@ -48,7 +48,7 @@ impl State {
         );
         // An array has no attempts of its own, so only `started_at` shows that it has run.
         let has_run = (job.attempt > 0 || job.started_at.is_some()) && !could_not_start;
-        (has_run || !terms.has_ancestry()) && terms.dependent().is_some_and(|dependent| dependent.allow_failure)
+        (has_run || !options.has_ancestry()) && options.dependent().is_some_and(|dependent| dependent.allow_failure)
     }
 
     /// Whether a job has ended with a failure that stops its dependents and fails its pipeline.
@@ -60,7 +60,7 @@ impl State {
     /// run.
     pub(crate) fn failure_of(&self, job: &Job) -> Option<JobId> {
         let own = self.counts_as_failure(job).then_some(job.id);
-        let inherited = || self.terms(job.id).filter(|terms| terms.has_ancestry())?.dependent()?.failed;
+        let inherited = || self.terms(job.id).filter(|options| options.has_ancestry())?.dependent()?.failed;
         match job.reason.as_deref() {
             // A rollback with nothing to undo must not stop steps that also follow other handlers.
             Some(Reason::Skipped { failed: None }) if self.terms(job.id).is_some_and(Terms::is_rollback) => None,
@@ -72,20 +72,20 @@ impl State {
 
     /// The result of an upstream job or a barrier: `None` if it has not ended, `Some(None)` if it has succeeded, and
     /// `Some(Some(job))` if `job` has failed.
-    pub(crate) fn end_of(&self, earlier: JobId) -> Option<Option<JobId>> {
+    pub(crate) fn end_of(&self, upstream: JobId) -> Option<Option<JobId>> {
         // The barrier for a job's ancestors ends when that job has no open dependency. In an abandoned pipeline, the
         // job itself may end first, and then its result applies.
-        if let Some(Dependent { open, failed, .. }) = self.shared_needs(earlier) {
-            return if open == 0 { Some(failed) } else { self.end_of(ancestors_of(earlier)) };
+        if let Some(Dependent { open, failed, .. }) = self.shared_dependencies(upstream) {
+            return if open == 0 { Some(failed) } else { self.end_of(ancestors_of(upstream)) };
         }
 
-        if let Some(job) = self.job(earlier) {
-            let has_ended = job.state.is_terminal() && !self.awaits_ancestors(earlier);
+        if let Some(job) = self.job(upstream) {
+            let has_ended = job.state.is_terminal() && !self.awaits_ancestors(upstream);
             return has_ended.then(|| self.failure_of(job));
         }
 
         // Otherwise the id is the barrier for the start or for the rest of a pipeline.
-        pipeline_of(earlier).into_iter().find_map(|(id, is_start)| {
+        pipeline_of(upstream).into_iter().find_map(|(id, is_start)| {
             let pipeline = self.pipelines.get(&id)?;
             let Planned { rest, failed, .. } = pipeline.planned()?;
             let has_begun =
@@ -95,27 +95,32 @@ impl State {
     }
 
     /// If `barrier` is the [`ancestors_of`] a job, returns the state of that job's dependencies.
-    fn shared_needs(&self, barrier: JobId) -> Option<Dependent> {
-        let terms = self.terms(ancestors_of(barrier))?;
-        self.pipelines.get(&terms.pipeline?).filter(|pipeline| pipeline.shares_needs()).and(terms.dependent())
+    fn shared_dependencies(&self, barrier: JobId) -> Option<Dependent> {
+        let options = self.terms(ancestors_of(barrier))?;
+        self.pipelines.get(&options.pipeline?).filter(|pipeline| pipeline.shares_needs()).and(options.dependent())
     }
 
     /// The number of upstream jobs that `job` still waits for.
     #[must_use]
     pub fn open_dependencies(&self, job: JobId) -> u32 {
         let own = self.terms(job).and_then(Terms::dependent).map_or(0, |dependent| dependent.open);
-        self.open_needs_of(job).find_map(|earlier| self.shared_needs(earlier)).map_or(own, |shared| shared.open.max(1))
+        self.unsettled_upstreams(job)
+            .find_map(|upstream| self.shared_dependencies(upstream))
+            .map_or(own, |shared| shared.open.max(1))
     }
 
-    fn open_needs_of(&self, later: JobId) -> impl Iterator<Item = JobId> {
-        self.indexes.needs_of.range((later, JobId(0))..=(later, JobId(u128::MAX))).map(|(_, earlier)| *earlier)
+    fn unsettled_upstreams(&self, downstream: JobId) -> impl Iterator<Item = JobId> {
+        self.indexes
+            .needs_of
+            .range((downstream, JobId(0))..=(downstream, JobId(u128::MAX)))
+            .map(|(_, upstream)| *upstream)
     }
 
     /// Whether a job's dependents must still wait for its ancestors. Never in an abandoned pipeline, in which some
     /// ancestors may not have been submitted.
     fn awaits_ancestors(&self, job: JobId) -> bool {
-        let Some(terms) = self.terms(job).filter(|terms| terms.has_open_ancestors()) else { return false };
-        let pipeline = terms.pipeline.and_then(|id| self.pipelines.get(&id));
+        let Some(options) = self.terms(job).filter(|options| options.has_open_ancestors()) else { return false };
+        let pipeline = options.pipeline.and_then(|id| self.pipelines.get(&id));
         !pipeline.is_some_and(Pipeline::is_abandoned)
     }
 
@@ -126,12 +131,14 @@ impl State {
         // A follow-up step gets the same list as the first of its handlers that has run.
         let has_run = |handler: &JobId| self.job(*handler).is_some_and(|job| job.started_at.is_some());
         let job = self.continued_by(job).into_iter().find(has_run).unwrap_or(job);
-        let terms = self.terms(job)?;
-        let dependent = terms.dependent().filter(|dependent| matches!(dependent.when, When::Failure | When::Always))?;
+        let options = self.terms(job)?;
+        let dependent =
+            options.dependent().filter(|dependent| matches!(dependent.when, When::Failure | When::Always))?;
 
         // Failures among the job's dependencies come first, and then other failures in its pipeline file.
         let direct = self.dependencies(job).filter_map(|id| self.failure_of(self.job(id)?));
-        let planned = terms.pipeline.filter(|_| dependent.failed.is_some() && self.planned(terms.pipeline).is_some());
+        let planned =
+            options.pipeline.filter(|_| dependent.failed.is_some() && self.planned(options.pipeline).is_some());
         let others = planned
             .into_iter()
             .flat_map(|pipeline| self.pipeline_jobs(pipeline, None).take(MAX_SEARCHED))
@@ -145,7 +152,7 @@ impl State {
 
         // If the pipeline was cancelled without a failure, report the cancelled jobs.
         if failed.is_empty()
-            && let Some(pipeline) = terms.pipeline.and_then(|id| self.pipeline(id))
+            && let Some(pipeline) = options.pipeline.and_then(|id| self.pipeline(id))
             && pipeline.state == PipelineState::Cancelled
         {
             let jobs = self.pipeline_jobs(pipeline.id, None).take(MAX_SEARCHED);
@@ -154,38 +161,39 @@ impl State {
         Some(failed)
     }
 
-    fn need_rows(&self, first: JobId) -> impl Iterator<Item = (JobId, &Need)> {
-        self.needs.range((first, JobId(0))..=(first, JobId(u128::MAX))).map(|((_, second), need)| (*second, need))
+    fn dependency_rows(&self, first: JobId) -> impl Iterator<Item = (JobId, &Need)> {
+        self.needs.range((first, JobId(0))..=(first, JobId(u128::MAX))).map(|((_, second), row)| (*second, row))
     }
 
     /// All unsettled dependencies, as pairs of upstream job and dependent.
     pub(crate) fn unsettled_needs(&self) -> impl Iterator<Item = (JobId, JobId)> {
-        self.needs.iter().filter(|(_, need)| !need.is_record()).map(|(key, _)| *key)
+        self.needs.iter().filter(|(_, row)| !row.is_record()).map(|(key, _)| *key)
     }
 
-    /// The first job with an unsettled dependency on `earlier`.
-    pub(crate) fn needed_by(&self, earlier: JobId) -> Option<JobId> {
-        self.waiting_for(earlier).next()
+    /// The first job with an unsettled dependency on `upstream`.
+    pub(crate) fn needed_by(&self, upstream: JobId) -> Option<JobId> {
+        self.waiting_for(upstream).next()
     }
 
-    /// All jobs with an unsettled dependency on `earlier`.
-    pub(super) fn waiting_for(&self, earlier: JobId) -> impl Iterator<Item = JobId> {
-        self.need_rows(earlier).filter(|(_, need)| !need.is_record()).map(|(later, _)| later)
+    /// All jobs with an unsettled dependency on `upstream`.
+    pub(super) fn waiting_for(&self, upstream: JobId) -> impl Iterator<Item = JobId> {
+        self.dependency_rows(upstream).filter(|(_, row)| !row.is_record()).map(|(downstream, _)| downstream)
     }
 
     /// Whether there is an unsettled dependency on a job, or on the barrier for its ancestors.
     pub(crate) fn is_needed(&self, job: JobId) -> bool {
         let ancestors = ancestors_of(job);
-        self.needed_by(job).is_some() || (self.needed_by(ancestors).is_some() && self.shared_needs(ancestors).is_some())
+        self.needed_by(job).is_some()
+            || (self.needed_by(ancestors).is_some() && self.shared_dependencies(ancestors).is_some())
     }
 
     /// The upstream jobs of a job, ended or not. Empty for jobs of a pipeline file, because the file records them.
-    pub fn dependencies(&self, later: JobId) -> impl Iterator<Item = JobId> {
-        self.need_rows(later).filter(|(_, need)| need.is_record()).map(|(earlier, _)| earlier)
+    pub fn dependencies(&self, downstream: JobId) -> impl Iterator<Item = JobId> {
+        self.dependency_rows(downstream).filter(|(_, row)| row.is_record()).map(|(upstream, _)| upstream)
     }
 
-    pub(crate) fn record_dependency(&mut self, earlier: JobId, later: JobId) {
-        self.needs.put((later, earlier), Need::record(), &mut self.dirty);
+    pub(crate) fn record_dependency(&mut self, upstream: JobId, downstream: JobId) {
+        self.needs.put((downstream, upstream), Need::record(), &mut self.dirty);
     }
 
     /// The jobs that a rollback undoes, excluding those of earlier runs.
@@ -195,9 +203,9 @@ impl State {
 
     /// Marks a job and the barrier for its ancestors for settling, each if it has ended and has waiting dependents.
     pub(crate) fn may_settle(&mut self, job: JobId) {
-        for earlier in [job, ancestors_of(job)] {
-            if self.needed_by(earlier).is_some() && self.end_of(earlier).is_some() {
-                self.indexes.settling.insert(earlier);
+        for upstream in [job, ancestors_of(job)] {
+            if self.needed_by(upstream).is_some() && self.end_of(upstream).is_some() {
+                self.indexes.settling.insert(upstream);
             }
         }
     }
@@ -210,31 +218,31 @@ impl State {
         }
     }
 
-    pub(crate) fn put_need(&mut self, earlier: JobId, later: JobId) {
-        self.needs.put((earlier, later), Need::default(), &mut self.dirty);
-        self.indexes.needs_of.insert((later, earlier));
-        self.may_settle(earlier);
+    pub(crate) fn put_need(&mut self, upstream: JobId, downstream: JobId) {
+        self.needs.put((upstream, downstream), Need::default(), &mut self.dirty);
+        self.indexes.needs_of.insert((downstream, upstream));
+        self.may_settle(upstream);
     }
 
-    pub(crate) fn remove_need(&mut self, earlier: JobId, later: JobId) {
-        self.needs.remove(&(earlier, later), &mut self.dirty);
-        self.indexes.needs_of.remove(&(later, earlier));
-        if self.needed_by(earlier).is_none() {
-            self.indexes.settling.remove(&earlier);
+    pub(crate) fn remove_need(&mut self, upstream: JobId, downstream: JobId) {
+        self.needs.remove(&(upstream, downstream), &mut self.dirty);
+        self.indexes.needs_of.remove(&(downstream, upstream));
+        if self.needed_by(upstream).is_none() {
+            self.indexes.settling.remove(&upstream);
         }
     }
 
     /// Deletes the dependencies of a removed job. Some may still be unsettled, if their upstream job was never
     /// submitted.
-    pub(crate) fn remove_needs_of(&mut self, later: JobId) {
-        let open: Vec<_> = self.open_needs_of(later).collect();
-        for earlier in open {
-            self.remove_need(earlier, later);
+    pub(crate) fn remove_needs_of(&mut self, downstream: JobId) {
+        let open: Vec<_> = self.unsettled_upstreams(downstream).collect();
+        for upstream in open {
+            self.remove_need(upstream, downstream);
         }
 
-        for key in [later, undone_key(later)] {
-            for earlier in self.dependencies(key).collect::<Vec<_>>() {
-                self.needs.remove(&(key, earlier), &mut self.dirty);
+        for key in [downstream, undone_key(downstream)] {
+            for upstream in self.dependencies(key).collect::<Vec<_>>() {
+                self.needs.remove(&(key, upstream), &mut self.dirty);
             }
         }
     }
@@ -249,9 +257,9 @@ impl State {
 
     /// Deletes a pipeline's file and the dependencies on its barriers.
     pub(crate) fn delete_plan(&mut self, pipeline: PipelineId) {
-        for earlier in [start_of(pipeline), rest_of(pipeline)] {
-            while let Some(later) = self.needed_by(earlier) {
-                self.remove_need(earlier, later);
+        for upstream in [start_of(pipeline), rest_of(pipeline)] {
+            while let Some(downstream) = self.needed_by(upstream) {
+                self.remove_need(upstream, downstream);
             }
         }
         self.pipeline_files.remove(&pipeline, &mut self.dirty);

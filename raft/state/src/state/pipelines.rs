@@ -40,7 +40,7 @@ impl State {
         let id = job.id;
         let submitted = SubmitJob { job: id, digest: job.digest, idempotency_key: None, spec: self.spec(id)? };
         let plain = Submission { job: submitted, files: self.job_files(id), ..Submission::default() };
-        let Some(terms) = self.terms(id) else { return Some(plain) };
+        let Some(options) = self.terms(id) else { return Some(plain) };
 
         let to_dependencies = |Dependent { after_rest, when, comparisons, allow_failure, uses_values, .. }| {
             let jobs = self.dependencies(id).collect();
@@ -54,19 +54,19 @@ impl State {
         });
 
         Some(Submission {
-            pipeline: terms.pipeline,
-            description: terms.description.clone(),
+            pipeline: options.pipeline,
+            description: options.description.clone(),
             tasks,
-            needs: terms.dependent().map(to_dependencies),
-            queuing: Queuing::of(terms, job.submitted_at),
-            attended: terms.attended(),
-            team: terms.team(),
-            charged_team: terms.only_charged_team(),
-            warm: terms.warm(),
-            setup_timeout_ms: terms.setup_timeout(),
-            machines: terms.machines().filter(|_| !terms.is_task()),
+            needs: options.dependent().map(to_dependencies),
+            queuing: Queuing::of(options, job.submitted_at),
+            attended: options.attended(),
+            team: options.team(),
+            charged_team: options.only_charged_team(),
+            warm: options.warm(),
+            setup_timeout_ms: options.setup_timeout(),
+            machines: options.machines().filter(|_| !options.is_task()),
             has_captured_env: self.has_captured_env(id),
-            is_exclusive: terms.is_exclusive(),
+            is_exclusive: options.is_exclusive(),
             ..plain
         })
     }
@@ -94,7 +94,7 @@ impl State {
     /// The hold on a pending job, if there is one.
     #[must_use]
     pub fn hold(&self, job: &Job) -> Option<Hold> {
-        self.terms(job.id).and_then(|terms| terms.hold).filter(|_| job.state == JobState::Pending)
+        self.terms(job.id).and_then(|options| options.hold).filter(|_| job.state == JobState::Pending)
     }
 
     #[must_use]
@@ -241,7 +241,7 @@ impl State {
 
     /// When a job entered the queue, as a timer: at its submission or, if it was held, at its release.
     pub(crate) fn queued_at(&self, job: &Job) -> Millis {
-        let released = self.terms(job.id).and_then(|terms| terms.released);
+        let released = self.terms(job.id).and_then(|options| options.released);
         self.as_timer(released.map_or(job.submitted_at, |released| released.at))
     }
 }

@@ -49,7 +49,7 @@ impl State {
 
     /// All provisioned workers, including those that are only ordered or were recently deleted.
     pub fn made_workers(&self) -> impl DoubleEndedIterator<Item = &MadeWorker> {
-        self.made_workers.iter().map(|(_, made)| made)
+        self.made_workers.iter().map(|(_, provisioned)| provisioned)
     }
 
     /// Whether a provisioned worker has failed or was released, so that its agent should exit.
@@ -60,47 +60,49 @@ impl State {
 
     /// Whether no job has started a process on a worker. Below [`COST_CONTROL_LEVEL`], whether no job was assigned to
     /// it.
-    pub(crate) fn never_ran(&self, made: &MadeWorker) -> bool {
-        made.assigned == 0 || (self.feature_level() >= COST_CONTROL_LEVEL && !made.more.has(MadeWorker::HAS_RUN))
+    pub(crate) fn never_ran(&self, provisioned: &MadeWorker) -> bool {
+        provisioned.assigned == 0
+            || (self.feature_level() >= COST_CONTROL_LEVEL && !provisioned.more.has(MadeWorker::HAS_RUN))
     }
 
     /// Records that a job has started a process on a worker, which proves that the pool's machines can run jobs.
     pub(crate) fn record_run(&mut self, id: WorkerId) {
-        let is_first = |made: &&MadeWorker| self.feature_level() >= COST_CONTROL_LEVEL && self.never_ran(made);
-        let Some(made) = self.made_worker(id).filter(is_first).cloned() else { return };
-        self.forget_defect(&made, Defect::RanNothing);
-        self.put_made(made.with(MadeWorker::HAS_RUN, &()));
+        let is_first =
+            |provisioned: &&MadeWorker| self.feature_level() >= COST_CONTROL_LEVEL && self.never_ran(provisioned);
+        let Some(provisioned) = self.made_worker(id).filter(is_first).cloned() else { return };
+        self.clear_defect(&provisioned, Defect::RanNothing);
+        self.put_made(provisioned.with(MadeWorker::HAS_RUN, &()));
     }
 
     /// Records that a job has finished or run for a long time on a worker, which proves that the pool's machines stay
     /// up.
     pub(crate) fn record_work(&mut self, id: WorkerId) {
-        let Some(made) = self.unproven_machine(id).cloned() else { return };
-        self.forget_defect(&made, Defect::FinishedNothing);
-        self.put_made(made.with(MadeWorker::HAS_WORKED, &()));
+        let Some(provisioned) = self.unproven_machine(id).cloned() else { return };
+        self.clear_defect(&provisioned, Defect::FinishedNothing);
+        self.put_made(provisioned.with(MadeWorker::HAS_WORKED, &()));
     }
 
     /// Records that a worker shut down unexpectedly during a short attempt. If it has finished no work, its pool backs
     /// off. Each job has its own backoff too, but that does not bound the cost of many jobs that shut down their
     /// machines.
     pub(crate) fn record_early_end(&mut self, id: WorkerId) {
-        let Some(made) = self.unproven_machine(id) else { return };
-        let Some(provider) = self.provider(&made.provider) else { return };
+        let Some(provisioned) = self.unproven_machine(id) else { return };
+        let Some(provider) = self.provider(&provisioned.provider) else { return };
 
         let error =
             (Failure::StartTimeout, "machines end before they finish a job; check whether jobs end them".to_owned());
-        self.write_provider(provider.with_unfit_machine(made, Defect::FinishedNothing, error, self.stamp()));
+        self.write_provider(provider.with_unfit_machine(provisioned, Defect::FinishedNothing, error, self.stamp()));
     }
 
     /// The worker, if it comes from a custom provider and has not done any useful work yet.
     fn unproven_machine(&self, id: WorkerId) -> Option<&MadeWorker> {
-        let made = self.made_worker(id).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL)?;
-        (!made.more.has(MadeWorker::HAS_WORKED) && is_custom(self, made)).then_some(made)
+        let provisioned = self.made_worker(id).filter(|_| self.feature_level() >= COST_CONTROL_LEVEL)?;
+        (!provisioned.more.has(MadeWorker::HAS_WORKED) && is_custom(self, provisioned)).then_some(provisioned)
     }
 
-    fn forget_defect(&mut self, made: &MadeWorker, defect: Defect) {
-        if let Some(provider) = self.provider(&made.provider)
-            && let Some(updated) = provider.without_unfit_machines(&made.pool, Some(defect))
+    fn clear_defect(&mut self, provisioned: &MadeWorker, defect: Defect) {
+        if let Some(provider) = self.provider(&provisioned.provider)
+            && let Some(updated) = provider.without_unfit_machines(&provisioned.pool, Some(defect))
         {
             self.write_provider(updated);
         }
@@ -108,10 +110,12 @@ impl State {
 
     /// Whether a machine has fewer GPUs than its pool orders for every worker. Such a machine counts as defective, and
     /// not as a sample of what the provider delivers.
-    pub(crate) fn lacks_gpus(&self, made: &MadeWorker) -> bool {
-        let (Some(pool), Some(worker)) = (self.pool(&made.pool), self.worker(made.id)) else { return false };
-        worker.capacity.gpu < pool.size.gpu.min(made.size.gpu)
-            && is_custom(self, made)
+    pub(crate) fn lacks_gpus(&self, provisioned: &MadeWorker) -> bool {
+        let (Some(pool), Some(worker)) = (self.pool(&provisioned.pool), self.worker(provisioned.id)) else {
+            return false;
+        };
+        worker.capacity.gpu < pool.size.gpu.min(provisioned.size.gpu)
+            && is_custom(self, provisioned)
             && self.feature_level() >= COST_CONTROL_LEVEL
     }
 
@@ -123,55 +127,64 @@ impl State {
         let new_architecture = new.architecture();
         let is_architecture_changed = old.architecture() != new_architecture;
 
-        let is_outdated = move |made: &MadeWorker| {
-            let has_old_image = made.image.is_none() && old.image != new.image;
+        let is_outdated = move |provisioned: &MadeWorker| {
+            let has_old_image = provisioned.image.is_none() && old.image != new.image;
             // The provider's default architecture is unknown, so only a reported and explicitly named one can match.
-            let has_new_architecture =
-                || self.worker(made.id).is_some_and(|worker| new_architecture.as_ref() == Some(&worker.architecture));
+            let has_new_architecture = || {
+                self.worker(provisioned.id)
+                    .is_some_and(|worker| new_architecture.as_ref() == Some(&worker.architecture))
+            };
             affects_all || has_old_image || (is_architecture_changed && !has_new_architecture())
         };
-        self.made_workers().filter(move |made| made.pool == new.name && !made.is_over() && is_outdated(made))
+        self.made_workers().filter(move |provisioned| {
+            provisioned.pool == new.name && !provisioned.is_over() && is_outdated(provisioned)
+        })
     }
 
     /// Starts or extends a pool's backoff if this failing worker has booted, and so was billed, without running a job.
-    pub(crate) fn record_unfit(&mut self, made: &MadeWorker, failure: Failure, message: &str) {
-        let Some(provider) = self.provider(&made.provider).filter(|provider| provider.is_custom()) else { return };
+    pub(crate) fn record_unfit(&mut self, provisioned: &MadeWorker, failure: Failure, message: &str) {
+        let Some(provider) = self.provider(&provisioned.provider).filter(|provider| provider.is_custom()) else {
+            return;
+        };
 
         // A machine may boot and fail between two polls, and so still appear as `Created`. Only a transient failure or
         // a lack of capacity shows that it never booted.
-        let has_booted = matches!(made.phase, Phase::Started | Phase::Enrolled)
-            || (made.phase == Phase::Created && !failure.is_passing() && !failure.is_of_size());
+        let has_booted = matches!(provisioned.phase, Phase::Started | Phase::Enrolled)
+            || (provisioned.phase == Phase::Created && !failure.is_passing() && !failure.is_of_size());
         // If a job's image may be the cause, the failure must not delay other jobs.
-        let is_pool_at_fault = has_booted && made.image.is_none() && !failure.is_of_image();
-        if self.feature_level() < COST_CONTROL_LEVEL || !is_pool_at_fault || !self.never_ran(made) {
+        let is_pool_at_fault = has_booted && provisioned.image.is_none() && !failure.is_of_image();
+        if self.feature_level() < COST_CONTROL_LEVEL || !is_pool_at_fault || !self.never_ran(provisioned) {
             return;
         }
 
         let error = (failure, shorten(message, MAX_UNFIT_MESSAGE));
-        self.write_provider(provider.with_unfit_machine(made, Defect::RanNothing, error, self.stamp()));
+        self.write_provider(provider.with_unfit_machine(provisioned, Defect::RanNothing, error, self.stamp()));
     }
 
     /// Records what a custom provider has delivered, when the worker has opened its first session.
     pub(crate) fn record_delivery(&mut self, id: WorkerId) {
-        let (Some(made), Some(worker)) = (self.made_worker(id), self.worker(id)) else { return };
-        let Some(provider) = self.provider(&made.provider).filter(|provider| provider.is_custom()) else { return };
-        if self.feature_level() < POOL_SHAPES_LEVEL || !worker.past_sessions.is_empty() || self.lacks_gpus(made) {
+        let (Some(provisioned), Some(worker)) = (self.made_worker(id), self.worker(id)) else { return };
+        let Some(provider) = self.provider(&provisioned.provider).filter(|provider| provider.is_custom()) else {
+            return;
+        };
+        if self.feature_level() < POOL_SHAPES_LEVEL || !worker.past_sessions.is_empty() || self.lacks_gpus(provisioned)
+        {
             return;
         }
 
         let mut deliveries = provider.deliveries();
-        let index = deliveries.iter().position(|delivery| delivery.is_for(&made.pool, made.size));
+        let index = deliveries.iter().position(|delivery| delivery.is_for(&provisioned.pool, provisioned.size));
         let unused_tries = match index.map(|index| deliveries.remove(index)) {
             // A machine that was ordered before the last delivery belongs to the same try.
-            Some(last) if made.wanted_at <= last.at => last.unused_tries,
+            Some(last) if provisioned.wanted_at <= last.at => last.unused_tries,
             Some(last) => last.unused_tries.saturating_add(1),
             None => 1,
         };
 
         deliveries.drain(..deliveries.len().saturating_sub(MAX_DELIVERIES - 1));
         deliveries.push(Delivery {
-            pool: made.pool.clone(),
-            ordered: made.size,
+            pool: provisioned.pool.clone(),
+            ordered: provisioned.size,
             capacity: worker.capacity,
             architecture: worker.architecture.clone(),
             lifetime_ms: worker.lifetime_ms(),
@@ -183,10 +196,11 @@ impl State {
     }
 
     /// Records that a worker has got a job, which resets the backoff for orders of its pool and size.
-    pub(crate) fn record_use(&mut self, made: &MadeWorker) {
-        let Some(provider) = self.provider(&made.provider) else { return };
+    pub(crate) fn record_use(&mut self, provisioned: &MadeWorker) {
+        let Some(provider) = self.provider(&provisioned.provider) else { return };
         let mut deliveries = provider.deliveries();
-        let is_unused = |delivery: &Delivery| delivery.is_for(&made.pool, made.size) && delivery.unused_tries > 0;
+        let is_unused =
+            |delivery: &Delivery| delivery.is_for(&provisioned.pool, provisioned.size) && delivery.unused_tries > 0;
         if let Some(last) = deliveries.iter_mut().find(|delivery| is_unused(delivery)) {
             last.unused_tries = 0;
             self.write_provider(provider.with_deliveries(&deliveries));
@@ -222,37 +236,40 @@ pub(crate) fn size_of(state: &State, pool: &Pool, provider: &str) -> usize {
 /// The workers that count against a pool's maximum. A worker counts from its order until its deletion is confirmed. A
 /// failing provider may not confirm this for a long time, so its written-off workers do not block other providers.
 pub(crate) fn counted<'a>(state: &'a State, pool: &Pool, provider: &str) -> impl Iterator<Item = &'a MadeWorker> {
-    let existing = state.made_workers().filter(move |made| made.pool == pool.name && made.gone_at.is_none());
-    existing.filter(move |made| made.provider == provider || !is_written_off(state, made))
+    let existing =
+        state.made_workers().filter(move |provisioned| provisioned.pool == pool.name && provisioned.gone_at.is_none());
+    existing.filter(move |provisioned| provisioned.provider == provider || !is_written_off(state, provisioned))
 }
 
 /// Whether a worker can be assumed to cost nothing, although its provider has not confirmed the deletion.
 /// `apply` calls this, so changing the rule needs a new feature level.
-pub(crate) fn is_written_off(state: &State, made: &MadeWorker) -> bool {
-    made.is_over()
+pub(crate) fn is_written_off(state: &State, provisioned: &MadeWorker) -> bool {
+    provisioned.is_over()
         && state.feature_level() >= COST_CONTROL_LEVEL
-        && (is_refused(state, made) || is_abandoned(state, made))
+        && (is_refused(state, provisioned) || is_abandoned(state, provisioned))
 }
 
 /// Whether the agent has exited or was removed while its provider is failing or inactive. The contract of custom
 /// providers requires a machine to shut down when its agent exits.
-fn is_abandoned(state: &State, made: &MadeWorker) -> bool {
+fn is_abandoned(state: &State, provisioned: &MadeWorker) -> bool {
     let is_unavailable = |provider: &Provider| provider.trouble.is_some() || provider.state != ProviderState::Active;
-    state.provider(&made.provider).is_some_and(|provider| provider.is_custom() && is_unavailable(provider))
-        && state.worker(made.id).is_some_and(|worker| worker.state == WorkerState::Terminated)
+    state.provider(&provisioned.provider).is_some_and(|provider| provider.is_custom() && is_unavailable(provider))
+        && state.worker(provisioned.id).is_some_and(|worker| worker.state == WorkerState::Terminated)
 }
 
 /// Whether the platform has definitely rejected an order. After any other failure, such as a timeout, a machine may
 /// exist and be billed.
-fn is_refused(state: &State, made: &MadeWorker) -> bool {
-    matches!(made.phase, Phase::Failed { failure: Failure::NotAllowed | Failure::Quota | Failure::Unschedulable, .. })
-        && made.engine_id.is_none()
-        && state.identity(Caller::Agent(made.id)).is_none()
+fn is_refused(state: &State, provisioned: &MadeWorker) -> bool {
+    matches!(
+        provisioned.phase,
+        Phase::Failed { failure: Failure::NotAllowed | Failure::Quota | Failure::Unschedulable, .. }
+    ) && provisioned.engine_id.is_none()
+        && state.identity(Caller::Agent(provisioned.id)).is_none()
 }
 
 /// Whether the worker comes from a custom provider.
-pub(crate) fn is_custom(state: &State, made: &MadeWorker) -> bool {
-    state.provider(&made.provider).is_some_and(Provider::is_custom)
+pub(crate) fn is_custom(state: &State, provisioned: &MadeWorker) -> bool {
+    state.provider(&provisioned.provider).is_some_and(Provider::is_custom)
 }
 
 /// A pool's failed workers that count against `image` at `now`, oldest first, each with its failure and message.
@@ -262,24 +279,26 @@ pub(crate) fn image_failures<'a>(
     image: Option<&str>,
     now: Millis,
 ) -> Vec<(&'a MadeWorker, Failure, &'a String)> {
-    let of_image = || state.made_workers().filter(|made| made.pool == pool && made.image.as_deref() == image);
+    let of_image =
+        || state.made_workers().filter(|provisioned| provisioned.pool == pool && provisioned.image.as_deref() == image);
     let mut failed: Vec<_> = of_image()
-        .filter_map(|made| match &made.phase {
-            Phase::Failed { failure, message } if failure.is_of_image() => Some((made, *failure, message)),
+        .filter_map(|provisioned| match &provisioned.phase {
+            Phase::Failed { failure, message } if failure.is_of_image() => Some((provisioned, *failure, message)),
             _ => None,
         })
         .collect();
-    failed.sort_by_key(|(made, ..)| Reverse(made.active_at));
+    failed.sort_by_key(|(provisioned, ..)| Reverse(provisioned.active_at));
 
     // A custom provider's machine may take longer than the window to fail. So an older failure still counts if another
     // machine was ordered within its window, and that machine is starting or has a failure that counts.
-    let mut order_times: Vec<_> = of_image().filter(|made| made.is_coming()).map(|made| made.wanted_at).collect();
-    failed.retain(|(made, ..)| {
-        let window = made.active_at..made.active_at.plus(IMAGE_FAILURE_WINDOW_MS);
-        let was_retried = || is_custom(state, made) && order_times.iter().any(|at| window.contains(at));
+    let mut order_times: Vec<_> =
+        of_image().filter(|provisioned| provisioned.is_coming()).map(|provisioned| provisioned.wanted_at).collect();
+    failed.retain(|(provisioned, ..)| {
+        let window = provisioned.active_at..provisioned.active_at.plus(IMAGE_FAILURE_WINDOW_MS);
+        let was_retried = || is_custom(state, provisioned) && order_times.iter().any(|at| window.contains(at));
         let counts = window.end > now || was_retried();
         if counts {
-            order_times.push(made.wanted_at);
+            order_times.push(provisioned.wanted_at);
         }
         counts
     });
@@ -290,9 +309,9 @@ pub(crate) fn image_failures<'a>(
 
 /// Whether the row of a deleted worker must be kept, because it is still among the [`image_failures`].
 /// `apply` calls this, so changing the rule needs a new feature level.
-pub(crate) fn still_counts(state: &State, made: &MadeWorker) -> bool {
-    let failures = || image_failures(state, &made.pool, made.image.as_deref(), state.stamp());
+pub(crate) fn still_counts(state: &State, provisioned: &MadeWorker) -> bool {
+    let failures = || image_failures(state, &provisioned.pool, provisioned.image.as_deref(), state.stamp());
     state.feature_level() >= POOL_SHAPES_LEVEL
-        && matches!(made.phase, Phase::Failed { failure, .. } if failure.is_of_image())
-        && failures().iter().any(|(failed, ..)| failed.id == made.id)
+        && matches!(provisioned.phase, Phase::Failed { failure, .. } if failure.is_of_image())
+        && failures().iter().any(|(failed, ..)| failed.id == provisioned.id)
 }

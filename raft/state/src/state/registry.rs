@@ -50,8 +50,8 @@ impl State {
 
     /// The identity of an enrolled node, agent or user.
     #[must_use]
-    pub fn identity(&self, who: Caller) -> Option<&Identity> {
-        self.identities.get(&who)
+    pub fn identity(&self, caller: Caller) -> Option<&Identity> {
+        self.identities.get(&caller)
     }
 
     /// All identities, including revoked ones.
@@ -67,18 +67,18 @@ impl State {
 
     /// Whether a public key belongs to the caller and is not revoked. Does not check whether the caller is revoked.
     #[must_use]
-    pub fn has_key(&self, who: Caller, key: &[u8; 32]) -> bool {
+    pub fn has_key(&self, caller: Caller, key: &[u8; 32]) -> bool {
         match self.user_keys.get(key) {
-            Some(row) if row.who == who => row.revoked_at.is_none(),
-            _ => self.identity(who).is_some_and(|identity| identity.key == *key),
+            Some(row) if row.who == caller => row.revoked_at.is_none(),
+            _ => self.identity(caller).is_some_and(|identity| identity.key == *key),
         }
     }
 
     /// The keys for which [`State::has_key`] holds.
-    pub fn keys_of(&self, who: Caller) -> impl Iterator<Item = [u8; 32]> {
-        let first = self.identity(who).map(|identity| identity.key);
+    pub fn keys_of(&self, caller: Caller) -> impl Iterator<Item = [u8; 32]> {
+        let first = self.identity(caller).map(|identity| identity.key);
         let further = self.user_keys.iter().map(|(key, _)| *key).filter(move |key| Some(*key) != first);
-        first.into_iter().chain(further).filter(move |key| self.has_key(who, key))
+        first.into_iter().chain(further).filter(move |key| self.has_key(caller, key))
     }
 
     /// Whether another key has replaced this key of a user.
@@ -89,7 +89,7 @@ impl State {
 
     /// Whether this caller's requests must be refused, because its identity is unknown or was revoked.
     #[must_use]
-    pub fn is_revoked(&self, who: Caller) -> bool {
-        self.identity(who).is_none_or(|identity| identity.revoked_at.is_some())
+    pub fn is_revoked(&self, caller: Caller) -> bool {
+        self.identity(caller).is_none_or(|identity| identity.revoked_at.is_some())
     }
 }

@@ -77,11 +77,11 @@ impl State {
             self.indexes.set_declined(job, || newest);
         }
 
-        for (id, terms) in self.terms.iter() {
+        for (id, options) in self.terms.iter() {
             if !self.jobs.contains(id) {
                 return Err(corrupt(RowKey::Terms(*id), "there is no such job"));
             }
-            if terms.pipeline.is_some_and(|pipeline| !self.pipelines.contains(&pipeline)) {
+            if options.pipeline.is_some_and(|pipeline| !self.pipelines.contains(&pipeline)) {
                 return Err(corrupt(RowKey::Terms(*id), "there is no such pipeline"));
             }
         }
@@ -132,22 +132,22 @@ impl State {
                 .filter(|job| if attempt.is_live() { number == job.attempt } else { number <= job.attempt });
             let job = job.ok_or_else(|| corrupt(RowKey::Attempt(id, number), "its job does not refer to it"))?;
 
-            let terms = self.terms.get(&id);
-            let priority = terms.and_then(|terms| terms.priority);
+            let options = self.terms.get(&id);
+            let priority = options.and_then(|options| options.priority);
             let spec_and_footprint = || {
                 let spec = with_priority(self.specs.get(&id)?, priority);
                 let capacity = self.workers.get(&attempt.worker).map(|worker| worker.capacity).unwrap_or_default();
-                let needed = Footprint::of(&spec, terms).on(&capacity);
+                let needed = Footprint::of(&spec, options).on(&capacity);
                 Some((spec, needed))
             };
             if attempt.is_live()
                 && let Some((_, needed)) = spec_and_footprint()
             {
-                let gang = terms.and_then(Terms::gang);
-                self.indexes.groups.count(groups_of(job.owner, terms), &needed, gang, Change::Add);
+                let gang = options.and_then(Terms::gang);
+                self.indexes.groups.count(groups_of(job.owner, options), &needed, gang, Change::Add);
             }
 
-            self.indexes.set_attempt(attempt, terms, spec_and_footprint);
+            self.indexes.set_attempt(attempt, options, spec_and_footprint);
             if job.cancel.is_some() {
                 self.indexes.set_cancelled(attempt);
             }
@@ -181,8 +181,8 @@ impl State {
         for (_, token) in self.tokens.iter() {
             indexes.add_token(token);
         }
-        for (who, identity) in self.identities.iter() {
-            indexes.party_keys.insert((identity.key, *who));
+        for (caller, identity) in self.identities.iter() {
+            indexes.party_keys.insert((identity.key, *caller));
         }
 
         for (id, secret) in self.secrets.iter() {
@@ -197,8 +197,8 @@ impl State {
         for (_, worker) in self.workers.iter() {
             self.indexes.set_worker(None, worker);
         }
-        for (id, made) in self.made_workers.iter() {
-            if let Some(at) = made.gone_at {
+        for (id, provisioned) in self.made_workers.iter() {
+            if let Some(at) = provisioned.gone_at {
                 self.indexes.gone.insert((at, *id));
             }
         }

@@ -33,7 +33,7 @@ impl State {
     pub fn is_current_in_pipeline(&self, job: JobId) -> bool {
         let earlier = successors(Some(job), |job| self.job(*job)?.retry_of.as_deref().copied());
         let first = earlier.take(MAX_RETRIES_SEARCHED).last().unwrap_or(job);
-        self.planned(self.terms(job).and_then(|terms| terms.pipeline)).is_some() || self.current_run(first) == job
+        self.planned(self.terms(job).and_then(|options| options.pipeline)).is_some() || self.current_run(first) == job
     }
 
     /// Whether the job itself has failed, without `allow_failure`. A cancelled array counts if one of its tasks had

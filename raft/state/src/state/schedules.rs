@@ -35,7 +35,7 @@ impl State {
 
     /// Whether a schedule has submitted the job or its pipeline, without a user asking for that run.
     pub(super) fn is_scheduled_job(&self, job: JobId) -> bool {
-        let pipeline = self.terms(job).and_then(|terms| terms.pipeline);
+        let pipeline = self.terms(job).and_then(|options| options.pipeline);
         self.is_due_run(pipeline.map_or(job.0, |pipeline| pipeline.0), job)
     }
 

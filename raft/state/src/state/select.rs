@@ -18,9 +18,9 @@ use crate::model::{
 /// Maximum number of candidates that are listed for an ambiguous selector.
 const MAX_CANDIDATES: usize = 20;
 /// Maximum number of a user's newest jobs that are searched for `last`.
-const MAX_OWN_SEARCHED: usize = 100_000;
+const MAX_SEARCHED_FOR_LAST: usize = 100_000;
 /// Maximum number of a user's jobs with the same name that are searched for unfinished ones.
-const MAX_NAMESAKES_SEARCHED: usize = 10_000;
+const MAX_SEARCHED_BY_NAME: usize = 10_000;
 
 /// Why a selector does not resolve to one worker.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -90,7 +90,7 @@ impl State {
     fn find_last(&self, caller: Caller) -> Option<JobId> {
         let positions = self.indexes.owners.get(&caller)?;
         let own = || positions.iter().rev().filter_map(|position| self.indexes.submitted.get(position).copied());
-        own().take(MAX_OWN_SEARCHED).find(|job| !self.is_scheduled_job(*job)).or_else(|| own().next())
+        own().take(MAX_SEARCHED_FOR_LAST).find(|job| !self.is_scheduled_job(*job)).or_else(|| own().next())
     }
 
     /// The newest pipeline that the caller has submitted, or else the newest one from the caller's schedules.
@@ -174,7 +174,7 @@ impl State {
 
     /// The caller's unfinished jobs with this name, newest first.
     pub fn live_named<'a>(&'a self, name: &str, caller: Caller) -> impl Iterator<Item = &'a Job> {
-        self.own_named(name, caller).take(MAX_NAMESAKES_SEARCHED).filter(|job| !job.state.is_terminal())
+        self.own_named(name, caller).take(MAX_SEARCHED_BY_NAME).filter(|job| !job.state.is_terminal())
     }
 
     fn own_named<'a>(&'a self, name: &str, caller: Caller) -> impl Iterator<Item = &'a Job> {

@@ -76,12 +76,12 @@ impl State {
 
     /// The Unix account under which isolating workers run a user's jobs.
     #[must_use]
-    pub fn account_of(&self, who: Caller) -> Option<&str> {
-        self.profile(who)?.account.as_deref()
+    pub fn account_of(&self, caller: Caller) -> Option<&str> {
+        self.profile(caller)?.account.as_deref()
     }
 
-    pub(super) fn profile(&self, who: Caller) -> Option<&Profile> {
-        self.profiles.get(&who.user()?)
+    pub(super) fn profile(&self, caller: Caller) -> Option<&Profile> {
+        self.profiles.get(&caller.user()?)
     }
 
     pub(crate) fn change_profile(&mut self, user: UserId, change: impl FnOnce(&mut Profile)) {
@@ -97,8 +97,8 @@ impl State {
 
     /// A counter that grows whenever the user loses read access to something.
     #[must_use]
-    pub fn view_losses(&self, who: Caller) -> u64 {
-        if self.is_private() { 1 + self.profile(who).map_or(0, |profile| u64::from(profile.losses)) } else { 0 }
+    pub fn view_losses(&self, caller: Caller) -> u64 {
+        if self.is_private() { 1 + self.profile(caller).map_or(0, |profile| u64::from(profile.losses)) } else { 0 }
     }
 
     #[must_use]
@@ -168,7 +168,7 @@ impl State {
     }
 
     pub(crate) fn has_captured_env(&self, job: JobId) -> bool {
-        self.terms(self.whole(job)).is_some_and(|terms| terms.more.has(Terms::CAPTURED))
+        self.terms(self.whole(job)).is_some_and(|options| options.more.has(Terms::CAPTURED))
     }
 
     /// Whether the caller may read a job's captured variables, or run other code with them. Only the owner may, not
@@ -283,8 +283,8 @@ impl State {
                 Owner::Run(_) => {}
             }
 
-            for taker in self.indexes.files.takers_of(owner) {
-                match taker {
+            for consumer in self.indexes.files.takers_of(owner) {
+                match consumer {
                     Taker::Input(job) if self.may_read_job(viewer, job) && self.check_inputs(job).is_ok() => {
                         return true;
                     }

@@ -17,7 +17,7 @@ const MAX_DUE: usize = 1_000;
 impl State {
     /// Whether a job has missed its start deadline.
     pub(crate) fn had_to_start(&self, job: &Job) -> bool {
-        let Some(deadline) = self.terms(job.id).and_then(|terms| terms.start_by) else { return false };
+        let Some(deadline) = self.terms(job.id).and_then(|options| options.start_by) else { return false };
         deadline <= self.stamp()
             && self.indexes.start_by.contains(&(deadline, job.id))
             && self.awaits_first_start(job.id)
@@ -46,40 +46,40 @@ impl State {
         let was_clock_corrected = self.correct_usage_clock(now);
         let outcome = if was_clock_corrected || !due.is_empty() { Outcome::Done } else { Outcome::Unchanged };
 
-        for (start_at, job, terms) in due {
+        for (start_at, job, options) in due {
             // `--start-within` counts from the start time, or from the submission if that was later.
             let since_submission = self.stamp().0.saturating_sub(self.as_timer(job.submitted_at).0);
             let elapsed = (now.0 - start_at.0).min(since_submission);
 
             self.update_job(Job { not_before: None, ..job });
-            if let Some(within) = terms.start_within() {
+            if let Some(within) = options.start_within() {
                 let start_by = Some(self.stamp().plus(within.max(MIN_START_WITHIN_MS).saturating_sub(elapsed)));
-                self.update_terms(Terms { start_by, ..terms }, None);
+                self.update_terms(Terms { start_by, ..options }, None);
             }
         }
         outcome
     }
 
     /// Adds queue, limits and start times to the options of a new job. [`Queuing::of`] reads them back.
-    pub(crate) fn with_queuing(&self, terms: Terms, queuing: Queuing) -> Terms {
+    pub(crate) fn with_queuing(&self, options: Terms, queuing: Queuing) -> Terms {
         let Queuing { queue, limits, start_at, start_within_ms } = queuing;
-        let terms = Terms { queue, limits, start_at, ..terms };
+        let options = Terms { queue, limits, start_at, ..options };
 
-        let Some(within_ms) = start_within_ms else { return terms };
+        let Some(within_ms) = start_within_ms else { return options };
         if self.feature_level() >= WALL_CLOCK_LEVEL {
-            return terms.with(Terms::START_WITHIN, &within_ms);
+            return options.with(Terms::START_WITHIN, &within_ms);
         }
 
         let from = Millis(start_at.unwrap_or_default().0).max(self.stamp());
-        Terms { start_by: Some(from.plus(within_ms.max(MIN_START_WITHIN_MS))), ..terms }
+        Terms { start_by: Some(from.plus(within_ms.max(MIN_START_WITHIN_MS))), ..options }
     }
 
     /// Sets the start deadline when a job enters the queue, and clears it if the job leaves the queue without starting.
-    pub(crate) fn with_deadline(&self, job: &Job, terms: Terms) -> Terms {
-        let Some(within) = terms.start_within().filter(|_| job.started_at.is_none()) else { return terms };
-        let is_queued = terms.hold.is_none() && terms.open_needs == 0 && job.not_before != Some(DEFERRED);
-        let start_by = terms.start_by.unwrap_or(self.stamp().plus(within.max(MIN_START_WITHIN_MS)));
-        Terms { start_by: is_queued.then_some(start_by), ..terms }
+    pub(crate) fn with_deadline(&self, job: &Job, options: Terms) -> Terms {
+        let Some(within) = options.start_within().filter(|_| job.started_at.is_none()) else { return options };
+        let is_queued = options.hold.is_none() && options.open_needs == 0 && job.not_before != Some(DEFERRED);
+        let start_by = options.start_by.unwrap_or(self.stamp().plus(within.max(MIN_START_WITHIN_MS)));
+        Terms { start_by: is_queued.then_some(start_by), ..options }
     }
 
     /// Whether the job's start deadline still applies: the job has had no attempts, except those that were declined

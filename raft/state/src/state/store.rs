@@ -68,7 +68,7 @@ impl State {
 
         for _ in 0..TOKEN_ROWS_PER_COMMAND {
             match self.indexes.forgotten.get_min() {
-                Some(&(at, token)) if at <= stamp => self.forget_row_of(token),
+                Some(&(at, token)) if at <= stamp => self.delete_token_row(token),
                 _ => break,
             }
         }
@@ -88,7 +88,7 @@ impl State {
             let too_many = removed.len() > Worker::MAX_REMOVED;
             match removed.get_min().copied() {
                 Some((since, worker)) if too_many || since.plus(Worker::RETENTION_MS) <= stamp => {
-                    self.forget_worker(worker);
+                    self.delete_worker(worker);
                 }
                 _ => break,
             }
@@ -96,7 +96,9 @@ impl State {
 
         for _ in 0..WORKERS_PER_COMMAND {
             match self.indexes.gone.get_min().copied() {
-                Some((at, worker)) if at.plus(MadeWorker::RETENTION_MS) <= stamp => self.forget_made(at, worker),
+                Some((at, worker)) if at.plus(MadeWorker::RETENTION_MS) <= stamp => {
+                    self.delete_provisioned_worker(at, worker);
+                }
                 _ => break,
             }
         }
@@ -141,7 +143,7 @@ impl State {
     }
 
     /// Deletes one use of a token or, if none is left, the token itself.
-    fn forget_row_of(&mut self, id: TokenId) {
+    fn delete_token_row(&mut self, id: TokenId) {
         let used = self.token_uses(id).next().map(|used| (id, used.nonce));
         match used {
             Some(used) => self.token_uses.remove(&used, &mut self.dirty),
@@ -167,7 +169,7 @@ impl State {
 
     /// Deletes the row of a removed worker. Its identity stays revoked for ever, so that neither its id nor its key can
     /// be used again.
-    fn forget_worker(&mut self, id: WorkerId) {
+    fn delete_worker(&mut self, id: WorkerId) {
         if let Some(since) = self.worker(id).and_then(Worker::forgettable_since) {
             self.indexes.removed_workers.remove(&(since, id));
             self.workers.remove(&id, &mut self.dirty);
@@ -190,31 +192,31 @@ impl State {
         self.pools.remove(&name_key(name), &mut self.dirty);
     }
 
-    pub(crate) fn put_made(&mut self, made: MadeWorker) {
-        if let Some(at) = made.gone_at {
-            self.indexes.gone.insert((at, made.id));
+    pub(crate) fn put_made(&mut self, provisioned: MadeWorker) {
+        if let Some(at) = provisioned.gone_at {
+            self.indexes.gone.insert((at, provisioned.id));
         }
-        self.made_workers.put(made.id, made, &mut self.dirty);
+        self.made_workers.put(provisioned.id, provisioned, &mut self.dirty);
     }
 
     /// Deletes the rows, the token and the identity of a provisioned worker that is gone. The identity need not stay
     /// revoked, because its private key was destroyed with the worker.
-    fn forget_made(&mut self, at: Millis, id: WorkerId) {
+    fn delete_provisioned_worker(&mut self, at: Millis, id: WorkerId) {
         self.indexes.gone.remove(&(at, id));
-        if let Some(made) = self.made_worker(id).filter(|made| still_counts(self, made)).cloned() {
-            return self.put_made(MadeWorker { gone_at: Some(self.stamp()), ..made });
+        if let Some(provisioned) = self.made_worker(id).filter(|provisioned| still_counts(self, provisioned)).cloned() {
+            return self.put_made(MadeWorker { gone_at: Some(self.stamp()), ..provisioned });
         }
 
         self.made_workers.remove(&id, &mut self.dirty);
-        self.forget_worker(id);
+        self.delete_worker(id);
         while self.token(TokenId(id.0)).is_some() {
-            self.forget_row_of(TokenId(id.0));
+            self.delete_token_row(TokenId(id.0));
         }
 
-        let who = Caller::Agent(id);
-        if let Some(identity) = self.identity(who) {
-            self.indexes.party_keys.remove(&(identity.key, who));
-            self.identities.remove(&who, &mut self.dirty);
+        let caller = Caller::Agent(id);
+        if let Some(identity) = self.identity(caller) {
+            self.indexes.party_keys.remove(&(identity.key, caller));
+            self.identities.remove(&caller, &mut self.dirty);
         }
     }
 
@@ -230,9 +232,9 @@ impl State {
         let needed = spec.as_ref().map(|spec| self.needed_on(job_id, spec, attempt.worker));
         if let Some((needed, job)) = needed.zip(self.jobs.get(&job_id)) {
             let change = if attempt.is_live() { Change::Add } else { Change::Remove };
-            let terms = self.terms.get(&job_id);
-            let groups = groups_of(job.owner, terms);
-            let gang = terms.and_then(Terms::gang);
+            let options = self.terms.get(&job_id);
+            let groups = groups_of(job.owner, options);
+            let gang = options.and_then(Terms::gang);
             self.indexes.groups.count(groups, &needed, gang, change);
             if needed.memory_mb == 0 {
                 self.count_slot_memory(job_id, attempt.worker, change);
@@ -289,20 +291,20 @@ impl State {
     }
 
     /// Inserts a new job with its spec and its options.
-    pub(crate) fn insert_job(&mut self, job: Job, spec: &JobSpec, terms: Option<Terms>) {
+    pub(crate) fn insert_job(&mut self, job: Job, spec: &JobSpec, options: Option<Terms>) {
         self.emit(&Event::JobSubmitted { job: job.id, by: job.owner });
 
         let stamp = self.stamp();
         let job = self.held_back(job, spec);
-        let terms = terms.map(|terms| self.with_deadline(&job, terms));
+        let options = options.map(|options| self.with_deadline(&job, options));
 
-        self.indexes.add_job(&job, spec, terms.as_ref(), stamp);
+        self.indexes.add_job(&job, spec, options.as_ref(), stamp);
         self.specs.insert(job.id, spec, &mut self.dirty);
         let id = job.id;
         let state = job.state;
         self.jobs.put(id, job, &mut self.dirty);
-        if let Some(terms) = terms {
-            self.terms.put(id, terms, &mut self.dirty);
+        if let Some(options) = options {
+            self.terms.put(id, options, &mut self.dirty);
             self.count_in_pipeline(id, None, Some(state));
         }
     }
@@ -332,8 +334,8 @@ impl State {
     }
 
     /// Replaces a job's options, and optionally its spec. The job's pipeline must not change.
-    pub(crate) fn update_terms(&mut self, terms: Terms, new_spec: Option<&JobSpec>) {
-        let id = terms.job;
+    pub(crate) fn update_terms(&mut self, options: Terms, new_spec: Option<&JobSpec>) {
+        let id = options.job;
         let stamp = self.stamp();
         let (Some(old), Some(old_spec)) = (self.jobs.get(&id), self.specs.get(&id)) else {
             debug_assert!(false, "options of job {id}, which does not exist");
@@ -342,21 +344,21 @@ impl State {
 
         let spec = new_spec.unwrap_or(&old_spec);
         let job = self.held_back(old.clone(), spec);
-        let terms = self.with_deadline(&job, terms);
+        let options = self.with_deadline(&job, options);
 
         self.indexes.remove_job(old, &old_spec, self.terms.get(&id), stamp);
-        self.indexes.add_job(&job, spec, Some(&terms), stamp);
+        self.indexes.add_job(&job, spec, Some(&options), stamp);
 
         if let Some(spec) = new_spec {
             self.specs.insert(id, spec, &mut self.dirty);
         }
         self.jobs.put(id, job, &mut self.dirty);
-        self.terms.put(id, terms, &mut self.dirty);
+        self.terms.put(id, options, &mut self.dirty);
     }
 
     /// Updates the pipeline of a job that was added, changed its state or was removed.
     fn count_in_pipeline(&mut self, job: JobId, before: Option<JobState>, after: Option<JobState>) {
-        let pipeline = self.terms.get(&job).and_then(|terms| terms.pipeline);
+        let pipeline = self.terms.get(&job).and_then(|options| options.pipeline);
         let Some(old) = pipeline.and_then(|id| self.pipelines.get(&id)) else { return };
 
         let mut jobs = old.jobs;

@@ -97,13 +97,17 @@ impl State {
         let provider = || self.provider(&self.made_worker(worker.id)?.provider);
         let team = worker.team().filter(|_| worker.isolates() || self.may_serve_team(provider()));
 
-        self.tenancy_or(team, || {
+        self.resolve_tenancy(team, || {
             if worker.isolates() {
                 return Some(Tenancy::Everybody);
             }
-            let made = self.made_worker(worker.id)?;
-            self.provider(&made.provider).filter(|provider| provider.is_dedicated())?;
-            Some(if made.assigned == 0 { Tenancy::Unused } else { Tenancy::Used(made.sole_user().flatten()) })
+            let provisioned = self.made_worker(worker.id)?;
+            self.provider(&provisioned.provider).filter(|provider| provider.is_dedicated())?;
+            Some(if provisioned.assigned == 0 {
+                Tenancy::Unused
+            } else {
+                Tenancy::Used(provisioned.sole_user().flatten())
+            })
         })
     }
 
@@ -116,7 +120,7 @@ impl State {
 
     /// The tenancy of a worker that a provider has yet to deliver.
     pub(crate) fn tenancy_of_order(&self, pool: &Pool, provider: Option<&Provider>) -> Tenancy {
-        self.tenancy_or(pool.team().filter(|_| self.may_serve_team(provider)), || {
+        self.resolve_tenancy(pool.team().filter(|_| self.may_serve_team(provider)), || {
             provider?.is_dedicated().then_some(Tenancy::Unused)
         })
     }
@@ -127,7 +131,7 @@ impl State {
 
     /// Combines a worker's team with the cluster's rights. `if_private` returns the tenancy that the worker's isolation
     /// allows under private rights, or `None` if the worker has no isolation.
-    fn tenancy_or(&self, team: Option<String>, if_private: impl Fn() -> Option<Tenancy>) -> Tenancy {
+    fn resolve_tenancy(&self, team: Option<String>, if_private: impl Fn() -> Option<Tenancy>) -> Tenancy {
         match team {
             Some(name) => {
                 Tenancy::Team { name, needs_sharing: self.is_private() && if_private() != Some(Tenancy::Everybody) }
@@ -140,11 +144,11 @@ impl State {
     /// Records whose job a provisioned worker is about to get. This is needed under any rights, because they can
     /// change.
     pub(crate) fn record_tenant(&mut self, worker: WorkerId, tenant: &Tenant) {
-        let Some(made) = self.made_worker(worker) else { return };
-        let known = made.sole_user().flatten();
-        let sole = tenant.user.filter(|user| made.assigned == 0 || known == Some(*user));
+        let Some(provisioned) = self.made_worker(worker) else { return };
+        let known = provisioned.sole_user().flatten();
+        let sole = tenant.user.filter(|user| provisioned.assigned == 0 || known == Some(*user));
         if sole != known {
-            self.put_made(made.clone().with(MadeWorker::SOLE_USER, &sole));
+            self.put_made(provisioned.clone().with(MadeWorker::SOLE_USER, &sole));
         }
     }
 

@@ -139,7 +139,7 @@ impl State {
         } else {
             return;
         }
-        self.turn_to(day);
+        self.begin_usage_day(day);
     }
 
     /// Marks all workers with live attempts as silent since the start of a gap, unless they fell silent earlier.
@@ -159,7 +159,7 @@ impl State {
         self.put_usage_clock(UsageClock { since: clock.since.min(now), ..clock });
         self.settle_usage(stamp, stamp);
         self.begin_period(Period { from: stamp, ahead_ms, is_gap: false });
-        self.turn_to(day_of(now));
+        self.begin_usage_day(day_of(now));
         true
     }
 
@@ -295,10 +295,10 @@ impl State {
 
     fn account(&self, attempt: &Attempt) -> Option<Subaccount> {
         let job = attempt.id.job;
-        let queue = self.terms(job).and_then(|terms| terms.queue.as_deref()).unwrap_or(DEFAULT_QUEUE).to_owned();
-        let pool = self.made_worker(attempt.worker).map(|made| made.pool.clone());
+        let queue = self.terms(job).and_then(|options| options.queue.as_deref()).unwrap_or(DEFAULT_QUEUE).to_owned();
+        let pool = self.made_worker(attempt.worker).map(|provisioned| provisioned.pool.clone());
         let account = Account { owner: self.job(job)?.owner, team: self.charged_team_of(job), queue, pool };
-        let is_only_charged = self.terms(job).is_some_and(|terms| terms.more.has(Terms::CHARGED_TEAM));
+        let is_only_charged = self.terms(job).is_some_and(|options| options.more.has(Terms::CHARGED_TEAM));
         Some(Subaccount { account, is_only_charged })
     }
 
@@ -344,7 +344,7 @@ impl State {
     }
 
     /// Makes `day` the current day, and deletes the days beyond [`MAX_DAYS`]. The meters must be settled.
-    fn turn_to(&mut self, day: Day) {
+    fn begin_usage_day(&mut self, day: Day) {
         let Some(mut clock) = self.usage_clock().filter(|clock| clock.day != day).cloned() else { return };
 
         let day_before = |day: &Day| self.usage.range(..first_key(*day)).next_back().map(|((day, ..), _)| *day);

@@ -34,19 +34,19 @@ pub(crate) struct Live {
 }
 
 /// The maximum run time of an attempt: the sum of the job's timeout, setup timeout and grace period.
-pub(crate) fn allowed_ms(spec: &JobSpec, terms: Option<&Terms>) -> Option<u64> {
-    let extra_ms = spec.grace_period_ms.saturating_add(terms.and_then(Terms::setup_timeout).unwrap_or(0));
+pub(crate) fn allowed_ms(spec: &JobSpec, options: Option<&Terms>) -> Option<u64> {
+    let extra_ms = spec.grace_period_ms.saturating_add(options.and_then(Terms::setup_timeout).unwrap_or(0));
     spec.timeout_ms.map(|timeout| timeout.saturating_add(extra_ms))
 }
 
 impl Live {
-    fn new(attempt: &Attempt, (spec, needed): &(JobSpec, Capacity), terms: Option<&Terms>) -> Self {
+    fn new(attempt: &Attempt, (spec, needed): &(JobSpec, Capacity), options: Option<&Terms>) -> Self {
         Self {
             fence: attempt.id.fence,
             session: attempt.session,
             lost_after_ms: spec.lost_after_ms,
             needed: *needed,
-            allowed_ms: allowed_ms(spec, terms),
+            allowed_ms: allowed_ms(spec, options),
             assigned_at: attempt.assigned_at,
             started_at: None,
             overdue: false,
@@ -96,7 +96,7 @@ impl Indexes {
     pub(crate) fn set_attempt(
         &mut self,
         attempt: &Attempt,
-        terms: Option<&Terms>,
+        options: Option<&Terms>,
         spec: impl FnOnce() -> Option<(JobSpec, Capacity)>,
     ) {
         let key = (attempt.worker, attempt.id.job, attempt.id.attempt);
@@ -104,7 +104,7 @@ impl Indexes {
 
         let old = self.live.get(&key).copied();
         let live = match old {
-            None if attempt.is_live() => spec().map(|spec| Live::new(attempt, &spec, terms)),
+            None if attempt.is_live() => spec().map(|spec| Live::new(attempt, &spec, options)),
             old => old,
         };
         self.set_preemption(attempt, key, live.and_then(|live| live.preemptible));

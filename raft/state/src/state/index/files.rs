@@ -73,20 +73,20 @@ impl FileIndexes {
         }
     }
 
-    pub(crate) fn add_use(&mut self, bundle: &Bundle, why: BundleUse) {
+    pub(crate) fn add_use(&mut self, bundle: &Bundle, bundle_use: BundleUse) {
         let digest = bundle.info.digest;
-        *self.uses.entry((digest, why)).or_default() += 1;
-        if why == BundleUse::Sent {
+        *self.uses.entry((digest, bundle_use)).or_default() += 1;
+        if bundle_use == BundleUse::Sent {
             self.sent.insert(digest);
         }
         self.unused.remove(&(bundle.expires_at(), digest));
     }
 
-    pub(crate) fn remove_use(&mut self, bundle: &Bundle, why: BundleUse) {
+    pub(crate) fn remove_use(&mut self, bundle: &Bundle, bundle_use: BundleUse) {
         let digest = bundle.info.digest;
-        match self.uses.get_mut(&(digest, why)) {
+        match self.uses.get_mut(&(digest, bundle_use)) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => drop(self.uses.remove(&(digest, why))),
+            _ => drop(self.uses.remove(&(digest, bundle_use))),
         }
 
         if !self.uses.contains_key(&(digest, BundleUse::Sent)) {
@@ -99,7 +99,7 @@ impl FileIndexes {
 
     pub(crate) fn uses_of(&self, digest: Digest) -> impl Iterator<Item = BundleUse> {
         let uses = self.uses.range((Included((digest, BundleUse::Sent)), Unbounded));
-        uses.map_while(move |(&(key, why), _)| (key == digest).then_some(why))
+        uses.map_while(move |(&(key, bundle_use), _)| (key == digest).then_some(bundle_use))
     }
 
     pub(crate) fn has_takers(&self, owner: Owner) -> bool {
@@ -108,7 +108,7 @@ impl FileIndexes {
 
     pub(crate) fn takers_of(&self, owner: Owner) -> impl Iterator<Item = Taker> {
         let takers = self.takers.range((owner, Taker::Input(JobId(0)))..);
-        takers.map_while(move |&(key, taker)| (key == owner).then_some(taker))
+        takers.map_while(move |&(key, consumer)| (key == owner).then_some(consumer))
     }
 
     /// The jobs whose outputs a run keeps.

@@ -187,11 +187,11 @@ impl Groups {
     pub(crate) fn bounds(&self, group: Group) -> [Option<u64>; 4] {
         let is_named = matches!(group, Group::Named(_));
         let unset = || Measure::ALL.map(|measure| (is_named && measure == Measure::Jobs).then_some(1));
-        self.limits.get(&self.bounded_as(group)).map_or_else(unset, |bounds| bounds.most)
+        self.limits.get(&self.limiting_group(group)).map_or_else(unset, |bounds| bounds.most)
     }
 
     /// The group whose limit applies: [`Group::EachUser`] for a user without a limit, and otherwise `group` itself.
-    fn bounded_as(&self, group: Group) -> Group {
+    fn limiting_group(&self, group: Group) -> Group {
         let has_own = || self.limits.get(&group).is_some_and(|bounds| bounds.replaces_default);
         if matches!(group, Group::User(_)) && !has_own() { Group::EachUser } else { group }
     }
@@ -250,7 +250,7 @@ impl Groups {
 
     /// The users who have live attempts and no limit of their own, so that [`Group::EachUser`] applies.
     pub(crate) fn users_without_limit(&self) -> impl Iterator<Item = Group> + '_ {
-        self.running.keys().copied().filter(|user| self.bounded_as(*user) == Group::EachUser)
+        self.running.keys().copied().filter(|user| self.limiting_group(*user) == Group::EachUser)
     }
 
     /// The payers that have live attempts, with the resources of those attempts.
@@ -291,19 +291,19 @@ impl State {
     pub(crate) fn bounds_on<'a>(
         &'a self,
         owner: Caller,
-        terms: Option<&'a Terms>,
+        options: Option<&'a Terms>,
         capacity: impl Fn() -> Capacity + 'a,
     ) -> impl Iterator<Item = Bound> + 'a {
         let groups = &self.indexes.groups;
         // Fast path: most clusters set no limits, and most jobs name none.
-        let has_no_limits = groups.limits.is_empty() && terms.is_none_or(|terms| terms.limits.is_empty());
+        let has_no_limits = groups.limits.is_empty() && options.is_none_or(|options| options.limits.is_empty());
         let is_unlimited = has_no_limits || crate::armed!("bug::limit-unchecked");
-        let maxima = groups_of(owner, terms)
+        let maxima = groups_of(owner, options)
             .filter(move |_| !is_unlimited)
             .flat_map(|group| Measure::ALL.map(|measure| (group, measure)).into_iter().zip(groups.bounds(group)));
 
         // Pair each maximum with the amount that the job needs, and skip measures that it does not use.
-        let machines = u64::from(terms.and_then(Terms::machines).unwrap_or(1));
+        let machines = u64::from(options.and_then(Terms::machines).unwrap_or(1));
         let mut footprint = None;
         maxima.filter_map(move |((group, measure), max)| {
             let max = max?;
@@ -312,7 +312,7 @@ impl State {
                 _ => measure.of(footprint.get_or_insert_with(&capacity)).saturating_mul(machines),
             };
             let (needed, max_used) = match (measure, requested) {
-                (Measure::Memory, 0) => groups.unrequested_memory(groups_of(owner, terms), machines.max(1))?,
+                (Measure::Memory, 0) => groups.unrequested_memory(groups_of(owner, options), machines.max(1))?,
                 _ => (requested, requested),
             };
             (needed > 0).then_some(Bound { key: (group, measure), most: max, needed, takes: max_used })
@@ -333,7 +333,7 @@ impl State {
     pub(crate) fn first_of(
         &self,
         bounds: impl Iterator<Item = Bound>,
-        terms: Option<&Terms>,
+        options: Option<&Terms>,
         available: impl Fn(Bound, u64) -> u64,
     ) -> Option<FullLimit> {
         let groups = &self.indexes.groups;
@@ -346,7 +346,7 @@ impl State {
 
         let Bound { key, most: max, needed, .. } = bound;
         let (group, measure) = key;
-        let name = limit_name(groups.bounded_as(group), terms);
+        let name = limit_name(groups.limiting_group(group), options);
         Some(FullLimit {
             name,
             group,
@@ -365,18 +365,18 @@ impl State {
 }
 
 /// The name of one of a job's limits. A group holds only a hash of the name, so it is looked up in the job's options.
-fn limit_name(group: Group, terms: Option<&Terms>) -> String {
+fn limit_name(group: Group, options: Option<&Terms>) -> String {
     match group {
         Group::Named(_) => {
-            let names = terms.map(|terms| &terms.limits[..]).unwrap_or_default();
+            let names = options.map(|options| &options.limits[..]).unwrap_or_default();
             names.iter().find(|name| Group::of_limit(name) == Ok(group)).cloned().unwrap_or_default()
         }
         Group::Queue(_) => {
-            let queue = terms.and_then(|terms| terms.queue.as_deref());
+            let queue = options.and_then(|options| options.queue.as_deref());
             format!("queue:{}", queue.unwrap_or(crate::model::limit::DEFAULT_QUEUE))
         }
         Group::User(id) => format!("user:{id}"),
         Group::EachUser => EACH_USER.to_owned(),
-        Group::Team(_) => format!("team:{}", terms.and_then(Terms::charged_team).unwrap_or_default()),
+        Group::Team(_) => format!("team:{}", options.and_then(Terms::charged_team).unwrap_or_default()),
     }
 }

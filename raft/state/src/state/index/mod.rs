@@ -181,15 +181,15 @@ pub(crate) struct Indexes {
 }
 
 impl Indexes {
-    pub(crate) fn add_job(&mut self, job: &Job, spec: &JobSpec, terms: Option<&Terms>, stamp: Millis) {
+    pub(crate) fn add_job(&mut self, job: &Job, spec: &JobSpec, options: Option<&Terms>, stamp: Millis) {
         let position = position(job);
         self.suffixes.insert(reverse_digits(job.id.0));
-        if let Some(released) = terms.and_then(|terms| terms.released) {
+        if let Some(released) = options.and_then(|options| options.released) {
             self.released.insert((released.index, released.offset), job.id);
         }
-        self.enter(job, spec, terms, stamp);
+        self.add_by_state(job, spec, options, stamp);
 
-        if terms.is_some_and(Terms::is_task) {
+        if options.is_some_and(Terms::is_task) {
             self.tasks.insert(position, job.id);
             return;
         }
@@ -198,26 +198,26 @@ impl Indexes {
         if let Some(of) = job.retry_of.as_deref() {
             self.retries.insert((*of, position), job.id);
         }
-        self.names.extend(name_hashes(job, spec, terms).map(|hash| (hash, position)));
+        self.names.extend(name_hashes(job, spec, options).map(|hash| (hash, position)));
         self.owners.entry(job.owner).or_default().insert(position);
         if let Some(key) = &job.idempotency_key {
             self.keys.insert((job.owner, key.as_str().into()), job.id);
         }
-        if let Some(pipeline) = terms.and_then(|terms| terms.pipeline) {
+        if let Some(pipeline) = options.and_then(|options| options.pipeline) {
             self.by_pipeline.insert((pipeline, position));
         }
     }
 
     /// Removes a job. Its idempotency key stays in the index, because the tombstone has it now.
-    pub(crate) fn remove_job(&mut self, job: &Job, spec: &JobSpec, terms: Option<&Terms>, stamp: Millis) {
+    pub(crate) fn remove_job(&mut self, job: &Job, spec: &JobSpec, options: Option<&Terms>, stamp: Millis) {
         let position = position(job);
         self.suffixes.remove(&reverse_digits(job.id.0));
-        if let Some(released) = terms.and_then(|terms| terms.released) {
+        if let Some(released) = options.and_then(|options| options.released) {
             self.released.remove(&(released.index, released.offset));
         }
-        self.leave(job, spec, terms, stamp);
+        self.remove_by_state(job, spec, options, stamp);
 
-        if terms.is_some_and(Terms::is_task) {
+        if options.is_some_and(Terms::is_task) {
             self.tasks.remove(&position);
             return;
         }
@@ -226,7 +226,7 @@ impl Indexes {
         if let Some(of) = job.retry_of.as_deref() {
             self.retries.remove(&(*of, position));
         }
-        for hash in name_hashes(job, spec, terms) {
+        for hash in name_hashes(job, spec, options) {
             self.names.remove(&(hash, position));
         }
         if let Some(positions) = self.owners.get_mut(&job.owner) {
@@ -235,7 +235,7 @@ impl Indexes {
                 self.owners.remove(&job.owner);
             }
         }
-        if let Some(pipeline) = terms.and_then(|terms| terms.pipeline) {
+        if let Some(pipeline) = options.and_then(|options| options.pipeline) {
             self.by_pipeline.remove(&(pipeline, position));
         }
     }
@@ -261,33 +261,33 @@ impl Indexes {
 
     /// Updates the indexes that depend on a job's state. The submitter, the position and the idempotency key of a job
     /// never change.
-    pub(crate) fn change_job(&mut self, old: &Job, new: &Job, spec: &JobSpec, terms: Option<&Terms>, stamp: Millis) {
-        self.leave(old, spec, terms, stamp);
-        self.enter(new, spec, terms, stamp);
+    pub(crate) fn change_job(&mut self, old: &Job, new: &Job, spec: &JobSpec, options: Option<&Terms>, stamp: Millis) {
+        self.remove_by_state(old, spec, options, stamp);
+        self.add_by_state(new, spec, options, stamp);
     }
 
-    fn enter(&mut self, job: &Job, spec: &JobSpec, terms: Option<&Terms>, stamp: Millis) {
-        let is_task = terms.is_some_and(Terms::is_task);
+    fn add_by_state(&mut self, job: &Job, spec: &JobSpec, options: Option<&Terms>, stamp: Millis) {
+        let is_task = options.is_some_and(Terms::is_task);
         // Tasks share the body of their array, so it is counted only for the array.
         self.counts.add(job, if is_task { 0 } else { body_len(spec) });
 
-        if let Some(end) = end_of_task(job).filter(|_| is_task) {
+        if let Some(end) = ended_task_key(job).filter(|_| is_task) {
             self.ended_tasks.insert(end);
         }
-        if let Some(by) = start_by(job, terms) {
+        if let Some(by) = start_by(job, options) {
             self.start_by.insert((by, job.id));
         }
         if let Some(at) = job.finished_at {
             self.ended.insert((at, job.id));
         }
-        if let Some(key) = cancellable(job, terms) {
+        if let Some(key) = cancellable(job, options) {
             self.cancellable.insert(key);
         }
-        if let Some(at) = deferred_until(job, terms) {
+        if let Some(at) = deferred_until(job, options) {
             self.start_times.insert((at, job.id));
         }
 
-        let index = index_of(job, spec, terms, stamp);
+        let index = index_of(job, spec, options, stamp);
         if matches!(index, Some(JobIndex::Queue(..) | JobIndex::Backoff(..))) {
             self.pending.insert(position(job));
         }
@@ -306,30 +306,30 @@ impl Indexes {
         }
     }
 
-    fn leave(&mut self, job: &Job, spec: &JobSpec, terms: Option<&Terms>, stamp: Millis) {
-        let is_task = terms.is_some_and(Terms::is_task);
+    fn remove_by_state(&mut self, job: &Job, spec: &JobSpec, options: Option<&Terms>, stamp: Millis) {
+        let is_task = options.is_some_and(Terms::is_task);
         self.counts.sub(job, if is_task { 0 } else { body_len(spec) });
 
-        if let Some(end) = end_of_task(job).filter(|_| is_task) {
+        if let Some(end) = ended_task_key(job).filter(|_| is_task) {
             self.ended_tasks.remove(&end);
         }
         if let Some(at) = job.finished_at {
             self.ended.remove(&(at, job.id));
         }
-        if let Some(key) = cancellable(job, terms) {
+        if let Some(key) = cancellable(job, options) {
             self.cancellable.remove(&key);
         }
         if job.state == JobState::Pending {
             self.pending.remove(&position(job));
         }
-        if let Some(by) = start_by(job, terms) {
+        if let Some(by) = start_by(job, options) {
             self.start_by.remove(&(by, job.id));
         }
-        if let Some(at) = deferred_until(job, terms) {
+        if let Some(at) = deferred_until(job, options) {
             self.start_times.remove(&(at, job.id));
         }
 
-        match index_of(job, spec, terms, stamp) {
+        match index_of(job, spec, options, stamp) {
             Some(JobIndex::Deferred(position)) => drop(self.deferred.remove(&position)),
             Some(JobIndex::Held { position, .. }) => {
                 self.held.remove(&position);
@@ -343,9 +343,9 @@ impl Indexes {
     }
 
     /// Moves a job whose backoff has ended back to its queue position.
-    pub(crate) fn backoff_over(&mut self, until: Millis, job: &Job, spec: &JobSpec, terms: Option<&Terms>) {
+    pub(crate) fn backoff_over(&mut self, until: Millis, job: &Job, spec: &JobSpec, options: Option<&Terms>) {
         self.backoff.remove(&(until, position(job)));
-        self.queue.insert(class_of(spec, job.owner, terms), order(job, spec, terms));
+        self.queue.insert(class_of(spec, job.owner, options), order(job, spec, options));
     }
 
     /// Updates the indexes for a pipeline that was created, changed or removed.
@@ -410,10 +410,10 @@ impl Indexes {
     pub(crate) fn set_worker(&mut self, old: Option<&Worker>, worker: &Worker) {
         self.groups.slot_memory.set_worker(old, worker);
 
-        if let Some(due) = old.and_then(drain_due) {
+        if let Some(due) = old.and_then(drain_deadline) {
             self.drains.remove(&(due, worker.id));
         }
-        if let Some(due) = drain_due(worker) {
+        if let Some(due) = drain_deadline(worker) {
             self.drains.insert((due, worker.id));
         }
 
@@ -437,21 +437,21 @@ impl Indexes {
 }
 
 /// When a drained worker's live attempts must be evicted; `None` if there is no deadline or the eviction has begun.
-fn drain_due(worker: &Worker) -> Option<Millis> {
+fn drain_deadline(worker: &Worker) -> Option<Millis> {
     worker.drain.as_ref().filter(|drain| !drain.requeue && worker.removed_at.is_none())?.deadline
 }
 
 /// The start deadline of a job that has not started. If the job has had attempts, the deadline applies only if
 /// [`crate::State::awaits_first_start`] also holds.
-fn start_by(job: &Job, terms: Option<&Terms>) -> Option<Millis> {
+fn start_by(job: &Job, options: Option<&Terms>) -> Option<Millis> {
     let waits = job.state == JobState::Pending && job.retries == RetriesUsed::default() && job.started_at.is_none();
-    terms?.start_by.filter(|_| waits && deferred_until(job, terms).is_none())
+    options?.start_by.filter(|_| waits && deferred_until(job, options).is_none())
 }
 
 /// The key of a job in [`Indexes::cancellable`].
-fn cancellable(job: &Job, terms: Option<&Terms>) -> Option<(PipelineId, bool, Position)> {
-    let terms = terms.filter(|_| !job.state.is_terminal() && job.cancel.is_none())?;
-    Some((terms.pipeline?, terms.runs_always(), position(job)))
+fn cancellable(job: &Job, options: Option<&Terms>) -> Option<(PipelineId, bool, Position)> {
+    let options = options.filter(|_| !job.state.is_terminal() && job.cancel.is_none())?;
+    Some((options.pipeline?, options.runs_always(), position(job)))
 }
 
 /// The key of a pipeline in [`Indexes::pipeline_retries`].
@@ -460,7 +460,7 @@ fn retry_key(pipeline: &Pipeline) -> Option<(PipelineId, Position)> {
 }
 
 /// The key of a task in [`Indexes::ended_tasks`], which is the order in which retention removes tasks.
-fn end_of_task(job: &Job) -> Option<(bool, Millis, JobId)> {
+fn ended_task_key(job: &Job) -> Option<(bool, Millis, JobId)> {
     let has_failed = job.state != JobState::Succeeded;
     job.state.is_terminal().then(|| (has_failed, job.finished_at.unwrap_or_default(), job.id))
 }
@@ -482,16 +482,16 @@ pub(crate) fn hash_name(name: &str, scope: NameScope) -> u64 {
     xxh3_64(name.as_bytes()) ^ seed
 }
 
-fn name_hashes<'a>(job: &Job, spec: &'a JobSpec, terms: Option<&Terms>) -> impl Iterator<Item = u64> + use<'a> {
-    let ids = job.owner.user().into_iter().chain(terms.and_then(Terms::team).map(|team| team_id(&team)));
+fn name_hashes<'a>(job: &Job, spec: &'a JobSpec, options: Option<&Terms>) -> impl Iterator<Item = u64> + use<'a> {
+    let ids = job.owner.user().into_iter().chain(options.and_then(Terms::team).map(|team| team_id(&team)));
     ids.map(NameScope::Of).chain([NameScope::All]).filter_map(|scope| Some(hash_name(spec.name.as_ref()?, scope)))
 }
 
 /// The queue position of a job. The age of a job that was held counts from its release.
-pub(crate) fn order(job: &Job, spec: &JobSpec, terms: Option<&Terms>) -> Order {
-    let released = terms.and_then(|terms| terms.released);
+pub(crate) fn order(job: &Job, spec: &JobSpec, options: Option<&Terms>) -> Order {
+    let released = options.and_then(|options| options.released);
     let (index, offset) = released.map_or_else(|| position(job), |released| (released.index, released.offset));
-    let priority = terms.and_then(|terms| terms.priority).unwrap_or(spec.priority);
+    let priority = options.and_then(|options| options.priority).unwrap_or(spec.priority);
     (std::cmp::Reverse(priority), index, offset)
 }
 
@@ -500,21 +500,21 @@ pub(crate) fn position(job: &Job) -> Position {
     (job.submitted_index, job.submitted_offset)
 }
 
-fn index_of(job: &Job, spec: &JobSpec, terms: Option<&Terms>, stamp: Millis) -> Option<JobIndex> {
-    if let Some(hold) = terms.and_then(|terms| terms.hold).filter(|_| job.state == JobState::Pending) {
+fn index_of(job: &Job, spec: &JobSpec, options: Option<&Terms>, stamp: Millis) -> Option<JobIndex> {
+    if let Some(hold) = options.and_then(|options| options.hold).filter(|_| job.state == JobState::Pending) {
         return Some(JobIndex::Held { position: position(job), by_restore: hold.is_of_restore() });
     }
 
     match (job.state, job.not_before) {
-        (JobState::Pending, _) if terms.is_some_and(|terms| terms.open_needs > 0) => None,
-        (JobState::Pending, _) if deferred_until(job, terms).is_some() => Some(JobIndex::Deferred(position(job))),
+        (JobState::Pending, _) if options.is_some_and(|options| options.open_needs > 0) => None,
+        (JobState::Pending, _) if deferred_until(job, options).is_some() => Some(JobIndex::Deferred(position(job))),
         (JobState::Pending, Some(until)) if until > stamp => Some(JobIndex::Backoff(until, position(job))),
-        (JobState::Pending, _) => Some(JobIndex::Queue(class_of(spec, job.owner, terms), order(job, spec, terms))),
+        (JobState::Pending, _) => Some(JobIndex::Queue(class_of(spec, job.owner, options), order(job, spec, options))),
         (JobState::Scheduled | JobState::Running, _) => None,
         // Retention removes these jobs together with their pipeline or array.
-        (_, _) if terms.is_some_and(|terms| terms.pipeline.is_some() || terms.is_task()) => None,
+        (_, _) if options.is_some_and(|options| options.pipeline.is_some() || options.is_task()) => None,
         // The job must not be removed yet, because its dependents wait for its ancestors through it.
-        (_, _) if terms.is_some_and(Terms::has_open_ancestors) => None,
+        (_, _) if options.is_some_and(Terms::has_open_ancestors) => None,
         (_, _) => Some(JobIndex::Finished(job.finished_at.unwrap_or_default())),
     }
 }

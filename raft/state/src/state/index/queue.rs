@@ -25,33 +25,33 @@ pub(crate) type Class = u64;
 pub(crate) type Fit = u32;
 
 /// The class of a job with this spec.
-pub(crate) fn class_of(spec: &JobSpec, owner: Caller, terms: Option<&Terms>) -> Class {
-    let named_groups = terms
-        .filter(|terms| terms.queue.is_some() || !terms.limits.is_empty())
-        .map(|terms| (&terms.queue, &terms.limits));
+pub(crate) fn class_of(spec: &JobSpec, owner: Caller, options: Option<&Terms>) -> Class {
+    let named_groups = options
+        .filter(|options| options.queue.is_some() || !options.limits.is_empty())
+        .map(|options| (&options.queue, &options.limits));
     let secrets = spec.extras.as_ref().map_or(&[][..], |extras| &extras.secrets);
     let limits_hash = xxh3_64(&codec::encode_row(&(owner, named_groups, secrets)));
 
-    let mut fit_hash = hash_fit(spec, terms);
+    let mut fit_hash = hash_fit(spec, options);
     // Limits decide which workers an exclusive job may hold.
-    if terms.is_some_and(Terms::is_exclusive) {
+    if options.is_some_and(Terms::is_exclusive) {
         fit_hash ^= !limits_hash;
     }
 
     (fit_hash >> 32 << 32) | (limits_hash >> 32)
 }
 
-fn hash_fit(spec: &JobSpec, terms: Option<&Terms>) -> u64 {
+fn hash_fit(spec: &JobSpec, options: Option<&Terms>) -> u64 {
     let constraints = fit::constraints(spec);
     let preferences = fit::preferences(spec);
     let image = fit::image(spec);
     let times = (spec.lost_after_ms, spec.timeout_ms);
     let mut hash = xxh3_64(&codec::encode_row(&(&spec.resources, times, constraints, preferences, image)));
 
-    hash ^= terms.and_then(Terms::team).map_or(0, |team| xxh3_64(team.as_bytes()));
+    hash ^= options.and_then(Terms::team).map_or(0, |team| xxh3_64(team.as_bytes()));
     // A job that is only charged to a team suits fewer of the team's workers, so it must hash differently.
-    hash ^= terms.and_then(Terms::only_charged_team).map_or(0, |team| !xxh3_64(team.as_bytes()));
-    hash ^= terms.and_then(Terms::machines).map_or(0, |machines| xxh3_64(&machines.to_le_bytes()));
+    hash ^= options.and_then(Terms::only_charged_team).map_or(0, |team| !xxh3_64(team.as_bytes()));
+    hash ^= options.and_then(Terms::machines).map_or(0, |machines| xxh3_64(&machines.to_le_bytes()));
     hash
 }
 
@@ -160,7 +160,7 @@ impl Queue {
     pub(crate) fn walk(&self) -> Walk<'_> {
         let mut heads: Box<dyn Iterator<Item = (Order, Class)> + '_> = Box::new(self.heads.iter().copied());
         let head = heads.next();
-        Walk { queue: self, heads, head, more: BTreeSet::new() }
+        Walk { queue: self, heads, head, continuations: BTreeSet::new() }
     }
 }
 
@@ -176,22 +176,22 @@ pub(crate) struct Walk<'a> {
     queue: &'a Queue,
     heads: Box<dyn Iterator<Item = (Order, Class)> + 'a>,
     head: Option<(Order, Class)>,
-    more: BTreeSet<(Order, Class)>,
+    continuations: BTreeSet<(Order, Class)>,
 }
 
 impl Walk<'_> {
     /// The job that [`Iterator::next`] will return.
     pub(crate) fn peek(&self) -> Option<(Order, Class)> {
-        match (self.head, self.more.first().copied()) {
-            (Some(head), Some(more)) => Some(head.min(more)),
-            (head, more) => head.or(more),
+        match (self.head, self.continuations.first().copied()) {
+            (Some(head), Some(continuations)) => Some(head.min(continuations)),
+            (head, continuations) => head.or(continuations),
         }
     }
 
     /// Continues with the class of the job that was just returned.
     pub(crate) fn go_on(&mut self, (order, class): (Order, Class)) {
         if let Some(next) = self.queue.after(class, Some(order)) {
-            self.more.insert((next, class));
+            self.continuations.insert((next, class));
         }
     }
 }
@@ -204,7 +204,7 @@ impl Iterator for Walk<'_> {
         if self.head == Some(next) {
             self.head = self.heads.next();
         } else {
-            self.more.remove(&next);
+            self.continuations.remove(&next);
         }
         Some(next)
     }

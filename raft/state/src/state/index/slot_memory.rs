@@ -28,7 +28,7 @@ pub(crate) struct SlotMemory {
 /// A slot that one attempt uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Slot {
-    part_mb: u64,
+    mb_per_slot: u64,
     /// The size of the attempt's gang, or 1.
     machines: u64,
 }
@@ -36,12 +36,12 @@ struct Slot {
 impl Slot {
     /// The memory that the attempt counts as, capped so that its whole gang stays within `limit_mb`. Never 0, so that a
     /// limit of 0 blocks every job.
-    fn counts(self, limit_mb: u64) -> u64 {
-        self.part_mb.min(limit_mb / self.machines).max(1)
+    fn counted_mb(self, limit_mb: u64) -> u64 {
+        self.mb_per_slot.min(limit_mb / self.machines).max(1)
     }
 }
 
-fn part_mb(worker: &Worker) -> u64 {
+fn mb_per_slot(worker: &Worker) -> u64 {
     worker.capacity.memory_mb.checked_div(worker.capacity.slots.into()).unwrap_or_default()
 }
 
@@ -49,7 +49,7 @@ impl SlotMemory {
     pub(super) fn set_worker(&mut self, old: Option<&Worker>, worker: &Worker) {
         let key = |worker: &Worker| {
             let has_slots = worker.capacity.slots > 0 && worker.state != WorkerState::Terminated;
-            has_slots.then(|| (part_mb(worker), worker.id))
+            has_slots.then(|| (mb_per_slot(worker), worker.id))
         };
 
         let old = old.and_then(key);
@@ -64,8 +64,9 @@ impl SlotMemory {
     /// The minimum and maximum memory that a job could count as, over all workers. `limit_mb` is the job's lowest
     /// memory bound. `None` if there are no workers.
     pub(super) fn range(&self, machines: u64, limit_mb: u64) -> Option<(u64, u64)> {
-        let counts = |&(part_mb, _): &(u64, WorkerId)| Slot { part_mb, machines }.counts(limit_mb) * machines;
-        self.workers.get_min().map(counts).zip(self.workers.get_max().map(counts))
+        let counted_mb =
+            |&(mb_per_slot, _): &(u64, WorkerId)| Slot { mb_per_slot, machines }.counted_mb(limit_mb) * machines;
+        self.workers.get_min().map(counted_mb).zip(self.workers.get_max().map(counted_mb))
     }
 
     /// The total for a group's live attempts. `limit_mb` returns the lowest memory bound of a job with the given
@@ -74,7 +75,7 @@ impl SlotMemory {
         let own = self.attempts.iter().filter(|(groups, _)| groups.contains(&group));
         own.filter_map(|(groups, slots)| Some((limit_mb(groups)?, slots)))
             .flat_map(|(limit_mb, slots)| {
-                slots.iter().map(move |(slot, count)| slot.counts(limit_mb).saturating_mul((*count).into()))
+                slots.iter().map(move |(slot, count)| slot.counted_mb(limit_mb).saturating_mul((*count).into()))
             })
             .fold(0, u64::saturating_add)
     }
@@ -95,22 +96,24 @@ impl SlotMemory {
 impl State {
     /// Adds a starting attempt without a memory request to the index, or removes an ended one.
     pub(crate) fn count_slot_memory(&mut self, job: JobId, worker: WorkerId, change: Change) {
-        self.count_part(job, self.worker(worker).map_or(0, part_mb), change);
+        self.count_slot(job, self.worker(worker).map_or(0, mb_per_slot), change);
     }
 
     /// The memory that an attempt without a memory request counts as on a worker; `None` if no limit bounds its memory.
     pub(crate) fn slot_memory_mb(&self, job: JobId, worker: WorkerId) -> Option<u64> {
         let limit_mb = self.indexes.groups.lowest_memory_bound(groups_of(self.job(job)?.owner, self.terms(job)))?;
-        let slot = Slot { part_mb: part_mb(self.worker(worker)?), machines: self.machines(job).into() };
-        Some(slot.counts(limit_mb))
+        let slot = Slot { mb_per_slot: mb_per_slot(self.worker(worker)?), machines: self.machines(job).into() };
+        Some(slot.counted_mb(limit_mb))
     }
 
     /// Recounts a worker's live attempts if its memory per slot changes. Call this before the worker's row is written.
     pub(crate) fn recount_slot_memory(&mut self, worker: &Worker) {
-        let Some(old_mb) = self.worker(worker.id).map(part_mb).filter(|old| *old != part_mb(worker)) else { return };
+        let Some(old_mb) = self.worker(worker.id).map(mb_per_slot).filter(|old| *old != mb_per_slot(worker)) else {
+            return;
+        };
         for (job, _) in self.without_memory(self.live_attempts(worker.id)) {
-            self.count_part(job, old_mb, Change::Remove);
-            self.count_part(job, part_mb(worker), Change::Add);
+            self.count_slot(job, old_mb, Change::Remove);
+            self.count_slot(job, mb_per_slot(worker), Change::Add);
         }
     }
 
@@ -127,11 +130,11 @@ impl State {
         attempts.map(|attempt| (attempt.id.job, attempt.worker)).filter(lacks_request).collect()
     }
 
-    fn count_part(&mut self, job: JobId, part_mb: u64, change: Change) {
+    fn count_slot(&mut self, job: JobId, mb_per_slot: u64, change: Change) {
         let Some(owner) = self.job(job).map(|job| job.owner) else { return };
-        let terms = self.terms(job);
-        let groups = groups_of(owner, terms).filter(|group| !matches!(group, Group::Named(_))).collect();
-        let machines = terms.and_then(Terms::machines).unwrap_or(1).max(1).into();
-        self.indexes.groups.slot_memory.count(groups, Slot { part_mb, machines }, change);
+        let options = self.terms(job);
+        let groups = groups_of(owner, options).filter(|group| !matches!(group, Group::Named(_))).collect();
+        let machines = options.and_then(Terms::machines).unwrap_or(1).max(1).into();
+        self.indexes.groups.slot_memory.count(groups, Slot { mb_per_slot, machines }, change);
     }
 }

@@ -15,7 +15,7 @@ use imbl::OrdMap;
 
 use super::{
     RowKey,
-    table::{Dirty, TWICE, hash_row, start},
+    table::{DUPLICATE_ROW, Dirty, hash_row, scan_start},
 };
 use crate::format::codec::{self, CodecError, MAX_ROW};
 use crate::model::{
@@ -47,7 +47,7 @@ struct OpenRow {
 pub(crate) struct Events {
     /// Full rows, by the position of their first event.
     rows: OrdMap<EventPosition, Arc<Row>>,
-    sum: u128,
+    hash_sum: u128,
     /// The newest row. Clones of the state share it until an event is appended.
     open: Option<Arc<OpenRow>>,
     kept: u64,
@@ -74,7 +74,7 @@ impl Events {
         }
 
         // The open row is full, so the event starts a new one.
-        let mut next = OpenRow::new(open.following(index));
+        let mut next = OpenRow::new(open.next_position(index));
         let fits = next.push(index, at, event);
         debug_assert!(fits, "an event fits a row of its own");
         self.seal(&open);
@@ -90,7 +90,7 @@ impl Events {
         };
 
         self.rows.remove(&key);
-        self.sum = self.sum.wrapping_sub(row.hash);
+        self.hash_sum = self.hash_sum.wrapping_sub(row.hash);
 
         let Occurred { position, at, .. } = row.newest(key);
         OpenRow { key, bytes: row.bytes.to_vec(), count: row.count, newest: (position, at) }
@@ -99,7 +99,7 @@ impl Events {
     /// Moves the open row to the full rows.
     fn seal(&mut self, open: &OpenRow) {
         let hash = hash_row(row_key(open.key), &open.bytes);
-        self.sum = self.sum.wrapping_add(hash);
+        self.hash_sum = self.hash_sum.wrapping_add(hash);
         let row = Row { hash, bytes: open.bytes.as_slice().into(), count: open.count };
         self.rows.insert(open.key, Arc::new(row));
     }
@@ -114,7 +114,7 @@ impl Events {
             }
 
             dropped = Some(row.newest(key).position);
-            self.sum = self.sum.wrapping_sub(row.hash);
+            self.hash_sum = self.hash_sum.wrapping_sub(row.hash);
             self.kept -= u64::from(row.count);
             self.rows.remove(&key);
             dirty.insert(row_key(key));
@@ -135,11 +135,11 @@ impl Events {
             return Err(CodecError::Empty.to_string());
         }
         if self.rows.contains_key(&key) {
-            return Err(TWICE.to_owned());
+            return Err(DUPLICATE_ROW.to_owned());
         }
 
         let hash = hash_row(row_key(key), bytes);
-        self.sum = self.sum.wrapping_add(hash);
+        self.hash_sum = self.hash_sum.wrapping_add(hash);
         self.kept += u64::from(count);
         self.rows.insert(key, Arc::new(Row { hash, bytes: bytes.into(), count }));
         Ok(())
@@ -147,9 +147,9 @@ impl Events {
 
     /// The encoded rows from `from` on. `from` may be a row of any table.
     pub(crate) fn encoded_from(&self, from: RowKey) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
-        let own = if let RowKey::Events(index, offset) = from { Some(EventPosition { index, offset }) } else { None };
+        let key = if let RowKey::Events(index, offset) = from { Some(EventPosition { index, offset }) } else { None };
         let first = self.rows.get_min().map(|(key, _)| row_key(*key));
-        let sealed = start(own, first, from).map(|start| self.rows.range((start, Bound::Unbounded)));
+        let sealed = scan_start(key, first, from).map(|start| self.rows.range((start, Bound::Unbounded)));
         let sealed = sealed.into_iter().flatten().map(|(key, row)| (row_key(*key), row.bytes.to_vec()));
 
         let open = self.open.iter().map(|open| (row_key(open.key), open.bytes.clone()));
@@ -158,7 +158,7 @@ impl Events {
 
     pub(crate) fn hash(&self) -> u128 {
         let open = self.open.as_ref().map_or(0, |open| hash_row(row_key(open.key), &open.bytes));
-        self.sum.wrapping_add(open)
+        self.hash_sum.wrapping_add(open)
     }
 
     pub(crate) fn newest(&self) -> Option<EventPosition> {
@@ -198,7 +198,7 @@ impl OpenRow {
 
     /// The position for the next event of the log entry `index`. Log indexes never decrease. If one did, its event
     /// would be counted as part of the newest entry.
-    fn following(&self, index: u64) -> EventPosition {
+    fn next_position(&self, index: u64) -> EventPosition {
         let (newest, _) = self.newest;
         if self.count == 0 {
             self.key
@@ -211,7 +211,7 @@ impl OpenRow {
 
     /// Appends an event. Returns `false` if the row is full.
     fn push(&mut self, index: u64, at: Millis, event: &Event) -> bool {
-        let position = self.following(index);
+        let position = self.next_position(index);
         let (newest, newest_at) = self.newest;
         if self.count == 20 && crate::armed!("bug::event-skipped") {
             self.newest = (position, at.max(newest_at));
@@ -341,7 +341,8 @@ mod tests {
     #[test]
     fn a_submission_costs_little_room() {
         let (events, ..) = filled(1_000, 50);
-        let bytes: usize = events.encoded_from(RowKey::Meta).map(|(key, row)| key.to_bytes().len() + row.len()).sum();
+        let bytes: usize =
+            events.encoded_from(RowKey::Meta).map(|(key, row)| key.to_bytes().len() + row.len()).sum();
         assert!(bytes <= 60 * 1_000, "{bytes}");
     }
 }

@@ -8,7 +8,7 @@ use imbl::OrdMap;
 
 use super::{
     RowKey,
-    table::{Dirty, TWICE, hash_row, start},
+    table::{DUPLICATE_ROW, Dirty, hash_row, scan_start},
 };
 use crate::format::codec;
 use crate::model::{ids::JobId, spec::JobSpec};
@@ -17,7 +17,7 @@ use crate::model::{ids::JobId, spec::JobSpec};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Specs {
     rows: OrdMap<JobId, Arc<[u8]>>,
-    sum: u128,
+    hash_sum: u128,
 }
 
 impl Specs {
@@ -41,7 +41,7 @@ impl Specs {
         let RowKey::Spec(job) = row else { return None };
         Some(match codec::decode_row::<JobSpec>(bytes) {
             Err(error) => Err(error.to_string()),
-            Ok(_) if self.rows.contains_key(&job) => Err(TWICE.to_owned()),
+            Ok(_) if self.rows.contains_key(&job) => Err(DUPLICATE_ROW.to_owned()),
             // Encode the spec again, so that the bytes do not depend on the build that wrote the row.
             Ok(spec) => {
                 self.set(job, codec::encode_row(&spec).into());
@@ -52,7 +52,7 @@ impl Specs {
 
     pub(crate) fn remove(&mut self, job: &JobId, dirty: &mut Dirty) {
         if let Some(bytes) = self.rows.remove(job) {
-            self.sum = self.sum.wrapping_sub(hash_row(RowKey::Spec(*job), &bytes));
+            self.hash_sum = self.hash_sum.wrapping_sub(hash_row(RowKey::Spec(*job), &bytes));
             dirty.insert(RowKey::Spec(*job));
         }
     }
@@ -62,20 +62,20 @@ impl Specs {
     }
 
     pub(crate) fn encoded_from(&self, from: RowKey) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
-        let own = if let RowKey::Spec(job) = from { Some(job) } else { None };
+        let key = if let RowKey::Spec(job) = from { Some(job) } else { None };
         let first = self.rows.get_min().map(|(job, _)| RowKey::Spec(*job));
-        let rows = start(own, first, from).map(|start| self.rows.range((start, Bound::Unbounded)));
+        let rows = scan_start(key, first, from).map(|start| self.rows.range((start, Bound::Unbounded)));
         rows.into_iter().flatten().map(|(job, bytes)| (RowKey::Spec(*job), bytes.to_vec()))
     }
 
     pub(crate) fn hash(&self) -> u128 {
-        self.sum
+        self.hash_sum
     }
 
     fn set(&mut self, job: JobId, bytes: Arc<[u8]>) {
         let added = hash_row(RowKey::Spec(job), &bytes);
         let removed = self.rows.insert(job, bytes).map_or(0, |old| hash_row(RowKey::Spec(job), &old));
-        self.sum = self.sum.wrapping_sub(removed).wrapping_add(added);
+        self.hash_sum = self.hash_sum.wrapping_sub(removed).wrapping_add(added);
     }
 }
 

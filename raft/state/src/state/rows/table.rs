@@ -35,7 +35,7 @@ pub(crate) trait RowValue: Clone + Serialize + DeserializeOwned {
 }
 
 /// The error for a row whose key was already loaded.
-pub(crate) const TWICE: &str = "duplicate row";
+pub(crate) const DUPLICATE_ROW: &str = "duplicate row";
 
 /// Keys of rows that were written or removed since the last [`crate::State::take_changes`].
 pub(crate) type Dirty = BTreeSet<RowKey>;
@@ -49,18 +49,18 @@ struct HashedRow<V> {
 #[derive(Debug)]
 pub(crate) struct Table<V: RowValue> {
     rows: OrdMap<V::Key, Arc<HashedRow<V>>>,
-    sum: u128,
+    hash_sum: u128,
 }
 
 impl<V: RowValue> Clone for Table<V> {
     fn clone(&self) -> Self {
-        Self { rows: self.rows.clone(), sum: self.sum }
+        Self { rows: self.rows.clone(), hash_sum: self.hash_sum }
     }
 }
 
 impl<V: RowValue> Default for Table<V> {
     fn default() -> Self {
-        Self { rows: OrdMap::new(), sum: 0 }
+        Self { rows: OrdMap::new(), hash_sum: 0 }
     }
 }
 
@@ -90,7 +90,7 @@ impl<V: RowValue> Table<V> {
 
         let hash = hash_row(V::row_key(key), &bytes);
         let old = self.rows.insert(key, Arc::new(HashedRow { hash, value }));
-        self.sum = self.sum.wrapping_sub(old.map_or(0, |row| row.hash)).wrapping_add(hash);
+        self.hash_sum = self.hash_sum.wrapping_sub(old.map_or(0, |row| row.hash)).wrapping_add(hash);
     }
 
     /// Loads a stored row. Returns `None` if the row belongs to another table, and an error if it is corrupt.
@@ -99,7 +99,7 @@ impl<V: RowValue> Table<V> {
         Some(match codec::decode_row::<V>(bytes) {
             Err(error) => Err(error.to_string()),
             Ok(value) if !value.has_key(key) => Err("its value belongs to another key".to_owned()),
-            Ok(_) if self.contains(&key) => Err(TWICE.to_owned()),
+            Ok(_) if self.contains(&key) => Err(DUPLICATE_ROW.to_owned()),
             // `set` encodes the value again, because the hash is over the bytes that this build writes.
             Ok(value) => {
                 self.set(key, value);
@@ -110,7 +110,7 @@ impl<V: RowValue> Table<V> {
 
     pub(crate) fn remove(&mut self, key: &V::Key, dirty: &mut Dirty) {
         if let Some(row) = self.rows.remove(key) {
-            self.sum = self.sum.wrapping_sub(row.hash);
+            self.hash_sum = self.hash_sum.wrapping_sub(row.hash);
             dirty.insert(V::row_key(*key));
         }
     }
@@ -126,12 +126,12 @@ impl<V: RowValue> Table<V> {
     /// The encoded rows from `from` on. `from` may be a row of any table.
     pub(crate) fn encoded_from(&self, from: RowKey) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
         let first = self.rows.get_min().map(|(key, _)| V::row_key(*key));
-        let rows = start(V::key_of(from), first, from).map(|start| self.rows.range((start, Bound::Unbounded)));
+        let rows = scan_start(V::key_of(from), first, from).map(|start| self.rows.range((start, Bound::Unbounded)));
         rows.into_iter().flatten().map(|(key, row)| (V::row_key(*key), codec::encode_row(&row.value)))
     }
 
     pub(crate) fn hash(&self) -> u128 {
-        self.sum
+        self.hash_sum
     }
 }
 
@@ -139,7 +139,7 @@ impl<V: RowValue> Table<V> {
 ///
 /// `key` is set if `from` belongs to this table. Otherwise the whole table sorts either before or after `from`, and
 /// its `first` row shows which.
-pub(crate) fn start<K>(key: Option<K>, first: Option<RowKey>, from: RowKey) -> Option<Bound<K>> {
+pub(crate) fn scan_start<K>(key: Option<K>, first: Option<RowKey>, from: RowKey) -> Option<Bound<K>> {
     match key {
         Some(key) => Some(Bound::Included(key)),
         None => first.is_some_and(|first| first > from).then_some(Bound::Unbounded),
