@@ -382,7 +382,7 @@ impl Entries {
 pub(crate) fn check_entries(array: &Array, arrived: ArrivedEntries, entries: &Entries) -> Result<(), Invalid> {
     let bytes = entries.bytes();
     let fits = bytes <= MAX_PART as u64 && entries.count > 0 && arrived.parts < MAX_PARTS;
-    check(fits, "array.entries", "non-empty parts of at most 64 KiB, within the limit on their number")?;
+    check(fits, "array.entries", "at most 2,048 non-empty parts of at most 64 KiB each")?;
     check(arrived.bytes.saturating_add(bytes) <= MAX_ENTRY_BYTES, "array.entries", "at most 64 MiB")?;
 
     let total = arrived.count.checked_add(entries.count);

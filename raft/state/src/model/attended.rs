@@ -40,7 +40,11 @@ impl Attended {
     /// Names the first invalid field.
     pub fn check(&self) -> Result<(), Invalid> {
         let is_kind = |kind: &str| kind.len() <= MAX_KIND_BYTES && kind.chars().all(|letter| letter.is_ascii_graphic());
-        check(self.terminal.as_ref().is_none_or(|terminal| is_kind(&terminal.kind)), "term", "at most 64 letters")?;
+        check(
+            self.terminal.as_ref().is_none_or(|terminal| is_kind(&terminal.kind)),
+            "term",
+            "at most 64 printable ASCII characters",
+        )?;
         check(self.keep_on_failure_ms <= MAX_KEEP_DURATION_MS, "keep_on_failure", "at most 24h")
     }
 }

@@ -148,7 +148,9 @@ pub(crate) fn understood(constraint: &Constraint, field: &str) -> Result<(), Inv
             let is_list = constraint.value.split(',').all(|item| !item.trim().is_empty());
             check(is_list, &value, "values separated by commas, none of them empty")
         }
-        "exists" | "not_exists" => check(constraint.value.is_empty(), &value, "nothing with exists and not_exists"),
+        "exists" | "not_exists" => {
+            check(constraint.value.is_empty(), &value, "no value, because the operator is exists or not_exists")
+        }
         "<" | "<=" | ">" | ">=" => {
             check(is_comparable(&constraint.value), &value, "a number or a version, such as 5.10")
         }

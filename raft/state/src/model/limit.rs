@@ -279,7 +279,7 @@ pub struct Queuing {
 /// # Errors
 /// If there are too many for the pipeline's row, or a name is invalid.
 pub fn check_job_limits(limits: &[String]) -> Result<(), Invalid> {
-    check(limits.len() <= 16, "limits", "jobs that name at most 16 other limits")?;
+    check(limits.len() <= 16, "limits", "at most 16 different limits across the jobs of the pipeline")?;
     limits.iter().try_for_each(|name| Queuing { limits: vec![name.clone()], ..Queuing::default() }.check())
 }
 

@@ -42,7 +42,7 @@ impl State {
     /// # Errors
     /// If there is no team with this name.
     pub fn check_team_exists(&self, name: &str) -> Result<(), Refusal> {
-        let expected = || format!("the name of a team, and there is none named {name:?}");
+        let expected = || format!("an existing team, but there is none named {name:?}");
         self.team(name).map(drop).ok_or_else(|| Refusal::Invalid { field: "team".to_owned(), expected: expected() })
     }
 
@@ -147,7 +147,9 @@ impl State {
         match team {
             Some(team) if self.is_in_team(user, team) => self.check_member((*owner).into(), team),
             _ if *owner == user.caller => Ok(()),
-            _ => Err(Refusal::Forbidden { why: format!("it would run as {}; submit it anew", self.shown(*owner)) }),
+            _ => Err(Refusal::Forbidden {
+                why: format!("it would run as {}; submit it yourself instead", self.shown(*owner)),
+            }),
         }
     }
 

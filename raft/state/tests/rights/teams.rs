@@ -80,9 +80,7 @@ fn only_members_add_work_to_a_team_and_it_keeps_its_team() {
     world.apply(ADMIN, put_team("ops", &[ANA_ID]));
     for command in [job(1, "build"), pipeline(5, More::default()), schedule(), template(1)] {
         assert_eq!(refusal(&world, EVE, &of_team("web", command.clone())), "eve is not a member of team web");
-        assert!(
-            refusal(&world, ANA, &of_team("wbe", command.clone())).starts_with("team: expected the name of a team")
-        );
+        assert!(refusal(&world, ANA, &of_team("wbe", command.clone())).starts_with("team: expected an existing team"));
         world.apply(ANA, of_team("web", command));
     }
     let in_pipeline = submit(SubmitOnTerms { pipeline: Some(PipelineId(5)), ..submission(50, plain()) });
@@ -258,7 +256,7 @@ fn secrets_and_limits_take_teams_and_end_with_them() {
     let users = |world: &World| [ANA, EVE].map(|user| world.state.check_secret_users(&spec, user).is_ok());
     assert_eq!(users(&world), [true, false]);
 
-    assert!(refusal(&world, ADMIN, &limit("team:wbe")).starts_with("team: expected the name of a team"));
+    assert!(refusal(&world, ADMIN, &limit("team:wbe")).starts_with("team: expected an existing team"));
     world.apply(ADMIN, set_rights(Rights::Shared));
     assert!(denial(&world, ANA, &limit("team:web")).is_some());
     world.apply(ADMIN, limit("team:web"));
@@ -332,7 +330,7 @@ fn a_successor_gets_the_work_so_far_but_runs_nothing_unseen() {
     assert_eq!(world.state.template_owner("release"), Some(EVE));
     world.apply(EVE, cancel(1));
     for again in [Command::RetryJob { job: JobId(10), of: JobId(1) }, start(1, None)] {
-        assert_eq!(refusal(&world, EVE, &again), "it would run as ana; submit it anew");
+        assert_eq!(refusal(&world, EVE, &again), "it would run as ana; submit it yourself instead");
     }
 
     let resume = PauseSchedule { name: "nightly".to_owned(), paused: false, next: None, more: More::default() };
