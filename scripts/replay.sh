@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `scripts/bench.sh replay`: builds raft/state/examples/replay, and gives it the log, decompressed.
+# `scripts/bench.sh replay`: builds node/scheduler/examples/replay, and gives it the log, decompressed.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 . "$root/scripts/lib.sh"
@@ -21,4 +21,4 @@ fi
 
 cd "$root"
 need_rust
-cargo run --release --locked -p hodei-state --example replay -- "$@" < "$log"
+cargo run --release --locked -p hodei-scheduler --example replay -- "$@" < "$log"

@@ -8,7 +8,8 @@
 //! ```
 
 use hodei_proto::v1::{self, JobState};
-use hodei_state::{State, misfit::Misfit, verdict::Shortage, waits::Wait};
+use hodei_scheduler::{misfit::Misfit, verdict::Shortage, waits::Wait};
+use hodei_state::State;
 
 use crate::{
     convert::{explanation, limits, to_proto},

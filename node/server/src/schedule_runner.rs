@@ -14,11 +14,11 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use hodei_objects::cron::Times;
 use hodei_raft::{Handle, Topic};
+use hodei_scheduler::schedule_step::{Calendar, Step, step};
 use hodei_state::{
     State,
     ids::WallTime,
     schedule::{Run, RunResult, Schedule},
-    schedule_step::{Calendar, Step, step},
 };
 use parking_lot::Mutex;
 use tokio::{

@@ -1,4 +1,4 @@
-//! The deterministic core of Hodei: the replicated state, how commands change it, and what the leader decides.
+//! The deterministic core of Hodei: the replicated state, and how commands change it.
 //!
 //! # Concept
 //!
@@ -8,16 +8,10 @@
 //!
 //! ```text
 //! State::apply(index, offset, at, envelope) -> Outcome       the only way to change the state
-//! plan(state, liveness, now)                -> Plan          what the scheduler proposes
-//! explain(state, memory, now, subject)      -> Explanation   why a job waits, or why it runs where it does
-//! provision(state, memory, now, plan)       -> Provision     which workers the cluster creates and releases
-//! backlog(state, memory, now)               -> Backlog       the whole queue, grouped by what blocks the jobs
-//! Liveness::confirm, Liveness::expire                        which leases are extended, and which have expired
-//! retention(state, now, policy)             -> Command       which finished jobs and unused files are removed
 //! ```
 //!
-//! These functions depend only on their arguments. The callers (crates `raft` and `node`) do the I/O and read the
-//! clocks.
+//! The result depends only on the arguments. The callers (crates `raft` and `node`) do the I/O and read the clocks. The
+//! crate `hodei_scheduler` reads the state, and decides which commands the leader proposes.
 //!
 //! # Layers
 //!
@@ -25,7 +19,6 @@
 //!
 //! | directory | what |
 //! | --- | --- |
-//! | `leader/` | what the leader decides and only it knows: scheduler, leases, provisioning, explanations, retention |
 //! | `apply/` | how each command changes the state |
 //! | `state/` | [`State`]: its rows and indexes, and the functions that read and write them |
 //! | `command/` | the commands, their feature levels and their limits |
@@ -57,16 +50,16 @@
 //! # Flow of a job
 //!
 //! 1. `SubmitJob` creates a job and its spec, and puts the job into the queue (`apply/jobs.rs`, `state/index/queue.rs`).
-//! 2. [`plan()`] finds the best worker that has capacity and a recent confirmed heartbeat (`model/score.rs`), and proposes
+//! 2. The scheduler finds the best worker that has capacity and a recent confirmed heartbeat (`model/score.rs`), and proposes
 //!    `Assign`. If a better worker has no recent heartbeat, the plan first asks that worker for one.
 //! 3. `Assign` checks all of this again, reserves the capacity and creates the attempt (`apply/scheduling.rs`).
 //! 4. The worker's gateway sees the attempt in the state and tells the agent to run it. The session that owns the
 //!    attempt answers with `JobStarted`, `JobResult` or `JobDeclined` (`apply/sessions.rs`).
-//! 5. Meanwhile, heartbeats extend the attempt's lease in [`Liveness`]. If they stop, [`Liveness`] yields
+//! 5. Meanwhile, heartbeats extend the attempt's lease in the leader's memory. If they stop, the leader proposes
 //!    `AttemptLost`.
 //! 6. When an attempt ends, its capacity is free again. The job has then ended too, or it is pending again after a
 //!    backoff, if its retry budget allows it (`apply/ending.rs`).
-//! 7. [`retention()`] removes jobs that ended long ago. A tombstone still recognises a repeated submission: by the
+//! 7. Retention removes jobs that ended long ago. A tombstone still recognises a repeated submission: by the
 //!    job's id for an hour, by its idempotency key for a week.
 //!
 //! # How the state is kept
@@ -87,44 +80,34 @@
 mod apply;
 pub mod command;
 mod format;
-mod leader;
 mod model;
 mod state;
 
-pub use apply::invariants;
+pub use apply::{IDEMPOTENCY_KEY_TTL_MS, MAX_AHEAD, MAX_ALL_ENTRIES, MAX_REMOVALS, invariants};
 pub use command::{
     level::{self, FEATURE_LEVEL},
     validate,
 };
-pub use format::more;
+pub use format::{invalid, more};
 pub use hodei_common::{armed, failpoint};
-pub use leader::{
-    clock_watch::ClockWatch,
-    explain::{self, backlog, misfit, verdict, waits},
-    liveness::{Grants, Liveness},
-    memory::LeaderMemory,
-    provision::{Provision, Want, pools, provision},
-    retention::{Retention, retention},
-    room::{Room, make_room},
-    schedule_step,
-    scheduler::{Plan, plan},
-    silence,
-    start_checks::StartQuestion,
-    upgrade,
-};
 pub use model::{
-    access, agent, array, attended, ca, captured, condition, events, files, flapping, gang, ids, job, key, limit,
-    needs, outcome, pipeline, provider, registry, retention, schedule, score, secret, secret_link, secrets_key, spec,
-    start_time, team, template, usage,
+    access, agent, array, attended, ca, captured, clock_step, condition, delivery, events, files, fit, flapping,
+    footprint, gang, ids, job, key, limit, needs, outcome, pipeline, provider, registry, retention, schedule, score,
+    secret, secret_link, secrets_key, spec, start_time, team, template, usage,
 };
 pub use model::{fit::architecture_name, ids::Now};
 pub use state::{
-    Changes, CorruptRow, SelectError, SelectWorkerError, State, index::Counts, location::LogLocation, payload_digests,
-    rows::RowKey, usage::Ledger,
+    Changes, CorruptRow, SelectError, SelectWorkerError, State,
+    index::{self, Counts},
+    location::LogLocation,
+    payload_digests, providers,
+    rows::RowKey,
+    tenancy,
+    usage::Ledger,
 };
 
 /// What other crates need of the stored format.
 pub mod codec {
-    pub use crate::format::codec::{CodecError, MAX_ROW};
+    pub use crate::format::codec::{CodecError, MAX_ROW, encode};
     pub use crate::model::spec::{decode_execution, encode_execution};
 }

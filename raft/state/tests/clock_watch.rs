@@ -1,9 +1,7 @@
 //! When the stamp follows the majority's wall clock. The transcripts `clock_step*` show what a step does.
 
-use hodei_state::{
-    ClockWatch,
-    ids::{Millis, WallTime},
-};
+use hodei_scheduler::ClockWatch;
+use hodei_state::ids::{Millis, WallTime};
 
 /// Reads a clock with these leads every 10 s. Returns the time and the length of the first step. All are in seconds.
 fn first_step(level: u32, leads: &[i64]) -> Option<(u64, u64)> {

@@ -3,23 +3,25 @@
 
 use std::collections::BTreeMap;
 
+use hodei_scheduler::{
+    Liveness, Plan, Want,
+    explain::{Start, Subject, explain},
+    plan, provision,
+    verdict::WorkerVerdict,
+};
 use hodei_state::{
-    Liveness, Now, Plan, State, Want,
+    Now, State,
     command::{
         Command, CreateToken, Envelope, Init, OpenSession, PutPool, PutProvider, SubmitJob, UseToken, WantWorker,
     },
-    explain::{Start, Subject, explain},
     ids::{AttemptRef, Caller, ClusterId, JobId, Millis, Mono, Role, SessionId, TokenId, UserId, WorkerId},
     job::{JobState, LogEnd, Reason},
     level::FEATURE_LEVEL,
     more::More,
     outcome::Outcome,
-    plan,
     provider::Pull,
-    provision,
     registry::{AgentInfo, Capacity, SessionRef},
     spec::{Body, Constraint, Extras, JobSpec, Resources, defaults},
-    verdict::WorkerVerdict,
 };
 use proptest::prelude::*;
 

@@ -2,19 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hodei_scheduler::{Retention, Room, make_room, retention};
 use hodei_state::{
-    FEATURE_LEVEL, Retention, Room, RowKey, State,
+    FEATURE_LEVEL, RowKey, State,
     array::{TaskNumbers, TaskSet},
     command::{Command, Envelope, JobFinished, RetentionCommand, SubmitJob, SubmitOnTerms},
     files::{BundleInfo, Digest, Input, JobFiles, MAX_INPUTS, Output, StoredBundle, UPLOAD_TTL_MS},
     ids::{Caller, JobId, Millis, SessionId, WorkerId},
     invariants,
     job::{LogEnd, Reason},
-    make_room,
     more::More,
     outcome::{Outcome, Refusal},
     registry::SessionRef,
-    retention,
     score::Choice,
     spec::{Body, JobSpec},
 };

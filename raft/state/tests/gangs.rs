@@ -1,8 +1,8 @@
 //! Gangs under random ends, drains, cancels and stale decisions. The invariants say that a round has all members or none.
 
+use hodei_scheduler::backlog::backlog;
 use hodei_state::{
     Now,
-    backlog::backlog,
     command::{Command, DrainWorker, PutLimit, SetPriority, SubmitJob, SubmitOnTerms},
     files::{JobFiles, Output},
     gang::NoAccess,

@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hodei_scheduler::{Liveness, plan};
 use hodei_state::{
-    Liveness, Now, State,
+    Now, State,
     command::{Command, DrainWorker, Envelope, OpenSession, SubmitJob},
     ids::{AttemptRef, Caller, JobId, Millis, Mono, SessionId, WorkerId},
     job::{Attempt, LogEnd, Reason},
     more::More,
-    plan,
     registry::{Capacity, SessionRef},
     score::Choice,
     spec::{Body, JobSpec},

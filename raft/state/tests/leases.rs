@@ -5,21 +5,21 @@
 //! attempt, and lets it run, only until `lost_after` has passed since it sent the newest heartbeat that extended the
 //! lease.
 
-use crate::random;
-
 use std::collections::{BTreeMap, BTreeSet};
 
+use hodei_scheduler::{Liveness, plan};
 use hodei_state::{
-    Liveness, Now, State,
+    Now, State,
     command::{Command, Envelope, OpenSession, Submission, SubmitJob},
     ids::{AttemptRef, Caller, JobId, Millis, Mono, SessionId, WorkerId},
     invariants,
     job::{LogEnd, Reason},
-    plan,
     registry::{AgentInfo, Capacity, SessionRef},
     spec::{Body, JobSpec, Retry},
 };
 use proptest::prelude::*;
+
+use crate::random;
 
 const NODE: Caller = Caller::Node(1);
 const LEASE_DURATION_MS: u64 = 6_000;

@@ -1,4 +1,4 @@
-//! The core: transcripts, random commands and golden bytes.
+//! The core and the scheduler: transcripts, models, random commands and golden bytes.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -17,7 +17,6 @@ mod placement;
 mod properties;
 mod provisioning;
 mod random;
-mod replay;
 mod replicas;
 mod retention;
 mod rights;

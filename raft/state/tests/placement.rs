@@ -4,8 +4,13 @@ mod waits;
 
 use std::collections::BTreeSet;
 
-use hodei_state::{
+use hodei_scheduler::{
     Want,
+    explain::{Subject, explain},
+    provision,
+    verdict::Blocker,
+};
+use hodei_state::{
     access::{Rights, TokenBinding},
     array::{TaskNumbers, TaskSet},
     codec::encode_execution,
@@ -13,17 +18,14 @@ use hodei_state::{
         AccessCommand, Command, CreateToken, Envelope, JobFinished, OpenSession, PutPool, PutProvider, SubmitJob,
         SubmitOnTerms, UseToken, WantWorker,
     },
-    explain::{Subject, explain},
     ids::{AttemptRef, Caller, JobId, Millis, Role, SessionId, TokenId, UserId, WorkerId},
     invariants,
     job::{JobState, LogEnd, Reason, StartFailure, TakenBack},
     more::More,
     outcome::Outcome,
     provider::{Pool, Pull},
-    provision,
     registry::{AgentInfo, Capacity, SessionRef},
     spec::{Action, Body, Constraint, Execution, Extras, JobSpec, Resources, Retry, decode_execution, defaults},
-    verdict::Blocker,
 };
 
 use crate::crowds::{ADMIN, NODE, World};

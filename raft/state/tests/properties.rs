@@ -2,19 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::random::{self, Dice};
+use hodei_scheduler::{Liveness, plan};
 use hodei_state::{
-    FEATURE_LEVEL, Liveness, Now, RowKey, State, codec,
+    FEATURE_LEVEL, Now, RowKey, State, codec,
     command::{self, Command, Envelope},
     ids::{Caller, JobId, KeyId, Millis, Mono, PipelineId, SecretId, TokenId, UserId, WorkerId},
     invariants,
     job::{Attempt, Next},
     outcome::Outcome,
-    plan,
     registry::SessionRef,
     start_time::DEFERRED,
 };
 use proptest::prelude::*;
+
+use crate::random::{self, Dice};
 
 fn dice() -> impl Strategy<Value = Dice> {
     any::<(u8, u8, u8, u8, u64)>().prop_map(|(kind, a, b, c, x)| Dice { kind, a, b, c, x })

@@ -8,8 +8,8 @@ mod contention;
 
 use std::collections::BTreeMap;
 
+use hodei_scheduler::{Want, provision};
 use hodei_state::{
-    Want,
     command::{Command, OpenSession, PutPool, PutProvider, SubmitJob, UseToken, WantWorker},
     ids::{Caller, JobId, Role, SessionId, WorkerId},
     job::{JobState, LogEnd, Reason},
@@ -17,7 +17,6 @@ use hodei_state::{
     more::More,
     outcome::Outcome,
     provider::{Failure, MadeWorker, Phase, Pool, Pull},
-    provision,
     registry::{AgentInfo, Capacity, SessionRef},
     spec::{Body, JobSpec, Resources, defaults},
     validate,

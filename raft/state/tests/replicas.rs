@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 
+use hodei_scheduler::{Liveness, plan};
 use hodei_state::{
-    FEATURE_LEVEL, Liveness, Now, State,
+    FEATURE_LEVEL, Now, State,
     command::{Command, Envelope, NodeHello},
     ids::{Caller, Millis, Mono},
     invariants,
     outcome::Outcome,
-    plan,
     registry::SessionRef,
 };
 use serde::{Deserialize as _, de::value};

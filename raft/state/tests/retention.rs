@@ -1,13 +1,13 @@
 //! What has ended never keeps new work out.
 
+use hodei_scheduler::{Retention, retention};
 use hodei_state::{
-    Retention, State,
+    State,
     command::{Command, CreatePipeline, Envelope, Init},
     ids::{Caller, ClusterId, Millis, PipelineId, UserId},
     level::FEATURE_LEVEL,
     more::More,
     pipeline::MAX_PIPELINES,
-    retention,
 };
 
 #[test]

@@ -18,11 +18,11 @@ mod backfill;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hodei_scheduler::explain::{Subject, explain};
 use hodei_state::{
     access::Rights,
     array::{Array, TaskNumbers, TaskSet},
     command::{Command, PutLimit, SubmitJob, SubmitOnTerms},
-    explain::{Subject, explain},
     ids::{AttemptRef, Caller, JobId, SessionId},
     job::{LogEnd, Reason},
     limit::{Measure, Queuing},

@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hodei_scheduler::schedule_step::{Calendar, Step, step};
 use hodei_state::{
     State,
     command::{
@@ -22,7 +23,6 @@ use hodei_state::{
     outcome::Outcome,
     registry::{AgentInfo, Capacity, SessionRef},
     schedule::{Due, Health, MissedRuns, Overlap, Run, RunEnd, RunResult, Schedule, TRACKING_LEVEL, Timing, run_id},
-    schedule_step::{Calendar, Step, step},
     score::Choice,
     spec::{Body, JobSpec, defaults},
 };

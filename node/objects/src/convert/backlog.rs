@@ -1,11 +1,11 @@
 //! Converts the state of the queue from the core to the wire.
 
 use hodei_proto::v1;
-use hodei_state::{
-    Now, State,
+use hodei_scheduler::{
     backlog::{Backlog, ClassStatus, WorkerCounts},
     verdict::Blocker,
 };
+use hodei_state::{Now, State};
 
 use super::{explanation, to_proto};
 

@@ -1,14 +1,16 @@
 //! Converts explanations from the core to the wire.
 
 use hodei_proto::v1;
+use hodei_scheduler::{
+    explain::{Explanation, JobStanding, Start},
+    verdict::{Bar, Blocker, PoolVerdict, Shortage, WorkerVerdict},
+};
 use hodei_state::{
     State, agent,
-    explain::{Explanation, JobStanding, Start},
     ids::{JobId, Millis, WorkerId},
     job::Reason,
     limit::FullLimit,
     score::{Choice, Score},
-    verdict::{Bar, Blocker, PoolVerdict, Shortage, WorkerVerdict},
 };
 
 use super::{providers, to_proto};
@@ -366,8 +368,8 @@ fn score(score: &Score) -> v1::Score {
 
 #[cfg(test)]
 mod tests {
+    use hodei_scheduler::explain::{Subject, explain};
     use hodei_state::{
-        explain::{Subject, explain},
         ids::{Mono, Now},
         spec::{Constraint, JobSpec},
     };

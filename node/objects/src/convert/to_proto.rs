@@ -1,6 +1,7 @@
 //! Converts the core's types to messages. Nothing here can fail.
 
 use hodei_proto::v1;
+use hodei_scheduler::upgrade::Pending;
 use hodei_state::{
     flapping::{SetAside, SetAsidePolicy},
     ids::{AttemptRef, Caller, Millis, Role, WallTime},
@@ -8,7 +9,6 @@ use hodei_state::{
     registry::{Capacity, Worker, WorkerState},
     score::Weights,
     spec::{Action, Constraint, Execution, JobSpec, OutputPolicy, Resources, Retry},
-    upgrade::Pending,
 };
 
 /// An upgrade that is not finalized.

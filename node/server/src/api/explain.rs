@@ -15,13 +15,15 @@ use hodei_proto::v1::{
     GetSchedulingDecisionResponse, JobSelector, peer_service_client::PeerServiceClient,
 };
 use hodei_raft::{Dialer, Handle, Leadership, View};
-use hodei_state::{
-    LeaderMemory, Now, State,
-    access::Rights,
-    agent,
+use hodei_scheduler::{
+    LeaderMemory,
     backlog::backlog,
     explain::{Subject, explain},
-    gang,
+};
+use hodei_state::{
+    Now, State,
+    access::Rights,
+    agent, gang,
     ids::{Caller, JobId, Mono, NodeId, UserId},
     limit::{FullLimit, NewJob},
     spec::JobSpec,

@@ -7,15 +7,17 @@ use hodei_objects::{
 };
 use hodei_proto::v1::{Position, QueueJobResponse};
 use hodei_raft::{Handle, View};
+use hodei_scheduler::{
+    explain::Subject,
+    misfit::{fits_nothing, misfit},
+};
 use hodei_state::{
     array::{DERIVED_IDS_LEVEL, Entries, MAX_PART, join_entries},
     command::{AddEntries, Command, CreatePipeline, Envelope, Submission, SubmitJob},
-    explain::Subject,
     files::StoredBundle,
     ids::{Caller, JobId},
     job::JobState,
     limit::NewJob,
-    misfit::{fits_nothing, misfit},
     more::More,
     outcome::{Outcome, Refusal},
     spec::Body,

@@ -22,13 +22,13 @@ use hodei_objects::{
 };
 use hodei_proto::v1::{PipelineSource, Position, QueueJobRequest, ScheduledWork, SubmitJobRequest, TemplateParam};
 use hodei_raft::{Handle, NotDone};
+use hodei_scheduler::pools;
 use hodei_state::{
     State,
     command::Submission,
     files::Digest,
     ids::{Caller, JobId, PipelineId},
     needs::ANCESTRY_LEVEL,
-    pools,
     schedule::Schedule,
     template::TemplateVersion,
 };

@@ -2,7 +2,7 @@
 //!
 //! Each node compares its memory with its limit, and tells the others by a finding. While a majority of the voters has room, the cluster
 //! survives the loss of the rest. Otherwise it is full, and nodes refuse [new work](hodei_state::State::adds_work).
-//! Accepted jobs grow when they start, so in a critical shortage the leader also [caps the attempts](hodei_state::Liveness::cap_attempts).
+//! Accepted jobs grow when they start, so in a critical shortage the leader also [caps the attempts](hodei_scheduler::Liveness::cap_attempts).
 //! Disks that have [room only for Raft](hodei_logs::space) make the cluster full in the same way.
 
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};

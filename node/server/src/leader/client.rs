@@ -6,7 +6,8 @@ use std::{sync::Arc, time::Duration};
 use futures::{Stream, StreamExt as _};
 use hodei_common::background::Background;
 use hodei_proto::v1::{LivenessRequest, LivenessResponse};
-use hodei_state::{LeaderMemory, Now, ids::NodeId};
+use hodei_scheduler::LeaderMemory;
+use hodei_state::{Now, ids::NodeId};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{Instant, timeout},

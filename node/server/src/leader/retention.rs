@@ -5,14 +5,13 @@ use std::time::Duration;
 use hodei_common::blocking::spawn_blocking;
 use hodei_logs::measure::Pressure;
 use hodei_raft::Handle;
+use hodei_scheduler::{Retention, Room, make_room, retention};
 use hodei_state::{
-    Counts, Retention, Room, State,
+    Counts, State,
     command::{Command, RetentionCommand},
     ids::Millis,
-    make_room,
     more::More,
     outcome::Outcome,
-    retention,
     retention::{RETENTION_LEVEL, Shortage},
 };
 use tokio::time::{Instant, sleep};

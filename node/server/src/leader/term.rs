@@ -22,16 +22,15 @@ use hodei_proto::{
     },
 };
 use hodei_raft::{Handle, ProposeError, ReadError, Topic, Upcoming, View};
+use hodei_scheduler::{Grants, Liveness, StartQuestion, Want, plan, provision, silence::Streams};
 use hodei_state::{
-    Grants, Liveness, Now, StartQuestion, State, Want,
+    Now, State,
     command::{Command, WantWorker},
     ids::{AttemptRef, JobId, Mono, NodeId, WorkerId},
     more::More,
     outcome::Outcome,
-    plan, provision,
     registry::SessionRef,
     score::Usage,
-    silence::Streams,
 };
 use tokio::{
     sync::mpsc,

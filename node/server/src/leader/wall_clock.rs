@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use hodei_raft::Handle;
-use hodei_state::{ClockWatch, State, command::Command, more::More, usage::TICK_INTERVAL_MS};
+use hodei_scheduler::ClockWatch;
+use hodei_state::{State, command::Command, more::More, usage::TICK_INTERVAL_MS};
 use tokio::time::sleep;
 
 const POLL_INTERVAL_MS: u64 = 10_000;

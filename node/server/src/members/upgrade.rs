@@ -1,4 +1,4 @@
-//! Finalizes upgrades: carries out what [`hodei_state::upgrade`] decides.
+//! Finalizes upgrades: carries out what [`hodei_scheduler::upgrade`] decides.
 //!
 //! Every node runs [`Finalizer::run`]. It looks at the state and at what the members have said ([`Peers`]), and takes
 //! the next step: it tells the others a higher feature level ([`Announcer`]), or, if it leads, raises the level of the
@@ -12,10 +12,8 @@ use std::{sync::Arc, time::Duration};
 
 use hodei_common::blocking::spawn_blocking;
 use hodei_raft::{Handle, Leadership, Topic};
-use hodei_state::{
-    command::Command,
-    upgrade::{self, Heard, Pending, Step},
-};
+use hodei_scheduler::upgrade::{self, Heard, Pending, Step};
+use hodei_state::command::Command;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;

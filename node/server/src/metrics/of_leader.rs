@@ -14,9 +14,9 @@ use std::{
 use hodei_common::blocking::spawn_blocking;
 use hodei_objects::convert::explanation;
 use hodei_raft::{Handle, Leadership};
+use hodei_scheduler::backlog::{Backlog, backlog};
 use hodei_state::{
     State,
-    backlog::{Backlog, backlog},
     events::{End, Event, EventPosition, Occurred},
     ids::{JobId, Millis, WallTime},
     job::JobState,

@@ -9,13 +9,13 @@ use std::{mem, time::Duration};
 use hodei_common::retry::Backoff;
 use hodei_providers::{Exit, Failure, FailureKind, Observed, Phase as Seen, Polled, Provider, Step};
 use hodei_raft::Topic;
+use hodei_scheduler::pools;
 use hodei_state::{
     State,
     command::Command,
     ids::{Caller, WorkerId},
     more::More,
     outcome::Outcome,
-    pools,
     provider::{self, MadeWorker, POOL_SHAPES_LEVEL, Phase},
     registry::WorkerState,
 };

@@ -1,6 +1,6 @@
 //! Creates and removes the workers that the state wants, on the engines for which this node acts.
 //!
-//! The leader decides which workers there should be (`leader::term`, [`hodei_state::provision()`]). Each node compares the
+//! The leader decides which workers there should be (`leader::term`, [`hodei_scheduler::provision()`]). Each node compares the
 //! state that it has applied with what its engines have, and nobody calls it. A node acts for an engine on its own machine,
 //! and the leader acts for engines that any node can reach.
 //!

@@ -12,7 +12,7 @@ const MIN_FREE: (u64, u64) = (500, 1 << 30);
 /// # Errors
 /// If the machine is too small.
 pub(super) fn size(made: &Capacity, named: &Capacity, machine: &Capabilities) -> Result<Size, Failure> {
-    let default = hodei_state::pools::with_default(Capacity::default());
+    let default = hodei_scheduler::pools::with_default(Capacity::default());
     let fit = |what: &str, wanted: u64, is_default: bool, there: Option<u64>| match there {
         Some(there) if wanted > there && is_default => Ok(there),
         Some(there) if wanted > there => {

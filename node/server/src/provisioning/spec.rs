@@ -6,8 +6,9 @@ use hodei_common::{role::Role, token::Token, verify::ANY_NODE};
 use hodei_providers::{
     Credential, Failure, FailureKind, Machine, Provider, PullPolicy, Secret, WorkerSpec, custom::Bootstrap,
 };
+use hodei_scheduler::pools;
 use hodei_state::{
-    State, pools,
+    State,
     provider::{MadeWorker, Pool, Pull},
 };
 

@@ -21,7 +21,7 @@ use crate::state::State;
 /// order the jobs that come from one command: tasks that wait for another attempt first, then their array.
 pub(super) const OFFSET_BITS: u32 = 10;
 /// Maximum size of the entries of all arrays that are kept, in bytes.
-pub(crate) const MAX_ALL_ENTRIES: u64 = 8 << 30;
+pub const MAX_ALL_ENTRIES: u64 = 8 << 30;
 /// Maximum number of tasks that one command scans.
 const MAX_SCANNED_TASKS: u32 = 50_000;
 

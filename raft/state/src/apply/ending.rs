@@ -365,7 +365,7 @@ impl State {
     }
 
     /// Whether a job may be preempted. It may not if it would get no further attempt afterwards.
-    pub(crate) fn may_be_preempted(&self, job: &Job, spec: &JobSpec) -> bool {
+    pub fn may_be_preempted(&self, job: &Job, spec: &JobSpec) -> bool {
         spec.preemptible
             && job.cancel.is_none()
             && job.retries.preemption < spec.retry.preemption

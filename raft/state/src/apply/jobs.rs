@@ -22,13 +22,13 @@ const MAX_QUEUED_BYTES: u64 = 4 << 30;
 const TOMBSTONE_TTL_MS: u64 = 3_600_000;
 /// How long a removed job or pipeline is still recognised by its idempotency key: seven days. Clusters below
 /// [`KEYS_LEVEL`] forget the key of a job after an hour, and that of a pipeline at once.
-pub(crate) const IDEMPOTENCY_KEY_TTL_MS: u64 = 7 * 24 * 3_600_000;
+pub const IDEMPOTENCY_KEY_TTL_MS: u64 = 7 * 24 * 3_600_000;
 /// From this feature level on, idempotency keys are kept for [`IDEMPOTENCY_KEY_TTL_MS`].
 pub(super) const KEYS_LEVEL: u32 = 3;
 /// Above this number of idempotency keys (about 300 MB), the keys of newly removed jobs are kept for only an hour.
 const MAX_KEYS: usize = 1_000_000;
 /// Maximum number of jobs that one command removes, so that no command takes long.
-pub(crate) const MAX_REMOVALS: usize = 1_000;
+pub const MAX_REMOVALS: usize = 1_000;
 
 impl State {
     /// Submits a job and puts it into the queue. A repeated submission is recognised by the job's id or by the caller's

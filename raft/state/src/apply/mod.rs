@@ -53,9 +53,9 @@ use crate::model::{
 };
 use crate::state::State;
 
-pub(crate) use arrays::MAX_ALL_ENTRIES;
-pub(crate) use jobs::{IDEMPOTENCY_KEY_TTL_MS, MAX_REMOVALS};
-pub(crate) use scheduling::MAX_AHEAD;
+pub use arrays::MAX_ALL_ENTRIES;
+pub use jobs::{IDEMPOTENCY_KEY_TTL_MS, MAX_REMOVALS};
+pub use scheduling::MAX_AHEAD;
 
 /// From this feature level on, every command with a malformed field is rejected.
 const STRICT_FIELDS_LEVEL: u32 = 4;

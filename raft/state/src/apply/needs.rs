@@ -169,7 +169,7 @@ impl State {
     }
 
     /// Whether settling work is left that any next command would continue. The leader then proposes `SettleNeeds`.
-    pub(crate) fn is_unsettled(&self) -> bool {
+    pub fn is_unsettled(&self) -> bool {
         !self.indexes.settling.is_empty() || self.next_admission().is_some()
     }
 

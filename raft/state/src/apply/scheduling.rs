@@ -19,7 +19,7 @@ use crate::model::{
 use crate::state::{State, tenancy::Tenant};
 
 /// Maximum number of attempts that a worker may have beyond its slots.
-pub(crate) const MAX_AHEAD: u32 = 64;
+pub const MAX_AHEAD: u32 = 64;
 
 /// What capacity a worker must have for another attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -76,7 +76,7 @@ pub(crate) fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, CodecErro
     Ok(value)
 }
 
-pub(crate) fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
+pub fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
     bytes.push(VERSION);
     append(&mut bytes, value);

@@ -18,7 +18,7 @@ pub(crate) fn plain_text(text: &str, max: usize) -> bool {
 }
 
 /// Truncates a string to at most `max` bytes, at a character boundary.
-pub(crate) fn shorten(text: &str, max: usize) -> String {
+pub fn shorten(text: &str, max: usize) -> String {
     let mut end = text.len().min(max);
     while !text.is_char_boundary(end) {
         end -= 1;

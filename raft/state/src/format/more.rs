@@ -122,7 +122,7 @@ macro_rules! row_fields {
         #[allow(dead_code, reason = "not every row needs both")]
         impl $row {
             /// Returns the row with `field` set. If `value` is `None`, the row is unchanged.
-            pub(crate) fn with<'a, T: serde::Serialize + 'a>(
+            pub fn with<'a, T: serde::Serialize + 'a>(
                 mut self,
                 field: $crate::format::more::Field<Self, T>,
                 value: impl Into<Option<&'a T>>,

@@ -54,7 +54,7 @@ pub struct Profile {
 
 row_fields!(Profile {
     /// The user's default team. It always names an existing team.
-    1, level 6, pub(crate) TEAM: String => team;
+    1, level 6, pub TEAM: String => team;
 });
 
 /// An additional or revoked public key of a user. The row's key is the SHA-256 of the public key.

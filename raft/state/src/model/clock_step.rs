@@ -19,7 +19,7 @@ use super::ids::Millis;
 use crate::format::more::More;
 
 /// From this feature level on, the stamp follows the wall clocks within a term.
-pub(crate) const CLOCK_STEP_LEVEL: u32 = 6;
+pub const CLOCK_STEP_LEVEL: u32 = 6;
 const MAX_RECENT_STEPS: usize = 64;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -31,19 +31,19 @@ pub(crate) const ENDED_MACHINE_BACKOFF_RANGE_MS: (u64, u64) = (5_000, 600_000);
 /// routinely reclaim machines, so a few losses are normal.
 pub(crate) const PROMPTLY_REPLACED_MACHINES: u32 = 4;
 /// An attempt that ran longer than this may have saved a checkpoint, so its machine does not count as wasted.
-pub(crate) const SHORT_ATTEMPT_MS: u64 = 600_000;
+pub const SHORT_ATTEMPT_MS: u64 = 600_000;
 /// Maximum number of [`UnfitMachines`] in a provider's row.
 const MAX_UNFIT_RECORDS: usize = 12;
 
 /// A worker as its agent reported it in its first session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Delivery {
-    pub(crate) pool: String,
+pub struct Delivery {
+    pub pool: String,
     pub(crate) ordered: Capacity,
-    pub(crate) capacity: Capacity,
-    pub(crate) architecture: String,
-    pub(crate) lifetime_ms: Option<u64>,
-    pub(crate) at: Millis,
+    pub capacity: Capacity,
+    pub architecture: String,
+    pub lifetime_ms: Option<u64>,
+    pub at: Millis,
     /// The number of consecutive tries whose machines got no job. Machines that were ordered together are one try.
     pub(crate) unused_tries: u32,
     pub(crate) more: More,
@@ -51,12 +51,12 @@ pub(crate) struct Delivery {
 
 impl Delivery {
     /// When to order another machine for a job that does not fit this delivery. The backoff doubles with each try.
-    pub(crate) fn next_try(&self, pool: &Pool) -> Millis {
+    pub fn next_try(&self, pool: &Pool) -> Millis {
         if pool.has_fixed_size() { self.late_try() } else { self.backoff_end(RETRY_BACKOFF_RANGE_MS) }
     }
 
     /// When to order another machine if it is unlikely to differ from this delivery.
-    pub(crate) fn late_try(&self) -> Millis {
+    pub fn late_try(&self) -> Millis {
         self.backoff_end(LATE_RETRY_BACKOFF_RANGE_MS)
     }
 
@@ -107,7 +107,7 @@ impl Provider {
     }
 
     /// The errors for which the pool backs off after unfit machines. A machine that works clears them.
-    pub(crate) fn unfit_troubles(&self, pool: &str) -> impl Iterator<Item = Trouble> {
+    pub fn unfit_troubles(&self, pool: &str) -> impl Iterator<Item = Trouble> {
         self.unfit_machines()
             .into_iter()
             .filter(move |record| record.pool == pool)
@@ -182,11 +182,11 @@ impl Provider {
     }
 
     /// What this provider delivered for the pool's last order of this size.
-    pub(crate) fn delivery(&self, pool: &Pool, ordered: Capacity) -> Option<Delivery> {
+    pub fn delivery(&self, pool: &Pool, ordered: Capacity) -> Option<Delivery> {
         self.deliveries().into_iter().find(|delivery| delivery.is_for(&pool.name, ordered))
     }
 
-    pub(crate) fn deliveries(&self) -> Vec<Delivery> {
+    pub fn deliveries(&self) -> Vec<Delivery> {
         self.more.stored(Self::DELIVERIES).unwrap_or_default()
     }
 

@@ -37,7 +37,7 @@ const MAX_WEIGHT: u32 = 100;
 
 /// Whether the worker has the spec's architecture and meets all its constraints. A worker that is still being created
 /// is presumed to meet the constraints on attributes that its agent has yet to report.
-pub(crate) fn suits(spec: &JobSpec, worker: &Worker) -> bool {
+pub fn suits(spec: &JobSpec, worker: &Worker) -> bool {
     let is_presumed =
         |constraint| worker.state == WorkerState::Creating && needs_report(constraint, worker.capacity.gpu);
     suits_architecture(spec, worker)
@@ -46,16 +46,16 @@ pub(crate) fn suits(spec: &JobSpec, worker: &Worker) -> bool {
 
 /// Whether the constraint can be evaluated for a new machine only after its agent has reported. Host names are
 /// excluded, because a constraint on the host name refers to an existing machine.
-pub(crate) fn needs_report(constraint: &Constraint, gpus: u32) -> bool {
+pub fn needs_report(constraint: &Constraint, gpus: u32) -> bool {
     constraint.attribute == "kernel" || (constraint.attribute == "label.hodei.gpu" && gpus > 0)
 }
 
 /// Whether the job's timeout, if it has one, fits into the worker's remaining lifetime.
-pub(crate) fn lasts(spec: &JobSpec, worker: &Worker, now: Millis) -> bool {
+pub fn lasts(spec: &JobSpec, worker: &Worker, now: Millis) -> bool {
     spec.timeout_ms.is_none_or(|timeout| worker.time_left_ms(now).is_none_or(|left| timeout <= left))
 }
 
-pub(crate) fn suits_architecture(spec: &JobSpec, worker: &Worker) -> bool {
+pub fn suits_architecture(spec: &JobSpec, worker: &Worker) -> bool {
     spec.resources.architecture.as_ref().is_none_or(|wanted| is_same_architecture(wanted, &worker.architecture))
 }
 
@@ -85,12 +85,12 @@ fn is_same_architecture(a: &str, b: &str) -> bool {
     a == b || ARCHITECTURES.iter().any(|aliases| contains(aliases, a) && contains(aliases, b))
 }
 
-pub(crate) fn constraints(spec: &JobSpec) -> &[Constraint] {
+pub fn constraints(spec: &JobSpec) -> &[Constraint] {
     spec.extras.as_deref().map_or(&[], |extras| &extras.constraints)
 }
 
 /// The pools that the job asks for by name.
-pub(crate) fn pools(spec: &JobSpec) -> impl Iterator<Item = &str> {
+pub fn pools(spec: &JobSpec) -> impl Iterator<Item = &str> {
     let is_pool = |constraint: &&Constraint| {
         constraint.operator == "=" && constraint.attribute.strip_prefix("label.") == Some(Pool::LABEL)
     };
@@ -98,7 +98,7 @@ pub(crate) fn pools(spec: &JobSpec) -> impl Iterator<Item = &str> {
 }
 
 /// Whether the job demands or prefers this pool by name, alone or in a list.
-pub(crate) fn names_pool(spec: &JobSpec, pool: &str) -> bool {
+pub fn names_pool(spec: &JobSpec, pool: &str) -> bool {
     let preferred = preferences(spec).iter().filter(|preference| preference.weight > 0);
     let mut pool_constraints = constraints(spec)
         .iter()
@@ -113,18 +113,18 @@ pub(crate) fn names_pool(spec: &JobSpec, pool: &str) -> bool {
 }
 
 /// The container image that the job names.
-pub(crate) fn image(spec: &JobSpec) -> Option<&str> {
+pub fn image(spec: &JobSpec) -> Option<&str> {
     spec.extras.as_deref()?.image.as_deref()
 }
 
-pub(crate) fn preferences(spec: &JobSpec) -> &[Preference] {
+pub fn preferences(spec: &JobSpec) -> &[Preference] {
     spec.extras.as_deref().map_or(&[], |extras| &extras.preferences)
 }
 
 /// How well the worker matches the job's preferences, in thousandths: the sum of the weights of those that hold,
 /// divided by the sum of the absolute values of all weights. Negative if preferences with negative weights outweigh the
 /// others.
-pub(crate) fn affinity(preferences: &[Preference], worker: &Worker) -> i64 {
+pub fn affinity(preferences: &[Preference], worker: &Worker) -> i64 {
     let total_weight: i64 = preferences.iter().map(|preference| i64::from(preference.weight.unsigned_abs())).sum();
     let met = preferences.iter().filter(|preference| holds(&preference.constraint, worker));
     let met_weight: i64 = met.map(|preference| i64::from(preference.weight)).sum();
@@ -169,7 +169,7 @@ pub(crate) fn understood_preference(preference: &Preference, field: &str) -> Res
 }
 
 /// The worker's value of an attribute; `None` if it is not set.
-pub(crate) fn actual<'a>(attribute: &str, worker: &'a Worker) -> Option<Cow<'a, str>> {
+pub fn actual<'a>(attribute: &str, worker: &'a Worker) -> Option<Cow<'a, str>> {
     let value = match attribute {
         "architecture" => &worker.architecture,
         "kernel" => &worker.kernel,
@@ -184,7 +184,7 @@ pub(crate) fn actual<'a>(attribute: &str, worker: &'a Worker) -> Option<Cow<'a, 
 
 /// Whether the constraint holds for the worker. A constraint that this build does not know holds for no worker: the job
 /// waits rather than run in the wrong place.
-pub(crate) fn holds(constraint: &Constraint, worker: &Worker) -> bool {
+pub fn holds(constraint: &Constraint, worker: &Worker) -> bool {
     let Constraint { attribute, operator, value } = constraint;
     let actual = actual(attribute, worker);
     let actual = actual.as_deref();
@@ -221,7 +221,7 @@ fn is_comparable(text: &str) -> bool {
 /// Compares two strings. Two integers are compared by value. Everything else is compared as versions: runs of digits by
 /// value, and the text between them lexically. If one version is a prefix of the other, the shorter one is less.
 /// So `5.10` comes after `5.9`, and `6.1.0-18-amd64` after `6.1`.
-pub(crate) fn order(a: &str, b: &str) -> Ordering {
+pub fn order(a: &str, b: &str) -> Ordering {
     match (a.parse::<i64>(), b.parse::<i64>()) {
         (Ok(a), Ok(b)) => a.cmp(&b),
         _ => compare_versions(a, b),

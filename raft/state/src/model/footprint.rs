@@ -11,29 +11,29 @@ use super::{limit::Measure, pipeline::Terms, registry::Capacity, spec::JobSpec};
 
 /// The resources that each attempt of a job needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Footprint {
+pub struct Footprint {
     /// A slot and the resources of the spec.
-    pub(crate) requested: Capacity,
-    pub(crate) is_exclusive: bool,
+    pub requested: Capacity,
+    pub is_exclusive: bool,
 }
 
 impl Footprint {
-    pub(crate) fn of(spec: &JobSpec, options: Option<&Terms>) -> Self {
+    pub fn of(spec: &JobSpec, options: Option<&Terms>) -> Self {
         Self { requested: Capacity::needed(&spec.resources), is_exclusive: options.is_some_and(Terms::is_exclusive) }
     }
 
     /// The resources that an attempt occupies on a worker of this capacity.
-    pub(crate) fn on(&self, capacity: &Capacity) -> Capacity {
+    pub fn on(&self, capacity: &Capacity) -> Capacity {
         if self.is_exclusive { self.requested.or_more(capacity) } else { self.requested }
     }
 }
 
 /// The maximum worker size that an exclusive job's limits allow, by measure. Empty for other jobs.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Ceiling(pub(crate) Vec<(Measure, u64)>);
+pub struct Ceiling(pub Vec<(Measure, u64)>);
 
 impl Ceiling {
-    pub(crate) fn admits(&self, capacity: &Capacity) -> bool {
+    pub fn admits(&self, capacity: &Capacity) -> bool {
         self.0.iter().all(|(measure, max)| measure.of(capacity) <= *max)
     }
 }

@@ -33,7 +33,7 @@ use crate::format::invalid::{Invalid, check};
 pub const MAX_MACHINES: u32 = 64;
 /// The range from which each round gets a port. It lies below ephemeral ports, the node ports of Kubernetes, and the
 /// default port of `torchrun`.
-pub(crate) const PORTS: Range<u16> = 20_000..29_000;
+pub const PORTS: Range<u16> = 20_000..29_000;
 
 /// The scheduler's decision for one member. The fields are those of `Assign`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ pub enum NoAccess {
 /// Why a member's attempt ended, in order of precedence: the lowest variant among all members decides the round. The
 /// order of arrival cannot decide, because a lost member makes the others fail, and their results may arrive first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Cause {
+pub enum Cause {
     Declined,
     /// The member's worker was drained, or the member was preempted.
     TakenBack,
@@ -71,7 +71,7 @@ pub(crate) enum Cause {
 }
 
 impl Cause {
-    pub(crate) fn of(attempt: &Attempt) -> Self {
+    pub fn of(attempt: &Attempt) -> Self {
         let Some(end) = &attempt.end else { return Self::Stopped };
         match end.reason {
             Reason::TakenBack { why: TakenBack::RoundEnded, .. } => Self::Stopped,

@@ -223,7 +223,7 @@ impl fmt::Display for Caller {
 }
 
 /// The position of a command in the log: the log index, and the offset within that entry.
-pub(crate) type Position = (u64, u32);
+pub type Position = (u64, u32);
 
 /// The caller that a worker's certificate names.
 impl From<WorkerId> for Caller {

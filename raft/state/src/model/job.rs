@@ -346,7 +346,7 @@ impl Reason {
     }
 
     /// Whether the job's own process has declined its worker.
-    pub(crate) fn is_own_decline(&self) -> bool {
+    pub fn is_own_decline(&self) -> bool {
         matches!(self, Self::CouldNotStart { cause: StartFailure::Declined, .. })
     }
 
@@ -441,7 +441,7 @@ pub struct LogPart {
 }
 
 /// How long an attempt may still run somewhere after its last extension: the lease plus the margin.
-pub(crate) fn lease_ms(lost_after_ms: u64) -> u64 {
+pub fn lease_ms(lost_after_ms: u64) -> u64 {
     let margin = if crate::armed!("bug::no-margin") { 0 } else { (lost_after_ms / 10).max(MIN_MARGIN_MS) };
     lost_after_ms.saturating_add(margin)
 }

@@ -98,11 +98,11 @@ pub enum Measure {
 }
 
 impl Measure {
-    pub(crate) const ALL: [Self; 4] = [Self::Gpus, Self::Memory, Self::Cpu, Self::Jobs];
+    pub const ALL: [Self; 4] = [Self::Gpus, Self::Memory, Self::Cpu, Self::Jobs];
 
     /// The amount that one attempt counts. An attempt that requests no CPU counts as one core, because it still uses
     /// CPU.
-    pub(crate) fn of(self, needed: &Capacity) -> u64 {
+    pub fn of(self, needed: &Capacity) -> u64 {
         match self {
             Self::Gpus => needed.gpu.into(),
             Self::Memory => needed.memory_mb,
@@ -130,17 +130,17 @@ impl Measure {
 }
 
 /// One measure of one group.
-pub(crate) type LimitKey = (Group, Measure);
+pub type LimitKey = (Group, Measure);
 
 /// A limit's maximum for one measure, with the amount that a job needs of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Bound {
-    pub(crate) key: LimitKey,
-    pub(crate) most: u64,
+pub struct Bound {
+    pub key: LimitKey,
+    pub most: u64,
     /// The amount that must be free for the job to start. Never 0.
-    pub(crate) needed: u64,
+    pub needed: u64,
     /// The largest amount that one start can use. It exceeds `needed` only if the amount depends on the worker.
-    pub(crate) takes: u64,
+    pub takes: u64,
 }
 
 /// From this feature level on, a group has one row, under its [`canonical_name`].
@@ -162,7 +162,7 @@ pub fn is_name(name: &str) -> bool {
 }
 
 /// The groups that a job belongs to: its named limits, its queue, its user and its team.
-pub(crate) fn groups_of(owner: Caller, options: Option<&Terms>) -> impl Iterator<Item = Group> + '_ {
+pub fn groups_of(owner: Caller, options: Option<&Terms>) -> impl Iterator<Item = Group> + '_ {
     let named = options.into_iter().flat_map(|options| &options.limits).map(|limit| Group::Named(name_key(limit)));
     named.chain([queue_of(options)]).chain(owner.user().map(Group::User)).chain(team_of(options))
 }
@@ -172,7 +172,7 @@ pub(crate) fn team_of(options: Option<&Terms>) -> Option<Group> {
 }
 
 /// The queue that a job is in.
-pub(crate) fn queue_of(options: Option<&Terms>) -> Group {
+pub fn queue_of(options: Option<&Terms>) -> Group {
     Group::Queue(name_key(options.and_then(|options| options.queue.as_deref()).unwrap_or(DEFAULT_QUEUE)))
 }
 

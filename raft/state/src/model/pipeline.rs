@@ -247,8 +247,8 @@ row_fields!(Pipeline {
 
 /// The limits that a pipeline holds as a whole, and those that its jobs need meanwhile.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct LimitDemand {
-    pub(crate) own: Vec<Group>,
+pub struct LimitDemand {
+    pub own: Vec<Group>,
     pub(crate) of_jobs: Vec<Group>,
 }
 
@@ -381,7 +381,7 @@ impl Pipeline {
     }
 
     /// Whether the pipeline and all its jobs were removed, and the row remains only for its idempotency key.
-    pub(crate) fn is_empty_shell(&self) -> bool {
+    pub fn is_empty_shell(&self) -> bool {
         self.removed_at.is_some() && self.jobs.all == 0
     }
 }

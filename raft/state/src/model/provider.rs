@@ -31,7 +31,7 @@ pub const POOL_SHAPES_LEVEL: u32 = 4;
 /// From this feature level on, unwanted workers are drained, and a machine that runs no job counts as a failed order.
 pub const COST_CONTROL_LEVEL: u32 = 5;
 /// The initial and the maximum backoff after an engine has failed.
-pub(crate) const PROVIDER_BACKOFF_RANGE_MS: (u64, u64) = (1_000, 300_000);
+pub const PROVIDER_BACKOFF_RANGE_MS: (u64, u64) = (1_000, 300_000);
 /// A worker's CPU if neither the job nor the pool specifies it.
 const DEFAULT_CPU_MILLIS: u64 = 2_000;
 /// A worker's memory if neither the job nor the pool specifies it.
@@ -252,17 +252,17 @@ row_fields!(MadeWorker {
     /// The engine's status message for a starting worker. Also a field of [`crate::command::Command::WorkerStep`].
     1, level 4, pub MESSAGE: String;
     /// The pool's team at the time of the order.
-    2, level 5, pub(crate) TEAM: String => team;
+    2, level 5, pub TEAM: String => team;
     /// The owner of the worker's jobs, if all of them belong to the same user.
     3, level 5, pub(crate) SOLE_USER: Option<Caller> => sole_user;
     /// A job has started a process on the worker.
     4, level 5, pub(crate) HAS_RUN: ();
     /// If the provider cannot list its workers: the time by which this worker is certain to be gone.
-    5, level 5, pub(crate) GONE_BY: Millis => gone_by;
+    5, level 5, pub GONE_BY: Millis => gone_by;
     /// The milliseconds until [`Self::GONE_BY`]. Set only in [`crate::command::Command::WorkerStep`], never in a row.
     6, level 5, pub ENDS_IN: u64;
     /// The pool has changed since the order, and would now order a different kind of worker.
-    7, level 5, pub(crate) OUTDATED: ();
+    7, level 5, pub OUTDATED: ();
     /// A job has finished on the worker, or has run there for a long time.
     8, level 5, pub(crate) HAS_WORKED: ();
 });
@@ -372,7 +372,7 @@ impl Provider {
 
     /// Whether this failure means that the provider's other workers use up its capacity. Docker has no quotas, so there
     /// a quota failure is a registry's rate limit instead.
-    pub(crate) fn lacked_room(&self, failure: Failure) -> bool {
+    pub fn lacked_room(&self, failure: Failure) -> bool {
         failure.is_of_size() || failure == Failure::DiskFull || (failure == Failure::Quota && self.kind != "docker")
     }
 
@@ -393,7 +393,7 @@ impl Pool {
     pub const MAX_SLOTS: u32 = 1_000;
     /// The disk space per slot that a worker is assumed to have if its order specifies none. A job's uploads count as
     /// disk space, and without this assumption even a small upload would change the order.
-    pub(crate) const ASSUMED_STORAGE_MB: u64 = 1_024;
+    pub const ASSUMED_STORAGE_MB: u64 = 1_024;
     /// The longest [`Self::start_within_ms`]: 30 days.
     pub const MAX_START_WITHIN_MS: u64 = 30 * 86_400_000;
     /// The allowed range of [`Self::max_age_ms`]. The minimum leaves a worker time to get its first job.
@@ -461,7 +461,7 @@ fn nonzero_or(amount: u64, default: u64) -> u64 {
 }
 
 /// An engine's backoff after this many consecutive failures. It doubles from one second up to five minutes.
-pub(crate) fn backoff_ms(failures: u32) -> u64 {
+pub fn backoff_ms(failures: u32) -> u64 {
     let (initial_ms, max_ms) = PROVIDER_BACKOFF_RANGE_MS;
     let doublings = failures.saturating_sub(1).min(20);
     initial_ms.saturating_mul(1 << doublings).min(max_ms)

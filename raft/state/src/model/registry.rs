@@ -384,7 +384,7 @@ pub struct Identity {
 
 row_fields!(Identity {
     /// The team of the token with which an agent has enrolled.
-    1, level 5, pub(crate) TEAM: String => team;
+    1, level 5, pub TEAM: String => team;
 });
 
 impl Identity {

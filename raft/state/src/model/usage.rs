@@ -73,7 +73,7 @@ pub struct Amounts([u128; 4]);
 
 impl Amounts {
     /// The usage of an attempt per millisecond.
-    pub(crate) fn rate(needed: &Capacity) -> Self {
+    pub fn rate(needed: &Capacity) -> Self {
         Self(Measure::ALL.map(|measure| measure.of(needed).into()))
     }
 
@@ -91,7 +91,7 @@ impl Amounts {
         Self(Measure::ALL.map(|measure| self.of(measure).saturating_sub(other.of(measure))))
     }
 
-    pub(crate) fn times(self, ms: u64) -> Self {
+    pub fn times(self, ms: u64) -> Self {
         Self(self.0.map(|amount| amount.saturating_mul(ms.into())))
     }
 }
@@ -157,7 +157,7 @@ impl Period {
 }
 
 impl UsageClock {
-    pub(crate) fn wall_time(&self, stamp: Millis) -> WallTime {
+    pub fn wall_time(&self, stamp: Millis) -> WallTime {
         self.present.wall_time(stamp)
     }
 

@@ -105,7 +105,7 @@ impl State {
     }
 
     /// The job's array if the job is a task, and otherwise the job itself.
-    pub(crate) fn whole(&self, job: JobId) -> JobId {
+    pub fn whole(&self, job: JobId) -> JobId {
         self.terms(job).and_then(Terms::task).map_or(job, |(array, _)| array)
     }
 
@@ -113,7 +113,7 @@ impl State {
         self.job_files.contains(&(job, 0))
     }
 
-    pub(crate) fn sent(&self, job: JobId) -> &[Digest] {
+    pub fn sent(&self, job: JobId) -> &[Digest] {
         self.job_files.get(&(job, 0)).map_or(&[], |part| &part.files.bundles)
     }
 
@@ -268,7 +268,7 @@ impl State {
     }
 
     /// Whether an unfinished job uses the outputs of `job` as inputs, or has inherited them as a retry.
-    pub(crate) fn has_unfinished_taker(&self, job: JobId) -> bool {
+    pub fn has_unfinished_taker(&self, job: JobId) -> bool {
         self.indexes.files.takers_of(Owner::Job(job)).any(|consumer| match consumer {
             Taker::Input(later) | Taker::Retry(Owner::Job(later)) => {
                 self.job(later).is_some_and(|later| !later.state.is_terminal())

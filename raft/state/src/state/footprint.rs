@@ -35,7 +35,7 @@ impl State {
         Footprint::of(spec, self.terms(job)).on(&capacity)
     }
 
-    pub(crate) fn ceiling(&self, job: &Job) -> Ceiling {
+    pub fn ceiling(&self, job: &Job) -> Ceiling {
         let Some(options) = self.terms(job.id).filter(|options| options.is_exclusive()) else {
             return Ceiling::default();
         };

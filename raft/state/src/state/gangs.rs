@@ -23,7 +23,7 @@ impl State {
     }
 
     /// The members of a gang, ordered by rank. Empty before the first round, or if the job is not a gang.
-    pub(crate) fn ranks(&self, gang: JobId) -> impl Iterator<Item = &Job> {
+    pub fn ranks(&self, gang: JobId) -> impl Iterator<Item = &Job> {
         let started = self.array(gang).filter(|array| array.is_gang()).map_or(0, |array| array.next);
         (0..started).filter_map(move |rank| self.job(task_id(gang, rank)))
     }
@@ -49,7 +49,7 @@ impl State {
     }
 
     /// The number of a gang's next round.
-    pub(crate) fn next_round(&self, gang: JobId) -> u32 {
+    pub fn next_round(&self, gang: JobId) -> u32 {
         self.ranks(gang).next().map_or(1, |member| member.attempt.saturating_add(1))
     }
 

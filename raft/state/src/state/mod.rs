@@ -9,12 +9,12 @@ mod files;
 mod footprint;
 mod gangs;
 mod handlers;
-pub(crate) mod index;
+pub mod index;
 mod limits;
 pub(crate) mod location;
 mod needs;
 mod pipelines;
-pub(crate) mod providers;
+pub mod providers;
 mod registry;
 mod restore;
 mod results;
@@ -27,7 +27,7 @@ pub(crate) mod sharing;
 mod start_time;
 mod store;
 mod templates;
-pub(crate) mod tenancy;
+pub mod tenancy;
 pub(crate) mod usage;
 
 use std::{collections::BTreeMap, iter};
@@ -75,6 +75,22 @@ impl State {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// The data derived from the rows, for the scheduler to read.
+    #[must_use]
+    pub fn indexes(&self) -> &index::Indexes {
+        &self.indexes
+    }
+
+    #[must_use]
+    pub fn worker_count(&self) -> usize {
+        self.workers.len()
+    }
+
+    #[must_use]
+    pub fn pipeline_count(&self) -> usize {
+        self.pipelines.len()
     }
 
     /// The keys of the rows that were written or removed since the last call, in key order. The write-behind stores
@@ -187,12 +203,12 @@ impl State {
     }
 
     /// The job at a queue position, which contains the log position of the job's submission or of its last release.
-    pub(crate) fn queued_job(&self, (_, index, offset): Order) -> Option<&Job> {
+    pub fn queued_job(&self, (_, index, offset): Order) -> Option<&Job> {
         let released = || self.indexes.released.get(&(index, offset)).and_then(|id| self.jobs.get(id));
         self.submitted_at_position((index, offset)).or_else(released)
     }
 
-    pub(crate) fn submitted_at_position(&self, position: (u64, u32)) -> Option<&Job> {
+    pub fn submitted_at_position(&self, position: (u64, u32)) -> Option<&Job> {
         let plain = self.indexes.submitted.get(&position);
         plain.or_else(|| self.indexes.tasks.get(&position)).and_then(|id| self.jobs.get(id))
     }
@@ -216,7 +232,7 @@ impl State {
     }
 
     /// All workers, including those that are terminated or removed.
-    pub fn workers(&self) -> impl Iterator<Item = &Worker> {
+    pub fn workers(&self) -> impl DoubleEndedIterator<Item = &Worker> {
         self.workers.iter().map(|(_, worker)| worker)
     }
 
@@ -256,7 +272,7 @@ impl State {
     }
 
     /// Jobs whose backoff has ended by the leader's clock, but not yet by the newest applied stamp.
-    pub(crate) fn backoff_ended(&self, now: Millis) -> BTreeMap<Order, Class> {
+    pub fn backoff_ended(&self, now: Millis) -> BTreeMap<Order, Class> {
         let due = self.indexes.backoff.iter().take_while(|(until, _)| *until <= now).take(MAX_BACKOFF_ENDED);
         due.filter_map(|&(_, position)| {
             let job = self.submitted_at_position(position)?;

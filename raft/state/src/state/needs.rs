@@ -181,7 +181,7 @@ impl State {
     }
 
     /// Whether there is an unsettled dependency on a job, or on the barrier for its ancestors.
-    pub(crate) fn is_needed(&self, job: JobId) -> bool {
+    pub fn is_needed(&self, job: JobId) -> bool {
         let ancestors = ancestors_of(job);
         self.needed_by(job).is_some()
             || (self.needed_by(ancestors).is_some() && self.shared_dependencies(ancestors).is_some())

@@ -102,6 +102,12 @@ impl State {
         self.pipelines.get(&pipeline).filter(|pipeline| pipeline.removed_at.is_none())
     }
 
+    /// Like [`Self::pipeline`], but also finds the row that a removed pipeline leaves behind.
+    #[must_use]
+    pub fn pipeline_row(&self, pipeline: PipelineId) -> Option<&Pipeline> {
+        self.pipelines.get(&pipeline)
+    }
+
     /// The state of a pipeline as users see it. If all of its jobs have ended, the pipeline has succeeded or failed.
     /// It is active again as soon as it gets another job.
     #[must_use]
@@ -150,7 +156,7 @@ impl State {
 
     /// Up to `max` jobs that a pipeline's cancellation has yet to cancel, newest first. Jobs that always run are
     /// spared, unless `all` is set or the pipeline was never admitted.
-    pub(crate) fn to_cancel(&self, pipeline: &Pipeline, all: bool, max: usize) -> Vec<JobId> {
+    pub fn to_cancel(&self, pipeline: &Pipeline, all: bool, max: usize) -> Vec<JobId> {
         let newest = |runs_always: bool| {
             let range = (pipeline.id, runs_always, (0, 0))..=(pipeline.id, runs_always, (u64::MAX, u32::MAX));
             self.indexes.cancellable.range(range).rev().take(max).map(|(.., position)| *position)
@@ -235,12 +241,12 @@ impl State {
         iter::successors(earlier(&retry), earlier)
     }
 
-    pub(crate) fn order(&self, job: &Job, spec: &JobSpec) -> Order {
+    pub fn order(&self, job: &Job, spec: &JobSpec) -> Order {
         index::order(job, spec, self.terms(job.id))
     }
 
     /// When a job entered the queue, as a timer: at its submission or, if it was held, at its release.
-    pub(crate) fn queued_at(&self, job: &Job) -> Millis {
+    pub fn queued_at(&self, job: &Job) -> Millis {
         let released = self.terms(job.id).and_then(|options| options.released);
         self.as_timer(released.map_or(job.submitted_at, |released| released.at))
     }

@@ -18,7 +18,7 @@ const MAX_DELIVERIES: usize = 12;
 /// Maximum length of the message about an unfit machine in a provider's row, in bytes.
 const MAX_UNFIT_MESSAGE: usize = 200;
 /// How long a worker's failure counts against its image.
-pub(crate) const IMAGE_FAILURE_WINDOW_MS: u64 = 60_000;
+pub const IMAGE_FAILURE_WINDOW_MS: u64 = 60_000;
 
 impl State {
     #[must_use]
@@ -60,7 +60,7 @@ impl State {
 
     /// Whether no job has started a process on a worker. Below [`COST_CONTROL_LEVEL`], whether no job was assigned to
     /// it.
-    pub(crate) fn never_ran(&self, provisioned: &MadeWorker) -> bool {
+    pub fn never_ran(&self, provisioned: &MadeWorker) -> bool {
         provisioned.assigned == 0
             || (self.feature_level() >= COST_CONTROL_LEVEL && !provisioned.more.has(MadeWorker::HAS_RUN))
     }
@@ -110,7 +110,7 @@ impl State {
 
     /// Whether a machine has fewer GPUs than its pool orders for every worker. Such a machine counts as defective, and
     /// not as a sample of what the provider delivers.
-    pub(crate) fn lacks_gpus(&self, provisioned: &MadeWorker) -> bool {
+    pub fn lacks_gpus(&self, provisioned: &MadeWorker) -> bool {
         let (Some(pool), Some(worker)) = (self.pool(&provisioned.pool), self.worker(provisioned.id)) else {
             return false;
         };
@@ -229,13 +229,13 @@ impl State {
 }
 
 /// How many of a pool's workers count against its maximum when it orders from this provider.
-pub(crate) fn size_of(state: &State, pool: &Pool, provider: &str) -> usize {
+pub fn size_of(state: &State, pool: &Pool, provider: &str) -> usize {
     counted(state, pool, provider).count()
 }
 
 /// The workers that count against a pool's maximum. A worker counts from its order until its deletion is confirmed. A
 /// failing provider may not confirm this for a long time, so its written-off workers do not block other providers.
-pub(crate) fn counted<'a>(state: &'a State, pool: &Pool, provider: &str) -> impl Iterator<Item = &'a MadeWorker> {
+pub fn counted<'a>(state: &'a State, pool: &Pool, provider: &str) -> impl Iterator<Item = &'a MadeWorker> {
     let existing =
         state.made_workers().filter(move |provisioned| provisioned.pool == pool.name && provisioned.gone_at.is_none());
     existing.filter(move |provisioned| provisioned.provider == provider || !is_written_off(state, provisioned))
@@ -243,7 +243,7 @@ pub(crate) fn counted<'a>(state: &'a State, pool: &Pool, provider: &str) -> impl
 
 /// Whether a worker can be assumed to cost nothing, although its provider has not confirmed the deletion.
 /// `apply` calls this, so changing the rule needs a new feature level.
-pub(crate) fn is_written_off(state: &State, provisioned: &MadeWorker) -> bool {
+pub fn is_written_off(state: &State, provisioned: &MadeWorker) -> bool {
     provisioned.is_over()
         && state.feature_level() >= COST_CONTROL_LEVEL
         && (is_refused(state, provisioned) || is_abandoned(state, provisioned))
@@ -268,12 +268,12 @@ fn is_refused(state: &State, provisioned: &MadeWorker) -> bool {
 }
 
 /// Whether the worker comes from a custom provider.
-pub(crate) fn is_custom(state: &State, provisioned: &MadeWorker) -> bool {
+pub fn is_custom(state: &State, provisioned: &MadeWorker) -> bool {
     state.provider(&provisioned.provider).is_some_and(Provider::is_custom)
 }
 
 /// A pool's failed workers that count against `image` at `now`, oldest first, each with its failure and message.
-pub(crate) fn image_failures<'a>(
+pub fn image_failures<'a>(
     state: &'a State,
     pool: &str,
     image: Option<&str>,

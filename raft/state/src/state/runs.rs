@@ -60,7 +60,7 @@ impl State {
     }
 
     /// The open runs of a schedule that have ended, oldest first.
-    pub(crate) fn unsettled_runs(&self, schedule: &Schedule) -> Vec<(Run, RunEnd)> {
+    pub fn unsettled_runs(&self, schedule: &Schedule) -> Vec<(Run, RunEnd)> {
         let ended = |run: Run| Some((run, self.run_end(&schedule.name, run)?));
         self.open_runs(schedule).into_iter().filter_map(ended).collect()
     }

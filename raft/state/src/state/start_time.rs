@@ -16,7 +16,7 @@ const MAX_DUE: usize = 1_000;
 
 impl State {
     /// Whether a job has missed its start deadline.
-    pub(crate) fn had_to_start(&self, job: &Job) -> bool {
+    pub fn had_to_start(&self, job: &Job) -> bool {
         let Some(deadline) = self.terms(job.id).and_then(|options| options.start_by) else { return false };
         deadline <= self.stamp()
             && self.indexes.start_by.contains(&(deadline, job.id))
@@ -84,7 +84,7 @@ impl State {
 
     /// Whether the job's start deadline still applies: the job has had no attempts, except those that were declined
     /// because a secret source was down or a worker was unfit.
-    pub(crate) fn awaits_first_start(&self, job: JobId) -> bool {
+    pub fn awaits_first_start(&self, job: JobId) -> bool {
         self.attempts(job).all(|attempt| {
             attempt.was_unfit()
                 || attempt.end.as_ref().is_some_and(|end| matches!(end.reason, Reason::SecretUnavailable { .. }))

@@ -18,7 +18,7 @@ use crate::model::{
 
 /// The user and the team on whose behalf a job runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Tenant {
+pub struct Tenant {
     /// The job's owner; `None` for an administrator.
     user: Option<Caller>,
     /// The team that the job is charged to.
@@ -29,7 +29,7 @@ pub(crate) struct Tenant {
 
 impl Tenant {
     /// `charged_team` is ignored if `team` is set.
-    pub(crate) fn new(owner: Option<Caller>, team: Option<String>, charged_team: Option<String>) -> Self {
+    pub fn new(owner: Option<Caller>, team: Option<String>, charged_team: Option<String>) -> Self {
         let user = owner.filter(|owner| matches!(owner, Caller::User(_)));
         Self { user, is_shared: team.is_some(), team: team.or(charged_team) }
     }
@@ -37,7 +37,7 @@ impl Tenant {
 
 /// Whose jobs a worker runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Tenancy {
+pub enum Tenancy {
     Everybody,
     Team {
         name: String,
@@ -68,7 +68,7 @@ pub enum Bar {
 }
 
 impl Tenancy {
-    pub(crate) fn bar(&self, tenant: &Tenant) -> Option<Bar> {
+    pub fn bar(&self, tenant: &Tenant) -> Option<Bar> {
         match self {
             Self::Everybody | Self::Unused => None,
             Self::Team { name, .. } if tenant.team.as_ref() != Some(name) => Some(Bar::OtherTeam),
@@ -79,7 +79,7 @@ impl Tenancy {
     }
 
     /// Binds an unused worker to the owner of the job that it is about to get.
-    pub(crate) fn serve(&mut self, tenant: &Tenant) {
+    pub fn serve(&mut self, tenant: &Tenant) {
         if *self == Self::Unused {
             *self = Self::Used(tenant.user);
         }
@@ -87,13 +87,13 @@ impl Tenancy {
 }
 
 impl State {
-    pub(crate) fn tenant(&self, job: &Job) -> Tenant {
+    pub fn tenant(&self, job: &Job) -> Tenant {
         let team = self.team_of(job.id).filter(|team| self.is_in_team(job.owner.into(), team));
         let charged_team = self.charged_team_of(job.id).filter(|team| self.may_charge(job.owner, team));
         Tenant::new(Some(job.owner), team, charged_team)
     }
 
-    pub(crate) fn tenancy(&self, worker: &Worker) -> Tenancy {
+    pub fn tenancy(&self, worker: &Worker) -> Tenancy {
         let provider = || self.provider(&self.made_worker(worker.id)?.provider);
         let team = worker.team().filter(|_| worker.isolates() || self.may_serve_team(provider()));
 
@@ -119,7 +119,7 @@ impl State {
     }
 
     /// The tenancy of a worker that a provider has yet to deliver.
-    pub(crate) fn tenancy_of_order(&self, pool: &Pool, provider: Option<&Provider>) -> Tenancy {
+    pub fn tenancy_of_order(&self, pool: &Pool, provider: Option<&Provider>) -> Tenancy {
         self.resolve_tenancy(pool.team().filter(|_| self.may_serve_team(provider)), || {
             provider?.is_dedicated().then_some(Tenancy::Unused)
         })

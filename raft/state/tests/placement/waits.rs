@@ -1,6 +1,6 @@
 //! Why the jobs of a list wait, and which of them fit nothing.
 
-use hodei_state::{
+use hodei_scheduler::{
     misfit::{Misfit, fits_nothing, misfit},
     verdict::Shortage,
     waits::waits,

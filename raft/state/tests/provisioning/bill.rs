@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use hodei_scheduler::{pools, provision};
 use hodei_state::{
     command::{Command, PutPool},
     ids::{AttemptRef, JobId, SessionId, WorkerId},
@@ -11,9 +12,7 @@ use hodei_state::{
     level::FEATURE_LEVEL,
     more::More,
     outcome::Outcome,
-    pools,
     provider::{COST_CONTROL_LEVEL, Failure, MadeWorker, Phase, Pool},
-    provision,
     registry::SessionRef,
     spec::Resources,
 };

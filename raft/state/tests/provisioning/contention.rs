@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hodei_scheduler::provision;
 use hodei_state::{
     command::{Command, PutLimit, PutPool, SubmitJob, SubmitOnTerms},
     ids::{AttemptRef, Caller, JobId, SessionId, WorkerId},
@@ -12,7 +13,6 @@ use hodei_state::{
     more::More,
     outcome::Outcome,
     provider::{MadeWorker, Phase},
-    provision,
     registry::{AgentInfo, Capacity, SessionRef},
     spec::{Body, Extras, JobSpec, Resources, defaults},
 };

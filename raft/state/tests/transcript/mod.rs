@@ -17,21 +17,23 @@ mod templates;
 use std::{error::Error, fmt::Write as _};
 
 use goldenscript::Command as Line;
-use hodei_state::{
-    Liveness, Now, Plan, Retention, State,
+use hodei_scheduler::{
+    Liveness, Plan, Retention,
     backlog::backlog,
-    command::{Command, Envelope},
     explain::{Subject, explain},
+    plan, provision, retention,
+    silence::Streams,
+};
+use hodei_state::{
+    Now, State,
+    command::{Command, Envelope},
     ids::{Caller, Millis, Mono, UserId, WallTime},
     invariants,
     more::More,
     outcome::Outcome,
-    plan, provision, retention,
     score::Usage,
-    silence::Streams,
     validate,
 };
-
 use parse::Arguments;
 
 type Shown = Result<String, Box<dyn Error>>;

@@ -2,12 +2,12 @@
 
 use std::error::Error;
 
+use hodei_scheduler::{Provision, Want, pools};
 use hodei_state::{
-    Provision, State, Want,
+    State,
     command::{AccessCommand, Command, Envelope, PutPool, PutProvider, UseToken, WantWorker},
     ids::{Millis, Role, WorkerId},
     more::More,
-    pools,
     provider::{Failure, MadeWorker, Phase, Pool, ProviderState, Pull},
     registry::Capacity,
 };

@@ -2,12 +2,17 @@
 
 use std::{error::Error, fmt::Write as _};
 
-use hodei_state::{
-    Changes, Grants, LogLocation, Plan, SelectError, State,
+use hodei_scheduler::{
+    Grants, Plan,
     backlog::{Backlog, ClassStatus},
+    explain::{Explanation, JobStanding, Start},
+    upgrade::{self, Heard, Pending, Step, Upgraded},
+    verdict::{Blocker, PoolVerdict, Shortage, WorkerVerdict},
+};
+use hodei_state::{
+    Changes, LogLocation, SelectError, State,
     command::Command,
     events::{EventPosition, Occurred},
-    explain::{Explanation, JobStanding, Start},
     flapping::Loss,
     ids::{AttemptRef, Millis},
     job::{Attempt, Job, Next, Reason, RetriesUsed},
@@ -15,8 +20,6 @@ use hodei_state::{
     registry::Worker,
     score::Choice,
     spec::{Constraint, Resources},
-    upgrade::{self, Heard, Pending, Step, Upgraded},
-    verdict::{Blocker, PoolVerdict, Shortage, WorkerVerdict},
 };
 
 use super::{names, parse::Arguments};

@@ -157,7 +157,7 @@ fn ahead(answer: &GetSchedulingDecisionResponse) -> String {
     match answer.ahead {
         None => String::new(),
         Some(0) => "nobody".to_owned(),
-        Some(count) if count >= hodei_state::explain::MAX_AHEAD => format!("{count} jobs or more"),
+        Some(count) if count >= hodei_scheduler::explain::MAX_AHEAD => format!("{count} jobs or more"),
         Some(1) => "1 job".to_owned(),
         Some(count) => format!("{count} jobs"),
     }

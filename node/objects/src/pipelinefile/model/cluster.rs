@@ -1,14 +1,14 @@
 //! A replicated state with its scheduler and one worker, which has many slots and two GPUs. Commands are applied directly.
 
+use hodei_scheduler::{Liveness, Plan, plan};
 use hodei_state::{
-    Liveness, Now, Plan, State,
+    Now, State,
     command::{Command, CreateToken, Envelope, Init, JobFinished, NodeHello, OpenSession, StartPipeline, UseToken},
     ids::{AttemptRef, Caller, ClusterId, JobId, Millis, Mono, PipelineId, Role, SessionId, TokenId, UserId, WorkerId},
     job::{LogEnd, Reason},
     level::FEATURE_LEVEL,
     more::More,
     outcome::Outcome,
-    plan,
     registry::{AgentInfo, Capacity, SessionRef},
     score::Choice,
     spec::Body,

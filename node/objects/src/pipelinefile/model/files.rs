@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use hodei_proto::v1;
+use hodei_scheduler::explain::{Subject, explain};
 use hodei_state::{
     Now,
     array::task_id,
     codec,
     command::{Command, JobFinished},
-    explain::{Subject, explain},
     files::{BundleInfo, FILES_LEVEL},
     ids::{JobId, Mono, PipelineId},
     more::More,

@@ -19,12 +19,12 @@ use hodei_client::net::{connector, tls};
 use hodei_common::blocking::spawn_blocking;
 use hodei_proto::v1::{HelloRequest, HelloResponse, peer_service_client::PeerServiceClient};
 use hodei_raft::{Founding, Handle};
+use hodei_scheduler::upgrade::Upgraded;
 use hodei_state::{
     State,
     command::{Command, Envelope, NodeHello},
     ids::{Caller, ClusterId, NodeId},
     level::FIRST_LEVEL,
-    upgrade::Upgraded,
 };
 use tokio::{
     sync::mpsc,

@@ -25,11 +25,8 @@ use hodei_client::{
 };
 use hodei_proto::v1::HelloResponse;
 use hodei_raft::{Samples, Status};
-use hodei_state::{
-    State,
-    ids::NodeId,
-    upgrade::{Heard, Upgraded},
-};
+use hodei_scheduler::upgrade::{Heard, Upgraded};
+use hodei_state::{State, ids::NodeId};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::sync::watch;

@@ -3,7 +3,8 @@
 use hodei_client::{failure::Failure, pki::node_files::note_address};
 use hodei_common::durable;
 use hodei_objects::clock;
-use hodei_state::{FEATURE_LEVEL, ids::Millis, upgrade::Upgraded};
+use hodei_scheduler::upgrade::Upgraded;
+use hodei_state::{FEATURE_LEVEL, ids::Millis};
 use rand::RngCore as _;
 use tokio::sync::watch;
 

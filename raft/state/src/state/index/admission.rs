@@ -26,9 +26,9 @@ use crate::model::{
 use crate::state::State;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Admission {
+pub struct Admission {
     /// Pipelines that wait, by their limits and then by age.
-    pub(crate) waiting: OrdMap<(LimitDemand, Position), PipelineId>,
+    pub waiting: OrdMap<(LimitDemand, Position), PipelineId>,
     /// Limits with the pipelines that hold them.
     held: OrdSet<(Group, PipelineId)>,
     /// Limits with the admitted pipelines whose jobs need them.
@@ -36,7 +36,7 @@ pub(crate) struct Admission {
     /// The active pipelines of each [`Pipeline::REPLACE`] group.
     replaceable: OrdSet<(Group, PipelineId)>,
     /// Cancelled pipelines with a [`Pipeline::REPLACE`] group that still have unfinished jobs.
-    pub(crate) replaced: OrdSet<PipelineId>,
+    pub replaced: OrdSet<PipelineId>,
 }
 
 fn update<T: Ord + Clone>(set: &mut OrdSet<T>, item: T, change: Change) {
@@ -92,7 +92,7 @@ impl Admission {
         heads.map(|((demand, position), id)| (demand, *position, *id))
     }
 
-    pub(crate) fn is_held(&self, limit: Group) -> bool {
+    pub fn is_held(&self, limit: Group) -> bool {
         pipelines_of(&self.held, limit).next().is_some()
     }
 
@@ -103,7 +103,7 @@ impl Admission {
 
     /// The waiting pipelines that are first in line for all of their limits, oldest first. No two have a limit in
     /// common.
-    pub(crate) fn in_turn(&self) -> Vec<(&LimitDemand, Position, PipelineId)> {
+    pub fn in_turn(&self) -> Vec<(&LimitDemand, Position, PipelineId)> {
         let mut heads = self.heads().collect::<Vec<_>>();
         heads.sort_unstable_by_key(|(_, position, _)| *position);
 
@@ -151,7 +151,7 @@ impl State {
 
     /// The limit that the job's pipeline waits for. Prefers a full limit to a free one for which others are ahead in
     /// line.
-    pub(crate) fn pipeline_limit(&self, job: &Job) -> Option<FullLimit> {
+    pub fn pipeline_limit(&self, job: &Job) -> Option<FullLimit> {
         let pipeline = self.pipeline(self.terms(job.id)?.pipeline?).filter(|pipeline| pipeline.waits_for_limits())?;
         let named = self.awaited_limits(pipeline).into_iter().map(|name| (Group::of_limit(&name).ok(), name));
         let replaced = pipeline.replace().map(|name| (pipeline.replace_group(), format!("replace:{name}")));

@@ -15,16 +15,16 @@ use crate::state::State;
 /// The summary of a live attempt that the leader's lease table and forecasts read. The lease table finds changes by
 /// comparing this index with an older copy, which is cheap because the copies share their unchanged parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Live {
-    pub(crate) fence: u64,
-    pub(crate) session: SessionId,
-    pub(crate) lost_after_ms: u64,
-    pub(crate) needed: Capacity,
+pub struct Live {
+    pub fence: u64,
+    pub session: SessionId,
+    pub lost_after_ms: u64,
+    pub needed: Capacity,
     /// See [`allowed_ms`].
-    pub(crate) allowed_ms: Option<u64>,
-    pub(crate) assigned_at: Millis,
-    pub(crate) started_at: Option<Millis>,
-    pub(crate) overdue: bool,
+    pub allowed_ms: Option<u64>,
+    pub assigned_at: Millis,
+    pub started_at: Option<Millis>,
+    pub overdue: bool,
     is_cancelled: bool,
     is_taken_back: bool,
     /// The attempt's processes have exited, and only the upload of its outputs remains.
@@ -34,7 +34,7 @@ pub(crate) struct Live {
 }
 
 /// The maximum run time of an attempt: the sum of the job's timeout, setup timeout and grace period.
-pub(crate) fn allowed_ms(spec: &JobSpec, options: Option<&Terms>) -> Option<u64> {
+pub fn allowed_ms(spec: &JobSpec, options: Option<&Terms>) -> Option<u64> {
     let extra_ms = spec.grace_period_ms.saturating_add(options.and_then(Terms::setup_timeout).unwrap_or(0));
     spec.timeout_ms.map(|timeout| timeout.saturating_add(extra_ms))
 }
@@ -58,13 +58,13 @@ impl Live {
     }
 
     /// Whether the attempt must stop within its grace period. The period does not apply to the upload of outputs.
-    pub(crate) fn must_stop(&self) -> bool {
+    pub fn must_stop(&self) -> bool {
         (self.is_cancelled || self.is_taken_back) && !self.is_uploading
     }
 
     /// When the process started, and after how many milliseconds its agent should have stopped it. `None` if the job
     /// has no timeout, if its process is not known to run, or if the leader has already enforced the timeout.
-    pub(crate) fn time_limit(&self) -> Option<(Millis, u64)> {
+    pub fn time_limit(&self) -> Option<(Millis, u64)> {
         self.started_at.filter(|_| !self.overdue && !self.is_uploading).zip(self.allowed_ms)
     }
 }
@@ -72,7 +72,7 @@ impl Live {
 impl State {
     /// If a job is pending because its last worker was unfit, returns the job, the declined attempt and its end. For a
     /// gang member, returns `None` until its round is over.
-    pub(crate) fn declined(&self, id: JobId) -> Option<(&Job, &Attempt, &AttemptEnd)> {
+    pub fn declined(&self, id: JobId) -> Option<(&Job, &Attempt, &AttemptEnd)> {
         let job = self.job(id).filter(|_| self.indexes.declined.contains(&id))?;
         if self.gang_of(id).is_some_and(|gang| self.is_round_live(gang)) {
             return None;
@@ -88,7 +88,7 @@ impl State {
 }
 
 /// Worker, job, attempt.
-pub(crate) type LiveKey = (WorkerId, JobId, u32);
+pub type LiveKey = (WorkerId, JobId, u32);
 
 impl Indexes {
     /// Updates the indexes for a new or changed attempt. `spec` returns the job's spec and the attempt's footprint. It
@@ -138,13 +138,13 @@ impl Indexes {
     }
 
     /// The live attempts on a worker, in order.
-    pub(crate) fn live_on(&self, worker: WorkerId) -> impl Iterator<Item = (AttemptRef, &Live)> {
+    pub fn live_on(&self, worker: WorkerId) -> impl Iterator<Item = (AttemptRef, &Live)> {
         let on_worker = self.live.range((worker, JobId(0), 0)..=(worker, JobId(u128::MAX), u32::MAX));
         on_worker.map(|(&(_, job, attempt), live)| (AttemptRef { job, attempt, fence: live.fence }, live))
     }
 
     /// The workers that have live attempts, in order. Costs one lookup per worker, however many attempts it has.
-    pub(crate) fn busy_workers(&self) -> impl Iterator<Item = WorkerId> {
+    pub fn busy_workers(&self) -> impl Iterator<Item = WorkerId> {
         let first_from = move |from: Bound<LiveKey>| {
             self.live.range::<_, LiveKey>((from, Bound::Unbounded)).next().map(|(key, _)| key.0)
         };

@@ -62,7 +62,7 @@ impl Counts {
     }
 }
 
-pub(crate) fn body_len(spec: &JobSpec) -> u64 {
+pub fn body_len(spec: &JobSpec) -> u64 {
     match &spec.body {
         Body::Inline(bytes) => bytes.len() as u64,
         Body::Payload { len, .. } => *len,

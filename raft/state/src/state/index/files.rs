@@ -11,14 +11,14 @@ use crate::model::{
 
 /// A job or a pipeline run that has outputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Owner {
+pub enum Owner {
     Job(JobId),
     Run(PipelineId),
 }
 
 /// A job or a run that refers to the outputs of an [`Owner`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Taker {
+pub enum Taker {
     /// The job uses the outputs as an input.
     Input(JobId),
     Retry(Owner),
@@ -26,7 +26,7 @@ pub(crate) enum Taker {
 
 /// A reference to a bundle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum BundleUse {
+pub enum BundleUse {
     /// The bundle is an upload of a job or a schedule.
     Sent,
     Output {
@@ -36,9 +36,9 @@ pub(crate) enum BundleUse {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct FileIndexes {
+pub struct FileIndexes {
     /// Reference counts. Entries are removed when they reach 0.
-    pub(crate) uses: OrdMap<(Digest, BundleUse), u32>,
+    pub uses: OrdMap<(Digest, BundleUse), u32>,
     /// The bundles with a [`BundleUse::Sent`].
     pub(crate) sent: OrdSet<Digest>,
     /// Unreferenced bundles, by expiry time.
@@ -117,7 +117,7 @@ impl FileIndexes {
     }
 
     /// Whether any outputs or bundles can be deleted at `now`.
-    pub(crate) fn has_garbage(&self, now: Millis) -> bool {
+    pub fn has_garbage(&self, now: Millis) -> bool {
         !self.orphans.is_empty() || self.unused.get_min().is_some_and(|(at, _)| *at <= now)
     }
 }

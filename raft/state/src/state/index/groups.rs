@@ -13,7 +13,7 @@ use crate::model::{
 use crate::state::State;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Groups {
+pub struct Groups {
     limits: OrdMap<Group, Bounds>,
     /// The groups that have a weight.
     weighted: OrdSet<Group>,
@@ -31,18 +31,18 @@ pub(crate) struct Groups {
 
 /// The groups that a job is charged to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Payer {
-    pub(crate) queue: Group,
-    pub(crate) user: Option<Group>,
-    pub(crate) team: Option<Group>,
+pub struct Payer {
+    pub queue: Group,
+    pub user: Option<Group>,
+    pub team: Option<Group>,
 }
 
 impl Payer {
-    pub(crate) fn is_in(&self, group: Group) -> bool {
+    pub fn is_in(&self, group: Group) -> bool {
         [Some(self.queue), self.user, self.team].contains(&Some(group))
     }
 
-    pub(crate) fn of(groups: impl Iterator<Item = Group>) -> Self {
+    pub fn of(groups: impl Iterator<Item = Group>) -> Self {
         let mut payer = Self { queue: Group::Queue(0), user: None, team: None };
         for group in groups {
             match group {
@@ -179,7 +179,7 @@ impl Groups {
     }
 
     /// The maximum number of concurrent jobs of a group; `None` means unlimited.
-    pub(crate) fn most(&self, group: Group) -> Option<u64> {
+    pub fn most(&self, group: Group) -> Option<u64> {
         self.bounds(group)[Measure::Jobs as usize]
     }
 
@@ -197,7 +197,7 @@ impl Groups {
     }
 
     /// Whether a group's limit allows one more job.
-    pub(crate) fn has_free_slot(&self, group: Group) -> bool {
+    pub fn has_free_slot(&self, group: Group) -> bool {
         self.most(group).is_none_or(|max| u64::from(self.running(group)) < max)
     }
 
@@ -207,7 +207,7 @@ impl Groups {
     }
 
     /// The amount of a measure that a group's running jobs count against its limit.
-    pub(crate) fn counted(&self, (group, measure): LimitKey) -> u64 {
+    pub fn counted(&self, (group, measure): LimitKey) -> u64 {
         self.running.get(&group).map_or(0, |running| match measure {
             Measure::Jobs => running.jobs.into(),
             Measure::Cpu => running.cpu_millis,
@@ -254,35 +254,35 @@ impl Groups {
     }
 
     /// The payers that have live attempts, with the resources of those attempts.
-    pub(crate) fn payers(&self) -> impl Iterator<Item = (Payer, Capacity)> + '_ {
+    pub fn payers(&self) -> impl Iterator<Item = (Payer, Capacity)> + '_ {
         self.by_payer.iter().map(|(payer, used)| (*payer, *used))
     }
 
     /// The queue and the user under which a payer competes in fair share. A team with a weight competes as a single
     /// user.
-    pub(crate) fn party(&self, payer: Payer) -> (Group, Option<Group>) {
+    pub fn party(&self, payer: Payer) -> (Group, Option<Group>) {
         (payer.queue, payer.team.filter(|team| self.has_weight(*team)).or(payer.user))
     }
 
-    pub(crate) fn has_weight(&self, group: Group) -> bool {
+    pub fn has_weight(&self, group: Group) -> bool {
         self.weighted.contains(&group)
     }
 
     /// A group's fair-share weight.
-    pub(crate) fn weight(&self, group: Group) -> u32 {
+    pub fn weight(&self, group: Group) -> u32 {
         let configured = |group| self.limits.get(&group)?.weight;
         let default = || if matches!(group, Group::User(_)) { configured(Group::EachUser) } else { None };
         configured(group).or_else(default).unwrap_or(1).max(1)
     }
 
-    pub(crate) fn has_weights(&self) -> bool {
+    pub fn has_weights(&self) -> bool {
         !self.weighted.is_empty()
     }
 }
 
 impl State {
     /// The bounds that apply to a job.
-    pub(crate) fn limits_on<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = Bound> + 'a {
+    pub fn limits_on<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = Bound> + 'a {
         self.bounds_on(job.owner, self.terms(job.id), || self.most_needed(job))
     }
 
@@ -320,12 +320,12 @@ impl State {
     }
 
     /// The first limit that keeps a job from starting.
-    pub(crate) fn full_limit(&self, job: &Job) -> Option<FullLimit> {
+    pub fn full_limit(&self, job: &Job) -> Option<FullLimit> {
         self.first_limit(job, |_, free| free)
     }
 
     /// Like [`State::full_limit`], but `available` says how much of each bound's free amount the job may use.
-    pub(crate) fn first_limit(&self, job: &Job, available: impl Fn(Bound, u64) -> u64) -> Option<FullLimit> {
+    pub fn first_limit(&self, job: &Job, available: impl Fn(Bound, u64) -> u64) -> Option<FullLimit> {
         self.first_of(self.limits_on(job), self.terms(job.id), available)
     }
 
@@ -359,7 +359,7 @@ impl State {
     }
 
     /// The queue and the user of a job, for fair share.
-    pub(crate) fn queue_and_user(&self, job: &Job) -> (Group, Option<Group>) {
+    pub fn queue_and_user(&self, job: &Job) -> (Group, Option<Group>) {
         self.indexes.groups.party(Payer::of(groups_of(job.owner, self.terms(job.id))))
     }
 }

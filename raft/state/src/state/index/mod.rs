@@ -5,9 +5,9 @@ mod admission;
 mod attempts;
 mod counts;
 mod files;
-pub(crate) mod groups;
+pub mod groups;
 mod meters;
-pub(crate) mod queue;
+pub mod queue;
 mod slot_memory;
 
 use std::sync::Arc;
@@ -35,7 +35,7 @@ use crate::model::{
 };
 
 pub use self::counts::Counts;
-pub(crate) use self::{
+pub use self::{
     attempts::{Live, LiveKey, allowed_ms},
     counts::body_len,
     files::{BundleUse, Owner, Taker},
@@ -74,23 +74,23 @@ enum JobIndex {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Indexes {
+pub struct Indexes {
     /// Jobs by age.
     pub(crate) submitted: OrdMap<Position, JobId>,
     /// The jobs of tasks, by age. They are kept apart from `submitted`, because job lists omit them.
     pub(crate) tasks: OrdMap<Position, JobId>,
     /// Arrays with tasks that still have to be cancelled.
-    pub(crate) stopping: OrdSet<JobId>,
+    pub stopping: OrdSet<JobId>,
     /// Gangs with a live round, by the round's port.
-    pub(crate) ports: OrdSet<(u16, JobId)>,
+    pub ports: OrdSet<(u16, JobId)>,
     /// Gangs with a member that waits for the end of its round, or for the next one.
-    pub(crate) paused_gangs: OrdSet<JobId>,
+    pub paused_gangs: OrdSet<JobId>,
     /// Jobs of tasks that have ended: first those that succeeded, then by the time of their end.
-    pub(crate) ended_tasks: OrdSet<(bool, Millis, JobId)>,
+    pub ended_tasks: OrdSet<(bool, Millis, JobId)>,
     /// The total size of the entries of all arrays.
-    pub(crate) entry_bytes: u64,
+    pub entry_bytes: u64,
     /// Ended jobs and barriers that still have unsettled dependents.
-    pub(crate) settling: OrdSet<JobId>,
+    pub settling: OrdSet<JobId>,
     /// Unsettled dependencies, as pairs of dependent and upstream job.
     pub(crate) needs_of: OrdSet<(JobId, JobId)>,
     /// Job ids with their hex digits reversed, so that all ids with a common suffix are one range.
@@ -103,19 +103,19 @@ pub(crate) struct Indexes {
     /// Idempotency keys of jobs and tombstones, scoped to the caller.
     pub(crate) keys: OrdMap<(Caller, Arc<str>), JobId>,
     /// Pending jobs that may be scheduled.
-    pub(crate) queue: Queue,
+    pub queue: Queue,
     /// Jobs that are queued or in backoff, by age.
-    pub(crate) pending: OrdSet<Position>,
+    pub pending: OrdSet<Position>,
     /// Pending jobs in backoff, by the end of the backoff.
-    pub(crate) backoff: OrdSet<(Millis, Position)>,
+    pub backoff: OrdSet<(Millis, Position)>,
     /// Held jobs by age.
-    pub(crate) held: OrdSet<Position>,
+    pub held: OrdSet<Position>,
     /// The subset of `held` that a restore from a backup has put on hold.
     pub(crate) restored: OrdSet<Position>,
     /// Jobs that were held, by the position of their release in the log.
     pub(crate) released: OrdMap<Position, JobId>,
     /// Ended jobs by end time, excluding tasks and the jobs of pipelines.
-    pub(crate) finished: OrdSet<(Millis, JobId)>,
+    pub finished: OrdSet<(Millis, JobId)>,
     /// Pipelines by age.
     pub(crate) pipelines: OrdMap<Position, PipelineId>,
     /// Jobs of pipelines, by pipeline and then by age.
@@ -127,29 +127,29 @@ pub(crate) struct Indexes {
     pub(crate) retries: OrdMap<(JobId, Position), JobId>,
     /// Pipeline retries, by the retried pipeline and then by age.
     pub(crate) pipeline_retries: OrdMap<(PipelineId, Position), PipelineId>,
-    pub(crate) admission: Admission,
+    pub admission: Admission,
     /// Idempotency keys of pipelines, scoped to the caller.
     pub(crate) pipeline_keys: OrdMap<(Caller, Arc<str>), PipelineId>,
     /// Pipelines whose jobs have all ended ([`Pipeline::rest`]).
-    pub(crate) at_rest: OrdSet<(bool, Millis, PipelineId)>,
+    pub at_rest: OrdSet<(bool, Millis, PipelineId)>,
     /// Tombstones by the time when they expire.
     pub(crate) tombstones: OrdSet<(Millis, JobId)>,
     /// Live attempts by worker.
-    pub(crate) live: OrdMap<LiveKey, Live>,
+    pub live: OrdMap<LiveKey, Live>,
     /// Live attempts of preemptible jobs that are not being evicted yet, by priority.
-    pub(crate) victims: OrdSet<(i32, LiveKey)>,
+    pub victims: OrdSet<(i32, LiveKey)>,
     /// Live attempts that are being preempted, by the job that waits for their capacity.
-    pub(crate) preempted: OrdSet<(JobId, LiveKey)>,
+    pub preempted: OrdSet<(JobId, LiveKey)>,
     /// Pending jobs whose newest attempt was on an unfit worker.
-    pub(crate) declined: OrdSet<JobId>,
+    pub declined: OrdSet<JobId>,
     /// Ended attempts whose log is not known to be empty.
     pub(crate) ended_logs: OrdSet<(JobId, u32)>,
     /// Workers that take jobs and have a free slot.
-    pub(crate) available: OrdSet<WorkerId>,
+    pub available: OrdSet<WorkerId>,
     /// Drained workers by the deadline after which their live attempts are evicted.
-    pub(crate) drains: OrdSet<(Millis, WorkerId)>,
+    pub drains: OrdSet<(Millis, WorkerId)>,
     /// Workers that are set aside, by the time when they get jobs again.
-    pub(crate) set_aside: OrdSet<(Millis, WorkerId)>,
+    pub set_aside: OrdSet<(Millis, WorkerId)>,
     /// Removed workers without live attempts, by the time of their removal.
     pub(crate) removed_workers: OrdSet<(Millis, WorkerId)>,
     /// Provisioned workers that their provider has deleted, by deletion time.
@@ -167,17 +167,17 @@ pub(crate) struct Indexes {
     pub(crate) party_keys: OrdSet<([u8; 32], Caller)>,
     pub(crate) counts: Counts,
     /// The bounds and the current use of limits.
-    pub(crate) groups: Groups,
+    pub groups: Groups,
     pub(crate) meters: Meters,
     /// Jobs that have not started, by start deadline.
-    pub(crate) start_by: OrdSet<(Millis, JobId)>,
+    pub start_by: OrdSet<(Millis, JobId)>,
     /// Deferred jobs by start time, including those that are held or have open dependencies.
     pub(crate) start_times: OrdSet<(WallTime, JobId)>,
     /// Jobs that wait only for their start time.
-    pub(crate) deferred: OrdSet<Position>,
+    pub deferred: OrdSet<Position>,
     /// All ended jobs and tasks, by end time.
     pub(crate) ended: OrdSet<(Millis, JobId)>,
-    pub(crate) files: FileIndexes,
+    pub files: FileIndexes,
 }
 
 impl Indexes {
@@ -496,7 +496,7 @@ pub(crate) fn order(job: &Job, spec: &JobSpec, options: Option<&Terms>) -> Order
 }
 
 /// The log position of a job's submission.
-pub(crate) fn position(job: &Job) -> Position {
+pub fn position(job: &Job) -> Position {
     (job.submitted_index, job.submitted_offset)
 }
 

@@ -15,17 +15,17 @@ use crate::format::codec;
 use crate::model::{fit, ids::Caller, pipeline::Terms, spec::JobSpec};
 
 /// A job's position in the queue: its priority, then the log index and offset of its submission or release.
-pub(crate) type Order = (Reverse<i32>, u64, u32);
+pub type Order = (Reverse<i32>, u64, u32);
 
 /// A hash of everything that decides when a job can start. The upper half is the job's [`Fit`]. The lower half covers
 /// its user, queue, limits and secrets. If two classes collide, their jobs can at worst delay each other.
-pub(crate) type Class = u64;
+pub type Class = u64;
 
 /// A hash of everything that decides which workers a job fits and how well, apart from its owner.
-pub(crate) type Fit = u32;
+pub type Fit = u32;
 
 /// The class of a job with this spec.
-pub(crate) fn class_of(spec: &JobSpec, owner: Caller, options: Option<&Terms>) -> Class {
+pub fn class_of(spec: &JobSpec, owner: Caller, options: Option<&Terms>) -> Class {
     let named_groups = options
         .filter(|options| options.queue.is_some() || !options.limits.is_empty())
         .map(|options| (&options.queue, &options.limits));
@@ -56,13 +56,13 @@ fn hash_fit(spec: &JobSpec, options: Option<&Terms>) -> u64 {
 }
 
 /// The half of a class that covers its requirements for a worker.
-pub(crate) fn fit_of(class: Class) -> Fit {
+pub fn fit_of(class: Class) -> Fit {
     Fit::try_from(class >> 32).unwrap_or_default()
 }
 
 /// The pending jobs that may be scheduled now, by class and order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Queue {
+pub struct Queue {
     by_class: OrdSet<(Class, Order)>,
     heads: OrdSet<(Order, Class)>,
     /// Number of jobs of each class, by priority. There are no entries with 0.
@@ -100,21 +100,21 @@ impl Queue {
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.heads.is_empty()
     }
 
-    pub(crate) fn contains(&self, class: Class, order: Order) -> bool {
+    pub fn contains(&self, class: Class, order: Order) -> bool {
         self.by_class.contains(&(class, order))
     }
 
     /// The first job of each class, in the order of the queue.
-    pub(crate) fn heads(&self) -> impl ExactSizeIterator<Item = (Order, Class)> + '_ {
+    pub fn heads(&self) -> impl ExactSizeIterator<Item = (Order, Class)> + '_ {
         self.heads.iter().copied()
     }
 
     /// Number of jobs of a class, and the highest and the lowest priority among them.
-    pub(crate) fn size(&self, class: Class) -> (u64, (i32, i32)) {
+    pub fn size(&self, class: Class) -> (u64, (i32, i32)) {
         let by_priority = self.sizes.range((class, Reverse(i32::MAX))..=(class, Reverse(i32::MIN)));
 
         let mut total = 0;
@@ -131,22 +131,22 @@ impl Queue {
     }
 
     /// Number of jobs of each priority, highest priority first.
-    pub(crate) fn priorities(&self) -> impl Iterator<Item = (i32, u64)> + '_ {
+    pub fn priorities(&self) -> impl Iterator<Item = (i32, u64)> + '_ {
         self.priorities.iter().map(|(Reverse(priority), jobs)| (*priority, *jobs))
     }
 
     /// The jobs of a class, in order.
-    pub(crate) fn of_class(&self, class: Class) -> impl Iterator<Item = Order> + '_ {
+    pub fn of_class(&self, class: Class) -> impl Iterator<Item = Order> + '_ {
         std::iter::successors(self.head(class), move |order| self.after(class, Some(*order)))
     }
 
     /// The first job of a class.
-    pub(crate) fn head(&self, class: Class) -> Option<Order> {
+    pub fn head(&self, class: Class) -> Option<Order> {
         self.after(class, None)
     }
 
     /// The next job of a class after `order`, or the class's first job if `order` is `None`.
-    pub(crate) fn after(&self, class: Class, order: Option<Order>) -> Option<Order> {
+    pub fn after(&self, class: Class, order: Option<Order>) -> Option<Order> {
         use std::ops::Bound::{Excluded, Included};
         const FIRST: Order = (Reverse(i32::MAX), 0, 0);
         const LAST: Order = (Reverse(i32::MIN), u64::MAX, u32::MAX);
@@ -157,7 +157,7 @@ impl Queue {
 
     /// Walks the queue in order. After a job of a class, the walk skips the rest of that class unless [`Walk::go_on`]
     /// is called.
-    pub(crate) fn walk(&self) -> Walk<'_> {
+    pub fn walk(&self) -> Walk<'_> {
         let mut heads: Box<dyn Iterator<Item = (Order, Class)> + '_> = Box::new(self.heads.iter().copied());
         let head = heads.next();
         Walk { queue: self, heads, head, continuations: BTreeSet::new() }
@@ -172,7 +172,7 @@ fn decrement<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K) {
 }
 
 /// Merges the heads of all classes with the next jobs of those classes in which the walk continues.
-pub(crate) struct Walk<'a> {
+pub struct Walk<'a> {
     queue: &'a Queue,
     heads: Box<dyn Iterator<Item = (Order, Class)> + 'a>,
     head: Option<(Order, Class)>,
@@ -189,7 +189,7 @@ impl Walk<'_> {
     }
 
     /// Continues with the class of the job that was just returned.
-    pub(crate) fn go_on(&mut self, (order, class): (Order, Class)) {
+    pub fn go_on(&mut self, (order, class): (Order, Class)) {
         if let Some(next) = self.queue.after(class, Some(order)) {
             self.continuations.insert((next, class));
         }

@@ -100,7 +100,7 @@ impl State {
     }
 
     /// The memory that an attempt without a memory request counts as on a worker; `None` if no limit bounds its memory.
-    pub(crate) fn slot_memory_mb(&self, job: JobId, worker: WorkerId) -> Option<u64> {
+    pub fn slot_memory_mb(&self, job: JobId, worker: WorkerId) -> Option<u64> {
         let limit_mb = self.indexes.groups.lowest_memory_bound(groups_of(self.job(job)?.owner, self.terms(job)))?;
         let slot = Slot { mb_per_slot: mb_per_slot(self.worker(worker)?), machines: self.machines(job).into() };
         Some(slot.counted_mb(limit_mb))

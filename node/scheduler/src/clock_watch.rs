@@ -1,0 +1,45 @@
+//! Decides when the stamp follows the majority's wall clock ([`hodei_state::clock_step`]).
+
+use hodei_state::{
+    clock_step::CLOCK_STEP_LEVEL,
+    ids::{Millis, WallTime},
+};
+
+/// A smaller lead of the wall clock is not worth a step.
+const MIN_LEAD_MS: u64 = 5_000;
+/// How long a lead must last. A step cannot be undone.
+const MIN_LEAD_DURATION_MS: u64 = 30_000;
+
+/// What a leader remembers of its readings of the majority's wall clock.
+#[derive(Debug, Default)]
+pub struct ClockWatch {
+    lead: Option<Lead>,
+}
+
+/// Consecutive readings that were all well ahead of the stamp.
+#[derive(Debug)]
+struct Lead {
+    since: Millis,
+    least_ms: u64,
+}
+
+impl ClockWatch {
+    /// Records a reading. If a step is due, returns its target. The step is only as long as the lead that has lasted.
+    pub fn observe(&mut self, feature_level: u32, stamp: Millis, now: WallTime) -> Option<Millis> {
+        let lead_ms = now.0.saturating_sub(stamp.0);
+        if lead_ms < MIN_LEAD_MS || feature_level < CLOCK_STEP_LEVEL {
+            self.lead = None;
+            return None;
+        }
+        let lead = self.lead.get_or_insert(Lead { since: stamp, least_ms: lead_ms });
+        lead.least_ms = lead.least_ms.min(lead_ms);
+        let lasting = self.lead.take_if(|lead| lead.since.plus(MIN_LEAD_DURATION_MS) <= stamp)?;
+        Some(stamp.plus(lasting.least_ms))
+    }
+
+    /// Whether a step may become due.
+    #[must_use]
+    pub fn is_behind(&self) -> bool {
+        self.lead.is_some()
+    }
+}

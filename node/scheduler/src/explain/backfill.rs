@@ -1,0 +1,93 @@
+//! What reservations mean for the job that is explained: when it is expected to start, and whether a shorter timeout would help.
+
+use std::cmp::Reverse;
+
+use hodei_state::{
+    State,
+    ids::{Caller, Now},
+    index::{allowed_ms, queue::class_of},
+    job::Job,
+    registry::Capacity,
+    spec::JobSpec,
+};
+
+use super::{Start, judge::Judge, verdict::Blocker};
+use crate::{
+    demand::Demand,
+    memory::LeaderMemory,
+    planner::{
+        Context,
+        backfill::{estimates::RunTime, forecast::room_at},
+        reservations_until,
+        reserved::{Overtaking, Rank, Reserved},
+    },
+};
+
+/// Maximum number of timeouts that are tried. Each costs O(workers).
+const MAX_TIMEOUTS: usize = 8;
+/// A shorter timeout is of no use to a job.
+const MIN_TIMEOUT_MS: u64 = 1_000;
+
+/// The reservations that a job meets, and its rank among them. Only the leader knows more than the paid ones.
+pub(super) fn reservations(
+    state: &State,
+    memory: Option<&LeaderMemory>,
+    now: Now,
+    job: Option<&Job>,
+    owner: Option<Caller>,
+    spec: &JobSpec,
+) -> (Reserved, Rank) {
+    let (mut rank, class) = match job {
+        Some(job) => (Rank::of(state, job, state.order(job, spec)), class_of(spec, job.owner, state.terms(job.id))),
+        None => (Rank::last_of(spec.priority), 0),
+    };
+    let Some(memory) = memory else { return (Reserved::new(state, None, now), rank) };
+    rank.run_time = match job {
+        Some(job) => memory.estimates.of(state, job, spec),
+        None => memory.estimates.of_spec(owner, spec),
+    };
+    (reservations_until(Context { state, memory, now }, (rank.order, class)), rank)
+}
+
+/// Replaces a start that is unknown, or that jobs with wrong estimates could delay, by that of the job's reservation.
+pub(super) fn expected_start(start: Start, blocker: Option<Blocker>, reserved: &Reserved, rank: Rank) -> Start {
+    let waits_for_room = matches!(blocker, Some(Blocker::NoRoom | Blocker::Share | Blocker::Limit));
+    let Some(reservation) = rank.job.and_then(|job| reserved.of(job)).filter(|_| waits_for_room) else { return start };
+    let footprint = reservation.footprint;
+    // No job can overtake one that needs nothing but a slot.
+    let needs_resources = footprint.is_exclusive || footprint.requested != Capacity { slots: 1, ..Capacity::default() };
+    let may_be_delayed = needs_resources && reservation.overtaking == Overtaking::ByEstimate;
+    match (start, reservation.expected_start) {
+        (Start::ByTimeouts(by), Some(at)) if by <= at && !may_be_delayed => start,
+        (_, Some(at)) => Start::Expected(at),
+        (_, None) => start,
+    }
+}
+
+/// A job that waits for a limit has reserved no worker yet, and perhaps not its other limits. It starts when these have room too.
+pub(super) fn after_limit(start: Start, cx: Context<'_>, job: &Job, demand: &Demand) -> Start {
+    match start {
+        Start::Expected(at) => Start::Expected(room_at(cx, job, demand).map_or(at, |room| room.max(at))),
+        other => other,
+    }
+}
+
+/// The longest timeout with which a job that only reservations hold back would start now.
+pub(super) fn backfill_timeout_ms(
+    state: &State,
+    judge: &Judge<'_>,
+    reserved: &Reserved,
+    job: Option<&Job>,
+    demand: &Demand,
+) -> Option<u64> {
+    let instant = JobSpec { timeout_ms: Some(0), grace_period_ms: demand.spec.grace_period_ms, ..JobSpec::default() };
+    let beyond_timeout_ms = allowed_ms(&instant, job.and_then(|job| state.terms(job.id)))?;
+    let mut times_left: Vec<_> = reserved.times_left_ms(judge.rank()).collect();
+    times_left.sort_unstable_by_key(|ms| Reverse(*ms));
+    let starts_now = |ms: &u64| {
+        let rank = Rank { run_time: RunTime { estimate_ms: Some(*ms), limit_ms: Some(*ms) }, ..judge.rank() };
+        job.is_none_or(|job| reserved.full_limit_at(state, job, rank).is_none()) && judge.has_room_at(rank)
+    };
+    let longest = times_left.into_iter().take(MAX_TIMEOUTS).find(starts_now)?;
+    longest.checked_sub(beyond_timeout_ms).filter(|ms| *ms >= MIN_TIMEOUT_MS)
+}

@@ -1,0 +1,278 @@
+//! Summarises the whole queue: how many jobs wait, what blocks them, and which capacity there is for them.
+//!
+//! The summary describes classes of jobs (`queue`) in the same terms in which [`hodei_scheduler::explain::explain`] describes a
+//! single job. It looks only at the first job of each class, so the number of pending jobs does not matter. Each judged
+//! class costs O(workers). The number of judged classes is limited as in a plan; the others are only counted.
+//!
+//! All jobs of a class wait for the same thing, except the first one: it may avoid the worker on which it has just
+//! failed, or attempts may be preempted for it. If there is room for some jobs of a class, the others wait behind
+//! these.
+
+use std::collections::BTreeMap;
+
+use hodei_state::{
+    State,
+    ids::{JobId, Millis, Now, WorkerId},
+    index::{
+        Counts,
+        queue::{Class, Order},
+    },
+    job::{Job, JobState},
+    registry::{Capacity, Worker, WorkerState},
+    spec::{Constraint, Resources},
+};
+
+use super::{
+    Start, demand_of,
+    judge::Judge,
+    or_capped, start_of, unmet,
+    verdict::{Blocker, WorkerVerdict},
+};
+use crate::{
+    demand::{Demand, key_of},
+    memory::LeaderMemory,
+    planner::reserved::Reserved,
+};
+
+/// Maximum number of judged classes.
+const MAX_CLASSES: usize = 1_000;
+/// Maximum number of classes that are looked at. Many of them may differ only in who has submitted their jobs.
+const MAX_HEADS: usize = 10_000;
+/// Maximum number of judged workers, summed over all classes.
+const MAX_PROBES: usize = 200_000;
+/// Maximum number of priorities listed, from the highest on.
+const MAX_PRIORITIES: usize = 100;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Backlog {
+    /// Number of jobs by state.
+    pub counts: Counts,
+    /// Number of queued jobs by priority, highest first, for at most a hundred priorities. Jobs in backoff and held
+    /// jobs are not queued.
+    pub priorities: Vec<(i32, u64)>,
+    /// When the oldest pending job was submitted that is neither held nor waits for its start time.
+    pub oldest: Option<Millis>,
+    /// Number of pending jobs by blocker. `None`: nothing blocks them, and they are being assigned. Each kind of
+    /// blocker is listed once, with the earliest of its times.
+    pub blocked: Vec<(Option<Blocker>, u64)>,
+    /// Judged classes, in the order of their first jobs.
+    pub classes: Vec<ClassStatus>,
+    /// Number of classes that were not judged, and of their jobs. These jobs are not included in `blocked`.
+    pub left_off: (u64, u64),
+    /// Total capacity of the workers that take jobs.
+    pub capacity: Capacity,
+    /// The part of [`Backlog::capacity`] that live attempts hold.
+    pub used: Capacity,
+    /// Number of workers by whether they take jobs.
+    pub workers: WorkerCounts,
+    /// Whether the newest heartbeats of the workers were known. Only a leader knows them.
+    pub heard: bool,
+}
+
+/// A class: jobs with equal requirements.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClassStatus {
+    /// Number of queued jobs of the class.
+    pub jobs: u64,
+    /// The resources that each job needs.
+    pub resources: Resources,
+    /// The constraints that a worker must meet.
+    pub constraints: Vec<Constraint>,
+    /// The highest and the lowest priority of the jobs.
+    pub priorities: (i32, i32),
+    /// The first job of the class in the queue.
+    pub first: JobId,
+    pub first_submitted_at: Millis,
+    /// What blocks the first job; `None`: nothing.
+    pub blocker: Option<Blocker>,
+    /// What blocks the other jobs; `None`: nothing.
+    pub others: Option<Blocker>,
+    /// Number of the other jobs that wait only behind jobs for which there is room.
+    pub behind: u64,
+    /// When the first job is expected to be assigned.
+    pub start: Start,
+}
+
+/// Number of workers, without those that are terminated or removed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WorkerCounts {
+    pub ready: u64,
+    pub draining: u64,
+    pub set_aside: u64,
+    /// Workers that lack something that every job needs, such as disk space.
+    pub lacking: u64,
+    /// Workers that have no stream or are terminating.
+    pub absent: u64,
+}
+
+/// Summarises the queue. `memory` contains what the leader knows from heartbeats, if this node is the leader.
+#[must_use]
+pub fn backlog(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Backlog {
+    let queue = &state.indexes().queue;
+    let oldest = state.indexes().pending.get_min().and_then(|position| state.submitted_at_position(*position));
+    let mut backlog = Backlog {
+        counts: state.counts(),
+        priorities: queue.priorities().take(MAX_PRIORITIES).collect(),
+        oldest: oldest.map(|job| job.submitted_at),
+        heard: memory.is_some(),
+        ..Backlog::default()
+    };
+    let workers: Vec<&Worker> = state.known_workers().collect();
+    workers.iter().for_each(|worker| backlog.count(worker, memory));
+    let judged = MAX_CLASSES.min(MAX_PROBES / workers.len().max(1)).max(1);
+    let mut blocked = BTreeMap::new();
+    if let Some(&(until, first)) = state.indexes().backoff.get_min() {
+        let blocker = Blocker::of_delay(state, state.submitted_at_position(first), until);
+        add(&mut blocked, Some(blocker), state.indexes().backoff.len() as u64);
+    }
+    let held = state.indexes().held.len() as u64;
+    add(&mut blocked, Some(Blocker::Held), held);
+    let deferred = state.indexes().deferred.len() as u64;
+    add(&mut blocked, state.next_start_time().map(|at| Blocker::StartAt { at }), deferred);
+    // A gang stands for its members, and does not wait while they run.
+    for gang in state.arrays().filter(|array| array.is_gang()) {
+        let runs = gang.tasks.live > 0 && state.job(gang.job).is_some_and(|job| state.hold(job).is_none());
+        backlog.counts.pending -= u64::from(gang.tasks.waiting) + u64::from(runs);
+    }
+    let waiting = backlog.counts.pending - state.indexes().pending.len() as u64 - held - deferred;
+    count_waiting(state, &mut blocked, waiting);
+    let reserved = Reserved::new(state, memory, now);
+    let (mut seen, mut looked_at) = (BTreeMap::<_, usize>::new(), 0);
+    for head @ (order, class) in queue.heads().take(MAX_HEADS) {
+        // To people, jobs that need the same are one class, whoever has submitted them.
+        let withheld = state.queued_job(order).and_then(|job| {
+            if memory.is_some_and(|memory| memory.awaits_source(state, job.id)) {
+                return Some(Blocker::SecretSource);
+            }
+            reserved.full_limit(state, job, order).map(|_| Blocker::Limit)
+        });
+        let key = (state.queued_job(order).map(|job| key_of(state, job, class)), withheld);
+        match seen.get(&key) {
+            Some(at) => backlog.classes[*at].add(queue.size(class)),
+            None if backlog.classes.len() >= judged => break,
+            None => {
+                let is_first = backlog.classes.is_empty();
+                let status = class_status(state, (memory, &reserved), now, &workers, (head, withheld), is_first);
+                if let Some(status) = status {
+                    seen.insert(key, backlog.classes.len());
+                    backlog.classes.push(status);
+                }
+            }
+        }
+        looked_at += 1;
+    }
+    for class in &backlog.classes {
+        let others = class.jobs.saturating_sub(1);
+        add(&mut blocked, class.blocker, 1);
+        add(&mut blocked, Some(Blocker::Behind), class.behind);
+        add(&mut blocked, class.others, others.saturating_sub(class.behind));
+    }
+    let queued = backlog.counts.pending - state.indexes().backoff.len() as u64 - held - deferred - waiting;
+    let told: u64 = backlog.classes.iter().map(|class| class.jobs).sum();
+    let classes = queue.heads().len().saturating_sub(looked_at);
+    backlog.left_off = (classes as u64, queued.saturating_sub(told));
+    backlog.blocked = blocked.into_values().collect();
+    backlog
+}
+
+/// Counts the jobs that wait for the end of others or for the limits of their pipeline, and
+/// the arrays that wait for their tasks or entries.
+fn count_waiting(state: &State, blocked: &mut BTreeMap<Option<u8>, (Option<Blocker>, u64)>, mut waiting: u64) {
+    let is_pending = |job: &&Job| job.state == JobState::Pending && state.hold(job).is_none();
+    let unadmitted = state.indexes().admission.waiting.values().filter_map(|pipeline| state.pipeline(*pipeline));
+    let limited = unadmitted.map(|it| u64::from(it.jobs.all - it.jobs.ended)).sum::<u64>().min(waiting);
+    add(blocked, Some(Blocker::Limit), limited);
+    waiting -= limited;
+    let arrays = state.arrays().filter(|array| !array.is_gang() || array.tasks.live == 0);
+    let arrays = arrays.filter_map(|array| state.job(array.job)).filter(is_pending);
+    let arrays = arrays.filter(|array| state.pipeline_limit(array).is_none());
+    for blocker in arrays.filter_map(|array| unmet(state, array.id)) {
+        add(blocked, Some(blocker), 1);
+        waiting = waiting.saturating_sub(1);
+    }
+    add(blocked, Some(Blocker::Needs { open: 1 }), waiting);
+}
+
+/// Adds jobs to the count of their kind of blocker, and keeps the earliest time.
+fn add(blocked: &mut BTreeMap<Option<u8>, (Option<Blocker>, u64)>, blocker: Option<Blocker>, jobs: u64) {
+    if jobs > 0 {
+        let (earliest, sum) = blocked.entry(blocker.map(Blocker::kind)).or_insert((blocker, 0));
+        *earliest = blocker.min(*earliest);
+        *sum += jobs;
+    }
+}
+
+/// `withheld`: what blocks the class, whichever worker has room.
+fn class_status(
+    state: &State,
+    (memory, reserved): (Option<&LeaderMemory>, &Reserved),
+    now: Now,
+    workers: &[&Worker],
+    ((order, class), withheld): ((Order, Class), Option<Blocker>),
+    is_first: bool,
+) -> Option<ClassStatus> {
+    let job = state.queued_job(order)?;
+    let demand = demand_of(state, memory, job)?;
+    let spec = &demand.spec;
+    let judge = |job: Option<&Job>| -> Vec<(WorkerId, WorkerVerdict)> {
+        // Only for the very first job is it predicted when there will be room.
+        let judge = Judge::new(state, memory, reserved, now, job, &demand, is_first && job.is_some());
+        workers.iter().map(|worker| (worker.id, judge.verdict(worker))).collect()
+    };
+    let blocker_of =
+        |job, verdicts: &[_]| Judge::new(state, memory, reserved, now, job, &demand, false).blocker(verdicts);
+    let verdicts = judge(None);
+    let (jobs, priorities) = state.indexes().queue.size(class);
+    let others = withheld.or_else(|| or_capped(blocker_of(None, &verdicts), state, memory, jobs.saturating_sub(1)));
+    let own = judge(Some(job));
+    let blocker = withheld.or_else(|| or_capped(blocker_of(Some(job), &own), state, memory, 0));
+    let room = if others.is_none() { room(&verdicts, workers, &demand) / demand.machines as u64 } else { 0 };
+    let waiting = jobs.saturating_sub(room.max(1));
+    Some(ClassStatus {
+        jobs,
+        resources: spec.resources.clone(),
+        constraints: hodei_state::fit::constraints(spec).to_vec(),
+        priorities,
+        first: job.id,
+        first_submitted_at: job.submitted_at,
+        blocker,
+        others,
+        behind: if others.is_none() { waiting } else { 0 },
+        start: start_of(blocker, is_first.then_some(0), &own),
+    })
+}
+
+/// The number of jobs of a class for which there is room now.
+fn room(verdicts: &[(WorkerId, WorkerVerdict)], workers: &[&Worker], demand: &Demand) -> u64 {
+    let fitting = verdicts.iter().zip(workers).filter(|((_, verdict), _)| matches!(verdict, WorkerVerdict::Fits(_)));
+    fitting.map(|(_, worker)| worker.free().times(&demand.needed_on(worker))).fold(0, u64::saturating_add)
+}
+
+impl ClassStatus {
+    /// Adds jobs that need the same.
+    fn add(&mut self, (jobs, (highest, lowest)): (u64, (i32, i32))) {
+        self.jobs += jobs;
+        self.priorities = (self.priorities.0.max(highest), self.priorities.1.min(lowest));
+        self.behind += if self.others.is_none() { jobs } else { 0 };
+    }
+}
+
+impl Backlog {
+    fn count(&mut self, worker: &Worker, memory: Option<&LeaderMemory>) {
+        let on = worker.session_ref();
+        if worker.takes_jobs() && memory.is_some_and(|memory| memory.lacks(on).is_some()) {
+            self.workers.lacking += 1;
+        } else if worker.takes_jobs() {
+            self.workers.ready += 1;
+            self.capacity = self.capacity.plus(&worker.capacity);
+            // Attempts that were assigned ahead use nothing yet.
+            self.used = self.used.plus(&worker.used.or_less(&worker.capacity));
+        } else if worker.serves() {
+            self.workers.set_aside += 1;
+        } else if worker.state == WorkerState::Draining {
+            self.workers.draining += 1;
+        } else {
+            self.workers.absent += 1;
+        }
+    }
+}

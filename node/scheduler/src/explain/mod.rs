@@ -1,0 +1,360 @@
+//! Explains why a job waits, or why it runs where it does: what the scheduler would decide about the job now, and how
+//! it judges each worker.
+//!
+//! The rules are those of [`hodei_scheduler::plan()`] (`fit`, `ranking`, `score`), applied to one job without changing anything.
+//! A spec that is not submitted yet is explained as if it were submitted now. An explanation costs O(workers), and on the leader
+//! a plan of the jobs ahead, for their reservations ([`backfill`]). The number of jobs ahead is counted up to [`MAX_AHEAD`].
+//!
+//! A start time follows from the end of a backoff, from the job's reservation, or, if no other job is ahead, from the time-outs of the
+//! attempts that hold the capacity.
+
+mod backfill;
+pub mod backlog;
+pub(crate) mod judge;
+pub mod misfit;
+pub mod verdict;
+pub mod waits;
+
+use std::cmp::Reverse;
+
+use hodei_state::{
+    State,
+    array::Array,
+    footprint::{Ceiling, Footprint},
+    ids::{AttemptRef, Caller, JobId, Millis, Now, WorkerId},
+    index::queue::Order,
+    job::{Job, JobState, Reason},
+    limit::FullLimit,
+    score::Choice,
+    secret_link::Outage,
+    spec::JobSpec,
+    start_time::DEFERRED,
+    tenancy::Tenant,
+};
+
+use self::{
+    judge::Judge,
+    verdict::{Blocker, PoolVerdict, WorkerVerdict},
+};
+use crate::{
+    demand::Demand, memory::LeaderMemory, order::yields, planner::Context, provision::pools, start_checks::Unfit,
+};
+
+/// The number of jobs ahead in the queue is counted up to this.
+pub const MAX_AHEAD: u64 = 10_000;
+
+#[derive(Clone, Copy, Debug)]
+pub enum Subject<'a> {
+    Job(JobId),
+    /// A spec that is not submitted.
+    Spec {
+        spec: &'a JobSpec,
+        /// `None`: an administrator.
+        owner: Option<Caller>,
+        team: Option<&'a str>,
+        /// The team that it is charged to, if it has no `team`.
+        charged_team: Option<&'a str>,
+        /// 1 unless it is a gang.
+        machines: u32,
+        is_exclusive: bool,
+    },
+}
+
+impl Subject<'_> {
+    /// What it demands of a worker, by the state alone; `None` if there is no such job.
+    fn demand(self, state: &State) -> Option<Demand> {
+        match self {
+            Self::Job(id) => Demand::of(state, state.job(id)?),
+            Self::Spec { spec, owner, team, charged_team, machines, is_exclusive } => Some(Demand {
+                spec: spec.clone(),
+                footprint: Footprint { is_exclusive, ..Footprint::of(spec, None) },
+                ceiling: Ceiling::default(),
+                tenant: Tenant::new(owner, team.map(str::to_owned), charged_team.map(str::to_owned)),
+                machines: machines as usize,
+                unfit: Unfit::default(),
+            }),
+        }
+    }
+}
+
+/// The explanation of a job or a spec.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Explanation {
+    /// Whether the job waits, runs or has ended.
+    pub standing: JobStanding,
+    /// Number of jobs before it in the queue, at most [`MAX_AHEAD`]; `None` if it is not in the queue.
+    pub ahead: Option<u64>,
+    /// What keeps the job waiting; `None` if nothing does, or if the job is not pending.
+    pub blocker: Option<Blocker>,
+    /// The worker that the job would be assigned to now.
+    pub chosen: Option<WorkerId>,
+    /// When the job is expected to be assigned; `None` if it is not pending.
+    pub start: Option<Start>,
+    /// With a timeout of at most this, the job would start now, because it would end before a reservation's expected start.
+    pub backfill_timeout_ms: Option<u64>,
+    /// The verdict on each worker, ordered by id. Workers that are terminated or removed are left out. Empty if the job
+    /// is not pending.
+    pub workers: Vec<(WorkerId, WorkerVerdict)>,
+    /// What each pool could do for the job, ordered by name. Empty if the job is not pending.
+    pub pools: Vec<(String, PoolVerdict)>,
+    /// The pool that comes first for the job.
+    pub chosen_pool: Option<String>,
+    /// The worker that is being made for jobs like this one, if the job waits for that. If there are several, the one
+    /// that was wanted first.
+    pub making: Option<WorkerId>,
+    /// What the job last said of its progress, if it runs.
+    pub progress: Option<String>,
+    /// The limit that it waits for.
+    pub limit: Option<FullLimit>,
+    /// The secret source that it waits for.
+    pub outage: Option<Outage>,
+    /// Whether the newest heartbeats of the workers were known. Only a leader knows them.
+    pub heard: bool,
+}
+
+/// Whether a job waits, runs or has ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JobStanding {
+    NotSubmitted,
+    /// The job waits.
+    Pending,
+    /// The job has a live attempt.
+    Placed {
+        attempt: AttemptRef,
+        /// The worker that runs it.
+        worker: WorkerId,
+        /// When the process started, or when the attempt was assigned if the process does not run yet.
+        since: Millis,
+        /// Whether the process runs.
+        running: bool,
+        /// Why the scheduler chose this worker.
+        choice: Choice,
+    },
+    Ended {
+        /// The terminal state.
+        state: JobState,
+        reason: Reason,
+        at: Millis,
+    },
+}
+
+/// When a job is expected to be assigned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// Now: in the scheduler's current or next plan.
+    Now,
+    /// When the backoff has ended.
+    AfterBackoff(Millis),
+    /// When the attempts that hold the capacity have timed out, at the latest, unless a job of higher priority comes.
+    ByTimeouts(Millis),
+    /// The expected start of the job's reservation. It is an estimate, not a promise.
+    Expected(Millis),
+    Unknown,
+}
+
+/// Explains a job or a spec. `memory` contains what the leader knows from heartbeats, if this node is the leader.
+/// Returns `None` if there is no such job.
+#[must_use]
+pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: Subject<'_>) -> Option<Explanation> {
+    match subject {
+        Subject::Spec { owner, .. } => Some(pending(state, memory, now, None, owner, &subject.demand(state)?)),
+        Subject::Job(id) => {
+            let job = state.job(id)?;
+            // A member waits for whatever its gang waits for.
+            let gang = state.gang_of(id).filter(|_| job.state == JobState::Pending);
+            let job = gang.and_then(|gang| state.job(gang)).unwrap_or(job);
+            Some(match standing(state, job) {
+                JobStanding::Pending => {
+                    pending(state, memory, now, Some(job), Some(job.owner), &demand_of(state, memory, job)?)
+                }
+                standing => Explanation {
+                    progress: match standing {
+                        JobStanding::Placed { worker, attempt, .. } => {
+                            memory.and_then(|memory| memory.progress(worker, attempt.job))
+                        }
+                        _ => None,
+                    }
+                    .map(str::to_string),
+                    standing,
+                    ahead: None,
+                    blocker: None,
+                    chosen: None,
+                    start: None,
+                    backfill_timeout_ms: None,
+                    workers: Vec::new(),
+                    pools: Vec::new(),
+                    chosen_pool: None,
+                    making: None,
+                    limit: None,
+                    outage: None,
+                    heard: memory.is_some(),
+                },
+            })
+        }
+    }
+}
+
+pub(crate) fn demand_of(state: &State, memory: Option<&LeaderMemory>, job: &Job) -> Option<Demand> {
+    memory.map_or_else(|| Demand::of(state, job), |memory| memory.demand(state, job))
+}
+
+fn standing(state: &State, job: &Job) -> JobStanding {
+    let live = state.attempt(job.id, job.attempt).into_iter().chain(state.round(job.id)).find(|it| it.is_live());
+    match (&job.reason, live) {
+        (Some(reason), _) => {
+            let at = job.finished_at.unwrap_or_default();
+            JobStanding::Ended { state: job.state, reason: (**reason).clone(), at }
+        }
+        (None, Some(attempt)) => JobStanding::Placed {
+            attempt: attempt.id,
+            worker: attempt.worker,
+            since: attempt.started_at.unwrap_or(attempt.assigned_at),
+            running: attempt.started_at.is_some(),
+            choice: attempt.choice,
+        },
+        (None, None) => JobStanding::Pending,
+    }
+}
+
+fn pending(
+    state: &State,
+    memory: Option<&LeaderMemory>,
+    now: Now,
+    job: Option<&Job>,
+    owner: Option<Caller>,
+    demand: &Demand,
+) -> Explanation {
+    let spec = &demand.spec;
+    let (reserved, rank) = backfill::reservations(state, memory, now, job, owner, spec);
+    let judge = Judge::new(state, memory, &reserved, now, job, demand, true).with_rank(rank);
+    let workers: Vec<_> = state.known_workers().map(|worker| (worker.id, judge.verdict(worker))).collect();
+    let backoff = job.and_then(|job| job.not_before).filter(|until| *until > now.stamp);
+    let held = job.is_some_and(|job| state.hold(job).is_some());
+    let needs = job.and_then(|job| unmet(state, job.id));
+    let ahead = (backoff.is_none() && !held && needs.is_none()).then(|| ahead(state, rank.order));
+    let pipeline_limit = job.and_then(|job| state.pipeline_limit(job));
+    let waits_as_pipeline = pipeline_limit.is_some();
+    let limit = pipeline_limit.or_else(|| reserved.full_limit_at(state, job?, rank));
+    let outage = memory.and_then(|memory| memory.outage(state, spec));
+    let blocker =
+        withheld(state, now, job, outage.is_some(), limit.is_some()).or_else(|| match judge.blocker(&workers) {
+            Some(Blocker::NoRoom) if job.is_some_and(|job| yields(state, memory, now, job)) => Some(Blocker::Share),
+            blocker => or_capped(blocker, state, memory, ahead.unwrap_or_default()),
+        });
+    let limit = limit.filter(|_| blocker == Some(Blocker::Limit));
+    let start = match blocker {
+        Some(Blocker::Backoff { until } | Blocker::Recovery { until }) if judge.blocker(&workers).is_none() => {
+            Start::AfterBackoff(until)
+        }
+        Some(Blocker::StartAt { at }) if judge.blocker(&workers).is_none() => Start::AfterBackoff(Millis(at.0)),
+        _ => backfill::expected_start(start_of(blocker, ahead, &workers), blocker, &reserved, rank),
+    };
+    let start = match job.zip(memory).filter(|_| blocker == Some(Blocker::Limit)) {
+        Some((job, memory)) => backfill::after_limit(start, Context { state, memory, now }, job, demand),
+        None => start,
+    };
+    let may_be_held_back =
+        !waits_as_pipeline && matches!(blocker, Some(Blocker::NoRoom | Blocker::Share | Blocker::Limit));
+    let awaited = (blocker == Some(Blocker::Making)).then(|| pools::awaited(state, demand, now.stamp)).flatten();
+    Explanation {
+        standing: if job.is_some() { JobStanding::Pending } else { JobStanding::NotSubmitted },
+        ahead,
+        blocker,
+        chosen: blocker.is_none().then(|| best(&workers)).flatten(),
+        start: Some(start),
+        backfill_timeout_ms: may_be_held_back
+            .then(|| backfill::backfill_timeout_ms(state, &judge, &reserved, job, demand))
+            .flatten(),
+        workers,
+        pools: pools::verdicts(state, demand, now.stamp),
+        chosen_pool: pools::chosen(state, demand, now.stamp),
+        making: awaited.map(|made| made.id),
+        progress: None,
+        limit,
+        outage: outage.filter(|_| blocker == Some(Blocker::SecretSource)),
+        heard: memory.is_some(),
+    }
+}
+
+/// What keeps a job waiting, whichever worker has room.
+fn withheld(state: &State, now: Now, job: Option<&Job>, has_outage: bool, has_full_limit: bool) -> Option<Blocker> {
+    let backoff = job.and_then(|job| job.not_before).filter(|until| *until > now.stamp);
+    let needs = job.and_then(|job| unmet(state, job.id));
+    let start_at = job.filter(|job| job.attempt == 0).and_then(|job| state.terms(job.id)?.start_at);
+    match backoff {
+        _ if job.is_some_and(|job| state.hold(job).is_some()) => Some(Blocker::Held),
+        _ if job.is_some_and(|job| state.pipeline_limit(job).is_some()) => Some(Blocker::Limit),
+        _ if needs.is_some() => needs,
+        _ if has_outage && (backoff.is_none() || start_at.is_none()) => Some(Blocker::SecretSource),
+        Some(until) => match start_at {
+            Some(at) if until == DEFERRED || until.0 == at.0 => Some(Blocker::StartAt { at }),
+            _ => Some(Blocker::of_delay(state, job, until)),
+        },
+        None => has_full_limit.then_some(Blocker::Limit),
+    }
+}
+
+/// Corrects what the workers and pools say: a job gets no worker if the nodes have no memory for it and the jobs ahead of it.
+pub(crate) fn or_capped(
+    blocker: Option<Blocker>,
+    state: &State,
+    memory: Option<&LeaderMemory>,
+    ahead: u64,
+) -> Option<Blocker> {
+    let is_capped = memory.is_some_and(|memory| memory.attempts_left(state) <= ahead);
+    if is_capped && matches!(blocker, None | Some(Blocker::Making)) { Some(Blocker::ClusterFull) } else { blocker }
+}
+
+/// What keeps a job out of the queue that is not held.
+pub(crate) fn unmet(state: &State, job: JobId) -> Option<Blocker> {
+    state.terms(job).filter(|terms| terms.open_needs > 0)?;
+    let open = state.open_dependencies(job);
+    let missing = state.array(job).map_or(0, Array::missing_entries);
+    Some(match (open, missing) {
+        (0, 0) => Blocker::TasksRun,
+        (0, missing) => Blocker::Entries { missing },
+        (open, _) => Blocker::Needs { open },
+    })
+}
+
+/// When a job in the queue is expected to be assigned.
+pub(crate) fn start_of(blocker: Option<Blocker>, ahead: Option<u64>, workers: &[(WorkerId, WorkerVerdict)]) -> Start {
+    match blocker {
+        None | Some(Blocker::AwaitsBetter) => Start::Now,
+        Some(Blocker::NoRoom | Blocker::Preempting) if ahead == Some(0) => {
+            earliest_room(workers).map_or(Start::Unknown, Start::ByTimeouts)
+        }
+        _ => Start::Unknown,
+    }
+}
+
+/// The number of jobs before a place in the queue, at most [`MAX_AHEAD`].
+fn ahead(state: &State, order: Order) -> u64 {
+    let mut walk = state.indexes().queue.walk();
+    let mut count = 0;
+    while let Some(item) = walk.next().filter(|(item, _)| *item < order && count < MAX_AHEAD) {
+        walk.go_on(item);
+        count += 1;
+    }
+    count
+}
+
+/// The worker with the best score, and among equal scores the first. The worker that the job avoids is chosen only if
+/// there is no other.
+fn best(workers: &[(WorkerId, WorkerVerdict)]) -> Option<WorkerId> {
+    let score = |verdict: &WorkerVerdict| match verdict {
+        WorkerVerdict::Fits(score) => Some((true, score.total())),
+        WorkerVerdict::Avoided(score) => Some((false, score.total())),
+        _ => None,
+    };
+    let scored = workers.iter().filter_map(|(worker, verdict)| Some((score(verdict)?, Reverse(*worker))));
+    scored.max().map(|(_, Reverse(worker))| worker)
+}
+
+fn earliest_room(workers: &[(WorkerId, WorkerVerdict)]) -> Option<Millis> {
+    let rooms = workers.iter().filter_map(|(_, verdict)| match verdict {
+        WorkerVerdict::NoRoom { free_by, .. } => *free_by,
+        _ => None,
+    });
+    rooms.min()
+}

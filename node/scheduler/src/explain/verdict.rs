@@ -1,0 +1,266 @@
+//! What the scheduler finds about a job that waits: a verdict on each worker, a verdict on each pool, and from them
+//! what blocks the job.
+
+pub use hodei_state::tenancy::Bar;
+use hodei_state::{
+    State,
+    flapping::SetAside,
+    ids::{JobId, Millis, WallTime},
+    job::Job,
+    provider::{Failure, Trouble},
+    registry::{Capacity, WorkerState},
+    score::Score,
+    spec::Constraint,
+};
+
+/// What keeps a pending job waiting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Blocker {
+    /// The job waits for the end of its backoff.
+    Backoff {
+        /// The end of the backoff.
+        until: Millis,
+    },
+    NoWorker,
+    /// There are workers, but none has the architecture or meets the constraints that the job asks for.
+    NoneSuits,
+    /// The workers that match in architecture and constraints are too small, even without other jobs.
+    TooSmall,
+    /// The workers on which the job would fit are being drained.
+    Draining,
+    /// The workers on which the job would fit take no jobs now.
+    NoneTakesJobs,
+    /// The workers on which the job would fit, and that could otherwise take jobs, are set aside.
+    SetAside {
+        /// When the first of these workers gets jobs again.
+        until: Millis,
+    },
+    /// Other jobs hold the capacity of the workers on which the job would fit.
+    NoRoom,
+    /// Attempts of lower priority are being preempted for the job.
+    Preempting,
+    /// There is room, but the worker must send a heartbeat first.
+    Heartbeat,
+    /// There is room, but a better worker was asked for a heartbeat and has half a second to answer.
+    AwaitsBetter,
+    /// There is room only on the worker on which the job has just failed. Another worker may still answer.
+    Avoids,
+    /// There is room for some jobs with equal requirements, and they are ahead of this job. Used only for groups of
+    /// jobs ([`hodei_scheduler::backlog`]).
+    Behind,
+    /// The workers on which the job would fit lack something that every job needs, such as disk space.
+    Lacking,
+    /// A worker is being made for jobs like this one.
+    Making,
+    /// Workers for jobs like this one cannot be made now.
+    NotMade,
+    /// The job is held: it is not in the queue until somebody starts it.
+    Held,
+    /// Jobs that this one needs have not ended.
+    Needs {
+        /// How many.
+        open: u32,
+    },
+    /// As many tasks of the array run as may run at once.
+    TasksRun,
+    /// Entries of the array have not come yet.
+    Entries {
+        /// How many.
+        missing: u32,
+    },
+    /// As many jobs run as a limit allows, or its other places are reserved for jobs ahead.
+    Limit,
+    /// Other queues or users have a smaller share of the workers, so their jobs go first.
+    Share,
+    /// The job is not to start before a time.
+    StartAt {
+        at: WallTime,
+    },
+    /// The workers on which the job would fit end before its timeout would pass.
+    EndsSoon,
+    /// The source of one of its secrets is down.
+    SecretSource,
+    /// The nodes have no memory for more attempts.
+    ClusterFull,
+    /// The workers that meet the job's constraints may not run the jobs of its owner or team.
+    Barred,
+    /// A worker could not start the job, and the others are asked whether they can.
+    Checking,
+    /// The workers on which the job would fit lack its working directory, account or program.
+    Declined,
+    /// Some workers could run a member of the gang, but fewer than it has members.
+    TooFewWorkers,
+    /// The cluster was recovered or restored, and a lease from before may still be valid.
+    Recovery {
+        until: Millis,
+    },
+}
+
+impl Blocker {
+    /// Why a job may not start before `until`, which is its `not_before`.
+    pub(crate) fn of_delay(state: &State, job: Option<&Job>, until: Millis) -> Self {
+        let is_held_back = job.is_some_and(|job| state.held_back_until(job).is_some());
+        if is_held_back { Self::Recovery { until } } else { Self::Backoff { until } }
+    }
+
+    /// A number for the kind of blocker, without its time.
+    pub(crate) fn kind(self) -> u8 {
+        match self {
+            Self::Backoff { .. } => 0,
+            Self::NoWorker => 1,
+            Self::NoneSuits => 2,
+            Self::TooSmall => 3,
+            Self::Draining => 4,
+            Self::NoneTakesJobs => 5,
+            Self::SetAside { .. } => 6,
+            Self::NoRoom => 7,
+            Self::Preempting => 8,
+            Self::Heartbeat => 9,
+            Self::Avoids => 10,
+            Self::Behind => 11,
+            Self::AwaitsBetter => 12,
+            Self::Lacking => 13,
+            Self::Making => 14,
+            Self::NotMade => 15,
+            Self::Held => 16,
+            Self::Needs { .. } => 17,
+            Self::TasksRun => 18,
+            Self::Entries { .. } => 19,
+            Self::Limit => 20,
+            Self::Share => 21,
+            Self::StartAt { .. } => 22,
+            Self::EndsSoon => 23,
+            Self::SecretSource => 24,
+            Self::ClusterFull => 25,
+            Self::Barred => 26,
+            Self::Checking => 27,
+            Self::Declined => 28,
+            Self::TooFewWorkers => 29,
+            Self::Recovery { .. } => 30,
+        }
+    }
+}
+
+/// The verdict on one worker for one job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WorkerVerdict {
+    /// The job fits.
+    Fits(Score),
+    /// The job fits, but has just failed on this worker. It gets the worker only if it fits on no other.
+    Avoided(Score),
+    /// The job fits, but the worker must send a heartbeat first.
+    Unheard {
+        /// The age of its newest heartbeat in milliseconds, if any.
+        age: Option<u64>,
+        /// The worker's score, computed from its last known data.
+        score: Score,
+        /// Whether a job that could go to a worker with a lower score waits for this one.
+        awaited: bool,
+    },
+    /// The job would fit, but other jobs hold the capacity.
+    NoRoom {
+        /// The resources of which too little is free.
+        lacks: Vec<Shortage>,
+        /// Some of the jobs that hold the capacity.
+        held_by: Vec<JobId>,
+        /// Whether they only have a reservation of it.
+        is_reserved: bool,
+        /// When enough capacity will be free, at the latest, because of time-outs.
+        free_by: Option<Millis>,
+    },
+    /// The job would fit, but the worker takes no jobs.
+    TakesNone(WorkerState),
+    /// The job would fit, but the worker is set aside.
+    SetAside(SetAside),
+    /// The job would fit, but the worker lacks something that every job needs.
+    Lacking {
+        /// What the worker lacks, as a text for people.
+        what: String,
+    },
+    /// The job would fit, but the worker ends before the job's timeout would pass.
+    EndsSoon {
+        /// When the worker hands back its jobs.
+        at: Millis,
+    },
+    /// The worker may not run the jobs of this owner or team.
+    Barred(Bar),
+    /// The worker lacks the job's working directory, account or program.
+    Declines,
+    /// The job can never fit: the worker offers too little.
+    TooSmall(Vec<Shortage>),
+    /// The worker has another architecture than the job needs.
+    Architecture {
+        /// What the job asks for.
+        wanted: String,
+        /// What the worker has.
+        actual: String,
+    },
+    /// One of the job's constraints does not hold.
+    Constraint {
+        constraint: Constraint,
+        /// The worker's value of the constraint's attribute.
+        actual: Option<String>,
+    },
+}
+
+/// A resource of which there is too little.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shortage {
+    /// `slots`, `cpu_millis`, `memory_mb`, `storage_mb` or `gpu`.
+    pub what: &'static str,
+    /// How much the job needs.
+    pub needed: u64,
+    /// How much there is.
+    pub there: u64,
+}
+
+/// What a pool could do for a job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PoolVerdict {
+    /// The job wants this pool, and there is none of that name.
+    Missing,
+    /// The pool can make a worker for the job.
+    Serves {
+        /// The provider that would make it.
+        provider: String,
+        /// What the worker would offer.
+        size: Capacity,
+        /// Make only one worker, because others of this image have failed lately.
+        one: bool,
+    },
+    /// The pool has no workers for this image, or for jobs without one.
+    OtherImages,
+    /// Its workers would not meet the job's constraints or would be too small.
+    Unsuitable,
+    /// Its workers may not run the jobs of this owner or team.
+    Barred(Bar),
+    /// Its machines lack the job's working directory, account or program.
+    Declines,
+    /// Its machines offer too little.
+    TooSmall(Vec<Shortage>),
+    /// Its workers end before the job's timeout would.
+    EndsTooSoon {
+        /// The longest timeout that fits.
+        max_timeout_ms: u64,
+    },
+    /// None of its providers is active.
+    NoProvider,
+    /// It has as many workers as it may have, and others need them.
+    Full {
+        /// The most workers at once.
+        max: u32,
+    },
+    /// Its providers fail, and are left alone until one of them is tried again. This is the one that comes first.
+    Trouble { provider: String, trouble: Trouble },
+    /// Workers of the image fail because of the image.
+    ImageFails {
+        /// The kind of the newest failure.
+        failure: Failure,
+        /// The engine's own words.
+        message: String,
+        /// The next try; `None`: jobs that wait since before `first` fail.
+        next_try: Option<Millis>,
+        /// When the first try began.
+        first: Millis,
+    },
+}

@@ -1,0 +1,48 @@
+//! The leader's decisions: scheduling, leases, provisioning, explanations and retention.
+//!
+//! Each decision is a pure function of the replicated state and of what only the leader knows ([`LeaderMemory`],
+//! [`Liveness`]):
+//!
+//! ```text
+//! plan(state, liveness, now)                -> Plan          what the scheduler proposes
+//! explain(state, memory, now, subject)      -> Explanation   why a job waits, or why it runs where it does
+//! provision(state, memory, now, plan)       -> Provision     which workers the cluster creates and releases
+//! backlog(state, memory, now)               -> Backlog       the whole queue, grouped by what blocks the jobs
+//! Liveness::confirm, Liveness::expire                        which leases are extended, and which have expired
+//! retention(state, now, policy)             -> Command       which finished jobs and unused files are removed
+//! ```
+//!
+//! This crate never changes the replicated state. It returns commands, which the leader proposes and `State::apply`
+//! checks again. So a change here needs no feature level.
+//!
+//! Like the core, it has no clock, randomness, I/O or unordered maps. The tests in `raft/state/tests` drive both crates
+//! together.
+
+#![forbid(unsafe_code)]
+
+mod clock_watch;
+mod demand;
+pub mod explain;
+mod liveness;
+mod memory;
+mod order;
+mod planner;
+mod provision;
+mod retention;
+mod room;
+pub mod schedule_step;
+pub mod silence;
+mod start_checks;
+pub mod upgrade;
+
+pub use self::{
+    clock_watch::ClockWatch,
+    explain::{backlog, misfit, verdict, waits},
+    liveness::{Grants, Liveness},
+    memory::LeaderMemory,
+    planner::{Plan, plan},
+    provision::{Provision, Want, pools, provision},
+    retention::{Retention, retention},
+    room::{Room, make_room},
+    start_checks::StartQuestion,
+};

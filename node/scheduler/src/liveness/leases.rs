@@ -1,0 +1,134 @@
+//! The leases of one worker's attempts.
+//!
+//! Nearly all of them were last extended by the same heartbeat. So that time is stored once, and an attempt has an entry
+//! only if its lease differs. Everything else about an attempt is in the state's index ([`Live`]).
+
+use std::collections::BTreeMap;
+
+use hodei_state::{
+    State,
+    ids::{AttemptRef, Millis, Mono},
+    index::Live,
+    job::lease_ms,
+};
+
+/// If an agent does not enforce a job's time-out, the leader does so this long after the time-out and the grace period.
+const BACKSTOP_DELAY_MS: u64 = 30_000;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Lease {
+    pub(super) last_extension: Mono,
+    /// When this table first saw a request to stop the attempt: a cancel, or that it is taken back.
+    pub(super) stop_seen: Option<Mono>,
+    /// The lease expired in this term: it is never extended again.
+    pub(super) closing: bool,
+    /// The last command about the attempt is not repeated before this time.
+    pub(super) repeat_at: Mono,
+}
+
+impl Lease {
+    pub(super) fn extended_at(last_extension: Mono) -> Self {
+        Self { last_extension, ..Self::default() }
+    }
+
+    pub(super) fn lost_at(&self, live: &Live) -> Mono {
+        self.last_extension.plus(lease_ms(live.lost_after_ms))
+    }
+
+    /// When the attempt needs a command: because it is lost, or because its time-out passed long ago.
+    pub(super) fn due(&self, live: &Live, stamps: Stamps) -> Mono {
+        if self.closing {
+            return self.repeat_at;
+        }
+        let lost_at = self.lost_at(live);
+        let Some((started_at, allowed_ms)) = live.time_limit() else { return lost_at };
+        stamps.after(started_at, allowed_ms.saturating_add(BACKSTOP_DELAY_MS)).max(self.repeat_at).min(lost_at)
+    }
+}
+
+/// Translates stamps to the leader's monotonic clock. A stamp is seen when it is made or later, so a result is never too
+/// early.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Stamps {
+    /// For stamps of earlier terms. Stamps jump with the wall clocks at an election, and that must not make attempts overdue.
+    at_election: Sighting,
+    /// For stamps of this term: the one that was seen with the least delay.
+    best: Sighting,
+    /// [`State::stepped_ms`] of the state that was seen last. The sightings leave out all steps.
+    stepped_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sighting {
+    stamp: Millis,
+    at: Mono,
+}
+
+impl Sighting {
+    fn mono(self, stamp: Millis) -> Mono {
+        Mono(self.at.0.saturating_add(stamp.0).saturating_sub(self.stamp.0))
+    }
+}
+
+impl Stamps {
+    pub(super) fn elected(state: &State, now: Mono) -> Self {
+        let stepped_ms = state.stepped_ms();
+        let first = Sighting { stamp: state.stamp().minus(stepped_ms), at: now };
+        Self { at_election: first, best: first, stepped_ms }
+    }
+
+    pub(super) fn see(&mut self, state: &State, now: Mono) {
+        self.stepped_ms = state.stepped_ms();
+        let stamp = state.stamp().minus(self.stepped_ms);
+        if now < self.best.mono(stamp) {
+            self.best = Sighting { stamp, at: now };
+        }
+    }
+
+    fn after(self, timer: Millis, delay_ms: u64) -> Mono {
+        let stamp = timer.minus(self.stepped_ms);
+        let sighting = if stamp <= self.at_election.stamp { self.at_election } else { self.best };
+        sighting.mono(stamp.plus(delay_ms))
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct WorkerLeases {
+    /// The last extension of each attempt that has no entry in `exceptions`.
+    common: Mono,
+    exceptions: BTreeMap<AttemptRef, Lease>,
+    /// The earliest [`Lease::due`]; `None` without attempts.
+    pub(super) due: Option<Mono>,
+}
+
+impl WorkerLeases {
+    pub(super) fn extended_at(common: Mono) -> Self {
+        Self { common, exceptions: BTreeMap::new(), due: None }
+    }
+
+    pub(super) fn begin(&mut self, id: AttemptRef, last_extension: Mono) {
+        self.exceptions.insert(id, Lease::extended_at(last_extension));
+    }
+
+    /// Passes the lease of each of the worker's live attempts to `change`, and forgets all other leases. `likely` is a last
+    /// extension that many of them may have afterwards. It only saves memory, and changes no lease.
+    pub(super) fn update<'a>(
+        &mut self,
+        attempts: impl Iterator<Item = (AttemptRef, &'a Live)>,
+        stamps: Stamps,
+        likely: Option<Mono>,
+        mut change: impl FnMut(AttemptRef, &Live, &mut Lease),
+    ) {
+        let common = likely.map_or(self.common, |likely| likely.max(self.common));
+        let before = std::mem::replace(self, Self::extended_at(common));
+        for (id, live) in attempts {
+            let mut lease = before.exceptions.get(&id).copied().unwrap_or(Lease::extended_at(before.common));
+            change(id, live, &mut lease);
+            let due = lease.due(live, stamps);
+            self.due = Some(self.due.map_or(due, |earliest| earliest.min(due)));
+            if lease != Lease::extended_at(common) {
+                self.exceptions.insert(id, lease);
+            }
+        }
+    }
+}

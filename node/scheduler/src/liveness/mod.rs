@@ -1,0 +1,359 @@
+//! Leases: which attempts may continue, and which are lost. The leader keeps this table in memory for one term and
+//! never stores it. Times are on the leader's monotonic clock, passed in by the caller.
+//!
+//! An agent may run an attempt until `send time of the newest granted heartbeat + lost_after`, by the agent's clock.
+//! The leader counts the attempt as lost at `last extension + lost_after + margin`. The last extension is the time at
+//! which the leader received such a heartbeat. A heartbeat is never received before it was sent, so the agent always
+//! gives up before the leader does. Three rules make this sound:
+//!
+//! - **Confirmed only.** The leader calls [`Liveness::confirm`] for a heartbeat only after a read index that began
+//!   after the receipt of the heartbeat has been applied. A leader or gateway that is cut off from the majority
+//!   therefore extends nothing.
+//! - **Closing is final.** An attempt past its deadline is marked as closing before its loss is proposed. The mark
+//!   refuses every extension for the rest of the term. The next term starts with `last extension = now` for every live
+//!   attempt, which is later than any extension of this term.
+//! - **By name.** Each extension names the attempt and its fence, and the session must own both the worker and the
+//!   attempt.
+//!
+//! Heartbeats are never written to the state. This module never ends an attempt itself: it only yields the command
+//! `AttemptLost`, which does.
+//!
+//! The table has a row for each worker with live attempts (`leases`). A heartbeat, a changed attempt and an expiry each
+//! cost one pass over that worker's part of an index, and an election one pass over the whole index.
+
+mod leases;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use hodei_state::{
+    State,
+    command::Command,
+    ids::{AttemptRef, Caller, JobId, Mono, NodeId, Now, WorkerId},
+    index::{Live, LiveKey},
+    invalid::shorten,
+    registry::SessionRef,
+    score::Usage,
+    secret_link::Outages,
+};
+use imbl::{OrdMap, ordmap::DiffItem};
+
+use self::leases::{Lease, Stamps, WorkerLeases};
+use crate::{
+    memory::LeaderMemory,
+    planner::Plan,
+    provision::Provision,
+    start_checks::{RESTART_TIMEOUT_MS, StartQuestion},
+};
+
+/// A command is repeated after this time if the state does not show it yet.
+const REPROPOSE_INTERVAL_MS: u64 = 1_000;
+/// Maximum length of the text that says what a worker lacks, in bytes.
+const MAX_LACKS: usize = 512;
+/// Maximum number of commands per call.
+const MAX_COMMANDS: usize = 1_024;
+
+/// The answer to a heartbeat, sent back to the agent.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Grants {
+    /// The sequence of the heartbeat.
+    pub sequence: u64,
+    /// Attempts that may run until the heartbeat's send time + `lost_after`.
+    pub extended: Vec<AttemptRef>,
+    /// Attempts whose leases are not extended: they have ended, are closing or overdue, have used up their grace period
+    /// after a request to stop, or do not belong to this session.
+    pub refused: Vec<AttemptRef>,
+}
+
+/// The leader's table of leases for one term.
+#[derive(Clone, Debug)]
+pub struct Liveness {
+    term: u64,
+    memory: LeaderMemory,
+    /// The live attempts when the state was last compared, to find what has changed since.
+    known: OrdMap<LiveKey, Live>,
+    looked_at: Mono,
+    stamps: Stamps,
+    leases: BTreeMap<WorkerId, WorkerLeases>,
+    /// The times of `leases`, in order.
+    due: BTreeSet<(Mono, WorkerId)>,
+}
+
+impl Liveness {
+    /// Creates the table of a new term. Every live attempt counts as extended now.
+    #[must_use]
+    pub fn elected(term: u64, state: &State, now: Mono) -> Self {
+        let mut liveness = Self {
+            term,
+            memory: LeaderMemory::elected(now),
+            known: state.indexes().live.clone(),
+            looked_at: now,
+            stamps: Stamps::elected(state, now),
+            leases: BTreeMap::new(),
+            due: BTreeSet::new(),
+        };
+        // A new leader does not know which extensions the last one granted.
+        let extended = if hodei_state::armed!("bug::lease-table-not-reset") { Mono(0) } else { now };
+        for worker in state.indexes().busy_workers() {
+            liveness.leases.insert(worker, WorkerLeases::extended_at(extended));
+            liveness.update(state, worker, None, |_, _, _| {});
+        }
+        liveness
+    }
+
+    /// The term that this table belongs to.
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.term
+    }
+
+    /// Handles a confirmed heartbeat: extends or refuses each attempt that it names. The caller must have confirmed the
+    /// heartbeat by a read index that began after `received`, and must have applied `state` up to that index.
+    pub fn confirm(
+        &mut self,
+        state: &State,
+        on: SessionRef,
+        sequence: u64,
+        attempts: &[AttemptRef],
+        received: Mono,
+        now: Mono,
+    ) -> Grants {
+        self.look(state, now);
+        let speaks = state.worker(on.worker).is_some_and(|worker| worker.session == on.session)
+            && !state.is_revoked(Caller::Agent(on.worker));
+        if !speaks {
+            return Grants { sequence, extended: Vec::new(), refused: attempts.to_vec() };
+        }
+        self.memory.note(on, sequence, received);
+        let mut sorted = attempts.to_vec();
+        sorted.sort_unstable();
+        let (mut named, mut extended) = (sorted.into_iter().peekable(), Vec::with_capacity(attempts.len()));
+        self.update(state, on.worker, Some(received), |id, live, lease| {
+            while named.next_if(|name| *name < id).is_some() {}
+            let is_owned = live.session == on.session || hodei_state::armed!("bug::grant-to-anybody");
+            if named.peek() == Some(&id) && is_owned && may_extend(state, id, live, lease, now) {
+                lease.last_extension = lease.last_extension.max(received);
+                extended.push(id);
+            }
+        });
+        if extended == attempts {
+            return Grants { sequence, extended, refused: Vec::new() };
+        }
+        let (extended, refused) = attempts.iter().copied().partition(|id| extended.binary_search(id).is_ok());
+        Grants { sequence, extended, refused }
+    }
+
+    /// Records the resource usage that a heartbeat reports. It needs no confirmation, because only the choice among
+    /// workers depends on it. It is ignored if the session has no confirmed heartbeat yet.
+    pub fn report(&mut self, on: SessionRef, usage: Usage) {
+        if let Some(latest) = self.memory.heartbeats.get_mut(&on.worker).filter(|latest| latest.session == on.session) {
+            latest.usage = Some(usage);
+        }
+    }
+
+    /// Records what the running jobs of a session say of their progress.
+    pub fn progress(&mut self, on: SessionRef, said: BTreeMap<JobId, String>) {
+        if let Some(latest) = self.memory.heartbeats.get_mut(&on.worker).filter(|latest| latest.session == on.session)
+            && *latest.progress != said
+        {
+            latest.progress = Arc::new(said);
+        }
+    }
+
+    /// Records what the machine of a session lacks, as its newest heartbeat reports; empty: nothing. As with
+    /// [`Liveness::report`], only the choice among workers depends on it.
+    pub fn lacks(&mut self, on: SessionRef, what: &str) {
+        if let Some(latest) = self.memory.heartbeats.get_mut(&on.worker).filter(|latest| latest.session == on.session) {
+            latest.lacks = (!what.is_empty()).then(|| shorten(what, MAX_LACKS).into());
+        }
+    }
+
+    /// Records how many attempts may wait in the agent of a session, as its newest heartbeat reports.
+    pub fn waiting_room(&mut self, on: SessionRef, attempts: u32) {
+        if let Some(latest) = self.memory.heartbeats.get_mut(&on.worker).filter(|latest| latest.session == on.session) {
+            latest.waiting_room = attempts;
+        }
+    }
+
+    /// Finds out whether declined jobs can start elsewhere. Call this before each plan. Returns what to ask the workers,
+    /// and the command for the jobs that none can start.
+    pub fn check_starts(&mut self, state: &State, now: Now) -> (Vec<StartQuestion>, Option<Command>) {
+        if self.memory.start_checks.is_idle(state) {
+            return (Vec::new(), None);
+        }
+        let LeaderMemory { heartbeats, start_checks, .. } = &mut self.memory;
+        let was_heard = |worker| {
+            heartbeats.get(&worker).is_some_and(|latest| now.mono < latest.last_received.plus(RESTART_TIMEOUT_MS))
+        };
+        Arc::make_mut(start_checks).advance(state, now.stamp, &was_heard)
+    }
+
+    /// Records a worker's answer to the [`StartQuestion`] with this key and round.
+    pub fn start_checked(&mut self, worker: WorkerId, question: (u64, u64), can_start: bool) {
+        Arc::make_mut(&mut self.memory.start_checks).answer(worker, question, can_start);
+    }
+
+    /// Records which secret sources are down now.
+    pub fn outages(&mut self, outages: Outages) {
+        self.memory.outages = Arc::new(outages);
+    }
+
+    /// Keeps the number of live attempts from growing beyond what it is at the first call, or beyond `at_least` if that is more.
+    /// `None` lifts the cap.
+    pub fn cap_attempts(&mut self, state: &State, at_least: Option<u64>) {
+        let cap = self.memory.attempt_cap.unwrap_or(state.counts().live_attempts);
+        self.memory.attempt_cap = at_least.map(|at_least| cap.max(at_least));
+    }
+
+    /// Records which nodes are connected to the leader now.
+    pub fn connected(&mut self, nodes: impl Iterator<Item = NodeId>, now: Mono) {
+        self.memory.nodes.extend(nodes.map(|node| (node, now)));
+    }
+
+    /// Records what the next plan has to know of this one: which workers are asked for a heartbeat, which jobs wait for
+    /// the answers, which found no room, what is reserved, and what queues and users have.
+    pub fn planned(&mut self, state: &State, plan: &Plan, now: Mono) {
+        self.reserved(plan);
+        self.memory.recent_usage = plan.recent_usage.clone();
+        for worker in plan.ask_heartbeat.iter().filter_map(|worker| state.worker(*worker)) {
+            let since = self.memory.asked.get(&worker.id).filter(|(session, _)| *session == worker.session);
+            if since.is_none() {
+                self.memory.asked.insert(worker.id, (worker.session, now));
+            }
+        }
+        let before = std::mem::take(&mut self.memory.awaiting_better);
+        self.memory.awaiting_better =
+            plan.awaiting_better.iter().map(|job| (*job, before.get(job).copied().unwrap_or(now))).collect();
+    }
+
+    /// Records only who waits and what is reserved. This is for a plan from a state that is not applied yet: if its jobs overtake
+    /// others, the reservations of these must age.
+    pub fn reserved(&mut self, plan: &Plan) {
+        self.memory.blocked = plan.blocked.clone();
+        self.memory.reservations = Arc::clone(&plan.reservations);
+    }
+
+    /// Records where the next decision about workers goes on.
+    pub fn provisioned(&mut self, provision: &Provision) {
+        self.memory.go_on.clone_from(&provision.go_on);
+    }
+
+    /// Returns commands for the leases that are due: attempts whose lease has expired, and attempts whose time-out
+    /// passed long ago. An expired lease is marked as closing before its command is returned. A command is repeated
+    /// until the state shows its effect.
+    pub fn expire(&mut self, state: &State, now: Mono) -> Vec<Command> {
+        self.look(state, now);
+        let mut commands = Vec::new();
+        let stamps = self.stamps;
+        while let Some(&(_, worker)) = self.due.first().filter(|(due, _)| *due <= now && commands.len() < MAX_COMMANDS)
+        {
+            self.update(state, worker, None, |attempt, live, lease| {
+                if now < lease.due(live, stamps) || commands.len() == MAX_COMMANDS {
+                    return;
+                }
+                lease.closing |= now >= lease.lost_at(live);
+                lease.repeat_at = now.plus(REPROPOSE_INTERVAL_MS);
+                commands.push(if lease.closing {
+                    Command::AttemptLost { attempt }
+                } else {
+                    Command::AttemptOverdue { attempt }
+                });
+            });
+        }
+        commands
+    }
+
+    /// When to call [`Liveness::expire`] next. If the state has live attempts that this table has not seen yet, the
+    /// call is due within a second.
+    #[must_use]
+    pub fn next_deadline(&self, state: &State) -> Option<Mono> {
+        let due = self.due.first().map(|&(due, _)| due);
+        let look = (!self.known.ptr_eq(&state.indexes().live)).then(|| self.looked_at.plus(1_000));
+        match (due, look) {
+            (Some(due), Some(look)) => Some(due.min(look)),
+            (due, look) => due.or(look),
+        }
+    }
+
+    /// What the leader knows from heartbeats and remembers from earlier decisions.
+    #[must_use]
+    pub fn memory(&self) -> &LeaderMemory {
+        &self.memory
+    }
+
+    /// Updates the leases for attempts that have started, changed or ended since the last call.
+    fn look(&mut self, state: &State, now: Mono) {
+        self.looked_at = now;
+        self.stamps.see(state, now);
+        if self.known.ptr_eq(&state.indexes().live) {
+            return;
+        }
+        let known = std::mem::replace(&mut self.known, state.indexes().live.clone());
+        let mut changed = BTreeSet::new();
+        for change in known.diff(&state.indexes().live) {
+            match change {
+                DiffItem::Add(&(worker, job, attempt), live) => {
+                    changed.insert(worker);
+                    let on = SessionRef { worker, session: live.session };
+                    self.begin(on, AttemptRef { job, attempt, fence: live.fence }, now);
+                }
+                DiffItem::Update { new: (&(worker, ..), _), .. } => {
+                    changed.insert(worker);
+                }
+                DiffItem::Remove(&(worker, job, attempt), live) => {
+                    changed.insert(worker);
+                    if let Some(attempt) = state.attempt(job, attempt)
+                        && let Some(end) = &attempt.end
+                    {
+                        self.memory.short_jobs.entry(worker).or_default().count(attempt, end, live.needed, now);
+                        self.memory.estimates.record(state, attempt, end);
+                    }
+                }
+            }
+        }
+        for worker in changed {
+            self.update(state, worker, None, |_, _, _| {});
+        }
+    }
+
+    /// Adds the lease of a new attempt. Its Assign was planned in this term and is based on a heartbeat that this table
+    /// has confirmed, so the lease counts as extended when the session's latest heartbeat was received. If the worker
+    /// has another session by now, it counts as extended now: a later time than necessary is safe.
+    fn begin(&mut self, on: SessionRef, id: AttemptRef, now: Mono) {
+        let extended = self.memory.of(on).map_or(now, |latest| latest.last_received);
+        self.leases.entry(on.worker).or_insert_with(|| WorkerLeases::extended_at(extended)).begin(id, extended);
+    }
+
+    /// See [`WorkerLeases::update`]. `state` must be the one that was looked at last.
+    fn update(
+        &mut self,
+        state: &State,
+        worker: WorkerId,
+        likely: Option<Mono>,
+        change: impl FnMut(AttemptRef, &Live, &mut Lease),
+    ) {
+        let Some(leases) = self.leases.get_mut(&worker) else { return };
+        if let Some(due) = leases.due {
+            self.due.remove(&(due, worker));
+        }
+        leases.update(state.indexes().live_on(worker), self.stamps, likely, change);
+        if let Some(due) = leases.due {
+            self.due.insert((due, worker));
+        } else {
+            self.leases.remove(&worker);
+        }
+    }
+}
+
+/// Whether the owner of an attempt may have its lease extended now. The grace period begins with the first request.
+fn may_extend(state: &State, id: AttemptRef, live: &Live, lease: &mut Lease, now: Mono) -> bool {
+    if live.must_stop() {
+        let grace_period_ms = state.spec(id.job).map_or(0, |spec| spec.grace_period_ms);
+        if now >= lease.stop_seen.get_or_insert(now).plus(grace_period_ms) {
+            return false;
+        }
+    }
+    !(lease.closing || live.overdue || now >= lease.lost_at(live)) || hodei_state::armed!("bug::lost-revived")
+}

@@ -1,0 +1,246 @@
+//! What the leader knows of the workers from their heartbeats, and what it remembers from one decision to the next.
+//! Nothing of this is replicated: the next leader begins anew.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use hodei_state::{
+    State,
+    ids::{Caller, JobId, Mono, NodeId, SessionId, WorkerId},
+    job::Job,
+    provider::MadeWorker,
+    registry::{SessionRef, Worker},
+    score::Usage,
+    secret_link::{Outage, Outages, reference_key},
+    spec::JobSpec,
+};
+use imbl::OrdMap;
+
+use crate::{
+    demand::Demand,
+    order::usage::RecentUsage,
+    planner::{backfill::estimates::Estimates, blocked::Blocked, reserved::Reservation, short_jobs::ShortJobs},
+    provision::Progress,
+    start_checks::StartChecks,
+};
+
+/// A job that could run elsewhere waits this long for a worker to answer a request for a heartbeat, and this long in
+/// total for any number of better workers. This bounds the delay that a dead worker causes.
+const HEARTBEAT_REPLY_TIMEOUT_MS: u64 = 500;
+/// How long a node may take to connect to the leader again.
+const RECONNECT_TIMEOUT_MS: u64 = 30_000;
+/// How long a job that avoids a worker waits for the heartbeat of another worker.
+const OTHER_WORKER_MARGIN_MS: u64 = 5_000;
+
+/// The newest confirmed heartbeat of a worker's session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct LatestHeartbeat {
+    pub(crate) session: SessionId,
+    pub(crate) sequence: u64,
+    pub(crate) received: Mono,
+    /// The latest receipt of any heartbeat of the session. Heartbeats may arrive out of order.
+    pub(crate) last_received: Mono,
+    /// Resource usage of the machine, from the newest heartbeat that reported it.
+    pub(crate) usage: Option<Usage>,
+    /// What the machine lacks to run jobs, from the newest heartbeat.
+    pub(crate) lacks: Option<Arc<str>>,
+    /// How many attempts may wait in the agent, from the newest heartbeat.
+    pub(crate) waiting_room: u32,
+    /// What running jobs say of their progress, from the newest heartbeat.
+    pub(crate) progress: Arc<BTreeMap<JobId, String>>,
+}
+
+/// What the workers have reported in this term. The scheduler uses it in addition to the state. A clone costs O(1).
+#[derive(Clone, Debug)]
+pub struct LeaderMemory {
+    pub(crate) elected_at: Mono,
+    pub(crate) heartbeats: OrdMap<WorkerId, LatestHeartbeat>,
+    /// Workers that were asked for a heartbeat and have not answered, with the time of the first request.
+    pub(crate) asked: OrdMap<WorkerId, (SessionId, Mono)>,
+    /// Jobs that wait for a better worker to answer, with the time since when they wait.
+    pub(crate) awaiting_better: OrdMap<JobId, Mono>,
+    /// The short jobs that each worker has ended lately.
+    pub(crate) short_jobs: OrdMap<WorkerId, ShortJobs>,
+    /// When each node was last connected to the leader.
+    pub(crate) nodes: OrdMap<NodeId, Mono>,
+    /// The classes that found no room.
+    pub(crate) blocked: Blocked,
+    /// The reservations of the last plan, in the order in which they were made.
+    pub(crate) reservations: Arc<[Reservation]>,
+    /// How long the last jobs of each owner and each array ran.
+    pub(crate) estimates: Estimates,
+    /// What queues and users have used, for fair share.
+    pub(crate) recent_usage: RecentUsage,
+    /// Where [`hodei_scheduler::provision()`] goes on.
+    pub(crate) go_on: Option<Progress>,
+    /// The secret sources that are down.
+    pub(crate) outages: Arc<Outages>,
+    /// The most live attempts for which the nodes have memory. `None`: they are not short of it.
+    pub(crate) attempt_cap: Option<u64>,
+    pub(crate) start_checks: Arc<StartChecks>,
+}
+
+impl LeaderMemory {
+    /// What a leader knows when its term begins.
+    pub(crate) fn elected(now: Mono) -> Self {
+        Self {
+            elected_at: now,
+            heartbeats: OrdMap::new(),
+            asked: OrdMap::new(),
+            awaiting_better: OrdMap::new(),
+            short_jobs: OrdMap::new(),
+            nodes: OrdMap::new(),
+            blocked: Blocked::default(),
+            reservations: Arc::default(),
+            estimates: Estimates::default(),
+            recent_usage: RecentUsage::default(),
+            go_on: None,
+            outages: Arc::default(),
+            attempt_cap: None,
+            start_checks: Arc::default(),
+        }
+    }
+
+    /// What a job demands of a worker.
+    pub(crate) fn demand(&self, state: &State, job: &Job) -> Option<Demand> {
+        let mut demand = Demand::of(state, job)?;
+        if !self.start_checks.is_idle(state) {
+            // A gang follows the check of a member that was declined.
+            let declined = state.ranks(job.id).find(|member| state.declined(member.id).is_some());
+            demand.unfit = self.start_checks.unfit(state, declined.unwrap_or(job), &demand.spec);
+        }
+        Some(demand)
+    }
+
+    /// The workers that cannot start what others can, each with one such job.
+    #[must_use]
+    pub fn defects(&self) -> BTreeMap<WorkerId, JobId> {
+        self.start_checks.defects()
+    }
+
+    /// Sequence and age in milliseconds of a session's newest confirmed heartbeat. An Assign is based on it.
+    #[must_use]
+    pub fn heartbeat(&self, on: SessionRef, now: Mono) -> Option<(u64, u64)> {
+        let latest = self.of(on)?;
+        Some((latest.sequence, now.0.saturating_sub(latest.received.0)))
+    }
+
+    /// Milliseconds since the last confirmed heartbeat of a session, or since the election if there was none.
+    #[must_use]
+    pub fn silence(&self, on: SessionRef, now: Mono) -> u64 {
+        self.heartbeat(on, now).map_or(now.0.saturating_sub(self.elected_at.0), |(_, age)| age)
+    }
+
+    /// Resource usage of a session's machine when it was last reported.
+    #[must_use]
+    pub fn usage(&self, on: SessionRef) -> Option<Usage> {
+        self.of(on)?.usage
+    }
+
+    /// What the machine of a session lacks, as a text for people. As long as it lacks anything, it gets no jobs.
+    #[must_use]
+    pub fn lacks(&self, on: SessionRef) -> Option<&str> {
+        self.of(on)?.lacks.as_deref()
+    }
+
+    /// What a job that runs on a worker last said of its progress.
+    #[must_use]
+    pub fn progress(&self, worker: WorkerId, job: JobId) -> Option<&str> {
+        self.heartbeats.get(&worker)?.progress.get(&job).map(String::as_str)
+    }
+
+    /// How many attempts may wait in the worker's agent beyond those that it has room for.
+    pub(crate) fn waiting_room(&self, worker: &Worker) -> u32 {
+        self.of(worker.session_ref()).map_or(0, |latest| latest.waiting_room)
+    }
+
+    /// How many more attempts the nodes have memory for.
+    pub(crate) fn attempts_left(&self, state: &State) -> u64 {
+        self.attempt_cap.map_or(u64::MAX, |cap| cap.saturating_sub(state.counts().live_attempts))
+    }
+
+    /// Whether a node is connected to the leader, or was so a moment ago.
+    pub(crate) fn is_connected(&self, node: NodeId, now: Mono) -> bool {
+        let last = self.nodes.get(&node).copied().unwrap_or(self.elected_at);
+        now < last.plus(RECONNECT_TIMEOUT_MS)
+    }
+
+    /// The short jobs that each worker has ended lately.
+    pub(crate) fn short_jobs(&self) -> impl Iterator<Item = (&WorkerId, &ShortJobs)> {
+        self.short_jobs.iter()
+    }
+
+    /// Until when a job that could run elsewhere may wait for a heartbeat of this session. If the session has not been
+    /// asked yet, the time counts from now. `None`: the time is over, and no job waits for the session until it sends a
+    /// heartbeat again.
+    pub(crate) fn awaited_until(&self, on: SessionRef, now: Mono) -> Option<Mono> {
+        let since = self.asked.get(&on.worker).filter(|(session, _)| *session == on.session).map(|(_, since)| *since);
+        Some(since.unwrap_or(now).plus(HEARTBEAT_REPLY_TIMEOUT_MS)).filter(|until| now < *until)
+    }
+
+    /// Whether a worker may get jobs, apart from its capacity.
+    pub(crate) fn may_take_jobs(&self, state: &State, worker: &Worker) -> bool {
+        worker.takes_jobs()
+            && !state.is_revoked(Caller::Agent(worker.id))
+            && self.lacks(worker.session_ref()).is_none()
+            && state.made_worker(worker.id).is_none_or(MadeWorker::takes_jobs)
+    }
+
+    /// Whether a job should wait for a worker without a recent heartbeat, rather than return to the worker on which it
+    /// has just failed. It should if the worker was silent only for a short time, because then it will probably answer.
+    pub(crate) fn may_answer(&self, worker: &Worker, spec: &JobSpec, now: Mono) -> bool {
+        let limit = (spec.lost_after_ms / 3).saturating_add(OTHER_WORKER_MARGIN_MS);
+        self.silence(worker.session_ref(), now) <= limit
+    }
+
+    /// Until when a job may wait for better workers. `None`: it has waited long enough.
+    pub(crate) fn may_await_better_until(&self, job: JobId, now: Mono) -> Option<Mono> {
+        let since = self.awaiting_better.get(&job).copied();
+        Some(since.unwrap_or(now).plus(HEARTBEAT_REPLY_TIMEOUT_MS)).filter(|until| now < *until)
+    }
+
+    pub(crate) fn of(&self, on: SessionRef) -> Option<&LatestHeartbeat> {
+        self.heartbeats.get(&on.worker).filter(|latest| latest.session == on.session)
+    }
+
+    /// Records a heartbeat. If a newer heartbeat of the session arrived before it, its sequence and age are ignored.
+    pub(crate) fn note(&mut self, on: SessionRef, sequence: u64, received: Mono) {
+        self.asked.remove(&on.worker);
+        match self.heartbeats.get_mut(&on.worker).filter(|latest| latest.session == on.session) {
+            None => {
+                let session = on.session;
+                let latest = LatestHeartbeat {
+                    session,
+                    sequence,
+                    received,
+                    last_received: received,
+                    usage: None,
+                    lacks: None,
+                    waiting_room: 0,
+                    progress: Arc::default(),
+                };
+                self.heartbeats.insert(on.worker, latest);
+            }
+            Some(latest) => {
+                latest.last_received = latest.last_received.max(received);
+                if sequence > latest.sequence {
+                    (latest.sequence, latest.received) = (sequence, received);
+                }
+            }
+        }
+    }
+
+    /// The first secret of a spec whose source is down.
+    pub(crate) fn outage(&self, state: &State, spec: &JobSpec) -> Option<Outage> {
+        spec.extras.iter().flat_map(|extras| &extras.secrets).find_map(|named| {
+            let link = state.secret_link(state.secret_named(&named.name)?.id)?;
+            let of_reference = || self.outages.get(&reference_key(&link.source, &link.reference));
+            let error = self.outages.get(&link.source).or_else(of_reference)?.clone();
+            Some(Outage { secret: named.name.clone(), source: link.source.clone(), error })
+        })
+    }
+
+    /// Whether a job needs a source that is down. Decodes its spec only during an outage.
+    pub(crate) fn awaits_source(&self, state: &State, job: JobId) -> bool {
+        !self.outages.is_empty() && state.spec(job).is_some_and(|spec| self.outage(state, &spec).is_some())
+    }
+}

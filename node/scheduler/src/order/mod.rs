@@ -1,0 +1,151 @@
+//! The order in which waiting jobs get capacity. Scheduling and provisioning both walk the queue with a [`QueueOrder`].
+//!
+//! Without weights, jobs go by priority, then by age. With weights, fair share decides first ([`shares`]). The order then depends on
+//! what the walk has handed out so far, so the caller reports that with [`QueueOrder::charge`].
+//!
+//! A walk begins with the first job of each class (`queue`), and with the jobs whose backoff has just ended. After a job, it skips the
+//! rest of that class unless the caller continues it:
+//!
+//! ```text
+//! while let Some(item) = order.next() {
+//!     if the job gets capacity {
+//!         order.charge(job, needed, 1);
+//!         order.continue_class(item);      or order.put(item), for another task of the same array
+//!     }
+//! }
+//! ```
+
+pub(crate) mod shares;
+mod turns;
+pub(crate) mod usage;
+
+use std::{collections::BTreeSet, iter::Peekable};
+
+use hodei_state::{
+    State,
+    ids::Now,
+    index::queue::{Class, Order},
+    job::Job,
+    registry::Capacity,
+};
+
+use self::{shares::Shares, turns::Turns, usage::RecentUsage};
+use crate::memory::LeaderMemory;
+
+/// Maximum number of classes that fair share compares at once.
+const MAX_CLASSES: usize = 10_000;
+
+/// A job in the queue.
+pub(crate) type Item = (Order, Class);
+
+/// One walk through the queue. Each step costs O(log classes).
+pub(crate) struct QueueOrder<'a> {
+    state: &'a State,
+    /// The first jobs of the classes that the walk has not seen yet.
+    heads: Peekable<Box<dyn Iterator<Item = Item> + 'a>>,
+    policy: Policy<'a>,
+}
+
+/// The policy, with the jobs that wait for their turn in it.
+#[allow(clippy::large_enum_variant, reason = "a walk has one")]
+enum Policy<'a> {
+    Priority(BTreeSet<Item>),
+    FairShare { shares: Shares<'a>, turns: Turns, has_begun: bool },
+}
+
+impl<'a> QueueOrder<'a> {
+    /// A walk without the classes that `is_skipped` names.
+    pub(crate) fn new(
+        state: &'a State,
+        memory: Option<&LeaderMemory>,
+        now: Now,
+        is_skipped: impl Fn(Class) -> bool + 'a,
+    ) -> Self {
+        let heads: Box<dyn Iterator<Item = Item>> =
+            Box::new(state.indexes().queue.heads().filter(move |(_, class)| !is_skipped(*class)));
+        let policy = match Shares::new(state, memory, now) {
+            Some(shares) => Policy::FairShare { shares, turns: Turns::default(), has_begun: false },
+            None => Policy::Priority(BTreeSet::new()),
+        };
+        let mut order = Self { state, heads: heads.peekable(), policy };
+        state.backoff_ended(now.stamp).into_iter().for_each(|item| order.put(item));
+        order
+    }
+
+    /// Gives a job another turn.
+    pub(crate) fn put(&mut self, item: Item) {
+        match &mut self.policy {
+            Policy::Priority(jobs) => drop(jobs.insert(item)),
+            Policy::FairShare { shares, turns, .. } => turns.put(shares, item),
+        }
+    }
+
+    /// The job behind this one in its class. A job whose backoff has just ended is not in the queue yet, and has none.
+    pub(crate) fn behind(&self, (order, class): Item) -> Option<Item> {
+        let queue = &self.state.indexes().queue;
+        queue.after(class, Some(order)).filter(|_| queue.contains(class, order)).map(|next| (next, class))
+    }
+
+    /// Gives a turn to the job behind this one in its class.
+    pub(crate) fn continue_class(&mut self, item: Item) {
+        if let Some(next) = self.behind(item) {
+            self.put(next);
+        }
+    }
+
+    /// Counts capacity that a job gets so many times towards its share.
+    pub(crate) fn charge(&mut self, job: &Job, needed: &Capacity, times: usize) {
+        if let Policy::FairShare { shares, .. } = &mut self.policy {
+            let all = (0..times).fold(Capacity::default(), |all, _| all.plus(needed));
+            shares.add(self.state.queue_and_user(job), &all);
+        }
+    }
+
+    /// `None` without weights. With them, each start can change the order, so a turn is for one task of an array.
+    pub(crate) fn shares(&self) -> Option<&Shares<'a>> {
+        match &self.policy {
+            Policy::Priority(_) => None,
+            Policy::FairShare { shares, .. } => Some(shares),
+        }
+    }
+
+    /// After the last job: whether there are classes left that fair share could not compare with the others.
+    pub(crate) fn is_truncated(&mut self) -> bool {
+        self.heads.peek().is_some()
+    }
+
+    /// The usage for the next walk.
+    pub(crate) fn into_usage(self) -> RecentUsage {
+        match self.policy {
+            Policy::Priority(_) => RecentUsage::default(),
+            Policy::FairShare { shares, .. } => shares.into_usage(),
+        }
+    }
+}
+
+impl Iterator for QueueOrder<'_> {
+    type Item = Item;
+
+    fn next(&mut self) -> Option<Item> {
+        match &mut self.policy {
+            Policy::Priority(jobs) => {
+                self.heads.next_if(|head| jobs.first().is_none_or(|job| head < job)).or_else(|| jobs.pop_first())
+            }
+            Policy::FairShare { shares, turns, has_begun } => {
+                if !std::mem::replace(has_begun, true) {
+                    self.heads.by_ref().take(MAX_CLASSES).for_each(|head| turns.put(shares, head));
+                }
+                turns.take(shares)
+            }
+        }
+    }
+}
+
+/// Whether other jobs go before this one, because they have a smaller share.
+pub(crate) fn yields(state: &State, memory: Option<&LeaderMemory>, now: Now, job: &Job) -> bool {
+    let Some(shares) = Shares::new(state, memory, now) else { return false };
+    let own = state.queue_and_user(job);
+    let heads = state.indexes().queue.heads().take(MAX_CLASSES).filter_map(|(order, _)| state.queued_job(order));
+    let mut others = heads.filter(|other| state.full_limit(other).is_none());
+    others.any(|other| shares.goes_first((state.queue_and_user(other), &Capacity::default()), own))
+}

@@ -1,0 +1,161 @@
+//! Assigns short jobs before their worker has a free slot, so that it never waits for the scheduler.
+//!
+//! Between the end of a job and the start of the next one on the same slot lie two log entries and several messages.
+//! For a job that takes a millisecond, that is most of the time. So a worker that has just ended many jobs gets as many
+//! more as it ended within the last 100 ms, beyond those that it has room for. They start there one after the other.
+//!
+//! - A worker whose jobs take long ends few, and gets none ahead.
+//! - All attempts of the worker ask for the same. Otherwise small jobs could keep a large one from ever getting room.
+//! - The order of the queue holds: if the next job asks for something else and the worker could run it, the worker gets
+//!   nothing ahead until that job has its place.
+//! - An agent gives back what it could not start within a second.
+//!
+//! Such an attempt has a lease and a fence like any other. If its worker dies, it is lost when the lease has run out.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    iter,
+};
+
+use hodei_state::{
+    MAX_AHEAD, State,
+    array::Array,
+    command::Command,
+    ids::{JobId, Now, WorkerId},
+    job::Job,
+    more::More,
+    registry::{Capacity, Worker},
+    score::Choice,
+};
+
+use super::{
+    Context, backfill::forecast::has_workers, candidate::Candidate, preemption::preempts_for, short_jobs::ShortJobs,
+};
+use crate::{demand::Demand, memory::LeaderMemory};
+
+/// A worker that ended fewer jobs than this gets none ahead.
+const MANY: u32 = 2;
+/// Most classes of jobs per call that are considered in vain.
+const MAX_MISSES: u32 = 64;
+
+/// From this feature level on, every member reads [`Command::AssignAhead`].
+const LEVEL: u32 = 2;
+
+/// A worker that ends many short jobs, and therefore gets more of them ahead.
+struct FastWorker<'a> {
+    candidate: Candidate<'a>,
+    /// What each of its attempts asks for, and each that it has just ended.
+    each: Capacity,
+    /// How many more it gets.
+    more: u32,
+}
+
+/// Assigns jobs ahead. `placed`: the jobs that the plan has placed, for which it makes room, or for which it waits.
+pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
+    let Context { state, memory, now } = cx;
+    let mut commands = Vec::new();
+    if state.feature_level() < LEVEL {
+        return commands;
+    }
+    let mut workers: BTreeMap<WorkerId, FastWorker<'_>> = memory
+        .short_jobs()
+        .filter_map(|(worker, ended)| Some((*worker, fast_worker(state, memory, now, state.worker(*worker)?, *ended)?)))
+        .collect();
+    let mut misses = 0;
+    let mut walk = state.indexes().queue.walk();
+    while !workers.is_empty() && misses < MAX_MISSES {
+        let Some(item) = walk.next() else { break };
+        let Some(job) = state.queued_job(item.0) else { continue };
+        let Some(demand) = memory.demand(state, job).filter(|demand| !demand.unfit.withholds) else { continue };
+        if placed.contains(&job.id) || preempts_for(state, job.id) {
+            walk.go_on(item);
+            continue;
+        }
+        if memory.awaits_source(state, job.id) || (demand.machines > 1 && !has_workers(cx, &demand)) {
+            continue;
+        }
+        let is_limited = state.limits_on(job).next().is_some() || demand.machines > 1 || demand.footprint.is_exclusive;
+        if is_limited && state.full_limit(job).is_some() {
+            // It has to wait for others of its kind, whichever worker has room.
+            continue;
+        }
+        let before = commands.len();
+        let tasks = state.array(job.id).map_or(1, Array::startable) as usize;
+        commands.extend(iter::from_fn(|| assign(state, &mut workers, job, &demand, is_limited)).take(tasks));
+        if commands.len() > before {
+            walk.go_on(item);
+        } else {
+            misses += 1;
+        }
+    }
+    commands
+}
+
+fn fast_worker<'a>(
+    state: &'a State,
+    memory: &LeaderMemory,
+    now: Now,
+    worker: &'a Worker,
+    short_jobs: ShortJobs,
+) -> Option<FastWorker<'a>> {
+    let ended = Some(short_jobs.recent(now.mono)).filter(|ended| *ended >= MANY)?;
+    let ahead = worker.used.slots.saturating_sub(worker.capacity.slots);
+    let more = ended.min(MAX_AHEAD).min(memory.waiting_room(worker)).checked_sub(ahead).filter(|more| *more > 0)?;
+    let each = share(&worker.used).filter(|each| *each == short_jobs.each)?;
+    if worker.free().holds(&each) || !memory.may_take_jobs(state, worker) || state.is_held_exclusively(worker.id) {
+        return None;
+    }
+    let candidate = Candidate::new(state, worker, &state.weights(), Some(memory), now);
+    Some(FastWorker { candidate, each, more })
+}
+
+/// What each attempt has, if all have the same.
+fn share(used: &Capacity) -> Option<Capacity> {
+    let slots = u64::from(used.slots);
+    if slots == 0 {
+        return None;
+    }
+    let even = [used.cpu_millis, used.memory_mb, used.storage_mb, used.gpu.into()].iter().all(|all| all % slots == 0);
+    even.then(|| Capacity {
+        slots: 1,
+        cpu_millis: used.cpu_millis / slots,
+        memory_mb: used.memory_mb / slots,
+        storage_mb: used.storage_mb / slots,
+        gpu: used.gpu / used.slots,
+    })
+}
+
+/// Assigns a job to one of the workers. If none takes it, those that could run it get nothing more. A gang, an exclusive job
+/// or a job with limits never gets a worker ahead.
+fn assign(
+    state: &State,
+    workers: &mut BTreeMap<WorkerId, FastWorker<'_>>,
+    job: &Job,
+    demand: &Demand,
+    is_limited: bool,
+) -> Option<Command> {
+    let (spec, needed) = (&demand.spec, demand.requested());
+    let mut found = None;
+    workers.retain(|_, fast| {
+        let Candidate { worker, .. } = fast.candidate;
+        if found.is_some() || !worker.capacity.holds(&needed) || !fast.candidate.suits(demand) {
+            return true;
+        }
+        if job.avoid == Some(worker.id) || demand.unfit.has(worker.id) {
+            return true;
+        }
+        let Some(heartbeat) = fast.candidate.fresh(spec).filter(|_| needed == fast.each && !is_limited) else {
+            return false;
+        };
+        let choice = Choice { candidates: 1, score: fast.candidate.score(&state.weights(), demand) };
+        let (attempt, on) = (job.attempt.saturating_add(1), worker.session_ref());
+        let more = More::default();
+        found = Some(match state.array(job.id) {
+            Some(_) => Command::StartTask { array: job.id, on, heartbeat, choice, ahead: true, more },
+            None => Command::AssignAhead { job: job.id, attempt, on, heartbeat, choice, more },
+        });
+        fast.more -= 1;
+        fast.more > 0
+    });
+    found
+}

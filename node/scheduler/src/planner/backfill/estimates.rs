@@ -1,0 +1,99 @@
+//! How long a waiting job will probably run: the mean of its owner's last two jobs, or of its array's last two tasks.
+//!
+//! People run the same thing again and again, but set timeouts with a wide margin, or none. Estimates live in the leader's memory for one
+//! term. They only decide who may overtake, and never end a job.
+
+use hodei_state::{
+    State,
+    array::task_id,
+    ids::{Caller, JobId},
+    index::allowed_ms,
+    job::{Attempt, AttemptEnd, EndedBy, Job},
+    pipeline::Terms,
+    spec::JobSpec,
+};
+use imbl::OrdMap;
+
+/// How long a job will hold its capacity. `None`: perhaps for ever.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RunTime {
+    /// At least 1, and at most `limit_ms`.
+    pub(crate) estimate_ms: Option<u64>,
+    /// Its timeout, with its set-up and its grace period.
+    pub(crate) limit_ms: Option<u64>,
+}
+
+impl RunTime {
+    fn new(mean_ms: Option<u64>, limit_ms: Option<u64>) -> Self {
+        Self { estimate_ms: mean_ms.into_iter().chain(limit_ms).min(), limit_ms }
+    }
+}
+
+/// Run times in milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct LastTwo {
+    older: u64,
+    newer: u64,
+}
+
+impl LastTwo {
+    fn mean_ms(&self) -> u64 {
+        self.older.midpoint(self.newer).max(1)
+    }
+}
+
+/// See the module. A clone costs O(1).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Estimates {
+    by_owner: OrdMap<Caller, LastTwo>,
+    by_array: OrdMap<JobId, LastTwo>,
+    /// The number of arrays at which those that have ended are removed.
+    prune_at: usize,
+}
+
+impl Estimates {
+    /// Learns from an attempt that has ended. One that was lost or taken back says nothing about its job's length.
+    pub(crate) fn record(&mut self, state: &State, attempt: &Attempt, end: &AttemptEnd) {
+        if end.by != EndedBy::Result || attempt.taken_back.is_some() {
+            return;
+        }
+        let job = attempt.id.job;
+        let ran_ms = end.at.0.saturating_sub(attempt.assigned_at.0);
+        match (state.gang_of(job), state.terms(job).and_then(Terms::task)) {
+            // A gang is one job, for which its first member stands.
+            (Some(gang), _) if job != task_id(gang, 0) => {}
+            (None, Some((array, _))) => {
+                push(&mut self.by_array, array, ran_ms);
+                self.prune(state);
+            }
+            _ => state.job(job).into_iter().for_each(|job| push(&mut self.by_owner, job.owner, ran_ms)),
+        }
+    }
+
+    fn prune(&mut self, state: &State) {
+        if self.by_array.len() > self.prune_at {
+            let is_live = |(array, _): &(JobId, _)| state.job(*array).is_some_and(|job| !job.state.is_terminal());
+            self.by_array = std::mem::take(&mut self.by_array).into_iter().filter(is_live).collect();
+            self.prune_at = 2 * self.by_array.len() + 1;
+        }
+    }
+
+    /// Until one of its tasks has ended, an array counts as any job of its owner.
+    pub(crate) fn mean_ms(&self, state: &State, job: &Job) -> Option<u64> {
+        self.by_array.get(&state.whole(job.id)).or_else(|| self.by_owner.get(&job.owner)).map(LastTwo::mean_ms)
+    }
+
+    pub(crate) fn of(&self, state: &State, job: &Job, spec: &JobSpec) -> RunTime {
+        RunTime::new(self.mean_ms(state, job), allowed_ms(spec, state.terms(job.id)))
+    }
+
+    /// The same for a spec that is not submitted.
+    pub(crate) fn of_spec(&self, owner: Option<Caller>, spec: &JobSpec) -> RunTime {
+        RunTime::new(owner.and_then(|owner| self.by_owner.get(&owner)).map(LastTwo::mean_ms), allowed_ms(spec, None))
+    }
+}
+
+fn push<K: Ord + Clone>(all: &mut OrdMap<K, LastTwo>, key: K, ran_ms: u64) {
+    let last = all.entry(key).or_insert(LastTwo { older: ran_ms, newer: ran_ms });
+    *last = LastTwo { older: last.newer, newer: ran_ms };
+}

@@ -1,0 +1,210 @@
+//! Backfill: gives waiting jobs their reservations ([`super::reserved`]), so that later jobs overtake them only where that does no harm.
+//!
+//! 1. Among jobs that **compete**, only the first has a reservation. A job competes with one ahead if it could run on a worker that is
+//!    reserved for that one. It then leaves alone all workers on which that one could run, and reserves among the rest, if any.
+//! 2. A reservation has an **expected start**: when running attempts will have left enough room ([`forecast`], [`timeline`]).
+//! 3. A later job starts now if it ends before then, or if the reserving job still fits at that time.
+//! 4. A reservation is **tentative** while attempts that are older than it would alone keep its job from starting. Meanwhile
+//!    [`estimates`] count for rule 3, and each plan chooses its workers anew.
+//! 5. After that it is **firm**: only timeouts count, and it keeps its workers. It moves only if timeouts prove an earlier start, a worker
+//!    becomes unfit, or its hold period ends, which doubles each time. So wrong estimates delay a job once, and no job starves.
+//!
+//! The same holds for the GPUs, cores and memory of a limit. Nobody overtakes in a limit on the number of jobs.
+//!
+//! # Claims
+//!
+//! A forecast reads all running attempts, and most plans need none: if one job fits nowhere, usually no later job does either. So a job
+//! that cannot start only leaves a **claim**. The plan calls [`Waitlist::settle`], which turns claims into reservations, before it gives
+//! anything to a later job.
+
+pub(crate) mod estimates;
+pub(crate) mod forecast;
+pub(crate) mod overtakers;
+mod reserve;
+pub(crate) mod timeline;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hodei_state::{
+    ids::{JobId, WorkerId},
+    job::Job,
+    limit::{Bound, Group, LimitKey},
+    score::Backfill,
+};
+
+use self::{forecast::is_able, reserve::Forecasts};
+use super::{
+    Context, Request,
+    blocked::{Blocked, Obstacle},
+    decisions::Decisions,
+    limits::starts,
+    reserved::{Rank, Reservation, Reserved},
+};
+use crate::{demand::Demand, order::Item};
+
+/// Maximum number of arrays among which a plan looks for one that is capped.
+const MAX_ARRAYS: usize = 1_000;
+
+/// The jobs that cannot start, and what is reserved for them.
+pub(super) struct Waitlist<'a> {
+    cx: Context<'a>,
+    pub(super) blocked: Blocked,
+    pub(super) reserved: Reserved,
+    claims: Claims,
+    forecasts: Forecasts,
+    /// Whether a reservation has left a worker or a limit after it may have kept jobs from starting.
+    pub(super) has_released: bool,
+}
+
+/// The jobs whose reservations are still to be decided, in order.
+#[derive(Default)]
+struct Claims {
+    jobs: Vec<Item>,
+    known: BTreeSet<Item>,
+    /// The most that they could reserve of each limit.
+    limits: BTreeMap<LimitKey, u64>,
+    /// Whether one of them has waited long enough to pass capped arrays.
+    may_pass_arrays: bool,
+}
+
+impl Claims {
+    fn push(&mut self, item: Item, bounds: impl Iterator<Item = Bound>) {
+        if self.known.insert(item) {
+            self.jobs.push(item);
+            for bound in bounds {
+                let sum = self.limits.entry(bound.key).or_default();
+                *sum = sum.saturating_add(bound.needed);
+            }
+        }
+    }
+}
+
+impl<'a> Waitlist<'a> {
+    /// The reservations that are carried over from the last plan are claims again, because their forecasts are old.
+    pub(super) fn new(cx: Context<'a>) -> Self {
+        let reserved = Reserved::for_plan(cx);
+        let mut claims = Claims::default();
+        for one in reserved.all().filter(|one| !one.is_paid) {
+            claims.push((one.rank.order, one.class), one.limits.iter().map(|(bound, _)| *bound));
+        }
+        let blocked = cx.memory.blocked.clone();
+        Self { cx, blocked, reserved, claims, forecasts: Forecasts::default(), has_released: false }
+    }
+
+    /// How many jobs like this one its limits let start.
+    pub(super) fn places(&self, job: &Job, rank: Rank, decisions: &Decisions) -> u32 {
+        let free = decisions.limits.free_for(self.cx.state, job);
+        starts(free.map(|(bound, free)| (bound, self.reserved.left_of(bound, free, rank))))
+    }
+
+    /// Handles the first job of a class for which a limit has no place.
+    pub(super) fn await_limits(&mut self, job: &Job, item: Item, rank: Rank, decisions: &Decisions) {
+        let state = self.cx.state;
+        let mut full: Vec<_> = decisions.limits.free_for(state, job).collect();
+        full.retain(|(bound, free)| self.reserved.left_of(*bound, *free, rank) < bound.needed);
+        let is_taken = |key: LimitKey| decisions.limits.counts(key) || state.indexes().admission.is_held(key.0);
+        let is_lost = |(bound, free): &&(Bound, u64)| {
+            (*free < bound.needed && is_taken(bound.key)) || self.reserved.is_claimed(bound.key, rank)
+        };
+        let obstacle = match full.iter().find(is_lost) {
+            Some((bound, _)) => Obstacle::Overtaken(bound.key),
+            None => Obstacle::Limits(full.into_iter().map(|(bound, _)| bound.key).collect()),
+        };
+        self.claim(job, item, &obstacle);
+    }
+
+    /// Handles the first job of a class that fits on no worker.
+    pub(super) fn await_capacity(&mut self, request: &Request<'_>) {
+        self.claim(request.job, request.item, &Obstacle::Capacity);
+    }
+
+    fn claim(&mut self, job: &Job, item: Item, obstacle: &Obstacle) {
+        let Context { state, now, .. } = self.cx;
+        let waiting = self.blocked.meet(item, obstacle, now.mono);
+        // A job that waits for one place of its first limit has nothing to keep: each plan offers it a free one before later jobs.
+        let collects = || state.limits_on(job).any(|bound| bound.needed > 1 && waiting.limits.contains(&bound.key));
+        if waiting.needs_capacity || waiting.limits.len() > 1 || collects() {
+            self.claims.push(item, state.limits_on(job));
+            self.claims.may_pass_arrays |= waiting.needs_capacity && waiting.may_pass_arrays(now.mono);
+        } else {
+            self.replace(job.id, None);
+        }
+        self.blocked.put(item, waiting);
+    }
+
+    /// Forgets a job that starts.
+    pub(super) fn started(&mut self, job: JobId, item: Item) {
+        self.reserved.release(job);
+        self.blocked.started(item);
+    }
+
+    pub(super) fn has_claims(&self) -> bool {
+        !self.claims.jobs.is_empty()
+    }
+
+    /// Whether claims could decide if a job's limits let it start.
+    pub(super) fn has_claims_on_limits(&self, job: &Job, decisions: &Decisions) -> bool {
+        let is_claimed = |(bound, free): (Bound, u64)| {
+            self.claims.limits.get(&bound.key).is_some_and(|claimed| free.saturating_sub(*claimed) < bound.takes)
+        };
+        !self.claims.limits.is_empty() && decisions.limits.free_for(self.cx.state, job).any(is_claimed)
+    }
+
+    /// Whether a claim could hold back the next task of an earlier array, in the next plan.
+    pub(super) fn has_claims_on_arrays(&self) -> bool {
+        self.claims.may_pass_arrays && self.cx.state.arrays().take(MAX_ARRAYS).any(reserve::is_capped)
+    }
+
+    /// Decides the reservation of each job that has a claim.
+    pub(super) fn settle(&mut self, decisions: &Decisions) {
+        for item in std::mem::take(&mut self.claims).jobs {
+            let Some(job) = self.cx.state.queued_job(item.0) else { continue };
+            let mut waiting = self.blocked.get(item);
+            let reservation = waiting
+                .as_mut()
+                .and_then(|waiting| self.forecasts.reserve(self.cx, job, item, waiting, &self.reserved, decisions));
+            self.replace(job.id, reservation.filter(|it| it.resources().next().is_some()));
+            if let Some(waiting) = waiting {
+                self.blocked.put(item, waiting);
+            }
+        }
+    }
+
+    fn replace(&mut self, job: JobId, new: Option<Reservation>) {
+        self.has_released |= self.reserved.of(job).is_some_and(|old| {
+            old.resources().any(|resource| new.iter().flat_map(Reservation::resources).all(|it| it != resource))
+        });
+        match new {
+            Some(new) => self.reserved.put_before_later_jobs(new),
+            None => self.reserved.release(job),
+        }
+    }
+
+    /// Whether a job that starts on these workers goes ahead of a reserving job, and so may change places with others that do. The
+    /// jobs of a named limit keep their order.
+    pub(super) fn is_overtaking(&self, request: &Request<'_>, workers: impl Fn() -> Vec<WorkerId>) -> bool {
+        let state = self.cx.state;
+        if self.reserved.is_empty() || state.backfill() == Backfill::Off {
+            return false;
+        }
+        let limits: Vec<_> = state.limits_on(request.job).map(|bound| bound.key).collect();
+        if limits.iter().any(|(group, _)| matches!(group, Group::Named(_))) {
+            return false;
+        }
+        let workers = workers();
+        let mut contested = contested(self.cx, &self.reserved, &request.demand, request.rank);
+        contested.any(|theirs| workers.iter().any(|worker| theirs.binary_search(worker).is_ok()))
+            || limits.iter().any(|limit| self.reserved.is_awaited(*limit, request.rank))
+    }
+}
+
+/// For each job ahead with which a job competes, the workers on which that job could run, in order.
+fn contested<'a>(
+    cx: Context<'a>,
+    reserved: &'a Reserved,
+    demand: &'a Demand,
+    rank: Rank,
+) -> impl Iterator<Item = &'a [WorkerId]> {
+    let is_wanted = move |id: &WorkerId| cx.state.worker(*id).is_some_and(|worker| is_able(cx, demand, worker));
+    reserved.all_ahead(rank).filter(move |one| one.workers.keys().any(is_wanted)).map(|one| &*one.able)
+}

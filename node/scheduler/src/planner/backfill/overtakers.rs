@@ -1,0 +1,41 @@
+//! The jobs that may start ahead of a reserving job. A plan collects them, and then takes the shortest estimate first, because most
+//! jobs are short and suffer most from waiting.
+//!
+//! Only **peers** change places: jobs of one priority and, with weights, of one queue and user. The plan starts those that it has
+//! collected before it starts any other job.
+
+use std::collections::BTreeSet;
+
+use crate::{order::Item, planner::reserved::Rank};
+
+/// Maximum number of jobs whose estimates are compared.
+const MAX_OVERTAKERS: usize = 256;
+
+#[derive(Default)]
+pub(crate) struct Overtakers {
+    /// By estimate, then by age. There is at most one job of each class, so equal jobs of one user keep their order.
+    jobs: BTreeSet<(u64, Item)>,
+    /// The rank of any of them.
+    rank: Option<Rank>,
+}
+
+impl Overtakers {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.jobs.is_empty()
+    }
+
+    /// Whether a job could join those that are collected.
+    pub(crate) fn admits(&self, rank: Rank) -> bool {
+        let is_peer = |other: Rank| other.order.0 == rank.order.0 && other.party == rank.party;
+        self.is_empty() || (self.jobs.len() < MAX_OVERTAKERS && self.rank.is_some_and(is_peer))
+    }
+
+    pub(crate) fn push(&mut self, item: Item, rank: Rank) {
+        self.jobs.insert((rank.run_time.estimate_ms.unwrap_or(u64::MAX), item));
+        self.rank = Some(rank);
+    }
+
+    pub(crate) fn pop_shortest(&mut self) -> Option<Item> {
+        self.jobs.pop_first().map(|(_, item)| item)
+    }
+}

@@ -1,0 +1,271 @@
+//! Decides one job's reservation: whether it has one, on which workers, and what it withholds from later jobs.
+
+use std::collections::BTreeSet;
+
+use hodei_state::{
+    State,
+    array::Array,
+    ids::{JobId, Millis, Mono},
+    job::Job,
+    limit::{Bound, Group, Measure},
+    registry::Worker,
+    score::Backfill,
+};
+
+use super::{
+    contested,
+    forecast::{ChargedAttempts, Forecast, has_workers, is_able},
+    timeline::{Ends, Timeline},
+};
+use crate::{
+    demand::Demand,
+    order::Item,
+    planner::{
+        Context,
+        blocked::{Supply, Waiting},
+        decisions::Decisions,
+        reserved::{Overtaking, Rank, Reservation, Reserved},
+    },
+    provision::pools,
+};
+
+/// Maximum number of workers and attempts that one plan reads for reservations. The first jobs in the queue come first.
+const MAX_PROBES: usize = 100_000;
+
+/// What the forecasts of one plan share.
+#[derive(Default)]
+pub(super) struct Forecasts {
+    probes: usize,
+    charged: Option<ChargedAttempts>,
+}
+
+/// What a waiting job is going to get.
+#[derive(Default)]
+struct Outlook {
+    /// `None` unless it reserves workers.
+    workers: Option<Forecast>,
+    /// The resources of limits in which later jobs may overtake.
+    limits: Vec<(Bound, Timeline<u64>)>,
+}
+
+impl Forecasts {
+    pub(super) fn reserve(
+        &mut self,
+        cx: Context<'_>,
+        job: &Job,
+        (order, class): Item,
+        waiting: &mut Waiting,
+        reserved: &Reserved,
+        decisions: &Decisions,
+    ) -> Option<Reservation> {
+        let state = cx.state;
+        let earlier = reserved.of(job.id);
+        if self.probes >= MAX_PROBES {
+            return earlier.cloned();
+        }
+        let rank = Rank::of(state, job, order);
+        let mut bounds: Vec<_> = state.limits_on(job).collect();
+        if !bounds.iter().all(|bound| reserved.has_place(*bound, rank)) {
+            return None;
+        }
+        bounds.retain(|bound| waiting.needs_capacity || waiting.limits.contains(&bound.key));
+        let demand = cx.memory.demand(state, job)?;
+        let supply = self.supply(cx, &demand, waiting)?;
+        let mut reservation = Reservation::new(job.id, class, rank, demand.footprint);
+        let mut outlook = Outlook::default();
+        let is_first = match (waiting.needs_capacity, supply) {
+            (true, Supply::Pool) => true,
+            (true, Supply::Workers) => {
+                let workers = self.uncontested(cx, &demand, rank, reserved);
+                reservation.able = workers.iter().map(|worker| worker.id).collect();
+                outlook.workers = self.forecast(cx, job, &demand, workers, waiting, decisions);
+                outlook.workers.is_some()
+            }
+            (false, _) => !waiting.limits.last().is_some_and(|limit| reserved.is_awaited(*limit, rank)),
+        };
+        if !is_first {
+            // It keeps only its place among the jobs of its named limits.
+            waiting.workers.clear();
+            bounds.retain(|bound| matches!(bound.key.0, Group::Named(_)));
+            reservation.limits = bounds.iter().map(|bound| (*bound, bound.needed)).collect();
+            return Some(reservation);
+        }
+        // Two reservations must not count on the end of the same attempt.
+        let may_overtake = |bound: &&Bound| bound.key.1 != Measure::Jobs && !reserved.has_any(bound.key, rank);
+        for bound in bounds.iter().filter(may_overtake) {
+            let charged = self.charged.get_or_insert_with(|| ChargedAttempts::read(cx));
+            let timeline = charged.timeline(cx, *bound, waiting.since, decisions);
+            self.probes += timeline.attempts();
+            outlook.limits.push((*bound, timeline));
+        }
+        // Attempts were preempted for it, or it is a gang between two rounds: no attempt counts as older.
+        if earlier.is_some_and(|one| one.is_paid) || state.indexes().paused_gangs.contains(&job.id) {
+            waiting.since = Some(Millis(0));
+        }
+        outlook.fill(cx, &mut reservation, &bounds, waiting)?;
+        if !reservation.workers.is_empty() {
+            reservation.passes = earlier.map(|one| one.passes.clone()).unwrap_or_default();
+            if waiting.may_pass_arrays(cx.now.mono) {
+                reservation.passes.extend(capped_arrays(state, &reservation));
+            }
+        }
+        Some(reservation)
+    }
+
+    /// Where the job will get its workers. `None`: nowhere, so nothing is reserved for it.
+    fn supply(&mut self, cx: Context<'_>, demand: &Demand, waiting: &mut Waiting) -> Option<Supply> {
+        waiting.supply(cx.now.mono, || {
+            if pools::may_serve(cx.state, demand, cx.now.stamp) {
+                return Some(Supply::Pool);
+            }
+            self.probes += cx.state.worker_count();
+            has_workers(cx, demand).then_some(Supply::Workers)
+        })
+    }
+
+    /// The workers that could run the job, without those of the jobs ahead with which it competes.
+    fn uncontested<'a>(
+        &mut self,
+        cx: Context<'a>,
+        demand: &Demand,
+        rank: Rank,
+        reserved: &Reserved,
+    ) -> Vec<&'a Worker> {
+        self.probes += cx.state.worker_count();
+        let contested: Vec<_> = contested(cx, reserved, demand, rank).collect();
+        let is_free = |worker: &&Worker| contested.iter().all(|theirs| theirs.binary_search(&worker.id).is_err());
+        cx.state.known_workers().filter(is_free).filter(|worker| is_able(cx, demand, worker)).collect()
+    }
+
+    /// `None`: there are too few workers.
+    fn forecast(
+        &mut self,
+        cx: Context<'_>,
+        job: &Job,
+        demand: &Demand,
+        mut workers: Vec<&Worker>,
+        waiting: &Waiting,
+        decisions: &Decisions,
+    ) -> Option<Forecast> {
+        if workers.len().checked_sub(demand.machines)? > 0 {
+            // A job does not wait for the worker on which it has just failed.
+            workers.retain(|worker| job.avoid != Some(worker.id) || worker.free().holds(&demand.needed_on(worker)));
+        }
+        let forecast = Forecast::new(cx, demand, workers, Some(waiting), decisions);
+        self.probes += forecast.attempts();
+        Some(forecast)
+    }
+}
+
+impl Outlook {
+    /// Whether attempts that are older than the reservation would alone keep its job from starting. The first call fixes its age.
+    fn is_blocked_by_older(&self, waiting: &mut Waiting) -> bool {
+        if self.workers.is_none() && self.limits.is_empty() {
+            return false;
+        }
+        let limits = || self.limits.iter().map(|(_, timeline)| timeline);
+        let since = *waiting.since.get_or_insert_with(|| {
+            let on_workers = self.workers.iter().filter_map(Forecast::newest_attempt);
+            on_workers.chain(limits().filter_map(Timeline::newest)).max().unwrap_or_default()
+        });
+        self.workers.as_ref().is_some_and(|forecast| !forecast.fits_beside_older(since))
+            || limits().any(|timeline| !timeline.fits_beside_older(since))
+    }
+
+    /// Gives a reservation its workers, its limits and its expected start.
+    fn fill(
+        mut self,
+        Context { state, now, .. }: Context<'_>,
+        reservation: &mut Reservation,
+        bounds: &[Bound],
+        waiting: &mut Waiting,
+    ) -> Option<()> {
+        let overtaking = match state.backfill() {
+            Backfill::Estimates if self.is_blocked_by_older(waiting) => Overtaking::ByEstimate,
+            Backfill::Estimates | Backfill::Timeouts => Overtaking::ByTimeout,
+            Backfill::Off => Overtaking::Never,
+        };
+        let is_tentative = overtaking == Overtaking::ByEstimate;
+        if is_tentative {
+            self.workers.iter_mut().for_each(Forecast::trust_estimates);
+            self.limits.iter_mut().for_each(|(_, timeline)| timeline.trust_estimates());
+        }
+        let ends = if is_tentative { Ends::Expected } else { Ends::Certain };
+        let (start, workers) = match &self.workers {
+            Some(forecast) if is_tentative => {
+                waiting.workers.clear();
+                forecast.earliest(ends, ends).map(|(start, workers)| (Some(start), workers))?
+            }
+            Some(forecast) => (Some(keep_workers(forecast, waiting, now.mono)?), waiting.workers.clone()),
+            None => (self.start_by_limits(waiting, now.stamp), Vec::new()),
+        };
+        let may_overtake_until = start.filter(|_| overtaking != Overtaking::Never);
+        for worker in workers {
+            let forecast = self.workers.as_ref().zip(may_overtake_until);
+            let withheld = forecast.map(|(forecast, start)| forecast.withheld(worker, start, ends));
+            let withheld = withheld.unwrap_or_else(|| reservation.needed_on(state, worker));
+            reservation.workers.insert(worker, withheld);
+        }
+        for bound in bounds {
+            let timeline = self.limits.iter().find(|(other, _)| other == bound).zip(may_overtake_until);
+            let withheld = timeline.map(|((_, timeline), start)| timeline.withheld(start, ends));
+            reservation.limits.push((*bound, withheld.unwrap_or(bound.needed)));
+        }
+        reservation.expected_start = start;
+        reservation.overtaking = overtaking;
+        reservation.outranks_shares = !is_tentative && reservation.rank.party.is_some();
+        Some(())
+    }
+
+    /// When the limit that the job waits for will have room. Nobody knows when a pool will deliver.
+    fn start_by_limits(&self, waiting: &Waiting, now: Millis) -> Option<Millis> {
+        let awaited = waiting.limits.last().filter(|_| !waiting.needs_capacity)?;
+        self.limits.iter().find(|(bound, _)| bound.key == *awaited)?.1.room_at(Ends::Expected, now)
+    }
+}
+
+/// Updates the workers of a firm reservation, and returns its expected start.
+fn keep_workers(forecast: &Forecast, waiting: &mut Waiting, now: Mono) -> Option<Millis> {
+    let Some(start) = forecast.start_on(&waiting.workers).filter(|_| waiting.holds_workers(now)) else {
+        let (start, workers) = forecast.earliest(Ends::Expected, Ends::Certain)?;
+        waiting.hold_workers(workers, now);
+        return Some(start);
+    };
+    let Some((earlier, workers)) = forecast.earliest(Ends::Certain, Ends::Certain).filter(|(at, _)| *at < start) else {
+        return Some(start);
+    };
+    waiting.workers = workers;
+    Some(earlier)
+}
+
+/// Whether an array has tasks left, and runs as many as it may.
+pub(super) fn is_capped(array: &Array) -> bool {
+    array.startable() == 0 && !array.starts_no_more()
+}
+
+/// The earlier capped arrays of a job's party and priority, if only these keep it from its workers.
+fn capped_arrays(state: &State, Reservation { workers, footprint, rank, .. }: &Reservation) -> BTreeSet<JobId> {
+    let capped = |task: JobId, worker| {
+        let array = state.array(state.whole(task)).filter(|array| is_capped(array))?;
+        let (job, spec) = (state.job(array.job)?, state.spec(array.job)?);
+        let Rank { party, order, .. } = Rank::of(state, job, state.order(job, &spec));
+        let is_peer = party == rank.party && order.0 == rank.order.0 && order < rank.order;
+        is_peer.then(|| (job.id, state.needed_on(job.id, &spec, worker)))
+    };
+    let mut arrays = BTreeSet::new();
+    for worker in workers.keys().filter_map(|id| state.worker(*id)) {
+        let needed = &footprint.on(&worker.capacity);
+        let mut free = worker.free();
+        if free.holds(needed) {
+            continue;
+        }
+        for (array, holds) in state.live_attempts(worker.id).filter_map(|attempt| capped(attempt.id.job, worker.id)) {
+            free = free.plus(&holds);
+            arrays.insert(array);
+        }
+        if !free.holds(needed) {
+            return BTreeSet::new();
+        }
+    }
+    arrays
+}

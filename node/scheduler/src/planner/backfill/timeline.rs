@@ -1,0 +1,165 @@
+//! When one worker or one limit will have room for a job, judged by the attempts that hold it.
+//!
+//! An attempt ends at its timeout. Without one, it is expected to run as long again as it has so far. Only the first kind of end is
+//! **certain**. An attempt that has overtaken by its estimate is held to that, as long as it can be right. Otherwise its timeout would
+//! move the expected start, and let longer jobs in.
+
+use hodei_state::{ids::Millis, index::Live, registry::Capacity};
+
+/// Upper bound on the time between a plan and the stamp of its commands.
+const PROPOSAL_DELAY_MS: u64 = 1_000;
+
+/// The capacity of a worker, or one measure of a limit.
+pub(crate) trait Amount: Copy + Default {
+    fn plus(&self, other: &Self) -> Self;
+    /// Saturates at 0.
+    fn minus(&self, other: &Self) -> Self;
+    fn holds(&self, needed: &Self) -> bool;
+}
+
+impl Amount for Capacity {
+    fn plus(&self, other: &Self) -> Self {
+        Self::plus(self, other)
+    }
+
+    fn minus(&self, other: &Self) -> Self {
+        Self::minus(self, other)
+    }
+
+    fn holds(&self, needed: &Self) -> bool {
+        Self::holds(self, needed)
+    }
+}
+
+impl Amount for u64 {
+    fn plus(&self, other: &Self) -> Self {
+        self.saturating_add(*other)
+    }
+
+    fn minus(&self, other: &Self) -> Self {
+        self.saturating_sub(*other)
+    }
+
+    fn holds(&self, needed: &Self) -> bool {
+        self >= needed
+    }
+}
+
+/// The time for which an attempt holds something.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Span {
+    assigned_at: Millis,
+    end: Millis,
+    is_certain: bool,
+    /// When its estimate says that it ends, if it is younger than the reservation and has not run beyond that.
+    estimated_end: Option<Millis>,
+}
+
+impl Span {
+    pub(crate) fn of(live: &Live, now: Millis) -> Self {
+        let assigned_at = live.assigned_at;
+        if live.must_stop() {
+            return Self { assigned_at, end: now, is_certain: true, estimated_end: None };
+        }
+        let end = match live.allowed_ms {
+            Some(allowed_ms) => live.started_at.unwrap_or(now).plus(allowed_ms).max(now),
+            None => now.plus(now.0.saturating_sub(assigned_at.0).max(1)),
+        };
+        Self { assigned_at, end, is_certain: live.allowed_ms.is_some(), estimated_end: None }
+    }
+
+    /// Adds the estimate of an attempt that is younger than `since`.
+    pub(crate) fn with_estimate(
+        self,
+        since: Option<Millis>,
+        now: Millis,
+        estimate_ms: impl FnOnce() -> Option<u64>,
+    ) -> Self {
+        let estimate_ms = since.filter(|since| *since < self.assigned_at).and_then(|_| estimate_ms());
+        Self { estimated_end: estimate_ms.map(|ms| self.assigned_at.plus(ms)).filter(|end| now < *end), ..self }
+    }
+
+    /// The span of an attempt that this plan assigns.
+    pub(crate) fn planned(limit_ms: Option<u64>, now: Millis) -> Self {
+        let end = now.plus(limit_ms.unwrap_or(1));
+        Self { assigned_at: now.plus(PROPOSAL_DELAY_MS), end, is_certain: limit_ms.is_some(), estimated_end: None }
+    }
+}
+
+/// Which ends of attempts count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ends {
+    Expected,
+    Certain,
+}
+
+impl Ends {
+    fn count(self, span: &Span) -> bool {
+        span.is_certain || self == Self::Expected
+    }
+}
+
+/// See the module.
+pub(crate) struct Timeline<A> {
+    /// What is free when all attempts have ended.
+    total: A,
+    /// What the job needs.
+    needed: A,
+    /// The attempts, in the order of their ends.
+    held: Vec<(Span, A)>,
+}
+
+impl<A: Amount> Timeline<A> {
+    pub(crate) fn new(total: A, needed: A, mut held: Vec<(Span, A)>) -> Self {
+        held.sort_by_key(|(span, _)| span.end);
+        Self { total, needed, held }
+    }
+
+    /// Lets attempts end at their estimates, for a tentative reservation.
+    pub(crate) fn trust_estimates(&mut self) {
+        for (span, _) in &mut self.held {
+            span.end = span.estimated_end.map_or(span.end, |end| end.min(span.end));
+        }
+        self.held.sort_by_key(|(span, _)| span.end);
+    }
+
+    pub(crate) fn attempts(&self) -> usize {
+        self.held.len()
+    }
+
+    /// When the newest attempt was assigned.
+    pub(crate) fn newest(&self) -> Option<Millis> {
+        self.held.iter().map(|(span, _)| span.assigned_at).max()
+    }
+
+    /// What is held by the attempts that `is_counted` names.
+    fn used(&self, is_counted: impl Fn(&Span) -> bool) -> A {
+        let counted = self.held.iter().filter(|(span, _)| is_counted(span));
+        counted.fold(A::default(), |used, (_, amount)| used.plus(amount))
+    }
+
+    /// When the job will fit.
+    pub(crate) fn room_at(&self, ends: Ends, now: Millis) -> Option<Millis> {
+        let mut used = self.used(|_| true);
+        let mut at = now;
+        let mut ending = self.held.iter().filter(|(span, _)| ends.count(span));
+        while !self.total.minus(&used).holds(&self.needed) {
+            let (span, amount) = ending.next()?;
+            used = used.minus(amount);
+            at = span.end;
+        }
+        Some(at)
+    }
+
+    /// Whether the job would fit if only the attempts ran that were assigned until then.
+    pub(crate) fn fits_beside_older(&self, until: Millis) -> bool {
+        self.total.minus(&self.used(|span| span.assigned_at <= until)).holds(&self.needed)
+    }
+
+    /// The part of what is free now that the job needs to start at this time. Attempts that end by then give it the rest.
+    pub(crate) fn withheld(&self, start: Millis, ends: Ends) -> A {
+        let free_now = self.total.minus(&self.used(|_| true));
+        let free_then = self.total.minus(&self.used(|span| span.end > start || !ends.count(span)));
+        self.needed.minus(&free_then.minus(&free_now))
+    }
+}

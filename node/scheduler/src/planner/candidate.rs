@@ -1,0 +1,133 @@
+//! A worker that the scheduler considers for jobs: its free capacity, its newest heartbeat and its score
+//! ([`hodei_state::score`]).
+
+use hodei_state::{
+    State, fit,
+    ids::{Millis, Mono, Now},
+    registry::{Capacity, Worker},
+    score::{Score, Usage, Weights},
+    spec::JobSpec,
+    tenancy::Tenancy,
+};
+
+use crate::{
+    demand::{Demand, Purpose},
+    memory::LeaderMemory,
+};
+
+/// The highest value of a criterion.
+const FULL: u64 = 1_000;
+/// A worker, with the capacity that this plan has not assigned yet.
+pub(crate) struct Candidate<'a> {
+    pub(crate) worker: &'a Worker,
+    purpose: Purpose<'a>,
+    pub(crate) tenancy: Tenancy,
+    pub(crate) free: Capacity,
+    /// Sequence and age of its newest confirmed heartbeat.
+    pub(crate) heartbeat: Option<(u64, u64)>,
+    /// Until when a job may wait for a new heartbeat, if the newest one is too old.
+    pub(crate) awaited_until: Option<Mono>,
+    /// The part of the worker's score that does not depend on the job.
+    own_score: Score,
+    now: Millis,
+}
+
+impl<'a> Candidate<'a> {
+    pub(crate) fn new(
+        state: &'a State,
+        worker: &'a Worker,
+        weights: &Weights,
+        memory: Option<&LeaderMemory>,
+        now: Now,
+    ) -> Self {
+        let on = worker.session_ref();
+        let usage = memory.and_then(|memory| memory.usage(on));
+        let tenancy = state.tenancy(worker);
+        Self {
+            worker,
+            purpose: Purpose::of(state, worker.id),
+            free: worker.free(),
+            heartbeat: memory.and_then(|memory| memory.heartbeat(on, now.mono)),
+            awaited_until: memory.and_then(|memory| memory.awaited_until(on, now.mono)),
+            own_score: own_score(weights, worker, &tenancy, usage),
+            tenancy,
+            now: now.stamp,
+        }
+    }
+
+    /// The sequence of the heartbeat on which an Assign can be based. It must be at most a third of the lease old, so
+    /// that most of the lease is still left.
+    pub(crate) fn fresh(&self, spec: &JobSpec) -> Option<u64> {
+        let (sequence, age) = self.heartbeat?;
+        (age <= spec.lost_after_ms / 3 || hodei_state::armed!("bug::old-heartbeat-taken")).then_some(sequence)
+    }
+
+    /// Whether the jobs of this class may run on the worker.
+    pub(crate) fn suits(&self, demand: &Demand) -> bool {
+        demand.suits(self.worker, &self.purpose, &self.tenancy, self.now)
+    }
+
+    pub(crate) fn has_room(&self, demand: &Demand) -> bool {
+        self.free.holds(&demand.needed_on(self.worker))
+    }
+
+    pub(crate) fn score(&self, weights: &Weights, demand: &Demand) -> Score {
+        score(weights, self.own_score, self.worker, &self.free, demand)
+    }
+}
+
+/// The criteria that do not depend on the job: load, reliability, and the affinity of a team's jobs, which alone suit its worker.
+fn own_score(weights: &Weights, worker: &Worker, tenancy: &Tenancy, usage: Option<Usage>) -> Score {
+    let load = usage.map_or(FULL / 2, |usage| FULL - busy(usage, &worker.capacity));
+    let outweighing = weighted(weights.bin_packing + weights.spread + weights.load, FULL) + 1;
+    Score {
+        affinity: if matches!(tenancy, Tenancy::Team { .. }) { outweighing } else { 0 },
+        load: weighted(weights.load, load),
+        reliability: weighted(weights.reliability, u64::from(worker.recent)),
+        ..Score::default()
+    }
+}
+
+/// The used share of the machine's cores or of its memory, whichever is larger, in thousandths.
+fn busy(usage: Usage, capacity: &Capacity) -> u64 {
+    share(usage.cpu_used_millis, capacity.cpu_millis).max(share(usage.memory_used_mb, usage.memory_total_mb))
+}
+
+/// The complete score of a worker that has `free` capacity left.
+fn score(weights: &Weights, own_score: Score, worker: &Worker, free: &Capacity, demand: &Demand) -> Score {
+    let needed = &demand.needed_on(worker);
+    let affinity = fit::affinity(fit::preferences(&demand.spec), worker) * i64::from(weights.affinity);
+    // The job could take the slot or the memory without which the GPU is of no use.
+    let blocks_gpu = demand.requested().gpu == 0 && free.gpu > 0;
+    let packed = |weight, value| if blocks_gpu { -weighted(weight, FULL - value / 2) } else { weighted(weight, value) };
+    Score {
+        bin_packing: packed(weights.bin_packing, filled(&worker.capacity, &free.minus(needed))),
+        spread: packed(weights.spread, share(u64::from(free.slots), u64::from(worker.capacity.slots))),
+        affinity: own_score.affinity + i32::try_from(affinity).unwrap_or_default(),
+        ..own_score
+    }
+}
+
+/// How full a worker is when `left` is free, in thousandths: the mean over all resources that it offers.
+fn filled(capacity: &Capacity, left: &Capacity) -> u64 {
+    let offers = [
+        (u64::from(left.slots), u64::from(capacity.slots)),
+        (left.cpu_millis, capacity.cpu_millis),
+        (left.memory_mb, capacity.memory_mb),
+        (left.storage_mb, capacity.storage_mb),
+        (u64::from(left.gpu), u64::from(capacity.gpu)),
+    ];
+    let offered = offers.iter().filter(|(_, all)| *all > 0);
+    let (sum, count) = offered.fold((0, 0), |(sum, count), (left, all)| (sum + FULL - share(*left, *all), count + 1));
+    u64::checked_div(sum, count).unwrap_or(0)
+}
+
+/// `part` in thousandths of `all`; 0 if `all` is 0.
+fn share(part: u64, all: u64) -> u64 {
+    part.min(all).saturating_mul(FULL).checked_div(all).unwrap_or(0)
+}
+
+fn weighted(weight: u32, value: u64) -> i32 {
+    // The product is at most three million, because weights are checked when they are set.
+    i32::try_from(u64::from(weight) * value).unwrap_or(i32::MAX)
+}

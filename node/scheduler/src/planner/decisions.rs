@@ -1,0 +1,107 @@
+//! What a plan has decided so far. The state does not show it yet, so limits and forecasts add it.
+
+use std::collections::BTreeMap;
+
+use hodei_state::{
+    State,
+    command::Command,
+    gang::Assignment,
+    ids::{JobId, WorkerId},
+    index::groups::Payer,
+    job::Job,
+    limit::groups_of,
+    more::More,
+    registry::Capacity,
+};
+
+use super::{Context, Request, backfill::timeline::Span, limits::Planned};
+
+/// Maximum number of decisions per call. The next call continues.
+pub(super) const MAX_COMMANDS: usize = 1_024;
+
+/// An attempt that the plan assigns.
+#[derive(Clone, Copy)]
+pub(crate) struct Started {
+    pub(crate) payer: Payer,
+    pub(crate) span: Span,
+    pub(crate) needed: Capacity,
+}
+
+#[derive(Default)]
+pub(crate) struct Decisions {
+    pub(super) commands: Vec<Command>,
+    /// What the plan starts, by what limits count.
+    pub(super) limits: Planned,
+    /// How many tasks of each array it starts. A gang's round counts as one.
+    tasks: BTreeMap<JobId, u32>,
+    /// By worker, and then in order.
+    started: BTreeMap<(WorkerId, usize), Started>,
+}
+
+impl Decisions {
+    /// How many more attempts the nodes have memory for.
+    pub(super) fn attempts_left(&self, cx: Context<'_>) -> u64 {
+        cx.memory.attempts_left(cx.state).saturating_sub(self.commands.len() as u64)
+    }
+
+    pub(super) fn is_full(&self, cx: Context<'_>) -> bool {
+        self.commands.len() >= MAX_COMMANDS || self.attempts_left(cx) == 0
+    }
+
+    /// How many more tasks of an array may start; 1 for a job.
+    pub(super) fn startable(&self, state: &State, job: &Job) -> u32 {
+        let started = self.tasks.get(&job.id).copied().unwrap_or_default();
+        state.array(job.id).map_or(1, |array| array.startable().saturating_sub(started))
+    }
+
+    pub(super) fn started(&self) -> impl Iterator<Item = &Started> {
+        self.started.values()
+    }
+
+    pub(super) fn started_on(&self, worker: WorkerId) -> impl Iterator<Item = &Started> {
+        self.started.range((worker, 0)..=(worker, usize::MAX)).map(|(_, started)| started)
+    }
+
+    /// Counts a job that is about to start on these workers, each with what the job holds there.
+    pub(super) fn count(&mut self, cx: Context<'_>, request: &Request<'_>, workers: &[(WorkerId, Capacity)]) {
+        let Request { job, rank, .. } = request;
+        self.limits.add(cx.state, job, 1);
+        let payer = Payer::of(groups_of(job.owner, cx.state.terms(job.id)));
+        let span = Span::planned(rank.run_time.limit_ms, cx.now.stamp);
+        for &(worker, needed) in workers {
+            self.started.insert((worker, self.started.len()), Started { payer, span, needed });
+        }
+    }
+
+    /// Starts a job, or the next task of an array.
+    pub(super) fn assign(&mut self, state: &State, job: &Job, Assignment { on, heartbeat, choice }: Assignment) {
+        self.commands.push(match state.array(job.id) {
+            Some(_) => {
+                *self.tasks.entry(job.id).or_default() += 1;
+                Command::StartTask { array: job.id, on, heartbeat, choice, ahead: false, more: More::default() }
+            }
+            None => Command::Assign { job: job.id, attempt: job.attempt.saturating_add(1), on, heartbeat, choice },
+        });
+    }
+
+    pub(super) fn start_round(&mut self, state: &State, gang: JobId, members: Vec<Assignment>) {
+        self.tasks.insert(gang, 1);
+        self.commands.push(Command::StartRound { gang, round: state.next_round(gang), members, more: More::default() });
+    }
+
+    /// The jobs that the plan assigns, or for which it makes room.
+    pub(super) fn jobs(&self) -> impl Iterator<Item = JobId> {
+        self.commands.iter().filter_map(subject)
+    }
+}
+
+/// The job that a decision is about.
+pub(super) fn subject(command: &Command) -> Option<JobId> {
+    match command {
+        Command::Assign { job, .. } | Command::AssignAhead { job, .. } | Command::StartTask { array: job, .. } => {
+            Some(*job)
+        }
+        Command::Preempt { for_job: job, .. } | Command::StartRound { gang: job, .. } => Some(*job),
+        _ => None,
+    }
+}

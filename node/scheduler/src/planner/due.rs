@@ -1,0 +1,117 @@
+//! What the plan does besides placing jobs: commands for what has become due, and when to plan again.
+
+use std::collections::BTreeSet;
+
+use hodei_state::{
+    command::Command,
+    ids::{JobId, Millis, WorkerId},
+    more::More,
+};
+
+use super::{Plan, Planner, ahead, decisions::MAX_COMMANDS, preemption::preempts_for};
+
+/// Maximum number of arrays per call whose tasks are cancelled.
+const MAX_STOPPING: usize = 4;
+/// Maximum number of jobs per call that end because they have not started in time.
+const MAX_LATE: usize = 1_000;
+/// How soon to plan again while jobs wait for a heartbeat, unless something else triggers a plan earlier.
+const REPLAN_INTERVAL_MS: u64 = 1_000;
+
+impl Planner<'_> {
+    /// Commands for drains whose deadline has passed.
+    fn overdue_drains(&self) -> Vec<Command> {
+        let due =
+            self.cx.state.indexes().drains.iter().take_while(|(due, _)| *due <= self.cx.now.stamp).take(MAX_COMMANDS);
+        due.filter_map(|&(_, worker)| {
+            let nonce = self.cx.state.worker(worker)?.drain?.nonce;
+            Some(Command::DrainOverdue { worker, nonce })
+        })
+        .collect()
+    }
+
+    /// Commands for workers that have been set aside for long enough.
+    fn set_aside_no_more(&self) -> Vec<Command> {
+        let over = self.cx.state.indexes().set_aside.iter().take_while(|(until, _)| *until <= self.cx.now.stamp);
+        over.take(MAX_COMMANDS).map(|&(_, worker)| Command::SetAsideOver { worker }).collect()
+    }
+
+    /// The command for jobs that had to start by now, and that this plan does not start either.
+    fn too_late(&self) -> Option<Command> {
+        let late = self.cx.state.indexes().start_by.iter().take_while(|(by, _)| *by <= self.cx.now.stamp);
+        let late: Vec<JobId> =
+            late.map(|(_, job)| *job).filter(|job| self.cx.state.awaits_first_start(*job)).take(MAX_LATE).collect();
+        if late.is_empty() {
+            return None;
+        }
+        let placed = self.placed();
+        // Once attempts are stopped for a job, it gets their capacity.
+        let starts = |job: &JobId| placed.contains(job) || preempts_for(self.cx.state, *job);
+        // A mistyped command fails with its own reason.
+        let is_checked = |job: &JobId| {
+            let demand = self.cx.state.declined(*job).and_then(|(job, ..)| self.cx.memory.demand(self.cx.state, job));
+            demand.is_some_and(|demand| demand.unfit.withholds)
+        };
+        let jobs: Vec<_> = late.into_iter().filter(|job| !starts(job) && !is_checked(job)).collect();
+        let more = More::default().with(Command::TOO_LATE, &true);
+        (!jobs.is_empty()).then_some(Command::FailJobs { jobs, message: String::new(), more })
+    }
+
+    /// The jobs that the plan assigns, for which it makes room, or that wait for a better worker.
+    fn placed(&self) -> BTreeSet<JobId> {
+        self.decisions.jobs().chain(self.fleet.heartbeats.awaiting_better.iter().copied()).collect()
+    }
+
+    /// Assigns further jobs ahead, to workers that end many. With weights, the next turn is known only when a job has ended.
+    fn assign_ahead(&self) -> Vec<Command> {
+        let has_room = self.decisions.commands.len() < MAX_COMMANDS && self.cx.memory.attempt_cap.is_none();
+        if has_room && self.order.shares().is_none() { ahead::plan(self.cx, &self.placed()) } else { Vec::new() }
+    }
+
+    pub(super) fn finish(mut self) -> Plan {
+        let state = self.cx.state;
+        let early = self.is_tired() && !self.skipped.classes.is_empty();
+        // The next plan needs these reservations before it reaches their jobs.
+        if early || self.waitlist.has_claims_on_arrays() {
+            self.waitlist.settle(&self.decisions);
+        }
+        let admitted = self.admitted_pipelines();
+        self.decisions.commands.extend(self.assign_ahead());
+        let too_late = self.too_late();
+        let mut commands = std::mem::take(&mut self.decisions.commands);
+        commands.extend(too_late);
+        commands.extend(self.overdue_drains());
+        commands.extend(self.set_aside_no_more());
+        let stopping = state.indexes().stopping.iter().take(MAX_STOPPING);
+        commands.extend(stopping.map(|array| Command::CancelTasks { array: *array, more: More::default() }));
+        commands.extend(self.unfinished_replacement());
+        if !admitted.is_empty() {
+            commands.push(Command::SettleNeeds { more: More::default().with(Command::ADMIT, &admitted) });
+        } else if state.is_unsettled() {
+            commands.push(Command::SettleNeeds { more: More::default() });
+        }
+        Plan {
+            wake_at: self.wake_at(early),
+            commands,
+            ask_heartbeat: self.fleet.heartbeats.asked.into_iter().collect(),
+            awaiting_better: self.fleet.heartbeats.awaiting_better,
+            blocked: self.waitlist.blocked.after(&state.indexes().queue, self.skipped.classes, early),
+            reservations: self.waitlist.reserved.into_list(),
+            recent_usage: self.order.into_usage(),
+        }
+    }
+
+    /// When to plan again. `early`: this plan has not reached the end of the queue.
+    fn wake_at(&self, early: bool) -> Option<Millis> {
+        let (indexes, now) = (self.cx.state.indexes(), self.cx.now);
+        let soon = now.stamp.plus(1);
+        let drained = indexes.drains.range((soon, WorkerId(0))..).next().map(|&(due, _)| due);
+        let set_aside = indexes.set_aside.range((soon, WorkerId(0))..).next().map(|&(until, _)| until);
+        let next = indexes.backoff.range((soon, (0, 0))..).next().map(|&(until, _)| until);
+        let late = indexes.start_by.range((soon, JobId(0))..).next().map(|&(by, _)| by);
+        let ask_again = (!self.fleet.heartbeats.asked.is_empty()).then(|| now.stamp.plus(REPLAN_INTERVAL_MS));
+        let awaiting =
+            self.fleet.heartbeats.await_until.map(|until| now.stamp.plus(until.0.saturating_sub(now.mono.0)));
+        let go_on = (early || self.waitlist.has_released).then_some(now.stamp);
+        [next, late, ask_again, awaiting, drained, set_aside, go_on].into_iter().flatten().min()
+    }
+}

@@ -1,0 +1,248 @@
+//! The workers that a plan can give to jobs, and the choice among them. For each job, the plan
+//!
+//! 1. filters the workers: by free capacity that is not reserved, by what the job demands (`demand`), and by a heartbeat that is recent
+//!    enough to base a lease on,
+//! 2. takes the worker with the best score (`score`), and among equal scores the first. The worker on which the job has
+//!    just failed is taken only if the job fits on no other.
+//!
+//! If a worker's heartbeat is too old for the job's lease, the plan asks the worker for a new one. If this worker would
+//! score better than the best of the others, the job waits for it. Meanwhile, the job reserves room on both workers. It
+//! waits at most half a second after the request, and half a second in total (`LeaderMemory`). If the worker has not
+//! answered by then, no job waits for it until it sends a heartbeat again.
+//!
+//! A worker that lacks something, such as disk space, gets no jobs until its heartbeats report that it lacks nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hodei_state::{
+    gang::Assignment,
+    ids::{JobId, Mono, WorkerId},
+    registry::{Capacity, Worker},
+    score::Weights,
+};
+
+use super::{Context, Request, candidate::Candidate, ranking::Ranking, reserved::Reserved};
+use crate::demand::{Demand, DemandKey};
+
+/// Maximum number of workers ranked per call, summed over all classes.
+const MAX_PROBES: usize = 200_000;
+
+/// The decision for one job. Numbers are places among the candidates.
+pub(super) enum Placement {
+    /// Assign the job to this candidate.
+    On(usize, Assignment),
+    /// Assign the members of the gang to these candidates.
+    Round(Vec<(usize, Assignment)>),
+    /// The job waits for the better candidate to send a heartbeat. If it does not, the job goes to the other.
+    AwaitBetter { better: usize, fallback: usize },
+    /// The job avoids the only worker that has room. Other jobs of its class may fit.
+    Later,
+    /// Only workers that are unfit for this job have room. Other jobs of its class may fit.
+    OnlyUnfit { hopeful: bool },
+    /// Neither this job nor any other of its class fits. `hopeful`: there is room if a worker sends a heartbeat again.
+    /// `reserved`: there is room, but it is reserved for others.
+    Nowhere { hopeful: bool, reserved: bool },
+}
+
+impl Placement {
+    pub(super) const NO_ROOM: Self = Self::Nowhere { hopeful: false, reserved: false };
+
+    /// Whether workers have room for the job, even if it may not use that.
+    pub(super) fn has_room(&self) -> bool {
+        !matches!(self, Self::Nowhere { reserved: false, .. })
+    }
+
+    /// Whether the job gets capacity.
+    pub(super) fn takes_room(&self) -> bool {
+        matches!(self, Self::On(..) | Self::Round(_) | Self::AwaitBetter { .. })
+    }
+}
+
+/// The heartbeats that jobs wait for.
+#[derive(Default)]
+pub(super) struct Heartbeats {
+    pub(super) asked: BTreeSet<WorkerId>,
+    /// Jobs that could be assigned, but wait for a better worker.
+    pub(super) awaiting_better: Vec<JobId>,
+    /// When the first of them stops waiting.
+    pub(super) await_until: Option<Mono>,
+}
+
+pub(super) struct Fleet<'a> {
+    pub(super) cx: Context<'a>,
+    pub(super) weights: Weights,
+    /// Workers that had a free slot when the plan began, ordered by id.
+    pub(super) candidates: Vec<Candidate<'a>>,
+    /// How many of the candidates still have a free slot.
+    open: usize,
+    /// The largest amount of each resource that any candidate had free when the plan began. A job that needs more fits nowhere.
+    largest: Capacity,
+    rankings: BTreeMap<DemandKey, Ranking>,
+    /// The candidate of each assignment so far.
+    assigned: Vec<usize>,
+    pub(super) heartbeats: Heartbeats,
+    pub(super) probes: usize,
+}
+
+impl<'a> Fleet<'a> {
+    pub(super) fn new(cx: Context<'a>) -> Self {
+        let Context { state, memory, now } = cx;
+        let weights = state.weights();
+        let nothing_to_do = state.indexes().queue.is_empty() && state.indexes().backoff.is_empty();
+        let available = state.indexes().available.iter().filter(|_| !nothing_to_do).filter_map(|id| state.worker(*id));
+        let candidates: Vec<_> = available
+            .filter(|worker| memory.may_take_jobs(state, worker))
+            .map(|worker| Candidate::new(state, worker, &weights, Some(memory), now))
+            .collect();
+        Self {
+            cx,
+            weights,
+            open: candidates.len(),
+            largest: candidates.iter().fold(Capacity::default(), |largest, candidate| largest.or_more(&candidate.free)),
+            candidates,
+            rankings: BTreeMap::new(),
+            assigned: Vec::new(),
+            heartbeats: Heartbeats::default(),
+            probes: 0,
+        }
+    }
+
+    pub(super) fn has_free_slot(&self) -> bool {
+        self.open > 0
+    }
+
+    pub(super) fn has_probed_too_much(&self) -> bool {
+        self.probes >= MAX_PROBES
+    }
+
+    /// What the plan has left of a worker.
+    pub(super) fn free_on(&self, worker: &Worker) -> Capacity {
+        let at = self.candidates.binary_search_by_key(&worker.id, |candidate| candidate.worker.id);
+        at.map_or_else(|_| worker.free(), |at| self.candidates[at].free)
+    }
+
+    /// The workers on which a job would run.
+    pub(super) fn workers_of(&self, placement: &Placement) -> Vec<WorkerId> {
+        match placement {
+            Placement::On(_, assignment) => vec![assignment.on.worker],
+            Placement::Round(members) => members.iter().map(|(_, member)| member.on.worker).collect(),
+            Placement::AwaitBetter { better, fallback } => {
+                vec![self.candidates[*better].worker.id, self.candidates[*fallback].worker.id]
+            }
+            Placement::Later | Placement::OnlyUnfit { .. } | Placement::Nowhere { .. } => Vec::new(),
+        }
+    }
+
+    pub(super) fn choose(&mut self, request: &Request<'_>, reserved: &Reserved) -> Placement {
+        let demand = &request.demand;
+        if self.open == 0 || !self.largest.holds(&demand.requested()) {
+            return Placement::NO_ROOM;
+        }
+        let ranking = self.ranked(demand, request.key);
+        let placement = match demand.machines {
+            1 => self.best_of(&ranking, request, reserved),
+            _ => self.best_for_gang(&ranking, request, reserved),
+        };
+        self.rankings.insert(request.key, ranking);
+        placement
+    }
+
+    /// The ranking for a job's requirements, updated by the assignments since it was last used.
+    fn ranked(&mut self, demand: &Demand, key: DemandKey) -> Ranking {
+        match self.rankings.remove(&key) {
+            Some(mut ranking) => {
+                ranking.follow(&self.assigned, &self.candidates, &self.weights, demand);
+                ranking
+            }
+            None => {
+                self.probes += self.candidates.len();
+                Ranking::new(&self.candidates, &self.weights, demand, self.assigned.len())
+            }
+        }
+    }
+
+    fn best_of(&mut self, ranking: &Ranking, request: &Request<'_>, reserved: &Reserved) -> Placement {
+        let Request { job, demand, .. } = request;
+        let mut on_avoided = None;
+        for at in ranking.best() {
+            let assignment = self.takes(at, request, reserved).then(|| self.assignment(ranking, at, demand));
+            let Some(assignment) = assignment.flatten() else {
+                self.probes += 1;
+                continue;
+            };
+            if job.avoid != Some(assignment.on.worker) {
+                return match self.better(ranking, request, reserved, at) {
+                    Some(better) => Placement::AwaitBetter { better, fallback: at },
+                    None => Placement::On(at, assignment),
+                };
+            }
+            on_avoided = Some(Placement::On(at, assignment));
+        }
+        let stale = ranking.stale.iter().map(|at| self.candidates[*at].worker);
+        self.heartbeats.asked.extend(stale.clone().map(|worker| worker.id));
+        let hopeful = stale
+            .filter(|worker| job.avoid != Some(worker.id) && !demand.unfit.has(worker.id))
+            .any(|worker| self.cx.memory.may_answer(worker, &demand.spec, self.cx.now.mono));
+        match on_avoided {
+            Some(placement) if !hopeful => placement,
+            Some(_) => Placement::Later,
+            None if ranking.best().any(|at| demand.unfit.has(self.candidates[at].worker.id)) => {
+                Placement::OnlyUnfit { hopeful }
+            }
+            // Each ranked worker has room, so only reservations keep the job from it.
+            None => Placement::Nowhere { hopeful, reserved: ranking.best().next().is_some() },
+        }
+    }
+
+    /// `None`: the candidate's heartbeat is too old.
+    pub(super) fn assignment(&self, ranking: &Ranking, at: usize, demand: &Demand) -> Option<Assignment> {
+        let candidate = &self.candidates[at];
+        let heartbeat = candidate.fresh(&demand.spec)?;
+        let choice = ranking.choice(candidate, &self.weights, demand);
+        Some(Assignment { on: candidate.worker.session_ref(), heartbeat, choice })
+    }
+
+    /// Whether the candidate fits this job, without the capacity that is reserved there for jobs before it.
+    pub(super) fn takes(&self, at: usize, Request { demand, rank, .. }: &Request<'_>, reserved: &Reserved) -> bool {
+        let candidate = &self.candidates[at];
+        let Candidate { worker, free, .. } = candidate;
+        // Different requirements may have the same hash, and then share a ranking. What fits one may not fit the other.
+        candidate.suits(demand)
+            && !demand.unfit.has(worker.id)
+            && (reserved.is_empty() || reserved.left(worker.id, *free, *rank).holds(&demand.needed_on(worker)))
+    }
+
+    /// A worker that scores better for the job than the candidate `than`, but must send a heartbeat first.
+    fn better(&mut self, ranking: &Ranking, request: &Request<'_>, reserved: &Reserved, than: usize) -> Option<usize> {
+        let job = request.job;
+        self.cx.memory.may_await_better_until(job.id, self.cx.now.mono)?;
+        let serves =
+            |at: &usize| job.avoid != Some(self.candidates[*at].worker.id) && self.takes(*at, request, reserved);
+        let better = ranking.better(than).find(serves)?;
+        // If this worker does not answer, the next one may. Ask all better workers at once.
+        if self.heartbeats.asked.insert(self.candidates[better].worker.id) {
+            self.heartbeats.asked.extend(ranking.better(than).map(|at| self.candidates[at].worker.id));
+        }
+        Some(better)
+    }
+
+    /// Takes room for the job on both candidates, so that it can go to either.
+    pub(super) fn await_better(&mut self, request: &Request<'_>, better: usize, fallback: usize) {
+        let own_deadline = self.cx.memory.may_await_better_until(request.job.id, self.cx.now.mono);
+        let deadlines = [self.heartbeats.await_until, self.candidates[better].awaited_until, own_deadline];
+        self.heartbeats.await_until = deadlines.into_iter().flatten().min();
+        self.heartbeats.awaiting_better.push(request.job.id);
+        self.take(better, &request.demand);
+        self.take(fallback, &request.demand);
+    }
+
+    pub(super) fn take(&mut self, at: usize, demand: &Demand) {
+        let candidate = &mut self.candidates[at];
+        candidate.free = candidate.free.minus(&demand.needed_on(candidate.worker));
+        candidate.tenancy.serve(&demand.tenant);
+        if candidate.free.slots == 0 {
+            self.open -= 1;
+        }
+        self.assigned.push(at);
+    }
+}

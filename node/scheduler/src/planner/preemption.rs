@@ -1,0 +1,235 @@
+//! Preemption: chooses which attempts of lower priority to stop for a job that fits nowhere.
+//!
+//! An attempt can be chosen only if its job allows preemption and has enough budget left, so that preemption never ends
+//! a job for good. The plan preempts only as many attempts as necessary, all on one worker, and only if the job then
+//! fits there. It prefers the worker on which the highest priority among the attempts to preempt is lowest, then the
+//! worker with the fewest of them. On a worker, it preempts the lowest priority first, and among equal priorities the
+//! newest attempt. A member of a gang counts as all members, and goes after smaller jobs.
+//!
+//! A preempted attempt is stopped as for a cancel and may use its grace period. Meanwhile, the capacity that it frees
+//! is reserved for the waiting job ([`crate::planner::reserved`]). Only this job and jobs before it in the queue can use this
+//! capacity.
+//!
+//! With weights, an attempt is spared if its queue or user would then have a smaller share than the waiting job's.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use hodei_state::{
+    State,
+    command::Command,
+    ids::{AttemptRef, JobId, Millis, WorkerId},
+    job::Job,
+    registry::{Capacity, Worker},
+};
+
+use super::{
+    Context, Request,
+    backfill::forecast::has_workers,
+    fleet::Fleet,
+    reserved::{Reservation, Reserved},
+};
+use crate::{
+    demand::Demand,
+    order::{QueueOrder, shares::Party},
+    provision::pools,
+};
+
+/// Maximum number of attempts that one plan considers for preemption.
+const MAX_VICTIMS: usize = 2_000;
+/// Maximum number of jobs per call for which attempts are preempted.
+const MAX_PREEMPTIONS: u32 = 64;
+/// Maximum number of rivals that a plan remembers.
+const MAX_RIVALS: usize = 64;
+
+/// The preemptions of one plan.
+#[derive(Default)]
+pub(super) struct Preemption {
+    victims: Option<Victims>,
+    /// For how many jobs it has preempted.
+    served: u32,
+    /// With weights, the jobs that it has found no room for. They would take what preemption frees for a later job.
+    rivals: Vec<(Party, Demand)>,
+}
+
+impl Preemption {
+    pub(super) fn is_possible(&self, state: &State) -> bool {
+        self.served < MAX_PREEMPTIONS && !state.indexes().victims.is_empty()
+    }
+
+    /// Whether any attempt could be preempted for this job. A gang preempts nothing.
+    pub(super) fn may_serve(&self, cx: Context<'_>, Request { demand, .. }: &Request<'_>) -> bool {
+        let is_cheaper = |(priority, _): &(i32, _)| *priority < demand.spec.priority;
+        demand.machines == 1
+            && self.is_possible(cx.state)
+            && cx.state.indexes().victims.get_min().is_some_and(is_cheaper)
+    }
+
+    pub(super) fn add_rival(&mut self, cx: Context<'_>, Request { job, demand, rank, .. }: &Request<'_>) {
+        let Some(party) = rank.party.filter(|_| self.is_possible(cx.state) && self.rivals.len() < MAX_RIVALS) else {
+            return;
+        };
+        if demand.machines == 1 || has_workers(cx, demand) {
+            self.rivals.extend(cx.memory.demand(cx.state, job).map(|demand| (party, demand)));
+        }
+    }
+
+    /// The commands that make room for a job, and the reservation of that room. `None`: the job would not start afterwards.
+    pub(super) fn make_room(
+        &mut self,
+        cx: Context<'_>,
+        request: &Request<'_>,
+        fleet: &mut Fleet<'_>,
+        reserved: &Reserved,
+        order: &QueueOrder<'_>,
+    ) -> Option<(Vec<Command>, Reservation)> {
+        let Context { state, memory, now } = cx;
+        let Request { job, demand, rank, .. } = request;
+        // Jobs are preempted only if no pool can make a worker.
+        if !self.may_serve(cx, request) || pools::may_serve(state, demand, now.stamp) {
+            return None;
+        }
+        let victims = self.victims.get_or_insert_with(|| Victims::new(state));
+        fleet.probes += victims.len();
+        // With a better share, the victim's job would be the next to get the capacity.
+        let shares = order.shares().zip(rank.party);
+        let is_spared = |party, holds: &_| shares.is_some_and(|(shares, own)| shares.goes_first((party, holds), own));
+        let room = |worker: &Worker| {
+            let free = fleet.free_on(worker);
+            let freed = free.or_more(&demand.needed_on(worker));
+            let is_contested = self.rivals.iter().any(|(party, rival)| {
+                Some(*party) != rank.party
+                    && rival.accepts(state, worker, now.stamp)
+                    && freed.holds(&rival.needed_on(worker))
+            });
+            let may_take = memory.may_take_jobs(state, worker) && demand.accepts(state, worker, now.stamp);
+            (may_take && !is_contested).then(|| (free, reserved.on_worker(worker, *rank)))
+        };
+        let (worker, attempts, releasing) = victims.take(state, job, demand, room, is_spared)?;
+        self.served += 1;
+        let commands = attempts.into_iter().map(|attempt| Command::Preempt { attempt, for_job: job.id }).collect();
+        Some((commands, Reservation::paid(state, job, &[worker], &releasing)?))
+    }
+}
+
+/// An attempt that may be preempted.
+#[derive(Clone, Copy, Debug)]
+struct Victim {
+    priority: i32,
+    /// How many attempts end with it.
+    machines: u32,
+    assigned_at: Millis,
+    attempt: AttemptRef,
+    holds: Capacity,
+    party: Party,
+    taken: bool,
+}
+
+/// All attempts that may be preempted, by worker. Created once per plan, when a job first needs it.
+#[derive(Debug, Default)]
+struct Victims {
+    by_worker: BTreeMap<WorkerId, Vec<Victim>>,
+}
+
+impl Victims {
+    fn new(state: &State) -> Self {
+        let mut victims = Self::default();
+        for &(priority, (worker, job, attempt)) in state.indexes().victims.iter().take(MAX_VICTIMS) {
+            let (Some(row), Some(spec), Some(attempt)) = (state.job(job), state.spec(job), state.attempt(job, attempt))
+            else {
+                continue;
+            };
+            if state.may_be_preempted(row, &spec) {
+                let (assigned_at, holds) = (attempt.assigned_at, state.needed_on(job, &spec, worker));
+                let (party, machines) = (state.queue_and_user(row), state.machines(job));
+                let victim =
+                    Victim { priority, machines, assigned_at, attempt: attempt.id, holds, party, taken: false };
+                victims.by_worker.entry(worker).or_default().push(victim);
+            }
+        }
+        for victims in victims.by_worker.values_mut() {
+            victims
+                .sort_by_key(|victim| (victim.priority, victim.machines, Reverse(victim.assigned_at), victim.attempt));
+        }
+        victims
+    }
+
+    /// The number of attempts that [`Victims::take`] looks at.
+    fn len(&self) -> usize {
+        self.by_worker.values().map(Vec::len).sum()
+    }
+
+    /// Chooses the attempts that must end so that the job fits on one of the workers, and marks them as taken. Returns
+    /// the worker, the attempts and what they hold. `room` returns what is free on a worker and what is reserved there
+    /// for others, or `None` if the job may not have the worker.
+    fn take(
+        &mut self,
+        state: &State,
+        job: &Job,
+        demand: &Demand,
+        room: impl Fn(&Worker) -> Option<(Capacity, Capacity)>,
+        is_spared: impl Fn(Party, &Capacity) -> bool,
+    ) -> Option<(WorkerId, Vec<AttemptRef>, Capacity)> {
+        // A job that needs a free worker now, or whose deadline has passed, would end before any capacity is free.
+        let is_impatient = state.terms(job.id).is_some_and(|terms| terms.start_within() == Some(0));
+        if (is_impatient && job.attempt == 0 && job.started_at.is_none()) || state.had_to_start(job) {
+            return None;
+        }
+        let spec = &demand.spec;
+        let workers = self.by_worker.iter().filter_map(|(id, victims)| Some((state.worker(*id)?, victims)));
+        let able = workers.filter(|(worker, _)| job.avoid != Some(worker.id));
+        let choices = able.filter_map(|(worker, victims)| {
+            let (free, reserved) = room(worker)?;
+            let may_end = |victim: &Victim| {
+                victim.priority < spec.priority && !victim.taken && !is_spared(victim.party, &victim.holds)
+            };
+            let needed = demand.needed_on(worker);
+            let chosen = enough(victims, may_end, free, |free| free.minus(&reserved).holds(&needed))?;
+            let dearest = chosen.iter().map(|at| victims[*at].priority).max()?;
+            let ended: u32 = chosen.iter().map(|at| victims[*at].machines).sum();
+            Some(((dearest, ended, worker.id), chosen))
+        });
+        let ((.., worker), chosen) = choices.min_by_key(|(loss, _)| *loss)?;
+        let victims = self.by_worker.get_mut(&worker)?;
+        let (mut attempts, mut holds) = (Vec::with_capacity(chosen.len()), Capacity::default());
+        for at in chosen {
+            victims[at].taken = true;
+            attempts.push(victims[at].attempt);
+            holds = holds.plus(&victims[at].holds);
+        }
+        Some((worker, attempts, holds))
+    }
+}
+
+/// Chooses victims in order until enough capacity is free, then drops those that turn out to be unnecessary.
+fn enough(
+    victims: &[Victim],
+    may_end: impl Fn(&Victim) -> bool,
+    mut free: Capacity,
+    is_enough: impl Fn(Capacity) -> bool,
+) -> Option<Vec<usize>> {
+    let mut chosen = Vec::new();
+    for (at, victim) in victims.iter().enumerate().filter(|(_, victim)| may_end(victim)) {
+        if is_enough(free) {
+            break;
+        }
+        free = free.plus(&victim.holds);
+        chosen.push(at);
+    }
+    if !is_enough(free) || chosen.is_empty() {
+        return None;
+    }
+    for at in chosen.clone().into_iter().rev() {
+        let without = free.minus(&victims[at].holds);
+        if is_enough(without) {
+            free = without;
+            chosen.retain(|one| *one != at);
+        }
+    }
+    Some(chosen)
+}
+
+/// Whether attempts are being preempted for a job.
+pub(crate) fn preempts_for(state: &State, job: JobId) -> bool {
+    let first = (job, (WorkerId(0), JobId(0), 0));
+    state.indexes().preempted.range(first..).next().is_some_and(|(for_job, _)| *for_job == job)
+}

@@ -1,0 +1,91 @@
+//! Ranks the workers on which jobs with equal requirements fit, best first, and updates the ranking as the plan assigns jobs.
+//!
+//! They are ranked once per plan, which costs O(workers). After that, each such job takes the best worker.
+//! When a ranking is used again, each assignment since then costs O(log workers) to take into account.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use hodei_state::score::{Choice, Weights};
+
+use super::candidate::Candidate;
+use crate::demand::Demand;
+
+/// See the module's text. Candidates are identified by their index in the plan's list.
+#[derive(Debug, Default)]
+pub(crate) struct Ranking {
+    best: BTreeSet<(Reverse<i64>, usize)>,
+    /// Candidates that fit, but whose heartbeat is too old.
+    pub(crate) stale: Vec<usize>,
+    /// Candidates from `stale` for whose heartbeat a job may wait.
+    awaited: BTreeSet<(Reverse<i64>, usize)>,
+    /// The score of each candidate that is in `best` or `awaited`.
+    scores: Vec<Option<i64>>,
+    /// How many of the plan's assignments this ranking has taken into account.
+    followed: usize,
+}
+
+impl Ranking {
+    /// Ranks all candidates for the jobs of this class. `assigned` is the number of assignments that the plan has
+    /// already made.
+    pub(crate) fn new(candidates: &[Candidate<'_>], weights: &Weights, demand: &Demand, assigned: usize) -> Self {
+        let mut ranking = Self { scores: vec![None; candidates.len()], followed: assigned, ..Self::default() };
+        for (at, candidate) in candidates.iter().enumerate() {
+            if candidate.has_room(demand) && candidate.suits(demand) {
+                if candidate.fresh(&demand.spec).is_none() {
+                    ranking.stale.push(at);
+                }
+                ranking.insert(at, candidate, weights, demand);
+            }
+        }
+        ranking
+    }
+
+    /// Takes new assignments into account. `assigned` lists the candidates of all assignments of the plan, in order.
+    pub(crate) fn follow(
+        &mut self,
+        assigned: &[usize],
+        candidates: &[Candidate<'_>],
+        weights: &Weights,
+        demand: &Demand,
+    ) {
+        for &at in &assigned[self.followed..] {
+            if let Some(score) = self.scores[at].take() {
+                self.best.remove(&(Reverse(score), at));
+                self.awaited.remove(&(Reverse(score), at));
+                if candidates[at].has_room(demand) && candidates[at].tenancy.bar(&demand.tenant).is_none() {
+                    self.insert(at, &candidates[at], weights, demand);
+                }
+            }
+        }
+        self.followed = assigned.len();
+    }
+
+    fn insert(&mut self, at: usize, candidate: &Candidate<'_>, weights: &Weights, demand: &Demand) {
+        let ranked = match candidate.fresh(&demand.spec) {
+            Some(_) => &mut self.best,
+            None if candidate.awaited_until.is_some() => &mut self.awaited,
+            None => return,
+        };
+        let score = candidate.score(weights, demand).total();
+        self.scores[at] = Some(score);
+        ranked.insert((Reverse(score), at));
+    }
+
+    /// Candidates with a recent heartbeat, best first; among equal scores, the first in the plan's list.
+    pub(crate) fn best(&self) -> impl Iterator<Item = usize> + '_ {
+        self.best.iter().map(|&(_, at)| at)
+    }
+
+    /// Candidates that score better than the candidate `than`, but must send a heartbeat first, as long as a job may
+    /// wait for it. Best first.
+    pub(crate) fn better(&self, than: usize) -> impl Iterator<Item = usize> + '_ {
+        let score = self.scores[than];
+        self.awaited.iter().take_while(move |(Reverse(awaited), _)| Some(*awaited) > score).map(|&(_, at)| at)
+    }
+
+    /// The record of why this candidate was chosen, to be stored with the attempt.
+    pub(crate) fn choice(&self, candidate: &Candidate<'_>, weights: &Weights, demand: &Demand) -> Choice {
+        let candidates = u32::try_from(self.best.len()).unwrap_or(u32::MAX);
+        Choice { candidates, score: candidate.score(weights, demand) }
+    }
+}

@@ -1,0 +1,258 @@
+//! The walk through the queue: what the plan does with each job.
+
+use hodei_state::{gang::PORTS, ids::WorkerId};
+
+use super::{Context, Next, Planner, Request, fleet::Placement, preemption::preempts_for, reserved::Rank};
+use crate::{demand::key_of, order::Item};
+
+/// Why a job is looked at.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Turn {
+    /// It is the next in the queue.
+    InOrder,
+    /// It is the shortest of those that overtake.
+    Overtaking,
+}
+
+impl<'a> Planner<'a> {
+    /// Walks the queue as long as a job could be placed. With `last`, it goes on to that job even if none could, and ends there.
+    pub(super) fn walk(&mut self, last: Option<Item>) {
+        while self.may_go_on() || (last.is_some() && self.may_decide()) {
+            let Some(item) = self.order.next() else {
+                if self.overtakers.is_empty() || !self.may_go_on() {
+                    self.skipped.has_more_classes = self.order.is_truncated();
+                    return;
+                }
+                self.backfill();
+                continue;
+            };
+            match self.place(item, Turn::InOrder) {
+                Next::AfterOvertakers => {
+                    self.order.put(item);
+                    self.backfill();
+                }
+                _ if last.is_some_and(|(_, class)| class == item.1) => return,
+                next => self.follow(item, next),
+            }
+        }
+    }
+
+    fn may_go_on(&self) -> bool {
+        (self.fleet.has_free_slot() || self.preemption.is_possible(self.cx.state)) && self.may_decide()
+    }
+
+    fn may_decide(&self) -> bool {
+        !self.decisions.is_full(self.cx) && !self.is_tired()
+    }
+
+    /// Whether so much was looked at in vain that the next plan should go on.
+    pub(super) fn is_tired(&self) -> bool {
+        self.fleet.has_probed_too_much() || self.skipped.is_too_much()
+    }
+
+    fn follow(&mut self, item: Item, next: Next) {
+        match next {
+            Next::Same | Next::AfterOvertakers => self.order.put(item),
+            Next::InClass => self.order.continue_class(item),
+            Next::OtherClass => {}
+        }
+    }
+
+    /// Places the jobs that overtake, the shortest first. With weights it places one, because that may end its party's turn.
+    fn backfill(&mut self) {
+        let has_weights = self.order.shares().is_some();
+        let before = self.decisions.commands.len();
+        while let Some(item) = self.overtakers.pop_shortest() {
+            if !self.may_go_on() {
+                continue;
+            }
+            if has_weights && self.decisions.commands.len() > before {
+                self.skipped.job();
+                self.order.put(item);
+                continue;
+            }
+            match self.place(item, Turn::Overtaking) {
+                Next::InClass if !has_weights => self.overtake_with_next(item),
+                next => self.follow(item, next),
+            }
+        }
+    }
+
+    /// Lets the job behind an overtaker in its class overtake too, if it has the same priority.
+    fn overtake_with_next(&mut self, item: Item) {
+        let Some(next @ (order, _)) = self.order.behind(item) else { return };
+        let job = self.cx.state.queued_job(order).filter(|_| order.0 == item.0.0);
+        match job {
+            Some(job) => self.overtakers.push(next, self.waitlist.reserved.rank(self.cx.state, job, order)),
+            None => self.order.put(next),
+        }
+    }
+
+    /// Tries to place a job, or tasks of an array.
+    fn place(&mut self, item: Item, turn: Turn) -> Next {
+        let request = match self.request(item, turn) {
+            Ok(request) => request,
+            Err(next) => return next,
+        };
+        // Claims of the jobs ahead matter only if this one could get something.
+        let mut placement = self.choose(&request);
+        let may_preempt = !placement.takes_room() && self.preemption.may_serve(self.cx, &request);
+        if self.waitlist.has_claims() && (placement.has_room() || may_preempt) {
+            self.waitlist.settle(&self.decisions);
+            placement = self.choose(&request);
+        }
+        if turn == Turn::InOrder {
+            if placement.takes_room() && self.waitlist.is_overtaking(&request, || self.fleet.workers_of(&placement)) {
+                self.overtakers.push(item, request.rank);
+                return Next::OtherClass;
+            }
+            if (placement.takes_room() || may_preempt) && !self.overtakers.is_empty() {
+                return Next::AfterOvertakers;
+            }
+        }
+        self.place_tasks(&request, placement)
+    }
+
+    /// What a job asks for, if anything but the capacity of workers could keep it from starting. Otherwise, how the walk goes on.
+    fn request(&mut self, item @ (order, class): Item, turn: Turn) -> Result<Request<'a>, Next> {
+        let Context { state, memory, .. } = self.cx;
+        if self.skipped.classes.contains(&class) || self.waitlist.blocked.is_passed_over(class) {
+            return Err(Next::OtherClass);
+        }
+        let job = state.queued_job(order).ok_or(Next::OtherClass)?;
+        if memory.awaits_source(state, job.id) {
+            return Err(self.skipped.class(class));
+        }
+        let mut rank = Rank::of(state, job, order);
+        if turn == Turn::InOrder && !self.overtakers.admits(rank) {
+            return Err(Next::AfterOvertakers);
+        }
+        if self.decisions.limits.room(state, job) == 0 {
+            self.waitlist.await_limits(job, item, rank, &self.decisions);
+            return Err(self.skipped.class(class));
+        }
+        let key = key_of(state, job, class);
+        if self.skipped.demands.contains(&key) && self.waitlist.reserved.of(job.id).is_none() {
+            return Err(self.skipped.class(class));
+        }
+        let demand = memory.demand(state, job).ok_or(Next::OtherClass)?;
+        rank.run_time = memory.estimates.of(state, job, &demand.spec);
+        if self.waitlist.has_claims_on_limits(job, &self.decisions) {
+            self.waitlist.settle(&self.decisions);
+        }
+        if self.waitlist.places(job, rank, &self.decisions) == 0 {
+            self.waitlist.await_limits(job, item, rank, &self.decisions);
+            return Err(self.skipped.class(class));
+        }
+        if demand.unfit.withholds {
+            return Err(self.skipped.pass(class));
+        }
+        if self.decisions.startable(state, job) == 0 {
+            return Err(Next::InClass);
+        }
+        Ok(Request { job, item, demand, key, rank })
+    }
+
+    fn choose(&mut self, request: &Request<'_>) -> Placement {
+        let machines = request.demand.machines;
+        let lacks_port = machines > 1 && self.cx.state.indexes().ports.len() >= PORTS.len();
+        if lacks_port || self.decisions.attempts_left(self.cx) < machines as u64 {
+            return Placement::NO_ROOM;
+        }
+        self.fleet.choose(request, &self.waitlist.reserved)
+    }
+
+    /// Carries out a placement. An array stays at its place as long as a task finds a worker, and with weights for one task.
+    fn place_tasks(&mut self, request: &Request<'_>, mut placement: Placement) -> Next {
+        let Request { job, rank, .. } = *request;
+        let mut tasks = self.decisions.startable(self.cx.state, job);
+        tasks = tasks.min(self.waitlist.places(job, rank, &self.decisions));
+        while let Placement::On(at, assignment) = placement {
+            self.count(request, [assignment.on.worker].into_iter());
+            self.fleet.take(at, &request.demand);
+            self.decisions.assign(self.cx.state, job, assignment);
+            tasks = tasks.saturating_sub(1);
+            if tasks == 0 {
+                return Next::InClass;
+            }
+            if self.order.shares().is_some() || !self.may_go_on() {
+                return Next::Same;
+            }
+            placement = self.choose(request);
+        }
+        self.place_otherwise(request, placement)
+    }
+
+    fn place_otherwise(&mut self, request: &Request<'_>, placement: Placement) -> Next {
+        let Request { job, item: (_, class), .. } = *request;
+        let workers = self.fleet.workers_of(&placement);
+        match placement {
+            Placement::Round(members) => {
+                self.count(request, workers.into_iter());
+                members.iter().for_each(|(at, _)| self.fleet.take(*at, &request.demand));
+                self.decisions.start_round(self.cx.state, job.id, members.into_iter().map(|(_, it)| it).collect());
+                Next::InClass
+            }
+            Placement::AwaitBetter { better, fallback } => {
+                self.count(request, workers.into_iter());
+                self.fleet.await_better(request, better, fallback);
+                self.skipped.job()
+            }
+            Placement::On(..) | Placement::Later => self.skipped.job(),
+            _ if preempts_for(self.cx.state, job.id) => self.skipped.job(),
+            Placement::OnlyUnfit { hopeful } => {
+                self.await_capacity(request, hopeful);
+                self.skipped.pass(class)
+            }
+            Placement::Nowhere { hopeful, reserved } => {
+                self.await_capacity(request, hopeful);
+                // A reservation that binds this job need not bind a later one, which may be shorter.
+                if !reserved {
+                    self.skipped.demands.insert(request.key);
+                }
+                self.skipped.class(class)
+            }
+        }
+    }
+
+    /// Counts a job that is about to start for its limits and its share. It needs no reservation any more.
+    fn count(&mut self, request: &Request<'_>, workers: impl Iterator<Item = WorkerId>) {
+        let workers = workers.filter_map(|id| self.cx.state.worker(id));
+        let held: Vec<_> = workers.map(|worker| (worker.id, request.demand.needed_on(worker))).collect();
+        self.decisions.count(self.cx, request, &held);
+        // A job that waits for a better worker has room on two, and gets one.
+        for (_, needed) in held.iter().take(request.demand.machines) {
+            self.order.charge(request.job, needed, 1);
+        }
+        self.waitlist.started(request.job.id, request.item);
+    }
+
+    /// Preempts attempts for a job that fits on no worker, or lets it claim a reservation. `hopeful`: it fits if a worker sends a
+    /// heartbeat.
+    fn await_capacity(&mut self, request: &Request<'_>, hopeful: bool) {
+        if self.skipped.has_passed(request.item.1) {
+            return;
+        }
+        // Each job that waits for a better worker has room on two workers, and will free one of them.
+        let room_may_come = hopeful || !self.fleet.heartbeats.awaiting_better.is_empty();
+        let is_served = match room_may_come {
+            true => self.waitlist.reserved.of(request.job.id).is_some_and(|reservation| reservation.is_paid),
+            false => self.preempt(request),
+        };
+        if !is_served {
+            self.waitlist.await_capacity(request);
+        }
+        if !hopeful {
+            self.preemption.add_rival(self.cx, request);
+        }
+    }
+
+    /// Preempts attempts of lower priority, if the job starts afterwards. Returns whether it does.
+    fn preempt(&mut self, request: &Request<'_>) -> bool {
+        let found = self.preemption.make_room(self.cx, request, &mut self.fleet, &self.waitlist.reserved, &self.order);
+        let Some((commands, reservation)) = found else { return false };
+        self.decisions.commands.extend(commands);
+        self.waitlist.reserved.put_before_later_jobs(reservation);
+        true
+    }
+}

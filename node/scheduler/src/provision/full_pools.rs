@@ -1,0 +1,324 @@
+//! Frees a place in a full pool for a job. The pool orders the new worker once the old one is gone.
+//!
+//! The job claims the first of these that no job ahead of it needs:
+//!
+//! 1. a worker that is about to go,
+//! 2. an idle worker, or an order, which is released,
+//! 3. a worker whose jobs all allow preemption and have a lower priority. They are preempted,
+//! 4. a worker that gets no more jobs,
+//! 5. a busy worker, which drains, if none of the pool's workers may run the job. Otherwise later jobs would keep them busy for ever.
+//!    Under fair share, a worker stays while it is new, and if its own jobs would get its successor.
+//!
+//! Nothing of this is remembered: the next call finds the drained worker in step 4. Later jobs share the place that a job has claimed, so
+//! a pool gives up only as many workers as it will order anew.
+//!
+//! Preemption loses work. So it needs a place that goes to this job, and a provider that is expected to deliver.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hodei_state::{
+    State,
+    command::Command,
+    ids::{Millis, WorkerId},
+    job::{Attempt, Job},
+    provider::{COST_CONTROL_LEVEL, MadeWorker},
+    providers::{counted, is_custom},
+    registry::Capacity,
+};
+
+use super::{
+    Provisioner,
+    available::{AvailableWorker, Offer, Served},
+    ends::is_on_its_way,
+    orders::will_fit,
+};
+use crate::{demand::Demand, order::shares::Shares, planner::preemption::preempts_for};
+
+/// Maximum number of places that are claimed per call.
+const MAX_CLAIMS: usize = 256;
+/// Maximum number of workers whose jobs are preempted per call.
+const MAX_PREEMPTIONS: usize = 16;
+
+/// Under fair share, a worker is not drained before it has served this long, and so many times as long as it took to start.
+/// Otherwise two users with equal shares would replace it whenever the lead changes.
+const MIN_SERVICE_MS: u64 = 60_000;
+const MIN_SERVICE_PER_START: u64 = 5;
+
+/// What is left to the jobs that have to wait for busy workers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Claims {
+    /// The pools whose next free place goes to such a job.
+    pools: BTreeSet<String>,
+    /// The busy workers that could run such a job, if it has claimed no place.
+    workers: BTreeSet<WorkerId>,
+}
+
+/// What a call has handed out of the full pools.
+pub(super) struct FullPools<'a> {
+    pub(super) claims: Claims,
+    /// By pool and provider, since it depends on the provider which workers count.
+    occupants: BTreeMap<(&'a str, String), Occupants<'a>>,
+    /// The workers that will be ordered for the claimed places.
+    successors: Vec<AvailableWorker<'a>>,
+    preemptions: usize,
+}
+
+impl FullPools<'_> {
+    pub(super) fn new(claims: Claims) -> Self {
+        Self { claims, occupants: BTreeMap::new(), successors: Vec::new(), preemptions: 0 }
+    }
+}
+
+/// The workers of a full pool whose places no job has claimed.
+#[derive(Default)]
+struct Occupants<'a> {
+    /// How many are about to go.
+    leaving: usize,
+    idle: Vec<&'a MadeWorker>,
+    /// Busy, and get no more jobs.
+    draining: Vec<&'a MadeWorker>,
+    busy: Vec<&'a MadeWorker>,
+    /// Whether the pool stays above its maximum until busy workers have drained.
+    is_overfull: bool,
+}
+
+impl<'a> Occupants<'a> {
+    fn new(state: &'a State, offer: &Offer<'a>, released: &BTreeSet<WorkerId>) -> Self {
+        let mut all = Self::default();
+        for made in counted(state, offer.pool, &offer.provider) {
+            let is_retired = !made.takes_jobs() || released.contains(&made.id);
+            let is_idle = state.live_attempts(made.id).next().is_none();
+            let is_stopping = state.live_attempts(made.id).all(|attempt| attempt.taken_back.is_some());
+            match (is_retired, is_idle) {
+                _ if made.is_over() || (is_retired && is_stopping) => all.leaving += 1,
+                (true, _) => all.draining.push(made),
+                (false, true) => all.idle.push(made),
+                (false, false) => all.busy.push(made),
+            }
+        }
+        // The workers beyond the maximum leave no place behind.
+        let surplus = offer.workers.saturating_sub(offer.pool.max as usize);
+        all.is_overfull = surplus > all.leaving;
+        all.draining.truncate(all.draining.len().saturating_sub(surplus.saturating_sub(all.leaving)));
+        all.leaving = all.leaving.saturating_sub(surplus);
+        all
+    }
+}
+
+/// A job that looks for a place in one pool.
+struct Claimant<'c, 'a> {
+    job: &'c Job,
+    demand: &'c Demand,
+    offer: &'c Offer<'a>,
+    shares: Option<&'c Shares<'c>>,
+}
+
+/// One way to free a place. Returns whether it has.
+type Step<'a> = fn(&mut Provisioner<'a>, &mut Occupants<'a>, &Claimant<'_, 'a>) -> bool;
+
+impl<'a> Provisioner<'a> {
+    /// Claims a place in one of the pools of `offers`, which are all full.
+    pub(super) fn await_full_pools(
+        &mut self,
+        job: &Job,
+        demand: &Demand,
+        offers: &[Offer<'a>],
+        shares: Option<&Shares<'_>>,
+        tasks: u64,
+    ) -> Served {
+        let has_place = |next: &&mut AvailableWorker<'a>| {
+            next.jobs_left > 0
+                && next.free.holds(&demand.needed_on(&next.worker))
+                && next.suits(self.state, demand, self.now)
+        };
+        if let Some(successor) = self.full.successors.iter_mut().find(has_place) {
+            return Served { tasks: successor.take(demand, tasks), is_last: false };
+        }
+        let claimants: Vec<_> = offers.iter().map(|offer| Claimant { job, demand, offer, shares }).collect();
+        let mut found = self.claim(&claimants, &[Self::claim_leaving, Self::release_idle]);
+        if found.is_none() && !offers.is_empty() && (self.planned.contains(&job.id) || preempts_for(self.state, job.id))
+        {
+            // The scheduler has a worker for it. The other tasks of an array wait for the same workers.
+            let is_array = self.state.array(job.id).is_some();
+            claimants.iter().filter(|_| is_array).for_each(|claimant| self.keep_for(claimant));
+            return Served { tasks: 1, is_last: is_array };
+        }
+        found = found.or_else(|| self.claim(&claimants, &[Self::preempt, Self::claim_draining, Self::drain]));
+        let Some(offer) = found else {
+            claimants.iter().for_each(|claimant| self.keep_for(claimant));
+            return Served { tasks: 0, is_last: true };
+        };
+        let mut successor = AvailableWorker::for_job(self.state, offer, demand, self.now);
+        let taken = successor.take(demand, tasks);
+        self.full.successors.push(successor);
+        Served { tasks: taken, is_last: offer.is_try }
+    }
+
+    /// Tries each step in all pools before the next step.
+    fn claim<'c>(&mut self, claimants: &[Claimant<'c, 'a>], steps: &[Step<'a>]) -> Option<&'c Offer<'a>> {
+        if self.full.successors.len() >= MAX_CLAIMS {
+            return None;
+        }
+        steps.iter().find_map(|step| {
+            let found = claimants.iter().find(|one| self.with_occupants(one.offer, |this, all| step(this, all, one)));
+            found.map(|claimant| claimant.offer)
+        })
+    }
+
+    fn with_occupants<T>(&mut self, offer: &Offer<'a>, change: impl FnOnce(&mut Self, &mut Occupants<'a>) -> T) -> T {
+        let key = (offer.pool.name.as_str(), offer.provider.clone());
+        let known = self.full.occupants.remove(&key);
+        let mut occupants = known.unwrap_or_else(|| Occupants::new(self.state, offer, &self.released));
+        let result = change(self, &mut occupants);
+        self.full.occupants.insert(key, occupants);
+        result
+    }
+
+    /// Keeps later jobs from taking what a job without a place waits for.
+    fn keep_for(&mut self, claimant: &Claimant<'_, 'a>) {
+        self.full.claims.pools.insert(claimant.offer.pool.name.clone());
+        self.with_occupants(claimant.offer, |this, occupants| {
+            this.probes += occupants.busy.len();
+            let able: Vec<_> = occupants.busy.iter().filter(|made| this.may_run(made, claimant.demand)).collect();
+            this.full.claims.workers.extend(able.into_iter().map(|made| made.id));
+        });
+    }
+
+    /// Whether a worker can run the job once it is there and has room.
+    fn may_run(&self, made: &MadeWorker, demand: &Demand) -> bool {
+        if is_on_its_way(self.state, made) {
+            return will_fit(self.state, made, demand);
+        }
+        let worker = self.state.worker(made.id);
+        worker.is_some_and(|worker| worker.takes_jobs() && demand.accepts(self.state, worker, self.now))
+    }
+
+    /// Whether no job ahead counts on a worker.
+    fn is_unclaimed(&self, made: &MadeWorker) -> bool {
+        !self.needed.contains(&made.id) && !self.full.claims.workers.contains(&made.id)
+    }
+
+    /// Whether a worker that the pool gives up can be replaced, as far as is known.
+    fn is_replaceable(&self, offer: &Offer<'_>) -> bool {
+        self.state.provider(&offer.provider).is_some_and(|provider| provider.trouble.is_none())
+    }
+
+    #[allow(clippy::unused_self, reason = "it is a `Step`")]
+    fn claim_leaving(&mut self, occupants: &mut Occupants<'a>, _: &Claimant<'_, 'a>) -> bool {
+        occupants.leaving.checked_sub(1).map(|left| occupants.leaving = left).is_some()
+    }
+
+    fn release_idle(&mut self, occupants: &mut Occupants<'a>, claimant: &Claimant<'_, 'a>) -> bool {
+        let is_spare = |made: &&MadeWorker| {
+            // Jobs of earlier calls may need what is on its way. A try is not worth a machine's place in its queue.
+            let keeps_order = self.goes_on || (claimant.offer.is_try && is_custom(self.state, made));
+            // One that gets jobs now would only drain, like those that do so already.
+            let is_no_sooner = self.filled.contains(&made.id) && !occupants.draining.is_empty();
+            self.is_unclaimed(made) && !is_no_sooner && !(keeps_order && is_on_its_way(self.state, made))
+        };
+        let Some(index) = occupants.idle.iter().position(is_spare) else { return false };
+        self.released.insert(occupants.idle.remove(index).id);
+        true
+    }
+
+    /// Preempts all attempts of the worker whose highest priority is the lowest, and that has the fewest.
+    fn preempt(&mut self, occupants: &mut Occupants<'a>, claimant: &Claimant<'_, 'a>) -> bool {
+        if occupants.is_overfull || !self.may_preempt(claimant) {
+            return false;
+        }
+        let state = self.state;
+        self.probes += occupants.draining.len() + occupants.busy.len();
+        let workers = occupants.draining.iter().chain(&occupants.busy).filter(|made| self.is_unclaimed(made));
+        let workers = workers.filter(|made| !self.filled.contains(&made.id));
+        let losses = workers.filter_map(|made| Some((loss(state, made, claimant)?, made.id)));
+        let Some((_, worker)) = losses.min() else { return false };
+        let for_job = claimant.job.id;
+        let preempt = running(state, worker).map(|attempt| Command::Preempt { attempt: attempt.id, for_job });
+        self.result.commands.extend(preempt);
+        occupants.draining.retain(|made| made.id != worker);
+        occupants.busy.retain(|made| made.id != worker);
+        self.released.insert(worker);
+        self.planned.insert(for_job);
+        self.full.preemptions += 1;
+        true
+    }
+
+    fn may_preempt(&self, Claimant { job, offer, .. }: &Claimant<'_, 'a>) -> bool {
+        let state = self.state;
+        let cheapest = state.indexes().victims.get_min().map(|(priority, _)| *priority);
+        // Such a job would end before its worker is there.
+        let is_impatient = state.terms(job.id).is_some_and(|terms| terms.start_within() == Some(0)) && job.attempt == 0;
+        self.full.preemptions < MAX_PREEMPTIONS
+            && cheapest.is_some_and(|cheapest| state.spec(job.id).is_some_and(|spec| cheapest < spec.priority))
+            && !self.full.claims.pools.contains(&offer.pool.name)
+            && !offer.is_try
+            && self.is_replaceable(offer)
+            && !is_impatient
+            && !state.had_to_start(job)
+    }
+
+    fn claim_draining(&mut self, occupants: &mut Occupants<'a>, claimant: &Claimant<'_, 'a>) -> bool {
+        self.full.claims.pools.insert(claimant.offer.pool.name.clone());
+        occupants.draining.pop().is_some()
+    }
+
+    /// Drains the worker that will probably be empty first. Where jobs are short, its oldest attempt is the youngest.
+    fn drain(&mut self, occupants: &mut Occupants<'a>, claimant: &Claimant<'_, 'a>) -> bool {
+        let state = self.state;
+        if state.feature_level() < COST_CONTROL_LEVEL || !self.is_replaceable(claimant.offer) {
+            return false;
+        }
+        self.probes += occupants.idle.len() + occupants.busy.len();
+        if occupants.busy.iter().chain(&occupants.idle).any(|made| self.may_run(made, claimant.demand)) {
+            return false;
+        }
+        let oldest_start = |made: &MadeWorker| state.live_attempts(made.id).map(|attempt| attempt.assigned_at).min();
+        let spare = occupants
+            .busy
+            .iter()
+            .enumerate()
+            .filter(|(_, made)| self.is_unclaimed(made) && !keeps_its_turn(state, made, claimant, self.now));
+        let Some((index, _)) = spare.max_by_key(|(_, made)| oldest_start(made)) else { return false };
+        self.released.insert(occupants.busy.remove(index).id);
+        true
+    }
+}
+
+/// Whether fair share leaves a worker to its jobs: it is new, or their party would get its successor.
+fn keeps_its_turn(state: &State, made: &MadeWorker, claimant: &Claimant<'_, '_>, now: Millis) -> bool {
+    let Some(shares) = claimant.shares else { return false };
+    let registered_at = state.worker(made.id).map_or(now, |worker| worker.registered_at);
+    let start_ms = registered_at.0.saturating_sub(made.wanted_at.0);
+    if now < registered_at.plus(start_ms.saturating_mul(MIN_SERVICE_PER_START).max(MIN_SERVICE_MS)) {
+        return true;
+    }
+    let own = state.queue_and_user(claimant.job);
+    let mut jobs = state.live_attempts(made.id).filter_map(|attempt| state.job(attempt.id.job));
+    jobs.any(|job| shares.goes_first_when_idle(state.queue_and_user(job), own))
+}
+
+/// The attempts of a worker that are not being stopped.
+fn running(state: &State, worker: WorkerId) -> impl Iterator<Item = &Attempt> {
+    state.live_attempts(worker).filter(|attempt| attempt.taken_back.is_none())
+}
+
+/// The highest priority and the number of the attempts that must be preempted to empty a worker. `None`: one of them may not be.
+fn loss(state: &State, made: &MadeWorker, claimant: &Claimant<'_, '_>) -> Option<(i32, usize)> {
+    let priority = state.spec(claimant.job.id)?.priority;
+    let own = state.queue_and_user(claimant.job);
+    let mut highest = i32::MIN;
+    let mut freed = Capacity::default();
+    for attempt in running(state, made.id) {
+        let job = state.job(attempt.id.job)?;
+        let spec = state.spec(job.id)?;
+        freed = freed.plus(&state.needed_on(job.id, &spec, made.id));
+        // With a better share, the victim's job would get the place.
+        let is_spared =
+            claimant.shares.is_some_and(|shares| shares.goes_first((state.queue_and_user(job), &freed), own));
+        if spec.priority >= priority || !state.may_be_preempted(job, &spec) || is_spared {
+            return None;
+        }
+        highest = highest.max(spec.priority);
+    }
+    Some((highest, running(state, made.id).count()))
+}

@@ -1,0 +1,250 @@
+//! What to order from one provider for a job, and whether that would be of use.
+//!
+//! The first order is what the job needs in the pool ([`Pool::size_for`]). A machine may turn out too small: a job asks for 8 GiB,
+//! and the kernel leaves it 7.6. Then the job's next order is for 9 GiB, which only the next larger type has. If that brings the same
+//! machine, the provider ignores sizes, and further tries are rare.
+//!
+//! A machine may also lack something else, such as time or the right kernel. After any miss, one machine at a time is tried, with a
+//! backoff ([`Delivery::next_try`]). Only custom providers have deliveries. For others, the workers of the last minutes count.
+
+use hodei_state::{
+    State,
+    delivery::Delivery,
+    fit,
+    ids::{Millis, WorkerId},
+    provider::{MadeWorker, POOL_SHAPES_LEVEL, Phase, Pool, Provider, with_default},
+    registry::{Capacity, Worker},
+};
+
+use super::prospect::{Prospect, max_timeout_ms, prospect, prospect_like, with_disk};
+use crate::{
+    demand::{Demand, Purpose},
+    explain::{judge::shortages, verdict::PoolVerdict},
+};
+
+/// How often an order grows. A provider remembers only a few deliveries.
+const MAX_ENLARGEMENTS: usize = 4;
+/// An order grows by an eighth. That is more than a kernel or a file system takes, and less than the step to the next type.
+const ENLARGEMENT_DIVISOR: u64 = 8;
+/// The least that memory and storage grow by, because a kernel takes a larger part of a small machine.
+const MIN_ENLARGEMENT_MB: u64 = 256;
+const MIN_ENLARGEMENT_CPU_MILLIS: u64 = 1_000;
+
+/// The order that a pool would place with a provider for a job.
+pub(super) struct MachineOrder<'a> {
+    state: &'a State,
+    pool: &'a Pool,
+    provider: &'a Provider,
+    demand: &'a Demand,
+    pub(super) size: Capacity,
+    /// The deliveries for smaller orders, which were too small for the job. The smallest order is first.
+    too_small: Vec<Delivery>,
+}
+
+/// A delivery that could not run the job.
+struct Miss {
+    why: PoolVerdict,
+    next_try: Millis,
+}
+
+impl<'a> MachineOrder<'a> {
+    pub(super) fn new(state: &'a State, pool: &'a Pool, provider: &'a Provider, demand: &'a Demand) -> Self {
+        let needed = demand.requested();
+        let mut size = pool.size_for(&needed);
+        let mut too_small = Vec::new();
+        while let Some(last) = provider.delivery(pool, size).filter(|_| too_small.len() < MAX_ENLARGEMENTS) {
+            let larger = enlarged(pool, size, &last.capacity, &needed);
+            if larger == size {
+                break;
+            }
+            too_small.push(last);
+            size = larger;
+        }
+        Self { state, pool, provider, demand, size, too_small }
+    }
+
+    /// Why the order should not be placed now.
+    pub(super) fn objection(&self, now: Millis) -> Option<PoolVerdict> {
+        let is_under_way = |made: &MadeWorker| made.size == self.size && is_unconnected(self.state, made);
+        let backs_off =
+            |miss: &Miss| miss.next_try > now || made_by(self.state, self.pool, self.provider).any(is_under_way);
+        self.misfit(now).or_else(|| Some(self.miss().filter(backs_off)?.why)).or_else(|| self.misfit_of_recent())
+    }
+
+    /// Whether the last machine could not run the job, so that only one should be ordered.
+    pub(super) fn is_try(&self) -> bool {
+        self.miss().is_some()
+    }
+
+    /// When the backoff after a miss ends.
+    pub(super) fn next_try(&self) -> Option<Millis> {
+        Some(self.miss()?.next_try)
+    }
+
+    /// Why the worker that the order is expected to bring could not run the job.
+    pub(super) fn misfit(&self, now: Millis) -> Option<PoolVerdict> {
+        let expected = prospect(self.state, self.pool, Some(self.provider), WorkerId(0), self.size, now);
+        misfit(expected, self.pool, self.size, self.demand).or_else(|| {
+            is_ruled_out(self.state, self.pool, self.provider, self.size, self.demand, now)
+                .then_some(PoolVerdict::Unsuitable)
+        })
+    }
+
+    fn miss(&self) -> Option<Miss> {
+        let Self { state, pool, provider, demand, size, .. } = *self;
+        let Some(last) = provider.delivery(pool, size) else {
+            let (last, earlier) = self.too_small.split_last()?;
+            let why = PoolVerdict::TooSmall(shortages(&last.capacity, &demand.requested()));
+            return Some(self.miss_of(last, earlier, why));
+        };
+        let delivered = prospect_like(state, Some(&last), pool, Some(provider), WorkerId(0), size);
+        if let Some(why) = misfit(delivered, pool, size, demand) {
+            return Some(self.miss_of(&last, &self.too_small, why));
+        }
+        // A delivery has no labels and no host name, but the worker's row has them for a while.
+        fit::constraints(&demand.spec).first()?;
+        let worker = delivered_worker(state, &last).filter(|worker| !fit::suits(&demand.spec, worker))?;
+        let next_try = if is_refuted_by(worker, size, demand) { last.late_try() } else { last.next_try(pool) };
+        Some(Miss { why: PoolVerdict::Unsuitable, next_try })
+    }
+
+    /// The backoff is long if the `earlier`, smaller orders have brought the same machine, and the pool has had none that would do.
+    fn miss_of(&self, last: &Delivery, earlier: &[Delivery], why: PoolVerdict) -> Miss {
+        let needed = self.demand.requested();
+        let is_same = |one: &Delivery| one.capacity.or_less(&needed) == last.capacity.or_less(&needed);
+        let would_do = |one: &Delivery| one.pool == self.pool.name && one.capacity.holds(&needed);
+        let is_hopeless =
+            !earlier.is_empty() && earlier.iter().all(is_same) && !self.provider.deliveries().iter().any(would_do);
+        Miss { why, next_try: if is_hopeless { last.late_try() } else { last.next_try(self.pool) } }
+    }
+
+    /// Why none of the workers that a provider without deliveries has made for the pool lately could run the job. Another one could
+    /// not either.
+    fn misfit_of_recent(&self) -> Option<PoolVerdict> {
+        let Self { state, pool, provider, demand, size, .. } = *self;
+        let records_deliveries = state.feature_level() >= POOL_SHAPES_LEVEL;
+        if provider.is_custom() && records_deliveries {
+            return None;
+        }
+        let recent = || made_by(state, pool, provider).filter_map(|made| Some((made, state.worker(made.id)?)));
+        let needed = demand.requested();
+        // Of the providers, only custom ones are told the size of the disk.
+        let comparable = recent().filter(|(made, _)| !provider.is_custom() || made.size.storage_mb >= size.storage_mb);
+        if comparable.map(|(_, worker)| worker.capacity.storage_mb).max().is_some_and(|most| most < needed.storage_mb) {
+            return Some(PoolVerdict::Unsuitable);
+        }
+        let alike = recent().filter(|(made, _)| made.size == size).map(|(_, worker)| worker.capacity);
+        let compute = Capacity { cpu_millis: needed.cpu_millis, memory_mb: needed.memory_mb, ..Capacity::default() };
+        if let Some(most) = alike.reduce(|most, one| most.or_more(&one)).filter(|most| !most.holds(&compute)) {
+            return Some(PoolVerdict::TooSmall(shortages(&most, &compute)));
+        }
+        let timeout_ms = demand.spec.timeout_ms.filter(|_| !records_deliveries)?;
+        let max_timeout_ms = recent().map(|(_, worker)| worker.lifetime_ms().map_or(u64::MAX, max_timeout_ms)).max()?;
+        (timeout_ms > max_timeout_ms).then_some(PoolVerdict::EndsTooSoon { max_timeout_ms })
+    }
+}
+
+/// The order with more of what its delivery lacks. A fixed size stays. So do GPUs: if they are missing, the machine has a defect.
+fn enlarged(pool: &Pool, order: Capacity, delivered: &Capacity, needed: &Capacity) -> Capacity {
+    let grown = |amount: fn(&Capacity) -> u64, least: u64| {
+        if amount(delivered) >= amount(needed) || (pool.has_fixed_size() && amount(&pool.size) > 0) {
+            return amount(&order);
+        }
+        let from = amount(&order).max(amount(needed));
+        from.saturating_add((from / ENLARGEMENT_DIVISOR).max(least))
+    };
+    Capacity {
+        cpu_millis: grown(|it| it.cpu_millis, MIN_ENLARGEMENT_CPU_MILLIS),
+        memory_mb: grown(|it| it.memory_mb, MIN_ENLARGEMENT_MB),
+        storage_mb: grown(|it| it.storage_mb, MIN_ENLARGEMENT_MB),
+        ..order
+    }
+}
+
+/// Why the worker that an order of this size is expected to bring could not run the job.
+fn misfit(
+    Prospect { worker, tenancy, max_timeout_ms }: Prospect,
+    pool: &Pool,
+    size: Capacity,
+    demand: &Demand,
+) -> Option<PoolVerdict> {
+    let needed = demand.requested();
+    if !fit::suits(&demand.spec, &worker) {
+        return Some(PoolVerdict::Unsuitable);
+    }
+    let purpose = Purpose::of_order(pool, None, size);
+    if let Some(bar) = demand.bar(&worker, &purpose, &tenancy) {
+        return Some(PoolVerdict::Barred(bar));
+    }
+    // A job that is larger than the pool's machine size is not ordered in the hope of a larger machine.
+    if let Some(small) = [with_disk(size), worker.capacity].iter().find(|offered| !offered.holds(&needed)) {
+        return Some(PoolVerdict::TooSmall(shortages(small, &needed)));
+    }
+    if let Some((offered, needed)) = purpose.shortfall(&worker, &needed) {
+        return Some(PoolVerdict::TooSmall(shortages(&offered, &needed)));
+    }
+    let max_timeout_ms = max_timeout_ms.filter(|max| demand.spec.timeout_ms.is_some_and(|timeout| timeout > *max))?;
+    Some(PoolVerdict::EndsTooSoon { max_timeout_ms })
+}
+
+/// Whether a worker that is on its way will be able to run the job.
+pub(super) fn will_fit(state: &State, made: &MadeWorker, demand: &Demand) -> bool {
+    let size = with_default(made.size);
+    let provider = state.provider(&made.provider);
+    let fits = |pool| {
+        misfit(prospect(state, pool, provider, made.id, size, made.wanted_at), pool, size, demand).is_none()
+            && provider.is_none_or(|provider| !is_ruled_out(state, pool, provider, size, demand, made.wanted_at))
+    };
+    made.image.as_deref() == fit::image(&demand.spec)
+        && !demand.unfit.pools.contains(&made.pool)
+        && state.pool(&made.pool).is_some_and(fits)
+}
+
+/// Whether earlier workers show that an order will miss a constraint which it is otherwise presumed to meet ([`fit::needs_report`]).
+pub(super) fn is_ruled_out(
+    state: &State,
+    pool: &Pool,
+    provider: &Provider,
+    size: Capacity,
+    demand: &Demand,
+    ordered_at: Millis,
+) -> bool {
+    if !fit::constraints(&demand.spec).iter().any(|constraint| fit::needs_report(constraint, size.gpu)) {
+        return false;
+    }
+    let refutes = |worker| is_refuted_by(worker, size, demand);
+    if let Some(last) = provider.delivery(pool, size) {
+        return ordered_at < last.late_try() && delivered_worker(state, &last).is_some_and(refutes);
+    }
+    let alike = made_by(state, pool, provider).filter(|made| made.size.gpu == size.gpu);
+    let mut recent = alike.filter_map(|made| state.worker(made.id)).peekable();
+    recent.peek().is_some() && recent.all(refutes)
+}
+
+fn is_refuted_by(worker: &Worker, size: Capacity, demand: &Demand) -> bool {
+    let mut constraints = fit::constraints(&demand.spec).iter();
+    constraints.any(|constraint| fit::needs_report(constraint, size.gpu) && !fit::holds(constraint, worker))
+}
+
+/// The row of the worker that a delivery describes. It is kept for days after the worker's end.
+fn delivered_worker<'a>(state: &'a State, delivery: &Delivery) -> Option<&'a Worker> {
+    let is_of_pool = |worker: &Worker| match state.made_worker(worker.id) {
+        Some(made) => made.pool == delivery.pool,
+        None => worker.labels.get(Pool::LABEL) == Some(&delivery.pool),
+    };
+    let mut newest_first = state.workers().rev();
+    newest_first.find(|worker| worker.registered_at == delivery.at && is_of_pool(worker))
+}
+
+pub(super) fn made_by<'a>(
+    state: &'a State,
+    pool: &'a Pool,
+    provider: &'a Provider,
+) -> impl Iterator<Item = &'a MadeWorker> {
+    state.made_workers().filter(move |made| made.pool == pool.name && made.provider == provider.name)
+}
+
+/// Whether the worker is being made, or has enrolled and not connected yet.
+pub(super) fn is_unconnected(state: &State, made: &MadeWorker) -> bool {
+    made.is_coming() || (made.phase == Phase::Enrolled && state.worker(made.id).is_none_or(|worker| worker.stream == 0))
+}

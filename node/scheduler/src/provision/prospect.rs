@@ -1,0 +1,95 @@
+//! Predicts the worker that an order will bring, from its pool and the last [`Delivery`].
+
+use hodei_state::{
+    State, agent,
+    delivery::Delivery,
+    flapping::Flaps,
+    ids::{Millis, SessionId, WorkerId},
+    provider::{Pool, Provider},
+    registry::{Capacity, Worker, WorkerState},
+    tenancy::Tenancy,
+};
+
+/// How much the lifetimes of equal workers differ, because one takes longer than another to connect.
+const LIFETIME_TOLERANCE_MS: u64 = 5_000;
+
+/// What a worker of this size is expected to offer, until its agent reports its disk.
+pub(crate) fn with_disk(size: Capacity) -> Capacity {
+    let assumed = Pool::ASSUMED_STORAGE_MB * u64::from(size.slots);
+    if size.storage_mb == 0 { Capacity { storage_mb: assumed, ..size } } else { size }
+}
+
+/// A worker as it will probably be, so that jobs can be compared with it before it exists.
+pub(crate) struct Prospect {
+    pub(crate) worker: Worker,
+    pub(crate) tenancy: Tenancy,
+    /// The longest timeout that it will accept; `None`: any.
+    pub(crate) max_timeout_ms: Option<u64>,
+}
+
+/// What a provider will make of an order: in a pool with a fixed size what it delivered last, or else what is ordered. After the
+/// delivery's backoff, an order is a new try, and is expected to bring no less than it asks for.
+pub(crate) fn prospect(
+    state: &State,
+    pool: &Pool,
+    provider: Option<&Provider>,
+    id: WorkerId,
+    size: Capacity,
+    ordered_at: Millis,
+) -> Prospect {
+    let mut delivery = provider.filter(|_| pool.has_fixed_size()).and_then(|provider| provider.delivery(pool, size));
+    if let Some(last) = delivery.as_mut().filter(|last| last.next_try(pool) <= ordered_at) {
+        (last.capacity, last.lifetime_ms) = (last.capacity.or_more(&with_disk(size)), None);
+    }
+    prospect_like(state, delivery.as_ref(), pool, provider, id, size)
+}
+
+/// A worker like this delivery, or like the order if there is none.
+pub(crate) fn prospect_like(
+    state: &State,
+    delivery: Option<&Delivery>,
+    pool: &Pool,
+    provider: Option<&Provider>,
+    id: WorkerId,
+    size: Capacity,
+) -> Prospect {
+    let mut labels = pool.labels.clone();
+    labels.insert(Pool::LABEL.to_string(), pool.name.clone());
+    // What every agent of this release says of itself.
+    labels.insert("hodei.agent".to_string(), agent::NEWEST.to_string());
+    let delivered = delivery.map(|delivery| delivery.architecture.clone());
+    let architecture =
+        delivered.or_else(|| pool.architecture()).or_else(|| provider?.settings.get("architecture").cloned());
+    let worker = Worker {
+        id,
+        state: WorkerState::Creating,
+        session: SessionId::default(),
+        past_sessions: Vec::new(),
+        stream: 0,
+        gateway: None,
+        capacity: delivery.map_or(with_disk(size), |delivery| delivery.capacity),
+        used: Capacity::default(),
+        labels,
+        version: String::new(),
+        architecture: architecture.unwrap_or_else(|| "x86_64".to_string()),
+        kernel: String::new(),
+        hostname: String::new(),
+        boot_id: String::new(),
+        provider: provider.map(|provider| provider.name.clone()),
+        registered_at: Millis(0),
+        opened_at: Millis(0),
+        drain: None,
+        removed_at: None,
+        recent: Worker::RECENT_BEST,
+        flaps: Flaps::default(),
+        set_aside: None,
+        more: hodei_state::more::More::default(),
+    };
+    let (worker, tenancy) = (worker.with(Worker::TEAM, pool.team().as_ref()), state.tenancy_of_order(pool, provider));
+    Prospect { worker, tenancy, max_timeout_ms: delivery.and_then(|delivery| delivery.lifetime_ms).map(max_timeout_ms) }
+}
+
+/// The longest timeout that the next worker will accept, if an earlier one had this lifetime.
+pub(crate) fn max_timeout_ms(lifetime_ms: u64) -> u64 {
+    lifetime_ms.saturating_sub(LIFETIME_TOLERANCE_MS)
+}

@@ -1,0 +1,99 @@
+//! Decides what the leader does next about a schedule. The leader's loop and the model test carry the steps out.
+
+use hodei_state::{
+    State,
+    command::{Command, Fire, Fired, SettleRuns},
+    ids::{JobId, PipelineId, WallTime},
+    more::More,
+    pipeline::PipelineState,
+    schedule::{Due, MissedRuns, Overlap, Run, RunResult, Schedule, TRACKING_LEVEL, run_id},
+};
+
+/// A run that starts later than this was missed.
+const MAX_START_DELAY_MS: u64 = 60_000;
+
+/// The times at which a schedule is due.
+pub trait Calendar {
+    /// The first time after `at`.
+    fn after(&self, at: WallTime) -> Option<WallTime>;
+    /// The last time after `since`, up to and including `until`.
+    fn last(&self, since: WallTime, until: WallTime) -> Option<WallTime>;
+}
+
+/// What to do about a schedule.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    Propose(Command),
+    /// Submit the run for this time, or complete its submission, and propose [`Fired`].
+    Submit(WallTime),
+    /// Cancel these runs, which the due run replaces.
+    Cancel(Vec<Run>),
+    /// Nothing to do until this time, until the schedule changes, or until one of its live runs ends.
+    Wait(Option<WallTime>),
+}
+
+/// Decides what to do about a schedule. `now` is the wall clock of a majority.
+#[must_use]
+pub fn step(state: &State, schedule: &Schedule, calendar: &impl Calendar, now: WallTime) -> Step {
+    if state.feature_level() >= TRACKING_LEVEL && !state.unsettled_runs(schedule).is_empty() {
+        let settle = SettleRuns { name: schedule.name.clone(), now, more: More::default() };
+        return Step::Propose(Command::SettleRuns(settle));
+    }
+    match (schedule.due, schedule.next) {
+        (Some(due), _) => start(state, schedule, due),
+        (None, Some(next)) if schedule.paused.is_none() => advance(schedule, calendar, next, now),
+        (None, _) => Step::Wait(None),
+    }
+}
+
+/// Applies the overlap policy to a run that is due.
+fn start(state: &State, schedule: &Schedule, at: WallTime) -> Step {
+    let id = run_id(&schedule.name, at);
+    let has_begun = state.job(JobId(id)).is_some() || state.pipeline(PipelineId(id)).is_some();
+    let mut live = state.live_runs(schedule);
+    if has_begun || live.is_empty() || schedule.timing.overlap == Overlap::Allow {
+        return Step::Submit(at);
+    }
+    if schedule.timing.overlap == Overlap::Skip || schedule.paused.is_some() {
+        let (name, result) = (schedule.name.clone(), RunResult::Overlapped);
+        return Step::Propose(Command::Fired(Box::new(Fired {
+            name,
+            at,
+            result,
+            problem: None,
+            more: More::default(),
+        })));
+    }
+    live.retain(|run| !is_cancelled(state, state.newest_of_run(&schedule.name, *run)));
+    if live.is_empty() { Step::Wait(None) } else { Step::Cancel(live) }
+}
+
+fn is_cancelled(state: &State, run: u128) -> bool {
+    state.job(JobId(run)).is_some_and(|job| job.cancel.is_some())
+        || state.pipeline(PipelineId(run)).is_some_and(|pipeline| pipeline.state == PipelineState::Cancelled)
+}
+
+/// Compares a schedule's next time with the clock.
+fn advance(schedule: &Schedule, calendar: &impl Calendar, next: WallTime, now: WallTime) -> Step {
+    let following = calendar.after(now);
+    // A `since` in the future comes from a clock that was ahead, and says nothing.
+    let since = if schedule.since > now { WallTime(0) } else { schedule.since };
+    let due = if next > now {
+        if following == Some(next) || following.is_none() {
+            return Step::Wait(Some(next));
+        }
+        // It was computed by a clock that was ahead.
+        Due::Moved
+    } else if now.0 - next.0 <= MAX_START_DELAY_MS && next > since && calendar.last(next, now).is_none() {
+        Due::Run(next)
+    } else {
+        // After a put, `next` may be a time that the calendar no longer has.
+        let last = calendar.last(since.max(next), now).or(Some(next).filter(|next| *next > since));
+        let is_wanted =
+            |last: &WallTime| schedule.timing.missed == MissedRuns::Latest || now.0 - last.0 <= MAX_START_DELAY_MS;
+        let is_new = |last: &WallTime| matches!(schedule.run(*last), None | Some(RunResult::Missed));
+        last.filter(is_wanted).filter(is_new).map_or(Due::Missed, Due::Run)
+    };
+    let (name, more) = (schedule.name.clone(), More::default());
+    Step::Propose(Command::Fire(Box::new(Fire { name, at: next, due, next: following, more })))
+}
