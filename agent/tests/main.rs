@@ -20,8 +20,8 @@ mod process;
 mod renewal;
 mod slots;
 mod spans;
-#[path = "../../cluster-tests/src/timing.rs"]
-mod timing;
 mod victim;
 mod warm;
 mod watchdog;
+
+use hodei_test_support::timing;

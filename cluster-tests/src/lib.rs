@@ -40,10 +40,11 @@ pub mod report;
 pub mod run;
 pub mod schedule;
 pub mod terminal;
-pub mod timing;
 pub mod wait;
 pub mod witness;
 pub mod workload;
+
+pub use hodei_test_support::timing;
 
 pub use cli::{Cli, Output};
 pub use client::Client;

@@ -17,6 +17,6 @@ mod storage_faults;
 mod strangers;
 mod support;
 mod time_stamps;
-#[path = "../../cluster-tests/src/timing.rs"]
-mod timing;
 mod upcoming;
+
+use hodei_test_support::timing;

@@ -12,14 +12,14 @@
 //! `HODEI_DAMAGE=all` damages a file at up to [`ALL_PLACES`] places. By default, a seed chooses [`PLACES`] of them.
 
 mod files;
-#[path = "../../sample.rs"]
-mod sample;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     path::Path,
 };
+
+use hodei_test_support::sample;
 
 pub use files::{DIRECTORIES, FILES, Of, Row, Shown, Stale, directory, row};
 

@@ -52,13 +52,6 @@ mod wait;
 mod workers;
 
 #[cfg(test)]
-#[path = "../../objects/tests/inside/batches.rs"]
-mod batches;
-#[cfg(test)]
-#[path = "../../server/tests/inside/testing.rs"]
-#[allow(dead_code, reason = "three crates share it")]
-mod testing;
-#[cfg(test)]
 mod tests;
 
 use std::sync::Arc;

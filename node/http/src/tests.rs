@@ -65,13 +65,13 @@ use hodei_server::{
     },
 };
 use hodei_state::{FEATURE_LEVEL, command::Command, ids::Caller, key::Scope};
+use hodei_test_support::fixture::{ADMIN, WORKER, founding};
 use serde_json::{Value, json};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 
 use super::{Api, openapi, router};
-use crate::testing::{ADMIN, WORKER, founding};
 
 #[test]
 fn the_published_document_is_this_one() {

@@ -91,7 +91,7 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::testing::Replica;
+    use hodei_test_support::fixture::Replica;
 
     #[tokio::test(start_paused = true)]
     async fn a_majority_that_is_away_for_a_moment_is_waited_for() {

@@ -13,9 +13,9 @@ use hodei_damage::{
 use hodei_objects::log_entries;
 use hodei_proto::v1::LogEnd;
 use hodei_state::ids::JobId;
+use hodei_test_support::batches::lines;
 
 use crate::{
-    batches::lines,
     file::{Kind, LogFile},
     frame::{self, LogKey},
     store::Store,

@@ -226,7 +226,7 @@ impl Last {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batches::lines;
+    use hodei_test_support::batches::lines;
 
     fn told(parts: impl IntoIterator<Item = LogBatch>) -> Vec<(u64, String)> {
         parts.into_iter().map(|part| (part.first_sequence, String::from_utf8_lossy(&part.data).into_owned())).collect()

@@ -51,13 +51,6 @@ mod verdict;
 pub mod writer;
 
 #[cfg(test)]
-#[path = "../../objects/tests/inside/batches.rs"]
-mod batches;
-#[cfg(test)]
 mod damage;
-#[cfg(test)]
-#[path = "../../server/tests/inside/testing.rs"]
-#[allow(dead_code, reason = "three crates share it")]
-mod testing;
 #[cfg(test)]
 mod tests;

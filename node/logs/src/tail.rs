@@ -71,7 +71,7 @@ mod tests {
         super::{file::Kind, frame::LogKey},
         *,
     };
-    use crate::batches::lines;
+    use hodei_test_support::batches::lines;
 
     #[test]
     fn pieces_of_a_line_are_one_line() {

@@ -91,7 +91,7 @@ impl Tally {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batches::lines;
+    use hodei_test_support::batches::lines;
 
     #[test]
     fn the_figures_do_not_depend_on_how_entries_are_batched() {

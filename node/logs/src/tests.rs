@@ -16,14 +16,20 @@ use std::{
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use hodei_common::background::Background;
-use hodei_objects::convert::{from_proto, to_proto};
-use hodei_objects::log_entries::{self};
+use hodei_objects::{
+    convert::{from_proto, to_proto},
+    log_entries,
+};
 use hodei_proto::v1::{self, LogBatch, log_event::Kind};
 use hodei_state::{
     State,
     command::{Command, PlacePart},
     ids::{AttemptRef, Caller, JobId, NodeId, WorkerId},
     job::LogEnd,
+};
+use hodei_test_support::{
+    batches::lines,
+    fixture::{ADMIN, JOB, Replica, WORKER},
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -46,10 +52,6 @@ use super::{
     store::SEGMENTS_LEVEL,
     subscribe,
     tally::Tally,
-};
-use crate::{
-    batches::lines,
-    testing::{ADMIN, JOB, Replica, WORKER},
 };
 
 struct Nodes {

@@ -163,7 +163,7 @@ mod tests {
     use hodei_state::ids::JobId;
 
     use super::{super::file::Kind, *};
-    use crate::batches::lines;
+    use hodei_test_support::batches::lines;
 
     #[tokio::test]
     async fn only_so_many_small_logs_wait_in_memory_for_a_disk_that_hangs() {

@@ -18,7 +18,3 @@ pub mod summary;
 mod text;
 pub mod upgrade;
 pub mod usage;
-
-#[cfg(test)]
-#[path = "../tests/inside/batches.rs"]
-mod batches;

@@ -184,7 +184,7 @@ pub fn timed(batch: &LogBatch) -> impl Iterator<Item = (i64, Entry<'_>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batches::lines;
+    use hodei_test_support::batches::lines;
 
     #[test]
     fn a_batch_is_cut_at_a_sequence() {

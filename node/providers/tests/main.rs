@@ -11,5 +11,5 @@ mod kubernetes;
 mod kubernetes_faults;
 mod kubernetes_tls;
 mod process;
-#[path = "../../../cluster-tests/src/timing.rs"]
-mod timing;
+
+use hodei_test_support::timing;

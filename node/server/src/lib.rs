@@ -42,9 +42,6 @@ mod size;
 pub mod startup;
 
 #[cfg(test)]
-#[path = "../../objects/tests/inside/batches.rs"]
-mod batches;
-#[cfg(test)]
 #[path = "../tests/inside/damage.rs"]
 mod damage;
 #[cfg(test)]
@@ -53,7 +50,3 @@ mod handshakes;
 #[cfg(test)]
 #[path = "../tests/inside/rotation.rs"]
 mod rotation;
-#[cfg(test)]
-#[path = "../tests/inside/testing.rs"]
-#[allow(dead_code, reason = "three crates share it")]
-mod testing;

@@ -16,15 +16,14 @@ mod malformed;
 mod placement;
 mod properties;
 mod provisioning;
-mod random;
 mod replicas;
 mod retention;
 mod rights;
-#[path = "../../../cluster-tests/sample.rs"]
-mod sample;
 mod samples;
 mod scheduler_model;
 mod schedules;
 mod transcript;
 mod transcripts;
 mod usage;
+
+use hodei_test_support::{random, sample};

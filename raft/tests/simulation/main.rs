@@ -37,22 +37,13 @@
 
 mod broken;
 mod check;
-#[path = "../../../cluster-tests/simulation/src/machine/clock.rs"]
-#[allow(dead_code, reason = "two simulations share it")]
-mod clock;
-#[path = "../../../cluster-tests/simulation/src/machine/entropy.rs"]
-mod entropy;
 mod faults;
 mod known_bad;
 mod lasting;
 mod node;
 mod observe;
 mod operation;
-#[path = "../../state/tests/random/mod.rs"]
-mod random;
 mod run;
-#[path = "../../../cluster-tests/sample.rs"]
-mod sample;
 #[path = "../simulated/mod.rs"]
 mod simulated;
 mod trace;
@@ -61,6 +52,8 @@ mod world;
 use std::{collections::BTreeMap, env, process::Command, sync::Mutex, thread};
 
 use broken::Broken;
+use hodei_determinism::{clock, entropy};
+use hodei_test_support::{random, sample};
 use lasting::Lasting;
 use run::Plan;
 

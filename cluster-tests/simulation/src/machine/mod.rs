@@ -3,10 +3,10 @@
 //! Each machine is a host of turmoil, with a runtime of its own. So the current runtime says on which machine some code runs.
 
 pub mod archive;
-pub mod clock;
-pub mod entropy;
 pub mod network;
 pub mod threads;
+
+pub use hodei_determinism::{clock, entropy};
 
 use std::{
     cell::{Cell, RefCell},

@@ -3,10 +3,10 @@
 use hodei_proto::v1::{AttemptRef, FileSelector, JobSelector, ListBundlesRequest, file_selector::Of};
 use hodei_server::api::{Call, deadline};
 use hodei_state::ids::Caller;
+use hodei_test_support::fixture::{ADMIN, WORKER};
 use serde_json::json;
 
 use super::Node;
-use crate::testing::{ADMIN, WORKER};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_agent_lists_nothing_without_a_live_attempt() {

@@ -7,13 +7,15 @@ use axum::{
 use futures::StreamExt as _;
 use hodei_logs::tally::Tally;
 use hodei_objects::convert::from_proto;
-
-use crate::batches::lines;
 use hodei_proto::v1::{self, NodeMessage, WorkerMessage, node_message::Kind as Down, worker_message::Kind as Up};
 use hodei_state::{
     command::{Command, Envelope, PlacePart},
     ids::Caller,
     job::{LogEnd, Reason},
+};
+use hodei_test_support::{
+    batches::lines,
+    fixture::{ON, WORKER},
 };
 use serde_json::{Value, json};
 use tokio::{
@@ -24,7 +26,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::Node;
-use crate::testing::{ON, WORKER};
 
 const EVENT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 

@@ -10,11 +10,11 @@ use hodei_state::{
     ids::{Caller, UserId},
     more::More,
 };
+use hodei_test_support::fixture::ADMIN;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{Node, output::Agent};
-use crate::testing::ADMIN;
 
 fn bundle(path: &str, content: &[u8]) -> SmallBundle {
     let mut data = Vec::new();

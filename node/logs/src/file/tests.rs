@@ -1,7 +1,7 @@
 use std::io::IoSliceMut;
 
-use crate::batches::lines;
 use hodei_state::ids::JobId;
+use hodei_test_support::batches::lines;
 use proptest::prelude::*;
 use rustix::io::{ReadWriteFlags, preadv2};
 

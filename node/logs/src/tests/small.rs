@@ -2,12 +2,13 @@
 
 use std::{fs, path::PathBuf};
 
+use hodei_test_support::fixture::submission;
+
 use super::*;
 use crate::{
     copies::send::Copies,
     file::{LogFile, small::SMALL_BYTES},
     merge::{self, NamedJob},
-    testing::submission,
 };
 
 fn key(attempt: AttemptRef) -> LogKey {

@@ -264,7 +264,7 @@ mod tests {
     use hodei_state::{command::CreatePipeline, ids::Caller};
 
     use super::*;
-    use crate::testing::{ADMIN, Replica};
+    use hodei_test_support::fixture::{ADMIN, Replica};
 
     #[test]
     fn a_pipeline_is_found_by_id_name_and_last_digits() {

@@ -15,6 +15,7 @@ use hodei_state::{
     ids::{ClusterId, JobId, Millis},
 };
 use hodei_store::{Place, Store};
+use hodei_test_support::{batches::lines, fixture::Replica};
 use tempfile::TempDir;
 
 use super::{
@@ -23,7 +24,7 @@ use super::{
     pack::{self, Member, Task},
     record::{self, End, Header, Item},
 };
-use crate::{batches::lines, config::archive::ArchiveConfig, testing::Replica};
+use crate::config::archive::ArchiveConfig;
 
 const DAY_MS: u64 = 86_400_000;
 

@@ -106,7 +106,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::testing::{ADMIN, Replica};
+    use hodei_test_support::fixture::{ADMIN, Replica};
 
     const MINUTE_MS: u64 = 60_000;
 

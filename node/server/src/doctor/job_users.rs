@@ -103,7 +103,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::testing::{ADMIN, ON, Replica};
+    use hodei_test_support::fixture::{ADMIN, ON, Replica};
 
     fn enrol_user(replica: &Replica) {
         let (secret, role) = ([0xee; 32], Role::User);

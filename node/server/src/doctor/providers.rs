@@ -30,7 +30,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::testing::{ADMIN, Replica};
+    use hodei_test_support::fixture::{ADMIN, Replica};
 
     #[test]
     fn only_the_provider_of_a_removed_node_is_orphaned() {

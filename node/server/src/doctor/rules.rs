@@ -193,10 +193,8 @@ mod tests {
     };
 
     use super::*;
-    use crate::{
-        doctor::nodes::{LEADERLESS_GRACE_PERIOD, NODE_OFFLINE_THRESHOLD},
-        testing::{ADMIN, Replica},
-    };
+    use crate::doctor::nodes::{LEADERLESS_GRACE_PERIOD, NODE_OFFLINE_THRESHOLD};
+    use hodei_test_support::fixture::{ADMIN, Replica};
 
     fn codes(facts: &Facts<'_>) -> Vec<String> {
         examine(facts).into_iter().map(|found| found.code).collect()

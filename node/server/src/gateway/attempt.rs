@@ -293,7 +293,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::testing::Replica;
+    use hodei_test_support::fixture::Replica;
 
     fn report(last_sequence: u64) -> v1::JobResult {
         let log = v1::LogEnd { last_sequence, lines: last_sequence, ..Default::default() };

@@ -221,12 +221,12 @@ mod tests {
 
     #[test]
     fn the_state_is_read_as_it_concerns_the_session() {
-        use crate::testing::{ADMIN, JOB, ON, Replica};
         use hodei_state::{
             command::Command,
             ids::{Caller, SessionId},
             job::LogEnd,
         };
+        use hodei_test_support::fixture::{ADMIN, JOB, ON, Replica};
 
         let replica = Replica::new();
         let id = replica.assigned();

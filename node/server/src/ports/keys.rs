@@ -94,7 +94,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::testing::{ADMIN, Replica};
+    use hodei_test_support::fixture::{ADMIN, Replica};
 
     #[test]
     fn each_refusal_has_its_reason() {

@@ -445,7 +445,7 @@ mod tests {
     use hodei_state::command::DrainWorker;
 
     use super::*;
-    use crate::testing::{ADMIN, ON, Replica, WORKER};
+    use hodei_test_support::fixture::{ADMIN, ON, Replica, WORKER};
 
     #[test]
     fn only_an_agent_that_was_told_to_end_has_said_goodbye() {

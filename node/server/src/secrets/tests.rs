@@ -11,10 +11,10 @@ use hodei_state::{
     more::More,
     outcome::Outcome,
 };
+use hodei_test_support::fixture::{ADMIN, founding};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
-use crate::testing::{ADMIN, founding};
 
 const CLUSTER: ClusterId = ClusterId(1);
 

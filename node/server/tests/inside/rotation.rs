@@ -14,6 +14,7 @@ use hodei_state::{
     ca::{CaNumber, CaState},
     ids::{Caller, Role},
 };
+use hodei_test_support::fixture::ADMIN;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use rustls::{
     client::{WebPkiServerVerifier, danger::ServerCertVerifier as _},
@@ -21,7 +22,7 @@ use rustls::{
 };
 
 use self::world::{CLUSTER, Node, Party, World, certificates, handshake};
-use crate::{api::cluster::renew::bundle_for, testing::ADMIN};
+use crate::api::cluster::renew::bundle_for;
 
 /// How released agents and command lines verify a node: with plain `rustls`, at the end date of the node's certificate.
 fn release_accepts(ca_pem: &str, node: &Node) -> bool {

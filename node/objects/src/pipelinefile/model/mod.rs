@@ -16,8 +16,6 @@ mod files;
 mod generate;
 mod reference;
 mod rollbacks;
-#[path = "../../../../../cluster-tests/sample.rs"]
-mod sample;
 mod trial;
 mod world;
 
@@ -27,6 +25,7 @@ use hodei_proto::v1::PipelineSource;
 use hodei_state::{
     command::Command, ids::PipelineId, invariants, level::FEATURE_LEVEL, more::More, needs::planned_job,
 };
+use hodei_test_support::sample;
 
 use self::{
     cluster::{ADMIN, Cluster, NODE},

@@ -92,7 +92,8 @@ mod tests {
     use hodei_state::ids::KeyId;
 
     use super::{Absence::*, *};
-    use crate::{doctor::finding, testing::Replica};
+    use crate::doctor::finding;
+    use hodei_test_support::fixture::Replica;
 
     /// From `CODE` or `CODE ABOUT`.
     fn warning(text: &str) -> Finding {

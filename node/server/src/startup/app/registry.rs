@@ -101,12 +101,8 @@ mod tests {
     use tonic::{Code, transport::Channel};
 
     use super::*;
-    use crate::{
-        data_dir::DataDir,
-        pki::credentials::Credentials,
-        startup::prepare,
-        testing::{ADMIN, founding},
-    };
+    use crate::{data_dir::DataDir, pki::credentials::Credentials, startup::prepare};
+    use hodei_test_support::fixture::{ADMIN, founding};
 
     struct Alone;
 

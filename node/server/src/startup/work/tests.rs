@@ -6,8 +6,6 @@ use std::{sync::Arc, time::Duration};
 use futures::StreamExt as _;
 use hodei_logs::{filter::Filter, subscribe, tally::Tally};
 use hodei_objects::convert::from_proto;
-
-use crate::batches::lines;
 use hodei_proto::v1::{
     self, NodeMessage, WorkerMessage, attempt_status::Phase, log_event, node_message::Kind as Down,
     worker_message::Kind as Up,
@@ -18,6 +16,10 @@ use hodei_state::{
     ids::{Caller, ClusterId, NodeId, SessionId},
     job::{Job, JobState},
     registry::WorkerState,
+};
+use hodei_test_support::{
+    batches::lines,
+    fixture::{ADMIN, JOB, ON, WORKER, founding, submission},
 };
 use tokio::{
     sync::mpsc,
@@ -32,7 +34,6 @@ use crate::{
     api::Call,
     members::Members,
     secrets::{KeyRing, new_key},
-    testing::{ADMIN, JOB, ON, WORKER, founding, submission},
 };
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);

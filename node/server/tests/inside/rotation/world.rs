@@ -20,6 +20,7 @@ use hodei_state::{
     more::More,
     outcome::Outcome,
 };
+use hodei_test_support::fixture::ADMIN;
 use rcgen::KeyPair;
 use rustls::{ClientConfig, ClientConnection, Connection, ServerConfig, ServerConnection};
 use rustls_pki_types::{CertificateDer, ServerName};
@@ -34,7 +35,6 @@ use crate::{
         dialing::MemberKeys,
     },
     secrets::KeyRing,
-    testing::ADMIN,
 };
 
 pub const CLUSTER: ClusterId = ClusterId(1);

@@ -1,7 +1,5 @@
 //! Random commands. They use few names, so that they affect the same jobs and workers, and sometimes absurd values.
 
-#![allow(dead_code, reason = "each test crate uses its part")]
-
 mod cas;
 mod files;
 mod pipelines;

@@ -1,6 +1,4 @@
 //! Tier 1 of `scripts/test.sh` sets `HODEI_SAMPLE=1`, so that long tests try only an eighth of their seeds or cases.
-//!
-//! The tests of several crates include this file by its path.
 
 /// How many of `all` seeds or cases to try.
 #[must_use]

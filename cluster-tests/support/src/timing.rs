@@ -1,7 +1,5 @@
 //! Promises of speed. A busy machine breaks them without a fault of the product, so tests enforce them only with
 //! `HODEI_TIMING=1`. `scripts/bench.sh timing` sets it and runs those tests one at a time.
-//!
-//! The tests of other crates include this file by its path.
 
 use std::{env, time::Duration};
 
