@@ -52,7 +52,8 @@ pub(crate) async fn call(
     let mut child = start(command, verb)
         .map_err(|error| CallError::CannotRun(error.kind(), format!("cannot run {}: {error}", command.display())))?;
     let group = ProcessGroup::of(&child);
-    let (mut answer, mut errors) = (BytesMut::new(), BytesMut::new());
+    let mut answer = BytesMut::new();
+    let mut errors = BytesMut::new();
     let ended = timeout(within, talk(&mut child, request, &mut answer, &mut errors)).await;
     let last = last_line(&mask(&errors));
     let Ok(ended) = ended else {
@@ -84,7 +85,9 @@ async fn talk(
     answer: &mut BytesMut,
     errors: &mut BytesMut,
 ) -> io::Result<ExitStatus> {
-    let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let stdin = child.stdin.take();
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     let write = async {
         if let Some(mut stdin) = stdin {
             // An executable need not read what it does not need.
@@ -183,9 +186,11 @@ mod tests {
         use std::os::unix::process::ExitStatusExt as _;
 
         let start = || Command::new("cat").stdin(Stdio::piped()).process_group(0).kill_on_drop(true).spawn().unwrap();
-        let (mut hanging, mut kept) = (start(), start());
+        let mut hanging = start();
+        let mut kept = start();
         ProcessGroup::of(&kept).keep();
-        let (mut group, _open) = (ProcessGroup::of(&hanging), hanging.stdin.take());
+        let mut group = ProcessGroup::of(&hanging);
+        let _open = hanging.stdin.take();
         // The death of the node closes the pipe, and runs no destructor.
         drop(group.guard.as_mut().unwrap().stdin.take());
         assert_eq!(hanging.wait().await.unwrap().signal(), Some(9));

@@ -17,7 +17,8 @@ impl Store {
         let name = format!("{DIRECTORY}/{object}");
         Box::pin(async move {
             self.put(&name, Bytes::from_static(CONTENT)).await.map_err(|error| error.during("write"))?;
-            let (used, deleted) = (self.read_and_list(&name).await, self.delete(&name).await);
+            let used = self.read_and_list(&name).await;
+            let deleted = self.delete(&name).await;
             used.and(deleted.map_err(|error| error.during("delete")))
         })
     }

@@ -75,7 +75,8 @@ fn begin(to: &Path) -> io::Result<(Unfinished, File)> {
 }
 
 async fn fill(mut from: Pieces<'_>, mut file: File, progress: impl Fn()) -> io::Result<Sum> {
-    let (mut sum, mut unsynced) = (Checksummer::default(), 0);
+    let mut sum = Checksummer::default();
+    let mut unsynced = 0;
     while let Some(bytes) = from.try_next().await.map_err(io::Error::other)? {
         sum.add(&bytes);
         for piece in bytes.chunks(SYNC_BYTES) {
@@ -99,7 +100,8 @@ mod tests {
     #[tokio::test]
     async fn nothing_unfinished_is_listed_and_a_missing_directory_is_not_made() {
         let dir = tempfile::tempdir().unwrap();
-        let (root, file) = (dir.path().join("store"), dir.path().join("file"));
+        let root = dir.path().join("store");
+        let file = dir.path().join("file");
         std::fs::create_dir_all(root.join("a")).unwrap();
         std::fs::write(&file, "whole").unwrap();
         let store = Store::open(&Place { to: format!("file://{}/", root.display()), ..Place::default() }).unwrap();

@@ -127,7 +127,8 @@ impl Store {
         name: &str,
         open: impl FnOnce() -> Result<(Pieces<'static>, u64), String> + Send + 'static,
     ) -> Call<'_, Sum> {
-        let (path, root) = (self.place.path(name), self.place.directory());
+        let path = self.place.path(name);
+        let root = self.place.directory();
         self.call(IDLE_TIMEOUT, async move |objects, deadline| {
             let (pieces, len) = open()?;
             let Some(root) = root else { return upload::send(&*objects, &path, pieces, len, &deadline).await };
@@ -164,7 +165,8 @@ impl Store {
     /// # Errors
     /// The object cannot be read, or differs.
     pub fn read_back(&self, name: &str, sent: Sum) -> Call<'_, ()> {
-        let (reading, deleting) = (self.get_file(name, None), self.delete(name));
+        let reading = self.get_file(name, None);
+        let deleting = self.delete(name);
         Box::pin(async move {
             if reading.await? == sent {
                 return Ok(());
@@ -190,12 +192,13 @@ impl Store {
     /// # Errors
     /// The store cannot be reached, or has no such object, or the file cannot be written.
     pub fn get_file(&self, name: &str, file: Option<&FilePath>) -> Call<'_, Sum> {
-        let (path, file) = (self.place.path(name), file.map(FilePath::to_owned));
+        let path = self.place.path(name);
+        let file = file.map(FilePath::to_owned);
         self.call(IDLE_TIMEOUT, async move |objects, deadline| {
             let mut parts = objects.get(&path).await.map_err(failed)?.into_stream();
             let unwritten = |error: io::Error| format!("cannot write the downloaded file: {error}");
-            let (mut output, mut sum) =
-                (file.map(File::create).transpose().map_err(unwritten)?, Checksummer::default());
+            let mut output = file.map(File::create).transpose().map_err(unwritten)?;
+            let mut sum = Checksummer::default();
             while let Some(part) = parts.try_next().await.map_err(failed)? {
                 deadline.extend(0);
                 sum.add(&part);
@@ -207,7 +210,8 @@ impl Store {
 
     /// All objects below a directory, in the order of their names.
     pub fn list(&self, directory: &str) -> Call<'_, Vec<Object>> {
-        let (below, root) = (self.place.path(directory), self.place.path(""));
+        let below = self.place.path(directory);
+        let root = self.place.path("");
         self.call(REQUEST_TIMEOUT, async move |objects, deadline| {
             let listed = objects.list(Some(&below)).inspect_ok(|_| deadline.extend(0));
             let found: Vec<_> = match listed.try_collect().await {
@@ -352,7 +356,8 @@ mod tests {
         use std::{fs, os::unix::fs::PermissionsExt as _};
 
         let dir = tempfile::tempdir().unwrap();
-        let (to, below) = (format!("file://{}", dir.path().display()), dir.path().join("a"));
+        let to = format!("file://{}", dir.path().display());
+        let below = dir.path().join("a");
         fs::create_dir(&below).unwrap();
         fs::set_permissions(&below, fs::Permissions::from_mode(0o775)).unwrap();
         Store::open(&Place { to, ..Place::default() }).unwrap().close_directory("a").await.unwrap();
@@ -369,7 +374,8 @@ mod tests {
         store.put("a/alive", Bytes::from_static(b"now")).await.unwrap();
         store.put("b/other", Bytes::new()).await.unwrap();
         assert_eq!(store.get("a/alive").await.unwrap().as_deref(), Some(&b"now"[..]));
-        let (large, back) = (dir.path().join("large"), dir.path().join("back"));
+        let large = dir.path().join("large");
+        let back = dir.path().join("back");
         std::fs::write(&large, vec![7; (1 << 20) + 3]).unwrap();
         let sent = store.put_file("a/0/large", &large).await.unwrap();
         assert_eq!(store.get_file("a/0/large", Some(&back)).await.unwrap(), sent);

@@ -140,7 +140,8 @@ pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<BTreeMap<PathBuf
         error => damaged(&error),
     })?;
     let mut content = zstd::Decoder::new(opened).map_err(|error| damaged(&error))?;
-    let (mut archive, mut in_memory) = (Archive::new(&mut content), BTreeMap::new());
+    let mut archive = Archive::new(&mut content);
+    let mut in_memory = BTreeMap::new();
     for entry in archive.entries().map_err(|error| damaged(&error))? {
         let mut entry = entry.map_err(|error| damaged(&error))?;
         let name = entry.path()?.into_owned();

@@ -84,7 +84,8 @@ pub async fn send(
 ) -> Result<Sum, String> {
     let size = usize::try_from(PART.max(len.div_ceil(MOST_PARTS))).map_err(|error| error.to_string())?;
     let mut parts = Parts { pieces: pieces.fuse(), rest: Bytes::new(), size, deadline: deadline.clone() };
-    let (first, mut sum) = (parts.next().await?, Checksummer::default());
+    let first = parts.next().await?;
+    let mut sum = Checksummer::default();
     if first.len() < size {
         sum.add(&first);
         deadline.extend(first.len() as u64);
@@ -121,9 +122,11 @@ mod tests {
     use crate::isolated;
 
     async fn sent(pieces: Vec<Result<Bytes, String>>) -> (Result<u64, String>, Option<Bytes>) {
-        let (objects, path) = (Arc::new(InMemory::new()), Path::from("object"));
+        let objects = Arc::new(InMemory::new());
+        let path = Path::from("object");
         let (feed, received) = relay(stream::iter(pieces).boxed());
-        let (to, at) = (objects.clone(), path.clone());
+        let to = objects.clone();
+        let at = path.clone();
         let sending = isolated::run(&isolated::Isolated, Duration::from_secs(600), async move |deadline| {
             send(&*to, &at, received, 0, &deadline).await
         });

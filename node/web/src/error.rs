@@ -180,7 +180,8 @@ impl IntoResponse for Failed {
     fn into_response(self) -> Response {
         let detail = error::detail(&self.0.status).unwrap_or_default();
         let name = self.name(&detail.code);
-        let (http, message) = (self.0.http, self.0.status.message().to_owned());
+        let http = self.0.http;
+        let message = self.0.status.message().to_owned();
         let request_id = Uuid::now_v7().to_string();
         tracing::debug!(request_id, status = http.as_u16(), message, "request failed");
         let details = (!detail.field.is_empty())

@@ -139,7 +139,8 @@ impl Spool<'_> {
             watch.allowance.set(MAX_HEADERS_LEN);
             return self.tree.insert(&path, meta, offset);
         }
-        let (size, offset) = (meta.size, self.len);
+        let size = meta.size;
+        let offset = self.len;
         self.tree.insert(&path, meta, offset)?;
         self.len = self.len.saturating_add(size);
         if self.len > MAX_UNPACKED {

@@ -110,7 +110,8 @@ impl<'a> Bytes<'a> {
     fn entries(&mut self, hash_len: usize) -> Option<Vec<PathBuf>> {
         let version =
             self.take(4).filter(|magic| magic == b"DIRC").and(self.number(4)).filter(|it| (2..=4).contains(it))?;
-        let (mut paths, mut path) = (Vec::new(), Vec::new());
+        let mut paths = Vec::new();
+        let mut path = Vec::new();
         for _ in 0..self.number(4)? {
             let start = self.0.len();
             self.take(STAT_LEN + hash_len)?;
@@ -142,7 +143,8 @@ impl<'a> Bytes<'a> {
     /// The hash of the shared index, and whether its entry at a position is deleted.
     fn link(&mut self, hash_len: usize) -> Option<(String, impl Fn(u64) -> bool)> {
         let mut link = loop {
-            let (name, len) = (self.take(4)?, self.number(4)?);
+            let name = self.take(4)?;
+            let len = self.number(4)?;
             let content = Bytes(self.take(len as usize)?);
             if name == b"link" {
                 break content;
@@ -150,7 +152,8 @@ impl<'a> Bytes<'a> {
         };
         let hash = link.take(hash_len)?.iter().fold(String::new(), |hex, byte| hex + &format!("{byte:02x}"));
         // An EWAH bitmap: each marker has a run of equal words, and the number of plain ones that follow it.
-        let (mut runs, mut end) = (Vec::new(), 0);
+        let mut runs = Vec::new();
+        let mut end = 0;
         let words = link.take(4).and_then(|_| link.number(4)).unwrap_or(0);
         let mut words = Bytes(link.take(words as usize * 8)?);
         while let Some(marker) = words.number(8) {

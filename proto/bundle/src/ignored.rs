@@ -73,7 +73,8 @@ impl Rules {
             return Ok(outer);
         }
         let bytes = fs::read(&file).map_err(|error| Error::file("read", &file, error))?;
-        let (mut builder, is_own) = (GitignoreBuilder::new("."), file.ends_with(OWN_FILE));
+        let mut builder = GitignoreBuilder::new(".");
+        let is_own = file.ends_with(OWN_FILE);
         for (number, line) in String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').lines().enumerate() {
             // Git passes over a line that it cannot read. In our own file, that would send what was meant to stay here.
             if let Err(error) = builder.add_line(None, &if is_own { line.to_owned() } else { as_in_git(line) })
@@ -101,7 +102,8 @@ impl Rules {
 /// A line of Git in the library's syntax, which has alternatives in braces and no classes.
 fn as_in_git(line: &str) -> String {
     let line = CLASSES.iter().fold(line.to_owned(), |line, (class, members)| line.replace(class, members));
-    let (mut written, mut is_escaped) = (String::new(), false);
+    let mut written = String::new();
+    let mut is_escaped = false;
     for char in line.chars() {
         if !is_escaped && "{}".contains(char) {
             written.push('\\');

@@ -36,7 +36,8 @@ impl IndexWriter {
     }
 
     pub fn add(&mut self, path: &Path, meta: &Meta) {
-        let (path, modified) = (bytes(path), since_epoch(meta.modified));
+        let path = bytes(path);
+        let modified = since_epoch(meta.modified);
         let shared = path.iter().zip(&self.previous).take_while(|(a, b)| a == b).count();
         self.bytes.push(match meta.kind {
             Kind::File => b'f',
@@ -88,7 +89,8 @@ impl Index {
             return Err(Error::damaged("it has no footer"));
         }
         let mut fields = Fields(&footer[SKIPPABLE_HEADER_LEN..]);
-        let (len, version) = (u64::from(fields.u32()?), fields.u32()?);
+        let len = u64::from(fields.u32()?);
+        let version = fields.u32()?;
         if version != VERSION {
             return Err(Error::Invalid(format!(
                 "the bundle has format {version}, and this program reads {VERSION}: upgrade it"
@@ -106,7 +108,8 @@ impl Index {
         let plain = plain.ok_or_else(|| Error::damaged("its index cannot be decompressed"))?;
         let mut fields = Fields(&plain);
         let (entries, tar_len) = parse_entries(&mut fields)?;
-        let (mut frame_bounds, mut end) = (vec![0], 0);
+        let mut frame_bounds = vec![0];
+        let mut end = 0;
         for _ in 0..tar_len.div_ceil(FRAME_LEN as u64) {
             let len = fields.u32()?;
             if len as usize > zstd_safe::compress_bound(FRAME_LEN) {
@@ -201,7 +204,9 @@ fn parse_entries(fields: &mut Fields<'_>) -> Result<(Vec<Entry>, u64)> {
         return Err(over_limit());
     }
     let mut entries: Vec<Entry> = Vec::with_capacity(count);
-    let (mut tar_len, mut unpacked, mut names) = (0, 0_u64, 0);
+    let mut tar_len = 0;
+    let mut unpacked = 0_u64;
+    let mut names = 0;
     for _ in 0..count {
         let previous = entries.last().map_or(Path::new(""), |entry| &entry.path);
         let (path, meta) = parse_entry(fields, bytes(previous))?;
@@ -231,7 +236,8 @@ fn parse_entry(fields: &mut Fields<'_>, previous: &[u8]) -> Result<(Vec<u8>, Met
     let [kind] = fields.array()?;
     let mode = fields.u16()?;
     let size = u64::from_le_bytes(fields.array()?);
-    let (seconds, nanos) = (i64::from_le_bytes(fields.array()?), fields.u32()?);
+    let seconds = i64::from_le_bytes(fields.array()?);
+    let nanos = fields.u32()?;
     let shared =
         previous.get(..fields.u16()?.into()).ok_or_else(|| Error::damaged("a path in its index is incomplete"))?;
     let path = [shared, fields.text()?].concat();

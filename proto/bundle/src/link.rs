@@ -10,7 +10,9 @@ const MAX_LINKS: usize = 40;
 /// What a link needs in order to lead somewhere: the links on its way, and last its target, which is empty for the top itself.
 /// `None` if it leads outside or nowhere. All paths are relative to the top, and `kind_of` gets none with a link in it.
 pub(crate) fn way(link: &Path, kind_of: &dyn Fn(&Path) -> Option<Kind>) -> Option<Vec<PathBuf>> {
-    let (mut way, mut at, mut rest) = (Vec::new(), PathBuf::new(), link.to_owned());
+    let mut way = Vec::new();
+    let mut at = PathBuf::new();
+    let mut rest = link.to_owned();
     loop {
         let mut components = rest.components();
         let Some(next) = components.next() else { break };

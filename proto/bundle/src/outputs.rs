@@ -112,7 +112,8 @@ impl Outputs<'_> {
 
     /// What patterns match behind links to folders, with the links on the way, and whether it is required.
     fn behind_links(self, root: &Path, seen: &Seen) -> BTreeMap<PathBuf, bool> {
-        let (mut open, mut found) = (seen.passable.take(), BTreeMap::new());
+        let mut open = seen.passable.take();
+        let mut found = BTreeMap::new();
         for _ in 0..MAX_ENTRIES {
             let Some((path, number, at)) = open.pop() else { break };
             let way = link::way(&path, &|path| kind_on_disk(root, path));
@@ -128,7 +129,8 @@ impl Outputs<'_> {
                 continue;
             }
             for entry in fs::read_dir(root.join(&path)).into_iter().flatten().flatten() {
-                let (name, is_folder) = (entry.file_name(), entry.file_type().is_ok_and(|it| it.is_dir()));
+                let name = entry.file_name();
+                let is_folder = entry.file_type().is_ok_and(|it| it.is_dir());
                 let at = if is_folder { pattern.step(&at, &name) } else { pattern.behind_link(&at, &name) };
                 open.extend((!at.is_dead()).then(|| (path.join(name), number, at)));
             }
@@ -144,9 +146,12 @@ impl Outputs<'_> {
         first: BTreeMap<PathBuf, bool>,
     ) -> Result<BTreeSet<PathBuf>> {
         let mut required: BTreeSet<_> = first.iter().filter(|(_, is)| **is).map(|(path, _)| path.clone()).collect();
-        let (mut first, mut followed, mut lost) = (first.into_keys().collect(), BTreeSet::new(), Vec::new());
+        let mut first = first.into_keys().collect();
+        let mut followed = BTreeSet::new();
+        let mut lost = Vec::new();
         let mut aliases = BTreeMap::<_, Vec<_>>::new();
-        let (kind_of, mut brought) = (|path: &Path| kind_on_disk(root, path), BTreeSet::new());
+        let kind_of = |path: &Path| kind_on_disk(root, path);
+        let mut brought = BTreeSet::new();
         loop {
             let links =
                 chosen.selection.tree.entries().iter().filter(|(_, (meta, _))| matches!(meta.kind, Kind::Link(_)));
@@ -216,7 +221,8 @@ impl Outputs<'_> {
         let mut files: Vec<_> =
             tree.entries().iter().map(|(path, (meta, _))| (is_optional(path), meta.size, path.clone())).collect();
         files.sort_unstable();
-        let (mut left, mut dropped) = (self.max_bytes, [Vec::new(), Vec::new()]);
+        let mut left = self.max_bytes;
+        let mut dropped = [Vec::new(), Vec::new()];
         for (is_optional, size, path) in files {
             if let Some(rest) = left.checked_sub(size) {
                 left = rest;

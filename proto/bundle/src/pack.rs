@@ -24,7 +24,8 @@ pub fn pack(selection: &Selection, mut out: impl Write, progress: &mut dyn FnMut
 fn write(selection: &Selection, out: &mut dyn Write, progress: &mut dyn FnMut(u64)) -> Result<Summary> {
     selection.tree.check()?;
     let mut writer = Writer::new(out, progress)?;
-    let (mut folders, mut bytes) = (OpenFolders::default(), 0_u64);
+    let mut folders = OpenFolders::default();
+    let mut bytes = 0_u64;
     for (path, (selected, root)) in selection.tree.entries() {
         if selected.kind != Kind::File {
             writer.add(path, selected, io::empty(), Error::Stream)?;

@@ -139,7 +139,8 @@ fn parse_parts(text: &str) -> Result<Vec<Part>, &'static str> {
 }
 
 fn parse_name(name: &str) -> Result<Vec<Token>, &'static str> {
-    let (mut chars, mut tokens) = (name.chars(), Vec::new());
+    let mut chars = name.chars();
+    let mut tokens = Vec::new();
     while let Some(char) = chars.next() {
         tokens.push(match char {
             '*' => Token::Star,

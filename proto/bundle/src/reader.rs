@@ -38,7 +38,8 @@ impl<R: Read + Seek> Reader<R> {
     /// Clone it to hold entries while you copy.
     /// A digest of names, modes and contents. Unlike that of the bundle, it does not depend on modification times.
     pub fn content_digest(&mut self) -> Result<Digest> {
-        let (mut hasher, index) = (Hasher::new(), Arc::clone(self.index()));
+        let mut hasher = Hasher::new();
+        let index = Arc::clone(self.index());
         for entry in index.entries() {
             hasher.update(&Meta { modified: UNIX_EPOCH, ..entry.meta() }.header(&entry.path));
             self.copy(entry, 0..entry.size, &mut hasher)?;

@@ -199,10 +199,13 @@ impl Selection {
             if earlier.kind == kind && kind != Kind::File {
                 return Ok(());
             }
-            let (first, second) = (self.roots[*root].source(path), self.last_root().source(path));
+            let first = self.roots[*root].source(path);
+            let second = self.last_root().source(path);
             let identity = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
             if identity(&first).is_none_or(|first| Some(first) != identity(&second)) {
-                let (first, second, path) = (first.display(), second.display(), path.display());
+                let first = first.display();
+                let second = second.display();
+                let path = path.display();
                 return Err(Error::Invalid(format!("{first} and {second} would both arrive as {path}")));
             }
             // One file in two ways. If a link was also named, and so followed, its content is wanted.

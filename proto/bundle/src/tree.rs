@@ -87,7 +87,9 @@ impl<T> Tree<T> {
 
     pub fn too_large(&self, bytes: u64) -> Error {
         let sizes = self.entries.iter().map(|(path, (meta, _))| (&**path, meta.size)).filter(|(_, size)| *size > 0);
-        let (has, limit, largest) = (size_text(bytes), size_text(MAX_UNPACKED), largest(sizes.collect(), size_text));
+        let has = size_text(bytes);
+        let limit = size_text(MAX_UNPACKED);
+        let largest = largest(sizes.collect(), size_text);
         Error::TooLarge(format!("the files have {has}, and the limit is {limit}; the largest: {largest}"))
     }
 

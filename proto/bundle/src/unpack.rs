@@ -101,7 +101,9 @@ fn below(entries: &[Entry], top: &Path) -> Range<usize> {
 
 /// Adds what is wanted under its path through a link to a folder. Returns the links on these ways.
 fn add_behind_links(index: &Index, is_wanted: &mut [bool], wanted: &mut dyn FnMut(&Path) -> bool) -> Vec<usize> {
-    let (entries, mut passed, mut budget) = (index.entries(), Vec::new(), MAX_ASKED_BEHIND_LINKS);
+    let entries = index.entries();
+    let mut passed = Vec::new();
+    let mut budget = MAX_ASKED_BEHIND_LINKS;
     let links: Vec<_> =
         (0..entries.len()).filter(|at| !is_wanted[*at] && matches!(entries[*at].kind, Kind::Link(_))).collect();
     for link in links.into_iter().map(|at| &entries[at].path) {
@@ -144,7 +146,8 @@ pub fn check_edits(index: &Index, entries: &[&Entry], to: &Path, submitted: Opti
             let (Ok(time), next_second) = (found.modified(), entry.modified + Duration::from_secs(1)) else { continue };
             let is_same = found.len() == entry.size && (entry.modified..next_second).contains(&time);
             if !is_same && (time > entry.modified || submitted.is_some_and(|submitted| time > submitted)) {
-                let (path, link) = (to.join(&entry.path), link.display());
+                let path = to.join(&entry.path);
+                let link = link.display();
                 let why = format!("{} has changed here, and the link {link} brings another", path.display());
                 return Err(Error::Invalid(why));
             }
@@ -349,9 +352,11 @@ impl<'a> Target<'a> {
     ) -> Result<()> {
         static NEXT_TEMPORARY: AtomicU64 = AtomicU64::new(0);
         self.enter(parent(&entry.path))?;
-        let (folder, name) = (self.current(), entry.path.file_name().expect("the index has only plain names"));
+        let folder = self.current();
+        let name = entry.path.file_name().expect("the index has only plain names");
         let path = self.path.join(name);
-        let (mut used, mut needs_other_name) = (name.to_owned(), entry.size > MAX_IN_PLACE_BYTES);
+        let mut used = name.to_owned();
+        let mut needs_other_name = entry.size > MAX_IN_PLACE_BYTES;
         let created = loop {
             if needs_other_name {
                 if is_folder(folder, name) {

@@ -6,7 +6,8 @@ const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 #[must_use]
 pub fn encode(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len().div_ceil(5) * 8);
-    let (mut buffer, mut bits) = (0u32, 0);
+    let mut buffer = 0u32;
+    let mut bits = 0;
     for &byte in bytes {
         buffer = (buffer << 8) | u32::from(byte);
         bits += 8;
@@ -25,7 +26,8 @@ pub fn encode(bytes: &[u8]) -> String {
 #[must_use]
 pub fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
     let mut bytes = Vec::with_capacity(N);
-    let (mut buffer, mut bits) = (0u32, 0);
+    let mut buffer = 0u32;
+    let mut bits = 0;
     for digit in text.bytes() {
         let value = ALPHABET.iter().position(|&known| known == digit)?;
         buffer = (buffer << 5) | u32::try_from(value).ok()?;

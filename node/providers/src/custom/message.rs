@@ -217,7 +217,8 @@ impl Report {
 
 impl State {
     pub(super) fn polled(self, worker: &str) -> Polled {
-        let (cause, blames_agent) = (self.report.cause(), self.report.blames_agent());
+        let cause = self.report.cause();
+        let blames_agent = self.report.blames_agent();
         let is_lost = self.report.has_ended() && self.report.exit_code.is_none();
         let Report { phase, exit_code, out_of_memory, message, mut output, .. } = self.report;
         let phase = match (phase, exit_code) {

@@ -126,7 +126,8 @@ impl Custom {
 
     /// Calls `create`, and again while that is throttled.
     async fn order(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<State, Failure> {
-        let (deadline, mut backoff) = (tokio::time::Instant::now() + THROTTLING_TIMEOUT, THROTTLING_BACKOFF);
+        let deadline = tokio::time::Instant::now() + THROTTLING_TIMEOUT;
+        let mut backoff = THROTTLING_BACKOFF;
         let _place = self.calls.turn_to_create().await;
         loop {
             match self.ask(Verb::Create, Subject::of_spec(spec)).await {
@@ -155,7 +156,8 @@ fn with_advice(failure: Failure, spec: &WorkerSpec) -> Failure {
     if spec.machine.bootstrap.is_some() {
         return failure;
     }
-    let (architecture, path) = (&spec.machine.architecture, spec.machine.agent.display());
+    let architecture = &spec.machine.architecture;
+    let path = spec.machine.agent.display();
     Failure::new(
         failure.kind,
         format!("{}; the node has no agent for {architecture}: install it as {path}", failure.words),

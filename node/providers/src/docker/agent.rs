@@ -111,7 +111,9 @@ pub(crate) fn needs_libraries(binary: &[u8]) -> bool {
         Some(bytes.iter().rev().fold(0_usize, |number, byte| number << 8 | usize::from(*byte)))
     };
     let find = || {
-        let (table, size, count) = (number(32, 8)?, number(54, 2)?, number(56, 2)?);
+        let table = number(32, 8)?;
+        let size = number(54, 2)?;
+        let count = number(56, 2)?;
         let mut kinds = (0..count).map(|index| number(table.checked_add(index * size)?, 4));
         kinds.find_map(|kind| (kind? == INTERPRETER as usize).then_some(()))
     };
@@ -161,7 +163,8 @@ pub(super) async fn install(
     container: &str,
     image: &str,
 ) -> Result<(), Failure> {
-    let (mut seen, mut since) = (None, Instant::now());
+    let mut seen = None;
+    let mut since = Instant::now();
     while !is_installed(client, agent, container).await? {
         let body = ContainerCreateBody {
             image: Some(image.to_owned()),

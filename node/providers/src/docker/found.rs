@@ -184,7 +184,8 @@ mod tests {
         let config = dir.path().join(".docker");
         // SHA-256 of `far`, as Docker names the context's directories.
         let id = "512eea46ceb3921dff4363c7069d89d4964d1d9fccaa0f411851a7aa60a5c868";
-        let (meta, tls) = (config.join("contexts/meta").join(id), config.join("contexts/tls").join(id).join("docker"));
+        let meta = config.join("contexts/meta").join(id);
+        let tls = config.join("contexts/tls").join(id).join("docker");
         fs::create_dir_all(&meta).unwrap();
         let context =
             r#"{"Name":"far","Metadata":{},"Endpoints":{"docker":{"Host":"tcp://far:2376","SkipTLSVerify":false}}}"#;

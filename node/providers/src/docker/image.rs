@@ -50,7 +50,8 @@ async fn pull(client: &Client, spec: &WorkerSpec) -> Result<(), Failure> {
         ..DockerCredentials::default()
     });
     let mut news = client.docker.create_image(Some(options), None, credentials);
-    let (mut layers, mut by) = (Layers::default(), Instant::now() + DOWNLOAD_STALL_TIMEOUT);
+    let mut layers = Layers::default();
+    let mut by = Instant::now() + DOWNLOAD_STALL_TIMEOUT;
     loop {
         match timeout_at(by, news.next()).await {
             Ok(None) => return Ok(()),

@@ -84,7 +84,9 @@ impl From<Error> for Refusal {
 
 /// The root cause of an error is the informative one. The others only repeat that a request has failed.
 fn causes(error: &Error) -> (String, Option<io::ErrorKind>) {
-    let (mut words, mut kind, mut next) = (error.to_string(), None, error.source());
+    let mut words = error.to_string();
+    let mut kind = None;
+    let mut next = error.source();
     while let Some(cause) = next {
         words = cause.to_string();
         kind = cause.downcast_ref::<io::Error>().map(io::Error::kind).or(kind);

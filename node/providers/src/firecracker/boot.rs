@@ -56,8 +56,11 @@ impl Firecracker {
         image: &Path,
         spec: &WorkerSpec,
     ) -> Result<(), Failure> {
-        let (options, path, id) = (self.options.clone(), directory.path.clone(), directory.record.id.clone());
-        let (image, wanted) = (image.to_owned(), spec.clone());
+        let options = self.options.clone();
+        let path = directory.path.clone();
+        let id = directory.record.id.clone();
+        let image = image.to_owned();
+        let wanted = spec.clone();
         let tap = blocking(move || {
             let user = network::user(&id);
             let tap = network::add(&id, options.gateway, user)?;

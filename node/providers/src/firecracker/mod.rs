@@ -80,7 +80,8 @@ impl Firecracker {
 
     async fn make(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
         let image = self.options.image(spec)?;
-        let (directories, worker) = (self.processes.directories.clone(), spec.worker.clone());
+        let directories = self.processes.directories.clone();
+        let worker = spec.worker.clone();
         let (directory, is_new) = blocking(move || directories.create(&worker)).await?;
         if is_new {
             steps(Step::Created);
@@ -108,7 +109,8 @@ impl Firecracker {
     }
 
     async fn end(&self, id: &str) -> Result<(), Failure> {
-        let (directories, id) = (self.processes.directories.clone(), id.to_owned());
+        let directories = self.processes.directories.clone();
+        let id = id.to_owned();
         let Some(directory) = blocking(move || directories.with_id(&id)).await? else { return Ok(()) };
         // Init then stops the agent. If nothing listens, the machine has exited or will be killed.
         if let Err(failure) = api::act(&boot::jail(&directory), "SendCtrlAltDel").await {
@@ -125,7 +127,8 @@ impl Firecracker {
     }
 
     async fn remove(&self, id: &str) -> Result<(), Failure> {
-        let (directories, id) = (self.processes.directories.clone(), id.to_owned());
+        let directories = self.processes.directories.clone();
+        let id = id.to_owned();
         blocking(move || {
             let Some(directory) = directories.with_id(&id)? else { return Ok(()) };
             let Some(_lock) = kill(&directory)? else { return Ok(()) };
@@ -178,7 +181,8 @@ impl WorkerLifecycle for Firecracker {
     }
 
     fn status<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Observed>> {
-        let (directories, worker) = (self.processes.directories.clone(), worker.to_owned());
+        let directories = self.processes.directories.clone();
+        let worker = worker.to_owned();
         blocking(move || directories.named(&worker)?.map(|directory| observe(&directory)).transpose()).boxed()
     }
 

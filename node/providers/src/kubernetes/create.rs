@@ -22,7 +22,8 @@ const TRIES: u32 = 5;
 
 impl Kubernetes {
     pub(super) async fn make(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
-        let (begun, mut words) = (Instant::now(), WaitReporter::new(steps));
+        let begun = Instant::now();
+        let mut words = WaitReporter::new(steps);
         let cluster = self.connect().await?;
         let name = worker_name(&spec.worker);
         let known = match self.own_pod(&cluster, &name).await? {
@@ -55,7 +56,8 @@ impl Kubernetes {
         by: Instant,
         words: &mut WaitReporter<'_>,
     ) -> Result<Observed, Failure> {
-        let (secret, name) = (pod::secret(&self.settings, spec)?, worker_name(&spec.worker));
+        let secret = pod::secret(&self.settings, spec)?;
+        let name = worker_name(&spec.worker);
         // Known if this call has made it.
         let secret = create(
             || async { cluster.secrets.create(&PostParams::default(), &secret).await.map(|made| made.metadata.uid) },
@@ -93,7 +95,8 @@ impl Kubernetes {
         by: Instant,
         words: &mut WaitReporter<'_>,
     ) -> Result<Pod, Failure> {
-        let (pod, name) = (pod::pod(&self.settings, spec)?, worker_name(&spec.worker));
+        let pod = pod::pod(&self.settings, spec)?;
+        let name = worker_name(&spec.worker);
         create(
             || async { cluster.pods.create(&PostParams::default(), &pod).await },
             || async { cluster.pod(&name).await.map_err(Failure::from) },
@@ -127,7 +130,8 @@ async fn create<T, C: Future<Output = Result<T, kube::Error>>, F: Future<Output 
     by: Instant,
     words: &mut WaitReporter<'_>,
 ) -> Result<T, Failure> {
-    let (mut tries, mut pause) = (0, POLL_INTERVAL_RANGE.0);
+    let mut tries = 0;
+    let mut pause = POLL_INTERVAL_RANGE.0;
     loop {
         let refusal = match call(create()).await {
             Ok(made) => return Ok(made),

@@ -34,7 +34,8 @@ impl PodEvents {
 
     /// Why the kubelet did not get this image, unless it has got it since: the reason and message that the status will have.
     pub(super) fn image_error(&self, image: &str) -> Option<(&'static str, &str)> {
-        let (failed_pull, image) = (format!("Failed to pull image \"{image}\": "), format!("\"{image}\""));
+        let failed_pull = format!("Failed to pull image \"{image}\": ");
+        let image = format!("\"{image}\"");
         let newest = self.0.iter().rev().find_map(|event| {
             let message = event.message.as_deref().filter(|message| message.contains(&image))?;
             Some(match event.reason.as_deref()? {

@@ -168,7 +168,8 @@ impl Kubernetes {
         let pods = pods.items.iter().map(|pod| (Resource::Pod, &pod.metadata));
         let all = pods.chain(lonely.map(|secret| (Resource::Secret, &secret.metadata)));
         let listed = all.filter_map(|(resource, metadata)| {
-            let (name, uid) = (metadata.name.clone()?, metadata.uid.clone()?);
+            let name = metadata.name.clone()?;
+            let uid = metadata.uid.clone()?;
             let worker = metadata.labels.as_ref()?.get(pod::WORKER_ID)?.clone();
             Some(WorkerEntry { id: Id { resource, name, uid }.to_string(), worker })
         });
@@ -236,7 +237,8 @@ impl WorkerHealth for Kubernetes {
 impl WorkerLogs for Kubernetes {
     fn tail<'a>(&'a self, id: &'a str, lines: u32) -> Answer<'a, Vec<String>> {
         async move {
-            let (cluster, id) = (self.connect().await?, Id::read(id));
+            let cluster = self.connect().await?;
+            let id = Id::read(id);
             match self.this_pod(&cluster, &id).await? {
                 Some(_) => cluster.tail(&id.name, lines).await,
                 None => Ok(Vec::new()),

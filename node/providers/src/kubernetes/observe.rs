@@ -25,7 +25,8 @@ pub(super) fn worker_of(owner: &Owner, object: &impl kube::ResourceExt) -> Resul
 pub(super) fn observe(owner: &Owner, pod: &Pod) -> Result<Observed, Failure> {
     let worker = worker_of(owner, pod)?;
     let metadata = &pod.metadata;
-    let (name, uid) = (metadata.name.clone().unwrap_or_default(), metadata.uid.clone().unwrap_or_default());
+    let name = metadata.name.clone().unwrap_or_default();
+    let uid = metadata.uid.clone().unwrap_or_default();
     let id = Id { resource: Resource::Pod, name, uid }.to_string();
     Ok(Observed { id, worker, phase: phase(pod), words: words(pod) })
 }

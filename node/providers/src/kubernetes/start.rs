@@ -60,8 +60,12 @@ impl Kubernetes {
         begun: Instant,
         words: &mut WaitReporter<'_>,
     ) -> Result<Observed, Failure> {
-        let (mut has_pulled, mut is_pulling, mut pause) = (false, false, POLL_INTERVAL_RANGE.0);
-        let (mut heard, mut moved, mut troubled) = (begun, begun, None);
+        let mut has_pulled = false;
+        let mut is_pulling = false;
+        let mut pause = POLL_INTERVAL_RANGE.0;
+        let mut heard = begun;
+        let mut moved = begun;
+        let mut troubled = None;
         loop {
             let pod = match cluster.pod(&id.name).await {
                 Err(refusal) if refusal.is_passing() && heard.elapsed() < API_OUTAGE_TIMEOUT => {

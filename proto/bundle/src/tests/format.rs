@@ -35,7 +35,9 @@ fn grow(rng: &mut SmallRng, folder: &Path, depth: u32) {
 #[test]
 fn random_trees_survive_all_ways() {
     for seed in 0..40 {
-        let (from, to, scratch) = (folder(&[]), folder(&[]), folder(&[]));
+        let from = folder(&[]);
+        let to = folder(&[]);
+        let scratch = folder(&[]);
         grow(&mut SmallRng::seed_from_u64(seed), from.path(), 3);
         let bundle = bundle_of(from.path());
         for round in 0..2 {
@@ -44,7 +46,8 @@ fn random_trees_survive_all_ways() {
         }
         assert!(bundle_of(to.path()) == bundle, "seed {seed}: a copy makes another bundle");
 
-        let (mut tar, mut again) = (TarWriter::new(Vec::new()), Vec::new());
+        let mut tar = TarWriter::new(Vec::new());
+        let mut again = Vec::new();
         append(&mut tar, &bundle, "", &patterns(&["."]));
         let tar = tar.finish().unwrap();
         assert!(zstd::decode_all(&bundle[..]).unwrap() == tar, "seed {seed}");
@@ -59,7 +62,8 @@ fn damage_gives_an_error_or_the_right_content() {
     let bundle = bundle_of(folder(&["a/b=twenty bytes of text", "c->a"]).path());
     let read = |bundle: &[u8]| -> Result<(Vec<Entry>, Vec<u8>)> {
         let mut reader = Reader::new(Cursor::new(bundle))?;
-        let (entries, mut contents) = (reader.index().entries().to_vec(), Vec::new());
+        let entries = reader.index().entries().to_vec();
+        let mut contents = Vec::new();
         entries.iter().try_for_each(|entry| reader.copy(entry, 0..u64::MAX, &mut contents))?;
         Ok((entries, contents))
     };
@@ -100,8 +104,9 @@ fn parse(plain: &[u8]) -> Result<Index> {
 
 #[test]
 fn an_index_with_a_good_checksum_is_still_checked() {
-    let (file, folder, link) =
-        (|| meta(Kind::File, 1), || meta(Kind::Directory, 0), || meta(Kind::Link("/etc".into()), 0));
+    let file = || meta(Kind::File, 1);
+    let folder = || meta(Kind::Directory, 0);
+    let link = || meta(Kind::Link("/etc".into()), 0);
     for name in ["", ".", "..", "../a", "/a", "a/", "a//b", "a/../b", "a\0"] {
         assert!(refused(parse(&plain_index(&[("A", folder()), (name, file())])), "plain relative").is_damaged());
     }
@@ -137,7 +142,8 @@ fn a_frame_cannot_give_more_than_the_index_declares() {
 /// Stored bundles must stay readable. The compressed bytes may change with zstd; what they hold may not.
 #[test]
 fn the_format_is_fixed() {
-    let (mut bundle, mut no_progress) = (Vec::new(), |_| {});
+    let mut bundle = Vec::new();
+    let mut no_progress = |_| {};
     let mut writer = Writer::new(&mut bundle, &mut no_progress).unwrap();
     let long = format!("a/{}", "b".repeat(120));
     for (path, meta) in
@@ -177,7 +183,8 @@ fn a_range_needs_only_its_frames() {
     fs::write(from.path().join("b"), &content).unwrap();
     let bundle = bundle_of(from.path());
     let index = Index::read(Cursor::new(&bundle)).unwrap();
-    let (entry, border) = (index.find("./b").unwrap(), FRAME_LEN - 3 * 512);
+    let entry = index.find("./b").unwrap();
+    let border = FRAME_LEN - 3 * 512;
     let cases = [(0, border, 1), (border, border + 1, 1), (border - 1, border + 1, 2), (5, 5, 0), (1, usize::MAX, 3)];
     for (start, end, frames) in cases {
         let span = index.span(entry, start as u64..end as u64);

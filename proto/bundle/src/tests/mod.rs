@@ -54,9 +54,12 @@ fn outputs(root: &Path, texts: &[&str], max_bytes: u64) -> Chosen {
 }
 
 fn packed(selection: &Selection) -> Vec<u8> {
-    let (mut bundle, mut done) = (Vec::new(), 0);
+    let mut bundle = Vec::new();
+    let mut done = 0;
     let summary = pack(selection, &mut bundle, &mut |bytes| done = bytes).unwrap();
-    let (size, unpacked, files) = (bundle.len() as u64, selection.bytes(), selection.files());
+    let size = bundle.len() as u64;
+    let unpacked = selection.bytes();
+    let files = selection.files();
     assert_eq!((summary, done), (Summary { digest: Digest::of(&bundle), size, unpacked, files }, unpacked));
     bundle
 }
@@ -92,12 +95,14 @@ struct Seen {
 fn look(root: &Path) -> BTreeMap<PathBuf, Seen> {
     let mut all = BTreeMap::new();
     for item in fs::read_dir(root).unwrap().map(Result::unwrap) {
-        let (name, path, found) = (PathBuf::from(item.file_name()), item.path(), item.metadata().unwrap());
+        let name = PathBuf::from(item.file_name());
+        let path = item.path();
+        let found = item.metadata().unwrap();
         if found.is_dir() {
             all.extend(look(&path).into_iter().map(|(below, seen)| (name.join(below), seen)));
         }
-        let (content, target) =
-            (found.is_file().then(|| Digest::of(&fs::read(&path).unwrap())), fs::read_link(&path).ok());
+        let content = found.is_file().then(|| Digest::of(&fs::read(&path).unwrap()));
+        let target = fs::read_link(&path).ok();
         all.insert(
             name,
             Seen { mode: found.mode(), seconds: found.mtime(), nanos: found.mtime_nsec(), content, target },

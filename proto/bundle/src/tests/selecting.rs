@@ -84,7 +84,8 @@ fn too_many_optional_files_cost_no_required_one() {
 #[test]
 fn a_file_that_has_changed_is_packed_as_it_is() {
     let root = folder(&["a/b"]);
-    let (selection, mut bundle) = (everything(root.path()), Vec::new());
+    let selection = everything(root.path());
+    let mut bundle = Vec::new();
     shell(root.path(), "echo more >>a/b");
     assert_eq!(pack(&selection, &mut bundle, &mut |_| {}).unwrap().unpacked, 8);
     assert_eq!(bundle, bundle_of(root.path()));
@@ -221,7 +222,8 @@ fn a_pattern_passes_through_links_to_folders() {
     assert_eq!(kept(&["latest", "!latest/log"]), kept(&["latest/m"]));
     assert_eq!(kept(&["latest", "!r"]), ("latest->o/b".into(), true));
 
-    let (bundle, to) = (packed(&outputs(root.path(), &["latest"], MAX_UNPACKED).selection), tempdir().unwrap());
+    let bundle = packed(&outputs(root.path(), &["latest"], MAX_UNPACKED).selection);
+    let to = tempdir().unwrap();
     let only = Unpack { patterns: &patterns(&["latest/m"]), ..Unpack::default() };
     unpack(Cursor::new(&bundle), to.path(), &only, &mut |_| {}).unwrap();
     assert_eq!((to.path().join("latest/m").exists(), to.path().join("latest/log").exists()), (true, false));
@@ -232,7 +234,8 @@ fn a_link_undoes_no_edit() {
     let root = folder(&["dist/src->../src", "src/conf=sent"]);
     let index = Index::read(Cursor::new(packed(&outputs(root.path(), &["dist"], MAX_UNPACKED).selection))).unwrap();
     let check = |submitted| check_edits(&index, &choose_if(&index, &mut |_| true).0, root.path(), submitted);
-    let (file, hour) = (root.path().join("src/conf"), std::time::Duration::from_secs(3_600));
+    let file = root.path().join("src/conf");
+    let hour = std::time::Duration::from_secs(3_600);
     let now = std::time::SystemTime::now();
     check(Some(now - hour)).unwrap();
     fs::write(&file, "edited").unwrap();

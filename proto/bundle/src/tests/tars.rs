@@ -5,7 +5,8 @@ use tar::{EntryType, Header};
 use super::*;
 
 fn convert(tar: impl Read) -> Result<Vec<u8>> {
-    let (scratch, mut bundle) = (folder(&[]), Vec::new());
+    let scratch = folder(&[]);
+    let mut bundle = Vec::new();
     let result = from_tar(tar, scratch.path(), &mut bundle);
     assert!(look(scratch.path()).is_empty());
     result.map(|_| bundle)
@@ -56,7 +57,8 @@ fn what_tar_writes_is_read() {
 
 #[test]
 fn tar_reads_what_is_written() {
-    let (from, work) = (sample(), folder(&["plain/"]));
+    let from = sample();
+    let work = folder(&["plain/"]);
     symlink("t".repeat(300), from.path().join("n".repeat(200))).unwrap();
     let bundle = bundle_of(from.path());
     let mut tar = TarWriter::new(Vec::new());
@@ -71,7 +73,8 @@ fn tar_reads_what_is_written() {
 #[test]
 #[ignore = "needs zstd"]
 fn zstd_and_tar_read_a_bundle() {
-    let (from, work) = (sample(), folder(&["bundle/"]));
+    let from = sample();
+    let work = folder(&["bundle/"]);
     symlink("t".repeat(300), from.path().join("n".repeat(200))).unwrap();
     fs::write(work.path().join("bundle.zst"), bundle_of(from.path())).unwrap();
     shell(work.path(), "zstd -dc bundle.zst >bundle.tar; tar xpf bundle.tar -C bundle");

@@ -7,8 +7,11 @@ use super::*;
 
 #[test]
 fn patterns_choose_and_the_prefix_places() {
-    let (from, to) = (folder(&["dist/a.deb", "dist/a.txt", "dist/sub/l->x", "other/b"]), folder(&[]));
-    let (bundle, to, mut done) = (bundle_of(from.path()), to.path().join("new/out"), 0);
+    let from = folder(&["dist/a.deb", "dist/a.txt", "dist/sub/l->x", "other/b"]);
+    let to = folder(&[]);
+    let bundle = bundle_of(from.path());
+    let to = to.path().join("new/out");
+    let mut done = 0;
     let options =
         Unpack { prefix: Path::new("./7/debs/"), patterns: &patterns(&["dist/*.deb", "none", "**/l", "*/a.deb"]) };
     let unpacked = unpack(Cursor::new(&bundle), &to, &options, &mut |bytes| done = bytes).unwrap();
@@ -30,8 +33,10 @@ fn patterns_choose_and_the_prefix_places() {
 
 #[test]
 fn links_in_the_way_are_replaced_and_not_followed() {
-    let (outside, to) = (folder(&["file", "other"]), folder(&[]));
-    let (before, path) = (look(outside.path()), outside.path().display());
+    let outside = folder(&["file", "other"]);
+    let to = folder(&[]);
+    let before = look(outside.path());
+    let path = outside.path().display();
     let links = folder(&[
         &format!("p/folder->{path}"),
         &format!("p/file->{path}/file"),
@@ -62,15 +67,19 @@ fn a_folder_is_never_replaced() {
 
 #[test]
 fn a_large_or_overwritten_file_is_whole_at_all_times() {
-    let (from, to) = (folder(&[]), folder(&["a=old"]));
+    let from = folder(&[]);
+    let to = folder(&["a=old"]);
     fs::write(from.path().join("a"), noise(3 << 19)).unwrap();
-    let (bundle, path, before) = (bundle_of(from.path()), to.path().join("a"), look(to.path()));
+    let bundle = bundle_of(from.path());
+    let path = to.path().join("a");
+    let before = look(to.path());
     let mut damaged = bundle.clone();
     damaged[5 << 18] ^= 1;
     assert!(unpack_all(&damaged, to.path()).unwrap_err().is_damaged());
     assert_eq!(look(to.path()), before);
 
-    let (mut open, mut old) = (File::open(&path).unwrap(), String::new());
+    let mut open = File::open(&path).unwrap();
+    let mut old = String::new();
     unpack(Cursor::new(&bundle), to.path(), &Unpack::default(), &mut |_| {
         assert_eq!(look(to.path())[Path::new("a")], before[Path::new("a")]);
     })
@@ -85,9 +94,11 @@ fn a_large_or_overwritten_file_is_whole_at_all_times() {
 
 #[test]
 fn read_only_folders_take_a_second_bundle() {
-    let (from, to) = (folder(&["a/b/file", "a/b/link->file", "a/z"]), folder(&[]));
+    let from = folder(&["a/b/file", "a/b/link->file", "a/z"]);
+    let to = folder(&[]);
     shell(from.path(), "chmod 444 a/b/file; chmod 555 a/b a");
-    let (bundle, other) = (bundle_of(from.path()), bundle_of(folder(&["more"]).path()));
+    let bundle = bundle_of(from.path());
+    let other = bundle_of(folder(&["more"]).path());
     let as_any_user = || {
         // Modes do not bind root. This holds for one thread.
         set_capabilities(None, CapabilitySets { effective: CapabilitySet::empty(), ..capabilities(None).unwrap() })
@@ -109,7 +120,8 @@ fn read_only_folders_take_a_second_bundle() {
 
 #[test]
 fn setuid_is_dropped() {
-    let (from, to) = (folder(&["a"]), folder(&[]));
+    let from = folder(&["a"]);
+    let to = folder(&[]);
     chmod(from.path().join("a"), 0o6755);
     unpack_all(&bundle_of(from.path()), to.path()).unwrap();
     assert_eq!(look(to.path())[Path::new("a")].mode, 0o100755);
