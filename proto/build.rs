@@ -30,14 +30,18 @@ const FILES: &[&str] = &[
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
+
     let mut compiler = protox::Compiler::new(["proto"])?;
     compiler.include_imports(true).include_source_info(false);
     compiler.open_files(FILES)?;
     let set = compiler.file_descriptor_set();
+
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("hodei_descriptor.bin"), set.encode_to_vec())?;
+
+    // Implement `Rpc` or `StreamRpc` for each request type.
     let mut rpcs = fs::File::create(out.join("rpcs.rs"))?;
-    // Nodes call each other with some of the clients' request types.
+    // Skip the peer services: they reuse some request types of the client services, so the impls would conflict.
     for service in set.file.iter().filter(|file| file.name() != "hodei/v1/peer.proto").flat_map(|file| &file.service) {
         for rpc in service.method.iter().filter(|rpc| !rpc.client_streaming()) {
             let [request, response] =
@@ -50,9 +54,10 @@ fn main() -> Result<(), Box<dyn Error>> {
             )?;
         }
     }
+
     tonic_prost_build::configure()
         .extern_path(".hodei.v1.LogBatch", "crate::v1::LogBatch")
-        // Otherwise each event in a queue takes the room of a whole job.
+        // Without the box, every queued event would be as large as a whole job.
         .boxed(".hodei.v1.LogEvent.kind.job_end")
         .boxed(".hodei.v1.JobResult.bundle")
         .boxed(".hodei.v1.Job.summary")
@@ -62,7 +67,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".hodei.v1.UploadRequest.data")
         .bytes(".hodei.v1.ReadBundlesResponse.data")
         .btree_map(".")
-        // What carries secrets is never shown by accident.
+        // These messages carry secrets, which a derived `Debug` would print.
         .skip_debug([
             "hodei.v1.EnrollResponse",
             "hodei.v1.PutSecretRequest",

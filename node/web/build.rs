@@ -1,4 +1,4 @@
-//! Lists the dashboard's files, which are embedded in the binary. Needs nothing but the files.
+//! Generates the list of dashboard files that are embedded in the binary. No JavaScript tools are needed.
 
 use std::{
     borrow::Cow,
@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// What a browser loads. Everything else in the folder is for those who write the page.
+/// The extensions of files that a browser loads. Other files in the directory are only for development.
 const KINDS: [&str; 7] = ["html", "js", "css", "svg", "ico", "png", "woff2"];
 
 const INDEX: &str = "index.html";
@@ -18,6 +18,7 @@ fn main() -> std::io::Result<()> {
     find(&page, &mut files)?;
     files.sort();
     let names: Vec<_> = files.iter().map(|file| file.strip_prefix(&page).unwrap_or(file).to_string_lossy()).collect();
+
     let dir = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default());
     let mut out = fs::File::create(dir.join("page.rs"))?;
     writeln!(out, "&[")?;
@@ -27,11 +28,12 @@ fn main() -> std::io::Result<()> {
         writeln!(out, "({name:?}, include_bytes!({:?})),", file.to_string_lossy())?;
     }
     writeln!(out, "]")?;
+
     fs::write(dir.join(INDEX), with_modules(&fs::read_to_string(page.join(INDEX))?, &names))
 }
 
-/// Lists all modules in the head of the page. The browser then fetches them at once, and not only when another one that needs
-/// them has come.
+/// Adds a preload link for each JavaScript module, so that the browser fetches them in parallel instead of following
+/// the imports one by one.
 fn with_modules(index: &str, names: &[Cow<'_, str>]) -> String {
     let modules = names.iter().filter(|name| name.ends_with(".js"));
     let links: String = modules.map(|name| format!("<link rel=\"modulepreload\" href=\"{name}\" />\n")).collect();

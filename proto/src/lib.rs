@@ -41,7 +41,7 @@ pub trait Rpc: prost::Message {
     const PATH: &'static str;
 }
 
-/// As [`Rpc`], for a request that a stream of responses answers.
+/// Like [`Rpc`], for a server-streaming RPC.
 pub trait StreamRpc: prost::Message {
     type Response: prost::Message + Default + 'static;
     const PATH: &'static str;
@@ -52,26 +52,29 @@ include!(concat!(env!("OUT_DIR"), "/rpcs.rs"));
 /// The encoded `FileDescriptorSet` of all files, for gRPC reflection and for the test that checks every RPC.
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/hodei_descriptor.bin"));
 
-/// The most bytes of a message. A message of Raft has at most the entries of one read from the log, or one larger entry.
+/// The size limit of a gRPC message, in bytes. A Raft message holds at most one batch of log entries, or one larger
+/// entry.
 pub const MAX_MESSAGE: usize = 64 << 20;
 
-/// The reason in [`v1::CancelAttempt`] for a rank whose round another rank has ended. Such an attempt still returns its outputs.
+/// The reason in [`v1::CancelAttempt`] for a gang member that is stopped because another member has ended the round.
+/// Such an attempt still returns its outputs.
 pub const ROUND_ENDED: &str = "another rank has ended the round";
 
-/// The reasons in [`v1::CancelAttempt`] for an attempt whose job goes back to the queue. All releases send these words.
+/// The reasons in [`v1::CancelAttempt`] for an attempt whose job is requeued. Released programs match these strings, so
+/// they must not change.
 pub mod requeue {
     pub const DRAINED: &str = "its worker is drained";
     pub const LACKING: &str = "its worker cannot run jobs";
     pub const NO_ROOM: &str = "its worker has no free capacity";
-    /// The id of the other job follows.
+    /// A prefix, followed by the id of the preempting job.
     pub const PREEMPTED: &str = "it is preempted for job ";
 
-    /// Whether it is one of these. The cluster keeps no outputs of such an attempt.
+    /// Whether `reason` means that the job is requeued. The cluster keeps no outputs of such an attempt.
     #[must_use]
     pub fn is_reason(reason: &str) -> bool {
         [DRAINED, LACKING, NO_ROOM].contains(&reason) || reason.starts_with(PREEMPTED)
     }
 }
 
-/// The label of a worker that names the model of its GPUs.
+/// The worker label that names the GPU model.
 pub const GPU_LABEL: &str = "hodei.gpu";

@@ -1,4 +1,5 @@
-//! The format of `WorkerHeartbeat.packed_attempts`. Unlike a list of messages, it costs a gateway nothing to pass on.
+//! The format of `WorkerHeartbeat.packed_attempts`. Unlike a list of messages, a gateway can forward it without
+//! decoding it.
 
 const ATTEMPT_BYTES: usize = 28;
 
@@ -16,7 +17,7 @@ pub fn pack(attempts: impl ExactSizeIterator<Item = Attempt>) -> Vec<u8> {
     packed
 }
 
-/// `None` if the bytes end inside an attempt.
+/// Returns `None` if the input is truncated.
 #[must_use]
 pub fn unpack(mut packed: &[u8]) -> Option<Vec<Attempt>> {
     let mut attempts = Vec::with_capacity(packed.len() / ATTEMPT_BYTES);

@@ -1,5 +1,6 @@
-//! Runs an executable once, with a timeout and a bound on its output. Custom providers and secret sources are called this way: the verb
-//! is the only argument, the request goes to stdin, the response comes from stdout, and the last line of stderr says why a call failed.
+//! Runs an executable once, with a timeout and a bound on its output. Custom providers and secret sources are called
+//! this way: the verb is the only argument, the request goes to stdin, the response comes from stdout, and the last
+//! line of stderr says why a call failed.
 
 use std::{
     env, io,
@@ -19,21 +20,22 @@ use tokio::{
     time::timeout,
 };
 
-/// The longest answer: a list of some ten thousand workers.
+/// Enough for a list of tens of thousands of workers.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 /// How many of the last bytes of stderr are kept.
 const MAX_STDERR_BYTES: usize = 64 << 10;
 /// The longest line of stderr that a failure quotes, in characters.
 const LONGEST_LINE: usize = 1_000;
-/// How long to keep reading after the executable has exited. A process that it left behind may keep its output open forever.
+/// How long to keep reading after the executable has exited. A process that it left behind may keep its output open
+/// forever.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The executable's name, as users know it.
+/// The executable's file name, for messages.
 pub(crate) fn name(command: &Path) -> String {
     command.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Why a call has no response. Each variant has a text for people.
+/// Why a call has no response. Each variant holds a message for users.
 pub(crate) enum CallError {
     CannotRun(io::ErrorKind, String),
     TimedOut(String),
@@ -41,7 +43,8 @@ pub(crate) enum CallError {
     Failed(String),
 }
 
-/// Calls the executable with a verb, and returns its stdout. `mask` hides secrets in its stderr. Dropping the future kills the executable.
+/// Calls the executable with a verb, and returns its stdout. `mask` hides secrets in its stderr. Dropping the future
+/// kills the executable.
 pub(crate) async fn call(
     command: &Path,
     verb: &str,
@@ -52,16 +55,18 @@ pub(crate) async fn call(
     let mut child = start(command, verb)
         .map_err(|error| CallError::CannotRun(error.kind(), format!("cannot run {}: {error}", command.display())))?;
     let group = ProcessGroup::of(&child);
+
     let mut answer = BytesMut::new();
     let mut errors = BytesMut::new();
-    let ended = timeout(within, talk(&mut child, request, &mut answer, &mut errors)).await;
+    let result = timeout(within, talk(&mut child, request, &mut answer, &mut errors)).await;
     let last = last_line(&mask(&errors));
-    let Ok(ended) = ended else {
+    let Ok(exit) = result else {
         return Err(CallError::TimedOut(format!("timed out after {within:?}{}", quoted(&last))));
     };
-    // What the executable has left running may be a worker.
+
+    // A process that the executable left running may be a worker, so it must not be killed.
     group.keep();
-    match ended {
+    match exit {
         Ok(status) if status.success() => Ok(answer.into()),
         Ok(status) if last.is_empty() => Err(CallError::Failed(format!("{status}, and no message"))),
         Ok(_) => Err(CallError::Failed(last)),
@@ -70,10 +75,14 @@ pub(crate) async fn call(
 }
 
 fn start(command: &Path, verb: &str) -> io::Result<Child> {
-    // The node's own settings are not for others.
-    let own = env::vars_os().map(|(name, _)| name).filter(|name| name.to_string_lossy().starts_with("HODEI_"));
     let mut command = Command::new(command);
-    own.fold(&mut command, |command, name| command.env_remove(name));
+    // The executable must not inherit the node's settings.
+    for (name, _) in env::vars_os() {
+        if name.to_string_lossy().starts_with("HODEI_") {
+            command.env_remove(name);
+        }
+    }
+
     command.arg(verb).current_dir("/").process_group(0).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()
 }
@@ -88,15 +97,18 @@ async fn talk(
     let stdin = child.stdin.take();
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();
+
     let write = async {
         if let Some(mut stdin) = stdin {
-            // An executable need not read what it does not need.
+            // The executable may close stdin without reading the request.
             let _ = stdin.write_all(request).await;
         }
     };
     let read_answer = read(stdout, answer, |answer| {
-        let is_long = answer.len() > MAX_RESPONSE_BYTES;
-        if is_long { Err(io::Error::other(format!("the output exceeds {MAX_RESPONSE_BYTES} bytes"))) } else { Ok(()) }
+        if answer.len() > MAX_RESPONSE_BYTES {
+            return Err(io::Error::other(format!("the output exceeds {MAX_RESPONSE_BYTES} bytes")));
+        }
+        Ok(())
     });
     let read_errors = read(stderr, errors, |errors| {
         if errors.len() > 2 * MAX_STDERR_BYTES {
@@ -104,14 +116,15 @@ async fn talk(
         }
         Ok(())
     });
-    let mut talk = std::pin::pin!(async { tokio::join!(write, read_answer, read_errors) });
+
+    let mut pipes = std::pin::pin!(async { tokio::join!(write, read_answer, read_errors) });
     tokio::select! {
-        ((), read_answer, read_errors) = &mut talk => {
+        ((), read_answer, read_errors) = &mut pipes => {
             read_answer.and(read_errors)?;
             child.wait().await
         }
         status = child.wait() => {
-            if let Ok(((), read_answer, read_errors)) = timeout(OUTPUT_DRAIN_TIMEOUT, &mut talk).await {
+            if let Ok(((), read_answer, read_errors)) = timeout(OUTPUT_DRAIN_TIMEOUT, &mut pipes).await {
                 read_answer.and(read_errors)?;
             }
             status
@@ -119,7 +132,7 @@ async fn talk(
     }
 }
 
-/// Reads to the end. `check` sees everything after each read.
+/// Reads until EOF. After each read, `check` may reject or trim the buffer.
 async fn read(
     from: Option<impl AsyncRead + Unpin>,
     into: &mut BytesMut,
@@ -132,10 +145,11 @@ async fn read(
     Ok(())
 }
 
-/// Kills the executable's process group unless the executable has exited in time.
+/// Kills the executable's process group when dropped, unless [`Self::keep`] was called.
 struct ProcessGroup {
     id: Option<Pid>,
-    /// A member of the group that kills it when its stdin is closed, which means that the node has died. `None` without a shell.
+    /// A shell in the group that kills the group if the node dies, which closes the shell's stdin. `None` if no shell
+    /// could be started.
     guard: Option<Child>,
 }
 
@@ -161,13 +175,13 @@ impl ProcessGroup {
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(group) = self.id {
-            // The runtime has not reaped the executable yet, so the id is still its group's.
+            // The runtime has not reaped the executable yet, so its id cannot have been reused.
             let _ = killpg(group, Signal::SIGKILL);
         }
     }
 }
 
-/// The last line with text in it.
+/// The last line that is not blank.
 fn last_line(errors: &str) -> String {
     let last = errors.lines().rev().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
     last.chars().take(LONGEST_LINE).collect()

@@ -1,6 +1,6 @@
-//! What a [`Provider`] offers, and how it is made from its settings.
+//! The [`Provider`] trait, and how a provider is built from its settings.
 //!
-//! Each kind has its own module with a function `new(&Settings, Kit)`. A new kind is a row in [`crate::KINDS`].
+//! Each kind of provider has a module that defines its [`Kind`], and an entry in [`crate::KINDS`].
 
 use std::{
     collections::BTreeMap,
@@ -20,23 +20,23 @@ pub struct Health {
 
 /// Whether a provider can be used now.
 pub trait WorkerHealth: Send + Sync {
-    /// Asks the engine. A dead one gives [`Unreachable`](crate::FailureKind::Unreachable).
+    /// Probes the engine. Fails with [`Unreachable`](crate::FailureKind::Unreachable) if the engine is down.
     fn check(&self) -> Answer<'_, Health>;
 }
 
-/// Output of agents, for a look at why one has failed. Output of jobs does not come this way.
+/// The output of agents, for diagnosing their failures. It does not include the output of jobs.
 pub trait WorkerLogs: Send + Sync {
-    /// The last lines of a worker; none if it is gone. `id` is the engine's own.
+    /// The last lines of the worker with the engine id `id`. Empty if the worker is gone.
     fn tail<'a>(&'a self, id: &'a str, lines: u32) -> Answer<'a, Vec<String>>;
 }
 
-/// Where workers reach the node that makes them.
+/// Where workers reach the node that provisions them.
 pub trait WorkerNetwork: Send + Sync {
     /// The address that this machine has on the workers' network. `None`: workers reach nodes as all other agents do.
     fn machine_address(&self) -> Answer<'_, Option<IpAddr>>;
 }
 
-/// All that a node needs of a provider.
+/// Everything that a node needs from a provider.
 pub trait Provider:
     WorkerProviderIdentity + WorkerLifecycle + WorkerHealth + WorkerLogs + WorkerNetwork + std::fmt::Debug
 {
@@ -46,9 +46,9 @@ pub trait Provider:
 #[derive(Clone, Debug)]
 pub struct Kit {
     pub owner: Owner,
-    /// The agent for workers, unless the setting `agent` names another.
+    /// The agent binary for workers, unless the setting `agent` overrides it.
     pub agent: PathBuf,
-    /// A directory that the provider may use for files of its own. It may be missing.
+    /// A directory for the provider's files. It may not exist yet.
     pub directory: PathBuf,
 }
 
@@ -60,9 +60,9 @@ pub struct Kind {
     pub name: &'static str,
     /// Whether an engine of this kind with these settings runs on the machine of one node.
     pub is_local: fn(&Settings) -> bool,
-    /// The settings that it knows.
+    /// The settings that this kind accepts.
     pub settings: &'static [Setting],
-    /// Makes the provider. Files may be read; the engine is not asked.
+    /// Builds the provider. This may read files, but does not contact the engine.
     pub make: fn(&Settings, Kit) -> Made,
 }
 
@@ -70,23 +70,33 @@ pub struct Kind {
 #[derive(Clone, Copy, Debug)]
 pub struct Setting {
     pub name: &'static str,
-    /// What it means, for people.
+    /// The help text.
     pub about: &'static str,
     /// Whether its value is the name of a secret of the cluster. The provider gets the secret's content.
     pub is_secret: bool,
 }
 
+impl Setting {
+    pub(crate) const fn plain(name: &'static str, about: &'static str) -> Self {
+        Self { name, about, is_secret: false }
+    }
+
+    pub(crate) const fn secret(name: &'static str, about: &'static str) -> Self {
+        Self { name, about, is_secret: true }
+    }
+}
+
 /// The values of a provider's settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// What users see.
+    /// The values as users gave them. The value of a secret setting is the secret's name.
     pub plain: BTreeMap<String, String>,
     /// The contents of secrets, by the name of the setting.
     pub secret: BTreeMap<String, Secret>,
 }
 
 impl Kind {
-    /// The name of a setting that this kind does not know.
+    /// The first of `names` that is not a setting of this kind.
     #[must_use]
     pub fn unknown<'a>(&self, mut names: impl Iterator<Item = &'a String>) -> Option<&'a str> {
         names.find(|name| self.settings.iter().all(|setting| setting.name != *name)).map(String::as_str)
@@ -108,14 +118,14 @@ impl Settings {
         self.secret.get(name).ok_or_else(|| refused(format!("{name}: name a secret of the cluster")))
     }
 
-    /// The file of the setting `agent`, or the node's own.
+    /// The path of the agent binary: the setting `agent`, or the node's default.
     #[must_use]
     pub fn agent(&self, kit: &Kit) -> PathBuf {
         self.get("agent").map_or_else(|| kit.agent.clone(), |path| Path::new(path).to_owned())
     }
 }
 
-/// A failure for an invalid setting.
+/// A failure that has no more specific kind, such as an invalid setting.
 pub(crate) fn refused(words: impl AsRef<str>) -> Failure {
     Failure::new(FailureKind::Refused, words)
 }

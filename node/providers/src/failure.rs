@@ -2,35 +2,34 @@
 
 use std::fmt;
 
-/// What is wrong. It decides what happens next.
+/// The category of a failure. It determines how provisioning reacts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FailureKind {
     /// The image does not exist.
     ImageMissing,
-    /// The registry refuses the image to this user, or to everybody without a password.
+    /// The registry denies access to the image: credentials are missing or insufficient.
     ImageDenied,
-    /// The image or the agent is for other processors than the engine's.
+    /// The image or the agent does not match the engine's CPU architecture.
     WrongArchitecture,
-    /// The agent could not be started in this image, or it ended at once.
+    /// The agent could not be started in this image, or exited immediately.
     AgentFailed,
     /// The engine does not answer.
     Unreachable,
     /// This node may not use the engine.
     NotAllowed,
-    /// A limit of the engine's owner or of a registry is reached.
+    /// A quota of the engine or a registry is exhausted.
     Quota,
     /// The engine has no disk space left.
     DiskFull,
-    /// The engine has no GPUs, or not so many.
+    /// The engine has too few GPUs.
     NoGpu,
-    /// The engine has no place for a worker of this size.
+    /// The engine has no capacity for a worker of this size.
     Unschedulable,
-    /// The worker could not be started now: its engine or the image's registry fails for the moment or takes too long. Only
-    /// workers of this image wait for the next try.
+    /// The engine or the image's registry has failed temporarily or timed out. Only workers of this image back off.
     StartTimeout,
-    /// The engine refuses for another reason, which its words name.
+    /// The engine has rejected the call for another reason. The message has the details.
     Refused,
-    /// The engine has had too many calls. The same call may succeed later.
+    /// The engine's rate limit was exceeded. The same call may succeed later.
     Throttled,
 }
 
@@ -71,8 +70,8 @@ impl FailureKind {
         }
     }
 
-    /// Whether the image is to blame and not the engine. Then other images can still be used, and the jobs of this one fail
-    /// after some tries.
+    /// Whether the image is at fault rather than the engine. If so, jobs with this image fail after a few retries, and
+    /// other images are unaffected.
     #[must_use]
     pub const fn is_of_image(self) -> bool {
         matches!(self, Self::ImageMissing | Self::ImageDenied | Self::WrongArchitecture | Self::AgentFailed)
@@ -89,16 +88,16 @@ impl fmt::Display for FailureKind {
 #[error("{kind}: {words}")]
 pub struct Failure {
     pub kind: FailureKind,
-    /// The engine's own words, in one line.
+    /// The engine's error message, on one line.
     pub words: String,
 }
 
 impl Failure {
-    /// Makes one line of the words, without characters that would control a terminal.
+    /// Collapses the message to one line, and replaces control characters so that it is safe to print.
     #[must_use]
     pub fn new(kind: FailureKind, words: impl AsRef<str>) -> Self {
-        let words: Vec<&str> = words.as_ref().split_whitespace().collect();
-        Self { kind, words: words.join(" ").replace(char::is_control, "\u{fffd}") }
+        let line = words.as_ref().split_whitespace().collect::<Vec<_>>().join(" ");
+        Self { kind, words: line.replace(char::is_control, "\u{fffd}") }
     }
 }
 

@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use crate::Answer;
 
-/// Whose workers a provider makes. Engines can be shared: what belongs to another owner is never touched.
+/// The owner of a provider's workers. Engines can be shared, so a provider never touches another owner's workers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
     pub cluster: String,
@@ -15,29 +15,29 @@ pub struct Owner {
     pub provider: String,
 }
 
-/// What an engine can offer to one worker. `None`: the engine does not say.
+/// What an engine can offer to one worker. A field is `None` if the engine does not report it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Capabilities {
-    /// The most cores, in thousandths.
+    /// The maximum CPU, in millicores.
     pub cpu_millis: Option<u64>,
-    /// The most memory, in bytes.
+    /// The maximum memory, in bytes.
     pub memory: Option<u64>,
     pub gpus: Option<u32>,
-    /// How containers can be run, such as `runc` or `nvidia`.
+    /// The container runtimes, such as `runc` or `nvidia`.
     pub runtimes: BTreeSet<String>,
-    /// As images name them: `amd64`, `arm64`.
+    /// CPU architectures by their OCI names, such as `amd64` or `arm64`.
     pub architectures: BTreeSet<String>,
     /// How many workers can run at a time.
     pub workers: Option<u32>,
 }
 
-/// What an executable says of itself.
+/// A custom provider's response to `describe`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Description {
-    /// Whether it runs images.
+    /// Whether the provider runs images.
     pub images: bool,
-    /// Whether it can find and stop its workers.
+    /// Whether the provider can list and stop its workers.
     pub list: bool,
 }
 
@@ -47,7 +47,7 @@ impl Default for Description {
     }
 }
 
-/// Tells a provider from others.
+/// Identifies and describes a provider.
 pub trait WorkerProviderIdentity: Send + Sync {
     /// The kind of engine, such as `docker`.
     fn kind(&self) -> &'static str;
@@ -57,7 +57,7 @@ pub trait WorkerProviderIdentity: Send + Sync {
     /// Asks the engine what it can offer.
     fn capabilities(&self) -> Answer<'_, Capabilities>;
 
-    /// `None`: the provider does not say, so it is like the others of its kind.
+    /// `None` if the provider does not describe itself. The defaults of its kind then apply.
     fn describe(&self) -> BoxFuture<'_, Option<Description>> {
         Box::pin(async { None })
     }

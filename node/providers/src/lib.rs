@@ -1,7 +1,7 @@
-//! Providers create and destroy workers on an engine. They know nothing of the replicated state: the node decides which workers
-//! exist, and calls these traits.
+//! Providers create and destroy workers on an engine. They know nothing of the replicated state: the node decides which
+//! workers exist, and calls these traits.
 //!
-//! | trait | says or does |
+//! | trait | provides |
 //! | --- | --- |
 //! | [`WorkerProviderIdentity`] | kind, name, and what the engine can offer |
 //! | [`WorkerLifecycle`] | create, status, poll, stop, destroy, list |
@@ -15,9 +15,10 @@
 //! WorkerSpec ── create ──► Observed { id, phase: Running } ── stop ──► Exited { code, .. } ── destroy ──► nothing
 //! ```
 //!
-//! Every call has a deadline and may be repeated. A worker is found by its name, which is made from the worker's id. It is
-//! stopped and destroyed by the engine's own id, so that a node that was paused cannot stop a successor of the same name. A
-//! failed call returns a [`Failure`]: its kind decides what to do, and `words` is the engine's message.
+//! Every call has a deadline and is idempotent. A worker is looked up by its name, which is derived from the worker's
+//! id. It is stopped and destroyed by its *engine id*, which the engine assigns and never reuses, so that a node that
+//! was paused cannot stop a successor of the same name. A failed call returns a [`Failure`], which has a kind and the
+//! engine's message.
 //!
 //! A new provider implements the traits, passes the suite in `tests/conformance`, and gets a row in [`KINDS`].
 
@@ -51,7 +52,7 @@ pub use self::{
     spec::{AGENT_MEMORY, Credential, Machine, PullPolicy, Size, WorkerSpec, worker_name},
 };
 
-/// What a call of a provider returns. The traits can be used as objects.
+/// The result of a provider call. The future is boxed so that the traits are dyn compatible.
 pub type Answer<'a, T> = BoxFuture<'a, Result<T, Failure>>;
 
 pub const KINDS: &[Kind] = &[docker::KIND, kubernetes::KIND, process::KIND, custom::KIND, firecracker::KIND];

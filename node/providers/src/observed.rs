@@ -1,39 +1,39 @@
-//! What an engine says of a worker.
+//! The status of a worker, as its engine reports it.
 
 use crate::{Failure, FailureKind};
 
 /// One worker, as its engine sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Observed {
-    /// The engine's own id. It is never used again for another worker.
+    /// The id that the engine has assigned. It is never reused.
     pub id: String,
     pub worker: String,
     pub phase: Phase,
-    /// What the engine says of it, or the last line of an agent that has failed; often nothing.
+    /// The engine's status message, or the last output line of a failed agent. Often empty.
     pub words: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It has not started. The machine of a custom provider is queued or boots.
+    /// The worker has not started. With a custom provider, its machine is queued or booting.
     Created,
-    /// Its agent runs.
+    /// The worker's agent is running.
     Running,
-    /// All its processes have ended. This is proof: no attempt of this worker can still run.
+    /// All of the worker's processes have exited, so none of its attempts can still be running.
     Exited(Exit),
 }
 
-/// How a worker has ended.
+/// A worker's exit status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Exit {
-    /// The agent's exit code; 128 and the signal's number if it was killed.
+    /// The agent's exit code, or 128 plus the signal number if it was killed.
     pub code: i64,
     /// Whether memory ran out in this worker, for the agent or a job.
     pub out_of_memory: bool,
 }
 
 impl Exit {
-    /// The exit code of a worker whose machine was taken away: that of a process that SIGTERM has ended.
+    /// The exit code of a worker whose machine was reclaimed, such as a spot instance: 128 + SIGTERM.
     pub const TAKEN_AWAY: i64 = 143;
 }
 
@@ -52,13 +52,13 @@ pub struct Polled {
 /// A worker in a list.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WorkerEntry {
-    /// The engine's own id.
+    /// The id that the engine has assigned.
     pub id: String,
     pub worker: String,
 }
 
 impl Observed {
-    /// Why the worker is of no use, if its agent has ended with an error.
+    /// The worker's failure, if its agent has exited with a nonzero code.
     #[must_use]
     pub fn failure(&self) -> Option<Failure> {
         match self.phase {

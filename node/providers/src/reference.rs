@@ -5,7 +5,7 @@
 //! └─────── host ──────┘└── path ─┘└tag┘└digest┘
 //! ```
 //!
-//! All but the path may be missing.
+//! Only the path is required.
 
 /// Checks an image reference. The error says what was expected instead.
 pub fn check_image(image: &str) -> Result<(), String> {
@@ -20,6 +20,8 @@ pub fn check_image(image: &str) -> Result<(), String> {
     if is_name(image) {
         return Ok(());
     }
+
+    // Suggest the lower-case name if that is valid. A tag may have capitals, so it stays as it is.
     let (path, rest) = image.split_at(image.len() - tail(image).len());
     let lower = format!("{}{rest}", path.to_lowercase());
     if path != path.to_lowercase() && is_name(&lower) {
@@ -29,10 +31,11 @@ pub fn check_image(image: &str) -> Result<(), String> {
 }
 
 fn is_name(image: &str) -> bool {
-    // The id of an image that the engine has.
+    // A bare image id.
     if image.len() == 64 && is_hex(image) {
         return true;
     }
+
     let tail = tail(image);
     let name = &image[..image.len() - tail.len()];
     let (tag, digest) = tail.split_once('@').map_or((tail, None), |(tag, digest)| (tag, Some(digest)));
@@ -40,6 +43,7 @@ fn is_name(image: &str) -> bool {
         Some((host, path)) if is_host_like(host) => (Some(host), path),
         _ => (None, name),
     };
+
     name.len() <= 255
         && host.is_none_or(is_host)
         && path.split('/').all(is_component)
@@ -47,7 +51,7 @@ fn is_name(image: &str) -> bool {
         && digest.is_none_or(is_digest)
 }
 
-/// The tag and the digest, with the signs before them.
+/// The tag and the digest, including their leading `:` and `@`.
 fn tail(image: &str) -> &str {
     let name = image.split('@').next().unwrap_or_default();
     let last = name.rfind('/').map_or(0, |at| at + 1);
@@ -55,7 +59,7 @@ fn tail(image: &str) -> &str {
     &image[end..]
 }
 
-/// Whether the first part of a name is a host and no part of the path.
+/// Whether the first component of a name is a registry host rather than a part of the path.
 fn is_host_like(part: &str) -> bool {
     part.contains(['.', ':']) || part == "localhost"
 }
@@ -65,17 +69,20 @@ fn is_host(host: &str) -> bool {
         Some((name, port)) if !port.ends_with(']') => (name, Some(port)),
         _ => (host, None),
     };
+
     let is_label = |label: &str| {
         let known = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
         known && !label.is_empty() && !label.starts_with('-') && !label.ends_with('-')
     };
-    let address = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
-    port.is_none_or(|port| !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit()))
-        && address
-            .map_or_else(|| name.split('.').all(is_label), |address| address.parse::<std::net::Ipv6Addr>().is_ok())
+
+    let is_valid_name = match name.strip_prefix('[').and_then(|name| name.strip_suffix(']')) {
+        Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
+        None => name.split('.').all(is_label),
+    };
+    is_valid_name && port.is_none_or(|port| !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// Lower-case letters and digits, with one point, one or two underscores, or any number of hyphens between them.
+/// A path component has lower-case letters and digits, separated by a period, one or two underscores, or hyphens.
 fn is_component(part: &str) -> bool {
     let is_word = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let separators: Vec<&str> = part.split(|sign: char| u8::try_from(sign).is_ok_and(is_word)).collect();

@@ -1,7 +1,8 @@
 //! Secret sources: executables that read secrets from a store outside of the cluster.
 //!
-//! A source is called like the executable of a custom provider, with the verb `get` or `check`. `docs/vault.md` has the contract, and
-//! `deploy/secret-sources` the source for Vault. No error quotes the stdout of a source, because it may contain a value.
+//! A source is called like the executable of a custom provider, with the verb `get` or `check`. `docs/vault.md` has the
+//! contract, and `deploy/secret-sources` the source for Vault. No error quotes the stdout of a source, because it may
+//! contain a value.
 
 use std::{
     collections::BTreeMap,
@@ -18,11 +19,11 @@ use crate::{
     executable::{CallError, call},
 };
 
-/// Where sources are, unless the node's environment names another directory.
+/// The default directory of sources.
 const DIRECTORY: &str = "/etc/hodei/secret-sources";
 const DIRECTORY_VARIABLE: &str = "HODEI_SECRET_SOURCES_DIR";
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// A source begins its error with this if asking again will not help.
+/// The prefix with which a source marks an error as permanent.
 const REFUSED: &str = "refused:";
 
 /// The directory of this node's sources.
@@ -33,13 +34,13 @@ pub fn directory() -> PathBuf {
         .map_or_else(|| DIRECTORY.into(), PathBuf::from)
 }
 
-/// Why a source has given no value.
+/// Why a source returned no value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
-    /// The reference names nothing, or may not be read. Asking again will not help.
+    /// The secret does not exist, or access is denied. Retrying will not help.
     #[error("{0}")]
     Refused(String),
-    /// The source throttles its callers, or has had too little time. The reference may be right.
+    /// The source is rate limited, or ran out of time. The reference may be valid.
     #[error("{0}")]
     Busy(String),
     /// Any other failure.
@@ -48,7 +49,7 @@ pub enum SourceError {
 }
 
 impl SourceError {
-    /// A failure that is no refusal. Sources say that they are throttled by quoting HTTP's status 429.
+    /// Classifies a transient failure. A source signals throttling by quoting the HTTP status 429.
     #[must_use]
     pub fn failed(why: String) -> Self {
         let is_throttled =
@@ -76,7 +77,7 @@ pub struct CallingNode {
     pub key_file: PathBuf,
 }
 
-/// The other fields of `get`. Job, attempt and owner are null if the value is not for a job.
+/// The fields specific to a `get` request. Job, attempt and owner are null if the value is not for a job.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Get<'a> {
     pub reference: &'a str,
@@ -112,10 +113,10 @@ pub async fn get(command: &Path, node: &CallingNode, get: Get<'_>) -> Result<Val
     Ok(Values { value: value.into(), others })
 }
 
-/// Asks the source `command` whether it works.
+/// Runs the health check of the source `command`.
 ///
 /// # Errors
-/// Why it does not.
+/// If the source is unhealthy or cannot be run.
 pub async fn check(command: &Path, node: &CallingNode) -> Result<(), SourceError> {
     run(command, "check", &Request { node, get: None }).await.map(drop)
 }

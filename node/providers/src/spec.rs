@@ -7,57 +7,57 @@ use crate::Secret;
 /// Memory that a worker gets on top of its [`Size`], for the agent.
 pub const AGENT_MEMORY: u64 = 32 << 20;
 
-/// A worker to make.
+/// A worker to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkerSpec {
-    /// The worker's id, which nobody else ever gets.
+    /// The worker's id, which is never reused.
     pub worker: String,
     /// The image, such as `debian:12`. The agent runs in place of its entrypoint, as the image's user.
     pub image: String,
     pub pull: PullPolicy,
-    /// For the image's registry.
+    /// The credential for the image's registry.
     pub credential: Option<Credential>,
     /// What the worker's jobs may use in total.
     pub size: Size,
-    /// What a machine must have free for the worker. It is less than the size if nobody has said what the jobs need.
+    /// The capacity that a machine must have free. It is less than `size` if that is only a default.
     pub least: Size,
-    /// Whether the worker may wait until the engine has capacity. Otherwise another engine is asked instead.
+    /// Whether the worker may wait until the engine has capacity. If not, another provider is tried.
     pub may_wait: bool,
     /// How many jobs may run in the worker at a time.
     pub capacity: u32,
     /// Labels by which jobs select the worker.
     pub labels: BTreeMap<String, String>,
-    /// More variables for the agent. The agent's own variables take precedence.
+    /// Extra environment variables for the agent. Those that Hodei sets take precedence.
     pub environment: BTreeMap<String, String>,
-    /// The nodes, as the worker can reach them. Names are resolved already, because an image may be without DNS.
+    /// The addresses at which the worker reaches the nodes. They are already resolved, because an image may lack DNS.
     pub addresses: Vec<SocketAddr>,
-    /// The token with which the agent enrols.
+    /// The token with which the agent enrolls.
     pub token: Secret,
-    /// Only custom providers are told this.
+    /// Used only by custom providers.
     pub machine: Machine,
 }
 
-/// The machine that a custom provider should create, and how the agent gets there.
+/// The machine that a custom provider should create, and how the agent is installed on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
-    /// As agents report it, such as `aarch64`.
+    /// The CPU architecture as agents report it, such as `aarch64`.
     pub architecture: String,
     /// Bytes of disk space; 0: the provider decides.
     pub storage: u64,
-    /// The node's file with the agent for this architecture. It may be missing.
+    /// The path on the node of the agent binary for this architecture. The file may not exist.
     pub agent: PathBuf,
-    /// The script that downloads and starts the agent; `None` if that file is missing.
+    /// The script that downloads and starts the agent. `None` if the node has no such binary.
     pub bootstrap: Option<Secret>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PullPolicy {
-    /// If the engine does not have it.
+    /// Pull only if the engine does not have the image.
     #[default]
     Missing,
-    /// Each time.
+    /// Pull for every worker.
     Always,
-    /// Never: the engine must have it.
+    /// The engine must already have the image.
     Never,
 }
 
@@ -70,14 +70,14 @@ pub struct Credential {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size {
-    /// Cores, in thousandths.
+    /// CPU in millicores.
     pub cpu_millis: u64,
-    /// Bytes of memory, without the agent's.
+    /// Memory in bytes, excluding [`AGENT_MEMORY`].
     pub memory: u64,
     pub gpus: u32,
 }
 
-/// What engines call a worker.
+/// The name of a worker's container, Pod or machine.
 #[must_use]
 pub fn worker_name(worker: &str) -> String {
     format!("hodei-worker-{worker}")
@@ -89,11 +89,13 @@ impl WorkerSpec {
     pub fn variables(&self) -> BTreeMap<String, String> {
         let mut variables = self.environment.clone();
         let servers: Vec<String> = self.addresses.iter().map(ToString::to_string).collect();
-        // Images made for earlier workers know these two.
+
+        // Images that were built for legacy workers read these two variables.
         variables.insert("WORKER_ID".to_owned(), self.worker.clone());
         if let Some(first) = servers.first() {
             variables.insert("HODEI_SERVER_GRPC_URL".to_owned(), format!("https://{first}"));
         }
+
         variables.insert("HODEI_SERVER".to_owned(), servers.join(","));
         variables.insert("HODEI_TOKEN".to_owned(), self.token.reveal().to_owned());
         variables.insert("HODEI_WORKER_ID".to_owned(), self.worker.clone());

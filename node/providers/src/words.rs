@@ -2,7 +2,7 @@
 
 use crate::FailureKind;
 
-/// The kind of a message that means the same on every engine.
+/// Classifies the messages that mean the same on every engine.
 pub(crate) fn known(words: &str) -> Option<FailureKind> {
     const KNOWN: [(&str, FailureKind); 14] = [
         ("no space left on device", FailureKind::DiskFull),
@@ -20,14 +20,15 @@ pub(crate) fn known(words: &str) -> Option<FailureKind> {
         ("does not match the specified platform", FailureKind::WrongArchitecture),
         ("cannot be used on this platform", FailureKind::WrongArchitecture),
     ];
+
     let words = words.to_lowercase();
-    KNOWN.iter().find(|(known, _)| words.contains(known)).map(|(_, kind)| *kind)
+    KNOWN.iter().find(|(pattern, _)| words.contains(pattern)).map(|(_, kind)| *kind)
 }
 
-/// Whether the image is to blame that it could not be pulled: only if its registry does not know it or refuses it. Networks,
-/// proxies and registries that fail will work again.
+/// Classifies a failed pull if the image is at fault: it does not exist, or the registry denies access. Returns `None`
+/// for failures of networks, proxies and registries, which are transient.
 pub(crate) fn blamed_image(words: &str) -> Option<FailureKind> {
-    // Engines that keep images in containerd word it differently.
+    // The wording depends on whether the engine stores its images in containerd.
     const DENIED: [&str; 8] = [
         "unauthorized",
         "authorization failed",
@@ -40,10 +41,12 @@ pub(crate) fn blamed_image(words: &str) -> Option<FailureKind> {
     ];
     const MISSING: [&str; 4] =
         ["manifest unknown", "name unknown", "repository name not known", "invalid reference format"];
-    // Such as that of a file on the engine's machine.
+
+    // A file permission error on the engine's machine must not match "denied: ".
     let words = words.to_lowercase().replace("permission denied", "");
-    let says = |known: &[&str]| known.iter().any(|known| words.contains(known));
+    let says = |patterns: &[&str]| patterns.iter().any(|pattern| words.contains(pattern));
     let is_unknown = words.contains("failed to resolve reference") && words.ends_with("not found");
+
     if says(&DENIED) {
         return Some(FailureKind::ImageDenied);
     }

@@ -1,15 +1,15 @@
-//! Tries everything that a node does with a store.
+//! Tests a store with every operation that a node needs.
 
 use bytes::Bytes;
 
 use crate::{Call, Store, StoreError};
 
-/// [`Store::directories`] leaves it out.
+/// The directory of test objects. [`Store::directories`] omits it because of its leading dot.
 const DIRECTORY: &str = ".check";
 const CONTENT: &[u8] = b"written by hodei-node store check\n";
 
 impl Store {
-    /// Writes, reads, lists and deletes an object whose name is unique.
+    /// Writes, reads, lists and deletes a test object. The name `object` must be unique.
     ///
     /// # Errors
     /// The first step that fails.
@@ -28,6 +28,7 @@ impl Store {
         if read != CONTENT[1..] {
             return Err(self.error("the store has kept something else"));
         }
+
         let listed = self.list(DIRECTORY).await.map_err(|error| error.during("list"))?;
         let is_listed = listed.iter().any(|object| object.name == name);
         is_listed.then_some(()).ok_or_else(|| self.error("the store does not list a new object"))

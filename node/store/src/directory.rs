@@ -1,7 +1,7 @@
 //! Writes large files into a store that is a directory.
 //!
-//! `object_store` syncs a file once, at its end. If the directory is on a disk that the node uses, too, the syncs of the
-//! write-ahead log would wait for all of it. Here each piece is synced before the next one is written.
+//! `object_store` syncs a file only once, at the end. If the directory shares a disk with the node, the WAL's syncs
+//! would wait for the whole file. So this module syncs as it writes.
 
 use std::{
     fs::{self, File},
@@ -14,13 +14,12 @@ use futures::TryStreamExt as _;
 
 use crate::{Checksummer, Pieces, Sum};
 
-/// The bytes between two syncs.
+/// How many bytes are written between two syncs.
 const SYNC_BYTES: usize = 512 << 10;
 
-/// Writes the file `to`, which is below `root`. It is durable on return, and nobody sees it before it is whole. Calls
-/// `progress` after each piece. Blocks.
+/// Writes the file `to`, which is below `root`, atomically and durably. Calls `progress` after each chunk. Blocking.
 pub async fn write(from: Pieces<'_>, root: &Path, to: &Path, progress: impl Fn()) -> io::Result<Sum> {
-    // Not the root itself: a file system that is not mounted would go unnoticed.
+    // Create the parent directories, except for `root`: creating it would hide that its file system is not mounted.
     let directories: Vec<_> = to.ancestors().skip(1).take_while(|directory| directory.starts_with(root)).collect();
     for directory in directories.iter().rev().skip(1) {
         match fs::create_dir(directory) {
@@ -28,26 +27,32 @@ pub async fn write(from: Pieces<'_>, root: &Path, to: &Path, progress: impl Fn()
             _ => {}
         }
     }
+
     let (unfinished, file) = begin(to)?;
     let sum = fill(from, file, progress).await?;
     unfinished.rename(to)?;
-    directories.iter().try_for_each(|directory| File::open(directory)?.sync_all())?;
+
+    for directory in &directories {
+        File::open(directory)?.sync_all()?;
+    }
     Ok(sum)
 }
 
-/// Takes all permissions from other users. Blocks.
+/// Does `chmod o-rwx`. Blocking.
 pub fn close(directory: &Path) -> io::Result<()> {
     const OTHERS: u32 = 0o007;
     let mode = fs::metadata(directory)?.permissions().mode();
     if mode & OTHERS == 0 { Ok(()) } else { fs::set_permissions(directory, fs::Permissions::from_mode(mode & !OTHERS)) }
 }
 
-/// Removes a file that was not renamed, also if the caller gives up.
+/// A temporary file that is removed on drop unless it was renamed. This also covers a cancelled write.
 struct Unfinished(Option<PathBuf>);
 
 impl Unfinished {
     fn rename(mut self, to: &Path) -> io::Result<()> {
-        self.0.iter().try_for_each(|path| fs::rename(path, to))?;
+        if let Some(path) = &self.0 {
+            fs::rename(path, to)?;
+        }
         self.0 = None;
         Ok(())
     }
@@ -55,12 +60,15 @@ impl Unfinished {
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        // The first error says more.
-        let _ = self.0.as_ref().map(fs::remove_file);
+        if let Some(path) = &self.0 {
+            // Best effort: the write has already failed or was cancelled.
+            let _ = fs::remove_file(path);
+        }
     }
 }
 
-/// A new file beside `to`. Its name ends with `#` and a number, as the unfinished files of `object_store` do: no list has it.
+/// Creates a temporary file beside `to`. Its name ends with `#` and a number, so `object_store` omits it from listings
+/// like its own temporary files.
 fn begin(to: &Path) -> io::Result<(Unfinished, File)> {
     let mut number = 0_u64;
     loop {
@@ -77,6 +85,7 @@ fn begin(to: &Path) -> io::Result<(Unfinished, File)> {
 async fn fill(mut from: Pieces<'_>, mut file: File, progress: impl Fn()) -> io::Result<Sum> {
     let mut sum = Checksummer::default();
     let mut unsynced = 0;
+
     while let Some(bytes) = from.try_next().await.map_err(io::Error::other)? {
         sum.add(&bytes);
         for piece in bytes.chunks(SYNC_BYTES) {
@@ -89,6 +98,7 @@ async fn fill(mut from: Pieces<'_>, mut file: File, progress: impl Fn()) -> io::
             progress();
         }
     }
+
     file.sync_all()?;
     Ok(sum.end())
 }

@@ -1,7 +1,8 @@
-//! Runs calls of a store apart from the caller's async runtime.
+//! Isolates the calls to a store from the caller's async runtime.
 //!
-//! A call can block for ever, as on a share whose server is gone, and a library can panic. So each call has a thread and a
-//! runtime of its own, and the caller waits for it only until a deadline. The deadline moves while data flows.
+//! A call can block forever, for example on an NFS share whose server is gone, and a library can panic. So each call
+//! has its own thread and runtime, and the caller waits for it only until a deadline. The deadline is extended while
+//! data flows.
 
 use std::{
     fmt::Debug,
@@ -20,20 +21,21 @@ use tokio::{
 
 use crate::Place;
 
-/// The most calls of one process at a time, including those that hang.
+/// The limit on concurrent calls in this process, including those that hang.
 const MAX_CALLS: usize = 16;
-/// The lowest rate of an upload, in bytes a second. The library does not report progress within a request.
+/// The slowest upload rate that is tolerated, in bytes per second. `object_store` reports no progress within a request,
+/// so its time is estimated.
 const MIN_UPLOAD_RATE: u64 = 16 << 10;
 
 static CALLS: Semaphore = Semaphore::const_new(MAX_CALLS);
 
-/// Where the objects of a store are, and where its calls run. A simulation has one of its own.
+/// Opens stores and runs their calls. The simulation provides its own implementation.
 pub trait Backend: Debug + Send + Sync {
     /// # Errors
-    /// The settings of the place are wrong.
+    /// The store's configuration is invalid.
     fn open(&self, place: &Place) -> Result<Box<dyn ObjectStore>, String>;
 
-    /// Runs a call to its end, and keeps the permit for as long as anything of the call runs.
+    /// Runs a call to completion, and holds the permit until all of the call's work has finished.
     ///
     /// # Errors
     /// The call cannot be started.
@@ -51,7 +53,7 @@ impl Backend for Isolated {
 
     fn spawn(&self, call: BoxFuture<'static, ()>, permit: SemaphorePermit<'static>) -> Result<(), String> {
         let spawned = thread::Builder::new().name("store".to_owned()).spawn(move || {
-            // Dropping the runtime waits for its blocked threads, so the permit counts those, too.
+            // Dropping the runtime waits for its blocking threads, so the permit is held until they finish too.
             let _permit = permit;
             if let Ok(runtime) = runtime::Builder::new_current_thread().enable_all().build() {
                 runtime.block_on(call);
@@ -61,7 +63,7 @@ impl Backend for Isolated {
     }
 }
 
-/// When the caller gives up.
+/// The time at which the caller stops waiting for a call.
 #[derive(Clone)]
 pub struct Deadline {
     idle: Duration,
@@ -69,7 +71,8 @@ pub struct Deadline {
 }
 
 impl Deadline {
-    /// Notes progress. The store now has at least its idle time again, and the time to receive `uploading` bytes.
+    /// Records progress: moves the deadline to at least the idle timeout from now, plus the time to upload `uploading`
+    /// bytes.
     pub fn extend(&self, uploading: u64) {
         let at = Instant::now() + self.idle + Duration::from_secs(uploading / MIN_UPLOAD_RATE);
         let mut current = self.at.lock().unwrap_or_else(PoisonError::into_inner);
@@ -81,7 +84,7 @@ impl Deadline {
     }
 }
 
-/// Runs `call` until it ends, makes no progress for `idle`, or this future is dropped.
+/// Runs `call` until it finishes, makes no progress for `idle`, or this future is dropped.
 pub async fn run<T, F>(
     backend: &dyn Backend,
     idle: Duration,
@@ -94,6 +97,7 @@ where
     let Ok(Ok(permit)) = timeout(idle, CALLS.acquire()).await else {
         return Err("earlier requests to the store still hang".to_owned());
     };
+
     let deadline = Deadline { idle, at: Arc::new(Mutex::new(Instant::now() + idle)) };
     let (mut answer, mut answered) = oneshot::channel();
     let progress = deadline.clone();
@@ -105,9 +109,11 @@ where
         let _ = answer.send(result);
     };
     backend.spawn(Box::pin(calling), permit)?;
+
     loop {
         match timeout_at(deadline.at(), &mut answered).await {
             Ok(result) => return result.unwrap_or_else(|_| Err("the store's client has crashed".to_owned())),
+            // The call has extended its deadline in the meantime.
             Err(_) if deadline.at() > Instant::now() => {}
             Err(_) => return Err(format!("no answer for {} s", idle.as_secs())),
         }

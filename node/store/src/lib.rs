@@ -1,7 +1,7 @@
 //! Keeps files outside of the cluster: in an S3 bucket, or in a directory that all nodes share.
 //!
-//! A [`Place`] is what the configuration says. [`Store`] reads, writes, lists and deletes objects there. [`sealed`] makes one
-//! encrypted file of several, which opens with `age`, `zstd` and `tar`.
+//! A [`Place`] configures a store. [`Store`] reads, writes, lists and deletes its objects. [`sealed`] packs files into
+//! an encrypted archive that `age`, `zstd` and `tar` can open.
 
 mod check;
 mod directory;
@@ -42,19 +42,19 @@ pub struct StoreError {
     why: String,
 }
 
-/// A call of a [`Store`]. It is boxed, so that its code is compiled here and not in each crate that awaits it.
+/// A call to a [`Store`]. It is boxed, so that its code is compiled here and not in each crate that awaits it.
 pub type Call<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 
-/// The content of an object, piece by piece.
+/// The content of an object, as a stream of chunks.
 pub type Pieces<'a> = BoxStream<'a, Result<Bytes, String>>;
 
-/// An object, as a list shows it.
+/// An entry in a listing of objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
-    /// Its name below the place.
+    /// The name, relative to the store's root.
     pub name: String,
     pub bytes: u64,
-    /// When it was written, in Unix milliseconds by the clock of the store.
+    /// When the object was written, in Unix milliseconds by the store's clock.
     pub modified_ms: u64,
 }
 
@@ -65,7 +65,7 @@ pub struct Sum {
     pub sha256: [u8; 32],
 }
 
-/// The objects of one place. No call blocks its caller's thread, or takes longer than the store makes progress.
+/// A client of one object store. Calls never block the caller's thread, and time out if they stop making progress.
 #[derive(Clone, Debug)]
 pub struct Store {
     place: Place,
@@ -73,17 +73,17 @@ pub struct Store {
 }
 
 impl Store {
-    /// Checks the settings and the credentials of a place. This asks neither the network nor the disk.
+    /// Validates the configuration and credentials, without network or disk access.
     ///
     /// # Errors
-    /// The wrong field, and what was expected.
+    /// Names the invalid field and the expected value.
     pub fn open(place: &Place) -> Result<Self, String> {
         place.check()?;
         place.check_environment()?;
         Ok(Self::on(Arc::new(Isolated), place))
     }
 
-    /// A store whose objects are wherever `backend` keeps them.
+    /// A store on a custom backend. The configuration is not validated.
     #[must_use]
     pub fn on(backend: Arc<dyn Backend>, place: &Place) -> Self {
         Self { place: place.clone(), backend }
@@ -97,19 +97,19 @@ impl Store {
         })
     }
 
-    /// Writes a file as an object. Nobody sees the object before it is whole. Returns what was sent.
+    /// Uploads a file atomically. Returns the checksum of the bytes sent.
     ///
     /// # Errors
-    /// The store cannot be reached, or refuses, or the file cannot be read.
+    /// The store is unreachable or rejects the request, or the file cannot be read.
     pub fn put_file(&self, name: &str, file: &FilePath) -> Call<'_, Sum> {
         let file = file.to_owned();
         self.write(name, move || upload::pieces_of(&file))
     }
 
-    /// As [`Store::put_file`], for up to 97 GiB that arrive in pieces. It holds at most 50 MiB of them in memory.
+    /// Like [`Store::put_file`], for a stream of up to 97 GiB. Buffers at most 50 MiB.
     ///
     /// # Errors
-    /// The store cannot be reached, or refuses, or `pieces` has an error. No object is written then.
+    /// The store is unreachable or rejects the request, or `pieces` yields an error. No object is written then.
     pub fn put_stream<'a>(&'a self, name: &str, pieces: Pieces<'a>) -> Call<'a, Sum> {
         let (feed, received) = upload::relay(pieces);
         let mut writing = self.write(name, move || Ok((received, 0)));
@@ -121,7 +121,7 @@ impl Store {
         })
     }
 
-    /// `open` gives the content, and its length if that is known. It runs in the thread of the call.
+    /// Writes an object. `open` runs on the call's thread, and returns the content and its length (0 if unknown).
     fn write(
         &self,
         name: &str,
@@ -144,13 +144,14 @@ impl Store {
             let options = GetOptions { range: Some(range.clone().into()), ..GetOptions::default() };
             let parts = objects.get_opts(&path, options).await.map_err(failed)?.into_stream();
             let parts: Vec<Bytes> = parts.inspect_ok(|_| deadline.extend(0)).try_collect().await.map_err(failed)?;
+
             let content = Bytes::from(parts.concat());
             let is_whole = content.len() as u64 == range.end - range.start;
             is_whole.then_some(content).ok_or_else(|| format!("{path} is too short"))
         })
     }
 
-    /// The size of an object; `None` if there is none.
+    /// The size of an object, or `None` if it does not exist.
     pub fn size(&self, name: &str) -> Call<'_, Option<u64>> {
         let path = self.place.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, _| match objects.head(&path).await {
@@ -160,7 +161,8 @@ impl Store {
         })
     }
 
-    /// Reads a new object again. If it is not what was `sent`, it is deleted, so that it does not look like a good one.
+    /// Verifies a new object by reading it back. If its checksum differs from `sent`, the object is deleted so that it
+    /// is not mistaken for a good copy.
     ///
     /// # Errors
     /// The object cannot be read, or differs.
@@ -171,13 +173,14 @@ impl Store {
             if reading.await? == sent {
                 return Ok(());
             }
-            // The first error says more.
+
+            // Report the mismatch even if the deletion fails.
             let _ = deleting.await;
             Err(self.error("the store has kept something else"))
         })
     }
 
-    /// Reads a small object; `None` if there is none.
+    /// Reads a small object. Returns `None` if it does not exist.
     pub fn get(&self, name: &str) -> Call<'_, Option<Bytes>> {
         let path = self.place.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, _| match objects.get(&path).await {
@@ -187,7 +190,7 @@ impl Store {
         })
     }
 
-    /// Reads an object, and writes it to a new file if one is named. Returns what was read.
+    /// Downloads an object and returns its checksum. The content is written to `file`, or discarded if that is `None`.
     ///
     /// # Errors
     /// The store cannot be reached, or has no such object, or the file cannot be written.
@@ -198,17 +201,20 @@ impl Store {
             let mut parts = objects.get(&path).await.map_err(failed)?.into_stream();
             let unwritten = |error: io::Error| format!("cannot write the downloaded file: {error}");
             let mut output = file.map(File::create).transpose().map_err(unwritten)?;
+
             let mut sum = Checksummer::default();
             while let Some(part) = parts.try_next().await.map_err(failed)? {
                 deadline.extend(0);
                 sum.add(&part);
-                output.iter_mut().try_for_each(|output| output.write_all(&part)).map_err(unwritten)?;
+                if let Some(output) = &mut output {
+                    output.write_all(&part).map_err(unwritten)?;
+                }
             }
             Ok(sum.end())
         })
     }
 
-    /// All objects below a directory, in the order of their names.
+    /// All objects below a directory, sorted by name.
     pub fn list(&self, directory: &str) -> Call<'_, Vec<Object>> {
         let below = self.place.path(directory);
         let root = self.place.path("");
@@ -218,6 +224,7 @@ impl Store {
                 Err(object_store::Error::NotFound { .. }) => Vec::new(),
                 found => found.map_err(failed)?,
             };
+
             let name =
                 |path: &Path| Some(path.as_ref().strip_prefix(root.as_ref())?.trim_start_matches('/').to_owned());
             let mut found: Vec<_> = found
@@ -227,12 +234,12 @@ impl Store {
                     Some(Object { name: name(&meta.location)?, bytes: meta.size, modified_ms })
                 })
                 .collect();
-            found.sort_by(|one, other| one.name.cmp(&other.name));
+            found.sort_by(|a, b| a.name.cmp(&b.name));
             Ok(found)
         })
     }
 
-    /// The directories at the top of the place. Those that file systems keep for themselves are left out.
+    /// The store's top-level directories, except for hidden ones and `lost+found`.
     pub fn directories(&self) -> Call<'_, Vec<String>> {
         let root = self.place.path("");
         self.call(REQUEST_TIMEOUT, async move |objects, _| {
@@ -240,12 +247,14 @@ impl Store {
                 Err(object_store::Error::NotFound { .. }) => Vec::new(),
                 found => found.map_err(failed)?.common_prefixes,
             };
+
             let names = found.iter().filter_map(|path| path.filename().map(str::to_owned));
             Ok(names.filter(|name| name != "lost+found" && !name.starts_with('.')).collect())
         })
     }
 
-    /// Whether the place is a directory without this subdirectory, as a mount point is while nothing is mounted there.
+    /// Whether the store is a directory that lacks this subdirectory, which suggests that its file system is not
+    /// mounted.
     ///
     /// # Errors
     /// The directory cannot be read.
@@ -256,10 +265,10 @@ impl Store {
         self.call(REQUEST_TIMEOUT, async move |_, _| path.try_exists().map(|is| !is).map_err(|error| error.to_string()))
     }
 
-    /// If the place is a directory, closes this subdirectory to all but its owner and its group.
+    /// If the store is a directory, restricts this subdirectory to its owner and group.
     ///
     /// # Errors
-    /// It is missing, or it is open and belongs to another Unix user.
+    /// The subdirectory is missing, or needs a change but belongs to another Unix user.
     pub fn close_directory(&self, name: &str) -> Call<'_, ()> {
         let Some(path) = self.place.directory().map(|root| root.join(name)) else {
             return Box::pin(async { Ok(()) });
@@ -269,7 +278,7 @@ impl Store {
         })
     }
 
-    /// Deletes an object. Succeeds if there is none.
+    /// Deletes an object. Succeeds if it does not exist.
     pub fn delete(&self, name: &str) -> Call<'_, ()> {
         let path = self.place.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, _| match objects.delete(&path).await {
@@ -278,7 +287,7 @@ impl Store {
         })
     }
 
-    /// Everything that touches the library or the store's file system goes through here.
+    /// Runs a call on the backend. All access to `object_store` or the store's file system must go through here.
     fn call<T, F>(
         &self,
         idle: Duration,
@@ -308,7 +317,7 @@ fn failed(error: object_store::Error) -> String {
     }
 }
 
-/// The cause of an error, with the setting that helps if that is known.
+/// The root cause of an error, with a hint if a known setting fixes it.
 fn explained(error: &dyn std::error::Error) -> String {
     let cause = root_cause(error);
     let advice = if cause.contains("Read-only file system") {
@@ -321,7 +330,7 @@ fn explained(error: &dyn std::error::Error) -> String {
     cause + advice
 }
 
-/// The text of the last error in a chain. The ones before it repeat it.
+/// The message of the innermost error, on one line. The outer errors only repeat it.
 fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {

@@ -1,4 +1,4 @@
-//! Where a store is, as the configuration says it.
+//! The configuration of a store: its location, settings and source of credentials.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +16,8 @@ use object_store::{
 use reqwest::Url;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
-/// What users may set for a bucket. Keys and tokens are not among it: they do not belong into a file that many may read.
+/// The settings that users may give for a bucket. Keys and tokens are excluded, because many users may be able to read
+/// the configuration file.
 const SETTINGS: [&str; 7] = [
     "region",
     "endpoint",
@@ -26,12 +27,13 @@ const SETTINGS: [&str; 7] = [
     "sse_kms_key_id",
     "checksum_algorithm",
 ];
-/// The library limits whole requests, and retries from their start. A transfer ends only when it is idle, so this is never reached.
+/// Effectively disables the timeouts of `object_store`, which count from the start of a request. A transfer should time
+/// out only when it is idle.
 const NO_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
-/// Few enough for the cause of a failure to be known before the caller gives up.
+/// Kept low, so that a failing call returns its real error before the caller times out.
 const MAX_RETRIES: usize = 4;
 
-/// Where a store is.
+/// The configuration of a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Place {
@@ -47,10 +49,10 @@ pub struct Place {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Credentials {
-    /// Variables such as `AWS_ACCESS_KEY_ID`.
+    /// Environment variables such as `AWS_ACCESS_KEY_ID`.
     #[default]
     Variables,
-    /// The role of this machine, which its cloud tells at an address of its own.
+    /// The machine's role, from the cloud's instance metadata service.
     Machine,
 }
 
@@ -61,7 +63,7 @@ impl Credentials {
     }
 }
 
-/// A text, a number or `true` and `false`, as people write them in TOML.
+/// A TOML string, integer or boolean, converted to a string.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Setting(pub String);
 
@@ -94,12 +96,13 @@ impl<'de> Deserialize<'de> for Setting {
 }
 
 impl Place {
-    /// Checks the form of all fields. This asks neither the network nor the disk.
+    /// Validates the syntax of all fields, without network or disk access.
     ///
     /// # Errors
-    /// The first field that is wrong, and what was expected.
+    /// Names the first invalid field and the expected value.
     pub fn check(&self) -> Result<(), String> {
         let refuse = |expected: &str| Err(format!("to: {:?}: expected {expected}", self.to));
+
         if let Some(directory) = self.to.strip_prefix("file://") {
             return match self.settings.keys().next() {
                 Some(name) => Err(format!("settings.{name}: a directory has no settings")),
@@ -107,12 +110,14 @@ impl Place {
                 None => refuse("file:// and an absolute path"),
             };
         }
+
         let Some(bucket) = self.to.strip_prefix("s3://") else {
             return refuse("s3://BUCKET/PREFIX or file:///DIRECTORY");
         };
         if !is_name(bucket.split('/').next().unwrap_or_default()) {
             return refuse("the name of a bucket: letters, digits, `.`, `-` and `_`");
         }
+
         for (name, Setting(value)) in &self.settings {
             if !SETTINGS.contains(&name.as_str()) {
                 return Err(format!("settings.{name}: expected one of {}", SETTINGS.join(", ")));
@@ -122,12 +127,13 @@ impl Place {
         Ok(())
     }
 
-    /// Checks what the variables of this process add to the settings.
+    /// Validates the settings together with the `AWS_*` environment variables.
     pub(crate) fn check_environment(&self) -> Result<(), String> {
         use AmazonS3ConfigKey as Key;
         if self.directory().is_some() {
             return Ok(());
         }
+
         let builder = self.builder()?;
         let value = |key| builder.get_config_value(&key);
         for (key, name) in [
@@ -138,13 +144,18 @@ impl Place {
             (Key::Token, "session_token"),
         ] {
             let wrong = |expected| format!("AWS_{}: expected {expected}", name.to_ascii_uppercase());
-            value(key).iter().try_for_each(|value| check_value(name, value).map_err(wrong))?;
+            if let Some(value) = value(key) {
+                check_value(name, &value).map_err(wrong)?;
+            }
         }
+
         let allows_http = value(Key::Client(ClientConfigKey::AllowHttp)).is_some_and(|flag| flag != "false");
         if value(Key::Endpoint).is_some_and(|url| url.starts_with("http://")) && !allows_http {
             return Err("settings.endpoint: expected https://, or allow_http = true".to_owned());
         }
-        // Without one of these, the library would ask the cloud's metadata address, whatever answers there.
+
+        // Without one of these sources, `object_store` would fall back to the instance metadata address and trust any
+        // server there. Users must opt in to that.
         let sources: [&[Key]; 4] = [
             &[Key::AccessKeyId, Key::SecretAccessKey],
             &[Key::WebIdentityTokenFile, Key::RoleArn],
@@ -161,14 +172,14 @@ impl Place {
         Ok(())
     }
 
-    /// Removes the user and password of the endpoint from a text that others will read.
+    /// Masks the endpoint's user and password in a message.
     #[must_use]
     pub fn redact(&self, text: &str) -> String {
         let user = self.settings.get("endpoint").and_then(|url| Some(url.0.split_once("://")?.1.rsplit_once('@')?.0));
         user.map_or_else(|| text.to_owned(), |user| text.replace(&format!("{user}@"), "***@"))
     }
 
-    /// The directory, if the place is one.
+    /// The store's directory, or `None` for a bucket.
     pub(crate) fn directory(&self) -> Option<PathBuf> {
         self.to.strip_prefix("file://").map(PathBuf::from)
     }
@@ -191,6 +202,7 @@ impl Place {
             .with_retry(RetryConfig { max_retries: MAX_RETRIES, retry_timeout: NO_TIMEOUT, ..RetryConfig::default() })
             // Objects are deleted one at a time, and not every store has DeleteObjects.
             .with_disable_bulk_delete(true);
+
         for (name, Setting(value)) in &self.settings {
             let key = name.parse().map_err(|error: object_store::Error| format!("settings.{name}: {error}"))?;
             builder = builder.with_config(key, value);
@@ -198,7 +210,7 @@ impl Place {
         Ok(builder)
     }
 
-    /// Opens the store. Blocks.
+    /// Opens the store. Blocking.
     pub(crate) fn open(&self) -> Result<Box<dyn ObjectStore>, String> {
         if let Some(directory) = self.directory() {
             return directory_store(&directory);
@@ -213,7 +225,7 @@ fn is_name(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte))
 }
 
-/// Checks a setting that the library would put into a URL or a header as it is.
+/// Validates a setting that `object_store` would put into a URL or a header unescaped.
 fn check_value(name: &str, value: &str) -> Result<(), &'static str> {
     let is_plain = value.bytes().all(|byte| byte.is_ascii_graphic());
     let is_url = || ["http://", "https://"].iter().any(|scheme| value.starts_with(scheme)) && Url::parse(value).is_ok();
@@ -227,7 +239,7 @@ fn check_value(name: &str, value: &str) -> Result<(), &'static str> {
 }
 
 fn directory_store(directory: &FilePath) -> Result<Box<dyn ObjectStore>, String> {
-    // It is not made here: a file system that is not mounted would otherwise go unnoticed.
+    // Creating the directory would hide that its file system is not mounted.
     if !directory.is_dir() {
         return Err("no such directory; is its file system mounted?".to_owned());
     }

@@ -1,4 +1,4 @@
-//! One encrypted file of several: a tar file, compressed with zstd and encrypted with age. So it also opens without Hodei:
+//! Encrypted archives: a tar file, compressed with zstd and encrypted with age. They can be opened without Hodei:
 //! `age -d -i KEY FILE | zstd -d | tar x`.
 
 use std::{
@@ -12,14 +12,14 @@ use std::{
 use age::{IdentityFile, secrecy::ExposeSecret as _, x25519};
 use tar::{Archive, Builder, EntryType, Header};
 
-/// How strongly files are compressed. Higher levels take much longer and save little.
+/// The zstd level. Higher levels take much longer and save little.
 const LEVEL: i32 = 3;
 /// The size limit of a file with keys, in bytes.
 const MAX_KEY_FILE: u64 = 1 << 20;
 
-/// A new key, as the text of its file, and the recipient that belongs to it.
+/// Generates a key. Returns the content of its key file, and its public key.
 #[must_use]
-#[expect(deprecated, reason = "the age of current Linux releases reads no others")]
+#[expect(deprecated, reason = "the `age` tool in current Linux distributions reads only X25519 keys")]
 pub fn new_key() -> (String, String) {
     let key = x25519::Identity::generate();
     let recipient = key.to_public().to_string();
@@ -27,36 +27,19 @@ pub fn new_key() -> (String, String) {
     (text, recipient)
 }
 
-/// Those who can open a file.
+/// The public keys to which an archive is encrypted.
 pub struct Recipients(Vec<Box<dyn age::Recipient + Send + Sync>>);
 
 impl Recipients {
-    /// Reads recipients, such as `age1…`.
+    /// Parses public keys, such as `age1…`.
     ///
     /// # Errors
-    /// The first that is none.
+    /// A key is invalid, or the keys cannot be combined.
     pub fn read(texts: &[String]) -> Result<Self, String> {
-        let read = |text: &String| -> Result<Box<dyn age::Recipient + Send + Sync>, String> {
-            let text = text.trim();
-            if text.starts_with("AGE-SECRET-KEY") {
-                return Err("expected a public key (age1…), not the secret one".to_owned());
-            }
-            if text.starts_with("age1pq") {
-                return text
-                    .parse::<age::pq::Recipient>()
-                    .map(|it| Box::new(it) as _)
-                    .map_err(|why| format!("{text:.20}…: {why}"));
-            }
-            #[expect(deprecated, reason = "see `new_key`")]
-            let recipient = text.parse::<x25519::Recipient>();
-            recipient
-                .map(|it| Box::new(it) as _)
-                .map_err(|why| format!("{text:?}: expected age1…, as `hodei-node backup keygen` prints it: {why}"))
-        };
-        let all = Self(texts.iter().map(read).collect::<Result<_, _>>()?);
-        // They must also fit together.
-        all.encryptor().map_err(|error| error.to_string())?;
-        Ok(all)
+        let recipients = Self(texts.iter().map(|text| parse_recipient(text.trim())).collect::<Result<_, _>>()?);
+        // age rejects some combinations of key types.
+        recipients.encryptor().map_err(|error| error.to_string())?;
+        Ok(recipients)
     }
 
     fn encryptor(&self) -> Result<age::Encryptor, age::EncryptError> {
@@ -64,11 +47,26 @@ impl Recipients {
     }
 }
 
-/// Writes a sealed file.
+fn parse_recipient(text: &str) -> Result<Box<dyn age::Recipient + Send + Sync>, String> {
+    if text.starts_with("AGE-SECRET-KEY") {
+        return Err("expected a public key (age1…), not the secret one".to_owned());
+    }
+    if text.starts_with("age1pq") {
+        let recipient = text.parse::<age::pq::Recipient>().map_err(|why| format!("{text:.20}…: {why}"))?;
+        return Ok(Box::new(recipient));
+    }
+
+    #[expect(deprecated, reason = "see `new_key`")]
+    let recipient = text.parse::<x25519::Recipient>();
+    let invalid = |why| format!("{text:?}: expected age1…, as `hodei-node backup keygen` prints it: {why}");
+    Ok(Box::new(recipient.map_err(invalid)?))
+}
+
+/// Writes an encrypted archive. All methods are blocking.
 pub struct Sealing(Builder<zstd::Encoder<'static, age::stream::StreamWriter<BufWriter<File>>>>);
 
 impl Sealing {
-    /// Begins a new file, which only its owner may read. Blocks, like all functions here.
+    /// Creates an archive that only its owner may read.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -90,7 +88,7 @@ impl Sealing {
     /// Adds a file from the disk.
     ///
     /// # Errors
-    /// One of both cannot be read or written.
+    /// The file cannot be read, or the archive cannot be written.
     pub fn add_file(&mut self, name: &str, file: &Path) -> io::Result<()> {
         let file = File::open(file)?;
         let len = file.metadata()?.len();
@@ -105,7 +103,7 @@ impl Sealing {
         self.0.append_data(&mut header, name, content)
     }
 
-    /// Ends the file. It is not durable: it is there to be sent.
+    /// Finishes the archive. It is not synced, because it only waits to be uploaded.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -115,14 +113,11 @@ impl Sealing {
     }
 }
 
-/// Opens a sealed file with the key in a file, and writes what it holds below `into`, durably. Files below `pki/` are keys:
-/// they are returned by name, and never reach the disk. Blocks.
-///
-/// # Errors
-/// The key is not the right one, or the file is damaged.
-pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<BTreeMap<PathBuf, String>> {
+/// Decrypts the file at `path` with the key file `key`.
+fn decrypt(path: &Path, key: &Path) -> io::Result<age::stream::StreamReader<BufReader<File>>> {
     let wrong = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
-    // Keys are pasted from wherever they were kept, with blanks around them.
+
+    // Keys are often pasted, so tolerate a BOM and surrounding whitespace.
     let trimmed =
         |text: String| text.trim_start_matches('\u{feff}').lines().map(str::trim).collect::<Vec<_>>().join("\n");
     let text = File::open(key).and_then(|file| io::read_to_string(file.take(MAX_KEY_FILE)));
@@ -132,14 +127,24 @@ pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<BTreeMap<PathBuf
     if keys.is_empty() {
         return Err(wrong(format!("{} holds no key (AGE-SECRET-KEY-…)", key.display())));
     }
+
     let file = BufReader::with_capacity(1 << 20, File::open(path)?);
-    let opened = age::Decryptor::new_buffered(file);
-    let opened = opened.and_then(|sealed| sealed.decrypt(keys.iter().map(|key| key.as_ref() as _)));
-    let opened = opened.map_err(|error| match error {
+    let decryptor = age::Decryptor::new_buffered(file);
+    let plaintext = decryptor.and_then(|decryptor| decryptor.decrypt(keys.iter().map(|key| key.as_ref() as _)));
+    plaintext.map_err(|error| match error {
         age::DecryptError::NoMatchingKeys => wrong(format!("{} is not a key for this backup", key.display())),
         error => damaged(&error),
-    })?;
-    let mut content = zstd::Decoder::new(opened).map_err(|error| damaged(&error))?;
+    })
+}
+
+/// Decrypts an archive with the key file `key`, and extracts it durably below `into`. Files below `pki/` are keys: they
+/// are returned by name, and never reach the disk. Blocking.
+///
+/// # Errors
+/// The key does not match, or the archive is damaged.
+pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<BTreeMap<PathBuf, String>> {
+    let mut content = zstd::Decoder::new(decrypt(path, key)?).map_err(|error| damaged(&error))?;
+
     let mut archive = Archive::new(&mut content);
     let mut in_memory = BTreeMap::new();
     for entry in archive.entries().map_err(|error| damaged(&error))? {
@@ -150,10 +155,12 @@ pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<BTreeMap<PathBuf
         {
             return Err(damaged(&format!("unexpected entry {}", name.display())));
         }
+
         if name.starts_with("pki") {
             in_memory.insert(name, io::read_to_string(entry.take(MAX_KEY_FILE)).map_err(|error| damaged(&error))?);
             continue;
         }
+
         let path = into.join(name);
         if let Some(directory) = path.parent() {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
@@ -161,13 +168,14 @@ pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<BTreeMap<PathBuf
         let mut output = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
         copy(&mut entry, &mut output)?;
     }
-    // Only its end shows that the file is whole.
+
+    // Read to the end of the stream, because age detects a truncated file only there.
     copy(&mut content, &mut io::sink())?;
     nix::unistd::syncfs(File::open(into)?)?;
     Ok(in_memory)
 }
 
-/// Copies what was sealed. An error in reading it means damage, and one in writing does not.
+/// Like `io::copy`, but reports read errors as damage to the archive.
 fn copy(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
     let mut buffer = vec![0; 1 << 18];
     loop {

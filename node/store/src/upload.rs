@@ -1,4 +1,4 @@
-//! Sends content of any size to a bucket, with a bounded amount of it in memory.
+//! Uploads content of any size to a bucket, with bounded memory.
 
 use std::{fs::File, io::Read as _, path::Path as FilePath};
 
@@ -9,20 +9,22 @@ use tokio::sync::mpsc;
 
 use crate::{Checksummer, Pieces, Sum, failed, isolated::Deadline};
 
-/// Smaller content is one request. Larger content is sent in parts of this size, or of more if there were too many.
+/// Smaller content is sent in one request. Larger content is sent in parts of this size, or in larger parts if
+/// [`MOST_PARTS`] requires it.
 const PART: u64 = 10 << 20;
-/// The most parts of one object, for S3.
+/// S3's limit on the parts of one object.
 const MOST_PARTS: u64 = 10_000;
 /// How many parts are sent at once.
 const AT_ONCE: usize = 4;
-/// The bytes that are read from a file at once.
+/// How many bytes are read from a file at once.
 const PIECE: u64 = 512 << 10;
 
-/// The content of a file, and its length. This and the stream block.
+/// A file's content and length. Both this function and polling the stream are blocking.
 pub fn pieces_of(path: &FilePath) -> Result<(Pieces<'static>, u64), String> {
     let name = path.display().to_string();
     let opened = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
     let (len, file) = opened.map_err(|error| format!("{name}: {error}"))?;
+
     let pieces = (0..len.div_ceil(PIECE)).map(move |number| {
         let mut piece = vec![0; usize::try_from(PIECE.min(len - number * PIECE)).expect("a piece is small")];
         (&file).read_exact(&mut piece).map_err(|error| format!("{name}: {error}"))?;
@@ -31,7 +33,8 @@ pub fn pieces_of(path: &FilePath) -> Result<(Pieces<'static>, u64), String> {
     Ok((stream::iter(pieces).boxed(), len))
 }
 
-/// Passes pieces to another runtime for as long as the future is polled. If that is dropped early, the stream fails.
+/// Relays a borrowed stream to another runtime. The returned future feeds the returned stream, which fails if the
+/// future is dropped early.
 pub fn relay(mut pieces: Pieces<'_>) -> (BoxFuture<'_, ()>, Pieces<'static>) {
     let (sender, receiver) = mpsc::channel(2);
     let feed = async move {
@@ -43,6 +46,7 @@ pub fn relay(mut pieces: Pieces<'_>) -> (BoxFuture<'_, ()>, Pieces<'static>) {
             }
         }
     };
+
     let received = stream::try_unfold(receiver, |mut receiver| async move {
         let piece = receiver.recv().await.unwrap_or_else(|| Err("the upload was abandoned".to_owned()));
         piece.map(|piece| piece.map(|piece| (piece, receiver)))
@@ -50,7 +54,7 @@ pub fn relay(mut pieces: Pieces<'_>) -> (BoxFuture<'_, ()>, Pieces<'static>) {
     (feed.boxed(), received.boxed())
 }
 
-/// Cuts pieces into parts of one size, as some stores demand. Only the last part is shorter.
+/// Regroups chunks into parts of equal size, as some stores require. Only the last part is shorter.
 struct Parts {
     pieces: stream::Fuse<Pieces<'static>>,
     rest: Bytes,
@@ -59,7 +63,7 @@ struct Parts {
 }
 
 impl Parts {
-    /// Empty at the end.
+    /// The next part, which is empty at the end of the stream.
     async fn next(&mut self) -> Result<Bytes, String> {
         let mut part = Vec::new();
         while part.len() < self.size {
@@ -85,6 +89,8 @@ pub async fn send(
     let size = usize::try_from(PART.max(len.div_ceil(MOST_PARTS))).map_err(|error| error.to_string())?;
     let mut parts = Parts { pieces: pieces.fuse(), rest: Bytes::new(), size, deadline: deadline.clone() };
     let first = parts.next().await?;
+
+    // Content that is smaller than one part needs no multipart upload.
     let mut sum = Checksummer::default();
     if first.len() < size {
         sum.add(&first);
@@ -92,6 +98,7 @@ pub async fn send(
         objects.put(path, first.into()).await.map_err(failed)?;
         return Ok(sum.end());
     }
+
     let mut upload = objects.put_multipart(path).await.map_err(failed)?;
     let further = stream::try_unfold(parts, |mut parts| async move {
         parts.next().await.map(|part| (!part.is_empty()).then_some((part, parts)))
@@ -105,8 +112,10 @@ pub async fn send(
         Ok(()) => upload.complete().await.map_err(failed),
         Err(why) => Err(why),
     };
+
     if sent.is_err() {
-        // Parts of an open upload cost money and appear in no list. The first error says more.
+        // The parts of an unfinished upload are billed, but appear in no listing. If aborting fails too, report the
+        // original error.
         let _ = upload.abort().await;
     }
     sent.map(|_| sum.end())

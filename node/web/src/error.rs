@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-/// The code for plain HTTP from another machine.
+/// The error code for a request over plain HTTP from another machine.
 const NEEDS_TLS: &str = "https_required";
 
 /// Why a request failed.
@@ -20,17 +20,17 @@ pub struct Error {
     /// The kind of failure: `VALIDATION_ERROR`, `NOT_FOUND`, `CONFLICT`, …
     #[schema(example = "VALIDATION_ERROR")]
     pub error: &'static str,
-    /// What went wrong, for people.
+    /// A human-readable description of the failure.
     pub message: String,
     /// For bad input: which field is wrong, and how.
     pub details: Option<Details>,
     /// What the request was about: `job`, `execution`, `worker`, …
     pub resource: Option<&'static str>,
-    /// The id of it. After `OUTCOME_UNKNOWN`, ask for this id.
+    /// The resource's id. After `OUTCOME_UNKNOWN`, look up this id to learn whether the request took effect.
     pub resource_id: Option<String>,
     /// When the request failed.
     pub timestamp: String,
-    /// The node's log has this id, too.
+    /// Identifies the request in the node's log.
     pub request_id: String,
     /// The code that gRPC clients get: `invalid_argument`, `no_quorum`, `unknown_job`, …
     pub code: String,
@@ -43,11 +43,11 @@ pub struct Error {
 pub struct Details {
     /// The path of the field, the name of the parameter, or `body`.
     pub field: String,
-    /// What was expected there.
+    /// What was expected in the field.
     pub issue: String,
 }
 
-/// An extension of the answer to a failed request: its [`Error::code`].
+/// A response extension that holds the [`Error::code`] of a failed request.
 #[derive(Clone, Debug)]
 pub struct ErrorCode(pub String);
 
@@ -59,7 +59,7 @@ struct Inner {
     http: StatusCode,
     status: Status,
     resource: Option<(&'static str, String)>,
-    /// The methods that the path has, for `Allow`.
+    /// The methods that the path supports, for the `Allow` header.
     methods: Vec<&'static str>,
 }
 
@@ -85,13 +85,13 @@ impl From<Status> for Failed {
 }
 
 impl Failed {
-    /// Bad input. `field` is its path, and `expected` what was expected there.
+    /// Invalid input. `field` is the path of the offending field.
     #[must_use]
     pub fn invalid(field: impl Into<String>, expected: impl Into<String>) -> Self {
         error::invalid(field, expected).into()
     }
 
-    /// The path has only these methods.
+    /// The path supports only these methods.
     #[must_use]
     pub fn other_method(methods: Vec<&'static str>) -> Self {
         let mut failed = Self::invalid("method", methods.join(" or ")).with(StatusCode::METHOD_NOT_ALLOWED);
@@ -99,7 +99,7 @@ impl Failed {
         failed
     }
 
-    /// The path names nothing.
+    /// The resource in the path does not exist.
     #[must_use]
     pub fn not_found(resource: &'static str, id: &str) -> Self {
         let code = match resource {
@@ -122,28 +122,28 @@ impl Failed {
             .into()
     }
 
-    /// The same error with another HTTP status, which gRPC has no word for.
+    /// Overrides the HTTP status, for statuses that have no gRPC equivalent.
     #[must_use]
     pub fn with(mut self, http: StatusCode) -> Self {
         self.0.http = http;
         self
     }
 
-    /// The field that is wrong, if the failure is about one.
+    /// The invalid field, if the error names one.
     #[must_use]
     pub fn field(&self) -> Option<String> {
         error::detail(&self.0.status).map(|detail| detail.field).filter(|field| !field.is_empty())
     }
 
-    /// The same error about this resource.
+    /// Records which resource the error is about.
     #[must_use]
     pub fn of(mut self, resource: &'static str, id: impl Into<String>) -> Self {
         self.0.resource = Some((resource, id.into()));
         self
     }
 
-    /// The error of a request that was carried out, but whose result cannot be read. It must not look as if nothing was
-    /// done, because the client would send the request again.
+    /// Converts an error that occurred while reading the result of a successful request. It becomes "outcome unknown",
+    /// because a client would repeat a request that seemed to have had no effect.
     #[must_use]
     pub fn though_done(self) -> Self {
         let why = format!("the request succeeded, but its result cannot be read now: {}", self.0.status.message());
@@ -184,10 +184,12 @@ impl IntoResponse for Failed {
         let message = self.0.status.message().to_owned();
         let request_id = Uuid::now_v7().to_string();
         tracing::debug!(request_id, status = http.as_u16(), message, "request failed");
+
         let details = (!detail.field.is_empty())
             .then(|| Details { field: detail.field, issue: format!("expected {}", detail.expected) });
         let (resource, resource_id) = self.0.resource.unzip();
-        let (code, is_full) = (ErrorCode(detail.code.clone()), detail.code == error::code::CLUSTER_FULL);
+        let code = ErrorCode(detail.code.clone());
+        let is_full = detail.code == error::code::CLUSTER_FULL;
         let body = Error {
             error: name,
             message,
@@ -199,17 +201,19 @@ impl IntoResponse for Failed {
             code: detail.code,
             not_done: detail.not_done,
         };
+
         let mut response = (http, axum::Json(body)).into_response();
         response.extensions_mut().insert(code);
         if http == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
         if http == StatusCode::METHOD_NOT_ALLOWED {
-            let methods = self.0.methods.join(", ").parse().expect("methods are words");
+            let methods = self.0.methods.join(", ").parse().expect("method names are valid in a header");
             response.headers_mut().insert(header::ALLOW, methods);
         }
         if http == StatusCode::SERVICE_UNAVAILABLE || is_full {
-            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(if is_full { 10 } else { 1 }));
+            let seconds = if is_full { 10 } else { 1 };
+            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         }
         response
     }

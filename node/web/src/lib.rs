@@ -1,7 +1,7 @@
-//! What the nodes and `hodei-node ui` serve alike: the files of the dashboard, and errors as JSON.
+//! What both the nodes and `hodei-node ui` serve: the dashboard's files, and errors as JSON.
 
 pub mod error;
 pub mod page;
 
-/// The largest body of a request.
+/// The size limit of a request body, in bytes.
 pub const LARGEST: usize = 1 << 20;

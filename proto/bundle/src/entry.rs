@@ -1,4 +1,4 @@
-//! One file, link or folder of a bundle: what is kept of it, which names it may have, and its header in the tar.
+//! One file, link or directory of a bundle: its metadata, the rules for its name, and its tar header.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -11,30 +11,30 @@ use crate::{Error, Result};
 
 pub(crate) const MAX_PATH: usize = 4095;
 const MAX_NAME: usize = 255;
-/// Each level of folders takes a file descriptor.
+/// Nesting is limited because a walk holds a file descriptor for each level.
 pub(crate) const MAX_DEPTH: usize = 256;
-/// In the year 6325. Libraries for dates refuse times much later than that.
+/// The latest modification time, in the year 6325. Date libraries reject much later times.
 const MAX_SECONDS: i64 = 1 << 37;
 
 const BLOCK: usize = 512;
 const NAME_FIELD: usize = 100;
-/// Ends a tar, and is the source of padding.
+/// The two zero blocks that end a tar. Padding is also sliced from them.
 pub(crate) const TAR_END: &[u8] = &[0; 2 * BLOCK];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
     File,
     Directory,
-    /// A symbolic link. Its target may lie anywhere.
+    /// A symbolic link. Its target may be outside of the bundle.
     Link(PathBuf),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Relative, and without `.` and `..`. Its parent is an entry, too.
+    /// A relative path without `.` or `..`. Its parent directory is also an entry of the bundle.
     pub path: PathBuf,
     pub kind: Kind,
-    /// Zero for links and folders.
+    /// Zero for links and directories.
     pub size: u64,
     /// Never has the setuid or setgid bit.
     pub mode: u32,
@@ -50,7 +50,7 @@ impl Entry {
     }
 }
 
-/// An entry without its place.
+/// An [`Entry`] without its path and offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Meta {
     pub kind: Kind,
@@ -60,7 +60,7 @@ pub(crate) struct Meta {
 }
 
 impl Meta {
-    /// Drops what a bundle does not keep.
+    /// Normalizes the values to what a bundle can store.
     pub fn new(kind: Kind, size: u64, mode: u32, seconds: i64, nanos: u32) -> Self {
         Self {
             size: if kind == Kind::File { size } else { 0 },
@@ -70,15 +70,16 @@ impl Meta {
         }
     }
 
-    /// Empty unless this is a link.
+    /// The link's target. Empty if this is not a link.
     pub fn target(&self) -> &[u8] {
         if let Kind::Link(target) = &self.kind { bytes(target) } else { &[] }
     }
 
-    /// The length of what [`Self::header`] returns. Offsets follow from it, so it is part of the format.
+    /// The length of [`Self::header`]. Readers compute offsets from it, so it is part of the format.
     pub fn header_len(&self, path: &Path) -> u64 {
-        let long = |len: usize| if len > NAME_FIELD { BLOCK + (len + 1).next_multiple_of(BLOCK) } else { 0 };
-        (long(bytes(path).len() + usize::from(self.kind == Kind::Directory)) + long(self.target().len()) + BLOCK) as u64
+        let extension_len = |len: usize| if len > NAME_FIELD { BLOCK + (len + 1).next_multiple_of(BLOCK) } else { 0 };
+        let name_len = bytes(path).len() + usize::from(self.kind == Kind::Directory);
+        (extension_len(name_len) + extension_len(self.target().len()) + BLOCK) as u64
     }
 
     pub fn header(&self, path: &Path) -> Vec<u8> {
@@ -88,15 +89,18 @@ impl Meta {
             Kind::Link(_) => (EntryType::Symlink, ""),
         };
         let name = [bytes(path), suffix.as_bytes()].concat();
+
+        // A name or target that does not fit into the header precedes it as a GNU extension.
         let mut blocks = Vec::with_capacity(BLOCK);
         for (kind, text) in [(EntryType::GNULongLink, self.target()), (EntryType::GNULongName, &name)] {
             if text.len() > NAME_FIELD {
-                blocks
-                    .extend_from_slice(block(kind, b"././@LongLink", b"", text.len() as u64 + 1, 0o644, 0).as_bytes());
+                let extension = block(kind, b"././@LongLink", b"", text.len() as u64 + 1, 0o644, 0);
+                blocks.extend_from_slice(extension.as_bytes());
                 blocks.extend_from_slice(text);
                 blocks.resize((blocks.len() + 1).next_multiple_of(BLOCK), 0);
             }
         }
+
         let seconds = since_epoch(self.modified).as_secs();
         blocks.extend_from_slice(block(kind, &name, self.target(), self.size, self.mode, seconds).as_bytes());
         blocks
@@ -110,6 +114,7 @@ fn block(kind: EntryType, name: &[u8], target: &[u8], size: u64, mode: u32, seco
         let len = text.len().min(NAME_FIELD);
         field[..len].copy_from_slice(&text[..len]);
     }
+
     header.set_entry_type(kind);
     header.set_size(size);
     header.set_mode(mode);
@@ -120,7 +125,7 @@ fn block(kind: EntryType, name: &[u8], target: &[u8], size: u64, mode: u32, seco
     header
 }
 
-/// What follows the content of a file in a tar.
+/// The zeros that pad a file's content to a whole tar block.
 pub(crate) fn padding(size: u64) -> &'static [u8] {
     &TAR_END[..(size.wrapping_neg() % BLOCK as u64) as usize]
 }
@@ -137,12 +142,12 @@ pub(crate) fn path_of(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
 
-/// Empty for what lies at the top.
+/// The parent directory. Empty for a top-level path.
 pub(crate) fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new(""))
 }
 
-/// Why a bundle cannot hold this entry.
+/// Why a bundle cannot hold this entry, or `None` if the entry is valid.
 pub(crate) fn refusal(path: &Path, meta: &Meta) -> Option<&'static str> {
     let names = || bytes(path).split(|byte| *byte == b'/');
     if bytes(path).len() > MAX_PATH || names().any(|name| name.len() > MAX_NAME) {
@@ -160,7 +165,7 @@ pub(crate) fn refusal(path: &Path, meta: &Meta) -> Option<&'static str> {
     }
 }
 
-/// The path without `.` and needless slashes. It may be empty.
+/// Removes `.` and redundant slashes, and rejects absolute paths and `..`. The result may be empty.
 pub(crate) fn relative(path: &Path) -> Result<PathBuf> {
     let refuse = |reason: &str| Some(Err(Error::Invalid(format!("`{}` {reason}", path.display()))));
     let names = path.components().filter_map(|component| match component {

@@ -1,4 +1,4 @@
-//! What can go wrong, in the kinds that callers treat differently.
+//! Errors, grouped by how callers handle them.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// Each message is complete, and is meant for the user.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A pattern, a name or a tar that is refused. Trying again does not help.
+    /// An invalid pattern, name or tar. Retrying does not help.
     #[error("{0}")]
     Invalid(String),
     #[error("{0}")]
@@ -19,13 +19,13 @@ pub enum Error {
     Changed(PathBuf),
     #[error("cannot {action} {}: {error}", path.display())]
     File { action: &'static str, path: PathBuf, error: io::Error },
-    /// From the reader or writer that the caller gave.
+    /// An error of the caller's reader or writer.
     #[error(transparent)]
     Stream(#[from] io::Error),
 }
 
 impl Error {
-    /// The disk or the user's quota is full.
+    /// Whether the disk is full or the user's quota is exhausted.
     pub fn is_no_space(&self) -> bool {
         let (Self::File { error, .. } | Self::Stream(error)) = self else { return false };
         matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)

@@ -1,4 +1,5 @@
-//! Makes a bundle of files in memory, or of a plain tar, whose contents wait in a scratch file until all names are known and sorted.
+//! Builds a bundle from files in memory, or from a plain tar. A bundle is sorted by path, so a tar's contents are
+//! spooled to a scratch file until all names are known.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -12,7 +13,8 @@ use crate::tree::Tree;
 use crate::writer::Writer;
 use crate::{Error, Kind, MAX_SIZE, MAX_UNPACKED, Result, Summary};
 
-/// Between two contents. The tar library keeps long names and extended headers in memory, however long they are.
+/// The limit on header bytes between the contents of two files. The `tar` crate buffers long names and extended headers
+/// without a limit of its own.
 const MAX_HEADERS_LEN: u64 = 4 << 20;
 const USTAR_MAGIC_AT: usize = 257;
 const BUFFER_LEN: usize = 128 << 10;
@@ -24,14 +26,15 @@ const OTHER_FORMATS: [(&[u8], &str); 5] = [
     (b"PK\x03\x04", "zip"),
 ];
 
-/// Reads `tar` to its end before it writes anything. Of two entries with one name the last counts, hard links become
-/// copies, and folders that are not listed are added. The scratch file has no name, so nothing is left behind.
+/// Converts a tar to a bundle. Reads all of `tar` before it writes anything. If two entries have the same name, the
+/// last wins. Hard links become copies, and missing parent directories are added. The scratch file is unlinked, so
+/// nothing is left behind.
 pub fn from_tar(mut tar: impl Read, scratch_dir: &Path, mut out: impl Write) -> Result<Summary> {
     from_tar_within(&mut tar, scratch_dir, &mut out, &|_| Ok(()))
 }
 
-/// As [`from_tar`], but asks `reserve` before it writes that many bytes to the scratch file. The length of the tar is no
-/// bound for these, because holes in sparse files are written out.
+/// Like [`from_tar`], but calls `reserve` with the size of each write to the scratch file. The total can exceed the
+/// tar's length, because holes in sparse files are written out.
 pub fn from_tar_within(
     tar: &mut dyn Read,
     scratch_dir: &Path,
@@ -43,6 +46,7 @@ pub fn from_tar_within(
     let mut spool =
         Spool { tree: Tree::default(), file, dir: scratch_dir, reserve, len: 0, buffer: vec![0; BUFFER_LEN] };
     spool.read(tar)?;
+
     let Spool { mut tree, mut file, .. } = spool;
     add_missing_folders(&mut tree)?;
     tree.check()?;
@@ -57,7 +61,7 @@ pub fn from_tar_within(
     writer.finish()
 }
 
-/// The bundle of a tar with these paths and contents, the mode 644 and the time 0.
+/// Builds a bundle from paths and contents. Each file gets mode 644 and modification time 0.
 pub fn from_contents(files: &[(String, Vec<u8>)], out: &mut dyn Write) -> Result<Summary> {
     let mut tree = Tree::default();
     for (at, (path, content)) in (0..).zip(files) {
@@ -65,6 +69,7 @@ pub fn from_contents(files: &[(String, Vec<u8>)], out: &mut dyn Write) -> Result
     }
     add_missing_folders(&mut tree)?;
     tree.check()?;
+
     let mut no_progress = |_| {};
     let mut writer = Writer::new(out, &mut no_progress)?;
     for (path, (meta, at)) in tree.entries() {
@@ -74,7 +79,7 @@ pub fn from_contents(files: &[(String, Vec<u8>)], out: &mut dyn Write) -> Result
 }
 
 struct Spool<'a> {
-    /// With the offset of each content in the file.
+    /// The entries, each with the offset of its content in `file`.
     tree: Tree<u64>,
     file: File,
     dir: &'a Path,
@@ -85,23 +90,24 @@ struct Spool<'a> {
 
 impl Spool<'_> {
     fn read(&mut self, tar: &mut dyn Read) -> Result<()> {
+        // Keep the first block, to recognize other formats in case of an error.
         let mut start = Vec::new();
         tar.take(512).read_to_end(&mut start)?;
+        let has_tar_magic = start.get(USTAR_MAGIC_AT..).unwrap_or_default().starts_with(b"ustar");
+
         let watch = Watch { allowance: Cell::new(MAX_HEADERS_LEN), failure: Cell::new(None) };
         let source = BufReader::with_capacity(BUFFER_LEN, start.chain(tar).take(MAX_SIZE));
         let mut archive = tar::Archive::new(Watched { source, watch: &watch });
+
         for (number, entry) in archive.entries()?.enumerate() {
             let mut entry = entry.map_err(|error| match watch.explain(&error) {
-                Error::Invalid(_)
-                    if number == 0 && !start.get(USTAR_MAGIC_AT..).unwrap_or_default().starts_with(b"ustar") =>
-                {
-                    not_a_tar(&start)
-                }
+                Error::Invalid(_) if number == 0 && !has_tar_magic => not_a_tar(&start),
                 other => other,
             })?;
             self.add(&mut entry, &watch)?;
         }
-        // What follows the end would be lost, as with two tars in one file.
+
+        // Reject data after the end marker, such as a second tar, rather than dropping it silently.
         let mut rest = archive.into_inner().source.take(MAX_HEADERS_LEN);
         if let Some(byte) = rest.by_ref().bytes().find(|byte| !matches!(byte, Ok(0))) {
             byte?;
@@ -115,6 +121,7 @@ impl Spool<'_> {
         if entry_type == EntryType::XGlobalHeader {
             return Ok(());
         }
+
         let name = entry.path_bytes().into_owned();
         let path = relative(path_of(&name))?;
         let refuse = |reason: &str| Error::Invalid(format!("`{}` in the tar {reason}", path_of(&name).display()));
@@ -127,11 +134,15 @@ impl Spool<'_> {
             EntryType::Char | EntryType::Block | EntryType::Fifo => return Err(refuse("is a device or a FIFO")),
             _ => return Err(refuse("is no file, folder or link")),
         };
+        // The top-level directory (`./`) is not an entry of a bundle.
         if kind == Kind::Directory && bytes(&path).is_empty() {
             return Ok(());
         }
+
         let meta = read_meta(entry, kind)
             .map_err(|error| refuse(&format!("cannot be read: {error}; try `tar --format=gnu`")))?;
+
+        // A hard link shares the spooled content of an earlier entry.
         if entry_type == EntryType::Link {
             let original =
                 self.tree.entries().get(&*relative(&target)?).filter(|(meta, _)| meta.kind != Kind::Directory);
@@ -139,6 +150,7 @@ impl Spool<'_> {
             watch.allowance.set(MAX_HEADERS_LEN);
             return self.tree.insert(&path, meta, offset);
         }
+
         let size = meta.size;
         let offset = self.len;
         self.tree.insert(&path, meta, offset)?;
@@ -146,6 +158,8 @@ impl Spool<'_> {
         if self.len > MAX_UNPACKED {
             return Err(self.tree.too_large(self.len));
         }
+
+        // Raise the read limit only while the content is copied.
         watch.allowance.set(size + MAX_HEADERS_LEN);
         self.keep(entry.take(size), watch)?;
         watch.allowance.set(MAX_HEADERS_LEN);
@@ -158,6 +172,7 @@ impl Spool<'_> {
             if len == 0 {
                 return Ok(());
             }
+
             (self.reserve)(len)?;
             self.file
                 .write_all(&self.buffer[..len])
@@ -172,14 +187,18 @@ fn read_meta(entry: &mut tar::Entry<'_, impl Read>, kind: Kind) -> io::Result<Me
         let extension = extension?;
         match extension.key_bytes() {
             b"mtime" => modified = extension.value().ok().and_then(parse_time),
-            // The library would take the map of the holes for content.
+            // The `tar` crate would mistake the sparse map for file content.
             key if key.starts_with(b"GNU.sparse.") => {
                 return Err(io::Error::other("it is a sparse file in pax format"));
             }
             _ => {}
         }
     }
-    let (seconds, nanos) = modified.map_or_else(|| entry.header().mtime().map(|seconds| (seconds as i64, 0)), Ok)?;
+
+    let (seconds, nanos) = match modified {
+        Some(time) => time,
+        None => (entry.header().mtime()? as i64, 0),
+    };
     Ok(Meta::new(kind, entry.size(), entry.header().mode()?, seconds, nanos))
 }
 
@@ -188,7 +207,8 @@ fn parse_time(text: &str) -> Option<(i64, u32)> {
     Some((seconds.parse().ok()?, format!("{fraction:0<9.9}").parse().ok()?))
 }
 
-/// A folder that is added has the time of its first entry, so the order of the tar does not matter.
+/// Adds the parent directories that the tar does not list. Each gets the modification time of its first entry by path,
+/// so the result does not depend on the tar's order.
 fn add_missing_folders(tree: &mut Tree<u64>) -> Result<()> {
     let mut last = PathBuf::new();
     while let Some((path, modified)) = tree.after(&last).map(|(path, meta)| (path.to_owned(), meta.modified)) {
@@ -218,9 +238,11 @@ fn not_a_tar(start: &[u8]) -> Error {
     })
 }
 
-/// Tells the source's errors from the library's, and makes the source's end an error: a tar says itself where it ends.
+/// State that is shared with the [`Watched`], which the `tar` crate owns.
 struct Watch {
+    /// How many more bytes may be read.
     allowance: Cell<u64>,
+    /// Why the last read failed. This distinguishes errors of the source from those of the `tar` crate.
     failure: Cell<Option<Error>>,
 }
 
@@ -232,6 +254,7 @@ impl Watch {
     }
 }
 
+/// Enforces the read limit. Treats EOF as an error, because a complete tar stops at its end marker.
 struct Watched<'a, R> {
     source: BufReader<io::Take<R>>,
     watch: &'a Watch,
@@ -239,24 +262,29 @@ struct Watched<'a, R> {
 
 impl<R: Read> Read for Watched<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let failure = loop {
-            break match self.source.read(buffer) {
-                Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-                Err(error) => Error::Stream(error),
-                Ok(0) if buffer.is_empty() => return Ok(0),
-                Ok(0) if self.source.get_ref().limit() == 0 => {
-                    Error::TooLarge(format!("the tar has more than {} GiB", MAX_SIZE >> 30))
-                }
-                Ok(0) => Error::Invalid("the tar is truncated: it stops before its end".to_owned()),
-                Ok(len) => match self.watch.allowance.get().checked_sub(len as u64) {
-                    Some(left) => {
-                        self.watch.allowance.set(left);
-                        return Ok(len);
-                    }
-                    None => Error::Invalid(format!("a header in the tar has more than {} MiB", MAX_HEADERS_LEN >> 20)),
-                },
-            };
+        let result = loop {
+            match self.source.read(buffer) {
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                result => break result,
+            }
         };
+
+        let failure = match result {
+            Err(error) => Error::Stream(error),
+            Ok(0) if buffer.is_empty() => return Ok(0),
+            Ok(0) if self.source.get_ref().limit() == 0 => {
+                Error::TooLarge(format!("the tar has more than {} GiB", MAX_SIZE >> 30))
+            }
+            Ok(0) => Error::Invalid("the tar is truncated: it stops before its end".to_owned()),
+            Ok(len) => match self.watch.allowance.get().checked_sub(len as u64) {
+                Some(left) => {
+                    self.watch.allowance.set(left);
+                    return Ok(len);
+                }
+                None => Error::Invalid(format!("a header in the tar has more than {} MiB", MAX_HEADERS_LEN >> 20)),
+            },
+        };
+
         self.watch.failure.set(Some(failure));
         Err(ErrorKind::Other.into())
     }

@@ -11,39 +11,43 @@ use crate::entry::path_of;
 use crate::{Error, Result};
 
 pub(crate) const GIT: &str = ".git";
-/// Times, device, inode, mode, owner and size.
+/// The length of an index entry's stat data: times, device, inode, mode, owner and size.
 const STAT_LEN: usize = 40;
 const HAS_MORE_FLAGS: u64 = 0x4000;
 
 pub(crate) struct Repository {
     pub top: PathBuf,
-    /// Files and submodules, relative to the top.
+    /// The tracked files and submodules, relative to `top`.
     tracked: BTreeSet<PathBuf>,
-    /// A rule in the first wins.
+    /// `info/exclude` and the user's global exclude file, in order of precedence.
     pub exclude_files: [PathBuf; 2],
 }
 
 impl Repository {
-    /// The repository whose top is this folder, if it is one.
+    /// Opens the repository whose working tree starts at `top`, if there is one.
     pub fn at(top: &Path) -> Result<Option<Self>> {
-        let named = top.join(GIT);
-        if !named.exists() {
+        let dot_git = top.join(GIT);
+        if !dot_git.exists() {
             return Ok(None);
         }
-        // A submodule and a linked worktree name their directory, and that of a worktree names the shared one.
+
+        // In a submodule or linked worktree, `.git` is a file that points to the Git directory. A worktree's Git
+        // directory in turn points to the common directory of all worktrees.
         let follow = |from: &Path, file: PathBuf, prefix: &[u8]| {
             Some(from.join(path_of(fs::read(file).ok()?.strip_prefix(prefix)?.trim_ascii())))
         };
-        let own = follow(top, named.clone(), b"gitdir:").unwrap_or(named);
-        let shared = follow(&own, own.join("commondir"), b"").unwrap_or_else(|| own.clone());
-        let config = shared.join("config");
-        let hash_len = if setting(&config, "objectformat").is_some_and(|it| it == "sha256") { 32 } else { 20 };
-        let tracked = read_index(&own, &own.join("index"), hash_len)?.into_iter().collect();
-        let exclude_files = [shared.join("info/exclude"), users_exclude_file(top, config)];
+        let git_dir = follow(top, dot_git.clone(), b"gitdir:").unwrap_or(dot_git);
+        let common_dir = follow(&git_dir, git_dir.join("commondir"), b"").unwrap_or_else(|| git_dir.clone());
+
+        let config = common_dir.join("config");
+        let hash_len = if setting(&config, "objectformat").is_some_and(|format| format == "sha256") { 32 } else { 20 };
+        let tracked = read_index(&git_dir, &git_dir.join("index"), hash_len)?.into_iter().collect();
+        let exclude_files = [common_dir.join("info/exclude"), users_exclude_file(top, config)];
+
         Ok(Some(Self { top: top.to_owned(), tracked, exclude_files }))
     }
 
-    /// Whether this is a tracked file or submodule, or a folder with one.
+    /// Whether `path` is a tracked file or submodule, or a directory that contains one.
     pub fn tracks(&self, path: &Path, is_folder: bool) -> bool {
         let Ok(path) = path.strip_prefix(&self.top) else { return false };
         self.tracked
@@ -53,15 +57,18 @@ impl Repository {
     }
 }
 
-/// `core.excludesFile`. Only Git follows all includes of its configuration.
+/// The path in `core.excludesFile`. Asks Git first, because only Git follows the includes in its configuration.
 fn users_exclude_file(top: &Path, local: PathBuf) -> PathBuf {
     let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let home = variable("HOME").unwrap_or_default();
     let directory = variable("XDG_CONFIG_HOME").unwrap_or_else(|| home.join(".config")).join("git");
+
     let mut git = Command::new("git");
     git.args(["config", "--path", "core.excludesFile"]).current_dir(top).env_remove("GIT_DIR").stdin(Stdio::null());
-    let asked = git.output().ok().filter(|it| it.status.success()).map(|it| path_of(it.stdout.trim_ascii()).to_owned());
-    let named = asked.or_else(|| {
+    let output = git.output().ok().filter(|output| output.status.success());
+    let from_git = output.map(|output| path_of(output.stdout.trim_ascii()).to_owned());
+
+    let named = from_git.or_else(|| {
         let files = [local, home.join(".gitconfig"), directory.join("config"), "/etc/gitconfig".into()];
         let value = files.iter().find_map(|file| setting(file, "excludesfile"))?;
         Some(value.strip_prefix("~/").map_or_else(|| PathBuf::from(&value), |rest| home.join(rest)))
@@ -69,7 +76,7 @@ fn users_exclude_file(top: &Path, local: PathBuf) -> PathBuf {
     named.map_or_else(|| directory.join("ignore"), |path| top.join(path))
 }
 
-/// The last value of a key in a file of Git's configuration, in whichever section.
+/// The last value of a key in a Git configuration file, regardless of its section.
 fn setting(file: &Path, key: &str) -> Option<String> {
     let text = fs::read_to_string(file).ok()?;
     let mut settings = text.lines().rev().filter_map(|line| line.split_once('='));
@@ -84,18 +91,22 @@ fn read_index(directory: &Path, file: &Path, hash_len: usize) -> Result<Vec<Path
         }
         read => read.map_err(|error| Error::file("read", file, error))?,
     };
+
     let damaged = || Error::Invalid(format!("{} is not an index of Git that this program can read", file.display()));
     let mut rest = Bytes(&index[..index.len().saturating_sub(hash_len)]);
     let mut paths = rest.entries(hash_len).ok_or_else(damaged)?;
-    // A split index has most entries in a shared one, and says which of these are deleted.
-    if let Some((hash, deleted)) = rest.link(hash_len).filter(|_| file.ends_with("index")) {
+
+    // A split index keeps most entries in a shared index, and records which of those are deleted.
+    if let Some((hash, deleted)) = rest.link(hash_len)
+        && file.ends_with("index")
+    {
         let shared = read_index(directory, &directory.join(format!("sharedindex.{hash}")), hash_len)?;
         paths.extend(shared.into_iter().zip(0..).filter(|(_, at)| !deleted(*at)).map(|(path, _)| path));
     }
     Ok(paths)
 }
 
-/// What is left of an index. Numbers are big-endian.
+/// The unread part of an index. Numbers are big-endian.
 struct Bytes<'a>(&'a [u8]);
 
 impl<'a> Bytes<'a> {
@@ -108,8 +119,12 @@ impl<'a> Bytes<'a> {
     }
 
     fn entries(&mut self, hash_len: usize) -> Option<Vec<PathBuf>> {
-        let version =
-            self.take(4).filter(|magic| magic == b"DIRC").and(self.number(4)).filter(|it| (2..=4).contains(it))?;
+        let magic = self.take(4)?;
+        let version = self.number(4)?;
+        if magic != b"DIRC" || !(2..=4).contains(&version) {
+            return None;
+        }
+
         let mut paths = Vec::new();
         let mut path = Vec::new();
         for _ in 0..self.number(4)? {
@@ -118,12 +133,17 @@ impl<'a> Bytes<'a> {
             if self.number(2)? & HAS_MORE_FLAGS != 0 {
                 self.take(2)?;
             }
-            // Version 4 has only what differs from the path before, and no padding.
+
+            // Version 4 compresses each path against the previous one: drop some trailing bytes, then append.
             let dropped = if version == 4 { self.varint()? } else { path.len() };
             path.truncate(path.len().checked_sub(dropped)?);
-            path.extend(self.take(self.0.iter().position(|byte| *byte == 0)?)?);
-            self.take(if version == 4 { 1 } else { 8 - (start - self.0.len()) % 8 })?;
+            let suffix_len = self.0.iter().position(|byte| *byte == 0)?;
+            path.extend(self.take(suffix_len)?);
             paths.push(path_of(&path).to_owned());
+
+            // Skip the NUL. Before version 4, NULs also pad the entry to a multiple of 8 bytes.
+            let entry_len = start - self.0.len();
+            self.take(if version == 4 { 1 } else { 8 - entry_len % 8 })?;
         }
         Some(paths)
     }
@@ -140,7 +160,8 @@ impl<'a> Bytes<'a> {
         }
     }
 
-    /// The hash of the shared index, and whether its entry at a position is deleted.
+    /// Parses the `link` extension of a split index. Returns the hash of the shared index, and a predicate for the
+    /// positions of its deleted entries.
     fn link(&mut self, hash_len: usize) -> Option<(String, impl Fn(u64) -> bool)> {
         let mut link = loop {
             let name = self.take(4)?;
@@ -151,19 +172,23 @@ impl<'a> Bytes<'a> {
             }
         };
         let hash = link.take(hash_len)?.iter().fold(String::new(), |hex, byte| hex + &format!("{byte:02x}"));
-        // An EWAH bitmap: each marker has a run of equal words, and the number of plain ones that follow it.
+
+        // The deletions are an EWAH bitmap. Each marker word has a fill bit (bit 0), the number of words filled with
+        // that bit (bits 1 to 32), and the number of literal words that follow (bits 33 to 63). Decode it into runs of
+        // (end position, word).
         let mut runs = Vec::new();
         let mut end = 0;
         let words = link.take(4).and_then(|_| link.number(4)).unwrap_or(0);
         let mut words = Bytes(link.take(words as usize * 8)?);
         while let Some(marker) = words.number(8) {
             end += marker >> 1 & 0xffff_ffff;
-            runs.push((end, 0_u64.wrapping_sub(marker & 1)));
+            runs.push((end, if marker & 1 == 1 { u64::MAX } else { 0 }));
             for _ in 0..marker >> 33 {
                 end += 1;
                 runs.push((end, words.number(8)?));
             }
         }
+
         let word =
             move |number: u64| runs.get(runs.partition_point(|(end, _)| *end <= number)).map_or(0, |(_, word)| *word);
         Some((hash, move |at: u64| word(at / 64) >> (at % 64) & 1 == 1))

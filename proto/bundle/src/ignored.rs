@@ -1,6 +1,6 @@
-//! The content of a folder as Git sees it: what is tracked, and what is not ignored. `.hodeiignore` wins over both.
+//! Selects a directory's content as Git would: files that are tracked or not ignored. `.hodeiignore` overrides both.
 //!
-//! Each repository has its own rules of Git. Those of `.hodeiignore` also hold in the repositories below.
+//! Git's rules stop at a nested repository, which has its own. The rules of `.hodeiignore` also apply inside it.
 
 use std::cell::RefCell;
 use std::ffi::OsStr;
@@ -18,7 +18,7 @@ use crate::{Error, Result, Selection};
 
 const OWN_FILE: &str = ".hodeiignore";
 const GIT_FILE: &str = ".gitignore";
-/// The classes that Git has in patterns.
+/// The POSIX character classes of Git's patterns, each with its expansion.
 const CLASSES: [(&str, &str); 7] = [
     ("[:alnum:]", "a-zA-Z0-9"),
     ("[:alpha:]", "a-zA-Z"),
@@ -30,38 +30,41 @@ const CLASSES: [(&str, &str); 7] = [
 ];
 
 impl Selection {
-    /// Adds what is in a folder, but for `.git` and what is ignored or excluded. The rules of parent folders count up to the top
-    /// of the repository, if there is one, but not for the folder itself.
+    /// Adds a directory's content, except for `.git` and ignored or excluded paths. Inside a repository, the ignore
+    /// files of parent directories apply too, but cannot exclude `folder` itself.
     pub fn add_contents(&mut self, folder: &Path) -> Result<()> {
         let root = fs::canonicalize(folder).map_err(|error| Error::file("open the folder", folder, error))?;
         let levels = root.ancestors().position(|folder| folder.join(GIT).exists()).unwrap_or(0) + 1;
         let walk = Walk { root, excluded: self.excluded.clone(), ignored: RefCell::default() };
+
+        // Collect the rules from the top of the repository down to the directory.
         let mut filter =
             NotIgnored { walk: &walk, path: PathBuf::new(), own: None, git: None, repository: None, ignored_by: None };
         for folder in walk.root.ancestors().take(levels).collect::<Vec<_>>().into_iter().rev() {
             filter = filter.enter(folder.to_owned(), None)?;
         }
+
         self.add_below(folder, &filter)?;
         self.ignored.extend(walk.ignored.take());
         self.ignored.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(())
     }
 
-    /// Later calls of [`Self::add_contents`] leave this file or folder out. It need not exist.
+    /// Later calls of [`Self::add_contents`] leave this file or directory out. It need not exist.
     pub fn exclude(&mut self, path: &Path) {
         self.excluded.extend(fs::canonicalize(path));
     }
 
-    /// What rules have left out. A folder stands for its content.
+    /// The paths that ignore rules have left out. The content of an ignored directory is not listed.
     pub fn ignored(&self) -> &[Ignored] {
         &self.ignored
     }
 }
 
-/// The rules of one file, which win over the `outer` ones.
+/// The rules of one ignore file. They take precedence over `outer`.
 struct Rules {
     file: PathBuf,
-    /// What the patterns are relative to.
+    /// The directory that the patterns are relative to.
     folder: PathBuf,
     patterns: Gitignore,
     outer: Option<Rc<Rules>>,
@@ -69,25 +72,30 @@ struct Rules {
 
 impl Rules {
     fn read(file: PathBuf, folder: &Path, outer: Option<Rc<Self>>) -> Result<Option<Rc<Self>>> {
+        // Like Git, do not follow a `.gitignore` that is a symbolic link.
         if !file.is_file() || (file.ends_with(GIT_FILE) && file.is_symlink() && file.parent() == Some(folder)) {
             return Ok(outer);
         }
+
         let bytes = fs::read(&file).map_err(|error| Error::file("read", &file, error))?;
         let mut builder = GitignoreBuilder::new(".");
         let is_own = file.ends_with(OWN_FILE);
         for (number, line) in String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').lines().enumerate() {
-            // Git passes over a line that it cannot read. In our own file, that would send what was meant to stay here.
-            if let Err(error) = builder.add_line(None, &if is_own { line.to_owned() } else { as_in_git(line) })
+            let pattern = if is_own { line.to_owned() } else { as_in_git(line) };
+            // Git skips invalid lines. In `.hodeiignore` they are errors, because skipping one could upload files that
+            // the user meant to exclude.
+            if let Err(error) = builder.add_line(None, &pattern)
                 && is_own
             {
                 return Err(Error::Invalid(format!("{}, line {}: {error}", file.display(), number + 1)));
             }
         }
+
         let patterns = builder.build().map_err(|error| Error::Invalid(format!("{}: {error}", file.display())))?;
         Ok(Some(Rc::new(Self { file, folder: folder.to_owned(), patterns, outer })))
     }
 
-    /// The verdict of the first rule that matches. For a rule that ignores, its file.
+    /// The verdict of the innermost ignore file that has a matching rule, together with that file's rules.
     fn verdict(rules: Option<&Rc<Self>>, path: &Path, is_folder: bool) -> Match<Rc<Self>> {
         let mut verdicts = successors(rules, |rules| rules.outer.as_ref()).map(|rules| {
             rules
@@ -99,9 +107,10 @@ impl Rules {
     }
 }
 
-/// A line of Git in the library's syntax, which has alternatives in braces and no classes.
+/// Translates a `.gitignore` line for the `ignore` crate, which treats braces as alternatives and has no POSIX classes.
 fn as_in_git(line: &str) -> String {
     let line = CLASSES.iter().fold(line.to_owned(), |line, (class, members)| line.replace(class, members));
+
     let mut written = String::new();
     let mut is_escaped = false;
     for char in line.chars() {
@@ -115,7 +124,7 @@ fn as_in_git(line: &str) -> String {
 }
 
 struct Walk {
-    /// Without links, like the excluded paths.
+    /// Canonical, so that it can be compared with the excluded paths.
     root: PathBuf,
     excluded: Vec<PathBuf>,
     ignored: RefCell<Vec<Ignored>>,
@@ -128,7 +137,7 @@ struct NotIgnored<'a> {
     own: Option<Rc<Rules>>,
     git: Option<Rc<Rules>>,
     repository: Option<Rc<Repository>>,
-    /// Git ignores this folder, and it is entered only for what is tracked in it.
+    /// The rules by which Git ignores this directory, if any. The walk then takes only its tracked files.
     ignored_by: Option<Rc<Rules>>,
 }
 
@@ -138,8 +147,10 @@ impl NotIgnored<'_> {
         if let Some(repository) = Repository::at(&path)? {
             let mut files = repository.exclude_files.iter().rev().cloned();
             inner.git = files.try_fold(None, |outer, file| Rules::read(file, &path, outer))?;
-            (inner.repository, inner.ignored_by) = (Some(Rc::new(repository)), None);
+            inner.repository = Some(Rc::new(repository));
+            inner.ignored_by = None;
         }
+
         let own = Rules::read(path.join(OWN_FILE), &path, inner.own)?;
         Ok(Self { own, git: Rules::read(path.join(GIT_FILE), &path, inner.git)?, path, ..inner })
     }
@@ -151,6 +162,8 @@ impl Filter for NotIgnored<'_> {
         if name == GIT || self.walk.excluded.contains(&path) {
             return Ok(None);
         }
+
+        // `.hodeiignore` decides first. Otherwise Git's rules apply, but they never exclude a tracked path.
         let is_tracked = || self.repository.as_ref().is_some_and(|repository| repository.tracks(&path, is_folder));
         let (ignored_by, is_sent) = match Rules::verdict(self.own.as_ref(), &path, is_folder) {
             Match::Whitelist(_) => (None, true),
@@ -161,11 +174,13 @@ impl Filter for NotIgnored<'_> {
                 (None, _) => (None, true),
             },
         };
-        if let Some(rules) = ignored_by.as_ref().filter(|_| !is_sent) {
+
+        if !is_sent && let Some(rules) = &ignored_by {
             let path = path.strip_prefix(&self.walk.root).unwrap_or(&path).to_owned();
             self.walk.ignored.borrow_mut().push(Ignored { path, by: rules.file.clone() });
             return Ok(None);
         }
+
         if is_folder { self.enter(path, ignored_by).map(Some) } else { Ok(Some(Self { path, ..self.clone() })) }
     }
 }

@@ -1,9 +1,17 @@
 //! The index and the footer of a bundle: written by [`IndexWriter`], checked and read as [`Index`].
 //!
 //! The index has the number of entries (4 bytes), the entries, and the compressed length of each frame (4 bytes). An
-//! entry has its kind (1), mode (2), size (8), seconds (8), nanoseconds (4), how many bytes its path shares with the
-//! one before (2), the rest of the path, and the target of a link, both after their length (2).
-//! Offsets in the tar are not stored but follow from the entries, so contents cannot overlap.
+//! entry has these fields:
+//!
+//! | field | bytes |
+//! | --- | --- |
+//! | kind, mode, size | 1, 2, 8 |
+//! | modification time: seconds, nanoseconds | 8, 4 |
+//! | length of the prefix that the path shares with the previous path | 2 |
+//! | rest of the path: length, content | 2, variable |
+//! | link target: length, content | 2, variable |
+//!
+//! Offsets in the tar are computed from the entries rather than stored, so contents cannot overlap.
 
 use std::io::{Read, Seek, SeekFrom};
 use std::ops::Range;
@@ -15,9 +23,9 @@ use crate::entry::{Meta, TAR_END, bytes, padding, parent, path_of, refusal, sinc
 use crate::{Entry, Error, Kind, MAX_ENTRIES, MAX_NAMES, MAX_UNPACKED, Result};
 
 pub const FOOTER_LEN: usize = 24;
-/// Bytes of the tar in one frame.
+/// The uncompressed size of a frame.
 pub(crate) const FRAME_LEN: usize = 1 << 20;
-/// Compressed or not. The entries' numbers and the frames take less than 8 MiB.
+/// The size limit of the index, both compressed and uncompressed. Everything but the names takes less than 8 MiB.
 const MAX_INDEX_LEN: u64 = MAX_NAMES as u64 + (8 << 20);
 const VERSION: u32 = 1;
 const MAGIC: [u8; 8] = *b"hodeibdl";
@@ -39,6 +47,7 @@ impl IndexWriter {
         let path = bytes(path);
         let modified = since_epoch(meta.modified);
         let shared = path.iter().zip(&self.previous).take_while(|(a, b)| a == b).count();
+
         self.bytes.push(match meta.kind {
             Kind::File => b'f',
             Kind::Directory => b'd',
@@ -53,6 +62,7 @@ impl IndexWriter {
             self.bytes.extend_from_slice(&(text.len() as u16).to_le_bytes());
             self.bytes.extend_from_slice(text);
         }
+
         path.clone_into(&mut self.previous);
         self.count += 1;
     }
@@ -83,11 +93,13 @@ pub struct Index {
 }
 
 impl Index {
-    /// Where the bytes for [`Self::parse`] are. `footer` is the last [`FOOTER_LEN`] bytes of the bundle.
+    /// The byte range of the compressed index, for [`Self::parse`]. `footer` is the last [`FOOTER_LEN`] bytes of the
+    /// bundle.
     pub fn locate(footer: &[u8], bundle_size: u64) -> Result<Range<u64>> {
         if footer.len() != FOOTER_LEN || !footer.ends_with(&MAGIC) {
             return Err(Error::damaged("it has no footer"));
         }
+
         let mut fields = Fields(&footer[SKIPPABLE_HEADER_LEN..]);
         let len = u64::from(fields.u32()?);
         let version = fields.u32()?;
@@ -96,6 +108,7 @@ impl Index {
                 "the bundle has format {version}, and this program reads {VERSION}: upgrade it"
             )));
         }
+
         match bundle_size.checked_sub(len + FOOTER_LEN as u64) {
             Some(start) if len <= MAX_INDEX_LEN => Ok(start..start + len),
             _ => Err(Error::damaged("its index is too long")),
@@ -106,8 +119,10 @@ impl Index {
         let len = zstd_safe::get_frame_content_size(compressed).ok().flatten().filter(|len| *len <= MAX_INDEX_LEN);
         let plain = len.and_then(|len| zstd::bulk::decompress(compressed, len as usize).ok());
         let plain = plain.ok_or_else(|| Error::damaged("its index cannot be decompressed"))?;
+
         let mut fields = Fields(&plain);
         let (entries, tar_len) = parse_entries(&mut fields)?;
+
         let mut frame_bounds = vec![0];
         let mut end = 0;
         for _ in 0..tar_len.div_ceil(FRAME_LEN as u64) {
@@ -118,6 +133,7 @@ impl Index {
             end += u64::from(len);
             frame_bounds.push(end);
         }
+
         if !fields.0.is_empty() {
             return Err(Error::damaged("its index has too many frames"));
         }
@@ -129,25 +145,27 @@ impl Index {
         let mut bytes = Vec::new();
         read_range(&mut source, size.saturating_sub(FOOTER_LEN as u64)..size, &mut bytes)?;
         let range = Self::locate(&bytes, size)?;
+
         read_range(&mut source, range.clone(), &mut bytes)?;
         let index = Self::parse(&bytes)?;
+
         if index.frame_bounds.last().map(|end| end + SKIPPABLE_HEADER_LEN as u64) != Some(range.start) {
             return Err(Error::damaged("its length does not agree with its index"));
         }
         Ok(index)
     }
 
-    /// Sorted by path. A folder comes right before what it holds.
+    /// The entries, sorted by path. A directory directly precedes its content.
     pub fn entries(&self) -> &[Entry] {
         &self.entries
     }
 
-    /// Bytes of file contents.
+    /// The total size of all files, in bytes.
     pub fn unpacked(&self) -> u64 {
         self.entries.iter().map(|entry| entry.size).sum()
     }
 
-    /// Entries that are not folders.
+    /// The number of files and links.
     pub fn files(&self) -> u64 {
         self.entries.iter().filter(|entry| entry.kind != Kind::Directory).count() as u64
     }
@@ -172,21 +190,21 @@ impl Index {
         }
     }
 
-    /// Where a frame is in the bundle, and how many bytes of the tar it has.
+    /// A frame's byte range in the bundle, and its uncompressed length.
     pub(crate) fn frame(&self, number: usize) -> Option<(Range<u64>, usize)> {
         let &[start, end] = self.frame_bounds.get(number..number + 2)? else { return None };
         Some((start..end, (self.tar_len - number as u64 * FRAME_LEN as u64).min(FRAME_LEN as u64) as usize))
     }
 }
 
-/// Where a part of a file is in the tar.
+/// Converts a byte range of a file to a range of the tar.
 pub(crate) fn in_tar(entry: &Entry, range: Range<u64>) -> Range<u64> {
     entry.offset + range.start.min(entry.size)..entry.offset + range.end.min(entry.size)
 }
 
 pub(crate) fn read_range(source: &mut (impl Read + Seek), range: Range<u64>, into: &mut Vec<u8>) -> Result<()> {
     let len = (range.end - range.start) as usize;
-    // Not `read_exact`: a bundle that is too short is damaged, and a source that fails is not.
+    // Avoid `read_exact`, whose error would not distinguish a truncated bundle from a failing source.
     into.clear();
     into.reserve(len);
     source.seek(SeekFrom::Start(range.start))?;
@@ -203,6 +221,7 @@ fn parse_entries(fields: &mut Fields<'_>) -> Result<(Vec<Entry>, u64)> {
     if count > MAX_ENTRIES {
         return Err(over_limit());
     }
+
     let mut entries: Vec<Entry> = Vec::with_capacity(count);
     let mut tar_len = 0;
     let mut unpacked = 0_u64;
@@ -211,7 +230,9 @@ fn parse_entries(fields: &mut Fields<'_>) -> Result<(Vec<Entry>, u64)> {
         let previous = entries.last().map_or(Path::new(""), |entry| &entry.path);
         let (path, meta) = parse_entry(fields, bytes(previous))?;
         let path = path_of(&path);
-        // All ancestors of the previous entry are folders, and in this order no other folder can be the parent.
+
+        // The parent must be a directory entry. Entries are sorted, so it can only be the previous entry or one of that
+        // entry's ancestors, which are known to be directories.
         let folder =
             if entries.last().is_some_and(|entry| entry.kind == Kind::Directory) { previous } else { parent(previous) };
         let misplaced =
@@ -219,16 +240,19 @@ fn parse_entries(fields: &mut Fields<'_>) -> Result<(Vec<Entry>, u64)> {
         if let Some(reason) = refusal(path, &meta).or(misplaced) {
             return Err(Error::Damaged(format!("`{}` is refused: {reason}", bytes(path).escape_ascii())));
         }
+
         unpacked = unpacked.saturating_add(meta.size);
         names += bytes(path).len() + meta.target().len();
         if unpacked > MAX_UNPACKED || names > MAX_NAMES {
             return Err(over_limit());
         }
+
         let offset = tar_len + meta.header_len(path);
         let Meta { kind, size, mode, modified } = meta;
         tar_len = offset + size + padding(size).len() as u64;
         entries.push(Entry { path: path.to_owned(), kind, size, mode, modified, offset });
     }
+
     Ok((entries, tar_len + TAR_END.len() as u64))
 }
 
@@ -238,6 +262,7 @@ fn parse_entry(fields: &mut Fields<'_>, previous: &[u8]) -> Result<(Vec<u8>, Met
     let size = u64::from_le_bytes(fields.array()?);
     let seconds = i64::from_le_bytes(fields.array()?);
     let nanos = fields.u32()?;
+
     let shared =
         previous.get(..fields.u16()?.into()).ok_or_else(|| Error::damaged("a path in its index is incomplete"))?;
     let path = [shared, fields.text()?].concat();

@@ -1,8 +1,8 @@
 //! Bundles: the files that go into a job and come out of it. All functions block.
 //!
-//! A [`Selection`] names files, and [`pack()`] writes them as a bundle; [`from_tar()`] makes one of a plain tar. The
-//! [`Index`] lists a bundle, a [`Reader`] reads single files, and [`unpack()`] and [`TarWriter`] write many. A bundle
-//! that is read may come from anybody: [`Index::parse`] is the one place that checks it, and the rest relies on that.
+//! A [`Selection`] names files, and [`pack()`] writes them as a bundle. [`from_tar()`] converts a plain tar. The
+//! [`Index`] lists a bundle, a [`Reader`] reads single files, and [`unpack()`] and [`TarWriter`] extract many. Bundles
+//! are untrusted input: [`Index::parse`] validates them, and all other code relies on that.
 //!
 //! # Format
 //!
@@ -12,8 +12,8 @@
 //! | skippable frame | the index, itself a zstd frame |
 //! | skippable frame | the footer: the length of the index, the version of the format, `hodeibdl` |
 //!
-//! So `zstd -dc | tar x` reads a bundle. Each frame has a checksum. Numbers are little-endian. Equal files give equal
-//! bytes, as long as the version of zstd is the same; a different bundle costs an upload and nothing else.
+//! So `zstd -dc | tar x` reads a bundle. Each frame has a checksum. Numbers are little-endian. The same files yield the
+//! same bytes under the same version of zstd. If the bytes do differ, the only cost is another upload.
 
 mod digest;
 mod entry;
@@ -51,11 +51,11 @@ pub use tar_writer::TarWriter;
 pub use unpack::{Unpack, Unpacked, check_edits, check_kinds, choose_if, unpack, unpack_if};
 pub use writer::Summary;
 
-/// Bytes of file contents in one bundle.
+/// The limit on the total size of a bundle's files, in bytes.
 pub const MAX_UNPACKED: u64 = 10 << 30;
-/// Files, links and folders in one bundle.
+/// The limit on the number of files, links and directories in a bundle.
 pub const MAX_ENTRIES: usize = 200_000;
-/// No bundle within the other limits has more bytes.
+/// An upper bound on the size of any bundle that is within the other limits.
 pub const MAX_SIZE: u64 = MAX_UNPACKED + (1 << 30);
-/// Bytes of all paths and link targets in one bundle. Whoever reads it has them in memory.
+/// The limit on the total length of a bundle's paths and link targets, which readers hold in memory.
 const MAX_NAMES: usize = 32 << 20;

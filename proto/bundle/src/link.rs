@@ -1,22 +1,26 @@
-//! Follows a symbolic link without leaving a folder or a bundle.
+//! Follows a symbolic link without leaving a directory or a bundle.
 
 use std::path::{Component, Path, PathBuf};
 
 use crate::Kind;
 
-/// As in Linux.
+/// How many links one resolution may follow, as in Linux.
 const MAX_LINKS: usize = 40;
 
-/// What a link needs in order to lead somewhere: the links on its way, and last its target, which is empty for the top itself.
-/// `None` if it leads outside or nowhere. All paths are relative to the top, and `kind_of` gets none with a link in it.
-pub(crate) fn way(link: &Path, kind_of: &dyn Fn(&Path) -> Option<Kind>) -> Option<Vec<PathBuf>> {
+/// Resolves a link to its *chain*: every link that is followed, and then the final target, which is empty for the root.
+/// Returns `None` if the link dangles or leaves the root.
+///
+/// All paths are relative to the root. `kind_of` is only called for paths whose parent contains no links.
+pub(crate) fn resolve(link: &Path, kind_of: &dyn Fn(&Path) -> Option<Kind>) -> Option<Vec<PathBuf>> {
     let mut way = Vec::new();
     let mut at = PathBuf::new();
     let mut rest = link.to_owned();
+
     loop {
         let mut components = rest.components();
         let Some(next) = components.next() else { break };
         let mut after = components.as_path().to_owned();
+
         match next {
             Component::CurDir => {}
             Component::ParentDir if at.pop() => {}
@@ -32,6 +36,7 @@ pub(crate) fn way(link: &Path, kind_of: &dyn Fn(&Path) -> Option<Kind>) -> Optio
         }
         rest = after;
     }
+
     way.push(at);
     Some(way)
 }

@@ -1,4 +1,5 @@
-//! Chooses the outputs of a job. No single file costs the others: what fits is kept, and the rest is named.
+//! Selects the outputs of a job. A file that is too large or unreadable does not cause the others to be lost:
+//! everything that fits is kept, and the rest is reported.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +14,7 @@ use crate::selection::Filter;
 use crate::tree::size_text;
 use crate::{Kind, MAX_ENTRIES, Pattern, Result, Selection, link};
 
-/// The most links or files that a message names.
+/// How many links or files a message lists at most.
 const MAX_NAMED: usize = 5;
 
 /// What a job wants to keep.
@@ -22,31 +23,48 @@ pub struct Outputs<'a> {
     /// Each pattern, and whether it is optional.
     pub patterns: &'a [(Pattern, bool)],
     pub excluded: &'a [Pattern],
-    /// Of file contents.
+    /// The limit on the total size of the files.
     pub max_bytes: u64,
 }
 
 #[derive(Debug, Default)]
 pub struct Chosen {
     pub selection: Selection,
-    /// Why the outputs are not complete: a file may not be read, or a required pattern lacks files.
+    /// Why the outputs are incomplete: a file is unreadable, or files of a required pattern are missing.
     pub missing: Option<String>,
-    /// For each required pattern, whether it has a match. Empty unless the lack of one is all that is `missing`.
+    /// For each required pattern, whether it matched. Filled only if unmatched patterns are the sole reason for
+    /// `missing`.
     pub found: Vec<bool>,
-    /// What else is not kept.
+    /// Messages about other files that were not kept.
     pub warnings: Vec<String>,
 }
 
-/// What a walk finds out beside the files.
+/// What a walk records besides the selected files.
 struct Seen {
     /// For each pattern, whether it has matched.
     matched: Vec<Cell<bool>>,
-    /// What a pattern would go on in, if it is a link to a folder: with the pattern's number and its position there.
+    /// Paths in which a pattern could continue to match if they turn out to be links to directories. Each has the
+    /// pattern's index and position.
     passable: RefCell<Vec<(PathBuf, usize, Position)>>,
 }
 
+/// The state of adding link targets to a selection.
+#[derive(Default)]
+struct LinkTargets {
+    /// The paths that required outputs depend on.
+    required: BTreeSet<PathBuf>,
+    /// The paths to add in the next walk.
+    pending: BTreeSet<PathBuf>,
+    /// The paths that earlier walks have added.
+    added: BTreeSet<PathBuf>,
+    /// For each final target, the links that resolve to it.
+    aliases: BTreeMap<PathBuf, Vec<PathBuf>>,
+    /// The links that are kept without their targets.
+    dangling: Vec<String>,
+}
+
 impl Outputs<'_> {
-    /// Finds what matches below `root`, and what its links lead to there.
+    /// Selects the matching files below `root`, and the targets of matching links.
     pub fn choose(self, root: &Path) -> Result<Chosen> {
         let seen = Seen { matched: vec![Cell::new(false); self.patterns.len()], passable: RefCell::default() };
         let all: Vec<_> = (0..self.patterns.len()).collect();
@@ -54,21 +72,26 @@ impl Outputs<'_> {
         if !self.add(&mut chosen.selection, root, &all, &seen)? {
             chosen = self.choose_in_turn(root, all, &seen)?;
         }
+
         let required_targets = self.add_targets(&mut chosen, root, self.behind_links(root, &seen))?;
         self.fit(&mut chosen, &required_targets);
-        let denied =
-            chosen.selection.denied.as_ref().map(|it| format!("cannot read {}: Permission denied", it.display()));
-        chosen.missing = denied.or(chosen.missing);
+
+        if let Some(path) = &chosen.selection.denied {
+            chosen.missing = Some(format!("cannot read {}: Permission denied", path.display()));
+        }
+
         let required = || self.patterns.iter().zip(&seen.matched).filter(|((_, is_optional), _)| !is_optional);
-        if let Some(((pattern, _), _)) = required().find(|(_, has)| !has.get()).filter(|_| chosen.missing.is_none()) {
-            // The core tells by these words that nothing else is wrong.
+        if chosen.missing.is_none()
+            && let Some(((pattern, _), _)) = required().find(|(_, matched)| !matched.get())
+        {
+            // Do not reword: the core matches this text to recognize that nothing else is wrong.
             chosen.missing = Some(format!("nothing matches `{pattern}`"));
-            chosen.found = required().map(|(_, has)| has.get()).collect();
+            chosen.found = required().map(|(_, matched)| matched.get()).collect();
         }
         Ok(chosen)
     }
 
-    /// Adds what the patterns with these numbers match. Returns whether there was room for all entries.
+    /// Adds the matches of the patterns with these indexes. Returns whether all entries fit.
     fn add(self, selection: &mut Selection, root: &Path, numbers: &[usize], seen: &Seen) -> Result<bool> {
         let wanted = numbers.iter().map(|number| (*number, self.patterns[*number].0.start())).collect();
         selection.add_what_fits(
@@ -81,15 +104,18 @@ impl Outputs<'_> {
         self.excluded.iter().map(Pattern::start).collect()
     }
 
-    /// If there are too many entries: required patterns first, and among these the ones with few.
+    /// The fallback if there are too many entries: adds one pattern at a time, required ones first, and within each
+    /// group those with the fewest matches first.
     fn choose_in_turn(self, root: &Path, numbers: Vec<usize>, seen: &Seen) -> Result<Chosen> {
         let mut order = Vec::new();
         for number in numbers {
             let mut alone = Selection::default();
             self.add(&mut alone, root, &[number], seen)?;
-            order.push((self.patterns[number].1, alone.tree.entries().len(), number));
+            let (_, is_optional) = self.patterns[number];
+            order.push((is_optional, alone.tree.entries().len(), number));
         }
         order.sort_unstable();
+
         let mut chosen = Chosen::default();
         for (is_optional, _, number) in order {
             if !self.add(&mut chosen.selection, root, &[number], seen)? {
@@ -110,141 +136,181 @@ impl Outputs<'_> {
         self.excluded.iter().any(|pattern| pattern.matches(path))
     }
 
-    /// What patterns match behind links to folders, with the links on the way, and whether it is required.
+    /// Continues matching through links to directories, which the walk does not follow. Returns the real path of each
+    /// match and the links that lead to it, each with whether it is required.
     fn behind_links(self, root: &Path, seen: &Seen) -> BTreeMap<PathBuf, bool> {
         let mut open = seen.passable.take();
         let mut found = BTreeMap::new();
+
         for _ in 0..MAX_ENTRIES {
             let Some((path, number, at)) = open.pop() else { break };
-            let way = link::way(&path, &|path| kind_on_disk(root, path));
-            let Some(way) = way.filter(|way| !way.iter().chain([&path]).any(|it| self.is_excluded(it))) else {
+            let Some(way) = link::resolve(&path, &|path| kind_on_disk(root, path)) else { continue };
+            if way.iter().chain([&path]).any(|hop| self.is_excluded(hop)) {
                 continue;
-            };
+            }
+
             let (pattern, is_optional) = &self.patterns[number];
             if pattern.is_match(&at) {
                 seen.matched[number].set(true);
-                for part in way.into_iter().filter(|it| !it.as_os_str().is_empty()) {
-                    *found.entry(part).or_default() |= !is_optional;
+                for hop in way.into_iter().filter(|hop| !hop.as_os_str().is_empty()) {
+                    *found.entry(hop).or_default() |= !is_optional;
                 }
                 continue;
             }
+
             for entry in fs::read_dir(root.join(&path)).into_iter().flatten().flatten() {
                 let name = entry.file_name();
-                let is_folder = entry.file_type().is_ok_and(|it| it.is_dir());
+                let is_folder = entry.file_type().is_ok_and(|file_type| file_type.is_dir());
                 let at = if is_folder { pattern.step(&at, &name) } else { pattern.behind_link(&at, &name) };
-                open.extend((!at.is_dead()).then(|| (path.join(name), number, at)));
+                if !at.is_dead() {
+                    open.push((path.join(name), number, at));
+                }
             }
         }
         found
     }
 
-    /// Adds what the links lead to, and `first`. Returns those of these paths that are required.
+    /// Adds the targets of all selected links, and the paths from [`Self::behind_links`]. Returns the added paths that
+    /// are required.
     fn add_targets(
         self,
         chosen: &mut Chosen,
         root: &Path,
-        first: BTreeMap<PathBuf, bool>,
+        linked_matches: BTreeMap<PathBuf, bool>,
     ) -> Result<BTreeSet<PathBuf>> {
-        let mut required: BTreeSet<_> = first.iter().filter(|(_, is)| **is).map(|(path, _)| path.clone()).collect();
-        let mut first = first.into_keys().collect();
-        let mut followed = BTreeSet::new();
-        let mut lost = Vec::new();
-        let mut aliases = BTreeMap::<_, Vec<_>>::new();
-        let kind_of = |path: &Path| kind_on_disk(root, path);
-        let mut brought = BTreeSet::new();
-        loop {
-            let links =
-                chosen.selection.tree.entries().iter().filter(|(_, (meta, _))| matches!(meta.kind, Kind::Link(_)));
-            let links: Vec<_> =
-                links.map(|(path, _)| path.to_path_buf()).filter(|it| followed.insert(it.clone())).collect();
-            let mut targets: BTreeSet<_> = std::mem::take(&mut first);
-            for path in links {
-                // An absolute link into the job's directory would lead nowhere later.
-                if let Some(kind @ Kind::Link(_)) = kind_of(&path) {
-                    chosen.selection.tree.relink(&path, kind);
-                }
-                // Of a link on the way, only what the way leads to is wanted.
-                if brought.contains(&path) && !path.ancestors().skip(1).any(|it| brought.contains(it)) {
-                    continue;
-                }
-                match link::way(&path, &kind_of) {
-                    Some(way) if way.iter().any(|it| self.is_excluded(it)) => {
-                        let is_named =
-                            self.is_required(&path, &required) && !self.is_required(parent(&path), &required);
-                        if is_named {
-                            chosen.note(format!("the target of the link {} is excluded", path.display()), false);
-                        } else {
-                            lost.push(path.display().to_string());
-                        }
-                    }
-                    Some(way) => {
-                        aliases.entry(way[way.len() - 1].clone()).or_default().push(path.clone());
-                        let new = way.into_iter().filter(|it| !it.as_os_str().is_empty() && !path.starts_with(it));
-                        let new: Vec<_> = new.collect();
-                        if self.is_required(&path, &required) {
-                            required.extend(new.iter().cloned());
-                        }
-                        targets.extend(new);
-                    }
-                    None => lost.push(path.display().to_string()),
-                }
+        let mut targets = LinkTargets::default();
+        for (path, is_required) in linked_matches {
+            if is_required {
+                targets.required.insert(path.clone());
             }
-            let is_there = |path: &PathBuf| {
-                chosen.selection.tree.entries().get(&**path).is_some_and(|(meta, _)| meta.kind != Kind::Directory)
-            };
-            targets.retain(|path| !is_there(path));
-            brought.extend(targets.iter().cloned());
-            if targets.is_empty() {
+            targets.pending.insert(path);
+        }
+
+        // A target can be a directory with more links, so repeat until nothing new is found.
+        let mut followed = BTreeSet::new();
+        loop {
+            let links = chosen.selection.tree.links().map(Path::to_path_buf);
+            let new_links: Vec<_> = links.filter(|link| followed.insert(link.clone())).collect();
+            for link in new_links {
+                self.follow_link(chosen, root, &link, &mut targets);
+            }
+
+            // Skip what is already selected, except for directories, which may be selected only in part.
+            let mut pending = std::mem::take(&mut targets.pending);
+            let selected = chosen.selection.tree.entries();
+            pending.retain(|path| selected.get(&**path).is_none_or(|(meta, _)| meta.kind == Kind::Directory));
+            if pending.is_empty() {
                 break;
             }
-            let filter =
-                Targets { outputs: self, all: &targets, aliases: &aliases, path: PathBuf::new(), is_within: false };
+
+            targets.added.extend(pending.iter().cloned());
+            let aliases = &targets.aliases;
+            let filter = Targets { outputs: self, all: &pending, aliases, path: PathBuf::new(), is_within: false };
             if !chosen.selection.add_what_fits(root, &filter)? {
                 let why = format!("not all targets of links are kept: the limit is {MAX_ENTRIES} files and folders");
-                chosen.note(why, required.is_empty());
+                chosen.note(why, targets.required.is_empty());
             }
         }
-        if !lost.is_empty() {
+
+        if !targets.dangling.is_empty() {
             let why = "these links are kept without their targets, which are missing, excluded or outside the job's directory";
-            chosen.warnings.push(format!("{why}: {}", some_of(&lost)));
+            chosen.warnings.push(format!("{why}: {}", some_of(&targets.dangling)));
         }
-        Ok(required)
+        Ok(targets.required)
     }
 
-    /// Leaves out files until the rest fits: optional ones before required ones, and large ones first.
+    /// Resolves one selected link, and queues the paths that it depends on.
+    fn follow_link(self, chosen: &mut Chosen, root: &Path, link: &Path, targets: &mut LinkTargets) {
+        // Store an absolute link into the job's directory as a relative one, or it would dangle after unpacking.
+        if let Some(kind @ Kind::Link(_)) = kind_on_disk(root, link) {
+            chosen.selection.tree.relink(link, kind);
+        }
+
+        // A link that was added only as a hop in another link's chain must not pull in its whole target.
+        let is_in_added_folder = link.ancestors().skip(1).any(|folder| targets.added.contains(folder));
+        if targets.added.contains(link) && !is_in_added_folder {
+            return;
+        }
+
+        let Some(mut way) = link::resolve(link, &|path| kind_on_disk(root, path)) else {
+            targets.dangling.push(link.display().to_string());
+            return;
+        };
+
+        // An excluded target is an error only if the link itself is required, and not just its directory.
+        let is_required = self.is_required(link, &targets.required);
+        if way.iter().any(|hop| self.is_excluded(hop)) {
+            if is_required && !self.is_required(parent(link), &targets.required) {
+                chosen.note_missing(format!("the target of the link {} is excluded", link.display()));
+            } else {
+                targets.dangling.push(link.display().to_string());
+            }
+            return;
+        }
+
+        let target = way[way.len() - 1].clone();
+        targets.aliases.entry(target).or_default().push(link.to_owned());
+
+        // Queue the chain, except for the link itself and the directories that contain it.
+        way.retain(|hop| !hop.as_os_str().is_empty() && !link.starts_with(hop));
+        if is_required {
+            targets.required.extend(way.iter().cloned());
+        }
+        targets.pending.extend(way);
+    }
+
+    /// Drops files until the rest fits into `max_bytes`: optional files before required ones, and large files first.
     fn fit(self, chosen: &mut Chosen, required_targets: &BTreeSet<PathBuf>) {
         let tree = &mut chosen.selection.tree;
         if tree.bytes() <= self.max_bytes {
             return;
         }
+
+        // Sort the files by their priority for being kept: required first, then smallest first.
         let is_optional = |path: &Path| !self.is_required(path, required_targets);
         let mut files: Vec<_> =
             tree.entries().iter().map(|(path, (meta, _))| (is_optional(path), meta.size, path.clone())).collect();
         files.sort_unstable();
+
         let mut left = self.max_bytes;
-        let mut dropped = [Vec::new(), Vec::new()];
+        let mut dropped_required = Vec::new();
+        let mut dropped_optional = Vec::new();
         for (is_optional, size, path) in files {
             if let Some(rest) = left.checked_sub(size) {
                 left = rest;
             } else {
                 tree.remove(&path);
-                dropped[usize::from(is_optional)].push(format!("{} ({})", path.display(), size_text(size)));
+                let dropped = if is_optional { &mut dropped_optional } else { &mut dropped_required };
+                dropped.push(format!("{} ({})", path.display(), size_text(size)));
             }
         }
-        for (is_optional, mut names) in [false, true].into_iter().zip(dropped).filter(|(_, names)| !names.is_empty()) {
-            names.reverse();
+
+        let describe = |mut dropped: Vec<String>| {
+            dropped.reverse();
             let limit = size_text(self.max_bytes);
-            chosen.note(
-                format!("not kept, because there is room for {limit} of outputs: {}", some_of(&names)),
-                is_optional,
-            );
+            format!("not kept, because there is room for {limit} of outputs: {}", some_of(&dropped))
+        };
+        if !dropped_required.is_empty() {
+            chosen.note_missing(describe(dropped_required));
+        }
+        if !dropped_optional.is_empty() {
+            chosen.warnings.push(describe(dropped_optional));
         }
     }
 }
 
 impl Chosen {
     fn note(&mut self, why: String, is_optional: bool) {
-        if is_optional || self.missing.is_some() {
+        if is_optional {
+            self.warnings.push(why);
+        } else {
+            self.note_missing(why);
+        }
+    }
+
+    /// Records that required outputs are missing. Reasons after the first become warnings.
+    fn note_missing(&mut self, why: String) {
+        if self.missing.is_some() {
             self.warnings.push(why);
         } else {
             self.missing = Some(why);
@@ -253,27 +319,31 @@ impl Chosen {
 }
 
 fn some_of(names: &[String]) -> String {
-    let more = names.len().checked_sub(MAX_NAMED + 1).map(|more| format!(" and {} more", more + 1));
-    names[..names.len().min(MAX_NAMED)].join(", ") + &more.unwrap_or_default()
+    if names.len() <= MAX_NAMED {
+        return names.join(", ");
+    }
+    format!("{} and {} more", names[..MAX_NAMED].join(", "), names.len() - MAX_NAMED)
 }
 
-/// The target of a link is relative if it lies below `root`.
+/// The kind of the file at `path`. An absolute link target below `root` is converted to a relative one.
 fn kind_on_disk(root: &Path, path: &Path) -> Option<Kind> {
     let found = fs::symlink_metadata(root.join(path)).ok()?;
     if !found.is_symlink() {
         return if found.is_dir() { Some(Kind::Directory) } else { found.is_file().then_some(Kind::File) };
     }
+
     let target = fs::read_link(root.join(path)).ok()?;
     let real_root = || fs::canonicalize(root).ok().filter(|_| target.is_absolute());
     let inside = target.strip_prefix(root).ok().or_else(|| target.strip_prefix(real_root()?).ok());
     let up = repeat_n(OsStr::new(".."), parent(path).iter().count());
-    let relative = inside.map(|inside| up.chain(inside).collect::<PathBuf>()).filter(|it| !it.as_os_str().is_empty());
+    let relative = inside.map(|inside| up.chain(inside).collect::<PathBuf>());
+    let relative = relative.filter(|path| !path.as_os_str().is_empty());
     Some(Kind::Link(relative.unwrap_or(target)))
 }
 
 struct Matching<'a> {
     outputs: Outputs<'a>,
-    /// The numbers of patterns, with their positions.
+    /// The index of each pattern, and its position at `path`.
     wanted: Vec<(usize, Position)>,
     excluded: Vec<Position>,
     path: PathBuf,
@@ -294,33 +364,45 @@ impl Filter for Matching<'_> {
 
     fn child(&self, name: &OsStr, is_folder: bool) -> Result<Option<Self>> {
         let Outputs { patterns, excluded: exclusions, .. } = self.outputs;
-        let excluded: Vec<_> = exclusions.iter().zip(&self.excluded).map(|(it, from)| it.step(from, name)).collect();
+        let excluded: Vec<_> =
+            exclusions.iter().zip(&self.excluded).map(|(pattern, from)| pattern.step(from, name)).collect();
         if exclusions.iter().zip(&excluded).any(|(pattern, at)| pattern.is_match(at)) {
             return Ok(None);
         }
+
         let wanted = self.wanted.iter().map(|(number, from)| (*number, patterns[*number].0.step(from, name))).collect();
         let child = Self { wanted, excluded, path: self.path.join(name), ..*self };
-        for (number, from) in self.wanted.iter().filter(|_| !is_folder) {
-            let at = patterns[*number].0.behind_link(from, name);
-            if !at.is_dead() && !child.matches().any(|it| it == *number) {
-                self.seen.passable.borrow_mut().push((child.path.clone(), *number, at));
+
+        // This may be a link to a directory. Remember the patterns that could match through it.
+        if !is_folder {
+            for (number, from) in &self.wanted {
+                let at = patterns[*number].0.behind_link(from, name);
+                if !at.is_dead() && !child.matches().any(|matching| matching == *number) {
+                    self.seen.passable.borrow_mut().push((child.path.clone(), *number, at));
+                }
             }
         }
+
         let is_wanted =
             if is_folder { !child.wanted.iter().all(|(_, at)| at.is_dead()) } else { child.matches().next().is_some() };
         Ok(is_wanted.then_some(child))
     }
 
     fn take(&self) -> bool {
-        self.matches().inspect(|number| self.seen.matched[*number].set(true)).count() > 0
+        let mut any_match = false;
+        for number in self.matches() {
+            self.seen.matched[number].set(true);
+            any_match = true;
+        }
+        any_match
     }
 }
 
-/// These paths, with all that is below them.
+/// Selects the given link targets and everything below them.
 struct Targets<'a> {
     outputs: Outputs<'a>,
     all: &'a BTreeSet<PathBuf>,
-    /// The links that lead to each. An exclusion may name a path through them.
+    /// For each target, the links that resolve to it. An exclusion may name a file by its path through such a link.
     aliases: &'a BTreeMap<PathBuf, Vec<PathBuf>>,
     path: PathBuf,
     is_within: bool,
@@ -329,7 +411,7 @@ struct Targets<'a> {
 impl Targets<'_> {
     fn is_excluded(&self, path: &Path) -> bool {
         let mut targets =
-            path.ancestors().skip(1).filter_map(|it| self.aliases.get(it).zip(path.strip_prefix(it).ok()));
+            path.ancestors().skip(1).filter_map(|folder| self.aliases.get(folder).zip(path.strip_prefix(folder).ok()));
         self.outputs.is_excluded(path)
             || targets.any(|(links, rest)| links.iter().any(|link| self.outputs.is_excluded(&link.join(rest))))
     }

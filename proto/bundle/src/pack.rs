@@ -13,10 +13,11 @@ use crate::selection::{Root, meta, open_folder, open_root};
 use crate::writer::Writer;
 use crate::{Error, Kind, MAX_UNPACKED, Result, Selection, Summary};
 
-/// `progress` gets the bytes of file contents that are done, in all: at last [`Selection::bytes`].
+/// Writes the selected files as a bundle. `progress` gets the running total of content bytes, which ends at
+/// [`Selection::bytes`].
 ///
-/// A file is packed as it is when its turn comes. One that is gone, or changes while it is read, is an [`Error::Changed`]. After any
-/// error, what was written has no footer, so nobody takes it for a bundle.
+/// A file may change between its selection and packing. If it has disappeared, or changes while it is read, the result
+/// is [`Error::Changed`]. After any error the output has no footer, so it cannot be mistaken for a bundle.
 pub fn pack(selection: &Selection, mut out: impl Write, progress: &mut dyn FnMut(u64)) -> Result<Summary> {
     write(selection, &mut out, progress)
 }
@@ -26,11 +27,13 @@ fn write(selection: &Selection, out: &mut dyn Write, progress: &mut dyn FnMut(u6
     let mut writer = Writer::new(out, progress)?;
     let mut folders = OpenFolders::default();
     let mut bytes = 0_u64;
+
     for (path, (selected, root)) in selection.tree.entries() {
         if selected.kind != Kind::File {
             writer.add(path, selected, io::empty(), Error::Stream)?;
             continue;
         }
+
         let root = &selection.roots[*root];
         let file = folders.open_file(root, path)?;
         let changed = || Error::Changed(root.source(path));
@@ -39,11 +42,14 @@ fn write(selection: &Selection, out: &mut dyn Write, progress: &mut dyn FnMut(u6
             let is_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
             is_file.then(|| meta(Kind::File, &stat)).ok_or_else(changed)
         };
+
+        // The file may have grown since it was selected, so check the size limit again.
         let before = read_meta()?;
         bytes = bytes.saturating_add(before.size);
         if bytes > MAX_UNPACKED {
             return Err(changed());
         }
+
         writer.add(path, &before, &file, |error| match error.kind() {
             ErrorKind::UnexpectedEof => changed(),
             _ => Error::file("read", &root.source(path), error),
@@ -52,23 +58,26 @@ fn write(selection: &Selection, out: &mut dyn Write, progress: &mut dyn FnMut(u6
             return Err(changed());
         }
     }
+
     writer.finish()
 }
 
-/// A root and the folders from there to the last file. The next file mostly shares them.
+/// The open directories from a root down to the previous file. The next file usually shares most of them.
 #[derive(Default)]
 struct OpenFolders<'a>(Vec<(&'a OsStr, OwnedFd)>);
 
 impl<'a> OpenFolders<'a> {
-    /// Follows no link below the root.
+    /// Opens an entry's file without following any link below the root.
     fn open_file(&mut self, root: &'a Root, entry: &'a Path) -> Result<File> {
-        // What is there by now may be a FIFO or a terminal.
+        // The file may have been replaced by a FIFO or a terminal since it was selected.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
         let unreadable = |error| root.unreadable(entry, error);
         let way = root.way_to(entry);
         let Some(file_name) = way.file_name() else {
             return rustix::fs::open(&root.path, flags, Mode::empty()).map(File::from).map_err(unreadable);
         };
+
+        // Keep the directories that the previous file shares with this one, and open the rest.
         let names = || std::iter::once(root.path.as_os_str()).chain(parent(way));
         let shared = self.0.iter().zip(names()).take_while(|((open, _), name)| open == name).count();
         self.0.truncate(shared);
@@ -79,6 +88,7 @@ impl<'a> OpenFolders<'a> {
             };
             self.0.push((name, folder));
         }
+
         let (_, folder) = self.0.last().expect("the root is open");
         rustix::fs::openat(folder, file_name, flags | OFlags::NOFOLLOW, Mode::empty())
             .map(File::from)

@@ -9,10 +9,11 @@ use std::str::{Chars, FromStr};
 use crate::entry::MAX_PATH;
 use crate::{Error, Result};
 
-/// Chooses files by their relative path. A pattern that matches a folder matches all below it, and `.` matches everything.
+/// A glob that matches relative paths. A pattern that matches a directory matches everything below it, and `.` matches
+/// everything.
 ///
-/// Within a name, `*` is any characters, a leading dot too, `?` is one, `[a-z]` and `[!a-z]` are one of a set, and `\`
-/// takes the next character as it is. `**` between slashes is any number of folders, or none.
+/// Within a name, `*` matches any characters, including a leading dot. `?` matches one character, `[a-z]` and `[!a-z]`
+/// match a set, and `\` escapes the next character. `**` between slashes matches zero or more directories.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pattern {
     text: String,
@@ -32,7 +33,8 @@ enum Token {
     Set { negated: bool, ranges: Vec<(char, char)> },
 }
 
-/// How far a path has come in a pattern: the parts that its next name may meet, ascending.
+/// The state of matching a path one component at a time, as in an NFA: the ascending indexes of the parts that the next
+/// component may match.
 pub(crate) struct Position(Vec<usize>);
 
 impl Pattern {
@@ -44,7 +46,7 @@ impl Pattern {
         Ok(Self { text: text.to_owned(), parts })
     }
 
-    /// The text as it was given.
+    /// The pattern's source.
     pub fn as_str(&self) -> &str {
         &self.text
     }
@@ -76,12 +78,13 @@ impl Pattern {
         position.0.last() == Some(&self.parts.len())
     }
 
-    /// As [`Self::step`], into a link. As in a shell, `**` follows none.
+    /// Like [`Self::step`], for a name that is a link. As in a shell, `**` does not follow links.
     pub(crate) fn behind_link(&self, from: &Position, name: &OsStr) -> Position {
         let names = from.0.iter().copied().filter(|part| matches!(self.parts.get(*part), Some(Part::Name(_))));
         self.step(&Position(names.collect()), name)
     }
 
+    /// Adds a part to a position. `**` can match nothing, so the part after it is added too.
     fn reach(&self, position: &mut Position, part: usize) {
         if position.0.last() < Some(&part) {
             position.0.push(part);
@@ -93,7 +96,7 @@ impl Pattern {
 }
 
 impl Position {
-    /// Nothing at or below this path matches.
+    /// Whether nothing at or below this path can match.
     pub fn is_dead(&self) -> bool {
         self.0.is_empty()
     }
@@ -121,6 +124,7 @@ fn parse_parts(text: &str) -> Result<Vec<Part>, &'static str> {
     } else if text.contains('\0') {
         return Err("must not contain a zero byte");
     }
+
     let mut parts = Vec::new();
     for name in text.split('/') {
         match name {
@@ -131,7 +135,8 @@ fn parse_parts(text: &str) -> Result<Vec<Part>, &'static str> {
             _ => parts.push(Part::Name(parse_name(name)?)),
         }
     }
-    // `dist/**` is what `dist` holds, and not a file or an empty folder of that name.
+
+    // `dist/**` matches the content of `dist`, but not a file or an empty directory of that name.
     if let Some(last @ Part::AnyFolders) = parts.last_mut() {
         *last = Part::Name(vec![Token::Star]);
     }
@@ -158,15 +163,19 @@ fn parse_set(chars: &mut Chars<'_>) -> Result<Token, &'static str> {
         let char = chars.next().and_then(|char| if char == '\\' { chars.next() } else { Some(char) });
         char.ok_or("has a `[` without `]`; write `\\[` for the character")
     };
+
     let negated = chars.as_str().starts_with(['!', '^']);
     if negated {
         chars.next();
     }
+
+    // A `]` in the first place is a member of the set.
     let mut ranges = Vec::new();
     while ranges.is_empty() || !chars.as_str().starts_with(']') {
         if chars.as_str().starts_with("[:") {
             return Err("has a class like `[:digit:]`; write a range like `[0-9]`");
         }
+
         let first = member(chars)?;
         let is_range = chars.as_str().starts_with('-') && !chars.as_str().starts_with("-]");
         let last = if is_range { member(chars).and_then(|_| member(chars))? } else { first };
@@ -175,29 +184,39 @@ fn parse_set(chars: &mut Chars<'_>) -> Result<Token, &'static str> {
         }
         ranges.push((first, last));
     }
+
     chars.next();
     Ok(Token::Set { negated, ranges })
 }
 
-/// Goes back only to the last star, so the time is at most the product of the two lengths.
+/// Backtracks only to the last star, so the time is at most the product of the two lengths.
 fn name_matches(mut tokens: &[Token], mut name: &[u8]) -> bool {
     let mut after_star: Option<(&[Token], &[u8])> = None;
     while !name.is_empty() {
         let (char, rest) = first_char(name);
         match (tokens.split_first(), after_star) {
-            (Some((Token::Star, later)), _) => (tokens, after_star) = (later, Some((later, name))),
-            (Some((token, later)), _) if token.accepts(char) => (tokens, name) = (later, rest),
+            (Some((Token::Star, later)), _) => {
+                tokens = later;
+                after_star = Some((tokens, name));
+            }
+            (Some((token, later)), _) if token.accepts(char) => {
+                tokens = later;
+                name = rest;
+            }
+            // On a mismatch, let the last star consume one more character.
             (_, Some((later, tried))) => {
-                (tokens, name) = (later, first_char(tried).1);
+                tokens = later;
+                name = first_char(tried).1;
                 after_star = Some((tokens, name));
             }
             (_, None) => return false,
         }
     }
+
     tokens.iter().all(|token| *token == Token::Star)
 }
 
-/// A byte that is not UTF-8 counts as one character. `name` is not empty.
+/// Splits off the first character of a nonempty name. An invalid UTF-8 byte counts as one character, `None`.
 fn first_char(name: &[u8]) -> (Option<char>, &[u8]) {
     let char = name[..name.len().min(4)].utf8_chunks().next().and_then(|chunk| chunk.valid().chars().next());
     (char, &name[char.map_or(1, char::len_utf8)..])

@@ -11,8 +11,8 @@ use crate::entry::Meta;
 use crate::index::{FRAME_LEN, in_tar, read_range};
 use crate::{Digest, Entry, Error, Hasher, Index, Result};
 
-/// Decodes only the frames that it needs, and keeps the last one. If files are asked for in the order of the index, it
-/// reads forwards, and no byte twice. It gives out nothing of a frame before that has passed its checksum.
+/// Decodes only the frames that it needs, and caches the last one. Reading files in index order reads the source
+/// sequentially. No data is returned before its frame has passed the checksum.
 pub struct Reader<R> {
     source: R,
     index: Arc<Index>,
@@ -29,13 +29,13 @@ impl<R: Read + Seek> Reader<R> {
         Ok(Self::with_index(source, index))
     }
 
-    /// Of `source` it reads only what [`Index::span`] names, and it seeks only from the start.
+    /// Uses an index that is already parsed. The reader then reads only the ranges that [`Index::span`] returns, and
+    /// seeks only with `SeekFrom::Start`.
     pub fn with_index(source: R, index: impl Into<Arc<Index>>) -> Self {
         let decompressor = Decompressor::default();
         Self { source, index: index.into(), decompressor, compressed: Vec::new(), plain: Vec::new(), loaded: None }
     }
 
-    /// Clone it to hold entries while you copy.
     /// A digest of names, modes and contents. Unlike that of the bundle, it does not depend on modification times.
     pub fn content_digest(&mut self) -> Result<Digest> {
         let mut hasher = Hasher::new();
@@ -47,11 +47,12 @@ impl<R: Read + Seek> Reader<R> {
         Ok(hasher.finish())
     }
 
+    /// The bundle's index. Clone the `Arc` to borrow entries while calling [`Self::copy`].
     pub fn index(&self) -> &Arc<Index> {
         &self.index
     }
 
-    /// Writes a part of a file. The range is cut at the file's end.
+    /// Copies a byte range of a file to `out`. The range is clamped to the file's size.
     pub fn copy(&mut self, entry: &Entry, range: Range<u64>, mut out: impl Write) -> Result<()> {
         self.read(entry, range, &mut |bytes| Ok(out.write_all(bytes)?))
     }
@@ -64,10 +65,12 @@ impl<R: Read + Seek> Reader<R> {
     ) -> Result<()> {
         let foreign = || Error::Invalid(format!("{} is not of this bundle", entry.path.display()));
         let mut part = in_tar(entry, range);
+
         while !part.is_empty() {
             let number = (part.start / FRAME_LEN as u64) as usize;
             let start = (part.start % FRAME_LEN as u64) as usize;
             let len = (part.end - part.start).min((FRAME_LEN - start) as u64);
+
             if self.loaded != Some(number) {
                 let (place, plain_len) = self.index.frame(number).ok_or_else(foreign)?;
                 self.load(number, place, plain_len)?;
@@ -81,6 +84,7 @@ impl<R: Read + Seek> Reader<R> {
     fn load(&mut self, number: usize, place: Range<u64>, plain_len: usize) -> Result<()> {
         self.loaded = None;
         read_range(&mut self.source, place, &mut self.compressed)?;
+
         self.plain.clear();
         self.plain.reserve(plain_len);
         match self.decompressor.decompress_to_buffer(&self.compressed, &mut self.plain) {

@@ -1,7 +1,8 @@
-//! Finds the files to pack. One walk serves all ways to choose them; a [`Filter`] says where it goes and what it takes.
+//! Finds the files to pack. All kinds of selection share one directory walk, and a [`Filter`] decides what it enters
+//! and selects.
 //!
-//! The walk opens each folder from its parent and follows no link, so it stays below its root whatever else happens
-//! to the files meanwhile. It reads no contents: what is too large is refused at once.
+//! The walk opens each directory relative to its parent and follows no links, so it stays below its root even if files
+//! change concurrently. It reads only metadata, so an oversized selection is rejected quickly.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -17,10 +18,10 @@ use crate::entry::{Meta, path_of};
 use crate::tree::{Tree, check_entry};
 use crate::{Error, Kind, Result, link};
 
-/// What [`crate::pack()`] packs. Its size is that of the moments when the files were added.
+/// The files that [`crate::pack()`] packs. Their sizes are as of the time when they were added.
 #[derive(Debug, Default)]
 pub struct Selection {
-    /// With the number of each entry's root.
+    /// The entries, each with the index of its root in `roots`.
     pub(crate) tree: Tree<usize>,
     pub(crate) roots: Vec<Root>,
     #[cfg(feature = "ignore")]
@@ -28,44 +29,45 @@ pub struct Selection {
     #[cfg(feature = "ignore")]
     pub(crate) ignored: Vec<Ignored>,
     left_out: Vec<PathBuf>,
-    /// The first file or folder that a lenient walk had no permission to read, by its path in the bundle.
+    /// The first file or directory that a lenient walk had no permission to read, by its path in the bundle.
     pub(crate) denied: Option<PathBuf>,
     has_overflowed: bool,
 }
 
-/// A file or folder that the caller named. Links in its path are followed.
+/// A file or directory that the caller named. Links in its path are followed.
 #[derive(Debug)]
 pub(crate) struct Root {
     pub path: PathBuf,
-    /// Its name in the bundle. Empty if its content goes to the top.
+    /// The root's name in the bundle. Empty if its content goes to the top level.
     name: PathBuf,
 }
 
-/// The state of a choice at one path.
+/// Decides what a walk selects. A value is the filter's state at one path.
 pub(crate) trait Filter: Sized {
-    /// Whether the walk passes over what it may not read, has already, or has no room for. Otherwise these are errors.
+    /// Whether the walk skips entries that are unreadable, already selected, or beyond the limits. Otherwise these are
+    /// errors.
     const IS_LENIENT: bool = false;
 
-    /// `None` if nothing at or below this name is wanted.
+    /// The filter's state for a child, or `None` if nothing at or below the child is wanted.
     fn child(&self, name: &OsStr, is_folder: bool) -> Result<Option<Self>>;
 
-    /// Asked for each file, link and folder. A folder that it does not take comes along if something in it does.
+    /// Whether to select this path. A directory is also selected if anything in it is.
     fn take(&self) -> bool {
         true
     }
 }
 
-/// A file or folder that is left out.
+/// A file or directory that an ignore rule has left out.
 #[derive(Debug)]
 pub struct Ignored {
-    /// As it would be in the bundle.
+    /// The path that it would have in the bundle.
     pub path: PathBuf,
-    /// The file that has the rule.
+    /// The ignore file that contains the rule.
     pub by: PathBuf,
 }
 
 impl Selection {
-    /// Adds a file or folder under its own name. If `path` is a link it is followed; links below it are not.
+    /// Adds a file or directory under its own name. If `path` is a link it is followed; links below it are not.
     pub fn add_path(&mut self, path: &Path) -> Result<()> {
         let stat = rustix::fs::stat(path).map_err(|error| Error::file("read", path, error))?;
         let named = match path.file_name() {
@@ -76,6 +78,7 @@ impl Selection {
             .file_name()
             .ok_or_else(|| Error::Invalid(format!("{} has no name to be sent under", path.display())))?;
         let name = Path::new(name);
+
         self.roots.push(Root { path: path.to_owned(), name: name.to_owned() });
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::RegularFile => self.insert(name, Kind::File, &stat)?,
@@ -88,40 +91,42 @@ impl Selection {
         self.tree.check()
     }
 
-    /// Entries that are not folders.
+    /// The number of files and links.
     pub fn files(&self) -> u64 {
         self.tree.files()
     }
 
-    /// Bytes of file contents.
+    /// The total size of all files, in bytes.
     pub fn bytes(&self) -> u64 {
         self.tree.bytes()
     }
 
-    /// It has not even a folder.
+    /// Whether there are no entries, not even directories.
     pub fn is_empty(&self) -> bool {
         self.tree.entries().is_empty()
     }
 
-    /// The sockets, FIFOs and devices that were met, by their paths on this machine.
+    /// The local paths of the sockets, FIFOs and devices that were skipped.
     pub fn left_out(&self) -> &[PathBuf] {
         &self.left_out
     }
 
-    /// The paths that the files get, in order.
+    /// The paths of all files and links in the bundle, sorted.
     pub fn paths(&self) -> impl Iterator<Item = &Path> {
         self.tree.entries().iter().filter(|(_, (meta, _))| meta.kind != Kind::Directory).map(|(path, _)| &**path)
     }
 
-    /// The links that lead outside or nowhere if these selections are unpacked into one folder, one after the other.
+    /// The links that would dangle or point outside if these selections were unpacked into one directory, in order.
     pub fn dangling_links(all: &[Self]) -> Vec<PathBuf> {
-        let kind_of = |path: &Path| all.iter().rev().find_map(|one| Some(one.tree.entries().get(path)?.0.kind.clone()));
-        let entries = all.iter().flat_map(|one| one.tree.entries());
-        let links = entries.filter(|(_, (meta, _))| matches!(meta.kind, Kind::Link(_))).map(|(path, _)| path);
-        links.filter(|path| link::way(path, &kind_of).is_none()).map(|path| path.to_path_buf()).collect()
+        let kind_of = |path: &Path| {
+            let (meta, _) = all.iter().rev().find_map(|selection| selection.tree.entries().get(path))?;
+            Some(meta.kind.clone())
+        };
+        let links = all.iter().flat_map(|selection| selection.tree.links());
+        links.filter(|path| link::resolve(path, &kind_of).is_none()).map(Path::to_path_buf).collect()
     }
 
-    /// With a lenient filter. Returns whether there was room for all entries. Their sizes are not checked.
+    /// Walks a directory with a lenient filter. Returns whether all entries fit. File sizes are not checked.
     pub(crate) fn add_what_fits(&mut self, folder: &Path, filter: &impl Filter) -> Result<bool> {
         self.roots.push(Root { path: folder.to_owned(), name: PathBuf::new() });
         self.walk(open_root(folder)?, Path::new(""), filter)?;
@@ -135,16 +140,20 @@ impl Selection {
         self.tree.check()
     }
 
-    /// Adds from a folder of the last root, whose path in the bundle is `at`. Returns whether it took something.
+    /// Walks a directory below the last root. `at` is the directory's path in the bundle. Returns whether anything was
+    /// selected.
     fn walk<F: Filter>(&mut self, folder: OwnedFd, at: &Path, filter: &F) -> Result<bool> {
         let mut listing = Dir::new(folder).map_err(|error| self.unreadable(at, error))?;
         let mut took = false;
+
         while let Some(item) = listing.read() {
             let item = item.map_err(|error| self.unreadable(at, error))?;
             let name = OsStr::from_bytes(item.file_name().to_bytes());
             if name == "." || name == ".." {
                 continue;
             }
+
+            // Ask the filter first, which saves a `stat` if the listing has the file type.
             let folder = listing.fd().map_err(|error| self.unreadable(at, error))?;
             let path = at.join(name);
             let stat = || {
@@ -156,15 +165,19 @@ impl Selection {
                 known => known,
             };
             let Some(filter) = filter.child(name, file_type == FileType::Directory)? else { continue };
+
+            // A lenient walk records and skips entries that are unreadable or do not fit.
             if F::IS_LENIENT && is_denied(folder, name, file_type) {
                 self.denied.get_or_insert_with(|| path.clone());
                 continue;
             }
             let is_known = F::IS_LENIENT && self.tree.entries().contains_key(&*path);
             if F::IS_LENIENT && !is_known && !self.tree.has_room_for(&path) {
+                // A skipped directory may contain wanted files, so it counts as an overflow too.
                 self.has_overflowed |= filter.take() || file_type == FileType::Directory;
                 continue;
             }
+
             let stat = stat()?;
             let (kind, took_below) = match FileType::from_raw_mode(stat.st_mode) {
                 FileType::RegularFile => (Kind::File, false),
@@ -174,7 +187,7 @@ impl Selection {
                     (Kind::Link(path_of(target.as_bytes()).to_owned()), false)
                 }
                 FileType::Directory => {
-                    // Before going down: this bounds the recursion.
+                    // Check the path's depth before descending, to bound the recursion.
                     check_entry(&path, &meta(Kind::Directory, &stat))?;
                     let below = open_folder(folder, name).map_err(|error| self.unreadable(&path, error))?;
                     (Kind::Directory, self.walk(below, &path, &filter)?)
@@ -184,6 +197,7 @@ impl Selection {
                     continue;
                 }
             };
+
             if filter.take() || took_below {
                 if !is_known {
                     self.insert(&path, kind, &stat)?;
@@ -199,6 +213,7 @@ impl Selection {
             if earlier.kind == kind && kind != Kind::File {
                 return Ok(());
             }
+
             let first = self.roots[*root].source(path);
             let second = self.last_root().source(path);
             let identity = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
@@ -208,7 +223,9 @@ impl Selection {
                 let path = path.display();
                 return Err(Error::Invalid(format!("{first} and {second} would both arrive as {path}")));
             }
-            // One file in two ways. If a link was also named, and so followed, its content is wanted.
+
+            // Both paths are the same file. If the user has also named a link directly, keep the content rather than
+            // the link.
             if matches!(kind, Kind::Link(_)) {
                 return Ok(());
             }
@@ -226,7 +243,7 @@ impl Selection {
 }
 
 impl Root {
-    /// The way from this root to an entry. Empty for the root itself.
+    /// An entry's path relative to this root. Empty for the root itself.
     pub fn way_to<'a>(&self, entry: &'a Path) -> &'a Path {
         entry.strip_prefix(&self.name).expect("an entry lies below its root")
     }
@@ -236,7 +253,8 @@ impl Root {
         self.path.iter().chain(self.way_to(entry)).collect()
     }
 
-    /// For an entry that was there a moment ago.
+    /// The error for an entry that was listed but cannot be read. Some errnos mean that it was removed or replaced
+    /// since.
     pub fn unreadable(&self, entry: &Path, error: Errno) -> Error {
         match error {
             Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::NXIO => Error::Changed(self.source(entry)),

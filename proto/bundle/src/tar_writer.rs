@@ -6,8 +6,8 @@ use std::path::Path;
 use crate::entry::{TAR_END, padding, relative};
 use crate::{Entry, Reader, Result};
 
-/// Headers are made from the index, which is checked, and never copied from the bundle. Times have whole seconds.
-/// It does not buffer.
+/// An unbuffered tar writer. Headers are built from the validated index, never copied from the bundle. Times are
+/// truncated to whole seconds.
 pub struct TarWriter<W>(W);
 
 impl<W: Write> TarWriter<W> {

@@ -1,4 +1,4 @@
-//! The entries of a bundle that is yet to be written, in their order, and the limits on them.
+//! Collects and sorts the entries of a new bundle, and enforces the limits on them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,11 +10,11 @@ use crate::{Error, Kind, MAX_ENTRIES, MAX_NAMES, MAX_UNPACKED, Result};
 
 const NAMED_IN_REFUSAL: usize = 5;
 
-/// `T` says where the content of an entry is.
+/// Entries sorted by path. `T` locates an entry's content.
 #[derive(Debug, Default)]
 pub(crate) struct Tree<T> {
     entries: BTreeMap<Box<Path>, (Meta, T)>,
-    /// Wide, because a few sparse files overflow 64 bits.
+    /// The total size of all files. A few sparse files can overflow a `u64`.
     bytes: u128,
     names: usize,
 }
@@ -22,6 +22,10 @@ pub(crate) struct Tree<T> {
 impl<T> Tree<T> {
     pub fn entries(&self) -> &BTreeMap<Box<Path>, (Meta, T)> {
         &self.entries
+    }
+
+    pub fn links(&self) -> impl Iterator<Item = &Path> {
+        self.entries.iter().filter(|(_, (meta, _))| matches!(meta.kind, Kind::Link(_))).map(|(path, _)| &**path)
     }
 
     /// The entry that follows `path`.
@@ -32,7 +36,7 @@ impl<T> Tree<T> {
             .map(|(path, (meta, _))| (&**path, meta))
     }
 
-    /// Replaces an entry of the same path.
+    /// Inserts an entry, replacing any with the same path.
     pub fn insert(&mut self, path: &Path, meta: Meta, place: T) -> Result<()> {
         check_entry(path, &meta)?;
         self.bytes += u128::from(meta.size);
@@ -44,7 +48,8 @@ impl<T> Tree<T> {
         self.check_count()
     }
 
-    /// Whether an entry fits with its longest link and with all folders that it may lie in.
+    /// Whether an entry fits in the worst case: it is a link with the longest target, and all its parent directories
+    /// are new.
     pub fn has_room_for(&self, path: &Path) -> bool {
         let depth = path.iter().count();
         depth <= MAX_DEPTH
@@ -60,7 +65,7 @@ impl<T> Tree<T> {
         }
     }
 
-    /// Gives a link another target.
+    /// Changes a link's target.
     pub fn relink(&mut self, path: &Path, kind: Kind) {
         if let Some((meta, _)) = self.entries.get_mut(path) {
             self.names -= meta.target().len();
@@ -104,6 +109,7 @@ impl<T> Tree<T> {
         } else {
             return Ok(());
         };
+
         let crowded = self.crowded_folders();
         if !crowded.is_empty() {
             message = format!("{message}; most are in: {}", largest(crowded, |count| format!("at least {count}")));
@@ -111,14 +117,15 @@ impl<T> Tree<T> {
         Err(Error::TooLarge(message))
     }
 
-    /// The innermost folders that hold a tenth of all entries: `web/node_modules`, and not `web`.
+    /// The innermost directories that hold at least a tenth of all entries: `web/node_modules` rather than `web`.
     fn crowded_folders(&self) -> Vec<(&Path, u64)> {
         let mut counts: BTreeMap<&Path, u64> = BTreeMap::new();
         for path in self.entries.keys() {
             *counts.entry(parent(path)).or_default() += 1;
         }
+
         let mut crowded: Vec<(&Path, u64)> = Vec::new();
-        // Backwards, a folder comes right after all that is below it.
+        // In reverse order, a directory follows its descendants, so its count is complete when it is popped.
         while let Some((folder, count)) = counts.pop_last().filter(|(folder, _)| !bytes(folder).is_empty()) {
             *counts.entry(parent(folder)).or_default() += count;
             if count >= self.entries.len() as u64 / 10
@@ -143,7 +150,7 @@ fn largest(mut amounts: Vec<(&Path, u64)>, text: fn(u64) -> String) -> String {
     named.collect::<Vec<String>>().join(", ")
 }
 
-/// Rounds up, so that what is over a limit does not look equal to it.
+/// Formats a size. Rounds up, so that a size above a limit never looks equal to the limit.
 pub(crate) fn size_text(bytes: u64) -> String {
     let Some((shift, unit)) = [(30, "GiB"), (20, "MiB"), (10, "KiB")].into_iter().find(|(shift, _)| bytes >> shift > 0)
     else {

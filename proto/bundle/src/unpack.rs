@@ -1,7 +1,7 @@
-//! Writes the entries of a bundle into a folder.
+//! Writes the entries of a bundle into a directory.
 //!
-//! Below that folder no path is resolved: each call takes an open folder and one name, and follows no link. So nothing is
-//! written elsewhere, whatever links are there or appear meanwhile.
+//! No path below that directory is ever resolved: each system call takes an open directory and one name, and follows no
+//! links. So nothing is written elsewhere, even if links exist there or appear concurrently.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -21,24 +21,26 @@ use crate::entry::{parent, relative, since_epoch};
 use crate::selection::{open_folder, open_root};
 use crate::{Entry, Error, Index, Kind, Pattern, Reader, Result, link};
 
-/// A larger file gets its name only when it is whole, so a process that is killed leaves no part of it under that name.
+/// Larger files are written under a temporary name and then renamed, so that a killed process leaves no partial file
+/// under the real name.
 const MAX_IN_PLACE_BYTES: u64 = 1 << 20;
+/// Bounds the work of matching paths through links.
 const MAX_ASKED_BEHIND_LINKS: usize = 1_000_000;
 
-/// Which entries of a bundle are wanted, and under which folder.
+/// Which entries of a bundle to unpack, and into which subdirectory.
 #[derive(Clone, Copy, Debug)]
 pub struct Unpack<'a> {
-    /// Relative; may be empty.
+    /// A relative path that is prepended to each entry. It may be empty.
     pub prefix: &'a Path,
-    /// For paths without the prefix. None means all entries.
+    /// Matched against paths without the prefix. If empty, all entries are unpacked.
     pub patterns: &'a [Pattern],
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Unpacked {
-    /// Entries that are not folders.
+    /// The number of files and links.
     pub files: u64,
-    /// Bytes of file contents.
+    /// The total size of all files, in bytes.
     pub bytes: u64,
     /// For each pattern, whether it matched an entry.
     pub matched: Vec<bool>,
@@ -53,31 +55,37 @@ impl Default for Unpack<'_> {
 }
 
 impl Unpack<'_> {
-    /// Notes in `matched` which patterns match.
+    /// Whether `path` is wanted. Also records in `matched` which patterns match it.
     fn matches(&self, path: &Path, matched: &mut [bool]) -> bool {
         let mut wanted = self.patterns.is_empty();
         for (pattern, matched) in self.patterns.iter().zip(matched) {
-            if !(wanted && *matched) && pattern.matches(path) {
-                (wanted, *matched) = (true, true);
+            let is_redundant = wanted && *matched;
+            if !is_redundant && pattern.matches(path) {
+                wanted = true;
+                *matched = true;
             }
         }
         wanted
     }
 }
 
-/// The entries whose path `wanted` accepts, what their links lead to in the bundle, and the folders that all these lie in: in order,
-/// and what they amount to. It is asked about every entry.
+/// Selects the entries whose path `wanted` accepts, plus their link targets and parent directories. Returns them in
+/// index order, with their totals. `wanted` is called for every entry.
 pub fn choose_if<'i>(index: &'i Index, wanted: &mut dyn FnMut(&Path) -> bool) -> (Vec<&'i Entry>, Unpacked) {
-    let (mut chosen, mut total): (Vec<&Entry>, _) = (Vec::new(), Unpacked::default());
     let mut is_wanted: Vec<_> = index.entries().iter().map(|entry| wanted(&entry.path)).collect();
     if is_wanted.contains(&false) {
         let passed = add_behind_links(index, &mut is_wanted, wanted);
         add_targets(index, &mut is_wanted);
+        // Mark these links last, so that they do not pull in their whole targets.
         for at in passed {
             is_wanted[at] = true;
         }
     }
-    // Backwards, a folder comes right after all that is below it.
+
+    // In reverse order, a directory directly follows its content. So it is needed if it is the parent of the last
+    // selected entry.
+    let mut chosen: Vec<&Entry> = Vec::new();
+    let mut total = Unpacked::default();
     for (entry, is_wanted) in index.entries().iter().zip(is_wanted).rev() {
         if is_wanted || chosen.last().is_some_and(|last| parent(&last.path) == entry.path) {
             total.files += u64::from(entry.kind != Kind::Directory);
@@ -90,28 +98,32 @@ pub fn choose_if<'i>(index: &'i Index, wanted: &mut dyn FnMut(&Path) -> bool) ->
 }
 
 fn way_of(index: &Index, link: &Path) -> Vec<PathBuf> {
-    link::way(link, &|path| Some(index.find(path)?.kind.clone())).unwrap_or_default()
+    link::resolve(link, &|path| Some(index.find(path)?.kind.clone())).unwrap_or_default()
 }
 
-/// The positions of an entry and of all below it.
+/// The positions of the entry `top` and its descendants.
 fn below(entries: &[Entry], top: &Path) -> Range<usize> {
     let first = entries.partition_point(|entry| entry.path.as_path() < top);
     first..first + entries[first..].partition_point(|entry| entry.path.starts_with(top))
 }
 
-/// Adds what is wanted under its path through a link to a folder. Returns the links on these ways.
+/// Marks the entries that `wanted` accepts by their path through a link to a directory. Returns the positions of the
+/// links that these paths traverse.
 fn add_behind_links(index: &Index, is_wanted: &mut [bool], wanted: &mut dyn FnMut(&Path) -> bool) -> Vec<usize> {
     let entries = index.entries();
     let mut passed = Vec::new();
     let mut budget = MAX_ASKED_BEHIND_LINKS;
+
     let links: Vec<_> =
         (0..entries.len()).filter(|at| !is_wanted[*at] && matches!(entries[*at].kind, Kind::Link(_))).collect();
     for link in links.into_iter().map(|at| &entries[at].path) {
         let mut way = way_of(index, link);
         let Some(target) = way.pop().filter(|target| !link.starts_with(target)) else { continue };
+
         for at in below(entries, &target).skip(1).take(budget) {
             budget -= 1;
-            if wanted(&link.join(entries[at].path.strip_prefix(&target).unwrap_or(&target))) {
+            let path_through_link = link.join(entries[at].path.strip_prefix(&target).unwrap_or(&target));
+            if wanted(&path_through_link) {
                 is_wanted[at] = true;
                 passed.extend(way.drain(..).map(|link| below(entries, &link).start));
             }
@@ -120,33 +132,43 @@ fn add_behind_links(index: &Index, is_wanted: &mut [bool], wanted: &mut dyn FnMu
     passed
 }
 
+/// Marks everything that the wanted links resolve to, recursively.
 fn add_targets(index: &Index, is_wanted: &mut [bool]) {
     let entries = index.entries();
     let is_link = |at: &usize| matches!(entries[*at].kind, Kind::Link(_));
     let mut links: Vec<_> = (0..entries.len()).filter(|at| is_wanted[*at]).filter(is_link).collect();
     let mut added = BTreeSet::new();
+
     while let Some(link) = links.pop().map(|at| &entries[at].path) {
-        for target in way_of(index, link).into_iter().filter(|it| !link.starts_with(it) && added.insert(it.clone())) {
+        for target in way_of(index, link) {
+            if link.starts_with(&target) || !added.insert(target.clone()) {
+                continue;
+            }
+
             for at in below(entries, &target) {
                 let is_new = !std::mem::replace(&mut is_wanted[at], true);
-                links.extend((is_new && entries[at].path != target).then_some(at).filter(is_link));
+                if is_new && entries[at].path != target && is_link(&at) {
+                    links.push(at);
+                }
             }
         }
     }
 }
 
-/// Checks that no link brings a file over one that was edited here: after the job was `submitted`, or after the job's own.
+/// Fails if unpacking the target of a link would overwrite a file that was edited locally.
 pub fn check_edits(index: &Index, entries: &[&Entry], to: &Path, submitted: Option<SystemTime>) -> Result<()> {
     let mut checked = BTreeSet::new();
     for link in entries.iter().filter(|entry| matches!(entry.kind, Kind::Link(_))).map(|entry| &entry.path) {
-        let target = way_of(index, link).pop().filter(|it| it.iter().next().is_some_and(|top| !link.starts_with(top)));
-        let Some(target) = target.filter(|it| checked.insert(it.clone())) else { continue };
-        for entry in index.entries()[below(index.entries(), &target)].iter().filter(|it| it.kind == Kind::File) {
-            let Ok(found) = fs::symlink_metadata(to.join(&entry.path)) else { continue };
-            let (Ok(time), next_second) = (found.modified(), entry.modified + Duration::from_secs(1)) else { continue };
-            let is_same = found.len() == entry.size && (entry.modified..next_second).contains(&time);
-            if !is_same && (time > entry.modified || submitted.is_some_and(|submitted| time > submitted)) {
-                let path = to.join(&entry.path);
+        // Check each target once. Skip the root, and targets in the same top-level directory as their link.
+        let Some(target) = way_of(index, link).pop() else { continue };
+        let is_elsewhere = target.iter().next().is_some_and(|top| !link.starts_with(top));
+        if !is_elsewhere || !checked.insert(target.clone()) {
+            continue;
+        }
+
+        for entry in &index.entries()[below(index.entries(), &target)] {
+            let path = to.join(&entry.path);
+            if entry.kind == Kind::File && was_edited(&path, entry, submitted) {
                 let link = link.display();
                 let why = format!("{} has changed here, and the link {link} brings another", path.display());
                 return Err(Error::Invalid(why));
@@ -156,39 +178,56 @@ pub fn check_edits(index: &Index, entries: &[&Entry], to: &Path, submitted: Opti
     Ok(())
 }
 
-/// Checks that [`unpack`] would replace no file, link or folder by another kind of these.
-pub fn check_kinds(entries: &[&Entry], to: &Path, prefix: &Path) -> Result<()> {
-    let prefix = relative(prefix)?;
-    let mut folders: Vec<_> =
-        prefix.ancestors().filter(|it| !it.as_os_str().is_empty() && !entries.is_empty()).collect();
-    folders.reverse();
-    let name = |is_folder, is_link| {
-        if is_folder {
-            "directory"
-        } else if is_link {
-            "link"
-        } else {
-            "file"
-        }
-    };
-    let check = |path: PathBuf, kind: &Kind| {
-        let found = fs::symlink_metadata(&path).map(|found| name(found.is_dir(), found.is_symlink()));
-        let new = name(*kind == Kind::Directory, matches!(kind, Kind::Link(_)));
-        match found {
-            Ok(old) if old != new => {
-                Err(Error::Invalid(format!("{} is a {old}, and a {new} of that name would replace it", path.display())))
-            }
-            _ => Ok(()),
-        }
-    };
-    folders.into_iter().try_for_each(|folder| check(to.join(folder), &Kind::Directory))?;
-    entries.iter().try_for_each(|entry| check(to.join(&prefix).join(&entry.path), &entry.kind))
+/// Whether the local file differs from `entry`, and is newer than either the entry or the job's submission.
+fn was_edited(path: &Path, entry: &Entry, submitted: Option<SystemTime>) -> bool {
+    let Ok(local) = fs::symlink_metadata(path) else { return false };
+    let Ok(modified) = local.modified() else { return false };
+
+    let same_second = entry.modified..entry.modified + Duration::from_secs(1);
+    let is_same = local.len() == entry.size && same_second.contains(&modified);
+    !is_same && (modified > entry.modified || submitted.is_some_and(|submitted| modified > submitted))
 }
 
-/// Creates `to`, and the prefix if an entry is chosen. `progress` gets the bytes of file contents that are done, in all.
+/// Fails if [`unpack`] would replace a file, link or directory with an entry of another kind.
+pub fn check_kinds(entries: &[&Entry], to: &Path, prefix: &Path) -> Result<()> {
+    let prefix = relative(prefix)?;
+    if entries.is_empty() {
+        return Ok(());
+    }
+
+    let mut folder = to.to_owned();
+    for name in &prefix {
+        folder.push(name);
+        check_kind(&folder, &Kind::Directory)?;
+    }
+    entries.iter().try_for_each(|entry| check_kind(&folder.join(&entry.path), &entry.kind))
+}
+
+fn check_kind(path: &Path, kind: &Kind) -> Result<()> {
+    let old = match fs::symlink_metadata(path) {
+        Ok(existing) if existing.is_dir() => "directory",
+        Ok(existing) if existing.is_symlink() => "link",
+        Ok(_) => "file",
+        Err(_) => return Ok(()),
+    };
+    let new = match kind {
+        Kind::Directory => "directory",
+        Kind::Link(_) => "link",
+        Kind::File => "file",
+    };
+
+    if old == new {
+        return Ok(());
+    }
+    Err(Error::Invalid(format!("{} is a {old}, and a {new} of that name would replace it", path.display())))
+}
+
+/// Unpacks a bundle into `to`, which is created if needed. The prefix is created only if an entry is selected.
+/// `progress` gets the running total of content bytes.
 ///
-/// A file or link that is in the way is replaced, in one step if by a file or link; a folder never is, and keeps its mode.
-/// After an error, the files that were complete stay, and the incomplete one is gone. Nothing is synced.
+/// An existing file or link is replaced, atomically unless the new entry is a directory. An existing directory is never
+/// replaced, and keeps its mode. After an error, complete files remain and the incomplete one is removed. Nothing is
+/// synced.
 pub fn unpack(
     source: impl Read + Seek,
     to: &Path,
@@ -200,7 +239,7 @@ pub fn unpack(
     Ok(Unpacked { matched, ..total })
 }
 
-/// As [`unpack`], for the entries that [`choose_if`] chooses. `wanted` gets paths without the prefix.
+/// Like [`unpack`], for the entries that [`choose_if`] selects. `wanted` gets paths without the prefix.
 pub fn unpack_if(
     source: impl Read + Seek,
     to: &Path,
@@ -212,11 +251,14 @@ pub fn unpack_if(
     let mut reader = Reader::new(source)?;
     let index = Arc::clone(reader.index());
     let (chosen, mut total) = choose_if(&index, wanted);
+
     let mut target = Target::open(to, &index)?;
     if chosen.is_empty() {
         return Ok(total);
     }
     target.enter_prefix(&prefix)?;
+
+    // Write directories and files first, and links in a second pass.
     let mut done = 0;
     for entry in &chosen {
         match entry.kind {
@@ -232,36 +274,39 @@ pub fn unpack_if(
             Kind::Link(_) => {}
         }
     }
+
     for entry in &chosen {
         if let Kind::Link(to) = &entry.kind {
             target.write_link(entry, to)?;
             total.links.push(entry.path.clone());
         }
     }
+
+    // Closing the directories sets their final modes and times.
     target.leave_to(0)?;
     Ok(total)
 }
 
 type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Result<()>;
 
-/// The folder that is written into, and the open folders below it.
+/// The destination directory, and the stack of open directories below it.
 struct Target<'a> {
     index: &'a Index,
     root: OwnedFd,
-    /// Of the innermost open folder, for messages.
+    /// The path of the innermost open directory, for error messages.
     path: PathBuf,
     folders: Vec<Folder<'a>>,
-    /// How many of the folders are the prefix.
+    /// How many of the open directories belong to the prefix.
     prefix_len: usize,
 }
 
-/// The owner may write to an open folder. It gets its mode and time when it is left.
+/// An open directory. It is kept writable for its owner, and gets its final mode and time when it is closed.
 struct Folder<'a> {
     name: &'a OsStr,
     fd: OwnedFd,
-    /// `None` in the prefix.
+    /// `None` for the directories of the prefix.
     entry: Option<&'a Entry>,
-    /// The mode that it had, if that kept its owner out.
+    /// The mode to restore, if the directory had to be made writable.
     locked: Option<Mode>,
     is_new: bool,
 }
@@ -285,7 +330,7 @@ impl<'a> Target<'a> {
         Ok(())
     }
 
-    /// Makes a folder of the bundle the current one.
+    /// Makes a directory of the bundle the current one.
     fn enter(&mut self, folder: &'a Path) -> Result<()> {
         let shared =
             self.folders[self.prefix_len..].iter().zip(folder).take_while(|(open, name)| open.name == *name).count();
@@ -299,13 +344,13 @@ impl<'a> Target<'a> {
     fn push(&mut self, name: &'a OsStr, entry: Option<&'a Entry>) -> Result<()> {
         let mode = Mode::from_raw_mode(entry.map_or(0o777, |entry| entry.mode)) | Mode::RWXU;
         let opened = make_folder(self.current(), name, mode);
-        let (fd, locked, is_new) =
-            opened.map_err(|error| Error::file("create the folder", &self.path.join(name), error))?;
+        let folder = opened.map_err(|error| Error::file("create the folder", &self.path.join(name), error))?;
         self.path.push(name);
-        self.folders.push(Folder { name, fd, entry, locked, is_new });
+        self.folders.push(Folder { entry, ..folder });
         Ok(())
     }
 
+    /// Closes directories until only `depth` remain open.
     fn leave_to(&mut self, depth: usize) -> Result<()> {
         while self.folders.len() > depth
             && let Some(folder) = self.folders.pop()
@@ -343,7 +388,8 @@ impl<'a> Target<'a> {
         self.place(entry, create, |(), _| Ok(()))
     }
 
-    /// Creates and fills an entry: under its name if it is small and that is free, else under another, and then renames it.
+    /// Creates and fills an entry. If the entry is large or its name exists, it is written under a temporary name and
+    /// then renamed.
     fn place<T>(
         &mut self,
         entry: &'a Entry,
@@ -351,10 +397,12 @@ impl<'a> Target<'a> {
         fill: impl FnOnce(T, &Path) -> Result<()>,
     ) -> Result<()> {
         static NEXT_TEMPORARY: AtomicU64 = AtomicU64::new(0);
+
         self.enter(parent(&entry.path))?;
         let folder = self.current();
         let name = entry.path.file_name().expect("the index has only plain names");
         let path = self.path.join(name);
+
         let mut used = name.to_owned();
         let mut needs_other_name = entry.size > MAX_IN_PLACE_BYTES;
         let created = loop {
@@ -373,6 +421,7 @@ impl<'a> Target<'a> {
                 other => break other.map_err(|error| Error::file("create", &path, error))?,
             }
         };
+
         let mut placed = fill(created, &path);
         if placed.is_ok() && used != name {
             placed =
@@ -386,49 +435,59 @@ impl<'a> Target<'a> {
 }
 
 impl Drop for Target<'_> {
-    /// After an error, read-only folders become so again.
+    /// Restores the modes of read-only directories, even after an error.
     fn drop(&mut self) {
         let _ = self.leave_to(0);
     }
 }
 
-/// Opens a folder so that its owner can write to it, and returns the mode that it had if that was not so, and whether it is new.
-fn make_folder(parent: BorrowedFd<'_>, name: &OsStr, mode: Mode) -> Result<(OwnedFd, Option<Mode>, bool), Errno> {
-    let make = || match rustix::fs::mkdirat(parent, name, mode) {
-        Err(Errno::EXIST) => Ok(()),
-        other => other,
+/// Opens a directory, and makes it writable for its owner. A missing directory is created, replacing any file or link
+/// of that name.
+fn make_folder<'a>(parent: BorrowedFd<'_>, name: &'a OsStr, mode: Mode) -> Result<Folder<'a>, Errno> {
+    let create = || match rustix::fs::mkdirat(parent, name, mode) {
+        Ok(()) | Err(Errno::EXIST) => open_folder(parent, name),
+        Err(error) => Err(error),
     };
-    // A handle that needs no permission on the folder itself.
-    let find = || {
-        rustix::fs::openat(
-            parent,
-            name,
-            OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
-            Mode::empty(),
-        )
-    };
+
     let opened = open_folder(parent, name);
     let is_new = matches!(opened, Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP));
     let opened = match opened {
-        Err(Errno::NOENT) => make().and_then(|()| open_folder(parent, name)),
-        Err(Errno::NOTDIR | Errno::LOOP) => rustix::fs::unlinkat(parent, name, AtFlags::empty())
-            .and_then(|()| make())
-            .and_then(|()| open_folder(parent, name)),
+        Err(Errno::NOENT) => create(),
+        Err(Errno::NOTDIR | Errno::LOOP) => {
+            rustix::fs::unlinkat(parent, name, AtFlags::empty()).and_then(|()| create())
+        }
         other => other,
     };
-    let is_readable = !matches!(opened, Err(Errno::ACCESS));
-    let fd = if is_readable { opened? } else { find().map_err(|_| Errno::ACCESS)? };
-    let found = Mode::from_raw_mode(rustix::fs::fstat(&fd)?.st_mode);
-    let locked = (!found.contains(Mode::RWXU)).then_some(found);
-    if is_readable {
-        if locked.is_some() {
-            if_permitted(rustix::fs::fchmod(&fd, found | Mode::RWXU))?;
+
+    let (fd, old_mode) = match opened {
+        Ok(fd) => {
+            let old_mode = Mode::from_raw_mode(rustix::fs::fstat(&fd)?.st_mode);
+            if !old_mode.contains(Mode::RWXU) {
+                if_permitted(rustix::fs::fchmod(&fd, old_mode | Mode::RWXU))?;
+            }
+            (fd, old_mode)
         }
-        return Ok((fd, locked, is_new));
-    }
-    // `fchmod` refuses such a handle, and `fchmodat` would follow a link.
-    rustix::fs::chmod(format!("/proc/self/fd/{}", fd.as_raw_fd()), found | Mode::RWXU).map_err(|_| Errno::ACCESS)?;
-    Ok((open_folder(parent, name)?, locked, is_new))
+        Err(Errno::ACCESS) => {
+            let old_mode = grant_owner_access(parent, name)?;
+            (open_folder(parent, name)?, old_mode)
+        }
+        Err(error) => return Err(error),
+    };
+
+    let locked = (!old_mode.contains(Mode::RWXU)).then_some(old_mode);
+    Ok(Folder { name, fd, entry: None, locked, is_new })
+}
+
+/// Does `chmod u+rwx` on a directory that cannot be opened for reading. Returns the previous mode.
+fn grant_owner_access(parent: BorrowedFd<'_>, name: &OsStr) -> Result<Mode, Errno> {
+    // `O_PATH` needs no permission on the directory itself.
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let fd = rustix::fs::openat(parent, name, flags, Mode::empty()).map_err(|_| Errno::ACCESS)?;
+    let old_mode = Mode::from_raw_mode(rustix::fs::fstat(&fd)?.st_mode);
+
+    // Go through `/proc`, because `fchmod` rejects an `O_PATH` descriptor and `fchmodat` would follow a link.
+    rustix::fs::chmod(format!("/proc/self/fd/{}", fd.as_raw_fd()), old_mode | Mode::RWXU).map_err(|_| Errno::ACCESS)?;
+    Ok(old_mode)
 }
 
 fn is_folder(parent: BorrowedFd<'_>, name: &OsStr) -> bool {
@@ -448,7 +507,8 @@ fn times(entry: &Entry) -> Timestamps {
     }
 }
 
-/// A shared folder may be somebody else's, and some file systems have no modes. The files still arrive.
+/// Ignores a denied change of mode or time: a shared directory may belong to another user, and some file systems have
+/// no modes.
 fn if_permitted(result: Result<(), Errno>) -> Result<(), Errno> {
     if matches!(result, Err(Errno::PERM | Errno::NOTSUP)) { Ok(()) } else { result }
 }

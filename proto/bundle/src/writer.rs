@@ -1,4 +1,4 @@
-//! Writes entries as a bundle. The caller gives them sorted and within the limits, which a `Tree` ensures.
+//! Writes entries as a bundle. They must be sorted and within the limits, which a `Tree` ensures.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
@@ -9,17 +9,17 @@ use crate::entry::{Meta, TAR_END, padding};
 use crate::index::{FRAME_LEN, IndexWriter, trailer};
 use crate::{Digest, Error, Hasher, Kind, Result};
 
-/// The fastest level that still codes literals.
+/// The fastest zstd level that still entropy-codes literals.
 const LEVEL: i32 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Summary {
     pub digest: Digest,
-    /// Bytes of the bundle.
+    /// The size of the bundle, in bytes.
     pub size: u64,
-    /// Bytes of file contents.
+    /// The total size of all files, in bytes.
     pub unpacked: u64,
-    /// Entries that are not folders.
+    /// The number of files and links.
     pub files: u64,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct Writer<'a> {
     progress: &'a mut dyn FnMut(u64),
     compressor: Compressor<'static>,
     hasher: Hasher,
-    /// The part of the tar that is not yet written. Always shorter than a frame between two calls.
+    /// Tar bytes that are not yet compressed. Between calls, this is always less than a frame.
     plain: Vec<u8>,
     compressed: Vec<u8>,
     frame_lens: Vec<u32>,
@@ -56,7 +56,8 @@ impl<'a> Writer<'a> {
         })
     }
 
-    /// `unreadable` explains an error of `content`; that is `UnexpectedEof` if it has less than `meta.size` bytes.
+    /// Appends an entry. `unreadable` converts errors of `content`, including `UnexpectedEof` if it has fewer than
+    /// `meta.size` bytes.
     pub fn add(
         &mut self,
         path: &Path,
@@ -67,6 +68,7 @@ impl<'a> Writer<'a> {
         self.index.add(path, meta);
         self.files += u64::from(meta.kind != Kind::Directory);
         self.append(&meta.header(path))?;
+
         let mut left = meta.size;
         while left > 0 {
             let len = left.min((FRAME_LEN - self.plain.len()) as u64);
@@ -75,10 +77,12 @@ impl<'a> Writer<'a> {
                 return Err(unreadable(ErrorKind::UnexpectedEof.into()));
             }
             self.write_full_frame()?;
+
             left -= len;
             self.unpacked += len;
             (self.progress)(self.unpacked);
         }
+
         self.append(padding(meta.size))
     }
 
@@ -87,11 +91,13 @@ impl<'a> Writer<'a> {
         if !self.plain.is_empty() {
             self.write_frame()?;
         }
+
         let index = self.index.finish(&self.frame_lens);
         let trailer = trailer(&self.compressor.compress(&index)?);
         self.hasher.update(&trailer);
         self.out.write_all(&trailer)?;
         self.out.flush()?;
+
         let size = self.frame_lens.iter().copied().map(u64::from).sum::<u64>() + trailer.len() as u64;
         Ok(Summary { digest: self.hasher.finish(), size, unpacked: self.unpacked, files: self.files })
     }
@@ -115,6 +121,7 @@ impl<'a> Writer<'a> {
         self.compressed.reserve(zstd::zstd_safe::compress_bound(self.plain.len()));
         self.compressor.compress_to_buffer(&self.plain, &mut self.compressed)?;
         self.plain.clear();
+
         self.frame_lens.push(self.compressed.len() as u32);
         self.hasher.update(&self.compressed);
         Ok(self.out.write_all(&self.compressed)?)

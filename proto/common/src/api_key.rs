@@ -1,6 +1,6 @@
-//! The text of an API key: `hodei-key-<secret>`, with the secret in base 32.
+//! The format of an API key: `hodei-key-<secret>`, with the secret in base 32.
 //!
-//! Only this text contains the secret. The cluster stores the secret's hash.
+//! Only the key itself contains the secret. The cluster stores the secret's hash.
 
 use std::{fmt, str::FromStr};
 
@@ -27,7 +27,7 @@ impl ApiKey {
         sha256(&self.0)
     }
 
-    /// The key's text. There is no `Display`, so that no key is logged by accident.
+    /// The key as a string. There is no `Display`, so that no key is logged by accident.
     #[must_use]
     pub fn reveal(&self) -> String {
         format!("{PREFIX}{}", base32::encode(&self.0))

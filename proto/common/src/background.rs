@@ -1,4 +1,4 @@
-//! Tasks that end with the node: streams to clients, agents and other nodes, and the loops behind them.
+//! Tasks that stop when the node shuts down: streams to clients, agents and other nodes, and the loops behind them.
 
 use std::pin::Pin;
 
@@ -13,7 +13,7 @@ pub struct Background {
 }
 
 impl Background {
-    /// No tasks yet. Each one ends by itself when `stop` is cancelled.
+    /// Tasks are never aborted: each must exit on its own when `stop` is cancelled.
     #[must_use]
     pub fn new(stop: CancellationToken) -> Self {
         Self { tasks: TaskTracker::new(), stop }
@@ -25,7 +25,7 @@ impl Background {
         &self.stop
     }
 
-    /// Runs something that ends by itself when [`Background::stop`] is cancelled. It stays in the caller's span.
+    /// Spawns a task in the caller's span. The task must exit when [`Background::stop`] is cancelled.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_boxed(Box::pin(task));
     }
@@ -35,7 +35,7 @@ impl Background {
         self.tasks.spawn(task.in_current_span());
     }
 
-    /// Tells all tasks to end, and waits for them.
+    /// Signals all tasks to exit, and waits for them.
     pub async fn end(&self) {
         self.stop.cancel();
         self.tasks.close();

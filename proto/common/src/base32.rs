@@ -2,12 +2,12 @@
 
 const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
-/// Encodes bytes as text.
 #[must_use]
 pub fn encode(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len().div_ceil(5) * 8);
     let mut buffer = 0u32;
     let mut bits = 0;
+
     for &byte in bytes {
         buffer = (buffer << 8) | u32::from(byte);
         bits += 8;
@@ -16,18 +16,20 @@ pub fn encode(bytes: &[u8]) -> String {
             text.push(char::from(ALPHABET[((buffer >> bits) & 31) as usize]));
         }
     }
+
     if bits > 0 {
         text.push(char::from(ALPHABET[((buffer << (5 - bits)) & 31) as usize]));
     }
     text
 }
 
-/// Decodes text of a known length. Ignores the spare bits of the last digit.
+/// Decodes exactly `N` bytes. Ignores the spare bits of the last digit.
 #[must_use]
 pub fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
     let mut bytes = Vec::with_capacity(N);
     let mut buffer = 0u32;
     let mut bits = 0;
+
     for digit in text.bytes() {
         let value = ALPHABET.iter().position(|&known| known == digit)?;
         buffer = (buffer << 5) | u32::try_from(value).ok()?;
@@ -37,7 +39,8 @@ pub fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
             bytes.push(u8::try_from((buffer >> bits) & 0xff).ok()?);
         }
     }
-    // Refuse texts with more digits than the bytes need.
+
+    // Reject surplus digits.
     if text.len() == (N * 8).div_ceil(5) { bytes.try_into().ok() } else { None }
 }
 

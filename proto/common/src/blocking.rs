@@ -1,6 +1,7 @@
-//! Runs blocking work beside the async runtime.
+//! Runs blocking work outside of the async runtime.
 //!
-//! A node starts all such work here, so that a simulation can [`replace`] the threads and decide the order of everything.
+//! A node starts all such work here, so that a simulation can [`replace`] the threads and schedule the work
+//! deterministically.
 
 use std::{
     pin::{Pin, pin},
@@ -12,7 +13,7 @@ use tokio::{runtime::Handle, sync::oneshot};
 /// Where blocking work runs.
 pub trait Threads: Send + Sync {
     fn spawn(&self, work: Box<dyn FnOnce() + Send>);
-    /// Blocks the calling work until the future has ended.
+    /// Blocks the caller until the future completes.
     fn block_on(&self, runtime: &Handle, future: Pin<&mut dyn Future<Output = ()>>);
 }
 
@@ -34,7 +35,7 @@ fn threads() -> &'static dyn Threads {
     *THREADS.get_or_init(|| &Pool)
 }
 
-/// Replaces tokio's pool of threads for the whole process.
+/// Replaces tokio's blocking pool for the whole process.
 ///
 /// # Panics
 /// If blocking work has run before.
@@ -46,7 +47,7 @@ pub fn replace(threads: &'static dyn Threads) {
 #[error("the work panicked, or the runtime is shutting down")]
 pub struct Unfinished;
 
-/// Starts the work at once. It goes on if the returned future is dropped.
+/// Starts the work immediately. It continues even if the returned future is dropped.
 pub fn spawn_blocking<T, W>(work: W) -> impl Future<Output = Result<T, Unfinished>> + Send + use<T, W>
 where
     T: Send + 'static,
@@ -60,7 +61,7 @@ where
 /// Waits for a future within blocking work.
 ///
 /// # Panics
-/// On a thread of the runtime.
+/// If called from async code.
 pub fn block_on<T>(runtime: &Handle, future: impl Future<Output = T>) -> T {
     let mut output = None;
     threads().block_on(runtime, pin!(async { output = Some(future.await) }));

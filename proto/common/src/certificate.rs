@@ -1,15 +1,15 @@
-//! Reads the identity in a certificate, and says what the certificate's dates mean.
+//! Parses the identity in a certificate, and defines how its validity period is used.
 //!
-//! The only name that counts is the URI `spiffe://<cluster>/<role>/<id>`. The key identifies the holder, and the
-//! replicated state says whether the identity is still valid. Dates only say when to renew:
+//! The identity is the URI `spiffe://<cluster>/<role>/<id>`; other names are ignored. The key identifies the holder,
+//! and the replicated state says whether the identity is still valid. The dates mainly determine when to renew:
 //!
-//! | certificate of | valid for | renewed when older than | accepted after its end date |
+//! | certificate of | valid for | renewed when older than | accepted after it expires |
 //! | --- | --- | --- | --- |
-//! | node | 90 d | 1 d | always: every node can issue, so an end date protects nothing |
-//! | agent | 90 d | 1 d | always; `worker remove` ends it |
-//! | person | 365 d | 30 d | never |
+//! | node | 90 d | 1 d | always: every node can issue certificates, so expiry protects nothing |
+//! | agent | 90 d | 1 d | always; `worker remove` revokes it |
+//! | user | 365 d | 30 d | never |
 //!
-//! A start date never refuses anybody: clocks are wrong more often than dates are forged.
+//! A certificate is never rejected as not yet valid, because wrong clocks are more common than forged dates.
 
 use std::time::Duration;
 
@@ -24,10 +24,10 @@ use crate::{role::Role, sha256};
 const DAY: i64 = 24 * 3600;
 /// Age in seconds at which a machine's certificate is renewed.
 const MACHINE_RENEWAL_AGE: i64 = DAY;
-/// Age in seconds at which a person's certificate is renewed.
+/// Age in seconds at which a user's certificate is renewed.
 const USER_RENEWAL_AGE: i64 = 30 * DAY;
 
-/// The parts of a certificate that count, after its chain is verified.
+/// The fields of a certificate that Hodei uses once the chain is verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
     /// The identity of the holder: `spiffe://<cluster>/<role>/<id>`.
@@ -37,7 +37,7 @@ pub struct Certificate {
     pub dates: Dates,
 }
 
-/// The dates of a certificate, and the role that decides what they mean.
+/// A certificate's validity period, and the role that determines how it is enforced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dates {
     pub role: Role,
@@ -47,18 +47,19 @@ pub struct Dates {
     pub not_after: i64,
 }
 
-/// The certificate does not belong to an identity of Hodei.
+/// The certificate does not contain a Hodei identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct NotOurs(pub &'static str);
 
 impl Certificate {
-    /// Reads a certificate. Does not verify it.
+    /// Parses a certificate without verifying it.
     ///
     /// # Errors
     /// If the certificate does not have exactly one URI, or if that URI is not an identity of Hodei.
     pub fn read(der: &[u8]) -> Result<Self, NotOurs> {
         let (_, certificate) = X509Certificate::from_der(der).map_err(|_| NotOurs("not a certificate"))?;
+
         let names = certificate.subject_alternative_name().ok().flatten();
         let names = names.ok_or(NotOurs("the certificate has no subject alternative names"))?;
         let mut uris = names.value.general_names.iter().filter_map(|name| match name {
@@ -68,6 +69,7 @@ impl Certificate {
         let (Some(uri), None) = (uris.next(), uris.next()) else {
             return Err(NotOurs("the certificate does not name exactly one identity"));
         };
+
         let [_, role, _] = parts(uri).ok_or(NotOurs("a certificate of another kind of identity"))?;
         let validity = certificate.validity();
         Ok(Self {
@@ -104,13 +106,13 @@ impl Dates {
         now.saturating_sub(self.not_before) > renew_after || now < self.not_before
     }
 
-    /// Whether the end date refuses the holder at this Unix time.
+    /// Whether the certificate must be rejected as expired at this Unix time. Only user certificates expire.
     #[must_use]
     pub fn has_expired(&self, now: i64) -> bool {
         self.role.is_person() && self.not_after <= now
     }
 
-    /// Returns a time within the dates, for verifying everything else.
+    /// A time within the validity period. Verifying the certificate at this time checks everything but its dates.
     #[must_use]
     pub fn within(&self) -> UnixTime {
         UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(self.not_after).unwrap_or(0)))

@@ -1,10 +1,10 @@
 //! The running checksum of a job's log. Agent and node compare it to know that they have the same log
 //! (`LogEnd.checksum`).
 //!
-//! One checksum covers the whole log, because checksums of single batches would not show that a batch is missing. A CRC is
-//! enough: agents and nodes are authenticated, and a cryptographic hash would cost more than the rest of the path.
+//! One checksum covers the whole log, because checksums of single batches would not show that a batch is missing. A CRC
+//! is enough: agents and nodes are authenticated, and a cryptographic hash would cost more than the rest of the path.
 
-/// So much stays in the processor's first cache.
+/// Small enough to stay in the L1 cache.
 const GATHER_BYTES: usize = 12 << 10;
 
 /// Adds an entry to the checksum: CRC32C over sequence (u64), kind (u8) and length (u32), little endian, and the data.
@@ -13,7 +13,8 @@ pub fn add(checksum: u32, sequence: u64, kind: u8, data: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(checksum, &head(sequence, kind, data)), data)
 }
 
-/// [`add`] for many entries. They are gathered first, because a CRC is several times as fast over long pieces.
+/// [`add`] for many entries. They are copied into one buffer first, because a CRC is several times faster over long
+/// inputs.
 #[must_use]
 pub fn add_all<'a>(mut checksum: u32, entries: impl Iterator<Item = (u64, u8, &'a [u8])>) -> u32 {
     let mut gathered = Vec::new();

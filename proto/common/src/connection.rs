@@ -1,4 +1,4 @@
-//! TLS connections on both sides, and dialling of nodes.
+//! TLS connections for clients and servers, and dialing nodes.
 //!
 //! With TLS 1.3, a client's handshake is complete before the server has checked the client's certificate. If the server
 //! refuses the certificate, the client sees a broken connection, perhaps after it has sent a request. But an HTTP/2
@@ -27,17 +27,18 @@ use crate::net::{self, Socket};
 /// Enough bytes for the first frame. Later reads return the rest.
 const FIRST: usize = 256;
 
-/// A TLS connection, see the module.
+/// A TLS connection that can peek at the peer's first bytes.
 pub struct Connection<T> {
     tls: TlsStream<Socket>,
-    /// The first bytes from the other side that nobody has read yet.
+    /// Bytes that were peeked at but not yet read.
     first: Vec<u8>,
     /// A value that lives as long as the connection.
     pub with: T,
 }
 
-/// Dials a node at `address` (host:port) and waits until the node has accepted this side. The node's certificate must
-/// have `name`. `to_reach` is the time for TCP's handshake, and `within` that for everything: a node that is there may be far or busy.
+/// Dials a node at `address` (host:port) and waits until the node has accepted this client. The node's certificate must
+/// have `name`. `to_reach` covers only the TCP handshake. `within` covers everything, and can be longer because a
+/// reachable node may be distant or busy.
 ///
 /// # Errors
 /// If the node refuses, or if there is no connection in time. [`crate::refusal::ConnectError::of`] explains the error.
@@ -55,6 +56,7 @@ pub fn dial<'a>(
         let tls = TlsConnector::from(config).connect(name, tcp).await?;
         Connection::new(tls, ()).accepted().await
     };
+
     // Boxed, so that the TLS handshake is compiled here and not in each crate that dials.
     Box::pin(async move { time::timeout(within, connecting).await.map_err(|_| timed_out(within))? })
 }
@@ -68,7 +70,7 @@ impl<T: Unpin> Connection<T> {
     /// Waits until the server has sent its first bytes.
     ///
     /// # Errors
-    /// The server's refusal, as far as the server gave a reason.
+    /// If the server rejects the client. The error has the server's reason, if it gave one.
     pub async fn accepted(mut self) -> io::Result<Self> {
         if self.first().await?.is_empty() {
             return Err(io::Error::new(io::ErrorKind::ConnectionReset, "the node closed the connection"));
@@ -76,8 +78,8 @@ impl<T: Unpin> Connection<T> {
         Ok(self)
     }
 
-    /// Waits for the first bytes from the other side, and leaves them to be read. There are none if the other side has closed
-    /// the connection.
+    /// Waits for the peer's first bytes without consuming them. The result is empty if the peer has closed the
+    /// connection.
     ///
     /// # Errors
     /// The connection is broken.
@@ -105,6 +107,7 @@ impl<T: Unpin> AsyncRead for Connection<T> {
         if self.first.is_empty() {
             return Pin::new(&mut self.tls).poll_read(cx, buf);
         }
+
         let part = self.first.len().min(buf.remaining());
         buf.put_slice(&self.first[..part]);
         self.first.drain(..part);

@@ -1,4 +1,4 @@
-//! Writes files that must be complete and must survive a crash: identities, keys and addresses.
+//! Writes files atomically and durably: identities, keys and addresses.
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, Permissions},
@@ -35,29 +35,32 @@ fn write_as(path: &Path, ending: &str, bytes: &[u8], mode: u32, owner: Option<(u
     let directory = parent(path)?;
     let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_string_lossy();
     let temporary = directory.join(format!(".{name}.{ending}"));
-    // A temporary file that a crash has left may have another mode.
+
+    // Do not reuse a temporary file that a crash has left, because it may have another mode.
     remove(&temporary)?;
-    let written = (|| {
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-        if let Some((user, group)) =
-            owner.filter(|owner| file.metadata().is_ok_and(|now| (now.uid(), now.gid()) != *owner))
-        {
-            fchown(&file, Some(user), Some(group))?;
-        }
-        if owner.is_some() {
-            // Set the mode again, because the umask may have removed bits that the old file had.
-            file.set_permissions(Permissions::from_mode(mode))?;
-        }
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    })();
+    let written = create_synced(&temporary, bytes, mode, owner).and_then(|()| fs::rename(&temporary, path));
     if written.is_err() {
-        // Ignore this error and return the first one.
+        // Best effort: the error of the write is the one to report.
         let _ = remove(&temporary);
     }
     written?;
+
     sync_directory(directory)
+}
+
+/// Creates and syncs a new file. `owner` is its uid and gid.
+fn create_synced(path: &Path, bytes: &[u8], mode: u32, owner: Option<(u32, u32)>) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
+    if let Some((uid, gid)) = owner {
+        if file.metadata().is_ok_and(|metadata| (metadata.uid(), metadata.gid()) != (uid, gid)) {
+            fchown(&file, Some(uid), Some(gid))?;
+        }
+        // Set the mode again, because the umask may have removed bits that the old file had.
+        file.set_permissions(Permissions::from_mode(mode))?;
+    }
+
+    file.write_all(bytes)?;
+    file.sync_all()
 }
 
 /// Removes a file. Succeeds if the file does not exist.
@@ -80,8 +83,10 @@ pub fn make_directory(path: &Path) -> io::Result<Vec<PathBuf>> {
     if path.is_dir() {
         return Ok(Vec::new());
     }
+
     let above = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let mut made = above.map_or_else(|| Ok(Vec::new()), make_directory)?;
+
     match DirBuilder::new().mode(0o700).create(path) {
         Ok(()) => sync_directory(parent(path)?)?,
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => return Ok(made),
@@ -100,7 +105,7 @@ pub fn unmake_directories(made: &[PathBuf]) {
     }
 }
 
-/// Makes changes of the names in a directory durable.
+/// Syncs a directory, so that creating, renaming and removing its entries is durable.
 ///
 /// # Errors
 /// Errors of the file system.

@@ -1,10 +1,10 @@
-//! Named places in the code where a test can end the process, and named defects and settings that a test can switch on.
+//! Named sites at which a test can crash the process, and named bugs and settings that a test can switch on.
 //!
-//! They exist only with the feature `failpoints`. Binaries that are built together with the cluster tests have it, and no
-//! released program does. Without it, [`failpoint!`] does nothing and [`armed!`] is `false`.
+//! They exist only with the feature `failpoints`. Binaries that are built together with the cluster tests have it, and
+//! no released program does. Without it, [`failpoint!`] does nothing and [`armed!`] is `false`.
 //!
 //! The environment variable `FAILPOINTS` arms them, in the notation of the crate `fail`. `wal::before-fsync=return`
-//! ends the process when it first reaches that place, `wal::before-fsync=9*off->return` at the tenth time.
+//! crashes the process when it first reaches that site, and `wal::before-fsync=9*off->return` on the tenth time.
 //! `FAILPOINTS_FILE` names a file that arms more of them while the process runs. Their counts start when the process
 //! reads the file.
 //!
@@ -16,7 +16,7 @@
     allow(
         clippy::disallowed_methods,
         clippy::disallowed_types,
-        reason = "a way into the core from outside, for tests"
+        reason = "failpoints let tests control the core from outside"
     )
 )]
 
@@ -31,8 +31,8 @@ use std::{
     time::SystemTime,
 };
 
-/// Environment variable with the name of a file. When a failpoint ends the process, it appends its name and the process
-/// id.
+/// Environment variable with the name of a file to which a failpoint appends its name and the pid before it crashes the
+/// process.
 #[cfg(feature = "failpoints")]
 const ENDED: &str = "FAILPOINTS_ENDED";
 /// Environment variable with the name of the file that arms more failpoints.
@@ -45,7 +45,7 @@ pub const VARIABLES: &[&str] = &["FAILPOINTS", FILE, ENDED];
 #[cfg(not(feature = "failpoints"))]
 pub const VARIABLES: &[&str] = &[];
 
-/// Ends the process here, like `kill -9`, if a test has armed this place.
+/// Crashes the process here, like `kill -9`, if a test has armed this site.
 #[cfg(feature = "failpoints")]
 #[macro_export]
 macro_rules! failpoint {
@@ -54,7 +54,7 @@ macro_rules! failpoint {
     };
 }
 
-/// Ends the process here, like `kill -9`, if a test has armed this place.
+/// Crashes the process here, like `kill -9`, if a test has armed this site.
 #[cfg(not(feature = "failpoints"))]
 #[macro_export]
 macro_rules! failpoint {
@@ -79,24 +79,25 @@ macro_rules! armed {
     };
 }
 
-/// Ends the process without destructors if this place is armed and due. Before that, writes a line to standard error
-/// and one to the file that `FAILPOINTS_ENDED` names.
+/// Aborts the process if this failpoint fires. It first logs the site to stderr, and to the file that
+/// `FAILPOINTS_ENDED` names.
 #[cfg(feature = "failpoints")]
 pub fn pass(site: &str) {
     if !is_armed(site) {
         return;
     }
+
     if let Some(file) = env::var_os(ENDED)
         && let Ok(mut file) = fs::OpenOptions::new().append(true).create(true).open(file)
     {
         let _ = writeln!(file, "{site} {}", process::id());
     }
-    // Do not use `eprintln`: it panics if standard error is closed.
+    // Do not use `eprintln`: it panics if stderr is closed.
     let _ = writeln!(io::stderr(), "failpoint {site}: the process ends here");
     process::abort();
 }
 
-/// Whether this name is armed and due.
+/// Whether this failpoint fires now. Each call counts as one hit.
 #[cfg(feature = "failpoints")]
 pub fn is_armed(name: &str) -> bool {
     static ORDERS: OnceLock<Option<Orders>> = OnceLock::new();
@@ -105,6 +106,7 @@ pub fn is_armed(name: &str) -> bool {
         mem::forget(fail::FailScenario::setup());
         env::var_os(FILE).map(|path| Orders { path: path.into(), read: Mutex::new(None) })
     });
+
     if let Some(orders) = orders {
         orders.follow();
     }
@@ -128,6 +130,7 @@ impl Orders {
             return;
         }
         *read = written;
+
         for line in fs::read_to_string(&self.path).unwrap_or_default().lines() {
             if let Some((name, actions)) = line.split_once('=')
                 && let Err(error) = fail::cfg(name, actions)

@@ -1,4 +1,4 @@
-//! Locks on files that are free as soon as they are dropped.
+//! File locks that are released as soon as they are dropped.
 //!
 //! Closing a file does not ensure that. A child process that any thread starts has a copy of every open file until it
 //! executes its program, and a lock lasts until the last copy is closed. Lock a plain [`File`] if children are meant to
@@ -14,7 +14,7 @@ impl FileLock {
     /// Takes an exclusive lock, without waiting.
     ///
     /// # Errors
-    /// `WouldBlock` if somebody else has a lock, or the error of the file system.
+    /// `WouldBlock` if the file is already locked, or the error of the file system.
     pub fn exclusive(file: File) -> Result<Self, TryLockError> {
         file.try_lock().map(|()| Self(file))
     }
@@ -22,7 +22,7 @@ impl FileLock {
     /// Takes a shared lock, without waiting.
     ///
     /// # Errors
-    /// `WouldBlock` if somebody else has an exclusive lock, or the error of the file system.
+    /// `WouldBlock` if the file is locked exclusively, or the error of the file system.
     pub fn shared(file: File) -> Result<Self, TryLockError> {
         file.try_lock_shared().map(|()| Self(file))
     }
@@ -30,7 +30,7 @@ impl FileLock {
 
 impl Drop for FileLock {
     fn drop(&mut self) {
-        // If this fails, the lock ends with the last copy of the file.
+        // If this fails, the lock is released when the last duplicate of the descriptor is closed.
         let _ = self.0.unlock();
     }
 }

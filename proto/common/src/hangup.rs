@@ -1,18 +1,20 @@
-//! What SIGHUP means. The kernel sends it to the programs of a terminal that was closed, and they have to end. Tools such as
-//! logrotate send it to services, which have no terminal, to have them open their files again. Nodes and agents keep no
-//! files of that kind, so they ignore it. Without a handler, the signal would end the process at once.
+//! Handles SIGHUP, which has two meanings. The kernel sends it when a program's terminal is closed, and the program
+//! should then exit. Tools such as logrotate send it to services, which have no terminal, to make them reopen their log
+//! files. Nodes and agents have no such files, so as services they ignore it. Without a handler, the signal would kill
+//! the process.
 
 use std::{fs, future, io};
 
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Resolves when the terminal of this process is closed. As long as this is polled, and after that, SIGHUP has no other
+/// Returns a future that resolves when this process's terminal is closed. From this call on, SIGHUP has no other
 /// effect.
 ///
 /// # Errors
 /// The signal cannot be handled.
 pub fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
     ignore_unless_terminal()?;
+
     // A handler would replace the disposition that `nohup` has set.
     let mut hangups = if has_terminal() && !is_ignored() { Some(signal(SignalKind::hangup())?) } else { None };
     Ok(async move {
@@ -29,7 +31,7 @@ pub fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
 /// The signal cannot be handled.
 pub fn ignore_unless_terminal() -> io::Result<()> {
     if !has_terminal() && !is_ignored() {
-        // The handler stays when this is dropped.
+        // Tokio's handler stays installed after the stream is dropped.
         drop(signal(SignalKind::hangup())?);
     }
     Ok(())
@@ -44,7 +46,7 @@ fn is_ignored() -> bool {
     ignores("self", 1)
 }
 
-/// Whether the process with this name in `/proc` ignores a signal.
+/// Whether a process ignores a signal. `process` is a pid or `self`.
 #[must_use]
 pub fn ignores(process: &str, signal: u32) -> bool {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();

@@ -1,13 +1,13 @@
-//! Code that nodes and agents share beside their messages.
+//! Code that nodes and agents share, apart from their messages.
 //!
 //! - Identities: [`role`], [`token`], [`api_key`], [`certificate`], the certificate [`request`], and [`verify`] for the
 //!   certificates of nodes.
 //! - Connections to nodes: [`connection`], its [`http2`] settings, the reason if one fails ([`refusal`]), and when and where to [`retry`].
-//! - How long a [`gap`] in a client's network may last. Who holds the [`sockets`] of this machine.
+//! - Timeouts for network outages: [`gap`]. The owners of local TCP [`sockets`].
 //! - Small files that must be complete: [`durable`], [`seal`], and [`pem`] for keys and certificates.
-//! - The default data directory in a home that machines share: [`machine_dir`]. The [`file_lock`] that guards it.
-//! - What SIGHUP means: [`hangup`]. What a program has done to its terminal: [`screen`].
-//! - What a simulation replaces: the [`net`], and the threads for [`blocking`] work.
+//! - The default data directory in a shared home directory: [`machine_dir`]. The [`file_lock`] that guards it.
+//! - SIGHUP handling: [`hangup`]. Tracking of terminal modes: [`screen`].
+//! - Hooks for the simulation: the [`net`], and the threads for [`blocking`] work.
 //! - The [`checksum`] of a job's log, and [failpoints](mod@failpoint) for tests.
 //!
 //! The core of the state uses only [`role`], [`VALUES_REFUSED`], [`disk_for_files`] and [`mod@failpoint`].
@@ -61,7 +61,7 @@ pub mod token;
 #[cfg(feature = "full")]
 pub mod verify;
 
-/// How the message begins of a job that counts as `could_not_start` only because of the values that it wrote.
+/// The prefix of the message for a job that ran, but is reported as `could_not_start` because it wrote invalid values.
 pub const VALUES_REFUSED: &str = "the job ran, but its $HODEI_VALUES was refused";
 
 /// The disk space that a worker needs for files: a bundle stays on disk while it is unpacked.

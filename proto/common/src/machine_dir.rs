@@ -1,6 +1,7 @@
 //! The default data directory of this machine, in a home directory that several machines may share.
 //!
-//! The first machine gets the usual name, and says so in a link beside it. Every other machine appends its host name:
+//! The first machine gets the default name, and records its claim in a symbolic link beside the directory. Every other
+//! machine appends its host name:
 //!
 //! ```text
 //! ~/.local/share/hodei            the data of machine a
@@ -8,7 +9,7 @@
 //! ~/.local/share/hodei-b          the data of machine b
 //! ```
 //!
-//! A directory without a link is from an earlier release, and belongs to any machine that asks.
+//! A directory without a link was created by an earlier release, and any machine may use it.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -44,8 +45,11 @@ impl Machine {
 
     fn claim(&self, usual: &Path) -> PathBuf {
         if !usual.exists() {
-            // Either another machine was first, or the caller reports that it cannot create the directory.
-            let _ = usual.parent().map(durable::make_directory);
+            // Ignore errors: either another machine has claimed the name first, or the caller will fail to create the
+            // directory and report that.
+            if let Some(parent) = usual.parent() {
+                let _ = durable::make_directory(parent);
+            }
             let _ = symlink(format!("{} {}", self.id, self.host), owner_link(usual));
         }
         self.find(usual)
@@ -59,7 +63,8 @@ impl Machine {
     fn is_foreign(&self, usual: &Path) -> bool {
         let owner = fs::read_link(owner_link(usual)).unwrap_or_default();
         let Some((id, host)) = owner.to_str().and_then(|owner| owner.split_once(' ')) else { return false };
-        // The same id under another name is this machine after a rename, or else a clone whose process holds the lock.
+        // The same machine id with another host name means that this machine was renamed or cloned. Assume a clone if
+        // the directory is locked or does not exist yet.
         host != self.host && (id != self.id || !usual.exists() || is_locked(usual))
     }
 }

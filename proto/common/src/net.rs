@@ -27,7 +27,7 @@ pub fn connect(address: &str) -> Connecting<'_> {
     }
 }
 
-/// Prepares a connection for short messages.
+/// Disables Nagle's algorithm, so that short messages are not delayed.
 ///
 /// # Errors
 /// The connection is broken.
@@ -39,7 +39,7 @@ pub fn socket(tcp: TcpStream) -> io::Result<Socket> {
 /// Replaces the network for the whole process.
 ///
 /// # Panics
-/// At the second call.
+/// If called twice.
 pub fn replace(connect: fn(&str) -> Connecting<'_>) {
     assert!(CONNECT.set(connect).is_ok(), "a process has one network");
 }

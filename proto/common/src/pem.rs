@@ -1,7 +1,7 @@
 //! Reads keys and certificates from PEM files, written by this program or by others.
 //!
-//! This program seals its files ([`seal`]). openssl, a secret store or an editor does not, and may drop the last
-//! newline or write CR LF. Such a file is accepted if it is complete: each section that begins also ends.
+//! Hodei appends a checksum to its own files ([`seal`]). Files from openssl, a secret store or an editor have none, and
+//! may lack the last newline or use CRLF. Such a file is accepted if every BEGIN line has its END line.
 
 use std::{fs, io, path::Path};
 
@@ -39,8 +39,7 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|source| PemError::Text { what: "key.pem", source })
 }
 
-/// Returns the private key in a PEM text for signing. Accepts SEC 1 as well, a format in which openssl may write keys
-/// on elliptic curves.
+/// Parses a private key for signing. Also accepts SEC 1, the format in which openssl may write elliptic-curve keys.
 ///
 /// # Errors
 /// If there is no key, or if its kind is not supported.
@@ -94,17 +93,20 @@ pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     whole(&bytes).map(Some).map_err(|why| seal::damaged(path, why))
 }
 
-/// Returns the PEM text in a file's bytes if the text is complete.
+/// Checks that a PEM file is complete, and returns its normalized content.
 ///
 /// # Errors
 /// Says what is wrong with the text.
 pub fn whole(bytes: &[u8]) -> Result<Vec<u8>, &'static str> {
     let text = std::str::from_utf8(bytes).map_err(|_| "it is not text")?;
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+
     if text.contains(seal::SIGN) {
         let content = seal::unseal(text.as_bytes()).ok_or(seal::BROKEN)?;
         return Ok(content.to_vec());
     }
+
+    // Without a checksum, the best available check is that every section is closed.
     let mut open = None;
     let mut sections = 0;
     for line in text.lines().map(str::trim_end) {
@@ -119,6 +121,7 @@ pub fn whole(bytes: &[u8]) -> Result<Vec<u8>, &'static str> {
             _ => return Err("its BEGIN and END lines do not match"),
         }
     }
+
     match (open, sections) {
         (None, 1..) if !text.contains('\0') => Ok(text.into_bytes()),
         (None, 0) => Err("there is no key or certificate in it"),

@@ -7,10 +7,10 @@ use rustls::{AlertDescription, CertificateError};
 /// Why a connection failed. The request that needed the connection was certainly not sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
-    /// The node requires a certificate or does not accept the one that this side has shown.
+    /// The node requires a client certificate, or rejects the one that was presented.
     #[error("{}", not_accepted(*.0))]
     Identity(AlertDescription),
-    /// An authority that is not trusted issued the node's certificate.
+    /// The node's certificate was issued by an untrusted CA.
     #[error(
         "its certificate is of another cluster than this identity, or its CA cannot be verified: then enrol with a new token"
     )]

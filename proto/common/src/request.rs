@@ -4,7 +4,7 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair, PublicKeyData as _};
 
 use crate::sha256;
 
-/// Creates a request for `key`. It asks only for a certificate over the key and for no name.
+/// Creates a CSR for `key`. The CSR has no names: the issuer chooses them.
 ///
 /// # Errors
 /// If signing fails.

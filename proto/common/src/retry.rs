@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-/// Delays that double up to a limit. Declare it as a constant, and assign that constant again after a success.
+/// Exponential backoff: delays double up to a limit. Declare it as a constant, and reset it by assigning that constant
+/// again.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     next: Duration,
@@ -29,14 +30,14 @@ impl Backoff {
         delay
     }
 
-    /// A random part of the next delay, at least `min_share` (below 1) of it, so that callers do not retry in step.
+    /// The next delay times a random factor between `min_share` and 1, so that callers do not retry in lockstep.
     #[cfg(feature = "full")]
     pub fn next_jittered(&mut self, min_share: f64) -> Duration {
         self.next_delay().mul_f64(rand::random_range(min_share..1.0))
     }
 }
 
-/// A ring of servers, one of which is the current one.
+/// A round-robin list of servers with a current position.
 #[derive(Clone, Debug, Default)]
 pub struct Rotation {
     all: Vec<String>,
@@ -84,7 +85,8 @@ impl Rotation {
         true
     }
 
-    /// Moves a known `server` directly behind the current one, so that a round still visits all others.
+    /// Makes a known `server` the next one. It is moved rather than skipped to, so that a round still visits all
+    /// others.
     pub fn put_next(&mut self, server: &str) {
         if let Some(place) = self.all.iter().position(|known| known == server).filter(|place| *place != self.at) {
             let next = self.all.remove(place);

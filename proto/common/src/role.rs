@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 pub enum Role {
     Node,
     Agent,
-    /// A person who may work with jobs.
+    /// A user who may work with jobs.
     User,
-    /// A person who may work with jobs, tokens, members, providers and secrets.
+    /// An administrator, who may also manage tokens, members, providers and secrets.
     Admin,
 }
 
@@ -27,7 +27,7 @@ impl Role {
         }
     }
 
-    /// Whether the role is for people and not for machines.
+    /// Whether the role is for humans rather than machines.
     #[must_use]
     pub fn is_person(self) -> bool {
         matches!(self, Self::User | Self::Admin)
@@ -42,6 +42,7 @@ impl fmt::Display for Role {
 
 impl FromStr for Role {
     type Err = UnknownRole;
+
     fn from_str(text: &str) -> Result<Self, UnknownRole> {
         match text {
             "node" => Ok(Self::Node),

@@ -1,7 +1,7 @@
-//! The modes that a program has switched on in its terminal: the alternate screen, the mouse, and so on.
+//! Tracks the modes that a program has enabled in its terminal, such as the alternate screen and mouse reporting.
 //!
-//! A job's terminal outlives the windows that show it. The window that leaves must get rid of these modes, and the one
-//! that comes needs them.
+//! A job's terminal outlives the clients that attach to it. A client must reset these modes in its own terminal when it
+//! detaches, and set them when it attaches.
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
@@ -10,29 +10,29 @@ use std::{collections::BTreeSet, fmt::Write as _};
 const KNOWN: [u16; 12] = [1, 47, 1000, 1002, 1003, 1004, 1005, 1006, 1015, 1047, 1049, 2004];
 /// The mode that shows the cursor. It is the only one that is on in a shell.
 const CURSOR: u16 = 25;
-/// The most bytes of a sequence that are looked at.
+/// Longer escape sequences are ignored.
 const LONGEST: usize = 64;
 
 /// The modes that differ from those of a shell.
 #[derive(Debug, Default)]
 pub struct Modes {
     changed: BTreeSet<u16>,
-    /// The sequence that has begun, without its escape character.
+    /// The escape sequence that is being parsed, without its ESC.
     begun: Option<Vec<u8>>,
 }
 
 impl Modes {
-    /// No mode has changed.
     #[must_use]
     pub const fn new() -> Self {
         Self { changed: BTreeSet::new(), begun: None }
     }
 
-    /// Takes note of output, which may be cut anywhere.
+    /// Scans terminal output. An escape sequence may be split across calls.
     pub fn observe(&mut self, output: &[u8]) {
         for &byte in output {
             match (byte, self.begun.take()) {
                 (0x1b, _) => self.begun = Some(Vec::new()),
+                // `ESC c` resets the terminal.
                 (b'c', Some(begun)) if begun.is_empty() => self.changed.clear(),
                 (b'h' | b'l', Some(begun)) => self.switch(&begun, byte == b'h'),
                 (b'[' | b'?' | b';' | b'0'..=b'9', Some(mut begun)) if begun.len() < LONGEST => {
@@ -47,7 +47,8 @@ impl Modes {
     fn switch(&mut self, sequence: &[u8], on: bool) {
         let numbers = String::from_utf8_lossy(sequence.strip_prefix(b"[?").unwrap_or_default());
         for mode in numbers.split(';').filter_map(|number| number.parse().ok()) {
-            if on == (mode == CURSOR) {
+            let is_on_by_default = mode == CURSOR;
+            if on == is_on_by_default {
                 self.changed.remove(&mode);
             } else if mode == CURSOR || KNOWN.contains(&mode) {
                 self.changed.insert(mode);
@@ -55,13 +56,13 @@ impl Modes {
         }
     }
 
-    /// What gives a terminal these modes.
+    /// The escape sequences that set these modes.
     #[must_use]
     pub fn enter(&self) -> String {
         self.sequences(true)
     }
 
-    /// What gives a terminal that has these modes those of a shell.
+    /// The escape sequences that restore a shell's modes.
     #[must_use]
     pub fn leave(&self) -> String {
         self.sequences(false)

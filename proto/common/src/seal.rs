@@ -8,14 +8,14 @@ use std::{fs, io, path::Path};
 
 use crate::durable;
 
-/// Beginning of the last line.
+/// The prefix of the checksum line.
 pub const SIGN: &str = "# crc32c ";
-/// The bytes before the checksum, with the newline of the line before.
+/// [`SIGN`] with the preceding newline.
 const MARK: &[u8] = b"\n# crc32c ";
-/// Length of the last line in bytes, with the newline before it and without its own.
+/// The length of the checksum line, including the preceding newline but not the final one.
 const LEN: usize = MARK.len() + 8;
 
-/// Why a file is refused if its last line is missing or wrong.
+/// The error message for a missing or wrong checksum line.
 pub const BROKEN: &str = "its last line is not the checksum of the rest";
 
 #[must_use]

@@ -1,4 +1,4 @@
-//! The TCP sockets of this network namespace, as `/proc` lists them. They tell who is at the other end of a local connection.
+//! The TCP sockets of this network namespace, as `/proc` lists them. They identify the peer of a local connection.
 
 use std::{
     fs,
@@ -8,20 +8,20 @@ use std::{
 const TABLES: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
 const LISTEN_STATE: &str = "0A";
 
-/// An IPv4 address is always spelled as one, even if an IPv6 socket has it.
+/// An entry of the kernel's socket table. IPv4-mapped IPv6 addresses are converted to IPv4.
 #[derive(Clone, Copy)]
 pub struct TcpSocket {
     pub local: SocketAddr,
     pub remote: SocketAddr,
     pub is_listening: bool,
-    /// Means nothing without an inode.
+    /// The socket's owner. Only meaningful if `inode` is not 0.
     pub uid: u32,
-    /// 0 if no process has the socket: it is not accepted yet, or closed already.
+    /// 0 if no process holds the socket, because it is not yet accepted or already closed.
     pub inode: u64,
 }
 
 impl TcpSocket {
-    /// Whether a process holds this socket, and it is connected from one address to the other.
+    /// Whether a process holds this socket, and it connects `local` to `remote`.
     #[must_use]
     pub fn is_open_between(&self, local: SocketAddr, remote: SocketAddr) -> bool {
         self.inode != 0 && self.local == local && self.remote == remote

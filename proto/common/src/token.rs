@@ -1,6 +1,6 @@
-//! The text of a token: `hodei1.<role>.<hash of the authority>.<secret>`, with hash and secret in base 32.
+//! The format of a token: `hodei1.<role>.<CA hash>.<secret>`, with hash and secret in base 32.
 //!
-//! Only this text contains the secret. The cluster stores the secret's hash.
+//! Only the token itself contains the secret. The cluster stores the secret's hash.
 
 use std::{fmt, str::FromStr};
 
@@ -8,14 +8,14 @@ use rand::RngCore as _;
 
 use crate::{base32, role::Role, sha256};
 
-/// Bytes of a secret. With this many, nobody can guess it.
+/// Long enough that a secret cannot be guessed.
 const SECRET_BYTES: usize = 32;
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     /// The role that the token grants.
     pub role: Role,
-    /// SHA-256 of the authority's certificate (DER).
+    /// SHA-256 of the CA certificate (DER).
     pub authority: [u8; 32],
     secret: Secret,
 }
@@ -32,7 +32,7 @@ impl Secret {
         Self(bytes)
     }
 
-    /// A secret that was derived from another one.
+    /// Wraps bytes that were derived from another secret.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; SECRET_BYTES]) -> Self {
         Self(bytes)
@@ -47,8 +47,8 @@ impl Secret {
 
 impl Token {
     #[must_use]
-    pub fn new(role: Role, authority: [u8; 32], secret: Secret) -> Self {
-        Self { role, authority, secret }
+    pub fn new(role: Role, ca_hash: [u8; 32], secret: Secret) -> Self {
+        Self { role, authority: ca_hash, secret }
     }
 
     /// The hash of the secret, by which the cluster finds the token.
@@ -57,7 +57,7 @@ impl Token {
         self.secret.hash()
     }
 
-    /// The token's text. There is no `Display`, so that no token is logged by accident.
+    /// The token as a string. There is no `Display`, so that no token is logged by accident.
     #[must_use]
     pub fn reveal(&self) -> String {
         format!("hodei1.{}.{}.{}", self.role, base32::encode(&self.authority), base32::encode(&self.secret.0))
@@ -79,14 +79,15 @@ impl FromStr for Token {
 
     fn from_str(text: &str) -> Result<Self, NotAToken> {
         let mut parts = text.trim().split('.');
-        let (Some("hodei1"), Some(role), Some(authority), Some(secret), None) =
+        let (Some("hodei1"), Some(role), Some(ca_hash), Some(secret), None) =
             (parts.next(), parts.next(), parts.next(), parts.next(), parts.next())
         else {
             return Err(NotAToken);
         };
+
         Ok(Self {
             role: role.parse().map_err(|_| NotAToken)?,
-            authority: base32::decode(authority).ok_or(NotAToken)?,
+            authority: base32::decode(ca_hash).ok_or(NotAToken)?,
             secret: Secret(base32::decode(secret).ok_or(NotAToken)?),
         })
     }

@@ -1,16 +1,16 @@
-//! Verifies the certificates of nodes in TLS handshakes, for all clients of nodes: other nodes, agents and people.
+//! Verifies the certificates of nodes in TLS handshakes, for all their clients: other nodes, agents and users.
 //!
 //! A client sends nothing before all of these are true:
 //!
-//! - A trusted authority has issued the node's certificate, for servers and for the name that the client dialled.
+//! - A trusted CA has issued the node's certificate, for server authentication and for the name that was dialed.
 //! - The certificate names a node of a cluster.
 //! - The handshake is signed with the certificate's key.
 //!
-//! A client with an identity knows the authority. A client with only a token finds the authority in the node's own
-//! chain, by its hash.
+//! A client with an identity knows the CA. A client with only a token knows the CA's hash, and finds the CA in the
+//! node's certificate chain.
 //!
-//! Dates never refuse a node (see [`crate::certificate`]), so each certificate is verified at a time within its own
-//! dates.
+//! A node is never rejected because of its certificate's dates (see [`crate::certificate`]), so each certificate is
+//! verified at a time within its own validity period.
 
 use std::{
     fmt,
@@ -32,7 +32,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 
 use crate::{certificate::Certificate, role::Role, sha256};
 
-/// A name under which every node can be dialled.
+/// A DNS name that every node's certificate has.
 pub const ANY_NODE: &str = "node.hodei.internal";
 
 /// The cryptography of TLS in nodes, agents and clients.
@@ -42,7 +42,7 @@ pub fn crypto_provider() -> CryptoProvider {
     ring::default_provider()
 }
 
-/// The node belongs to another cluster than the token.
+/// The node and the token belong to different clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the node's CA is not the one that the token names: another cluster, or a man in the middle")]
 pub struct OtherAuthority;
@@ -52,15 +52,15 @@ pub struct OtherAuthority;
 #[error("the peer's certificate is not a node certificate")]
 pub struct NotANode;
 
-/// How to find the trusted authority.
+/// How to find the trusted CA.
 enum Trust {
-    /// The authorities are known.
+    /// The CA certificates are known.
     Known(Arc<WebPkiServerVerifier>),
-    /// The authority is the certificate in the node's chain with this SHA-256 of its DER.
+    /// The CA is the certificate in the node's chain whose DER has this SHA-256.
     Pinned([u8; 32]),
 }
 
-/// Verifies the certificates of nodes in TLS handshakes, see the module.
+/// Verifies the certificates of nodes in TLS handshakes.
 pub struct NodeVerifier {
     trust: Trust,
     crypto: Arc<CryptoProvider>,
@@ -68,24 +68,24 @@ pub struct NodeVerifier {
 }
 
 impl NodeVerifier {
-    /// For a client with an identity: trusts these authorities.
+    /// A verifier that trusts these CAs, for a client with an identity.
     ///
     /// # Errors
-    /// If there are none.
+    /// If there is no valid CA certificate.
     pub fn trusting(authorities: Vec<CertificateDer<'static>>) -> Result<Arc<Self>, VerifierBuilderError> {
         let crypto = Arc::new(crypto_provider());
         let known = Trust::Known(webpki(authorities, &crypto)?);
         Ok(Arc::new(Self { trust: known, crypto, mismatched: AtomicBool::new(false) }))
     }
 
-    /// For a client with only a token: trusts the authority with this SHA-256 of its DER.
+    /// A verifier that trusts the CA with this SHA-256, for a client that has only a token.
     #[must_use]
-    pub fn pinned(authority: [u8; 32]) -> Arc<Self> {
+    pub fn pinned(ca_hash: [u8; 32]) -> Arc<Self> {
         let crypto = Arc::new(crypto_provider());
-        Arc::new(Self { trust: Trust::Pinned(authority), crypto, mismatched: AtomicBool::new(false) })
+        Arc::new(Self { trust: Trust::Pinned(ca_hash), crypto, mismatched: AtomicBool::new(false) })
     }
 
-    /// Whether a node has shown a chain without the pinned authority.
+    /// Whether a node has presented a chain without the pinned CA.
     #[must_use]
     pub fn mismatched(&self) -> bool {
         self.mismatched.load(Ordering::Relaxed)
@@ -134,10 +134,10 @@ fn webpki(
     WebPkiServerVerifier::builder_with_provider(Arc::new(roots), crypto.clone()).build()
 }
 
-/// Turns an error about an issuer's dates into `UnknownIssuer`. Trusted authorities have no dates for TLS, and a
-/// certificate is verified at a time within its own dates. So a date error comes from an authority that is not trusted.
+/// Maps errors that only an untrusted issuer can cause to `UnknownIssuer`.
 ///
-/// The same holds for the limits that the search for a path hits among the CAs of a chain, which have one name.
+/// - Date errors: the dates of trust anchors are not checked, and a leaf is verified within its own validity period.
+/// - Path-building limits: all CAs in a chain have the same name, so a search that finds no anchor can hit a limit.
 #[must_use]
 pub fn of_issuer(error: Error) -> Error {
     match error {
@@ -172,6 +172,7 @@ impl ServerCertVerifier for NodeVerifier {
         let verifier = self.verifier(others)?;
         let not_a_node = || Error::Other(OtherError(Arc::new(NotANode)));
         let certificate = Certificate::read(node).map_err(|_| not_a_node())?;
+
         let verified = verifier.verify_server_cert(node, others, name, ocsp, certificate.dates.within());
         let verified = verified.map_err(of_issuer)?;
         if certificate.dates.role == Role::Node { Ok(verified) } else { Err(not_a_node()) }

@@ -1,8 +1,8 @@
-//! [`LogBatch`], the one message whose code is not generated. On the wire it is what `worker.proto` says.
+//! [`LogBatch`], the one message whose code is not generated. Its wire format is as `worker.proto` defines it.
 //!
-//! Each line of output is three numbers in the columns of a batch, and each node on its way reads and writes them several
-//! times. Generated code moves them byte by byte through the buffer's interface. This code moves runs of them: almost all
-//! of them fit into one byte.
+//! Each line of output adds three numbers to a batch, and every node that handles the batch decodes and encodes them
+//! several times. Generated code does that byte by byte through `Buf` and `BufMut`. Almost all of the numbers fit into
+//! one byte, so this code copies whole runs of them at once.
 
 use prost::{
     DecodeError, Message,
@@ -19,25 +19,24 @@ const KINDS: u32 = 4;
 const DATA: u32 = 5;
 const TIMES: u32 = 6;
 
-/// How many numbers are looked at together.
+/// How many numbers are processed together.
 const RUN: usize = 64;
-/// The most bytes of a varint.
 const LONGEST: usize = 10;
 
-/// Entries of one attempt in columns: entry `i` has sequence `first_sequence + i`, `kinds[i]` and `lens[i]` bytes of `data`.
+/// Entries of one attempt in columns: entry `i` has sequence `first_sequence + i`, `kinds[i]` and `lens[i]` bytes of
+/// `data`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LogBatch {
-    /// Whose entries they are.
     pub attempt: Option<AttemptRef>,
-    /// From 1.
+    /// The sequence number of the first entry. Sequence numbers start at 1.
     pub first_sequence: u64,
-    /// The bytes of each entry.
+    /// The length of each entry, in bytes.
     pub lens: Vec<u32>,
-    /// 1: standard output, 2: standard error, 3: a gap.
+    /// 1: stdout, 2: stderr, 3: a gap.
     pub kinds: Vec<u32>,
-    /// All entries, one after the other.
+    /// The concatenated content of all entries.
     pub data: Bytes,
-    /// The agent's wall clock. The first is absolute, each further one the difference to the one before.
+    /// Timestamps from the agent's wall clock. The first is absolute, and each later one is a delta to its predecessor.
     pub times_ms: Vec<i64>,
 }
 
@@ -49,10 +48,12 @@ impl Message for LogBatch {
         if self.first_sequence != 0 {
             encoding::uint64::encode(FIRST_SEQUENCE, &self.first_sequence, out);
         }
+
         write_column(LENS, &self.lens, out);
         write_column(KINDS, &self.kinds, out);
         write_column(TIMES, &self.times_ms, out);
-        // Last, because a buffer that grew after the data would copy it once more.
+
+        // Write the data last. If the buffer had to grow after it, the data would be copied again.
         if !self.data.is_empty() {
             encoding::bytes::encode(DATA, &self.data, out);
         }
@@ -93,13 +94,13 @@ impl Message for LogBatch {
     }
 }
 
-/// A number of a column, and its varint.
+/// Converts a column's values to and from varint values.
 trait Number: Copy {
     fn to_wire(self) -> u64;
     fn from_wire(wire: u64) -> Self;
 }
 
-/// `uint32`.
+/// Encoded as `uint32`.
 impl Number for u32 {
     #[inline]
     fn to_wire(self) -> u64 {
@@ -112,7 +113,7 @@ impl Number for u32 {
     }
 }
 
-/// `sint64`: the sign is in the lowest bit.
+/// Encoded as `sint64` (ZigZag).
 impl Number for i64 {
     #[inline]
     fn to_wire(self) -> u64 {
@@ -125,18 +126,18 @@ impl Number for i64 {
     }
 }
 
-/// Whether each number takes one byte. There is no early exit, so that the compiler can use vectors.
+/// Whether every number encodes to one byte. There is no early exit, so that the compiler can vectorize the loop.
 fn are_small<N: Number>(run: &[N]) -> bool {
     run.iter().fold(0, |all, number| all | number.to_wire()) < 0x80
 }
 
-/// The bytes of all numbers.
+/// The encoded length of a column's numbers.
 fn column_len<N: Number>(column: &[N]) -> usize {
     let one_by_one = |run: &[N]| run.iter().map(|number| encoding::encoded_len_varint(number.to_wire())).sum();
     column.chunks(RUN).map(|run| if are_small(run) { run.len() } else { one_by_one(run) }).sum()
 }
 
-/// The bytes of a field with so many bytes of content. An empty one is left out.
+/// The encoded length of a length-delimited field with `content` bytes. An empty field is omitted.
 #[inline]
 fn field_len(tag: u32, content: usize) -> usize {
     if content == 0 { 0 } else { encoding::key_len(tag) + encoding::encoded_len_varint(content as u64) + content }
@@ -146,8 +147,10 @@ fn write_column<N: Number>(tag: u32, column: &[N], out: &mut impl BufMut) {
     if column.is_empty() {
         return;
     }
+
     encoding::encode_key(tag, WireType::LengthDelimited, out);
     encoding::encode_varint(column_len(column) as u64, out);
+
     let mut bytes = [0; RUN * LONGEST];
     for run in column.chunks(RUN) {
         let len = write_run(run, &mut bytes);
@@ -155,18 +158,20 @@ fn write_column<N: Number>(tag: u32, column: &[N], out: &mut impl BufMut) {
     }
 }
 
-/// Returns how many bytes it took.
+/// Encodes a run as varints, and returns the encoded length.
 fn write_run<N: Number>(run: &[N], bytes: &mut [u8; RUN * LONGEST]) -> usize {
     if are_small(run) {
         bytes.iter_mut().zip(run).for_each(|(byte, number)| *byte = number.to_wire() as u8);
         return run.len();
     }
+
     let mut len = 0;
     for number in run {
         let mut rest = number.to_wire();
         while rest >= 0x80 {
             bytes[len] = rest as u8 | 0x80;
-            (len, rest) = (len + 1, rest >> 7);
+            len += 1;
+            rest >>= 7;
         }
         bytes[len] = rest as u8;
         len += 1;
@@ -181,22 +186,26 @@ fn read_column<N: Number>(
     context: DecodeContext,
 ) -> Result<(), DecodeError> {
     if wire_type != WireType::LengthDelimited {
-        // Senders may also write each number as a field of its own.
+        // Protobuf also allows the unpacked encoding, with a separate field for each number.
         let mut wire = 0;
         encoding::uint64::merge(wire_type, &mut wire, input, context)?;
         column.push(N::from_wire(wire));
         return Ok(());
     }
+
     let mut packed = Bytes::new();
     encoding::bytes::merge(wire_type, &mut packed, input, context)?;
     let mut rest = &packed[..];
     column.reserve(rest.len());
+
     while !rest.is_empty() {
         let (run, after) = rest.split_at(rest.len().min(RUN));
+        // If no byte has the continuation bit, each byte is a whole varint.
         if run.is_ascii() {
             column.extend(run.iter().map(|byte| N::from_wire(u64::from(*byte))));
             rest = after;
         }
+        // Otherwise decode one number at a time. The last may extend beyond the run.
         while rest.len() > after.len() {
             column.push(N::from_wire(encoding::decode_varint(&mut rest)?));
         }

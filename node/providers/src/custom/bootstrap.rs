@@ -6,7 +6,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 
 use crate::{Secret, WorkerSpec};
 
-/// Where a machine finds its agent, and how it recognizes the nodes and the agent.
+/// Where a machine downloads its agent, and how it verifies the nodes and the download.
 #[derive(Clone, Debug)]
 pub struct Bootstrap<'a> {
     /// The path of the agent's URL on every node.
@@ -14,7 +14,7 @@ pub struct Bootstrap<'a> {
     /// SHA-256 of the agent, in hex.
     pub sha256: &'a str,
     pub ca_pem: &'a str,
-    /// The DNS name that the certificates of all nodes have.
+    /// The DNS name in every node's certificate.
     pub node_name: &'a str,
     /// SHA-256 of each node's public key.
     pub node_keys: &'a [[u8; 32]],
@@ -25,6 +25,7 @@ impl Bootstrap<'_> {
     #[must_use]
     pub fn script(&self, spec: &WorkerSpec) -> Secret {
         let keys: Vec<_> = self.node_keys.iter().map(|key| format!("sha256//{}", STANDARD.encode(key))).collect();
+
         let mut script = preamble(spec);
         for (name, value) in [
             ("architecture", spec.machine.architecture.as_str()),
@@ -36,6 +37,7 @@ impl Bootstrap<'_> {
         ] {
             let _ = writeln!(script, "{name}={}", quote(value));
         }
+
         script.push_str(include_str!("bootstrap.sh"));
         script.into()
     }
@@ -54,6 +56,7 @@ pub fn preamble(spec: &WorkerSpec) -> String {
     script
 }
 
-fn quote(text: &str) -> String {
+/// Quotes a string for a POSIX shell.
+pub(crate) fn quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }

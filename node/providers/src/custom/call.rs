@@ -1,4 +1,4 @@
-//! Calls the executable of a provider, and tells the kinds of its failures apart.
+//! Calls a provider's executable and classifies its failures.
 
 use std::{io::ErrorKind, path::Path};
 
@@ -15,6 +15,7 @@ pub(super) async fn run(command: &Path, verb: Verb, request: &Request<'_>) -> Re
     let input = serde_json::to_vec(request).map_err(|error| refused(error.to_string()))?;
     let called =
         call(command, &verb.to_string(), &input, verb.timeout(), |errors| request.without_secrets(errors)).await;
+
     called.map_err(|error| {
         let (kind, words) = match &error {
             CallError::CannotRun(ErrorKind::PermissionDenied, words) => (FailureKind::NotAllowed, words.as_str()),

@@ -1,10 +1,10 @@
-//! Keeps the calls of an executable few, because clouds and batch systems throttle their clients.
+//! Rate limits the calls to an executable, because clouds and batch systems throttle their clients.
 //!
-//! All polls that wait share the next `list`. If its entries have no states, polls call `status` one after the other. Either way
-//! the number of calls does not depend on the number of workers.
+//! All waiting polls share the next `list`. If its entries have no states, the polls call `status` one at a time.
+//! Either way, the call rate does not depend on the number of workers.
 //!
-//! Each call is a process on the node's machine, so only a few run at once. Orders leave some of these places to the calls that end
-//! workers.
+//! Each call is a process on the node's machine, so concurrency is limited too. `create` has a lower limit, so that it
+//! cannot starve the calls that stop and destroy workers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,23 +23,25 @@ use super::{
 };
 use crate::{Description, Failure};
 
-/// The most calls that run at once, and the most orders among them.
+/// The concurrency limits for all calls, and for `create` calls among them.
 const MAX_CALLS: usize = 16;
 const MAX_CREATES: usize = 12;
-/// How long a response to `describe` counts. The executable may be replaced at any time.
+/// How long a response to `describe` is cached. The executable may be replaced at any time.
 const DESCRIPTION_TTL: Duration = Duration::from_secs(60);
-/// How long it counts that there never was a valid response. The failure may pass, and jobs with an image would fail meanwhile.
+/// How soon `describe` is retried if it has never succeeded. The failure may be transient, and jobs with an image would
+/// fail meanwhile.
 const NO_DESCRIPTION_TTL: Duration = Duration::from_secs(5);
-/// An executable that does not know `describe` may take it for `destroy`. So the call has an id, which no worker has.
+/// The id passed to `describe`. It matches no worker, because an executable may treat an unknown verb as `destroy`.
 const NO_WORKER: &str = "hodei-describe";
-/// The least time between the starts of any two calls.
+/// The minimum time between the starts of any two calls.
 const CALL_INTERVAL: Duration = Duration::from_millis(50);
-/// The least time between two calls of `list` for polls.
+/// The minimum time between two `list` calls for polls.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
-/// The least time between two calls of `status` for polls. With the sweeps, that is less than one call a second.
+/// The minimum time between two `status` calls for polls. Even with the periodic sweeps, the rate stays below one call
+/// a second.
 const STATUS_INTERVAL: Duration = Duration::from_millis(1_100);
 
-/// What the calls of one provider share.
+/// The limits and caches that all calls of one provider share.
 #[derive(Debug, Default)]
 pub struct Calls {
     running: Places<MAX_CALLS>,
@@ -61,13 +63,13 @@ struct Listing {
 
 #[derive(Debug, Default)]
 struct Memory {
-    /// Whether the last list had entries, and none of them a state.
+    /// Whether the last list had entries, but no entry had a state.
     lacks_states: bool,
-    /// The ids that were destroyed, as long as they are listed. Clouds show ended machines for an hour.
+    /// The ids of destroyed workers that are still listed. Clouds list terminated machines for an hour.
     destroyed: BTreeSet<String>,
 }
 
-/// Admits `N` callers at once, in the order of their arrival.
+/// Admits up to `N` concurrent callers, in FIFO order.
 #[derive(Debug)]
 struct Places<const N: usize>(Semaphore);
 
@@ -78,12 +80,12 @@ impl<const N: usize> Default for Places<N> {
 }
 
 impl<const N: usize> Places<N> {
-    async fn take(&self) -> SemaphorePermit<'_> {
+    async fn acquire(&self) -> SemaphorePermit<'_> {
         self.0.acquire().await.expect("nothing closes the semaphore")
     }
 }
 
-/// Lets callers pass one at a time, in the order of their arrival.
+/// Enforces a minimum interval between callers, in FIFO order.
 #[derive(Debug, Default)]
 struct Pacer(tokio::sync::Mutex<Option<Instant>>);
 
@@ -102,16 +104,17 @@ impl Calls {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns when the next call may start. The call keeps the permit while it runs.
+    /// Waits until the next call may start. The call holds the permit while it runs.
     pub(super) async fn turn(&self) -> SemaphorePermit<'_> {
-        let place = self.running.take().await;
+        let place = self.running.acquire().await;
         self.starts.wait(CALL_INTERVAL).await;
         place
     }
 
-    /// Returns when the next order may start. An order that is throttled keeps the permit, and so slows down the others.
+    /// Waits until the next `create` may start. A throttled `create` holds the permit across its retries, which slows
+    /// down the others.
     pub(super) async fn turn_to_create(&self) -> SemaphorePermit<'_> {
-        self.creates.take().await
+        self.creates.acquire().await
     }
 
     pub(super) fn note_created(&self, id: &str) {
@@ -122,7 +125,7 @@ impl Calls {
         self.memory().destroyed.insert(id.to_owned());
     }
 
-    /// Whether a state is only the record of a worker that was destroyed.
+    /// Whether `state` belongs to a destroyed worker that the engine still reports.
     pub(super) fn is_leftover(&self, state: &State) -> bool {
         state.report.has_ended() && self.memory().destroyed.contains(&state.id)
     }
@@ -131,45 +134,54 @@ impl Calls {
 impl Custom {
     /// The newest valid response to `describe`; `None` if there never was one.
     pub(super) async fn description(&self) -> Option<Description> {
-        let mut newest = self.calls.description.lock().await;
-        let ttl = |said: Option<_>| if said.is_some() { DESCRIPTION_TTL } else { NO_DESCRIPTION_TTL };
-        if let Some((_, description)) = newest.filter(|(at, said)| at.elapsed() < ttl(*said)) {
-            return description;
+        let mut cached = self.calls.description.lock().await;
+        if let Some((fetched_at, description)) = *cached {
+            let ttl = if description.is_some() { DESCRIPTION_TTL } else { NO_DESCRIPTION_TTL };
+            if fetched_at.elapsed() < ttl {
+                return description;
+            }
         }
-        let asked = self.ask::<serde_json::Map<_, _>>(Verb::Describe, Subject::Made { id: NO_WORKER }).await;
-        let description = asked.ok().and_then(|object| serde_json::from_value(object.into()).ok());
-        let description = description.or(newest.and_then(|(_, earlier)| earlier));
-        // A missing executable may be installed at any moment.
-        *newest = self.command.exists().then(|| (Instant::now(), description));
+
+        let response = self.ask::<serde_json::Map<_, _>>(Verb::Describe, Subject::Made { id: NO_WORKER }).await;
+        let description = response.ok().and_then(|object| serde_json::from_value(object.into()).ok());
+        let description = description.or(cached.and_then(|(_, earlier)| earlier));
+
+        // Cache nothing while the executable is missing: it may be installed at any moment.
+        *cached = self.command.exists().then(|| (Instant::now(), description));
+
         description
     }
 
-    /// Calls `list`, and leaves out the records of workers that were destroyed.
+    /// Calls `list`, and omits the workers that were destroyed.
     pub(super) async fn find_all(&self) -> Result<Vec<ListEntry>, Failure> {
         let mut listed: Vec<ListEntry> = self.ask(Verb::List, Subject::All {}).await?;
+
         let mut memory = self.calls.memory();
         memory.lacks_states = !listed.is_empty() && listed.iter().all(|entry| entry.report.is_none());
         let ids: BTreeSet<_> = listed.iter().map(|entry| &entry.id).collect();
         memory.destroyed.retain(|id| ids.contains(id));
+
         let is_alive = |entry: &ListEntry| entry.report.as_ref().is_some_and(|report| !report.has_ended());
         listed.retain(|entry| is_alive(entry) || !memory.destroyed.contains(&entry.id));
         Ok(listed)
     }
 
-    /// A worker's state, from a call that starts after this function does. `status` may work although `list` fails, as with one host
-    /// that is down.
+    /// A worker's state, from a call that starts after this function does. Falls back to `status`, which may work even
+    /// if `list` fails, for example because one host is down.
     pub(super) async fn find_in_turn(&self, worker: &str) -> Result<Option<State>, Failure> {
         let lacks_states = self.calls.memory().lacks_states;
         let listed = if lacks_states { None } else { self.find_in_next_list(worker).await.ok().flatten() };
         if listed.as_ref().is_some_and(|state| state.report.is_complete()) {
             return Ok(listed);
         }
+
         self.calls.statuses.wait(STATUS_INTERVAL).await;
-        // A listed exit counts even if its details cannot be had.
+        // If `status` fails, still report the exit from the list, without its details.
         self.find(worker).await.or_else(|failure| listed.map(Some).ok_or(failure))
     }
 
-    /// A worker's state with its output, which lists lack. If many workers ask, only a few get their turn before the next list.
+    /// A worker's state including its output, which lists lack. Returns `None` if the rate limit of `status` would
+    /// delay the call beyond the next list.
     pub(super) async fn find_unless_busy(&self, worker: &str) -> Result<Option<State>, Failure> {
         if self.calls.memory().lacks_states {
             // Each poll calls `status` anyway.
@@ -181,6 +193,7 @@ impl Custom {
         }
     }
 
+    /// Looks up a worker in a `list` that starts after this function does. Concurrent callers share that call.
     async fn find_in_next_list(&self, worker: &str) -> Result<Option<State>, Failure> {
         let asked = Instant::now();
         let mut newest = self.calls.newest.lock().await;
@@ -194,6 +207,10 @@ impl Custom {
                 Listing { began, states: listed.map(|listed| listed.into_iter().filter_map(state).collect()) }
             }
         };
-        newest.insert(listing).states.as_ref().map(|states| states.get(worker).cloned()).map_err(Clone::clone)
+
+        match &newest.insert(listing).states {
+            Ok(states) => Ok(states.get(worker).cloned()),
+            Err(failure) => Err(failure.clone()),
+        }
     }
 }

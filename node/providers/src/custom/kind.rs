@@ -8,26 +8,26 @@ use crate::{
     factory::{Kind, Kit, Provider, Setting, Settings, refused},
 };
 
-/// Where executables lie, unless the node's environment names another directory in `HODEI_PROVIDERS_DIR`.
+/// The default directory of executables. `HODEI_PROVIDERS_DIR` overrides it.
 pub const DIRECTORY: &str = "/etc/hodei/providers";
 const VARIABLE: &str = "HODEI_PROVIDERS_DIR";
 /// The value of the setting `nodes` if every node has the executable.
 const ALL: &str = "all";
 
-/// Executables that make workers.
+/// Executables that provision workers.
 pub const KIND: Kind = Kind {
     name: "custom",
     is_local: |settings| settings.get("nodes") != Some(ALL),
     settings: &[
-        plain("command", "the name of an executable in /etc/hodei/providers"),
-        plain("config", "a string that is passed to the executable"),
-        Setting { name: "secret", about: "secret whose content the executable gets", is_secret: true },
-        plain(
+        Setting::plain("command", "the name of an executable in /etc/hodei/providers"),
+        Setting::plain("config", "a string that is passed to the executable"),
+        Setting::secret("secret", "secret whose content the executable gets"),
+        Setting::plain(
             "address",
             "this machine's address on the workers' network, such as 127.0.0.1 if they run on this machine",
         ),
-        plain("nodes", "all: every node has the executable, and the leader uses it; default: one node has it"),
-        plain(
+        Setting::plain("nodes", "all: every node has the executable, and the leader uses it; default: one node has it"),
+        Setting::plain(
             "dedicated",
             "true: each worker is a new machine of its own, which may run a user's jobs under private rights",
         ),
@@ -35,22 +35,20 @@ pub const KIND: Kind = Kind {
     make,
 };
 
-const fn plain(name: &'static str, about: &'static str) -> Setting {
-    Setting { name, about, is_secret: false }
-}
-
-/// Whether the executable is there is asked with each call, because it may be installed later.
+/// Does not check that the executable exists, because it may be installed later.
 fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
     let name = settings.get("command").ok_or_else(|| refused(format!("command: name a file in {DIRECTORY}")))?;
     if name.starts_with('.') || name.contains('/') {
         return Err(refused(format!("command: expected the name of a file in {DIRECTORY}, not {name}")));
     }
+
     if let Some(other) = settings.get("nodes").filter(|nodes| *nodes != ALL) {
         return Err(refused(format!("nodes: expected {ALL} or nothing, not {other}")));
     }
     if let Some(other) = settings.get("dedicated").filter(|value| !matches!(*value, "true" | "false")) {
         return Err(refused(format!("dedicated: expected true or false, not {other}")));
     }
+
     let address = match settings.get("address") {
         Some(_) if settings.get("nodes").is_some() => {
             return Err(refused("address: only for an executable on one node, without nodes=all"));
@@ -58,6 +56,7 @@ fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
         Some(text) => Some(text.parse().map_err(|error| refused(format!("address: {text}: {error}")))?),
         None => None,
     };
+
     let directory = env::var_os(VARIABLE).filter(|directory| !directory.is_empty());
     Ok(Arc::new(Custom {
         command: Path::new(&directory.unwrap_or_else(|| DIRECTORY.into())).join(name),

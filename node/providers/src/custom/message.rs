@@ -1,4 +1,5 @@
-//! Requests to an executable, and its responses. New fields can be added; executables ignore those that they do not know.
+//! Requests to an executable, and its responses. New fields can be added; executables ignore those that they do not
+//! know.
 
 use std::{cmp::Reverse, collections::BTreeMap, fmt, path::Path, time::Duration};
 
@@ -6,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Exit, FailureKind, Observed, Phase, Polled, PullPolicy, Secret, WorkerSpec, worker_name};
 
-/// Shorter lines of secrets are not hidden: they would be found everywhere.
+/// Shorter lines of a secret are not masked, because they would match unrelated output.
 const SHORTEST: usize = 4;
-/// How the token of every worker begins.
+/// The prefix of every worker's token.
 const TOKEN_PREFIX: &str = "hodei1.agent.";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +23,8 @@ pub(super) enum Verb {
 }
 
 impl Verb {
-    /// How long the executable may take. A worker that takes five minutes for a step counts as failed.
+    /// How long the executable may run. The cluster fails a worker that makes no progress for five minutes, so all
+    /// timeouts are shorter.
     pub(super) const fn timeout(self) -> Duration {
         Duration::from_secs(match self {
             Self::Create => 270,
@@ -57,17 +59,21 @@ pub(super) struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// The executable's output with the request's secrets masked. The state stores the message of a failure, and users read it.
+    /// The executable's output with the request's secrets masked. Failure messages are stored in the replicated state
+    /// and shown to users.
     pub(super) fn without_secrets(&self, printed: &[u8]) -> String {
         let new = if let Subject::New(new) = &self.subject { Some(new) } else { None };
         let password = new.and_then(|new| new.registry.as_ref()).map(|registry| registry.password);
-        // An executable may print one line of a key, or the request as it was.
+
+        // An executable may print a single line of a key or echo the request, so mask each line both raw and
+        // JSON-escaped.
         let lines = [self.secret, password].into_iter().flatten().flat_map(str::lines);
         let mut texts: Vec<String> = lines
             .flat_map(|line| [line.to_owned(), serde_json::Value::from(line).to_string().trim_matches('"').to_owned()])
             .filter(|text| text.len() >= SHORTEST)
             .collect();
         texts.sort_by_key(|text| Reverse(text.len()));
+
         let printed = without_tokens(&String::from_utf8_lossy(printed));
         texts.iter().fold(printed, |printed, text| printed.replace(text, "***"))
     }
@@ -86,9 +92,9 @@ fn without_tokens(text: &str) -> String {
 #[derive(Serialize)]
 #[serde(untagged)]
 pub(super) enum Subject<'a> {
-    /// A worker to make.
+    /// A worker to create.
     New(Box<NewWorker<'a>>),
-    /// A worker by its own id.
+    /// A worker by its id in the cluster.
     Worker { worker: &'a str, name: String },
     /// A worker by the id that the executable has given it.
     Made { id: &'a str },
@@ -147,7 +153,7 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// The answer to `create`, and to `status` if there is such a worker.
+/// The response to `create`, and to `status` if the worker exists.
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct State {
     pub(super) id: String,
@@ -155,7 +161,7 @@ pub(super) struct State {
     pub(super) report: Report,
 }
 
-/// What an executable says of a worker.
+/// A worker's status, as the executable reports it.
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct Report {
     phase: ReportedPhase,
@@ -168,7 +174,7 @@ pub(super) struct Report {
     failure: Option<String>,
     #[serde(default)]
     pub(super) output: Vec<String>,
-    /// Seconds until the worker is certainly gone. Only for a provider that cannot list.
+    /// Seconds until the worker is guaranteed to be gone. Only for providers that cannot list their workers.
     pub(super) ends_in: Option<serde_json::Value>,
 }
 
@@ -185,7 +191,7 @@ enum ReportedPhase {
 pub(super) struct ListEntry {
     pub(super) id: String,
     pub(super) worker: String,
-    /// `None` if the other keys are not those of a state.
+    /// `None` if the entry's other keys do not form a valid report.
     #[serde(flatten)]
     pub(super) report: Option<Report>,
 }
@@ -209,7 +215,8 @@ impl Report {
         self.has_ended() && self.exit_code != Some(0) && self.cause() == FailureKind::AgentFailed
     }
 
-    /// Whether `status` could add nothing to this entry of a list. It may know the exit code, and has the output of an agent that failed.
+    /// Whether this list entry makes a `status` call unnecessary. `status` can add a missing exit code, or the output
+    /// of a failed agent.
     pub(super) fn is_complete(&self) -> bool {
         !self.has_ended() || (self.exit_code.is_some() && !self.blames_agent())
     }
@@ -221,20 +228,26 @@ impl State {
         let blames_agent = self.report.blames_agent();
         let is_lost = self.report.has_ended() && self.report.exit_code.is_none();
         let Report { phase, exit_code, out_of_memory, message, mut output, .. } = self.report;
+
         let phase = match (phase, exit_code) {
             (ReportedPhase::Created, _) => Phase::Created,
             (ReportedPhase::Exited, Some(code)) => Phase::Exited(Exit { code, out_of_memory }),
-            // Without an exit code, nothing proves that its processes have ended.
+            // Without an exit code, there is no proof that the worker's processes have exited.
             (ReportedPhase::Running | ReportedPhase::Exited, _) => Phase::Running,
         };
+
         let mut observed = Observed { id: self.id, worker: worker.to_owned(), phase, words: message };
+
+        // Explain a failure with the last line of output.
         let last_line = output.pop();
-        match last_line.clone().filter(|_| observed.failure().is_some()) {
-            Some(line) if observed.words.is_empty() => observed.words = line,
-            Some(line) if blames_agent && !observed.words.contains(&line) => {
+        if let Some(line) = &last_line
+            && observed.failure().is_some()
+        {
+            if observed.words.is_empty() {
+                observed.words.clone_from(line);
+            } else if blames_agent && !observed.words.contains(line) {
                 observed.words = format!("{}: {line}", observed.words);
             }
-            _ => {}
         }
         Polled { observed, cause, is_lost, last_line }
     }

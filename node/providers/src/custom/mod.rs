@@ -1,11 +1,11 @@
-//! Workers that an executable of the machine's administrator makes, on whatever it likes.
+//! Workers provisioned by an executable that the machine's administrator has installed.
 //!
-//! The executable is called with a verb as its argument and a JSON object on standard input, and answers with JSON on standard
-//! output (`message`). `call` runs it, `calls` keeps the calls few, and `bootstrap` writes the script that starts a machine's agent.
-//! `docs/custom-providers.md` has the contract, and
-//! `deploy/providers` an example.
+//! The executable gets a verb as its argument and a JSON object on stdin, and responds with JSON on stdout (`message`).
+//! `call` runs it, `calls` limits the call rate, and `bootstrap` writes the script that starts a machine's agent.
+//! `docs/custom-providers.md` has the contract, and `deploy/providers` has examples.
 //!
-//! Users name the executable but cannot say where it lies: whoever may add a provider must not be able to run any program.
+//! Users choose the executable's name but not its directory, so that the right to add a provider is not the right to
+//! run arbitrary programs.
 
 mod bootstrap;
 mod call;
@@ -24,6 +24,7 @@ use futures::{FutureExt as _, future::BoxFuture};
 use hodei_common::retry::Backoff;
 use serde::de::DeserializeOwned;
 
+pub(crate) use self::bootstrap::quote;
 use self::message::{ListEntry, Request, State, Subject, Verb};
 pub use self::{
     bootstrap::{Bootstrap, preamble},
@@ -38,10 +39,10 @@ use crate::{
 
 /// The longest id that an executable may give a worker.
 const LONGEST_ID: usize = 256;
-/// How much of a wrong answer a failure shows, in characters.
+/// How many characters of an invalid response a failure quotes.
 const SHOWN: usize = 100;
 const THROTTLING_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
-/// How long an order is repeated while it is throttled. Then it fails, and other providers are tried.
+/// How long a throttled `create` is retried. Then it fails, and other providers are tried.
 const THROTTLING_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// An executable as a provider.
@@ -49,11 +50,11 @@ const THROTTLING_TIMEOUT: Duration = Duration::from_secs(300);
 pub struct Custom {
     pub owner: Owner,
     pub command: PathBuf,
-    /// What the executable is told in each call.
+    /// An opaque string that is passed to the executable in each call.
     pub config: String,
-    /// A secret that it is told in each call.
+    /// A secret that is passed to the executable in each call.
     pub secret: Option<Secret>,
-    /// Where its workers reach the node that makes them, besides the addresses of all nodes.
+    /// An extra address at which workers reach the node that provisions them.
     pub address: Option<IpAddr>,
     pub calls: Arc<Calls>,
 }
@@ -74,11 +75,12 @@ impl Custom {
         call::run(&self.command, verb, &self.request(subject)).await.map(drop)
     }
 
-    /// Calls the executable and reads its answer.
+    /// Calls the executable and parses its response.
     async fn ask<T: DeserializeOwned>(&self, verb: Verb, subject: Subject<'_>) -> Result<T, Failure> {
         let request = self.request(subject);
         let _place = self.calls.turn().await;
         let printed = call::run(&self.command, verb, &request).await?;
+
         if printed.trim_ascii().is_empty() {
             return Err(self.refuse(verb, "no response on stdout"));
         }
@@ -92,7 +94,7 @@ impl Custom {
         refused(format!("{} {verb}: {words}", call::name(&self.command)))
     }
 
-    /// Users read the provider's words, and the state stores them.
+    /// Masks secrets in a message, which is stored in the replicated state and shown to users.
     fn mask(&self, words: &str) -> String {
         self.request(Subject::All {}).without_secrets(words.as_bytes())
     }
@@ -101,6 +103,7 @@ impl Custom {
         if !(1..=LONGEST_ID).contains(&state.id.len()) {
             return Err(self.refuse(verb, &format!("the worker's id must have 1 to {LONGEST_ID} bytes")));
         }
+
         let mut polled = state.polled(worker);
         polled.observed.words = self.mask(&polled.observed.words);
         polled.last_line = polled.last_line.map(|line| self.mask(&line));
@@ -109,12 +112,14 @@ impl Custom {
 
     async fn make(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
         let state = self.order(spec, steps).await.map_err(|failure| with_advice(failure, spec))?;
+
         if !self.can_list().await {
             let seconds = state.report.ends_in.as_ref().and_then(serde_json::Value::as_u64);
             let missing =
                 || self.refuse(Verb::Create, "ends_in: expected whole seconds, because the provider cannot list");
             steps(Step::EndsIn(Duration::from_secs(seconds.ok_or_else(missing)?)));
         }
+
         let observed = self.observe(Verb::Create, &spec.worker, state)?.observed;
         self.calls.note_created(&observed.id);
         if observed.phase != Phase::Created {
@@ -124,11 +129,12 @@ impl Custom {
         Ok(observed)
     }
 
-    /// Calls `create`, and again while that is throttled.
+    /// Calls `create`, and retries while it is throttled.
     async fn order(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<State, Failure> {
         let deadline = tokio::time::Instant::now() + THROTTLING_TIMEOUT;
         let mut backoff = THROTTLING_BACKOFF;
         let _place = self.calls.turn_to_create().await;
+
         loop {
             match self.ask(Verb::Create, Subject::of_spec(spec)).await {
                 Err(failure) if failure.kind == FailureKind::Throttled && tokio::time::Instant::now() < deadline => {
@@ -151,11 +157,13 @@ impl Custom {
     }
 }
 
-/// An executable may bring its own agent, so only the executable knows whether a missing one is an error.
+/// Adds a hint to a failure if the node has no agent binary for the worker. A missing binary is not an error by itself,
+/// because an executable may bring its own.
 fn with_advice(failure: Failure, spec: &WorkerSpec) -> Failure {
     if spec.machine.bootstrap.is_some() {
         return failure;
     }
+
     let architecture = &spec.machine.architecture;
     let path = spec.machine.agent.display();
     Failure::new(
@@ -196,7 +204,11 @@ impl WorkerLifecycle for Custom {
     }
 
     fn poll<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Polled>> {
-        async move { self.find_in_turn(worker).await?.map(|state| self.observe(Verb::Status, worker, state)).transpose() }.boxed()
+        async move {
+            let state = self.find_in_turn(worker).await?;
+            state.map(|state| self.observe(Verb::Status, worker, state)).transpose()
+        }
+        .boxed()
     }
 
     fn poll_console<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Polled>> {
@@ -212,8 +224,12 @@ impl WorkerLifecycle for Custom {
     }
 
     fn destroy<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
-        async move { self.run(Verb::Destroy, Subject::Made { id }).await.map(|()| self.calls.note_destroyed(id)) }
-            .boxed()
+        async move {
+            self.run(Verb::Destroy, Subject::Made { id }).await?;
+            self.calls.note_destroyed(id);
+            Ok(())
+        }
+        .boxed()
     }
 
     fn list(&self) -> Answer<'_, Vec<WorkerEntry>> {

@@ -1,9 +1,11 @@
-//! The agent's binary in a volume of the engine.
+//! Installs the agent binary in a volume of the engine.
 //!
-//! All workers share the volume, which is named after the binary's hash. It is filled by an archive that is uploaded to a
-//! *loader*: a container that has the volume writable and is never started. The loader's name is the volume's, and an engine
-//! has each name once, so only one call at a time fills the volume; the others wait. A restarted node removes the loader that it
-//! left behind. The archive ends with the file `complete`. A volume without this file is filled again.
+//! All workers share the volume, which is named after the binary's hash. It is filled by uploading an archive to a
+//! *loader*: a container that mounts the volume writable and is never started. The loader has the volume's name.
+//! Container names are unique, so the loader is also a lock: one call fills the volume while the others wait. A
+//! restarted node removes the loader that it left behind.
+//!
+//! The archive ends with the file `complete`. A volume without this file is filled again.
 
 use std::{
     collections::HashMap,
@@ -16,7 +18,7 @@ use std::{
 
 use bollard::{
     errors::Error,
-    models::{ContainerCreateBody, ContainerInspectResponse, HostConfig},
+    models::{ContainerCreateBody, ContainerInspectResponse, HostConfig, Mount},
     query_parameters::{
         ContainerArchiveInfoOptionsBuilder, CreateContainerOptionsBuilder, ListVolumesOptionsBuilder,
         RemoveContainerOptionsBuilder, RemoveVolumeOptions,
@@ -33,18 +35,19 @@ use super::{
 };
 use crate::{Failure, FailureKind, Owner};
 
-/// Where workers have the volume.
+/// The volume's mount point in workers.
 pub(super) const DIRECTORY: &str = "/.hodei-agent";
-/// The agent in it.
+/// The agent's file name in the volume.
 pub(super) const BINARY: &str = "hodei-agent";
 /// The last file of the archive.
 const COMPLETE: &str = "complete";
-/// On volumes and loaders.
+/// The label that marks agent volumes and loaders.
 pub(super) const LABEL: &str = "hodei.agent";
-/// The provider that made a loader, and the life of its node.
+/// The label with the provider that created a loader.
 const MAKER: &str = "hodei.agent.provider";
+/// The label with the incarnation of the node that created a loader.
 const LIFE: &str = "hodei.agent.life";
-/// A loader that is older than an upload can take was left behind.
+/// A loader that exists for longer than an upload can take is considered abandoned.
 const STALE_LOADER_AGE: Duration = UPLOAD_TIMEOUT.saturating_add(CALL_TIMEOUT);
 
 /// A static agent for the engine's architecture.
@@ -52,7 +55,7 @@ const STALE_LOADER_AGE: Duration = UPLOAD_TIMEOUT.saturating_add(CALL_TIMEOUT);
 pub struct Agent {
     binary: Bytes,
     volume: String,
-    /// Why it cannot run in images.
+    /// Why the binary cannot run in images, if it cannot.
     defect: Option<Failure>,
 }
 
@@ -66,13 +69,14 @@ impl Agent {
 
     /// Reads an agent from a file. Blocking.
     ///
-    /// A dynamically linked agent fails [`Agent::check`] instead of this call: its provider must still be able to remove workers, or
-    /// the failed ones would fill the pool.
+    /// A dynamically linked agent fails [`Agent::check`] instead of this call: its provider must still be able to
+    /// remove workers, or the failed ones would fill the pool.
     pub fn read(path: &Path) -> io::Result<Self> {
         let binary = std::fs::read(path)?;
         if !needs_libraries(&binary) {
             return Ok(Self::new(binary));
         }
+
         let advice = format!(
             "{} is linked dynamically, but images need a static agent. Take the agent from a release, or install it with \
              `RUSTFLAGS=-Ctarget-feature=+crt-static cargo install --force --locked --target {ARCH}-unknown-linux-gnu --git URL \
@@ -82,7 +86,8 @@ impl Agent {
         Ok(Self { defect: Some(Failure::new(FailureKind::AgentFailed, advice)), ..Self::new(Bytes::new()) })
     }
 
-    /// Fails with [`FailureKind::AgentFailed`] if the agent cannot run in images. Jobs then fail instead of waiting for the engine.
+    /// Fails with [`FailureKind::AgentFailed`] if the agent cannot run in images. Jobs then fail instead of waiting for
+    /// the engine.
     pub fn check(&self) -> Result<(), Failure> {
         self.defect.clone().map_or(Ok(()), Err)
     }
@@ -103,21 +108,24 @@ impl Agent {
     }
 }
 
-/// Whether a 64-bit ELF file names an interpreter, as programs do that load libraries.
+/// Whether a 64-bit ELF file is dynamically linked, that is, has a program header that names an interpreter.
 pub(crate) fn needs_libraries(binary: &[u8]) -> bool {
-    const INTERPRETER: u32 = 3;
-    let number = |at: usize, len: usize| {
-        let bytes = binary.get(at..at.checked_add(len)?)?;
+    const PT_INTERP: usize = 3;
+    let read_le = |offset: usize, len: usize| {
+        let bytes = binary.get(offset..offset.checked_add(len)?)?;
         Some(bytes.iter().rev().fold(0_usize, |number, byte| number << 8 | usize::from(*byte)))
     };
-    let find = || {
-        let table = number(32, 8)?;
-        let size = number(54, 2)?;
-        let count = number(56, 2)?;
-        let mut kinds = (0..count).map(|index| number(table.checked_add(index * size)?, 4));
-        kinds.find_map(|kind| (kind? == INTERPRETER as usize).then_some(()))
-    };
-    binary.starts_with(b"\x7fELF\x02\x01") && find().is_some()
+
+    if !binary.starts_with(b"\x7fELF\x02\x01") {
+        return false;
+    }
+
+    // The ELF header's e_phoff, e_phentsize and e_phnum locate the program headers.
+    let Some(table) = read_le(32, 8) else { return false };
+    let Some(entry_size) = read_le(54, 2) else { return false };
+    let Some(count) = read_le(56, 2) else { return false };
+    let header_type = |index: usize| read_le(table.checked_add(index * entry_size)?, 4);
+    (0..count).any(|index| header_type(index) == Some(PT_INTERP))
 }
 
 impl fmt::Debug for Agent {
@@ -126,7 +134,7 @@ impl fmt::Debug for Agent {
     }
 }
 
-/// The creator of a loader: a provider, in one run of its node.
+/// The creator of a loader: a provider, in one incarnation of its node.
 #[derive(Clone, Debug)]
 pub(super) struct LoaderOwner {
     provider: String,
@@ -147,7 +155,7 @@ impl LoaderOwner {
         labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
     }
 
-    /// Whether the loader was made by this provider in an earlier life: nobody fills the volume any more.
+    /// Whether an earlier incarnation of this provider created the loader, so that its upload will never finish.
     fn has_left(&self, loader: &ContainerInspectResponse) -> bool {
         let labels = loader.config.as_ref().and_then(|config| config.labels.as_ref());
         let label = |name: &str| labels.and_then(|labels| labels.get(name));
@@ -155,7 +163,7 @@ impl LoaderOwner {
     }
 }
 
-/// Makes sure that the agent lies in the volume of `container`, which was made from `image`.
+/// Ensures that the agent is in the volume of `container`, which was created from `image`.
 pub(super) async fn install(
     client: &Client,
     agent: &Agent,
@@ -163,51 +171,66 @@ pub(super) async fn install(
     container: &str,
     image: &str,
 ) -> Result<(), Failure> {
-    let mut seen = None;
-    let mut since = Instant::now();
+    let mut awaited_loader = None;
+    let mut waiting_since = Instant::now();
+
     while !is_installed(client, agent, container).await? {
-        let body = ContainerCreateBody {
-            image: Some(image.to_owned()),
-            entrypoint: Some(vec![BINARY.to_owned()]),
-            labels: Some(maker.labels()),
-            host_config: Some(HostConfig { mounts: Some(vec![agent_mount(agent, false)]), ..HostConfig::default() }),
-            ..ContainerCreateBody::default()
-        };
-        let options = CreateContainerOptionsBuilder::default().name(&agent.volume).build();
-        match client.call(CALL_TIMEOUT, client.docker.create_container(Some(options), body)).await {
+        match create_loader(client, agent, maker, image).await {
             Ok(loader) => {
-                let filled = fill(client, agent, &loader.id).await;
-                remove(client, &loader.id).await?;
-                // Another call removes the loader once the volume is full.
+                let filled = fill(client, agent, &loader).await;
+                remove(client, &loader).await?;
+                // The loader may be gone, because any call that finds the volume complete removes it.
                 filled.or_else(Refusal::unless_gone)?;
                 remove_unused(client, agent).await;
             }
+            // Another call has a loader. Wait for its upload, unless the loader was abandoned.
             Err(refusal) if refusal.is_conflict() => {
                 let loader = client.inspect(&agent.volume).await?;
-                let was_left = loader.as_ref().is_some_and(|loader| maker.has_left(loader));
+                let is_abandoned = loader.as_ref().is_some_and(|loader| maker.has_left(loader));
                 let loader = loader.and_then(|loader| loader.id);
-                if let Some(left) = loader.as_ref().filter(|_| was_left) {
-                    remove(client, left).await?;
+                if is_abandoned && let Some(loader) = &loader {
+                    remove(client, loader).await?;
                     continue;
                 }
-                if loader != seen {
-                    (seen, since) = (loader, Instant::now());
-                } else if let Some(left) = seen.take_if(|_| since.elapsed() > STALE_LOADER_AGE) {
-                    remove(client, &left).await?;
+
+                if loader != awaited_loader {
+                    awaited_loader = loader;
+                    waiting_since = Instant::now();
+                } else if waiting_since.elapsed() > STALE_LOADER_AGE
+                    && let Some(stale) = awaited_loader.take()
+                {
+                    remove(client, &stale).await?;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             Err(refusal) => return Err(refusal.into()),
         }
     }
-    // A full volume needs no loader. If there is one, the node that made it has died, or is about to remove it.
+
+    // A complete volume needs no loader. If one remains, its creator has died or is about to remove it.
     match client.inspect(&agent.volume).await?.and_then(|loader| loader.id) {
-        Some(left) => remove(client, &left).await,
+        Some(loader) => remove(client, &loader).await,
         None => Ok(()),
     }
 }
 
-/// Uploads the agent, unless another call has done so since this one looked.
+/// Creates the loader and returns its id. Fails with a conflict if a loader already exists.
+async fn create_loader(client: &Client, agent: &Agent, maker: &LoaderOwner, image: &str) -> Result<String, Refusal> {
+    let mount = Mount { read_only: Some(false), ..agent_mount(agent) };
+    let body = ContainerCreateBody {
+        image: Some(image.to_owned()),
+        entrypoint: Some(vec![BINARY.to_owned()]),
+        labels: Some(maker.labels()),
+        host_config: Some(HostConfig { mounts: Some(vec![mount]), ..HostConfig::default() }),
+        ..ContainerCreateBody::default()
+    };
+
+    let options = CreateContainerOptionsBuilder::default().name(&agent.volume).build();
+    let loader = client.call(CALL_TIMEOUT, client.docker.create_container(Some(options), body)).await?;
+    Ok(loader.id)
+}
+
+/// Uploads the agent, unless another call has done so since the last check.
 async fn fill(client: &Client, agent: &Agent, loader: &str) -> Result<(), Refusal> {
     if is_installed(client, agent, loader).await? {
         return Ok(());
@@ -216,7 +239,7 @@ async fn fill(client: &Client, agent: &Agent, loader: &str) -> Result<(), Refusa
     client.upload(loader, DIRECTORY, archive).await
 }
 
-/// The size counts too: if the engine's machine lost power, the last file can be there without the content of the first.
+/// Also checks the binary's size: after a power loss, `complete` can exist although the binary is truncated.
 async fn is_installed(client: &Client, agent: &Agent, container: &str) -> Result<bool, Refusal> {
     for (name, size) in [(COMPLETE, 0), (BINARY, agent.binary.len())] {
         let options = ContainerArchiveInfoOptionsBuilder::default().path(&format!("{DIRECTORY}/{name}")).build();
@@ -234,13 +257,13 @@ async fn remove(client: &Client, loader: &str) -> Result<(), Failure> {
     let options = RemoveContainerOptionsBuilder::default().v(true).build();
     let removed = client.call(CALL_TIMEOUT, client.docker.remove_container(loader, Some(options))).await;
     match removed {
-        // Another call is removing it.
+        // A conflict means that another call is already removing the loader.
         Err(refusal) if !refusal.is_missing() && !refusal.is_conflict() => Err(refusal.into()),
         _ => Ok(()),
     }
 }
 
-/// Removes the volumes of other agents that no container uses. If one is still wanted, it is made and filled again.
+/// Removes the unused volumes of other agent binaries. A provider that still needs one recreates it.
 async fn remove_unused(client: &Client, agent: &Agent) {
     let filters = HashMap::from([("label", vec![LABEL]), ("dangling", vec!["true"])]);
     let options = ListVolumesOptionsBuilder::default().filters(&filters).build();

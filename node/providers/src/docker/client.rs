@@ -15,24 +15,25 @@ use tokio::time::timeout;
 use super::{endpoint::Endpoint, refusal::Refusal};
 use crate::{Failure, FailureKind};
 
-/// For calls that an engine answers immediately.
+/// The timeout of calls that an engine answers immediately.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// For an archive to be sent and unpacked.
+/// The timeout for sending and unpacking an archive.
 pub(super) const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
-/// While another call is working on the same object.
+/// How often to poll while another call is working on the same object.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The library's own timeout for response headers. Ours are shorter.
 const HEADER_TIMEOUT_SECS: u64 = 600;
 /// The API of Docker 20.10.
 const OLDEST: (usize, usize) = (1, 41);
 
-/// An engine that has answered.
+/// A client that has negotiated an API version with its engine.
 pub(super) struct Client {
     pub(super) docker: bollard::Docker,
 }
 
 impl Client {
-    /// Connects and agrees on a version. Each provider call does so anew, because the engine may have been replaced.
+    /// Connects and negotiates the API version. Each provider call reconnects, because the engine may have been
+    /// replaced.
     pub(super) async fn connect(engine: &Endpoint) -> Result<Self, Failure> {
         let docker = match engine {
             Endpoint::Socket(path) => {
@@ -42,6 +43,7 @@ impl Client {
             Endpoint::Remote(remote) => remote.client(HEADER_TIMEOUT_SECS)?,
         };
         let docker = docker.with_request_modifier(encode_for_urls);
+
         let docker =
             in_time(CALL_TIMEOUT, docker.negotiate_version()).await.map_err(|refusal| engine.explain(refusal))?;
         let version = docker.client_version();
@@ -69,7 +71,7 @@ impl Client {
         found(self.call(CALL_TIMEOUT, self.docker.inspect_image(name)).await)
     }
 
-    /// The engine's architecture, as images name it.
+    /// The OCI name of the engine's architecture, such as `amd64`.
     pub(super) async fn architecture(&self) -> Result<Option<String>, Failure> {
         Ok(self.call(CALL_TIMEOUT, self.docker.version()).await?.arch)
     }
@@ -108,8 +110,8 @@ async fn in_time<T>(within: Duration, answer: impl Future<Output = Result<T, Err
     }
 }
 
-/// Engines read registry passwords in the base64 alphabet for URLs, but the library writes the other one. Engines ignore
-/// what they cannot read, so some passwords would be refused.
+/// Converts the registry credentials from standard base64, which bollard writes, to URL-safe base64, which engines
+/// expect. Engines ignore a header that they cannot decode, so some passwords would otherwise fail.
 fn encode_for_urls(mut request: BollardRequest) -> BollardRequest {
     if let Some(value) = request.headers_mut().get_mut("x-registry-auth") {
         let translate = |byte: &u8| match byte {

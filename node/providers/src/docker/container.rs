@@ -15,18 +15,19 @@ use super::{
 use crate::{AGENT_MEMORY, Owner, WorkerSpec};
 
 pub(super) const WORKER_ID: &str = "hodei.worker.id";
-/// Where the agent keeps its data: a directory below one that every user may write to, because the agent is the image's user.
+/// The parent of the agent's data directory. It is world-writable, because the agent runs as the image's user.
 pub(super) const DATA: &str = ".hodei-data";
-/// The most processes and threads of a worker.
+/// The limit on a worker's processes and threads.
 const PROCESSES: i64 = 4_096;
 /// The label with the GPUs that the container has, as `0,1`.
 pub(super) const GPUS: &str = "hodei.gpus";
 /// The label of a pool whose workers gain no privileges from setuid programs such as `sudo`.
 pub const NO_NEW_PRIVILEGES: &str = "hodei.no-new-privileges";
-/// What root keeps under `no-new-privileges`. Without these, it could not `chown`, `su` or kill the processes of other users.
+/// The capabilities that root keeps under `no-new-privileges`. It needs them to `chown`, `su` and kill the processes of
+/// other users.
 const CAPABILITIES: [&str; 6] = ["CHOWN", "DAC_OVERRIDE", "FOWNER", "KILL", "SETGID", "SETUID"];
 
-/// What all containers of an owner carry.
+/// The labels on all containers of an owner.
 pub(super) fn owner_labels(owner: &Owner) -> [(&'static str, String); 3] {
     [
         ("hodei.worker", "true".to_owned()),
@@ -35,19 +36,20 @@ pub(super) fn owner_labels(owner: &Owner) -> [(&'static str, String); 3] {
     ]
 }
 
-/// The container for a worker, with the GPUs of these numbers.
+/// The configuration of a worker's container. `gpus` are device indexes.
 pub(super) fn body(settings: &Settings, spec: &WorkerSpec, limits: &Limits, gpus: &[String]) -> ContainerCreateBody {
     let labels = owner_labels(&settings.owner).into_iter().chain([(WORKER_ID, spec.worker.clone())]);
     let labels = labels.chain((!gpus.is_empty()).then(|| (GPUS, gpus.join(","))));
     let mut variables = spec.variables();
     variables.insert("HODEI_DATA_DIR".to_owned(), format!("/{DATA}/agent"));
+
     ContainerCreateBody {
         image: Some(spec.image.clone()),
         entrypoint: Some(vec![format!("{DIRECTORY}/{BINARY}")]),
         cmd: Some(spec.arguments()),
         env: Some(variables.into_iter().map(|(key, value)| format!("{key}={value}")).collect()),
         labels: Some(labels.map(|(key, value)| (key.to_owned(), value)).collect()),
-        // The image's own signal and check are meant for its own entrypoint.
+        // Override the image's stop signal and health check, which are meant for its own entrypoint.
         stop_signal: Some("SIGTERM".to_owned()),
         healthcheck: Some(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..HealthConfig::default() }),
         host_config: Some(host(settings, spec, limits, gpus)),
@@ -65,14 +67,16 @@ fn host(settings: &Settings, spec: &WorkerSpec, limits: &Limits, gpus: &[String]
             ..DeviceRequest::default()
         }]
     });
-    // Otherwise everything is as with `docker run`.
+
+    // Without this label, the container has the default privileges of `docker run`.
     let few_rights = spec.labels.get(NO_NEW_PRIVILEGES).is_some_and(|value| value == "true");
-    // The agent's own messages: output of jobs does not come this way.
+    // The container's log can be small: it has the agent's messages, but not the output of jobs.
     let log =
         HashMap::from([("max-size", "1m"), ("max-file", "2")].map(|(key, value)| (key.to_owned(), value.to_owned())));
+
     HostConfig {
         memory: limits.memory.then_some(memory),
-        // The same number means no swap.
+        // This limit covers memory plus swap, so the same value disables swap.
         memory_swap: (limits.memory && limits.swap).then_some(memory),
         nano_cpus: limits.cpu.then_some(cpus),
         pids_limit: limits.processes.then_some(PROCESSES),
@@ -80,21 +84,21 @@ fn host(settings: &Settings, spec: &WorkerSpec, limits: &Limits, gpus: &[String]
         cap_drop: few_rights.then(|| vec!["ALL".to_owned()]),
         cap_add: few_rights.then(|| CAPABILITIES.map(str::to_owned).to_vec()),
         security_opt: few_rights.then(|| vec!["no-new-privileges".to_owned()]),
-        mounts: Some(vec![agent_mount(&settings.agent, true)]),
+        mounts: Some(vec![agent_mount(&settings.agent)]),
         network_mode: settings.network.clone(),
         log_config: Some(HostConfigLogConfig { typ: Some("json-file".to_owned()), config: Some(log) }),
         ..HostConfig::default()
     }
 }
 
-/// The volume with the agent. The engine makes it if it is missing.
-pub(super) fn agent_mount(agent: &Agent, read_only: bool) -> Mount {
+/// A read-only mount of the agent's volume. The engine creates the volume if it is missing.
+pub(super) fn agent_mount(agent: &Agent) -> Mount {
     let labels = HashMap::from([(super::agent::LABEL.to_owned(), "true".to_owned())]);
     Mount {
         typ: Some(MountType::VOLUME),
         source: Some(agent.volume().to_owned()),
         target: Some(DIRECTORY.to_owned()),
-        read_only: Some(read_only),
+        read_only: Some(true),
         volume_options: Some(MountVolumeOptions {
             no_copy: Some(true),
             labels: Some(labels),

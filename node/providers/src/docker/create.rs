@@ -1,7 +1,7 @@
 //! Creates and starts the container of a worker.
 //!
-//! An error here is the image's fault only if its program cannot be started. Any other error is transient and affects no other
-//! image: a container that was removed, a network without free addresses.
+//! An error here is the image's fault only if the agent cannot be started in it. Any other error, such as a removed
+//! container or a network without free addresses, counts as transient and does not affect other images.
 
 use std::{io, time::Duration};
 
@@ -20,7 +20,7 @@ use super::{
 use crate::{Failure, FailureKind, Observed, Phase, PullPolicy, Step, Steps, WorkerSpec, worker_name};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Held from the choice of GPUs until the engine knows the container that has them.
+/// Held from choosing GPUs until their container exists, so that two workers cannot choose the same GPU.
 static CHOOSING: Mutex<()> = Mutex::const_new(());
 
 impl Docker {
@@ -47,12 +47,13 @@ impl Docker {
         if known.phase != Phase::Created {
             return Ok(known);
         }
+
         self.start(client, &known.id, &spec.image).await?;
         steps(Step::Started);
         self.find(client, &known.id).await
     }
 
-    /// Waits for a container that must be there: engines take its name some time before they show it.
+    /// Waits until a new container is visible. Engines reserve a container's name before it can be inspected.
     async fn find(&self, client: &Client, id: &str) -> Result<Observed, Failure> {
         let by = Instant::now() + CALL_TIMEOUT;
         loop {
@@ -72,12 +73,13 @@ impl Docker {
         let _choosing = if spec.size.gpus > 0 { Some(CHOOSING.lock().await) } else { None };
         let gpus = if spec.size.gpus > 0 { free_gpus(client, spec.size.gpus).await? } else { Vec::new() };
         let body = container::body(&self.settings, spec, limits, &gpus);
+
         match client.call(START_TIMEOUT, client.docker.create_container(Some(options), body)).await {
             Ok(_) => Ok(()),
             // Another call for the same worker was faster.
             Err(refusal) if refusal.is_conflict() => Ok(()),
             Err(refusal) if refusal.is_late() => Err(late("created")),
-            // Somebody has removed the image since this call has seen it, and it can be pulled again.
+            // The image was removed after the check. That is permanent only if it may not be pulled again.
             Err(refusal) if refusal.is_missing() && spec.pull == PullPolicy::Never => {
                 Err(refusal.or_kind(FailureKind::ImageMissing))
             }
@@ -89,13 +91,16 @@ impl Docker {
         agent::install(client, &self.settings.agent, &self.maker, id, image).await?;
         let data = data_directory().map_err(|error| Failure::new(FailureKind::Refused, error.to_string()))?;
         client.upload(id, "/", data).await?;
+
         let Err(refusal) = client.call(START_TIMEOUT, client.docker.start_container(id, None)).await else {
             return Ok(());
         };
         if refusal.is_late() {
             return Err(late("started"));
         }
-        // It will never start. Without force, the engine refuses to remove one that another call has started.
+
+        // The container will never start, so remove it. Without `force`, this is safe even if another call has started
+        // it.
         let options = RemoveContainerOptionsBuilder::default().v(true).build();
         if let Err(kept) = client.call(CALL_TIMEOUT, client.docker.remove_container(id, Some(options))).await {
             tracing::debug!(container = id, error = %Failure::from(kept), "cannot remove a container that failed to start");
@@ -108,19 +113,20 @@ fn late(what: &str) -> Failure {
     Failure::new(FailureKind::StartTimeout, format!("the container was not {what} within {START_TIMEOUT:?}"))
 }
 
-/// Whether the image's program cannot be started, or something else was wrong.
+/// Classifies an error as the image's fault if the agent cannot be started in it. Unknown errors are transient.
 fn blame(refusal: Refusal) -> Failure {
     const OF_PROGRAM: [&str; 5] =
         ["unable to find user", "unable to find group", "exec: \"", "chdir to cwd", "is not a directory"];
+
     let failure = refusal.or_kind(FailureKind::StartTimeout);
-    let is_of_program = OF_PROGRAM.iter().any(|words| failure.words.contains(words));
+    let is_of_program = OF_PROGRAM.iter().any(|pattern| failure.words.contains(pattern));
     if failure.kind == FailureKind::StartTimeout && is_of_program {
         return Failure { kind: FailureKind::AgentFailed, ..failure };
     }
     failure
 }
 
-/// A directory in which any user can make one, as in `/tmp`.
+/// A tar archive with the directory [`DATA`], which is world-writable like `/tmp`.
 fn data_directory() -> io::Result<Bytes> {
     let mut archive = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();

@@ -1,4 +1,4 @@
-//! Where an engine is, and what to do if this process may not use it.
+//! The address of an engine, and the errors of connecting to it.
 
 use std::{io, os::unix::fs::MetadataExt as _, path::Path, path::PathBuf};
 
@@ -9,9 +9,9 @@ use crate::{Failure, FailureKind};
 
 #[derive(Clone, Debug)]
 pub enum Endpoint {
-    /// On this machine, at a Unix socket.
+    /// A Unix socket on this machine.
     Socket(PathBuf),
-    /// Behind a port, usually of another machine.
+    /// A TCP port, usually on another machine.
     Remote(Remote),
 }
 
@@ -24,7 +24,7 @@ impl Endpoint {
         }
     }
 
-    /// The failure to connect, with the endpoint's name.
+    /// Converts a connection error into a failure that names the endpoint.
     pub(super) fn explain(&self, refusal: Refusal) -> Failure {
         let at = match self {
             Self::Socket(path) if refusal.cause == Some(io::ErrorKind::PermissionDenied) => return forbidden(path),
@@ -36,11 +36,12 @@ impl Endpoint {
     }
 }
 
-/// Names the group that this process's user must be in.
+/// The failure for a socket that this process may not open. It names the group that the user must join.
 fn forbidden(socket: &Path) -> Failure {
     let group = socket.metadata().map(|socket| Gid::from_raw(socket.gid()));
     let group = group.map(|id| Group::from_gid(id).ok().flatten().map_or_else(|| id.to_string(), |group| group.name));
     let user = User::from_uid(geteuid()).ok().flatten().map_or_else(|| geteuid().to_string(), |user| user.name);
+
     let advice = match group {
         Ok(group) => format!(
             "add the user {user} to the group {group} and restart the node; any member of that group can become root on \

@@ -1,13 +1,13 @@
-//! The engine that Docker's own client would use: `DOCKER_HOST`, a context, or the engine of this machine.
+//! Discovers the engine that the Docker CLI would use: `DOCKER_HOST`, a context, or the local engine.
 //!
-//! | read | for |
+//! | source | provides |
 //! | --- | --- |
 //! | `DOCKER_HOST`, `DOCKER_TLS_VERIFY`, `DOCKER_CERT_PATH` | an engine, and the directory with `ca.pem`, `cert.pem` and `key.pem` |
 //! | `DOCKER_CONTEXT`, or `currentContext` in `~/.docker/config.json` | the name of a context |
 //! | `~/.docker/contexts/meta/<hash>/meta.json`, `…/tls/<hash>/docker/*.pem` | the context |
-//! | `$XDG_RUNTIME_DIR/docker.sock` | an engine without root, if the machine has no other |
+//! | `$XDG_RUNTIME_DIR/docker.sock` | a rootless engine, if the machine has no other |
 //!
-//! `DOCKER_CONFIG` names another directory than `~/.docker`.
+//! `DOCKER_CONFIG` overrides the directory `~/.docker`.
 
 use std::{
     fs, io,
@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{Failure, factory::refused};
 
-/// An engine that the user's settings name.
+/// An engine from the user's Docker configuration.
 #[derive(Clone, Debug)]
 pub struct Found {
     /// The value for a provider's setting `host`.
@@ -71,16 +71,19 @@ struct ContextEndpoint {
     host: String,
 }
 
-/// Finds the configured engine. `None`: none is configured, so the default socket applies. `variable` reads the environment. Blocking.
+/// Finds the configured engine. `None`: none is configured, so the default socket applies. `variable` reads the
+/// environment. Blocking.
 pub fn find(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Found>, Failure> {
     let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
     let home = || variable("HOME").map(|home| Path::new(&home).join(".docker"));
     let config = variable("DOCKER_CONFIG").map(PathBuf::from).or_else(home).unwrap_or_default();
+
     if let Some(host) = variable("DOCKER_HOST") {
         let files = variable("DOCKER_CERT_PATH").map_or_else(|| config.clone(), PathBuf::from);
         let wants_tls = variable("DOCKER_TLS_VERIFY").is_some() || variable("DOCKER_TLS").is_some();
         return named(&host, wants_tls.then_some(&*files), "DOCKER_HOST".to_owned()).map(Some);
     }
+
     let chosen = match variable("DOCKER_CONTEXT") {
         Some(name) => name,
         None => read::<Config>(&config.join("config.json"))?.unwrap_or_default().current_context,
@@ -88,6 +91,7 @@ pub fn find(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Found>, 
     if !chosen.is_empty() && chosen != "default" {
         return context(&config, &chosen);
     }
+
     Ok(rootless(variable("XDG_RUNTIME_DIR")))
 }
 
@@ -97,6 +101,7 @@ fn context(config: &Path, name: &str) -> Result<Option<Found>, Failure> {
     let contexts = config.join("contexts");
     let known: Option<Context> = read(&contexts.join("meta").join(&id).join("meta.json"))?;
     let host = known.ok_or_else(|| refused(format!("{by} does not exist")))?.endpoints.docker.host;
+
     let files = contexts.join("tls").join(&id).join("docker");
     if host.is_empty() {
         return Ok(None);
@@ -104,7 +109,7 @@ fn context(config: &Path, name: &str) -> Result<Option<Found>, Failure> {
     named(&host, files.exists().then_some(&*files), by).map(Some)
 }
 
-/// An engine by its address, with the certificates in the directory `files`.
+/// Parses an engine's address, and reads its certificates from `files`.
 fn named(host: &str, files: Option<&Path>, by: String) -> Result<Found, Failure> {
     let refuse = |why: &str| refused(format!("{by} names {host}: {why}"));
     let host = match host.split_once("://") {
@@ -118,10 +123,12 @@ fn named(host: &str, files: Option<&Path>, by: String) -> Result<Found, Failure>
         None if !host.starts_with('/') => host,
         _ => return Err(refuse("expected unix:///PATH or tcp://HOST:PORT")),
     };
+
     let address = host.trim_end_matches('/');
     let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     let port = if files.is_some() { 2376 } else { 2375 };
     let address = if has_port { address.to_owned() } else { format!("{address}:{port}") };
+
     let text = |files: &Path, name: &str| {
         let path = files.join(name);
         fs::read_to_string(&path).map_err(|error| refuse(&format!("{}: {error}", path.display())))
@@ -131,6 +138,7 @@ fn named(host: &str, files: Option<&Path>, by: String) -> Result<Found, Failure>
         Ok(Tls { authority: text(files, "ca.pem")?, certificate: text(files, "cert.pem")?, key })
     };
     let tls = files.map(read).transpose()?;
+
     Ok(Found { host: format!("tcp://{address}"), tls, by })
 }
 

@@ -11,12 +11,14 @@ use crate::{Failure, FailureKind, PullPolicy, Step, Steps, WorkerSpec, check_ima
 
 /// How long a download may make no progress.
 const DOWNLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// The same for unpacking, of which engines report little.
+/// How long unpacking may make no progress. This is long because engines rarely report on unpacking.
 const UNPACK_STALL_TIMEOUT: Duration = Duration::from_secs(1_800);
 
+/// Pulls the image as the pull policy requires, and checks that it runs on the engine's architecture.
 pub(super) async fn ensure(client: &Client, spec: &WorkerSpec, steps: Steps<'_>) -> Result<(), Failure> {
     let missing = |why: &str| Failure::new(FailureKind::ImageMissing, format!("{}: {why}", spec.image));
     check_image(&spec.image).map_err(|expected| missing(&format!("expected {expected}")))?;
+
     let known = if spec.pull == PullPolicy::Always { None } else { client.image(&spec.image).await? };
     let image = match known {
         Some(image) => image,
@@ -32,12 +34,13 @@ pub(super) async fn ensure(client: &Client, spec: &WorkerSpec, steps: Steps<'_>)
             client.image(&spec.image).await?.ok_or_else(removed)?
         }
     };
-    let engine = client.architecture().await?.unwrap_or_default();
-    let image = image.architecture.unwrap_or_default();
-    if runs_on(&image, &engine) {
+
+    let engine_arch = client.architecture().await?.unwrap_or_default();
+    let image_arch = image.architecture.unwrap_or_default();
+    if runs_on(&image_arch, &engine_arch) {
         return Ok(());
     }
-    let words = format!("{} is for {image}, but the engine's architecture is {engine}", spec.image);
+    let words = format!("{} is for {image_arch}, but the engine's architecture is {engine_arch}", spec.image);
     Err(Failure::new(FailureKind::WrongArchitecture, words))
 }
 
@@ -49,11 +52,12 @@ async fn pull(client: &Client, spec: &WorkerSpec) -> Result<(), Failure> {
         password: Some(credential.password.reveal().to_owned()),
         ..DockerCredentials::default()
     });
-    let mut news = client.docker.create_image(Some(options), None, credentials);
+
+    let mut updates = client.docker.create_image(Some(options), None, credentials);
     let mut layers = Layers::default();
     let mut by = Instant::now() + DOWNLOAD_STALL_TIMEOUT;
     loop {
-        match timeout_at(by, news.next()).await {
+        match timeout_at(by, updates.next()).await {
             Ok(None) => return Ok(()),
             Ok(Some(Ok(news))) => {
                 if layers.note(news) {
@@ -74,7 +78,7 @@ async fn pull(client: &Client, spec: &WorkerSpec) -> Result<(), Failure> {
 struct Layers(HashMap<String, (String, Option<i64>)>);
 
 impl Layers {
-    /// Whether this is progress.
+    /// Records an update, and returns whether it shows progress.
     fn note(&mut self, news: CreateImageInfo) -> bool {
         let Some(layer) = news.id else { return true };
         let at = (news.status.unwrap_or_default(), news.progress_detail.and_then(|progress| progress.current));
@@ -82,9 +86,11 @@ impl Layers {
     }
 
     fn stall_timeout(&self) -> Duration {
-        let is = |words: &[&str]| self.0.values().any(|(status, _)| words.iter().any(|word| status.starts_with(word)));
-        let downloads = is(&["Pulling fs layer", "Waiting", "Downloading", "Retrying"]);
-        let unpacks = is(&["Verifying", "Download complete", "Extracting"]);
+        let any_layer_in = |prefixes: &[&str]| {
+            self.0.values().any(|(status, _)| prefixes.iter().any(|prefix| status.starts_with(prefix)))
+        };
+        let downloads = any_layer_in(&["Pulling fs layer", "Waiting", "Downloading", "Retrying"]);
+        let unpacks = any_layer_in(&["Verifying", "Download complete", "Extracting"]);
         if unpacks && !downloads { UNPACK_STALL_TIMEOUT } else { DOWNLOAD_STALL_TIMEOUT }
     }
 }
@@ -103,7 +109,8 @@ fn blame(image: &str, refusal: Refusal) -> Failure {
     }
 }
 
-/// Splits `host:5000/name:tag` and `name@sha256:…`. Without a tag an engine would pull all of them.
+/// Splits a reference into its repository and its tag or digest. The tag defaults to `latest`, because an engine would
+/// otherwise pull every tag.
 fn split(image: &str) -> (&str, &str) {
     if let Some(parts) = image.split_once('@') {
         return parts;
@@ -114,7 +121,7 @@ fn split(image: &str) -> (&str, &str) {
     }
 }
 
-/// An architecture also runs the programs of its 32-bit predecessor. An image that names none runs on all.
+/// An architecture also runs the programs of its 32-bit predecessor. An unknown architecture matches any other.
 fn runs_on(image: &str, engine: &str) -> bool {
     image.is_empty()
         || engine.is_empty()
@@ -147,7 +154,8 @@ mod tests {
         assert!(!runs_on("arm64", "amd64") && !runs_on("amd64", "386"));
     }
 
-    /// What engines say that keep images in containerd. The tests with a real engine show how the classic store words it.
+    /// What engines say that keep images in containerd. The tests with a real engine show how the classic store words
+    /// it.
     #[test]
     fn only_a_registry_that_knows_or_gives_no_image_blames_it() {
         for (words, kind) in [

@@ -1,11 +1,11 @@
-//! From the engine's view of a container to [`Observed`].
+//! Converts the engine's view of a container to [`Observed`].
 
 use bollard::models::{ContainerInspectResponse, ContainerState, ContainerStateStatusEnum as Status};
 
 use super::container::{WORKER_ID, owner_labels};
 use crate::{Exit, Failure, FailureKind, Observed, Owner, Phase};
 
-/// Reads a container of this owner; one of another owner is an error.
+/// The status of a container. Fails if the container belongs to another owner.
 pub(super) fn observe(owner: &Owner, container: &ContainerInspectResponse) -> Result<Observed, Failure> {
     let id = container.id.clone().unwrap_or_default();
     let labels = container.config.as_ref().and_then(|config| config.labels.as_ref());
@@ -16,6 +16,7 @@ pub(super) fn observe(owner: &Owner, container: &ContainerInspectResponse) -> Re
         let words = format!("the container {name} ({id}) does not belong to this provider of this cluster");
         return Err(Failure::new(FailureKind::NotAllowed, words));
     };
+
     let state = container.state.clone().unwrap_or_default();
     Ok(Observed { id, worker: worker.clone(), phase: phase(&state), words: state.error.unwrap_or_default() })
 }
@@ -27,7 +28,7 @@ fn phase(state: &ContainerState) -> Phase {
             out_of_memory: state.oom_killed.unwrap_or_default(),
         }),
         Some(Status::CREATED) => Phase::Created,
-        // Also what is paused, or about to be removed: nothing proves that its processes have ended.
+        // This includes containers that are paused or being removed, whose processes may still exist.
         _ => Phase::Running,
     }
 }

@@ -2,13 +2,13 @@
 
 use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
-use super::{Agent, Docker, Endpoint, Remote, Settings as Engine, Tls};
+use super::{Agent, Docker, Endpoint, Remote, Settings as DockerSettings, Tls};
 use crate::{
     Failure,
     factory::{Kind, Kit, Provider, Setting, Settings, refused},
 };
 
-/// Where Docker listens, unless the setting `host` says otherwise.
+/// The default of the setting `host`.
 pub(super) const SOCKET: &str = "/var/run/docker.sock";
 
 /// Docker engines, on this machine or another one.
@@ -16,26 +16,18 @@ pub const KIND: Kind = Kind {
     name: "docker",
     is_local: |settings| remote_host(settings).is_none_or(is_loopback),
     settings: &[
-        plain("host", "unix:///var/run/docker.sock, or tcp://HOST:2376 for an engine on another machine"),
-        plain("network", "the engine's network that workers join; default: bridge"),
-        plain("agent", "the static agent for workers; default: hodei-agent beside hodei-node"),
-        secret(
+        Setting::plain("host", "unix:///var/run/docker.sock, or tcp://HOST:2376 for an engine on another machine"),
+        Setting::plain("network", "the engine's network that workers join; default: bridge"),
+        Setting::plain("agent", "the static agent for workers; default: hodei-agent beside hodei-node"),
+        Setting::secret(
             "ca",
             "tcp only: secret with the CA of the engine's certificate; without one, the connection has no TLS",
         ),
-        secret("certificate", "tcp only: secret with the client certificate"),
-        secret("key", "tcp only: secret with this certificate's private key"),
+        Setting::secret("certificate", "tcp only: secret with the client certificate"),
+        Setting::secret("key", "tcp only: secret with this certificate's private key"),
     ],
     make,
 };
-
-const fn plain(name: &'static str, about: &'static str) -> Setting {
-    Setting { name, about, is_secret: false }
-}
-
-const fn secret(name: &'static str, about: &'static str) -> Setting {
-    Setting { name, about, is_secret: true }
-}
 
 fn remote_host(settings: &Settings) -> Option<&str> {
     settings.get("host")?.strip_prefix("tcp://")
@@ -51,26 +43,28 @@ fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
     let path = settings.agent(&kit);
     let agent =
         Agent::read(&path).map_err(|error| refused(format!("the agent for workers, {}: {error}", path.display())))?;
+
     let engine = match remote_host(settings) {
         Some(address) => {
-            let text = |name| settings.secret(name).map(|secret| secret.reveal().to_owned());
-            // Engines listen with TLS on this port.
+            // Port 2376 is Docker's TLS port.
             let has_tls = !settings.secret.is_empty() || address.ends_with(":2376");
-            let tls = || -> Result<Tls, Failure> {
-                Ok(Tls {
-                    authority: text("ca")?,
-                    certificate: text("certificate")?,
-                    key: settings.secret("key")?.clone(),
-                })
-            };
-            Endpoint::Remote(Remote { address: address.to_owned(), tls: has_tls.then(tls).transpose()? })
+            let tls = if has_tls { Some(tls_credentials(settings)?) } else { None };
+            Endpoint::Remote(Remote { address: address.to_owned(), tls })
         }
         None => Endpoint::Socket(socket(settings.get("host").unwrap_or(SOCKET))?),
     };
+
     let network = settings.get("network").map(str::to_owned);
-    Ok(Arc::new(Docker::new(Engine { owner: kit.owner, engine, network, agent })))
+    Ok(Arc::new(Docker::new(DockerSettings { owner: kit.owner, engine, network, agent })))
 }
 
+fn tls_credentials(settings: &Settings) -> Result<Tls, Failure> {
+    Ok(Tls {
+        authority: settings.secret("ca")?.reveal().to_owned(),
+        certificate: settings.secret("certificate")?.reveal().to_owned(),
+        key: settings.secret("key")?.clone(),
+    })
+}
 fn socket(host: &str) -> Result<PathBuf, Failure> {
     let path = host.strip_prefix("unix://").unwrap_or(host);
     if path.starts_with('/') {

@@ -1,4 +1,4 @@
-//! What an engine's machine has, and which of its GPUs are free.
+//! The resources of an engine's machine, and which of its GPUs are free.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -37,6 +37,7 @@ impl Limits {
             swap: info.swap_limit != Some(false),
             processes: info.pids_limit != Some(false),
         };
+
         let known = [("CPU", limits.cpu), ("memory", limits.memory), ("process", limits.processes)];
         let lacking: Vec<_> = known.into_iter().filter(|(_, there)| !there).map(|(name, _)| name).collect();
         if !lacking.is_empty() {
@@ -54,6 +55,7 @@ impl Machine {
     pub(super) async fn ask(client: &Client) -> Result<Self, Failure> {
         let info = client.call(CALL_TIMEOUT, client.docker.info()).await?;
         let architecture = client.architecture().await?;
+
         let limits = Limits::of(&info);
         let offer = Capabilities {
             cpu_millis: info.ncpu.and_then(|cores| u64::try_from(cores).ok()).map(|cores| cores * 1_000),
@@ -67,12 +69,15 @@ impl Machine {
     }
 }
 
-/// The first GPUs that no worker has, of any cluster. An engine that is asked for a number of GPUs gives every container the
-/// same ones. It does not say how many there are, but refuses to start a container with one that is missing.
+/// The lowest GPU indexes that no worker of any cluster uses.
+///
+/// GPUs are requested by index, because an engine that is given only a count assigns the same GPUs to every container.
+/// The engine does not report how many it has, but fails to start a container whose GPU does not exist.
 pub(super) async fn free_gpus(client: &Client, wanted: u32) -> Result<Vec<String>, Failure> {
     let filters = HashMap::from([("label", vec![GPUS])]);
     let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
     let containers = client.call(CALL_TIMEOUT, client.docker.list_containers(Some(options))).await?;
+
     let has_ended = |state: Option<State>| matches!(state, Some(State::EXITED | State::DEAD));
     let taken: BTreeSet<u32> = containers
         .into_iter()
@@ -80,6 +85,7 @@ pub(super) async fn free_gpus(client: &Client, wanted: u32) -> Result<Vec<String
         .filter_map(|container| container.labels?.remove(GPUS))
         .flat_map(|gpus| gpus.split(',').filter_map(|gpu| gpu.parse().ok()).collect::<Vec<_>>())
         .collect();
+
     let free = (0..).filter(|gpu| !taken.contains(gpu)).take(wanted as usize);
     Ok(free.map(|gpu: u32| gpu.to_string()).collect())
 }

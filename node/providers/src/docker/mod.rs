@@ -2,16 +2,16 @@
 //!
 //! [`Docker::create`](WorkerLifecycle::create) does this:
 //!
-//! 1. It pulls the image if the pull policy wants that (`image`).
+//! 1. It pulls the image if the pull policy requires it (`image`).
 //! 2. It creates the container `hodei-worker-<id>` with the owner's labels and all limits (`container`).
-//! 3. It makes sure that the volume `hodei-agent-<hash>` holds the agent, which must be a static binary (`agent`). The
-//!    container has the volume read-only, so the image needs nothing for the agent.
+//! 3. It ensures that the volume `hodei-agent-<hash>` holds the agent, which must be a static binary (`agent`). The
+//!    container mounts the volume read-only, so the image need not contain the agent.
 //! 4. It uploads an empty data directory that every user may write to, and starts the container.
 //!
-//! Everything goes through the engine's API, so engines on other machines need nothing else either.
+//! Everything goes through the engine's API, so nothing has to be installed on a remote engine's machine.
 //!
-//! Containers are not removed when they end: their exit has to be read first. Containers with the labels of another owner are
-//! never touched, whatever their name.
+//! Containers are not removed automatically, because their exit status must be read first. Containers with the labels
+//! of another owner are never touched, whatever their name.
 
 mod agent;
 mod client;
@@ -58,19 +58,19 @@ use crate::{
     WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, worker_name,
 };
 
-/// How long an agent may take to end before it is killed.
+/// How long an agent may take to exit before it is killed.
 const STOP_GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// For the engine to remove a container. Large ones take time.
+/// How long the engine may take to remove a container. Removing a large one is slow.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The network of containers that name none.
+/// Docker's default network.
 const BRIDGE: &str = "bridge";
 
-/// A Docker engine as a provider. Nothing is connected before the first call.
+/// A Docker engine as a provider. It connects lazily.
 #[derive(Clone, Debug)]
 pub struct Docker {
     settings: Settings,
     maker: agent::LoaderOwner,
-    /// What the engine's machine has, once it was asked.
+    /// The resources of the engine's machine, cached on first use.
     machine: Arc<OnceCell<Machine>>,
 }
 
@@ -80,7 +80,7 @@ pub struct Settings {
     pub engine: Endpoint,
     /// The engine's network that workers join; `None`: the engine's default.
     pub network: Option<String>,
-    /// The agent for the engine's processors.
+    /// The agent binary for the engine's architecture.
     pub agent: Agent,
 }
 
@@ -90,8 +90,8 @@ impl Docker {
         Self { maker: agent::LoaderOwner::new(&settings.owner), settings, machine: Arc::default() }
     }
 
-    /// The address of the engine's machine on the workers' network. Workers of a local engine reach a node there, if the node
-    /// listens on it.
+    /// The address of the engine's machine on the workers' network. Workers of a local engine reach a node there, if
+    /// the node listens on it.
     ///
     /// # Errors
     /// If the engine does not answer, or the network has no gateway.
@@ -99,6 +99,7 @@ impl Docker {
         let name = self.settings.network.as_deref().unwrap_or(BRIDGE);
         let client = self.connect().await?;
         let network = client.call(CALL_TIMEOUT, client.docker.inspect_network(name, None)).await?;
+
         let ranges = network.ipam.and_then(|ipam| ipam.config).unwrap_or_default();
         let gateway = ranges.into_iter().find_map(|range| match range.gateway {
             Some(gateway) => gateway.parse().ok(),
@@ -107,7 +108,7 @@ impl Docker {
         gateway.ok_or_else(|| Failure::new(FailureKind::Refused, format!("the network {name} has no gateway")))
     }
 
-    /// Removes the agent from the engine, unless a container uses it. The next worker brings it again.
+    /// Removes the agent's volume, unless a container uses it. The next worker reinstalls the agent.
     ///
     /// # Errors
     /// If the engine does not answer.
@@ -120,7 +121,7 @@ impl Docker {
         Client::connect(&self.settings.engine).await
     }
 
-    /// The container if it is there. One of another owner is an error.
+    /// The container's status, if it exists. Fails if the container belongs to another owner.
     async fn own(&self, client: &Client, id: &str) -> Result<Option<Observed>, Failure> {
         let Some(container) = client.inspect(id).await? else { return Ok(None) };
         inspect::observe(&self.settings.owner, &container).map(Some)
@@ -140,6 +141,7 @@ impl Docker {
         if self.own(&client, id).await?.is_none() {
             return Ok(());
         }
+
         let grace = i32::try_from(STOP_GRACE_PERIOD.as_secs()).unwrap_or(i32::MAX);
         let options = StopContainerOptionsBuilder::default().t(grace).build();
         let stopped =
@@ -150,10 +152,11 @@ impl Docker {
     async fn remove(&self, id: &str) -> Result<(), Failure> {
         let client = self.connect().await?;
         let by = Instant::now() + REMOVE_TIMEOUT;
+
         while self.own(&client, id).await?.is_some() {
             let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
             match client.call(REMOVE_TIMEOUT, client.docker.remove_container(id, Some(options))).await {
-                // Somebody else is removing it: wait until it is gone.
+                // Another caller is removing the container. Wait until it is gone.
                 Err(refusal) if refusal.is_conflict() && Instant::now() < by => {
                     tokio::time::sleep(client::POLL_INTERVAL).await;
                 }
@@ -169,6 +172,7 @@ impl Docker {
         let filters = HashMap::from([("label".to_owned(), labels.to_vec())]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
         let containers = client.call(CALL_TIMEOUT, client.docker.list_containers(Some(options))).await?;
+
         let listed = containers.into_iter().filter_map(|container| {
             Some(WorkerEntry { id: container.id?, worker: container.labels?.remove(container::WORKER_ID)? })
         });
@@ -192,8 +196,8 @@ impl Docker {
     }
 }
 
-/// Docker 20.10 names no gateway for its own bridge. It takes the first address of the range, such as 172.17.0.1 of
-/// 172.17.0.0/16.
+/// The first address of a subnet, such as 172.17.0.1 of 172.17.0.0/16. Docker 20.10 uses this address as the gateway of
+/// its default bridge, but does not report it.
 fn first_address(range: &str) -> Option<IpAddr> {
     let network: Ipv4Addr = range.split_once('/')?.0.parse().ok()?;
     network.to_bits().checked_add(1).map(|first| Ipv4Addr::from_bits(first).into())

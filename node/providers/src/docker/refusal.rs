@@ -6,12 +6,12 @@ use bollard::errors::Error;
 
 use crate::{Failure, FailureKind, words::known};
 
-/// A call that the engine has refused or not answered.
+/// A call that the engine has rejected or not answered.
 #[derive(Debug)]
 pub(super) struct Refusal {
-    /// The status of the engine's answer, if it gave one.
+    /// The HTTP status, if the engine responded.
     status: Option<u16>,
-    /// Why the engine could not be asked, if the system said so.
+    /// The underlying I/O error, if any.
     pub(super) cause: Option<io::ErrorKind>,
     failure: Failure,
 }
@@ -26,12 +26,12 @@ impl Refusal {
         self.status == Some(404)
     }
 
-    /// Something of this name is there already, or another call is at work.
+    /// Whether the name is already in use, or another call is changing the object.
     pub(super) fn is_conflict(&self) -> bool {
         self.status == Some(409)
     }
 
-    /// No answer came in time, so nobody knows what the engine has done.
+    /// Whether the call timed out, in which case it may or may not have taken effect.
     pub(super) fn is_late(&self) -> bool {
         self.cause == Some(io::ErrorKind::TimedOut)
     }
@@ -41,7 +41,7 @@ impl Refusal {
         if self.is_missing() { Ok(()) } else { Err(self) }
     }
 
-    /// The failure, with another kind if the engine's words name no particular one.
+    /// Converts to a failure, which gets `kind` unless the engine's message implies a specific kind.
     pub(super) fn or_kind(self, kind: FailureKind) -> Failure {
         if self.failure.kind == FailureKind::Refused { Failure { kind, ..self.failure } } else { self.failure }
     }
@@ -72,7 +72,7 @@ impl From<Error> for Refusal {
             | Error::HyperLegacyError { .. }
             | Error::RequestTimeoutError => {
                 let (words, cause) = causes(&error);
-                // An alert is how a remote engine refuses a certificate.
+                // A remote engine rejects a client certificate with a TLS alert.
                 let is_refused = words.contains("received fatal alert");
                 let kind = if is_refused { FailureKind::NotAllowed } else { FailureKind::Unreachable };
                 Self { status: None, cause, failure: Failure::new(kind, words) }
@@ -82,7 +82,7 @@ impl From<Error> for Refusal {
     }
 }
 
-/// The root cause of an error is the informative one. The others only repeat that a request has failed.
+/// The message of an error's root cause, and its I/O error kind. The outer errors only say that a request failed.
 fn causes(error: &Error) -> (String, Option<io::ErrorKind>) {
     let mut words = error.to_string();
     let mut kind = None;

@@ -19,7 +19,8 @@ use crate::{Failure, FailureKind, Secret};
 pub struct Remote {
     /// `host:port`. The engine's certificate must be for this host.
     pub address: String,
-    /// For an engine that listens with `--tlsverify`. Without this, everybody who reaches the port can use the engine.
+    /// Credentials for an engine that listens with `--tlsverify`. Without TLS, anyone who reaches the port can use the
+    /// engine.
     pub tls: Option<Tls>,
 }
 
@@ -30,15 +31,16 @@ pub struct Tls {
     pub authority: String,
     /// The client certificate, in PEM.
     pub certificate: String,
-    /// Its private key, in PEM.
+    /// The client's private key, in PEM.
     pub key: Secret,
 }
 
 impl Remote {
-    /// Nothing is connected yet: each request gets a connection of its own, as the library does with Unix sockets.
+    /// Builds a client without connecting. Each request opens its own connection, as bollard does for Unix sockets.
     pub(super) fn client(&self, header_timeout: u64) -> Result<Docker, Failure> {
         let unusable =
             |why: String| Failure::new(FailureKind::NotAllowed, format!("the engine at {}: {why}", self.address));
+
         let host = self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let tls = match &self.tls {
@@ -48,6 +50,7 @@ impl Remote {
             }
             None => None,
         };
+
         let engine = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, self.address);
         let address = self.address.clone();
         let transport = move |request| connect(tls.clone(), address.clone(), request);
@@ -57,7 +60,7 @@ impl Remote {
 }
 
 impl Tls {
-    /// The values of the secrets that the settings of a provider name.
+    /// The credentials as secrets, each with the name of the provider setting that refers to it.
     #[must_use]
     pub fn secrets(self) -> [(&'static str, Secret); 3] {
         [("ca", self.authority.into()), ("certificate", self.certificate.into()), ("key", self.key)]
@@ -68,17 +71,20 @@ impl Tls {
             let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
             read.map_err(|error| format!("{what}: {error}"))
         };
-        let mut authorities = RootCertStore::empty();
-        for authority in certificates("the CA certificate", &self.authority)? {
-            authorities.add(authority).map_err(|error| format!("the CA certificate: {error}"))?;
+
+        let mut roots = RootCertStore::empty();
+        for ca in certificates("the CA certificate", &self.authority)? {
+            roots.add(ca).map_err(|error| format!("the CA certificate: {error}"))?;
         }
+
         let certificate = certificates("the certificate", &self.certificate)?;
         let key = PrivateKeyDer::from_pem_slice(self.key.reveal().as_bytes());
         let key = key.map_err(|error| format!("the private key: {error}"))?;
+
         #[expect(deprecated, reason = "ring is the only TLS provider in the build")]
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
         let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
-        let config = builder.with_root_certificates(authorities).with_client_auth_cert(certificate, key);
+        let config = builder.with_root_certificates(roots).with_client_auth_cert(certificate, key);
         config.map_err(|error| format!("the certificate: {error}"))
     }
 }
@@ -101,11 +107,12 @@ async fn send(
     mut request: BollardRequest,
 ) -> Result<Response<Incoming>, Error> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // It ends with the response's body.
+    // The task exits when the response body has been read or dropped.
     tokio::spawn(connection);
+
     let host = HeaderValue::from_str(address).map_err(io::Error::other)?;
     request.headers_mut().insert(HOST, host);
-    // Servers expect the path alone.
+    // Servers expect only the path and query in the request line, not an absolute URI.
     if let Some(path) = request.uri().path_and_query().cloned() {
         *request.uri_mut() = path.into();
     }

@@ -16,7 +16,7 @@ use crate::{Failure, FailureKind, factory::refused};
 
 /// The socket's name in the jail.
 pub(super) const SOCKET: &str = "api.socket";
-/// Firecracker answers at once.
+/// Firecracker normally responds immediately.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn answers(jail: &Path) -> bool {
@@ -31,8 +31,9 @@ pub(super) async fn put(jail: &Path, path: &str, body: &Value) -> Result<(), Fai
     let broken = |error: hyper::Error| Failure::new(FailureKind::Unreachable, format!("Firecracker: {error}"));
     let called = async {
         let (mut sender, connection) = http1::handshake(TokioIo::new(connect(jail).await?)).await.map_err(broken)?;
-        // It ends with the sender.
+        // The task exits when `sender` is dropped.
         tokio::spawn(connection);
+
         let request =
             Request::put(format!("/{path}")).header(HOST, "localhost").header(CONTENT_TYPE, "application/json");
         let request =
@@ -40,11 +41,12 @@ pub(super) async fn put(jail: &Path, path: &str, body: &Value) -> Result<(), Fai
         let response = sender.send_request(request).await.map_err(broken)?;
         if response.status() == StatusCode::NO_CONTENT { Ok(()) } else { Err(fault(path, response).await) }
     };
+
     let late = |_| Err(Failure::new(FailureKind::Unreachable, format!("Firecracker does not answer {path}")));
     timeout(CALL_TIMEOUT, called).await.unwrap_or_else(late)
 }
 
-/// The path of a socket may have 107 bytes, and that of a jail is longer. So the jail is named by its descriptor.
+/// Connects through `/proc/self/fd`, because a socket path is limited to 107 bytes and a jail's path is longer.
 async fn connect(jail: &Path) -> Result<UnixStream, Failure> {
     let connected = async {
         let jail = File::open(jail)?;
@@ -53,13 +55,14 @@ async fn connect(jail: &Path) -> Result<UnixStream, Failure> {
     connected.await.map_err(|error| Failure::new(FailureKind::Unreachable, format!("Firecracker's socket: {error}")))
 }
 
-/// What Firecracker says is wrong with a request.
+/// Converts Firecracker's error response into a failure.
 async fn fault(path: &str, response: Response<Incoming>) -> Failure {
     let (head, mut body) = response.into_parts();
     let mut text = Vec::new();
     while let Some(Ok(frame)) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
         text.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
     }
+
     let fault: Value = serde_json::from_slice(&text).unwrap_or_default();
     let words =
         fault["fault_message"].as_str().map_or_else(|| String::from_utf8_lossy(&text).into_owned(), str::to_owned);

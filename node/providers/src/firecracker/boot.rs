@@ -28,17 +28,18 @@ use crate::{
 pub(super) const MAX_CORES: u64 = 32;
 /// Memory for the guest's kernel and init.
 const KERNEL_MEMORY: u64 = 64 << 20;
-/// The kernel also takes a part of all memory, of which a 64th describes its pages.
+/// The kernel's overhead also grows with the guest's memory: its page descriptors alone take 1/64. Reserve 1/32.
 const KERNEL_SHARE_DIVISOR: u64 = 32;
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The directory that Firecracker sees as its root, or as its working directory if there is no jailer.
 const JAIL: &str = "root";
 /// A marker file: the machine is fully configured and started.
 const BOOTED: &str = "booted";
-/// Little output, exit instead of reboot, and the init of `scripts/firecracker/build-rootfs.sh`.
+/// The kernel command line: print little, exit instead of rebooting, and run the init that
+/// `scripts/firecracker/build-rootfs.sh` installs.
 const ARGUMENTS: &str = "console=ttyS0 reboot=k panic=1 pci=off quiet loglevel=1 init=/.hodei/init";
 
-/// The directory with all that Firecracker may open.
+/// The directory with all files that Firecracker may open.
 pub(super) fn jail(directory: &WorkerDirectory) -> PathBuf {
     directory.path.join(JAIL)
 }
@@ -48,7 +49,7 @@ pub(super) fn is_booted(directory: &WorkerDirectory) -> bool {
 }
 
 impl Firecracker {
-    /// Starts a machine whose lock the caller has.
+    /// Boots a machine. `lock` is the lock of its directory.
     pub(super) async fn boot(
         &self,
         directory: &WorkerDirectory,
@@ -56,6 +57,7 @@ impl Firecracker {
         image: &Path,
         spec: &WorkerSpec,
     ) -> Result<(), Failure> {
+        // Create the tap device and the jail's files.
         let options = self.options.clone();
         let path = directory.path.clone();
         let id = directory.record.id.clone();
@@ -69,33 +71,43 @@ impl Firecracker {
             Ok(tap)
         })
         .await?;
+
         launch(directory, lock, &self.options.command(directory), &[])?;
+        wait_for_api(directory).await?;
+
+        // Firecracker and the guest share one output file, whose last lines must be the guest's, so limit Firecracker's
+        // log to errors. Old releases reject this request unless it names a log file.
         let jail = jail(directory);
-        let begun = Instant::now();
-        while !api::answers(&jail).await {
-            if !directory.is_held()? {
-                let last = directory.tail(1).pop().unwrap_or_default();
-                return Err(refused(format!("Firecracker exited at startup: {last}")));
-            }
-            if begun.elapsed() > LISTEN_TIMEOUT {
-                return Err(Failure::new(
-                    FailureKind::StartTimeout,
-                    format!("Firecracker does not listen in {}", jail.display()),
-                ));
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-        // Firecracker and the guest write into the same file, and the last words there must be the guest's. Old releases refuse this
-        // without a file for the log.
+
         if let Err(failure) = api::put(&jail, "logger", &json!({ "level": "Error" })).await {
             tracing::debug!(%failure, "Firecracker logs more than errors");
         }
         for (path, body) in requests(spec, &tap) {
             api::put(&jail, path, &body).await?;
         }
+
         api::act(&jail, "InstanceStart").await?;
         fs::write(directory.path.join(BOOTED), "").map_err(|error| failed(&directory.path, &error))
     }
+}
+
+/// Waits until a new Firecracker process listens on its API socket.
+async fn wait_for_api(directory: &WorkerDirectory) -> Result<(), Failure> {
+    let jail = jail(directory);
+    let begun = Instant::now();
+
+    while !api::answers(&jail).await {
+        if !directory.is_held()? {
+            let last_line = directory.tail(1).pop().unwrap_or_default();
+            return Err(refused(format!("Firecracker exited at startup: {last_line}")));
+        }
+        if begun.elapsed() > LISTEN_TIMEOUT {
+            let words = format!("Firecracker does not listen in {}", jail.display());
+            return Err(Failure::new(FailureKind::StartTimeout, words));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// The API requests that configure a machine. Paths are relative to the jail.
@@ -120,12 +132,13 @@ fn requests(spec: &WorkerSpec, tap: &Tap) -> [(&'static str, Value); 5] {
     ]
 }
 
-/// Puts the files into the jail, for the jail's user. Blocking.
+/// Writes the kernel and the drives into the jail, owned by the jail's user. Blocking.
 fn fill(jail: &Path, options: &Options, image: &Path, settings: &[u8], user: u32) -> io::Result<()> {
     fs::create_dir_all(jail)?;
     copy(&options.kernel, &jail.join("kernel"))?;
     copy(image, &jail.join("rootfs"))?;
     fs::write(jail.join("settings"), settings)?;
+
     for (file, mode) in [("kernel", 0o400), ("rootfs", 0o600), ("settings", 0o400)] {
         fs::set_permissions(jail.join(file), Permissions::from_mode(mode))?;
         if options.jailer.is_some() {
@@ -135,7 +148,7 @@ fn fill(jail: &Path, options: &Options, image: &Path, settings: &[u8], user: u32
     Ok(())
 }
 
-/// Root file systems are sparse, and some file systems support reflinks.
+/// Copies with `cp`, which keeps root file systems sparse and uses reflinks where possible.
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let mut command = Command::new("cp");
     command.args(["--sparse=always", "--reflink=auto", "--"]).arg(from).arg(to).stdin(Stdio::null());
@@ -143,6 +156,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
     if done.status.success() {
         return Ok(());
     }
+
     let said = String::from_utf8_lossy(&done.stderr).trim().to_owned();
     let kind =
         if said.ends_with("No space left on device") { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
@@ -150,7 +164,7 @@ fn copy(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 impl Options {
-    /// Starts Firecracker, which is the same process as the jailer.
+    /// The command line that starts Firecracker. The jailer execs Firecracker, so there is one process either way.
     fn command(&self, directory: &WorkerDirectory) -> Vec<OsString> {
         let name = directory.path.file_name().unwrap_or_default().to_owned();
         let api = ["--api-sock".into(), api::SOCKET.into()];
@@ -158,6 +172,7 @@ impl Options {
             let there = ["env".into(), "-C".into(), JAIL.into(), self.binary.clone().into()];
             return there.into_iter().chain(["--id".into(), name]).chain(api).collect();
         };
+
         let user = OsString::from(network::user(&directory.record.id).to_string());
         let mut command =
             vec![jailer.clone().into(), "--id".into(), name, "--exec-file".into(), self.binary.clone().into()];
@@ -172,20 +187,27 @@ impl Options {
         blocking(move || {
             let missing = |path: &Path| refused(format!("{} is missing", path.display()));
             for path in [Some(&options.binary), options.jailer.as_ref(), Some(&options.kernel)].into_iter().flatten() {
-                path.is_file().then_some(()).ok_or_else(|| missing(path))?;
+                if !path.is_file() {
+                    return Err(missing(path));
+                }
             }
-            options.rootfs.exists().then_some(()).ok_or_else(|| missing(&options.rootfs))?;
+            if !options.rootfs.exists() {
+                return Err(missing(&options.rootfs));
+            }
+
             let program = fs::read(&options.binary).map_err(|error| failed(&options.binary, &error))?;
             if options.jailer.is_some() && needs_libraries(&program) {
                 let words =
                     format!("{} is not linked statically, and its jail has no libraries", options.binary.display());
                 return Err(refused(words));
             }
+
             let kvm = Path::new("/dev/kvm");
             File::options().read(true).write(true).open(kvm).map_err(|error| failed(kvm, &error))?;
-            let said = Command::new(&options.binary).arg("--version").stdin(Stdio::null()).output();
-            let said = said.map_err(|error| failed(&options.binary, &error))?;
-            Ok(String::from_utf8_lossy(&said.stdout).lines().next().unwrap_or_default().to_owned())
+
+            let output = Command::new(&options.binary).arg("--version").stdin(Stdio::null()).output();
+            let output = output.map_err(|error| failed(&options.binary, &error))?;
+            Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default().to_owned())
         })
         .await
     }

@@ -1,14 +1,14 @@
 //! The drive with a worker's settings: a shell script for the init of the root file system, followed by zeros.
 //!
-//! The drive has no file system, so nothing but a file is needed to make it. The jobs of the worker can read it, as they can read
-//! the environment of their agent.
+//! The drive has no file system, so creating it needs no tools. The worker's jobs can read it, just as they can read
+//! their agent's environment.
 
 use std::{fmt::Write as _, fs, net::Ipv4Addr};
 
-use crate::{WorkerSpec, worker_name};
+use crate::{WorkerSpec, custom::quote, worker_name};
 
-/// The files that list name servers. The first may name only a local stub resolver, which guests cannot reach; the others have the
-/// upstream servers of systemd-resolved and NetworkManager.
+/// The files that list name servers. The first may name only a local stub resolver, which guests cannot reach; the
+/// others have the upstream servers of systemd-resolved and NetworkManager.
 const RESOLVERS: [&str; 3] =
     ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf", "/run/NetworkManager/no-stub-resolv.conf"];
 const SECTOR: usize = 512;
@@ -25,26 +25,24 @@ pub(super) fn content(spec: &WorkerSpec, address: Ipv4Addr, gateway: Ipv4Addr) -
         // Writing to a String cannot fail.
         let _ = writeln!(script, "{variable}={}", quote(value));
     }
+
     for (variable, value) in spec.variables() {
         let _ = writeln!(script, "export {variable}={}", quote(&value));
     }
     let arguments: Vec<String> = spec.arguments().iter().map(|argument| quote(argument)).collect();
     let _ = writeln!(script, "set -- {}", arguments.join(" "));
+
     let mut content = script.into_bytes();
     content.resize(content.len().next_multiple_of(SECTOR), 0);
     content
 }
 
-fn quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
-
-/// The name servers of the first file that has some that guests can reach.
+/// The name servers from the first file that lists any that guests can reach.
 fn first_nameservers(files: impl Iterator<Item = String>) -> String {
     files.map(|file| nameservers(&file)).find(|servers| !servers.is_empty()).unwrap_or_default()
 }
 
-/// The name servers in a file that guests can reach.
+/// The name servers in a `resolv.conf`, except for loopback addresses, which guests cannot reach.
 fn nameservers(resolv: &str) -> String {
     let named = resolv.lines().filter_map(|line| line.strip_prefix("nameserver")?.split_whitespace().next());
     named.filter(|server| !server.starts_with("127.") && *server != "::1").collect::<Vec<_>>().join(" ")

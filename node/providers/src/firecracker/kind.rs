@@ -8,28 +8,27 @@ use crate::{
     factory::{Kind, Kit, Provider, Setting, Settings, refused},
 };
 
-/// The environment variable of the node that names the program, unless it is in the search path. It is no setting, because
-/// whoever may add a provider must not be able to run any program.
+/// The environment variable with Firecracker's path, which overrides the search in `PATH`. This is not a setting,
+/// because the right to add a provider must not allow running arbitrary programs.
 const BINARY: &str = "HODEI_FC_BIN";
-/// The address of the node's machine, unless the setting `address` names another.
+/// The default of the setting `address`: the host's address on the workers' network.
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 1);
 
-/// Virtual machines of Firecracker.
+/// Firecracker virtual machines.
 pub const KIND: Kind = Kind {
     name: "firecracker",
     is_local: |_| true,
     settings: &[
-        plain("kernel", "an uncompressed Linux kernel"),
-        plain("rootfs", "a file of scripts/firecracker/build-rootfs.sh, or a directory with one for each image"),
-        plain("address", "this machine's address on the workers' network, a /16; default: 172.30.0.1"),
-        plain("jailer", "no: run Firecracker without the jailer, which is for tests only"),
+        Setting::plain("kernel", "an uncompressed Linux kernel"),
+        Setting::plain(
+            "rootfs",
+            "a file of scripts/firecracker/build-rootfs.sh, or a directory with one for each image",
+        ),
+        Setting::plain("address", "this machine's address on the workers' network, a /16; default: 172.30.0.1"),
+        Setting::plain("jailer", "no: run Firecracker without the jailer, which is for tests only"),
     ],
     make,
 };
-
-const fn plain(name: &'static str, about: &'static str) -> Setting {
-    Setting { name, about, is_secret: false }
-}
 
 fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
     let path = |name| settings.get(name).map(PathBuf::from).ok_or_else(|| refused(format!("{name}: expected a path")));
@@ -43,6 +42,7 @@ fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
         Some(text) => text.parse().map_err(|error| refused(format!("address: {text}: {error}")))?,
         None => GATEWAY,
     };
+
     let options = Options {
         owner: kit.owner,
         jailer,

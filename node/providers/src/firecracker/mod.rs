@@ -1,15 +1,15 @@
-//! Workers as virtual machines of Firecracker, on the node's own machine.
+//! Workers as Firecracker virtual machines on the node's machine.
 //!
-//! A machine has a directory and a lock as workers that are processes have ([`crate::process`]): here the process is Firecracker,
-//! or the jailer that becomes Firecracker. To make one (`boot`):
+//! Like a process worker ([`crate::process`]), a machine has a directory and a lock. Its process is Firecracker, or the
+//! jailer, which execs Firecracker. To create a machine (`boot`):
 //!
 //! 1. A tap device on the bridge of this provider gets an address (`network`).
-//! 2. The jail gets the kernel, a copy of the image's root file system, and a small read-only drive with the agent's settings
-//!    (`drive`).
-//! 3. Firecracker starts and is told of all this over its socket (`api`).
+//! 2. The jail gets the kernel, a copy of the image's root file system, and a small read-only drive with the agent's
+//!    settings (`drive`).
+//! 3. Firecracker starts and is configured over its socket (`api`).
 //!
-//! `scripts/firecracker/build-rootfs.sh` makes root file systems from Docker images. Their init reads the drive, runs the agent,
-//! and prints its exit code on the console, which is the worker's output.
+//! `scripts/firecracker/build-rootfs.sh` builds root file systems from Docker images. Their init reads the drive, runs
+//! the agent, and prints its exit code on the console, which is the worker's output.
 
 mod api;
 mod boot;
@@ -34,20 +34,20 @@ use crate::{
     process::{POLL_INTERVAL, Processes, STOP_GRACE_PERIOD, WorkerDirectory, blocking, kill},
 };
 
-/// How long another call may take to start a machine. After that, its node is taken to have died meanwhile.
+/// How long another call may take to boot a machine. After that, its node is assumed to have died.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(30);
-/// What init prints once the agent has ended, before the exit code.
+/// The prefix of the line in which init prints the agent's exit code.
 const ENDED: &str = "hodei-init: exit code ";
-/// What the kernel prints if it cannot go on, before less important lines.
+/// Marks the line with the cause of a kernel panic. Less useful lines follow it.
 const PANIC: &str = "Kernel panic";
-/// How many lines the kernel may print at the end.
+/// How many lines the kernel may print while the guest shuts down.
 const AFTER: u32 = 20;
 
 /// Firecracker as a provider.
 #[derive(Clone, Debug)]
 pub struct Firecracker {
     options: Options,
-    /// Keeps the directories of the machines.
+    /// Manages the machines' directories.
     processes: Processes,
 }
 
@@ -55,7 +55,7 @@ pub struct Firecracker {
 pub struct Options {
     pub owner: Owner,
     pub binary: PathBuf,
-    /// The program `jailer`; `None`: machines run as the node's user, with all that this user may do.
+    /// The path of the jailer. Without it, Firecracker runs with all rights of the node's user.
     pub jailer: Option<PathBuf>,
     /// An uncompressed kernel.
     pub kernel: PathBuf,
@@ -71,7 +71,7 @@ impl Firecracker {
     /// Nothing is started before the first worker.
     #[must_use]
     pub fn new(options: Options) -> Self {
-        // The jailer wants the program's name between its base directory and the machine's.
+        // The jailer uses the layout `<base directory>/<program name>/<machine>`.
         let name = options.binary.file_name().unwrap_or_default();
         let directory = options.directory.join(name);
         let processes = Processes::new(options.owner.clone(), options.binary.clone(), directory);
@@ -86,12 +86,14 @@ impl Firecracker {
         if is_new {
             steps(Step::Created);
         }
+
         let begun = Instant::now();
         loop {
             let observed = observe(&directory)?;
             if observed.phase != Phase::Created {
                 return Ok(observed);
             }
+
             if let Some(lock) = directory.lock()? {
                 if let Err(failure) = self.boot(&directory, lock, &image, spec).await {
                     self.remove(&directory.record.id).await?;
@@ -100,6 +102,8 @@ impl Firecracker {
                 steps(Step::Started);
                 return observe(&directory);
             }
+
+            // Another call holds the lock and is booting the machine.
             if begun.elapsed() > BOOT_TIMEOUT {
                 self.remove(&directory.record.id).await?;
                 return Err(refused("the machine was started, but its node died before configuring it"));
@@ -112,10 +116,13 @@ impl Firecracker {
         let directories = self.processes.directories.clone();
         let id = id.to_owned();
         let Some(directory) = blocking(move || directories.with_id(&id)).await? else { return Ok(()) };
-        // Init then stops the agent. If nothing listens, the machine has exited or will be killed.
+
+        // On Ctrl-Alt-Del, init stops the agent. If the request fails, the machine has already exited or is killed
+        // below.
         if let Err(failure) = api::act(&boot::jail(&directory), "SendCtrlAltDel").await {
             tracing::debug!(%failure, "cannot ask a machine to shut down");
         }
+
         let begun = Instant::now();
         while directory.is_held()? {
             if begun.elapsed() > STOP_GRACE_PERIOD {
@@ -144,12 +151,13 @@ fn observe(directory: &WorkerDirectory) -> Result<Observed, Failure> {
     let mut observed = directory.observe()?;
     match observed.phase {
         Phase::Running if !boot::is_booted(directory) => observed.phase = Phase::Created,
-        // Firecracker exited cleanly, so the guest has shut down.
+        // Firecracker exited cleanly, so the guest has shut down. The agent's exit code is on the console.
         Phase::Exited(Exit { code: 0, .. }) => {
             let said = directory.tail(AFTER);
             let ended = said.iter().rposition(|line| line.contains(ENDED));
             let code = ended.and_then(|at| said[at].rsplit_once(ENDED)?.1.trim().parse().ok());
             observed.phase = Phase::Exited(Exit { code: code.unwrap_or(1), out_of_memory: false });
+
             if code != Some(0) {
                 let said = &said[..ended.unwrap_or(said.len())];
                 let panic = said.iter().rfind(|line| line.contains(PANIC));
@@ -233,7 +241,7 @@ impl WorkerNetwork for Firecracker {
 impl Provider for Firecracker {}
 
 impl Options {
-    /// The root file system for a worker, if the worker can be made here.
+    /// The root file system for a worker. Fails if Firecracker cannot run the worker.
     fn image(&self, spec: &WorkerSpec) -> Result<PathBuf, Failure> {
         if spec.size.gpus > 0 {
             return Err(Failure::new(FailureKind::NoGpu, "Firecracker's machines have no GPUs"));
@@ -242,6 +250,7 @@ impl Options {
             let words = format!("Firecracker's machines have at most {} cores", boot::MAX_CORES);
             return Err(Failure::new(FailureKind::Unschedulable, words));
         }
+
         match (self.rootfs.is_dir(), &*spec.image) {
             (false, "") => Ok(self.rootfs.clone()),
             (false, image) => {

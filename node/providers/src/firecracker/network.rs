@@ -1,24 +1,25 @@
-//! The network of the virtual machines: a bridge, and a tap device for each machine. Machines reach this one and, if it forwards,
-//! others, but not each other. All functions are blocking and may be repeated.
+//! The network of the virtual machines: a bridge, and a tap device for each guest. Guests can reach the host, and other
+//! networks if the host forwards packets, but not each other. All functions are blocking and idempotent.
 
-use std::{net::Ipv4Addr, process::Command};
+use std::{net::Ipv4Addr, process::Command, time::Duration};
 
 use nix::net::if_::if_nametoindex;
 use sha2::{Digest as _, Sha256};
 
 use crate::{Failure, FailureKind, factory::refused};
 
-/// All providers of this kind on a machine share it.
+/// The bridge that all Firecracker providers on a host share.
 const BRIDGE: &str = "hodei-fc";
-/// The first address of a machine. Those before it are this machine's and its owner's.
+/// The offset of the first guest address in the /16. Lower addresses are reserved for the host and its administrator.
 const FIRST: u32 = 256;
-/// How many addresses follow, except the last one, which is for broadcasts.
+/// The number of guest addresses. It excludes the broadcast address.
 const ADDRESSES: u32 = (1 << 16) - FIRST - 1;
-/// User ids of jailed machines begin here, far from those of people and containers.
+/// The first uid of jails, far from the uids of users and containers.
 const FIRST_USER: u32 = 2_000_000_000;
 
-/// How often to check whether a device is gone, and the interval.
-const REMOVAL_POLLING: (u32, std::time::Duration) = (20, std::time::Duration::from_millis(50));
+/// How many times to check whether a device is gone.
+const REMOVAL_POLLS: u32 = 20;
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(super) struct Tap {
@@ -39,7 +40,7 @@ fn hash(id: &str) -> u32 {
     u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]])
 }
 
-/// The user and group of a worker's jail, which no other worker has.
+/// The uid and gid of a worker's jail. Each worker gets its own.
 pub(super) fn user(id: &str) -> u32 {
     FIRST_USER + hash(id) % 100_000_000
 }
@@ -53,7 +54,7 @@ fn index(name: &str) -> Option<u32> {
     if_nametoindex(name).ok()
 }
 
-/// Makes sure that there is a bridge with this address.
+/// Ensures that the bridge exists and has this address.
 pub(super) fn bridge(gateway: Ipv4Addr) -> Result<(), Failure> {
     if index(BRIDGE).is_none() {
         ip(&["link", "add", BRIDGE, "type", "bridge"]).or_else(|failure| exists(BRIDGE, failure))?;
@@ -62,9 +63,10 @@ pub(super) fn bridge(gateway: Ipv4Addr) -> Result<(), Failure> {
     ip(&["link", "set", BRIDGE, "up"])
 }
 
-/// Makes the device of a worker, which only the worker's user may open.
+/// Creates a worker's tap device, which only the worker's user may open.
 pub(super) fn add(id: &str, gateway: Ipv4Addr, user: u32) -> Result<Tap, Failure> {
     bridge(gateway)?;
+
     let name = tap_name(id);
     if index(&name).is_none() {
         let user = user.to_string();
@@ -72,7 +74,8 @@ pub(super) fn add(id: &str, gateway: Ipv4Addr, user: u32) -> Result<Tap, Failure
     }
     ip(&["link", "set", &name, "master", BRIDGE, "up"])?;
     ip(&["link", "set", &name, "type", "bridge_slave", "isolated", "on"])?;
-    // No two devices have the same index at a time, so no two machines get the same address until all have been used.
+
+    // Interface indexes are unique, so addresses derived from them do not collide until the range wraps around.
     let index = index(&name).ok_or_else(|| refused(format!("the network device {name} is gone")))?;
     let network = gateway.to_bits() & 0xFFFF_0000;
     Ok(Tap { name, address: Ipv4Addr::from_bits(network + FIRST + index % ADDRESSES) })
@@ -84,17 +87,18 @@ pub(super) fn remove(id: &str) -> Result<(), Failure> {
         return Ok(());
     }
     let Err(failure) = ip(&["link", "delete", &name]) else { return Ok(()) };
+
     // Another call may be removing the device, which takes the kernel a moment.
-    for _ in 0..REMOVAL_POLLING.0 {
+    for _ in 0..REMOVAL_POLLS {
         if index(&name).is_none() {
             return Ok(());
         }
-        std::thread::sleep(REMOVAL_POLLING.1);
+        std::thread::sleep(REMOVAL_POLL_INTERVAL);
     }
     Err(failure)
 }
 
-/// Another call may have made the device.
+/// Ignores a failure to create a device if a concurrent call has created it.
 fn exists(name: &str, failure: Failure) -> Result<(), Failure> {
     if index(name).is_some() { Ok(()) } else { Err(failure) }
 }
@@ -105,8 +109,9 @@ fn ip(arguments: &[&str]) -> Result<(), Failure> {
     if done.status.success() {
         return Ok(());
     }
+
     let said = String::from_utf8_lossy(&done.stderr);
-    // It may have been killed.
+    // If `ip` was killed, it has printed nothing.
     let said = if said.is_empty() { done.status.to_string().into() } else { said };
     let kind = if said.contains("not permitted") { FailureKind::NotAllowed } else { FailureKind::Refused };
     Err(Failure::new(kind, format!("ip {}: {said}", arguments.join(" "))))

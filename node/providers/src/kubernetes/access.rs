@@ -1,7 +1,8 @@
 //! How the provider reaches the API server.
 //!
-//! Only the secret that the settings name is used, or the service account of the Pod that the node runs in. The machine's own
-//! kubeconfig and its proxy variables are never read, and a kubeconfig cannot make the node run a program or read a file.
+//! Only the secret that the settings name is used, or the service account of the Pod that the node runs in. The
+//! machine's own kubeconfig and its proxy variables are never read, and a kubeconfig cannot make the node run a program
+//! or read a file.
 
 use kube::{
     Client, Config,
@@ -21,7 +22,7 @@ const QUEUE: usize = 1_024;
 pub enum Access {
     Kubeconfig {
         text: Secret,
-        /// Which of its contexts to use; `None`: its current one.
+        /// The context to use. `None` means the kubeconfig's current context.
         context: Option<String>,
     },
     /// The service account of the Pod that this node runs in.
@@ -29,7 +30,7 @@ pub enum Access {
 }
 
 impl Access {
-    /// Checks what can be checked without the server.
+    /// Builds and validates the client configuration without contacting the server.
     pub(super) fn config(&self) -> Result<Config, Failure> {
         let mut config = match self {
             Self::Kubeconfig { text, context } => read(text, context.as_deref())?,
@@ -39,12 +40,14 @@ impl Access {
                 ))
             })?,
         };
-        // The client's own retries can outlast a call's timeout, which would lose the server's message. `BusyRetries` retries instead.
+
+        // The client's own retries can outlast a call's timeout, which would lose the server's message. `BusyRetries`
+        // retries instead.
         config.default_retry = false;
         Ok(config)
     }
 
-    /// Nothing is connected before the first request. Needs a tokio runtime.
+    /// Builds a client that connects lazily, and returns it with its default namespace. Needs a tokio runtime.
     pub(super) fn client(&self) -> Result<(Client, String), Failure> {
         let config = self.config()?;
         let namespace = config.default_namespace.clone();
@@ -55,32 +58,34 @@ impl Access {
 }
 
 fn read(text: &Secret, context: Option<&str>) -> Result<Config, Failure> {
-    // Errors of the parser can quote the text, which is secret.
+    // Drop the parser's error, which could quote the secret.
     let mut kubeconfig =
         Kubeconfig::from_yaml(text.reveal()).map_err(|_| refused("kubeconfig: the secret is not a kubeconfig"))?;
     if let Some(context) = context {
         kubeconfig.current_context = Some(context.to_owned());
     }
+
     let users = kubeconfig.auth_infos.iter().filter_map(|user| user.auth_info.as_ref());
-    let clusters = kubeconfig.clusters.iter().filter_map(|cluster| cluster.cluster.as_ref());
-    if let Some(field) = users.filter_map(foreign_to_users).chain(clusters.filter_map(foreign_to_clusters)).next() {
+    let mut clusters = kubeconfig.clusters.iter().filter_map(|cluster| cluster.cluster.as_ref());
+    let mut local_fields = users.filter_map(foreign_to_users).chain(clusters.clone().filter_map(foreign_to_clusters));
+    if let Some(field) = local_fields.next() {
         let words = format!(
             "kubeconfig: {field} refers to a file or program on one machine, but any node can lead: use a token, or certificates as data \
              (`kubectl config view --raw --flatten`)"
         );
         return Err(refused(words));
     }
-    let proxy =
-        kubeconfig.clusters.iter().any(|cluster| cluster.cluster.as_ref().is_some_and(|c| c.proxy_url.is_some()));
-    if proxy {
+    if clusters.any(|cluster| cluster.proxy_url.is_some()) {
         return Err(refused("kubeconfig: proxy-url is not supported"));
     }
+
     let mut config = Config::try_from(kubeconfig).map_err(|error| refused(format!("kubeconfig: {error}")))?;
-    // It comes from the machine's variables.
+    // Ignore the proxy that `kube` has taken from the node's environment.
     config.proxy_url = None;
     Ok(config)
 }
 
+/// The first field of a kubeconfig user that refers to a local file or program.
 fn foreign_to_users(user: &AuthInfo) -> Option<&'static str> {
     [
         (user.exec.is_some(), "exec"),

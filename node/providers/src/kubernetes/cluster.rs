@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{Failure, Owner};
 
-/// For calls that a server answers immediately.
+/// The timeout of calls that the API server answers immediately.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A namespace of a cluster.
@@ -44,7 +44,7 @@ impl Cluster {
         call(self.pods.get_opt(name)).await
     }
 
-    /// Everything of a Secret but its content.
+    /// A Secret's metadata, without its content.
     pub(super) async fn secret(&self, name: &str) -> Result<Option<PartialObjectMeta<Secret>>, Failure> {
         Ok(call(self.secrets.get_metadata_opt(name)).await?)
     }
@@ -62,20 +62,20 @@ impl Cluster {
         call(self.secrets.patch_metadata(&pod.name, &PatchParams::default(), &patch)).await.map(drop)
     }
 
-    /// Has the kubelet end the Pod's containers with their grace period. The Pod stays, so its exit can be read.
+    /// Makes the kubelet stop the Pod's containers gracefully. The Pod remains, so its exit status can be read.
     pub(super) async fn end(&self, pod: &Id) -> Result<(), Refusal> {
-        // A patch with another UID than the Pod's is refused.
+        // The UID is a precondition: the server rejects the patch if the Pod was replaced.
         let patch = Patch::Merge(json!({"metadata": {"uid": pod.uid}, "spec": {"activeDeadlineSeconds": 1}}));
         call(self.pods.patch(&pod.name, &PatchParams::default(), &patch)).await.map(drop)
     }
 
-    /// The Pod's events; none without the permission to read them.
+    /// The Pod's events. Empty if they cannot be read, for example for lack of permission.
     pub(super) async fn events(&self, pod: &Id) -> PodEvents {
         let about = ListParams::default().fields(&format!("involvedObject.uid={}", pod.uid));
         PodEvents::new(call(self.events.list(&about)).await.map(|events| events.items).unwrap_or_default())
     }
 
-    /// The last lines of the agent; none if it was never started or is gone.
+    /// The last lines of the agent's output. Empty if the agent never started or the Pod is gone.
     pub(super) async fn tail(&self, name: &str, lines: u32) -> Result<Vec<String>, Failure> {
         let wanted =
             LogParams { container: Some(CONTAINER.to_owned()), tail_lines: Some(lines.into()), ..LogParams::default() };
@@ -87,7 +87,7 @@ impl Cluster {
     }
 }
 
-/// Removes exactly this object, at once.
+/// Parameters that delete an object without a grace period, and only if its UID matches.
 pub(super) fn exactly(id: &Id) -> DeleteParams {
     let preconditions = Preconditions { uid: Some(id.uid.clone()), resource_version: None };
     DeleteParams::background().grace_period(0).preconditions(preconditions)

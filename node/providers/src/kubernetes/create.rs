@@ -15,30 +15,40 @@ use super::{
 };
 use crate::{Failure, FailureKind, Observed, Phase, Steps, WorkerSpec, worker_name};
 
-/// The first and the longest interval at which a starting Pod is polled.
-pub(super) const POLL_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
-/// How often to create an object that the server refuses because others change the same quota.
+/// The interval for polling a starting Pod grows from this minimum to the maximum.
+pub(super) const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How many times to try creating an object if concurrent updates of a quota cause conflicts.
 const TRIES: u32 = 5;
+
+pub(super) fn next_poll_interval(interval: Duration) -> Duration {
+    interval.mul_f64(1.15).min(MAX_POLL_INTERVAL)
+}
 
 impl Kubernetes {
     pub(super) async fn make(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
         let begun = Instant::now();
-        let mut words = WaitReporter::new(steps);
+        let mut reporter = WaitReporter::new(steps);
         let cluster = self.connect().await?;
+
         let name = worker_name(&spec.worker);
         let known = match self.own_pod(&cluster, &name).await? {
             Some(known) => known,
-            None => self.begin(&cluster, spec, begun + self.wait_limit(spec), &mut words).await?,
+            None => self.begin(&cluster, spec, begun + self.wait_limit(spec), &mut reporter).await?,
         };
         if known.phase != Phase::Created {
             return Ok(known);
         }
+
         let id = Id::read(&known.id);
         let started = match cluster.adopt(&id).await {
-            // A Secret that is missing shows in the Pod's status, and one without an owner is removed with the Pod.
+            // Two errors are harmless. A missing Secret shows up in the Pod's status. A transient error leaves the
+            // Secret without an owner, but `remove_pod` still deletes it.
             Err(refusal) if !refusal.is_missing() && !refusal.is_passing() => Err(refusal.into()),
-            _ => self.wait(&cluster, spec, &id, begun, &mut words).await,
+            _ => self.wait(&cluster, spec, &id, begun, &mut reporter).await,
         };
+
+        // Delete a Pod that cannot start.
         if let Err(failure) = &started
             && failure.kind != FailureKind::Unreachable
             && let Err(kept) = self.remove_pod(&cluster, &id).await
@@ -54,31 +64,40 @@ impl Kubernetes {
         cluster: &Cluster,
         spec: &WorkerSpec,
         by: Instant,
-        words: &mut WaitReporter<'_>,
+        reporter: &mut WaitReporter<'_>,
     ) -> Result<Observed, Failure> {
         let secret = pod::secret(&self.settings, spec)?;
         let name = worker_name(&spec.worker);
-        // Known if this call has made it.
-        let secret = create(
-            || async { cluster.secrets.create(&PostParams::default(), &secret).await.map(|made| made.metadata.uid) },
+
+        // The UID is `None` if the Secret already existed.
+        let new_secret_uid = create_or_find(
+            || async {
+                cluster.secrets.create(&PostParams::default(), &secret).await.map(|secret| secret.metadata.uid)
+            },
             || async {
                 let Some(known) = cluster.secret(&name).await? else { return Ok(None) };
-                observe::worker_of(&self.settings.owner, &known).map(|_| Some(None))
+                observe::worker_of(&self.settings.owner, &known)?;
+                Ok(Some(None))
             },
             by,
-            words,
+            reporter,
         )
         .await?;
-        let mut made = self.place(cluster, spec, by, words).await;
-        // A default may not suit the namespace's limit range.
+
+        let mut made = self.place(cluster, spec, by, reporter).await;
+        // A default size may violate the namespace's LimitRange. Retry with requests equal to limits: raise the
+        // requests if they are below the minimum, and otherwise lower the limits.
         if let Err(failure) = &made
             && failure.kind == FailureKind::Unschedulable
             && spec.least != spec.size
         {
             let size = if failure.words.contains("minimum") { spec.size } else { spec.least };
-            made = self.place(cluster, &WorkerSpec { size, least: size, ..spec.clone() }, by, words).await;
+            made = self.place(cluster, &WorkerSpec { size, least: size, ..spec.clone() }, by, reporter).await;
         }
-        if let (Some(uid), Err(_)) = (secret, &made) {
+
+        if made.is_err()
+            && let Some(uid) = new_secret_uid
+        {
             let id = Id { resource: Resource::Secret, name, uid };
             if let Err(kept) = remove_secret(cluster, &id).await {
                 tracing::debug!(secret = id.name, error = %kept, "a Secret without a Pod stays until the next sweep");
@@ -87,21 +106,21 @@ impl Kubernetes {
         observe::observe(&self.settings.owner, &made?)
     }
 
-    /// Creates the Pod, or finds it.
+    /// Creates the Pod, or returns the existing one.
     async fn place(
         &self,
         cluster: &Cluster,
         spec: &WorkerSpec,
         by: Instant,
-        words: &mut WaitReporter<'_>,
+        reporter: &mut WaitReporter<'_>,
     ) -> Result<Pod, Failure> {
         let pod = pod::pod(&self.settings, spec)?;
         let name = worker_name(&spec.worker);
-        create(
+        create_or_find(
             || async { cluster.pods.create(&PostParams::default(), &pod).await },
             || async { cluster.pod(&name).await.map_err(Failure::from) },
             by,
-            words,
+            reporter,
         )
         .await
     }
@@ -110,9 +129,10 @@ impl Kubernetes {
     pub(super) async fn remove_pod(&self, cluster: &Cluster, id: &Id) -> Result<(), Failure> {
         let is_there = || async { Ok(cluster.pod(&id.name).await?.is_some_and(|pod| id.is_of(&pod.metadata))) };
         delete(id, cluster.pods.delete(&id.name, &exactly(id)), is_there).await?;
+
         let Some(secret) = cluster.secret(&id.name).await? else { return Ok(()) };
         observe::worker_of(&self.settings.owner, &secret)?;
-        // None: the node died before it could make the Pod the Secret's owner.
+        // The Secret has no owner if the node died before `adopt`. If another Pod owns it, it belongs to a successor.
         let owner = secret.metadata.owner_references.iter().flatten().next();
         match secret.metadata.uid {
             Some(uid) if owner.is_none_or(|owner| owner.uid == id.uid) => {
@@ -123,36 +143,45 @@ impl Kubernetes {
     }
 }
 
-/// Creates an object, or finds the one that another call for the same worker has created. Waits while a quota is exhausted.
-async fn create<T, C: Future<Output = Result<T, kube::Error>>, F: Future<Output = Result<Option<T>, Failure>>>(
+/// Creates an object, or finds the one that another call for the same worker has created. Waits while a quota is
+/// exhausted.
+async fn create_or_find<
+    T,
+    C: Future<Output = Result<T, kube::Error>>,
+    F: Future<Output = Result<Option<T>, Failure>>,
+>(
     create: impl Fn() -> C,
     find: impl Fn() -> F,
     by: Instant,
-    words: &mut WaitReporter<'_>,
+    reporter: &mut WaitReporter<'_>,
 ) -> Result<T, Failure> {
     let mut tries = 0;
-    let mut pause = POLL_INTERVAL_RANGE.0;
+    let mut pause = MIN_POLL_INTERVAL;
+
     loop {
         let refusal = match call(create()).await {
             Ok(made) => return Ok(made),
             Err(refusal) => refusal,
         };
+
+        // The server checks quotas first, so a quota error can also mean that the object exists.
         if (refusal.is_taken() || refusal.is_full())
             && let Some(known) = find().await?
         {
             return Ok(known);
         }
+
         tries += 1;
-        let waits = refusal.is_full() && Instant::now() < by;
-        // One that was taken is gone again.
-        if !waits && (tries >= TRIES || !refusal.is_conflict() && !refusal.is_taken()) {
+        // "Already exists" is worth a retry here: the object was not found, so it has just been deleted.
+        let is_race = refusal.is_conflict() || refusal.is_taken();
+        if refusal.is_full() && Instant::now() < by {
+            reporter.say(format!("waits for quota: {}", Failure::from(refusal).words));
+        } else if !is_race || tries >= TRIES {
             return Err(refusal.into());
         }
-        if waits {
-            words.say(format!("waits for quota: {}", Failure::from(refusal).words));
-        }
+
         sleep(pause).await;
-        pause = pause.mul_f64(1.15).min(POLL_INTERVAL_RANGE.1);
+        pause = next_poll_interval(pause);
     }
 }
 
@@ -162,7 +191,7 @@ pub(super) async fn remove_secret(cluster: &Cluster, id: &Id) -> Result<(), Fail
     delete(id, cluster.secrets.delete(&id.name, &exactly(id)), is_there).await
 }
 
-/// Deletes an object and waits until it is gone: somebody's finalizer can delay that.
+/// Deletes an object and waits until it is gone, which finalizers can delay.
 async fn delete<T, S: Future<Output = Result<bool, Failure>>>(
     id: &Id,
     deleted: impl Future<Output = Result<T, kube::Error>>,
@@ -174,12 +203,13 @@ async fn delete<T, S: Future<Output = Result<bool, Failure>>>(
         Err(refusal) => return Err(refusal.into()),
         Ok(_) => {}
     }
+
     while is_there().await? {
         if Instant::now() >= by {
             let words = format!("{id} is still there {CALL_TIMEOUT:?} after it was deleted; does it have finalizers?");
             return Err(Failure::new(FailureKind::Refused, words));
         }
-        sleep(POLL_INTERVAL_RANGE.0).await;
+        sleep(MIN_POLL_INTERVAL).await;
     }
     Ok(())
 }

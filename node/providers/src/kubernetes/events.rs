@@ -1,15 +1,17 @@
-//! Reads a Pod's events. Only they say why a volume or the network is missing. An image that cannot be had also shows in the Pod's
-//! status, but only after the kubelet's back-off of ten to fifteen seconds, and a failed pull not at all with older kubelets.
+//! Reads a Pod's events. Only events explain a missing volume or network. An unavailable image also shows in the Pod's
+//! status, but only after the kubelet's backoff of 10 to 15 seconds. Older kubelets do not show a failed pull there at
+//! all.
 
 use k8s_openapi::api::core::v1::Event;
 
-/// Oldest first. Empty without the permission to read them.
+/// A Pod's events, oldest first. Empty if the provider may not read them.
 #[derive(Debug, Default)]
 pub(super) struct PodEvents(Vec<Event>);
 
 impl PodEvents {
     pub(super) fn new(mut events: Vec<Event>) -> Self {
-        // Repeated events are one object with a new time. Times have seconds, and versions the order in between.
+        // A repeated event only updates its `last_timestamp`. Timestamps have whole seconds, so the resource version
+        // breaks ties.
         events.sort_by_key(|event| {
             let last = event.last_timestamp.as_ref().map(|time| time.0.as_second());
             let at = last.or_else(|| event.event_time.as_ref().map(|time| time.0.as_second()));
@@ -19,20 +21,21 @@ impl PodEvents {
         Self(events)
     }
 
-    /// Whether the kubelet has begun to pull this image.
+    /// Whether the kubelet has started to pull this image.
     pub(super) fn has_pulled(&self, image: &str) -> bool {
         let image = format!("\"{image}\"");
         let mut pulls = self.0.iter().filter(|event| event.reason.as_deref() == Some("Pulling"));
         pulls.any(|event| event.message.as_ref().is_some_and(|message| message.contains(&image)))
     }
 
-    /// Whether the kubelet pulls an image now.
+    /// Whether the kubelet is pulling any image.
     pub(super) fn is_pulling(&self) -> bool {
         let of_pulls = |event: &&Event| matches!(event.reason.as_deref(), Some("Pulling" | "Pulled" | "Failed"));
         self.0.iter().rfind(of_pulls).is_some_and(|event| event.reason.as_deref() == Some("Pulling"))
     }
 
-    /// Why the kubelet did not get this image, unless it has got it since: the reason and message that the status will have.
+    /// The latest error for this image, unless a later pull succeeded. Returns the reason and message that the Pod's
+    /// status will eventually show.
     pub(super) fn image_error(&self, image: &str) -> Option<(&'static str, &str)> {
         let failed_pull = format!("Failed to pull image \"{image}\": ");
         let image = format!("\"{image}\"");
@@ -50,7 +53,7 @@ impl PodEvents {
         newest.flatten()
     }
 
-    /// What is wrong now, if it is not told by the Pod's status.
+    /// The latest event, if it is a warning that the Pod's status does not show.
     pub(super) fn complaint(&self) -> Option<String> {
         let last = self.0.last().filter(|event| event.type_.as_deref() == Some("Warning"))?;
         let reason = last.reason.as_deref().filter(|reason| !matches!(*reason, "FailedScheduling" | "Failed"))?;

@@ -1,8 +1,8 @@
-//! The engine's own id of a worker.
+//! The engine id of a worker.
 //!
-//! The API knows objects by name, and names can be used again. So an id has the object's UID too, as in
-//! `pod/hodei-worker-1/8f4c…`. A Secret without a Pod is what a node leaves that dies between two steps. It has an id of its
-//! own, so that it can be listed and destroyed like a worker.
+//! The API addresses objects by name, and names can be reused. So an id includes the object's UID, as in
+//! `pod/hodei-worker-1/8f4c…`. A node that dies while creating a worker can leave a Secret without a Pod. Such a Secret
+//! has its own id, so that it can be listed and destroyed like a worker.
 
 use std::fmt;
 
@@ -23,7 +23,7 @@ pub(super) struct Id {
 }
 
 impl Id {
-    /// Parses an id. An invalid one names a Pod that never exists.
+    /// Parses an id. An invalid id yields one that matches no Pod.
     pub(super) fn read(text: &str) -> Self {
         let (resource, rest) = match text.split_once('/') {
             Some(("secret", rest)) => (Resource::Secret, rest),
@@ -34,7 +34,7 @@ impl Id {
         Self { resource, name: name.to_owned(), uid: uid.to_owned() }
     }
 
-    /// Whether an object of this name is still the same one.
+    /// Whether `metadata` belongs to this object, and not to a successor of the same name.
     pub(super) fn is_of(&self, metadata: &ObjectMeta) -> bool {
         metadata.uid.as_ref() == Some(&self.uid)
     }

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Access, Kubernetes, MAX_NODE_WAIT, Settings as Cluster, Template};
+use super::{Access, Kubernetes, MAX_NODE_WAIT, Settings as KubernetesSettings, Template};
 use crate::{
     Failure,
     factory::{Kind, Kit, Provider, Setting, Settings, refused},
@@ -12,31 +12,23 @@ pub const KIND: Kind = Kind {
     name: "kubernetes",
     is_local: |_| false,
     settings: &[
-        plain("agent_image", "an image with `cp` and the static agent as /hodei-agent; required"),
-        secret("kubeconfig", "secret with a kubeconfig; default: the service account of the node's own Pod"),
-        plain("context", "which context of the kubeconfig to use; default: its current one"),
-        plain("namespace", "the namespace of workers; default: the context's namespace"),
-        plain("template", "a Pod template in YAML that is merged into each Pod, for tolerations and the like"),
-        secret("template_secret", "secret with a template that is too long for a setting"),
-        plain(
+        Setting::plain("agent_image", "an image with `cp` and the static agent as /hodei-agent; required"),
+        Setting::secret("kubeconfig", "secret with a kubeconfig; default: the service account of the node's own Pod"),
+        Setting::plain("context", "which context of the kubeconfig to use; default: its current one"),
+        Setting::plain("namespace", "the namespace of workers; default: the context's namespace"),
+        Setting::plain("template", "a Pod template in YAML that is merged into each Pod, for tolerations and the like"),
+        Setting::secret("template_secret", "secret with a template that is too long for a setting"),
+        Setting::plain(
             "restricted",
             "true: comply with the Pod security standard `restricted`; images must name a user by number",
         ),
-        plain(
+        Setting::plain(
             "node_wait",
             "seconds that a Pod may wait for capacity, up to 240; default: 240, or 0 if another provider can create the worker",
         ),
     ],
     make,
 };
-
-const fn plain(name: &'static str, about: &'static str) -> Setting {
-    Setting { name, about, is_secret: false }
-}
-
-const fn secret(name: &'static str, about: &'static str) -> Setting {
-    Setting { name, about, is_secret: true }
-}
 
 fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
     let access = match settings.get("kubeconfig") {
@@ -47,7 +39,9 @@ fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
         None if settings.get("context").is_some() => return Err(refused("context: needs the setting kubeconfig")),
         None => Access::ServiceAccount,
     };
+    // Reject invalid credentials now, rather than at the first call.
     access.config()?;
+
     let agent_image = settings.get("agent_image");
     let template = match settings.get("template_secret") {
         Some(_) => Some(settings.secret("template_secret")?.reveal()),
@@ -62,7 +56,8 @@ fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
         let wait = text.parse().map(Duration::from_secs).ok().filter(|wait| *wait <= MAX_NODE_WAIT);
         wait.ok_or_else(|| refused(format!("node_wait: expected seconds, up to {}", MAX_NODE_WAIT.as_secs())))
     });
-    Ok(Arc::new(Kubernetes::new(Cluster {
+
+    Ok(Arc::new(Kubernetes::new(KubernetesSettings {
         owner: kit.owner,
         access,
         namespace: settings.get("namespace").map(str::to_owned),

@@ -3,16 +3,16 @@
 //! [`Kubernetes::create`](WorkerLifecycle::create) does this:
 //!
 //! 1. It creates the Secret `hodei-worker-<id>` with the agent's token.
-//! 2. It creates the Pod of the same name (`pod`). The user's template is merged in (`template`). An init container copies the
-//!    agent into an `emptyDir`, so the worker's image needs nothing for the agent.
+//! 2. It creates the Pod of the same name (`pod`). The user's template is merged in (`template`). An init container
+//!    copies the agent into an `emptyDir`, so the worker's image need not contain the agent.
 //! 3. It makes the Pod the owner of the Secret.
-//! 4. It waits until the agent runs (`start`), or until it is known that it will not (`trouble`).
+//! 4. It waits until the agent runs (`start`), or until the Pod has failed to start (`obstacle`).
 //!
-//! A node can die between any two steps. Another node then resumes from there, or removes what is left: a Secret without a Pod is
-//! listed as a worker too, with its own id (`id`).
+//! A node can die between any two steps. Another node then resumes from there, or removes what is left: a Secret
+//! without a Pod is listed as a worker too, with its own id (`id`).
 //!
-//! A worker is stopped by a deadline on its Pod, because a deleted Pod takes its exit code with it. Only a terminated container
-//! is proof of an end: a Pod that was deleted by force can still run on a machine that is cut off.
+//! A worker is stopped by setting a deadline on its Pod, because deleting the Pod would lose its exit code. Only a
+//! terminated container proves that the worker has exited: a force-deleted Pod can still run on a partitioned machine.
 
 mod access;
 mod cluster;
@@ -47,17 +47,18 @@ use crate::{
     WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, worker_name,
 };
 
-/// How long a kubelet may take to end a worker: the agent's grace period, and some time to notice.
+/// How long a kubelet may take to stop a worker: the agent's grace period, plus time to notice the deadline.
 const STOP_TIMEOUT: Duration = Duration::from_secs(pod::STOP_GRACE_PERIOD_SECS as u64 + 15);
-/// The longest time that a Pod may wait for capacity. The state abandons a worker that makes no progress for five minutes.
+/// The longest time that a Pod may wait for capacity. The state abandons a worker that makes no progress for five
+/// minutes.
 const MAX_NODE_WAIT: Duration = Duration::from_secs(240);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A Kubernetes cluster as a provider. Nothing is connected before the first call.
+/// A Kubernetes cluster as a provider. It connects lazily.
 #[derive(Clone)]
 pub struct Kubernetes {
     settings: Settings,
-    /// With the namespace of the kubeconfig or service account.
+    /// The client, and the default namespace of the kubeconfig or service account.
     client: Arc<OnceCell<(Client, String)>>,
 }
 
@@ -65,14 +66,15 @@ pub struct Kubernetes {
 pub struct Settings {
     pub owner: Owner,
     pub access: Access,
-    /// Where to make workers; `None`: where the kubeconfig or service account says.
+    /// The namespace of workers. `None` means the default of the kubeconfig or service account.
     pub namespace: Option<String>,
     /// An image with `cp`, and with the static agent as `/hodei-agent`.
     pub agent_image: String,
     pub template: Template,
     /// Whether Pods comply with the Pod security standard `restricted`.
     pub restricted: bool,
-    /// How long a Pod may wait for a machine or for quota. `None`: `MAX_NODE_WAIT`, unless another engine can create the worker.
+    /// How long a Pod may wait for a machine or for quota. The default is `MAX_NODE_WAIT`, or zero if another provider
+    /// can create the worker.
     pub node_wait: Option<Duration>,
 }
 
@@ -93,13 +95,13 @@ impl Kubernetes {
         Ok(Cluster::new(client, self.settings.namespace.as_ref().unwrap_or(namespace)))
     }
 
-    /// The Pod if it is there. One of another owner is an error.
+    /// The Pod's status, if it exists. Fails if the Pod belongs to another owner.
     async fn own_pod(&self, cluster: &Cluster, name: &str) -> Result<Option<Observed>, Failure> {
         let Some(pod) = cluster.pod(name).await? else { return Ok(None) };
         observe::observe(&self.settings.owner, &pod).map(Some)
     }
 
-    /// The same, but not a successor of the same name.
+    /// Like [`Self::own_pod`], but ignores a successor of the same name.
     async fn this_pod(&self, cluster: &Cluster, id: &Id) -> Result<Option<Observed>, Failure> {
         let found = self.own_pod(cluster, &id.name).await?;
         Ok(found.filter(|found| found.id == id.to_string()))
@@ -111,9 +113,10 @@ impl Kubernetes {
         if let Some(pod) = self.own_pod(&cluster, &name).await? {
             return Ok(Some(pod));
         }
+
         let Some(secret) = cluster.secret(&name).await? else { return Ok(None) };
         let worker = observe::worker_of(&self.settings.owner, &secret)?;
-        // The cluster removes one whose Pod is gone.
+        // If the Secret has an owner, its Pod was deleted, and Kubernetes will garbage-collect the Secret.
         let is_orphan = secret.metadata.owner_references.iter().flatten().next().is_none();
         let id = Id { resource: Resource::Secret, name, uid: secret.metadata.uid.unwrap_or_default() }.to_string();
         Ok(is_orphan.then(|| Observed { id, worker, phase: Phase::Created, words: "it has no Pod yet".to_owned() }))
@@ -123,13 +126,15 @@ impl Kubernetes {
         let cluster = self.connect().await?;
         let by = Instant::now() + STOP_TIMEOUT;
         let mut is_told = false;
+
         while let Some(observed) = self.this_pod(&cluster, id).await? {
             match observed.phase {
                 Phase::Exited(_) => return Ok(()),
                 Phase::Running if Instant::now() < by => {}
-                // No kubelet has it, or its kubelet does not answer. Then nothing more can be done from here.
+                // The Pod has not started, or its kubelet does not respond. Deleting it is the only option left.
                 _ => return self.remove_pod(&cluster, id).await,
             }
+
             if !is_told {
                 match cluster.end(id).await {
                     Err(refusal) if refusal.is_missing() || refusal.is_of_another() => return Ok(()),
@@ -146,6 +151,7 @@ impl Kubernetes {
         let cluster = self.connect().await?;
         match id.resource {
             Resource::Pod => {
+                // Fails if the Pod belongs to another owner.
                 self.own_pod(&cluster, &id.name).await?;
                 self.remove_pod(&cluster, id).await
             }
@@ -157,16 +163,19 @@ impl Kubernetes {
         }
     }
 
-    /// Pods, and Secrets whose Pods do not exist. Secrets come first: the Pod of a worker that is being made now is seen then.
+    /// Lists Pods, and Secrets without a Pod. Secrets are fetched first, so that a worker that is created between the
+    /// two calls does not appear as an orphaned Secret.
     async fn find_all(&self) -> Result<Vec<WorkerEntry>, Failure> {
         let cluster = self.connect().await?;
         let ours = Cluster::of(&self.settings.owner);
         let secrets = call(cluster.secrets.list_metadata(&ours)).await.map_err(Failure::from)?;
         let pods = call(cluster.pods.list_metadata(&ours)).await.map_err(Failure::from)?;
+
         let names: BTreeSet<_> = pods.items.iter().map(|pod| pod.metadata.name.clone()).collect();
         let lonely = secrets.items.iter().filter(|secret| !names.contains(&secret.metadata.name));
         let pods = pods.items.iter().map(|pod| (Resource::Pod, &pod.metadata));
         let all = pods.chain(lonely.map(|secret| (Resource::Secret, &secret.metadata)));
+
         let listed = all.filter_map(|(resource, metadata)| {
             let name = metadata.name.clone()?;
             let uid = metadata.uid.clone()?;

@@ -1,4 +1,4 @@
-//! From a Pod's status to [`Observed`].
+//! Converts a Pod's status to [`Observed`].
 
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod, PodCondition};
 
@@ -11,7 +11,7 @@ use crate::{Exit, Failure, FailureKind, Observed, Owner, Phase};
 /// The reason of a termination that the kubelet has not observed. Its exit code is made up.
 const UNSEEN: &str = "ContainerStatusUnknown";
 
-/// The worker's id of an object of this owner; an object of another owner is an error.
+/// The worker id in an object's labels. Fails if the object belongs to another owner.
 pub(super) fn worker_of(owner: &Owner, object: &impl kube::ResourceExt) -> Result<String, Failure> {
     let labels = object.labels();
     let is_ours = owner_labels(owner).iter().all(|(key, value)| labels.get(*key).is_some_and(|label| label == value));
@@ -21,17 +21,17 @@ pub(super) fn worker_of(owner: &Owner, object: &impl kube::ResourceExt) -> Resul
     })
 }
 
-/// Reads a Pod of this owner.
+/// The status of a Pod. Fails if the Pod belongs to another owner.
 pub(super) fn observe(owner: &Owner, pod: &Pod) -> Result<Observed, Failure> {
     let worker = worker_of(owner, pod)?;
     let metadata = &pod.metadata;
     let name = metadata.name.clone().unwrap_or_default();
     let uid = metadata.uid.clone().unwrap_or_default();
     let id = Id { resource: Resource::Pod, name, uid }.to_string();
-    Ok(Observed { id, worker, phase: phase(pod), words: words(pod) })
+    Ok(Observed { id, worker, phase: phase(pod), words: status_message(pod) })
 }
 
-/// Whether the kubelet or the cluster has finished with the Pod. That is no proof: a partitioned machine keeps running it.
+/// Whether the Pod is in a terminal phase. It may still be running on a partitioned machine.
 pub(super) fn is_over(pod: &Pod) -> bool {
     matches!(pod_phase(pod), "Succeeded" | "Failed")
 }
@@ -41,9 +41,10 @@ fn phase(pod: &Pod) -> Phase {
         let out_of_memory = end.reason.as_deref() == Some("OOMKilled");
         return Phase::Exited(Exit { code: end.exit_code.into(), out_of_memory });
     }
+
     let has_machine = pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
     let runs = state(pod).is_some_and(|state| state.running.is_some());
-    // Pending: the agent's container was never started. Otherwise nothing proves that its processes have ended.
+    // An unscheduled or pending Pod has never started its agent. Any other Pod may still have processes.
     if !runs && (!has_machine || pod_phase(pod) == "Pending") { Phase::Created } else { Phase::Running }
 }
 
@@ -60,17 +61,19 @@ pub(super) fn terminated(pod: &Pod) -> Option<&ContainerStateTerminated> {
     state(pod)?.terminated.as_ref().filter(|end| end.reason.as_deref() != Some(UNSEEN))
 }
 
-/// Why the cluster ends the Pod, or the agent's last line, or what the cluster says of the Pod.
-pub(super) fn words(pod: &Pod) -> String {
+/// The first that applies: the reason for a disruption, the exited agent's last line, or the Pod's own message.
+pub(super) fn status_message(pod: &Pod) -> String {
     let last_line = |text: &String| text.lines().rev().map(str::trim).find(|line| !line.is_empty()).map(str::to_owned);
     let status = pod.status.clone().unwrap_or_default();
     if let Some(disruption) = condition(pod, "DisruptionTarget", "True") {
         return said(disruption);
     }
-    // An evicted Pod has an exit code too, but its agent does not know why.
+
+    // An evicted Pod is terminated too, but the reason is in the Pod's status, not in the agent's output.
     if let Some(end) = terminated(pod).filter(|_| status.reason.as_deref() != Some("Evicted")) {
         return end.message.as_ref().and_then(last_line).unwrap_or_default();
     }
+
     let waiting = state(pod).and_then(|state| state.waiting.clone()).unwrap_or_default();
     let parts = [status.reason.or(waiting.reason), status.message.or(waiting.message)];
     parts.into_iter().flatten().collect::<Vec<_>>().join(": ")

@@ -13,22 +13,22 @@ pub(super) const WORKER_ID: &str = "hodei.worker.id";
 pub(super) const CONTAINER: &str = "worker";
 /// The resource that NVIDIA's device plugin offers.
 pub(super) const GPU: &str = "nvidia.com/gpu";
-/// Between SIGTERM and SIGKILL.
+/// The time between SIGTERM and SIGKILL.
 pub(super) const STOP_GRACE_PERIOD_SECS: u32 = 30;
-/// Where the agent is in `agent_image`.
+/// The agent's path in `agent_image`.
 const SOURCE: &str = "/hodei-agent";
-/// Where workers have the agent.
+/// The directory of the agent binary in workers.
 const DIRECTORY: &str = "/.hodei-agent";
 /// Where the agent keeps its data. Any user may write to an `emptyDir`.
 const DATA: &str = "/.hodei-data";
 /// The key of the agent's token in the Secret.
 const TOKEN: &str = "token";
-/// Without these, root in the container could not `chown`, `su` or end the processes of other users.
+/// The capabilities that root needs to `chown`, `su` and kill the processes of other users.
 const CAPABILITIES: [&str; 6] = ["CHOWN", "DAC_OVERRIDE", "FOWNER", "KILL", "SETGID", "SETUID"];
 /// The user that copies the agent if root is not allowed.
 const NOBODY: u32 = 65_534;
 
-/// What all objects of an owner carry.
+/// The labels on all objects of an owner.
 pub(super) fn owner_labels(owner: &Owner) -> [(&'static str, &str); 3] {
     [("hodei.worker", "true"), ("hodei.cluster", &owner.cluster), ("hodei.provider", &owner.provider)]
 }
@@ -50,7 +50,7 @@ pub(super) fn secret(settings: &Settings, spec: &WorkerSpec) -> Result<Secret, F
     read(json!({"metadata": metadata(settings, spec), "type": kind, "stringData": content}))
 }
 
-/// The Pod. The user's template is merged in.
+/// The worker's Pod, merged with the user's template.
 pub(super) fn pod(settings: &Settings, spec: &WorkerSpec) -> Result<Pod, Failure> {
     let image_secret = spec.credential.as_ref().map(|_| json!({"name": worker_name(&spec.worker)}));
     let needed = json!({
@@ -79,17 +79,18 @@ pub(super) fn pod(settings: &Settings, spec: &WorkerSpec) -> Result<Pod, Failure
                     {"name": "hodei-agent", "mountPath": DIRECTORY, "readOnly": true},
                     {"name": "hodei-data", "mountPath": DATA},
                 ],
-                // So that the Pod's status says why an agent has failed.
+                // Puts a failed agent's last output into the Pod's status.
                 "terminationMessagePolicy": "FallbackToLogsOnError",
             }],
             "volumes": [{"name": "hodei-agent", "emptyDir": {}}, {"name": "hodei-data", "emptyDir": {}}],
             "imagePullSecrets": image_secret.into_iter().collect::<Vec<_>>(),
         },
     });
+
     read(settings.template.between(suggested(settings), needed))
 }
 
-/// What a template may change.
+/// The defaults, which a template may override.
 fn suggested(settings: &Settings) -> Value {
     let rights = |added: &[&str]| {
         let capabilities =
@@ -103,9 +104,10 @@ fn suggested(settings: &Settings) -> Value {
         copier["runAsNonRoot"] = true.into();
         copier["runAsUser"] = NOBODY.into();
     }
+
     json!({
         "metadata": {"annotations": {
-            // A worker that is moved loses its jobs.
+            // Autoscalers must not evict a worker, because that would kill its jobs.
             "cluster-autoscaler.kubernetes.io/safe-to-evict": "false",
             "karpenter.sh/do-not-disrupt": "true",
         }},
@@ -133,8 +135,8 @@ fn environment(spec: &WorkerSpec) -> Vec<Value> {
     plain.chain([json!({"name": "HODEI_TOKEN", "valueFrom": token})]).collect()
 }
 
-/// Requests and limits are equal if somebody has said what the jobs need. Then the kubelet ends other Pods first when its
-/// machine has too little memory.
+/// Requests equal limits unless the size is only a default. The Pod's QoS class is then Guaranteed, so the kubelet
+/// evicts other Pods first under memory pressure.
 fn resources(spec: &WorkerSpec, gpus: u32) -> Value {
     let amounts = |size: &Size| {
         let mut amounts = json!({
@@ -149,7 +151,7 @@ fn resources(spec: &WorkerSpec, gpus: u32) -> Value {
     json!({"requests": amounts(&spec.least), "limits": amounts(&spec.size)})
 }
 
-/// Kubernetes replaces `$(NAME)` in variables and arguments, and takes `$$` for a dollar.
+/// Escapes `$` as `$$`, because Kubernetes expands `$(NAME)` in variables and arguments.
 fn literal(text: &str) -> String {
     text.replace('$', "$$")
 }

@@ -7,52 +7,53 @@ use kube::{Error, core::Status};
 use super::retry::is_busy;
 use crate::{Failure, FailureKind};
 
-/// A call that the API server has refused or not answered.
+/// A call that the API server has rejected or not answered.
 #[derive(Debug)]
 pub(super) struct Refusal {
-    /// The status of the answer, if there was one.
+    /// The HTTP status, if the server responded.
     code: Option<u16>,
-    /// The server's word for the reason, such as `AlreadyExists`.
+    /// The machine-readable reason, such as `AlreadyExists`.
     reason: String,
     failure: Failure,
 }
 
 impl Refusal {
     pub(super) fn late(within: Duration) -> Self {
-        let failure = Failure::new(FailureKind::Unreachable, format!("no answer within {within:?}"));
-        Self { code: None, reason: String::new(), failure }
+        Self::silent(FailureKind::Unreachable, format!("no answer within {within:?}"))
+    }
+
+    fn silent(kind: FailureKind, words: String) -> Self {
+        Self { code: None, reason: String::new(), failure: Failure::new(kind, words) }
     }
 
     pub(super) fn is_missing(&self) -> bool {
         self.code == Some(404)
     }
 
-    /// An object of this name exists.
     pub(super) fn is_taken(&self) -> bool {
         self.reason == "AlreadyExists"
     }
 
-    /// Another call changed something at the same time.
+    /// Whether the call conflicted with a concurrent update.
     pub(super) fn is_conflict(&self) -> bool {
         self.code == Some(409) && !self.is_taken()
     }
 
-    /// The name belongs to another object than the one that was meant. Deletes answer with 409, and patches with 422.
+    /// Whether the name now belongs to an object with another UID. Deletes report this with 409, and patches with 422.
     pub(super) fn is_of_another(&self) -> bool {
         self.is_conflict() || (self.code == Some(422) && self.failure.words.contains("metadata.uid"))
     }
 
-    /// The object would exceed a quota. The server checks that before it checks whether the object exists.
+    /// Whether the object would exceed a quota.
     pub(super) fn is_full(&self) -> bool {
         self.code == Some(403) && self.failure.kind == FailureKind::Quota
     }
 
-    /// The server cannot answer now, which says nothing about the request.
+    /// Whether the server is overloaded or unreachable, so that the same request may succeed later.
     pub(super) fn is_passing(&self) -> bool {
         self.code.map_or(self.failure.kind == FailureKind::Unreachable, is_busy)
     }
 
-    /// The server understood the request and refuses it as it is.
     pub(super) fn is_bad_request(&self) -> bool {
         self.code == Some(400)
     }
@@ -75,7 +76,7 @@ impl From<Error> for Refusal {
             Error::HyperError(_) | Error::Service(_) | Error::ReadEvents(_) => {
                 let mut words = error.to_string();
                 let mut next = error.source();
-                // The root cause is the informative one. The others only repeat that a request has failed.
+                // Report the root cause. The outer errors only say that a request failed.
                 while let Some(cause) = next {
                     words = cause.to_string();
                     next = cause.source();
@@ -87,13 +88,7 @@ impl From<Error> for Refusal {
     }
 }
 
-impl Refusal {
-    fn silent(kind: FailureKind, words: String) -> Self {
-        Self { code: None, reason: String::new(), failure: Failure::new(kind, words) }
-    }
-}
-
-/// Quotas, limits and policies all answer with 403. Only the message tells them from a missing permission.
+/// Quotas, limits and policies all cause a 403. Only the message distinguishes them from a missing permission.
 fn kind_of(status: &Status) -> FailureKind {
     let words = &status.message;
     match status.code {
@@ -102,7 +97,8 @@ fn kind_of(status: &Status) -> FailureKind {
         403 if words.contains("usage per ") || words.contains("ratio per ") => FailureKind::Unschedulable,
         401 | 403 => FailureKind::NotAllowed,
         429 => FailureKind::Quota,
-        // An answer that is out of date, and a server that starts, ends or has lost its storage.
+        // 410 is an expired resource version. The others mean that the server is starting, stopping or has lost its
+        // storage.
         410 | 502..=504 => FailureKind::Unreachable,
         _ => FailureKind::Refused,
     }

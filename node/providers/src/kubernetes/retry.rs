@@ -8,9 +8,10 @@ use kube::client::Body;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tower::{BoxError, retry::Policy};
 
-/// For all retries of one call. A call's timeout is two seconds longer, so that the server's last message is not lost.
+/// The time for all retries of one call. A call's timeout is two seconds longer, so that the server's last message is
+/// not lost.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
-/// Unless the server sends `Retry-After`.
+/// The backoff if the server sends no `Retry-After`.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
 
 pub(super) const fn is_busy(status: u16) -> bool {
@@ -35,11 +36,12 @@ impl<B> Policy<Request<Body>, Response<B>, BoxError> for BusyRetries {
 
     fn retry(&mut self, _: &mut Request<Body>, answer: &mut Result<Response<B>, BoxError>) -> Option<Sleep> {
         let answer = answer.as_ref().ok().filter(|answer| is_busy(answer.status().as_u16()))?;
-        let wanted = answer.headers().get(RETRY_AFTER).and_then(|wanted| wanted.to_str().ok()?.parse().ok());
-        let at =
-            Instant::now() + wanted.map_or(self.backoff.next_delay(), Duration::from_secs).max(RETRY_BACKOFF.peek());
+        let retry_after = answer.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+        let delay = retry_after.map_or(self.backoff.next_delay(), Duration::from_secs).max(RETRY_BACKOFF.peek());
+
+        let retry_at = Instant::now() + delay;
         let by = *self.by.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
-        (at <= by).then(|| sleep_until(at))
+        (retry_at <= by).then(|| sleep_until(retry_at))
     }
 
     fn clone_request(&mut self, request: &Request<Body>) -> Option<Request<Body>> {

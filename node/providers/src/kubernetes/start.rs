@@ -1,7 +1,8 @@
-//! Waits until a Pod's agent runs, or until it is known that it will not.
+//! Waits until a Pod's agent runs, or until the Pod has failed to start.
 //!
-//! Only a permanent failure, such as a missing image, ends the wait at once. Kubernetes itself retries after transient ones: no
-//! capacity, a failing registry, a volume that is not ready. Meanwhile users see its message ([`Step::Waits`]).
+//! Only a permanent failure, such as a missing image, ends the wait at once. Kubernetes itself retries after transient
+//! ones: no capacity, a failing registry, a volume that is not ready. Meanwhile users see its message
+//! ([`Step::Waits`]).
 
 use std::time::Duration;
 
@@ -10,24 +11,25 @@ use tokio::time::{Instant, sleep};
 use super::{
     Kubernetes,
     cluster::Cluster,
-    create::POLL_INTERVAL_RANGE,
+    create::{MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, next_poll_interval},
     id::Id,
     observe,
-    trouble::{Trouble, lacks, trouble},
+    trouble::{Trouble, find_obstacle, lacks},
 };
 use crate::{Failure, FailureKind, Observed, Phase, Step, Steps, WorkerSpec};
 
-/// How long a transient failure may keep a scheduled Pod from starting. Kubelets retry after 10 and 30 seconds. Later, the cluster
-/// creates new Pods, one at a time.
+/// How long a transient failure may keep a scheduled Pod from starting. This covers the kubelet's retries after 10 and
+/// 30 seconds. After that, Hodei retries with new Pods, one at a time.
 const TRANSIENT_FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
-/// For a Pod to start, while no image is pulled. After five minutes without a step, the state gives the worker up.
+/// How long a Pod may take to start while no image is being pulled. The state abandons a worker that makes no progress
+/// for five minutes.
 const START_TIMEOUT: Duration = Duration::from_secs(285);
 /// Kubelets do not report the progress of a pull, but their runtimes abort one that stalls.
 const PULL_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// How long the API server may be unreachable. Pods start without it.
 const API_OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Tells users what a worker waits for, whenever that changes.
+/// Reports what a worker is waiting for, whenever that changes.
 pub(super) struct WaitReporter<'a> {
     steps: Steps<'a>,
     last: String,
@@ -51,25 +53,26 @@ impl<'a> WaitReporter<'a> {
 }
 
 impl Kubernetes {
-    /// `begun`: when the call for the worker began.
+    /// Polls the Pod until its agent has started. `begun` is when the worker's creation began.
     pub(super) async fn wait(
         &self,
         cluster: &Cluster,
         spec: &WorkerSpec,
         id: &Id,
         begun: Instant,
-        words: &mut WaitReporter<'_>,
+        reporter: &mut WaitReporter<'_>,
     ) -> Result<Observed, Failure> {
-        let mut has_pulled = false;
+        let mut reported_pull = false;
         let mut is_pulling = false;
-        let mut pause = POLL_INTERVAL_RANGE.0;
+        let mut pause = MIN_POLL_INTERVAL;
         let mut heard = begun;
         let mut moved = begun;
         let mut troubled = None;
+
         loop {
             let pod = match cluster.pod(&id.name).await {
                 Err(refusal) if refusal.is_passing() && heard.elapsed() < API_OUTAGE_TIMEOUT => {
-                    sleep(POLL_INTERVAL_RANGE.1).await;
+                    sleep(MAX_POLL_INTERVAL).await;
                     continue;
                 }
                 answer => answer?,
@@ -77,48 +80,53 @@ impl Kubernetes {
             heard = Instant::now();
             let gone = || Failure::new(FailureKind::StartTimeout, "the Pod was deleted while it was starting");
             let pod = pod.filter(|pod| id.is_of(&pod.metadata)).ok_or_else(gone)?;
-            // Also at the end, because a short pull may be over by then.
+
+            // Read the events even if the Pod already runs, so that a short pull is still reported.
             let events = cluster.events(id).await;
-            if !has_pulled && events.has_pulled(&spec.image) {
-                words.step(Step::Pulling);
-                has_pulled = true;
+            if !reported_pull && events.has_pulled(&spec.image) {
+                reporter.step(Step::Pulling);
+                reported_pull = true;
             }
             if is_pulling != events.is_pulling() {
-                (is_pulling, moved) = (!is_pulling, heard);
+                is_pulling = !is_pulling;
+                moved = heard;
             }
+
+            // Report what blocks the Pod. Fail if the obstacle is permanent or has lasted too long.
             let observed = observe::observe(&self.settings.owner, &pod)?;
             let is_coming = observed.phase == Phase::Created;
-            words.say(
-                match trouble(&pod, &events).filter(|trouble| is_coming || matches!(trouble, Trouble::Final(_))) {
-                    None => String::new(),
-                    Some(Trouble::Final(failure)) => return Err(failure),
-                    Some(Trouble::Room(failure)) if begun.elapsed() >= self.wait_limit(spec) => return Err(failure),
-                    Some(Trouble::Room(failure)) => lacks(&failure.words),
-                    Some(Trouble::Passing(failure))
-                        if troubled.get_or_insert(heard).elapsed() >= TRANSIENT_FAILURE_TIMEOUT =>
-                    {
+            let waiting_for = match find_obstacle(&pod, &events) {
+                Some(Trouble::Final(failure)) => return Err(failure),
+                None => String::new(),
+                Some(_) if !is_coming => String::new(),
+                Some(Trouble::Room(failure)) if begun.elapsed() >= self.wait_limit(spec) => return Err(failure),
+                Some(Trouble::Room(failure)) => lacks(&failure.words),
+                Some(Trouble::Passing(failure)) => {
+                    if troubled.get_or_insert(heard).elapsed() >= TRANSIENT_FAILURE_TIMEOUT {
                         return Err(failure);
                     }
-                    Some(Trouble::Passing(failure)) => failure.words,
-                    Some(Trouble::Preempting) => {
-                        "waits for a machine: other Pods are being preempted for it".to_owned()
-                    }
-                },
-            );
+                    failure.words
+                }
+                Some(Trouble::Preempting) => "waits for a machine: other Pods are being preempted for it".to_owned(),
+            };
+            reporter.say(waiting_for);
+
             if !is_coming {
-                // The kubelet does not say when a pull ends, only that the container runs.
-                words.step(Step::Created);
-                words.step(Step::Started);
+                // The Pod's status shows only that the container runs, so both steps are reported together.
+                reporter.step(Step::Created);
+                reporter.step(Step::Started);
                 return Ok(observed);
             }
+
             let limit = if is_pulling { PULL_TIMEOUT } else { START_TIMEOUT };
             if moved.elapsed() >= limit {
-                let why = if words.last.is_empty() { &observed.words } else { &words.last };
+                let why = if reporter.last.is_empty() { &observed.words } else { &reporter.last };
                 let words = format!("the Pod did not start within {limit:?}: {why}");
                 return Err(Failure::new(FailureKind::StartTimeout, words.trim_end_matches(": ")));
             }
+
             sleep(pause).await;
-            pause = pause.mul_f64(1.15).min(POLL_INTERVAL_RANGE.1);
+            pause = next_poll_interval(pause);
         }
     }
 

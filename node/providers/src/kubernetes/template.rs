@@ -1,8 +1,8 @@
-//! A user's Pod template, and how it is merged with what the provider wants.
+//! Merges a user's Pod template with the provider's own fields.
 //!
-//! Three layers, of which the later win: what the provider suggests, the template, what the provider needs. Objects are
-//! merged field by field. Lists of objects are joined, and entries of the same name are merged, as with `kubectl apply`. So a
-//! template that has a container `worker` changes the worker's own container:
+//! There are three layers, and later ones win: the provider's defaults, the template, and the fields that the provider
+//! requires. Objects are merged field by field. Lists of objects are concatenated, and entries of the same name are
+//! merged, as with `kubectl apply`. So a container `worker` in a template changes the worker's own container:
 //!
 //! ```yaml
 //! spec:
@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 
 use crate::{Failure, factory::refused};
 
-/// The metadata and specification of a Pod, as far as a user wants to set them.
+/// The parts of a Pod's metadata and spec that a user overrides.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Template(Value);
 
@@ -30,6 +30,8 @@ impl Template {
     pub fn read(text: &str) -> Result<Self, Failure> {
         let unusable = |why: String| refused(format!("template: {why}"));
         let template: Value = serde_saphyr::from_str(text).map_err(|error| unusable(error.to_string()))?;
+
+        // A round trip through `PodTemplateSpec` drops the unknown fields.
         let known: PodTemplateSpec =
             serde_json::from_value(template.clone()).map_err(|error| unusable(error.to_string()))?;
         let known = serde_json::to_value(known).map_err(|error| unusable(error.to_string()))?;
@@ -48,12 +50,12 @@ impl Template {
     }
 }
 
-/// The path of the first field that was lost when the value was read.
+/// The path of the first field of `given` that `known` lacks.
 fn unknown(given: &Value, known: &Value) -> Option<String> {
     match (given, known) {
         (Value::Object(given), known) => given.iter().find_map(|(key, value)| match known.get(key) {
-            Some(known) => unknown(value, known).map(|below| format!("{key}.{below}")),
-            // Empty values are left out when they are written.
+            Some(known) => unknown(value, known).map(|path| format!("{key}.{path}")),
+            // Serialization omits empty values, even of known fields.
             None if value.is_null() || value.as_array().is_some_and(Vec::is_empty) => None,
             None => Some(key.clone()),
         }),

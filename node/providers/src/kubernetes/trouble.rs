@@ -1,13 +1,13 @@
 //! Classifies what keeps a Pod from starting.
 //!
-//! The image is at fault only if its registry does not know it or denies access, or if its program cannot be started. Every other
-//! failure is transient or has another cause.
+//! The image is at fault only if its registry does not know it or denies access, or if its program cannot be started.
+//! Every other failure is transient or has another cause.
 
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
 use super::{
     events::PodEvents,
-    observe::{condition, is_over, said, terminated, words},
+    observe::{condition, is_over, said, status_message, terminated},
     pod::{CONTAINER, GPU},
 };
 use crate::{
@@ -19,24 +19,26 @@ use crate::{
 pub(super) enum Trouble {
     /// The Pod will never start.
     Final(Failure),
-    /// No machine has capacity for it.
+    /// No machine has capacity for the Pod.
     Room(Failure),
-    /// Other Pods are being preempted for it.
+    /// Other Pods are being preempted to free capacity.
     Preempting,
     /// The kubelet keeps retrying.
     Passing(Failure),
 }
 
-/// What is in the way of a Pod whose agent does not run yet.
-pub(super) fn trouble(pod: &Pod, events: &PodEvents) -> Option<Trouble> {
+/// What keeps a Pod's agent from starting, if anything.
+pub(super) fn find_obstacle(pod: &Pod, events: &PodEvents) -> Option<Trouble> {
     let status = pod.status.clone().unwrap_or_default();
     if let Some(end) = terminated(pod) {
         let message = end.message.clone().unwrap_or_default();
-        // The runtime could not start the program: its own exits have other reasons.
+        // These reasons mean that the runtime could not start the agent. An agent that ran and exited is not an
+        // obstacle.
         let could_not_start = matches!(end.reason.as_deref(), Some("StartError" | "ContainerCannotRun"));
         let kind = blamed_program(&message).unwrap_or(FailureKind::StartTimeout);
         return could_not_start.then(|| Trouble::Final(Failure::new(kind, message)));
     }
+
     if let Some(disruption) = condition(pod, "DisruptionTarget", "True") {
         return Some(Trouble::Final(Failure::new(FailureKind::Unschedulable, said(disruption))));
     }
@@ -44,38 +46,51 @@ pub(super) fn trouble(pod: &Pod, events: &PodEvents) -> Option<Trouble> {
         let words = "the Pod was deleted while it was starting";
         return Some(Trouble::Final(Failure::new(FailureKind::StartTimeout, words)));
     }
+
     let mut containers = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
-    if let Some(trouble) = containers.find_map(|container| of_container(container, events)) {
-        return Some(trouble);
+    if let Some(obstacle) = containers.find_map(|container| of_container(container, events)) {
+        return Some(obstacle);
     }
+
     let of_room = |words: &str| {
         let kind = if words.contains(GPU) { FailureKind::NoGpu } else { FailureKind::Unschedulable };
         Failure::new(kind, if words.is_empty() { "the Pod has failed without a reason" } else { words })
     };
     if is_over(pod) {
-        return Some(Trouble::Final(of_room(&words(pod))));
+        return Some(Trouble::Final(of_room(&status_message(pod))));
     }
+
     let unscheduled = condition(pod, "PodScheduled", "False");
-    if let Some(why) = unscheduled.filter(|why| why.reason.as_deref() == Some("Unschedulable")) {
+    if let Some(unscheduled) = unscheduled
+        && unscheduled.reason.as_deref() == Some("Unschedulable")
+    {
         let is_next = status.nominated_node_name.is_some_and(|name| !name.is_empty());
-        let failure = of_room(why.message.as_deref().unwrap_or_default());
+        let failure = of_room(unscheduled.message.as_deref().unwrap_or_default());
         return Some(if is_next { Trouble::Preempting } else { Trouble::Room(failure) });
     }
+
     events.complaint().map(|words| Trouble::Passing(Failure::new(FailureKind::StartTimeout, words)))
 }
 
 fn of_container(container: &ContainerStatus, events: &PodEvents) -> Option<Trouble> {
     let state = container.state.as_ref()?;
     let is_worker = container.name == CONTAINER;
-    if let Some(end) = state.terminated.as_ref().filter(|end| end.exit_code != 0 && !is_worker) {
+    if !is_worker
+        && let Some(end) = &state.terminated
+        && end.exit_code != 0
+    {
         let why = end.message.as_deref().or(end.reason.as_deref()).unwrap_or_default();
         let words = format!("the container {} exited with code {}: {why}", container.name, end.exit_code);
-        // The worker's image has no part in this.
+        // Another container has failed, so the worker's image is not at fault.
         return Some(Trouble::Final(Failure::new(FailureKind::Refused, words)));
     }
+
+    // Events show image errors earlier than the status does.
     let waiting = state.waiting.as_ref()?;
     let of_status = (waiting.reason.as_deref().unwrap_or_default(), waiting.message.as_deref().unwrap_or_default());
     let (reason, message) = events.image_error(&container.image).unwrap_or(of_status);
+
+    // A recognized cause is permanent. Any other failure is transient, and gets the fallback kind.
     let (verdict, otherwise) = match reason {
         "InvalidImageName" | "ErrImageNeverPull" => (Some(FailureKind::ImageMissing), FailureKind::ImageMissing),
         "ErrImagePull" | "ImagePullBackOff" | "RegistryUnavailable" | "ImageInspectError" => {
@@ -93,15 +108,17 @@ fn of_container(container: &ContainerStatus, events: &PodEvents) -> Option<Troub
         }
         _ => return None,
     };
+
     let kind = verdict.unwrap_or(otherwise);
-    // Every worker needs the agent's image, so its failures are no reason to fail the jobs of one image.
+    // If the image of another container fails, such as the agent's, the jobs of the worker's image must not be blamed.
     let kind = if is_worker || !kind.is_of_image() { kind } else { FailureKind::Refused };
     let name = if is_worker { String::new() } else { format!("{}: ", container.image) };
     let failure = Failure::new(kind, format!("{name}{reason}: {message}"));
     Some(if verdict.is_some() { Trouble::Final(failure) } else { Trouble::Passing(failure) })
 }
 
-/// Whether an image's user, or its kind of programs, keeps the agent from being started.
+/// Classifies a message if it shows why the agent cannot start, for example because of the image's user or
+/// architecture.
 fn blamed_program(words: &str) -> Option<FailureKind> {
     const KNOWN: [&str; 7] = [
         "exec: ",
@@ -112,11 +129,13 @@ fn blamed_program(words: &str) -> Option<FailureKind> {
         "image will run as root",
         "image has non-numeric user",
     ];
-    let is_known = KNOWN.iter().any(|known| words.contains(known));
+
+    let is_known = KNOWN.iter().any(|pattern| words.contains(pattern));
     known(words).or_else(|| is_known.then_some(FailureKind::AgentFailed))
 }
 
-/// What machines lack, in a few of the scheduler's words, such as `0/3 nodes are available: 1 Insufficient cpu, 2 …. preemption: …`.
+/// Reduces a scheduler message such as `0/3 nodes are available: 1 Insufficient cpu, 2 …. preemption: …` to its
+/// reasons.
 pub(super) fn lacks(words: &str) -> String {
     let reasons = words.split_once("nodes are available: ").map_or(words, |(_, reasons)| reasons);
     let reasons = reasons.split_once(". ").map_or(reasons, |(reasons, _)| reasons).trim_end_matches('.');
@@ -140,14 +159,14 @@ mod tests {
         json!({"name": name, "image": "a:1", "imageID": "", "ready": false, "restartCount": 0, "state": state})
     }
 
-    fn trouble(status: &Value) -> Option<Trouble> {
-        super::trouble(&pod(status), &PodEvents::default())
+    fn find_obstacle(status: &Value) -> Option<Trouble> {
+        super::find_obstacle(&pod(status), &PodEvents::default())
     }
 
     fn waiting(name: &str, reason: &str, message: &str) -> Option<Trouble> {
         let list = if name == CONTAINER { "containerStatuses" } else { "initContainerStatuses" };
         let waiting = json!({"waiting": {"reason": reason, "message": message}});
-        trouble(&json!({list: [container(name, &waiting)]}))
+        find_obstacle(&json!({list: [container(name, &waiting)]}))
     }
 
     #[test]
@@ -218,7 +237,10 @@ mod tests {
                 ("InspectFailed", invalid, format!("InvalidImageName: {invalid}")),
             ] {
                 let failure = Failure::new(FailureKind::ImageMissing, words);
-                assert_eq!(super::trouble(&late, &events("Warning", reason, message)), Some(Trouble::Final(failure)));
+                assert_eq!(
+                    super::find_obstacle(&late, &events("Warning", reason, message)),
+                    Some(Trouble::Final(failure))
+                );
             }
         }
 
@@ -226,9 +248,9 @@ mod tests {
         let creating = pod(&json!({"containerStatuses": [container(CONTAINER, &creating)]}));
         let sandbox = "Failed to create pod sandbox: plugin type=\"bridge\" failed";
         let failure = Failure::new(FailureKind::StartTimeout, format!("FailedCreatePodSandBox: {sandbox}"));
-        let found = super::trouble(&creating, &events("Warning", "FailedCreatePodSandBox", sandbox));
+        let found = super::find_obstacle(&creating, &events("Warning", "FailedCreatePodSandBox", sandbox));
         assert_eq!(found, Some(Trouble::Passing(failure)));
-        assert_eq!(super::trouble(&creating, &events("Normal", "Scheduled", "to a machine")), None);
+        assert_eq!(super::find_obstacle(&creating, &events("Normal", "Scheduled", "to a machine")), None);
     }
 
     #[test]
@@ -249,7 +271,7 @@ mod tests {
             (start("exec: \"/.hodei-agent/hodei-agent\": permission denied"), FailureKind::AgentFailed, "permission"),
             (start("error setting cgroup config: device or resource busy"), FailureKind::StartTimeout, "busy"),
         ] {
-            let Some(Trouble::Final(failure)) = trouble(&status) else { panic!("{status} is final") };
+            let Some(Trouble::Final(failure)) = find_obstacle(&status) else { panic!("{status} is final") };
             assert!(failure.kind == kind && failure.words.contains(words), "{failure}");
         }
     }
@@ -260,9 +282,9 @@ mod tests {
                      nodes are available: 3 No preemption victims found for incoming pod.";
         let condition = json!({"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": words});
         let mut status = json!({"phase": "Pending", "conditions": [condition]});
-        assert_eq!(trouble(&status), Some(Trouble::Room(Failure::new(FailureKind::Unschedulable, words))));
+        assert_eq!(find_obstacle(&status), Some(Trouble::Room(Failure::new(FailureKind::Unschedulable, words))));
         assert_eq!(lacks(words), "waits for a machine: Insufficient cpu, node(s) had untolerated taint {a: b}");
         status["nominatedNodeName"] = "a".into();
-        assert_eq!(trouble(&status), Some(Trouble::Preempting));
+        assert_eq!(find_obstacle(&status), Some(Trouble::Preempting));
     }
 }

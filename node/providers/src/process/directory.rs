@@ -3,13 +3,13 @@
 //! | file | what it is |
 //! | --- | --- |
 //! | `worker.json` | the worker's owner ([`Record`]) |
-//! | `output` | what the agent has printed; locked while a process of the worker lives |
+//! | `output` | the agent's output; locked while any process of the worker is alive |
 //! | `started` | a marker, written just before the agent is started |
 //! | `exit` | the agent's exit code |
 //! | `data/` | the agent's data directory |
 //!
-//! A directory is made under another name and then renamed, so it is there with its record or not at all. It is also renamed
-//! before it is removed. Nothing here is synced: if the machine loses power, the workers are gone too.
+//! A directory is created under a temporary name and then renamed, so it never exists without its record. It is also
+//! renamed before it is removed. Nothing here is synced: if the machine loses power, the workers are gone too.
 
 use std::{
     fs::{self, DirBuilder, File, TryLockError},
@@ -30,17 +30,17 @@ const OUTPUT: &str = "output";
 /// Written by the shell of [`super::start`].
 const EXIT: &str = "exit";
 const DATA: &str = "data";
-/// Directories that are not complete yet begin with this …
+/// The name prefix of directories that are being created.
 const NEW: &str = ".new-";
-/// … and those that are being removed with this.
+/// The name prefix of directories that are being removed.
 const GONE: &str = ".gone-";
-/// Creating a directory takes less time. An older incomplete one was left by a node that died.
+/// An incomplete directory that is older than this was left by a node that died.
 const STALE_DIRECTORY_AGE: Duration = Duration::from_secs(60);
-/// What an agent has printed is cut to [`KEPT`] once it is longer than this.
+/// An agent's output is truncated to [`KEPT`] once it exceeds this size.
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;
-/// The end of the output that is kept and shown.
+/// How much of the end of the output is kept and shown.
 const KEPT: u64 = 64 << 10;
-/// The exit code of an agent that was killed together with its shell, or by the end of the machine.
+/// The exit code that is reported if none was recorded, because the shell was killed too or the machine restarted.
 const KILLED: i64 = 137;
 
 #[derive(Clone, Debug)]
@@ -60,17 +60,18 @@ pub(crate) struct Record {
     cluster: String,
     provider: String,
     pub(crate) worker: String,
-    /// The worker's name with the time at which it was made: no other worker ever has the same.
+    /// The engine id: the worker's name and creation time, which together are unique.
     pub(crate) id: String,
 }
 
 impl WorkerDirectories {
-    /// The directory of a worker, and whether it is new.
+    /// Creates a worker's directory unless it exists. Returns the directory, and whether this call created it.
     pub(crate) fn create(&self, worker: &str) -> Result<(WorkerDirectory, bool), Failure> {
         loop {
             if let Some(directory) = self.named(worker)? {
                 return Ok((directory, false));
             }
+
             let name = worker_name(worker);
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
             let id = format!("{name}.{now:x}");
@@ -80,17 +81,17 @@ impl WorkerDirectories {
                 worker: worker.to_owned(),
                 id,
             };
-            let new = self.directory.join(format!("{NEW}{}", record.id));
-            let made = fill(&new, &record).and_then(|()| fs::rename(&new, self.directory.join(name)));
-            if made.is_err() {
-                let _ = fs::remove_dir_all(&new);
+
+            let staging = self.directory.join(format!("{NEW}{}", record.id));
+            let created = fill(&staging, &record).and_then(|()| fs::rename(&staging, self.directory.join(name)));
+            if let Err(error) = created {
+                let _ = fs::remove_dir_all(&staging);
+                // `DirectoryNotEmpty` means that a concurrent call has created the directory first.
+                if error.kind() != io::ErrorKind::DirectoryNotEmpty {
+                    return Err(failed(&staging, &error));
+                }
             }
-            match made {
-                Ok(()) => {}
-                // Another call was faster.
-                Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
-                Err(error) => return Err(failed(&new, &error)),
-            }
+
             if let Some(directory) = self.named(worker)? {
                 let is_new = directory.record.id == record.id;
                 return Ok((directory, is_new));
@@ -98,7 +99,7 @@ impl WorkerDirectories {
         }
     }
 
-    /// The directory of a worker, if there is one. One of another owner is an error.
+    /// A worker's directory, if it exists. Fails if the directory belongs to another owner.
     pub(crate) fn named(&self, worker: &str) -> Result<Option<WorkerDirectory>, Failure> {
         let name = worker_name(worker);
         if name.contains('/') {
@@ -107,7 +108,7 @@ impl WorkerDirectories {
         self.own(WorkerDirectory::read(self.directory.join(name))?)
     }
 
-    /// The directory of the worker that was given this id.
+    /// The directory of the worker with this engine id.
     pub(crate) fn with_id(&self, id: &str) -> Result<Option<WorkerDirectory>, Failure> {
         self.own(self.all()?.into_iter().find(|directory| directory.record.id == id))
     }
@@ -141,11 +142,11 @@ impl WorkerDirectories {
                 let words = format!("{} does not belong to this provider of this cluster", other.path.display());
                 Err(Failure::new(FailureKind::NotAllowed, words))
             }
-            own => Ok(own),
+            directory => Ok(directory),
         }
     }
 
-    /// Removes a directory. None of the worker's processes may run any more, and the caller holds the lock.
+    /// Removes a directory. All of the worker's processes must have exited, and the caller must hold the lock.
     pub(crate) fn remove(&self, directory: &WorkerDirectory) -> Result<(), Failure> {
         let gone = self.directory.join(format!("{GONE}{}", directory.record.id));
         match fs::rename(&directory.path, &gone).and_then(|()| remove_all(&gone)) {
@@ -160,6 +161,7 @@ impl WorkerDirectories {
             let changed = path.metadata().and_then(|directory| directory.modified());
             changed.is_ok_and(|changed| changed.elapsed().is_ok_and(|age| age > STALE_DIRECTORY_AGE))
         };
+
         for name in self.entries().unwrap_or_default() {
             let path = self.directory.join(&name);
             let name = name.to_string_lossy();
@@ -180,20 +182,20 @@ fn fill(new: &Path, record: &Record) -> io::Result<()> {
 fn remove_all(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            open(path)?;
+            make_writable(path)?;
             fs::remove_dir_all(path)
         }
         removed => removed,
     }
 }
 
-/// Makes a directory and all below it writable for its owner.
-fn open(directory: &Path) -> io::Result<()> {
+/// Makes a directory and its subdirectories writable for their owner.
+fn make_writable(directory: &Path) -> io::Result<()> {
     fs::set_permissions(directory, fs::Permissions::from_mode(0o700))?;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            open(&entry.path())?;
+            make_writable(&entry.path())?;
         }
     }
     Ok(())
@@ -211,23 +213,23 @@ impl WorkerDirectory {
         }
     }
 
-    /// What the worker's processes print to, and keep locked.
+    /// The file that the worker's processes write to and keep locked.
     pub(crate) fn output(&self) -> PathBuf {
         self.path.join(OUTPUT)
     }
 
-    /// The agent's data directory, which the agent makes.
+    /// The agent's data directory, which the agent creates.
     pub(crate) fn data(&self) -> PathBuf {
         self.path.join(DATA)
     }
 
-    /// Takes the lock on the output; `None` if somebody has it. It is free again once all copies of the file are closed, also those
-    /// of other processes.
+    /// Locks the output file, or returns `None` if it is already locked. The lock is released when all duplicates of
+    /// the descriptor are closed, including those that other processes have inherited.
     pub(crate) fn lock(&self) -> Result<Option<File>, Failure> {
         self.try_lock(File::try_lock)
     }
 
-    /// Whether a process of the worker lives, or another call is about to start one.
+    /// Whether a process of the worker is alive, or another call is about to start one.
     pub(crate) fn is_held(&self) -> Result<bool, Failure> {
         // A shared lock, so that two concurrent checks do not mistake each other for the worker.
         Ok(self.try_lock(File::try_lock_shared)?.is_none())
@@ -243,7 +245,7 @@ impl WorkerDirectory {
         }
     }
 
-    /// Notes that the agent is about to be started, or that it could not be.
+    /// Sets the marker before the agent is started, or clears it if starting has failed.
     pub(crate) fn set_started(&self, started: bool) -> io::Result<()> {
         let path = self.path.join(STARTED);
         if started { fs::write(path, "") } else { fs::remove_file(path) }
@@ -264,7 +266,7 @@ impl WorkerDirectory {
             };
             (Phase::Exited(Exit { code: written.unwrap_or(KILLED), out_of_memory: false }), words)
         };
-        Ok(Observed { id: self.record.id.clone(), worker: self.record.worker.clone(), phase, words })
+        Ok(Observed { id: self.record.id.clone(), worker: self.record.worker.clone(), phase, words: message })
     }
 
     fn open_output(&self) -> io::Result<File> {
@@ -279,7 +281,7 @@ impl WorkerDirectory {
         last
     }
 
-    /// Truncates old output. The agent only appends, so it continues after what is left.
+    /// Discards old output. The agent writes in append mode, so it continues at the new end of the file.
     fn shorten_output(&self) {
         let shorten = || {
             let mut output = self.open_output()?;
@@ -302,6 +304,7 @@ fn read_end(file: &mut File) -> io::Result<Vec<u8>> {
     file.seek(SeekFrom::Start(length.saturating_sub(KEPT)))?;
     let mut end = Vec::new();
     file.take(KEPT).read_to_end(&mut end)?;
+
     if length > KEPT
         && let Some(line) = end.iter().position(|byte| *byte == b'\n')
     {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use super::Processes;
 use crate::factory::Kind;
 
-/// Agents on the machine of one node. There are no settings: a setting for the agent could name any program of this machine.
+/// Agents on the machine of one node. There is no `agent` setting, because it would let users run any program on that
+/// machine.
 pub const KIND: Kind = Kind {
     name: "process",
     is_local: |_| true,

@@ -1,22 +1,23 @@
-//! Workers as processes on the node's own machine. They outlive the node, and the next node finds them again.
+//! Workers as processes on the node's machine. They outlive the node, which finds them again after a restart.
 //!
-//! Each worker has a directory (`directory`), and a shell that starts its agent and writes down how the agent has ended
-//! (`start`). The shell holds a lock on the agent's output and hands it down to the agent, and the agent to the watchdogs of
-//! its jobs. So the worker has ended once nobody holds the lock, and whoever holds it belongs to the worker (`holders`).
-//! This needs no process ids on disk, which could belong to other processes by now.
+//! Each worker has a directory (`directory`), and a shell that starts its agent and records the exit code (`start`).
+//! The shell holds a lock on the agent's output file, which the agent and the watchdogs of its jobs inherit. So every
+//! process that holds the lock belongs to the worker (`holders`), and the worker has exited once the lock is free. This
+//! avoids storing pids, which could be reused.
 //!
 //! ```text
 //! node ─ sh (holds the lock) ─ hodei-agent ─ guardian ─ watchdog ─ job
 //!         └─► exit
 //! ```
 //!
-//! Specs with an image or GPUs are rejected. Workers share the machine's memory, and the agent limits its jobs as on any other
-//! machine.
+//! Specs with an image or GPUs are rejected. Workers share the machine's memory, and the agent limits its jobs as on
+//! any other machine.
 //!
-//! Workers and their jobs run as the node's user, so jobs can read what the node keeps, even its keys. This kind is for machines
-//! where everybody who submits jobs is trusted.
+//! Workers and their jobs run as the node's user, so jobs can read the node's files, including its keys. Use this kind
+//! only if all users who submit jobs are trusted.
 //!
-//! A node that runs as a systemd service needs `KillMode=process` in its unit. Otherwise systemd ends the workers with the node.
+//! A node that runs as a systemd service needs `KillMode=process` in its unit. Otherwise systemd kills the workers when
+//! the node stops.
 
 mod directory;
 mod holders;
@@ -41,11 +42,11 @@ use crate::{
     WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, factory::refused,
 };
 
-/// Between SIGTERM and SIGKILL.
+/// The time between SIGTERM and SIGKILL.
 pub(crate) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// For killed processes to be gone.
+/// How long killed processes may take to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
-/// For another call to finish what it is doing with a worker.
+/// How long to wait for another call to release a worker's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -77,9 +78,10 @@ impl Processes {
         if is_new {
             steps(Step::Created);
         }
+
         let spec = spec.clone();
-        let (observed, is_new) = self.blocking(move |this| begin(&directory, &this.agent, &spec)).await?;
-        if is_new {
+        let (observed, started) = self.blocking(move |this| begin(&directory, &this.agent, &spec)).await?;
+        if started {
             steps(Step::Started);
         }
         Ok(observed)
@@ -94,7 +96,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     done.unwrap_or_else(|error| Err(refused(error.to_string())))
 }
 
-/// Rejects specs that need a container or a virtual machine.
+/// Rejects specs that need an image, GPUs, or more cores than the machine has.
 fn suits(spec: &WorkerSpec) -> Result<(), Failure> {
     if !spec.image.is_empty() {
         return Err(refused(format!(
@@ -106,6 +108,7 @@ fn suits(spec: &WorkerSpec) -> Result<(), Failure> {
         let words = "process workers have no GPUs: run an agent on this machine for them";
         return Err(Failure::new(FailureKind::NoGpu, words));
     }
+
     let cores = cores();
     if spec.size.cpu_millis > cores * 1_000 {
         let words = format!("the node's machine has {cores} cores, and the worker needs {} m", spec.size.cpu_millis);
@@ -122,8 +125,9 @@ fn begin(directory: &WorkerDirectory, agent: &Path, spec: &WorkerSpec) -> Result
         if observed.phase != Phase::Created {
             return Ok((observed, false));
         }
+
         if let Some(lock) = directory.lock()? {
-            // Another call may have started it and seen it end since this one has looked.
+            // Check again under the lock: another call may have started the agent, which may have exited already.
             if directory.observe()?.phase == Phase::Created {
                 start::agent(directory, lock, agent, spec)?;
                 return Ok((directory.observe()?, true));
@@ -148,8 +152,8 @@ fn end(directory: &WorkerDirectory) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Kills all processes of a worker, and returns the lock so that no new one can start. `None`: another call has removed the
-/// worker. Blocking.
+/// Kills all processes of a worker, and returns the lock so that no new one can start. `None`: another call has removed
+/// the worker. Blocking.
 pub(crate) fn kill(directory: &WorkerDirectory) -> Result<Option<fs::File>, Failure> {
     let by = Instant::now() + KILL_TIMEOUT;
     loop {
@@ -170,14 +174,14 @@ fn cores() -> u64 {
     available_parallelism().map_or(1, |cores| cores.get() as u64)
 }
 
-/// All memory of the machine, in bytes.
+/// The machine's total memory, in bytes.
 fn memory() -> Option<u64> {
     let read = fs::read_to_string("/proc/meminfo").ok()?;
     let kib: u64 = read.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse().ok()?;
     Some(kib << 10)
 }
 
-/// A failure of the file system.
+/// Converts a file system error into a failure.
 pub(crate) fn failed(path: &Path, error: &io::Error) -> Failure {
     let kind = match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => FailureKind::DiskFull,
@@ -202,6 +206,7 @@ impl WorkerProviderIdentity for Processes {
             "aarch64" => "arm64",
             other => other,
         };
+
         let offer = Capabilities {
             cpu_millis: Some(cores() * 1_000),
             memory: memory(),

@@ -7,17 +7,18 @@ use tokio::process::Command;
 use super::{directory::WorkerDirectory, failed};
 use crate::{Failure, WorkerSpec, factory::refused};
 
-/// Runs the agent and writes down its exit code, with or without the node.
+/// Runs the agent and records its exit code, even if the node has exited by then.
 ///
-/// The locked file is also stdin. It becomes descriptor 9, which all processes of the worker inherit, even those that print
-/// elsewhere. The shell ignores the signals that stop the agent, because it still has to write the exit code.
+/// The locked file is also stdin. It becomes descriptor 9, which all processes of the worker inherit, even those that
+/// print elsewhere. The shell ignores the signals that stop the agent, because it still has to write the exit code.
 const SHELL: &str = r#"
 exec 9<&0 </dev/null
 trap '' HUP INT TERM
 (trap - HUP INT TERM; exec "$@")
 echo "$?" > exit.new && mv exit.new exit
 "#;
-/// What agents get of the node's own environment. The node's settings and secrets are not for them.
+/// The variables that agents inherit from the node. All others are cleared, because they may hold its settings and
+/// secrets.
 const INHERITED: [&str; 9] = ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_ALL", "TZ", "TMPDIR"];
 
 pub(super) fn find(agent: &Path) -> Result<(), Failure> {
@@ -28,7 +29,7 @@ pub(super) fn find(agent: &Path) -> Result<(), Failure> {
     Err(refused(format!("the agent for workers, {}, is not an executable file", agent.display())))
 }
 
-/// Starts the agent of a worker, whose lock the caller has. Blocking.
+/// Starts a worker's agent. `lock` is the lock of its directory. Blocking.
 pub(super) fn agent(directory: &WorkerDirectory, lock: File, agent: &Path, spec: &WorkerSpec) -> Result<(), Failure> {
     find(agent)?;
     let words: Vec<OsString> =
@@ -36,13 +37,13 @@ pub(super) fn agent(directory: &WorkerDirectory, lock: File, agent: &Path, spec:
     let mut variables: Vec<(OsString, OsString)> =
         spec.variables().into_iter().map(|(name, value)| (name.into(), value.into())).collect();
     variables.push(("HODEI_DATA_DIR".into(), directory.data().into()));
-    // The machine's GPUs cannot be shared out between workers that do not know of each other.
+    // Workers do not know of each other, so they cannot divide the machine's GPUs.
     variables.push(("HODEI_GPUS".into(), "0".into()));
+
     launch(directory, lock, &words, &variables)
 }
 
-/// Starts a program that keeps the lock, which the caller has, and writes its exit code into the worker's directory. Needs a tokio
-/// runtime.
+/// Starts a program that inherits `lock`. Its exit code is written into the worker's directory. Needs a tokio runtime.
 pub(crate) fn launch(
     directory: &WorkerDirectory,
     lock: File,
@@ -57,11 +58,13 @@ pub(crate) fn launch(
         command.stdin(lock.try_clone()?).stdout(lock.try_clone()?).stderr(lock);
         // Ctrl-C in the node's terminal must not reach its workers.
         command.process_group(0);
+
         directory.set_started(true)?;
-        // The runtime reaps the shell once it has ended, though nobody waits for it.
+        // Tokio reaps the shell when it exits, even though its handle is dropped.
         command.spawn().map(drop).inspect_err(|_| {
             let _ = directory.set_started(false);
         })
     };
+
     start().map_err(|error| failed(&directory.path, &error))
 }

@@ -19,7 +19,7 @@ use tempfile::{TempDir, tempdir};
 
 use crate::*;
 
-/// `a/` is a folder, `a->b` a link, `a=text` a file; a file without text holds its name.
+/// `a/` is a directory, `a->b` a link, `a=text` a file; a file without text holds its name.
 fn folder(items: &[&str]) -> TempDir {
     let root = tempdir().unwrap();
     for item in items {
