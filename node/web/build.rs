@@ -8,7 +8,7 @@ use std::{
 };
 
 /// The extensions of files that a browser loads. Other files in the directory are only for development.
-const KINDS: [&str; 7] = ["html", "js", "css", "svg", "ico", "png", "woff2"];
+const EXTENSIONS: [&str; 7] = ["html", "js", "css", "svg", "ico", "png", "woff2"];
 
 const INDEX: &str = "index.html";
 
@@ -29,12 +29,12 @@ fn main() -> std::io::Result<()> {
     }
     writeln!(out, "]")?;
 
-    fs::write(dir.join(INDEX), with_modules(&fs::read_to_string(page.join(INDEX))?, &names))
+    fs::write(dir.join(INDEX), with_preloads(&fs::read_to_string(page.join(INDEX))?, &names))
 }
 
 /// Adds a preload link for each JavaScript module, so that the browser fetches them in parallel instead of following
 /// the imports one by one.
-fn with_modules(index: &str, names: &[Cow<'_, str>]) -> String {
+fn with_preloads(index: &str, names: &[Cow<'_, str>]) -> String {
     let modules = names.iter().filter(|name| name.ends_with(".js"));
     let links: String = modules.map(|name| format!("<link rel=\"modulepreload\" href=\"{name}\" />\n")).collect();
     index.replacen("</head>", &format!("{links}</head>"), 1)
@@ -45,7 +45,7 @@ fn find(dir: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
         let path = entry?.path();
         if path.is_dir() {
             find(&path, files)?;
-        } else if path.extension().is_some_and(|kind| KINDS.iter().any(|known| kind == *known)) {
+        } else if path.extension().is_some_and(|kind| EXTENSIONS.iter().any(|known| kind == *known)) {
             println!("cargo::rerun-if-changed={}", path.display());
             files.push(path);
         }

@@ -25,7 +25,7 @@ const MAX_RESPONSE_BYTES: usize = 4 << 20;
 /// How many of the last bytes of stderr are kept.
 const MAX_STDERR_BYTES: usize = 64 << 10;
 /// The longest line of stderr that a failure quotes, in characters.
-const LONGEST_LINE: usize = 1_000;
+const MAX_LINE_CHARS: usize = 1_000;
 /// How long to keep reading after the executable has exited. A process that it left behind may keep its output open
 /// forever.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -49,32 +49,32 @@ pub(crate) async fn call(
     command: &Path,
     verb: &str,
     request: &[u8],
-    within: Duration,
+    time_limit: Duration,
     mask: impl Fn(&[u8]) -> String,
 ) -> Result<Vec<u8>, CallError> {
-    let mut child = start(command, verb)
+    let mut child = spawn(command, verb)
         .map_err(|error| CallError::CannotRun(error.kind(), format!("cannot run {}: {error}", command.display())))?;
     let group = ProcessGroup::of(&child);
 
-    let mut answer = BytesMut::new();
-    let mut errors = BytesMut::new();
-    let result = timeout(within, talk(&mut child, request, &mut answer, &mut errors)).await;
-    let last = last_line(&mask(&errors));
+    let mut response = BytesMut::new();
+    let mut stderr_tail = BytesMut::new();
+    let result = timeout(time_limit, communicate(&mut child, request, &mut response, &mut stderr_tail)).await;
+    let last_stderr = last_line(&mask(&stderr_tail));
     let Ok(exit) = result else {
-        return Err(CallError::TimedOut(format!("timed out after {within:?}{}", quoted(&last))));
+        return Err(CallError::TimedOut(format!("timed out after {time_limit:?}{}", stderr_suffix(&last_stderr))));
     };
 
     // A process that the executable left running may be a worker, so it must not be killed.
     group.keep();
     match exit {
-        Ok(status) if status.success() => Ok(answer.into()),
-        Ok(status) if last.is_empty() => Err(CallError::Failed(format!("{status}, and no message"))),
-        Ok(_) => Err(CallError::Failed(last)),
-        Err(error) => Err(CallError::Failed(format!("{error}{}", quoted(&last)))),
+        Ok(status) if status.success() => Ok(response.into()),
+        Ok(status) if last_stderr.is_empty() => Err(CallError::Failed(format!("{status}, and no message"))),
+        Ok(_) => Err(CallError::Failed(last_stderr)),
+        Err(error) => Err(CallError::Failed(format!("{error}{}", stderr_suffix(&last_stderr)))),
     }
 }
 
-fn start(command: &Path, verb: &str) -> io::Result<Child> {
+fn spawn(command: &Path, verb: &str) -> io::Result<Child> {
     let mut command = Command::new(command);
     // The executable must not inherit the node's settings.
     for (name, _) in env::vars_os() {
@@ -88,11 +88,11 @@ fn start(command: &Path, verb: &str) -> io::Result<Child> {
 }
 
 /// Writes the request to stdin and reads until the executable exits.
-async fn talk(
+async fn communicate(
     child: &mut Child,
     request: &[u8],
-    answer: &mut BytesMut,
-    errors: &mut BytesMut,
+    response: &mut BytesMut,
+    stderr_tail: &mut BytesMut,
 ) -> io::Result<ExitStatus> {
     let stdin = child.stdin.take();
     let stdout = child.stdout.take();
@@ -104,28 +104,28 @@ async fn talk(
             let _ = stdin.write_all(request).await;
         }
     };
-    let read_answer = read(stdout, answer, |answer| {
-        if answer.len() > MAX_RESPONSE_BYTES {
+    let read_stdout = read(stdout, response, |response| {
+        if response.len() > MAX_RESPONSE_BYTES {
             return Err(io::Error::other(format!("the output exceeds {MAX_RESPONSE_BYTES} bytes")));
         }
         Ok(())
     });
-    let read_errors = read(stderr, errors, |errors| {
-        if errors.len() > 2 * MAX_STDERR_BYTES {
-            drop(errors.split_to(errors.len() - MAX_STDERR_BYTES));
+    let read_stderr = read(stderr, stderr_tail, |stderr_tail| {
+        if stderr_tail.len() > 2 * MAX_STDERR_BYTES {
+            drop(stderr_tail.split_to(stderr_tail.len() - MAX_STDERR_BYTES));
         }
         Ok(())
     });
 
-    let mut pipes = std::pin::pin!(async { tokio::join!(write, read_answer, read_errors) });
+    let mut pipes = std::pin::pin!(async { tokio::join!(write, read_stdout, read_stderr) });
     tokio::select! {
-        ((), read_answer, read_errors) = &mut pipes => {
-            read_answer.and(read_errors)?;
+        ((), read_stdout, read_stderr) = &mut pipes => {
+            read_stdout.and(read_stderr)?;
             child.wait().await
         }
         status = child.wait() => {
-            if let Ok(((), read_answer, read_errors)) = timeout(OUTPUT_DRAIN_TIMEOUT, &mut pipes).await {
-                read_answer.and(read_errors)?;
+            if let Ok(((), read_stdout, read_stderr)) = timeout(OUTPUT_DRAIN_TIMEOUT, &mut pipes).await {
+                read_stdout.and(read_stderr)?;
             }
             status
         }
@@ -182,13 +182,13 @@ impl Drop for ProcessGroup {
 }
 
 /// The last line that is not blank.
-fn last_line(errors: &str) -> String {
-    let last = errors.lines().rev().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
-    last.chars().take(LONGEST_LINE).collect()
+fn last_line(stderr_tail: &str) -> String {
+    let last_stderr = stderr_tail.lines().rev().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
+    last_stderr.chars().take(MAX_LINE_CHARS).collect()
 }
 
-fn quoted(last: &str) -> String {
-    if last.is_empty() { String::new() } else { format!("; last line of stderr: {last}") }
+fn stderr_suffix(last_stderr: &str) -> String {
+    if last_stderr.is_empty() { String::new() } else { format!("; last line of stderr: {last_stderr}") }
 }
 
 #[cfg(test)]
@@ -199,9 +199,9 @@ mod tests {
     async fn a_group_ends_with_the_node_unless_it_is_kept() {
         use std::os::unix::process::ExitStatusExt as _;
 
-        let start = || Command::new("cat").stdin(Stdio::piped()).process_group(0).kill_on_drop(true).spawn().unwrap();
-        let mut hanging = start();
-        let mut kept = start();
+        let spawn = || Command::new("cat").stdin(Stdio::piped()).process_group(0).kill_on_drop(true).spawn().unwrap();
+        let mut hanging = spawn();
+        let mut kept = spawn();
         ProcessGroup::of(&kept).keep();
         let mut group = ProcessGroup::of(&hanging);
         let _open = hanging.stdin.take();

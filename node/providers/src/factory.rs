@@ -120,12 +120,12 @@ impl Settings {
 
     /// The path of the agent binary: the setting `agent`, or the node's default.
     #[must_use]
-    pub fn agent(&self, kit: &Kit) -> PathBuf {
-        self.get("agent").map_or_else(|| kit.agent.clone(), |path| Path::new(path).to_owned())
+    pub fn agent(&self, context: &Kit) -> PathBuf {
+        self.get("agent").map_or_else(|| context.agent.clone(), |path| Path::new(path).to_owned())
     }
 }
 
 /// A failure that has no more specific kind, such as an invalid setting.
-pub(crate) fn refused(words: impl AsRef<str>) -> Failure {
-    Failure::new(FailureKind::Refused, words)
+pub(crate) fn refused(message: impl AsRef<str>) -> Failure {
+    Failure::new(FailureKind::Refused, message)
 }

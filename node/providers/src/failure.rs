@@ -95,8 +95,8 @@ pub struct Failure {
 impl Failure {
     /// Collapses the message to one line, and replaces control characters so that it is safe to print.
     #[must_use]
-    pub fn new(kind: FailureKind, words: impl AsRef<str>) -> Self {
-        let line = words.as_ref().split_whitespace().collect::<Vec<_>>().join(" ");
+    pub fn new(kind: FailureKind, message: impl AsRef<str>) -> Self {
+        let line = message.as_ref().split_whitespace().collect::<Vec<_>>().join(" ");
         Self { kind, words: line.replace(char::is_control, "\u{fffd}") }
     }
 }

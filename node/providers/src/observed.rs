@@ -64,8 +64,8 @@ impl Observed {
         match self.phase {
             Phase::Exited(exit) if exit.code != 0 => {
                 let memory = if exit.out_of_memory { ", out of memory" } else { "" };
-                let words = format!("the agent exited with code {}{memory}: {}", exit.code, self.words);
-                Some(Failure::new(FailureKind::AgentFailed, words.trim_end_matches(": ")))
+                let message = format!("the agent exited with code {}{memory}: {}", exit.code, self.words);
+                Some(Failure::new(FailureKind::AgentFailed, message.trim_end_matches(": ")))
             }
             _ => None,
         }
@@ -78,11 +78,11 @@ mod tests {
 
     #[test]
     fn only_an_error_is_a_failure() {
-        let ended = |code, out_of_memory, words: &str| Observed {
+        let ended = |code, out_of_memory, message: &str| Observed {
             id: "c".to_owned(),
             worker: "w".to_owned(),
             phase: Phase::Exited(Exit { code, out_of_memory }),
-            words: words.to_owned(),
+            words: message.to_owned(),
         };
         assert_eq!(ended(0, false, "bye").failure(), None);
         assert_eq!(Observed { phase: Phase::Running, ..ended(0, false, "") }.failure(), None);

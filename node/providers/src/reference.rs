@@ -12,33 +12,37 @@ pub fn check_image(image: &str) -> Result<(), String> {
     const SCHEMES: [&str; 4] = ["http://", "https://", "docker://", "oci://"];
     let lower = image.to_lowercase();
     if let Some(rest) = SCHEMES.iter().find_map(|scheme| lower.strip_prefix(scheme)) {
-        return Err(format!("a name without the scheme, such as {}", if is_name(rest) { rest } else { "debian:12" }));
+        return Err(format!(
+            "a name without the scheme, such as {}",
+            if is_valid_reference(rest) { rest } else { "debian:12" }
+        ));
     }
     if image.contains(char::is_whitespace) {
         return Err("a name without blanks, such as debian:12".to_owned());
     }
-    if is_name(image) {
+    if is_valid_reference(image) {
         return Ok(());
     }
 
     // Suggest the lower-case name if that is valid. A tag may have capitals, so it stays as it is.
-    let (path, rest) = image.split_at(image.len() - tail(image).len());
+    let (path, rest) = image.split_at(image.len() - tag_and_digest(image).len());
     let lower = format!("{}{rest}", path.to_lowercase());
-    if path != path.to_lowercase() && is_name(&lower) {
+    if path != path.to_lowercase() && is_valid_reference(&lower) {
         return Err(format!("a name in lower-case letters, such as {lower}"));
     }
     Err("an image's name, such as debian:12 or registry.example:5000/team/tool:1.2".to_owned())
 }
 
-fn is_name(image: &str) -> bool {
+fn is_valid_reference(image: &str) -> bool {
     // A bare image id.
     if image.len() == 64 && is_hex(image) {
         return true;
     }
 
-    let tail = tail(image);
-    let name = &image[..image.len() - tail.len()];
-    let (tag, digest) = tail.split_once('@').map_or((tail, None), |(tag, digest)| (tag, Some(digest)));
+    let tag_and_digest = tag_and_digest(image);
+    let name = &image[..image.len() - tag_and_digest.len()];
+    let (tag, digest) =
+        tag_and_digest.split_once('@').map_or((tag_and_digest, None), |(tag, digest)| (tag, Some(digest)));
     let (host, path) = match name.split_once('/') {
         Some((host, path)) if is_host_like(host) => (Some(host), path),
         _ => (None, name),
@@ -52,7 +56,7 @@ fn is_name(image: &str) -> bool {
 }
 
 /// The tag and the digest, including their leading `:` and `@`.
-fn tail(image: &str) -> &str {
+fn tag_and_digest(image: &str) -> &str {
     let name = image.split('@').next().unwrap_or_default();
     let last = name.rfind('/').map_or(0, |at| at + 1);
     let end = name[last..].find(':').map_or(name.len(), |at| last + at);
@@ -71,8 +75,8 @@ fn is_host(host: &str) -> bool {
     };
 
     let is_label = |label: &str| {
-        let known = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-        known && !label.is_empty() && !label.starts_with('-') && !label.ends_with('-')
+        let has_valid_chars = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+        has_valid_chars && !label.is_empty() && !label.starts_with('-') && !label.ends_with('-')
     };
 
     let is_valid_name = match name.strip_prefix('[').and_then(|name| name.strip_suffix(']')) {
@@ -85,26 +89,26 @@ fn is_host(host: &str) -> bool {
 /// A path component has lower-case letters and digits, separated by a period, one or two underscores, or hyphens.
 fn is_component(part: &str) -> bool {
     let is_word = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    let separators: Vec<&str> = part.split(|sign: char| u8::try_from(sign).is_ok_and(is_word)).collect();
+    let separators: Vec<&str> = part.split(|c: char| u8::try_from(c).is_ok_and(is_word)).collect();
     let (Some(first), Some(last)) = (separators.first(), separators.last()) else { return false };
     let is_separator = |part: &&str| matches!(*part, "" | "." | "_" | "__") || part.bytes().all(|byte| byte == b'-');
     separators.len() > 1 && first.is_empty() && last.is_empty() && separators.iter().all(is_separator)
 }
 
 fn is_tag(tag: &str) -> bool {
-    let known = tag.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
-    known && (1..=128).contains(&tag.len()) && !tag.starts_with(['.', '-'])
+    let has_valid_chars = tag.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+    has_valid_chars && (1..=128).contains(&tag.len()) && !tag.starts_with(['.', '-'])
 }
 
 fn is_digest(digest: &str) -> bool {
     let Some((algorithm, hash)) = digest.split_once(':') else { return false };
-    let known = algorithm.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_+.".contains(&byte));
-    let fits = match algorithm {
+    let has_valid_chars = algorithm.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_+.".contains(&byte));
+    let has_valid_len = match algorithm {
         "sha256" => hash.len() == 64,
         "sha512" => hash.len() == 128,
         _ => hash.len() >= 32,
     };
-    known && algorithm.starts_with(|first: char| first.is_ascii_alphabetic()) && fits && is_hex(hash)
+    has_valid_chars && algorithm.starts_with(|first: char| first.is_ascii_alphabetic()) && has_valid_len && is_hex(hash)
 }
 
 fn is_hex(text: &str) -> bool {

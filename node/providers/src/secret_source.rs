@@ -20,18 +20,18 @@ use crate::{
 };
 
 /// The default directory of sources.
-const DIRECTORY: &str = "/etc/hodei/secret-sources";
+const DEFAULT_DIRECTORY: &str = "/etc/hodei/secret-sources";
 const DIRECTORY_VARIABLE: &str = "HODEI_SECRET_SOURCES_DIR";
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The prefix with which a source marks an error as permanent.
-const REFUSED: &str = "refused:";
+const REFUSED_PREFIX: &str = "refused:";
 
 /// The directory of this node's sources.
 #[must_use]
 pub fn directory() -> PathBuf {
     env::var_os(DIRECTORY_VARIABLE)
         .filter(|directory| !directory.is_empty())
-        .map_or_else(|| DIRECTORY.into(), PathBuf::from)
+        .map_or_else(|| DEFAULT_DIRECTORY.into(), PathBuf::from)
 }
 
 /// Why a source returned no value.
@@ -51,10 +51,10 @@ pub enum SourceError {
 impl SourceError {
     /// Classifies a transient failure. A source signals throttling by quoting the HTTP status 429.
     #[must_use]
-    pub fn failed(why: String) -> Self {
+    pub fn failed(reason: String) -> Self {
         let is_throttled =
-            why.split_whitespace().any(|word| word.trim_matches(['(', ')', '[', ']', ',', '.', ':']) == "429");
-        if is_throttled { Self::Busy(why) } else { Self::Unavailable(why) }
+            reason.split_whitespace().any(|word| word.trim_matches(['(', ')', '[', ']', ',', '.', ':']) == "429");
+        if is_throttled { Self::Busy(reason) } else { Self::Unavailable(reason) }
     }
 }
 
@@ -106,9 +106,9 @@ struct Response {
 /// # Errors
 /// See [`SourceError`].
 pub async fn get(command: &Path, node: &CallingNode, get: Get<'_>) -> Result<Values, SourceError> {
-    let printed = run(command, "get", &Request { node, get: Some(get) }).await?;
+    let stdout = run(command, "get", &Request { node, get: Some(get) }).await?;
     let invalid = |_| SourceError::Unavailable(r#"invalid response: expected {"value": STRING} on stdout"#.to_owned());
-    let Response { value, other_values } = serde_json::from_slice(&printed).map_err(invalid)?;
+    let Response { value, other_values } = serde_json::from_slice(&stdout).map_err(invalid)?;
     let others = other_values.into_iter().map(|(reference, value)| (reference, value.into())).collect();
     Ok(Values { value: value.into(), others })
 }
@@ -124,12 +124,12 @@ pub async fn check(command: &Path, node: &CallingNode) -> Result<(), SourceError
 async fn run(command: &Path, verb: &str, request: &Request<'_>) -> Result<Zeroizing<Vec<u8>>, SourceError> {
     let input = serde_json::to_vec(request).map_err(|error| SourceError::Unavailable(error.to_string()))?;
     match call(command, verb, &input, CALL_TIMEOUT, |errors| String::from_utf8_lossy(errors).into_owned()).await {
-        Ok(printed) => Ok(Zeroizing::new(printed)),
-        Err(CallError::Failed(line)) => Err(match line.strip_prefix(REFUSED) {
-            Some(why) => SourceError::Refused(why.trim().to_owned()),
+        Ok(stdout) => Ok(Zeroizing::new(stdout)),
+        Err(CallError::Failed(line)) => Err(match line.strip_prefix(REFUSED_PREFIX) {
+            Some(reason) => SourceError::Refused(reason.trim().to_owned()),
             None => SourceError::failed(line),
         }),
-        Err(CallError::CannotRun(_, why) | CallError::TimedOut(why)) => Err(SourceError::Unavailable(why)),
+        Err(CallError::CannotRun(_, reason) | CallError::TimedOut(reason)) => Err(SourceError::Unavailable(reason)),
     }
 }
 
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn only_the_status_429_means_throttled() {
-        let is_busy = |why: &str| matches!(SourceError::failed(why.to_owned()), SourceError::Busy(_));
+        let is_busy = |reason: &str| matches!(SourceError::failed(reason.to_owned()), SourceError::Busy(_));
         assert_eq!(
             ["kv/db: quota exceeded (HTTP 429)", "curl: (22) error: 429", "429 Too Many Requests"].map(is_busy),
             [true; 3]

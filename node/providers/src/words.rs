@@ -3,8 +3,8 @@
 use crate::FailureKind;
 
 /// Classifies the messages that mean the same on every engine.
-pub(crate) fn known(words: &str) -> Option<FailureKind> {
-    const KNOWN: [(&str, FailureKind); 14] = [
+pub(crate) fn classify_common(message: &str) -> Option<FailureKind> {
+    const PATTERNS: [(&str, FailureKind); 14] = [
         ("no space left on device", FailureKind::DiskFull),
         ("disk quota exceeded", FailureKind::DiskFull),
         ("toomanyrequests", FailureKind::Quota),
@@ -21,13 +21,13 @@ pub(crate) fn known(words: &str) -> Option<FailureKind> {
         ("cannot be used on this platform", FailureKind::WrongArchitecture),
     ];
 
-    let words = words.to_lowercase();
-    KNOWN.iter().find(|(pattern, _)| words.contains(pattern)).map(|(_, kind)| *kind)
+    let message = message.to_lowercase();
+    PATTERNS.iter().find(|(pattern, _)| message.contains(pattern)).map(|(_, kind)| *kind)
 }
 
 /// Classifies a failed pull if the image is at fault: it does not exist, or the registry denies access. Returns `None`
 /// for failures of networks, proxies and registries, which are transient.
-pub(crate) fn blamed_image(words: &str) -> Option<FailureKind> {
+pub(crate) fn classify_pull_error(message: &str) -> Option<FailureKind> {
     // The wording depends on whether the engine stores its images in containerd.
     const DENIED: [&str; 8] = [
         "unauthorized",
@@ -43,12 +43,12 @@ pub(crate) fn blamed_image(words: &str) -> Option<FailureKind> {
         ["manifest unknown", "name unknown", "repository name not known", "invalid reference format"];
 
     // A file permission error on the engine's machine must not match "denied: ".
-    let words = words.to_lowercase().replace("permission denied", "");
-    let says = |patterns: &[&str]| patterns.iter().any(|pattern| words.contains(pattern));
-    let is_unknown = words.contains("failed to resolve reference") && words.ends_with("not found");
+    let message = message.to_lowercase().replace("permission denied", "");
+    let contains_any = |patterns: &[&str]| patterns.iter().any(|pattern| message.contains(pattern));
+    let is_unknown = message.contains("failed to resolve reference") && message.ends_with("not found");
 
-    if says(&DENIED) {
+    if contains_any(&DENIED) {
         return Some(FailureKind::ImageDenied);
     }
-    (says(&MISSING) || is_unknown).then_some(FailureKind::ImageMissing)
+    (contains_any(&MISSING) || is_unknown).then_some(FailureKind::ImageMissing)
 }

@@ -37,7 +37,7 @@ impl Store {
 
 impl StoreError {
     fn during(self, step: &str) -> Self {
-        Self { why: format!("cannot {step}: {}", self.why), ..self }
+        Self { reason: format!("cannot {step}: {}", self.reason), ..self }
     }
 }
 

@@ -28,27 +28,27 @@ pub async fn write(from: Pieces<'_>, root: &Path, to: &Path, progress: impl Fn()
         }
     }
 
-    let (unfinished, file) = begin(to)?;
-    let sum = fill(from, file, progress).await?;
-    unfinished.rename(to)?;
+    let (temp_file, file) = create_temp(to)?;
+    let checksum = write_synced(from, file, progress).await?;
+    temp_file.rename(to)?;
 
     for directory in &directories {
         File::open(directory)?.sync_all()?;
     }
-    Ok(sum)
+    Ok(checksum)
 }
 
 /// Does `chmod o-rwx`. Blocking.
-pub fn close(directory: &Path) -> io::Result<()> {
+pub fn restrict(directory: &Path) -> io::Result<()> {
     const OTHERS: u32 = 0o007;
     let mode = fs::metadata(directory)?.permissions().mode();
     if mode & OTHERS == 0 { Ok(()) } else { fs::set_permissions(directory, fs::Permissions::from_mode(mode & !OTHERS)) }
 }
 
 /// A temporary file that is removed on drop unless it was renamed. This also covers a cancelled write.
-struct Unfinished(Option<PathBuf>);
+struct TempFile(Option<PathBuf>);
 
-impl Unfinished {
+impl TempFile {
     fn rename(mut self, to: &Path) -> io::Result<()> {
         if let Some(path) = &self.0 {
             fs::rename(path, to)?;
@@ -58,7 +58,7 @@ impl Unfinished {
     }
 }
 
-impl Drop for Unfinished {
+impl Drop for TempFile {
     fn drop(&mut self) {
         if let Some(path) = &self.0 {
             // Best effort: the write has already failed or was cancelled.
@@ -69,7 +69,7 @@ impl Drop for Unfinished {
 
 /// Creates a temporary file beside `to`. Its name ends with `#` and a number, so `object_store` omits it from listings
 /// like its own temporary files.
-fn begin(to: &Path) -> io::Result<(Unfinished, File)> {
+fn create_temp(to: &Path) -> io::Result<(TempFile, File)> {
     let mut number = 0_u64;
     loop {
         number += 1;
@@ -77,20 +77,20 @@ fn begin(to: &Path) -> io::Result<(Unfinished, File)> {
         name.push(format!("#{number}"));
         match File::create_new(&name) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            file => return file.map(|file| (Unfinished(Some(name.into())), file)),
+            file => return file.map(|file| (TempFile(Some(name.into())), file)),
         }
     }
 }
 
-async fn fill(mut from: Pieces<'_>, mut file: File, progress: impl Fn()) -> io::Result<Sum> {
-    let mut sum = Checksummer::default();
+async fn write_synced(mut from: Pieces<'_>, mut file: File, progress: impl Fn()) -> io::Result<Sum> {
+    let mut checksum = Checksummer::default();
     let mut unsynced = 0;
 
     while let Some(bytes) = from.try_next().await.map_err(io::Error::other)? {
-        sum.add(&bytes);
-        for piece in bytes.chunks(SYNC_BYTES) {
-            file.write_all(piece)?;
-            unsynced += piece.len();
+        checksum.add(&bytes);
+        for chunk in bytes.chunks(SYNC_BYTES) {
+            file.write_all(chunk)?;
+            unsynced += chunk.len();
             if unsynced >= SYNC_BYTES {
                 file.sync_data()?;
                 unsynced = 0;
@@ -100,7 +100,7 @@ async fn fill(mut from: Pieces<'_>, mut file: File, progress: impl Fn()) -> io::
     }
 
     file.sync_all()?;
-    Ok(sum.end())
+    Ok(checksum.finish())
 }
 
 #[cfg(test)]

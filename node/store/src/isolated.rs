@@ -33,7 +33,7 @@ static CALLS: Semaphore = Semaphore::const_new(MAX_CALLS);
 pub trait Backend: Debug + Send + Sync {
     /// # Errors
     /// The store's configuration is invalid.
-    fn open(&self, place: &Place) -> Result<Box<dyn ObjectStore>, String>;
+    fn open(&self, config: &Place) -> Result<Box<dyn ObjectStore>, String>;
 
     /// Runs a call to completion, and holds the permit until all of the call's work has finished.
     ///
@@ -47,8 +47,8 @@ pub trait Backend: Debug + Send + Sync {
 pub struct Isolated;
 
 impl Backend for Isolated {
-    fn open(&self, place: &Place) -> Result<Box<dyn ObjectStore>, String> {
-        place.open()
+    fn open(&self, config: &Place) -> Result<Box<dyn ObjectStore>, String> {
+        config.open()
     }
 
     fn spawn(&self, call: BoxFuture<'static, ()>, permit: SemaphorePermit<'static>) -> Result<(), String> {
@@ -99,19 +99,19 @@ where
     };
 
     let deadline = Deadline { idle, at: Arc::new(Mutex::new(Instant::now() + idle)) };
-    let (mut answer, mut answered) = oneshot::channel();
+    let (mut sender, mut receiver) = oneshot::channel();
     let progress = deadline.clone();
-    let calling = async move {
+    let task = async move {
         let result = tokio::select! {
             result = call(progress) => result,
-            () = answer.closed() => return,
+            () = sender.closed() => return,
         };
-        let _ = answer.send(result);
+        let _ = sender.send(result);
     };
-    backend.spawn(Box::pin(calling), permit)?;
+    backend.spawn(Box::pin(task), permit)?;
 
     loop {
-        match timeout_at(deadline.at(), &mut answered).await {
+        match timeout_at(deadline.at(), &mut receiver).await {
             Ok(result) => return result.unwrap_or_else(|_| Err("the store's client has crashed".to_owned())),
             // The call has extended its deadline in the meantime.
             Err(_) if deadline.at() > Instant::now() => {}

@@ -36,10 +36,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{place}: {why}")]
+#[error("{location}: {reason}")]
 pub struct StoreError {
-    place: String,
-    why: String,
+    location: String,
+    reason: String,
 }
 
 /// A call to a [`Store`]. It is boxed, so that its code is compiled here and not in each crate that awaits it.
@@ -68,7 +68,7 @@ pub struct Sum {
 /// A client of one object store. Calls never block the caller's thread, and time out if they stop making progress.
 #[derive(Clone, Debug)]
 pub struct Store {
-    place: Place,
+    config: Place,
     backend: Arc<dyn Backend>,
 }
 
@@ -77,23 +77,23 @@ impl Store {
     ///
     /// # Errors
     /// Names the invalid field and the expected value.
-    pub fn open(place: &Place) -> Result<Self, String> {
-        place.check()?;
-        place.check_environment()?;
-        Ok(Self::on(Arc::new(Isolated), place))
+    pub fn open(config: &Place) -> Result<Self, String> {
+        config.check()?;
+        config.check_environment()?;
+        Ok(Self::on(Arc::new(Isolated), config))
     }
 
     /// A store on a custom backend. The configuration is not validated.
     #[must_use]
-    pub fn on(backend: Arc<dyn Backend>, place: &Place) -> Self {
-        Self { place: place.clone(), backend }
+    pub fn on(backend: Arc<dyn Backend>, config: &Place) -> Self {
+        Self { config: config.clone(), backend }
     }
 
     /// Writes a small object.
     pub fn put(&self, name: &str, content: Bytes) -> Call<'_, ()> {
-        let path = self.place.path(name);
+        let path = self.config.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, _| {
-            objects.put(&path, content.into()).await.map(drop).map_err(failed)
+            objects.put(&path, content.into()).await.map(drop).map_err(describe_error)
         })
     }
 
@@ -103,15 +103,15 @@ impl Store {
     /// The store is unreachable or rejects the request, or the file cannot be read.
     pub fn put_file(&self, name: &str, file: &FilePath) -> Call<'_, Sum> {
         let file = file.to_owned();
-        self.write(name, move || upload::pieces_of(&file))
+        self.write(name, move || upload::file_chunks(&file))
     }
 
     /// Like [`Store::put_file`], for a stream of up to 97 GiB. Buffers at most 50 MiB.
     ///
     /// # Errors
-    /// The store is unreachable or rejects the request, or `pieces` yields an error. No object is written then.
-    pub fn put_stream<'a>(&'a self, name: &str, pieces: Pieces<'a>) -> Call<'a, Sum> {
-        let (feed, received) = upload::relay(pieces);
+    /// The store is unreachable or rejects the request, or `chunks` yields an error. No object is written then.
+    pub fn put_stream<'a>(&'a self, name: &str, chunks: Pieces<'a>) -> Call<'a, Sum> {
+        let (feed, received) = upload::relay(chunks);
         let mut writing = self.write(name, move || Ok((received, 0)));
         Box::pin(async move {
             tokio::select! {
@@ -127,37 +127,38 @@ impl Store {
         name: &str,
         open: impl FnOnce() -> Result<(Pieces<'static>, u64), String> + Send + 'static,
     ) -> Call<'_, Sum> {
-        let path = self.place.path(name);
-        let root = self.place.directory();
+        let path = self.config.path(name);
+        let root = self.config.directory();
         self.call(IDLE_TIMEOUT, async move |objects, deadline| {
-            let (pieces, len) = open()?;
-            let Some(root) = root else { return upload::send(&*objects, &path, pieces, len, &deadline).await };
-            let written = directory::write(pieces, &root, &root.join(path.as_ref()), || deadline.extend(0)).await;
-            written.map_err(|error| explained(&error))
+            let (chunks, len) = open()?;
+            let Some(root) = root else { return upload::send(&*objects, &path, chunks, len, &deadline).await };
+            let written = directory::write(chunks, &root, &root.join(path.as_ref()), || deadline.extend(0)).await;
+            written.map_err(|error| with_hint(&error))
         })
     }
 
     /// Reads a part of an object into memory. The range must not be empty, and must lie within the object.
     pub fn get_range(&self, name: &str, range: Range<u64>) -> Call<'_, Bytes> {
-        let path = self.place.path(name);
+        let path = self.config.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, deadline| {
             let options = GetOptions { range: Some(range.clone().into()), ..GetOptions::default() };
-            let parts = objects.get_opts(&path, options).await.map_err(failed)?.into_stream();
-            let parts: Vec<Bytes> = parts.inspect_ok(|_| deadline.extend(0)).try_collect().await.map_err(failed)?;
+            let parts = objects.get_opts(&path, options).await.map_err(describe_error)?.into_stream();
+            let parts: Vec<Bytes> =
+                parts.inspect_ok(|_| deadline.extend(0)).try_collect().await.map_err(describe_error)?;
 
             let content = Bytes::from(parts.concat());
-            let is_whole = content.len() as u64 == range.end - range.start;
-            is_whole.then_some(content).ok_or_else(|| format!("{path} is too short"))
+            let is_complete = content.len() as u64 == range.end - range.start;
+            is_complete.then_some(content).ok_or_else(|| format!("{path} is too short"))
         })
     }
 
     /// The size of an object, or `None` if it does not exist.
     pub fn size(&self, name: &str) -> Call<'_, Option<u64>> {
-        let path = self.place.path(name);
+        let path = self.config.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, _| match objects.head(&path).await {
             Ok(meta) => Ok(Some(meta.size)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(failed(error)),
+            Err(error) => Err(describe_error(error)),
         })
     }
 
@@ -182,11 +183,11 @@ impl Store {
 
     /// Reads a small object. Returns `None` if it does not exist.
     pub fn get(&self, name: &str) -> Call<'_, Option<Bytes>> {
-        let path = self.place.path(name);
+        let path = self.config.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, _| match objects.get(&path).await {
-            Ok(found) => found.bytes().await.map(Some).map_err(failed),
+            Ok(found) => found.bytes().await.map(Some).map_err(describe_error),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(failed(error)),
+            Err(error) => Err(describe_error(error)),
         })
     }
 
@@ -195,34 +196,34 @@ impl Store {
     /// # Errors
     /// The store cannot be reached, or has no such object, or the file cannot be written.
     pub fn get_file(&self, name: &str, file: Option<&FilePath>) -> Call<'_, Sum> {
-        let path = self.place.path(name);
+        let path = self.config.path(name);
         let file = file.map(FilePath::to_owned);
         self.call(IDLE_TIMEOUT, async move |objects, deadline| {
-            let mut parts = objects.get(&path).await.map_err(failed)?.into_stream();
-            let unwritten = |error: io::Error| format!("cannot write the downloaded file: {error}");
-            let mut output = file.map(File::create).transpose().map_err(unwritten)?;
+            let mut parts = objects.get(&path).await.map_err(describe_error)?.into_stream();
+            let write_error = |error: io::Error| format!("cannot write the downloaded file: {error}");
+            let mut output = file.map(File::create).transpose().map_err(write_error)?;
 
-            let mut sum = Checksummer::default();
-            while let Some(part) = parts.try_next().await.map_err(failed)? {
+            let mut checksum = Checksummer::default();
+            while let Some(part) = parts.try_next().await.map_err(describe_error)? {
                 deadline.extend(0);
-                sum.add(&part);
+                checksum.add(&part);
                 if let Some(output) = &mut output {
-                    output.write_all(&part).map_err(unwritten)?;
+                    output.write_all(&part).map_err(write_error)?;
                 }
             }
-            Ok(sum.end())
+            Ok(checksum.finish())
         })
     }
 
     /// All objects below a directory, sorted by name.
     pub fn list(&self, directory: &str) -> Call<'_, Vec<Object>> {
-        let below = self.place.path(directory);
-        let root = self.place.path("");
+        let below = self.config.path(directory);
+        let root = self.config.path("");
         self.call(REQUEST_TIMEOUT, async move |objects, deadline| {
             let listed = objects.list(Some(&below)).inspect_ok(|_| deadline.extend(0));
             let found: Vec<_> = match listed.try_collect().await {
                 Err(object_store::Error::NotFound { .. }) => Vec::new(),
-                found => found.map_err(failed)?,
+                found => found.map_err(describe_error)?,
             };
 
             let name =
@@ -241,11 +242,11 @@ impl Store {
 
     /// The store's top-level directories, except for hidden ones and `lost+found`.
     pub fn directories(&self) -> Call<'_, Vec<String>> {
-        let root = self.place.path("");
+        let root = self.config.path("");
         self.call(REQUEST_TIMEOUT, async move |objects, _| {
             let found = match objects.list_with_delimiter(Some(&root)).await {
                 Err(object_store::Error::NotFound { .. }) => Vec::new(),
-                found => found.map_err(failed)?.common_prefixes,
+                found => found.map_err(describe_error)?.common_prefixes,
             };
 
             let names = found.iter().filter_map(|path| path.filename().map(str::to_owned));
@@ -259,10 +260,12 @@ impl Store {
     /// # Errors
     /// The directory cannot be read.
     pub fn lacks_directory(&self, name: &str) -> Call<'_, bool> {
-        let Some(path) = self.place.directory().map(|root| root.join(name)) else {
+        let Some(path) = self.config.directory().map(|root| root.join(name)) else {
             return Box::pin(async { Ok(false) });
         };
-        self.call(REQUEST_TIMEOUT, async move |_, _| path.try_exists().map(|is| !is).map_err(|error| error.to_string()))
+        self.call(REQUEST_TIMEOUT, async move |_, _| {
+            path.try_exists().map(|exists| !exists).map_err(|error| error.to_string())
+        })
     }
 
     /// If the store is a directory, restricts this subdirectory to its owner and group.
@@ -270,20 +273,21 @@ impl Store {
     /// # Errors
     /// The subdirectory is missing, or needs a change but belongs to another Unix user.
     pub fn close_directory(&self, name: &str) -> Call<'_, ()> {
-        let Some(path) = self.place.directory().map(|root| root.join(name)) else {
+        let Some(path) = self.config.directory().map(|root| root.join(name)) else {
             return Box::pin(async { Ok(()) });
         };
         self.call(REQUEST_TIMEOUT, async move |_, _| {
-            directory::close(&path).map_err(|error| format!("cannot close {} to other users: {error}", path.display()))
+            directory::restrict(&path)
+                .map_err(|error| format!("cannot close {} to other users: {error}", path.display()))
         })
     }
 
     /// Deletes an object. Succeeds if it does not exist.
     pub fn delete(&self, name: &str) -> Call<'_, ()> {
-        let path = self.place.path(name);
+        let path = self.config.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, _| match objects.delete(&path).await {
             Err(object_store::Error::NotFound { .. }) | Ok(()) => Ok(()),
-            Err(error) => Err(failed(error)),
+            Err(error) => Err(describe_error(error)),
         })
     }
 
@@ -297,28 +301,28 @@ impl Store {
         T: Send + 'static,
         F: Future<Output = Result<T, String>> + Send + 'static,
     {
-        let Self { place, backend } = self.clone();
-        let call = move |deadline| async move { call(backend.open(&place)?, deadline).await };
-        Box::pin(async move { isolated::run(&*self.backend, idle, call).await.map_err(|why| self.error(&why)) })
+        let Self { config, backend } = self.clone();
+        let call = move |deadline| async move { call(backend.open(&config)?, deadline).await };
+        Box::pin(async move { isolated::run(&*self.backend, idle, call).await.map_err(|reason| self.error(&reason)) })
     }
 
-    fn error(&self, why: &str) -> StoreError {
-        StoreError { place: self.place.to.clone(), why: self.place.redact(why) }
+    fn error(&self, reason: &str) -> StoreError {
+        StoreError { location: self.config.to.clone(), reason: self.config.redact(reason) }
     }
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
-fn failed(error: object_store::Error) -> String {
+fn describe_error(error: object_store::Error) -> String {
     match &error {
         object_store::Error::NotFound { path, .. } => format!("there is no {path}"),
         object_store::Error::PermissionDenied { .. } => format!("access denied: {}", root_cause(&error)),
         object_store::Error::Unauthenticated { .. } => "the store does not accept these credentials".to_owned(),
-        error => explained(error),
+        error => with_hint(error),
     }
 }
 
 /// The root cause of an error, with a hint if a known setting fixes it.
-fn explained(error: &dyn std::error::Error) -> String {
+fn with_hint(error: &dyn std::error::Error) -> String {
     let cause = root_cause(error);
     let advice = if cause.contains("Read-only file system") {
         "; under systemd, the unit needs the directory in ReadWritePaths"
@@ -351,7 +355,7 @@ impl Checksummer {
         self.hash.update(part);
     }
 
-    fn end(self) -> Sum {
+    fn finish(self) -> Sum {
         Sum { bytes: self.bytes, sha256: self.hash.finalize().into() }
     }
 }

@@ -101,21 +101,21 @@ impl Place {
     /// # Errors
     /// Names the first invalid field and the expected value.
     pub fn check(&self) -> Result<(), String> {
-        let refuse = |expected: &str| Err(format!("to: {:?}: expected {expected}", self.to));
+        let invalid = |expected: &str| Err(format!("to: {:?}: expected {expected}", self.to));
 
         if let Some(directory) = self.to.strip_prefix("file://") {
             return match self.settings.keys().next() {
                 Some(name) => Err(format!("settings.{name}: a directory has no settings")),
                 None if directory.starts_with('/') => Ok(()),
-                None => refuse("file:// and an absolute path"),
+                None => invalid("file:// and an absolute path"),
             };
         }
 
         let Some(bucket) = self.to.strip_prefix("s3://") else {
-            return refuse("s3://BUCKET/PREFIX or file:///DIRECTORY");
+            return invalid("s3://BUCKET/PREFIX or file:///DIRECTORY");
         };
         if !is_name(bucket.split('/').next().unwrap_or_default()) {
-            return refuse("the name of a bucket: letters, digits, `.`, `-` and `_`");
+            return invalid("the name of a bucket: letters, digits, `.`, `-` and `_`");
         }
 
         for (name, Setting(value)) in &self.settings {
@@ -143,9 +143,9 @@ impl Place {
             (Key::SecretAccessKey, "secret_access_key"),
             (Key::Token, "session_token"),
         ] {
-            let wrong = |expected| format!("AWS_{}: expected {expected}", name.to_ascii_uppercase());
+            let invalid = |expected| format!("AWS_{}: expected {expected}", name.to_ascii_uppercase());
             if let Some(value) = value(key) {
-                check_value(name, &value).map_err(wrong)?;
+                check_value(name, &value).map_err(invalid)?;
             }
         }
 
@@ -254,8 +254,8 @@ mod tests {
 
     fn refused(to: &str, settings: &[(&str, &str)]) -> String {
         let settings = settings.iter().map(|(key, value)| ((*key).to_owned(), Setting((*value).to_owned()))).collect();
-        let place = Place { to: to.to_owned(), settings, ..Place::default() };
-        place.check().and_then(|()| place.check_environment()).and_then(|()| place.open().map(drop)).unwrap_err()
+        let config = Place { to: to.to_owned(), settings, ..Place::default() };
+        config.check().and_then(|()| config.check_environment()).and_then(|()| config.open().map(drop)).unwrap_err()
     }
 
     #[test]
@@ -278,7 +278,7 @@ mod tests {
     #[test]
     fn a_password_in_the_endpoint_is_not_shown() {
         let settings = [("endpoint".to_owned(), Setting("https://me:p@ss@s3.test".to_owned()))].into();
-        let place = Place { settings, ..Place::default() };
-        assert_eq!(place.redact("endpoint = 'https://me:p@ss@s3.test'"), "endpoint = 'https://***@s3.test'");
+        let config = Place { settings, ..Place::default() };
+        assert_eq!(config.redact("endpoint = 'https://me:p@ss@s3.test'"), "endpoint = 'https://***@s3.test'");
     }
 }

@@ -13,7 +13,7 @@ use age::{IdentityFile, secrecy::ExposeSecret as _, x25519};
 use tar::{Archive, Builder, EntryType, Header};
 
 /// The zstd level. Higher levels take much longer and save little.
-const LEVEL: i32 = 3;
+const COMPRESSION_LEVEL: i32 = 3;
 /// The size limit of a file with keys, in bytes.
 const MAX_KEY_FILE: u64 = 1 << 20;
 
@@ -52,13 +52,13 @@ fn parse_recipient(text: &str) -> Result<Box<dyn age::Recipient + Send + Sync>, 
         return Err("expected a public key (age1…), not the secret one".to_owned());
     }
     if text.starts_with("age1pq") {
-        let recipient = text.parse::<age::pq::Recipient>().map_err(|why| format!("{text:.20}…: {why}"))?;
+        let recipient = text.parse::<age::pq::Recipient>().map_err(|reason| format!("{text:.20}…: {reason}"))?;
         return Ok(Box::new(recipient));
     }
 
     #[expect(deprecated, reason = "see `new_key`")]
     let recipient = text.parse::<x25519::Recipient>();
-    let invalid = |why| format!("{text:?}: expected age1…, as `hodei-node backup keygen` prints it: {why}");
+    let invalid = |reason| format!("{text:?}: expected age1…, as `hodei-node backup keygen` prints it: {reason}");
     Ok(Box::new(recipient.map_err(invalid)?))
 }
 
@@ -74,7 +74,7 @@ impl Sealing {
         let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
         let encryptor = recipients.encryptor().map_err(io::Error::other)?;
         let encrypted = encryptor.wrap_output(BufWriter::with_capacity(1 << 20, file))?;
-        Ok(Self(Builder::new(zstd::Encoder::new(encrypted, LEVEL)?)))
+        Ok(Self(Builder::new(zstd::Encoder::new(encrypted, COMPRESSION_LEVEL)?)))
     }
 
     /// Adds a small file.
@@ -115,7 +115,7 @@ impl Sealing {
 
 /// Decrypts the file at `path` with the key file `key`.
 fn decrypt(path: &Path, key: &Path) -> io::Result<age::stream::StreamReader<BufReader<File>>> {
-    let wrong = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
+    let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidInput, reason);
 
     // Keys are often pasted, so tolerate a BOM and surrounding whitespace.
     let trimmed =
@@ -123,16 +123,16 @@ fn decrypt(path: &Path, key: &Path) -> io::Result<age::stream::StreamReader<BufR
     let text = File::open(key).and_then(|file| io::read_to_string(file.take(MAX_KEY_FILE)));
     let keys = text.map(trimmed).and_then(|text| IdentityFile::from_buffer(text.as_bytes()));
     let keys = keys.and_then(|keys| keys.into_identities().map_err(io::Error::other));
-    let keys = keys.map_err(|error| wrong(format!("{}: {error}", key.display())))?;
+    let keys = keys.map_err(|error| invalid(format!("{}: {error}", key.display())))?;
     if keys.is_empty() {
-        return Err(wrong(format!("{} holds no key (AGE-SECRET-KEY-…)", key.display())));
+        return Err(invalid(format!("{} holds no key (AGE-SECRET-KEY-…)", key.display())));
     }
 
     let file = BufReader::with_capacity(1 << 20, File::open(path)?);
     let decryptor = age::Decryptor::new_buffered(file);
     let plaintext = decryptor.and_then(|decryptor| decryptor.decrypt(keys.iter().map(|key| key.as_ref() as _)));
     plaintext.map_err(|error| match error {
-        age::DecryptError::NoMatchingKeys => wrong(format!("{} is not a key for this backup", key.display())),
+        age::DecryptError::NoMatchingKeys => invalid(format!("{} is not a key for this backup", key.display())),
         error => damaged(&error),
     })
 }
@@ -188,8 +188,8 @@ fn copy(from: &mut impl Read, to: &mut impl Write) -> io::Result<()> {
     }
 }
 
-fn damaged(why: &dyn std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("damaged: {why}"))
+fn damaged(reason: &dyn std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("damaged: {reason}"))
 }
 
 #[cfg(test)]
@@ -235,9 +235,9 @@ mod tests {
 
     #[test]
     fn a_wrong_recipient_is_named() {
-        let why = |text: &str| Recipients::read(&[text.to_owned()]).map(drop).unwrap_err();
-        assert!(why("age1x").contains("\"age1x\""));
-        assert!(why(new_key().0.lines().last().unwrap()).contains("not the secret one"));
+        let reason = |text: &str| Recipients::read(&[text.to_owned()]).map(drop).unwrap_err();
+        assert!(reason("age1x").contains("\"age1x\""));
+        assert!(reason(new_key().0.lines().last().unwrap()).contains("not the secret one"));
         assert!(Recipients::read(&[]).is_err());
     }
 }

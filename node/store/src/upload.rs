@@ -7,56 +7,57 @@ use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as
 use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};
 use tokio::sync::mpsc;
 
-use crate::{Checksummer, Pieces, Sum, failed, isolated::Deadline};
+use crate::{Checksummer, Pieces, Sum, describe_error, isolated::Deadline};
 
 /// Smaller content is sent in one request. Larger content is sent in parts of this size, or in larger parts if
-/// [`MOST_PARTS`] requires it.
-const PART: u64 = 10 << 20;
+/// [`MAX_PARTS`] requires it.
+const MIN_PART_BYTES: u64 = 10 << 20;
 /// S3's limit on the parts of one object.
-const MOST_PARTS: u64 = 10_000;
+const MAX_PARTS: u64 = 10_000;
 /// How many parts are sent at once.
-const AT_ONCE: usize = 4;
+const CONCURRENT_PARTS: usize = 4;
 /// How many bytes are read from a file at once.
-const PIECE: u64 = 512 << 10;
+const CHUNK_BYTES: u64 = 512 << 10;
 
 /// A file's content and length. Both this function and polling the stream are blocking.
-pub fn pieces_of(path: &FilePath) -> Result<(Pieces<'static>, u64), String> {
+pub fn file_chunks(path: &FilePath) -> Result<(Pieces<'static>, u64), String> {
     let name = path.display().to_string();
     let opened = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
     let (len, file) = opened.map_err(|error| format!("{name}: {error}"))?;
 
-    let pieces = (0..len.div_ceil(PIECE)).map(move |number| {
-        let mut piece = vec![0; usize::try_from(PIECE.min(len - number * PIECE)).expect("a piece is small")];
-        (&file).read_exact(&mut piece).map_err(|error| format!("{name}: {error}"))?;
-        Ok(piece.into())
+    let chunks = (0..len.div_ceil(CHUNK_BYTES)).map(move |number| {
+        let mut chunk =
+            vec![0; usize::try_from(CHUNK_BYTES.min(len - number * CHUNK_BYTES)).expect("a piece is small")];
+        (&file).read_exact(&mut chunk).map_err(|error| format!("{name}: {error}"))?;
+        Ok(chunk.into())
     });
-    Ok((stream::iter(pieces).boxed(), len))
+    Ok((stream::iter(chunks).boxed(), len))
 }
 
 /// Relays a borrowed stream to another runtime. The returned future feeds the returned stream, which fails if the
 /// future is dropped early.
-pub fn relay(mut pieces: Pieces<'_>) -> (BoxFuture<'_, ()>, Pieces<'static>) {
+pub fn relay(mut chunks: Pieces<'_>) -> (BoxFuture<'_, ()>, Pieces<'static>) {
     let (sender, receiver) = mpsc::channel(2);
     let feed = async move {
         loop {
-            let piece = pieces.try_next().await;
-            let is_last = !matches!(piece, Ok(Some(_)));
-            if sender.send(piece).await.is_err() || is_last {
+            let chunk = chunks.try_next().await;
+            let is_last = !matches!(chunk, Ok(Some(_)));
+            if sender.send(chunk).await.is_err() || is_last {
                 return;
             }
         }
     };
 
     let received = stream::try_unfold(receiver, |mut receiver| async move {
-        let piece = receiver.recv().await.unwrap_or_else(|| Err("the upload was abandoned".to_owned()));
-        piece.map(|piece| piece.map(|piece| (piece, receiver)))
+        let chunk = receiver.recv().await.unwrap_or_else(|| Err("the upload was abandoned".to_owned()));
+        chunk.map(|chunk| chunk.map(|chunk| (chunk, receiver)))
     });
     (feed.boxed(), received.boxed())
 }
 
 /// Regroups chunks into parts of equal size, as some stores require. Only the last part is shorter.
 struct Parts {
-    pieces: stream::Fuse<Pieces<'static>>,
+    chunks: stream::Fuse<Pieces<'static>>,
     rest: Bytes,
     size: usize,
     deadline: Deadline,
@@ -68,9 +69,9 @@ impl Parts {
         let mut part = Vec::new();
         while part.len() < self.size {
             if self.rest.is_empty() {
-                let Some(piece) = self.pieces.try_next().await? else { break };
+                let Some(chunk) = self.chunks.try_next().await? else { break };
                 self.deadline.extend(0);
-                self.rest = piece;
+                self.rest = chunk;
             }
             part.extend_from_slice(&self.rest.split_to(self.rest.len().min(self.size - part.len())));
         }
@@ -82,35 +83,35 @@ impl Parts {
 pub async fn send(
     objects: &dyn ObjectStore,
     path: &Path,
-    pieces: Pieces<'static>,
+    chunks: Pieces<'static>,
     len: u64,
     deadline: &Deadline,
 ) -> Result<Sum, String> {
-    let size = usize::try_from(PART.max(len.div_ceil(MOST_PARTS))).map_err(|error| error.to_string())?;
-    let mut parts = Parts { pieces: pieces.fuse(), rest: Bytes::new(), size, deadline: deadline.clone() };
+    let size = usize::try_from(MIN_PART_BYTES.max(len.div_ceil(MAX_PARTS))).map_err(|error| error.to_string())?;
+    let mut parts = Parts { chunks: chunks.fuse(), rest: Bytes::new(), size, deadline: deadline.clone() };
     let first = parts.next().await?;
 
     // Content that is smaller than one part needs no multipart upload.
-    let mut sum = Checksummer::default();
+    let mut checksum = Checksummer::default();
     if first.len() < size {
-        sum.add(&first);
+        checksum.add(&first);
         deadline.extend(first.len() as u64);
-        objects.put(path, first.into()).await.map_err(failed)?;
-        return Ok(sum.end());
+        objects.put(path, first.into()).await.map_err(describe_error)?;
+        return Ok(checksum.finish());
     }
 
-    let mut upload = objects.put_multipart(path).await.map_err(failed)?;
-    let further = stream::try_unfold(parts, |mut parts| async move {
+    let mut upload = objects.put_multipart(path).await.map_err(describe_error)?;
+    let remaining = stream::try_unfold(parts, |mut parts| async move {
         parts.next().await.map(|part| (!part.is_empty()).then_some((part, parts)))
     });
-    let sending = stream::iter([Ok(first)]).chain(further).map_ok(|part| {
-        sum.add(&part);
-        deadline.extend((size * AT_ONCE) as u64);
-        upload.put_part(part.into()).map_err(failed)
+    let sending = stream::iter([Ok(first)]).chain(remaining).map_ok(|part| {
+        checksum.add(&part);
+        deadline.extend((size * CONCURRENT_PARTS) as u64);
+        upload.put_part(part.into()).map_err(describe_error)
     });
-    let sent = match sending.try_buffer_unordered(AT_ONCE).try_collect().await {
-        Ok(()) => upload.complete().await.map_err(failed),
-        Err(why) => Err(why),
+    let sent = match sending.try_buffer_unordered(CONCURRENT_PARTS).try_collect().await {
+        Ok(()) => upload.complete().await.map_err(describe_error),
+        Err(reason) => Err(reason),
     };
 
     if sent.is_err() {
@@ -118,7 +119,7 @@ pub async fn send(
         // original error.
         let _ = upload.abort().await;
     }
-    sent.map(|_| sum.end())
+    sent.map(|_| checksum.finish())
 }
 
 #[cfg(test)]
@@ -130,24 +131,27 @@ mod tests {
     use super::*;
     use crate::isolated;
 
-    async fn sent(pieces: Vec<Result<Bytes, String>>) -> (Result<u64, String>, Option<Bytes>) {
+    async fn sent(chunks: Vec<Result<Bytes, String>>) -> (Result<u64, String>, Option<Bytes>) {
         let objects = Arc::new(InMemory::new());
         let path = Path::from("object");
-        let (feed, received) = relay(stream::iter(pieces).boxed());
+        let (feed, received) = relay(stream::iter(chunks).boxed());
         let to = objects.clone();
         let at = path.clone();
         let sending = isolated::run(&isolated::Isolated, Duration::from_secs(600), async move |deadline| {
             send(&*to, &at, received, 0, &deadline).await
         });
-        let sum = tokio::join!(sending, feed).0;
-        (sum.map(|sum| sum.bytes), objects.get(&path).and_then(object_store::GetResult::bytes).await.ok())
+        let checksum = tokio::join!(sending, feed).0;
+        (
+            checksum.map(|checksum| checksum.bytes),
+            objects.get(&path).and_then(object_store::GetResult::bytes).await.ok(),
+        )
     }
 
     #[tokio::test]
     async fn a_stream_becomes_a_whole_object_or_none() {
-        let pieces = [1, 2, 3].map(|byte| Bytes::from(vec![byte; 4 << 20]));
-        let (bytes, object) = sent(pieces.iter().cloned().map(Ok).collect()).await;
-        assert!(bytes == Ok(12 << 20) && object.unwrap() == pieces.concat());
+        let chunks = [1, 2, 3].map(|byte| Bytes::from(vec![byte; 4 << 20]));
+        let (bytes, object) = sent(chunks.iter().cloned().map(Ok).collect()).await;
+        assert!(bytes == Ok(12 << 20) && object.unwrap() == chunks.concat());
         assert_eq!(sent(vec![Ok("half".into()), Err("lost".into())]).await, (Err("lost".into()), None));
         let (feed, mut received) = relay(stream::empty().boxed());
         drop(feed);

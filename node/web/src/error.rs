@@ -146,9 +146,9 @@ impl Failed {
     /// because a client would repeat a request that seemed to have had no effect.
     #[must_use]
     pub fn though_done(self) -> Self {
-        let why = format!("the request succeeded, but its result cannot be read now: {}", self.0.status.message());
+        let message = format!("the request succeeded, but its result cannot be read now: {}", self.0.status.message());
         let detail = ErrorDetail { code: error::code::OUTCOME_UNKNOWN.into(), ..ErrorDetail::default() };
-        let mut failed = Self::from(error::with_detail(Code::DeadlineExceeded, why, &detail));
+        let mut failed = Self::from(error::with_detail(Code::DeadlineExceeded, message, &detail));
         failed.0.resource = self.0.resource;
         failed
     }

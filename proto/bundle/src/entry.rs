@@ -148,7 +148,7 @@ pub(crate) fn parent(path: &Path) -> &Path {
 }
 
 /// Why a bundle cannot hold this entry, or `None` if the entry is valid.
-pub(crate) fn refusal(path: &Path, meta: &Meta) -> Option<&'static str> {
+pub(crate) fn invalid_reason(path: &Path, meta: &Meta) -> Option<&'static str> {
     let names = || bytes(path).split(|byte| *byte == b'/');
     if bytes(path).len() > MAX_PATH || names().any(|name| name.len() > MAX_NAME) {
         Some("its name is too long")
@@ -167,12 +167,12 @@ pub(crate) fn refusal(path: &Path, meta: &Meta) -> Option<&'static str> {
 
 /// Removes `.` and redundant slashes, and rejects absolute paths and `..`. The result may be empty.
 pub(crate) fn relative(path: &Path) -> Result<PathBuf> {
-    let refuse = |reason: &str| Some(Err(Error::Invalid(format!("`{}` {reason}", path.display()))));
+    let invalid = |reason: &str| Some(Err(Error::Invalid(format!("`{}` {reason}", path.display()))));
     let names = path.components().filter_map(|component| match component {
         Component::Normal(name) => Some(Ok(name)),
         Component::CurDir => None,
-        Component::ParentDir => refuse("must not contain `..`"),
-        Component::RootDir | Component::Prefix(_) => refuse("must be a relative path"),
+        Component::ParentDir => invalid("must not contain `..`"),
+        Component::RootDir | Component::Prefix(_) => invalid("must be a relative path"),
     });
     names.collect()
 }

@@ -48,7 +48,7 @@ pub fn from_tar_within(
     spool.read(tar)?;
 
     let Spool { mut tree, mut file, .. } = spool;
-    add_missing_folders(&mut tree)?;
+    add_missing_dirs(&mut tree)?;
     tree.check()?;
 
     let unreadable = |error| Error::file("read a file in", scratch_dir, error);
@@ -64,16 +64,16 @@ pub fn from_tar_within(
 /// Builds a bundle from paths and contents. Each file gets mode 644 and modification time 0.
 pub fn from_contents(files: &[(String, Vec<u8>)], out: &mut dyn Write) -> Result<Summary> {
     let mut tree = Tree::default();
-    for (at, (path, content)) in (0..).zip(files) {
-        tree.insert(&relative(Path::new(path))?, Meta::new(Kind::File, content.len() as u64, 0o644, 0, 0), at)?;
+    for (index, (path, content)) in (0..).zip(files) {
+        tree.insert(&relative(Path::new(path))?, Meta::new(Kind::File, content.len() as u64, 0o644, 0, 0), index)?;
     }
-    add_missing_folders(&mut tree)?;
+    add_missing_dirs(&mut tree)?;
     tree.check()?;
 
     let mut no_progress = |_| {};
     let mut writer = Writer::new(out, &mut no_progress)?;
-    for (path, (meta, at)) in tree.entries() {
-        writer.add(path, meta, files[*at as usize].1.as_slice(), Error::Stream)?;
+    for (path, (meta, index)) in tree.entries() {
+        writer.add(path, meta, files[*index as usize].1.as_slice(), Error::Stream)?;
     }
     writer.finish()
 }
@@ -95,16 +95,16 @@ impl Spool<'_> {
         tar.take(512).read_to_end(&mut start)?;
         let has_tar_magic = start.get(USTAR_MAGIC_AT..).unwrap_or_default().starts_with(b"ustar");
 
-        let watch = Watch { allowance: Cell::new(MAX_HEADERS_LEN), failure: Cell::new(None) };
+        let guard = ReadGuard { allowance: Cell::new(MAX_HEADERS_LEN), failure: Cell::new(None) };
         let source = BufReader::with_capacity(BUFFER_LEN, start.chain(tar).take(MAX_SIZE));
-        let mut archive = tar::Archive::new(Watched { source, watch: &watch });
+        let mut archive = tar::Archive::new(GuardedReader { source, guard: &guard });
 
         for (number, entry) in archive.entries()?.enumerate() {
-            let mut entry = entry.map_err(|error| match watch.explain(&error) {
+            let mut entry = entry.map_err(|error| match guard.explain(&error) {
                 Error::Invalid(_) if number == 0 && !has_tar_magic => not_a_tar(&start),
                 other => other,
             })?;
-            self.add(&mut entry, &watch)?;
+            self.add(&mut entry, &guard)?;
         }
 
         // Reject data after the end marker, such as a second tar, rather than dropping it silently.
@@ -116,7 +116,7 @@ impl Spool<'_> {
         Ok(())
     }
 
-    fn add(&mut self, entry: &mut tar::Entry<'_, impl Read>, watch: &Watch) -> Result<()> {
+    fn add(&mut self, entry: &mut tar::Entry<'_, impl Read>, guard: &ReadGuard) -> Result<()> {
         let entry_type = entry.header().entry_type();
         if entry_type == EntryType::XGlobalHeader {
             return Ok(());
@@ -124,15 +124,15 @@ impl Spool<'_> {
 
         let name = entry.path_bytes().into_owned();
         let path = relative(path_of(&name))?;
-        let refuse = |reason: &str| Error::Invalid(format!("`{}` in the tar {reason}", path_of(&name).display()));
+        let invalid = |reason: &str| Error::Invalid(format!("`{}` in the tar {reason}", path_of(&name).display()));
         let target = path_of(&entry.link_name_bytes().unwrap_or_default()).to_owned();
         let kind = match entry_type {
             EntryType::Directory => Kind::Directory,
             EntryType::Regular if name.ends_with(b"/") => Kind::Directory,
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse | EntryType::Link => Kind::File,
             EntryType::Symlink => Kind::Link(target.clone()),
-            EntryType::Char | EntryType::Block | EntryType::Fifo => return Err(refuse("is a device or a FIFO")),
-            _ => return Err(refuse("is no file, folder or link")),
+            EntryType::Char | EntryType::Block | EntryType::Fifo => return Err(invalid("is a device or a FIFO")),
+            _ => return Err(invalid("is no file, folder or link")),
         };
         // The top-level directory (`./`) is not an entry of a bundle.
         if kind == Kind::Directory && bytes(&path).is_empty() {
@@ -140,14 +140,14 @@ impl Spool<'_> {
         }
 
         let meta = read_meta(entry, kind)
-            .map_err(|error| refuse(&format!("cannot be read: {error}; try `tar --format=gnu`")))?;
+            .map_err(|error| invalid(&format!("cannot be read: {error}; try `tar --format=gnu`")))?;
 
         // A hard link shares the spooled content of an earlier entry.
         if entry_type == EntryType::Link {
             let original =
                 self.tree.entries().get(&*relative(&target)?).filter(|(meta, _)| meta.kind != Kind::Directory);
-            let (meta, offset) = original.cloned().ok_or_else(|| refuse("is a hard link to no file before it"))?;
-            watch.allowance.set(MAX_HEADERS_LEN);
+            let (meta, offset) = original.cloned().ok_or_else(|| invalid("is a hard link to no file before it"))?;
+            guard.allowance.set(MAX_HEADERS_LEN);
             return self.tree.insert(&path, meta, offset);
         }
 
@@ -160,15 +160,15 @@ impl Spool<'_> {
         }
 
         // Raise the read limit only while the content is copied.
-        watch.allowance.set(size + MAX_HEADERS_LEN);
-        self.keep(entry.take(size), watch)?;
-        watch.allowance.set(MAX_HEADERS_LEN);
+        guard.allowance.set(size + MAX_HEADERS_LEN);
+        self.spool_content(entry.take(size), guard)?;
+        guard.allowance.set(MAX_HEADERS_LEN);
         Ok(())
     }
 
-    fn keep(&mut self, mut content: impl Read, watch: &Watch) -> Result<()> {
+    fn spool_content(&mut self, mut content: impl Read, guard: &ReadGuard) -> Result<()> {
         loop {
-            let len = content.read(&mut self.buffer).map_err(|error| watch.explain(&error))?;
+            let len = content.read(&mut self.buffer).map_err(|error| guard.explain(&error))?;
             if len == 0 {
                 return Ok(());
             }
@@ -209,18 +209,18 @@ fn parse_time(text: &str) -> Option<(i64, u32)> {
 
 /// Adds the parent directories that the tar does not list. Each gets the modification time of its first entry by path,
 /// so the result does not depend on the tar's order.
-fn add_missing_folders(tree: &mut Tree<u64>) -> Result<()> {
+fn add_missing_dirs(tree: &mut Tree<u64>) -> Result<()> {
     let mut last = PathBuf::new();
     while let Some((path, modified)) = tree.after(&last).map(|(path, meta)| (path.to_owned(), meta.modified)) {
-        for folder in parent(&path).ancestors().take_while(|folder| !bytes(folder).is_empty()) {
-            match tree.entries().get(folder) {
-                None => tree.insert(folder, Meta { kind: Kind::Directory, size: 0, mode: 0o755, modified }, 0)?,
+        for dir in parent(&path).ancestors().take_while(|dir| !bytes(dir).is_empty()) {
+            match tree.entries().get(dir) {
+                None => tree.insert(dir, Meta { kind: Kind::Directory, size: 0, mode: 0o755, modified }, 0)?,
                 Some((meta, _)) if meta.kind == Kind::Directory => break,
                 Some(_) => {
                     return Err(Error::Invalid(format!(
                         "`{}` in the tar lies in `{}`, which is no folder",
                         path.display(),
-                        folder.display()
+                        dir.display()
                     )));
                 }
             }
@@ -238,15 +238,15 @@ fn not_a_tar(start: &[u8]) -> Error {
     })
 }
 
-/// State that is shared with the [`Watched`], which the `tar` crate owns.
-struct Watch {
+/// State that is shared with the [`GuardedReader`], which the `tar` crate owns.
+struct ReadGuard {
     /// How many more bytes may be read.
     allowance: Cell<u64>,
     /// Why the last read failed. This distinguishes errors of the source from those of the `tar` crate.
     failure: Cell<Option<Error>>,
 }
 
-impl Watch {
+impl ReadGuard {
     fn explain(&self, error: &io::Error) -> Error {
         self.failure
             .take()
@@ -255,12 +255,12 @@ impl Watch {
 }
 
 /// Enforces the read limit. Treats EOF as an error, because a complete tar stops at its end marker.
-struct Watched<'a, R> {
+struct GuardedReader<'a, R> {
     source: BufReader<io::Take<R>>,
-    watch: &'a Watch,
+    guard: &'a ReadGuard,
 }
 
-impl<R: Read> Read for Watched<'_, R> {
+impl<R: Read> Read for GuardedReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let result = loop {
             match self.source.read(buffer) {
@@ -276,16 +276,16 @@ impl<R: Read> Read for Watched<'_, R> {
                 Error::TooLarge(format!("the tar has more than {} GiB", MAX_SIZE >> 30))
             }
             Ok(0) => Error::Invalid("the tar is truncated: it stops before its end".to_owned()),
-            Ok(len) => match self.watch.allowance.get().checked_sub(len as u64) {
-                Some(left) => {
-                    self.watch.allowance.set(left);
+            Ok(len) => match self.guard.allowance.get().checked_sub(len as u64) {
+                Some(remaining) => {
+                    self.guard.allowance.set(remaining);
                     return Ok(len);
                 }
                 None => Error::Invalid(format!("a header in the tar has more than {} MiB", MAX_HEADERS_LEN >> 20)),
             },
         };
 
-        self.watch.failure.set(Some(failure));
+        self.guard.failure.set(Some(failure));
         Err(ErrorKind::Other.into())
     }
 }

@@ -13,7 +13,7 @@ use crate::{Error, Result};
 pub(crate) const GIT: &str = ".git";
 /// The length of an index entry's stat data: times, device, inode, mode, owner and size.
 const STAT_LEN: usize = 40;
-const HAS_MORE_FLAGS: u64 = 0x4000;
+const EXTENDED_FLAG: u64 = 0x4000;
 
 pub(crate) struct Repository {
     pub top: PathBuf,
@@ -48,12 +48,12 @@ impl Repository {
     }
 
     /// Whether `path` is a tracked file or submodule, or a directory that contains one.
-    pub fn tracks(&self, path: &Path, is_folder: bool) -> bool {
+    pub fn tracks(&self, path: &Path, is_dir: bool) -> bool {
         let Ok(path) = path.strip_prefix(&self.top) else { return false };
         self.tracked
             .range(path.to_owned()..)
             .next()
-            .is_some_and(|next| next == path || is_folder && next.starts_with(path))
+            .is_some_and(|next| next == path || is_dir && next.starts_with(path))
     }
 }
 
@@ -130,7 +130,7 @@ impl<'a> Bytes<'a> {
         for _ in 0..self.number(4)? {
             let start = self.0.len();
             self.take(STAT_LEN + hash_len)?;
-            if self.number(2)? & HAS_MORE_FLAGS != 0 {
+            if self.number(2)? & EXTENDED_FLAG != 0 {
                 self.take(2)?;
             }
 

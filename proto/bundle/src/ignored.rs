@@ -16,8 +16,8 @@ use crate::git::{GIT, Repository};
 use crate::selection::{Filter, Ignored};
 use crate::{Error, Result, Selection};
 
-const OWN_FILE: &str = ".hodeiignore";
-const GIT_FILE: &str = ".gitignore";
+const HODEIIGNORE: &str = ".hodeiignore";
+const GITIGNORE: &str = ".gitignore";
 /// The POSIX character classes of Git's patterns, each with its expansion.
 const CLASSES: [(&str, &str); 7] = [
     ("[:alnum:]", "a-zA-Z0-9"),
@@ -31,20 +31,26 @@ const CLASSES: [(&str, &str); 7] = [
 
 impl Selection {
     /// Adds a directory's content, except for `.git` and ignored or excluded paths. Inside a repository, the ignore
-    /// files of parent directories apply too, but cannot exclude `folder` itself.
-    pub fn add_contents(&mut self, folder: &Path) -> Result<()> {
-        let root = fs::canonicalize(folder).map_err(|error| Error::file("open the folder", folder, error))?;
-        let levels = root.ancestors().position(|folder| folder.join(GIT).exists()).unwrap_or(0) + 1;
+    /// files of parent directories apply too, but cannot exclude `dir` itself.
+    pub fn add_contents(&mut self, dir: &Path) -> Result<()> {
+        let root = fs::canonicalize(dir).map_err(|error| Error::file("open the folder", dir, error))?;
+        let levels = root.ancestors().position(|dir| dir.join(GIT).exists()).unwrap_or(0) + 1;
         let walk = Walk { root, excluded: self.excluded.clone(), ignored: RefCell::default() };
 
         // Collect the rules from the top of the repository down to the directory.
-        let mut filter =
-            NotIgnored { walk: &walk, path: PathBuf::new(), own: None, git: None, repository: None, ignored_by: None };
-        for folder in walk.root.ancestors().take(levels).collect::<Vec<_>>().into_iter().rev() {
-            filter = filter.enter(folder.to_owned(), None)?;
+        let mut filter = NotIgnored {
+            walk: &walk,
+            path: PathBuf::new(),
+            hodei: None,
+            git: None,
+            repository: None,
+            ignored_by: None,
+        };
+        for dir in walk.root.ancestors().take(levels).collect::<Vec<_>>().into_iter().rev() {
+            filter = filter.enter(dir.to_owned(), None)?;
         }
 
-        self.add_below(folder, &filter)?;
+        self.add_below(dir, &filter)?;
         self.ignored.extend(walk.ignored.take());
         self.ignored.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(())
@@ -65,62 +71,59 @@ impl Selection {
 struct Rules {
     file: PathBuf,
     /// The directory that the patterns are relative to.
-    folder: PathBuf,
+    dir: PathBuf,
     patterns: Gitignore,
     outer: Option<Rc<Rules>>,
 }
 
 impl Rules {
-    fn read(file: PathBuf, folder: &Path, outer: Option<Rc<Self>>) -> Result<Option<Rc<Self>>> {
+    fn read(file: PathBuf, dir: &Path, outer: Option<Rc<Self>>) -> Result<Option<Rc<Self>>> {
         // Like Git, do not follow a `.gitignore` that is a symbolic link.
-        if !file.is_file() || (file.ends_with(GIT_FILE) && file.is_symlink() && file.parent() == Some(folder)) {
+        if !file.is_file() || (file.ends_with(GITIGNORE) && file.is_symlink() && file.parent() == Some(dir)) {
             return Ok(outer);
         }
 
         let bytes = fs::read(&file).map_err(|error| Error::file("read", &file, error))?;
         let mut builder = GitignoreBuilder::new(".");
-        let is_own = file.ends_with(OWN_FILE);
+        let is_hodeiignore = file.ends_with(HODEIIGNORE);
         for (number, line) in String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').lines().enumerate() {
-            let pattern = if is_own { line.to_owned() } else { as_in_git(line) };
+            let pattern = if is_hodeiignore { line.to_owned() } else { translate_git_pattern(line) };
             // Git skips invalid lines. In `.hodeiignore` they are errors, because skipping one could upload files that
             // the user meant to exclude.
             if let Err(error) = builder.add_line(None, &pattern)
-                && is_own
+                && is_hodeiignore
             {
                 return Err(Error::Invalid(format!("{}, line {}: {error}", file.display(), number + 1)));
             }
         }
 
         let patterns = builder.build().map_err(|error| Error::Invalid(format!("{}: {error}", file.display())))?;
-        Ok(Some(Rc::new(Self { file, folder: folder.to_owned(), patterns, outer })))
+        Ok(Some(Rc::new(Self { file, dir: dir.to_owned(), patterns, outer })))
     }
 
     /// The verdict of the innermost ignore file that has a matching rule, together with that file's rules.
-    fn verdict(rules: Option<&Rc<Self>>, path: &Path, is_folder: bool) -> Match<Rc<Self>> {
+    fn verdict(rules: Option<&Rc<Self>>, path: &Path, is_dir: bool) -> Match<Rc<Self>> {
         let mut verdicts = successors(rules, |rules| rules.outer.as_ref()).map(|rules| {
-            rules
-                .patterns
-                .matched(path.strip_prefix(&rules.folder).unwrap_or(path), is_folder)
-                .map(|_| Rc::clone(rules))
+            rules.patterns.matched(path.strip_prefix(&rules.dir).unwrap_or(path), is_dir).map(|_| Rc::clone(rules))
         });
         verdicts.find(|verdict| !verdict.is_none()).unwrap_or(Match::None)
     }
 }
 
 /// Translates a `.gitignore` line for the `ignore` crate, which treats braces as alternatives and has no POSIX classes.
-fn as_in_git(line: &str) -> String {
+fn translate_git_pattern(line: &str) -> String {
     let line = CLASSES.iter().fold(line.to_owned(), |line, (class, members)| line.replace(class, members));
 
-    let mut written = String::new();
+    let mut translated = String::new();
     let mut is_escaped = false;
     for char in line.chars() {
         if !is_escaped && "{}".contains(char) {
-            written.push('\\');
+            translated.push('\\');
         }
         is_escaped = !is_escaped && char == '\\';
-        written.push(char);
+        translated.push(char);
     }
-    written
+    translated
 }
 
 struct Walk {
@@ -134,7 +137,7 @@ struct Walk {
 struct NotIgnored<'a> {
     walk: &'a Walk,
     path: PathBuf,
-    own: Option<Rc<Rules>>,
+    hodei: Option<Rc<Rules>>,
     git: Option<Rc<Rules>>,
     repository: Option<Rc<Repository>>,
     /// The rules by which Git ignores this directory, if any. The walk then takes only its tracked files.
@@ -151,24 +154,24 @@ impl NotIgnored<'_> {
             inner.ignored_by = None;
         }
 
-        let own = Rules::read(path.join(OWN_FILE), &path, inner.own)?;
-        Ok(Self { own, git: Rules::read(path.join(GIT_FILE), &path, inner.git)?, path, ..inner })
+        let hodei = Rules::read(path.join(HODEIIGNORE), &path, inner.hodei)?;
+        Ok(Self { hodei, git: Rules::read(path.join(GITIGNORE), &path, inner.git)?, path, ..inner })
     }
 }
 
 impl Filter for NotIgnored<'_> {
-    fn child(&self, name: &OsStr, is_folder: bool) -> Result<Option<Self>> {
+    fn child(&self, name: &OsStr, is_dir: bool) -> Result<Option<Self>> {
         let path = self.path.join(name);
         if name == GIT || self.walk.excluded.contains(&path) {
             return Ok(None);
         }
 
         // `.hodeiignore` decides first. Otherwise Git's rules apply, but they never exclude a tracked path.
-        let is_tracked = || self.repository.as_ref().is_some_and(|repository| repository.tracks(&path, is_folder));
-        let (ignored_by, is_sent) = match Rules::verdict(self.own.as_ref(), &path, is_folder) {
+        let is_tracked = || self.repository.as_ref().is_some_and(|repository| repository.tracks(&path, is_dir));
+        let (ignored_by, is_sent) = match Rules::verdict(self.hodei.as_ref(), &path, is_dir) {
             Match::Whitelist(_) => (None, true),
             Match::Ignore(rules) => (Some(rules), false),
-            Match::None => match (&self.ignored_by, Rules::verdict(self.git.as_ref(), &path, is_folder)) {
+            Match::None => match (&self.ignored_by, Rules::verdict(self.git.as_ref(), &path, is_dir)) {
                 (Some(rules), _) => (Some(Rc::clone(rules)), is_tracked()),
                 (None, Match::Ignore(rules)) => (Some(rules), is_tracked()),
                 (None, _) => (None, true),
@@ -181,6 +184,6 @@ impl Filter for NotIgnored<'_> {
             return Ok(None);
         }
 
-        if is_folder { self.enter(path, ignored_by).map(Some) } else { Ok(Some(Self { path, ..self.clone() })) }
+        if is_dir { self.enter(path, ignored_by).map(Some) } else { Ok(Some(Self { path, ..self.clone() })) }
     }
 }

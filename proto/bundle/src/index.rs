@@ -19,7 +19,7 @@ use std::path::Path;
 
 use zstd::zstd_safe;
 
-use crate::entry::{Meta, TAR_END, bytes, padding, parent, path_of, refusal, since_epoch};
+use crate::entry::{Meta, TAR_END, bytes, invalid_reason, padding, parent, path_of, since_epoch};
 use crate::{Entry, Error, Kind, MAX_ENTRIES, MAX_NAMES, MAX_UNPACKED, Result};
 
 pub const FOOTER_LEN: usize = 24;
@@ -233,11 +233,11 @@ fn parse_entries(fields: &mut Fields<'_>) -> Result<(Vec<Entry>, u64)> {
 
         // The parent must be a directory entry. Entries are sorted, so it can only be the previous entry or one of that
         // entry's ancestors, which are known to be directories.
-        let folder =
+        let dir =
             if entries.last().is_some_and(|entry| entry.kind == Kind::Directory) { previous } else { parent(previous) };
         let misplaced =
-            (path <= previous || !folder.starts_with(parent(path))).then_some("it is out of order or in no folder");
-        if let Some(reason) = refusal(path, &meta).or(misplaced) {
+            (path <= previous || !dir.starts_with(parent(path))).then_some("it is out of order or in no folder");
+        if let Some(reason) = invalid_reason(path, &meta).or(misplaced) {
             return Err(Error::Damaged(format!("`{}` is refused: {reason}", bytes(path).escape_ascii())));
         }
 

@@ -12,8 +12,8 @@ const MAX_LINKS: usize = 40;
 ///
 /// All paths are relative to the root. `kind_of` is only called for paths whose parent contains no links.
 pub(crate) fn resolve(link: &Path, kind_of: &dyn Fn(&Path) -> Option<Kind>) -> Option<Vec<PathBuf>> {
-    let mut way = Vec::new();
-    let mut at = PathBuf::new();
+    let mut chain = Vec::new();
+    let mut resolved = PathBuf::new();
     let mut rest = link.to_owned();
 
     loop {
@@ -23,20 +23,20 @@ pub(crate) fn resolve(link: &Path, kind_of: &dyn Fn(&Path) -> Option<Kind>) -> O
 
         match next {
             Component::CurDir => {}
-            Component::ParentDir if at.pop() => {}
-            Component::Normal(name) => match kind_of(&at.join(name))? {
-                Kind::Link(target) if way.len() < MAX_LINKS => {
-                    way.push(at.join(name));
+            Component::ParentDir if resolved.pop() => {}
+            Component::Normal(name) => match kind_of(&resolved.join(name))? {
+                Kind::Link(target) if chain.len() < MAX_LINKS => {
+                    chain.push(resolved.join(name));
                     after = target.join(after);
                 }
                 Kind::Link(_) => return None,
-                Kind::File | Kind::Directory => at.push(name),
+                Kind::File | Kind::Directory => resolved.push(name),
             },
             _ => return None,
         }
         rest = after;
     }
 
-    way.push(at);
-    Some(way)
+    chain.push(resolved);
+    Some(chain)
 }

@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use crate::entry::parent;
 use crate::pattern::Position;
 use crate::selection::Filter;
-use crate::tree::size_text;
+use crate::tree::format_size;
 use crate::{Kind, MAX_ENTRIES, Pattern, Result, Selection, link};
 
 /// How many links or files a message lists at most.
-const MAX_NAMED: usize = 5;
+const MAX_LISTED_PATHS: usize = 5;
 
 /// What a job wants to keep.
 #[derive(Clone, Copy)]
@@ -40,12 +40,12 @@ pub struct Chosen {
 }
 
 /// What a walk records besides the selected files.
-struct Seen {
+struct WalkNotes {
     /// For each pattern, whether it has matched.
     matched: Vec<Cell<bool>>,
     /// Paths in which a pattern could continue to match if they turn out to be links to directories. Each has the
     /// pattern's index and position.
-    passable: RefCell<Vec<(PathBuf, usize, Position)>>,
+    link_candidates: RefCell<Vec<(PathBuf, usize, Position)>>,
 }
 
 /// The state of adding link targets to a selection.
@@ -66,21 +66,22 @@ struct LinkTargets {
 impl Outputs<'_> {
     /// Selects the matching files below `root`, and the targets of matching links.
     pub fn choose(self, root: &Path) -> Result<Chosen> {
-        let seen = Seen { matched: vec![Cell::new(false); self.patterns.len()], passable: RefCell::default() };
+        let notes =
+            WalkNotes { matched: vec![Cell::new(false); self.patterns.len()], link_candidates: RefCell::default() };
         let all: Vec<_> = (0..self.patterns.len()).collect();
         let mut chosen = Chosen::default();
-        if !self.add(&mut chosen.selection, root, &all, &seen)? {
-            chosen = self.choose_in_turn(root, all, &seen)?;
+        if !self.add(&mut chosen.selection, root, &all, &notes)? {
+            chosen = self.choose_by_priority(root, all, &notes)?;
         }
 
-        let required_targets = self.add_targets(&mut chosen, root, self.behind_links(root, &seen))?;
+        let required_targets = self.add_targets(&mut chosen, root, self.match_through_links(root, &notes))?;
         self.fit(&mut chosen, &required_targets);
 
         if let Some(path) = &chosen.selection.denied {
             chosen.missing = Some(format!("cannot read {}: Permission denied", path.display()));
         }
 
-        let required = || self.patterns.iter().zip(&seen.matched).filter(|((_, is_optional), _)| !is_optional);
+        let required = || self.patterns.iter().zip(&notes.matched).filter(|((_, is_optional), _)| !is_optional);
         if chosen.missing.is_none()
             && let Some(((pattern, _), _)) = required().find(|(_, matched)| !matched.get())
         {
@@ -92,11 +93,11 @@ impl Outputs<'_> {
     }
 
     /// Adds the matches of the patterns with these indexes. Returns whether all entries fit.
-    fn add(self, selection: &mut Selection, root: &Path, numbers: &[usize], seen: &Seen) -> Result<bool> {
-        let wanted = numbers.iter().map(|number| (*number, self.patterns[*number].0.start())).collect();
+    fn add(self, selection: &mut Selection, root: &Path, indexes: &[usize], notes: &WalkNotes) -> Result<bool> {
+        let wanted = indexes.iter().map(|index| (*index, self.patterns[*index].0.start())).collect();
         selection.add_what_fits(
             root,
-            &Matching { outputs: self, wanted, excluded: self.exclusions(), path: PathBuf::new(), seen },
+            &PatternFilter { outputs: self, wanted, excluded: self.exclusions(), path: PathBuf::new(), notes },
         )
     }
 
@@ -106,22 +107,22 @@ impl Outputs<'_> {
 
     /// The fallback if there are too many entries: adds one pattern at a time, required ones first, and within each
     /// group those with the fewest matches first.
-    fn choose_in_turn(self, root: &Path, numbers: Vec<usize>, seen: &Seen) -> Result<Chosen> {
+    fn choose_by_priority(self, root: &Path, indexes: Vec<usize>, notes: &WalkNotes) -> Result<Chosen> {
         let mut order = Vec::new();
-        for number in numbers {
+        for index in indexes {
             let mut alone = Selection::default();
-            self.add(&mut alone, root, &[number], seen)?;
-            let (_, is_optional) = self.patterns[number];
-            order.push((is_optional, alone.tree.entries().len(), number));
+            self.add(&mut alone, root, &[index], notes)?;
+            let (_, is_optional) = self.patterns[index];
+            order.push((is_optional, alone.tree.entries().len(), index));
         }
         order.sort_unstable();
 
         let mut chosen = Chosen::default();
-        for (is_optional, _, number) in order {
-            if !self.add(&mut chosen.selection, root, &[number], seen)? {
-                let pattern = &self.patterns[number].0;
-                let why = format!("not all of `{pattern}` is kept: the limit is {MAX_ENTRIES} files and folders");
-                chosen.note(why, is_optional);
+        for (is_optional, _, index) in order {
+            if !self.add(&mut chosen.selection, root, &[index], notes)? {
+                let pattern = &self.patterns[index].0;
+                let message = format!("not all of `{pattern}` is kept: the limit is {MAX_ENTRIES} files and folders");
+                chosen.note(message, is_optional);
             }
         }
         Ok(chosen)
@@ -138,21 +139,21 @@ impl Outputs<'_> {
 
     /// Continues matching through links to directories, which the walk does not follow. Returns the real path of each
     /// match and the links that lead to it, each with whether it is required.
-    fn behind_links(self, root: &Path, seen: &Seen) -> BTreeMap<PathBuf, bool> {
-        let mut open = seen.passable.take();
+    fn match_through_links(self, root: &Path, notes: &WalkNotes) -> BTreeMap<PathBuf, bool> {
+        let mut pending = notes.link_candidates.take();
         let mut found = BTreeMap::new();
 
         for _ in 0..MAX_ENTRIES {
-            let Some((path, number, at)) = open.pop() else { break };
-            let Some(way) = link::resolve(&path, &|path| kind_on_disk(root, path)) else { continue };
-            if way.iter().chain([&path]).any(|hop| self.is_excluded(hop)) {
+            let Some((path, index, position)) = pending.pop() else { break };
+            let Some(chain) = link::resolve(&path, &|path| kind_on_disk(root, path)) else { continue };
+            if chain.iter().chain([&path]).any(|hop| self.is_excluded(hop)) {
                 continue;
             }
 
-            let (pattern, is_optional) = &self.patterns[number];
-            if pattern.is_match(&at) {
-                seen.matched[number].set(true);
-                for hop in way.into_iter().filter(|hop| !hop.as_os_str().is_empty()) {
+            let (pattern, is_optional) = &self.patterns[index];
+            if pattern.is_match(&position) {
+                notes.matched[index].set(true);
+                for hop in chain.into_iter().filter(|hop| !hop.as_os_str().is_empty()) {
                     *found.entry(hop).or_default() |= !is_optional;
                 }
                 continue;
@@ -160,18 +161,19 @@ impl Outputs<'_> {
 
             for entry in fs::read_dir(root.join(&path)).into_iter().flatten().flatten() {
                 let name = entry.file_name();
-                let is_folder = entry.file_type().is_ok_and(|file_type| file_type.is_dir());
-                let at = if is_folder { pattern.step(&at, &name) } else { pattern.behind_link(&at, &name) };
-                if !at.is_dead() {
-                    open.push((path.join(name), number, at));
+                let is_dir = entry.file_type().is_ok_and(|file_type| file_type.is_dir());
+                let position =
+                    if is_dir { pattern.step(&position, &name) } else { pattern.step_into_link(&position, &name) };
+                if !position.is_dead() {
+                    pending.push((path.join(name), index, position));
                 }
             }
         }
         found
     }
 
-    /// Adds the targets of all selected links, and the paths from [`Self::behind_links`]. Returns the added paths that
-    /// are required.
+    /// Adds the targets of all selected links, and the paths from [`Self::match_through_links`]. Returns the added
+    /// paths that are required.
     fn add_targets(
         self,
         chosen: &mut Chosen,
@@ -205,16 +207,17 @@ impl Outputs<'_> {
 
             targets.added.extend(pending.iter().cloned());
             let aliases = &targets.aliases;
-            let filter = Targets { outputs: self, all: &pending, aliases, path: PathBuf::new(), is_within: false };
+            let filter = TargetFilter { outputs: self, all: &pending, aliases, path: PathBuf::new(), is_within: false };
             if !chosen.selection.add_what_fits(root, &filter)? {
-                let why = format!("not all targets of links are kept: the limit is {MAX_ENTRIES} files and folders");
-                chosen.note(why, targets.required.is_empty());
+                let message =
+                    format!("not all targets of links are kept: the limit is {MAX_ENTRIES} files and folders");
+                chosen.note(message, targets.required.is_empty());
             }
         }
 
         if !targets.dangling.is_empty() {
-            let why = "these links are kept without their targets, which are missing, excluded or outside the job's directory";
-            chosen.warnings.push(format!("{why}: {}", some_of(&targets.dangling)));
+            let message = "these links are kept without their targets, which are missing, excluded or outside the job's directory";
+            chosen.warnings.push(format!("{message}: {}", abbreviated_list(&targets.dangling)));
         }
         Ok(targets.required)
     }
@@ -227,19 +230,19 @@ impl Outputs<'_> {
         }
 
         // A link that was added only as a hop in another link's chain must not pull in its whole target.
-        let is_in_added_folder = link.ancestors().skip(1).any(|folder| targets.added.contains(folder));
-        if targets.added.contains(link) && !is_in_added_folder {
+        let is_in_added_dir = link.ancestors().skip(1).any(|dir| targets.added.contains(dir));
+        if targets.added.contains(link) && !is_in_added_dir {
             return;
         }
 
-        let Some(mut way) = link::resolve(link, &|path| kind_on_disk(root, path)) else {
+        let Some(mut chain) = link::resolve(link, &|path| kind_on_disk(root, path)) else {
             targets.dangling.push(link.display().to_string());
             return;
         };
 
         // An excluded target is an error only if the link itself is required, and not just its directory.
         let is_required = self.is_required(link, &targets.required);
-        if way.iter().any(|hop| self.is_excluded(hop)) {
+        if chain.iter().any(|hop| self.is_excluded(hop)) {
             if is_required && !self.is_required(parent(link), &targets.required) {
                 chosen.note_missing(format!("the target of the link {} is excluded", link.display()));
             } else {
@@ -248,15 +251,15 @@ impl Outputs<'_> {
             return;
         }
 
-        let target = way[way.len() - 1].clone();
+        let target = chain[chain.len() - 1].clone();
         targets.aliases.entry(target).or_default().push(link.to_owned());
 
         // Queue the chain, except for the link itself and the directories that contain it.
-        way.retain(|hop| !hop.as_os_str().is_empty() && !link.starts_with(hop));
+        chain.retain(|hop| !hop.as_os_str().is_empty() && !link.starts_with(hop));
         if is_required {
-            targets.required.extend(way.iter().cloned());
+            targets.required.extend(chain.iter().cloned());
         }
-        targets.pending.extend(way);
+        targets.pending.extend(chain);
     }
 
     /// Drops files until the rest fits into `max_bytes`: optional files before required ones, and large files first.
@@ -272,23 +275,23 @@ impl Outputs<'_> {
             tree.entries().iter().map(|(path, (meta, _))| (is_optional(path), meta.size, path.clone())).collect();
         files.sort_unstable();
 
-        let mut left = self.max_bytes;
+        let mut remaining = self.max_bytes;
         let mut dropped_required = Vec::new();
         let mut dropped_optional = Vec::new();
         for (is_optional, size, path) in files {
-            if let Some(rest) = left.checked_sub(size) {
-                left = rest;
+            if let Some(rest) = remaining.checked_sub(size) {
+                remaining = rest;
             } else {
                 tree.remove(&path);
                 let dropped = if is_optional { &mut dropped_optional } else { &mut dropped_required };
-                dropped.push(format!("{} ({})", path.display(), size_text(size)));
+                dropped.push(format!("{} ({})", path.display(), format_size(size)));
             }
         }
 
         let describe = |mut dropped: Vec<String>| {
             dropped.reverse();
-            let limit = size_text(self.max_bytes);
-            format!("not kept, because there is room for {limit} of outputs: {}", some_of(&dropped))
+            let limit = format_size(self.max_bytes);
+            format!("not kept, because there is room for {limit} of outputs: {}", abbreviated_list(&dropped))
         };
         if !dropped_required.is_empty() {
             chosen.note_missing(describe(dropped_required));
@@ -300,29 +303,29 @@ impl Outputs<'_> {
 }
 
 impl Chosen {
-    fn note(&mut self, why: String, is_optional: bool) {
+    fn note(&mut self, message: String, is_optional: bool) {
         if is_optional {
-            self.warnings.push(why);
+            self.warnings.push(message);
         } else {
-            self.note_missing(why);
+            self.note_missing(message);
         }
     }
 
     /// Records that required outputs are missing. Reasons after the first become warnings.
-    fn note_missing(&mut self, why: String) {
+    fn note_missing(&mut self, message: String) {
         if self.missing.is_some() {
-            self.warnings.push(why);
+            self.warnings.push(message);
         } else {
-            self.missing = Some(why);
+            self.missing = Some(message);
         }
     }
 }
 
-fn some_of(names: &[String]) -> String {
-    if names.len() <= MAX_NAMED {
+fn abbreviated_list(names: &[String]) -> String {
+    if names.len() <= MAX_LISTED_PATHS {
         return names.join(", ");
     }
-    format!("{} and {} more", names[..MAX_NAMED].join(", "), names.len() - MAX_NAMED)
+    format!("{} and {} more", names[..MAX_LISTED_PATHS].join(", "), names.len() - MAX_LISTED_PATHS)
 }
 
 /// The kind of the file at `path`. An absolute link target below `root` is converted to a relative one.
@@ -341,57 +344,60 @@ fn kind_on_disk(root: &Path, path: &Path) -> Option<Kind> {
     Some(Kind::Link(relative.unwrap_or(target)))
 }
 
-struct Matching<'a> {
+struct PatternFilter<'a> {
     outputs: Outputs<'a>,
     /// The index of each pattern, and its position at `path`.
     wanted: Vec<(usize, Position)>,
     excluded: Vec<Position>,
     path: PathBuf,
-    seen: &'a Seen,
+    notes: &'a WalkNotes,
 }
 
-impl Matching<'_> {
+impl PatternFilter<'_> {
     fn matches(&self) -> impl Iterator<Item = usize> {
         self.wanted
             .iter()
-            .filter(|(number, at)| self.outputs.patterns[*number].0.is_match(at))
-            .map(|(number, _)| *number)
+            .filter(|(index, position)| self.outputs.patterns[*index].0.is_match(position))
+            .map(|(index, _)| *index)
     }
 }
 
-impl Filter for Matching<'_> {
+impl Filter for PatternFilter<'_> {
     const IS_LENIENT: bool = true;
 
-    fn child(&self, name: &OsStr, is_folder: bool) -> Result<Option<Self>> {
+    fn child(&self, name: &OsStr, is_dir: bool) -> Result<Option<Self>> {
         let Outputs { patterns, excluded: exclusions, .. } = self.outputs;
         let excluded: Vec<_> =
             exclusions.iter().zip(&self.excluded).map(|(pattern, from)| pattern.step(from, name)).collect();
-        if exclusions.iter().zip(&excluded).any(|(pattern, at)| pattern.is_match(at)) {
+        if exclusions.iter().zip(&excluded).any(|(pattern, position)| pattern.is_match(position)) {
             return Ok(None);
         }
 
-        let wanted = self.wanted.iter().map(|(number, from)| (*number, patterns[*number].0.step(from, name))).collect();
+        let wanted = self.wanted.iter().map(|(index, from)| (*index, patterns[*index].0.step(from, name))).collect();
         let child = Self { wanted, excluded, path: self.path.join(name), ..*self };
 
         // This may be a link to a directory. Remember the patterns that could match through it.
-        if !is_folder {
-            for (number, from) in &self.wanted {
-                let at = patterns[*number].0.behind_link(from, name);
-                if !at.is_dead() && !child.matches().any(|matching| matching == *number) {
-                    self.seen.passable.borrow_mut().push((child.path.clone(), *number, at));
+        if !is_dir {
+            for (index, from) in &self.wanted {
+                let position = patterns[*index].0.step_into_link(from, name);
+                if !position.is_dead() && !child.matches().any(|matching| matching == *index) {
+                    self.notes.link_candidates.borrow_mut().push((child.path.clone(), *index, position));
                 }
             }
         }
 
-        let is_wanted =
-            if is_folder { !child.wanted.iter().all(|(_, at)| at.is_dead()) } else { child.matches().next().is_some() };
+        let is_wanted = if is_dir {
+            !child.wanted.iter().all(|(_, position)| position.is_dead())
+        } else {
+            child.matches().next().is_some()
+        };
         Ok(is_wanted.then_some(child))
     }
 
-    fn take(&self) -> bool {
+    fn select(&self) -> bool {
         let mut any_match = false;
-        for number in self.matches() {
-            self.seen.matched[number].set(true);
+        for index in self.matches() {
+            self.notes.matched[index].set(true);
             any_match = true;
         }
         any_match
@@ -399,7 +405,7 @@ impl Filter for Matching<'_> {
 }
 
 /// Selects the given link targets and everything below them.
-struct Targets<'a> {
+struct TargetFilter<'a> {
     outputs: Outputs<'a>,
     all: &'a BTreeSet<PathBuf>,
     /// For each target, the links that resolve to it. An exclusion may name a file by its path through such a link.
@@ -408,16 +414,16 @@ struct Targets<'a> {
     is_within: bool,
 }
 
-impl Targets<'_> {
+impl TargetFilter<'_> {
     fn is_excluded(&self, path: &Path) -> bool {
         let mut targets =
-            path.ancestors().skip(1).filter_map(|folder| self.aliases.get(folder).zip(path.strip_prefix(folder).ok()));
+            path.ancestors().skip(1).filter_map(|dir| self.aliases.get(dir).zip(path.strip_prefix(dir).ok()));
         self.outputs.is_excluded(path)
             || targets.any(|(links, rest)| links.iter().any(|link| self.outputs.is_excluded(&link.join(rest))))
     }
 }
 
-impl Filter for Targets<'_> {
+impl Filter for TargetFilter<'_> {
     const IS_LENIENT: bool = true;
 
     fn child(&self, name: &OsStr, _: bool) -> Result<Option<Self>> {
@@ -428,7 +434,7 @@ impl Filter for Targets<'_> {
         Ok(is_wanted.then_some(Self { path, is_within, ..*self }))
     }
 
-    fn take(&self) -> bool {
+    fn select(&self) -> bool {
         self.is_within
     }
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use rustix::fs::{FileType, Mode, OFlags};
 
 use crate::entry::parent;
-use crate::selection::{Root, meta, open_folder, open_root};
+use crate::selection::{Root, meta, open_dir, open_root};
 use crate::writer::Writer;
 use crate::{Error, Kind, MAX_UNPACKED, Result, Selection, Summary};
 
@@ -25,7 +25,7 @@ pub fn pack(selection: &Selection, mut out: impl Write, progress: &mut dyn FnMut
 fn write(selection: &Selection, out: &mut dyn Write, progress: &mut dyn FnMut(u64)) -> Result<Summary> {
     selection.tree.check()?;
     let mut writer = Writer::new(out, progress)?;
-    let mut folders = OpenFolders::default();
+    let mut dirs = OpenDirs::default();
     let mut bytes = 0_u64;
 
     for (path, (selected, root)) in selection.tree.entries() {
@@ -35,7 +35,7 @@ fn write(selection: &Selection, out: &mut dyn Write, progress: &mut dyn FnMut(u6
         }
 
         let root = &selection.roots[*root];
-        let file = folders.open_file(root, path)?;
+        let file = dirs.open_file(root, path)?;
         let changed = || Error::Changed(root.source(path));
         let read_meta = || {
             let stat = rustix::fs::fstat(&file).map_err(|error| root.unreadable(path, error))?;
@@ -64,34 +64,32 @@ fn write(selection: &Selection, out: &mut dyn Write, progress: &mut dyn FnMut(u6
 
 /// The open directories from a root down to the previous file. The next file usually shares most of them.
 #[derive(Default)]
-struct OpenFolders<'a>(Vec<(&'a OsStr, OwnedFd)>);
+struct OpenDirs<'a>(Vec<(&'a OsStr, OwnedFd)>);
 
-impl<'a> OpenFolders<'a> {
+impl<'a> OpenDirs<'a> {
     /// Opens an entry's file without following any link below the root.
     fn open_file(&mut self, root: &'a Root, entry: &'a Path) -> Result<File> {
         // The file may have been replaced by a FIFO or a terminal since it was selected.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
         let unreadable = |error| root.unreadable(entry, error);
-        let way = root.way_to(entry);
-        let Some(file_name) = way.file_name() else {
+        let relative = root.relative_path(entry);
+        let Some(file_name) = relative.file_name() else {
             return rustix::fs::open(&root.path, flags, Mode::empty()).map(File::from).map_err(unreadable);
         };
 
         // Keep the directories that the previous file shares with this one, and open the rest.
-        let names = || std::iter::once(root.path.as_os_str()).chain(parent(way));
+        let names = || std::iter::once(root.path.as_os_str()).chain(parent(relative));
         let shared = self.0.iter().zip(names()).take_while(|((open, _), name)| open == name).count();
         self.0.truncate(shared);
         for name in names().skip(shared) {
-            let folder = match self.0.last() {
-                Some((_, outer)) => open_folder(outer, name).map_err(unreadable)?,
+            let dir = match self.0.last() {
+                Some((_, outer)) => open_dir(outer, name).map_err(unreadable)?,
                 None => open_root(&root.path)?,
             };
-            self.0.push((name, folder));
+            self.0.push((name, dir));
         }
 
-        let (_, folder) = self.0.last().expect("the root is open");
-        rustix::fs::openat(folder, file_name, flags | OFlags::NOFOLLOW, Mode::empty())
-            .map(File::from)
-            .map_err(unreadable)
+        let (_, dir) = self.0.last().expect("the root is open");
+        rustix::fs::openat(dir, file_name, flags | OFlags::NOFOLLOW, Mode::empty()).map(File::from).map_err(unreadable)
     }
 }

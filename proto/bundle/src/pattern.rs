@@ -22,7 +22,7 @@ pub struct Pattern {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Part {
-    AnyFolders,
+    AnyDirs,
     Name(Vec<Token>),
 }
 
@@ -66,7 +66,7 @@ impl Pattern {
         let mut to = Position(Vec::new());
         for &part in &from.0 {
             match self.parts.get(part) {
-                None | Some(Part::AnyFolders) => self.reach(&mut to, part),
+                None | Some(Part::AnyDirs) => self.reach(&mut to, part),
                 Some(Part::Name(tokens)) if name_matches(tokens, name.as_bytes()) => self.reach(&mut to, part + 1),
                 Some(Part::Name(_)) => {}
             }
@@ -79,7 +79,7 @@ impl Pattern {
     }
 
     /// Like [`Self::step`], for a name that is a link. As in a shell, `**` does not follow links.
-    pub(crate) fn behind_link(&self, from: &Position, name: &OsStr) -> Position {
+    pub(crate) fn step_into_link(&self, from: &Position, name: &OsStr) -> Position {
         let names = from.0.iter().copied().filter(|part| matches!(self.parts.get(*part), Some(Part::Name(_))));
         self.step(&Position(names.collect()), name)
     }
@@ -88,7 +88,7 @@ impl Pattern {
     fn reach(&self, position: &mut Position, part: usize) {
         if position.0.last() < Some(&part) {
             position.0.push(part);
-            if self.parts.get(part) == Some(&Part::AnyFolders) {
+            if self.parts.get(part) == Some(&Part::AnyDirs) {
                 position.0.push(part + 1);
             }
         }
@@ -130,14 +130,14 @@ fn parse_parts(text: &str) -> Result<Vec<Part>, &'static str> {
         match name {
             ".." => return Err("must not contain `..`"),
             "" | "." => {}
-            "**" if parts.last() == Some(&Part::AnyFolders) => {}
-            "**" => parts.push(Part::AnyFolders),
+            "**" if parts.last() == Some(&Part::AnyDirs) => {}
+            "**" => parts.push(Part::AnyDirs),
             _ => parts.push(Part::Name(parse_name(name)?)),
         }
     }
 
     // `dist/**` matches the content of `dist`, but not a file or an empty directory of that name.
-    if let Some(last @ Part::AnyFolders) = parts.last_mut() {
+    if let Some(last @ Part::AnyDirs) = parts.last_mut() {
         *last = Part::Name(vec![Token::Star]);
     }
     Ok(parts)

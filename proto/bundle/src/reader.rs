@@ -61,7 +61,7 @@ impl<R: Read + Seek> Reader<R> {
         &mut self,
         entry: &Entry,
         range: Range<u64>,
-        take: &mut dyn FnMut(&[u8]) -> Result<()>,
+        sink: &mut dyn FnMut(&[u8]) -> Result<()>,
     ) -> Result<()> {
         let foreign = || Error::Invalid(format!("{} is not of this bundle", entry.path.display()));
         let mut part = in_tar(entry, range);
@@ -72,18 +72,18 @@ impl<R: Read + Seek> Reader<R> {
             let len = (part.end - part.start).min((FRAME_LEN - start) as u64);
 
             if self.loaded != Some(number) {
-                let (place, plain_len) = self.index.frame(number).ok_or_else(foreign)?;
-                self.load(number, place, plain_len)?;
+                let (range, plain_len) = self.index.frame(number).ok_or_else(foreign)?;
+                self.load(number, range, plain_len)?;
             }
-            take(self.plain.get(start..start + len as usize).ok_or_else(foreign)?)?;
+            sink(self.plain.get(start..start + len as usize).ok_or_else(foreign)?)?;
             part.start += len;
         }
         Ok(())
     }
 
-    fn load(&mut self, number: usize, place: Range<u64>, plain_len: usize) -> Result<()> {
+    fn load(&mut self, number: usize, range: Range<u64>, plain_len: usize) -> Result<()> {
         self.loaded = None;
-        read_range(&mut self.source, place, &mut self.compressed)?;
+        read_range(&mut self.source, range, &mut self.compressed)?;
 
         self.plain.clear();
         self.plain.reserve(plain_len);

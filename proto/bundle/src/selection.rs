@@ -49,10 +49,10 @@ pub(crate) trait Filter: Sized {
     const IS_LENIENT: bool = false;
 
     /// The filter's state for a child, or `None` if nothing at or below the child is wanted.
-    fn child(&self, name: &OsStr, is_folder: bool) -> Result<Option<Self>>;
+    fn child(&self, name: &OsStr, is_dir: bool) -> Result<Option<Self>>;
 
     /// Whether to select this path. A directory is also selected if anything in it is.
-    fn take(&self) -> bool {
+    fn select(&self) -> bool {
         true
     }
 }
@@ -127,38 +127,37 @@ impl Selection {
     }
 
     /// Walks a directory with a lenient filter. Returns whether all entries fit. File sizes are not checked.
-    pub(crate) fn add_what_fits(&mut self, folder: &Path, filter: &impl Filter) -> Result<bool> {
-        self.roots.push(Root { path: folder.to_owned(), name: PathBuf::new() });
-        self.walk(open_root(folder)?, Path::new(""), filter)?;
+    pub(crate) fn add_what_fits(&mut self, dir: &Path, filter: &impl Filter) -> Result<bool> {
+        self.roots.push(Root { path: dir.to_owned(), name: PathBuf::new() });
+        self.walk(open_root(dir)?, Path::new(""), filter)?;
         Ok(!std::mem::take(&mut self.has_overflowed))
     }
 
     #[cfg(feature = "ignore")]
-    pub(crate) fn add_below(&mut self, folder: &Path, filter: &impl Filter) -> Result<()> {
-        self.roots.push(Root { path: folder.to_owned(), name: PathBuf::new() });
-        self.walk(open_root(folder)?, Path::new(""), filter)?;
+    pub(crate) fn add_below(&mut self, dir: &Path, filter: &impl Filter) -> Result<()> {
+        self.roots.push(Root { path: dir.to_owned(), name: PathBuf::new() });
+        self.walk(open_root(dir)?, Path::new(""), filter)?;
         self.tree.check()
     }
 
-    /// Walks a directory below the last root. `at` is the directory's path in the bundle. Returns whether anything was
-    /// selected.
-    fn walk<F: Filter>(&mut self, folder: OwnedFd, at: &Path, filter: &F) -> Result<bool> {
-        let mut listing = Dir::new(folder).map_err(|error| self.unreadable(at, error))?;
-        let mut took = false;
+    /// Walks a directory below the last root. `dir_path` is the directory's path in the bundle. Returns whether
+    /// anything was selected.
+    fn walk<F: Filter>(&mut self, dir: OwnedFd, dir_path: &Path, filter: &F) -> Result<bool> {
+        let mut listing = Dir::new(dir).map_err(|error| self.unreadable(dir_path, error))?;
+        let mut selected_any = false;
 
         while let Some(item) = listing.read() {
-            let item = item.map_err(|error| self.unreadable(at, error))?;
+            let item = item.map_err(|error| self.unreadable(dir_path, error))?;
             let name = OsStr::from_bytes(item.file_name().to_bytes());
             if name == "." || name == ".." {
                 continue;
             }
 
             // Ask the filter first, which saves a `stat` if the listing has the file type.
-            let folder = listing.fd().map_err(|error| self.unreadable(at, error))?;
-            let path = at.join(name);
+            let dir = listing.fd().map_err(|error| self.unreadable(dir_path, error))?;
+            let path = dir_path.join(name);
             let stat = || {
-                rustix::fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW)
-                    .map_err(|error| self.unreadable(&path, error))
+                rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(|error| self.unreadable(&path, error))
             };
             let file_type = match item.file_type() {
                 FileType::Unknown => FileType::from_raw_mode(stat()?.st_mode),
@@ -167,29 +166,29 @@ impl Selection {
             let Some(filter) = filter.child(name, file_type == FileType::Directory)? else { continue };
 
             // A lenient walk records and skips entries that are unreadable or do not fit.
-            if F::IS_LENIENT && is_denied(folder, name, file_type) {
+            if F::IS_LENIENT && is_denied(dir, name, file_type) {
                 self.denied.get_or_insert_with(|| path.clone());
                 continue;
             }
-            let is_known = F::IS_LENIENT && self.tree.entries().contains_key(&*path);
-            if F::IS_LENIENT && !is_known && !self.tree.has_room_for(&path) {
+            let is_selected = F::IS_LENIENT && self.tree.entries().contains_key(&*path);
+            if F::IS_LENIENT && !is_selected && !self.tree.has_capacity_for(&path) {
                 // A skipped directory may contain wanted files, so it counts as an overflow too.
-                self.has_overflowed |= filter.take() || file_type == FileType::Directory;
+                self.has_overflowed |= filter.select() || file_type == FileType::Directory;
                 continue;
             }
 
             let stat = stat()?;
-            let (kind, took_below) = match FileType::from_raw_mode(stat.st_mode) {
+            let (kind, selected_below) = match FileType::from_raw_mode(stat.st_mode) {
                 FileType::RegularFile => (Kind::File, false),
                 FileType::Symlink => {
-                    let target = rustix::fs::readlinkat(folder, name, Vec::new())
-                        .map_err(|error| self.unreadable(&path, error))?;
+                    let target =
+                        rustix::fs::readlinkat(dir, name, Vec::new()).map_err(|error| self.unreadable(&path, error))?;
                     (Kind::Link(path_of(target.as_bytes()).to_owned()), false)
                 }
                 FileType::Directory => {
                     // Check the path's depth before descending, to bound the recursion.
                     check_entry(&path, &meta(Kind::Directory, &stat))?;
-                    let below = open_folder(folder, name).map_err(|error| self.unreadable(&path, error))?;
+                    let below = open_dir(dir, name).map_err(|error| self.unreadable(&path, error))?;
                     (Kind::Directory, self.walk(below, &path, &filter)?)
                 }
                 _ => {
@@ -198,14 +197,14 @@ impl Selection {
                 }
             };
 
-            if filter.take() || took_below {
-                if !is_known {
+            if filter.select() || selected_below {
+                if !is_selected {
                     self.insert(&path, kind, &stat)?;
                 }
-                took = true;
+                selected_any = true;
             }
         }
-        Ok(took)
+        Ok(selected_any)
     }
 
     fn insert(&mut self, path: &Path, kind: Kind, stat: &Stat) -> Result<()> {
@@ -244,13 +243,13 @@ impl Selection {
 
 impl Root {
     /// An entry's path relative to this root. Empty for the root itself.
-    pub fn way_to<'a>(&self, entry: &'a Path) -> &'a Path {
+    pub fn relative_path<'a>(&self, entry: &'a Path) -> &'a Path {
         entry.strip_prefix(&self.name).expect("an entry lies below its root")
     }
 
     /// The path of an entry on this machine.
     pub fn source(&self, entry: &Path) -> PathBuf {
-        self.path.iter().chain(self.way_to(entry)).collect()
+        self.path.iter().chain(self.relative_path(entry)).collect()
     }
 
     /// The error for an entry that was listed but cannot be read. Some errnos mean that it was removed or replaced
@@ -267,22 +266,22 @@ pub(crate) fn meta(kind: Kind, stat: &Stat) -> Meta {
     Meta::new(kind, stat.st_size as u64, stat.st_mode, stat.st_mtime, stat.st_mtime_nsec as u32)
 }
 
-const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+const DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 pub(crate) fn open_root(path: &Path) -> Result<OwnedFd> {
-    rustix::fs::open(path, FOLDER, Mode::empty()).map_err(|error| Error::file("open the folder", path, error))
+    rustix::fs::open(path, DIR_FLAGS, Mode::empty()).map_err(|error| Error::file("open the folder", path, error))
 }
 
 /// Fails if `name` is a link.
-pub(crate) fn open_folder(parent: impl AsFd, name: &OsStr) -> Result<OwnedFd, Errno> {
-    rustix::fs::openat(parent, name, FOLDER | OFlags::NOFOLLOW, Mode::empty())
+pub(crate) fn open_dir(parent: impl AsFd, name: &OsStr) -> Result<OwnedFd, Errno> {
+    rustix::fs::openat(parent, name, DIR_FLAGS | OFlags::NOFOLLOW, Mode::empty())
 }
 
-fn is_denied(folder: impl AsFd, name: &OsStr, file_type: FileType) -> bool {
+fn is_denied(dir: impl AsFd, name: &OsStr, file_type: FileType) -> bool {
     let is_read = matches!(file_type, FileType::RegularFile | FileType::Directory);
     let flags = if is_read { OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY } else { OFlags::PATH };
     matches!(
-        rustix::fs::openat(folder, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()),
+        rustix::fs::openat(dir, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()),
         Err(Errno::ACCESS)
     )
 }

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::Path;
 
-use crate::entry::{MAX_DEPTH, MAX_PATH, Meta, bytes, parent, refusal};
+use crate::entry::{MAX_DEPTH, MAX_PATH, Meta, bytes, invalid_reason, parent};
 use crate::{Error, Kind, MAX_ENTRIES, MAX_NAMES, MAX_UNPACKED, Result};
 
-const NAMED_IN_REFUSAL: usize = 5;
+const MAX_LISTED_PATHS: usize = 5;
 
 /// Entries sorted by path. `T` locates an entry's content.
 #[derive(Debug, Default)]
@@ -37,11 +37,11 @@ impl<T> Tree<T> {
     }
 
     /// Inserts an entry, replacing any with the same path.
-    pub fn insert(&mut self, path: &Path, meta: Meta, place: T) -> Result<()> {
+    pub fn insert(&mut self, path: &Path, meta: Meta, location: T) -> Result<()> {
         check_entry(path, &meta)?;
         self.bytes += u128::from(meta.size);
         self.names += bytes(path).len() + meta.target().len();
-        if let Some((replaced, _)) = self.entries.insert(path.into(), (meta, place)) {
+        if let Some((replaced, _)) = self.entries.insert(path.into(), (meta, location)) {
             self.bytes -= u128::from(replaced.size);
             self.names -= bytes(path).len() + replaced.target().len();
         }
@@ -50,7 +50,7 @@ impl<T> Tree<T> {
 
     /// Whether an entry fits in the worst case: it is a link with the longest target, and all its parent directories
     /// are new.
-    pub fn has_room_for(&self, path: &Path) -> bool {
+    pub fn has_capacity_for(&self, path: &Path) -> bool {
         let depth = path.iter().count();
         depth <= MAX_DEPTH
             && bytes(path).len() <= MAX_PATH
@@ -92,10 +92,10 @@ impl<T> Tree<T> {
 
     pub fn too_large(&self, bytes: u64) -> Error {
         let sizes = self.entries.iter().map(|(path, (meta, _))| (&**path, meta.size)).filter(|(_, size)| *size > 0);
-        let has = size_text(bytes);
-        let limit = size_text(MAX_UNPACKED);
-        let largest = largest(sizes.collect(), size_text);
-        Error::TooLarge(format!("the files have {has}, and the limit is {limit}; the largest: {largest}"))
+        let total = format_size(bytes);
+        let limit = format_size(MAX_UNPACKED);
+        let largest = largest(sizes.collect(), format_size);
+        Error::TooLarge(format!("the files have {total}, and the limit is {limit}; the largest: {largest}"))
     }
 
     fn check_count(&self) -> Result<()> {
@@ -104,13 +104,13 @@ impl<T> Tree<T> {
         } else if self.names > MAX_NAMES {
             format!(
                 "the paths of the files have more than {} together, which is the limit",
-                size_text(MAX_NAMES as u64)
+                format_size(MAX_NAMES as u64)
             )
         } else {
             return Ok(());
         };
 
-        let crowded = self.crowded_folders();
+        let crowded = self.crowded_dirs();
         if !crowded.is_empty() {
             message = format!("{message}; most are in: {}", largest(crowded, |count| format!("at least {count}")));
         }
@@ -118,7 +118,7 @@ impl<T> Tree<T> {
     }
 
     /// The innermost directories that hold at least a tenth of all entries: `web/node_modules` rather than `web`.
-    fn crowded_folders(&self) -> Vec<(&Path, u64)> {
+    fn crowded_dirs(&self) -> Vec<(&Path, u64)> {
         let mut counts: BTreeMap<&Path, u64> = BTreeMap::new();
         for path in self.entries.keys() {
             *counts.entry(parent(path)).or_default() += 1;
@@ -126,12 +126,11 @@ impl<T> Tree<T> {
 
         let mut crowded: Vec<(&Path, u64)> = Vec::new();
         // In reverse order, a directory follows its descendants, so its count is complete when it is popped.
-        while let Some((folder, count)) = counts.pop_last().filter(|(folder, _)| !bytes(folder).is_empty()) {
-            *counts.entry(parent(folder)).or_default() += count;
-            if count >= self.entries.len() as u64 / 10
-                && !crowded.last().is_some_and(|(last, _)| last.starts_with(folder))
+        while let Some((dir, count)) = counts.pop_last().filter(|(dir, _)| !bytes(dir).is_empty()) {
+            *counts.entry(parent(dir)).or_default() += count;
+            if count >= self.entries.len() as u64 / 10 && !crowded.last().is_some_and(|(last, _)| last.starts_with(dir))
             {
-                crowded.push((folder, count));
+                crowded.push((dir, count));
             }
         }
         crowded
@@ -139,19 +138,19 @@ impl<T> Tree<T> {
 }
 
 pub(crate) fn check_entry(path: &Path, meta: &Meta) -> Result<()> {
-    refusal(path, meta)
+    invalid_reason(path, meta)
         .map_or(Ok(()), |reason| Err(Error::Invalid(format!("cannot pack {}: {reason}", path.display()))))
 }
 
 fn largest(mut amounts: Vec<(&Path, u64)>, text: fn(u64) -> String) -> String {
     amounts.sort_unstable_by_key(|(path, amount)| (Reverse(*amount), *path));
     let named =
-        amounts.iter().take(NAMED_IN_REFUSAL).map(|(path, amount)| format!("{} ({})", path.display(), text(*amount)));
+        amounts.iter().take(MAX_LISTED_PATHS).map(|(path, amount)| format!("{} ({})", path.display(), text(*amount)));
     named.collect::<Vec<String>>().join(", ")
 }
 
 /// Formats a size. Rounds up, so that a size above a limit never looks equal to the limit.
-pub(crate) fn size_text(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     let Some((shift, unit)) = [(30, "GiB"), (20, "MiB"), (10, "KiB")].into_iter().find(|(shift, _)| bytes >> shift > 0)
     else {
         return format!("{bytes} B");

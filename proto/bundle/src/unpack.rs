@@ -18,14 +18,14 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags, Timespec, Timestamps, UTIME_OM
 use rustix::io::Errno;
 
 use crate::entry::{parent, relative, since_epoch};
-use crate::selection::{open_folder, open_root};
+use crate::selection::{open_dir, open_root};
 use crate::{Entry, Error, Index, Kind, Pattern, Reader, Result, link};
 
 /// Larger files are written under a temporary name and then renamed, so that a killed process leaves no partial file
 /// under the real name.
 const MAX_IN_PLACE_BYTES: u64 = 1 << 20;
 /// Bounds the work of matching paths through links.
-const MAX_ASKED_BEHIND_LINKS: usize = 1_000_000;
+const MAX_PATHS_THROUGH_LINKS: usize = 1_000_000;
 
 /// Which entries of a bundle to unpack, and into which subdirectory.
 #[derive(Clone, Copy, Debug)]
@@ -74,11 +74,11 @@ impl Unpack<'_> {
 pub fn choose_if<'i>(index: &'i Index, wanted: &mut dyn FnMut(&Path) -> bool) -> (Vec<&'i Entry>, Unpacked) {
     let mut is_wanted: Vec<_> = index.entries().iter().map(|entry| wanted(&entry.path)).collect();
     if is_wanted.contains(&false) {
-        let passed = add_behind_links(index, &mut is_wanted, wanted);
+        let traversed = mark_through_links(index, &mut is_wanted, wanted);
         add_targets(index, &mut is_wanted);
         // Mark these links last, so that they do not pull in their whole targets.
-        for at in passed {
-            is_wanted[at] = true;
+        for position in traversed {
+            is_wanted[position] = true;
         }
     }
 
@@ -97,58 +97,59 @@ pub fn choose_if<'i>(index: &'i Index, wanted: &mut dyn FnMut(&Path) -> bool) ->
     (chosen, total)
 }
 
-fn way_of(index: &Index, link: &Path) -> Vec<PathBuf> {
+fn link_chain(index: &Index, link: &Path) -> Vec<PathBuf> {
     link::resolve(link, &|path| Some(index.find(path)?.kind.clone())).unwrap_or_default()
 }
 
 /// The positions of the entry `top` and its descendants.
-fn below(entries: &[Entry], top: &Path) -> Range<usize> {
+fn subtree(entries: &[Entry], top: &Path) -> Range<usize> {
     let first = entries.partition_point(|entry| entry.path.as_path() < top);
     first..first + entries[first..].partition_point(|entry| entry.path.starts_with(top))
 }
 
 /// Marks the entries that `wanted` accepts by their path through a link to a directory. Returns the positions of the
 /// links that these paths traverse.
-fn add_behind_links(index: &Index, is_wanted: &mut [bool], wanted: &mut dyn FnMut(&Path) -> bool) -> Vec<usize> {
+fn mark_through_links(index: &Index, is_wanted: &mut [bool], wanted: &mut dyn FnMut(&Path) -> bool) -> Vec<usize> {
     let entries = index.entries();
-    let mut passed = Vec::new();
-    let mut budget = MAX_ASKED_BEHIND_LINKS;
+    let mut traversed = Vec::new();
+    let mut budget = MAX_PATHS_THROUGH_LINKS;
 
-    let links: Vec<_> =
-        (0..entries.len()).filter(|at| !is_wanted[*at] && matches!(entries[*at].kind, Kind::Link(_))).collect();
-    for link in links.into_iter().map(|at| &entries[at].path) {
-        let mut way = way_of(index, link);
-        let Some(target) = way.pop().filter(|target| !link.starts_with(target)) else { continue };
+    let links: Vec<_> = (0..entries.len())
+        .filter(|position| !is_wanted[*position] && matches!(entries[*position].kind, Kind::Link(_)))
+        .collect();
+    for link in links.into_iter().map(|position| &entries[position].path) {
+        let mut chain = link_chain(index, link);
+        let Some(target) = chain.pop().filter(|target| !link.starts_with(target)) else { continue };
 
-        for at in below(entries, &target).skip(1).take(budget) {
+        for position in subtree(entries, &target).skip(1).take(budget) {
             budget -= 1;
-            let path_through_link = link.join(entries[at].path.strip_prefix(&target).unwrap_or(&target));
+            let path_through_link = link.join(entries[position].path.strip_prefix(&target).unwrap_or(&target));
             if wanted(&path_through_link) {
-                is_wanted[at] = true;
-                passed.extend(way.drain(..).map(|link| below(entries, &link).start));
+                is_wanted[position] = true;
+                traversed.extend(chain.drain(..).map(|link| subtree(entries, &link).start));
             }
         }
     }
-    passed
+    traversed
 }
 
 /// Marks everything that the wanted links resolve to, recursively.
 fn add_targets(index: &Index, is_wanted: &mut [bool]) {
     let entries = index.entries();
-    let is_link = |at: &usize| matches!(entries[*at].kind, Kind::Link(_));
-    let mut links: Vec<_> = (0..entries.len()).filter(|at| is_wanted[*at]).filter(is_link).collect();
+    let is_link = |position: &usize| matches!(entries[*position].kind, Kind::Link(_));
+    let mut links: Vec<_> = (0..entries.len()).filter(|position| is_wanted[*position]).filter(is_link).collect();
     let mut added = BTreeSet::new();
 
-    while let Some(link) = links.pop().map(|at| &entries[at].path) {
-        for target in way_of(index, link) {
+    while let Some(link) = links.pop().map(|position| &entries[position].path) {
+        for target in link_chain(index, link) {
             if link.starts_with(&target) || !added.insert(target.clone()) {
                 continue;
             }
 
-            for at in below(entries, &target) {
-                let is_new = !std::mem::replace(&mut is_wanted[at], true);
-                if is_new && entries[at].path != target && is_link(&at) {
-                    links.push(at);
+            for position in subtree(entries, &target) {
+                let is_new = !std::mem::replace(&mut is_wanted[position], true);
+                if is_new && entries[position].path != target && is_link(&position) {
+                    links.push(position);
                 }
             }
         }
@@ -160,18 +161,18 @@ pub fn check_edits(index: &Index, entries: &[&Entry], to: &Path, submitted: Opti
     let mut checked = BTreeSet::new();
     for link in entries.iter().filter(|entry| matches!(entry.kind, Kind::Link(_))).map(|entry| &entry.path) {
         // Check each target once. Skip the root, and targets in the same top-level directory as their link.
-        let Some(target) = way_of(index, link).pop() else { continue };
+        let Some(target) = link_chain(index, link).pop() else { continue };
         let is_elsewhere = target.iter().next().is_some_and(|top| !link.starts_with(top));
         if !is_elsewhere || !checked.insert(target.clone()) {
             continue;
         }
 
-        for entry in &index.entries()[below(index.entries(), &target)] {
+        for entry in &index.entries()[subtree(index.entries(), &target)] {
             let path = to.join(&entry.path);
             if entry.kind == Kind::File && was_edited(&path, entry, submitted) {
                 let link = link.display();
-                let why = format!("{} has changed here, and the link {link} brings another", path.display());
-                return Err(Error::Invalid(why));
+                let message = format!("{} has changed here, and the link {link} brings another", path.display());
+                return Err(Error::Invalid(message));
             }
         }
     }
@@ -195,12 +196,12 @@ pub fn check_kinds(entries: &[&Entry], to: &Path, prefix: &Path) -> Result<()> {
         return Ok(());
     }
 
-    let mut folder = to.to_owned();
+    let mut dir = to.to_owned();
     for name in &prefix {
-        folder.push(name);
-        check_kind(&folder, &Kind::Directory)?;
+        dir.push(name);
+        check_kind(&dir, &Kind::Directory)?;
     }
-    entries.iter().try_for_each(|entry| check_kind(&folder.join(&entry.path), &entry.kind))
+    entries.iter().try_for_each(|entry| check_kind(&dir.join(&entry.path), &entry.kind))
 }
 
 fn check_kind(path: &Path, kind: &Kind) -> Result<()> {
@@ -259,15 +260,15 @@ pub fn unpack_if(
     target.enter_prefix(&prefix)?;
 
     // Write directories and files first, and links in a second pass.
-    let mut done = 0;
+    let mut written = 0;
     for entry in &chosen {
         match entry.kind {
             Kind::Directory => target.enter(&entry.path)?,
             Kind::File => target.write_file(entry, &mut |write| {
                 reader.read(entry, 0..entry.size, &mut |bytes| {
                     write(bytes)?;
-                    done += bytes.len() as u64;
-                    progress(done);
+                    written += bytes.len() as u64;
+                    progress(written);
                     Ok(())
                 })
             })?,
@@ -283,7 +284,7 @@ pub fn unpack_if(
     }
 
     // Closing the directories sets their final modes and times.
-    target.leave_to(0)?;
+    target.close_to(0)?;
     Ok(total)
 }
 
@@ -295,19 +296,19 @@ struct Target<'a> {
     root: OwnedFd,
     /// The path of the innermost open directory, for error messages.
     path: PathBuf,
-    folders: Vec<Folder<'a>>,
+    dirs: Vec<OpenDir<'a>>,
     /// How many of the open directories belong to the prefix.
     prefix_len: usize,
 }
 
 /// An open directory. It is kept writable for its owner, and gets its final mode and time when it is closed.
-struct Folder<'a> {
+struct OpenDir<'a> {
     name: &'a OsStr,
     fd: OwnedFd,
     /// `None` for the directories of the prefix.
     entry: Option<&'a Entry>,
     /// The mode to restore, if the directory had to be made writable.
-    locked: Option<Mode>,
+    restore_mode: Option<Mode>,
     is_new: bool,
 }
 
@@ -317,52 +318,51 @@ impl<'a> Target<'a> {
             fs::create_dir_all(to).map_err(|error| Error::file("create the folder", to, error))?;
             open_root(to)
         })?;
-        Ok(Self { index, root, path: to.to_owned(), folders: Vec::new(), prefix_len: 0 })
+        Ok(Self { index, root, path: to.to_owned(), dirs: Vec::new(), prefix_len: 0 })
     }
 
     fn current(&self) -> BorrowedFd<'_> {
-        self.folders.last().map_or(&self.root, |folder| &folder.fd).as_fd()
+        self.dirs.last().map_or(&self.root, |dir| &dir.fd).as_fd()
     }
 
     fn enter_prefix(&mut self, prefix: &'a Path) -> Result<()> {
         prefix.iter().try_for_each(|name| self.push(name, None))?;
-        self.prefix_len = self.folders.len();
+        self.prefix_len = self.dirs.len();
         Ok(())
     }
 
     /// Makes a directory of the bundle the current one.
-    fn enter(&mut self, folder: &'a Path) -> Result<()> {
-        let shared =
-            self.folders[self.prefix_len..].iter().zip(folder).take_while(|(open, name)| open.name == *name).count();
-        self.leave_to(self.prefix_len + shared)?;
-        for (depth, name) in folder.iter().enumerate().skip(shared) {
-            self.push(name, self.index.find(folder.iter().take(depth + 1).collect::<PathBuf>()))?;
+    fn enter(&mut self, dir: &'a Path) -> Result<()> {
+        let shared = self.dirs[self.prefix_len..].iter().zip(dir).take_while(|(open, name)| open.name == *name).count();
+        self.close_to(self.prefix_len + shared)?;
+        for (depth, name) in dir.iter().enumerate().skip(shared) {
+            self.push(name, self.index.find(dir.iter().take(depth + 1).collect::<PathBuf>()))?;
         }
         Ok(())
     }
 
     fn push(&mut self, name: &'a OsStr, entry: Option<&'a Entry>) -> Result<()> {
         let mode = Mode::from_raw_mode(entry.map_or(0o777, |entry| entry.mode)) | Mode::RWXU;
-        let opened = make_folder(self.current(), name, mode);
-        let folder = opened.map_err(|error| Error::file("create the folder", &self.path.join(name), error))?;
+        let opened = open_or_create_dir(self.current(), name, mode);
+        let dir = opened.map_err(|error| Error::file("create the folder", &self.path.join(name), error))?;
         self.path.push(name);
-        self.folders.push(Folder { entry, ..folder });
+        self.dirs.push(OpenDir { entry, ..dir });
         Ok(())
     }
 
     /// Closes directories until only `depth` remain open.
-    fn leave_to(&mut self, depth: usize) -> Result<()> {
-        while self.folders.len() > depth
-            && let Some(folder) = self.folders.pop()
+    fn close_to(&mut self, depth: usize) -> Result<()> {
+        while self.dirs.len() > depth
+            && let Some(dir) = self.dirs.pop()
         {
-            let left = match (folder.entry, folder.locked) {
-                (Some(entry), _) if folder.is_new => set_mode_and_time(folder.fd.as_fd(), entry),
-                (entry, locked) => {
-                    let timed = entry.map_or(Ok(()), |entry| rustix::fs::futimens(&folder.fd, &times(entry)));
-                    timed.and(locked.map_or(Ok(()), |mode| rustix::fs::fchmod(&folder.fd, mode)))
+            let result = match (dir.entry, dir.restore_mode) {
+                (Some(entry), _) if dir.is_new => set_mode_and_time(dir.fd.as_fd(), entry),
+                (entry, restore_mode) => {
+                    let timed = entry.map_or(Ok(()), |entry| rustix::fs::futimens(&dir.fd, &times(entry)));
+                    timed.and(restore_mode.map_or(Ok(()), |mode| rustix::fs::fchmod(&dir.fd, mode)))
                 }
             };
-            if_permitted(left).map_err(|error| Error::file("set the mode and time of", &self.path, error))?;
+            if_permitted(result).map_err(|error| Error::file("set the mode and time of", &self.path, error))?;
             self.path.pop();
         }
         Ok(())
@@ -370,9 +370,8 @@ impl<'a> Target<'a> {
 
     fn write_file(&mut self, entry: &'a Entry, content: &mut dyn FnMut(Sink<'_>) -> Result<()>) -> Result<()> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let create =
-            |folder: BorrowedFd<'_>, name: &OsStr| rustix::fs::openat(folder, name, flags, Mode::RUSR | Mode::WUSR);
-        self.place(entry, create, |fd, path| {
+        let create = |dir: BorrowedFd<'_>, name: &OsStr| rustix::fs::openat(dir, name, flags, Mode::RUSR | Mode::WUSR);
+        self.create_entry(entry, create, |fd, path| {
             let mut file = File::from(fd);
             content(&mut |bytes| file.write_all(bytes).map_err(|error| Error::file("write", path, error)))?;
             if_permitted(set_mode_and_time(file.as_fd(), entry))
@@ -381,16 +380,16 @@ impl<'a> Target<'a> {
     }
 
     fn write_link(&mut self, entry: &'a Entry, to: &Path) -> Result<()> {
-        let create = |folder: BorrowedFd<'_>, name: &OsStr| {
-            rustix::fs::symlinkat(to, folder, name)?;
-            if_permitted(rustix::fs::utimensat(folder, name, &times(entry), AtFlags::SYMLINK_NOFOLLOW))
+        let create = |dir: BorrowedFd<'_>, name: &OsStr| {
+            rustix::fs::symlinkat(to, dir, name)?;
+            if_permitted(rustix::fs::utimensat(dir, name, &times(entry), AtFlags::SYMLINK_NOFOLLOW))
         };
-        self.place(entry, create, |(), _| Ok(()))
+        self.create_entry(entry, create, |(), _| Ok(()))
     }
 
     /// Creates and fills an entry. If the entry is large or its name exists, it is written under a temporary name and
     /// then renamed.
-    fn place<T>(
+    fn create_entry<T>(
         &mut self,
         entry: &'a Entry,
         create: impl Fn(BorrowedFd<'_>, &OsStr) -> Result<T, Errno>,
@@ -399,36 +398,36 @@ impl<'a> Target<'a> {
         static NEXT_TEMPORARY: AtomicU64 = AtomicU64::new(0);
 
         self.enter(parent(&entry.path))?;
-        let folder = self.current();
+        let dir = self.current();
         let name = entry.path.file_name().expect("the index has only plain names");
         let path = self.path.join(name);
 
-        let mut used = name.to_owned();
-        let mut needs_other_name = entry.size > MAX_IN_PLACE_BYTES;
+        let mut actual_name = name.to_owned();
+        let mut needs_temp_name = entry.size > MAX_IN_PLACE_BYTES;
         let created = loop {
-            if needs_other_name {
-                if is_folder(folder, name) {
+            if needs_temp_name {
+                if is_dir(dir, name) {
                     let path = path.display();
                     return Err(Error::Invalid(format!(
                         "{path} is a folder, and a file of that name cannot replace it"
                     )));
                 }
-                used =
+                actual_name =
                     format!(".hodei-{}-{}", std::process::id(), NEXT_TEMPORARY.fetch_add(1, Ordering::Relaxed)).into();
             }
-            match create(folder, &used) {
-                Err(Errno::EXIST) => needs_other_name = true,
+            match create(dir, &actual_name) {
+                Err(Errno::EXIST) => needs_temp_name = true,
                 other => break other.map_err(|error| Error::file("create", &path, error))?,
             }
         };
 
         let mut placed = fill(created, &path);
-        if placed.is_ok() && used != name {
-            placed =
-                rustix::fs::renameat(folder, &used, folder, name).map_err(|error| Error::file("replace", &path, error));
+        if placed.is_ok() && actual_name != name {
+            placed = rustix::fs::renameat(dir, &actual_name, dir, name)
+                .map_err(|error| Error::file("replace", &path, error));
         }
         if placed.is_err() {
-            let _ = rustix::fs::unlinkat(folder, &used, AtFlags::empty());
+            let _ = rustix::fs::unlinkat(dir, &actual_name, AtFlags::empty());
         }
         placed
     }
@@ -437,19 +436,19 @@ impl<'a> Target<'a> {
 impl Drop for Target<'_> {
     /// Restores the modes of read-only directories, even after an error.
     fn drop(&mut self) {
-        let _ = self.leave_to(0);
+        let _ = self.close_to(0);
     }
 }
 
 /// Opens a directory, and makes it writable for its owner. A missing directory is created, replacing any file or link
 /// of that name.
-fn make_folder<'a>(parent: BorrowedFd<'_>, name: &'a OsStr, mode: Mode) -> Result<Folder<'a>, Errno> {
+fn open_or_create_dir<'a>(parent: BorrowedFd<'_>, name: &'a OsStr, mode: Mode) -> Result<OpenDir<'a>, Errno> {
     let create = || match rustix::fs::mkdirat(parent, name, mode) {
-        Ok(()) | Err(Errno::EXIST) => open_folder(parent, name),
+        Ok(()) | Err(Errno::EXIST) => open_dir(parent, name),
         Err(error) => Err(error),
     };
 
-    let opened = open_folder(parent, name);
+    let opened = open_dir(parent, name);
     let is_new = matches!(opened, Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP));
     let opened = match opened {
         Err(Errno::NOENT) => create(),
@@ -469,13 +468,13 @@ fn make_folder<'a>(parent: BorrowedFd<'_>, name: &'a OsStr, mode: Mode) -> Resul
         }
         Err(Errno::ACCESS) => {
             let old_mode = grant_owner_access(parent, name)?;
-            (open_folder(parent, name)?, old_mode)
+            (open_dir(parent, name)?, old_mode)
         }
         Err(error) => return Err(error),
     };
 
-    let locked = (!old_mode.contains(Mode::RWXU)).then_some(old_mode);
-    Ok(Folder { name, fd, entry: None, locked, is_new })
+    let restore_mode = (!old_mode.contains(Mode::RWXU)).then_some(old_mode);
+    Ok(OpenDir { name, fd, entry: None, restore_mode, is_new })
 }
 
 /// Does `chmod u+rwx` on a directory that cannot be opened for reading. Returns the previous mode.
@@ -490,7 +489,7 @@ fn grant_owner_access(parent: BorrowedFd<'_>, name: &OsStr) -> Result<Mode, Errn
     Ok(old_mode)
 }
 
-fn is_folder(parent: BorrowedFd<'_>, name: &OsStr) -> bool {
+fn is_dir(parent: BorrowedFd<'_>, name: &OsStr) -> bool {
     rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)
         .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_dir())
 }

@@ -10,7 +10,7 @@ use crate::index::{FRAME_LEN, IndexWriter, trailer};
 use crate::{Digest, Error, Hasher, Kind, Result};
 
 /// The fastest zstd level that still entropy-codes literals.
-const LEVEL: i32 = 1;
+const COMPRESSION_LEVEL: i32 = 1;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Summary {
@@ -40,7 +40,7 @@ pub(crate) struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     pub fn new(out: &'a mut dyn Write, progress: &'a mut dyn FnMut(u64)) -> Result<Self> {
-        let mut compressor = Compressor::new(LEVEL)?;
+        let mut compressor = Compressor::new(COMPRESSION_LEVEL)?;
         compressor.include_checksum(true)?;
         Ok(Self {
             out,
@@ -69,16 +69,16 @@ impl<'a> Writer<'a> {
         self.files += u64::from(meta.kind != Kind::Directory);
         self.append(&meta.header(path))?;
 
-        let mut left = meta.size;
-        while left > 0 {
-            let len = left.min((FRAME_LEN - self.plain.len()) as u64);
+        let mut remaining = meta.size;
+        while remaining > 0 {
+            let len = remaining.min((FRAME_LEN - self.plain.len()) as u64);
             self.plain.reserve(len as usize);
             if content.by_ref().take(len).read_to_end(&mut self.plain).map_err(&unreadable)? < len as usize {
                 return Err(unreadable(ErrorKind::UnexpectedEof.into()));
             }
             self.write_full_frame()?;
 
-            left -= len;
+            remaining -= len;
             self.unpacked += len;
             (self.progress)(self.unpacked);
         }

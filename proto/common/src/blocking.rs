@@ -53,9 +53,9 @@ where
     T: Send + 'static,
     W: FnOnce() -> T + Send + 'static,
 {
-    let (answer, answered) = oneshot::channel();
-    threads().spawn(Box::new(move || drop(answer.send(work()))));
-    async move { answered.await.map_err(|_| Unfinished) }
+    let (sender, receiver) = oneshot::channel();
+    threads().spawn(Box::new(move || drop(sender.send(work()))));
+    async move { receiver.await.map_err(|_| Unfinished) }
 }
 
 /// Waits for a future within blocking work.

@@ -5,37 +5,37 @@
 //! is enough: agents and nodes are authenticated, and a cryptographic hash would cost more than the rest of the path.
 
 /// Small enough to stay in the L1 cache.
-const GATHER_BYTES: usize = 12 << 10;
+const BUFFER_BYTES: usize = 12 << 10;
 
 /// Adds an entry to the checksum: CRC32C over sequence (u64), kind (u8) and length (u32), little endian, and the data.
 #[must_use]
 pub fn add(checksum: u32, sequence: u64, kind: u8, data: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c_append(checksum, &head(sequence, kind, data)), data)
+    crc32c::crc32c_append(crc32c::crc32c_append(checksum, &header(sequence, kind, data)), data)
 }
 
 /// [`add`] for many entries. They are copied into one buffer first, because a CRC is several times faster over long
 /// inputs.
 #[must_use]
 pub fn add_all<'a>(mut checksum: u32, entries: impl Iterator<Item = (u64, u8, &'a [u8])>) -> u32 {
-    let mut gathered = Vec::new();
+    let mut buffer = Vec::new();
     for (sequence, kind, data) in entries {
-        gathered.extend_from_slice(&head(sequence, kind, data));
-        gathered.extend_from_slice(data);
-        if gathered.len() >= GATHER_BYTES {
-            checksum = crc32c::crc32c_append(checksum, &gathered);
-            gathered.clear();
+        buffer.extend_from_slice(&header(sequence, kind, data));
+        buffer.extend_from_slice(data);
+        if buffer.len() >= BUFFER_BYTES {
+            checksum = crc32c::crc32c_append(checksum, &buffer);
+            buffer.clear();
         }
     }
-    crc32c::crc32c_append(checksum, &gathered)
+    crc32c::crc32c_append(checksum, &buffer)
 }
 
-fn head(sequence: u64, kind: u8, data: &[u8]) -> [u8; 13] {
+fn header(sequence: u64, kind: u8, data: &[u8]) -> [u8; 13] {
     let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
-    let mut head = [0; 13];
-    head[..8].copy_from_slice(&sequence.to_le_bytes());
-    head[8] = kind;
-    head[9..].copy_from_slice(&len.to_le_bytes());
-    head
+    let mut header = [0; 13];
+    header[..8].copy_from_slice(&sequence.to_le_bytes());
+    header[8] = kind;
+    header[9..].copy_from_slice(&len.to_le_bytes());
+    header
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use tonic::transport::server::Connected;
 use crate::net::{self, Socket};
 
 /// Enough bytes for the first frame. Later reads return the rest.
-const FIRST: usize = 256;
+const PEEK_BYTES: usize = 256;
 
 /// A TLS connection that can peek at the peer's first bytes.
 pub struct Connection<T> {
@@ -37,8 +37,8 @@ pub struct Connection<T> {
 }
 
 /// Dials a node at `address` (host:port) and waits until the node has accepted this client. The node's certificate must
-/// have `name`. `to_reach` covers only the TCP handshake. `within` covers everything, and can be longer because a
-/// reachable node may be distant or busy.
+/// have `name`. `tcp_timeout` covers only the TCP handshake. `total_timeout` covers everything, and can be longer
+/// because a reachable node may be distant or busy.
 ///
 /// # Errors
 /// If the node refuses, or if there is no connection in time. [`crate::refusal::ConnectError::of`] explains the error.
@@ -46,19 +46,19 @@ pub fn dial<'a>(
     address: &'a str,
     name: ServerName<'static>,
     config: Arc<ClientConfig>,
-    to_reach: Duration,
-    within: Duration,
+    tcp_timeout: Duration,
+    total_timeout: Duration,
 ) -> Pin<Box<dyn Future<Output = io::Result<Connection<()>>> + Send + 'a>> {
     let timed_out =
         |after: Duration| io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {after:?}"));
     let connecting = async move {
-        let tcp = time::timeout(to_reach, net::connect(address)).await.map_err(|_| timed_out(to_reach))??;
+        let tcp = time::timeout(tcp_timeout, net::connect(address)).await.map_err(|_| timed_out(tcp_timeout))??;
         let tls = TlsConnector::from(config).connect(name, tcp).await?;
         Connection::new(tls, ()).accepted().await
     };
 
     // Boxed, so that the TLS handshake is compiled here and not in each crate that dials.
-    Box::pin(async move { time::timeout(within, connecting).await.map_err(|_| timed_out(within))? })
+    Box::pin(async move { time::timeout(total_timeout, connecting).await.map_err(|_| timed_out(total_timeout))? })
 }
 
 impl<T: Unpin> Connection<T> {
@@ -85,7 +85,7 @@ impl<T: Unpin> Connection<T> {
     /// The connection is broken.
     pub async fn first(&mut self) -> io::Result<&[u8]> {
         if self.first.is_empty() {
-            let mut first = vec![0; FIRST];
+            let mut first = vec![0; PEEK_BYTES];
             let read = self.tls.read(&mut first).await?;
             first.truncate(read);
             self.first = first;

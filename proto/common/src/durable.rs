@@ -31,10 +31,10 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     write_as(path, &format!("{}.new", std::process::id()), bytes, old.mode() & 0o777, Some((old.uid(), old.gid())))
 }
 
-fn write_as(path: &Path, ending: &str, bytes: &[u8], mode: u32, owner: Option<(u32, u32)>) -> io::Result<()> {
+fn write_as(path: &Path, suffix: &str, bytes: &[u8], mode: u32, owner: Option<(u32, u32)>) -> io::Result<()> {
     let directory = parent(path)?;
     let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_string_lossy();
-    let temporary = directory.join(format!(".{name}.{ending}"));
+    let temporary = directory.join(format!(".{name}.{suffix}"));
 
     // Do not reuse a temporary file that a crash has left, because it may have another mode.
     remove(&temporary)?;
@@ -84,21 +84,21 @@ pub fn make_directory(path: &Path) -> io::Result<Vec<PathBuf>> {
         return Ok(Vec::new());
     }
 
-    let above = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let mut made = above.map_or_else(|| Ok(Vec::new()), make_directory)?;
+    let parent_dir = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    let mut created = parent_dir.map_or_else(|| Ok(Vec::new()), make_directory)?;
 
     match DirBuilder::new().mode(0o700).create(path) {
         Ok(()) => sync_directory(parent(path)?)?,
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => return Ok(made),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => return Ok(created),
         Err(error) => return Err(error),
     }
-    made.insert(0, path.to_owned());
-    Ok(made)
+    created.insert(0, path.to_owned());
+    Ok(created)
 }
 
 /// Removes directories that [`make_directory`] has created, if they are empty.
-pub fn unmake_directories(made: &[PathBuf]) {
-    for directory in made {
+pub fn unmake_directories(created: &[PathBuf]) {
+    for directory in created {
         if fs::remove_dir(directory).is_err() {
             return;
         }
@@ -128,8 +128,8 @@ mod tests {
     fn a_file_is_replaced_whole_and_with_its_mode() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b/key");
-        let made = make_directory(path.parent().unwrap()).unwrap();
-        assert_eq!(made, [dir.path().join("a/b"), dir.path().join("a")]);
+        let created = make_directory(path.parent().unwrap()).unwrap();
+        assert_eq!(created, [dir.path().join("a/b"), dir.path().join("a")]);
         assert!(make_directory(path.parent().unwrap()).unwrap().is_empty());
         write(&path, b"one", PUBLIC).unwrap();
         fs::write(path.parent().unwrap().join(".key.new"), "left by a crash").unwrap();
@@ -137,10 +137,10 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"two");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, SECRET);
         assert_eq!(fs::read_dir(path.parent().unwrap()).unwrap().count(), 1);
-        unmake_directories(&made);
+        unmake_directories(&created);
         assert!(path.exists());
         fs::remove_file(&path).unwrap();
-        unmake_directories(&made);
+        unmake_directories(&created);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

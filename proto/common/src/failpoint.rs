@@ -34,13 +34,13 @@ use std::{
 /// Environment variable with the name of a file to which a failpoint appends its name and the pid before it crashes the
 /// process.
 #[cfg(feature = "failpoints")]
-const ENDED: &str = "FAILPOINTS_ENDED";
+const CRASH_LOG_VARIABLE: &str = "FAILPOINTS_ENDED";
 /// Environment variable with the name of the file that arms more failpoints.
 #[cfg(feature = "failpoints")]
-const FILE: &str = "FAILPOINTS_FILE";
+const CONTROL_FILE_VARIABLE: &str = "FAILPOINTS_FILE";
 /// Environment variables to pass on to child processes if their environment is cleared.
 #[cfg(feature = "failpoints")]
-pub const VARIABLES: &[&str] = &["FAILPOINTS", FILE, ENDED];
+pub const VARIABLES: &[&str] = &["FAILPOINTS", CONTROL_FILE_VARIABLE, CRASH_LOG_VARIABLE];
 /// Environment variables to pass on to child processes if their environment is cleared.
 #[cfg(not(feature = "failpoints"))]
 pub const VARIABLES: &[&str] = &[];
@@ -87,7 +87,7 @@ pub fn pass(site: &str) {
         return;
     }
 
-    if let Some(file) = env::var_os(ENDED)
+    if let Some(file) = env::var_os(CRASH_LOG_VARIABLE)
         && let Ok(mut file) = fs::OpenOptions::new().append(true).create(true).open(file)
     {
         let _ = writeln!(file, "{site} {}", process::id());
@@ -100,36 +100,37 @@ pub fn pass(site: &str) {
 /// Whether this failpoint fires now. Each call counts as one hit.
 #[cfg(feature = "failpoints")]
 pub fn is_armed(name: &str) -> bool {
-    static ORDERS: OnceLock<Option<Orders>> = OnceLock::new();
-    let orders = ORDERS.get_or_init(|| {
+    static CONTROL_FILE: OnceLock<Option<ControlFile>> = OnceLock::new();
+    let control_file = CONTROL_FILE.get_or_init(|| {
         // Never drop the scenario: that would disarm everything.
         mem::forget(fail::FailScenario::setup());
-        env::var_os(FILE).map(|path| Orders { path: path.into(), read: Mutex::new(None) })
+        env::var_os(CONTROL_FILE_VARIABLE)
+            .map(|path| ControlFile { path: path.into(), last_modified: Mutex::new(None) })
     });
 
-    if let Some(orders) = orders {
-        orders.follow();
+    if let Some(control_file) = control_file {
+        control_file.reload();
     }
     fail::eval(name, |_| ()).is_some()
 }
 
 /// The file that arms and disarms failpoints while the process runs.
 #[cfg(feature = "failpoints")]
-struct Orders {
+struct ControlFile {
     path: PathBuf,
     /// Modification time of the file when it was last read.
-    read: Mutex<Option<SystemTime>>,
+    last_modified: Mutex<Option<SystemTime>>,
 }
 
 #[cfg(feature = "failpoints")]
-impl Orders {
-    fn follow(&self) {
-        let written = fs::metadata(&self.path).and_then(|found| found.modified()).ok();
-        let mut read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
-        if *read == written {
+impl ControlFile {
+    fn reload(&self) {
+        let modified = fs::metadata(&self.path).and_then(|metadata| metadata.modified()).ok();
+        let mut last_modified = self.last_modified.lock().unwrap_or_else(PoisonError::into_inner);
+        if *last_modified == modified {
             return;
         }
-        *read = written;
+        *last_modified = modified;
 
         for line in fs::read_to_string(&self.path).unwrap_or_default().lines() {
             if let Some((name, actions)) = line.split_once('=')

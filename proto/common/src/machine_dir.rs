@@ -19,16 +19,16 @@ use std::{
 
 use crate::{durable, file_lock::FileLock};
 
-/// This machine's directory: `usual`, or one beside it.
+/// This machine's directory: `default_dir`, or one beside it.
 #[must_use]
-pub fn find(usual: &Path) -> PathBuf {
-    Machine::this().find(usual)
+pub fn find(default_dir: &Path) -> PathBuf {
+    Machine::this().find(default_dir)
 }
 
-/// Like [`find`], but first reserves `usual` for this machine if no machine has it.
+/// Like [`find`], but first reserves `default_dir` for this machine if no machine has it.
 #[must_use]
-pub fn claim(usual: &Path) -> PathBuf {
-    Machine::this().claim(usual)
+pub fn claim(default_dir: &Path) -> PathBuf {
+    Machine::this().claim(default_dir)
 }
 
 struct Machine {
@@ -43,34 +43,34 @@ impl Machine {
         Self { id: read("/etc/machine-id"), host: read("/proc/sys/kernel/hostname") }
     }
 
-    fn claim(&self, usual: &Path) -> PathBuf {
-        if !usual.exists() {
+    fn claim(&self, default_dir: &Path) -> PathBuf {
+        if !default_dir.exists() {
             // Ignore errors: either another machine has claimed the name first, or the caller will fail to create the
             // directory and report that.
-            if let Some(parent) = usual.parent() {
+            if let Some(parent) = default_dir.parent() {
                 let _ = durable::make_directory(parent);
             }
-            let _ = symlink(format!("{} {}", self.id, self.host), owner_link(usual));
+            let _ = symlink(format!("{} {}", self.id, self.host), owner_link(default_dir));
         }
-        self.find(usual)
+        self.find(default_dir)
     }
 
-    fn find(&self, usual: &Path) -> PathBuf {
-        let own = with_suffix(usual, &format!("-{}", self.host));
-        if own.exists() || self.is_foreign(usual) { own } else { usual.to_owned() }
+    fn find(&self, default_dir: &Path) -> PathBuf {
+        let own = with_suffix(default_dir, &format!("-{}", self.host));
+        if own.exists() || self.is_foreign(default_dir) { own } else { default_dir.to_owned() }
     }
 
-    fn is_foreign(&self, usual: &Path) -> bool {
-        let owner = fs::read_link(owner_link(usual)).unwrap_or_default();
+    fn is_foreign(&self, default_dir: &Path) -> bool {
+        let owner = fs::read_link(owner_link(default_dir)).unwrap_or_default();
         let Some((id, host)) = owner.to_str().and_then(|owner| owner.split_once(' ')) else { return false };
         // The same machine id with another host name means that this machine was renamed or cloned. Assume a clone if
         // the directory is locked or does not exist yet.
-        host != self.host && (id != self.id || !usual.exists() || is_locked(usual))
+        host != self.host && (id != self.id || !default_dir.exists() || is_locked(default_dir))
     }
 }
 
-fn owner_link(usual: &Path) -> PathBuf {
-    with_suffix(usual, ".machine")
+fn owner_link(default_dir: &Path) -> PathBuf {
+    with_suffix(default_dir, ".machine")
 }
 
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
@@ -94,29 +94,29 @@ mod tests {
     #[test]
     fn each_machine_has_a_directory_of_its_own() {
         let home = tempfile::tempdir().unwrap();
-        let [usual, of_b] = ["share/hodei", "share/hodei-b"].map(|name| home.path().join(name));
-        assert_eq!(machine("2", "b").find(&usual), usual, "and it reserves nothing");
-        assert_eq!(machine("1", "a").claim(&usual), usual);
-        assert_eq!(machine("2", "b").claim(&usual), of_b, "also before a has created its directory");
-        fs::create_dir(&usual).unwrap();
-        assert_eq!(machine("2", "b").claim(&usual), of_b);
-        assert_eq!(machine("1", "renamed").claim(&usual), usual);
-        assert_eq!(machine("3", "a").claim(&usual), usual, "a new id at each boot");
+        let [default_dir, of_b] = ["share/hodei", "share/hodei-b"].map(|name| home.path().join(name));
+        assert_eq!(machine("2", "b").find(&default_dir), default_dir, "and it reserves nothing");
+        assert_eq!(machine("1", "a").claim(&default_dir), default_dir);
+        assert_eq!(machine("2", "b").claim(&default_dir), of_b, "also before a has created its directory");
+        fs::create_dir(&default_dir).unwrap();
+        assert_eq!(machine("2", "b").claim(&default_dir), of_b);
+        assert_eq!(machine("1", "renamed").claim(&default_dir), default_dir);
+        assert_eq!(machine("3", "a").claim(&default_dir), default_dir, "a new id at each boot");
 
-        let lock = File::create(usual.join("lock")).unwrap();
+        let lock = File::create(default_dir.join("lock")).unwrap();
         lock.lock().unwrap();
-        assert_eq!(machine("1", "a").claim(&usual), usual, "a second process is refused there");
-        assert_eq!(machine("1", "b").claim(&usual), of_b, "a clone");
+        assert_eq!(machine("1", "a").claim(&default_dir), default_dir, "a second process is refused there");
+        assert_eq!(machine("1", "b").claim(&default_dir), of_b, "a clone");
         fs::create_dir(&of_b).unwrap();
         drop(lock);
-        assert_eq!(machine("1", "b").claim(&usual), of_b);
+        assert_eq!(machine("1", "b").claim(&default_dir), of_b);
     }
 
     #[test]
     fn the_directory_of_an_earlier_release_is_not_claimed() {
-        let usual = tempfile::tempdir().unwrap();
+        let default_dir = tempfile::tempdir().unwrap();
         for machine in [machine("1", "a"), machine("2", "b")] {
-            assert_eq!(machine.claim(usual.path()), usual.path());
+            assert_eq!(machine.claim(default_dir.path()), default_dir.path());
         }
     }
 }

@@ -90,7 +90,7 @@ pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    whole(&bytes).map(Some).map_err(|why| seal::damaged(path, why))
+    whole(&bytes).map(Some).map_err(|reason| seal::damaged(path, reason))
 }
 
 /// Checks that a PEM file is complete, and returns its normalized content.
@@ -113,7 +113,7 @@ pub fn whole(bytes: &[u8]) -> Result<Vec<u8>, &'static str> {
         let marker = |begin: &str| line.strip_prefix(begin).and_then(|rest| rest.strip_suffix("-----"));
         match (marker("-----BEGIN "), marker("-----END "), open) {
             (Some(label), _, None) => open = Some(label),
-            (_, Some(label), Some(begun)) if label == begun => {
+            (_, Some(label), Some(open_label)) if label == open_label => {
                 open = None;
                 sections += 1;
             }
@@ -142,7 +142,7 @@ mod tests {
             for text in
                 [given.to_owned(), given.trim_end().to_owned(), given.replace('\n', "\r\n"), format!("\u{feff}{given}")]
             {
-                let whole = whole(text.as_bytes()).unwrap_or_else(|why| panic!("{why}: {text:?}"));
+                let whole = whole(text.as_bytes()).unwrap_or_else(|reason| panic!("{reason}: {text:?}"));
                 assert_eq!(String::from_utf8(whole).unwrap().trim_end(), TEXT.trim_end(), "{text:?}");
             }
         }
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn what_is_not_whole_is_refused() {
         let twice = format!("{TEXT}{TEXT}");
-        for (text, why) in [
+        for (text, reason) in [
             ("", "no key"),
             ("hello\n", "no key"),
             (&TEXT[..TEXT.len() - 4], "end is missing"),
@@ -160,7 +160,7 @@ mod tests {
             ("-----END X-----\n", "do not match"),
             ("-----BEGIN X-----\n-----END X-----\n\0\0", "end is missing"),
         ] {
-            assert!(whole(text.as_bytes()).unwrap_err().contains(why), "{text:?}");
+            assert!(whole(text.as_bytes()).unwrap_err().contains(reason), "{text:?}");
         }
         assert_eq!(whole(&[0xff]), Err("it is not text"));
         let mut sealed = seal::seal(TEXT.as_bytes());

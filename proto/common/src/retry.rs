@@ -41,13 +41,13 @@ impl Backoff {
 #[derive(Clone, Debug, Default)]
 pub struct Rotation {
     all: Vec<String>,
-    at: usize,
+    current: usize,
 }
 
 impl Rotation {
     #[must_use]
     pub const fn new(all: Vec<String>) -> Self {
-        Self { all, at: 0 }
+        Self { all, current: 0 }
     }
 
     #[must_use]
@@ -57,12 +57,12 @@ impl Rotation {
 
     #[must_use]
     pub fn current(&self) -> Option<&String> {
-        self.all.get(self.at)
+        self.all.get(self.current)
     }
 
     /// Each server once, starting with the current one.
     pub fn round(&self) -> impl Iterator<Item = &String> {
-        self.all[self.at..].iter().chain(&self.all[..self.at])
+        self.all[self.current..].iter().chain(&self.all[..self.current])
     }
 
     /// Appends the servers that are new.
@@ -75,23 +75,23 @@ impl Rotation {
     }
 
     pub fn advance(&mut self) {
-        self.at = (self.at + 1) % self.all.len().max(1);
+        self.current = (self.current + 1) % self.all.len().max(1);
     }
 
     /// Advances to `server`. Returns false if it is unknown.
     pub fn move_to(&mut self, server: &str) -> bool {
         let Some(steps) = self.round().position(|known| known == server) else { return false };
-        self.at = (self.at + steps) % self.all.len();
+        self.current = (self.current + steps) % self.all.len();
         true
     }
 
     /// Makes a known `server` the next one. It is moved rather than skipped to, so that a round still visits all
     /// others.
     pub fn put_next(&mut self, server: &str) {
-        if let Some(place) = self.all.iter().position(|known| known == server).filter(|place| *place != self.at) {
-            let next = self.all.remove(place);
-            self.at -= usize::from(place < self.at);
-            self.all.insert(self.at + 1, next);
+        if let Some(index) = self.all.iter().position(|known| known == server).filter(|index| *index != self.current) {
+            let next = self.all.remove(index);
+            self.current -= usize::from(index < self.current);
+            self.all.insert(self.current + 1, next);
         }
     }
 }

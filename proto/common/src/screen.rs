@@ -7,37 +7,37 @@ use std::{collections::BTreeSet, fmt::Write as _};
 
 /// The private modes of xterm that are off in a shell: application cursor keys, three kinds of alternate screen, the
 /// reports of mouse and focus, and bracketed paste.
-const KNOWN: [u16; 12] = [1, 47, 1000, 1002, 1003, 1004, 1005, 1006, 1015, 1047, 1049, 2004];
+const TRACKED_MODES: [u16; 12] = [1, 47, 1000, 1002, 1003, 1004, 1005, 1006, 1015, 1047, 1049, 2004];
 /// The mode that shows the cursor. It is the only one that is on in a shell.
 const CURSOR: u16 = 25;
 /// Longer escape sequences are ignored.
-const LONGEST: usize = 64;
+const MAX_SEQUENCE_LEN: usize = 64;
 
 /// The modes that differ from those of a shell.
 #[derive(Debug, Default)]
 pub struct Modes {
     changed: BTreeSet<u16>,
     /// The escape sequence that is being parsed, without its ESC.
-    begun: Option<Vec<u8>>,
+    partial: Option<Vec<u8>>,
 }
 
 impl Modes {
     #[must_use]
     pub const fn new() -> Self {
-        Self { changed: BTreeSet::new(), begun: None }
+        Self { changed: BTreeSet::new(), partial: None }
     }
 
     /// Scans terminal output. An escape sequence may be split across calls.
     pub fn observe(&mut self, output: &[u8]) {
         for &byte in output {
-            match (byte, self.begun.take()) {
-                (0x1b, _) => self.begun = Some(Vec::new()),
+            match (byte, self.partial.take()) {
+                (0x1b, _) => self.partial = Some(Vec::new()),
                 // `ESC c` resets the terminal.
-                (b'c', Some(begun)) if begun.is_empty() => self.changed.clear(),
-                (b'h' | b'l', Some(begun)) => self.switch(&begun, byte == b'h'),
-                (b'[' | b'?' | b';' | b'0'..=b'9', Some(mut begun)) if begun.len() < LONGEST => {
-                    begun.push(byte);
-                    self.begun = Some(begun);
+                (b'c', Some(partial)) if partial.is_empty() => self.changed.clear(),
+                (b'h' | b'l', Some(partial)) => self.switch(&partial, byte == b'h'),
+                (b'[' | b'?' | b';' | b'0'..=b'9', Some(mut partial)) if partial.len() < MAX_SEQUENCE_LEN => {
+                    partial.push(byte);
+                    self.partial = Some(partial);
                 }
                 _ => {}
             }
@@ -50,7 +50,7 @@ impl Modes {
             let is_on_by_default = mode == CURSOR;
             if on == is_on_by_default {
                 self.changed.remove(&mode);
-            } else if mode == CURSOR || KNOWN.contains(&mode) {
+            } else if mode == CURSOR || TRACKED_MODES.contains(&mode) {
                 self.changed.insert(mode);
             }
         }

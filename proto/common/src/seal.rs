@@ -56,8 +56,8 @@ pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
 }
 
 #[must_use]
-pub fn damaged(path: &Path, why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged: {why}", path.display()))
+pub fn damaged(path: &Path, reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged: {reason}", path.display()))
 }
 
 #[cfg(test)]

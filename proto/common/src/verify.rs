@@ -72,9 +72,9 @@ impl NodeVerifier {
     ///
     /// # Errors
     /// If there is no valid CA certificate.
-    pub fn trusting(authorities: Vec<CertificateDer<'static>>) -> Result<Arc<Self>, VerifierBuilderError> {
+    pub fn trusting(cas: Vec<CertificateDer<'static>>) -> Result<Arc<Self>, VerifierBuilderError> {
         let crypto = Arc::new(crypto_provider());
-        let known = Trust::Known(webpki(authorities, &crypto)?);
+        let known = Trust::Known(webpki(cas, &crypto)?);
         Ok(Arc::new(Self { trust: known, crypto, mismatched: AtomicBool::new(false) }))
     }
 
@@ -91,20 +91,20 @@ impl NodeVerifier {
         self.mismatched.load(Ordering::Relaxed)
     }
 
-    /// Creates the TLS configuration of a client that uses this verifier. `own` is the client's certificate chain (leaf
-    /// first) and key, if it has any.
+    /// Creates the TLS configuration of a client that uses this verifier. `identity` is the client's certificate chain
+    /// (leaf first) and key, if it has any.
     ///
     /// # Errors
     /// If key and certificate do not match.
     pub fn client_config(
         self: &Arc<Self>,
-        own: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+        identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
     ) -> Result<ClientConfig, Error> {
         let builder = ClientConfig::builder_with_provider(self.crypto.clone())
             .with_safe_default_protocol_versions()?
             .dangerous()
             .with_custom_certificate_verifier(self.clone());
-        let mut config = match own {
+        let mut config = match identity {
             Some((chain, key)) => builder.with_client_auth_cert(chain, key)?,
             None => builder.with_no_client_auth(),
         };
@@ -117,20 +117,20 @@ impl NodeVerifier {
             Trust::Known(verifier) => return Ok(verifier.clone()),
             Trust::Pinned(hash) => chain.iter().find(|other| sha256(other) == *hash),
         };
-        let Some(authority) = pinned else {
+        let Some(ca) = pinned else {
             self.mismatched.store(true, Ordering::Relaxed);
             return Err(Error::Other(OtherError(Arc::new(OtherAuthority))));
         };
-        webpki(vec![authority.clone().into_owned()], &self.crypto).map_err(|error| Error::General(error.to_string()))
+        webpki(vec![ca.clone().into_owned()], &self.crypto).map_err(|error| Error::General(error.to_string()))
     }
 }
 
 fn webpki(
-    authorities: Vec<CertificateDer<'static>>,
+    cas: Vec<CertificateDer<'static>>,
     crypto: &Arc<CryptoProvider>,
 ) -> Result<Arc<WebPkiServerVerifier>, VerifierBuilderError> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(authorities);
+    roots.add_parsable_certificates(cas);
     WebPkiServerVerifier::builder_with_provider(Arc::new(roots), crypto.clone()).build()
 }
 
@@ -145,8 +145,8 @@ pub fn of_issuer(error: Error) -> Error {
             CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. },
         ) => CertificateError::UnknownIssuer.into(),
         // `rustls` has no variants for these errors of `rustls-webpki`.
-        Error::InvalidCertificate(CertificateError::Other(why))
-            if ["PathLenConstraint", "Maximum"].iter().any(|limit| why.to_string().contains(limit)) =>
+        Error::InvalidCertificate(CertificateError::Other(reason))
+            if ["PathLenConstraint", "Maximum"].iter().any(|limit| reason.to_string().contains(limit)) =>
         {
             CertificateError::UnknownIssuer.into()
         }
@@ -164,16 +164,16 @@ impl ServerCertVerifier for NodeVerifier {
     fn verify_server_cert(
         &self,
         node: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verifier = self.verifier(others)?;
+        let verifier = self.verifier(intermediates)?;
         let not_a_node = || Error::Other(OtherError(Arc::new(NotANode)));
         let certificate = Certificate::read(node).map_err(|_| not_a_node())?;
 
-        let verified = verifier.verify_server_cert(node, others, name, ocsp, certificate.dates.within());
+        let verified = verifier.verify_server_cert(node, intermediates, name, ocsp, certificate.dates.within());
         let verified = verified.map_err(of_issuer)?;
         if certificate.dates.role == Role::Node { Ok(verified) } else { Err(not_a_node()) }
     }

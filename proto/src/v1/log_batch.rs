@@ -20,8 +20,8 @@ const DATA: u32 = 5;
 const TIMES: u32 = 6;
 
 /// How many numbers are processed together.
-const RUN: usize = 64;
-const LONGEST: usize = 10;
+const RUN_LEN: usize = 64;
+const MAX_VARINT_LEN: usize = 10;
 
 /// Entries of one attempt in columns: entry `i` has sequence `first_sequence + i`, `kinds[i]` and `lens[i]` bytes of
 /// `data`.
@@ -134,7 +134,7 @@ fn are_small<N: Number>(run: &[N]) -> bool {
 /// The encoded length of a column's numbers.
 fn column_len<N: Number>(column: &[N]) -> usize {
     let one_by_one = |run: &[N]| run.iter().map(|number| encoding::encoded_len_varint(number.to_wire())).sum();
-    column.chunks(RUN).map(|run| if are_small(run) { run.len() } else { one_by_one(run) }).sum()
+    column.chunks(RUN_LEN).map(|run| if are_small(run) { run.len() } else { one_by_one(run) }).sum()
 }
 
 /// The encoded length of a length-delimited field with `content` bytes. An empty field is omitted.
@@ -151,15 +151,15 @@ fn write_column<N: Number>(tag: u32, column: &[N], out: &mut impl BufMut) {
     encoding::encode_key(tag, WireType::LengthDelimited, out);
     encoding::encode_varint(column_len(column) as u64, out);
 
-    let mut bytes = [0; RUN * LONGEST];
-    for run in column.chunks(RUN) {
+    let mut bytes = [0; RUN_LEN * MAX_VARINT_LEN];
+    for run in column.chunks(RUN_LEN) {
         let len = write_run(run, &mut bytes);
         out.put_slice(&bytes[..len]);
     }
 }
 
 /// Encodes a run as varints, and returns the encoded length.
-fn write_run<N: Number>(run: &[N], bytes: &mut [u8; RUN * LONGEST]) -> usize {
+fn write_run<N: Number>(run: &[N], bytes: &mut [u8; RUN_LEN * MAX_VARINT_LEN]) -> usize {
     if are_small(run) {
         bytes.iter_mut().zip(run).for_each(|(byte, number)| *byte = number.to_wire() as u8);
         return run.len();
@@ -199,7 +199,7 @@ fn read_column<N: Number>(
     column.reserve(rest.len());
 
     while !rest.is_empty() {
-        let (run, after) = rest.split_at(rest.len().min(RUN));
+        let (run, after) = rest.split_at(rest.len().min(RUN_LEN));
         // If no byte has the continuation bit, each byte is a whole varint.
         if run.is_ascii() {
             column.extend(run.iter().map(|byte| N::from_wire(u64::from(*byte))));

@@ -44,25 +44,25 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(1_100);
 /// The limits and caches that all calls of one provider share.
 #[derive(Debug, Default)]
 pub struct Calls {
-    running: Places<MAX_CALLS>,
-    creates: Places<MAX_CREATES>,
+    running: ConcurrencyLimit<MAX_CALLS>,
+    creates: ConcurrencyLimit<MAX_CREATES>,
     description: tokio::sync::Mutex<Option<(Instant, Option<Description>)>>,
     starts: Pacer,
     lists: Pacer,
     statuses: Pacer,
-    newest: tokio::sync::Mutex<Option<Listing>>,
-    memory: Mutex<Memory>,
+    latest_listing: tokio::sync::Mutex<Option<Listing>>,
+    history: Mutex<ListHistory>,
 }
 
 /// The states in a response to `list`, by worker.
 #[derive(Debug)]
 struct Listing {
-    began: Instant,
+    started_at: Instant,
     states: Result<BTreeMap<String, State>, Failure>,
 }
 
 #[derive(Debug, Default)]
-struct Memory {
+struct ListHistory {
     /// Whether the last list had entries, but no entry had a state.
     lacks_states: bool,
     /// The ids of destroyed workers that are still listed. Clouds list terminated machines for an hour.
@@ -71,15 +71,15 @@ struct Memory {
 
 /// Admits up to `N` concurrent callers, in FIFO order.
 #[derive(Debug)]
-struct Places<const N: usize>(Semaphore);
+struct ConcurrencyLimit<const N: usize>(Semaphore);
 
-impl<const N: usize> Default for Places<N> {
+impl<const N: usize> Default for ConcurrencyLimit<N> {
     fn default() -> Self {
         Self(Semaphore::new(N))
     }
 }
 
-impl<const N: usize> Places<N> {
+impl<const N: usize> ConcurrencyLimit<N> {
     async fn acquire(&self) -> SemaphorePermit<'_> {
         self.0.acquire().await.expect("nothing closes the semaphore")
     }
@@ -100,34 +100,34 @@ impl Pacer {
 }
 
 impl Calls {
-    fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    fn history(&self) -> MutexGuard<'_, ListHistory> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until the next call may start. The call holds the permit while it runs.
-    pub(super) async fn turn(&self) -> SemaphorePermit<'_> {
-        let place = self.running.acquire().await;
+    pub(super) async fn acquire_call(&self) -> SemaphorePermit<'_> {
+        let permit = self.running.acquire().await;
         self.starts.wait(CALL_INTERVAL).await;
-        place
+        permit
     }
 
     /// Waits until the next `create` may start. A throttled `create` holds the permit across its retries, which slows
     /// down the others.
-    pub(super) async fn turn_to_create(&self) -> SemaphorePermit<'_> {
+    pub(super) async fn acquire_create(&self) -> SemaphorePermit<'_> {
         self.creates.acquire().await
     }
 
-    pub(super) fn note_created(&self, id: &str) {
-        self.memory().destroyed.remove(id);
+    pub(super) fn record_created(&self, id: &str) {
+        self.history().destroyed.remove(id);
     }
 
-    pub(super) fn note_destroyed(&self, id: &str) {
-        self.memory().destroyed.insert(id.to_owned());
+    pub(super) fn record_destroyed(&self, id: &str) {
+        self.history().destroyed.insert(id.to_owned());
     }
 
     /// Whether `state` belongs to a destroyed worker that the engine still reports.
     pub(super) fn is_leftover(&self, state: &State) -> bool {
-        state.report.has_ended() && self.memory().destroyed.contains(&state.id)
+        state.report.has_exited() && self.history().destroyed.contains(&state.id)
     }
 }
 
@@ -142,7 +142,7 @@ impl Custom {
             }
         }
 
-        let response = self.ask::<serde_json::Map<_, _>>(Verb::Describe, Subject::Made { id: NO_WORKER }).await;
+        let response = self.query::<serde_json::Map<_, _>>(Verb::Describe, Subject::EngineId { id: NO_WORKER }).await;
         let description = response.ok().and_then(|object| serde_json::from_value(object.into()).ok());
         let description = description.or(cached.and_then(|(_, earlier)| earlier));
 
@@ -153,23 +153,23 @@ impl Custom {
     }
 
     /// Calls `list`, and omits the workers that were destroyed.
-    pub(super) async fn find_all(&self) -> Result<Vec<ListEntry>, Failure> {
-        let mut listed: Vec<ListEntry> = self.ask(Verb::List, Subject::All {}).await?;
+    pub(super) async fn list_workers(&self) -> Result<Vec<ListEntry>, Failure> {
+        let mut listed: Vec<ListEntry> = self.query(Verb::List, Subject::All {}).await?;
 
-        let mut memory = self.calls.memory();
-        memory.lacks_states = !listed.is_empty() && listed.iter().all(|entry| entry.report.is_none());
+        let mut history = self.calls.history();
+        history.lacks_states = !listed.is_empty() && listed.iter().all(|entry| entry.report.is_none());
         let ids: BTreeSet<_> = listed.iter().map(|entry| &entry.id).collect();
-        memory.destroyed.retain(|id| ids.contains(id));
+        history.destroyed.retain(|id| ids.contains(id));
 
-        let is_alive = |entry: &ListEntry| entry.report.as_ref().is_some_and(|report| !report.has_ended());
-        listed.retain(|entry| is_alive(entry) || !memory.destroyed.contains(&entry.id));
+        let is_alive = |entry: &ListEntry| entry.report.as_ref().is_some_and(|report| !report.has_exited());
+        listed.retain(|entry| is_alive(entry) || !history.destroyed.contains(&entry.id));
         Ok(listed)
     }
 
     /// A worker's state, from a call that starts after this function does. Falls back to `status`, which may work even
     /// if `list` fails, for example because one host is down.
-    pub(super) async fn find_in_turn(&self, worker: &str) -> Result<Option<State>, Failure> {
-        let lacks_states = self.calls.memory().lacks_states;
+    pub(super) async fn poll_state(&self, worker: &str) -> Result<Option<State>, Failure> {
+        let lacks_states = self.calls.history().lacks_states;
         let listed = if lacks_states { None } else { self.find_in_next_list(worker).await.ok().flatten() };
         if listed.as_ref().is_some_and(|state| state.report.is_complete()) {
             return Ok(listed);
@@ -177,38 +177,38 @@ impl Custom {
 
         self.calls.statuses.wait(STATUS_INTERVAL).await;
         // If `status` fails, still report the exit from the list, without its details.
-        self.find(worker).await.or_else(|failure| listed.map(Some).ok_or(failure))
+        self.fetch_state(worker).await.or_else(|failure| listed.map(Some).ok_or(failure))
     }
 
     /// A worker's state including its output, which lists lack. Returns `None` if the rate limit of `status` would
     /// delay the call beyond the next list.
-    pub(super) async fn find_unless_busy(&self, worker: &str) -> Result<Option<State>, Failure> {
-        if self.calls.memory().lacks_states {
+    pub(super) async fn fetch_state_unless_busy(&self, worker: &str) -> Result<Option<State>, Failure> {
+        if self.calls.history().lacks_states {
             // Each poll calls `status` anyway.
             return Ok(None);
         }
         match timeout(LIST_INTERVAL, self.calls.statuses.wait(STATUS_INTERVAL)).await {
-            Ok(()) => self.find(worker).await,
+            Ok(()) => self.fetch_state(worker).await,
             Err(_) => Ok(None),
         }
     }
 
     /// Looks up a worker in a `list` that starts after this function does. Concurrent callers share that call.
     async fn find_in_next_list(&self, worker: &str) -> Result<Option<State>, Failure> {
-        let asked = Instant::now();
-        let mut newest = self.calls.newest.lock().await;
-        let listing = match newest.take().filter(|listing| listing.began >= asked) {
+        let requested_at = Instant::now();
+        let mut latest_listing = self.calls.latest_listing.lock().await;
+        let listing = match latest_listing.take().filter(|listing| listing.started_at >= requested_at) {
             Some(listing) => listing,
             None => {
                 self.calls.lists.wait(LIST_INTERVAL).await;
-                let began = Instant::now();
-                let listed = self.find_all().await;
+                let started_at = Instant::now();
+                let listed = self.list_workers().await;
                 let state = |ListEntry { id, worker, report }| Some((worker, State { id, report: report? }));
-                Listing { began, states: listed.map(|listed| listed.into_iter().filter_map(state).collect()) }
+                Listing { started_at, states: listed.map(|listed| listed.into_iter().filter_map(state).collect()) }
             }
         };
 
-        match &newest.insert(listing).states {
+        match &latest_listing.insert(listing).states {
             Ok(states) => Ok(states.get(worker).cloned()),
             Err(failure) => Err(failure.clone()),
         }

@@ -10,7 +10,7 @@ use crate::{
 
 /// The default directory of executables. `HODEI_PROVIDERS_DIR` overrides it.
 pub const DIRECTORY: &str = "/etc/hodei/providers";
-const VARIABLE: &str = "HODEI_PROVIDERS_DIR";
+const DIRECTORY_VARIABLE: &str = "HODEI_PROVIDERS_DIR";
 /// The value of the setting `nodes` if every node has the executable.
 const ALL: &str = "all";
 
@@ -32,11 +32,11 @@ pub const KIND: Kind = Kind {
             "true: each worker is a new machine of its own, which may run a user's jobs under private rights",
         ),
     ],
-    make,
+    make: build,
 };
 
 /// Does not check that the executable exists, because it may be installed later.
-fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
+fn build(settings: &Settings, context: Kit) -> Result<Arc<dyn Provider>, Failure> {
     let name = settings.get("command").ok_or_else(|| refused(format!("command: name a file in {DIRECTORY}")))?;
     if name.starts_with('.') || name.contains('/') {
         return Err(refused(format!("command: expected the name of a file in {DIRECTORY}, not {name}")));
@@ -57,10 +57,10 @@ fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
         None => None,
     };
 
-    let directory = env::var_os(VARIABLE).filter(|directory| !directory.is_empty());
+    let directory = env::var_os(DIRECTORY_VARIABLE).filter(|directory| !directory.is_empty());
     Ok(Arc::new(Custom {
         command: Path::new(&directory.unwrap_or_else(|| DIRECTORY.into())).join(name),
-        owner: kit.owner,
+        owner: context.owner,
         config: settings.get("config").unwrap_or_default().to_owned(),
         secret: settings.secret.get("secret").cloned(),
         address,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::{Exit, FailureKind, Observed, Phase, Polled, PullPolicy, Secret, WorkerSpec, worker_name};
 
 /// Shorter lines of a secret are not masked, because they would match unrelated output.
-const SHORTEST: usize = 4;
+const MIN_MASKED_LEN: usize = 4;
 /// The prefix of every worker's token.
 const TOKEN_PREFIX: &str = "hodei1.agent.";
 
@@ -61,21 +61,21 @@ pub(super) struct Request<'a> {
 impl Request<'_> {
     /// The executable's output with the request's secrets masked. Failure messages are stored in the replicated state
     /// and shown to users.
-    pub(super) fn without_secrets(&self, printed: &[u8]) -> String {
+    pub(super) fn without_secrets(&self, output: &[u8]) -> String {
         let new = if let Subject::New(new) = &self.subject { Some(new) } else { None };
         let password = new.and_then(|new| new.registry.as_ref()).map(|registry| registry.password);
 
         // An executable may print a single line of a key or echo the request, so mask each line both raw and
         // JSON-escaped.
         let lines = [self.secret, password].into_iter().flatten().flat_map(str::lines);
-        let mut texts: Vec<String> = lines
+        let mut secrets: Vec<String> = lines
             .flat_map(|line| [line.to_owned(), serde_json::Value::from(line).to_string().trim_matches('"').to_owned()])
-            .filter(|text| text.len() >= SHORTEST)
+            .filter(|text| text.len() >= MIN_MASKED_LEN)
             .collect();
-        texts.sort_by_key(|text| Reverse(text.len()));
+        secrets.sort_by_key(|text| Reverse(text.len()));
 
-        let printed = without_tokens(&String::from_utf8_lossy(printed));
-        texts.iter().fold(printed, |printed, text| printed.replace(text, "***"))
+        let output = without_tokens(&String::from_utf8_lossy(output));
+        secrets.iter().fold(output, |output, text| output.replace(text, "***"))
     }
 }
 
@@ -97,7 +97,7 @@ pub(super) enum Subject<'a> {
     /// A worker by its id in the cluster.
     Worker { worker: &'a str, name: String },
     /// A worker by the id that the executable has given it.
-    Made { id: &'a str },
+    EngineId { id: &'a str },
     /// All workers of this provider.
     All {},
 }
@@ -128,7 +128,7 @@ struct Registry<'a> {
 }
 
 impl<'a> Subject<'a> {
-    pub(super) fn of_spec(spec: &'a WorkerSpec) -> Self {
+    pub(super) fn from_spec(spec: &'a WorkerSpec) -> Self {
         let credential = spec.credential.as_ref();
         Self::New(Box::new(NewWorker {
             worker: &spec.worker,
@@ -139,7 +139,8 @@ impl<'a> Subject<'a> {
                 PullPolicy::Always => "always",
                 PullPolicy::Never => "never",
             },
-            registry: credential.map(|one| Registry { user: &one.user, password: one.password.reveal() }),
+            registry: credential
+                .map(|credential| Registry { user: &credential.user, password: credential.password.reveal() }),
             cpu_millis: spec.size.cpu_millis,
             memory_bytes: spec.size.memory,
             gpus: spec.size.gpus,
@@ -197,7 +198,7 @@ pub(super) struct ListEntry {
 }
 
 impl Report {
-    pub(super) fn has_ended(&self) -> bool {
+    pub(super) fn has_exited(&self) -> bool {
         self.phase == ReportedPhase::Exited
     }
 
@@ -212,13 +213,13 @@ impl Report {
     }
 
     fn blames_agent(&self) -> bool {
-        self.has_ended() && self.exit_code != Some(0) && self.cause() == FailureKind::AgentFailed
+        self.has_exited() && self.exit_code != Some(0) && self.cause() == FailureKind::AgentFailed
     }
 
     /// Whether this list entry makes a `status` call unnecessary. `status` can add a missing exit code, or the output
     /// of a failed agent.
     pub(super) fn is_complete(&self) -> bool {
-        !self.has_ended() || (self.exit_code.is_some() && !self.blames_agent())
+        !self.has_exited() || (self.exit_code.is_some() && !self.blames_agent())
     }
 }
 
@@ -226,7 +227,7 @@ impl State {
     pub(super) fn polled(self, worker: &str) -> Polled {
         let cause = self.report.cause();
         let blames_agent = self.report.blames_agent();
-        let is_lost = self.report.has_ended() && self.report.exit_code.is_none();
+        let is_lost = self.report.has_exited() && self.report.exit_code.is_none();
         let Report { phase, exit_code, out_of_memory, message, mut output, .. } = self.report;
 
         let phase = match (phase, exit_code) {
@@ -257,8 +258,8 @@ impl State {
 mod tests {
     use super::*;
 
-    fn polled(answer: &str) -> Polled {
-        serde_json::from_str::<State>(answer).unwrap().polled("w")
+    fn polled(result: &str) -> Polled {
+        serde_json::from_str::<State>(result).unwrap().polled("w")
     }
 
     #[test]
@@ -279,7 +280,7 @@ mod tests {
 
     #[test]
     fn the_failure_of_an_agent_has_its_last_line() {
-        for (rest, is_complete, words) in [
+        for (rest, is_complete, message) in [
             (r#""exit_code": 1"#, false, "last"),
             (r#""exit_code": 1, "message": "FAILED""#, false, "FAILED: last"),
             (r#""exit_code": 1, "message": "it said last""#, false, "it said last"),
@@ -287,9 +288,9 @@ mod tests {
             (r#""exit_code": 143, "message": "CANCELLED""#, true, "CANCELLED"),
             (r#""exit_code": 0"#, true, ""),
         ] {
-            let answer = format!(r#"{{"id": "i", "phase": "exited", "output": ["first", "last"], {rest}}}"#);
-            assert_eq!(serde_json::from_str::<State>(&answer).unwrap().report.is_complete(), is_complete, "{rest}");
-            assert_eq!(polled(&answer).observed.words, words);
+            let result = format!(r#"{{"id": "i", "phase": "exited", "output": ["first", "last"], {rest}}}"#);
+            assert_eq!(serde_json::from_str::<State>(&result).unwrap().report.is_complete(), is_complete, "{rest}");
+            assert_eq!(polled(&result).observed.words, message);
         }
     }
 

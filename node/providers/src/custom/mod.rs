@@ -38,9 +38,9 @@ use crate::{
 };
 
 /// The longest id that an executable may give a worker.
-const LONGEST_ID: usize = 256;
+const MAX_ID_BYTES: usize = 256;
 /// How many characters of an invalid response a failure quotes.
-const SHOWN: usize = 100;
+const MAX_EXCERPT_CHARS: usize = 100;
 const THROTTLING_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// How long a throttled `create` is retried. Then it fails, and other providers are tried.
 const THROTTLING_TIMEOUT: Duration = Duration::from_secs(300);
@@ -71,37 +71,37 @@ impl Custom {
     }
 
     async fn run(&self, verb: Verb, subject: Subject<'_>) -> Result<(), Failure> {
-        let _place = self.calls.turn().await;
+        let _permit = self.calls.acquire_call().await;
         call::run(&self.command, verb, &self.request(subject)).await.map(drop)
     }
 
     /// Calls the executable and parses its response.
-    async fn ask<T: DeserializeOwned>(&self, verb: Verb, subject: Subject<'_>) -> Result<T, Failure> {
+    async fn query<T: DeserializeOwned>(&self, verb: Verb, subject: Subject<'_>) -> Result<T, Failure> {
         let request = self.request(subject);
-        let _place = self.calls.turn().await;
-        let printed = call::run(&self.command, verb, &request).await?;
+        let _permit = self.calls.acquire_call().await;
+        let output = call::run(&self.command, verb, &request).await?;
 
-        if printed.trim_ascii().is_empty() {
-            return Err(self.refuse(verb, "no response on stdout"));
+        if output.trim_ascii().is_empty() {
+            return Err(self.protocol_error(verb, "no response on stdout"));
         }
-        serde_json::from_slice(&printed).map_err(|error| {
-            let begin: String = request.without_secrets(&printed).chars().take(SHOWN).collect();
-            self.refuse(verb, &format!("invalid response: {error}: {begin}"))
+        serde_json::from_slice(&output).map_err(|error| {
+            let excerpt: String = request.without_secrets(&output).chars().take(MAX_EXCERPT_CHARS).collect();
+            self.protocol_error(verb, &format!("invalid response: {error}: {excerpt}"))
         })
     }
 
-    fn refuse(&self, verb: Verb, words: &str) -> Failure {
-        refused(format!("{} {verb}: {words}", call::name(&self.command)))
+    fn protocol_error(&self, verb: Verb, message: &str) -> Failure {
+        refused(format!("{} {verb}: {message}", call::name(&self.command)))
     }
 
     /// Masks secrets in a message, which is stored in the replicated state and shown to users.
-    fn mask(&self, words: &str) -> String {
-        self.request(Subject::All {}).without_secrets(words.as_bytes())
+    fn mask(&self, message: &str) -> String {
+        self.request(Subject::All {}).without_secrets(message.as_bytes())
     }
 
     fn observe(&self, verb: Verb, worker: &str, state: State) -> Result<Polled, Failure> {
-        if !(1..=LONGEST_ID).contains(&state.id.len()) {
-            return Err(self.refuse(verb, &format!("the worker's id must have 1 to {LONGEST_ID} bytes")));
+        if !(1..=MAX_ID_BYTES).contains(&state.id.len()) {
+            return Err(self.protocol_error(verb, &format!("the worker's id must have 1 to {MAX_ID_BYTES} bytes")));
         }
 
         let mut polled = state.polled(worker);
@@ -110,18 +110,19 @@ impl Custom {
         Ok(polled)
     }
 
-    async fn make(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
-        let state = self.order(spec, steps).await.map_err(|failure| with_advice(failure, spec))?;
+    async fn create_worker(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
+        let state = self.create_with_retries(spec, steps).await.map_err(|failure| with_agent_hint(failure, spec))?;
 
         if !self.can_list().await {
             let seconds = state.report.ends_in.as_ref().and_then(serde_json::Value::as_u64);
-            let missing =
-                || self.refuse(Verb::Create, "ends_in: expected whole seconds, because the provider cannot list");
+            let missing = || {
+                self.protocol_error(Verb::Create, "ends_in: expected whole seconds, because the provider cannot list")
+            };
             steps(Step::EndsIn(Duration::from_secs(seconds.ok_or_else(missing)?)));
         }
 
         let observed = self.observe(Verb::Create, &spec.worker, state)?.observed;
-        self.calls.note_created(&observed.id);
+        self.calls.record_created(&observed.id);
         if observed.phase != Phase::Created {
             steps(Step::Created);
             steps(Step::Started);
@@ -130,18 +131,18 @@ impl Custom {
     }
 
     /// Calls `create`, and retries while it is throttled.
-    async fn order(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<State, Failure> {
+    async fn create_with_retries(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<State, Failure> {
         let deadline = tokio::time::Instant::now() + THROTTLING_TIMEOUT;
         let mut backoff = THROTTLING_BACKOFF;
-        let _place = self.calls.turn_to_create().await;
+        let _permit = self.calls.acquire_create().await;
 
         loop {
-            match self.ask(Verb::Create, Subject::of_spec(spec)).await {
+            match self.query(Verb::Create, Subject::from_spec(spec)).await {
                 Err(failure) if failure.kind == FailureKind::Throttled && tokio::time::Instant::now() < deadline => {
                     steps(Step::Waits(failure.to_string()));
                     tokio::time::sleep(backoff.next_delay()).await;
                 }
-                answer => return answer,
+                result => return result,
             }
         }
     }
@@ -150,16 +151,16 @@ impl Custom {
         self.description().await.unwrap_or_default().list
     }
 
-    async fn find(&self, worker: &str) -> Result<Option<State>, Failure> {
+    async fn fetch_state(&self, worker: &str) -> Result<Option<State>, Failure> {
         let state: Option<State> =
-            self.ask(Verb::Status, Subject::Worker { worker, name: worker_name(worker) }).await?;
+            self.query(Verb::Status, Subject::Worker { worker, name: worker_name(worker) }).await?;
         Ok(state.filter(|state| !self.calls.is_leftover(state)))
     }
 }
 
 /// Adds a hint to a failure if the node has no agent binary for the worker. A missing binary is not an error by itself,
 /// because an executable may bring its own.
-fn with_advice(failure: Failure, spec: &WorkerSpec) -> Failure {
+fn with_agent_hint(failure: Failure, spec: &WorkerSpec) -> Failure {
     if spec.machine.bootstrap.is_some() {
         return failure;
     }
@@ -192,12 +193,12 @@ impl WorkerProviderIdentity for Custom {
 
 impl WorkerLifecycle for Custom {
     fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: Steps<'a>) -> Answer<'a, Observed> {
-        self.make(spec, steps).boxed()
+        self.create_worker(spec, steps).boxed()
     }
 
     fn status<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Observed>> {
         async move {
-            let Some(state) = self.find(worker).await? else { return Ok(None) };
+            let Some(state) = self.fetch_state(worker).await? else { return Ok(None) };
             Ok(Some(self.observe(Verb::Status, worker, state)?.observed))
         }
         .boxed()
@@ -205,7 +206,7 @@ impl WorkerLifecycle for Custom {
 
     fn poll<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Polled>> {
         async move {
-            let state = self.find_in_turn(worker).await?;
+            let state = self.poll_state(worker).await?;
             state.map(|state| self.observe(Verb::Status, worker, state)).transpose()
         }
         .boxed()
@@ -213,20 +214,20 @@ impl WorkerLifecycle for Custom {
 
     fn poll_console<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Polled>> {
         async move {
-            let state = self.find_unless_busy(worker).await?;
+            let state = self.fetch_state_unless_busy(worker).await?;
             state.map(|state| self.observe(Verb::Status, worker, state)).transpose()
         }
         .boxed()
     }
 
     fn stop<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
-        async move { self.run(Verb::Stop, Subject::Made { id }).await }.boxed()
+        async move { self.run(Verb::Stop, Subject::EngineId { id }).await }.boxed()
     }
 
     fn destroy<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
         async move {
-            self.run(Verb::Destroy, Subject::Made { id }).await?;
-            self.calls.note_destroyed(id);
+            self.run(Verb::Destroy, Subject::EngineId { id }).await?;
+            self.calls.record_destroyed(id);
             Ok(())
         }
         .boxed()
@@ -234,18 +235,18 @@ impl WorkerLifecycle for Custom {
 
     fn list(&self) -> Answer<'_, Vec<WorkerEntry>> {
         let entry = |ListEntry { id, worker, .. }| WorkerEntry { id, worker };
-        async move { Ok(self.find_all().await?.into_iter().map(entry).collect()) }.boxed()
+        async move { Ok(self.list_workers().await?.into_iter().map(entry).collect()) }.boxed()
     }
 }
 
 impl WorkerHealth for Custom {
     fn check(&self) -> Answer<'_, Health> {
         async {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             if self.can_list().await {
-                self.find_all().await?;
+                self.list_workers().await?;
             }
-            Ok(Health { version: call::name(&self.command), took: begun.elapsed() })
+            Ok(Health { version: call::name(&self.command), took: started_at.elapsed() })
         }
         .boxed()
     }
@@ -254,10 +255,11 @@ impl WorkerHealth for Custom {
 impl WorkerLogs for Custom {
     fn tail<'a>(&'a self, id: &'a str, lines: u32) -> Answer<'a, Vec<String>> {
         async move {
-            let Some(listed) = self.find_all().await?.into_iter().find(|listed| listed.id == id) else {
+            let Some(listed) = self.list_workers().await?.into_iter().find(|listed| listed.id == id) else {
                 return Ok(Vec::new());
             };
-            let mut output = self.find(&listed.worker).await?.map(|state| state.report.output).unwrap_or_default();
+            let mut output =
+                self.fetch_state(&listed.worker).await?.map(|state| state.report.output).unwrap_or_default();
             output.drain(..output.len().saturating_sub(lines as usize));
             Ok(output.iter().map(|line| self.mask(line)).collect())
         }

@@ -31,7 +31,7 @@ use tokio::time::Instant;
 use super::{
     client::{CALL_TIMEOUT, Client, POLL_INTERVAL, UPLOAD_TIMEOUT},
     container::agent_mount,
-    refusal::Refusal,
+    refusal::ApiError,
 };
 use crate::{Failure, FailureKind, Owner};
 
@@ -44,9 +44,9 @@ const COMPLETE: &str = "complete";
 /// The label that marks agent volumes and loaders.
 pub(super) const LABEL: &str = "hodei.agent";
 /// The label with the provider that created a loader.
-const MAKER: &str = "hodei.agent.provider";
+const PROVIDER_LABEL: &str = "hodei.agent.provider";
 /// The label with the incarnation of the node that created a loader.
-const LIFE: &str = "hodei.agent.life";
+const INCARNATION_LABEL: &str = "hodei.agent.life";
 /// A loader that exists for longer than an upload can take is considered abandoned.
 const STALE_LOADER_AGE: Duration = UPLOAD_TIMEOUT.saturating_add(CALL_TIMEOUT);
 
@@ -73,7 +73,7 @@ impl Agent {
     /// remove workers, or the failed ones would fill the pool.
     pub fn read(path: &Path) -> io::Result<Self> {
         let binary = std::fs::read(path)?;
-        if !needs_libraries(&binary) {
+        if !is_dynamically_linked(&binary) {
             return Ok(Self::new(binary));
         }
 
@@ -109,7 +109,7 @@ impl Agent {
 }
 
 /// Whether a 64-bit ELF file is dynamically linked, that is, has a program header that names an interpreter.
-pub(crate) fn needs_libraries(binary: &[u8]) -> bool {
+pub(crate) fn is_dynamically_linked(binary: &[u8]) -> bool {
     const PT_INTERP: usize = 3;
     let read_le = |offset: usize, len: usize| {
         let bytes = binary.get(offset..offset.checked_add(len)?)?;
@@ -138,7 +138,7 @@ impl fmt::Debug for Agent {
 #[derive(Clone, Debug)]
 pub(super) struct LoaderOwner {
     provider: String,
-    life: String,
+    incarnation: String,
 }
 
 impl LoaderOwner {
@@ -146,20 +146,20 @@ impl LoaderOwner {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Self {
             provider: format!("{}/{}", owner.cluster, owner.provider),
-            life: format!("{}/{}", process::id(), since.as_nanos()),
+            incarnation: format!("{}/{}", process::id(), since.as_nanos()),
         }
     }
 
     fn labels(&self) -> HashMap<String, String> {
-        let labels = [(LABEL, "true"), (MAKER, &self.provider), (LIFE, &self.life)];
+        let labels = [(LABEL, "true"), (PROVIDER_LABEL, &self.provider), (INCARNATION_LABEL, &self.incarnation)];
         labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
     }
 
     /// Whether an earlier incarnation of this provider created the loader, so that its upload will never finish.
-    fn has_left(&self, loader: &ContainerInspectResponse) -> bool {
+    fn has_abandoned(&self, loader: &ContainerInspectResponse) -> bool {
         let labels = loader.config.as_ref().and_then(|config| config.labels.as_ref());
         let label = |name: &str| labels.and_then(|labels| labels.get(name));
-        label(MAKER) == Some(&self.provider) && label(LIFE) != Some(&self.life)
+        label(PROVIDER_LABEL) == Some(&self.provider) && label(INCARNATION_LABEL) != Some(&self.incarnation)
     }
 }
 
@@ -167,7 +167,7 @@ impl LoaderOwner {
 pub(super) async fn install(
     client: &Client,
     agent: &Agent,
-    maker: &LoaderOwner,
+    loader_owner: &LoaderOwner,
     container: &str,
     image: &str,
 ) -> Result<(), Failure> {
@@ -175,18 +175,18 @@ pub(super) async fn install(
     let mut waiting_since = Instant::now();
 
     while !is_installed(client, agent, container).await? {
-        match create_loader(client, agent, maker, image).await {
+        match create_loader(client, agent, loader_owner, image).await {
             Ok(loader) => {
                 let filled = fill(client, agent, &loader).await;
                 remove(client, &loader).await?;
                 // The loader may be gone, because any call that finds the volume complete removes it.
-                filled.or_else(Refusal::unless_gone)?;
+                filled.or_else(ApiError::ignore_not_found)?;
                 remove_unused(client, agent).await;
             }
             // Another call has a loader. Wait for its upload, unless the loader was abandoned.
-            Err(refusal) if refusal.is_conflict() => {
+            Err(error) if error.is_conflict() => {
                 let loader = client.inspect(&agent.volume).await?;
-                let is_abandoned = loader.as_ref().is_some_and(|loader| maker.has_left(loader));
+                let is_abandoned = loader.as_ref().is_some_and(|loader| loader_owner.has_abandoned(loader));
                 let loader = loader.and_then(|loader| loader.id);
                 if is_abandoned && let Some(loader) = &loader {
                     remove(client, loader).await?;
@@ -203,7 +203,7 @@ pub(super) async fn install(
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            Err(refusal) => return Err(refusal.into()),
+            Err(error) => return Err(error.into()),
         }
     }
 
@@ -215,12 +215,17 @@ pub(super) async fn install(
 }
 
 /// Creates the loader and returns its id. Fails with a conflict if a loader already exists.
-async fn create_loader(client: &Client, agent: &Agent, maker: &LoaderOwner, image: &str) -> Result<String, Refusal> {
+async fn create_loader(
+    client: &Client,
+    agent: &Agent,
+    loader_owner: &LoaderOwner,
+    image: &str,
+) -> Result<String, ApiError> {
     let mount = Mount { read_only: Some(false), ..agent_mount(agent) };
     let body = ContainerCreateBody {
         image: Some(image.to_owned()),
         entrypoint: Some(vec![BINARY.to_owned()]),
-        labels: Some(maker.labels()),
+        labels: Some(loader_owner.labels()),
         host_config: Some(HostConfig { mounts: Some(vec![mount]), ..HostConfig::default() }),
         ..ContainerCreateBody::default()
     };
@@ -231,7 +236,7 @@ async fn create_loader(client: &Client, agent: &Agent, maker: &LoaderOwner, imag
 }
 
 /// Uploads the agent, unless another call has done so since the last check.
-async fn fill(client: &Client, agent: &Agent, loader: &str) -> Result<(), Refusal> {
+async fn fill(client: &Client, agent: &Agent, loader: &str) -> Result<(), ApiError> {
     if is_installed(client, agent, loader).await? {
         return Ok(());
     }
@@ -240,14 +245,14 @@ async fn fill(client: &Client, agent: &Agent, loader: &str) -> Result<(), Refusa
 }
 
 /// Also checks the binary's size: after a power loss, `complete` can exist although the binary is truncated.
-async fn is_installed(client: &Client, agent: &Agent, container: &str) -> Result<bool, Refusal> {
+async fn is_installed(client: &Client, agent: &Agent, container: &str) -> Result<bool, ApiError> {
     for (name, size) in [(COMPLETE, 0), (BINARY, agent.binary.len())] {
         let options = ContainerArchiveInfoOptionsBuilder::default().path(&format!("{DIRECTORY}/{name}")).build();
         match client.call(CALL_TIMEOUT, client.docker.get_container_archive_info(container, Some(options))).await {
             Ok(file) if usize::try_from(file.size) == Ok(size) => {}
             Ok(_) => return Ok(false),
-            Err(refusal) if refusal.is_missing() => return Ok(false),
-            Err(refusal) => return Err(refusal),
+            Err(error) if error.is_not_found() => return Ok(false),
+            Err(error) => return Err(error),
         }
     }
     Ok(true)
@@ -258,7 +263,7 @@ async fn remove(client: &Client, loader: &str) -> Result<(), Failure> {
     let removed = client.call(CALL_TIMEOUT, client.docker.remove_container(loader, Some(options))).await;
     match removed {
         // A conflict means that another call is already removing the loader.
-        Err(refusal) if !refusal.is_missing() && !refusal.is_conflict() => Err(refusal.into()),
+        Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error.into()),
         _ => Ok(()),
     }
 }
@@ -275,9 +280,8 @@ async fn remove_unused(client: &Client, agent: &Agent) {
 
 /// Removes a volume that no container uses.
 pub(super) async fn remove_volume(client: &Client, name: &str) {
-    if let Err(refusal) =
-        client.call(CALL_TIMEOUT, client.docker.remove_volume(name, None::<RemoveVolumeOptions>)).await
+    if let Err(error) = client.call(CALL_TIMEOUT, client.docker.remove_volume(name, None::<RemoveVolumeOptions>)).await
     {
-        tracing::debug!(volume = name, error = %Failure::from(refusal), "cannot remove an agent volume");
+        tracing::debug!(volume = name, error = %Failure::from(error), "cannot remove an agent volume");
     }
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use tokio::time::timeout;
 
-use super::{endpoint::Endpoint, refusal::Refusal};
+use super::{endpoint::Endpoint, refusal::ApiError};
 use crate::{Failure, FailureKind};
 
 /// The timeout of calls that an engine answers immediately.
@@ -24,7 +24,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The library's own timeout for response headers. Ours are shorter.
 const HEADER_TIMEOUT_SECS: u64 = 600;
 /// The API of Docker 20.10.
-const OLDEST: (usize, usize) = (1, 41);
+const MIN_API_VERSION: (usize, usize) = (1, 41);
 
 /// A client that has negotiated an API version with its engine.
 pub(super) struct Client {
@@ -42,12 +42,12 @@ impl Client {
             }
             Endpoint::Remote(remote) => remote.client(HEADER_TIMEOUT_SECS)?,
         };
-        let docker = docker.with_request_modifier(encode_for_urls);
+        let docker = docker.with_request_modifier(fix_registry_auth);
 
         let docker =
-            in_time(CALL_TIMEOUT, docker.negotiate_version()).await.map_err(|refusal| engine.explain(refusal))?;
+            with_timeout(CALL_TIMEOUT, docker.negotiate_version()).await.map_err(|error| engine.explain(error))?;
         let version = docker.client_version();
-        if (version.major_version, version.minor_version) < OLDEST {
+        if (version.major_version, version.minor_version) < MIN_API_VERSION {
             return Err(Failure::new(FailureKind::Refused, "the engine is older than Docker 20.10"));
         }
         Ok(Self { docker })
@@ -55,20 +55,20 @@ impl Client {
 
     pub(super) async fn call<T>(
         &self,
-        within: Duration,
-        answer: impl Future<Output = Result<T, Error>>,
-    ) -> Result<T, Refusal> {
-        in_time(within, answer).await
+        time_limit: Duration,
+        response: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, ApiError> {
+        with_timeout(time_limit, response).await
     }
 
     /// A container by name or id.
     pub(super) async fn inspect(&self, id: &str) -> Result<Option<ContainerInspectResponse>, Failure> {
-        found(self.call(CALL_TIMEOUT, self.docker.inspect_container(id, None)).await)
+        optional(self.call(CALL_TIMEOUT, self.docker.inspect_container(id, None)).await)
     }
 
     /// An image that the engine has.
     pub(super) async fn image(&self, name: &str) -> Result<Option<ImageInspect>, Failure> {
-        found(self.call(CALL_TIMEOUT, self.docker.inspect_image(name)).await)
+        optional(self.call(CALL_TIMEOUT, self.docker.inspect_image(name)).await)
     }
 
     /// The OCI name of the engine's architecture, such as `amd64`.
@@ -77,7 +77,7 @@ impl Client {
     }
 
     /// Unpacks an archive in a container's directory. The container need not run.
-    pub(super) async fn upload(&self, id: &str, directory: &str, archive: Bytes) -> Result<(), Refusal> {
+    pub(super) async fn upload(&self, id: &str, directory: &str, archive: Bytes) -> Result<(), ApiError> {
         let options = UploadToContainerOptionsBuilder::default().path(directory).build();
         self.call(UPLOAD_TIMEOUT, self.docker.upload_to_container(id, Some(options), bollard::body_full(archive))).await
     }
@@ -85,34 +85,37 @@ impl Client {
     /// The last lines that a container has printed.
     pub(super) async fn tail(&self, id: &str, lines: u32) -> Result<Vec<String>, Failure> {
         let options = LogsOptionsBuilder::default().stdout(true).stderr(true).tail(&lines.to_string()).build();
-        let printed = self.docker.logs(id, Some(options)).try_fold(Vec::new(), |mut printed, piece| async move {
-            printed.extend_from_slice(piece.as_ref());
-            Ok(printed)
+        let output = self.docker.logs(id, Some(options)).try_fold(Vec::new(), |mut output, chunk| async move {
+            output.extend_from_slice(chunk.as_ref());
+            Ok(output)
         });
-        let printed = found(self.call(CALL_TIMEOUT, printed).await)?.unwrap_or_default();
-        Ok(String::from_utf8_lossy(&printed).lines().map(str::to_owned).collect())
+        let output = optional(self.call(CALL_TIMEOUT, output).await)?.unwrap_or_default();
+        Ok(String::from_utf8_lossy(&output).lines().map(str::to_owned).collect())
     }
 }
 
 /// Turns "not found" into `None`.
-fn found<T>(answer: Result<T, Refusal>) -> Result<Option<T>, Failure> {
-    match answer {
+fn optional<T>(response: Result<T, ApiError>) -> Result<Option<T>, Failure> {
+    match response {
         Ok(value) => Ok(Some(value)),
-        Err(refusal) if refusal.is_missing() => Ok(None),
-        Err(refusal) => Err(refusal.into()),
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(error.into()),
     }
 }
 
-async fn in_time<T>(within: Duration, answer: impl Future<Output = Result<T, Error>>) -> Result<T, Refusal> {
-    match timeout(within, answer).await {
-        Ok(answer) => answer.map_err(Refusal::from),
-        Err(_) => Err(Refusal::late(within)),
+async fn with_timeout<T>(
+    time_limit: Duration,
+    response: impl Future<Output = Result<T, Error>>,
+) -> Result<T, ApiError> {
+    match timeout(time_limit, response).await {
+        Ok(response) => response.map_err(ApiError::from),
+        Err(_) => Err(ApiError::timed_out(time_limit)),
     }
 }
 
 /// Converts the registry credentials from standard base64, which bollard writes, to URL-safe base64, which engines
 /// expect. Engines ignore a header that they cannot decode, so some passwords would otherwise fail.
-fn encode_for_urls(mut request: BollardRequest) -> BollardRequest {
+fn fix_registry_auth(mut request: BollardRequest) -> BollardRequest {
     if let Some(value) = request.headers_mut().get_mut("x-registry-auth") {
         let translate = |byte: &u8| match byte {
             b'+' => b'-',

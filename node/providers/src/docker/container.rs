@@ -14,13 +14,13 @@ use super::{
 };
 use crate::{AGENT_MEMORY, Owner, WorkerSpec};
 
-pub(super) const WORKER_ID: &str = "hodei.worker.id";
+pub(super) const WORKER_ID_LABEL: &str = "hodei.worker.id";
 /// The parent of the agent's data directory. It is world-writable, because the agent runs as the image's user.
-pub(super) const DATA: &str = ".hodei-data";
+pub(super) const DATA_DIRECTORY: &str = ".hodei-data";
 /// The limit on a worker's processes and threads.
-const PROCESSES: i64 = 4_096;
+const PIDS_LIMIT: i64 = 4_096;
 /// The label with the GPUs that the container has, as `0,1`.
-pub(super) const GPUS: &str = "hodei.gpus";
+pub(super) const GPUS_LABEL: &str = "hodei.gpus";
 /// The label of a pool whose workers gain no privileges from setuid programs such as `sudo`.
 pub const NO_NEW_PRIVILEGES: &str = "hodei.no-new-privileges";
 /// The capabilities that root keeps under `no-new-privileges`. It needs them to `chown`, `su` and kill the processes of
@@ -38,10 +38,10 @@ pub(super) fn owner_labels(owner: &Owner) -> [(&'static str, String); 3] {
 
 /// The configuration of a worker's container. `gpus` are device indexes.
 pub(super) fn body(settings: &Settings, spec: &WorkerSpec, limits: &Limits, gpus: &[String]) -> ContainerCreateBody {
-    let labels = owner_labels(&settings.owner).into_iter().chain([(WORKER_ID, spec.worker.clone())]);
-    let labels = labels.chain((!gpus.is_empty()).then(|| (GPUS, gpus.join(","))));
+    let labels = owner_labels(&settings.owner).into_iter().chain([(WORKER_ID_LABEL, spec.worker.clone())]);
+    let labels = labels.chain((!gpus.is_empty()).then(|| (GPUS_LABEL, gpus.join(","))));
     let mut variables = spec.variables();
-    variables.insert("HODEI_DATA_DIR".to_owned(), format!("/{DATA}/agent"));
+    variables.insert("HODEI_DATA_DIR".to_owned(), format!("/{DATA_DIRECTORY}/agent"));
 
     ContainerCreateBody {
         image: Some(spec.image.clone()),
@@ -69,7 +69,7 @@ fn host(settings: &Settings, spec: &WorkerSpec, limits: &Limits, gpus: &[String]
     });
 
     // Without this label, the container has the default privileges of `docker run`.
-    let few_rights = spec.labels.get(NO_NEW_PRIVILEGES).is_some_and(|value| value == "true");
+    let is_restricted = spec.labels.get(NO_NEW_PRIVILEGES).is_some_and(|value| value == "true");
     // The container's log can be small: it has the agent's messages, but not the output of jobs.
     let log =
         HashMap::from([("max-size", "1m"), ("max-file", "2")].map(|(key, value)| (key.to_owned(), value.to_owned())));
@@ -79,11 +79,11 @@ fn host(settings: &Settings, spec: &WorkerSpec, limits: &Limits, gpus: &[String]
         // This limit covers memory plus swap, so the same value disables swap.
         memory_swap: (limits.memory && limits.swap).then_some(memory),
         nano_cpus: limits.cpu.then_some(cpus),
-        pids_limit: limits.processes.then_some(PROCESSES),
+        pids_limit: limits.processes.then_some(PIDS_LIMIT),
         device_requests: gpus,
-        cap_drop: few_rights.then(|| vec!["ALL".to_owned()]),
-        cap_add: few_rights.then(|| CAPABILITIES.map(str::to_owned).to_vec()),
-        security_opt: few_rights.then(|| vec!["no-new-privileges".to_owned()]),
+        cap_drop: is_restricted.then(|| vec!["ALL".to_owned()]),
+        cap_add: is_restricted.then(|| CAPABILITIES.map(str::to_owned).to_vec()),
+        security_opt: is_restricted.then(|| vec!["no-new-privileges".to_owned()]),
         mounts: Some(vec![agent_mount(&settings.agent)]),
         network_mode: settings.network.clone(),
         log_config: Some(HostConfigLogConfig { typ: Some("json-file".to_owned()), config: Some(log) }),

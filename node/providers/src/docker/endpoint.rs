@@ -4,7 +4,7 @@ use std::{io, os::unix::fs::MetadataExt as _, path::Path, path::PathBuf};
 
 use nix::unistd::{Gid, Group, User, geteuid};
 
-use super::{kind::is_loopback, refusal::Refusal, remote::Remote};
+use super::{kind::is_loopback, refusal::ApiError, remote::Remote};
 use crate::{Failure, FailureKind};
 
 #[derive(Clone, Debug)]
@@ -25,14 +25,14 @@ impl Endpoint {
     }
 
     /// Converts a connection error into a failure that names the endpoint.
-    pub(super) fn explain(&self, refusal: Refusal) -> Failure {
-        let at = match self {
-            Self::Socket(path) if refusal.cause == Some(io::ErrorKind::PermissionDenied) => return forbidden(path),
+    pub(super) fn explain(&self, error: ApiError) -> Failure {
+        let endpoint = match self {
+            Self::Socket(path) if error.cause == Some(io::ErrorKind::PermissionDenied) => return forbidden(path),
             Self::Socket(path) => path.display().to_string(),
             Self::Remote(remote) => remote.address.clone(),
         };
-        let failure = Failure::from(refusal);
-        Failure::new(failure.kind, format!("the engine at {at}: {}", failure.words))
+        let failure = Failure::from(error);
+        Failure::new(failure.kind, format!("the engine at {endpoint}: {}", failure.words))
     }
 }
 

@@ -79,17 +79,17 @@ pub fn find(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Found>, 
     let config = variable("DOCKER_CONFIG").map(PathBuf::from).or_else(home).unwrap_or_default();
 
     if let Some(host) = variable("DOCKER_HOST") {
-        let files = variable("DOCKER_CERT_PATH").map_or_else(|| config.clone(), PathBuf::from);
+        let tls_dir = variable("DOCKER_CERT_PATH").map_or_else(|| config.clone(), PathBuf::from);
         let wants_tls = variable("DOCKER_TLS_VERIFY").is_some() || variable("DOCKER_TLS").is_some();
-        return named(&host, wants_tls.then_some(&*files), "DOCKER_HOST".to_owned()).map(Some);
+        return parse_host(&host, wants_tls.then_some(&*tls_dir), "DOCKER_HOST".to_owned()).map(Some);
     }
 
-    let chosen = match variable("DOCKER_CONTEXT") {
+    let context_name = match variable("DOCKER_CONTEXT") {
         Some(name) => name,
         None => read::<Config>(&config.join("config.json"))?.unwrap_or_default().current_context,
     };
-    if !chosen.is_empty() && chosen != "default" {
-        return context(&config, &chosen);
+    if !context_name.is_empty() && context_name != "default" {
+        return context(&config, &context_name);
     }
 
     Ok(rootless(variable("XDG_RUNTIME_DIR")))
@@ -99,45 +99,45 @@ fn context(config: &Path, name: &str) -> Result<Option<Found>, Failure> {
     let by = format!("the Docker context {name}");
     let id: String = Sha256::digest(name).iter().map(|byte| format!("{byte:02x}")).collect();
     let contexts = config.join("contexts");
-    let known: Option<Context> = read(&contexts.join("meta").join(&id).join("meta.json"))?;
-    let host = known.ok_or_else(|| refused(format!("{by} does not exist")))?.endpoints.docker.host;
+    let metadata: Option<Context> = read(&contexts.join("meta").join(&id).join("meta.json"))?;
+    let host = metadata.ok_or_else(|| refused(format!("{by} does not exist")))?.endpoints.docker.host;
 
-    let files = contexts.join("tls").join(&id).join("docker");
+    let tls_dir = contexts.join("tls").join(&id).join("docker");
     if host.is_empty() {
         return Ok(None);
     }
-    named(&host, files.exists().then_some(&*files), by).map(Some)
+    parse_host(&host, tls_dir.exists().then_some(&*tls_dir), by).map(Some)
 }
 
-/// Parses an engine's address, and reads its certificates from `files`.
-fn named(host: &str, files: Option<&Path>, by: String) -> Result<Found, Failure> {
-    let refuse = |why: &str| refused(format!("{by} names {host}: {why}"));
+/// Parses an engine's address, and reads its certificates from `tls_dir`.
+fn parse_host(host: &str, tls_dir: Option<&Path>, by: String) -> Result<Found, Failure> {
+    let invalid = |reason: &str| refused(format!("{by} names {host}: {reason}"));
     let host = match host.split_once("://") {
         Some(("unix", path)) if path.starts_with('/') => return Ok(Found { host: host.to_owned(), tls: None, by }),
         Some(("tcp" | "http" | "https", address)) => address,
         Some(("ssh", _)) => {
-            return Err(refuse(
+            return Err(invalid(
                 "engines over SSH are not supported: run a node on that machine, or let the engine listen with TLS",
             ));
         }
         None if !host.starts_with('/') => host,
-        _ => return Err(refuse("expected unix:///PATH or tcp://HOST:PORT")),
+        _ => return Err(invalid("expected unix:///PATH or tcp://HOST:PORT")),
     };
 
     let address = host.trim_end_matches('/');
     let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    let port = if files.is_some() { 2376 } else { 2375 };
+    let port = if tls_dir.is_some() { 2376 } else { 2375 };
     let address = if has_port { address.to_owned() } else { format!("{address}:{port}") };
 
-    let text = |files: &Path, name: &str| {
-        let path = files.join(name);
-        fs::read_to_string(&path).map_err(|error| refuse(&format!("{}: {error}", path.display())))
+    let text = |tls_dir: &Path, name: &str| {
+        let path = tls_dir.join(name);
+        fs::read_to_string(&path).map_err(|error| invalid(&format!("{}: {error}", path.display())))
     };
-    let read = |files| -> Result<Tls, Failure> {
-        let key = text(files, "key.pem")?.into();
-        Ok(Tls { authority: text(files, "ca.pem")?, certificate: text(files, "cert.pem")?, key })
+    let read = |tls_dir| -> Result<Tls, Failure> {
+        let key = text(tls_dir, "key.pem")?.into();
+        Ok(Tls { authority: text(tls_dir, "ca.pem")?, certificate: text(tls_dir, "cert.pem")?, key })
     };
-    let tls = files.map(read).transpose()?;
+    let tls = tls_dir.map(read).transpose()?;
 
     Ok(Found { host: format!("tcp://{address}"), tls, by })
 }
@@ -146,9 +146,13 @@ fn named(host: &str, files: Option<&Path>, by: String) -> Result<Found, Failure>
 fn rootless(directory: Option<String>) -> Option<Found> {
     let directory = directory.map_or_else(|| Path::new("/run/user").join(getuid().to_string()), PathBuf::from);
     let socket = directory.join("docker.sock");
-    let answers = |socket: &Path| UnixStream::connect(socket).is_ok();
-    let is_own = !answers(Path::new(SOCKET)) && answers(&socket);
-    is_own.then(|| Found { host: format!("unix://{}", socket.display()), tls: None, by: "your own engine".to_owned() })
+    let is_listening = |socket: &Path| UnixStream::connect(socket).is_ok();
+    let use_rootless = !is_listening(Path::new(SOCKET)) && is_listening(&socket);
+    use_rootless.then(|| Found {
+        host: format!("unix://{}", socket.display()),
+        tls: None,
+        by: "your own engine".to_owned(),
+    })
 }
 
 /// A JSON file; `None` if it is missing.
@@ -167,7 +171,7 @@ mod tests {
 
     fn find_with(variables: &[(&str, &str)]) -> Result<Option<(String, bool, String)>, String> {
         let variable =
-            |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).into());
+            |name: &str| variables.iter().find(|(metadata, _)| *metadata == name).map(|(_, value)| (*value).into());
         let found = find(variable).map_err(|failure| failure.words)?;
         Ok(found.map(|found| (found.host, found.tls.is_some(), found.by)))
     }
@@ -180,10 +184,10 @@ mod tests {
         assert_eq!(host("tcp://docker:2375"), found("tcp://docker:2375"));
         assert_eq!(host("tcp://docker/"), found("tcp://docker:2375"));
         assert_eq!(host("docker:2375"), found("tcp://docker:2375"));
-        assert!(host("ssh://user@host").is_err_and(|words| words.contains("SSH")));
-        assert!(host("npipe:////./pipe/docker").is_err_and(|words| words.contains("expected unix:///PATH")));
+        assert!(host("ssh://user@host").is_err_and(|message| message.contains("SSH")));
+        assert!(host("npipe:////./pipe/docker").is_err_and(|message| message.contains("expected unix:///PATH")));
         let tls = [("DOCKER_HOST", "tcp://a"), ("DOCKER_TLS_VERIFY", "1"), ("DOCKER_CERT_PATH", "/nowhere")];
-        assert!(find_with(&tls).is_err_and(|words| words.contains("/nowhere/key.pem")));
+        assert!(find_with(&tls).is_err_and(|message| message.contains("/nowhere/key.pem")));
     }
 
     #[test]
@@ -213,6 +217,6 @@ mod tests {
         let config = config.to_str().unwrap();
         assert_eq!(find_with(&[("DOCKER_CONFIG", config)]), far(true));
         fs::write(Path::new(config).join("config.json"), "{").unwrap();
-        assert!(find_with(&[("HOME", home)]).is_err_and(|words| words.contains("config.json")));
+        assert!(find_with(&[("HOME", home)]).is_err_and(|message| message.contains("config.json")));
     }
 }

@@ -6,8 +6,8 @@ use bollard::{auth::DockerCredentials, models::CreateImageInfo, query_parameters
 use futures::StreamExt as _;
 use tokio::time::{Instant, timeout_at};
 
-use super::{client::Client, refusal::Refusal};
-use crate::{Failure, FailureKind, PullPolicy, Step, Steps, WorkerSpec, check_image, words::blamed_image};
+use super::{client::Client, refusal::ApiError};
+use crate::{Failure, FailureKind, PullPolicy, Step, Steps, WorkerSpec, check_image, words::classify_pull_error};
 
 /// How long a download may make no progress.
 const DOWNLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -16,11 +16,11 @@ const UNPACK_STALL_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 /// Pulls the image as the pull policy requires, and checks that it runs on the engine's architecture.
 pub(super) async fn ensure(client: &Client, spec: &WorkerSpec, steps: Steps<'_>) -> Result<(), Failure> {
-    let missing = |why: &str| Failure::new(FailureKind::ImageMissing, format!("{}: {why}", spec.image));
+    let missing = |reason: &str| Failure::new(FailureKind::ImageMissing, format!("{}: {reason}", spec.image));
     check_image(&spec.image).map_err(|expected| missing(&format!("expected {expected}")))?;
 
-    let known = if spec.pull == PullPolicy::Always { None } else { client.image(&spec.image).await? };
-    let image = match known {
+    let cached = if spec.pull == PullPolicy::Always { None } else { client.image(&spec.image).await? };
+    let image = match cached {
         Some(image) => image,
         None if spec.pull == PullPolicy::Never => {
             return Err(missing("the engine does not have it, and the pull policy is `never`"));
@@ -40,8 +40,8 @@ pub(super) async fn ensure(client: &Client, spec: &WorkerSpec, steps: Steps<'_>)
     if runs_on(&image_arch, &engine_arch) {
         return Ok(());
     }
-    let words = format!("{} is for {image_arch}, but the engine's architecture is {engine_arch}", spec.image);
-    Err(Failure::new(FailureKind::WrongArchitecture, words))
+    let message = format!("{} is for {image_arch}, but the engine's architecture is {engine_arch}", spec.image);
+    Err(Failure::new(FailureKind::WrongArchitecture, message))
 }
 
 async fn pull(client: &Client, spec: &WorkerSpec) -> Result<(), Failure> {
@@ -55,19 +55,19 @@ async fn pull(client: &Client, spec: &WorkerSpec) -> Result<(), Failure> {
 
     let mut updates = client.docker.create_image(Some(options), None, credentials);
     let mut layers = Layers::default();
-    let mut by = Instant::now() + DOWNLOAD_STALL_TIMEOUT;
+    let mut deadline = Instant::now() + DOWNLOAD_STALL_TIMEOUT;
     loop {
-        match timeout_at(by, updates.next()).await {
+        match timeout_at(deadline, updates.next()).await {
             Ok(None) => return Ok(()),
-            Ok(Some(Ok(news))) => {
-                if layers.note(news) {
-                    by = Instant::now() + layers.stall_timeout();
+            Ok(Some(Ok(update))) => {
+                if layers.record(update) {
+                    deadline = Instant::now() + layers.stall_timeout();
                 }
             }
-            Ok(Some(Err(error))) => return Err(blame(&spec.image, error.into())),
+            Ok(Some(Err(error))) => return Err(classify(&spec.image, error.into())),
             Err(_) => {
-                let words = format!("the pull of {} made no progress for {:?}", spec.image, layers.stall_timeout());
-                return Err(Failure::new(FailureKind::StartTimeout, words));
+                let message = format!("the pull of {} made no progress for {:?}", spec.image, layers.stall_timeout());
+                return Err(Failure::new(FailureKind::StartTimeout, message));
             }
         }
     }
@@ -79,26 +79,27 @@ struct Layers(HashMap<String, (String, Option<i64>)>);
 
 impl Layers {
     /// Records an update, and returns whether it shows progress.
-    fn note(&mut self, news: CreateImageInfo) -> bool {
-        let Some(layer) = news.id else { return true };
-        let at = (news.status.unwrap_or_default(), news.progress_detail.and_then(|progress| progress.current));
-        self.0.insert(layer, at.clone()) != Some(at)
+    fn record(&mut self, update: CreateImageInfo) -> bool {
+        let Some(layer) = update.id else { return true };
+        let progress =
+            (update.status.unwrap_or_default(), update.progress_detail.and_then(|progress| progress.current));
+        self.0.insert(layer, progress.clone()) != Some(progress)
     }
 
     fn stall_timeout(&self) -> Duration {
         let any_layer_in = |prefixes: &[&str]| {
             self.0.values().any(|(status, _)| prefixes.iter().any(|prefix| status.starts_with(prefix)))
         };
-        let downloads = any_layer_in(&["Pulling fs layer", "Waiting", "Downloading", "Retrying"]);
-        let unpacks = any_layer_in(&["Verifying", "Download complete", "Extracting"]);
-        if unpacks && !downloads { UNPACK_STALL_TIMEOUT } else { DOWNLOAD_STALL_TIMEOUT }
+        let is_downloading = any_layer_in(&["Pulling fs layer", "Waiting", "Downloading", "Retrying"]);
+        let is_unpacking = any_layer_in(&["Verifying", "Download complete", "Extracting"]);
+        if is_unpacking && !is_downloading { UNPACK_STALL_TIMEOUT } else { DOWNLOAD_STALL_TIMEOUT }
     }
 }
 
 /// Classifies a failed pull: the image's fault, or transient.
-fn blame(image: &str, refusal: Refusal) -> Failure {
-    let failure = refusal.or_kind(FailureKind::StartTimeout);
-    match (failure.kind, blamed_image(&failure.words)) {
+fn classify(image: &str, error: ApiError) -> Failure {
+    let failure = error.or_kind(FailureKind::StartTimeout);
+    match (failure.kind, classify_pull_error(&failure.words)) {
         (FailureKind::StartTimeout, Some(kind)) | (FailureKind::NotAllowed, Some(kind @ FailureKind::ImageDenied)) => {
             Failure { kind, ..failure }
         }
@@ -158,7 +159,7 @@ mod tests {
     /// it.
     #[test]
     fn only_a_registry_that_knows_or_gives_no_image_blames_it() {
-        for (words, kind) in [
+        for (message, kind) in [
             (
                 r#"failed to resolve reference "docker.io/library/nothing:here": docker.io/library/nothing:here: not found"#,
                 FailureKind::ImageMissing,
@@ -189,8 +190,8 @@ mod tests {
             ("content digest sha256:00: not found", FailureKind::StartTimeout),
         ] {
             for status_code in [403, 404, 500] {
-                let error = Error::DockerResponseServerError { status_code, message: words.to_owned() };
-                let failure = blame("r.example/a:1", error.into());
+                let error = Error::DockerResponseServerError { status_code, message: message.to_owned() };
+                let failure = classify("r.example/a:1", error.into());
                 // An engine's own 403 says that this node may not ask it.
                 let is_own = status_code == 403 && kind != FailureKind::ImageDenied;
                 assert_eq!(failure.kind, if is_own { FailureKind::NotAllowed } else { kind }, "{failure}");
@@ -207,13 +208,15 @@ mod tests {
             ..CreateImageInfo::default()
         };
         let mut layers = Layers::default();
-        assert!(layers.note(said("12", "Pulling from debian", None)));
+        assert!(layers.record(said("12", "Pulling from debian", None)));
         assert_eq!(layers.stall_timeout(), DOWNLOAD_STALL_TIMEOUT);
-        assert!(layers.note(said("a", "Downloading", Some(1))) && layers.note(said("b", "Download complete", None)));
-        assert!(!layers.note(said("a", "Downloading", Some(1))));
-        assert!(layers.note(said("a", "Downloading", Some(2))));
+        assert!(
+            layers.record(said("a", "Downloading", Some(1))) && layers.record(said("b", "Download complete", None))
+        );
+        assert!(!layers.record(said("a", "Downloading", Some(1))));
+        assert!(layers.record(said("a", "Downloading", Some(2))));
         assert_eq!(layers.stall_timeout(), DOWNLOAD_STALL_TIMEOUT);
-        assert!(layers.note(said("a", "Extracting", Some(1))));
+        assert!(layers.record(said("a", "Extracting", Some(1))));
         assert_eq!(layers.stall_timeout(), UNPACK_STALL_TIMEOUT);
     }
 }

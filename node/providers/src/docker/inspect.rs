@@ -2,7 +2,7 @@
 
 use bollard::models::{ContainerInspectResponse, ContainerState, ContainerStateStatusEnum as Status};
 
-use super::container::{WORKER_ID, owner_labels};
+use super::container::{WORKER_ID_LABEL, owner_labels};
 use crate::{Exit, Failure, FailureKind, Observed, Owner, Phase};
 
 /// The status of a container. Fails if the container belongs to another owner.
@@ -11,10 +11,10 @@ pub(super) fn observe(owner: &Owner, container: &ContainerInspectResponse) -> Re
     let labels = container.config.as_ref().and_then(|config| config.labels.as_ref());
     let label = |key: &str| labels.and_then(|labels| labels.get(key));
     let is_ours = owner_labels(owner).iter().all(|(key, value)| label(key) == Some(value));
-    let Some(worker) = label(WORKER_ID).filter(|_| is_ours) else {
+    let Some(worker) = label(WORKER_ID_LABEL).filter(|_| is_ours) else {
         let name = container.name.as_deref().unwrap_or_default().trim_start_matches('/');
-        let words = format!("the container {name} ({id}) does not belong to this provider of this cluster");
-        return Err(Failure::new(FailureKind::NotAllowed, words));
+        let message = format!("the container {name} ({id}) does not belong to this provider of this cluster");
+        return Err(Failure::new(FailureKind::NotAllowed, message));
     };
 
     let state = container.state.clone().unwrap_or_default();

@@ -26,7 +26,7 @@ pub const KIND: Kind = Kind {
         Setting::secret("certificate", "tcp only: secret with the client certificate"),
         Setting::secret("key", "tcp only: secret with this certificate's private key"),
     ],
-    make,
+    make: build,
 };
 
 fn remote_host(settings: &Settings) -> Option<&str> {
@@ -39,8 +39,8 @@ pub(super) fn is_loopback(address: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|host| host.is_loopback())
 }
 
-fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
-    let path = settings.agent(&kit);
+fn build(settings: &Settings, context: Kit) -> Result<Arc<dyn Provider>, Failure> {
+    let path = settings.agent(&context);
     let agent =
         Agent::read(&path).map_err(|error| refused(format!("the agent for workers, {}: {error}", path.display())))?;
 
@@ -55,7 +55,7 @@ fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
     };
 
     let network = settings.get("network").map(str::to_owned);
-    Ok(Arc::new(Docker::new(DockerSettings { owner: kit.owner, engine, network, agent })))
+    Ok(Arc::new(Docker::new(DockerSettings { owner: context.owner, engine, network, agent })))
 }
 
 fn tls_credentials(settings: &Settings) -> Result<Tls, Failure> {

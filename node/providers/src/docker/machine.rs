@@ -9,13 +9,13 @@ use bollard::{
 
 use super::{
     client::{CALL_TIMEOUT, Client},
-    container::GPUS,
+    container::GPUS_LABEL,
 };
 use crate::{Capabilities, Failure};
 
 #[derive(Clone, Debug)]
 pub(super) struct Machine {
-    pub(super) offer: Capabilities,
+    pub(super) capabilities: Capabilities,
     pub(super) limits: Limits,
 }
 
@@ -39,9 +39,10 @@ impl Limits {
         };
 
         let known = [("CPU", limits.cpu), ("memory", limits.memory), ("process", limits.processes)];
-        let lacking: Vec<_> = known.into_iter().filter(|(_, there)| !there).map(|(name, _)| name).collect();
-        if !lacking.is_empty() {
-            let limits = lacking.join(", ");
+        let unsupported: Vec<_> =
+            known.into_iter().filter(|(_, is_supported)| !is_supported).map(|(name, _)| name).collect();
+        if !unsupported.is_empty() {
+            let limits = unsupported.join(", ");
             tracing::warn!(
                 limits,
                 "the Docker engine cannot set these limits: workers may use all resources of its machine"
@@ -52,12 +53,12 @@ impl Limits {
 }
 
 impl Machine {
-    pub(super) async fn ask(client: &Client) -> Result<Self, Failure> {
+    pub(super) async fn fetch(client: &Client) -> Result<Self, Failure> {
         let info = client.call(CALL_TIMEOUT, client.docker.info()).await?;
         let architecture = client.architecture().await?;
 
         let limits = Limits::of(&info);
-        let offer = Capabilities {
+        let capabilities = Capabilities {
             cpu_millis: info.ncpu.and_then(|cores| u64::try_from(cores).ok()).map(|cores| cores * 1_000),
             memory: info.mem_total.and_then(|bytes| u64::try_from(bytes).ok()),
             gpus: None,
@@ -65,7 +66,7 @@ impl Machine {
             architectures: architecture.into_iter().collect(),
             workers: None,
         };
-        Ok(Self { offer, limits })
+        Ok(Self { capabilities, limits })
     }
 }
 
@@ -74,15 +75,15 @@ impl Machine {
 /// GPUs are requested by index, because an engine that is given only a count assigns the same GPUs to every container.
 /// The engine does not report how many it has, but fails to start a container whose GPU does not exist.
 pub(super) async fn free_gpus(client: &Client, wanted: u32) -> Result<Vec<String>, Failure> {
-    let filters = HashMap::from([("label", vec![GPUS])]);
+    let filters = HashMap::from([("label", vec![GPUS_LABEL])]);
     let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
     let containers = client.call(CALL_TIMEOUT, client.docker.list_containers(Some(options))).await?;
 
-    let has_ended = |state: Option<State>| matches!(state, Some(State::EXITED | State::DEAD));
+    let has_exited = |state: Option<State>| matches!(state, Some(State::EXITED | State::DEAD));
     let taken: BTreeSet<u32> = containers
         .into_iter()
-        .filter(|container| !has_ended(container.state))
-        .filter_map(|container| container.labels?.remove(GPUS))
+        .filter(|container| !has_exited(container.state))
+        .filter_map(|container| container.labels?.remove(GPUS_LABEL))
         .flat_map(|gpus| gpus.split(',').filter_map(|gpu| gpu.parse().ok()).collect::<Vec<_>>())
         .collect();
 

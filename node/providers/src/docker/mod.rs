@@ -39,7 +39,7 @@ use bollard::query_parameters::{
 use futures::FutureExt as _;
 use tokio::{sync::OnceCell, time::Instant};
 
-pub(crate) use self::agent::needs_libraries;
+pub(crate) use self::agent::is_dynamically_linked;
 pub use self::{
     agent::Agent,
     container::NO_NEW_PRIVILEGES,
@@ -51,7 +51,7 @@ pub use self::{
 use self::{
     client::{CALL_TIMEOUT, Client},
     machine::Machine,
-    refusal::Refusal,
+    refusal::ApiError,
 };
 use crate::{
     Answer, Capabilities, Failure, FailureKind, Health, Observed, Owner, Provider, Steps, WorkerEntry, WorkerHealth,
@@ -69,7 +69,7 @@ const BRIDGE: &str = "bridge";
 #[derive(Clone, Debug)]
 pub struct Docker {
     settings: Settings,
-    maker: agent::LoaderOwner,
+    loader_owner: agent::LoaderOwner,
     /// The resources of the engine's machine, cached on first use.
     machine: Arc<OnceCell<Machine>>,
 }
@@ -87,7 +87,7 @@ pub struct Settings {
 impl Docker {
     #[must_use]
     pub fn new(settings: Settings) -> Self {
-        Self { maker: agent::LoaderOwner::new(&settings.owner), settings, machine: Arc::default() }
+        Self { loader_owner: agent::LoaderOwner::new(&settings.owner), settings, machine: Arc::default() }
     }
 
     /// The address of the engine's machine on the workers' network. Workers of a local engine reach a node there, if
@@ -122,23 +122,23 @@ impl Docker {
     }
 
     /// The container's status, if it exists. Fails if the container belongs to another owner.
-    async fn own(&self, client: &Client, id: &str) -> Result<Option<Observed>, Failure> {
+    async fn observe_owned(&self, client: &Client, id: &str) -> Result<Option<Observed>, Failure> {
         let Some(container) = client.inspect(id).await? else { return Ok(None) };
         inspect::observe(&self.settings.owner, &container).map(Some)
     }
 
     async fn read_status(&self, worker: &str) -> Result<Option<Observed>, Failure> {
         let client = self.connect().await?;
-        let Some(mut observed) = self.own(&client, &worker_name(worker)).await? else { return Ok(None) };
+        let Some(mut observed) = self.observe_owned(&client, &worker_name(worker)).await? else { return Ok(None) };
         if observed.words.is_empty() && observed.failure().is_some() {
             observed.words = client.tail(&observed.id, 1).await?.pop().unwrap_or_default();
         }
         Ok(Some(observed))
     }
 
-    async fn end(&self, id: &str) -> Result<(), Failure> {
+    async fn stop_worker(&self, id: &str) -> Result<(), Failure> {
         let client = self.connect().await?;
-        if self.own(&client, id).await?.is_none() {
+        if self.observe_owned(&client, id).await?.is_none() {
             return Ok(());
         }
 
@@ -146,27 +146,27 @@ impl Docker {
         let options = StopContainerOptionsBuilder::default().t(grace).build();
         let stopped =
             client.call(STOP_GRACE_PERIOD + CALL_TIMEOUT, client.docker.stop_container(id, Some(options))).await;
-        stopped.or_else(Refusal::unless_gone).map_err(Failure::from)
+        stopped.or_else(ApiError::ignore_not_found).map_err(Failure::from)
     }
 
     async fn remove(&self, id: &str) -> Result<(), Failure> {
         let client = self.connect().await?;
-        let by = Instant::now() + REMOVE_TIMEOUT;
+        let deadline = Instant::now() + REMOVE_TIMEOUT;
 
-        while self.own(&client, id).await?.is_some() {
+        while self.observe_owned(&client, id).await?.is_some() {
             let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
             match client.call(REMOVE_TIMEOUT, client.docker.remove_container(id, Some(options))).await {
                 // Another caller is removing the container. Wait until it is gone.
-                Err(refusal) if refusal.is_conflict() && Instant::now() < by => {
+                Err(error) if error.is_conflict() && Instant::now() < deadline => {
                     tokio::time::sleep(client::POLL_INTERVAL).await;
                 }
-                removed => return removed.or_else(Refusal::unless_gone).map_err(Failure::from),
+                removed => return removed.or_else(ApiError::ignore_not_found).map_err(Failure::from),
             }
         }
         Ok(())
     }
 
-    async fn find_all(&self) -> Result<Vec<WorkerEntry>, Failure> {
+    async fn list_workers(&self) -> Result<Vec<WorkerEntry>, Failure> {
         let client = self.connect().await?;
         let labels = container::owner_labels(&self.settings.owner).map(|(key, value)| format!("{key}={value}"));
         let filters = HashMap::from([("label".to_owned(), labels.to_vec())]);
@@ -174,25 +174,25 @@ impl Docker {
         let containers = client.call(CALL_TIMEOUT, client.docker.list_containers(Some(options))).await?;
 
         let listed = containers.into_iter().filter_map(|container| {
-            Some(WorkerEntry { id: container.id?, worker: container.labels?.remove(container::WORKER_ID)? })
+            Some(WorkerEntry { id: container.id?, worker: container.labels?.remove(container::WORKER_ID_LABEL)? })
         });
         Ok(listed.collect())
     }
 
     async fn machine(&self, client: &Client) -> Result<&Machine, Failure> {
-        self.machine.get_or_try_init(|| Machine::ask(client)).await
+        self.machine.get_or_try_init(|| Machine::fetch(client)).await
     }
 
-    async fn offer(&self) -> Result<Capabilities, Failure> {
-        Ok(self.machine(&self.connect().await?).await?.offer.clone())
+    async fn fetch_capabilities(&self) -> Result<Capabilities, Failure> {
+        Ok(self.machine(&self.connect().await?).await?.capabilities.clone())
     }
 
-    async fn ask(&self) -> Result<Health, Failure> {
+    async fn probe(&self) -> Result<Health, Failure> {
         self.settings.agent.check()?;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let client = self.connect().await?;
         let version = client.call(CALL_TIMEOUT, client.docker.version()).await?;
-        Ok(Health { version: version.version.unwrap_or_default(), took: begun.elapsed() })
+        Ok(Health { version: version.version.unwrap_or_default(), took: started_at.elapsed() })
     }
 }
 
@@ -213,13 +213,13 @@ impl WorkerProviderIdentity for Docker {
     }
 
     fn capabilities(&self) -> Answer<'_, Capabilities> {
-        self.offer().boxed()
+        self.fetch_capabilities().boxed()
     }
 }
 
 impl WorkerLifecycle for Docker {
     fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: Steps<'a>) -> Answer<'a, Observed> {
-        self.make(spec, steps).boxed()
+        self.create_worker(spec, steps).boxed()
     }
 
     fn status<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Observed>> {
@@ -227,7 +227,7 @@ impl WorkerLifecycle for Docker {
     }
 
     fn stop<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
-        self.end(id).boxed()
+        self.stop_worker(id).boxed()
     }
 
     fn destroy<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
@@ -235,13 +235,13 @@ impl WorkerLifecycle for Docker {
     }
 
     fn list(&self) -> Answer<'_, Vec<WorkerEntry>> {
-        self.find_all().boxed()
+        self.list_workers().boxed()
     }
 }
 
 impl WorkerHealth for Docker {
     fn check(&self) -> Answer<'_, Health> {
-        self.ask().boxed()
+        self.probe().boxed()
     }
 }
 
@@ -249,7 +249,7 @@ impl WorkerLogs for Docker {
     fn tail<'a>(&'a self, id: &'a str, lines: u32) -> Answer<'a, Vec<String>> {
         async move {
             let client = self.connect().await?;
-            match self.own(&client, id).await? {
+            match self.observe_owned(&client, id).await? {
                 Some(observed) => client.tail(&observed.id, lines).await,
                 None => Ok(Vec::new()),
             }

@@ -4,11 +4,11 @@ use std::{error::Error as _, io, time::Duration};
 
 use bollard::errors::Error;
 
-use crate::{Failure, FailureKind, words::known};
+use crate::{Failure, FailureKind, words::classify_common};
 
 /// A call that the engine has rejected or not answered.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(super) struct ApiError {
     /// The HTTP status, if the engine responded.
     status: Option<u16>,
     /// The underlying I/O error, if any.
@@ -16,13 +16,13 @@ pub(super) struct Refusal {
     failure: Failure,
 }
 
-impl Refusal {
-    pub(super) fn late(within: Duration) -> Self {
-        let failure = Failure::new(FailureKind::Unreachable, format!("no answer within {within:?}"));
+impl ApiError {
+    pub(super) fn timed_out(time_limit: Duration) -> Self {
+        let failure = Failure::new(FailureKind::Unreachable, format!("no answer within {time_limit:?}"));
         Self { status: None, cause: Some(io::ErrorKind::TimedOut), failure }
     }
 
-    pub(super) fn is_missing(&self) -> bool {
+    pub(super) fn is_not_found(&self) -> bool {
         self.status == Some(404)
     }
 
@@ -32,13 +32,13 @@ impl Refusal {
     }
 
     /// Whether the call timed out, in which case it may or may not have taken effect.
-    pub(super) fn is_late(&self) -> bool {
+    pub(super) fn is_timeout(&self) -> bool {
         self.cause == Some(io::ErrorKind::TimedOut)
     }
 
     /// Stopping or removing an object that is gone is not a failure.
-    pub(super) fn unless_gone(self) -> Result<(), Self> {
-        if self.is_missing() { Ok(()) } else { Err(self) }
+    pub(super) fn ignore_not_found(self) -> Result<(), Self> {
+        if self.is_not_found() { Ok(()) } else { Err(self) }
     }
 
     /// Converts to a failure, which gets `kind` unless the engine's message implies a specific kind.
@@ -47,21 +47,21 @@ impl Refusal {
     }
 }
 
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Self {
-        refusal.failure
+impl From<ApiError> for Failure {
+    fn from(error: ApiError) -> Self {
+        error.failure
     }
 }
 
-impl From<Error> for Refusal {
+impl From<Error> for ApiError {
     fn from(error: Error) -> Self {
         match error {
             Error::DockerResponseServerError { status_code, message } => {
-                let kind = if status_code == 403 { FailureKind::NotAllowed } else { kind_of(&message) };
+                let kind = if status_code == 403 { FailureKind::NotAllowed } else { classify(&message) };
                 Self { status: Some(status_code), cause: None, failure: Failure::new(kind, message) }
             }
             Error::DockerStreamError { error } => {
-                Self { status: None, cause: None, failure: Failure::new(kind_of(&error), error) }
+                Self { status: None, cause: None, failure: Failure::new(classify(&error), error) }
             }
             Error::SocketNotFoundError(path) => {
                 let failure = Failure::new(FailureKind::Unreachable, format!("{path} does not exist"));
@@ -71,11 +71,11 @@ impl From<Error> for Refusal {
             | Error::HyperResponseError { .. }
             | Error::HyperLegacyError { .. }
             | Error::RequestTimeoutError => {
-                let (words, cause) = causes(&error);
+                let (message, cause) = root_cause(&error);
                 // A remote engine rejects a client certificate with a TLS alert.
-                let is_refused = words.contains("received fatal alert");
+                let is_refused = message.contains("received fatal alert");
                 let kind = if is_refused { FailureKind::NotAllowed } else { FailureKind::Unreachable };
-                Self { status: None, cause, failure: Failure::new(kind, words) }
+                Self { status: None, cause, failure: Failure::new(kind, message) }
             }
             other => Self { status: None, cause: None, failure: Failure::new(FailureKind::Refused, other.to_string()) },
         }
@@ -83,20 +83,20 @@ impl From<Error> for Refusal {
 }
 
 /// The message of an error's root cause, and its I/O error kind. The outer errors only say that a request failed.
-fn causes(error: &Error) -> (String, Option<io::ErrorKind>) {
-    let mut words = error.to_string();
+fn root_cause(error: &Error) -> (String, Option<io::ErrorKind>) {
+    let mut message = error.to_string();
     let mut kind = None;
     let mut next = error.source();
     while let Some(cause) = next {
-        words = cause.to_string();
+        message = cause.to_string();
         kind = cause.downcast_ref::<io::Error>().map(io::Error::kind).or(kind);
         next = cause.source();
     }
-    (words, kind)
+    (message, kind)
 }
 
-fn kind_of(words: &str) -> FailureKind {
-    known(words).unwrap_or(FailureKind::Refused)
+fn classify(message: &str) -> FailureKind {
+    classify_common(message).unwrap_or(FailureKind::Refused)
 }
 
 #[cfg(test)]
@@ -106,7 +106,7 @@ mod tests {
     #[test]
     fn the_words_of_engines_are_understood() {
         // As Docker 20.10 to 28 say it.
-        for (words, kind) in [
+        for (message, kind) in [
             ("write /a: no space left on device", FailureKind::DiskFull),
             ("toomanyrequests: You have reached your unauthenticated pull rate limit.", FailureKind::Quota),
             ("could not select device driver \"\" with capabilities: [[gpu]]", FailureKind::NoGpu),
@@ -115,9 +115,9 @@ mod tests {
             ("no matching manifest for linux/amd64 in the manifest list entries", FailureKind::WrongArchitecture),
             ("conflict: a name is taken", FailureKind::Refused),
         ] {
-            let refusal =
-                Refusal::from(Error::DockerResponseServerError { status_code: 500, message: words.to_owned() });
-            assert_eq!(Failure::from(refusal), Failure::new(kind, words));
+            let error =
+                ApiError::from(Error::DockerResponseServerError { status_code: 500, message: message.to_owned() });
+            assert_eq!(Failure::from(error), Failure::new(kind, message));
         }
     }
 }

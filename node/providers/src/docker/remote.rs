@@ -39,7 +39,7 @@ impl Remote {
     /// Builds a client without connecting. Each request opens its own connection, as bollard does for Unix sockets.
     pub(super) fn client(&self, header_timeout: u64) -> Result<Docker, Failure> {
         let unusable =
-            |why: String| Failure::new(FailureKind::NotAllowed, format!("the engine at {}: {why}", self.address));
+            |reason: String| Failure::new(FailureKind::NotAllowed, format!("the engine at {}: {reason}", self.address));
 
         let host = self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();

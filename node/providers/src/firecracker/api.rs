@@ -19,18 +19,19 @@ pub(super) const SOCKET: &str = "api.socket";
 /// Firecracker normally responds immediately.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn answers(jail: &Path) -> bool {
+pub(super) async fn is_listening(jail: &Path) -> bool {
     connect(jail).await.is_ok()
 }
 
-pub(super) async fn act(jail: &Path, action: &str) -> Result<(), Failure> {
+pub(super) async fn send_action(jail: &Path, action: &str) -> Result<(), Failure> {
     put(jail, "actions", &json!({ "action_type": action })).await
 }
 
 pub(super) async fn put(jail: &Path, path: &str, body: &Value) -> Result<(), Failure> {
-    let broken = |error: hyper::Error| Failure::new(FailureKind::Unreachable, format!("Firecracker: {error}"));
-    let called = async {
-        let (mut sender, connection) = http1::handshake(TokioIo::new(connect(jail).await?)).await.map_err(broken)?;
+    let unreachable = |error: hyper::Error| Failure::new(FailureKind::Unreachable, format!("Firecracker: {error}"));
+    let call = async {
+        let (mut sender, connection) =
+            http1::handshake(TokioIo::new(connect(jail).await?)).await.map_err(unreachable)?;
         // The task exits when `sender` is dropped.
         tokio::spawn(connection);
 
@@ -38,12 +39,12 @@ pub(super) async fn put(jail: &Path, path: &str, body: &Value) -> Result<(), Fai
             Request::put(format!("/{path}")).header(HOST, "localhost").header(CONTENT_TYPE, "application/json");
         let request =
             request.body(bollard::body_full(body.to_string().into())).map_err(|error| refused(error.to_string()))?;
-        let response = sender.send_request(request).await.map_err(broken)?;
+        let response = sender.send_request(request).await.map_err(unreachable)?;
         if response.status() == StatusCode::NO_CONTENT { Ok(()) } else { Err(fault(path, response).await) }
     };
 
-    let late = |_| Err(Failure::new(FailureKind::Unreachable, format!("Firecracker does not answer {path}")));
-    timeout(CALL_TIMEOUT, called).await.unwrap_or_else(late)
+    let timed_out = |_| Err(Failure::new(FailureKind::Unreachable, format!("Firecracker does not answer {path}")));
+    timeout(CALL_TIMEOUT, call).await.unwrap_or_else(timed_out)
 }
 
 /// Connects through `/proc/self/fd`, because a socket path is limited to 107 bytes and a jail's path is longer.
@@ -64,7 +65,7 @@ async fn fault(path: &str, response: Response<Incoming>) -> Failure {
     }
 
     let fault: Value = serde_json::from_slice(&text).unwrap_or_default();
-    let words =
+    let message =
         fault["fault_message"].as_str().map_or_else(|| String::from_utf8_lossy(&text).into_owned(), str::to_owned);
-    refused(format!("Firecracker refuses {path} ({}): {words}", head.status.as_u16()))
+    refused(format!("Firecracker refuses {path} ({}): {message}", head.status.as_u16()))
 }

@@ -19,9 +19,9 @@ use super::{
 };
 use crate::{
     AGENT_MEMORY, Failure, FailureKind, WorkerSpec,
-    docker::needs_libraries,
+    docker::is_dynamically_linked,
     factory::refused,
-    process::{POLL_INTERVAL, WorkerDirectory, blocking, failed, launch},
+    process::{POLL_INTERVAL, WorkerDirectory, blocking, io_failure, launch},
 };
 
 /// Firecracker's limit of vCPUs.
@@ -37,7 +37,7 @@ const JAIL: &str = "root";
 const BOOTED: &str = "booted";
 /// The kernel command line: print little, exit instead of rebooting, and run the init that
 /// `scripts/firecracker/build-rootfs.sh` installs.
-const ARGUMENTS: &str = "console=ttyS0 reboot=k panic=1 pci=off quiet loglevel=1 init=/.hodei/init";
+const KERNEL_ARGUMENTS: &str = "console=ttyS0 reboot=k panic=1 pci=off quiet loglevel=1 init=/.hodei/init";
 
 /// The directory with all files that Firecracker may open.
 pub(super) fn jail(directory: &WorkerDirectory) -> PathBuf {
@@ -62,12 +62,13 @@ impl Firecracker {
         let path = directory.path.clone();
         let id = directory.record.id.clone();
         let image = image.to_owned();
-        let wanted = spec.clone();
+        let owned_spec = spec.clone();
         let tap = blocking(move || {
             let user = network::user(&id);
             let tap = network::add(&id, options.gateway, user)?;
-            let settings = drive::content(&wanted, tap.address, options.gateway);
-            fill(&path.join(JAIL), &options, &image, &settings, user).map_err(|error| failed(&path, &error))?;
+            let settings = drive::content(&owned_spec, tap.address, options.gateway);
+            populate_jail(&path.join(JAIL), &options, &image, &settings, user)
+                .map_err(|error| io_failure(&path, &error))?;
             Ok(tap)
         })
         .await?;
@@ -86,24 +87,24 @@ impl Firecracker {
             api::put(&jail, path, &body).await?;
         }
 
-        api::act(&jail, "InstanceStart").await?;
-        fs::write(directory.path.join(BOOTED), "").map_err(|error| failed(&directory.path, &error))
+        api::send_action(&jail, "InstanceStart").await?;
+        fs::write(directory.path.join(BOOTED), "").map_err(|error| io_failure(&directory.path, &error))
     }
 }
 
 /// Waits until a new Firecracker process listens on its API socket.
 async fn wait_for_api(directory: &WorkerDirectory) -> Result<(), Failure> {
     let jail = jail(directory);
-    let begun = Instant::now();
+    let started_at = Instant::now();
 
-    while !api::answers(&jail).await {
-        if !directory.is_held()? {
+    while !api::is_listening(&jail).await {
+        if !directory.is_locked()? {
             let last_line = directory.tail(1).pop().unwrap_or_default();
             return Err(refused(format!("Firecracker exited at startup: {last_line}")));
         }
-        if begun.elapsed() > LISTEN_TIMEOUT {
-            let words = format!("Firecracker does not listen in {}", jail.display());
-            return Err(Failure::new(FailureKind::StartTimeout, words));
+        if started_at.elapsed() > LISTEN_TIMEOUT {
+            let message = format!("Firecracker does not listen in {}", jail.display());
+            return Err(Failure::new(FailureKind::StartTimeout, message));
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -119,7 +120,7 @@ fn requests(spec: &WorkerSpec, tap: &Tap) -> [(&'static str, Value); 5] {
             "machine-config",
             json!({ "vcpu_count": spec.size.cpu_millis.div_ceil(1_000).max(1), "mem_size_mib": memory >> 20 }),
         ),
-        ("boot-source", json!({ "kernel_image_path": "kernel", "boot_args": ARGUMENTS })),
+        ("boot-source", json!({ "kernel_image_path": "kernel", "boot_args": KERNEL_ARGUMENTS })),
         (
             "drives/rootfs",
             json!({ "drive_id": "rootfs", "path_on_host": "rootfs", "is_root_device": true, "is_read_only": false }),
@@ -133,7 +134,7 @@ fn requests(spec: &WorkerSpec, tap: &Tap) -> [(&'static str, Value); 5] {
 }
 
 /// Writes the kernel and the drives into the jail, owned by the jail's user. Blocking.
-fn fill(jail: &Path, options: &Options, image: &Path, settings: &[u8], user: u32) -> io::Result<()> {
+fn populate_jail(jail: &Path, options: &Options, image: &Path, settings: &[u8], user: u32) -> io::Result<()> {
     fs::create_dir_all(jail)?;
     copy(&options.kernel, &jail.join("kernel"))?;
     copy(image, &jail.join("rootfs"))?;
@@ -152,15 +153,15 @@ fn fill(jail: &Path, options: &Options, image: &Path, settings: &[u8], user: u32
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let mut command = Command::new("cp");
     command.args(["--sparse=always", "--reflink=auto", "--"]).arg(from).arg(to).stdin(Stdio::null());
-    let done = command.output()?;
-    if done.status.success() {
+    let output = command.output()?;
+    if output.status.success() {
         return Ok(());
     }
 
-    let said = String::from_utf8_lossy(&done.stderr).trim().to_owned();
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     let kind =
-        if said.ends_with("No space left on device") { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
-    Err(io::Error::new(kind, said))
+        if stderr.ends_with("No space left on device") { io::ErrorKind::StorageFull } else { io::ErrorKind::Other };
+    Err(io::Error::new(kind, stderr))
 }
 
 impl Options {
@@ -169,8 +170,8 @@ impl Options {
         let name = directory.path.file_name().unwrap_or_default().to_owned();
         let api = ["--api-sock".into(), api::SOCKET.into()];
         let Some(jailer) = &self.jailer else {
-            let there = ["env".into(), "-C".into(), JAIL.into(), self.binary.clone().into()];
-            return there.into_iter().chain(["--id".into(), name]).chain(api).collect();
+            let in_jail = ["env".into(), "-C".into(), JAIL.into(), self.binary.clone().into()];
+            return in_jail.into_iter().chain(["--id".into(), name]).chain(api).collect();
         };
 
         let user = OsString::from(network::user(&directory.record.id).to_string());
@@ -195,18 +196,18 @@ impl Options {
                 return Err(missing(&options.rootfs));
             }
 
-            let program = fs::read(&options.binary).map_err(|error| failed(&options.binary, &error))?;
-            if options.jailer.is_some() && needs_libraries(&program) {
-                let words =
+            let program = fs::read(&options.binary).map_err(|error| io_failure(&options.binary, &error))?;
+            if options.jailer.is_some() && is_dynamically_linked(&program) {
+                let message =
                     format!("{} is not linked statically, and its jail has no libraries", options.binary.display());
-                return Err(refused(words));
+                return Err(refused(message));
             }
 
             let kvm = Path::new("/dev/kvm");
-            File::options().read(true).write(true).open(kvm).map_err(|error| failed(kvm, &error))?;
+            File::options().read(true).write(true).open(kvm).map_err(|error| io_failure(kvm, &error))?;
 
             let output = Command::new(&options.binary).arg("--version").stdin(Stdio::null()).output();
-            let output = output.map_err(|error| failed(&options.binary, &error))?;
+            let output = output.map_err(|error| io_failure(&options.binary, &error))?;
             Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default().to_owned())
         })
         .await

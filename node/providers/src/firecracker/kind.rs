@@ -10,9 +10,9 @@ use crate::{
 
 /// The environment variable with Firecracker's path, which overrides the search in `PATH`. This is not a setting,
 /// because the right to add a provider must not allow running arbitrary programs.
-const BINARY: &str = "HODEI_FC_BIN";
+const BINARY_VARIABLE: &str = "HODEI_FC_BIN";
 /// The default of the setting `address`: the host's address on the workers' network.
-const GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 1);
+const DEFAULT_GATEWAY: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 1);
 
 /// Firecracker virtual machines.
 pub const KIND: Kind = Kind {
@@ -27,12 +27,13 @@ pub const KIND: Kind = Kind {
         Setting::plain("address", "this machine's address on the workers' network, a /16; default: 172.30.0.1"),
         Setting::plain("jailer", "no: run Firecracker without the jailer, which is for tests only"),
     ],
-    make,
+    make: build,
 };
 
-fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
+fn build(settings: &Settings, context: Kit) -> Result<Arc<dyn Provider>, Failure> {
     let path = |name| settings.get(name).map(PathBuf::from).ok_or_else(|| refused(format!("{name}: expected a path")));
-    let binary = binary().ok_or_else(|| refused(format!("install firecracker, or set {BINARY} to its path")))?;
+    let binary =
+        binary().ok_or_else(|| refused(format!("install firecracker, or set {BINARY_VARIABLE} to its path")))?;
     let jailer = match settings.get("jailer") {
         Some("no") => None,
         None | Some("yes") => Some(binary.with_file_name("jailer")),
@@ -40,23 +41,23 @@ fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
     };
     let gateway = match settings.get("address") {
         Some(text) => text.parse().map_err(|error| refused(format!("address: {text}: {error}")))?,
-        None => GATEWAY,
+        None => DEFAULT_GATEWAY,
     };
 
     let options = Options {
-        owner: kit.owner,
+        owner: context.owner,
         jailer,
         kernel: path("kernel")?,
         rootfs: path("rootfs")?,
         gateway,
-        directory: kit.directory,
+        directory: context.directory,
         binary,
     };
     Ok(Arc::new(Firecracker::new(options)))
 }
 
 fn binary() -> Option<PathBuf> {
-    if let Some(named) = env::var_os(BINARY).filter(|path| !path.is_empty()) {
+    if let Some(named) = env::var_os(BINARY_VARIABLE).filter(|path| !path.is_empty()) {
         return Some(named.into());
     }
     let path = env::var_os("PATH")?;

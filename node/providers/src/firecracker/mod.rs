@@ -37,11 +37,11 @@ use crate::{
 /// How long another call may take to boot a machine. After that, its node is assumed to have died.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The prefix of the line in which init prints the agent's exit code.
-const ENDED: &str = "hodei-init: exit code ";
+const EXIT_CODE_MARKER: &str = "hodei-init: exit code ";
 /// Marks the line with the cause of a kernel panic. Less useful lines follow it.
-const PANIC: &str = "Kernel panic";
+const PANIC_MARKER: &str = "Kernel panic";
 /// How many lines the kernel may print while the guest shuts down.
-const AFTER: u32 = 20;
+const MAX_SHUTDOWN_LINES: u32 = 20;
 
 /// Firecracker as a provider.
 #[derive(Clone, Debug)]
@@ -78,7 +78,7 @@ impl Firecracker {
         Self { options, processes }
     }
 
-    async fn make(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
+    async fn create_worker(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
         let image = self.options.image(spec)?;
         let directories = self.processes.directories.clone();
         let worker = spec.worker.clone();
@@ -87,7 +87,7 @@ impl Firecracker {
             steps(Step::Created);
         }
 
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
             let observed = observe(&directory)?;
             if observed.phase != Phase::Created {
@@ -104,7 +104,7 @@ impl Firecracker {
             }
 
             // Another call holds the lock and is booting the machine.
-            if begun.elapsed() > BOOT_TIMEOUT {
+            if started_at.elapsed() > BOOT_TIMEOUT {
                 self.remove(&directory.record.id).await?;
                 return Err(refused("the machine was started, but its node died before configuring it"));
             }
@@ -112,20 +112,20 @@ impl Firecracker {
         }
     }
 
-    async fn end(&self, id: &str) -> Result<(), Failure> {
+    async fn stop_worker(&self, id: &str) -> Result<(), Failure> {
         let directories = self.processes.directories.clone();
         let id = id.to_owned();
         let Some(directory) = blocking(move || directories.with_id(&id)).await? else { return Ok(()) };
 
         // On Ctrl-Alt-Del, init stops the agent. If the request fails, the machine has already exited or is killed
         // below.
-        if let Err(failure) = api::act(&boot::jail(&directory), "SendCtrlAltDel").await {
+        if let Err(failure) = api::send_action(&boot::jail(&directory), "SendCtrlAltDel").await {
             tracing::debug!(%failure, "cannot ask a machine to shut down");
         }
 
-        let begun = Instant::now();
-        while directory.is_held()? {
-            if begun.elapsed() > STOP_GRACE_PERIOD {
+        let started_at = Instant::now();
+        while directory.is_locked()? {
+            if started_at.elapsed() > STOP_GRACE_PERIOD {
                 return blocking(move || kill(&directory).map(drop)).await;
             }
             sleep(POLL_INTERVAL).await;
@@ -153,15 +153,15 @@ fn observe(directory: &WorkerDirectory) -> Result<Observed, Failure> {
         Phase::Running if !boot::is_booted(directory) => observed.phase = Phase::Created,
         // Firecracker exited cleanly, so the guest has shut down. The agent's exit code is on the console.
         Phase::Exited(Exit { code: 0, .. }) => {
-            let said = directory.tail(AFTER);
-            let ended = said.iter().rposition(|line| line.contains(ENDED));
-            let code = ended.and_then(|at| said[at].rsplit_once(ENDED)?.1.trim().parse().ok());
+            let console = directory.tail(MAX_SHUTDOWN_LINES);
+            let exit_line = console.iter().rposition(|line| line.contains(EXIT_CODE_MARKER));
+            let code = exit_line.and_then(|at| console[at].rsplit_once(EXIT_CODE_MARKER)?.1.trim().parse().ok());
             observed.phase = Phase::Exited(Exit { code: code.unwrap_or(1), out_of_memory: false });
 
             if code != Some(0) {
-                let said = &said[..ended.unwrap_or(said.len())];
-                let panic = said.iter().rfind(|line| line.contains(PANIC));
-                observed.words = panic.or(said.last()).cloned().unwrap_or_default();
+                let console = &console[..exit_line.unwrap_or(console.len())];
+                let panic = console.iter().rfind(|line| line.contains(PANIC_MARKER));
+                observed.words = panic.or(console.last()).cloned().unwrap_or_default();
             }
         }
         _ => {}
@@ -185,7 +185,7 @@ impl WorkerProviderIdentity for Firecracker {
 
 impl WorkerLifecycle for Firecracker {
     fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: Steps<'a>) -> Answer<'a, Observed> {
-        self.make(spec, steps).boxed()
+        self.create_worker(spec, steps).boxed()
     }
 
     fn status<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Observed>> {
@@ -195,7 +195,7 @@ impl WorkerLifecycle for Firecracker {
     }
 
     fn stop<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
-        self.end(id).boxed()
+        self.stop_worker(id).boxed()
     }
 
     fn destroy<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
@@ -210,9 +210,9 @@ impl WorkerLifecycle for Firecracker {
 impl WorkerHealth for Firecracker {
     fn check(&self) -> Answer<'_, Health> {
         async {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let version = self.options.check().await?;
-            Ok(Health { version, took: begun.elapsed() })
+            Ok(Health { version, took: started_at.elapsed() })
         }
         .boxed()
     }
@@ -221,11 +221,11 @@ impl WorkerHealth for Firecracker {
 impl WorkerLogs for Firecracker {
     fn tail<'a>(&'a self, id: &'a str, lines: u32) -> Answer<'a, Vec<String>> {
         async move {
-            let mut said = self.processes.tail(id, lines.saturating_add(AFTER)).await?;
-            let ended = said.iter().rposition(|line| line.contains(ENDED));
-            said.truncate(ended.unwrap_or(said.len()));
-            said.drain(..said.len().saturating_sub(lines as usize));
-            Ok(said)
+            let mut console = self.processes.tail(id, lines.saturating_add(MAX_SHUTDOWN_LINES)).await?;
+            let exit_line = console.iter().rposition(|line| line.contains(EXIT_CODE_MARKER));
+            console.truncate(exit_line.unwrap_or(console.len()));
+            console.drain(..console.len().saturating_sub(lines as usize));
+            Ok(console)
         }
         .boxed()
     }
@@ -247,28 +247,28 @@ impl Options {
             return Err(Failure::new(FailureKind::NoGpu, "Firecracker's machines have no GPUs"));
         }
         if spec.size.cpu_millis > boot::MAX_CORES * 1_000 {
-            let words = format!("Firecracker's machines have at most {} cores", boot::MAX_CORES);
-            return Err(Failure::new(FailureKind::Unschedulable, words));
+            let message = format!("Firecracker's machines have at most {} cores", boot::MAX_CORES);
+            return Err(Failure::new(FailureKind::Unschedulable, message));
         }
 
         match (self.rootfs.is_dir(), &*spec.image) {
             (false, "") => Ok(self.rootfs.clone()),
             (false, image) => {
-                let words = format!("{image}: all workers have the root file system {}", self.rootfs.display());
-                Err(Failure::new(FailureKind::ImageMissing, words))
+                let message = format!("{image}: all workers have the root file system {}", self.rootfs.display());
+                Err(Failure::new(FailureKind::ImageMissing, message))
             }
             (true, "") => Err(refused("rootfs is a directory, so the pool must name an image, or rootfs a file in it")),
-            (true, image) => self.named(image),
+            (true, image) => self.image_file(image),
         }
     }
 
     /// The file of an image, as `scripts/firecracker/build-rootfs.sh` names it.
-    fn named(&self, image: &str) -> Result<PathBuf, Failure> {
+    fn image_file(&self, image: &str) -> Result<PathBuf, Failure> {
         let path = self.rootfs.join(format!("{}.ext4", image.replace('/', "_")));
         if path.is_file() {
             return Ok(path);
         }
-        let words = format!("{} is missing: run scripts/firecracker/build-rootfs.sh {image}", path.display());
-        Err(Failure::new(FailureKind::ImageMissing, words))
+        let message = format!("{} is missing: run scripts/firecracker/build-rootfs.sh {image}", path.display());
+        Err(Failure::new(FailureKind::ImageMissing, message))
     }
 }

@@ -11,9 +11,9 @@ use crate::{Failure, FailureKind, factory::refused};
 /// The bridge that all Firecracker providers on a host share.
 const BRIDGE: &str = "hodei-fc";
 /// The offset of the first guest address in the /16. Lower addresses are reserved for the host and its administrator.
-const FIRST: u32 = 256;
+const FIRST_GUEST_OFFSET: u32 = 256;
 /// The number of guest addresses. It excludes the broadcast address.
-const ADDRESSES: u32 = (1 << 16) - FIRST - 1;
+const GUEST_ADDRESSES: u32 = (1 << 16) - FIRST_GUEST_OFFSET - 1;
 /// The first uid of jails, far from the uids of users and containers.
 const FIRST_USER: u32 = 2_000_000_000;
 
@@ -57,7 +57,7 @@ fn index(name: &str) -> Option<u32> {
 /// Ensures that the bridge exists and has this address.
 pub(super) fn bridge(gateway: Ipv4Addr) -> Result<(), Failure> {
     if index(BRIDGE).is_none() {
-        ip(&["link", "add", BRIDGE, "type", "bridge"]).or_else(|failure| exists(BRIDGE, failure))?;
+        ip(&["link", "add", BRIDGE, "type", "bridge"]).or_else(|failure| ignore_if_exists(BRIDGE, failure))?;
     }
     ip(&["address", "replace", &format!("{gateway}/16"), "dev", BRIDGE])?;
     ip(&["link", "set", BRIDGE, "up"])
@@ -70,7 +70,8 @@ pub(super) fn add(id: &str, gateway: Ipv4Addr, user: u32) -> Result<Tap, Failure
     let name = tap_name(id);
     if index(&name).is_none() {
         let user = user.to_string();
-        ip(&["tuntap", "add", "dev", &name, "mode", "tap", "user", &user]).or_else(|failure| exists(&name, failure))?;
+        ip(&["tuntap", "add", "dev", &name, "mode", "tap", "user", &user])
+            .or_else(|failure| ignore_if_exists(&name, failure))?;
     }
     ip(&["link", "set", &name, "master", BRIDGE, "up"])?;
     ip(&["link", "set", &name, "type", "bridge_slave", "isolated", "on"])?;
@@ -78,7 +79,7 @@ pub(super) fn add(id: &str, gateway: Ipv4Addr, user: u32) -> Result<Tap, Failure
     // Interface indexes are unique, so addresses derived from them do not collide until the range wraps around.
     let index = index(&name).ok_or_else(|| refused(format!("the network device {name} is gone")))?;
     let network = gateway.to_bits() & 0xFFFF_0000;
-    Ok(Tap { name, address: Ipv4Addr::from_bits(network + FIRST + index % ADDRESSES) })
+    Ok(Tap { name, address: Ipv4Addr::from_bits(network + FIRST_GUEST_OFFSET + index % GUEST_ADDRESSES) })
 }
 
 pub(super) fn remove(id: &str) -> Result<(), Failure> {
@@ -99,20 +100,20 @@ pub(super) fn remove(id: &str) -> Result<(), Failure> {
 }
 
 /// Ignores a failure to create a device if a concurrent call has created it.
-fn exists(name: &str, failure: Failure) -> Result<(), Failure> {
+fn ignore_if_exists(name: &str, failure: Failure) -> Result<(), Failure> {
     if index(name).is_some() { Ok(()) } else { Err(failure) }
 }
 
 fn ip(arguments: &[&str]) -> Result<(), Failure> {
-    let done = Command::new("ip").args(arguments).output();
-    let done = done.map_err(|error| refused(format!("ip (of iproute2) cannot be run: {error}")))?;
-    if done.status.success() {
+    let output = Command::new("ip").args(arguments).output();
+    let output = output.map_err(|error| refused(format!("ip (of iproute2) cannot be run: {error}")))?;
+    if output.status.success() {
         return Ok(());
     }
 
-    let said = String::from_utf8_lossy(&done.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     // If `ip` was killed, it has printed nothing.
-    let said = if said.is_empty() { done.status.to_string().into() } else { said };
-    let kind = if said.contains("not permitted") { FailureKind::NotAllowed } else { FailureKind::Refused };
-    Err(Failure::new(kind, format!("ip {}: {said}", arguments.join(" "))))
+    let stderr = if stderr.is_empty() { output.status.to_string().into() } else { stderr };
+    let kind = if stderr.contains("not permitted") { FailureKind::NotAllowed } else { FailureKind::Refused };
+    Err(Failure::new(kind, format!("ip {}: {stderr}", arguments.join(" "))))
 }

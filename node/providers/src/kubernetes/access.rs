@@ -15,7 +15,7 @@ use super::retry::BusyRetries;
 use crate::{Failure, Secret, factory::refused};
 
 /// How many requests may wait to be sent.
-const QUEUE: usize = 1_024;
+const MAX_QUEUED_REQUESTS: usize = 1_024;
 
 /// The provider's credentials for the API server.
 #[derive(Clone, Debug)]
@@ -33,7 +33,7 @@ impl Access {
     /// Builds and validates the client configuration without contacting the server.
     pub(super) fn config(&self) -> Result<Config, Failure> {
         let mut config = match self {
-            Self::Kubeconfig { text, context } => read(text, context.as_deref())?,
+            Self::Kubeconfig { text, context } => parse_kubeconfig(text, context.as_deref())?,
             Self::ServiceAccount => Config::incluster().map_err(|error| {
                 refused(format!(
                     "this node does not run in a Pod, so the setting kubeconfig must name a secret: {error}"
@@ -52,12 +52,14 @@ impl Access {
         let config = self.config()?;
         let namespace = config.default_namespace.clone();
         let client = ClientBuilder::try_from(config).map_err(|error| refused(format!("kubeconfig: {error}")))?;
-        let client = client.with_layer(&BufferLayer::new(QUEUE)).with_layer(&RetryLayer::new(BusyRetries::default()));
+        let client = client
+            .with_layer(&BufferLayer::new(MAX_QUEUED_REQUESTS))
+            .with_layer(&RetryLayer::new(BusyRetries::default()));
         Ok((client.build(), namespace))
     }
 }
 
-fn read(text: &Secret, context: Option<&str>) -> Result<Config, Failure> {
+fn parse_kubeconfig(text: &Secret, context: Option<&str>) -> Result<Config, Failure> {
     // Drop the parser's error, which could quote the secret.
     let mut kubeconfig =
         Kubeconfig::from_yaml(text.reveal()).map_err(|_| refused("kubeconfig: the secret is not a kubeconfig"))?;
@@ -67,13 +69,13 @@ fn read(text: &Secret, context: Option<&str>) -> Result<Config, Failure> {
 
     let users = kubeconfig.auth_infos.iter().filter_map(|user| user.auth_info.as_ref());
     let mut clusters = kubeconfig.clusters.iter().filter_map(|cluster| cluster.cluster.as_ref());
-    let mut local_fields = users.filter_map(foreign_to_users).chain(clusters.clone().filter_map(foreign_to_clusters));
+    let mut local_fields = users.filter_map(local_user_field).chain(clusters.clone().filter_map(local_cluster_field));
     if let Some(field) = local_fields.next() {
-        let words = format!(
+        let message = format!(
             "kubeconfig: {field} refers to a file or program on one machine, but any node can lead: use a token, or certificates as data \
              (`kubectl config view --raw --flatten`)"
         );
-        return Err(refused(words));
+        return Err(refused(message));
     }
     if clusters.any(|cluster| cluster.proxy_url.is_some()) {
         return Err(refused("kubeconfig: proxy-url is not supported"));
@@ -86,7 +88,7 @@ fn read(text: &Secret, context: Option<&str>) -> Result<Config, Failure> {
 }
 
 /// The first field of a kubeconfig user that refers to a local file or program.
-fn foreign_to_users(user: &AuthInfo) -> Option<&'static str> {
+fn local_user_field(user: &AuthInfo) -> Option<&'static str> {
     [
         (user.exec.is_some(), "exec"),
         (user.auth_provider.is_some(), "auth-provider"),
@@ -98,7 +100,7 @@ fn foreign_to_users(user: &AuthInfo) -> Option<&'static str> {
     .find_map(|(is_used, field)| is_used.then_some(field))
 }
 
-fn foreign_to_clusters(cluster: &Cluster) -> Option<&'static str> {
+fn local_cluster_field(cluster: &Cluster) -> Option<&'static str> {
     cluster.certificate_authority.is_some().then_some("certificate-authority")
 }
 
@@ -118,10 +120,10 @@ mod tests {
     #[test]
     fn a_kubeconfig_uses_nothing_of_the_machine() {
         assert_eq!(config("{token: t}", None), Ok("jobs".to_owned()));
-        assert!(config("{token: t}", Some("y")).is_err_and(|words| words.contains("context")));
+        assert!(config("{token: t}", Some("y")).is_err_and(|message| message.contains("context")));
         for field in ["exec: {command: sh}", "auth-provider: {name: gcp}", "tokenFile: /a", "client-key: /a"] {
             let name = field.split(':').next().expect("it has a name");
-            assert!(config(&format!("{{{field}}}"), None).is_err_and(|words| words.contains(name)), "{field}");
+            assert!(config(&format!("{{{field}}}"), None).is_err_and(|message| message.contains(name)), "{field}");
         }
         let secret = Access::Kubeconfig { text: "users: [password".into(), context: None };
         assert!(secret.config().is_err_and(|failure| !failure.words.contains("password")));

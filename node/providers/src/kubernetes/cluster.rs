@@ -15,7 +15,7 @@ use super::{
     events::PodEvents,
     id::Id,
     pod::{CONTAINER, owner_labels},
-    refusal::Refusal,
+    refusal::ApiError,
 };
 use crate::{Failure, Owner};
 
@@ -40,7 +40,7 @@ impl Cluster {
         }
     }
 
-    pub(super) async fn pod(&self, name: &str) -> Result<Option<Pod>, Refusal> {
+    pub(super) async fn pod(&self, name: &str) -> Result<Option<Pod>, ApiError> {
         call(self.pods.get_opt(name)).await
     }
 
@@ -50,20 +50,20 @@ impl Cluster {
     }
 
     /// The label selector for an owner's objects.
-    pub(super) fn of(owner: &Owner) -> ListParams {
+    pub(super) fn owner_selector(owner: &Owner) -> ListParams {
         let labels = owner_labels(owner).map(|(key, value)| format!("{key}={value}"));
         ListParams::default().labels(&labels.join(","))
     }
 
     /// Makes the Pod the owner of the Secret of the same name, so that the cluster removes both together.
-    pub(super) async fn adopt(&self, pod: &Id) -> Result<(), Refusal> {
+    pub(super) async fn adopt(&self, pod: &Id) -> Result<(), ApiError> {
         let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": pod.name, "uid": pod.uid});
         let patch = Patch::Merge(json!({"metadata": {"ownerReferences": [owner]}}));
         call(self.secrets.patch_metadata(&pod.name, &PatchParams::default(), &patch)).await.map(drop)
     }
 
     /// Makes the kubelet stop the Pod's containers gracefully. The Pod remains, so its exit status can be read.
-    pub(super) async fn end(&self, pod: &Id) -> Result<(), Refusal> {
+    pub(super) async fn terminate(&self, pod: &Id) -> Result<(), ApiError> {
         // The UID is a precondition: the server rejects the patch if the Pod was replaced.
         let patch = Patch::Merge(json!({"metadata": {"uid": pod.uid}, "spec": {"activeDeadlineSeconds": 1}}));
         call(self.pods.patch(&pod.name, &PatchParams::default(), &patch)).await.map(drop)
@@ -71,31 +71,31 @@ impl Cluster {
 
     /// The Pod's events. Empty if they cannot be read, for example for lack of permission.
     pub(super) async fn events(&self, pod: &Id) -> PodEvents {
-        let about = ListParams::default().fields(&format!("involvedObject.uid={}", pod.uid));
-        PodEvents::new(call(self.events.list(&about)).await.map(|events| events.items).unwrap_or_default())
+        let selector = ListParams::default().fields(&format!("involvedObject.uid={}", pod.uid));
+        PodEvents::new(call(self.events.list(&selector)).await.map(|events| events.items).unwrap_or_default())
     }
 
     /// The last lines of the agent's output. Empty if the agent never started or the Pod is gone.
     pub(super) async fn tail(&self, name: &str, lines: u32) -> Result<Vec<String>, Failure> {
-        let wanted =
+        let params =
             LogParams { container: Some(CONTAINER.to_owned()), tail_lines: Some(lines.into()), ..LogParams::default() };
-        match call(self.pods.logs(name, &wanted)).await {
+        match call(self.pods.logs(name, &params)).await {
             Ok(text) => Ok(text.lines().map(str::to_owned).collect()),
-            Err(refusal) if refusal.is_missing() || refusal.is_bad_request() => Ok(Vec::new()),
-            Err(refusal) => Err(refusal.into()),
+            Err(error) if error.is_not_found() || error.is_bad_request() => Ok(Vec::new()),
+            Err(error) => Err(error.into()),
         }
     }
 }
 
 /// Parameters that delete an object without a grace period, and only if its UID matches.
-pub(super) fn exactly(id: &Id) -> DeleteParams {
+pub(super) fn delete_params(id: &Id) -> DeleteParams {
     let preconditions = Preconditions { uid: Some(id.uid.clone()), resource_version: None };
     DeleteParams::background().grace_period(0).preconditions(preconditions)
 }
 
-pub(super) async fn call<T>(answer: impl Future<Output = Result<T, kube::Error>>) -> Result<T, Refusal> {
-    match timeout(CALL_TIMEOUT, answer).await {
-        Ok(answer) => answer.map_err(Refusal::from),
-        Err(_) => Err(Refusal::late(CALL_TIMEOUT)),
+pub(super) async fn call<T>(response: impl Future<Output = Result<T, kube::Error>>) -> Result<T, ApiError> {
+    match timeout(CALL_TIMEOUT, response).await {
+        Ok(response) => response.map_err(ApiError::from),
+        Err(_) => Err(ApiError::timed_out(CALL_TIMEOUT)),
     }
 }

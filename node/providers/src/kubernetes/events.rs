@@ -22,7 +22,7 @@ impl PodEvents {
     }
 
     /// Whether the kubelet has started to pull this image.
-    pub(super) fn has_pulled(&self, image: &str) -> bool {
+    pub(super) fn has_started_pull(&self, image: &str) -> bool {
         let image = format!("\"{image}\"");
         let mut pulls = self.0.iter().filter(|event| event.reason.as_deref() == Some("Pulling"));
         pulls.any(|event| event.message.as_ref().is_some_and(|message| message.contains(&image)))
@@ -30,8 +30,8 @@ impl PodEvents {
 
     /// Whether the kubelet is pulling any image.
     pub(super) fn is_pulling(&self) -> bool {
-        let of_pulls = |event: &&Event| matches!(event.reason.as_deref(), Some("Pulling" | "Pulled" | "Failed"));
-        self.0.iter().rfind(of_pulls).is_some_and(|event| event.reason.as_deref() == Some("Pulling"))
+        let is_pull_event = |event: &&Event| matches!(event.reason.as_deref(), Some("Pulling" | "Pulled" | "Failed"));
+        self.0.iter().rfind(is_pull_event).is_some_and(|event| event.reason.as_deref() == Some("Pulling"))
     }
 
     /// The latest error for this image, unless a later pull succeeded. Returns the reason and message that the Pod's
@@ -54,7 +54,7 @@ impl PodEvents {
     }
 
     /// The latest event, if it is a warning that the Pod's status does not show.
-    pub(super) fn complaint(&self) -> Option<String> {
+    pub(super) fn warning(&self) -> Option<String> {
         let last = self.0.last().filter(|event| event.type_.as_deref() == Some("Warning"))?;
         let reason = last.reason.as_deref().filter(|reason| !matches!(*reason, "FailedScheduling" | "Failed"))?;
         Some(format!("{reason}: {}", last.message.as_deref().unwrap_or_default()))
@@ -88,12 +88,12 @@ mod tests {
     #[test]
     fn only_the_newest_event_is_a_complaint() {
         let mount = "MountVolume.SetUp failed for volume \"a\" : secret \"b\" not found";
-        let late = events(&[("Warning", "09", "FailedMount", mount), ("Normal", "01", "Scheduled", "to a")]);
-        assert_eq!(late.complaint(), Some(format!("FailedMount: {mount}")));
+        let timed_out = events(&[("Warning", "09", "FailedMount", mount), ("Normal", "01", "Scheduled", "to a")]);
+        assert_eq!(timed_out.warning(), Some(format!("FailedMount: {mount}")));
         let mounted =
             events(&[("Warning", "01", "FailedMount", mount), ("Normal", "01", "Pulling", "Pulling image \"a:1\"")]);
-        assert_eq!(mounted.complaint(), None);
-        assert!(mounted.is_pulling() && mounted.has_pulled("a:1") && !mounted.has_pulled("a"));
+        assert_eq!(mounted.warning(), None);
+        assert!(mounted.is_pulling() && mounted.has_started_pull("a:1") && !mounted.has_started_pull("a"));
     }
 
     #[test]
@@ -106,7 +106,7 @@ mod tests {
         ]);
         assert_eq!(failed.image_error("a:1"), Some(("ErrImagePull", "502 Bad Gateway")));
         assert_eq!(failed.image_error("b"), None);
-        assert!(!failed.is_pulling() && failed.complaint().is_none());
+        assert!(!failed.is_pulling() && failed.warning().is_none());
         let pulled = events(&[
             ("Warning", "02", "Failed", "Failed to pull image \"a:1\": 502 Bad Gateway"),
             ("Normal", "12", "Pulled", "Successfully pulled image \"a:1\" in 1s"),

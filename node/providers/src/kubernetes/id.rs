@@ -24,7 +24,7 @@ pub(super) struct Id {
 
 impl Id {
     /// Parses an id. An invalid id yields one that matches no Pod.
-    pub(super) fn read(text: &str) -> Self {
+    pub(super) fn parse(text: &str) -> Self {
         let (resource, rest) = match text.split_once('/') {
             Some(("secret", rest)) => (Resource::Secret, rest),
             Some((_, rest)) => (Resource::Pod, rest),
@@ -35,7 +35,7 @@ impl Id {
     }
 
     /// Whether `metadata` belongs to this object, and not to a successor of the same name.
-    pub(super) fn is_of(&self, metadata: &ObjectMeta) -> bool {
+    pub(super) fn identifies(&self, metadata: &ObjectMeta) -> bool {
         metadata.uid.as_ref() == Some(&self.uid)
     }
 }
@@ -58,7 +58,7 @@ mod tests {
     fn ids_are_read_as_they_are_written() {
         for resource in [Resource::Pod, Resource::Secret] {
             let id = Id { resource, name: "hodei-worker-1".to_owned(), uid: "8f4c".to_owned() };
-            assert_eq!(Id::read(&id.to_string()), id);
+            assert_eq!(Id::parse(&id.to_string()), id);
         }
     }
 }

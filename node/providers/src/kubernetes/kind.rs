@@ -27,10 +27,10 @@ pub const KIND: Kind = Kind {
             "seconds that a Pod may wait for capacity, up to 240; default: 240, or 0 if another provider can create the worker",
         ),
     ],
-    make,
+    make: build,
 };
 
-fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
+fn build(settings: &Settings, context: Kit) -> Result<Arc<dyn Provider>, Failure> {
     let access = match settings.get("kubeconfig") {
         Some(_) => Access::Kubeconfig {
             text: settings.secret("kubeconfig")?.clone(),
@@ -58,7 +58,7 @@ fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
     });
 
     Ok(Arc::new(Kubernetes::new(KubernetesSettings {
-        owner: kit.owner,
+        owner: context.owner,
         access,
         namespace: settings.get("namespace").map(str::to_owned),
         agent_image: agent_image.ok_or_else(|| refused("agent_image: name an image that has the agent"))?.to_owned(),
@@ -77,18 +77,18 @@ mod tests {
     fn settings_of_no_use_are_named() {
         let kubeconfig = "{clusters: [{name: c, cluster: {server: 'https://127.0.0.1:1'}}], current-context: x, \
                           contexts: [{name: x, context: {cluster: c}}]}";
-        let make = |changes: &[(&str, &str)]| {
+        let build = |changes: &[(&str, &str)]| {
             let mut settings = Settings::default();
-            let usual = [("kubeconfig", "name"), ("agent_image", "agent")];
-            for (name, value) in usual.iter().chain(changes) {
+            let default = [("kubeconfig", "name"), ("agent_image", "agent")];
+            for (name, value) in default.iter().chain(changes) {
                 settings.plain.insert((*name).to_owned(), (*value).to_owned());
             }
             settings.secret.insert("kubeconfig".to_owned(), Secret::from(kubeconfig));
             let owner = Owner { cluster: "c".to_owned(), provider: "p".to_owned() };
-            let kit = Kit { owner, agent: "/".into(), directory: "/".into() };
-            (KIND.make)(&settings, kit).map(drop).map_err(|failure| failure.words)
+            let context = Kit { owner, agent: "/".into(), directory: "/".into() };
+            (KIND.make)(&settings, context).map(drop).map_err(|failure| failure.words)
         };
-        assert_eq!(make(&[("template", "spec: {containers: [], hostNetwork: true}"), ("restricted", "true")]), Ok(()));
+        assert_eq!(build(&[("template", "spec: {containers: [], hostNetwork: true}"), ("restricted", "true")]), Ok(()));
         for (name, value) in [
             ("agent_image", ""),
             ("context", "y"),
@@ -98,7 +98,7 @@ mod tests {
             ("template", "spec: 1"),
             ("template_secret", "missing"),
         ] {
-            assert!(make(&[(name, value)]).is_err_and(|words| words.contains(name)), "{name}={value}");
+            assert!(build(&[(name, value)]).is_err_and(|message| message.contains(name)), "{name}={value}");
         }
     }
 }

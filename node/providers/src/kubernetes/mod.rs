@@ -96,21 +96,21 @@ impl Kubernetes {
     }
 
     /// The Pod's status, if it exists. Fails if the Pod belongs to another owner.
-    async fn own_pod(&self, cluster: &Cluster, name: &str) -> Result<Option<Observed>, Failure> {
+    async fn observe_by_name(&self, cluster: &Cluster, name: &str) -> Result<Option<Observed>, Failure> {
         let Some(pod) = cluster.pod(name).await? else { return Ok(None) };
         observe::observe(&self.settings.owner, &pod).map(Some)
     }
 
-    /// Like [`Self::own_pod`], but ignores a successor of the same name.
-    async fn this_pod(&self, cluster: &Cluster, id: &Id) -> Result<Option<Observed>, Failure> {
-        let found = self.own_pod(cluster, &id.name).await?;
+    /// Like [`Self::observe_by_name`], but ignores a successor of the same name.
+    async fn observe_by_id(&self, cluster: &Cluster, id: &Id) -> Result<Option<Observed>, Failure> {
+        let found = self.observe_by_name(cluster, &id.name).await?;
         Ok(found.filter(|found| found.id == id.to_string()))
     }
 
     async fn read_status(&self, worker: &str) -> Result<Option<Observed>, Failure> {
         let cluster = self.connect().await?;
         let name = worker_name(worker);
-        if let Some(pod) = self.own_pod(&cluster, &name).await? {
+        if let Some(pod) = self.observe_by_name(&cluster, &name).await? {
             return Ok(Some(pod));
         }
 
@@ -122,25 +122,25 @@ impl Kubernetes {
         Ok(is_orphan.then(|| Observed { id, worker, phase: Phase::Created, words: "it has no Pod yet".to_owned() }))
     }
 
-    async fn end(&self, id: &Id) -> Result<(), Failure> {
+    async fn stop_worker(&self, id: &Id) -> Result<(), Failure> {
         let cluster = self.connect().await?;
-        let by = Instant::now() + STOP_TIMEOUT;
-        let mut is_told = false;
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        let mut stop_requested = false;
 
-        while let Some(observed) = self.this_pod(&cluster, id).await? {
+        while let Some(observed) = self.observe_by_id(&cluster, id).await? {
             match observed.phase {
                 Phase::Exited(_) => return Ok(()),
-                Phase::Running if Instant::now() < by => {}
+                Phase::Running if Instant::now() < deadline => {}
                 // The Pod has not started, or its kubelet does not respond. Deleting it is the only option left.
                 _ => return self.remove_pod(&cluster, id).await,
             }
 
-            if !is_told {
-                match cluster.end(id).await {
-                    Err(refusal) if refusal.is_missing() || refusal.is_of_another() => return Ok(()),
-                    told => told?,
+            if !stop_requested {
+                match cluster.terminate(id).await {
+                    Err(error) if error.is_not_found() || error.is_uid_mismatch() => return Ok(()),
+                    result => result?,
                 }
-                is_told = true;
+                stop_requested = true;
             }
             sleep(STOP_POLL_INTERVAL).await;
         }
@@ -152,7 +152,7 @@ impl Kubernetes {
         match id.resource {
             Resource::Pod => {
                 // Fails if the Pod belongs to another owner.
-                self.own_pod(&cluster, &id.name).await?;
+                self.observe_by_name(&cluster, &id.name).await?;
                 self.remove_pod(&cluster, id).await
             }
             Resource::Secret => {
@@ -165,33 +165,33 @@ impl Kubernetes {
 
     /// Lists Pods, and Secrets without a Pod. Secrets are fetched first, so that a worker that is created between the
     /// two calls does not appear as an orphaned Secret.
-    async fn find_all(&self) -> Result<Vec<WorkerEntry>, Failure> {
+    async fn list_workers(&self) -> Result<Vec<WorkerEntry>, Failure> {
         let cluster = self.connect().await?;
-        let ours = Cluster::of(&self.settings.owner);
-        let secrets = call(cluster.secrets.list_metadata(&ours)).await.map_err(Failure::from)?;
-        let pods = call(cluster.pods.list_metadata(&ours)).await.map_err(Failure::from)?;
+        let selector = Cluster::owner_selector(&self.settings.owner);
+        let secrets = call(cluster.secrets.list_metadata(&selector)).await.map_err(Failure::from)?;
+        let pods = call(cluster.pods.list_metadata(&selector)).await.map_err(Failure::from)?;
 
         let names: BTreeSet<_> = pods.items.iter().map(|pod| pod.metadata.name.clone()).collect();
-        let lonely = secrets.items.iter().filter(|secret| !names.contains(&secret.metadata.name));
+        let orphans = secrets.items.iter().filter(|secret| !names.contains(&secret.metadata.name));
         let pods = pods.items.iter().map(|pod| (Resource::Pod, &pod.metadata));
-        let all = pods.chain(lonely.map(|secret| (Resource::Secret, &secret.metadata)));
+        let all = pods.chain(orphans.map(|secret| (Resource::Secret, &secret.metadata)));
 
         let listed = all.filter_map(|(resource, metadata)| {
             let name = metadata.name.clone()?;
             let uid = metadata.uid.clone()?;
-            let worker = metadata.labels.as_ref()?.get(pod::WORKER_ID)?.clone();
+            let worker = metadata.labels.as_ref()?.get(pod::WORKER_ID_LABEL)?.clone();
             Some(WorkerEntry { id: Id { resource, name, uid }.to_string(), worker })
         });
         Ok(listed.collect())
     }
 
     /// Also lists Pods, because a server reports its version even to callers without permissions.
-    async fn ask(&self) -> Result<Health, Failure> {
-        let begun = Instant::now();
+    async fn probe(&self) -> Result<Health, Failure> {
+        let started_at = Instant::now();
         let cluster = self.connect().await?;
         let version = call(cluster.client.apiserver_version()).await.map_err(Failure::from)?;
         call(cluster.pods.list_metadata(&ListParams::default().limit(1))).await.map_err(Failure::from)?;
-        Ok(Health { version: version.git_version, took: begun.elapsed() })
+        Ok(Health { version: version.git_version, took: started_at.elapsed() })
     }
 }
 
@@ -206,13 +206,13 @@ impl WorkerProviderIdentity for Kubernetes {
 
     /// Permissions in one namespace do not reveal the capacity of the cluster's machines.
     fn capabilities(&self) -> Answer<'_, Capabilities> {
-        async move { self.ask().await.map(|_| Capabilities::default()) }.boxed()
+        async move { self.probe().await.map(|_| Capabilities::default()) }.boxed()
     }
 }
 
 impl WorkerLifecycle for Kubernetes {
     fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: Steps<'a>) -> Answer<'a, Observed> {
-        self.make(spec, steps).boxed()
+        self.create_worker(spec, steps).boxed()
     }
 
     fn status<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Observed>> {
@@ -221,25 +221,25 @@ impl WorkerLifecycle for Kubernetes {
 
     fn stop<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
         async move {
-            let id = Id::read(id);
+            let id = Id::parse(id);
             // Nothing runs in a Secret.
-            if id.resource == Resource::Secret { Ok(()) } else { self.end(&id).await }
+            if id.resource == Resource::Secret { Ok(()) } else { self.stop_worker(&id).await }
         }
         .boxed()
     }
 
     fn destroy<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
-        async move { self.remove(&Id::read(id)).await }.boxed()
+        async move { self.remove(&Id::parse(id)).await }.boxed()
     }
 
     fn list(&self) -> Answer<'_, Vec<WorkerEntry>> {
-        self.find_all().boxed()
+        self.list_workers().boxed()
     }
 }
 
 impl WorkerHealth for Kubernetes {
     fn check(&self) -> Answer<'_, Health> {
-        self.ask().boxed()
+        self.probe().boxed()
     }
 }
 
@@ -247,8 +247,8 @@ impl WorkerLogs for Kubernetes {
     fn tail<'a>(&'a self, id: &'a str, lines: u32) -> Answer<'a, Vec<String>> {
         async move {
             let cluster = self.connect().await?;
-            let id = Id::read(id);
-            match self.this_pod(&cluster, &id).await? {
+            let id = Id::parse(id);
+            match self.observe_by_id(&cluster, &id).await? {
                 Some(_) => cluster.tail(&id.name, lines).await,
                 None => Ok(Vec::new()),
             }

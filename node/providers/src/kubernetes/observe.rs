@@ -4,20 +4,20 @@ use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod, PodCondition};
 
 use super::{
     id::{Id, Resource},
-    pod::{CONTAINER, WORKER_ID, owner_labels},
+    pod::{CONTAINER, WORKER_ID_LABEL, owner_labels},
 };
 use crate::{Exit, Failure, FailureKind, Observed, Owner, Phase};
 
 /// The reason of a termination that the kubelet has not observed. Its exit code is made up.
-const UNSEEN: &str = "ContainerStatusUnknown";
+const STATUS_UNKNOWN: &str = "ContainerStatusUnknown";
 
 /// The worker id in an object's labels. Fails if the object belongs to another owner.
 pub(super) fn worker_of(owner: &Owner, object: &impl kube::ResourceExt) -> Result<String, Failure> {
     let labels = object.labels();
     let is_ours = owner_labels(owner).iter().all(|(key, value)| labels.get(*key).is_some_and(|label| label == value));
-    labels.get(WORKER_ID).filter(|_| is_ours).cloned().ok_or_else(|| {
-        let words = format!("{} does not belong to this provider of this cluster", object.name_any());
-        Failure::new(FailureKind::NotAllowed, words)
+    labels.get(WORKER_ID_LABEL).filter(|_| is_ours).cloned().ok_or_else(|| {
+        let message = format!("{} does not belong to this provider of this cluster", object.name_any());
+        Failure::new(FailureKind::NotAllowed, message)
     })
 }
 
@@ -32,14 +32,14 @@ pub(super) fn observe(owner: &Owner, pod: &Pod) -> Result<Observed, Failure> {
 }
 
 /// Whether the Pod is in a terminal phase. It may still be running on a partitioned machine.
-pub(super) fn is_over(pod: &Pod) -> bool {
+pub(super) fn is_terminal(pod: &Pod) -> bool {
     matches!(pod_phase(pod), "Succeeded" | "Failed")
 }
 
 fn phase(pod: &Pod) -> Phase {
-    if let Some(end) = terminated(pod) {
-        let out_of_memory = end.reason.as_deref() == Some("OOMKilled");
-        return Phase::Exited(Exit { code: end.exit_code.into(), out_of_memory });
+    if let Some(exit) = terminated(pod) {
+        let out_of_memory = exit.reason.as_deref() == Some("OOMKilled");
+        return Phase::Exited(Exit { code: exit.exit_code.into(), out_of_memory });
     }
 
     let has_machine = pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
@@ -58,7 +58,7 @@ fn state(pod: &Pod) -> Option<&k8s_openapi::api::core::v1::ContainerState> {
 }
 
 pub(super) fn terminated(pod: &Pod) -> Option<&ContainerStateTerminated> {
-    state(pod)?.terminated.as_ref().filter(|end| end.reason.as_deref() != Some(UNSEEN))
+    state(pod)?.terminated.as_ref().filter(|exit| exit.reason.as_deref() != Some(STATUS_UNKNOWN))
 }
 
 /// The first that applies: the reason for a disruption, the exited agent's last line, or the Pod's own message.
@@ -66,12 +66,12 @@ pub(super) fn status_message(pod: &Pod) -> String {
     let last_line = |text: &String| text.lines().rev().map(str::trim).find(|line| !line.is_empty()).map(str::to_owned);
     let status = pod.status.clone().unwrap_or_default();
     if let Some(disruption) = condition(pod, "DisruptionTarget", "True") {
-        return said(disruption);
+        return condition_message(disruption);
     }
 
     // An evicted Pod is terminated too, but the reason is in the Pod's status, not in the agent's output.
-    if let Some(end) = terminated(pod).filter(|_| status.reason.as_deref() != Some("Evicted")) {
-        return end.message.as_ref().and_then(last_line).unwrap_or_default();
+    if let Some(exit) = terminated(pod).filter(|_| status.reason.as_deref() != Some("Evicted")) {
+        return exit.message.as_ref().and_then(last_line).unwrap_or_default();
     }
 
     let waiting = state(pod).and_then(|state| state.waiting.clone()).unwrap_or_default();
@@ -84,7 +84,7 @@ pub(super) fn condition<'a>(pod: &'a Pod, name: &str, value: &str) -> Option<&'a
     conditions.iter().find(|condition| condition.type_ == name && condition.status == value)
 }
 
-pub(super) fn said(condition: &PodCondition) -> String {
+pub(super) fn condition_message(condition: &PodCondition) -> String {
     let parts = [condition.reason.clone(), condition.message.clone()];
     parts.into_iter().flatten().collect::<Vec<_>>().join(": ")
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::Settings;
 use crate::{AGENT_MEMORY, Failure, Owner, PullPolicy, Size, WorkerSpec, factory::refused, worker_name};
 
-pub(super) const WORKER_ID: &str = "hodei.worker.id";
+pub(super) const WORKER_ID_LABEL: &str = "hodei.worker.id";
 /// The container in which the agent runs.
 pub(super) const CONTAINER: &str = "worker";
 /// The resource that NVIDIA's device plugin offers.
@@ -16,13 +16,13 @@ pub(super) const GPU: &str = "nvidia.com/gpu";
 /// The time between SIGTERM and SIGKILL.
 pub(super) const STOP_GRACE_PERIOD_SECS: u32 = 30;
 /// The agent's path in `agent_image`.
-const SOURCE: &str = "/hodei-agent";
+const AGENT_SOURCE: &str = "/hodei-agent";
 /// The directory of the agent binary in workers.
 const DIRECTORY: &str = "/.hodei-agent";
 /// Where the agent keeps its data. Any user may write to an `emptyDir`.
-const DATA: &str = "/.hodei-data";
+const DATA_DIRECTORY: &str = "/.hodei-data";
 /// The key of the agent's token in the Secret.
-const TOKEN: &str = "token";
+const TOKEN_KEY: &str = "token";
 /// The capabilities that root needs to `chown`, `su` and kill the processes of other users.
 const CAPABILITIES: [&str; 6] = ["CHOWN", "DAC_OVERRIDE", "FOWNER", "KILL", "SETGID", "SETUID"];
 /// The user that copies the agent if root is not allowed.
@@ -34,26 +34,26 @@ pub(super) fn owner_labels(owner: &Owner) -> [(&'static str, &str); 3] {
 }
 
 fn metadata(settings: &Settings, spec: &WorkerSpec) -> Value {
-    let labels = owner_labels(&settings.owner).into_iter().chain([(WORKER_ID, spec.worker.as_str())]);
+    let labels = owner_labels(&settings.owner).into_iter().chain([(WORKER_ID_LABEL, spec.worker.as_str())]);
     json!({"name": worker_name(&spec.worker), "labels": labels.collect::<BTreeMap<_, _>>()})
 }
 
 /// The Secret with the agent's token, and with the password for the image's registry.
 pub(super) fn secret(settings: &Settings, spec: &WorkerSpec) -> Result<Secret, Failure> {
-    let mut content = BTreeMap::from([(TOKEN, spec.token.reveal().to_owned())]);
+    let mut content = BTreeMap::from([(TOKEN_KEY, spec.token.reveal().to_owned())]);
     let mut kind = "Opaque";
     if let Some(credential) = &spec.credential {
         let account = json!({"username": credential.user, "password": credential.password.reveal()});
         content.insert(".dockerconfigjson", json!({"auths": {registry(&spec.image): account}}).to_string());
         kind = "kubernetes.io/dockerconfigjson";
     }
-    read(json!({"metadata": metadata(settings, spec), "type": kind, "stringData": content}))
+    from_json(json!({"metadata": metadata(settings, spec), "type": kind, "stringData": content}))
 }
 
 /// The worker's Pod, merged with the user's template.
 pub(super) fn pod(settings: &Settings, spec: &WorkerSpec) -> Result<Pod, Failure> {
     let image_secret = spec.credential.as_ref().map(|_| json!({"name": worker_name(&spec.worker)}));
-    let needed = json!({
+    let required = json!({
         "metadata": metadata(settings, spec),
         "spec": {
             "restartPolicy": "Never",
@@ -72,12 +72,12 @@ pub(super) fn pod(settings: &Settings, spec: &WorkerSpec) -> Result<Pod, Failure
                     PullPolicy::Never => "Never",
                 },
                 "command": [format!("{DIRECTORY}/hodei-agent")],
-                "args": spec.arguments().iter().map(|text| literal(text)).collect::<Vec<_>>(),
+                "args": spec.arguments().iter().map(|text| escape(text)).collect::<Vec<_>>(),
                 "env": environment(spec),
                 "resources": resources(spec, spec.size.gpus),
                 "volumeMounts": [
                     {"name": "hodei-agent", "mountPath": DIRECTORY, "readOnly": true},
-                    {"name": "hodei-data", "mountPath": DATA},
+                    {"name": "hodei-data", "mountPath": DATA_DIRECTORY},
                 ],
                 // Puts a failed agent's last output into the Pod's status.
                 "terminationMessagePolicy": "FallbackToLogsOnError",
@@ -87,18 +87,18 @@ pub(super) fn pod(settings: &Settings, spec: &WorkerSpec) -> Result<Pod, Failure
         },
     });
 
-    read(settings.template.between(suggested(settings), needed))
+    from_json(settings.template.merge_between(defaults(settings), required))
 }
 
 /// The defaults, which a template may override.
-fn suggested(settings: &Settings) -> Value {
-    let rights = |added: &[&str]| {
+fn defaults(settings: &Settings) -> Value {
+    let security_context = |added: &[&str]| {
         let capabilities =
             if added.is_empty() { json!({"drop": ["ALL"]}) } else { json!({"drop": ["ALL"], "add": added}) };
         json!({"allowPrivilegeEscalation": false, "capabilities": capabilities})
     };
-    let mut worker = rights(if settings.restricted { &[] } else { &CAPABILITIES });
-    let mut copier = rights(&[]);
+    let mut worker = security_context(if settings.restricted { &[] } else { &CAPABILITIES });
+    let mut copier = security_context(&[]);
     if settings.restricted {
         worker["runAsNonRoot"] = true.into();
         copier["runAsNonRoot"] = true.into();
@@ -118,7 +118,7 @@ fn suggested(settings: &Settings) -> Value {
             "securityContext": {"seccompProfile": {"type": "RuntimeDefault"}},
             "initContainers": [{
                 "name": "hodei-agent",
-                "command": ["cp", SOURCE, format!("{DIRECTORY}/hodei-agent")],
+                "command": ["cp", AGENT_SOURCE, format!("{DIRECTORY}/hodei-agent")],
                 "securityContext": copier,
             }],
             "containers": [{"name": CONTAINER, "securityContext": worker}],
@@ -129,9 +129,9 @@ fn suggested(settings: &Settings) -> Value {
 fn environment(spec: &WorkerSpec) -> Vec<Value> {
     let mut variables = spec.variables();
     variables.remove("HODEI_TOKEN");
-    variables.insert("HODEI_DATA_DIR".to_owned(), format!("{DATA}/agent"));
-    let plain = variables.iter().map(|(name, value)| json!({"name": name, "value": literal(value)}));
-    let token = json!({"secretKeyRef": {"name": worker_name(&spec.worker), "key": TOKEN}});
+    variables.insert("HODEI_DATA_DIR".to_owned(), format!("{DATA_DIRECTORY}/agent"));
+    let plain = variables.iter().map(|(name, value)| json!({"name": name, "value": escape(value)}));
+    let token = json!({"secretKeyRef": {"name": worker_name(&spec.worker), "key": TOKEN_KEY}});
     plain.chain([json!({"name": "HODEI_TOKEN", "valueFrom": token})]).collect()
 }
 
@@ -152,7 +152,7 @@ fn resources(spec: &WorkerSpec, gpus: u32) -> Value {
 }
 
 /// Escapes `$` as `$$`, because Kubernetes expands `$(NAME)` in variables and arguments.
-fn literal(text: &str) -> String {
+fn escape(text: &str) -> String {
     text.replace('$', "$$")
 }
 
@@ -164,7 +164,7 @@ fn registry(image: &str) -> &str {
     }
 }
 
-fn read<T: serde::de::DeserializeOwned>(object: Value) -> Result<T, Failure> {
+fn from_json<T: serde::de::DeserializeOwned>(object: Value) -> Result<T, Failure> {
     serde_json::from_value(object).map_err(|error| refused(error.to_string()))
 }
 

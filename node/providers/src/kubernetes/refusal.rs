@@ -9,7 +9,7 @@ use crate::{Failure, FailureKind};
 
 /// A call that the API server has rejected or not answered.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(super) struct ApiError {
     /// The HTTP status, if the server responded.
     code: Option<u16>,
     /// The machine-readable reason, such as `AlreadyExists`.
@@ -17,40 +17,40 @@ pub(super) struct Refusal {
     failure: Failure,
 }
 
-impl Refusal {
-    pub(super) fn late(within: Duration) -> Self {
-        Self::silent(FailureKind::Unreachable, format!("no answer within {within:?}"))
+impl ApiError {
+    pub(super) fn timed_out(time_limit: Duration) -> Self {
+        Self::without_response(FailureKind::Unreachable, format!("no answer within {time_limit:?}"))
     }
 
-    fn silent(kind: FailureKind, words: String) -> Self {
-        Self { code: None, reason: String::new(), failure: Failure::new(kind, words) }
+    fn without_response(kind: FailureKind, message: String) -> Self {
+        Self { code: None, reason: String::new(), failure: Failure::new(kind, message) }
     }
 
-    pub(super) fn is_missing(&self) -> bool {
+    pub(super) fn is_not_found(&self) -> bool {
         self.code == Some(404)
     }
 
-    pub(super) fn is_taken(&self) -> bool {
+    pub(super) fn already_exists(&self) -> bool {
         self.reason == "AlreadyExists"
     }
 
     /// Whether the call conflicted with a concurrent update.
     pub(super) fn is_conflict(&self) -> bool {
-        self.code == Some(409) && !self.is_taken()
+        self.code == Some(409) && !self.already_exists()
     }
 
     /// Whether the name now belongs to an object with another UID. Deletes report this with 409, and patches with 422.
-    pub(super) fn is_of_another(&self) -> bool {
+    pub(super) fn is_uid_mismatch(&self) -> bool {
         self.is_conflict() || (self.code == Some(422) && self.failure.words.contains("metadata.uid"))
     }
 
     /// Whether the object would exceed a quota.
-    pub(super) fn is_full(&self) -> bool {
+    pub(super) fn exceeds_quota(&self) -> bool {
         self.code == Some(403) && self.failure.kind == FailureKind::Quota
     }
 
     /// Whether the server is overloaded or unreachable, so that the same request may succeed later.
-    pub(super) fn is_passing(&self) -> bool {
+    pub(super) fn is_transient(&self) -> bool {
         self.code.map_or(self.failure.kind == FailureKind::Unreachable, is_busy)
     }
 
@@ -59,42 +59,42 @@ impl Refusal {
     }
 }
 
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Self {
-        refusal.failure
+impl From<ApiError> for Failure {
+    fn from(error: ApiError) -> Self {
+        error.failure
     }
 }
 
-impl From<Error> for Refusal {
+impl From<Error> for ApiError {
     fn from(error: Error) -> Self {
         match error {
             Error::Api(status) => {
-                let failure = Failure::new(kind_of(&status), &status.message);
+                let failure = Failure::new(classify(&status), &status.message);
                 Self { code: Some(status.code), reason: status.reason, failure }
             }
-            Error::Auth(error) => Self::silent(FailureKind::NotAllowed, error.to_string()),
+            Error::Auth(error) => Self::without_response(FailureKind::NotAllowed, error.to_string()),
             Error::HyperError(_) | Error::Service(_) | Error::ReadEvents(_) => {
-                let mut words = error.to_string();
+                let mut message = error.to_string();
                 let mut next = error.source();
                 // Report the root cause. The outer errors only say that a request failed.
                 while let Some(cause) = next {
-                    words = cause.to_string();
+                    message = cause.to_string();
                     next = cause.source();
                 }
-                Self::silent(FailureKind::Unreachable, words)
+                Self::without_response(FailureKind::Unreachable, message)
             }
-            other => Self::silent(FailureKind::Refused, other.to_string()),
+            other => Self::without_response(FailureKind::Refused, other.to_string()),
         }
     }
 }
 
 /// Quotas, limits and policies all cause a 403. Only the message distinguishes them from a missing permission.
-fn kind_of(status: &Status) -> FailureKind {
-    let words = &status.message;
+fn classify(status: &Status) -> FailureKind {
+    let message = &status.message;
     match status.code {
-        403 if words.contains("exceeded quota") => FailureKind::Quota,
+        403 if message.contains("exceeded quota") => FailureKind::Quota,
         // A LimitRange, such as `maximum memory usage per Container is 1Gi, but limit is 4Gi`.
-        403 if words.contains("usage per ") || words.contains("ratio per ") => FailureKind::Unschedulable,
+        403 if message.contains("usage per ") || message.contains("ratio per ") => FailureKind::Unschedulable,
         401 | 403 => FailureKind::NotAllowed,
         429 => FailureKind::Quota,
         // 410 is an expired resource version. The others mean that the server is starting, stopping or has lost its
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn the_words_of_api_servers_are_understood() {
-        for (code, words, kind) in [
+        for (code, message, kind) in [
             (401, "Unauthorized", FailureKind::NotAllowed),
             (403, "pods is forbidden: User \"a\" cannot create resource \"pods\"", FailureKind::NotAllowed),
             (403, "pods \"a\" is forbidden: violates PodSecurity \"restricted:latest\"", FailureKind::NotAllowed),
@@ -131,22 +131,22 @@ mod tests {
             (429, "Too many requests, please try again later.", FailureKind::Quota),
             (503, "etcdserver: no leader", FailureKind::Unreachable),
         ] {
-            let status = Status::failure(words, "").with_code(code);
-            assert_eq!(Failure::from(Refusal::from(Error::Api(status.boxed()))), Failure::new(kind, words));
+            let status = Status::failure(message, "").with_code(code);
+            assert_eq!(Failure::from(ApiError::from(Error::Api(status.boxed()))), Failure::new(kind, message));
         }
     }
     /// As Kubernetes 1.36 says it.
     #[test]
     fn a_successor_is_not_the_object_that_was_meant() {
-        let refusal = |code: u16, reason: &str, words: &str| {
-            Refusal::from(Error::Api(Status::failure(words, reason).with_code(code).boxed()))
+        let error = |code: u16, reason: &str, message: &str| {
+            ApiError::from(Error::Api(Status::failure(message, reason).with_code(code).boxed()))
         };
         let patched = "Pod \"a\" is invalid: metadata.uid: Invalid value: \"1\": field is immutable";
         let deleted = "Operation cannot be fulfilled on Pod \"a\": the UID in the precondition (1) does not match the UID in record";
-        assert!(refusal(422, "Invalid", patched).is_of_another());
-        assert!(refusal(409, "Conflict", deleted).is_of_another());
-        assert!(!refusal(409, "AlreadyExists", "pods \"a\" already exists").is_of_another());
+        assert!(error(422, "Invalid", patched).is_uid_mismatch());
+        assert!(error(409, "Conflict", deleted).is_uid_mismatch());
+        assert!(!error(409, "AlreadyExists", "pods \"a\" already exists").is_uid_mismatch());
         let deadline = "Pod \"a\" is invalid: spec.activeDeadlineSeconds: Invalid value: 1: must be less than 1";
-        assert!(!refusal(422, "Invalid", deadline).is_of_another());
+        assert!(!error(422, "Invalid", deadline).is_uid_mismatch());
     }
 }

@@ -21,27 +21,27 @@ pub(super) const fn is_busy(status: u16) -> bool {
 /// The retry policy. Each call gets its own copy at its first rejection.
 #[derive(Clone, Debug)]
 pub(super) struct BusyRetries {
-    by: Option<Instant>,
+    deadline: Option<Instant>,
     backoff: Backoff,
 }
 
 impl Default for BusyRetries {
     fn default() -> Self {
-        Self { by: None, backoff: RETRY_BACKOFF }
+        Self { deadline: None, backoff: RETRY_BACKOFF }
     }
 }
 
 impl<B> Policy<Request<Body>, Response<B>, BoxError> for BusyRetries {
     type Future = Sleep;
 
-    fn retry(&mut self, _: &mut Request<Body>, answer: &mut Result<Response<B>, BoxError>) -> Option<Sleep> {
-        let answer = answer.as_ref().ok().filter(|answer| is_busy(answer.status().as_u16()))?;
-        let retry_after = answer.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+    fn retry(&mut self, _: &mut Request<Body>, response: &mut Result<Response<B>, BoxError>) -> Option<Sleep> {
+        let response = response.as_ref().ok().filter(|response| is_busy(response.status().as_u16()))?;
+        let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
         let delay = retry_after.map_or(self.backoff.next_delay(), Duration::from_secs).max(RETRY_BACKOFF.peek());
 
         let retry_at = Instant::now() + delay;
-        let by = *self.by.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
-        (retry_at <= by).then(|| sleep_until(retry_at))
+        let deadline = *self.deadline.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
+        (retry_at <= deadline).then(|| sleep_until(retry_at))
     }
 
     fn clone_request(&mut self, request: &Request<Body>) -> Option<Request<Body>> {
@@ -68,16 +68,17 @@ mod tests {
         let mut pauses = Vec::new();
         loop {
             request = Policy::<_, Answer, _>::clone_request(&mut policy, &request).expect("it has no stream");
-            let mut answer = Response::builder().status(status);
+            let mut response = Response::builder().status(status);
             if let Some(wanted) = wanted {
-                answer = answer.header(RETRY_AFTER, wanted);
+                response = response.header(RETRY_AFTER, wanted);
             }
-            let begun = Instant::now();
-            let Some(pause) = policy.retry(&mut request, &mut Ok(answer.body(()).expect("it is an answer"))) else {
+            let started_at = Instant::now();
+            let Some(interval) = policy.retry(&mut request, &mut Ok(response.body(()).expect("it is an answer")))
+            else {
                 return pauses;
             };
-            pause.await;
-            pauses.push(begun.elapsed().as_millis());
+            interval.await;
+            pauses.push(started_at.elapsed().as_millis());
         }
     }
 

@@ -14,7 +14,7 @@ use super::{
     create::{MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, next_poll_interval},
     id::Id,
     observe,
-    trouble::{Trouble, find_obstacle, lacks},
+    trouble::{Obstacle, find_obstacle, summarize_unschedulable},
 };
 use crate::{Failure, FailureKind, Observed, Phase, Step, Steps, WorkerSpec};
 
@@ -40,10 +40,10 @@ impl<'a> WaitReporter<'a> {
         Self { steps, last: String::new() }
     }
 
-    pub(super) fn say(&mut self, words: String) {
-        if words != self.last {
-            (self.steps)(Step::Waits(words.clone()));
-            self.last = words;
+    pub(super) fn report(&mut self, message: String) {
+        if message != self.last {
+            (self.steps)(Step::Waits(message.clone()));
+            self.last = message;
         }
     }
 
@@ -53,65 +53,67 @@ impl<'a> WaitReporter<'a> {
 }
 
 impl Kubernetes {
-    /// Polls the Pod until its agent has started. `begun` is when the worker's creation began.
-    pub(super) async fn wait(
+    /// Polls the Pod until its agent has started. `started_at` is when the worker's creation began.
+    pub(super) async fn wait_until_started(
         &self,
         cluster: &Cluster,
         spec: &WorkerSpec,
         id: &Id,
-        begun: Instant,
+        started_at: Instant,
         reporter: &mut WaitReporter<'_>,
     ) -> Result<Observed, Failure> {
         let mut reported_pull = false;
         let mut is_pulling = false;
-        let mut pause = MIN_POLL_INTERVAL;
-        let mut heard = begun;
-        let mut moved = begun;
-        let mut troubled = None;
+        let mut interval = MIN_POLL_INTERVAL;
+        let mut last_response = started_at;
+        let mut last_progress = started_at;
+        let mut failing_since = None;
 
         loop {
             let pod = match cluster.pod(&id.name).await {
-                Err(refusal) if refusal.is_passing() && heard.elapsed() < API_OUTAGE_TIMEOUT => {
+                Err(error) if error.is_transient() && last_response.elapsed() < API_OUTAGE_TIMEOUT => {
                     sleep(MAX_POLL_INTERVAL).await;
                     continue;
                 }
-                answer => answer?,
+                response => response?,
             };
-            heard = Instant::now();
+            last_response = Instant::now();
             let gone = || Failure::new(FailureKind::StartTimeout, "the Pod was deleted while it was starting");
-            let pod = pod.filter(|pod| id.is_of(&pod.metadata)).ok_or_else(gone)?;
+            let pod = pod.filter(|pod| id.identifies(&pod.metadata)).ok_or_else(gone)?;
 
             // Read the events even if the Pod already runs, so that a short pull is still reported.
             let events = cluster.events(id).await;
-            if !reported_pull && events.has_pulled(&spec.image) {
+            if !reported_pull && events.has_started_pull(&spec.image) {
                 reporter.step(Step::Pulling);
                 reported_pull = true;
             }
             if is_pulling != events.is_pulling() {
                 is_pulling = !is_pulling;
-                moved = heard;
+                last_progress = last_response;
             }
 
             // Report what blocks the Pod. Fail if the obstacle is permanent or has lasted too long.
             let observed = observe::observe(&self.settings.owner, &pod)?;
-            let is_coming = observed.phase == Phase::Created;
+            let is_starting = observed.phase == Phase::Created;
             let waiting_for = match find_obstacle(&pod, &events) {
-                Some(Trouble::Final(failure)) => return Err(failure),
+                Some(Obstacle::Permanent(failure)) => return Err(failure),
                 None => String::new(),
-                Some(_) if !is_coming => String::new(),
-                Some(Trouble::Room(failure)) if begun.elapsed() >= self.wait_limit(spec) => return Err(failure),
-                Some(Trouble::Room(failure)) => lacks(&failure.words),
-                Some(Trouble::Passing(failure)) => {
-                    if troubled.get_or_insert(heard).elapsed() >= TRANSIENT_FAILURE_TIMEOUT {
+                Some(_) if !is_starting => String::new(),
+                Some(Obstacle::NoCapacity(failure)) if started_at.elapsed() >= self.wait_limit(spec) => {
+                    return Err(failure);
+                }
+                Some(Obstacle::NoCapacity(failure)) => summarize_unschedulable(&failure.words),
+                Some(Obstacle::Transient(failure)) => {
+                    if failing_since.get_or_insert(last_response).elapsed() >= TRANSIENT_FAILURE_TIMEOUT {
                         return Err(failure);
                     }
                     failure.words
                 }
-                Some(Trouble::Preempting) => "waits for a machine: other Pods are being preempted for it".to_owned(),
+                Some(Obstacle::Preempting) => "waits for a machine: other Pods are being preempted for it".to_owned(),
             };
-            reporter.say(waiting_for);
+            reporter.report(waiting_for);
 
-            if !is_coming {
+            if !is_starting {
                 // The Pod's status shows only that the container runs, so both steps are reported together.
                 reporter.step(Step::Created);
                 reporter.step(Step::Started);
@@ -119,20 +121,20 @@ impl Kubernetes {
             }
 
             let limit = if is_pulling { PULL_TIMEOUT } else { START_TIMEOUT };
-            if moved.elapsed() >= limit {
-                let why = if reporter.last.is_empty() { &observed.words } else { &reporter.last };
-                let words = format!("the Pod did not start within {limit:?}: {why}");
-                return Err(Failure::new(FailureKind::StartTimeout, words.trim_end_matches(": ")));
+            if last_progress.elapsed() >= limit {
+                let reason = if reporter.last.is_empty() { &observed.words } else { &reporter.last };
+                let message = format!("the Pod did not start within {limit:?}: {reason}");
+                return Err(Failure::new(FailureKind::StartTimeout, message.trim_end_matches(": ")));
             }
 
-            sleep(pause).await;
-            pause = next_poll_interval(pause);
+            sleep(interval).await;
+            interval = next_poll_interval(interval);
         }
     }
 
     /// How long a worker may wait for capacity.
     pub(super) fn wait_limit(&self, spec: &WorkerSpec) -> Duration {
-        let usual = if spec.may_wait { super::MAX_NODE_WAIT } else { Duration::ZERO };
-        self.settings.node_wait.unwrap_or(usual)
+        let default = if spec.may_wait { super::MAX_NODE_WAIT } else { Duration::ZERO };
+        self.settings.node_wait.unwrap_or(default)
     }
 }

@@ -28,73 +28,73 @@ impl Default for Template {
 impl Template {
     /// Parses a template in YAML or JSON. Fields that Kubernetes does not know are errors.
     pub fn read(text: &str) -> Result<Self, Failure> {
-        let unusable = |why: String| refused(format!("template: {why}"));
+        let unusable = |reason: String| refused(format!("template: {reason}"));
         let template: Value = serde_saphyr::from_str(text).map_err(|error| unusable(error.to_string()))?;
 
         // A round trip through `PodTemplateSpec` drops the unknown fields.
         let known: PodTemplateSpec =
             serde_json::from_value(template.clone()).map_err(|error| unusable(error.to_string()))?;
         let known = serde_json::to_value(known).map_err(|error| unusable(error.to_string()))?;
-        match unknown(&template, &known) {
+        match find_unknown_field(&template, &known) {
             Some(field) => Err(unusable(format!("Pods have no field {field}"))),
             None => Ok(Self(template)),
         }
     }
 
     /// Merges the three layers.
-    pub(super) fn between(&self, suggested: Value, needed: Value) -> Value {
-        let mut pod = suggested;
+    pub(super) fn merge_between(&self, defaults: Value, required: Value) -> Value {
+        let mut pod = defaults;
         merge(&mut pod, self.0.clone());
-        merge(&mut pod, needed);
+        merge(&mut pod, required);
         pod
     }
 }
 
 /// The path of the first field of `given` that `known` lacks.
-fn unknown(given: &Value, known: &Value) -> Option<String> {
+fn find_unknown_field(given: &Value, known: &Value) -> Option<String> {
     match (given, known) {
         (Value::Object(given), known) => given.iter().find_map(|(key, value)| match known.get(key) {
-            Some(known) => unknown(value, known).map(|path| format!("{key}.{path}")),
+            Some(known) => find_unknown_field(value, known).map(|path| format!("{key}.{path}")),
             // Serialization omits empty values, even of known fields.
             None if value.is_null() || value.as_array().is_some_and(Vec::is_empty) => None,
             None => Some(key.clone()),
         }),
         (Value::Array(given), Value::Array(known)) => {
-            given.iter().zip(known).find_map(|(given, known)| unknown(given, known))
+            given.iter().zip(known).find_map(|(given, known)| find_unknown_field(given, known))
         }
         _ => None,
     }
 }
 
-fn merge(below: &mut Value, above: Value) {
-    match (below, above) {
-        (Value::Object(below), Value::Object(above)) => {
-            for (key, value) in above {
-                match below.get_mut(&key) {
+fn merge(base: &mut Value, overlay: Value) {
+    match (base, overlay) {
+        (Value::Object(base), Value::Object(overlay)) => {
+            for (key, value) in overlay {
+                match base.get_mut(&key) {
                     Some(known) => merge(known, value),
-                    None => drop(below.insert(key, value)),
+                    None => drop(base.insert(key, value)),
                 }
             }
         }
-        (Value::Array(below), Value::Array(above)) if above.iter().all(Value::is_object) => {
-            for value in above {
-                let same = |known: &&mut Value| match identity(&value) {
-                    Some(name) => identity(known) == Some(name),
+        (Value::Array(base), Value::Array(overlay)) if overlay.iter().all(Value::is_object) => {
+            for value in overlay {
+                let same = |known: &&mut Value| match merge_key(&value) {
+                    Some(name) => merge_key(known) == Some(name),
                     None => **known == value,
                 };
-                match below.iter_mut().find(same) {
+                match base.iter_mut().find(same) {
                     Some(known) => merge(known, value),
-                    None => below.push(value),
+                    None => base.push(value),
                 }
             }
         }
         (_, Value::Null) => {}
-        (below, above) => *below = above,
+        (base, overlay) => *base = overlay,
     }
 }
 
 /// The merge key of a list entry: mounts have a path, and containers, variables and volumes have a name.
-fn identity(entry: &Value) -> Option<&str> {
+fn merge_key(entry: &Value) -> Option<&str> {
     entry.get("mountPath").or_else(|| entry.get("name"))?.as_str()
 }
 
@@ -109,8 +109,8 @@ mod tests {
         let template = "spec: {hostNetwork: true, restartPolicy: Always, tolerations: [{key: a}], \
                         containers: [{name: worker, env: [{name: B, value: b}]}, {name: other}]}";
         let template = Template::read(template).expect("it is a template");
-        let suggested = json!({"spec": {"hostNetwork": false, "containers": [{"name": "worker", "tty": false}]}});
-        let needed = json!({"spec": {
+        let defaults = json!({"spec": {"hostNetwork": false, "containers": [{"name": "worker", "tty": false}]}});
+        let required = json!({"spec": {
             "restartPolicy": "Never",
             "containers": [{"name": "worker", "env": [{"name": "A", "value": "a"}]}],
         }});
@@ -123,7 +123,7 @@ mod tests {
                 {"name": "other"},
             ],
         }});
-        assert_eq!(template.between(suggested, needed), wanted);
+        assert_eq!(template.merge_between(defaults, required), wanted);
     }
 
     #[test]

@@ -7,119 +7,119 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
 use super::{
     events::PodEvents,
-    observe::{condition, is_over, said, status_message, terminated},
+    observe::{condition, condition_message, is_terminal, status_message, terminated},
     pod::{CONTAINER, GPU},
 };
 use crate::{
     Failure, FailureKind,
-    words::{blamed_image, known},
+    words::{classify_common, classify_pull_error},
 };
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Trouble {
+pub(super) enum Obstacle {
     /// The Pod will never start.
-    Final(Failure),
+    Permanent(Failure),
     /// No machine has capacity for the Pod.
-    Room(Failure),
+    NoCapacity(Failure),
     /// Other Pods are being preempted to free capacity.
     Preempting,
     /// The kubelet keeps retrying.
-    Passing(Failure),
+    Transient(Failure),
 }
 
 /// What keeps a Pod's agent from starting, if anything.
-pub(super) fn find_obstacle(pod: &Pod, events: &PodEvents) -> Option<Trouble> {
+pub(super) fn find_obstacle(pod: &Pod, events: &PodEvents) -> Option<Obstacle> {
     let status = pod.status.clone().unwrap_or_default();
-    if let Some(end) = terminated(pod) {
-        let message = end.message.clone().unwrap_or_default();
+    if let Some(exit) = terminated(pod) {
+        let message = exit.message.clone().unwrap_or_default();
         // These reasons mean that the runtime could not start the agent. An agent that ran and exited is not an
         // obstacle.
-        let could_not_start = matches!(end.reason.as_deref(), Some("StartError" | "ContainerCannotRun"));
-        let kind = blamed_program(&message).unwrap_or(FailureKind::StartTimeout);
-        return could_not_start.then(|| Trouble::Final(Failure::new(kind, message)));
+        let could_not_start = matches!(exit.reason.as_deref(), Some("StartError" | "ContainerCannotRun"));
+        let kind = classify_start_error(&message).unwrap_or(FailureKind::StartTimeout);
+        return could_not_start.then(|| Obstacle::Permanent(Failure::new(kind, message)));
     }
 
     if let Some(disruption) = condition(pod, "DisruptionTarget", "True") {
-        return Some(Trouble::Final(Failure::new(FailureKind::Unschedulable, said(disruption))));
+        return Some(Obstacle::Permanent(Failure::new(FailureKind::Unschedulable, condition_message(disruption))));
     }
     if pod.metadata.deletion_timestamp.is_some() {
-        let words = "the Pod was deleted while it was starting";
-        return Some(Trouble::Final(Failure::new(FailureKind::StartTimeout, words)));
+        let message = "the Pod was deleted while it was starting";
+        return Some(Obstacle::Permanent(Failure::new(FailureKind::StartTimeout, message)));
     }
 
     let mut containers = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
-    if let Some(obstacle) = containers.find_map(|container| of_container(container, events)) {
+    if let Some(obstacle) = containers.find_map(|container| container_obstacle(container, events)) {
         return Some(obstacle);
     }
 
-    let of_room = |words: &str| {
-        let kind = if words.contains(GPU) { FailureKind::NoGpu } else { FailureKind::Unschedulable };
-        Failure::new(kind, if words.is_empty() { "the Pod has failed without a reason" } else { words })
+    let capacity_failure = |message: &str| {
+        let kind = if message.contains(GPU) { FailureKind::NoGpu } else { FailureKind::Unschedulable };
+        Failure::new(kind, if message.is_empty() { "the Pod has failed without a reason" } else { message })
     };
-    if is_over(pod) {
-        return Some(Trouble::Final(of_room(&status_message(pod))));
+    if is_terminal(pod) {
+        return Some(Obstacle::Permanent(capacity_failure(&status_message(pod))));
     }
 
     let unscheduled = condition(pod, "PodScheduled", "False");
     if let Some(unscheduled) = unscheduled
         && unscheduled.reason.as_deref() == Some("Unschedulable")
     {
-        let is_next = status.nominated_node_name.is_some_and(|name| !name.is_empty());
-        let failure = of_room(unscheduled.message.as_deref().unwrap_or_default());
-        return Some(if is_next { Trouble::Preempting } else { Trouble::Room(failure) });
+        let is_nominated = status.nominated_node_name.is_some_and(|name| !name.is_empty());
+        let failure = capacity_failure(unscheduled.message.as_deref().unwrap_or_default());
+        return Some(if is_nominated { Obstacle::Preempting } else { Obstacle::NoCapacity(failure) });
     }
 
-    events.complaint().map(|words| Trouble::Passing(Failure::new(FailureKind::StartTimeout, words)))
+    events.warning().map(|message| Obstacle::Transient(Failure::new(FailureKind::StartTimeout, message)))
 }
 
-fn of_container(container: &ContainerStatus, events: &PodEvents) -> Option<Trouble> {
+fn container_obstacle(container: &ContainerStatus, events: &PodEvents) -> Option<Obstacle> {
     let state = container.state.as_ref()?;
     let is_worker = container.name == CONTAINER;
     if !is_worker
-        && let Some(end) = &state.terminated
-        && end.exit_code != 0
+        && let Some(exit) = &state.terminated
+        && exit.exit_code != 0
     {
-        let why = end.message.as_deref().or(end.reason.as_deref()).unwrap_or_default();
-        let words = format!("the container {} exited with code {}: {why}", container.name, end.exit_code);
+        let reason = exit.message.as_deref().or(exit.reason.as_deref()).unwrap_or_default();
+        let message = format!("the container {} exited with code {}: {reason}", container.name, exit.exit_code);
         // Another container has failed, so the worker's image is not at fault.
-        return Some(Trouble::Final(Failure::new(FailureKind::Refused, words)));
+        return Some(Obstacle::Permanent(Failure::new(FailureKind::Refused, message)));
     }
 
     // Events show image errors earlier than the status does.
     let waiting = state.waiting.as_ref()?;
-    let of_status = (waiting.reason.as_deref().unwrap_or_default(), waiting.message.as_deref().unwrap_or_default());
-    let (reason, message) = events.image_error(&container.image).unwrap_or(of_status);
+    let from_status = (waiting.reason.as_deref().unwrap_or_default(), waiting.message.as_deref().unwrap_or_default());
+    let (reason, message) = events.image_error(&container.image).unwrap_or(from_status);
 
     // A recognized cause is permanent. Any other failure is transient, and gets the fallback kind.
-    let (verdict, otherwise) = match reason {
+    let (permanent_cause, fallback) = match reason {
         "InvalidImageName" | "ErrImageNeverPull" => (Some(FailureKind::ImageMissing), FailureKind::ImageMissing),
         "ErrImagePull" | "ImagePullBackOff" | "RegistryUnavailable" | "ImageInspectError" => {
             // The kubelet retries after a registry's rate limit.
-            let of_engine = known(message).filter(|kind| *kind != FailureKind::Quota);
-            (of_engine.or_else(|| blamed_image(message)), FailureKind::StartTimeout)
+            let common = classify_common(message).filter(|kind| *kind != FailureKind::Quota);
+            (common.or_else(|| classify_pull_error(message)), FailureKind::StartTimeout)
         }
         "CreateContainerConfigError" => {
             // The template names a Secret or ConfigMap that does not exist.
-            let is_missing = message.contains("not found") || message.contains("couldn't find key");
-            (blamed_program(message), if is_missing { FailureKind::Refused } else { FailureKind::StartTimeout })
+            let is_not_found = message.contains("not found") || message.contains("couldn't find key");
+            (classify_start_error(message), if is_not_found { FailureKind::Refused } else { FailureKind::StartTimeout })
         }
         "CreateContainerError" | "RunContainerError" | "CrashLoopBackOff" => {
-            (blamed_program(message), FailureKind::StartTimeout)
+            (classify_start_error(message), FailureKind::StartTimeout)
         }
         _ => return None,
     };
 
-    let kind = verdict.unwrap_or(otherwise);
+    let kind = permanent_cause.unwrap_or(fallback);
     // If the image of another container fails, such as the agent's, the jobs of the worker's image must not be blamed.
     let kind = if is_worker || !kind.is_of_image() { kind } else { FailureKind::Refused };
     let name = if is_worker { String::new() } else { format!("{}: ", container.image) };
     let failure = Failure::new(kind, format!("{name}{reason}: {message}"));
-    Some(if verdict.is_some() { Trouble::Final(failure) } else { Trouble::Passing(failure) })
+    Some(if permanent_cause.is_some() { Obstacle::Permanent(failure) } else { Obstacle::Transient(failure) })
 }
 
 /// Classifies a message if it shows why the agent cannot start, for example because of the image's user or
 /// architecture.
-fn blamed_program(words: &str) -> Option<FailureKind> {
+fn classify_start_error(message: &str) -> Option<FailureKind> {
     const KNOWN: [&str; 7] = [
         "exec: ",
         "exec /",
@@ -130,16 +130,16 @@ fn blamed_program(words: &str) -> Option<FailureKind> {
         "image has non-numeric user",
     ];
 
-    let is_known = KNOWN.iter().any(|pattern| words.contains(pattern));
-    known(words).or_else(|| is_known.then_some(FailureKind::AgentFailed))
+    let is_known = KNOWN.iter().any(|pattern| message.contains(pattern));
+    classify_common(message).or_else(|| is_known.then_some(FailureKind::AgentFailed))
 }
 
 /// Reduces a scheduler message such as `0/3 nodes are available: 1 Insufficient cpu, 2 …. preemption: …` to its
 /// reasons.
-pub(super) fn lacks(words: &str) -> String {
-    let reasons = words.split_once("nodes are available: ").map_or(words, |(_, reasons)| reasons);
+pub(super) fn summarize_unschedulable(message: &str) -> String {
+    let reasons = message.split_once("nodes are available: ").map_or(message, |(_, reasons)| reasons);
     let reasons = reasons.split_once(". ").map_or(reasons, |(reasons, _)| reasons).trim_end_matches('.');
-    let without_count = |reason: &str| reason.trim_start_matches(|sign: char| sign.is_ascii_digit()).trim().to_owned();
+    let without_count = |reason: &str| reason.trim_start_matches(|c: char| c.is_ascii_digit()).trim().to_owned();
     let reasons: Vec<_> = reasons.split(", ").map(without_count).collect();
     format!("waits for a machine: {}", reasons.join(", "))
 }
@@ -159,11 +159,11 @@ mod tests {
         json!({"name": name, "image": "a:1", "imageID": "", "ready": false, "restartCount": 0, "state": state})
     }
 
-    fn find_obstacle(status: &Value) -> Option<Trouble> {
+    fn find_obstacle(status: &Value) -> Option<Obstacle> {
         super::find_obstacle(&pod(status), &PodEvents::default())
     }
 
-    fn waiting(name: &str, reason: &str, message: &str) -> Option<Trouble> {
+    fn waiting(name: &str, reason: &str, message: &str) -> Option<Obstacle> {
         let list = if name == CONTAINER { "containerStatuses" } else { "initContainerStatuses" };
         let waiting = json!({"waiting": {"reason": reason, "message": message}});
         find_obstacle(&json!({list: [container(name, &waiting)]}))
@@ -187,9 +187,11 @@ mod tests {
             ("CreateContainerError", "write /a: no space left on device", FailureKind::DiskFull),
         ] {
             let failure = Failure::new(kind, format!("{reason}: {message}"));
-            assert_eq!(waiting(CONTAINER, reason, message), Some(Trouble::Final(failure)));
+            assert_eq!(waiting(CONTAINER, reason, message), Some(Obstacle::Permanent(failure)));
             // The agent's image is the same for all jobs, so no job is to blame.
-            let Some(Trouble::Final(failure)) = waiting("hodei-agent", reason, message) else { panic!("{message}") };
+            let Some(Obstacle::Permanent(failure)) = waiting("hodei-agent", reason, message) else {
+                panic!("{message}")
+            };
             assert!(!failure.kind.is_of_image(), "{failure}");
         }
         assert_eq!(waiting(CONTAINER, "ContainerCreating", ""), None);
@@ -211,7 +213,7 @@ mod tests {
             ("CreateContainerError", "context deadline exceeded", FailureKind::StartTimeout),
         ] {
             let failure = Failure::new(kind, format!("{reason}: {message}"));
-            assert_eq!(waiting(CONTAINER, reason, message), Some(Trouble::Passing(failure)));
+            assert_eq!(waiting(CONTAINER, reason, message), Some(Obstacle::Transient(failure)));
         }
     }
 
@@ -227,7 +229,7 @@ mod tests {
             let late = pod(&json!({"containerStatuses": [container(CONTAINER, &state)]}));
             let never = "Container image \"a:1\" is not present with pull policy of Never";
             let invalid = "Failed to apply default image tag \"a:1\": couldn't parse image name";
-            for (reason, message, words) in [
+            for (reason, message, expected) in [
                 (
                     "Failed",
                     "Failed to pull image \"a:1\": manifest unknown",
@@ -236,10 +238,10 @@ mod tests {
                 ("ErrImageNeverPull", never, format!("ErrImageNeverPull: {never}")),
                 ("InspectFailed", invalid, format!("InvalidImageName: {invalid}")),
             ] {
-                let failure = Failure::new(FailureKind::ImageMissing, words);
+                let failure = Failure::new(FailureKind::ImageMissing, expected);
                 assert_eq!(
                     super::find_obstacle(&late, &events("Warning", reason, message)),
-                    Some(Trouble::Final(failure))
+                    Some(Obstacle::Permanent(failure))
                 );
             }
         }
@@ -249,7 +251,7 @@ mod tests {
         let sandbox = "Failed to create pod sandbox: plugin type=\"bridge\" failed";
         let failure = Failure::new(FailureKind::StartTimeout, format!("FailedCreatePodSandBox: {sandbox}"));
         let found = super::find_obstacle(&creating, &events("Warning", "FailedCreatePodSandBox", sandbox));
-        assert_eq!(found, Some(Trouble::Passing(failure)));
+        assert_eq!(found, Some(Obstacle::Transient(failure)));
         assert_eq!(super::find_obstacle(&creating, &events("Normal", "Scheduled", "to a machine")), None);
     }
 
@@ -259,10 +261,10 @@ mod tests {
         let disrupted =
             |reason: &str| json!({"conditions": [{"type": "DisruptionTarget", "status": "True", "reason": reason}]});
         let start = |message: &str| {
-            let end = json!({"terminated": {"exitCode": 128, "reason": "StartError", "message": message}});
-            json!({"containerStatuses": [container(CONTAINER, &end)]})
+            let exit = json!({"terminated": {"exitCode": 128, "reason": "StartError", "message": message}});
+            json!({"containerStatuses": [container(CONTAINER, &exit)]})
         };
-        for (status, kind, words) in [
+        for (status, kind, message) in [
             (failed("OutOfcpu", "Node didn't have enough resource: cpu"), FailureKind::Unschedulable, "OutOfcpu: Node"),
             (failed("UnexpectedAdmissionError", "no healthy nvidia.com/gpu"), FailureKind::NoGpu, "nvidia"),
             (disrupted("PreemptionByScheduler"), FailureKind::Unschedulable, "PreemptionByScheduler"),
@@ -271,20 +273,27 @@ mod tests {
             (start("exec: \"/.hodei-agent/hodei-agent\": permission denied"), FailureKind::AgentFailed, "permission"),
             (start("error setting cgroup config: device or resource busy"), FailureKind::StartTimeout, "busy"),
         ] {
-            let Some(Trouble::Final(failure)) = find_obstacle(&status) else { panic!("{status} is final") };
-            assert!(failure.kind == kind && failure.words.contains(words), "{failure}");
+            let Some(Obstacle::Permanent(failure)) = find_obstacle(&status) else { panic!("{status} is final") };
+            assert!(failure.kind == kind && failure.words.contains(message), "{failure}");
         }
     }
 
     #[test]
     fn a_pod_without_a_machine_says_what_machines_lack() {
-        let words = "0/3 nodes are available: 1 Insufficient cpu, 2 node(s) had untolerated taint {a: b}. preemption: 0/3 \
+        let message = "0/3 nodes are available: 1 Insufficient cpu, 2 node(s) had untolerated taint {a: b}. preemption: 0/3 \
                      nodes are available: 3 No preemption victims found for incoming pod.";
-        let condition = json!({"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": words});
+        let condition =
+            json!({"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message});
         let mut status = json!({"phase": "Pending", "conditions": [condition]});
-        assert_eq!(find_obstacle(&status), Some(Trouble::Room(Failure::new(FailureKind::Unschedulable, words))));
-        assert_eq!(lacks(words), "waits for a machine: Insufficient cpu, node(s) had untolerated taint {a: b}");
+        assert_eq!(
+            find_obstacle(&status),
+            Some(Obstacle::NoCapacity(Failure::new(FailureKind::Unschedulable, message)))
+        );
+        assert_eq!(
+            summarize_unschedulable(message),
+            "waits for a machine: Insufficient cpu, node(s) had untolerated taint {a: b}"
+        );
         status["nominatedNodeName"] = "a".into();
-        assert_eq!(find_obstacle(&status), Some(Trouble::Preempting));
+        assert_eq!(find_obstacle(&status), Some(Obstacle::Preempting));
     }
 }

@@ -21,7 +21,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::failed;
+use super::io_failure;
 use crate::{Exit, Failure, FailureKind, Observed, Owner, Phase, factory::refused, worker_name};
 
 const RECORD: &str = "worker.json";
@@ -31,17 +31,17 @@ const OUTPUT: &str = "output";
 const EXIT: &str = "exit";
 const DATA: &str = "data";
 /// The name prefix of directories that are being created.
-const NEW: &str = ".new-";
+const STAGING_PREFIX: &str = ".new-";
 /// The name prefix of directories that are being removed.
-const GONE: &str = ".gone-";
+const TRASH_PREFIX: &str = ".gone-";
 /// An incomplete directory that is older than this was left by a node that died.
 const STALE_DIRECTORY_AGE: Duration = Duration::from_secs(60);
-/// An agent's output is truncated to [`KEPT`] once it exceeds this size.
+/// An agent's output is truncated to [`KEPT_OUTPUT_BYTES`] once it exceeds this size.
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 /// How much of the end of the output is kept and shown.
-const KEPT: u64 = 64 << 10;
+const KEPT_OUTPUT_BYTES: u64 = 64 << 10;
 /// The exit code that is reported if none was recorded, because the shell was killed too or the machine restarted.
-const KILLED: i64 = 137;
+const KILLED_EXIT_CODE: i64 = 137;
 
 #[derive(Clone, Debug)]
 pub(crate) struct WorkerDirectories {
@@ -82,13 +82,13 @@ impl WorkerDirectories {
                 id,
             };
 
-            let staging = self.directory.join(format!("{NEW}{}", record.id));
-            let created = fill(&staging, &record).and_then(|()| fs::rename(&staging, self.directory.join(name)));
+            let staging = self.directory.join(format!("{STAGING_PREFIX}{}", record.id));
+            let created = populate(&staging, &record).and_then(|()| fs::rename(&staging, self.directory.join(name)));
             if let Err(error) = created {
                 let _ = fs::remove_dir_all(&staging);
                 // `DirectoryNotEmpty` means that a concurrent call has created the directory first.
                 if error.kind() != io::ErrorKind::DirectoryNotEmpty {
-                    return Err(failed(&staging, &error));
+                    return Err(io_failure(&staging, &error));
                 }
             }
 
@@ -105,12 +105,12 @@ impl WorkerDirectories {
         if name.contains('/') {
             return Err(refused(format!("invalid worker id {worker}")));
         }
-        self.own(WorkerDirectory::read(self.directory.join(name))?)
+        self.check_owner(WorkerDirectory::read(self.directory.join(name))?)
     }
 
     /// The directory of the worker with this engine id.
     pub(crate) fn with_id(&self, id: &str) -> Result<Option<WorkerDirectory>, Failure> {
-        self.own(self.all()?.into_iter().find(|directory| directory.record.id == id))
+        self.check_owner(self.all()?.into_iter().find(|directory| directory.record.id == id))
     }
 
     /// The directories of all owners.
@@ -128,7 +128,7 @@ impl WorkerDirectories {
         match fs::read_dir(&self.directory) {
             Ok(entries) => Ok(entries.flatten().map(|entry| entry.file_name()).collect()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            Err(error) => Err(failed(&self.directory, &error)),
+            Err(error) => Err(io_failure(&self.directory, &error)),
         }
     }
 
@@ -136,11 +136,11 @@ impl WorkerDirectories {
         directory.record.cluster == self.owner.cluster && directory.record.provider == self.owner.provider
     }
 
-    fn own(&self, directory: Option<WorkerDirectory>) -> Result<Option<WorkerDirectory>, Failure> {
+    fn check_owner(&self, directory: Option<WorkerDirectory>) -> Result<Option<WorkerDirectory>, Failure> {
         match directory {
             Some(other) if !self.owns(&other) => {
-                let words = format!("{} does not belong to this provider of this cluster", other.path.display());
-                Err(Failure::new(FailureKind::NotAllowed, words))
+                let message = format!("{} does not belong to this provider of this cluster", other.path.display());
+                Err(Failure::new(FailureKind::NotAllowed, message))
             }
             directory => Ok(directory),
         }
@@ -148,9 +148,9 @@ impl WorkerDirectories {
 
     /// Removes a directory. All of the worker's processes must have exited, and the caller must hold the lock.
     pub(crate) fn remove(&self, directory: &WorkerDirectory) -> Result<(), Failure> {
-        let gone = self.directory.join(format!("{GONE}{}", directory.record.id));
-        match fs::rename(&directory.path, &gone).and_then(|()| remove_all(&gone)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(&directory.path, &error)),
+        let trash = self.directory.join(format!("{TRASH_PREFIX}{}", directory.record.id));
+        match fs::rename(&directory.path, &trash).and_then(|()| remove_all(&trash)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_failure(&directory.path, &error)),
             _ => Ok(()),
         }
     }
@@ -165,14 +165,14 @@ impl WorkerDirectories {
         for name in self.entries().unwrap_or_default() {
             let path = self.directory.join(&name);
             let name = name.to_string_lossy();
-            if name.starts_with(GONE) || (name.starts_with(NEW) && is_old(&path)) {
+            if name.starts_with(TRASH_PREFIX) || (name.starts_with(STAGING_PREFIX) && is_old(&path)) {
                 let _ = remove_all(&path);
             }
         }
     }
 }
 
-fn fill(new: &Path, record: &Record) -> io::Result<()> {
+fn populate(new: &Path, record: &Record) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(new)?;
     fs::write(new.join(OUTPUT), "")?;
     fs::write(new.join(RECORD), serde_json::to_vec(record)?)
@@ -205,11 +205,11 @@ impl WorkerDirectory {
     fn read(path: PathBuf) -> Result<Option<Self>, Failure> {
         match fs::read(path.join(RECORD)) {
             Ok(record) => {
-                let record = serde_json::from_slice(&record).map_err(|error| failed(&path, &error.into()))?;
+                let record = serde_json::from_slice(&record).map_err(|error| io_failure(&path, &error.into()))?;
                 Ok(Some(Self { path, record }))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(failed(&path, &error)),
+            Err(error) => Err(io_failure(&path, &error)),
         }
     }
 
@@ -230,18 +230,18 @@ impl WorkerDirectory {
     }
 
     /// Whether a process of the worker is alive, or another call is about to start one.
-    pub(crate) fn is_held(&self) -> Result<bool, Failure> {
+    pub(crate) fn is_locked(&self) -> Result<bool, Failure> {
         // A shared lock, so that two concurrent checks do not mistake each other for the worker.
         Ok(self.try_lock(File::try_lock_shared)?.is_none())
     }
 
-    fn try_lock(&self, how: fn(&File) -> Result<(), TryLockError>) -> Result<Option<File>, Failure> {
+    fn try_lock(&self, lock: fn(&File) -> Result<(), TryLockError>) -> Result<Option<File>, Failure> {
         let path = self.output();
-        let file = self.open_output().map_err(|error| failed(&path, &error))?;
-        match how(&file) {
+        let file = self.open_output().map_err(|error| io_failure(&path, &error))?;
+        match lock(&file) {
             Ok(()) => Ok(Some(file)),
             Err(TryLockError::WouldBlock) => Ok(None),
-            Err(TryLockError::Error(error)) => Err(failed(&path, &error)),
+            Err(TryLockError::Error(error)) => Err(io_failure(&path, &error)),
         }
     }
 
@@ -252,19 +252,19 @@ impl WorkerDirectory {
     }
 
     pub(crate) fn observe(&self) -> Result<Observed, Failure> {
-        let (phase, words) = if !self.path.join(STARTED).exists() {
+        let (phase, message) = if !self.path.join(STARTED).exists() {
             (Phase::Created, String::new())
-        } else if self.is_held()? {
-            self.shorten_output();
+        } else if self.is_locked()? {
+            self.truncate_output();
             (Phase::Running, String::new())
         } else {
-            let written = fs::read_to_string(self.path.join(EXIT)).ok().and_then(|code| code.trim().parse().ok());
-            let words = match written {
+            let exit_code = fs::read_to_string(self.path.join(EXIT)).ok().and_then(|code| code.trim().parse().ok());
+            let message = match exit_code {
                 Some(0) => String::new(),
                 Some(_) => self.tail(1).pop().unwrap_or_default(),
                 None => "it was killed, or the machine has restarted".to_owned(),
             };
-            (Phase::Exited(Exit { code: written.unwrap_or(KILLED), out_of_memory: false }), words)
+            (Phase::Exited(Exit { code: exit_code.unwrap_or(KILLED_EXIT_CODE), out_of_memory: false }), message)
         };
         Ok(Observed { id: self.record.id.clone(), worker: self.record.worker.clone(), phase, words: message })
     }
@@ -274,7 +274,7 @@ impl WorkerDirectory {
     }
 
     pub(crate) fn tail(&self, lines: u32) -> Vec<String> {
-        let Ok(end) = self.open_output().and_then(|mut output| read_end(&mut output)) else { return Vec::new() };
+        let Ok(end) = self.open_output().and_then(|mut output| read_tail(&mut output)) else { return Vec::new() };
         let text = String::from_utf8_lossy(&end);
         let mut last: Vec<String> = text.lines().rev().take(lines as usize).map(str::to_owned).collect();
         last.reverse();
@@ -282,30 +282,30 @@ impl WorkerDirectory {
     }
 
     /// Discards old output. The agent writes in append mode, so it continues at the new end of the file.
-    fn shorten_output(&self) {
-        let shorten = || {
+    fn truncate_output(&self) {
+        let truncate = || {
             let mut output = self.open_output()?;
             if output.metadata()?.len() > MAX_OUTPUT_BYTES {
-                let end = read_end(&mut output)?;
+                let end = read_tail(&mut output)?;
                 output.set_len(0)?;
                 output.write_all(&end)?;
             }
             io::Result::Ok(())
         };
-        if let Err(error) = shorten() {
+        if let Err(error) = truncate() {
             tracing::debug!(worker = self.record.worker, %error, "cannot truncate the agent's output");
         }
     }
 }
 
-/// The last [`KEPT`] bytes, from the start of a line.
-fn read_end(file: &mut File) -> io::Result<Vec<u8>> {
+/// The last [`KEPT_OUTPUT_BYTES`] bytes, from the start of a line.
+fn read_tail(file: &mut File) -> io::Result<Vec<u8>> {
     let length = file.metadata()?.len();
-    file.seek(SeekFrom::Start(length.saturating_sub(KEPT)))?;
+    file.seek(SeekFrom::Start(length.saturating_sub(KEPT_OUTPUT_BYTES)))?;
     let mut end = Vec::new();
-    file.take(KEPT).read_to_end(&mut end)?;
+    file.take(KEPT_OUTPUT_BYTES).read_to_end(&mut end)?;
 
-    if length > KEPT
+    if length > KEPT_OUTPUT_BYTES
         && let Some(line) = end.iter().position(|byte| *byte == b'\n')
     {
         end.drain(..=line);
@@ -333,9 +333,9 @@ mod tests {
         for number in 0..200_000 {
             writeln!(agent, "line {number}").unwrap();
         }
-        directory.shorten_output();
+        directory.truncate_output();
         writeln!(agent, "more").unwrap();
-        assert!(agent.metadata().unwrap().len() <= KEPT + 5);
+        assert!(agent.metadata().unwrap().len() <= KEPT_OUTPUT_BYTES + 5);
         assert_eq!(directory.tail(2), ["line 199999", "more"]);
         let first = directory.tail(u32::MAX).remove(0);
         assert!(first.starts_with("line 1") && first.len() == "line 199999".len(), "{first}");
@@ -344,14 +344,14 @@ mod tests {
     #[test]
     fn what_dead_nodes_have_left_is_removed() {
         let (_base, directories, directory) = made();
-        let [gone, stale, new] = [".gone-x", ".new-x", ".new-y"].map(|name| directories.directory.join(name));
-        for path in [&gone, &stale, &new] {
+        let [trash, stale, new] = [".gone-x", ".new-x", ".new-y"].map(|name| directories.directory.join(name));
+        for path in [&trash, &stale, &new] {
             fs::create_dir_all(path.join("a/b")).unwrap();
             fs::set_permissions(path.join("a"), fs::Permissions::from_mode(0o500)).unwrap();
         }
         File::open(&stale).unwrap().set_modified(SystemTime::now() - 2 * STALE_DIRECTORY_AGE).unwrap();
         directories.clean();
-        assert_eq!([&gone, &stale, &new, &directory.path].map(|path| path.exists()), [false, false, true, true]);
+        assert_eq!([&trash, &stale, &new, &directory.path].map(|path| path.exists()), [false, false, true, true]);
         // Otherwise only root could delete the test's directory.
         fs::set_permissions(new.join("a"), fs::Permissions::from_mode(0o700)).unwrap();
     }

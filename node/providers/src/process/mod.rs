@@ -71,8 +71,8 @@ impl Processes {
         blocking(move || work(&this)).await
     }
 
-    async fn make(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
-        suits(spec)?;
+    async fn create_worker(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
+        check_spec(spec)?;
         let worker = spec.worker.clone();
         let (directory, is_new) = self.blocking(move |this| this.directories.create(&worker)).await?;
         if is_new {
@@ -80,7 +80,7 @@ impl Processes {
         }
 
         let spec = spec.clone();
-        let (observed, started) = self.blocking(move |this| begin(&directory, &this.agent, &spec)).await?;
+        let (observed, started) = self.blocking(move |this| ensure_started(&directory, &this.agent, &spec)).await?;
         if started {
             steps(Step::Started);
         }
@@ -92,12 +92,12 @@ impl Processes {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| Err(refused(error.to_string())))
+    let result = tokio::task::spawn_blocking(work).await;
+    result.unwrap_or_else(|error| Err(refused(error.to_string())))
 }
 
 /// Rejects specs that need an image, GPUs, or more cores than the machine has.
-fn suits(spec: &WorkerSpec) -> Result<(), Failure> {
+fn check_spec(spec: &WorkerSpec) -> Result<(), Failure> {
     if !spec.image.is_empty() {
         return Err(refused(format!(
             "process workers have no image, but this one needs {}: use another provider for it",
@@ -105,21 +105,21 @@ fn suits(spec: &WorkerSpec) -> Result<(), Failure> {
         )));
     }
     if spec.size.gpus > 0 {
-        let words = "process workers have no GPUs: run an agent on this machine for them";
-        return Err(Failure::new(FailureKind::NoGpu, words));
+        let message = "process workers have no GPUs: run an agent on this machine for them";
+        return Err(Failure::new(FailureKind::NoGpu, message));
     }
 
     let cores = cores();
     if spec.size.cpu_millis > cores * 1_000 {
-        let words = format!("the node's machine has {cores} cores, and the worker needs {} m", spec.size.cpu_millis);
-        return Err(Failure::new(FailureKind::Unschedulable, words));
+        let message = format!("the node's machine has {cores} cores, and the worker needs {} m", spec.size.cpu_millis);
+        return Err(Failure::new(FailureKind::Unschedulable, message));
     }
     Ok(())
 }
 
 /// Starts the agent unless another call has. Returns whether this call did. Blocking.
-fn begin(directory: &WorkerDirectory, agent: &Path, spec: &WorkerSpec) -> Result<(Observed, bool), Failure> {
-    let by = Instant::now() + LOCK_TIMEOUT;
+fn ensure_started(directory: &WorkerDirectory, agent: &Path, spec: &WorkerSpec) -> Result<(Observed, bool), Failure> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         let observed = directory.observe()?;
         if observed.phase != Phase::Created {
@@ -132,7 +132,7 @@ fn begin(directory: &WorkerDirectory, agent: &Path, spec: &WorkerSpec) -> Result
                 start::agent(directory, lock, agent, spec)?;
                 return Ok((directory.observe()?, true));
             }
-        } else if Instant::now() >= by {
+        } else if Instant::now() >= deadline {
             return Err(refused(format!("{} is locked, and no agent runs in it", directory.path.display())));
         }
         thread::sleep(POLL_INTERVAL);
@@ -140,11 +140,11 @@ fn begin(directory: &WorkerDirectory, agent: &Path, spec: &WorkerSpec) -> Result
 }
 
 /// Sends SIGTERM to the agent, and SIGKILL after the grace period. Blocking.
-fn end(directory: &WorkerDirectory) -> Result<(), Failure> {
+fn terminate(directory: &WorkerDirectory) -> Result<(), Failure> {
     holders::signal(directory, Signal::SIGTERM);
-    let by = Instant::now() + STOP_GRACE_PERIOD;
-    while directory.is_held()? {
-        if Instant::now() >= by {
+    let deadline = Instant::now() + STOP_GRACE_PERIOD;
+    while directory.is_locked()? {
+        if Instant::now() >= deadline {
             return kill(directory).map(drop);
         }
         thread::sleep(POLL_INTERVAL);
@@ -155,11 +155,11 @@ fn end(directory: &WorkerDirectory) -> Result<(), Failure> {
 /// Kills all processes of a worker, and returns the lock so that no new one can start. `None`: another call has removed
 /// the worker. Blocking.
 pub(crate) fn kill(directory: &WorkerDirectory) -> Result<Option<fs::File>, Failure> {
-    let by = Instant::now() + KILL_TIMEOUT;
+    let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
         match directory.lock() {
             Ok(Some(lock)) => return Ok(Some(lock)),
-            Ok(None) if Instant::now() >= by => {
+            Ok(None) if Instant::now() >= deadline => {
                 return Err(refused(format!("processes of {} still run after SIGKILL", directory.path.display())));
             }
             Ok(None) => holders::signal(directory, Signal::SIGKILL),
@@ -182,7 +182,7 @@ fn memory() -> Option<u64> {
 }
 
 /// Converts a file system error into a failure.
-pub(crate) fn failed(path: &Path, error: &io::Error) -> Failure {
+pub(crate) fn io_failure(path: &Path, error: &io::Error) -> Failure {
     let kind = match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => FailureKind::DiskFull,
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => FailureKind::NotAllowed,
@@ -207,20 +207,20 @@ impl WorkerProviderIdentity for Processes {
             other => other,
         };
 
-        let offer = Capabilities {
+        let capabilities = Capabilities {
             cpu_millis: Some(cores() * 1_000),
             memory: memory(),
             gpus: Some(0),
             architectures: [architecture.to_owned()].into(),
             ..Capabilities::default()
         };
-        async { Ok(offer) }.boxed()
+        async { Ok(capabilities) }.boxed()
     }
 }
 
 impl WorkerLifecycle for Processes {
     fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: Steps<'a>) -> Answer<'a, Observed> {
-        self.make(spec, steps).boxed()
+        self.create_worker(spec, steps).boxed()
     }
 
     fn status<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Observed>> {
@@ -231,7 +231,8 @@ impl WorkerLifecycle for Processes {
 
     fn stop<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
         let id = id.to_owned();
-        self.blocking(move |this| this.directories.with_id(&id)?.map_or(Ok(()), |directory| end(&directory))).boxed()
+        self.blocking(move |this| this.directories.with_id(&id)?.map_or(Ok(()), |directory| terminate(&directory)))
+            .boxed()
     }
 
     fn destroy<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
@@ -257,10 +258,10 @@ impl WorkerLifecycle for Processes {
 impl WorkerHealth for Processes {
     fn check(&self) -> Answer<'_, Health> {
         self.blocking(|this| {
-            let begun = Instant::now();
-            start::find(&this.agent)?;
+            let started_at = Instant::now();
+            start::check_executable(&this.agent)?;
             let system = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-            Ok(Health { version: format!("Linux {}", system.trim()), took: begun.elapsed() })
+            Ok(Health { version: format!("Linux {}", system.trim()), took: started_at.elapsed() })
         })
         .boxed()
     }

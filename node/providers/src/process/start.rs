@@ -4,14 +4,14 @@ use std::{env, ffi::OsString, fs::File, iter, os::unix::fs::PermissionsExt as _,
 
 use tokio::process::Command;
 
-use super::{directory::WorkerDirectory, failed};
+use super::{directory::WorkerDirectory, io_failure};
 use crate::{Failure, WorkerSpec, factory::refused};
 
 /// Runs the agent and records its exit code, even if the node has exited by then.
 ///
 /// The locked file is also stdin. It becomes descriptor 9, which all processes of the worker inherit, even those that
 /// print elsewhere. The shell ignores the signals that stop the agent, because it still has to write the exit code.
-const SHELL: &str = r#"
+const WRAPPER_SCRIPT: &str = r#"
 exec 9<&0 </dev/null
 trap '' HUP INT TERM
 (trap - HUP INT TERM; exec "$@")
@@ -21,8 +21,8 @@ echo "$?" > exit.new && mv exit.new exit
 /// secrets.
 const INHERITED: [&str; 9] = ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_ALL", "TZ", "TMPDIR"];
 
-pub(super) fn find(agent: &Path) -> Result<(), Failure> {
-    let file = agent.metadata().map_err(|error| failed(agent, &error))?;
+pub(super) fn check_executable(agent: &Path) -> Result<(), Failure> {
+    let file = agent.metadata().map_err(|error| io_failure(agent, &error))?;
     if file.is_file() && file.permissions().mode() & 0o111 != 0 {
         return Ok(());
     }
@@ -31,8 +31,8 @@ pub(super) fn find(agent: &Path) -> Result<(), Failure> {
 
 /// Starts a worker's agent. `lock` is the lock of its directory. Blocking.
 pub(super) fn agent(directory: &WorkerDirectory, lock: File, agent: &Path, spec: &WorkerSpec) -> Result<(), Failure> {
-    find(agent)?;
-    let words: Vec<OsString> =
+    check_executable(agent)?;
+    let argv: Vec<OsString> =
         iter::once(agent.into()).chain(spec.arguments().into_iter().map(OsString::from)).collect();
     let mut variables: Vec<(OsString, OsString)> =
         spec.variables().into_iter().map(|(name, value)| (name.into(), value.into())).collect();
@@ -40,19 +40,19 @@ pub(super) fn agent(directory: &WorkerDirectory, lock: File, agent: &Path, spec:
     // Workers do not know of each other, so they cannot divide the machine's GPUs.
     variables.push(("HODEI_GPUS".into(), "0".into()));
 
-    launch(directory, lock, &words, &variables)
+    launch(directory, lock, &argv, &variables)
 }
 
 /// Starts a program that inherits `lock`. Its exit code is written into the worker's directory. Needs a tokio runtime.
 pub(crate) fn launch(
     directory: &WorkerDirectory,
     lock: File,
-    words: &[OsString],
+    argv: &[OsString],
     variables: &[(OsString, OsString)],
 ) -> Result<(), Failure> {
     let start = || {
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", SHELL, "hodei-worker"]).args(words).current_dir(&directory.path);
+        command.args(["-c", WRAPPER_SCRIPT, "hodei-worker"]).args(argv).current_dir(&directory.path);
         command.env_clear().envs(INHERITED.iter().filter_map(|name| Some((name, env::var_os(name)?))));
         command.envs(variables.iter().map(|(name, value)| (name, value)));
         command.stdin(lock.try_clone()?).stdout(lock.try_clone()?).stderr(lock);
@@ -66,5 +66,5 @@ pub(crate) fn launch(
         })
     };
 
-    start().map_err(|error| failed(&directory.path, &error))
+    start().map_err(|error| io_failure(&directory.path, &error))
 }
