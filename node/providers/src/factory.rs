@@ -115,7 +115,7 @@ impl Settings {
     /// # Errors
     /// If the setting is missing.
     pub fn secret(&self, name: &str) -> Result<&Secret, Failure> {
-        self.secret.get(name).ok_or_else(|| refused(format!("{name}: name a secret of the cluster")))
+        self.secret.get(name).ok_or_else(|| refused(format!("{name}: expected the name of a secret")))
     }
 
     /// The path of the agent binary: the setting `agent`, or the node's default.

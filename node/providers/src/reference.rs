@@ -18,7 +18,7 @@ pub fn check_image(image: &str) -> Result<(), String> {
         ));
     }
     if image.contains(char::is_whitespace) {
-        return Err("a name without blanks, such as debian:12".to_owned());
+        return Err("a name without whitespace, such as debian:12".to_owned());
     }
     if is_valid_reference(image) {
         return Ok(());
@@ -149,8 +149,8 @@ mod tests {
             ("registry.example/Team/tool:1", "a name in lower-case letters, such as registry.example/team/tool:1"),
             ("https://registry.example/tool:1", "a name without the scheme, such as registry.example/tool:1"),
             ("docker://debian", "a name without the scheme, such as debian"),
-            ("debian 12", "a name without blanks, such as debian:12"),
-            ("debian:12\n", "a name without blanks, such as debian:12"),
+            ("debian 12", "a name without whitespace, such as debian:12"),
+            ("debian:12\n", "a name without whitespace, such as debian:12"),
         ] {
             assert_eq!(check_image(image), Err(hint.to_owned()), "{image}");
         }

@@ -125,7 +125,7 @@ async fn what_a_machine_cannot_have_is_named() {
     let sized = |size| WorkerSpec { size, ..worker.clone() };
     for (spec, kind, words) in [
         (WorkerSpec { image: "../a".to_owned(), ..worker.clone() }, FailureKind::ImageMissing, "build-rootfs.sh ../a"),
-        (WorkerSpec { image: String::new(), ..worker.clone() }, FailureKind::Refused, "the pool must name an image"),
+        (WorkerSpec { image: String::new(), ..worker.clone() }, FailureKind::Refused, "the pool needs an image"),
         (sized(Size { gpus: 1, ..worker.size }), FailureKind::NoGpu, "GPUs"),
         (sized(Size { cpu_millis: 33_000, ..worker.size }), FailureKind::Unschedulable, "32 cores"),
     ] {

@@ -26,7 +26,7 @@ impl Store {
     async fn read_and_list(&self, name: &str) -> Result<(), StoreError> {
         let read = self.get_range(name, 1..CONTENT.len() as u64).await.map_err(|error| error.during("read"))?;
         if read != CONTENT[1..] {
-            return Err(self.error("the store has kept something else"));
+            return Err(self.error("the object read back differs from what was written"));
         }
 
         let listed = self.list(DIRECTORY).await.map_err(|error| error.during("list"))?;

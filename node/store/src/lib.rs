@@ -177,7 +177,7 @@ impl Store {
 
             // Report the mismatch even if the deletion fails.
             let _ = deleting.await;
-            Err(self.error("the store has kept something else"))
+            Err(self.error("the object read back differs from what was written"))
         })
     }
 
@@ -278,7 +278,7 @@ impl Store {
         };
         self.call(REQUEST_TIMEOUT, async move |_, _| {
             directory::restrict(&path)
-                .map_err(|error| format!("cannot close {} to other users: {error}", path.display()))
+                .map_err(|error| format!("cannot restrict the permissions of {}: {error}", path.display()))
         })
     }
 
@@ -314,7 +314,7 @@ impl Store {
 #[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
 fn describe_error(error: object_store::Error) -> String {
     match &error {
-        object_store::Error::NotFound { path, .. } => format!("there is no {path}"),
+        object_store::Error::NotFound { path, .. } => format!("{path} does not exist"),
         object_store::Error::PermissionDenied { .. } => format!("access denied: {}", root_cause(&error)),
         object_store::Error::Unauthenticated { .. } => "the store does not accept these credentials".to_owned(),
         error => with_hint(error),
@@ -403,6 +403,6 @@ mod tests {
         assert!(store.read_back("a/alive", sent).await.is_err() && store.size("a/alive").await.unwrap().is_none());
         store.delete("a/alive").await.unwrap();
         assert_eq!(store.list("a").await.unwrap().len(), 1);
-        assert!(store.get_file("a/none", None).await.unwrap_err().to_string().contains("there is no"));
+        assert!(store.get_file("a/none", None).await.unwrap_err().to_string().contains("does not exist"));
     }
 }

@@ -118,8 +118,12 @@ impl Failed {
     #[must_use]
     pub fn needs_tls() -> Self {
         let detail = ErrorDetail { code: NEEDS_TLS.to_owned(), not_done: true, ..ErrorDetail::default() };
-        error::with_detail(Code::PermissionDenied, "use https: other machines get only probes over http", &detail)
-            .into()
+        error::with_detail(
+            Code::PermissionDenied,
+            "use https: plain http serves only health probes to other machines",
+            &detail,
+        )
+        .into()
     }
 
     /// Overrides the HTTP status, for statuses that have no gRPC equivalent.

@@ -153,7 +153,7 @@ pub(crate) fn invalid_reason(path: &Path, meta: &Meta) -> Option<&'static str> {
     if bytes(path).len() > MAX_PATH || names().any(|name| name.len() > MAX_NAME) {
         Some("its name is too long")
     } else if names().count() > MAX_DEPTH {
-        Some("it lies in too many folders")
+        Some("it is nested in too many folders")
     } else if bytes(path).contains(&0) || names().any(|name| matches!(name, b"" | b"." | b"..")) {
         Some("its name is not a plain relative path")
     } else if matches!(meta.kind, Kind::Link(_))

@@ -132,7 +132,7 @@ impl Spool<'_> {
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse | EntryType::Link => Kind::File,
             EntryType::Symlink => Kind::Link(target.clone()),
             EntryType::Char | EntryType::Block | EntryType::Fifo => return Err(invalid("is a device or a FIFO")),
-            _ => return Err(invalid("is no file, folder or link")),
+            _ => return Err(invalid("is not a file, folder or link")),
         };
         // The top-level directory (`./`) is not an entry of a bundle.
         if kind == Kind::Directory && bytes(&path).is_empty() {
@@ -146,7 +146,8 @@ impl Spool<'_> {
         if entry_type == EntryType::Link {
             let original =
                 self.tree.entries().get(&*relative(&target)?).filter(|(meta, _)| meta.kind != Kind::Directory);
-            let (meta, offset) = original.cloned().ok_or_else(|| invalid("is a hard link to no file before it"))?;
+            let (meta, offset) =
+                original.cloned().ok_or_else(|| invalid("is a hard link whose target is not an earlier file"))?;
             guard.allowance.set(MAX_HEADERS_LEN);
             return self.tree.insert(&path, meta, offset);
         }
@@ -218,7 +219,7 @@ fn add_missing_dirs(tree: &mut Tree<u64>) -> Result<()> {
                 Some((meta, _)) if meta.kind == Kind::Directory => break,
                 Some(_) => {
                     return Err(Error::Invalid(format!(
-                        "`{}` in the tar lies in `{}`, which is no folder",
+                        "`{}` in the tar is below `{}`, which is not a folder",
                         path.display(),
                         dir.display()
                     )));

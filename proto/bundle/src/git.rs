@@ -92,7 +92,7 @@ fn read_index(directory: &Path, file: &Path, hash_len: usize) -> Result<Vec<Path
         read => read.map_err(|error| Error::file("read", file, error))?,
     };
 
-    let damaged = || Error::Invalid(format!("{} is not an index of Git that this program can read", file.display()));
+    let damaged = || Error::Invalid(format!("{} is damaged or has an unsupported Git index format", file.display()));
     let mut rest = Bytes(&index[..index.len().saturating_sub(hash_len)]);
     let mut paths = rest.entries(hash_len).ok_or_else(damaged)?;
 

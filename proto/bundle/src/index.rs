@@ -270,7 +270,7 @@ fn parse_entry(fields: &mut Fields<'_>, previous: &[u8]) -> Result<(Vec<u8>, Met
         (b'f', []) => Kind::File,
         (b'd', []) => Kind::Directory,
         (b'l', target) => Kind::Link(path_of(target).to_owned()),
-        _ => return Err(Error::Damaged(format!("`{}` is no file, folder or link", path.escape_ascii()))),
+        _ => return Err(Error::Damaged(format!("`{}` is not a file, folder or link", path.escape_ascii()))),
     };
     Ok((path, Meta::new(kind, size, mode.into(), seconds, nanos)))
 }

@@ -291,7 +291,7 @@ impl Outputs<'_> {
         let describe = |mut dropped: Vec<String>| {
             dropped.reverse();
             let limit = format_size(self.max_bytes);
-            format!("not kept, because there is room for {limit} of outputs: {}", abbreviated_list(&dropped))
+            format!("not kept, because outputs are limited to {limit}: {}", abbreviated_list(&dropped))
         };
         if !dropped_required.is_empty() {
             chosen.note_missing(describe(dropped_required));

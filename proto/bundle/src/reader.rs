@@ -63,7 +63,7 @@ impl<R: Read + Seek> Reader<R> {
         range: Range<u64>,
         sink: &mut dyn FnMut(&[u8]) -> Result<()>,
     ) -> Result<()> {
-        let foreign = || Error::Invalid(format!("{} is not of this bundle", entry.path.display()));
+        let foreign = || Error::Invalid(format!("{} does not belong to this bundle", entry.path.display()));
         let mut part = in_tar(entry, range);
 
         while !part.is_empty() {

@@ -76,7 +76,7 @@ impl Selection {
         };
         let name = named
             .file_name()
-            .ok_or_else(|| Error::Invalid(format!("{} has no name to be sent under", path.display())))?;
+            .ok_or_else(|| Error::Invalid(format!("{} cannot be sent, because it has no file name", path.display())))?;
         let name = Path::new(name);
 
         self.roots.push(Root { path: path.to_owned(), name: name.to_owned() });

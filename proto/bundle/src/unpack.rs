@@ -171,7 +171,10 @@ pub fn check_edits(index: &Index, entries: &[&Entry], to: &Path, submitted: Opti
             let path = to.join(&entry.path);
             if entry.kind == Kind::File && was_edited(&path, entry, submitted) {
                 let link = link.display();
-                let message = format!("{} has changed here, and the link {link} brings another", path.display());
+                let message = format!(
+                    "{} has changed here, and the target of the link {link} would overwrite it",
+                    path.display()
+                );
                 return Err(Error::Invalid(message));
             }
         }

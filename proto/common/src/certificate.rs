@@ -70,13 +70,13 @@ impl Certificate {
             return Err(NotOurs("the certificate does not name exactly one identity"));
         };
 
-        let [_, role, _] = parts(uri).ok_or(NotOurs("a certificate of another kind of identity"))?;
+        let [_, role, _] = parts(uri).ok_or(NotOurs("the certificate does not contain a Hodei identity"))?;
         let validity = certificate.validity();
         Ok(Self {
             uri: uri.to_owned(),
             key: sha256(certificate.public_key().raw),
             dates: Dates {
-                role: role.parse().map_err(|_| NotOurs("a certificate of another kind of identity"))?,
+                role: role.parse().map_err(|_| NotOurs("the certificate does not contain a Hodei identity"))?,
                 not_before: validity.not_before.timestamp(),
                 not_after: validity.not_after.timestamp(),
             },

@@ -125,7 +125,7 @@ pub fn whole(bytes: &[u8]) -> Result<Vec<u8>, &'static str> {
     match (open, sections) {
         (None, 1..) if !text.contains('\0') => Ok(text.into_bytes()),
         (None, 0) => Err("there is no key or certificate in it"),
-        _ => Err("its end is missing"),
+        _ => Err("it is truncated"),
     }
 }
 
@@ -154,11 +154,11 @@ mod tests {
         for (text, reason) in [
             ("", "no key"),
             ("hello\n", "no key"),
-            (&TEXT[..TEXT.len() - 4], "end is missing"),
-            (&twice[..twice.len() - 20], "end is missing"),
+            (&TEXT[..TEXT.len() - 4], "is truncated"),
+            (&twice[..twice.len() - 20], "is truncated"),
             ("-----BEGIN X-----\nAAAA\n-----END Y-----\n", "do not match"),
             ("-----END X-----\n", "do not match"),
-            ("-----BEGIN X-----\n-----END X-----\n\0\0", "end is missing"),
+            ("-----BEGIN X-----\n-----END X-----\n\0\0", "is truncated"),
         ] {
             assert!(whole(text.as_bytes()).unwrap_err().contains(reason), "{text:?}");
         }

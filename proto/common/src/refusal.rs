@@ -11,9 +11,7 @@ pub enum ConnectError {
     #[error("{}", not_accepted(*.0))]
     Identity(AlertDescription),
     /// The node's certificate was issued by an untrusted CA.
-    #[error(
-        "its certificate is of another cluster than this identity, or its CA cannot be verified: then enrol with a new token"
-    )]
+    #[error("its certificate belongs to another cluster, or its CA cannot be verified: enroll with a new token")]
     Foreign,
     /// Nothing answers at the address, or another program does.
     #[error("{0}")]
@@ -49,10 +47,10 @@ fn not_accepted(alert: AlertDescription) -> String {
                 .to_owned()
         }
         A::UnknownCA | A::DecryptError => {
-            "the node does not accept this identity, which belongs to another cluster: enrol with a new token"
+            "the node does not accept this identity, which belongs to another cluster: enroll with a new token"
                 .to_owned()
         }
-        other => format!("the node does not accept this identity ({other:?}): enrol with a new token"),
+        other => format!("the node does not accept this identity ({other:?}): enroll with a new token"),
     }
 }
 

@@ -37,7 +37,9 @@ pub const KIND: Kind = Kind {
 
 /// Does not check that the executable exists, because it may be installed later.
 fn build(settings: &Settings, context: Kit) -> Result<Arc<dyn Provider>, Failure> {
-    let name = settings.get("command").ok_or_else(|| refused(format!("command: name a file in {DIRECTORY}")))?;
+    let name = settings
+        .get("command")
+        .ok_or_else(|| refused(format!("command: expected the name of a file in {DIRECTORY}")))?;
     if name.starts_with('.') || name.contains('/') {
         return Err(refused(format!("command: expected the name of a file in {DIRECTORY}, not {name}")));
     }

@@ -257,7 +257,7 @@ impl Options {
                 let message = format!("{image}: all workers have the root file system {}", self.rootfs.display());
                 Err(Failure::new(FailureKind::ImageMissing, message))
             }
-            (true, "") => Err(refused("rootfs is a directory, so the pool must name an image, or rootfs a file in it")),
+            (true, "") => Err(refused("rootfs is a directory, so the pool needs an image; or set rootfs to a file")),
             (true, image) => self.image_file(image),
         }
     }

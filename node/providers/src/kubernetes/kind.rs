@@ -61,7 +61,9 @@ fn build(settings: &Settings, context: Kit) -> Result<Arc<dyn Provider>, Failure
         owner: context.owner,
         access,
         namespace: settings.get("namespace").map(str::to_owned),
-        agent_image: agent_image.ok_or_else(|| refused("agent_image: name an image that has the agent"))?.to_owned(),
+        agent_image: agent_image
+            .ok_or_else(|| refused("agent_image: expected an image that contains the agent"))?
+            .to_owned(),
         template: template.map(Template::read).transpose()?.unwrap_or_default(),
         restricted,
         node_wait: node_wait.transpose()?,
