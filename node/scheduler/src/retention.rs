@@ -162,7 +162,8 @@ fn crowded_out(state: &State, now: Millis) -> Option<Command> {
         return None;
     }
     let removals = state.arrays().filter(|array| array.entries.is_some()).filter_map(|array| {
-        let (job, at) = (array.job, state.job(array.job)?.finished_at?);
+        let job = array.job;
+        let at = state.job(array.job)?.finished_at?;
         match state.terms(job)?.pipeline {
             Some(id) => state.pipeline_row(id)?.is_at_rest().then(|| (at, remove_pipeline(id))),
             None => {

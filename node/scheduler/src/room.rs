@@ -48,7 +48,9 @@ pub fn make_room(state: &State, room: Room) -> Vec<Command> {
     ended.extend(state.indexes().finished.iter().map(|&(at, id)| (at, Work::Job(id))));
     ended.sort_unstable();
 
-    let (mut scale, mut freed, mut chosen) = (Scale::new(state), 0_u64, Vec::new());
+    let mut scale = Scale::new(state);
+    let mut freed = 0_u64;
+    let mut chosen = Vec::new();
     for (at, work) in ended {
         if freed >= room.bytes {
             break;
@@ -57,8 +59,10 @@ pub fn make_room(state: &State, room: Room) -> Vec<Command> {
         freed = freed.saturating_add(frees);
         chosen.push((at, work, holds));
     }
-    let (mut jobs, mut commands) = (Vec::new(), Vec::new());
-    let (mut surplus, mut is_more_to_come) = (freed.saturating_sub(room.bytes), false);
+    let mut jobs = Vec::new();
+    let mut commands = Vec::new();
+    let mut surplus = freed.saturating_sub(room.bytes);
+    let mut is_more_to_come = false;
     for (at, work, holds) in chosen.into_iter().rev() {
         match work {
             _ if holds <= surplus => surplus -= holds,
@@ -136,7 +140,8 @@ impl<'a> Scale<'a> {
         if jobs.iter().any(|job| state.is_needed(*job) || state.has_unfinished_taker(*job)) {
             return None;
         }
-        let (mut bytes, mut shared) = (0_u64, BTreeMap::new());
+        let mut bytes = 0_u64;
+        let mut shared = BTreeMap::new();
         for job in jobs {
             let outputs = state.outputs(job, None).map(|output| output.bundle);
             let outputs = outputs.filter(|bundle| !self.pinned.contains(&bundle.digest)).map(|bundle| bundle.size);

@@ -55,7 +55,8 @@ fn start(state: &State, schedule: &Schedule, at: WallTime) -> Step {
         return Step::Submit(at);
     }
     if schedule.timing.overlap == Overlap::Skip || schedule.paused.is_some() {
-        let (name, result) = (schedule.name.clone(), RunResult::Overlapped);
+        let name = schedule.name.clone();
+        let result = RunResult::Overlapped;
         return Step::Propose(Command::Fired(Box::new(Fired {
             name,
             at,
@@ -94,6 +95,7 @@ fn advance(schedule: &Schedule, calendar: &impl Calendar, next: WallTime, now: W
         let is_new = |last: &WallTime| matches!(schedule.run(*last), None | Some(RunResult::Missed));
         last.filter(is_wanted).filter(is_new).map_or(Due::Missed, Due::Run)
     };
-    let (name, more) = (schedule.name.clone(), More::default());
+    let name = schedule.name.clone();
+    let more = More::default();
     Step::Propose(Command::Fire(Box::new(Fire { name, at: next, due, next: following, more })))
 }

@@ -234,7 +234,9 @@ impl StartChecks {
             let Some(job) = state.job(check.job).filter(|_| check.is_needed(now)) else { return false };
             check.advance(state, job, now, was_heard);
             if now >= check.round.resend_at && questions.len() < MAX_QUESTIONS {
-                let (job, key, round) = (check.job, *key, check.round.began.0);
+                let job = check.job;
+                let key = *key;
+                let round = check.round.began.0;
                 questions.extend(check.round.unanswered.iter().map(|&worker| StartQuestion {
                     worker,
                     job,

@@ -149,7 +149,8 @@ impl<'a> Judge<'a> {
         }
         let candidate = Candidate::new(self.state, worker, &self.state.weights(), self.memory, self.now);
         if self.memory.is_some() && candidate.fresh(self.spec).is_none() {
-            let (age, awaited) = (candidate.heartbeat.map(|(_, age)| age), candidate.awaited_until.is_some());
+            let age = candidate.heartbeat.map(|(_, age)| age);
+            let awaited = candidate.awaited_until.is_some();
             return WorkerVerdict::Unheard { age, score: candidate.score(&self.state.weights(), self.demand), awaited };
         }
         let score = candidate.score(&self.state.weights(), self.demand);

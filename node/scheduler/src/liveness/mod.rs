@@ -129,7 +129,8 @@ impl Liveness {
         self.memory.note(on, sequence, received);
         let mut sorted = attempts.to_vec();
         sorted.sort_unstable();
-        let (mut named, mut extended) = (sorted.into_iter().peekable(), Vec::with_capacity(attempts.len()));
+        let mut named = sorted.into_iter().peekable();
+        let mut extended = Vec::with_capacity(attempts.len());
         self.update(state, on.worker, Some(received), |id, live, lease| {
             while named.next_if(|name| *name < id).is_some() {}
             let is_owned = live.session == on.session || hodei_state::armed!("bug::grant-to-anybody");

@@ -75,7 +75,8 @@ impl RecentUsage {
             }
         }
         for ((account, day), used) in sums {
-            let (from, to) = (start_of(day).max(clock.since), start_of(day).plus(DAY_MS).min(wall));
+            let from = start_of(day).max(clock.since);
+            let to = start_of(day).plus(DAY_MS).min(wall);
             let possible = Amounts::rate(&all).times(to.0.saturating_sub(from.0));
             let part = |it: Measure| used.of(it).saturating_mul(WHOLE).checked_div(possible.of(it)).unwrap_or_default();
             let part = Measure::ALL.into_iter().map(part).max().unwrap_or_default().min(WHOLE);

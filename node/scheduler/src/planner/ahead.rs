@@ -134,7 +134,8 @@ fn assign(
     demand: &Demand,
     is_limited: bool,
 ) -> Option<Command> {
-    let (spec, needed) = (&demand.spec, demand.requested());
+    let spec = &demand.spec;
+    let needed = demand.requested();
     let mut found = None;
     workers.retain(|_, fast| {
         let Candidate { worker, .. } = fast.candidate;
@@ -148,7 +149,8 @@ fn assign(
             return false;
         };
         let choice = Choice { candidates: 1, score: fast.candidate.score(&state.weights(), demand) };
-        let (attempt, on) = (job.attempt.saturating_add(1), worker.session_ref());
+        let attempt = job.attempt.saturating_add(1);
+        let on = worker.session_ref();
         let more = More::default();
         found = Some(match state.array(job.id) {
             Some(_) => Command::StartTask { array: job.id, on, heartbeat, choice, ahead: true, more },

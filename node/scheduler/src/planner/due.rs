@@ -102,7 +102,8 @@ impl Planner<'_> {
 
     /// When to plan again. `early`: this plan has not reached the end of the queue.
     fn wake_at(&self, early: bool) -> Option<Millis> {
-        let (indexes, now) = (self.cx.state.indexes(), self.cx.now);
+        let indexes = self.cx.state.indexes();
+        let now = self.cx.now;
         let soon = now.stamp.plus(1);
         let drained = indexes.drains.range((soon, WorkerId(0))..).next().map(|&(due, _)| due);
         let set_aside = indexes.set_aside.range((soon, WorkerId(0))..).next().map(|&(until, _)| until);

@@ -139,8 +139,10 @@ impl Victims {
                 continue;
             };
             if state.may_be_preempted(row, &spec) {
-                let (assigned_at, holds) = (attempt.assigned_at, state.needed_on(job, &spec, worker));
-                let (party, machines) = (state.queue_and_user(row), state.machines(job));
+                let assigned_at = attempt.assigned_at;
+                let holds = state.needed_on(job, &spec, worker);
+                let party = state.queue_and_user(row);
+                let machines = state.machines(job);
                 let victim =
                     Victim { priority, machines, assigned_at, attempt: attempt.id, holds, party, taken: false };
                 victims.by_worker.entry(worker).or_default().push(victim);
@@ -190,7 +192,8 @@ impl Victims {
         });
         let ((.., worker), chosen) = choices.min_by_key(|(loss, _)| *loss)?;
         let victims = self.by_worker.get_mut(&worker)?;
-        let (mut attempts, mut holds) = (Vec::with_capacity(chosen.len()), Capacity::default());
+        let mut attempts = Vec::with_capacity(chosen.len());
+        let mut holds = Capacity::default();
         for at in chosen {
             victims[at].taken = true;
             attempts.push(victims[at].attempt);

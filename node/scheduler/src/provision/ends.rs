@@ -76,7 +76,8 @@ pub(super) fn failure(state: &State, memory: &LeaderMemory, made: &MadeWorker, n
 /// Until when a machine may lack GPUs that its pool orders for every worker. Their driver may load late, so it gets the pool's idle
 /// time, within bounds. GPUs that only a job has asked for must not keep the pool's other jobs waiting.
 pub(super) fn gpu_deadline(state: &State, made: &MadeWorker) -> Option<Millis> {
-    let (pool, worker) = (state.pool(&made.pool)?, state.worker(made.id)?);
+    let pool = state.pool(&made.pool)?;
+    let worker = state.worker(made.id)?;
     state
         .lacks_gpus(made)
         .then(|| worker.opened_at.plus(pool.idle_ms.clamp(SHORTAGE_TIMEOUT_MS, MadeWorker::STEP_TIMEOUT_MS)))

@@ -300,7 +300,8 @@ fn provider_of<'a>(
     now: Millis,
     objection: impl Fn(&Provider) -> Option<PoolVerdict>,
 ) -> Result<(&'a Provider, bool), PoolVerdict> {
-    let (mut objected, mut blocked) = (None, None);
+    let mut objected = None;
+    let mut blocked = None;
     let mut first: Option<(&Provider, Trouble)> = None;
     let known = || pool.providers.iter().filter_map(|name| state.provider(name));
     if known().next().is_some() && !known().any(|provider| provider.serves(pool, image)) {
@@ -429,7 +430,8 @@ fn trouble_of(
 
 /// How many tries these workers were, in the order of their failures. Those ordered before a failure was known belong to its try.
 fn count_tries<'a>(failed: impl Iterator<Item = &'a MadeWorker>) -> u32 {
-    let (mut tries, mut ended) = (0, None);
+    let mut tries = 0;
+    let mut ended = None;
     for made in failed {
         if ended.is_none_or(|ended| made.wanted_at > ended) {
             (tries, ended) = (tries + 1, Some(made.active_at));
@@ -455,7 +457,9 @@ fn tries(state: &State, pool: &Pool, image: Option<&str>, now: Millis) -> RetryA
         return RetryAllowance::Now;
     };
     let fails = |next_try| {
-        let (failure, message, first) = (*failure, (*message).clone(), oldest.wanted_at);
+        let failure = *failure;
+        let message = (*message).clone();
+        let first = oldest.wanted_at;
         RetryAllowance::Fails(PoolVerdict::ImageFails { failure, message, next_try, first })
     };
     // One outage of the nodes fails all machines that leave their queue meanwhile.

@@ -85,7 +85,8 @@ pub(crate) fn prospect_like(
         set_aside: None,
         more: hodei_state::more::More::default(),
     };
-    let (worker, tenancy) = (worker.with(Worker::TEAM, pool.team().as_ref()), state.tenancy_of_order(pool, provider));
+    let worker = worker.with(Worker::TEAM, pool.team().as_ref());
+    let tenancy = state.tenancy_of_order(pool, provider);
     Prospect { worker, tenancy, max_timeout_ms: delivery.and_then(|delivery| delivery.lifetime_ms).map(max_timeout_ms) }
 }
 

@@ -247,7 +247,8 @@ pub(super) fn is_capped(array: &Array) -> bool {
 fn capped_arrays(state: &State, Reservation { workers, footprint, rank, .. }: &Reservation) -> BTreeSet<JobId> {
     let capped = |task: JobId, worker| {
         let array = state.array(state.whole(task)).filter(|array| is_capped(array))?;
-        let (job, spec) = (state.job(array.job)?, state.spec(array.job)?);
+        let job = state.job(array.job)?;
+        let spec = state.spec(array.job)?;
         let Rank { party, order, .. } = Rank::of(state, job, state.order(job, &spec));
         let is_peer = party == rank.party && order.0 == rank.order.0 && order < rank.order;
         is_peer.then(|| (job.id, state.needed_on(job.id, &spec, worker)))
