@@ -5,9 +5,9 @@ use hodei_state::{
     ids::{Millis, WallTime},
 };
 
-/// A smaller lead of the wall clock is not worth a step.
+/// The stamp steps forward only if the wall clock is at least this far ahead of it.
 const MIN_LEAD_MS: u64 = 5_000;
-/// How long a lead must last. A step cannot be undone.
+/// How long the wall clock must stay ahead before the stamp follows, because a step cannot be undone.
 const MIN_LEAD_DURATION_MS: u64 = 30_000;
 
 /// What a leader remembers of its readings of the majority's wall clock.
@@ -24,20 +24,22 @@ struct Lead {
 }
 
 impl ClockWatch {
-    /// Records a reading. If a step is due, returns its target. The step is only as long as the lead that has lasted.
+    /// Records a reading of the wall clock, and returns the new stamp if a step is due. The stamp advances by the
+    /// smallest lead among the consecutive readings.
     pub fn observe(&mut self, feature_level: u32, stamp: Millis, now: WallTime) -> Option<Millis> {
         let lead_ms = now.0.saturating_sub(stamp.0);
         if lead_ms < MIN_LEAD_MS || feature_level < CLOCK_STEP_LEVEL {
             self.lead = None;
             return None;
         }
+
         let lead = self.lead.get_or_insert(Lead { since: stamp, least_ms: lead_ms });
         lead.least_ms = lead.least_ms.min(lead_ms);
         let lasting = self.lead.take_if(|lead| lead.since.plus(MIN_LEAD_DURATION_MS) <= stamp)?;
         Some(stamp.plus(lasting.least_ms))
     }
 
-    /// Whether a step may become due.
+    /// Whether the stamp lags behind the wall clock, so that a step may become due.
     #[must_use]
     pub fn is_behind(&self) -> bool {
         self.lead.is_some()

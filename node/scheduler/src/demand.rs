@@ -1,5 +1,5 @@
-//! What a job demands of a worker, apart from free capacity. Whatever looks for a worker asks a [`Demand`]: the scheduler,
-//! preemption, reservations, provisioning and explanations.
+//! What a job requires of a worker, apart from free capacity. Placement, preemption, reservations, provisioning and
+//! explanations all match jobs to workers through [`Demand`], so they agree.
 
 use hodei_state::{
     State,
@@ -22,20 +22,20 @@ pub(crate) struct Demand {
     pub(crate) footprint: Footprint,
     pub(crate) ceiling: Ceiling,
     pub(crate) tenant: Tenant,
-    /// How many workers it needs at once.
+    /// How many workers the job needs at once: 1, unless it is a gang.
     pub(crate) machines: usize,
-    /// Unlike the rest, this differs among the jobs of a class.
+    /// The workers and pools that cannot start this job. All other fields are equal for the jobs of a class.
     pub(crate) unfit: Unfit,
 }
 
-/// What a pool has ordered a worker for. It is empty for a worker that has enrolled by itself.
+/// The kind of job for which a pool has ordered a worker. Empty if the worker was not provisioned.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Purpose<'a> {
-    /// The image that its jobs name.
+    /// The image that a job must request to run on the worker.
     pub(crate) image: Option<&'a str>,
-    /// The pool that its jobs must name.
+    /// The worker's pool, if only jobs that name this pool may use it.
     on_request: Option<&'a str>,
-    /// Its pool and the size of its order, if the pool sizes each worker for a job.
+    /// The worker's pool and ordered size, if the pool sizes each worker for a job.
     sized: Option<(&'a Pool, Capacity)>,
 }
 
@@ -43,7 +43,9 @@ impl<'a> Purpose<'a> {
     pub(crate) fn of(state: &'a State, worker: WorkerId) -> Self {
         let Some(made) = state.made_worker(worker) else { return Self::default() };
         let image = made.image.as_deref();
-        // A removed pool may have been on request, and a plan can come before the release of its workers.
+
+        // The workers of a removed pool exist until they are released. The pool may have been on request, so assume it
+        // was.
         let orphaned = Self { image, on_request: Some(&made.pool), sized: None };
         state.pool(&made.pool).map_or(orphaned, |pool| Self::of_order(pool, image, made.size))
     }
@@ -53,12 +55,15 @@ impl<'a> Purpose<'a> {
         Self { image, on_request: pool.is_on_request().then_some(&pool.name), sized }
     }
 
-    /// What a worker offers and what a job needs in its pool, if the worker was ordered for a smaller job. A job that names no
-    /// memory would otherwise run in the tiny container of another one. What a provider has made of a sufficient order is accepted.
+    /// Returns `(offered, needed)` if the worker was ordered for a smaller job. Without this check, a job that requests
+    /// no memory could run in the tiny container of another job.
+    ///
+    /// A worker whose order was large enough passes, even if the provider has delivered less.
     pub(crate) fn shortfall(&self, worker: &Worker, asked: &Capacity) -> Option<(Capacity, Capacity)> {
         let (pool, ordered) = self.sized?;
         let Capacity { cpu_millis, memory_mb, .. } = pool.size_for(asked);
         let needed = Capacity { cpu_millis, memory_mb, ..Capacity::default() };
+
         let offered = ordered.or_more(&worker.capacity);
         (!offered.holds(&needed)).then_some((offered, needed))
     }
@@ -68,11 +73,12 @@ impl<'a> Purpose<'a> {
 pub(crate) type DemandKey = (Fit, Option<Caller>);
 
 pub(crate) fn key_of(state: &State, job: &Job, class: Class) -> DemandKey {
-    (fit_of(class), (state.rights() == Rights::Private || state.charged_team_of(job.id).is_some()).then_some(job.owner))
+    let owner_matters = state.rights() == Rights::Private || state.charged_team_of(job.id).is_some();
+    (fit_of(class), owner_matters.then_some(job.owner))
 }
 
 impl Demand {
-    /// The demand of a job by the state alone. [`hodei_scheduler::LeaderMemory::demand`] adds the workers that are unfit for it.
+    /// Builds a job's demand from the state alone. [`crate::LeaderMemory::demand`] also fills in the unfit workers.
     pub(crate) fn of(state: &State, job: &Job) -> Option<Self> {
         let spec = state.spec(job.id)?;
         Some(Self {
@@ -85,7 +91,7 @@ impl Demand {
         })
     }
 
-    /// The least that a worker must offer.
+    /// The minimum capacity that a worker must offer.
     pub(crate) fn requested(&self) -> Capacity {
         self.footprint.requested
     }
@@ -94,11 +100,15 @@ impl Demand {
         self.footprint.on(&worker.capacity)
     }
 
-    /// Why a worker is kept for other jobs than those of this class.
+    /// The restriction that keeps the jobs of this class off a worker, if any.
     pub(crate) fn bar(&self, worker: &Worker, purpose: &Purpose<'_>, tenancy: &Tenancy) -> Option<Bar> {
-        let unnamed = || purpose.on_request.filter(|pool| !fit::names_pool(&self.spec, pool));
-        let over_limit = || (!self.ceiling.admits(&worker.capacity)).then_some(Bar::OverLimit);
-        tenancy.bar(&self.tenant).or_else(|| unnamed().map(|_| Bar::OnRequest)).or_else(over_limit)
+        if let Some(restriction) = tenancy.bar(&self.tenant) {
+            return Some(restriction);
+        }
+        if purpose.on_request.is_some_and(|pool| !fit::names_pool(&self.spec, pool)) {
+            return Some(Bar::OnRequest);
+        }
+        (!self.ceiling.admits(&worker.capacity)).then_some(Bar::OverLimit)
     }
 
     /// Whether the jobs of this class may run on a worker.
@@ -110,7 +120,7 @@ impl Demand {
             && fit::lasts(&self.spec, worker, now)
     }
 
-    /// Whether this job may run on a worker once that is empty.
+    /// Whether this job could run on a worker if the worker were idle.
     pub(crate) fn accepts(&self, state: &State, worker: &Worker, now: Millis) -> bool {
         worker.capacity.holds(&self.requested())
             && !self.unfit.has(worker.id)

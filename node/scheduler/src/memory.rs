@@ -1,5 +1,5 @@
 //! What the leader knows of the workers from their heartbeats, and what it remembers from one decision to the next.
-//! Nothing of this is replicated: the next leader begins anew.
+//! None of this is replicated, so a new leader starts with an empty memory.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,12 +23,12 @@ use crate::{
     start_checks::StartChecks,
 };
 
-/// A job that could run elsewhere waits this long for a worker to answer a request for a heartbeat, and this long in
-/// total for any number of better workers. This bounds the delay that a dead worker causes.
+/// How long a job that could run elsewhere waits for a better worker's heartbeat. The limit applies both per worker and
+/// per job, and bounds the delay that a dead worker causes.
 const HEARTBEAT_REPLY_TIMEOUT_MS: u64 = 500;
 /// How long a node may take to connect to the leader again.
 const RECONNECT_TIMEOUT_MS: u64 = 30_000;
-/// How long a job that avoids a worker waits for the heartbeat of another worker.
+/// How long a worker is still expected to answer after its heartbeat has become too old to base a lease on.
 const OTHER_WORKER_MARGIN_MS: u64 = 5_000;
 
 /// The newest confirmed heartbeat of a worker's session.
@@ -43,9 +43,9 @@ pub(crate) struct LatestHeartbeat {
     pub(crate) usage: Option<Usage>,
     /// What the machine lacks to run jobs, from the newest heartbeat.
     pub(crate) lacks: Option<Arc<str>>,
-    /// How many attempts may wait in the agent, from the newest heartbeat.
+    /// How many attempts the agent can queue, from the newest heartbeat.
     pub(crate) waiting_room: u32,
-    /// What running jobs say of their progress, from the newest heartbeat.
+    /// The progress messages of running jobs, from the newest heartbeat.
     pub(crate) progress: Arc<BTreeMap<JobId, String>>,
 }
 
@@ -56,25 +56,25 @@ pub struct LeaderMemory {
     pub(crate) heartbeats: OrdMap<WorkerId, LatestHeartbeat>,
     /// Workers that were asked for a heartbeat and have not answered, with the time of the first request.
     pub(crate) asked: OrdMap<WorkerId, (SessionId, Mono)>,
-    /// Jobs that wait for a better worker to answer, with the time since when they wait.
+    /// Jobs that wait for a better worker's heartbeat, with the start of their wait.
     pub(crate) awaiting_better: OrdMap<JobId, Mono>,
-    /// The short jobs that each worker has ended lately.
+    /// The short jobs that each worker has finished recently.
     pub(crate) short_jobs: OrdMap<WorkerId, ShortJobs>,
     /// When each node was last connected to the leader.
     pub(crate) nodes: OrdMap<NodeId, Mono>,
-    /// The classes that found no room.
+    /// The classes whose first job could not start in earlier plans.
     pub(crate) blocked: Blocked,
-    /// The reservations of the last plan, in the order in which they were made.
+    /// The reservations of the last plan, oldest first.
     pub(crate) reservations: Arc<[Reservation]>,
     /// How long the last jobs of each owner and each array ran.
     pub(crate) estimates: Estimates,
     /// What queues and users have used, for fair share.
     pub(crate) recent_usage: RecentUsage,
-    /// Where [`hodei_scheduler::provision()`] goes on.
+    /// Where [`crate::provision()`] resumes, if its last call did not reach the end of the queue.
     pub(crate) go_on: Option<Progress>,
     /// The secret sources that are down.
     pub(crate) outages: Arc<Outages>,
-    /// The most live attempts for which the nodes have memory. `None`: they are not short of it.
+    /// The maximum number of live attempts while the nodes are short of memory.
     pub(crate) attempt_cap: Option<u64>,
     pub(crate) start_checks: Arc<StartChecks>,
 }
@@ -100,18 +100,18 @@ impl LeaderMemory {
         }
     }
 
-    /// What a job demands of a worker.
+    /// A job's demand, including the workers that are known to be unable to start it.
     pub(crate) fn demand(&self, state: &State, job: &Job) -> Option<Demand> {
         let mut demand = Demand::of(state, job)?;
         if !self.start_checks.is_idle(state) {
-            // A gang follows the check of a member that was declined.
+            // If a worker has declined a member of a gang, that member's start check applies to the whole gang.
             let declined = state.ranks(job.id).find(|member| state.declined(member.id).is_some());
             demand.unfit = self.start_checks.unfit(state, declined.unwrap_or(job), &demand.spec);
         }
         Some(demand)
     }
 
-    /// The workers that cannot start what others can, each with one such job.
+    /// The workers that cannot start a job which other workers can start, each with an example of such a job.
     #[must_use]
     pub fn defects(&self) -> BTreeMap<WorkerId, JobId> {
         self.start_checks.defects()
@@ -136,19 +136,19 @@ impl LeaderMemory {
         self.of(on)?.usage
     }
 
-    /// What the machine of a session lacks, as a text for people. As long as it lacks anything, it gets no jobs.
+    /// What a session's machine lacks, such as disk space, as a message for users. Such a worker gets no jobs.
     #[must_use]
     pub fn lacks(&self, on: SessionRef) -> Option<&str> {
         self.of(on)?.lacks.as_deref()
     }
 
-    /// What a job that runs on a worker last said of its progress.
+    /// The latest progress message of a job that runs on a worker.
     #[must_use]
     pub fn progress(&self, worker: WorkerId, job: JobId) -> Option<&str> {
         self.heartbeats.get(&worker)?.progress.get(&job).map(String::as_str)
     }
 
-    /// How many attempts may wait in the worker's agent beyond those that it has room for.
+    /// How many attempts the worker's agent can queue in addition to those that it runs.
     pub(crate) fn waiting_room(&self, worker: &Worker) -> u32 {
         self.of(worker.session_ref()).map_or(0, |latest| latest.waiting_room)
     }
@@ -158,20 +158,21 @@ impl LeaderMemory {
         self.attempt_cap.map_or(u64::MAX, |cap| cap.saturating_sub(state.counts().live_attempts))
     }
 
-    /// Whether a node is connected to the leader, or was so a moment ago.
+    /// Whether a node was connected to the leader within [`RECONNECT_TIMEOUT_MS`].
     pub(crate) fn is_connected(&self, node: NodeId, now: Mono) -> bool {
         let last = self.nodes.get(&node).copied().unwrap_or(self.elected_at);
         now < last.plus(RECONNECT_TIMEOUT_MS)
     }
 
-    /// The short jobs that each worker has ended lately.
+    /// The short jobs that each worker has finished recently.
     pub(crate) fn short_jobs(&self) -> impl Iterator<Item = (&WorkerId, &ShortJobs)> {
         self.short_jobs.iter()
     }
 
-    /// Until when a job that could run elsewhere may wait for a heartbeat of this session. If the session has not been
-    /// asked yet, the time counts from now. `None`: the time is over, and no job waits for the session until it sends a
-    /// heartbeat again.
+    /// The deadline until which a job that could run elsewhere waits for this session's heartbeat. It counts from the
+    /// request for the heartbeat, or from now if there was none yet.
+    ///
+    /// Returns `None` once the deadline has passed. Then no job waits for the session until it sends a heartbeat again.
     pub(crate) fn awaited_until(&self, on: SessionRef, now: Mono) -> Option<Mono> {
         let since = self.asked.get(&on.worker).filter(|(session, _)| *session == on.session).map(|(_, since)| *since);
         Some(since.unwrap_or(now).plus(HEARTBEAT_REPLY_TIMEOUT_MS)).filter(|until| now < *until)
@@ -185,14 +186,13 @@ impl LeaderMemory {
             && state.made_worker(worker.id).is_none_or(MadeWorker::takes_jobs)
     }
 
-    /// Whether a job should wait for a worker without a recent heartbeat, rather than return to the worker on which it
-    /// has just failed. It should if the worker was silent only for a short time, because then it will probably answer.
+    /// Whether a worker has been silent so briefly that it will probably answer a request for a heartbeat.
     pub(crate) fn may_answer(&self, worker: &Worker, spec: &JobSpec, now: Mono) -> bool {
         let limit = (spec.lost_after_ms / 3).saturating_add(OTHER_WORKER_MARGIN_MS);
         self.silence(worker.session_ref(), now) <= limit
     }
 
-    /// Until when a job may wait for better workers. `None`: it has waited long enough.
+    /// The deadline until which a job may wait for better workers, or `None` if it has passed.
     pub(crate) fn may_await_better_until(&self, job: JobId, now: Mono) -> Option<Mono> {
         let since = self.awaiting_better.get(&job).copied();
         Some(since.unwrap_or(now).plus(HEARTBEAT_REPLY_TIMEOUT_MS)).filter(|until| now < *until)
@@ -202,14 +202,18 @@ impl LeaderMemory {
         self.heartbeats.get(&on.worker).filter(|latest| latest.session == on.session)
     }
 
+    pub(crate) fn latest_mut(&mut self, on: SessionRef) -> Option<&mut LatestHeartbeat> {
+        self.heartbeats.get_mut(&on.worker).filter(|latest| latest.session == on.session)
+    }
+
     /// Records a heartbeat. If a newer heartbeat of the session arrived before it, its sequence and age are ignored.
     pub(crate) fn note(&mut self, on: SessionRef, sequence: u64, received: Mono) {
         self.asked.remove(&on.worker);
-        match self.heartbeats.get_mut(&on.worker).filter(|latest| latest.session == on.session) {
+
+        match self.latest_mut(on) {
             None => {
-                let session = on.session;
                 let latest = LatestHeartbeat {
-                    session,
+                    session: on.session,
                     sequence,
                     received,
                     last_received: received,
@@ -223,7 +227,8 @@ impl LeaderMemory {
             Some(latest) => {
                 latest.last_received = latest.last_received.max(received);
                 if sequence > latest.sequence {
-                    (latest.sequence, latest.received) = (sequence, received);
+                    latest.sequence = sequence;
+                    latest.received = received;
                 }
             }
         }
@@ -239,7 +244,7 @@ impl LeaderMemory {
         })
     }
 
-    /// Whether a job needs a source that is down. Decodes its spec only during an outage.
+    /// Whether a job needs a secret source that is down. Decodes the job's spec only during an outage.
     pub(crate) fn awaits_source(&self, state: &State, job: JobId) -> bool {
         !self.outages.is_empty() && state.spec(job).is_some_and(|spec| self.outage(state, &spec).is_some())
     }

@@ -1,5 +1,6 @@
 //! Retention: chooses which finished jobs to remove. The leader proposes the removal as `RemoveJobs`. The jobs of a
-//! pipeline are removed together with it, by `RemovePipelines`. Bundles and outputs go when nothing needs them, by `RemoveFiles`.
+//! pipeline are removed together with it, by `RemovePipelines`. `RemoveFiles` removes bundles and outputs that are no
+//! longer referenced.
 
 use hodei_state::{
     IDEMPOTENCY_KEY_TTL_MS, MAX_ALL_ENTRIES, MAX_REMOVALS, State,
@@ -14,7 +15,7 @@ use hodei_state::{
 
 /// How long an array waits for its entries, and a pipeline for its jobs: one hour.
 const SUBMISSION_TIMEOUT_MS: u64 = 3_600_000;
-/// The feature level from which on there are such arrays and pipelines.
+/// The first feature level at which arrays and pipelines can be submitted in several parts.
 const UNFINISHED_LEVEL: u32 = 3;
 
 /// How long finished jobs are kept. Jobs older than `age_ms` are removed, and so are the oldest jobs beyond `count`.
@@ -29,7 +30,7 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// By the cluster's settings.
+    /// Reads the retention policy from the cluster's settings.
     #[must_use]
     pub fn of(state: &State) -> Self {
         let Policy { age_ms, count, .. } = state.retention_policy();
@@ -37,8 +38,8 @@ impl Retention {
     }
 }
 
-/// The next removal: at most 1,000 ended jobs or rows of files, or one pipeline whose jobs have all ended. `None`: there is
-/// nothing to remove. What ended first goes first. The cost depends only on the number of removed jobs.
+/// The next removal, if any: at most 1,000 finished jobs or file rows, or one finished pipeline. Work is removed in the
+/// order in which it finished. The cost depends only on the number of removed jobs.
 #[must_use]
 pub fn retention(state: &State, now: Millis, keep: Retention) -> Option<Command> {
     if let Some(command) = unfinished(state, now) {
@@ -47,15 +48,17 @@ pub fn retention(state: &State, now: Millis, keep: Retention) -> Option<Command>
     if state.indexes().files.has_garbage(now) {
         return Some(Command::RemoveFiles { more: More::default() });
     }
-    let removal = due(state, now, keep)?;
+
+    let removal = next_removal(state, now, keep)?;
     if keep.awaits_archive { only_archived(state, removal) } else { Some(removal) }
 }
 
-/// The part of a removal that ended before the first job that the archive lacks. Times are compared, not ids, because an array
-/// or a pipeline takes jobs with it that ended at the same time.
+/// Restricts a removal to work that finished before the first unarchived job. It compares times, not ids, because
+/// removing an array or a pipeline also removes jobs that finished at the same time.
 fn only_archived(state: &State, mut removal: Command) -> Option<Command> {
-    let lacks = archived_before(state)?;
-    let is_archived = |at: Millis| at < lacks;
+    let cutoff = archived_before(state)?;
+    let is_archived = |at: Millis| at < cutoff;
+
     let is_left = match &mut removal {
         Command::RemoveJobs { jobs } => {
             jobs.retain(|job| state.job(*job).and_then(|job| job.finished_at).is_some_and(is_archived));
@@ -67,88 +70,110 @@ fn only_archived(state: &State, mut removal: Command) -> Option<Command> {
         }
         _ => true,
     };
+
     is_left.then_some(removal)
 }
 
-/// The end of the first job that the archive lacks. `None`: there is no archive.
+/// The finish time of the first job that is not archived yet, or `None` if there is no archive.
 pub(super) fn archived_before(state: &State) -> Option<Millis> {
-    let lacking = state
-        .ended_after(state.archive_mark().filter(|_| !hodei_state::armed!("bug::archive-not-awaited"))?.through)
-        .next();
-    Some(lacking.and_then(|job| job.finished_at).unwrap_or(Millis(u64::MAX)))
+    let mark = state.archive_mark().filter(|_| !hodei_state::armed!("bug::archive-not-awaited"))?;
+    let first_unarchived = state.ended_after(mark.through).next();
+    Some(first_unarchived.and_then(|job| job.finished_at).unwrap_or(Millis(u64::MAX)))
 }
 
-/// The jobs or the pipeline that are next by age and number.
-fn due(state: &State, now: Millis, keep: Retention) -> Option<Command> {
-    let Counts { succeeded, failed, cancelled, timeout, .. } = state.counts();
+/// The command that removes the oldest jobs or pipeline beyond the age or count limit.
+fn next_removal(state: &State, now: Millis, keep: Retention) -> Option<Command> {
     if !state.indexes().settling.is_empty() {
-        // Some ended jobs are still needed.
+        // Dependents have yet to read the results of some finished jobs.
         return None;
     }
+
+    let Counts { succeeded, failed, cancelled, timeout, .. } = state.counts();
     let ended = succeeded + failed + cancelled + timeout;
     let too_many = ended.saturating_sub(keep.count);
-    if let Some(command) = ended_tasks(state, too_many, keep).or_else(|| crowded_out(state, now)) {
+    if let Some(command) = remove_tasks(state, too_many, keep).or_else(|| crowded_out(state, now)) {
         return Some(command);
     }
+
     let is_old = |at: Millis| at.plus(keep.age_ms) <= now;
-    // Pipelines without jobs are removed by age only.
-    let at_rest = &state.indexes().at_rest;
-    let pipeline = at_rest.get_min().filter(|(empty, ..)| !empty).map(|&(_, at, id)| (at, id));
-    let empty = at_rest.range((true, Millis(0), PipelineId(0))..).next().map(|&(_, at, id)| (at, id));
-    // The row of a removed pipeline stays as long as its idempotency key counts.
-    let shell = |id| state.pipeline_row(id).is_some_and(Pipeline::is_empty_shell);
-    let empty = empty.filter(|(at, id)| !shell(*id) || at.plus(IDEMPOTENCY_KEY_TTL_MS) <= now);
-    let task = [false, true].into_iter().filter_map(|failed| tasks(state, failed).next()).map(|(at, _)| at).min();
-    let next_other = task.into_iter().chain(pipeline.map(|(at, _)| at)).min();
-    let jobs: Vec<_> = state
-        .indexes()
-        .finished
-        .iter()
-        .take(MAX_REMOVALS)
-        .zip(0u64..)
-        .take_while(|((at, _), place)| {
-            is_old(*at) || (*place < too_many && next_other.is_none_or(|other| *at <= other))
-        })
-        .map(|((_, job), _)| *job)
-        .collect();
+    let pipeline = oldest_pipeline(state);
+    let task_ends = [TaskResult::Succeeded, TaskResult::Failed]
+        .into_iter()
+        .filter_map(|result| tasks(state, result).next())
+        .map(|(at, _)| at);
+    let oldest_other = task_ends.chain(pipeline.map(|(at, _)| at)).min();
+
+    // The count limit removes a job only if no task or pipeline finished before it.
+    let is_due =
+        |at: Millis, index: u64| is_old(at) || (index < too_many && oldest_other.is_none_or(|other| at <= other));
+    let oldest_jobs = state.indexes().finished.iter().take(MAX_REMOVALS).zip(0u64..);
+    let jobs: Vec<_> =
+        oldest_jobs.take_while(|((at, _), index)| is_due(*at, *index)).map(|((_, job), _)| *job).collect();
     if !jobs.is_empty() {
         return Some(Command::RemoveJobs { jobs });
     }
-    let due = pipeline.filter(|(at, _)| too_many > 0 || is_old(*at)).or(empty.filter(|(at, _)| is_old(*at)));
-    due.map(|(_, id)| remove_pipeline(id))
+
+    // Pipelines without jobs are removed by age only.
+    let with_jobs = pipeline.filter(|(at, _)| too_many > 0 || is_old(*at));
+    let without_jobs = oldest_empty_pipeline(state, now).filter(|(at, _)| is_old(*at));
+    with_jobs.or(without_jobs).map(|(_, id)| remove_pipeline(id))
+}
+
+/// The oldest finished pipeline that has jobs, with its finish time.
+fn oldest_pipeline(state: &State) -> Option<(Millis, PipelineId)> {
+    state.indexes().at_rest.get_min().filter(|(is_empty, ..)| !is_empty).map(|&(_, at, id)| (at, id))
+}
+
+/// The oldest pipeline without jobs, unless it is a tombstone whose idempotency key is still valid.
+fn oldest_empty_pipeline(state: &State, now: Millis) -> Option<(Millis, PipelineId)> {
+    let &(_, at, id) = state.indexes().at_rest.range((true, Millis(0), PipelineId(0))..).next()?;
+    let is_tombstone = state.pipeline_row(id).is_some_and(Pipeline::is_empty_shell);
+    (!is_tombstone || at.plus(IDEMPOTENCY_KEY_TTL_MS) <= now).then_some((at, id))
 }
 
 pub(super) fn remove_pipeline(id: PipelineId) -> Command {
     Command::RemovePipelines { pipelines: vec![id], more: More::default() }
 }
 
-/// The ended tasks that have failed, or those that have succeeded, oldest first.
-fn tasks(state: &State, failed: bool) -> impl Iterator<Item = (Millis, JobId)> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TaskResult {
+    Succeeded,
+    Failed,
+}
+
+/// The finished tasks with this result, oldest first.
+fn tasks(state: &State, result: TaskResult) -> impl Iterator<Item = (Millis, JobId)> {
+    let failed = result == TaskResult::Failed;
     let range = (failed, Millis(0), JobId(0))..=(failed, Millis(u64::MAX), JobId(u128::MAX));
     state.indexes().ended_tasks.range(range).map(|&(_, at, job)| (at, job))
 }
 
-/// Removes the jobs of tasks when they are the oldest of too many; their arrays remember how they have ended. So that one
-/// large array does not displace all history, tasks that succeeded go first while tasks take more than half of the count.
-fn ended_tasks(state: &State, too_many: u64, keep: Retention) -> Option<Command> {
+/// The command that removes up to `too_many` finished tasks. Their arrays still record each task's final state.
+fn remove_tasks(state: &State, too_many: u64, keep: Retention) -> Option<Command> {
     let at_most = |count: u64| usize::try_from(count.min(too_many)).unwrap_or(usize::MAX).min(MAX_REMOVALS);
+
+    // One large array must not displace all history. So while tasks use more than half of the count limit, successful
+    // tasks are removed first.
     let surplus = (state.indexes().ended_tasks.len() as u64).saturating_sub(keep.count / 2);
-    let mut due: Vec<_> = tasks(state, false).take(at_most(surplus)).collect();
+    let mut due: Vec<_> = tasks(state, TaskResult::Succeeded).take(at_most(surplus)).collect();
+
+    // Otherwise remove the tasks that finished before every other job and pipeline.
     if due.is_empty() {
         let job = state.indexes().finished.get_min().map(|(at, _)| *at);
-        let pipeline = state.indexes().at_rest.get_min().filter(|(empty, ..)| !empty).map(|(_, at, _)| *at);
+        let pipeline = oldest_pipeline(state).map(|(at, _)| at);
         let oldest_other = job.into_iter().chain(pipeline).min();
         let is_older = |(at, _): &(Millis, JobId)| oldest_other.is_none_or(|other| *at <= other);
-        let older = |failed| tasks(state, failed).take_while(is_older).take(at_most(too_many));
-        due = older(false).chain(older(true)).collect();
+        let older = |result| tasks(state, result).take_while(is_older).take(at_most(too_many));
+        due = older(TaskResult::Succeeded).chain(older(TaskResult::Failed)).collect();
         due.sort_by_key(|(at, _)| *at);
         due.truncate(at_most(too_many));
     }
+
     (!due.is_empty()).then(|| Command::RemoveJobs { jobs: due.into_iter().map(|(_, job)| job).collect() })
 }
 
-/// Removes the oldest ended pipeline, or array with entries, if the cluster nears its limit for these. So what has ended
-/// never keeps new work out.
+/// Removes the oldest finished pipeline or array when the cluster nears its maximum number of pipelines or its maximum
+/// size of array entries. So finished work never causes a submission to be rejected.
 fn crowded_out(state: &State, now: Millis) -> Option<Command> {
     if state.pipeline_count() > MAX_PIPELINES / 10 * 9 {
         let oldest = |empty| state.indexes().at_rest.range((empty, Millis(0), PipelineId(0))..).next();
@@ -158,6 +183,7 @@ fn crowded_out(state: &State, now: Millis) -> Option<Command> {
             return Some(remove_pipeline(*id));
         }
     }
+
     if state.indexes().entry_bytes <= MAX_ALL_ENTRIES / 4 * 3 {
         return None;
     }
@@ -174,12 +200,13 @@ fn crowded_out(state: &State, now: Millis) -> Option<Command> {
     removals.min_by_key(|(at, _)| *at).map(|(_, command)| command)
 }
 
-/// Ends what a client or a node has begun and will not finish any more: arrays without all of their entries, pipelines
-/// without all of their jobs, and pipelines of which only some jobs were cancelled.
+/// Cancels work that a client or node has abandoned halfway: arrays with missing entries, pipelines with missing jobs,
+/// and partly cancelled pipelines.
 fn unfinished(state: &State, now: Millis) -> Option<Command> {
     if state.feature_level() < UNFINISHED_LEVEL {
         return None;
     }
+
     let is_late = |begun: Millis| state.as_timer(begun).plus(SUBMISSION_TIMEOUT_MS) <= now;
     let waits = |job: &Job| !job.state.is_terminal() && job.cancel.is_none() && is_late(job.submitted_at);
     let arrays = state.arrays().filter(|array| array.missing_entries() > 0);
@@ -189,6 +216,7 @@ fn unfinished(state: &State, now: Millis) -> Option<Command> {
             reason: "not all of its entries came within an hour".to_string(),
         });
     }
+
     let is_given_up = |pipeline: &&Pipeline| match pipeline.state {
         PipelineState::Created => {
             is_late(pipeline.updated_at) && pipeline.planned().is_some_and(|planned| !planned.started)

@@ -1,8 +1,10 @@
-//! Chooses what to remove early, because nodes have no space for logs and files.
+//! Chooses finished work to remove early, when nodes run out of disk space for logs and files.
 //!
-//! The oldest work goes first, which is also the first that an archive gets, and only until the bytes are reached. Work stays if its
-//! removal would free nothing, if newer work that must go frees enough, or if unfinished work needs its outputs. Bytes count as if one node had them all: if too few go, the
-//! nodes ask again.
+//! The oldest work is removed first, until enough bytes are freed. The archive uses the same order. Work is kept if
+//! removing it would free nothing, if the newer work that is removed frees enough, or if unfinished work needs its
+//! outputs.
+//!
+//! Bytes are counted as if one node stored everything. A node that is still short of space afterwards asks again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,16 +19,16 @@ use hodei_state::{
 
 use crate::retention::{archived_before, remove_pipeline};
 
-/// What a line takes on the disk besides its text, or a little more.
+/// An upper bound on the disk overhead of a log line.
 const BYTES_PER_LINE: u64 = 32;
 /// A guess for the log of a lost attempt.
 const UNKNOWN_LOG_BYTES: u64 = 4_096;
 
-/// The space to free.
+/// A request to free disk space.
 #[derive(Clone, Copy, Debug)]
 pub struct Room {
     pub bytes: u64,
-    /// Work that has ended at this time or later stays.
+    /// Only work that finished before this time may be removed.
     pub ended_before: Millis,
     /// Whether work stays until the archive has it.
     pub awaits_archive: bool,
@@ -38,20 +40,18 @@ enum Work {
     Pipeline(PipelineId),
 }
 
-/// The removals that free the room, as far as anything may go. Each is repeated until it changes nothing. Reads all ended jobs.
+/// The removals that free the requested space, or as much of it as possible. The caller proposes each command
+/// repeatedly until it changes nothing. Reads all finished jobs.
 #[must_use]
 pub fn make_room(state: &State, room: Room) -> Vec<Command> {
     let archived = archived_before(state).filter(|_| room.awaits_archive);
     let before = archived.map_or(room.ended_before, |archived| archived.min(room.ended_before));
-    let pipelines = state.indexes().at_rest.iter().filter(|(is_empty, ..)| !is_empty);
-    let mut ended: Vec<_> = pipelines.map(|&(_, at, id)| (at, Work::Pipeline(id))).collect();
-    ended.extend(state.indexes().finished.iter().map(|&(at, id)| (at, Work::Job(id))));
-    ended.sort_unstable();
 
+    // Choose the oldest work until its removal frees enough.
     let mut scale = Scale::new(state);
     let mut freed = 0_u64;
     let mut chosen = Vec::new();
-    for (at, work) in ended {
+    for (at, work) in finished_work(state) {
         if freed >= room.bytes {
             break;
         }
@@ -59,6 +59,8 @@ pub fn make_room(state: &State, room: Room) -> Vec<Command> {
         freed = freed.saturating_add(frees);
         chosen.push((at, work, holds));
     }
+
+    // The last choice may free far more than needed. Spare the work that this surplus covers, newest first.
     let mut jobs = Vec::new();
     let mut commands = Vec::new();
     let mut surplus = freed.saturating_sub(room.bytes);
@@ -73,6 +75,8 @@ pub fn make_room(state: &State, room: Room) -> Vec<Command> {
     }
     jobs.reverse();
     commands.reverse();
+
+    // Leave running arrays alone if some of the chosen work becomes removable later.
     if !is_more_to_come {
         jobs.extend(tasks_of_running_arrays(state, room.bytes.saturating_sub(freed), before));
     }
@@ -80,12 +84,24 @@ pub fn make_room(state: &State, room: Room) -> Vec<Command> {
     commands
 }
 
-/// The last resort, because nothing else stops an array's logs from filling the disks. Tasks that succeeded go first. Their outputs
-/// stay with the array, and would never get into an archive that lacks the task.
+/// All finished jobs and non-empty pipelines with their finish times, oldest first.
+fn finished_work(state: &State) -> Vec<(Millis, Work)> {
+    let pipelines = state.indexes().at_rest.iter().filter(|(is_empty, ..)| !is_empty);
+    let mut finished: Vec<_> = pipelines.map(|&(_, at, id)| (at, Work::Pipeline(id))).collect();
+    finished.extend(state.indexes().finished.iter().map(|&(at, id)| (at, Work::Job(id))));
+    finished.sort_unstable();
+    finished
+}
+
+/// Finished tasks of running arrays whose logs add up to `left` bytes, successful tasks first. Removing them is the
+/// last resort: nothing else stops an array's logs from filling the disks.
 fn tasks_of_running_arrays(state: &State, mut left: u64, before: Millis) -> impl Iterator<Item = JobId> {
-    let runs =
-        |task| state.task(task).and_then(|(array, _)| state.job(array)).is_some_and(|it| !it.state.is_terminal());
-    let may_go = move |task| runs(task) && !(state.awaits_archive(task) && state.output_totals(task).is_some());
+    let array_runs =
+        |task| state.task(task).and_then(|(array, _)| state.job(array)).is_some_and(|array| !array.state.is_terminal());
+    // The outputs of a removed task stay with its array, but would never be archived.
+    let has_unarchived_outputs = |task| state.awaits_archive(task) && state.output_totals(task).is_some();
+    let may_go = move |task| array_runs(task) && !has_unarchived_outputs(task);
+
     let tasks = state.indexes().ended_tasks.iter().filter(move |(_, at, task)| *at < before && may_go(*task));
     let with_logs = tasks.map(|(.., task)| (*task, log_bytes(state, *task))).filter(|(_, bytes)| *bytes > 0);
     with_logs.map_while(move |(task, bytes)| {
@@ -103,34 +119,36 @@ fn log_bytes(state: &State, job: JobId) -> u64 {
     state.attempts(job).map(bytes).fold(0, u64::saturating_add)
 }
 
-/// Bytes of work. An upload that several jobs name is freed by the last of them, and held by each.
+/// The disk space of a job or pipeline.
 struct Weight {
+    /// The bytes that its removal frees. A shared upload counts only for the last job that uses it.
     frees: u64,
+    /// The bytes that it references, including all of its shared uploads.
     holds: u64,
 }
 
-/// Weighs work in the order of its removal.
+/// Measures the disk usage of work. It must see the work in the order of removal, to account for shared uploads.
 struct Scale<'a> {
     state: &'a State,
     pinned: BTreeSet<Digest>,
+    /// The log bytes of each array's finished tasks.
     task_logs: BTreeMap<JobId, u64>,
-    /// How many of the jobs that name an upload were weighed.
+    /// For each upload, how many of the jobs that use it have been measured.
     senders: BTreeMap<Digest, u32>,
 }
 
 impl<'a> Scale<'a> {
     fn new(state: &'a State) -> Self {
         let mut task_logs = BTreeMap::<JobId, u64>::new();
-        for (array, task) in
-            state.indexes().ended_tasks.iter().filter_map(|&(.., task)| Some((state.task(task)?.0, task)))
-        {
+        for &(.., task) in &state.indexes().ended_tasks {
+            let Some((array, _)) = state.task(task) else { continue };
             let sum = task_logs.entry(array).or_default();
             *sum = sum.saturating_add(log_bytes(state, task));
         }
         Self { state, pinned: state.pinned_bundles(), task_logs, senders: BTreeMap::new() }
     }
 
-    /// `None`: it must stay, or has nothing on the disks.
+    /// Returns `None` if the work must be kept or uses no disk space.
     fn weigh(&mut self, work: Work) -> Option<Weight> {
         let state = self.state;
         let jobs: Vec<_> = match work {
@@ -140,6 +158,7 @@ impl<'a> Scale<'a> {
         if jobs.iter().any(|job| state.is_needed(*job) || state.has_unfinished_taker(*job)) {
             return None;
         }
+
         let mut bytes = 0_u64;
         let mut shared = BTreeMap::new();
         for job in jobs {
@@ -147,11 +166,13 @@ impl<'a> Scale<'a> {
             let outputs = outputs.filter(|bundle| !self.pinned.contains(&bundle.digest)).map(|bundle| bundle.size);
             let logs = [log_bytes(state, job), self.task_logs.get(&job).copied().unwrap_or(0)];
             bytes = outputs.chain(logs).fold(bytes, u64::saturating_add);
+
             for digest in state.sent(job).iter().filter(|digest| !self.pinned.contains(*digest)) {
                 let senders = self.senders.entry(*digest).or_default();
                 *senders += 1;
                 let size = state.bundle(digest).map_or(0, |bundle| bundle.info.size);
-                if state.indexes().files.uses.get(&(*digest, BundleUse::Sent)) == Some(senders) {
+                let is_last_user = state.indexes().files.uses.get(&(*digest, BundleUse::Sent)) == Some(senders);
+                if is_last_user {
                     bytes = bytes.saturating_add(size);
                     shared.remove(digest);
                 } else {
@@ -159,6 +180,7 @@ impl<'a> Scale<'a> {
                 }
             }
         }
+
         let holds = shared.into_values().fold(bytes, u64::saturating_add);
         (holds > 0).then_some(Weight { frees: bytes, holds })
     }

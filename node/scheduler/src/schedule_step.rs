@@ -1,4 +1,4 @@
-//! Decides what the leader does next about a schedule. The leader's loop and the model test carry the steps out.
+//! Decides the leader's next step for a schedule. The leader's loop and the model test execute the steps.
 
 use hodei_state::{
     State,
@@ -9,7 +9,7 @@ use hodei_state::{
     schedule::{Due, MissedRuns, Overlap, Run, RunResult, Schedule, TRACKING_LEVEL, run_id},
 };
 
-/// A run that starts later than this was missed.
+/// A run counts as missed if it cannot start within this time.
 const MAX_START_DELAY_MS: u64 = 60_000;
 
 /// The times at which a schedule is due.
@@ -39,6 +39,7 @@ pub fn step(state: &State, schedule: &Schedule, calendar: &impl Calendar, now: W
         let settle = SettleRuns { name: schedule.name.clone(), now, more: More::default() };
         return Step::Propose(Command::SettleRuns(settle));
     }
+
     match (schedule.due, schedule.next) {
         (Some(due), _) => start(state, schedule, due),
         (None, Some(next)) if schedule.paused.is_none() => advance(schedule, calendar, next, now),
@@ -54,17 +55,19 @@ fn start(state: &State, schedule: &Schedule, at: WallTime) -> Step {
     if has_begun || live.is_empty() || schedule.timing.overlap == Overlap::Allow {
         return Step::Submit(at);
     }
+
     if schedule.timing.overlap == Overlap::Skip || schedule.paused.is_some() {
-        let name = schedule.name.clone();
-        let result = RunResult::Overlapped;
-        return Step::Propose(Command::Fired(Box::new(Fired {
-            name,
+        let fired = Fired {
+            name: schedule.name.clone(),
             at,
-            result,
+            result: RunResult::Overlapped,
             problem: None,
             more: More::default(),
-        })));
+        };
+        return Step::Propose(Command::Fired(Box::new(fired)));
     }
+
+    // The due run replaces the live runs: cancel them, and wait until they have ended.
     live.retain(|run| !is_cancelled(state, state.newest_of_run(&schedule.name, *run)));
     if live.is_empty() { Step::Wait(None) } else { Step::Cancel(live) }
 }
@@ -74,27 +77,30 @@ fn is_cancelled(state: &State, run: u128) -> bool {
         || state.pipeline(PipelineId(run)).is_some_and(|pipeline| pipeline.state == PipelineState::Cancelled)
 }
 
-/// Compares a schedule's next time with the clock.
+/// Decides whether the run at `next` is still ahead, due or missed, and advances the schedule accordingly.
 fn advance(schedule: &Schedule, calendar: &impl Calendar, next: WallTime, now: WallTime) -> Step {
     let following = calendar.after(now);
-    // A `since` in the future comes from a clock that was ahead, and says nothing.
+    // Ignore a `since` in the future: it comes from a clock that was ahead.
     let since = if schedule.since > now { WallTime(0) } else { schedule.since };
+
     let due = if next > now {
         if following == Some(next) || following.is_none() {
             return Step::Wait(Some(next));
         }
-        // It was computed by a clock that was ahead.
+        // The calendar has another next time, so `next` was computed by a clock that was ahead.
         Due::Moved
     } else if now.0 - next.0 <= MAX_START_DELAY_MS && next > since && calendar.last(next, now).is_none() {
         Due::Run(next)
     } else {
-        // After a put, `next` may be a time that the calendar no longer has.
+        // Only the latest due time may still run. If the schedule was updated, its calendar may no longer contain
+        // `next`.
         let last = calendar.last(since.max(next), now).or(Some(next).filter(|next| *next > since));
         let is_wanted =
             |last: &WallTime| schedule.timing.missed == MissedRuns::Latest || now.0 - last.0 <= MAX_START_DELAY_MS;
         let is_new = |last: &WallTime| matches!(schedule.run(*last), None | Some(RunResult::Missed));
         last.filter(is_wanted).filter(is_new).map_or(Due::Missed, Due::Run)
     };
+
     let name = schedule.name.clone();
     let more = More::default();
     Step::Propose(Command::Fire(Box::new(Fire { name, at: next, due, next: following, more })))

@@ -1,8 +1,8 @@
-//! Finds workers that the state calls connected although their streams are gone.
+//! Finds workers that are connected according to the state, but whose streams are gone.
 //!
 //! A gateway reports when the stream of an agent breaks. If both die together, nobody reports it. The leader then
-//! detaches the worker after it has received no heartbeat for [`HEARTBEAT_TIMEOUT_MS`]. The worker's attempts are not touched:
-//! their leases decide.
+//! detaches the worker after it has received no heartbeat for [`HEARTBEAT_TIMEOUT_MS`]. The worker's attempts continue
+//! until their leases expire.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,8 @@ pub const HEARTBEAT_TIMEOUT_MS: u64 = 30_000;
 /// Maximum number of workers that one call detaches. The next calls detach the others.
 const MAX_DETACHED: usize = 1_024;
 
-/// When the leader of this term first saw each stream. A stream is not silent before its first heartbeat was due.
+/// When this leader first saw each stream. Silence counts from then at the earliest, so that a new stream has time for
+/// its first heartbeat.
 #[derive(Clone, Debug, Default)]
 pub struct Streams {
     seen: BTreeMap<WorkerId, (SessionId, u64, Mono)>,
@@ -35,6 +36,7 @@ impl Streams {
             self.seen.clear();
         }
         self.looked_at = now;
+
         let mut seen = BTreeMap::new();
         let mut commands = Vec::new();
         for worker in state.workers().filter(|worker| worker.gateway.is_some()) {
@@ -42,12 +44,14 @@ impl Streams {
             let before = self.seen.get(&worker.id).filter(|(session, number, _)| (*session, *number) == stream);
             let since = before.map_or(now, |(_, _, since)| *since);
             seen.insert(worker.id, (worker.session, worker.stream, since));
+
             let on = worker.session_ref();
             let silence = memory.silence(on, now).min(now.0.saturating_sub(since.0));
             if silence >= HEARTBEAT_TIMEOUT_MS && commands.len() < MAX_DETACHED {
                 commands.push(Command::DetachWorker { worker: on, stream: worker.stream });
             }
         }
+
         self.seen = seen;
         commands
     }

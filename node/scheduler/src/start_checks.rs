@@ -1,21 +1,23 @@
-//! Tells a machine's defect from a job's mistake.
+//! Start checks: when a job cannot start, find out whether the machine or the job is at fault.
 //!
 //! A worker that lacks a job's working directory, account or program declines the job. The leader then asks the other
-//! workers whether they could start it, which needs no slot. One [`Check`] serves all jobs of a class that need the same.
+//! workers whether they could start it, which needs no slot. Jobs of one class that need the same directory, account
+//! and program are of one **kind**, and share a [`Check`].
 //!
 //! ```text
-//! Open ──► Proven    a worker can: such jobs wait for it, and avoid the workers that cannot
-//!      ──► Awaited   a worker that may be able to has just gone, perhaps for a restart
-//!      ──► Trial     only one worker has said no, and a pool creates another
-//!      ──► Refuted   no worker can: the declined jobs fail with the reason of their attempt
+//! Open ──► Proven    a worker can start the jobs: they wait for it, and avoid the workers that cannot
+//!      ──► Awaited   a worker that might start them has just disconnected, perhaps for a restart
+//!      ──► Trial     only one worker has declined, so a pool provisions another
+//!      ──► Refuted   no worker can start them: the declined jobs fail with the error of their attempt
 //! ```
 //!
-//! The round of questions is repeated, so a repaired worker gets such jobs again. A job fails only by a round that began
-//! after its decline. A new leader begins anew, with the declined jobs of the state.
+//! The leader asks in repeated **rounds**, so a repaired worker gets such jobs again. Only a round that began after a
+//! job was declined can fail that job. A new leader rebuilds the checks from the declined jobs in the state.
 //!
-//! A job's own process can decline its worker too. No agent can answer for that, so such a check asks nobody: it counts as
-//! proven while a suitable worker has not declined, and the jobs try that worker. The reason may be a job's entries or data,
-//! so that check serves only one job or array. Like jobs only begin with the workers that it has left.
+//! A job's own process can also decline its worker. Agents cannot predict that, so such a check sends no questions. It
+//! counts as proven while some suitable worker has not been declined, and the job tries that worker. The cause may lie
+//! in the job's entries or data, so the check belongs to one job or array. Other jobs of the same kind use it only as a
+//! hint: they try the remaining workers first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,26 +40,29 @@ use crate::{demand::Demand, provision::pools};
 /// How long a round waits for its answers, and the time between two rounds.
 const ROUND_INTERVAL_MS: u64 = 5_000;
 const RESEND_INTERVAL_MS: u64 = 1_000;
-/// How long a worker's yes counts, and how long a worker that has gone is awaited. It outlasts a restart of the agent.
+/// How long a positive answer stays valid, and how long a disconnected worker is awaited. An agent restarts within this
+/// time.
 pub(super) const RESTART_TIMEOUT_MS: u64 = 60_000;
 /// How long declined jobs wait for a new machine, or for workers to come back.
 const TRIAL_TIMEOUT_MS: u64 = 120_000;
-/// How long a check is kept after its last declined job: if it knows a defect, and otherwise.
+/// How long a check that has found a defective worker is kept after its last declined job.
 const DEFECT_RETENTION_MS: u64 = 3_600_000;
+/// How long other checks are kept after their last declined job.
 const RETENTION_MS: u64 = 10_000;
-/// How long jobs avoid a worker that the process of a like job has declined. Only another try shows a repair.
+/// How long jobs avoid a worker that a process of the same kind has declined. It is short, because only a retry can
+/// show that the worker was repaired.
 const AVOIDANCE_MS: u64 = 60_000;
-/// A worker that has declined so many kinds of an owner's jobs gets no new kind for a while. Each job may have a directory
-/// of its own below a missing one.
+/// After declining this many kinds of one owner's jobs, a worker gets no new kind from that owner for a while. If each
+/// job has its own directory below a missing one, every job is a new kind and would be declined in turn.
 const PAUSE_AFTER_CHECKS: u32 = 3;
 const PAUSE_DURATION_MS: u64 = 10_000;
-/// So many machines have to be unfit before the job or their pool is blamed.
+/// The number of unfit machines from which the job or the pool is blamed instead of the machines.
 const ENOUGH_MACHINES: usize = 2;
-/// A job fails that was declined so often, whatever the workers say.
+/// A job fails after this many declines, whatever the workers answer.
 const MAX_DECLINES: usize = 16;
-/// Maximum number of checks, and of the declined jobs that one call looks at.
+/// Maximum number of checks, and of declined jobs that one call processes.
 const MAX_CHECKS: usize = 256;
-/// Once a call has so many questions, further checks wait for the next one.
+/// Once a call has collected this many questions, the remaining checks wait for the next call.
 const MAX_QUESTIONS: usize = 10_000;
 
 /// Asks a worker whether it could start a job. The answer repeats `key` and `round`.
@@ -69,14 +74,14 @@ pub struct StartQuestion {
     pub round: u64,
 }
 
-/// What is known not to start a job.
+/// The workers and pools that are known to be unable to start a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Unfit {
     workers: OrdSet<WorkerId>,
     pub(crate) pools: Vec<String>,
-    /// Whether the job may just as well be mistaken.
+    /// Whether the job itself may be at fault, because no worker is known to be able to start it.
     pub(crate) is_in_doubt: bool,
-    /// Whether the job waits for the answers of the workers.
+    /// Whether the job must not be assigned until the workers have answered.
     pub(crate) withholds: bool,
 }
 
@@ -93,7 +98,7 @@ enum Stage {
     Proven,
     Awaited,
     Trial,
-    /// By the round that began at this time.
+    /// Contains the start time of the round that found no able worker.
     Refuted(Millis),
 }
 
@@ -111,9 +116,9 @@ struct Check {
     /// The job that workers are asked about.
     job: JobId,
     owner: Caller,
-    /// What like jobs have in common: see [`kind_of`].
+    /// The kind of the jobs: see [`agent_kind`] and [`process_kind`].
     kind: u64,
-    /// Whether processes have declined, and not agents.
+    /// Whether the job's own process has declined the workers. Otherwise agents have declined the job.
     is_by_process: bool,
     stage: Stage,
     opened_at: Millis,
@@ -122,18 +127,28 @@ struct Check {
     last_decline: (Millis, WorkerId),
     lacking: OrdSet<WorkerId>,
     lacking_pools: Vec<String>,
-    /// The newest yes.
+    /// The latest evidence that a worker can start the job: its time, and the worker.
     proof: Option<(Millis, WorkerId)>,
     round: Round,
+}
+
+/// A declined job that was added to its check.
+struct DeclinedJob {
+    job: JobId,
+    class: Class,
+    /// The key of its check.
+    key: u64,
+    declined_at: Millis,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StartChecks {
     checks: BTreeMap<u64, Check>,
-    /// The declined job with which the next call begins.
-    go_on: Option<JobId>,
+    /// The declined job at which the next call resumes.
+    resume_at: Option<JobId>,
+    /// For each owner, the workers that get no new kind of job: see [`PAUSE_AFTER_CHECKS`].
     paused: BTreeMap<Caller, OrdSet<WorkerId>>,
-    /// How many declined jobs of each class may be mistaken.
+    /// For each class, the number of declined jobs that no worker is known to be able to start.
     in_doubt: BTreeMap<Class, u64>,
     /// [`State::stepped_ms`] when the checks began.
     stepped_ms: u64,
@@ -147,10 +162,12 @@ impl StartChecks {
             let workers = self.paused.get(&job.owner).cloned().unwrap_or_default();
             return Unfit { workers, withholds: is_declined, ..Unfit::default() };
         };
-        // Without a proof, further jobs are tried, so that they fail as soon as the first does.
+
+        // If no worker is known to be able, let further jobs of this kind be declined too, so that all fail together.
         if !is_declined && matches!(check.stage, Stage::Trial | Stage::Refuted(_)) {
             return Unfit::default();
         }
+
         Unfit {
             workers: check.lacking.clone(),
             pools: check.lacking_pools.clone(),
@@ -159,31 +176,36 @@ impl StartChecks {
         }
     }
 
-    /// The check that a job follows. `by_process` says who has declined it, if it is declined.
+    /// The check that applies to a job. `by_process` says whether the decline came from the job's own process, and is
+    /// `None` if the job is not declined.
     fn find(&self, state: &State, job: &Job, spec: &JobSpec, by_process: Option<bool>) -> Option<&Check> {
         if self.checks.is_empty() {
             return None;
         }
-        let of_agents = || self.checks.get(&kind_of(state, job, spec, false).1);
+
+        let of_agents = || self.checks.get(&agent_kind(state, job, spec).1);
         if by_process == Some(false) {
             return of_agents();
         }
-        let kind = kind_of(state, job, spec, true).1;
+
+        let (_, kind) = process_kind(state, job, spec);
         let own = self.checks.get(&own_key(state, job, kind));
         if by_process.is_some() {
             return own;
         }
-        // The workers of several checks together could leave the job none.
+
+        // Use only the newest check of the same kind: several checks together could exclude every worker.
         let alike = self.checks.values().filter(|check| check.kind == kind && check.stage == Stage::Proven);
         own.or_else(of_agents).or_else(|| alike.max_by_key(|check| check.last_decline))
     }
 
-    /// How many jobs of a class need no new worker, unless they are among the [`Self::trials`].
+    /// The number of declined jobs in a class that may be at fault themselves. Provisioning orders no workers for them,
+    /// apart from [`Self::trials`].
     pub(crate) fn in_doubt(&self, class: Class) -> u64 {
         self.in_doubt.get(&class).copied().unwrap_or_default()
     }
 
-    /// The jobs that get one further machine each. Like jobs share one.
+    /// The jobs for which a pool should provision a trial machine, one job of each kind.
     pub(crate) fn trials<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a Job> {
         let trials = self.checks.values().filter(|check| check.stage == Stage::Trial);
         let jobs: BTreeMap<_, _> =
@@ -191,7 +213,7 @@ impl StartChecks {
         jobs.into_values()
     }
 
-    /// The workers that cannot start what others can, each with one such job.
+    /// The workers that cannot start a job which other workers can start, each with an example of such a job.
     pub(crate) fn defects(&self) -> BTreeMap<WorkerId, JobId> {
         let proven = self.checks.values().filter(|check| check.knows_defect());
         proven.flat_map(|check| check.lacking.iter().map(|worker| (*worker, check.job))).collect()
@@ -206,6 +228,7 @@ impl StartChecks {
         if !check.round.unanswered.remove(&worker) {
             return;
         }
+
         if can_start {
             check.lacking.remove(&worker);
             check.proof = Some((check.round.began, worker));
@@ -214,67 +237,77 @@ impl StartChecks {
         }
     }
 
-    /// Takes new declines and answers into account. Returns the questions to send, and the command for jobs that fail.
-    /// `was_heard`: whether a worker has sent a heartbeat within [`RESTART_TIMEOUT_MS`].
+    /// Processes new declines and answers. Returns the questions to send, and the command that fails the hopeless jobs.
+    /// `was_heard` says whether a worker has sent a heartbeat within [`RESTART_TIMEOUT_MS`].
     pub(crate) fn advance(
         &mut self,
         state: &State,
         now: Millis,
         was_heard: &dyn Fn(WorkerId) -> bool,
     ) -> (Vec<StartQuestion>, Option<Command>) {
-        // After a step of the stamp, the checks and their timeouts begin anew, as after an election.
+        // A clock step invalidates all timeouts, so restart the checks as after an election.
         if self.stepped_ms != state.stepped_ms() {
             *self = Self { stepped_ms: state.stepped_ms(), ..Self::default() };
         }
-        let mut ids = state.indexes().declined.range(self.go_on.unwrap_or(JobId(0))..).copied();
-        let declined: Vec<_> = ids.by_ref().take(MAX_CHECKS).filter_map(|id| self.note(state, id, now)).collect();
-        self.go_on = ids.next();
+
+        let mut ids = state.indexes().declined.range(self.resume_at.unwrap_or(JobId(0))..).copied();
+        let declined: Vec<_> =
+            ids.by_ref().take(MAX_CHECKS).filter_map(|id| self.add_declined(state, id, now)).collect();
+        self.resume_at = ids.next();
+
+        // Drop the expired checks, and advance the others.
         let mut questions = Vec::new();
         self.checks.retain(|key, check| {
             let Some(job) = state.job(check.job).filter(|_| check.is_needed(now)) else { return false };
             check.advance(state, job, now, was_heard);
             if now >= check.round.resend_at && questions.len() < MAX_QUESTIONS {
-                let job = check.job;
-                let key = *key;
-                let round = check.round.began.0;
-                questions.extend(check.round.unanswered.iter().map(|&worker| StartQuestion {
-                    worker,
-                    job,
-                    key,
-                    round,
-                }));
+                questions.extend(check.questions(*key));
                 check.round.resend_at = now.plus(RESEND_INTERVAL_MS);
             }
             true
         });
-        self.pause(now);
+
+        self.update_paused(now);
+        (questions, self.judge_declined(state, declined))
+    }
+
+    /// Recounts the jobs that are in doubt, and returns the command that fails those that no worker can start.
+    fn judge_declined(&mut self, state: &State, declined: Vec<DeclinedJob>) -> Option<Command> {
         self.in_doubt.clear();
         let mut jobs = Vec::new();
-        for (job, (class, key), at) in declined {
+        for DeclinedJob { job, class, key, declined_at } in declined {
             let stage = self.checks.get(&key).map(|check| check.stage);
             if stage != Some(Stage::Proven) {
                 *self.in_doubt.entry(class).or_default() += 1;
             }
+
             let declines = state.attempts(job).filter(|attempt| attempt.was_unfit()).count();
-            if matches!(stage, Some(Stage::Refuted(began)) if at <= began) || declines >= MAX_DECLINES {
+            let is_refuted = matches!(stage, Some(Stage::Refuted(began)) if declined_at <= began);
+            if is_refuted || declines >= MAX_DECLINES {
                 jobs.push(job);
             }
         }
+
         let more = More::default().with(Command::ALL_UNFIT, &());
-        (questions, (!jobs.is_empty()).then_some(Command::FailJobs { jobs, message: String::new(), more }))
+        (!jobs.is_empty()).then_some(Command::FailJobs { jobs, message: String::new(), more })
     }
 
-    /// Adds a declined job to its check. Returns the job, its keys and the time of its decline.
-    fn note(&mut self, state: &State, id: JobId, now: Millis) -> Option<(JobId, (Class, u64), Millis)> {
+    /// Adds a declined job to its check, which is created if necessary. Returns `None` if the job is held, or if there
+    /// are too many checks.
+    fn add_declined(&mut self, state: &State, id: JobId, now: Millis) -> Option<DeclinedJob> {
         let (job, attempt, end) = state.declined(id).filter(|(job, ..)| state.hold(job).is_none())?;
         let is_by_process = end.reason.is_own_decline();
-        let (class, kind) = kind_of(state, job, &state.spec(id)?, is_by_process);
+        let spec = state.spec(id)?;
+        let (class, kind) = if is_by_process { process_kind(state, job, &spec) } else { agent_kind(state, job, &spec) };
         let key = if is_by_process { own_key(state, job, kind) } else { kind };
+
+        // If the table is full, evict the least recently used check that has a verdict.
         if self.checks.len() >= MAX_CHECKS && !self.checks.contains_key(&key) {
             let decided = self.checks.iter().filter(|(_, check)| check.stage != Stage::Open && check.needed_at < now);
             let oldest = decided.min_by_key(|(_, check)| check.needed_at).map(|(key, _)| *key)?;
             self.checks.remove(&oldest);
         }
+
         let check = self.checks.entry(key).or_insert_with(|| Check {
             job: id,
             owner: job.owner,
@@ -289,33 +322,40 @@ impl StartChecks {
             proof: None,
             round: Round::default(),
         });
+
         check.needed_at = now;
+        // A decline from before the current round is superseded by the worker's answer in that round.
         if end.at > check.round.began || is_by_process {
             check.last_decline = check.last_decline.max((end.at, attempt.worker));
             check.lacking.insert(attempt.worker);
         }
         if is_by_process {
-            // The check may be newer than the job's earlier declines.
+            // Add the job's earlier declines too, which may predate the check.
             let declines = state.attempts(id).rev().take_while(|attempt| attempt.was_unfit());
             let own = declines.filter(|attempt| attempt.end.as_ref().is_some_and(|end| end.reason.is_own_decline()));
             check.lacking.extend(own.map(|attempt| attempt.worker));
         }
+
+        // If the job that the workers are asked about has ended, ask about this one.
         if state.job(check.job).is_none_or(|job| job.state.is_terminal()) {
             check.count_start(state);
             check.job = id;
         }
-        Some((id, (class, key), end.at))
+        Some(DeclinedJob { job: id, class, key, declined_at: end.at })
     }
 
-    fn pause(&mut self, now: Millis) {
+    /// Recomputes which workers are paused for each owner: see [`PAUSE_AFTER_CHECKS`].
+    fn update_paused(&mut self, now: Millis) {
         let mut declines = BTreeMap::<_, (u32, Millis)>::new();
         for check in self.checks.values().filter(|check| check.knows_defect()) {
             let (at, worker) = check.last_decline;
             if check.lacking.contains(&worker) {
                 let (count, newest) = declines.entry((check.owner, worker)).or_default();
-                (*count, *newest) = (*count + 1, at.max(*newest));
+                *count += 1;
+                *newest = at.max(*newest);
             }
         }
+
         self.paused.clear();
         for ((owner, worker), (count, newest)) in declines {
             if count >= PAUSE_AFTER_CHECKS && now < newest.plus(PAUSE_DURATION_MS) {
@@ -339,7 +379,13 @@ impl Check {
         now < self.needed_at.plus(retention)
     }
 
-    /// A process of the job is a proof too. Its worker may be gone before it is asked.
+    /// The questions of the current round that have no answer yet.
+    fn questions(&self, key: u64) -> impl Iterator<Item = StartQuestion> {
+        let round = self.round.began.0;
+        self.round.unanswered.iter().map(move |&worker| StartQuestion { worker, job: self.job, key, round })
+    }
+
+    /// Records a successful start of the job as proof, because that worker may be gone before it can be asked.
     fn count_start(&mut self, state: &State) {
         let newest = state.attempts(self.job).next_back().filter(|_| !self.is_by_process);
         self.proof = self.proof.max(newest.and_then(|attempt| Some((attempt.started_at?, attempt.worker))));
@@ -349,21 +395,28 @@ impl Check {
         if self.is_by_process {
             return self.advance_by_tries(state, job, now, was_heard);
         }
+
+        // Reopen the check if its proof has expired, or if the trial machine has declined too.
         self.count_start(state);
         self.proof =
             self.proof.filter(|(at, worker)| now < at.plus(RESTART_TIMEOUT_MS) && !self.lacking.contains(worker));
         if self.proof.is_some() {
             self.stage = Stage::Proven;
         } else if self.stage == Stage::Proven || (self.stage == Stage::Trial && self.lacking.len() >= ENOUGH_MACHINES) {
-            (self.stage, self.opened_at) = (Stage::Open, now);
+            self.stage = Stage::Open;
+            self.opened_at = now;
         }
         self.lacking_pools = self.find_lacking_pools(state);
+
+        // A round ends when all workers have answered or its time is up.
         let is_due = now >= self.round.began.plus(ROUND_INTERVAL_MS);
         if !is_due && !self.round.unanswered.is_empty() {
             return;
         }
         self.decide(state, job, now, was_heard);
-        if is_due || self.stage == Stage::Open || (self.proof.is_none() && self.last_decline.0 > self.round.began) {
+
+        let has_new_decline = self.proof.is_none() && self.last_decline.0 > self.round.began;
+        if is_due || self.stage == Stage::Open || has_new_decline {
             self.begin_round(state, job, now);
             if self.round.unanswered.is_empty() {
                 self.decide(state, job, now, was_heard);
@@ -371,6 +424,7 @@ impl Check {
         }
     }
 
+    /// Advances a check of declines by the job's own process. It stays proven while enough workers are untried.
     fn advance_by_tries(&mut self, state: &State, job: &Job, now: Millis, was_heard: &dyn Fn(WorkerId) -> bool) {
         self.lacking_pools = self.find_lacking_pools(state);
         let demand = Demand::of(state, job);
@@ -379,16 +433,19 @@ impl Check {
                 && !self.lacking.contains(&worker.id)
                 && demand.as_ref().is_some_and(|demand| demand.accepts(state, worker, now))
         };
+
         let machines = state.machines(job.id) as usize;
         if state.known_workers().filter(|worker| is_untried(worker)).take(machines).count() == machines {
-            (self.stage, self.opened_at) = (Stage::Proven, now);
+            self.stage = Stage::Proven;
+            self.opened_at = now;
         } else {
             self.round = Round { began: now, decides: true, ..Round::default() };
             self.decide(state, job, now, was_heard);
         }
     }
 
-    /// The pools of which several machines cannot start the job, and none is known to.
+    /// The pools in which several machines cannot start the job, except the pool of the worker that is known to be
+    /// able.
     fn find_lacking_pools(&self, state: &State) -> Vec<String> {
         let mut machines = BTreeMap::<&String, usize>::new();
         for made in self.lacking.iter().filter_map(|worker| state.made_worker(*worker)) {
@@ -399,17 +456,22 @@ impl Check {
         machines.into_keys().cloned().collect()
     }
 
+    /// Sets the stage after a round that has asked all suitable workers and found none that can start the job.
     fn decide(&mut self, state: &State, job: &Job, now: Millis, was_heard: &dyn Fn(WorkerId) -> bool) {
         if !std::mem::take(&mut self.round.decides) || self.proof.is_some() {
             return;
         }
+
         let demand = Demand::of(state, job);
-        // A provider's worker does not come back.
         let is_awaited = |worker: &Worker| {
-            (worker.gateway.is_none() && worker.removed_at.is_none() && worker.provider.is_none())
-                && (was_heard(worker.id) && !self.lacking.contains(&worker.id))
+            // A provisioned worker never reconnects.
+            let may_reconnect = worker.gateway.is_none() && worker.removed_at.is_none() && worker.provider.is_none();
+            may_reconnect
+                && was_heard(worker.id)
+                && !self.lacking.contains(&worker.id)
                 && demand.as_ref().is_some_and(|demand| demand.accepts(state, worker, now))
         };
+
         let may_wait = now < self.opened_at.plus(TRIAL_TIMEOUT_MS);
         self.stage = if may_wait
             && self.lacking.len() < ENOUGH_MACHINES
@@ -423,14 +485,17 @@ impl Check {
         };
     }
 
-    /// While one worker keeps saying yes, only it and those that have said no are asked.
+    /// Starts a new round of questions.
     fn begin_round(&mut self, state: &State, job: &Job, now: Millis) {
         self.lacking = self.lacking.iter().copied().filter(|worker| state.worker(*worker).is_some()).collect();
+
+        // If a worker could start the job in the last round, ask only that worker and the unfit ones.
         let witness = self.proof.filter(|(at, _)| *at >= self.round.began).map(|(_, worker)| worker);
         let workers: Vec<_> = match witness {
             Some(witness) => self.lacking.iter().chain([&witness]).filter_map(|id| state.worker(*id)).collect(),
             None => state.known_workers().collect(),
         };
+
         let demand = Demand::of(state, job);
         let asked = workers.into_iter().filter(|worker| {
             worker.gateway.is_some()
@@ -447,18 +512,24 @@ fn own_key(state: &State, job: &Job, kind: u64) -> u64 {
     xxh3_64(&codec::encode(&(kind, state.whole(job.id))))
 }
 
-/// A job's class, and a hash of that and of what its start needs of a machine. The core cannot read a body in a payload
-/// file, so such a job shares its check only with jobs of the same body. What a process needs may depend on its whole body and its
-/// uploads; of a warm job, the key and the first upload stand for those.
-fn kind_of(state: &State, job: &Job, spec: &JobSpec, is_by_process: bool) -> (Class, u64) {
+/// A job's class, and its kind for declines by its own process. The process may depend on the job's whole body and
+/// uploads, so the hash covers both. For a warm job, the warm key and the first upload suffice.
+fn process_kind(state: &State, job: &Job, spec: &JobSpec) -> (Class, u64) {
     let class = class_of(spec, job.owner, state.terms(job.id));
     let user = spec.extras.as_ref().and_then(|extras| extras.user.as_ref());
-    if is_by_process {
-        let warm = state.terms(state.whole(job.id)).and_then(Terms::warm);
-        let mut uploads = state.job_files(job.id).unwrap_or_default().bundles;
-        uploads.truncate(if warm.is_some() { 1 } else { usize::MAX });
-        return (class, xxh3_64(&codec::encode(&(class, user, &spec.body, warm, uploads))));
-    }
+
+    let warm = state.terms(state.whole(job.id)).and_then(Terms::warm);
+    let mut uploads = state.job_files(job.id).unwrap_or_default().bundles;
+    uploads.truncate(if warm.is_some() { 1 } else { usize::MAX });
+    (class, xxh3_64(&codec::encode(&(class, user, &spec.body, warm, uploads))))
+}
+
+/// A job's class, and its kind for declines by agents: a hash of its class, account, program, working directory and
+/// `PATH`. A body in a payload file cannot be read here, so its digest is hashed instead.
+fn agent_kind(state: &State, job: &Job, spec: &JobSpec) -> (Class, u64) {
+    let class = class_of(spec, job.owner, state.terms(job.id));
+    let user = spec.extras.as_ref().and_then(|extras| extras.user.as_ref());
+
     let (execution, digest) = match &spec.body {
         Body::Inline(bytes) => (decode_execution(bytes).ok(), None),
         Body::Payload { digest, .. } => (None, Some(digest)),

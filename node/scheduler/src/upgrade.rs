@@ -1,40 +1,41 @@
-//! Upgrades that can be undone until they are finalized: what a node does next.
+//! Decides a node's next step in an upgrade. An upgrade can be rolled back until it is finalized.
 //!
 //! A node of a new release keeps advertising the feature level of the cluster, so that every node can return to the
 //! previous release. **Finalization** ends that. It has three steps, and each follows from the state and from what the
-//! members say in their Hellos:
+//! members advertise in their Hellos:
 //!
-//! 1. One node begins: every member was heard just now and speaks the new level, and either all of them agree or an
-//!    administrator asks for it. The node writes the new level into its data directory, which the previous release
-//!    refuses from then on, and says the new level.
-//! 2. The Hello is committed, so that all members see it. Each of them writes and says the new level as well. It does
-//!    not matter who leads, or whether the first node is still there.
-//! 3. Once all members say the new level, the leader raises the level of the cluster.
+//! 1. One node begins, once every member is reachable and supports the new level, and either all of them agree or an
+//!    administrator requests it. The node writes the new level into its data directory, which the previous release
+//!    rejects from then on, and advertises the new level.
+//! 2. That Hello is committed, so all members see it. Each of them writes and advertises the new level too. It does not
+//!    matter which node leads, or whether the first node is still up.
+//! 3. Once all members advertise the new level, the leader raises the level of the cluster.
 //!
-//! A member that is off or old keeps step 1 from happening. If it disappears later, step 3 waits for it.
+//! A member that is offline or runs an older release blocks step 1. If a member goes offline later, step 3 waits for
+//! it. The advertised levels change as follows:
 //!
 //! ```text
 //!            node 1   node 2   node 3   cluster
-//! upgraded   says 1   says 1   says 1   1        every node may return to the previous release
-//! step 1     says 2   says 1   says 1   1        node 1 may not
-//! step 2     says 2   says 2   says 2   1        no node may
-//! step 3     says 2   says 2   says 2   2        commands of level 2 are proposed
+//! upgraded   1        1        1        1        every node may return to the previous release
+//! step 1     2        1        1        1        node 1 may not
+//! step 2     2        2        2        1        no node may
+//! step 3     2        2        2        2        commands of level 2 are proposed
 //! ```
 
 use std::collections::BTreeMap;
 
 use hodei_state::{State, ids::NodeId};
 
-/// What a node says about upgrades in its Hello.
+/// The upgrade status in a node's Hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Upgraded {
     /// The highest feature level that its build reads and writes.
     pub speaks: u32,
-    /// How long until it agrees that finalization begins by itself; `None`: never.
+    /// The time until the node agrees to automatic finalization, or `None` if it never does.
     pub agrees_in_ms: Option<u64>,
 }
 
-/// The members that were heard just now, the node itself included.
+/// The status of each reachable member, including this node.
 pub type Heard = BTreeMap<NodeId, Upgraded>;
 
 /// An upgrade that is not finalized.
@@ -42,32 +43,32 @@ pub type Heard = BTreeMap<NodeId, Upgraded>;
 pub struct Pending {
     /// The feature level of the cluster after finalization.
     pub level: u32,
-    /// A member says that level already: finalization has begun, and goes on by itself.
+    /// Whether a member already advertises the new level. If so, finalization continues automatically.
     pub begun: bool,
-    /// Members that finalization waits for because they were not heard just now.
+    /// Members that finalization waits for because they are unreachable.
     pub off: Vec<NodeId>,
     /// Members that finalization waits for because they run an older release.
     pub old: Vec<NodeId>,
     /// Members that let finalization begin only if an administrator asks for it.
     pub never: Vec<NodeId>,
-    /// How long until all members agree, if none of them is in a list above.
+    /// The time until all members agree, or `None` if a member is unreachable, outdated or never agrees.
     pub due_in_ms: Option<u64>,
 }
 
 /// What a node does next about its feature level.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Nothing: no member speaks a higher level than the cluster.
+    /// Do nothing: no member supports a higher level than the cluster uses.
     Rest,
-    /// Nothing now.
+    /// Wait until the upgrade can proceed.
     Wait(Pending),
-    /// Write this level into the data directory, then say it.
+    /// Write this level into the data directory, then advertise it.
     Say(u32),
-    /// Every member says this level: if this node leads, it raises the level of the cluster.
+    /// Raise the cluster to this level if this node leads. Every member advertises it.
     Raise(u32),
 }
 
-/// The upgrade that is not finalized yet, if there is one. `says` is the feature level that this node says.
+/// The upgrade that is not finalized yet, if there is one. `says` is this node's feature level.
 #[must_use]
 pub fn pending(state: &State, says: u32, heard: &Heard) -> Option<Pending> {
     let speaks = heard.values().map(|member| member.speaks).max()?;
@@ -75,6 +76,7 @@ pub fn pending(state: &State, says: u32, heard: &Heard) -> Option<Pending> {
     if state.cluster().is_none() || level <= state.feature_level() {
         return None;
     }
+
     // The Hello with this node's new level may not be committed yet.
     let begun = highest(state).max(says) == level;
     let mut pending = Pending { level, begun, off: vec![], old: vec![], never: vec![], due_in_ms: Some(0) };
@@ -88,32 +90,38 @@ pub fn pending(state: &State, says: u32, heard: &Heard) -> Option<Pending> {
             }
         }
     }
-    if ![&pending.off, &pending.old, &pending.never].iter().all(|nodes| nodes.is_empty()) {
+
+    if !pending.off.is_empty() || !pending.old.is_empty() || !pending.never.is_empty() {
         pending.due_in_ms = None;
     }
     Some(pending)
 }
 
-/// The next step of the node `me`, which says the feature level `says`. `asked`: an administrator wants finalization to
-/// begin now.
+/// The next step of the node `me`, whose feature level is `says`. `asked` means that an administrator has asked to
+/// finalize now.
 #[must_use]
 pub fn next(state: &State, me: NodeId, says: u32, heard: &Heard, asked: bool) -> Step {
-    let own = heard.get(&me).map_or(says, |own| own.speaks);
+    // Step 2: follow a member that has begun.
+    let supported = heard.get(&me).map_or(says, |own| own.speaks);
     let highest = highest(state);
-    if says < highest && highest <= own {
+    if says < highest && highest <= supported {
         return Step::Say(highest);
     }
+
+    // Step 3: all members have followed.
     let lowest = present(state).map(|member| member.feature_level).min().unwrap_or(0);
     if lowest > state.feature_level() {
         return Step::Raise(lowest);
     }
+
+    // Step 1: begin, if all members are ready.
     let Some(pending) = pending(state, says, heard) else { return Step::Rest };
     let ready = pending.off.is_empty() && pending.old.is_empty();
     let agreed = asked || pending.due_in_ms == Some(0);
     if ready && agreed && says < pending.level { Step::Say(pending.level) } else { Step::Wait(pending) }
 }
 
-/// The highest level that the cluster has or that a member says.
+/// The highest level that the cluster uses or a member advertises.
 fn highest(state: &State) -> u32 {
     present(state).map(|member| member.feature_level).fold(state.feature_level(), u32::max)
 }

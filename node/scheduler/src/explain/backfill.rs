@@ -1,4 +1,5 @@
-//! What reservations mean for the job that is explained: when it is expected to start, and whether a shorter timeout would help.
+//! Explains the effect of reservations on a job: its expected start, and whether a shorter timeout would let it
+//! backfill.
 
 use std::cmp::Reverse;
 
@@ -25,10 +26,11 @@ use crate::{
 
 /// Maximum number of timeouts that are tried. Each costs O(workers).
 const MAX_TIMEOUTS: usize = 8;
-/// A shorter timeout is of no use to a job.
+/// The shortest timeout that is worth suggesting.
 const MIN_TIMEOUT_MS: u64 = 1_000;
 
-/// The reservations that a job meets, and its rank among them. Only the leader knows more than the paid ones.
+/// The reservations that affect a job, and the job's precedence. A follower knows only the guaranteed reservations,
+/// which it derives from the state.
 pub(super) fn reservations(
     state: &State,
     memory: Option<&LeaderMemory>,
@@ -41,6 +43,7 @@ pub(super) fn reservations(
         Some(job) => (Rank::of(state, job, state.order(job, spec)), class_of(spec, job.owner, state.terms(job.id))),
         None => (Rank::last_of(spec.priority), 0),
     };
+
     let Some(memory) = memory else { return (Reserved::new(state, None, now), rank) };
     rank.run_time = match job {
         Some(job) => memory.estimates.of(state, job, spec),
@@ -49,14 +52,17 @@ pub(super) fn reservations(
     (reservations_until(Context { state, memory, now }, (rank.order, class)), rank)
 }
 
-/// Replaces a start that is unknown, or that jobs with wrong estimates could delay, by that of the job's reservation.
+/// Refines `start` with the expected start of the job's reservation. A start that timeouts guarantee is kept, unless it
+/// is later or backfilled jobs with wrong estimates could delay it.
 pub(super) fn expected_start(start: Start, blocker: Option<Blocker>, reserved: &Reserved, rank: Rank) -> Start {
     let waits_for_room = matches!(blocker, Some(Blocker::NoRoom | Blocker::Share | Blocker::Limit));
     let Some(reservation) = rank.job.and_then(|job| reserved.of(job)).filter(|_| waits_for_room) else { return start };
+
     let footprint = reservation.footprint;
-    // No job can overtake one that needs nothing but a slot.
+    // A job that needs only a slot cannot be overtaken, because it fits wherever a later job does.
     let needs_resources = footprint.is_exclusive || footprint.requested != Capacity { slots: 1, ..Capacity::default() };
     let may_be_delayed = needs_resources && reservation.overtaking == Overtaking::ByEstimate;
+
     match (start, reservation.expected_start) {
         (Start::ByTimeouts(by), Some(at)) if by <= at && !may_be_delayed => start,
         (_, Some(at)) => Start::Expected(at),
@@ -64,7 +70,8 @@ pub(super) fn expected_start(start: Start, blocker: Option<Blocker>, reserved: &
     }
 }
 
-/// A job that waits for a limit has reserved no worker yet, and perhaps not its other limits. It starts when these have room too.
+/// Postpones the expected start of a job that waits for a limit until its workers and other limits are free too. Its
+/// reservation does not cover those yet.
 pub(super) fn after_limit(start: Start, cx: Context<'_>, job: &Job, demand: &Demand) -> Start {
     match start {
         Start::Expected(at) => Start::Expected(room_at(cx, job, demand).map_or(at, |room| room.max(at))),
@@ -72,7 +79,7 @@ pub(super) fn after_limit(start: Start, cx: Context<'_>, job: &Job, demand: &Dem
     }
 }
 
-/// The longest timeout with which a job that only reservations hold back would start now.
+/// The longest timeout with which the job could backfill now, if only reservations block it.
 pub(super) fn backfill_timeout_ms(
     state: &State,
     judge: &Judge<'_>,
@@ -80,8 +87,10 @@ pub(super) fn backfill_timeout_ms(
     job: Option<&Job>,
     demand: &Demand,
 ) -> Option<u64> {
+    // Setup and grace period come on top of the timeout.
     let instant = JobSpec { timeout_ms: Some(0), grace_period_ms: demand.spec.grace_period_ms, ..JobSpec::default() };
     let beyond_timeout_ms = allowed_ms(&instant, job.and_then(|job| state.terms(job.id)))?;
+
     let mut times_left: Vec<_> = reserved.times_left_ms(judge.rank()).collect();
     times_left.sort_unstable_by_key(|ms| Reverse(*ms));
     let starts_now = |ms: &u64| {

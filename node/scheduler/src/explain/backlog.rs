@@ -1,12 +1,12 @@
-//! Summarises the whole queue: how many jobs wait, what blocks them, and which capacity there is for them.
+//! Summarises the whole queue: how many jobs wait, what blocks them, and how much capacity the workers have.
 //!
-//! The summary describes classes of jobs (`queue`) in the same terms in which [`hodei_scheduler::explain::explain`] describes a
+//! The summary describes classes of jobs (`queue`) in the same terms in which [`crate::explain::explain`] describes a
 //! single job. It looks only at the first job of each class, so the number of pending jobs does not matter. Each judged
 //! class costs O(workers). The number of judged classes is limited as in a plan; the others are only counted.
 //!
 //! All jobs of a class wait for the same thing, except the first one: it may avoid the worker on which it has just
-//! failed, or attempts may be preempted for it. If there is room for some jobs of a class, the others wait behind
-//! these.
+//! failed, or attempts may be preempted for it. If only some jobs of a class fit now, the others count as
+//! [`Blocker::Behind`].
 
 use std::collections::BTreeMap;
 
@@ -36,12 +36,15 @@ use crate::{
 
 /// Maximum number of judged classes.
 const MAX_CLASSES: usize = 1_000;
-/// Maximum number of classes that are looked at. Many of them may differ only in who has submitted their jobs.
+/// Maximum number of classes that are read. Classes that differ only in their owner are judged together.
 const MAX_HEADS: usize = 10_000;
 /// Maximum number of judged workers, summed over all classes.
 const MAX_PROBES: usize = 200_000;
 /// Maximum number of priorities listed, from the highest on.
 const MAX_PRIORITIES: usize = 100;
+
+/// The number of jobs for each [`Blocker::kind`], with the earliest blocker of that kind.
+type BlockerCounts = BTreeMap<Option<u8>, (Option<Blocker>, u64)>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Backlog {
@@ -50,7 +53,7 @@ pub struct Backlog {
     /// Number of queued jobs by priority, highest first, for at most a hundred priorities. Jobs in backoff and held
     /// jobs are not queued.
     pub priorities: Vec<(i32, u64)>,
-    /// When the oldest pending job was submitted that is neither held nor waits for its start time.
+    /// The submission time of the oldest job that is queued or in backoff.
     pub oldest: Option<Millis>,
     /// Number of pending jobs by blocker. `None`: nothing blocks them, and they are being assigned. Each kind of
     /// blocker is listed once, with the earliest of its times.
@@ -87,7 +90,7 @@ pub struct ClassStatus {
     pub blocker: Option<Blocker>,
     /// What blocks the other jobs; `None`: nothing.
     pub others: Option<Blocker>,
-    /// Number of the other jobs that wait only behind jobs for which there is room.
+    /// Number of jobs that wait only because earlier jobs of the class take the free capacity.
     pub behind: u64,
     /// When the first job is expected to be assigned.
     pub start: Start,
@@ -118,71 +121,66 @@ pub fn backlog(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Backlo
         ..Backlog::default()
     };
     let workers: Vec<&Worker> = state.known_workers().collect();
-    workers.iter().for_each(|worker| backlog.count(worker, memory));
-    let judged = MAX_CLASSES.min(MAX_PROBES / workers.len().max(1)).max(1);
-    let mut blocked = BTreeMap::new();
-    if let Some(&(until, first)) = state.indexes().backoff.get_min() {
-        let blocker = Blocker::of_delay(state, state.submitted_at_position(first), until);
-        add(&mut blocked, Some(blocker), state.indexes().backoff.len() as u64);
+    for worker in &workers {
+        backlog.count_worker(worker, memory);
     }
-    let held = state.indexes().held.len() as u64;
-    add(&mut blocked, Some(Blocker::Held), held);
-    let deferred = state.indexes().deferred.len() as u64;
-    add(&mut blocked, state.next_start_time().map(|at| Blocker::StartAt { at }), deferred);
-    // A gang stands for its members, and does not wait while they run.
+
+    // A gang counts as one pending job instead of its members, and as none while they run.
     for gang in state.arrays().filter(|array| array.is_gang()) {
         let runs = gang.tasks.live > 0 && state.job(gang.job).is_some_and(|job| state.hold(job).is_none());
         backlog.counts.pending -= u64::from(gang.tasks.waiting) + u64::from(runs);
     }
-    let waiting = backlog.counts.pending - state.indexes().pending.len() as u64 - held - deferred;
-    count_waiting(state, &mut blocked, waiting);
-    let reserved = Reserved::new(state, memory, now);
-    let (mut seen, mut looked_at) = (BTreeMap::<_, usize>::new(), 0);
-    for head @ (order, class) in queue.heads().take(MAX_HEADS) {
-        // To people, jobs that need the same are one class, whoever has submitted them.
-        let withheld = state.queued_job(order).and_then(|job| {
-            if memory.is_some_and(|memory| memory.awaits_source(state, job.id)) {
-                return Some(Blocker::SecretSource);
-            }
-            reserved.full_limit(state, job, order).map(|_| Blocker::Limit)
-        });
-        let key = (state.queued_job(order).map(|job| key_of(state, job, class)), withheld);
-        match seen.get(&key) {
-            Some(at) => backlog.classes[*at].add(queue.size(class)),
-            None if backlog.classes.len() >= judged => break,
-            None => {
-                let is_first = backlog.classes.is_empty();
-                let status = class_status(state, (memory, &reserved), now, &workers, (head, withheld), is_first);
-                if let Some(status) = status {
-                    seen.insert(key, backlog.classes.len());
-                    backlog.classes.push(status);
-                }
-            }
-        }
-        looked_at += 1;
-    }
+
+    let mut blocked = BlockerCounts::new();
+    let unqueued = count_unqueued(state, &mut blocked, backlog.counts.pending);
+
+    let classes_read = backlog.judge_classes(state, memory, now, &workers);
+
     for class in &backlog.classes {
         let others = class.jobs.saturating_sub(1);
         add(&mut blocked, class.blocker, 1);
         add(&mut blocked, Some(Blocker::Behind), class.behind);
         add(&mut blocked, class.others, others.saturating_sub(class.behind));
     }
-    let queued = backlog.counts.pending - state.indexes().backoff.len() as u64 - held - deferred - waiting;
-    let told: u64 = backlog.classes.iter().map(|class| class.jobs).sum();
-    let classes = queue.heads().len().saturating_sub(looked_at);
-    backlog.left_off = (classes as u64, queued.saturating_sub(told));
+
+    let queued = backlog.counts.pending - unqueued;
+    let judged_jobs: u64 = backlog.classes.iter().map(|class| class.jobs).sum();
+    let omitted_classes = queue.heads().len().saturating_sub(classes_read);
+    backlog.left_off = (omitted_classes as u64, queued.saturating_sub(judged_jobs));
     backlog.blocked = blocked.into_values().collect();
     backlog
 }
 
-/// Counts the jobs that wait for the end of others or for the limits of their pipeline, and
-/// the arrays that wait for their tasks or entries.
-fn count_waiting(state: &State, blocked: &mut BTreeMap<Option<u8>, (Option<Blocker>, u64)>, mut waiting: u64) {
-    let is_pending = |job: &&Job| job.state == JobState::Pending && state.hold(job).is_none();
+/// Adds the pending jobs that are not in the queue to `blocked`, and returns their number.
+fn count_unqueued(state: &State, blocked: &mut BlockerCounts, all_pending: u64) -> u64 {
+    let in_backoff = state.indexes().backoff.len() as u64;
+    if let Some(&(until, first)) = state.indexes().backoff.get_min() {
+        let blocker = Blocker::of_delay(state, state.submitted_at_position(first), until);
+        add(blocked, Some(blocker), in_backoff);
+    }
+
+    let held = state.indexes().held.len() as u64;
+    add(blocked, Some(Blocker::Held), held);
+
+    let deferred = state.indexes().deferred.len() as u64;
+    add(blocked, state.next_start_time().map(|at| Blocker::StartAt { at }), deferred);
+
+    let waiting = all_pending - state.indexes().pending.len() as u64 - held - deferred;
+    count_waiting(state, blocked, waiting);
+
+    in_backoff + held + deferred + waiting
+}
+
+/// Splits `waiting` jobs into those that wait for their pipeline's limits, arrays that wait for their tasks or entries,
+/// and the rest, which wait for dependencies.
+fn count_waiting(state: &State, blocked: &mut BlockerCounts, mut waiting: u64) {
     let unadmitted = state.indexes().admission.waiting.values().filter_map(|pipeline| state.pipeline(*pipeline));
-    let limited = unadmitted.map(|it| u64::from(it.jobs.all - it.jobs.ended)).sum::<u64>().min(waiting);
+    let limited =
+        unadmitted.map(|pipeline| u64::from(pipeline.jobs.all - pipeline.jobs.ended)).sum::<u64>().min(waiting);
     add(blocked, Some(Blocker::Limit), limited);
     waiting -= limited;
+
+    let is_pending = |job: &&Job| job.state == JobState::Pending && state.hold(job).is_none();
     let arrays = state.arrays().filter(|array| !array.is_gang() || array.tasks.live == 0);
     let arrays = arrays.filter_map(|array| state.job(array.job)).filter(is_pending);
     let arrays = arrays.filter(|array| state.pipeline_limit(array).is_none());
@@ -190,11 +188,12 @@ fn count_waiting(state: &State, blocked: &mut BTreeMap<Option<u8>, (Option<Block
         add(blocked, Some(blocker), 1);
         waiting = waiting.saturating_sub(1);
     }
+
     add(blocked, Some(Blocker::Needs { open: 1 }), waiting);
 }
 
 /// Adds jobs to the count of their kind of blocker, and keeps the earliest time.
-fn add(blocked: &mut BTreeMap<Option<u8>, (Option<Blocker>, u64)>, blocker: Option<Blocker>, jobs: u64) {
+fn add(blocked: &mut BlockerCounts, blocker: Option<Blocker>, jobs: u64) {
     if jobs > 0 {
         let (earliest, sum) = blocked.entry(blocker.map(Blocker::kind)).or_insert((blocker, 0));
         *earliest = blocker.min(*earliest);
@@ -202,32 +201,47 @@ fn add(blocked: &mut BTreeMap<Option<u8>, (Option<Blocker>, u64)>, blocker: Opti
     }
 }
 
-/// `withheld`: what blocks the class, whichever worker has room.
+/// The first job of a class in the queue.
+#[derive(Clone, Copy)]
+struct ClassHead {
+    order: Order,
+    class: Class,
+    /// What blocks the class regardless of workers: a limit or a secret source.
+    withheld: Option<Blocker>,
+    /// Whether the job is the first of the whole queue.
+    is_first: bool,
+}
+
 fn class_status(
     state: &State,
-    (memory, reserved): (Option<&LeaderMemory>, &Reserved),
+    memory: Option<&LeaderMemory>,
+    reserved: &Reserved,
     now: Now,
     workers: &[&Worker],
-    ((order, class), withheld): ((Order, Class), Option<Blocker>),
-    is_first: bool,
+    ClassHead { order, class, withheld, is_first }: ClassHead,
 ) -> Option<ClassStatus> {
     let job = state.queued_job(order)?;
     let demand = demand_of(state, memory, job)?;
     let spec = &demand.spec;
-    let judge = |job: Option<&Job>| -> Vec<(WorkerId, WorkerVerdict)> {
-        // Only for the very first job is it predicted when there will be room.
-        let judge = Judge::new(state, memory, reserved, now, job, &demand, is_first && job.is_some());
-        workers.iter().map(|worker| (worker.id, judge.verdict(worker))).collect()
-    };
-    let blocker_of =
-        |job, verdicts: &[_]| Judge::new(state, memory, reserved, now, job, &demand, false).blocker(verdicts);
-    let verdicts = judge(None);
     let (jobs, priorities) = state.indexes().queue.size(class);
-    let others = withheld.or_else(|| or_capped(blocker_of(None, &verdicts), state, memory, jobs.saturating_sub(1)));
-    let own = judge(Some(job));
-    let blocker = withheld.or_else(|| or_capped(blocker_of(Some(job), &own), state, memory, 0));
-    let room = if others.is_none() { room(&verdicts, workers, &demand) / demand.machines as u64 } else { 0 };
-    let waiting = jobs.saturating_sub(room.max(1));
+
+    // Judge the class in general, for all jobs but its first.
+    let judge = Judge::new(state, memory, reserved, now, None, &demand);
+    let verdicts = judge.verdicts(workers.iter().copied());
+    let others = withheld.or_else(|| or_capped(judge.blocker(&verdicts), state, memory, jobs.saturating_sub(1)));
+
+    // Judge its first job. A start time is predicted only for the head of the whole queue.
+    let judge = Judge::new(state, memory, reserved, now, Some(job), &demand);
+    let judge = if is_first { judge.with_holders() } else { judge };
+    let first_verdicts = judge.verdicts(workers.iter().copied());
+    let blocker = withheld.or_else(|| or_capped(judge.blocker(&first_verdicts), state, memory, 0));
+
+    let behind = if others.is_none() {
+        let startable = fit_count(&verdicts, workers, &demand) / demand.machines as u64;
+        jobs.saturating_sub(startable.max(1))
+    } else {
+        0
+    };
     Some(ClassStatus {
         jobs,
         resources: spec.resources.clone(),
@@ -237,19 +251,19 @@ fn class_status(
         first_submitted_at: job.submitted_at,
         blocker,
         others,
-        behind: if others.is_none() { waiting } else { 0 },
-        start: start_of(blocker, is_first.then_some(0), &own),
+        behind,
+        start: start_of(blocker, is_first.then_some(0), &first_verdicts),
     })
 }
 
-/// The number of jobs of a class for which there is room now.
-fn room(verdicts: &[(WorkerId, WorkerVerdict)], workers: &[&Worker], demand: &Demand) -> u64 {
+/// How many attempts with this demand fit on the workers now.
+fn fit_count(verdicts: &[(WorkerId, WorkerVerdict)], workers: &[&Worker], demand: &Demand) -> u64 {
     let fitting = verdicts.iter().zip(workers).filter(|((_, verdict), _)| matches!(verdict, WorkerVerdict::Fits(_)));
     fitting.map(|(_, worker)| worker.free().times(&demand.needed_on(worker))).fold(0, u64::saturating_add)
 }
 
 impl ClassStatus {
-    /// Adds jobs that need the same.
+    /// Adds the jobs of another class with the same requirements.
     fn add(&mut self, (jobs, (highest, lowest)): (u64, (i32, i32))) {
         self.jobs += jobs;
         self.priorities = (self.priorities.0.max(highest), self.priorities.1.min(lowest));
@@ -258,14 +272,49 @@ impl ClassStatus {
 }
 
 impl Backlog {
-    fn count(&mut self, worker: &Worker, memory: Option<&LeaderMemory>) {
+    /// Fills `classes` in queue order, and returns how many of the queue's classes they cover.
+    fn judge_classes(&mut self, state: &State, memory: Option<&LeaderMemory>, now: Now, workers: &[&Worker]) -> usize {
+        let queue = &state.indexes().queue;
+        let max_judged = MAX_CLASSES.min(MAX_PROBES / workers.len().max(1)).max(1);
+        let reserved = Reserved::new(state, memory, now);
+
+        let mut index_by_key = BTreeMap::<_, usize>::new();
+        let mut classes_read = 0;
+        for (order, class) in queue.heads().take(MAX_HEADS) {
+            let job = state.queued_job(order);
+            let withheld = job.and_then(|job| {
+                if memory.is_some_and(|memory| memory.awaits_source(state, job.id)) {
+                    return Some(Blocker::SecretSource);
+                }
+                reserved.full_limit(state, job, order).map(|_| Blocker::Limit)
+            });
+
+            // Users see jobs with equal requirements as one class, even if their owners differ.
+            let key = (job.map(|job| key_of(state, job, class)), withheld);
+            match index_by_key.get(&key) {
+                Some(index) => self.classes[*index].add(queue.size(class)),
+                None if self.classes.len() >= max_judged => break,
+                None => {
+                    let head = ClassHead { order, class, withheld, is_first: self.classes.is_empty() };
+                    if let Some(status) = class_status(state, memory, &reserved, now, workers, head) {
+                        index_by_key.insert(key, self.classes.len());
+                        self.classes.push(status);
+                    }
+                }
+            }
+            classes_read += 1;
+        }
+        classes_read
+    }
+
+    fn count_worker(&mut self, worker: &Worker, memory: Option<&LeaderMemory>) {
         let on = worker.session_ref();
         if worker.takes_jobs() && memory.is_some_and(|memory| memory.lacks(on).is_some()) {
             self.workers.lacking += 1;
         } else if worker.takes_jobs() {
             self.workers.ready += 1;
             self.capacity = self.capacity.plus(&worker.capacity);
-            // Attempts that were assigned ahead use nothing yet.
+            // `used` includes attempts that were assigned ahead and do not run yet, so cap it at the capacity.
             self.used = self.used.plus(&worker.used.or_less(&worker.capacity));
         } else if worker.serves() {
             self.workers.set_aside += 1;

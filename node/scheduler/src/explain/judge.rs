@@ -1,5 +1,5 @@
-//! Judges each worker for one job, and finds what keeps the job waiting. [`hodei_scheduler::explain::explain`] and
-//! [`hodei_scheduler::backlog::backlog`] use these rules.
+//! Judges each worker for one job, and finds what keeps the job waiting. [`crate::explain::explain`] and
+//! [`crate::backlog::backlog`] use these rules.
 
 use std::cell::Cell;
 
@@ -7,6 +7,7 @@ use hodei_state::{
     State, fit,
     ids::{Caller, JobId, Millis, Now, WorkerId},
     job::{Attempt, Job},
+    provider::MadeWorker,
     registry::{Capacity, Worker, WorkerState},
     spec::{Constraint, JobSpec},
 };
@@ -25,8 +26,8 @@ use crate::{
 
 /// Maximum number of jobs listed as holding a worker's capacity.
 const MAX_HOLDERS: usize = 5;
-/// Maximum number of live attempts whose time-outs one judge reads. Further workers may have room earlier, so the earliest
-/// time that it finds still holds as "at the latest".
+/// Maximum number of live attempts whose timeouts one judge reads. Unread workers could only make the start earlier, so
+/// the result is still an upper bound.
 const MAX_TIMEOUTS: u32 = 10_000;
 
 /// Judges workers for one job.
@@ -39,8 +40,7 @@ pub(crate) struct Judge<'a> {
     spec: &'a JobSpec,
     reserved: &'a Reserved,
     rank: Rank,
-    /// Whether verdicts say which jobs hold the missing capacity, and until when. This needs a look at every live
-    /// attempt of a worker.
+    /// Whether verdicts say which jobs hold the missing capacity, and until when.
     holders: bool,
     /// What is left of [`MAX_TIMEOUTS`].
     timeouts_left: Cell<u32>,
@@ -54,14 +54,30 @@ impl<'a> Judge<'a> {
         now: Now,
         job: Option<&'a Job>,
         demand: &'a Demand,
-        holders: bool,
     ) -> Self {
         let spec = &demand.spec;
         let rank = match job {
             Some(job) => reserved.rank(state, job, state.order(job, spec)),
             None => Rank::last_of(spec.priority),
         };
-        Self { state, memory, now, job, demand, spec, reserved, rank, holders, timeouts_left: Cell::new(MAX_TIMEOUTS) }
+        Self {
+            state,
+            memory,
+            now,
+            job,
+            demand,
+            spec,
+            reserved,
+            rank,
+            holders: false,
+            timeouts_left: Cell::new(MAX_TIMEOUTS),
+        }
+    }
+
+    /// Lets verdicts say which jobs hold the missing capacity, and until when. This reads every live attempt of a
+    /// worker.
+    pub(crate) fn with_holders(self) -> Self {
+        Self { holders: true, ..self }
     }
 
     pub(crate) fn rank(&self) -> Rank {
@@ -72,7 +88,7 @@ impl<'a> Judge<'a> {
         Self { rank, ..self }
     }
 
-    /// Whether enough workers would have room for the job if it had this rank.
+    /// Whether the job would fit on enough workers if it had this precedence.
     pub(crate) fn has_room_at(&self, rank: Rank) -> bool {
         let judge = Self { rank, holders: false, timeouts_left: Cell::new(0), ..*self };
         let has_room = |verdict: &WorkerVerdict| {
@@ -82,107 +98,151 @@ impl<'a> Judge<'a> {
         verdicts.filter(has_room).nth(self.demand.machines - 1).is_some()
     }
 
+    pub(crate) fn verdicts<'w>(&self, workers: impl Iterator<Item = &'w Worker>) -> Vec<(WorkerId, WorkerVerdict)> {
+        workers.map(|worker| (worker.id, self.verdict(worker))).collect()
+    }
+
     /// Judges one worker. Reasons that can never change are checked first.
     pub(crate) fn verdict(&self, worker: &Worker) -> WorkerVerdict {
-        if let Some(constraint) = fit::constraints(self.spec).iter().find(|one| !fit::holds(one, worker)) {
-            let actual = fit::actual(&constraint.attribute, worker).map(Into::into);
-            return WorkerVerdict::Constraint { constraint: constraint.clone(), actual };
-        }
         let made = self.state.made_worker(worker.id);
-        if made.and_then(|made| made.image.as_deref()) != fit::image(self.spec) {
+        self.mismatch(worker, made)
+            .or_else(|| self.unavailability(worker, made))
+            .or_else(|| self.capacity_shortage(worker))
+            .unwrap_or_else(|| self.scored_verdict(worker))
+    }
+
+    /// Why the job can never run on the worker.
+    fn mismatch(&self, worker: &Worker, made: Option<&MadeWorker>) -> Option<WorkerVerdict> {
+        if let Some(constraint) = fit::constraints(self.spec).iter().find(|constraint| !fit::holds(constraint, worker))
+        {
+            let actual = fit::actual(&constraint.attribute, worker).map(Into::into);
+            return Some(WorkerVerdict::Constraint { constraint: constraint.clone(), actual });
+        }
+
+        let image = made.and_then(|made| made.image.as_deref());
+        if image != fit::image(self.spec) {
             let value = fit::image(self.spec).unwrap_or_default().to_string();
             let constraint = Constraint { attribute: "image".to_string(), operator: "=".to_string(), value };
-            return WorkerVerdict::Constraint { constraint, actual: made.and_then(|made| made.image.clone()) };
+            return Some(WorkerVerdict::Constraint { constraint, actual: image.map(str::to_string) });
         }
-        if let Some(wanted) =
-            self.spec.resources.architecture.as_ref().filter(|_| !fit::suits_architecture(self.spec, worker))
+
+        if let Some(wanted) = &self.spec.resources.architecture
+            && !fit::suits_architecture(self.spec, worker)
         {
-            return WorkerVerdict::Architecture { wanted: wanted.clone(), actual: worker.architecture.clone() };
+            return Some(WorkerVerdict::Architecture { wanted: wanted.clone(), actual: worker.architecture.clone() });
         }
+
         let purpose = Purpose::of(self.state, worker.id);
-        if let Some(bar) = self.demand.bar(worker, &purpose, &self.state.tenancy(worker)) {
-            return WorkerVerdict::Barred(bar);
+        if let Some(restriction) = self.demand.bar(worker, &purpose, &self.state.tenancy(worker)) {
+            return Some(WorkerVerdict::Barred(restriction));
         }
+
         let needed = self.demand.needed_on(worker);
         if !worker.capacity.holds(&needed) {
-            return WorkerVerdict::TooSmall(shortages(&worker.capacity, &needed));
+            return Some(WorkerVerdict::TooSmall(shortages(&worker.capacity, &needed)));
         }
-        if let Some((offered, needed)) = purpose.shortfall(worker, &self.demand.requested()) {
-            return WorkerVerdict::TooSmall(shortages(&offered, &needed));
-        }
+        let (offered, needed) = purpose.shortfall(worker, &self.demand.requested())?;
+        Some(WorkerVerdict::TooSmall(shortages(&offered, &needed)))
+    }
+
+    /// Why the worker would not take the job now, even if it were idle.
+    fn unavailability(&self, worker: &Worker, made: Option<&MadeWorker>) -> Option<WorkerVerdict> {
         if made.is_some_and(|made| !made.takes_jobs()) {
-            return WorkerVerdict::TakesNone(WorkerState::Draining);
+            return Some(WorkerVerdict::TakesNone(WorkerState::Draining));
         }
         if !worker.serves() || self.state.is_revoked(Caller::Agent(worker.id)) {
-            return WorkerVerdict::TakesNone(worker.state);
+            return Some(WorkerVerdict::TakesNone(worker.state));
         }
         if let Some(at) = worker.ends_at().filter(|_| !fit::lasts(self.spec, worker, self.now.stamp)) {
-            return WorkerVerdict::EndsSoon { at };
+            return Some(WorkerVerdict::EndsSoon { at });
         }
         if let Some(set_aside) = worker.set_aside {
-            return WorkerVerdict::SetAside(set_aside);
+            return Some(WorkerVerdict::SetAside(set_aside));
         }
-        let on = worker.session_ref();
-        if let Some(what) = self.memory.and_then(|memory| memory.lacks(on)) {
-            return WorkerVerdict::Lacking { what: what.to_string() };
+
+        if let Some(shortage) = self.memory.and_then(|memory| memory.lacks(worker.session_ref())) {
+            return Some(WorkerVerdict::Lacking { what: shortage.to_string() });
         }
-        if self.demand.unfit.has(worker.id) {
-            return WorkerVerdict::Declines;
-        }
+        self.demand.unfit.has(worker.id).then_some(WorkerVerdict::Declines)
+    }
+
+    /// The verdict if other jobs use or reserve the capacity that the job needs.
+    fn capacity_shortage(&self, worker: &Worker) -> Option<WorkerVerdict> {
+        let needed = self.demand.needed_on(worker);
         if !worker.free().holds(&needed) {
-            return WorkerVerdict::NoRoom {
+            return Some(WorkerVerdict::NoRoom {
                 lacks: shortages(&worker.free(), &needed),
                 held_by: if self.holders { self.held_by(worker) } else { Vec::new() },
                 is_reserved: false,
-                free_by: (self.holders && self.demand.machines == 1).then(|| self.free_by(worker)).flatten(),
-            };
+                free_by: if self.holders && self.demand.machines == 1 { self.free_by(worker) } else { None },
+            });
         }
-        let left = self.reserved.left(worker.id, worker.free(), self.rank);
-        if !left.holds(&needed) {
-            let held_by = self.reserved.for_jobs(worker.id, self.rank).take(MAX_HOLDERS).collect();
-            return WorkerVerdict::NoRoom {
-                lacks: shortages(&left, &needed),
-                held_by,
-                is_reserved: true,
-                free_by: None,
-            };
-        }
+
+        let unreserved = self.reserved.left(worker.id, worker.free(), self.rank);
+        (!unreserved.holds(&needed)).then(|| WorkerVerdict::NoRoom {
+            lacks: shortages(&unreserved, &needed),
+            held_by: self.reserved.for_jobs(worker.id, self.rank).take(MAX_HOLDERS).collect(),
+            is_reserved: true,
+            free_by: None,
+        })
+    }
+
+    /// The verdict on a worker on which the job fits.
+    fn scored_verdict(&self, worker: &Worker) -> WorkerVerdict {
         let candidate = Candidate::new(self.state, worker, &self.state.weights(), self.memory, self.now);
+        let score = candidate.score(&self.state.weights(), self.demand);
         if self.memory.is_some() && candidate.fresh(self.spec).is_none() {
             let age = candidate.heartbeat.map(|(_, age)| age);
             let awaited = candidate.awaited_until.is_some();
-            return WorkerVerdict::Unheard { age, score: candidate.score(&self.state.weights(), self.demand), awaited };
+            return WorkerVerdict::Unheard { age, score, awaited };
         }
-        let score = candidate.score(&self.state.weights(), self.demand);
+
         let avoided = self.job.is_some_and(|job| job.avoid == Some(worker.id));
         if avoided { WorkerVerdict::Avoided(score) } else { WorkerVerdict::Fits(score) }
     }
 
+    /// Derives the job's blocker from the verdicts on all workers. Returns `None` if the job can start now.
     pub(crate) fn blocker(&self, workers: &[(WorkerId, WorkerVerdict)]) -> Option<Blocker> {
         let any = |is: fn(&WorkerVerdict) -> bool| workers.iter().any(|(_, verdict)| is(verdict));
         if self.job.is_some() && self.demand.unfit.withholds {
             return Some(Blocker::Checking);
         }
+
+        // A gang needs a worker for each member. If no worker could run one, it is explained like any job.
         if self.demand.machines > 1 {
             let count = |is: fn(&WorkerVerdict) -> bool| workers.iter().filter(|(_, verdict)| is(verdict)).count();
             let free = count(|verdict| matches!(verdict, WorkerVerdict::Fits(_) | WorkerVerdict::Avoided(_)));
             let with_unheard = free + count(|verdict| matches!(verdict, WorkerVerdict::Unheard { .. }));
-            match with_unheard + count(|verdict| matches!(verdict, WorkerVerdict::NoRoom { .. })) {
+            let eligible = with_unheard + count(|verdict| matches!(verdict, WorkerVerdict::NoRoom { .. }));
+            match eligible {
                 _ if free >= self.demand.machines => return None,
                 _ if with_unheard >= self.demand.machines => return Some(Blocker::Heartbeat),
-                able if able >= self.demand.machines => return Some(Blocker::NoRoom),
+                _ if eligible >= self.demand.machines => return Some(Blocker::NoRoom),
                 0 => {}
                 _ if any(|verdict| matches!(verdict, WorkerVerdict::Declines)) => return Some(Blocker::Declined),
                 _ => return Some(Blocker::TooFewWorkers),
             }
         }
+
         if any(|verdict| matches!(verdict, WorkerVerdict::Fits(_))) {
             return self.awaits_better(workers).then_some(Blocker::AwaitsBetter);
         }
         if any(|verdict| matches!(verdict, WorkerVerdict::Avoided(_))) {
             return self.may_yet_answer(workers).then_some(Blocker::Avoids);
         }
-        let blocker = if workers.is_empty() {
+
+        match self.closest_blocker(workers) {
+            blocker @ (Blocker::Heartbeat | Blocker::Preempting) => Some(blocker),
+            // A new worker would help, so report what the pools do for the job, if anything.
+            blocker => Some(pools::blocker(self.state, self.demand, self.now.stamp).unwrap_or(blocker)),
+        }
+    }
+
+    /// The blocker of a job that fits nowhere, taken from the workers that come closest to running it.
+    fn closest_blocker(&self, workers: &[(WorkerId, WorkerVerdict)]) -> Blocker {
+        let any = |is: fn(&WorkerVerdict) -> bool| workers.iter().any(|(_, verdict)| is(verdict));
+
+        if workers.is_empty() {
             Blocker::NoWorker
         } else if any(|verdict| matches!(verdict, WorkerVerdict::Unheard { .. })) {
             Blocker::Heartbeat
@@ -208,16 +268,10 @@ impl<'a> Judge<'a> {
             Blocker::Barred
         } else {
             Blocker::NoneSuits
-        };
-        match blocker {
-            Blocker::Heartbeat | Blocker::Preempting => Some(blocker),
-            // Another worker would help.
-            _ => Some(pools::blocker(self.state, self.demand, self.now.stamp).unwrap_or(blocker)),
         }
     }
 
-    /// Whether the job waits for a better worker than those on which it fits, because that worker was asked for a
-    /// heartbeat.
+    /// Whether the job fits on a worker, but waits for the heartbeat of a worker with a better score.
     fn awaits_better(&self, workers: &[(WorkerId, WorkerVerdict)]) -> bool {
         let may_wait = self
             .job
@@ -228,6 +282,7 @@ impl<'a> Judge<'a> {
             _ => None,
         });
         let best = fits.max();
+
         may_wait
             && workers.iter().any(|(worker, verdict)| match verdict {
                 WorkerVerdict::Unheard { score, awaited: true, .. } => {
@@ -252,12 +307,14 @@ impl<'a> Judge<'a> {
         live.take(MAX_HOLDERS).map(|(&(_, job, _), _)| job).collect()
     }
 
-    /// When enough capacity will be free, at the latest, because the worker's attempts reach their time-outs.
+    /// When enough capacity will be free, at the latest, because the worker's attempts reach their timeouts.
     fn free_by(&self, worker: &Worker) -> Option<Millis> {
         self.timeouts_left.set(self.timeouts_left.get().checked_sub(worker.used.slots)?);
+
         let attempts = self.state.live_attempts(worker.id);
         let mut ends: Vec<_> = attempts.filter_map(|attempt| self.ends_by(attempt)).collect();
         ends.sort_by_key(|(at, _)| *at);
+
         let mut free = worker.free();
         ends.into_iter().find_map(|(at, freed)| {
             free = free.plus(&freed);
@@ -266,7 +323,7 @@ impl<'a> Judge<'a> {
     }
 
     /// When an attempt ends at the latest, and the capacity that it then frees. `None` if the attempt is not being
-    /// stopped and its job has no time-out.
+    /// stopped and its job has no timeout.
     fn ends_by(&self, attempt: &Attempt) -> Option<(Millis, Capacity)> {
         let spec = self.state.spec(attempt.id.job)?;
         let cancelled = self.state.job(attempt.id.job).is_some_and(|job| job.cancel.is_some());
@@ -280,16 +337,17 @@ impl<'a> Judge<'a> {
     }
 }
 
-pub(crate) fn shortages(there: &Capacity, needed: &Capacity) -> Vec<Shortage> {
+/// The resources of which less is available than needed.
+pub(crate) fn shortages(available: &Capacity, needed: &Capacity) -> Vec<Shortage> {
     let kinds = [
-        ("slots", u64::from(needed.slots), u64::from(there.slots)),
-        ("cpu_millis", needed.cpu_millis, there.cpu_millis),
-        ("memory_mb", needed.memory_mb, there.memory_mb),
-        ("storage_mb", needed.storage_mb, there.storage_mb),
-        ("gpu", u64::from(needed.gpu), u64::from(there.gpu)),
+        ("slots", u64::from(needed.slots), u64::from(available.slots)),
+        ("cpu_millis", needed.cpu_millis, available.cpu_millis),
+        ("memory_mb", needed.memory_mb, available.memory_mb),
+        ("storage_mb", needed.storage_mb, available.storage_mb),
+        ("gpu", u64::from(needed.gpu), u64::from(available.gpu)),
     ];
-    let short = kinds.into_iter().filter(|(_, needed, there)| needed > there);
-    short.map(|(what, needed, there)| Shortage { what, needed, there }).collect()
+    let short = kinds.into_iter().filter(|(_, needed, available)| needed > available);
+    short.map(|(resource, needed, available)| Shortage { what: resource, needed, there: available }).collect()
 }
 
 fn set_aside_until(workers: &[(WorkerId, WorkerVerdict)]) -> Option<Millis> {

@@ -1,7 +1,8 @@
-//! Finds out whether a job fits nothing: no known worker could run it even if it were empty, and no pool could provide one.
+//! Finds out whether a job fits nothing: no known worker could run it even if it were empty, and no pool could provide
+//! one.
 //!
-//! A worker that is busy, drained or disconnected still counts, and so does a pool that is full, failing or switched off. A
-//! cluster without any worker or pool says nothing about the workers to come, so every job may fit it.
+//! A worker that is busy, drained or disconnected still counts, and so does a pool that is full, failing or disabled.
+//! In a cluster without any worker or pool, every job may fit, because nothing is known about future workers.
 
 use hodei_state::{
     State,
@@ -16,25 +17,25 @@ use super::{
 };
 use crate::{demand::Demand, planner::reserved::Reserved, provision::pools};
 
-/// The most workers that [`fits_nothing`] examines, because each submission asks it.
+/// Maximum number of workers that [`fits_nothing`] examines. It runs for every submission, so it must be cheap.
 const MAX_WORKERS: usize = 2_000;
 
 /// Why a job fits nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Misfit {
-    /// Even the largest workers that suit the job lack this. It is empty if each of them lacks something else.
+    /// All suitable workers are too small. Lists the resources that all of them lack, which may be none.
     TooSmall(Vec<Shortage>),
     /// Fewer workers could run a member of the gang than it has members.
     TooFewWorkers { needed: usize, there: usize },
-    /// The workers that are large enough end before the job's timeout would pass.
+    /// The workers that are large enough have a shorter lifetime than the job's timeout.
     EndTooSoon,
-    /// The workers that meet the constraints are kept for other jobs.
+    /// The workers that meet the constraints are restricted to other jobs.
     Barred,
-    /// No worker meets all constraints. If all of them fail the same one, this is it.
+    /// No worker meets all constraints. Contains the constraint if all workers fail the same one.
     NoneSuits(Option<Constraint>),
 }
 
-/// Whether a job or a spec is known to fit nothing. It stops at the first worker that would do.
+/// Whether a job or a spec is known to fit nothing. The search stops at the first suitable worker.
 #[must_use]
 pub fn fits_nothing(state: &State, subject: Subject<'_>) -> bool {
     subject.demand(state).is_some_and(|demand| !may_fit(state, &demand, MAX_WORKERS))
@@ -58,7 +59,8 @@ fn may_fit(state: &State, demand: &Demand, max_workers: usize) -> bool {
         || state.pools().any(|pool| may_provide(&pools::verdict(state, pool, demand, state.stamp())))
 }
 
-/// How many workers could run the job, up to the number that it needs. A worker that ends soon stands for its successor.
+/// How many workers could run the job, up to the number that it needs. Each worker is judged with its full lifetime,
+/// because a similar worker will probably replace it.
 fn able_workers(state: &State, demand: &Demand, max_workers: usize) -> usize {
     let workers = state.known_workers().take(max_workers);
     workers.filter(|worker| demand.accepts(state, worker, worker.opened_at)).take(demand.machines).count()
@@ -81,19 +83,21 @@ fn may_provide(verdict: &PoolVerdict) -> bool {
     }
 }
 
-/// What is wrong with the workers that come closest.
+/// Why the workers that come closest still cannot run the job.
 fn cause(state: &State, demand: &Demand) -> Misfit {
-    let there = able_workers(state, demand, usize::MAX);
-    if there > 0 {
-        return Misfit::TooFewWorkers { needed: demand.machines, there };
+    let available = able_workers(state, demand, usize::MAX);
+    if available > 0 {
+        return Misfit::TooFewWorkers { needed: demand.machines, there: available };
     }
+
     let now = Now { mono: Mono(0), stamp: state.stamp() };
     let reserved = Reserved::default();
-    let judge = Judge::new(state, None, &reserved, now, None, demand, false);
+    let judge = Judge::new(state, None, &reserved, now, None, demand);
     let verdicts: Vec<_> = state.known_workers().map(|worker| judge.verdict(worker)).collect();
     if verdicts.iter().any(|verdict| matches!(verdict, WorkerVerdict::EndsSoon { .. })) {
         return Misfit::EndTooSoon;
     }
+
     let of_workers = verdicts.iter().filter_map(|verdict| match verdict {
         WorkerVerdict::TooSmall(lacks) => Some(lacks.clone()),
         _ => None,
@@ -102,18 +106,21 @@ fn cause(state: &State, demand: &Demand) -> Misfit {
         PoolVerdict::TooSmall(lacks) => Some(lacks),
         _ => None,
     });
-    if let Some(lacks) = of_workers.chain(of_pools).reduce(|all, one| common_shortages(all, &one)) {
+    if let Some(lacks) = of_workers.chain(of_pools).reduce(|common, next| common_shortages(common, &next)) {
         return Misfit::TooSmall(lacks);
     }
+
     if verdicts.iter().any(|verdict| matches!(verdict, WorkerVerdict::Barred(_))) {
         return Misfit::Barred;
     }
+
+    // Name a constraint only if every worker fails the same one.
     let mut failed = verdicts.iter().map(failed_constraint);
     let first = failed.next().flatten();
     Misfit::NoneSuits(first.filter(|first| failed.all(|other| other.as_ref() == Some(first))))
 }
 
-/// The resources that both lack, each with the larger amount that there is.
+/// The resources that are in both lists, each with the larger available amount.
 fn common_shortages(mut shortages: Vec<Shortage>, others: &[Shortage]) -> Vec<Shortage> {
     shortages.retain_mut(|shortage| {
         let Some(other) = others.iter().find(|other| other.what == shortage.what) else { return false };

@@ -1,12 +1,12 @@
 //! Explains why a job waits, or why it runs where it does: what the scheduler would decide about the job now, and how
 //! it judges each worker.
 //!
-//! The rules are those of [`hodei_scheduler::plan()`] (`fit`, `ranking`, `score`), applied to one job without changing anything.
-//! A spec that is not submitted yet is explained as if it were submitted now. An explanation costs O(workers), and on the leader
-//! a plan of the jobs ahead, for their reservations ([`backfill`]). The number of jobs ahead is counted up to [`MAX_AHEAD`].
+//! The rules are those of [`crate::plan()`] (`fit`, `ranking`, `score`), applied to one job without changing anything.
+//! A spec that is not submitted yet is explained as if it were submitted now. An explanation costs O(workers). The
+//! leader also plans the jobs ahead, to find their reservations ([`backfill`]).
 //!
-//! A start time follows from the end of a backoff, from the job's reservation, or, if no other job is ahead, from the time-outs of the
-//! attempts that hold the capacity.
+//! A start time follows from the end of a backoff, from the job's reservation, or, if no other job is ahead, from the
+//! timeouts of the attempts that hold the capacity.
 
 mod backfill;
 pub mod backlog;
@@ -49,19 +49,19 @@ pub enum Subject<'a> {
     /// A spec that is not submitted.
     Spec {
         spec: &'a JobSpec,
-        /// `None`: an administrator.
+        /// `None` stands for an administrator.
         owner: Option<Caller>,
         team: Option<&'a str>,
-        /// The team that it is charged to, if it has no `team`.
+        /// The team to charge if `team` is not set.
         charged_team: Option<&'a str>,
-        /// 1 unless it is a gang.
+        /// The number of gang members, or 1 for any other job.
         machines: u32,
         is_exclusive: bool,
     },
 }
 
 impl Subject<'_> {
-    /// What it demands of a worker, by the state alone; `None` if there is no such job.
+    /// The subject's demand, from the state alone. Returns `None` if the job does not exist.
     fn demand(self, state: &State) -> Option<Demand> {
         match self {
             Self::Job(id) => Demand::of(state, state.job(id)?),
@@ -90,23 +90,24 @@ pub struct Explanation {
     pub chosen: Option<WorkerId>,
     /// When the job is expected to be assigned; `None` if it is not pending.
     pub start: Option<Start>,
-    /// With a timeout of at most this, the job would start now, because it would end before a reservation's expected start.
+    /// The longest timeout with which the job would start now, because it would finish before reserved capacity is
+    /// needed.
     pub backfill_timeout_ms: Option<u64>,
     /// The verdict on each worker, ordered by id. Workers that are terminated or removed are left out. Empty if the job
     /// is not pending.
     pub workers: Vec<(WorkerId, WorkerVerdict)>,
     /// What each pool could do for the job, ordered by name. Empty if the job is not pending.
     pub pools: Vec<(String, PoolVerdict)>,
-    /// The pool that comes first for the job.
+    /// The pool that provisions, or would provision, a worker for the job.
     pub chosen_pool: Option<String>,
-    /// The worker that is being made for jobs like this one, if the job waits for that. If there are several, the one
-    /// that was wanted first.
+    /// The worker that is being provisioned for jobs like this one, if the job waits for it. Of several, this is the
+    /// oldest order of the best pool.
     pub making: Option<WorkerId>,
-    /// What the job last said of its progress, if it runs.
+    /// The latest progress message of the job, if it runs.
     pub progress: Option<String>,
-    /// The limit that it waits for.
+    /// The limit that the job waits for.
     pub limit: Option<FullLimit>,
-    /// The secret source that it waits for.
+    /// The secret source that the job waits for.
     pub outage: Option<Outage>,
     /// Whether the newest heartbeats of the workers were known. Only a leader knows them.
     pub heard: bool,
@@ -160,37 +161,42 @@ pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: 
         Subject::Spec { owner, .. } => Some(pending(state, memory, now, None, owner, &subject.demand(state)?)),
         Subject::Job(id) => {
             let job = state.job(id)?;
-            // A member waits for whatever its gang waits for.
+            // A pending gang member has the same blocker as its gang.
             let gang = state.gang_of(id).filter(|_| job.state == JobState::Pending);
             let job = gang.and_then(|gang| state.job(gang)).unwrap_or(job);
+
             Some(match standing(state, job) {
                 JobStanding::Pending => {
                     pending(state, memory, now, Some(job), Some(job.owner), &demand_of(state, memory, job)?)
                 }
-                standing => Explanation {
-                    progress: match standing {
-                        JobStanding::Placed { worker, attempt, .. } => {
-                            memory.and_then(|memory| memory.progress(worker, attempt.job))
-                        }
-                        _ => None,
-                    }
-                    .map(str::to_string),
-                    standing,
-                    ahead: None,
-                    blocker: None,
-                    chosen: None,
-                    start: None,
-                    backfill_timeout_ms: None,
-                    workers: Vec::new(),
-                    pools: Vec::new(),
-                    chosen_pool: None,
-                    making: None,
-                    limit: None,
-                    outage: None,
-                    heard: memory.is_some(),
-                },
+                standing => explain_not_pending(memory, standing),
             })
         }
+    }
+}
+
+/// Explains a job that runs or has ended.
+fn explain_not_pending(memory: Option<&LeaderMemory>, standing: JobStanding) -> Explanation {
+    let progress = match standing {
+        JobStanding::Placed { worker, attempt, .. } => memory.and_then(|memory| memory.progress(worker, attempt.job)),
+        _ => None,
+    };
+
+    Explanation {
+        standing,
+        ahead: None,
+        blocker: None,
+        chosen: None,
+        start: None,
+        backfill_timeout_ms: None,
+        workers: Vec::new(),
+        pools: Vec::new(),
+        chosen_pool: None,
+        making: None,
+        progress: progress.map(str::to_string),
+        limit: None,
+        outage: None,
+        heard: memory.is_some(),
     }
 }
 
@@ -199,7 +205,8 @@ pub(crate) fn demand_of(state: &State, memory: Option<&LeaderMemory>, job: &Job)
 }
 
 fn standing(state: &State, job: &Job) -> JobStanding {
-    let live = state.attempt(job.id, job.attempt).into_iter().chain(state.round(job.id)).find(|it| it.is_live());
+    let live =
+        state.attempt(job.id, job.attempt).into_iter().chain(state.round(job.id)).find(|attempt| attempt.is_live());
     match (&job.reason, live) {
         (Some(reason), _) => {
             let at = job.finished_at.unwrap_or_default();
@@ -216,6 +223,7 @@ fn standing(state: &State, job: &Job) -> JobStanding {
     }
 }
 
+/// Explains a pending job, or an unsubmitted spec if `job` is `None`.
 fn pending(
     state: &State,
     memory: Option<&LeaderMemory>,
@@ -226,12 +234,11 @@ fn pending(
 ) -> Explanation {
     let spec = &demand.spec;
     let (reserved, rank) = backfill::reservations(state, memory, now, job, owner, spec);
-    let judge = Judge::new(state, memory, &reserved, now, job, demand, true).with_rank(rank);
-    let workers: Vec<_> = state.known_workers().map(|worker| (worker.id, judge.verdict(worker))).collect();
-    let backoff = job.and_then(|job| job.not_before).filter(|until| *until > now.stamp);
-    let held = job.is_some_and(|job| state.hold(job).is_some());
-    let needs = job.and_then(|job| unmet(state, job.id));
-    let ahead = (backoff.is_none() && !held && needs.is_none()).then(|| ahead(state, rank.order));
+    let judge = Judge::new(state, memory, &reserved, now, job, demand).with_holders().with_rank(rank);
+    let workers = judge.verdicts(state.known_workers());
+    let ahead = job.is_none_or(|job| is_queued(state, job, now)).then(|| count_ahead(state, rank.order));
+
+    // Find the blocker. Causes that do not depend on workers come first.
     let pipeline_limit = job.and_then(|job| state.pipeline_limit(job));
     let waits_as_pipeline = pipeline_limit.is_some();
     let limit = pipeline_limit.or_else(|| reserved.full_limit_at(state, job?, rank));
@@ -242,6 +249,8 @@ fn pending(
             blocker => or_capped(blocker, state, memory, ahead.unwrap_or_default()),
         });
     let limit = limit.filter(|_| blocker == Some(Blocker::Limit));
+
+    // Predict the start. The end of a delay is the start only if a worker could take the job.
     let start = match blocker {
         Some(Blocker::Backoff { until } | Blocker::Recovery { until }) if judge.blocker(&workers).is_none() => {
             Start::AfterBackoff(until)
@@ -253,18 +262,19 @@ fn pending(
         Some((job, memory)) => backfill::after_limit(start, Context { state, memory, now }, job, demand),
         None => start,
     };
-    let may_be_held_back =
-        !waits_as_pipeline && matches!(blocker, Some(Blocker::NoRoom | Blocker::Share | Blocker::Limit));
-    let awaited = (blocker == Some(Blocker::Making)).then(|| pools::awaited(state, demand, now.stamp)).flatten();
+
+    let may_backfill = !waits_as_pipeline && matches!(blocker, Some(Blocker::NoRoom | Blocker::Share | Blocker::Limit));
+    let backfill_timeout_ms =
+        if may_backfill { backfill::backfill_timeout_ms(state, &judge, &reserved, job, demand) } else { None };
+    let awaited = if blocker == Some(Blocker::Making) { pools::awaited(state, demand, now.stamp) } else { None };
+
     Explanation {
         standing: if job.is_some() { JobStanding::Pending } else { JobStanding::NotSubmitted },
         ahead,
         blocker,
-        chosen: blocker.is_none().then(|| best(&workers)).flatten(),
+        chosen: if blocker.is_none() { best(&workers) } else { None },
         start: Some(start),
-        backfill_timeout_ms: may_be_held_back
-            .then(|| backfill::backfill_timeout_ms(state, &judge, &reserved, job, demand))
-            .flatten(),
+        backfill_timeout_ms,
         workers,
         pools: pools::verdicts(state, demand, now.stamp),
         chosen_pool: pools::chosen(state, demand, now.stamp),
@@ -276,11 +286,17 @@ fn pending(
     }
 }
 
-/// What keeps a job waiting, whichever worker has room.
+/// Whether a pending job is in the queue: it is not delayed, not held, and has no unmet prerequisite.
+fn is_queued(state: &State, job: &Job, now: Now) -> bool {
+    job.not_before.is_none_or(|until| until <= now.stamp) && state.hold(job).is_none() && unmet(state, job.id).is_none()
+}
+
+/// The blocker that would keep a job waiting even if a worker were free.
 fn withheld(state: &State, now: Now, job: Option<&Job>, has_outage: bool, has_full_limit: bool) -> Option<Blocker> {
     let backoff = job.and_then(|job| job.not_before).filter(|until| *until > now.stamp);
     let needs = job.and_then(|job| unmet(state, job.id));
     let start_at = job.filter(|job| job.attempt == 0).and_then(|job| state.terms(job.id)?.start_at);
+
     match backoff {
         _ if job.is_some_and(|job| state.hold(job).is_some()) => Some(Blocker::Held),
         _ if job.is_some_and(|job| state.pipeline_limit(job).is_some()) => Some(Blocker::Limit),
@@ -294,7 +310,8 @@ fn withheld(state: &State, now: Now, job: Option<&Job>, has_outage: bool, has_fu
     }
 }
 
-/// Corrects what the workers and pools say: a job gets no worker if the nodes have no memory for it and the jobs ahead of it.
+/// Returns [`Blocker::ClusterFull`] if the job would get a worker, but the nodes lack the memory to start it after the
+/// jobs `ahead`. Otherwise returns `blocker`.
 pub(crate) fn or_capped(
     blocker: Option<Blocker>,
     state: &State,
@@ -305,7 +322,7 @@ pub(crate) fn or_capped(
     if is_capped && matches!(blocker, None | Some(Blocker::Making)) { Some(Blocker::ClusterFull) } else { blocker }
 }
 
-/// What keeps a job out of the queue that is not held.
+/// What a job must wait for before it enters the queue: dependencies, missing entries, or its array's running tasks.
 pub(crate) fn unmet(state: &State, job: JobId) -> Option<Blocker> {
     state.terms(job).filter(|terms| terms.open_needs > 0)?;
     let open = state.open_dependencies(job);
@@ -328,8 +345,8 @@ pub(crate) fn start_of(blocker: Option<Blocker>, ahead: Option<u64>, workers: &[
     }
 }
 
-/// The number of jobs before a place in the queue, at most [`MAX_AHEAD`].
-fn ahead(state: &State, order: Order) -> u64 {
+/// The number of jobs before a queue position, at most [`MAX_AHEAD`].
+fn count_ahead(state: &State, order: Order) -> u64 {
     let mut walk = state.indexes().queue.walk();
     let mut count = 0;
     while let Some(item) = walk.next().filter(|(item, _)| *item < order && count < MAX_AHEAD) {

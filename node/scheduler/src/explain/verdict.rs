@@ -1,5 +1,5 @@
-//! What the scheduler finds about a job that waits: a verdict on each worker, a verdict on each pool, and from them
-//! what blocks the job.
+//! The results of explaining a pending job: a verdict on each worker, a verdict on each pool, and the blocker that
+//! follows from them.
 
 pub use hodei_state::tenancy::Bar;
 use hodei_state::{
@@ -39,46 +39,45 @@ pub enum Blocker {
     NoRoom,
     /// Attempts of lower priority are being preempted for the job.
     Preempting,
-    /// There is room, but the worker must send a heartbeat first.
+    /// The job fits on a worker that must send a heartbeat first.
     Heartbeat,
-    /// There is room, but a better worker was asked for a heartbeat and has half a second to answer.
+    /// The job fits, but a better worker was asked for a heartbeat and has half a second to answer.
     AwaitsBetter,
-    /// There is room only on the worker on which the job has just failed. Another worker may still answer.
+    /// The job fits only on the worker on which it has just failed, and waits for another worker's heartbeat.
     Avoids,
-    /// There is room for some jobs with equal requirements, and they are ahead of this job. Used only for groups of
-    /// jobs ([`hodei_scheduler::backlog`]).
+    /// Earlier jobs with equal requirements take all free capacity. Only [`crate::backlog`] reports this.
     Behind,
     /// The workers on which the job would fit lack something that every job needs, such as disk space.
     Lacking,
-    /// A worker is being made for jobs like this one.
+    /// A worker is being provisioned for jobs like this one.
     Making,
-    /// Workers for jobs like this one cannot be made now.
+    /// No worker can be provisioned for the job now, because its pools are full or failing.
     NotMade,
-    /// The job is held: it is not in the queue until somebody starts it.
+    /// The job is held: it is not in the queue until a user starts it.
     Held,
-    /// Jobs that this one needs have not ended.
+    /// Upstream jobs have not finished.
     Needs {
-        /// How many.
+        /// The number of unfinished upstream jobs.
         open: u32,
     },
-    /// As many tasks of the array run as may run at once.
+    /// The array has reached its limit of parallel tasks.
     TasksRun,
-    /// Entries of the array have not come yet.
+    /// Some entries of the array have not been submitted yet.
     Entries {
-        /// How many.
+        /// The number of missing entries.
         missing: u32,
     },
-    /// As many jobs run as a limit allows, or its other places are reserved for jobs ahead.
+    /// A limit is exhausted, or its remainder is reserved for jobs ahead.
     Limit,
     /// Other queues or users have a smaller share of the workers, so their jobs go first.
     Share,
-    /// The job is not to start before a time.
+    /// The job's start time has not come yet.
     StartAt {
         at: WallTime,
     },
-    /// The workers on which the job would fit end before its timeout would pass.
+    /// The workers on which the job would fit have less lifetime left than the job's timeout.
     EndsSoon,
-    /// The source of one of its secrets is down.
+    /// The source of one of the job's secrets is down.
     SecretSource,
     /// The nodes have no memory for more attempts.
     ClusterFull,
@@ -97,7 +96,7 @@ pub enum Blocker {
 }
 
 impl Blocker {
-    /// Why a job may not start before `until`, which is its `not_before`.
+    /// The blocker of a job whose `not_before` is `until`: a recovery delay or a backoff.
     pub(crate) fn of_delay(state: &State, job: Option<&Job>, until: Millis) -> Self {
         let is_held_back = job.is_some_and(|job| state.held_back_until(job).is_some());
         if is_held_back { Self::Recovery { until } } else { Self::Backoff { until } }
@@ -163,9 +162,9 @@ pub enum WorkerVerdict {
         lacks: Vec<Shortage>,
         /// Some of the jobs that hold the capacity.
         held_by: Vec<JobId>,
-        /// Whether they only have a reservation of it.
+        /// Whether the jobs in `held_by` have only reserved the capacity, and do not run yet.
         is_reserved: bool,
-        /// When enough capacity will be free, at the latest, because of time-outs.
+        /// When enough capacity will be free, at the latest, because of timeouts.
         free_by: Option<Millis>,
     },
     /// The job would fit, but the worker takes no jobs.
@@ -174,12 +173,12 @@ pub enum WorkerVerdict {
     SetAside(SetAside),
     /// The job would fit, but the worker lacks something that every job needs.
     Lacking {
-        /// What the worker lacks, as a text for people.
+        /// What the worker lacks, as a message for users.
         what: String,
     },
-    /// The job would fit, but the worker ends before the job's timeout would pass.
+    /// The job would fit, but the worker has less lifetime left than the job's timeout.
     EndsSoon {
-        /// When the worker hands back its jobs.
+        /// When the worker evicts its jobs.
         at: Millis,
     },
     /// The worker may not run the jobs of this owner or team.
@@ -210,55 +209,55 @@ pub struct Shortage {
     pub what: &'static str,
     /// How much the job needs.
     pub needed: u64,
-    /// How much there is.
+    /// How much is available.
     pub there: u64,
 }
 
 /// What a pool could do for a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PoolVerdict {
-    /// The job wants this pool, and there is none of that name.
+    /// The job names a pool that does not exist.
     Missing,
-    /// The pool can make a worker for the job.
+    /// The pool can provision a worker for the job.
     Serves {
-        /// The provider that would make it.
+        /// The provider that would create the worker.
         provider: String,
         /// What the worker would offer.
         size: Capacity,
-        /// Make only one worker, because others of this image have failed lately.
+        /// Whether to order only one worker as a trial, because recent ones have failed or did not fit.
         one: bool,
     },
-    /// The pool has no workers for this image, or for jobs without one.
+    /// The pool does not offer the job's image, or requires an image and the job names none.
     OtherImages,
-    /// Its workers would not meet the job's constraints or would be too small.
+    /// The pool's workers would not meet the job's constraints or would be too small.
     Unsuitable,
-    /// Its workers may not run the jobs of this owner or team.
+    /// The pool's workers may not run the jobs of this owner or team.
     Barred(Bar),
-    /// Its machines lack the job's working directory, account or program.
+    /// The pool's machines lack the job's working directory, account or program.
     Declines,
-    /// Its machines offer too little.
+    /// The pool's machines are too small for the job.
     TooSmall(Vec<Shortage>),
-    /// Its workers end before the job's timeout would.
+    /// The pool's workers have a shorter lifetime than the job's timeout.
     EndsTooSoon {
         /// The longest timeout that fits.
         max_timeout_ms: u64,
     },
-    /// None of its providers is active.
+    /// None of the pool's providers is active.
     NoProvider,
-    /// It has as many workers as it may have, and others need them.
+    /// The pool has its maximum number of workers, and other jobs need them.
     Full {
-        /// The most workers at once.
+        /// The pool's maximum number of workers.
         max: u32,
     },
-    /// Its providers fail, and are left alone until one of them is tried again. This is the one that comes first.
+    /// The pool's providers have failed and are in backoff. `provider` is the first to be retried.
     Trouble { provider: String, trouble: Trouble },
-    /// Workers of the image fail because of the image.
+    /// Workers fail to start because of the job's image.
     ImageFails {
         /// The kind of the newest failure.
         failure: Failure,
-        /// The engine's own words.
+        /// The engine's error message.
         message: String,
-        /// The next try; `None`: jobs that wait since before `first` fail.
+        /// When to retry. `None` if the pool has given up: then the jobs that were queued before the first try fail.
         next_try: Option<Millis>,
         /// When the first try began.
         first: Millis,

@@ -1,6 +1,7 @@
-//! Says for many jobs at once what keeps each of them waiting, by the rules of [`super::explain`].
+//! Finds the blockers of many jobs at once, by the rules of [`super::explain`].
 //!
-//! Workers are judged once for each class of jobs, and nothing is planned, so a list costs little more than its rows.
+//! Workers are judged once for each class of jobs, and no plan is computed, so this adds little to the cost of a job
+//! list.
 
 use std::collections::BTreeMap;
 
@@ -28,32 +29,34 @@ use crate::{
     start_checks::Unfit,
 };
 
-/// The most verdicts on workers for one call. Jobs of further classes are left out.
+/// Maximum number of worker verdicts per call. Jobs of further classes are omitted.
 const MAX_VERDICTS: usize = 200_000;
 
 /// What keeps a job waiting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wait {
     pub blocker: Blocker,
-    /// With [`Blocker::Limit`].
+    /// The blocking limit, if the blocker is [`Blocker::Limit`].
     pub limit: Option<FullLimit>,
-    /// Set if the job waits for a worker, and fits nothing.
+    /// Set if the job waits for a worker, but no worker or pool could ever run it.
     pub misfit: Option<Misfit>,
 }
 
-/// The waits of these jobs. A job is left out if it is not pending, or if nothing is in its way.
+/// Why each of these jobs waits. Omits jobs that are not pending or not blocked.
 #[must_use]
 pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[JobId]) -> BTreeMap<JobId, Wait> {
     let reserved = Reserved::new(state, memory, now);
     let max_classes = (MAX_VERDICTS / state.known_workers().count().max(1)).max(1);
     let mut classes = BTreeMap::new();
     let mut shares = BTreeMap::new();
+
     let mut wait_of = |id: JobId| {
-        // A member waits for whatever its gang waits for.
+        // A gang member has the same blocker as its gang.
         let job = state.job(state.gang_of(id).unwrap_or(id))?;
         if state.shown_state(job) != JobState::Pending {
             return None;
         }
+
         let demand = demand_of(state, memory, job)?;
         let spec = &demand.spec;
         let limit = state.pipeline_limit(job).or_else(|| reserved.full_limit(state, job, state.order(job, spec)));
@@ -61,6 +64,8 @@ pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[Job
         if let Some(blocker) = withheld(state, now, Some(job), has_outage, limit.is_some()) {
             return Some(Wait { blocker, limit: limit.filter(|_| blocker == Blocker::Limit), misfit: None });
         }
+
+        // Judge the workers once per class and priority. A job whose verdicts may differ gets its own cache entry.
         let is_special = job.avoid.is_some() || demand.unfit != Unfit::default() || preempts_for(state, job.id);
         let class = (class_of(spec, job.owner, state.terms(job.id)), spec.priority, is_special.then_some(job.id));
         if classes.len() >= max_classes && !classes.contains_key(&class) {
@@ -68,6 +73,8 @@ pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[Job
         }
         let judged = classes.entry(class).or_insert_with(|| for_worker(state, memory, &reserved, now, job, &demand));
         let mut wait = judged.clone()?;
+
+        // Blame fair share if another queue or user goes first.
         if wait.blocker == Blocker::NoRoom
             && *shares.entry(state.queue_and_user(job)).or_insert_with(|| yields(state, memory, now, job))
         {
@@ -75,6 +82,7 @@ pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[Job
         }
         Some(wait)
     };
+
     jobs.iter().filter_map(|id| Some((*id, wait_of(*id)?))).collect()
 }
 
@@ -87,10 +95,11 @@ fn for_worker(
     job: &Job,
     demand: &Demand,
 ) -> Option<Wait> {
-    let judge = Judge::new(state, memory, reserved, now, Some(job), demand, false);
-    let verdicts: Vec<_> = state.known_workers().map(|worker| (worker.id, judge.verdict(worker))).collect();
+    let judge = Judge::new(state, memory, reserved, now, Some(job), demand);
+    let verdicts = judge.verdicts(state.known_workers());
     let blocker = or_capped(judge.blocker(&verdicts), state, memory, 0)?;
-    // A machine may still get the directory, the account or the program that it lacks.
+
+    // A job that workers have declined is no misfit: the missing directory, account or program may still be installed.
     let misfit = (demand.unfit == Unfit::default()).then(|| misfit::of_demand(state, demand)).flatten();
     Some(Wait { blocker, limit: None, misfit })
 }

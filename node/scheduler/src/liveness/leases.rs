@@ -1,7 +1,7 @@
 //! The leases of one worker's attempts.
 //!
-//! Nearly all of them were last extended by the same heartbeat. So that time is stored once, and an attempt has an entry
-//! only if its lease differs. Everything else about an attempt is in the state's index ([`Live`]).
+//! Nearly all leases of a worker were last extended by the same heartbeat. So that time is stored once, and an attempt
+//! has an entry only if its lease differs. Everything else about an attempt is in the state's index ([`Live`]).
 
 use std::collections::BTreeMap;
 
@@ -12,13 +12,13 @@ use hodei_state::{
     job::lease_ms,
 };
 
-/// If an agent does not enforce a job's time-out, the leader does so this long after the time-out and the grace period.
+/// If an agent does not enforce a job's timeout, the leader does so this long after the timeout and the grace period.
 const BACKSTOP_DELAY_MS: u64 = 30_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Lease {
     pub(super) last_extension: Mono,
-    /// When this table first saw a request to stop the attempt: a cancel, or that it is taken back.
+    /// When this leader first saw that the attempt was cancelled or evicted.
     pub(super) stop_seen: Option<Mono>,
     /// The lease expired in this term: it is never extended again.
     pub(super) closing: bool,
@@ -35,29 +35,34 @@ impl Lease {
         self.last_extension.plus(lease_ms(live.lost_after_ms))
     }
 
-    /// When the attempt needs a command: because it is lost, or because its time-out passed long ago.
+    /// When the leader must next propose that the attempt is lost or overdue.
     pub(super) fn due(&self, live: &Live, stamps: Stamps) -> Mono {
         if self.closing {
             return self.repeat_at;
         }
+
         let lost_at = self.lost_at(live);
         let Some((started_at, allowed_ms)) = live.time_limit() else { return lost_at };
-        stamps.after(started_at, allowed_ms.saturating_add(BACKSTOP_DELAY_MS)).max(self.repeat_at).min(lost_at)
+        let overdue_at = stamps.after(started_at, allowed_ms.saturating_add(BACKSTOP_DELAY_MS));
+        overdue_at.max(self.repeat_at).min(lost_at)
     }
 }
 
-/// Translates stamps to the leader's monotonic clock. A stamp is seen when it is made or later, so a result is never too
-/// early.
+/// Converts stamps to the leader's monotonic clock. The leader can observe a stamp only after it was issued, so a
+/// converted time is never too early.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stamps {
-    /// For stamps of earlier terms. Stamps jump with the wall clocks at an election, and that must not make attempts overdue.
+    /// Converts the stamps of earlier terms. The stamp may jump to the wall clock at an election, and that jump must
+    /// not make attempts overdue.
     at_election: Sighting,
-    /// For stamps of this term: the one that was seen with the least delay.
+    /// Converts the stamps of this term. It is the observation with the least delay so far.
     best: Sighting,
-    /// [`State::stepped_ms`] of the state that was seen last. The sightings leave out all steps.
+    /// [`State::stepped_ms`] of the last observed state. It is subtracted from all stamps, so clock steps have no
+    /// effect.
     stepped_ms: u64,
 }
 
+/// A stamp, and the monotonic time at which the leader saw it.
 #[derive(Clone, Copy, Debug)]
 struct Sighting {
     stamp: Millis,
@@ -85,6 +90,7 @@ impl Stamps {
         }
     }
 
+    /// The monotonic time `delay_ms` after the stamp `timer`.
     fn after(self, timer: Millis, delay_ms: u64) -> Mono {
         let stamp = timer.minus(self.stepped_ms);
         let sighting = if stamp <= self.at_election.stamp { self.at_election } else { self.best };
@@ -110,8 +116,10 @@ impl WorkerLeases {
         self.exceptions.insert(id, Lease::extended_at(last_extension));
     }
 
-    /// Passes the lease of each of the worker's live attempts to `change`, and forgets all other leases. `likely` is a last
-    /// extension that many of them may have afterwards. It only saves memory, and changes no lease.
+    /// Calls `change` on the lease of each live attempt, and drops the leases of all other attempts.
+    ///
+    /// `likely` is the extension time that most leases will probably have afterwards. It only saves memory, and changes
+    /// no lease.
     pub(super) fn update<'a>(
         &mut self,
         attempts: impl Iterator<Item = (AttemptRef, &'a Live)>,
@@ -121,6 +129,7 @@ impl WorkerLeases {
     ) {
         let common = likely.map_or(self.common, |likely| likely.max(self.common));
         let before = std::mem::replace(self, Self::extended_at(common));
+
         for (id, live) in attempts {
             let mut lease = before.exceptions.get(&id).copied().unwrap_or(Lease::extended_at(before.common));
             change(id, live, &mut lease);

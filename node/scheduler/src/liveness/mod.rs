@@ -19,7 +19,7 @@
 //! `AttemptLost`, which does.
 //!
 //! The table has a row for each worker with live attempts (`leases`). A heartbeat, a changed attempt and an expiry each
-//! cost one pass over that worker's part of an index, and an election one pass over the whole index.
+//! cost one pass over that worker's live attempts. An election costs one pass over all live attempts.
 
 mod leases;
 
@@ -50,8 +50,10 @@ use crate::{
 
 /// A command is repeated after this time if the state does not show it yet.
 const REPROPOSE_INTERVAL_MS: u64 = 1_000;
-/// Maximum length of the text that says what a worker lacks, in bytes.
+/// Maximum length of the message that says what a worker lacks.
 const MAX_LACKS: usize = 512;
+/// How soon the table must be synchronized with a state whose live attempts have changed.
+const SYNC_INTERVAL_MS: u64 = 1_000;
 /// Maximum number of commands per call.
 const MAX_COMMANDS: usize = 1_024;
 
@@ -72,12 +74,12 @@ pub struct Grants {
 pub struct Liveness {
     term: u64,
     memory: LeaderMemory,
-    /// The live attempts when the state was last compared, to find what has changed since.
+    /// The live attempts at the last synchronization, to diff against the next state.
     known: OrdMap<LiveKey, Live>,
     looked_at: Mono,
     stamps: Stamps,
     leases: BTreeMap<WorkerId, WorkerLeases>,
-    /// The times of `leases`, in order.
+    /// Each worker's earliest lease deadline, soonest first.
     due: BTreeSet<(Mono, WorkerId)>,
 }
 
@@ -94,11 +96,12 @@ impl Liveness {
             leases: BTreeMap::new(),
             due: BTreeSet::new(),
         };
+
         // A new leader does not know which extensions the last one granted.
         let extended = if hodei_state::armed!("bug::lease-table-not-reset") { Mono(0) } else { now };
         for worker in state.indexes().busy_workers() {
             liveness.leases.insert(worker, WorkerLeases::extended_at(extended));
-            liveness.update(state, worker, None, |_, _, _| {});
+            liveness.update_deadline(state, worker);
         }
         liveness
     }
@@ -121,24 +124,29 @@ impl Liveness {
         now: Mono,
     ) -> Grants {
         self.look(state, now);
+
         let speaks = state.worker(on.worker).is_some_and(|worker| worker.session == on.session)
             && !state.is_revoked(Caller::Agent(on.worker));
         if !speaks {
             return Grants { sequence, extended: Vec::new(), refused: attempts.to_vec() };
         }
         self.memory.note(on, sequence, received);
+
+        // `update` visits the worker's attempts in order, so merge them with the sorted attempts of the heartbeat.
         let mut sorted = attempts.to_vec();
         sorted.sort_unstable();
         let mut named = sorted.into_iter().peekable();
         let mut extended = Vec::with_capacity(attempts.len());
         self.update(state, on.worker, Some(received), |id, live, lease| {
-            while named.next_if(|name| *name < id).is_some() {}
+            while named.next_if(|attempt| *attempt < id).is_some() {}
             let is_owned = live.session == on.session || hodei_state::armed!("bug::grant-to-anybody");
             if named.peek() == Some(&id) && is_owned && may_extend(state, id, live, lease, now) {
                 lease.last_extension = lease.last_extension.max(received);
                 extended.push(id);
             }
         });
+
+        // Answer in the order of the heartbeat. Usually all of its attempts are extended.
         if extended == attempts {
             return Grants { sequence, extended, refused: Vec::new() };
         }
@@ -149,37 +157,37 @@ impl Liveness {
     /// Records the resource usage that a heartbeat reports. It needs no confirmation, because only the choice among
     /// workers depends on it. It is ignored if the session has no confirmed heartbeat yet.
     pub fn report(&mut self, on: SessionRef, usage: Usage) {
-        if let Some(latest) = self.memory.heartbeats.get_mut(&on.worker).filter(|latest| latest.session == on.session) {
+        if let Some(latest) = self.memory.latest_mut(on) {
             latest.usage = Some(usage);
         }
     }
 
-    /// Records what the running jobs of a session say of their progress.
+    /// Records the progress messages of a session's running jobs.
     pub fn progress(&mut self, on: SessionRef, said: BTreeMap<JobId, String>) {
-        if let Some(latest) = self.memory.heartbeats.get_mut(&on.worker).filter(|latest| latest.session == on.session)
+        if let Some(latest) = self.memory.latest_mut(on)
             && *latest.progress != said
         {
             latest.progress = Arc::new(said);
         }
     }
 
-    /// Records what the machine of a session lacks, as its newest heartbeat reports; empty: nothing. As with
-    /// [`Liveness::report`], only the choice among workers depends on it.
+    /// Records what a session's machine lacks according to its newest heartbeat. An empty string clears the shortage.
+    /// Like [`Liveness::report`], this needs no confirmation.
     pub fn lacks(&mut self, on: SessionRef, what: &str) {
-        if let Some(latest) = self.memory.heartbeats.get_mut(&on.worker).filter(|latest| latest.session == on.session) {
+        if let Some(latest) = self.memory.latest_mut(on) {
             latest.lacks = (!what.is_empty()).then(|| shorten(what, MAX_LACKS).into());
         }
     }
 
-    /// Records how many attempts may wait in the agent of a session, as its newest heartbeat reports.
+    /// Records how many attempts a session's agent can queue, according to its newest heartbeat.
     pub fn waiting_room(&mut self, on: SessionRef, attempts: u32) {
-        if let Some(latest) = self.memory.heartbeats.get_mut(&on.worker).filter(|latest| latest.session == on.session) {
+        if let Some(latest) = self.memory.latest_mut(on) {
             latest.waiting_room = attempts;
         }
     }
 
-    /// Finds out whether declined jobs can start elsewhere. Call this before each plan. Returns what to ask the workers,
-    /// and the command for the jobs that none can start.
+    /// Checks whether declined jobs can start elsewhere. Call this before each plan. Returns the questions for the
+    /// workers, and the command that fails the jobs that no worker can start.
     pub fn check_starts(&mut self, state: &State, now: Now) -> (Vec<StartQuestion>, Option<Command>) {
         if self.memory.start_checks.is_idle(state) {
             return (Vec::new(), None);
@@ -201,8 +209,8 @@ impl Liveness {
         self.memory.outages = Arc::new(outages);
     }
 
-    /// Keeps the number of live attempts from growing beyond what it is at the first call, or beyond `at_least` if that is more.
-    /// `None` lifts the cap.
+    /// Caps the number of live attempts at its value during the first call, or at `at_least` if that is higher. `None`
+    /// lifts the cap.
     pub fn cap_attempts(&mut self, state: &State, at_least: Option<u64>) {
         let cap = self.memory.attempt_cap.unwrap_or(state.counts().live_attempts);
         self.memory.attempt_cap = at_least.map(|at_least| cap.max(at_least));
@@ -213,39 +221,43 @@ impl Liveness {
         self.memory.nodes.extend(nodes.map(|node| (node, now)));
     }
 
-    /// Records what the next plan has to know of this one: which workers are asked for a heartbeat, which jobs wait for
-    /// the answers, which found no room, what is reserved, and what queues and users have.
+    /// Records what the next plan needs from this one: blocked classes, reservations, fair-share usage, heartbeat
+    /// requests, and the jobs that wait for those heartbeats.
     pub fn planned(&mut self, state: &State, plan: &Plan, now: Mono) {
         self.reserved(plan);
         self.memory.recent_usage = plan.recent_usage.clone();
+
+        // Requests and waits that continue keep their original start time.
         for worker in plan.ask_heartbeat.iter().filter_map(|worker| state.worker(*worker)) {
-            let since = self.memory.asked.get(&worker.id).filter(|(session, _)| *session == worker.session);
-            if since.is_none() {
+            let is_asked = self.memory.asked.get(&worker.id).is_some_and(|(session, _)| *session == worker.session);
+            if !is_asked {
                 self.memory.asked.insert(worker.id, (worker.session, now));
             }
         }
+
         let before = std::mem::take(&mut self.memory.awaiting_better);
         self.memory.awaiting_better =
             plan.awaiting_better.iter().map(|job| (*job, before.get(job).copied().unwrap_or(now))).collect();
     }
 
-    /// Records only who waits and what is reserved. This is for a plan from a state that is not applied yet: if its jobs overtake
-    /// others, the reservations of these must age.
+    /// Records only a plan's blocked classes and reservations. Use it for a plan from a state that is not applied yet.
+    /// Such a plan can backfill too, so its reservations must be remembered, or they would never become firm.
     pub fn reserved(&mut self, plan: &Plan) {
         self.memory.blocked = plan.blocked.clone();
         self.memory.reservations = Arc::clone(&plan.reservations);
     }
 
-    /// Records where the next decision about workers goes on.
+    /// Records where the next call of [`crate::provision()`] resumes.
     pub fn provisioned(&mut self, provision: &Provision) {
         self.memory.go_on.clone_from(&provision.go_on);
     }
 
-    /// Returns commands for the leases that are due: attempts whose lease has expired, and attempts whose time-out
+    /// Returns commands for the leases that are due: attempts whose lease has expired, and attempts whose timeout
     /// passed long ago. An expired lease is marked as closing before its command is returned. A command is repeated
     /// until the state shows its effect.
     pub fn expire(&mut self, state: &State, now: Mono) -> Vec<Command> {
         self.look(state, now);
+
         let mut commands = Vec::new();
         let stamps = self.stamps;
         while let Some(&(_, worker)) = self.due.first().filter(|(due, _)| *due <= now && commands.len() < MAX_COMMANDS)
@@ -271,11 +283,8 @@ impl Liveness {
     #[must_use]
     pub fn next_deadline(&self, state: &State) -> Option<Mono> {
         let due = self.due.first().map(|&(due, _)| due);
-        let look = (!self.known.ptr_eq(&state.indexes().live)).then(|| self.looked_at.plus(1_000));
-        match (due, look) {
-            (Some(due), Some(look)) => Some(due.min(look)),
-            (due, look) => due.or(look),
-        }
+        let sync_at = (!self.known.ptr_eq(&state.indexes().live)).then(|| self.looked_at.plus(SYNC_INTERVAL_MS));
+        due.into_iter().chain(sync_at).min()
     }
 
     /// What the leader knows from heartbeats and remembers from earlier decisions.
@@ -291,6 +300,7 @@ impl Liveness {
         if self.known.ptr_eq(&state.indexes().live) {
             return;
         }
+
         let known = std::mem::replace(&mut self.known, state.indexes().live.clone());
         let mut changed = BTreeSet::new();
         for change in known.diff(&state.indexes().live) {
@@ -314,8 +324,9 @@ impl Liveness {
                 }
             }
         }
+
         for worker in changed {
-            self.update(state, worker, None, |_, _, _| {});
+            self.update_deadline(state, worker);
         }
     }
 
@@ -327,7 +338,13 @@ impl Liveness {
         self.leases.entry(on.worker).or_insert_with(|| WorkerLeases::extended_at(extended)).begin(id, extended);
     }
 
-    /// See [`WorkerLeases::update`]. `state` must be the one that was looked at last.
+    /// Recomputes a worker's earliest deadline without changing any lease.
+    fn update_deadline(&mut self, state: &State, worker: WorkerId) {
+        self.update(state, worker, None, |_, _, _| {});
+    }
+
+    /// Calls [`WorkerLeases::update`] and keeps `due` consistent. `state` must be the last one passed to
+    /// [`Self::look`].
     fn update(
         &mut self,
         state: &State,
@@ -336,6 +353,7 @@ impl Liveness {
         change: impl FnMut(AttemptRef, &Live, &mut Lease),
     ) {
         let Some(leases) = self.leases.get_mut(&worker) else { return };
+
         if let Some(due) = leases.due {
             self.due.remove(&(due, worker));
         }
@@ -348,7 +366,8 @@ impl Liveness {
     }
 }
 
-/// Whether the owner of an attempt may have its lease extended now. The grace period begins with the first request.
+/// Whether an attempt's lease may be extended now. An attempt that must stop is extended only for its grace period,
+/// which starts at the first call that sees the request to stop.
 fn may_extend(state: &State, id: AttemptRef, live: &Live, lease: &mut Lease, now: Mono) -> bool {
     if live.must_stop() {
         let grace_period_ms = state.spec(id.job).map_or(0, |spec| spec.grace_period_ms);

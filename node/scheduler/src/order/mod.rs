@@ -1,10 +1,12 @@
 //! The order in which waiting jobs get capacity. Scheduling and provisioning both walk the queue with a [`QueueOrder`].
 //!
-//! Without weights, jobs go by priority, then by age. With weights, fair share decides first ([`shares`]). The order then depends on
-//! what the walk has handed out so far, so the caller reports that with [`QueueOrder::charge`].
+//! Without fair-share weights, jobs are ordered by priority, then by age. With weights, fair share decides first
+//! ([`shares`]). The order then depends on the capacity that the walk has allocated so far, which the caller reports
+//! with [`QueueOrder::charge`].
 //!
-//! A walk begins with the first job of each class (`queue`), and with the jobs whose backoff has just ended. After a job, it skips the
-//! rest of that class unless the caller continues it:
+//! A **class** is a set of queued jobs with equal requirements ([`hodei_state::index::queue`]). A walk begins with the
+//! first job of each class, and with the jobs whose backoff has just ended. After a job, it skips the rest of that
+//! class unless the caller continues the class:
 //!
 //! ```text
 //! while let Some(item) = order.next() {
@@ -46,15 +48,15 @@ pub(crate) struct QueueOrder<'a> {
     policy: Policy<'a>,
 }
 
-/// The policy, with the jobs that wait for their turn in it.
-#[allow(clippy::large_enum_variant, reason = "a walk has one")]
+/// The ordering policy, with the jobs that the walk has yet to yield.
+#[allow(clippy::large_enum_variant, reason = "there is only one per walk")]
 enum Policy<'a> {
     Priority(BTreeSet<Item>),
     FairShare { shares: Shares<'a>, turns: Turns, has_begun: bool },
 }
 
 impl<'a> QueueOrder<'a> {
-    /// A walk without the classes that `is_skipped` names.
+    /// Starts a walk that omits the classes for which `is_skipped` is true.
     pub(crate) fn new(
         state: &'a State,
         memory: Option<&LeaderMemory>,
@@ -67,12 +69,15 @@ impl<'a> QueueOrder<'a> {
             Some(shares) => Policy::FairShare { shares, turns: Turns::default(), has_begun: false },
             None => Policy::Priority(BTreeSet::new()),
         };
+
         let mut order = Self { state, heads: heads.peekable(), policy };
-        state.backoff_ended(now.stamp).into_iter().for_each(|item| order.put(item));
+        for item in state.backoff_ended(now.stamp) {
+            order.put(item);
+        }
         order
     }
 
-    /// Gives a job another turn.
+    /// Adds a job to the walk, or puts it back to be yielded again.
     pub(crate) fn put(&mut self, item: Item) {
         match &mut self.policy {
             Policy::Priority(jobs) => drop(jobs.insert(item)),
@@ -80,20 +85,20 @@ impl<'a> QueueOrder<'a> {
         }
     }
 
-    /// The job behind this one in its class. A job whose backoff has just ended is not in the queue yet, and has none.
+    /// The next job of the same class. Returns `None` for a job whose backoff has just ended, which is not queued yet.
     pub(crate) fn behind(&self, (order, class): Item) -> Option<Item> {
         let queue = &self.state.indexes().queue;
         queue.after(class, Some(order)).filter(|_| queue.contains(class, order)).map(|next| (next, class))
     }
 
-    /// Gives a turn to the job behind this one in its class.
+    /// Adds the next job of the same class to the walk.
     pub(crate) fn continue_class(&mut self, item: Item) {
         if let Some(next) = self.behind(item) {
             self.put(next);
         }
     }
 
-    /// Counts capacity that a job gets so many times towards its share.
+    /// Charges `needed`, multiplied by `times`, to the job's fair-share accounts.
     pub(crate) fn charge(&mut self, job: &Job, needed: &Capacity, times: usize) {
         if let Policy::FairShare { shares, .. } = &mut self.policy {
             let all = (0..times).fold(Capacity::default(), |all, _| all.plus(needed));
@@ -101,7 +106,8 @@ impl<'a> QueueOrder<'a> {
         }
     }
 
-    /// `None` without weights. With them, each start can change the order, so a turn is for one task of an array.
+    /// The shares, if fair share is enabled. Every start can then change the order, so callers start only one task of
+    /// an array per turn.
     pub(crate) fn shares(&self) -> Option<&Shares<'a>> {
         match &self.policy {
             Policy::Priority(_) => None,
@@ -109,7 +115,7 @@ impl<'a> QueueOrder<'a> {
         }
     }
 
-    /// After the last job: whether there are classes left that fair share could not compare with the others.
+    /// Whether the walk has omitted classes beyond [`MAX_CLASSES`]. Call it after the last job.
     pub(crate) fn is_truncated(&mut self) -> bool {
         self.heads.peek().is_some()
     }
@@ -129,11 +135,14 @@ impl Iterator for QueueOrder<'_> {
     fn next(&mut self) -> Option<Item> {
         match &mut self.policy {
             Policy::Priority(jobs) => {
+                // Merge the heads of the classes with the jobs that were added. Both are sorted.
                 self.heads.next_if(|head| jobs.first().is_none_or(|job| head < job)).or_else(|| jobs.pop_first())
             }
             Policy::FairShare { shares, turns, has_begun } => {
                 if !std::mem::replace(has_begun, true) {
-                    self.heads.by_ref().take(MAX_CLASSES).for_each(|head| turns.put(shares, head));
+                    for head in self.heads.by_ref().take(MAX_CLASSES) {
+                        turns.put(shares, head);
+                    }
                 }
                 turns.take(shares)
             }
@@ -141,7 +150,7 @@ impl Iterator for QueueOrder<'_> {
     }
 }
 
-/// Whether other jobs go before this one, because they have a smaller share.
+/// Whether fair share puts another queue's or user's waiting job before this one.
 pub(crate) fn yields(state: &State, memory: Option<&LeaderMemory>, now: Now, job: &Job) -> bool {
     let Some(shares) = Shares::new(state, memory, now) else { return false };
     let own = state.queue_and_user(job);

@@ -1,13 +1,14 @@
-//! Fair share, which applies as soon as any queue, user or team has a weight. The **share** of an account is its recent usage
-//! ([`super::usage`]) divided by its weight. The smallest share goes first, on three levels:
+//! Fair share, which applies as soon as any queue, user or team has a weight. The **share** of an account is its recent
+//! usage ([`super::usage`]) divided by its weight. The smallest share goes first, on three levels:
 //!
-//! 1. between queues. Those without a weight together count as `default`, so a new name gains nothing,
-//! 2. within a queue, between users. A team with a weight counts as one user,
-//! 3. within a user's part of `default`, between the queues that it stands for. These take turns: the one that has least now goes first,
-//!    then the higher priority, then the one that has waited longest. Past usage would always favour a name that is new.
+//! 1. Between queues. All queues without a weight count together as `default`, so inventing a queue name gains nothing.
+//! 2. Within a queue, between users. A team with a weight counts as one user.
+//! 3. Between one user's queues that count as `default`. The queue that uses least right now goes first, then the
+//!    higher priority, then the longest wait. Past usage is ignored here, because it would always favour a new queue
+//!    name.
 //!
-//! Usage counts the resource of which an account's jobs have the largest part. So a job that needs half of all memory counts as half of
-//! the workers, however few cores it needs.
+//! Usage is measured by an account's dominant resource. So a job that needs half of all memory counts as half of the
+//! cluster, however few cores it needs.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -29,16 +30,16 @@ use crate::memory::LeaderMemory;
 /// the same usage, and does not give all to one.
 const USAGE_LOOKAHEAD_MS: u128 = 5_000;
 
-/// The queue and the user of a class.
+/// The queue and the user (or weighted team) that fair share charges for a job.
 pub(crate) type Party = (Group, Option<Group>);
 
-/// An account's place among the others of its level. The smallest goes first.
+/// An account's sort key among the accounts of its level. The smallest goes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Standing {
     share: u128,
-    /// On the third level: the priority of its next job, and how long it has waited for its turn.
+    /// Only on the third level: the priority of the account's next job, and how long the account has waited.
     turn: Option<(Reverse<i32>, Reverse<u64>)>,
-    /// Its next job.
+    /// The account's next job.
     pub(super) first: Item,
 }
 
@@ -47,28 +48,32 @@ pub(crate) struct Shares<'a> {
     state: &'a State,
     usage: RecentUsage,
     now: Now,
+    /// The total capacity of the workers that take jobs.
     all: Capacity,
-    /// What each account has, with what the walk has handed out.
+    /// The capacity that each account uses now, including what this walk has allocated.
     used: BTreeMap<Account, Capacity>,
 }
 
 impl<'a> Shares<'a> {
-    /// `None` without weights. `memory`: what the leader knows, if this node leads.
+    /// Returns `None` if no weights are set. Only the leader has `memory`.
     pub(crate) fn new(state: &'a State, memory: Option<&LeaderMemory>, now: Now) -> Option<Self> {
-        state.indexes().groups.has_weights().then(|| {
-            let workers = state.known_workers().filter(|worker| worker.takes_jobs());
-            let all = workers.fold(Capacity::default(), |all, worker| all.plus(&worker.capacity));
-            let mut usage = memory.map(|memory| memory.recent_usage.clone()).unwrap_or_default();
-            usage.start(state, now, |payer| charged_accounts(state, payer));
-            let mut shares = Self { state, usage, now, all, used: BTreeMap::new() };
-            for (payer, used) in state.indexes().groups.payers() {
-                shares.add_to(charged_accounts(state, payer), &used);
-            }
-            shares
-        })
+        if !state.indexes().groups.has_weights() {
+            return None;
+        }
+
+        let workers = state.known_workers().filter(|worker| worker.takes_jobs());
+        let all = workers.fold(Capacity::default(), |all, worker| all.plus(&worker.capacity));
+        let mut usage = memory.map(|memory| memory.recent_usage.clone()).unwrap_or_default();
+        usage.start(state, now, |payer| charged_accounts(state, payer));
+
+        let mut shares = Self { state, usage, now, all, used: BTreeMap::new() };
+        for (payer, used) in state.indexes().groups.payers() {
+            shares.add_to(charged_accounts(state, payer), &used);
+        }
+        Some(shares)
     }
 
-    /// The accounts that decide when a party's jobs have their turn, one for each level.
+    /// The accounts that order the jobs of a queue and user, one for each level.
     fn accounts(&self, party: Party) -> [Account; 3] {
         accounts(self.state, party)
     }
@@ -77,12 +82,12 @@ impl<'a> Shares<'a> {
         Some(self.accounts(self.state.queue_and_user(self.state.queued_job(order)?)))
     }
 
-    /// The part of the workers that an account has now, if it gives up `without`. With workers that drain or are only ordered, it can be
-    /// more than the whole.
+    /// The fraction of the cluster that an account would use after releasing `without`, by its dominant resource. It
+    /// can exceed [`WHOLE`], because draining and ordered workers are not part of the total.
     fn part(&self, account: Account, without: &Capacity) -> u128 {
         let Some(used) = self.used.get(&account).map(|used| used.minus(without)) else { return 0 };
         let parts = [
-            // Shares also decide who gets the first workers of a pool.
+            // Assume at least one slot, so that shares also order the jobs while there is no worker yet.
             (u64::from(used.slots), u64::from(self.all.slots.max(1))),
             (used.cpu_millis, self.all.cpu_millis),
             (used.memory_mb, self.all.memory_mb),
@@ -100,14 +105,15 @@ impl<'a> Shares<'a> {
             let queued_ms = self.now.stamp.0.saturating_sub(queued_at.0);
             (priority, Reverse(self.usage.idle_ms(account, self.now.mono).min(queued_ms)))
         });
-        Standing { share: self.of(account), turn, first }
+        Standing { share: self.share(account), turn, first }
     }
 
-    fn of(&self, account: Account) -> u128 {
-        self.without(account, &Capacity::default())
+    fn share(&self, account: Account) -> u128 {
+        self.share_without(account, &Capacity::default())
     }
 
-    fn without(&self, account: Account, without: &Capacity) -> u128 {
+    /// The share that an account would have after releasing `without`.
+    fn share_without(&self, account: Account, without: &Capacity) -> u128 {
         let weight = match account {
             Account::Group(group) => self.state.indexes().groups.weight(group),
             Account::DefaultQueue => self.state.indexes().groups.weight(queue_of(None)),
@@ -118,19 +124,23 @@ impl<'a> Shares<'a> {
         usage / u128::from(weight)
     }
 
-    /// Whether the jobs of a party that gives up `without` go before those of `other`, whatever their priorities.
+    /// Whether the jobs of `party`, after releasing `without`, would go before those of `other` regardless of priority.
+    /// The first level on which their accounts differ decides.
     pub(crate) fn goes_first(&self, (party, without): (Party, &Capacity), other: Party) -> bool {
         let mut levels = self.accounts(party).into_iter().zip(self.accounts(other));
-        levels.find(|(own, other)| own != other).is_some_and(|(own, other)| self.without(own, without) < self.of(other))
+        levels
+            .find(|(own, other)| own != other)
+            .is_some_and(|(own, other)| self.share_without(own, without) < self.share(other))
     }
 
-    /// The same for a party that gives up all that it has.
+    /// Like [`Self::goes_first`], assuming that `party` releases everything that it uses.
     pub(crate) fn goes_first_when_idle(&self, party: Party, other: Party) -> bool {
         let used = self.accounts(party).map(|account| self.used.get(&account).copied().unwrap_or_default());
-        self.goes_first((party, &used.iter().fold(Capacity::default(), |most, used| most.or_more(used))), other)
+        let everything = used.iter().fold(Capacity::default(), |max, used| max.or_more(used));
+        self.goes_first((party, &everything), other)
     }
 
-    /// Notes that a party gets capacity.
+    /// Charges newly allocated capacity to the accounts of a queue and user.
     pub(super) fn add(&mut self, party: Party, used: &Capacity) {
         self.add_to(self.accounts(party), used);
     }
@@ -142,7 +152,8 @@ impl<'a> Shares<'a> {
         }
     }
 
-    /// The usage for the next plan. Until then, accounts are charged for what they have after this one.
+    /// The usage for the next plan. Until then, each account accrues usage for the capacity that it holds after this
+    /// plan.
     pub(super) fn into_usage(mut self) -> RecentUsage {
         let parts = self.used.keys().map(|account| (*account, self.part(*account, &Capacity::default()).min(WHOLE)));
         let parts = parts.filter(|(_, part)| *part > 0).collect();
@@ -160,7 +171,8 @@ fn accounts(state: &State, (queue, user): Party) -> [Account; 3] {
     ]
 }
 
-/// The accounts that count a payer's jobs. Those that have no turns now count too, because they may get a weight.
+/// All accounts that are charged for a payer's jobs. This includes queues, users and teams that do not affect the order
+/// now, because they may get a weight later.
 fn charged_accounts(state: &State, payer: Payer) -> Vec<Account> {
     let mut all = accounts(state, state.indexes().groups.party(payer)).to_vec();
     for group in [Some(payer.queue), payer.user, payer.team].into_iter().flatten().map(Account::Group) {

@@ -1,4 +1,5 @@
-//! The waiting jobs in the order of fair share: a tree with a level for each kind of account ([`Shares::accounts`]), and jobs as leaves.
+//! The waiting jobs in the order of fair share: a tree with a level for each kind of account ([`Shares::accounts`]),
+//! and jobs as leaves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +9,13 @@ use super::{
     usage::Account,
 };
 
-/// An account with all that is below it. Each operation costs O(log n).
+/// A node of the tree: an account with its descendants. Each operation costs O(log n).
 #[derive(Default)]
 pub(super) struct Turns {
-    /// The accounts below that have a job, with their entry in `by_share`.
+    /// The child accounts that have a waiting job, each with its key in `by_share`.
     below: BTreeMap<Account, (Standing, Turns)>,
     by_share: BTreeSet<(Standing, Account)>,
-    /// Only on the lowest level.
+    /// The waiting jobs. Only nodes of the lowest level have any.
     jobs: BTreeSet<Item>,
 }
 
@@ -34,7 +35,8 @@ impl Turns {
 
     /// Removes the next job.
     pub(super) fn take(&mut self, shares: &Shares<'_>) -> Option<Item> {
-        // No share shrinks within a walk, so only the first account needs to be up to date.
+        // Sort keys may be stale, but shares only grow during a walk. So re-sort the first account until its key is
+        // current: then it is the true minimum.
         while let Some(&(known, account)) = self.by_share.first() {
             if known == shares.standing(account, known.first) {
                 return self.change(shares, account, |below| below.take(shares));
@@ -44,12 +46,15 @@ impl Turns {
         self.jobs.pop_first()
     }
 
-    /// Changes what is below an account, and sorts the account anew.
+    /// Applies `change` to a child account's subtree, and re-sorts the account.
     fn change<T>(&mut self, shares: &Shares<'_>, account: Account, change: impl FnOnce(&mut Self) -> T) -> T {
-        let mut below = self.below.remove(&account).map_or_else(Self::default, |(standing, below)| {
-            self.by_share.remove(&(standing, account));
-            below
-        });
+        let mut below = match self.below.remove(&account) {
+            Some((standing, below)) => {
+                self.by_share.remove(&(standing, account));
+                below
+            }
+            None => Self::default(),
+        };
         let result = change(&mut below);
         if let Some(first) = below.first() {
             let standing = shares.standing(account, first);

@@ -1,8 +1,9 @@
-//! The recent usage of queues, users and teams, for fair share ([`super::shares`]). It lives in the leader's memory. In each term, when
-//! the first weight is set and when the half-life changes, it starts from the daily sums ([`hodei_state::usage`]).
+//! The recent usage of queues, users and teams, for fair share ([`super::shares`]). It lives in the leader's memory. It
+//! is initialized from the replicated daily totals ([`hodei_state::usage`]) after an election, when the first weight is
+//! set, and when the half-life changes.
 //!
-//! Usage is the part of the workers that an account has, summed over time, and it halves with each half-life. An account is written only
-//! when its part changes. In between, its value follows from the time.
+//! Usage is the fraction of the cluster that an account uses, integrated over time with exponential decay. An account
+//! is updated only when its fraction changes. In between, its usage is computed from the elapsed time.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +18,14 @@ use hodei_state::{
 };
 use imbl::OrdMap;
 
-/// The whole of a resource.
+/// The fixed-point fraction that means all of a resource.
 pub(super) const WHOLE: u128 = 1_000_000_000;
-/// Usage is forgotten after so many half-lives. Less than a thousandth is left of it then.
+/// Usage is dropped after this many half-lives, when less than a thousandth of it is left.
 const REMEMBERED_HALF_LIVES: u64 = 10;
-/// 1 as a fixed-point number.
+/// 1 as a fixed-point decay factor.
 const ONE: u128 = 1 << 48;
 
-/// What usage is summed by.
+/// An entity whose usage is tracked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Account {
     Group(Group),
@@ -36,12 +37,12 @@ pub(super) enum Account {
     NoUser,
 }
 
-/// See the module. A clone costs O(1).
+/// The decaying usage of all accounts. A clone costs O(1).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RecentUsage {
-    /// Each account's usage when its part last changed, and when that was.
+    /// Each account's usage at the last change of its fraction, with the time of that change.
     accounts: OrdMap<Account, (u128, Mono)>,
-    /// The part that each account has had since. There are no entries with 0.
+    /// The fraction of the cluster that each account uses now. Idle accounts have no entry.
     parts: OrdMap<Account, u128>,
     half_life: HalfLife,
     expire_at: Mono,
@@ -49,18 +50,21 @@ pub(crate) struct RecentUsage {
 }
 
 impl RecentUsage {
-    /// Starts from the daily sums, as if each was spread evenly over its day. Does nothing the second time, or while there is no worker
-    /// to compare them with.
+    /// Initializes the usage from the daily totals, unless that is already done. It does nothing while there is no
+    /// worker, because usage is relative to the cluster's capacity.
     pub(super) fn start(&mut self, state: &State, now: Now, accounts_of: impl Fn(Payer) -> Vec<Account>) {
         let half_life = HalfLife(state.half_life_ms());
         if self.half_life != half_life {
             *self = Self { half_life, ..Self::default() };
         }
+
         let Some(clock) = state.usage_clock().filter(|_| !self.has_started) else { return };
         let all = state.known_workers().fold(Capacity::default(), |all, worker| all.plus(&worker.capacity));
         let wall = clock.wall_time(now.stamp);
         let Some(ledger) = (all.slots > 0).then(|| state.ledger(wall)).flatten() else { return };
         self.has_started = true;
+
+        // Sum the ledger by account and day.
         let first_day = day_of(WallTime(wall.0.saturating_sub(half_life.remembered_ms())));
         let mut sums = BTreeMap::<_, Amounts>::new();
         for (day, row) in ledger.rows(first_day..=day_of(wall)) {
@@ -74,27 +78,34 @@ impl RecentUsage {
                 *sum = sum.plus(row.used);
             }
         }
+
+        // Assume that each sum was spread evenly over its day, and take the fraction of the dominant resource.
         for ((account, day), used) in sums {
             let from = start_of(day).max(clock.since);
             let to = start_of(day).plus(DAY_MS).min(wall);
             let possible = Amounts::rate(&all).times(to.0.saturating_sub(from.0));
-            let part = |it: Measure| used.of(it).saturating_mul(WHOLE).checked_div(possible.of(it)).unwrap_or_default();
+            let part = |measure: Measure| {
+                used.of(measure).saturating_mul(WHOLE).checked_div(possible.of(measure)).unwrap_or_default()
+            };
             let part = Measure::ALL.into_iter().map(part).max().unwrap_or_default().min(WHOLE);
+
+            // Integrate that constant fraction over the day, with the decay up to now.
             let left = half_life.decay(wall.0 - to.0).saturating_sub(half_life.decay(wall.0.saturating_sub(from.0)));
             let usage = self.of(account, now.mono) + part * half_life.mean_life_ms() * left / ONE;
             self.accounts.insert(account, (usage, now.mono));
         }
     }
 
-    /// The usage of an account: its part times milliseconds.
+    /// The usage of an account, in fractions of the cluster times milliseconds.
     pub(super) fn of(&self, account: Account, now: Mono) -> u128 {
         let Some((usage, since)) = self.accounts.get(&account) else { return 0 };
+        // The usage moves exponentially from its recorded value towards the steady state of the current fraction.
         let left = self.half_life.decay(now.0.saturating_sub(since.0));
         let steady = self.parts.get(&account).map_or(0, |part| part * self.half_life.mean_life_ms());
         (usage * left + steady * (ONE - left)) / ONE
     }
 
-    /// For how long an account has had nothing.
+    /// How long an account has been idle.
     pub(super) fn idle_ms(&self, account: Account, now: Mono) -> u64 {
         match self.accounts.get(&account) {
             Some(_) if self.parts.contains_key(&account) => 0,
@@ -103,7 +114,7 @@ impl RecentUsage {
         }
     }
 
-    /// Records the parts that accounts have from now on. All other accounts have none.
+    /// Records the fraction that each account uses from now on. Accounts that are not listed become idle.
     pub(super) fn record(&mut self, parts: &BTreeMap<Account, u128>, now: Mono) {
         let ended = self.parts.keys().filter(|account| !parts.contains_key(account));
         let changed = parts.keys().filter(|account| self.parts.get(*account) != parts.get(*account));
@@ -114,6 +125,8 @@ impl RecentUsage {
                 None => self.parts.remove(&account),
             };
         }
+
+        // Once per half-life, drop the accounts that have long been idle.
         if now >= self.expire_at {
             self.expire_at = now.plus(self.half_life.0);
             let remembered_ms = self.half_life.remembered_ms();
@@ -125,12 +138,12 @@ impl RecentUsage {
     }
 }
 
-/// In milliseconds. It is 0 only before the start.
+/// The half-life of usage, in milliseconds. It is 0 only before initialization.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct HalfLife(u64);
 
 impl HalfLife {
-    /// The half-life divided by ln 2. A constant part adds up to this many milliseconds of it.
+    /// The half-life divided by ln 2. Under constant load, usage converges to the fraction times this value.
     fn mean_life_ms(self) -> u128 {
         u128::from(self.0) * 1_000_000 / 693_147
     }
@@ -139,9 +152,10 @@ impl HalfLife {
         self.0.saturating_mul(REMEMBERED_HALF_LIVES)
     }
 
-    /// What is left of [`ONE`] after some time.
+    /// The decay factor after `elapsed_ms`, as a fraction of [`ONE`].
     fn decay(self, elapsed_ms: u64) -> u128 {
-        // The Taylor series of e^x. x is below ln 2, so the terms reach zero soon.
+        // Compute e^x by its Taylor series, for the time beyond whole half-lives. x is below ln 2, so it converges
+        // fast.
         let x = u128::from(elapsed_ms % self.0) * ONE / self.mean_life_ms();
         let mut growth = 0;
         let mut term = ONE;
@@ -151,6 +165,8 @@ impl HalfLife {
             n += 1;
             term = term * x / (ONE * n);
         }
+
+        // Invert to get e^-x, and halve once for each whole half-life.
         (ONE * ONE / growth) >> (elapsed_ms / self.0).min(64)
     }
 }

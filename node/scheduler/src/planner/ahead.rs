@@ -1,16 +1,16 @@
 //! Assigns short jobs before their worker has a free slot, so that it never waits for the scheduler.
 //!
 //! Between the end of a job and the start of the next one on the same slot lie two log entries and several messages.
-//! For a job that takes a millisecond, that is most of the time. So a worker that has just ended many jobs gets as many
-//! more as it ended within the last 100 ms, beyond those that it has room for. They start there one after the other.
+//! For a job that takes a millisecond, that is most of the time. So a full worker gets as many extra jobs as it has
+//! finished in the last 100 ms. They queue in its agent, and start as slots become free.
 //!
-//! - A worker whose jobs take long ends few, and gets none ahead.
-//! - All attempts of the worker ask for the same. Otherwise small jobs could keep a large one from ever getting room.
-//! - The order of the queue holds: if the next job asks for something else and the worker could run it, the worker gets
-//!   nothing ahead until that job has its place.
-//! - An agent gives back what it could not start within a second.
+//! - A worker with long jobs finishes few, and gets none ahead.
+//! - All attempts of the worker must request the same resources. Otherwise small jobs could starve a large one.
+//! - Queue order is kept: if the worker could run the next job but that job requests other resources, the worker gets
+//!   nothing ahead until that job is placed.
+//! - An agent returns the attempts that it could not start within a second.
 //!
-//! Such an attempt has a lease and a fence like any other. If its worker dies, it is lost when the lease has run out.
+//! Such an attempt has a lease and a fence like any other. If its worker dies, it is lost when the lease expires.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,34 +33,36 @@ use super::{
 };
 use crate::{demand::Demand, memory::LeaderMemory};
 
-/// A worker that ended fewer jobs than this gets none ahead.
+/// A worker must have finished this many short jobs recently to get jobs ahead.
 const MANY: u32 = 2;
-/// Most classes of jobs per call that are considered in vain.
+/// A call stops after this many classes for which it has assigned nothing.
 const MAX_MISSES: u32 = 64;
 
 /// From this feature level on, every member reads [`Command::AssignAhead`].
 const LEVEL: u32 = 2;
 
-/// A worker that ends many short jobs, and therefore gets more of them ahead.
+/// A worker that finishes many short jobs, and therefore gets more of them ahead.
 struct FastWorker<'a> {
     candidate: Candidate<'a>,
-    /// What each of its attempts asks for, and each that it has just ended.
+    /// The resources that each of its live and recently finished attempts requests.
     each: Capacity,
-    /// How many more it gets.
-    more: u32,
+    /// How many more jobs it may get ahead.
+    remaining: u32,
 }
 
-/// Assigns jobs ahead. `placed`: the jobs that the plan has placed, for which it makes room, or for which it waits.
+/// Assigns jobs ahead, in queue order. Skips the jobs in `placed`, which the plan has already handled.
 pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
     let Context { state, memory, now } = cx;
     let mut commands = Vec::new();
     if state.feature_level() < LEVEL {
         return commands;
     }
+
     let mut workers: BTreeMap<WorkerId, FastWorker<'_>> = memory
         .short_jobs()
         .filter_map(|(worker, ended)| Some((*worker, fast_worker(state, memory, now, state.worker(*worker)?, *ended)?)))
         .collect();
+
     let mut misses = 0;
     let mut walk = state.indexes().queue.walk();
     while !workers.is_empty() && misses < MAX_MISSES {
@@ -74,11 +76,14 @@ pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
         if memory.awaits_source(state, job.id) || (demand.machines > 1 && !has_workers(cx, &demand)) {
             continue;
         }
+
+        // Jobs with limits, gangs and exclusive jobs are never assigned ahead, but later jobs must not overtake them.
         let is_limited = state.limits_on(job).next().is_some() || demand.machines > 1 || demand.footprint.is_exclusive;
         if is_limited && state.full_limit(job).is_some() {
-            // It has to wait for others of its kind, whichever worker has room.
+            // This job could not start on a free worker either, so overtaking it does no harm.
             continue;
         }
+
         let before = commands.len();
         let tasks = state.array(job.id).map_or(1, Array::startable) as usize;
         commands.extend(iter::from_fn(|| assign(state, &mut workers, job, &demand, is_limited)).take(tasks));
@@ -91,6 +96,7 @@ pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
     commands
 }
 
+/// Returns the worker if it qualifies for jobs ahead: it is full of equal short jobs, and its agent can queue more.
 fn fast_worker<'a>(
     state: &'a State,
     memory: &LeaderMemory,
@@ -99,22 +105,27 @@ fn fast_worker<'a>(
     short_jobs: ShortJobs,
 ) -> Option<FastWorker<'a>> {
     let ended = Some(short_jobs.recent(now.mono)).filter(|ended| *ended >= MANY)?;
-    let ahead = worker.used.slots.saturating_sub(worker.capacity.slots);
-    let more = ended.min(MAX_AHEAD).min(memory.waiting_room(worker)).checked_sub(ahead).filter(|more| *more > 0)?;
-    let each = share(&worker.used).filter(|each| *each == short_jobs.each)?;
+    let queued = worker.used.slots.saturating_sub(worker.capacity.slots);
+    let max_queued = ended.min(MAX_AHEAD).min(memory.waiting_room(worker));
+    let remaining = max_queued.checked_sub(queued).filter(|remaining| *remaining > 0)?;
+
+    let each = split_evenly(&worker.used).filter(|each| *each == short_jobs.each)?;
+
     if worker.free().holds(&each) || !memory.may_take_jobs(state, worker) || state.is_held_exclusively(worker.id) {
         return None;
     }
+
     let candidate = Candidate::new(state, worker, &state.weights(), Some(memory), now);
-    Some(FastWorker { candidate, each, more })
+    Some(FastWorker { candidate, each, remaining })
 }
 
-/// What each attempt has, if all have the same.
-fn share(used: &Capacity) -> Option<Capacity> {
+/// Divides a worker's used capacity by its number of attempts. Returns `None` if it does not divide evenly.
+fn split_evenly(used: &Capacity) -> Option<Capacity> {
     let slots = u64::from(used.slots);
     if slots == 0 {
         return None;
     }
+
     let even = [used.cpu_millis, used.memory_mb, used.storage_mb, used.gpu.into()].iter().all(|all| all % slots == 0);
     even.then(|| Capacity {
         slots: 1,
@@ -125,8 +136,8 @@ fn share(used: &Capacity) -> Option<Capacity> {
     })
 }
 
-/// Assigns a job to one of the workers. If none takes it, those that could run it get nothing more. A gang, an exclusive job
-/// or a job with limits never gets a worker ahead.
+/// Assigns a job ahead to the first worker that can take it. Removes the workers that may get no further jobs from
+/// `workers`.
 fn assign(
     state: &State,
     workers: &mut BTreeMap<WorkerId, FastWorker<'_>>,
@@ -136,6 +147,7 @@ fn assign(
 ) -> Option<Command> {
     let spec = &demand.spec;
     let needed = demand.requested();
+
     let mut found = None;
     workers.retain(|_, fast| {
         let Candidate { worker, .. } = fast.candidate;
@@ -145,9 +157,12 @@ fn assign(
         if job.avoid == Some(worker.id) || demand.unfit.has(worker.id) {
             return true;
         }
+
+        // The worker could run the job. If it cannot take the job ahead, it must not take later jobs either.
         let Some(heartbeat) = fast.candidate.fresh(spec).filter(|_| needed == fast.each && !is_limited) else {
             return false;
         };
+
         let choice = Choice { candidates: 1, score: fast.candidate.score(&state.weights(), demand) };
         let attempt = job.attempt.saturating_add(1);
         let on = worker.session_ref();
@@ -156,8 +171,8 @@ fn assign(
             Some(_) => Command::StartTask { array: job.id, on, heartbeat, choice, ahead: true, more },
             None => Command::AssignAhead { job: job.id, attempt, on, heartbeat, choice, more },
         });
-        fast.more -= 1;
-        fast.more > 0
+        fast.remaining -= 1;
+        fast.remaining > 0
     });
     found
 }

@@ -1,18 +1,19 @@
-//! What the leader remembers, from one plan to the next, of the classes (`queue`) whose first job cannot start.
+//! What the leader remembers between plans about the classes whose first job cannot start.
 //!
 //! # Several limits
 //!
-//! A job collects its limits one after the other. While it waits for its first limit `a`, it reserves nothing.
-//! If `b` is full when `a` has a place, it keeps that place and waits for `b`. When all limits have a
-//! place, it keeps them and waits for a worker. If a job ahead takes a limit from it, it begins again with that limit.
+//! A job **collects** its limits one after the other. While it waits for its first limit `a`, it reserves nothing. If
+//! `b` is full when `a` has a free slot, the job reserves that slot and waits for `b`. When all limits have a slot, the
+//! job reserves them all and waits for a worker. If a job ahead takes one of its limits, it starts over with that
+//! limit.
 //!
-//! Each resource of a limit counts as a limit of its own. A job that needs several GPUs of one reserves them already while it waits,
-//! because smaller jobs would take them one by one.
+//! Each resource of a limit counts as a separate limit. A job that needs several GPUs of a quota reserves them even
+//! while it waits for that quota, because smaller jobs would otherwise take them one by one.
 //!
 //! # Long queues
 //!
-//! A plan that has looked at too many workers ends early. The next ones pass over the classes that found no room, until
-//! one plan has reached the end of the queue.
+//! A plan that exceeds its work budget ends early. The following plans **pass over** the classes that did not fit,
+//! until one plan reaches the end of the queue.
 
 use std::collections::BTreeSet;
 
@@ -25,36 +26,37 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::order::Item;
 
-/// How long an earlier array that runs few tasks at a time goes before a job that cannot start.
+/// How long a job must be blocked before its reservation also binds earlier arrays that are at their `--max-parallel`.
 const CAPPED_ARRAY_PERIOD_MS: u64 = 60_000;
-/// How long a firm reservation keeps its workers at least, before it chooses again.
+/// The minimum time for which a firm reservation keeps its workers before it chooses again.
 const MIN_HOLD_PERIOD_MS: u64 = 60_000;
-/// How long it is remembered that no worker can run a job, or that a pool will make one.
+/// How long a job's [`Supply`] is cached.
 const SUPPLY_CHECK_INTERVAL_MS: u64 = 2_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Blocked {
     waiting: OrdMap<Class, Waiting>,
-    /// Classes that found no room in plans that ended early.
+    /// Classes that did not fit in plans that ended early.
     passed_over: OrdSet<Class>,
 }
 
 /// Why a job cannot start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Obstacle {
-    /// Its limits allow it, but no worker has room.
+    /// The job's limits allow it to start, but no worker has enough free capacity.
     Capacity,
-    /// These limits have no place for it.
+    /// These limits are too full for the job.
     Limits(Vec<LimitKey>),
-    /// A job ahead has just taken the last place of this limit, or a pipeline holds or claims it.
+    /// A job ahead has just taken the rest of this limit, or a pipeline holds or claims the limit.
     Overtaken(LimitKey),
 }
 
 /// Where a waiting job will get its workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Supply {
-    /// Among those that exist.
+    /// Existing workers can run the job once they have free capacity.
     Workers,
+    /// A pool is provisioning a worker, or can do so now.
     Pool,
 }
 
@@ -63,14 +65,16 @@ pub(crate) enum Supply {
 pub(crate) struct Waiting {
     order: Order,
     blocked_at: Mono,
-    /// The limits that it has collected. It waits for the last one, unless it `needs_capacity`.
+    /// The limits that the job has collected. It still waits for the last one, unless `needs_capacity` is set.
     pub(crate) limits: Vec<LimitKey>,
     pub(crate) needs_capacity: bool,
-    /// Its supply, and until when that is not checked again.
-    supply: (Option<Supply>, Mono),
-    /// The age of its reservation: attempts that were assigned until then are older. It stays while other jobs go first.
+    /// The cached supply, which is valid until `supply_expires_at`.
+    supply: Option<Supply>,
+    supply_expires_at: Mono,
+    /// Attempts that were assigned up to this time count as older than the job's reservation. It is not reset when
+    /// other jobs go first.
     pub(crate) since: Option<Millis>,
-    /// The workers that its firm reservation keeps, and until when.
+    /// The workers that the job's firm reservation keeps until `hold_until`.
     pub(crate) workers: Vec<WorkerId>,
     hold_until: Mono,
 }
@@ -82,42 +86,48 @@ impl Waiting {
             blocked_at: now,
             limits: Vec::new(),
             needs_capacity: false,
-            supply: (None, now),
+            supply: None,
+            supply_expires_at: now,
             since: None,
             workers: Vec::new(),
             hold_until: now,
         }
     }
 
-    fn meet(&mut self, obstacle: &Obstacle) {
+    fn record(&mut self, obstacle: &Obstacle) {
         match obstacle {
             Obstacle::Capacity => {}
+            // If a collected limit is full, go back to waiting for it. Otherwise start collecting the next limit.
             Obstacle::Limits(full) => match self.limits.iter().position(|limit| full.contains(limit)) {
                 Some(at) => self.limits.truncate(at + 1),
                 None => self.limits.extend(full.first()),
             },
             Obstacle::Overtaken(limit) => self.limits = vec![*limit],
         }
+
         self.needs_capacity = *obstacle == Obstacle::Capacity;
         if !self.needs_capacity {
             self.workers.clear();
         }
     }
 
-    /// The supply as it was lately, or as `check` finds it now.
+    /// Returns the cached supply, and refreshes it with `check` if it has expired.
     pub(crate) fn supply(&mut self, now: Mono, check: impl FnOnce() -> Option<Supply>) -> Option<Supply> {
-        if now >= self.supply.1 {
-            self.supply = (check(), now.plus(SUPPLY_CHECK_INTERVAL_MS));
+        if now >= self.supply_expires_at {
+            self.supply = check();
+            self.supply_expires_at = now.plus(SUPPLY_CHECK_INTERVAL_MS);
         }
-        self.supply.0
+        self.supply
     }
 
     pub(crate) fn holds_workers(&self, now: Mono) -> bool {
         now < self.hold_until
     }
 
-    /// Keeps these workers to the end of the hold period, or begins the next period. That lasts as long as the job has waited, so
-    /// periods double: a job gets away from an attempt that never ends, and still gets a worker if all attempts are long.
+    /// Keeps these workers for the current hold period, or starts a new period if that has ended.
+    ///
+    /// A period lasts as long as the job has waited so far, so periods double. The job can thus leave a worker whose
+    /// attempt never ends, but eventually stays long enough to outlast long attempts.
     pub(crate) fn hold_workers(&mut self, workers: Vec<WorkerId>, now: Mono) {
         self.workers = workers;
         if !self.holds_workers(now) {
@@ -131,7 +141,7 @@ impl Waiting {
 }
 
 impl Blocked {
-    /// Whether the class found no room in the plans before this one, which ended early.
+    /// Whether this plan skips the class, because it did not fit in a previous plan that ended early.
     pub(crate) fn is_passed_over(&self, class: Class) -> bool {
         self.passed_over.contains(&class)
     }
@@ -140,35 +150,35 @@ impl Blocked {
         self.waiting.get(&class).filter(|waiting| waiting.order == order).cloned()
     }
 
-    /// What is known of the first job of a class, which meets an obstacle now. Pass it to [`Blocked::put`].
+    /// Returns a copy of the job's record, updated with the obstacle. Store it with [`Blocked::put`].
     pub(crate) fn meet(&self, item: Item, obstacle: &Obstacle, now: Mono) -> Waiting {
         let mut waiting = self.get(item).unwrap_or_else(|| Waiting::new(item.0, now));
-        waiting.meet(obstacle);
+        waiting.record(obstacle);
         waiting
     }
 
     pub(crate) fn put(&mut self, (_, class): Item, waiting: Waiting) {
-        // A write copies nodes that the map shares with the leader's memory.
+        // Avoid needless writes: each one copies tree nodes that the map shares with the leader's memory.
         if self.waiting.get(&class) != Some(&waiting) {
             self.waiting.insert(class, waiting);
         }
     }
 
-    /// Forgets a job that starts. An array keeps its place in the queue, but its next task begins to wait anew.
+    /// Drops the record of a job that starts. An array stays in the queue, but its next task gets a fresh record.
     pub(crate) fn started(&mut self, (order, class): Item) {
         if self.waiting.get(&class).is_some_and(|waiting| waiting.order == order) {
             self.waiting.remove(&class);
         }
     }
 
-    /// What the next plan has to know. `misfits`: the classes that found no room. `early`: the plan did not reach the
-    /// end of the queue.
-    pub(crate) fn after(mut self, queue: &Queue, misfits: BTreeSet<Class>, early: bool) -> Self {
-        // Entries of jobs that have left the queue do no harm. Removing them in bulk costs O(log n) for each.
+    /// Prepares the records for the next plan. `misfits` are the classes that did not fit in this one.
+    pub(crate) fn for_next_plan(mut self, queue: &Queue, misfits: BTreeSet<Class>, early: bool) -> Self {
+        // Records of jobs that have left the queue are harmless, so prune them in bulk, at amortized O(log n) each.
         if self.waiting.len() > 2 * queue.heads().len() {
             let waits = |(class, waiting): &(Class, Waiting)| queue.head(*class) == Some(waiting.order);
             self.waiting = self.waiting.into_iter().filter(waits).collect();
         }
+
         if early {
             self.passed_over.extend(misfits);
         } else {

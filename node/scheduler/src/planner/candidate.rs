@@ -15,8 +15,9 @@ use crate::{
     memory::LeaderMemory,
 };
 
-/// The highest value of a criterion.
+/// The maximum value of a scoring criterion.
 const FULL: u64 = 1_000;
+
 /// A worker, with the capacity that this plan has not assigned yet.
 pub(crate) struct Candidate<'a> {
     pub(crate) worker: &'a Worker,
@@ -43,6 +44,7 @@ impl<'a> Candidate<'a> {
         let on = worker.session_ref();
         let usage = memory.and_then(|memory| memory.usage(on));
         let tenancy = state.tenancy(worker);
+
         Self {
             worker,
             purpose: Purpose::of(state, worker.id),
@@ -76,9 +78,10 @@ impl<'a> Candidate<'a> {
     }
 }
 
-/// The criteria that do not depend on the job: load, reliability, and the affinity of a team's jobs, which alone suit its worker.
+/// Scores the criteria that do not depend on the job: load, reliability and team affinity.
 fn own_score(weights: &Weights, worker: &Worker, tenancy: &Tenancy, usage: Option<Usage>) -> Score {
     let load = usage.map_or(FULL / 2, |usage| FULL - busy(usage, &worker.capacity));
+    // Only a team's jobs can use its workers, so they should prefer them regardless of packing, spread and load.
     let outweighing = weighted(weights.bin_packing + weights.spread + weights.load, FULL) + 1;
     Score {
         affinity: if matches!(tenancy, Tenancy::Team { .. }) { outweighing } else { 0 },
@@ -97,9 +100,11 @@ fn busy(usage: Usage, capacity: &Capacity) -> u64 {
 fn score(weights: &Weights, own_score: Score, worker: &Worker, free: &Capacity, demand: &Demand) -> Score {
     let needed = &demand.needed_on(worker);
     let affinity = fit::affinity(fit::preferences(&demand.spec), worker) * i64::from(weights.affinity);
-    // The job could take the slot or the memory without which the GPU is of no use.
+
+    // Penalize a job without GPUs on a worker with free GPUs: it could take the slot or memory that a GPU job needs.
     let blocks_gpu = demand.requested().gpu == 0 && free.gpu > 0;
     let packed = |weight, value| if blocks_gpu { -weighted(weight, FULL - value / 2) } else { weighted(weight, value) };
+
     Score {
         bin_packing: packed(weights.bin_packing, filled(&worker.capacity, &free.minus(needed))),
         spread: packed(weights.spread, share(u64::from(free.slots), u64::from(worker.capacity.slots))),
@@ -117,6 +122,7 @@ fn filled(capacity: &Capacity, left: &Capacity) -> u64 {
         (left.storage_mb, capacity.storage_mb),
         (u64::from(left.gpu), u64::from(capacity.gpu)),
     ];
+
     let offered = offers.iter().filter(|(_, all)| *all > 0);
     let (sum, count) = offered.fold((0, 0), |(sum, count), (left, all)| (sum + FULL - share(*left, *all), count + 1));
     u64::checked_div(sum, count).unwrap_or(0)

@@ -1,4 +1,4 @@
-//! What a plan has decided so far. The state does not show it yet, so limits and forecasts add it.
+//! The decisions of the current plan. They are not in the state yet, so limit checks and forecasts must add them.
 
 use std::collections::BTreeMap;
 
@@ -30,11 +30,11 @@ pub(crate) struct Started {
 #[derive(Default)]
 pub(crate) struct Decisions {
     pub(super) commands: Vec<Command>,
-    /// What the plan starts, by what limits count.
+    /// How much of each limit the plan's new attempts use.
     pub(super) limits: Planned,
-    /// How many tasks of each array it starts. A gang's round counts as one.
+    /// How many tasks of each array the plan starts. A gang's round counts as one.
     tasks: BTreeMap<JobId, u32>,
-    /// By worker, and then in order.
+    /// The plan's new attempts, keyed by worker and sequence number.
     started: BTreeMap<(WorkerId, usize), Started>,
 }
 
@@ -62,7 +62,7 @@ impl Decisions {
         self.started.range((worker, 0)..=(worker, usize::MAX)).map(|(_, started)| started)
     }
 
-    /// Counts a job that is about to start on these workers, each with what the job holds there.
+    /// Records that a job is about to start. `workers` lists each of its workers with the capacity that it uses there.
     pub(super) fn count(&mut self, cx: Context<'_>, request: &Request<'_>, workers: &[(WorkerId, Capacity)]) {
         let Request { job, rank, .. } = request;
         self.limits.add(cx.state, job, 1);
@@ -89,7 +89,7 @@ impl Decisions {
         self.commands.push(Command::StartRound { gang, round: state.next_round(gang), members, more: More::default() });
     }
 
-    /// The jobs that the plan assigns, or for which it makes room.
+    /// The jobs that the plan assigns, or for which it preempts.
     pub(super) fn jobs(&self) -> impl Iterator<Item = JobId> {
         self.commands.iter().filter_map(subject)
     }

@@ -1,4 +1,4 @@
-//! What the plan does besides placing jobs: commands for what has become due, and when to plan again.
+//! Completes a plan after the walk: adds the commands for deadlines that have passed, and decides when to plan again.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use super::{Plan, Planner, ahead, decisions::MAX_COMMANDS, preemption::preempts_
 
 /// Maximum number of arrays per call whose tasks are cancelled.
 const MAX_STOPPING: usize = 4;
-/// Maximum number of jobs per call that end because they have not started in time.
+/// Maximum number of jobs per call that fail because they have missed their start deadline.
 const MAX_LATE: usize = 1_000;
 /// How soon to plan again while jobs wait for a heartbeat, unless something else triggers a plan earlier.
 const REPLAN_INTERVAL_MS: u64 = 1_000;
@@ -35,7 +35,7 @@ impl Planner<'_> {
         over.take(MAX_COMMANDS).map(|&(_, worker)| Command::SetAsideOver { worker }).collect()
     }
 
-    /// The command for jobs that had to start by now, and that this plan does not start either.
+    /// The command that fails the jobs that have missed their start deadline, unless this plan starts them.
     fn too_late(&self) -> Option<Command> {
         let late = self.cx.state.indexes().start_by.iter().take_while(|(by, _)| *by <= self.cx.now.stamp);
         let late: Vec<JobId> =
@@ -43,40 +43,46 @@ impl Planner<'_> {
         if late.is_empty() {
             return None;
         }
+
         let placed = self.placed();
-        // Once attempts are stopped for a job, it gets their capacity.
+        // A job for which attempts are being preempted counts as starting, because it gets their capacity.
         let starts = |job: &JobId| placed.contains(job) || preempts_for(self.cx.state, *job);
-        // A mistyped command fails with its own reason.
+        // A job that waits for a start check should fail with the real cause, such as a mistyped command.
         let is_checked = |job: &JobId| {
             let demand = self.cx.state.declined(*job).and_then(|(job, ..)| self.cx.memory.demand(self.cx.state, job));
             demand.is_some_and(|demand| demand.unfit.withholds)
         };
+
         let jobs: Vec<_> = late.into_iter().filter(|job| !starts(job) && !is_checked(job)).collect();
         let more = More::default().with(Command::TOO_LATE, &true);
         (!jobs.is_empty()).then_some(Command::FailJobs { jobs, message: String::new(), more })
     }
 
-    /// The jobs that the plan assigns, for which it makes room, or that wait for a better worker.
+    /// The jobs that the plan assigns, for which it preempts, or that wait for a better worker.
     fn placed(&self) -> BTreeSet<JobId> {
         self.decisions.jobs().chain(self.fleet.heartbeats.awaiting_better.iter().copied()).collect()
     }
 
-    /// Assigns further jobs ahead, to workers that end many. With weights, the next turn is known only when a job has ended.
+    /// Assigns further jobs [`ahead`]. Fair share disables this, because its order depends on which job finishes next.
     fn assign_ahead(&self) -> Vec<Command> {
-        let has_room = self.decisions.commands.len() < MAX_COMMANDS && self.cx.memory.attempt_cap.is_none();
-        if has_room && self.order.shares().is_none() { ahead::plan(self.cx, &self.placed()) } else { Vec::new() }
+        let may_assign = self.decisions.commands.len() < MAX_COMMANDS && self.cx.memory.attempt_cap.is_none();
+        if may_assign && self.order.shares().is_none() { ahead::plan(self.cx, &self.placed()) } else { Vec::new() }
     }
 
     pub(super) fn finish(mut self) -> Plan {
         let state = self.cx.state;
         let early = self.is_tired() && !self.skipped.classes.is_empty();
-        // The next plan needs these reservations before it reaches their jobs.
+
+        // Settle the claims that the next plan must respect before it reaches their jobs: those of the classes that it
+        // will pass over, and those that bind earlier arrays.
         if early || self.waitlist.has_claims_on_arrays() {
             self.waitlist.settle(&self.decisions);
         }
+
         let admitted = self.admitted_pipelines();
         self.decisions.commands.extend(self.assign_ahead());
         let too_late = self.too_late();
+
         let mut commands = std::mem::take(&mut self.decisions.commands);
         commands.extend(too_late);
         commands.extend(self.overdue_drains());
@@ -84,35 +90,42 @@ impl Planner<'_> {
         let stopping = state.indexes().stopping.iter().take(MAX_STOPPING);
         commands.extend(stopping.map(|array| Command::CancelTasks { array: *array, more: More::default() }));
         commands.extend(self.unfinished_replacement());
+
         if !admitted.is_empty() {
             commands.push(Command::SettleNeeds { more: More::default().with(Command::ADMIT, &admitted) });
         } else if state.is_unsettled() {
             commands.push(Command::SettleNeeds { more: More::default() });
         }
+
         Plan {
             wake_at: self.wake_at(early),
             commands,
             ask_heartbeat: self.fleet.heartbeats.asked.into_iter().collect(),
             awaiting_better: self.fleet.heartbeats.awaiting_better,
-            blocked: self.waitlist.blocked.after(&state.indexes().queue, self.skipped.classes, early),
+            blocked: self.waitlist.blocked.for_next_plan(&state.indexes().queue, self.skipped.classes, early),
             reservations: self.waitlist.reserved.into_list(),
             recent_usage: self.order.into_usage(),
         }
     }
 
-    /// When to plan again. `early`: this plan has not reached the end of the queue.
+    /// When to plan again: at the next deadline, or immediately if this plan ended early or released a reservation.
     fn wake_at(&self, early: bool) -> Option<Millis> {
         let indexes = self.cx.state.indexes();
         let now = self.cx.now;
         let soon = now.stamp.plus(1);
-        let drained = indexes.drains.range((soon, WorkerId(0))..).next().map(|&(due, _)| due);
-        let set_aside = indexes.set_aside.range((soon, WorkerId(0))..).next().map(|&(until, _)| until);
-        let next = indexes.backoff.range((soon, (0, 0))..).next().map(|&(until, _)| until);
-        let late = indexes.start_by.range((soon, JobId(0))..).next().map(|&(by, _)| by);
-        let ask_again = (!self.fleet.heartbeats.asked.is_empty()).then(|| now.stamp.plus(REPLAN_INTERVAL_MS));
-        let awaiting =
-            self.fleet.heartbeats.await_until.map(|until| now.stamp.plus(until.0.saturating_sub(now.mono.0)));
-        let go_on = (early || self.waitlist.has_released).then_some(now.stamp);
-        [next, late, ask_again, awaiting, drained, set_aside, go_on].into_iter().flatten().min()
+
+        let drain_deadline = indexes.drains.range((soon, WorkerId(0))..).next().map(|&(due, _)| due);
+        let set_aside_end = indexes.set_aside.range((soon, WorkerId(0))..).next().map(|&(until, _)| until);
+        let backoff_end = indexes.backoff.range((soon, (0, 0))..).next().map(|&(until, _)| until);
+        let start_deadline = indexes.start_by.range((soon, JobId(0))..).next().map(|&(by, _)| by);
+
+        let heartbeats = &self.fleet.heartbeats;
+        let ask_again = (!heartbeats.asked.is_empty()).then(|| now.stamp.plus(REPLAN_INTERVAL_MS));
+        let reply_deadline = heartbeats.await_until.map(|until| now.stamp.plus(until.0.saturating_sub(now.mono.0)));
+        let immediately = (early || self.waitlist.has_released).then_some(now.stamp);
+
+        let times =
+            [backoff_end, start_deadline, ask_again, reply_deadline, drain_deadline, set_aside_end, immediately];
+        times.into_iter().flatten().min()
     }
 }

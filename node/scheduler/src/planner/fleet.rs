@@ -1,13 +1,13 @@
 //! The workers that a plan can give to jobs, and the choice among them. For each job, the plan
 //!
-//! 1. filters the workers: by free capacity that is not reserved, by what the job demands (`demand`), and by a heartbeat that is recent
-//!    enough to base a lease on,
+//! 1. filters the workers: by free capacity that is not reserved, by what the job demands (`demand`), and by a
+//!    heartbeat that is recent enough to base a lease on,
 //! 2. takes the worker with the best score (`score`), and among equal scores the first. The worker on which the job has
 //!    just failed is taken only if the job fits on no other.
 //!
 //! If a worker's heartbeat is too old for the job's lease, the plan asks the worker for a new one. If this worker would
-//! score better than the best of the others, the job waits for it. Meanwhile, the job reserves room on both workers. It
-//! waits at most half a second after the request, and half a second in total (`LeaderMemory`). If the worker has not
+//! score better than the best of the others, the job waits for it. Meanwhile, the job holds capacity on both workers.
+//! It waits at most half a second after the request, and half a second in total (`LeaderMemory`). If the worker has not
 //! answered by then, no job waits for it until it sends a heartbeat again.
 //!
 //! A worker that lacks something, such as disk space, gets no jobs until its heartbeats report that it lacks nothing.
@@ -27,7 +27,7 @@ use crate::demand::{Demand, DemandKey};
 /// Maximum number of workers ranked per call, summed over all classes.
 const MAX_PROBES: usize = 200_000;
 
-/// The decision for one job. Numbers are places among the candidates.
+/// The decision for one job. Each `usize` is an index into [`Fleet::candidates`].
 pub(super) enum Placement {
     /// Assign the job to this candidate.
     On(usize, Assignment),
@@ -35,19 +35,23 @@ pub(super) enum Placement {
     Round(Vec<(usize, Assignment)>),
     /// The job waits for the better candidate to send a heartbeat. If it does not, the job goes to the other.
     AwaitBetter { better: usize, fallback: usize },
-    /// The job avoids the only worker that has room. Other jobs of its class may fit.
+    /// The job fits only on the worker that it avoids, and waits for another. Other jobs of its class may fit.
     Later,
-    /// Only workers that are unfit for this job have room. Other jobs of its class may fit.
+    /// Only workers that cannot start this job have free capacity. Other jobs of its class may fit.
     OnlyUnfit { hopeful: bool },
-    /// Neither this job nor any other of its class fits. `hopeful`: there is room if a worker sends a heartbeat again.
-    /// `reserved`: there is room, but it is reserved for others.
-    Nowhere { hopeful: bool, reserved: bool },
+    /// Neither this job nor any other of its class fits.
+    Nowhere {
+        /// Whether the job would fit on a worker that is expected to send a heartbeat soon.
+        hopeful: bool,
+        /// Whether only reservations for other jobs prevent the start.
+        reserved: bool,
+    },
 }
 
 impl Placement {
     pub(super) const NO_ROOM: Self = Self::Nowhere { hopeful: false, reserved: false };
 
-    /// Whether workers have room for the job, even if it may not use that.
+    /// Whether workers have enough free capacity for the job, even if the job may not use it.
     pub(super) fn has_room(&self) -> bool {
         !matches!(self, Self::Nowhere { reserved: false, .. })
     }
@@ -64,7 +68,7 @@ pub(super) struct Heartbeats {
     pub(super) asked: BTreeSet<WorkerId>,
     /// Jobs that could be assigned, but wait for a better worker.
     pub(super) awaiting_better: Vec<JobId>,
-    /// When the first of them stops waiting.
+    /// The earliest time at which a job in `awaiting_better` stops waiting.
     pub(super) await_until: Option<Mono>,
 }
 
@@ -75,12 +79,14 @@ pub(super) struct Fleet<'a> {
     pub(super) candidates: Vec<Candidate<'a>>,
     /// How many of the candidates still have a free slot.
     open: usize,
-    /// The largest amount of each resource that any candidate had free when the plan began. A job that needs more fits nowhere.
+    /// The largest amount of each resource that any candidate had free when the plan began. A job that needs more fits
+    /// nowhere.
     largest: Capacity,
     rankings: BTreeMap<DemandKey, Ranking>,
     /// The candidate of each assignment so far.
     assigned: Vec<usize>,
     pub(super) heartbeats: Heartbeats,
+    /// How many workers and attempts the plan has examined, for its work budget.
     pub(super) probes: usize,
 }
 
@@ -94,6 +100,7 @@ impl<'a> Fleet<'a> {
             .filter(|worker| memory.may_take_jobs(state, worker))
             .map(|worker| Candidate::new(state, worker, &weights, Some(memory), now))
             .collect();
+
         Self {
             cx,
             weights,
@@ -115,7 +122,7 @@ impl<'a> Fleet<'a> {
         self.probes >= MAX_PROBES
     }
 
-    /// What the plan has left of a worker.
+    /// A worker's free capacity after the plan's assignments so far.
     pub(super) fn free_on(&self, worker: &Worker) -> Capacity {
         let at = self.candidates.binary_search_by_key(&worker.id, |candidate| candidate.worker.id);
         at.map_or_else(|_| worker.free(), |at| self.candidates[at].free)
@@ -138,6 +145,7 @@ impl<'a> Fleet<'a> {
         if self.open == 0 || !self.largest.holds(&demand.requested()) {
             return Placement::NO_ROOM;
         }
+
         let ranking = self.ranked(demand, request.key);
         let placement = match demand.machines {
             1 => self.best_of(&ranking, request, reserved),
@@ -161,12 +169,16 @@ impl<'a> Fleet<'a> {
         }
     }
 
+    /// Chooses the worker for a job that needs only one.
     fn best_of(&mut self, ranking: &Ranking, request: &Request<'_>, reserved: &Reserved) -> Placement {
         let Request { job, demand, .. } = request;
+
+        // Take the best candidate, but keep the worker on which the job has just failed as a last resort.
         let mut on_avoided = None;
         for at in ranking.best() {
-            let assignment = self.takes(at, request, reserved).then(|| self.assignment(ranking, at, demand));
-            let Some(assignment) = assignment.flatten() else {
+            let assignment =
+                if self.can_take(at, request, reserved) { self.assignment(ranking, at, demand) } else { None };
+            let Some(assignment) = assignment else {
                 self.probes += 1;
                 continue;
             };
@@ -178,23 +190,26 @@ impl<'a> Fleet<'a> {
             }
             on_avoided = Some(Placement::On(at, assignment));
         }
+
+        // No other candidate can take the job now. Ask those whose heartbeat is too old for a new one.
         let stale = ranking.stale.iter().map(|at| self.candidates[*at].worker);
         self.heartbeats.asked.extend(stale.clone().map(|worker| worker.id));
         let hopeful = stale
             .filter(|worker| job.avoid != Some(worker.id) && !demand.unfit.has(worker.id))
             .any(|worker| self.cx.memory.may_answer(worker, &demand.spec, self.cx.now.mono));
+
         match on_avoided {
             Some(placement) if !hopeful => placement,
             Some(_) => Placement::Later,
             None if ranking.best().any(|at| demand.unfit.has(self.candidates[at].worker.id)) => {
                 Placement::OnlyUnfit { hopeful }
             }
-            // Each ranked worker has room, so only reservations keep the job from it.
+            // Every ranked worker has enough free capacity, so if there is one, a reservation is in the way.
             None => Placement::Nowhere { hopeful, reserved: ranking.best().next().is_some() },
         }
     }
 
-    /// `None`: the candidate's heartbeat is too old.
+    /// Builds the assignment to a candidate. Returns `None` if its heartbeat is too old.
     pub(super) fn assignment(&self, ranking: &Ranking, at: usize, demand: &Demand) -> Option<Assignment> {
         let candidate = &self.candidates[at];
         let heartbeat = candidate.fresh(&demand.spec)?;
@@ -202,11 +217,11 @@ impl<'a> Fleet<'a> {
         Some(Assignment { on: candidate.worker.session_ref(), heartbeat, choice })
     }
 
-    /// Whether the candidate fits this job, without the capacity that is reserved there for jobs before it.
-    pub(super) fn takes(&self, at: usize, Request { demand, rank, .. }: &Request<'_>, reserved: &Reserved) -> bool {
+    /// Whether the job suits the candidate, and fits beside the capacity that is reserved there for jobs ahead.
+    pub(super) fn can_take(&self, at: usize, Request { demand, rank, .. }: &Request<'_>, reserved: &Reserved) -> bool {
         let candidate = &self.candidates[at];
         let Candidate { worker, free, .. } = candidate;
-        // Different requirements may have the same hash, and then share a ranking. What fits one may not fit the other.
+        // Check `suits` again, because different requirements share a ranking if their hashes collide.
         candidate.suits(demand)
             && !demand.unfit.has(worker.id)
             && (reserved.is_empty() || reserved.left(worker.id, *free, *rank).holds(&demand.needed_on(worker)))
@@ -217,8 +232,9 @@ impl<'a> Fleet<'a> {
         let job = request.job;
         self.cx.memory.may_await_better_until(job.id, self.cx.now.mono)?;
         let serves =
-            |at: &usize| job.avoid != Some(self.candidates[*at].worker.id) && self.takes(*at, request, reserved);
+            |at: &usize| job.avoid != Some(self.candidates[*at].worker.id) && self.can_take(*at, request, reserved);
         let better = ranking.better(than).find(serves)?;
+
         // If this worker does not answer, the next one may. Ask all better workers at once.
         if self.heartbeats.asked.insert(self.candidates[better].worker.id) {
             self.heartbeats.asked.extend(ranking.better(than).map(|at| self.candidates[at].worker.id));
@@ -226,16 +242,18 @@ impl<'a> Fleet<'a> {
         Some(better)
     }
 
-    /// Takes room for the job on both candidates, so that it can go to either.
+    /// Holds capacity for the job on both candidates, so that the job can go to either.
     pub(super) fn await_better(&mut self, request: &Request<'_>, better: usize, fallback: usize) {
         let own_deadline = self.cx.memory.may_await_better_until(request.job.id, self.cx.now.mono);
         let deadlines = [self.heartbeats.await_until, self.candidates[better].awaited_until, own_deadline];
         self.heartbeats.await_until = deadlines.into_iter().flatten().min();
         self.heartbeats.awaiting_better.push(request.job.id);
+
         self.take(better, &request.demand);
         self.take(fallback, &request.demand);
     }
 
+    /// Deducts a job's footprint from a candidate's free capacity.
     pub(super) fn take(&mut self, at: usize, demand: &Demand) {
         let candidate = &mut self.candidates[at];
         candidate.free = candidate.free.minus(&demand.needed_on(candidate.worker));

@@ -1,7 +1,8 @@
-//! Places gangs ([`hodei_state::gang`]): on the best workers that have room now, all at once or not at all.
+//! Places gangs ([`hodei_state::gang`]) on the best workers that have free capacity, all members at once or none.
 //!
-//! A gang that waits is handled like a large job (`backfill`). Its one reservation covers all of its workers, and binds no holder
-//! of an earlier one. So two gangs never hold a part of what the other needs.
+//! A waiting gang is handled like a large job ([`super::backfill`]). A single reservation covers all of its workers,
+//! and never blocks a job with an earlier reservation. So two gangs cannot deadlock by each holding workers that the
+//! other needs.
 
 use hodei_state::fit;
 
@@ -18,16 +19,21 @@ impl Fleet<'_> {
         let machines = demand.machines;
         let with_room = ranking.best().count();
         self.probes += with_room;
+
         let worker = |at: usize| self.candidates[at].worker;
         let is_avoided = |at: &usize| job.avoid == Some(worker(*at).id);
-        let takes = |at: &usize| self.takes(*at, request, reserved);
-        let mut best: Vec<_> = ranking.best().filter(takes).take(machines + 1).collect();
+        let can_take = |at: &usize| self.can_take(*at, request, reserved);
+
+        // Select one spare candidate, which replaces the worker on which the gang has just failed.
+        let mut best: Vec<_> = ranking.best().filter(can_take).take(machines + 1).collect();
         best.sort_by_key(is_avoided);
         best.truncate(machines);
-        // Programs take the first name of a sorted list of hosts for that of rank 0.
+        // Order the ranks by address, because programs assume that the first host of a sorted list is rank 0.
         best.sort_by(|a, b| fit::order(worker(*a).address(), worker(*b).address()));
+
+        // Use the avoided worker only if no other suitable worker is about to send a heartbeat.
         let uses_avoided = best.iter().any(is_avoided);
-        let stale = ranking.stale.iter().filter(|at| !is_avoided(at) && takes(at));
+        let stale = ranking.stale.iter().filter(|at| !is_avoided(at) && can_take(at));
         let awaited =
             stale.filter(|at| self.cx.memory.may_answer(worker(**at), &demand.spec, self.cx.now.mono)).count();
         if best.len() == machines && !(uses_avoided && awaited > 0) {
@@ -36,12 +42,15 @@ impl Fleet<'_> {
                 return Placement::Round(members);
             }
         }
+
+        // The gang cannot start now. Ask the workers whose heartbeat is too old for a new one.
         let hopeful = best.len() + awaited >= machines;
         let has_unfit = ranking.best().any(|at| demand.unfit.has(worker(at).id));
         self.heartbeats.asked.extend(ranking.stale.iter().map(|at| self.candidates[*at].worker.id));
-        match has_unfit {
-            true => Placement::OnlyUnfit { hopeful },
-            false => Placement::Nowhere { hopeful, reserved: with_room >= machines },
+        if has_unfit {
+            Placement::OnlyUnfit { hopeful }
+        } else {
+            Placement::Nowhere { hopeful, reserved: with_room >= machines }
         }
     }
 }

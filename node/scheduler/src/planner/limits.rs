@@ -1,4 +1,4 @@
-//! Counts what a plan takes of the limits.
+//! Tracks how much of each limit a plan uses.
 
 use std::collections::BTreeMap;
 
@@ -8,32 +8,32 @@ use hodei_state::{
     limit::{Bound, LimitKey},
 };
 
-/// What the jobs take that a plan lets start.
+/// The amount of each limit that the jobs started by this plan use.
 #[derive(Debug, Default)]
 pub(crate) struct Planned(BTreeMap<LimitKey, u64>);
 
 impl Planned {
     /// How many more jobs like this one may start.
-    pub(crate) fn room(&self, state: &State, job: &Job) -> u32 {
+    pub(crate) fn allowed_starts(&self, state: &State, job: &Job) -> u32 {
         starts(self.free_for(state, job))
     }
 
-    /// The bounds on a job, each with the amount that is still free.
+    /// The limits that apply to a job, each with the amount that is still free.
     pub(crate) fn free_for<'a>(&'a self, state: &'a State, job: &'a Job) -> impl Iterator<Item = (Bound, u64)> + 'a {
         state.limits_on(job).map(|bound| (bound, self.free(state, bound.key, bound.most)))
     }
 
     /// How much of a limit is still free.
-    pub(crate) fn free(&self, state: &State, key: LimitKey, most: u64) -> u64 {
-        most.saturating_sub(self.counted(state, key))
+    pub(crate) fn free(&self, state: &State, key: LimitKey, max: u64) -> u64 {
+        max.saturating_sub(self.counted(state, key))
     }
 
-    /// How much a limit counts after the plan.
+    /// How much of a limit is in use, including the jobs of this plan.
     pub(crate) fn counted(&self, state: &State, key: LimitKey) -> u64 {
         state.indexes().groups.counted(key).saturating_add(self.0.get(&key).copied().unwrap_or_default())
     }
 
-    /// Whether the plan starts a job that this limit counts.
+    /// Whether the plan starts a job that counts against this limit.
     pub(crate) fn counts(&self, key: LimitKey) -> bool {
         self.0.contains_key(&key)
     }
@@ -46,7 +46,7 @@ impl Planned {
     }
 }
 
-/// How often a job can start if so much is left of each of its bounds.
+/// How many copies of a job can start, given the amount that is left of each of its limits.
 pub(crate) fn starts(left: impl Iterator<Item = (Bound, u64)>) -> u32 {
     let starts = |(bound, left): (Bound, u64)| left.checked_sub(bound.needed).map_or(0, |rest| 1 + rest / bound.takes);
     left.filter_map(|bound| u32::try_from(starts(bound)).ok()).min().unwrap_or(u32::MAX)

@@ -8,8 +8,9 @@
 //! ```text
 //! job  cores  estimate   what the plan does
 //! B    6                 B fits nowhere, and claims a reservation
-//! C    4      3 h        C has room, so the claim is settled: B is expected in an hour, when A frees 4 cores. It needs 2 of the 4 that
-//!                        are free now. C would still hold them then, and waits. It competes with B, so it reserves nothing
+//! C    4      3 h        C would fit, so B's reservation is computed: B can start in an hour, when A frees 4 cores,
+//!                        and also needs 2 of the 4 cores that are free now. C would still hold those, so C waits.
+//!                        C competes with B for the same worker, so it gets no reservation
 //! D    2      3 h        D may overtake, because B still fits beside it
 //! E    1      10 min     E may overtake, because it ends in time
 //!                        At the end of the queue, the overtakers start, the shortest first: E, and D beside it
@@ -22,28 +23,28 @@
 //! | part | question |
 //! | --- | --- |
 //! | [`QueueOrder`] | which job is next: by priority and age, or by fair share |
-//! | [`Decisions`] | what has this plan started, and do the job's limits allow one more |
+//! | [`Decisions`] | what this plan has started, and whether the job's limits allow another start |
 //! | [`Fleet`] | which worker is best. A gang gets all of its workers in one command ([`gangs`]) |
-//! | [`Waitlist`] | what is reserved for the jobs ahead, and for this one if it cannot start ([`backfill`], [`reserved`], [`blocked`]) |
+//! | [`Waitlist`] | what is reserved for jobs that cannot start ([`backfill`], [`reserved`], [`blocked`]) |
 //! | [`Overtakers`] | which of the jobs that may overtake goes first |
-//! | [`Preemption`] | which attempts make room |
-//! | [`Skipped`] | what was tried in vain |
+//! | [`Preemption`] | which attempts to stop for the job |
+//! | [`Skipped`] | which jobs and classes have already failed to fit |
 //!
-//! After the walk, workers that end many jobs get more [`ahead`], pipelines get their limits ([`pipelines`]), and whatever is [`due`]
-//! gets its command.
+//! After the walk, the plan assigns short jobs [`ahead`], admits [`pipelines`] to their limits, and adds commands for
+//! the deadlines that are [`due`].
 //!
-//! A job whose secret source is down is passed over, with its class ([`hodei_state::secret_link`]). While the nodes' memory
-//! [caps the attempts](Liveness::cap_attempts), jobs start only as others end.
+//! A job whose secret source is down is skipped with its whole class ([`hodei_state::secret_link`]). While a memory
+//! shortage [caps the attempts](Liveness::cap_attempts), jobs start only as others end.
 //!
 //! # Cost
 //!
 //! For jobs with equal requirements, the workers are ranked once per plan (`ranking`), which costs O(workers with a
-//! free slot). After that, each such job costs O(log workers), and with weights O(log classes) more. Once a job does
-//! not fit, the rest of its class is skipped (see `queue`), so the number of pending jobs does not matter.
+//! free slot). After that, each such job costs O(log workers), plus O(log classes) under fair share. Once a job does
+//! not fit, the rest of its class is skipped ([`crate::order`]), so the number of pending jobs does not matter.
 //!
-//! The worst case is very many classes that fit nowhere. The work for them is bounded per call, and the next call goes
-//! on with the others. Classes that need more than any worker has left cost O(1) each. Running attempts are read only if a job could
-//! overtake or preempt.
+//! The worst case is very many classes that fit nowhere. So each call has a work budget, and the next call continues
+//! with the remaining classes. Classes that need more than any worker has left cost O(1) each. Running attempts are
+//! read only if a job could overtake or preempt.
 
 mod ahead;
 pub(crate) mod backfill;
@@ -87,7 +88,7 @@ use crate::{
     order::{Item, QueueOrder, usage::RecentUsage},
 };
 
-/// Makes a plan. Pass it to [`Liveness::planned`]. Call this again when its commands are applied, or when jobs or
+/// Computes a plan. Pass it to [`Liveness::planned`]. Call this again when its commands are applied, or when jobs or
 /// workers have changed.
 #[must_use]
 pub fn plan(state: &State, liveness: &Liveness, now: Now) -> Plan {
@@ -96,7 +97,8 @@ pub fn plan(state: &State, liveness: &Liveness, now: Now) -> Plan {
     planner.finish()
 }
 
-/// The reservations that a plan would make for the first job of a class and for those ahead of it, even if no job could overtake them.
+/// Plans up to the first job of `last`'s class and returns the reservations, for explanations. Unlike [`plan`], it
+/// computes them even if no job could overtake.
 pub(crate) fn reservations_until(cx: Context<'_>, last: Item) -> Reserved {
     let mut planner = Planner::new(cx);
     planner.walk(Some(last));
@@ -104,7 +106,7 @@ pub(crate) fn reservations_until(cx: Context<'_>, last: Item) -> Reserved {
     planner.waitlist.reserved
 }
 
-/// What a plan is made from.
+/// The inputs of a plan.
 #[derive(Clone, Copy)]
 pub(crate) struct Context<'a> {
     pub(crate) state: &'a State,
@@ -112,7 +114,7 @@ pub(crate) struct Context<'a> {
     pub(crate) now: Now,
 }
 
-/// See the module.
+/// The working state of one plan. The module's documentation describes each part.
 struct Planner<'a> {
     cx: Context<'a>,
     order: QueueOrder<'a>,
@@ -140,7 +142,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// A job that looks for workers.
+/// A job that the plan tries to place.
 struct Request<'a> {
     job: &'a Job,
     item: Item,
@@ -149,34 +151,34 @@ struct Request<'a> {
     rank: Rank,
 }
 
-/// Where the walk goes on after a job.
+/// How the walk continues after a job.
 #[derive(Clone, Copy)]
 enum Next {
-    /// With the same job: another task of the array may find a worker.
+    /// Visit the same job again, because another task of the array may fit.
     Same,
-    /// With the next job of its class.
+    /// Continue with the next job of the class.
     InClass,
-    /// Without its class.
+    /// Skip the rest of the class.
     OtherClass,
-    /// With the overtakers that are ahead of it, and then with the same job.
+    /// Place the collected overtakers first, then visit the same job again.
     AfterOvertakers,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// Commands to propose: assigns, preemptions, drains whose deadline has passed, and workers that are no longer set
-    /// aside. Propose them only in the term of the [`hodei_scheduler::Liveness`] that the plan was based on.
+    /// aside. Propose them only in the term of the [`crate::Liveness`] that the plan was based on.
     pub commands: Vec<Command>,
     /// Workers whose gateways must ask for a heartbeat, because jobs wait for it. Each plan names them again until the
     /// heartbeat has arrived.
     pub ask_heartbeat: Vec<WorkerId>,
     /// Jobs that could be assigned, but wait for a better worker to answer.
     pub awaiting_better: Vec<JobId>,
-    /// Classes that found no room.
+    /// The classes whose first job cannot start.
     pub(crate) blocked: Blocked,
     /// What is reserved for waiting jobs.
     pub(crate) reservations: Arc<[Reservation]>,
-    /// The usage of queues and users, with what this plan assigns.
+    /// The usage of queues and users, including this plan's assignments.
     pub(crate) recent_usage: RecentUsage,
     /// When to plan again, unless something else triggers a plan earlier: at the next end of a backoff, deadline of a
     /// drain or end of a set-aside period, soon if jobs wait for a heartbeat, or at once if this plan ended early or
@@ -185,7 +187,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The jobs that the plan assigns, or for which it makes room.
+    /// The jobs that the plan assigns, or for which it preempts.
     pub fn jobs(&self) -> impl Iterator<Item = JobId> {
         self.commands.iter().filter_map(subject)
     }

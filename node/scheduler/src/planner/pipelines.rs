@@ -1,11 +1,11 @@
-//! Hands out limits to whole pipelines, in the same order as to jobs: a pipeline stands in the queue like a job of priority 0 that
-//! was submitted with it.
+//! Admits whole pipelines to their limits, in the same order as jobs. A pipeline has the queue position of a job of
+//! priority 0 that was submitted at the same time.
 //!
-//! A pipeline in turn (`state/index/admission.rs`) **claims** a place in each of its limits, which jobs behind it may not take. It gets
-//! the limits that the jobs ahead have left and not reserved.
+//! A pipeline that is first in line for all of its limits **claims** a slot in each, which later jobs may not take. It
+//! is admitted once each limit has a slot that earlier jobs neither use nor reserve.
 //!
-//! Nobody keeps a limit while waiting for a pipeline, whose jobs may need that limit. This holds for claims, and for the reservations
-//! of jobs (`backfill`). So each wait ends at a running job.
+//! No pipeline or job keeps a claim or reservation while it waits for a limit that a pipeline holds, because that
+//! pipeline's jobs may need the kept slot. So every chain of waits ends at a running job, and cannot deadlock.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -24,39 +24,42 @@ use super::Planner;
 /// Maximum number of pipelines that one plan admits.
 const MAX_ADMITTED: usize = 1_000;
 
-fn in_turn(state: &State) -> impl Iterator<Item = (&LimitDemand, Order, PipelineId)> {
+/// The waiting pipelines that are first in line for all of their limits, with their queue positions.
+fn eligible_pipelines(state: &State) -> impl Iterator<Item = (&LimitDemand, Order, PipelineId)> {
     let is_scheduled = state.feature_level() >= SCHEDULED_PIPELINES_LEVEL;
     let pipelines = is_scheduled.then(|| state.indexes().admission.in_turn()).into_iter().flatten();
     pipelines.map(|(demand, (index, offset), id): (_, Position, _)| (demand, (Reverse(0), index, offset), id))
 }
 
-/// The claimed limits, each with the place of its pipeline in the queue.
+/// The limits that pipelines claim, each with the queue position of its pipeline.
 pub(super) fn claims(state: &State) -> BTreeMap<Group, Order> {
     let groups = &state.indexes().groups;
     let comes = |limit: &Group| {
         groups.has_free_slot(*limit) || (groups.most(*limit) != Some(0) && !state.indexes().admission.is_held(*limit))
     };
-    let claiming = in_turn(state).filter(|(demand, ..)| demand.own.iter().all(comes));
+    let claiming = eligible_pipelines(state).filter(|(demand, ..)| demand.own.iter().all(comes));
     claiming.flat_map(|(demand, order, _)| demand.own.iter().map(move |limit| (*limit, order))).collect()
 }
 
 impl Planner<'_> {
-    /// The pipelines that get their limits after the jobs of this plan.
+    /// The pipelines whose limits still have a slot after this plan's starts and reservations.
     pub(super) fn admitted_pipelines(&mut self) -> Vec<PipelineId> {
         let state = self.cx.state;
-        if self.waitlist.has_claims() && in_turn(state).next().is_some() {
+        if self.waitlist.has_claims() && eligible_pipelines(state).next().is_some() {
             self.waitlist.settle(&self.decisions);
         }
-        let has_place = |limit: Group, order: Order| {
+
+        let has_slot = |limit: Group, order: Order| {
             let key = (limit, Measure::Jobs);
-            let free = state.indexes().groups.most(limit).map(|most| self.decisions.limits.free(state, key, most));
+            let free = state.indexes().groups.most(limit).map(|max| self.decisions.limits.free(state, key, max));
             free.is_none_or(|free| free > self.waitlist.reserved.before(key, order))
         };
-        let free = in_turn(state).filter(|(it, order, _)| it.own.iter().all(|limit| has_place(*limit, *order)));
-        free.map(|(.., id)| id).take(MAX_ADMITTED).collect()
+        let admitted = eligible_pipelines(state)
+            .filter(|(demand, order, _)| demand.own.iter().all(|limit| has_slot(*limit, *order)));
+        admitted.map(|(.., id)| id).take(MAX_ADMITTED).collect()
     }
 
-    /// The command for a replaced pipeline that has had too many jobs to cancel at once.
+    /// Continues cancelling a replaced pipeline that had too many jobs for one command.
     pub(super) fn unfinished_replacement(&self) -> Option<Command> {
         let state = self.cx.state;
         let mut replaced = state.indexes().admission.replaced.iter().filter_map(|id| state.pipeline(*id));

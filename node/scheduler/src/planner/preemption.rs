@@ -4,13 +4,14 @@
 //! a job for good. The plan preempts only as many attempts as necessary, all on one worker, and only if the job then
 //! fits there. It prefers the worker on which the highest priority among the attempts to preempt is lowest, then the
 //! worker with the fewest of them. On a worker, it preempts the lowest priority first, and among equal priorities the
-//! newest attempt. A member of a gang counts as all members, and goes after smaller jobs.
+//! newest attempt. Preempting a gang member stops the whole gang, so it counts as all members and is chosen after
+//! smaller jobs.
 //!
 //! A preempted attempt is stopped as for a cancel and may use its grace period. Meanwhile, the capacity that it frees
-//! is reserved for the waiting job ([`crate::planner::reserved`]). Only this job and jobs before it in the queue can use this
-//! capacity.
+//! is reserved for the waiting job ([`crate::planner::reserved`]). Only this job and jobs before it in the queue can
+//! use this capacity.
 //!
-//! With weights, an attempt is spared if its queue or user would then have a smaller share than the waiting job's.
+//! Under fair share, an attempt is spared if its queue or user would then have a smaller share than the waiting job's.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -45,9 +46,10 @@ const MAX_RIVALS: usize = 64;
 #[derive(Default)]
 pub(super) struct Preemption {
     victims: Option<Victims>,
-    /// For how many jobs it has preempted.
+    /// The number of jobs for which this plan has preempted.
     served: u32,
-    /// With weights, the jobs that it has found no room for. They would take what preemption frees for a later job.
+    /// Under fair share, the earlier jobs that did not fit. They would take the capacity that is freed for a later job,
+    /// so the plan does not preempt where one of them would fit.
     rivals: Vec<(Party, Demand)>,
 }
 
@@ -64,6 +66,7 @@ impl Preemption {
             && cx.state.indexes().victims.get_min().is_some_and(is_cheaper)
     }
 
+    /// Remembers a job that did not fit, if fair share applies and the job could use preempted capacity.
     pub(super) fn add_rival(&mut self, cx: Context<'_>, Request { job, demand, rank, .. }: &Request<'_>) {
         let Some(party) = rank.party.filter(|_| self.is_possible(cx.state) && self.rivals.len() < MAX_RIVALS) else {
             return;
@@ -73,7 +76,8 @@ impl Preemption {
         }
     }
 
-    /// The commands that make room for a job, and the reservation of that room. `None`: the job would not start afterwards.
+    /// Returns the commands that preempt attempts for a job, and a reservation of the freed capacity. Returns `None` if
+    /// preemption would not let the job start.
     pub(super) fn make_room(
         &mut self,
         cx: Context<'_>,
@@ -84,16 +88,21 @@ impl Preemption {
     ) -> Option<(Vec<Command>, Reservation)> {
         let Context { state, memory, now } = cx;
         let Request { job, demand, rank, .. } = request;
-        // Jobs are preempted only if no pool can make a worker.
+
+        // Jobs are preempted only if no pool can provision a worker.
         if !self.may_serve(cx, request) || pools::may_serve(state, demand, now.stamp) {
             return None;
         }
+
         let victims = self.victims.get_or_insert_with(|| Victims::new(state));
         fleet.probes += victims.len();
-        // With a better share, the victim's job would be the next to get the capacity.
+
+        // Spare a victim whose job would get the capacity right back by fair share.
         let shares = order.shares().zip(rank.party);
         let is_spared = |party, holds: &_| shares.is_some_and(|(shares, own)| shares.goes_first((party, holds), own));
-        let room = |worker: &Worker| {
+
+        // Exclude the workers that the job cannot use, and those whose freed capacity a rival would take.
+        let capacity_on = |worker: &Worker| {
             let free = fleet.free_on(worker);
             let freed = free.or_more(&demand.needed_on(worker));
             let is_contested = self.rivals.iter().any(|(party, rival)| {
@@ -104,7 +113,8 @@ impl Preemption {
             let may_take = memory.may_take_jobs(state, worker) && demand.accepts(state, worker, now.stamp);
             (may_take && !is_contested).then(|| (free, reserved.on_worker(worker, *rank)))
         };
-        let (worker, attempts, releasing) = victims.take(state, job, demand, room, is_spared)?;
+
+        let (worker, attempts, releasing) = victims.take(state, job, demand, capacity_on, is_spared)?;
         self.served += 1;
         let commands = attempts.into_iter().map(|attempt| Command::Preempt { attempt, for_job: job.id }).collect();
         Some((commands, Reservation::paid(state, job, &[worker], &releasing)?))
@@ -115,12 +125,13 @@ impl Preemption {
 #[derive(Clone, Copy, Debug)]
 struct Victim {
     priority: i32,
-    /// How many attempts end with it.
+    /// How many attempts stop if this one is preempted: the size of its gang, or 1.
     machines: u32,
     assigned_at: Millis,
     attempt: AttemptRef,
     holds: Capacity,
     party: Party,
+    /// Whether this plan already preempts the attempt.
     taken: bool,
 }
 
@@ -139,15 +150,19 @@ impl Victims {
                 continue;
             };
             if state.may_be_preempted(row, &spec) {
-                let assigned_at = attempt.assigned_at;
-                let holds = state.needed_on(job, &spec, worker);
-                let party = state.queue_and_user(row);
-                let machines = state.machines(job);
-                let victim =
-                    Victim { priority, machines, assigned_at, attempt: attempt.id, holds, party, taken: false };
+                let victim = Victim {
+                    priority,
+                    machines: state.machines(job),
+                    assigned_at: attempt.assigned_at,
+                    attempt: attempt.id,
+                    holds: state.needed_on(job, &spec, worker),
+                    party: state.queue_and_user(row),
+                    taken: false,
+                };
                 victims.by_worker.entry(worker).or_default().push(victim);
             }
         }
+
         for victims in victims.by_worker.values_mut() {
             victims
                 .sort_by_key(|victim| (victim.priority, victim.machines, Reverse(victim.assigned_at), victim.attempt));
@@ -155,32 +170,36 @@ impl Victims {
         victims
     }
 
-    /// The number of attempts that [`Victims::take`] looks at.
+    /// The number of attempts that [`Victims::take`] examines.
     fn len(&self) -> usize {
         self.by_worker.values().map(Vec::len).sum()
     }
 
     /// Chooses the attempts that must end so that the job fits on one of the workers, and marks them as taken. Returns
-    /// the worker, the attempts and what they hold. `room` returns what is free on a worker and what is reserved there
-    /// for others, or `None` if the job may not have the worker.
+    /// the worker, the attempts and the capacity that they hold.
+    ///
+    /// `capacity_on` returns a worker's free and reserved capacity, or `None` if the job may not use the worker.
     fn take(
         &mut self,
         state: &State,
         job: &Job,
         demand: &Demand,
-        room: impl Fn(&Worker) -> Option<(Capacity, Capacity)>,
+        capacity_on: impl Fn(&Worker) -> Option<(Capacity, Capacity)>,
         is_spared: impl Fn(Party, &Capacity) -> bool,
     ) -> Option<(WorkerId, Vec<AttemptRef>, Capacity)> {
-        // A job that needs a free worker now, or whose deadline has passed, would end before any capacity is free.
+        // A job that must start immediately, or has missed its start deadline, would fail before the victims have
+        // stopped.
         let is_impatient = state.terms(job.id).is_some_and(|terms| terms.start_within() == Some(0));
         if (is_impatient && job.attempt == 0 && job.started_at.is_none()) || state.had_to_start(job) {
             return None;
         }
+
+        // Select victims on each worker, then take the worker with the lowest victim priority and the fewest victims.
         let spec = &demand.spec;
         let workers = self.by_worker.iter().filter_map(|(id, victims)| Some((state.worker(*id)?, victims)));
         let able = workers.filter(|(worker, _)| job.avoid != Some(worker.id));
         let choices = able.filter_map(|(worker, victims)| {
-            let (free, reserved) = room(worker)?;
+            let (free, reserved) = capacity_on(worker)?;
             let may_end = |victim: &Victim| {
                 victim.priority < spec.priority && !victim.taken && !is_spared(victim.party, &victim.holds)
             };
@@ -191,6 +210,7 @@ impl Victims {
             Some(((dearest, ended, worker.id), chosen))
         });
         let ((.., worker), chosen) = choices.min_by_key(|(loss, _)| *loss)?;
+
         let victims = self.by_worker.get_mut(&worker)?;
         let mut attempts = Vec::with_capacity(chosen.len());
         let mut holds = Capacity::default();
@@ -221,11 +241,12 @@ fn enough(
     if !is_enough(free) || chosen.is_empty() {
         return None;
     }
+
     for at in chosen.clone().into_iter().rev() {
         let without = free.minus(&victims[at].holds);
         if is_enough(without) {
             free = without;
-            chosen.retain(|one| *one != at);
+            chosen.retain(|other| *other != at);
         }
     }
     Some(chosen)

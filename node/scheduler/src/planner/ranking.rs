@@ -1,6 +1,7 @@
-//! Ranks the workers on which jobs with equal requirements fit, best first, and updates the ranking as the plan assigns jobs.
+//! Ranks the workers on which jobs with equal requirements fit, best first, and updates the ranking as the plan assigns
+//! jobs.
 //!
-//! They are ranked once per plan, which costs O(workers). After that, each such job takes the best worker.
+//! The workers are ranked once per plan, which costs O(workers). After that, each such job takes the best worker.
 //! When a ranking is used again, each assignment since then costs O(log workers) to take into account.
 
 use std::{cmp::Reverse, collections::BTreeSet};
@@ -10,9 +11,10 @@ use hodei_state::score::{Choice, Weights};
 use super::candidate::Candidate;
 use crate::demand::Demand;
 
-/// See the module's text. Candidates are identified by their index in the plan's list.
+/// The candidates that fit one demand, ordered by score. Each is identified by its index in the plan's list.
 #[derive(Debug, Default)]
 pub(crate) struct Ranking {
+    /// Candidates that fit and have a recent heartbeat.
     best: BTreeSet<(Reverse<i64>, usize)>,
     /// Candidates that fit, but whose heartbeat is too old.
     pub(crate) stale: Vec<usize>,
@@ -40,7 +42,8 @@ impl Ranking {
         ranking
     }
 
-    /// Takes new assignments into account. `assigned` lists the candidates of all assignments of the plan, in order.
+    /// Rescores the candidates that have received jobs since the last call. `assigned` lists the candidate of each
+    /// assignment of the plan, in order.
     pub(crate) fn follow(
         &mut self,
         assigned: &[usize],
@@ -76,8 +79,7 @@ impl Ranking {
         self.best.iter().map(|&(_, at)| at)
     }
 
-    /// Candidates that score better than the candidate `than`, but must send a heartbeat first, as long as a job may
-    /// wait for it. Best first.
+    /// The awaited candidates that score better than the candidate `than`, best first.
     pub(crate) fn better(&self, than: usize) -> impl Iterator<Item = usize> + '_ {
         let score = self.scores[than];
         self.awaited.iter().take_while(move |(Reverse(awaited), _)| Some(*awaited) > score).map(|&(_, at)| at)

@@ -1,15 +1,20 @@
-//! Reservations: capacity of workers and places in limits that later jobs may not take from a waiting job. [`super::backfill`] decides
-//! who has one. This module answers what they leave to another job.
+//! Reservations: capacity of workers and limits that is kept for a waiting job. A reservation **binds** the jobs that
+//! may not take this capacity. [`super::backfill`] decides which jobs get a reservation, and this module computes what
+//! is left for other jobs.
 //!
-//! A plan makes a reservation after it has reached the job, so the reservation binds only the jobs that the plan takes afterwards. The
-//! next plan decides anew. These are **carried** over instead, and hold from the beginning of each plan:
+//! A plan creates a reservation when it reaches the job, so the reservation binds only the jobs that the plan visits
+//! afterwards. The next plan decides again. Three kinds are **carried over** instead, and apply from the start of the
+//! next plan:
 //!
-//! - One that is **paid** for: attempts were preempted, or a gang keeps its place between rounds. Nobody overtakes it.
-//! - A firm one under fair share. Otherwise the order of the shares could change just before the job fits, again and again.
-//! - One that **passes** arrays. An array that runs as many tasks as it may gives up nothing when a task ends, and could keep a later
-//!   job waiting to its last task. So a reservation binds such arrays of the same priority once only they are in its way.
+//! - A **guaranteed** reservation: attempts were preempted for the job, or a gang keeps its workers between rounds. No
+//!   job may backfill on it.
+//! - A firm reservation under fair share. Otherwise the order of the shares could change each time just before the job
+//!   fits.
+//! - A reservation that binds earlier **capped arrays**. An array at its `--max-parallel` replaces each finished task
+//!   at once, and could block a later job until its last task. So once only such arrays of the same priority are in the
+//!   way, the reservation binds them too.
 //!
-//! A reservation never binds the holder of an earlier one, so two jobs never wait for each other.
+//! A reservation never binds a job with an earlier reservation, so two jobs never wait for each other.
 
 use std::{
     cmp::Reverse,
@@ -44,38 +49,39 @@ use super::{
 };
 use crate::{memory::LeaderMemory, order::shares::Party};
 
-/// Maximum number of reservations of one limit, without those of preemption. It bounds the cost of a decision.
+/// Maximum number of reservations on one limit, not counting those from preemption. It bounds the cost of a decision.
 const MAX_PER_LIMIT: usize = 32;
 
-/// What decides which reservations bind a job.
+/// The properties of a job that decide which reservations bind it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Rank {
     /// `None` for a spec that is not submitted.
     pub(crate) job: Option<JobId>,
     pub(crate) order: Order,
-    /// `None` without weights.
+    /// `None` unless fair share is enabled.
     pub(crate) party: Option<Party>,
     pub(crate) run_time: RunTime,
 }
 
 impl Rank {
-    /// The rank of a job whose run time is not known, so that it overtakes only where it may stay for ever.
+    /// A job's precedence with an unknown run time, so the job backfills only on capacity that it could keep forever.
     pub(crate) fn of(state: &State, job: &Job, order: Order) -> Self {
         let party = state.indexes().groups.has_weights().then(|| state.queue_and_user(job));
         Self { job: Some(job.id), order, party, run_time: RunTime::default() }
     }
 
-    /// The rank of a job that would be submitted now.
+    /// The precedence of a job that is submitted now, behind all jobs of its priority.
     pub(crate) fn last_of(priority: i32) -> Self {
         Self { job: None, order: (Reverse(priority), u64::MAX, u32::MAX), party: None, run_time: RunTime::default() }
     }
 }
 
-/// What shows that a later job ends before the expected start.
+/// How a later job must show that it finishes before a reservation's expected start, in order to backfill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Overtaking {
-    /// The reservation is tentative.
+    /// Its estimated run time suffices: the reservation is tentative.
     ByEstimate,
+    /// Only its timeout counts: the reservation is firm.
     ByTimeout,
     Never,
 }
@@ -88,24 +94,24 @@ pub(crate) struct Reservation {
     pub(crate) rank: Rank,
     /// What the job needs on each worker.
     pub(crate) footprint: Footprint,
-    /// Its workers, each with what it withholds of the free capacity from jobs that run past the expected start. None while the job
-    /// waits for a limit or a pool; several only for a gang.
+    /// The reserved workers, each with the free capacity that is withheld from jobs that would run past the expected
+    /// start. Empty while the job waits for a limit or a pool. Only a gang has several.
     pub(crate) workers: BTreeMap<WorkerId, Capacity>,
-    /// The workers among which these were chosen, in order.
+    /// All workers from which `workers` were chosen, sorted by id.
     pub(crate) able: Arc<[WorkerId]>,
-    /// Its limits, likewise with what it withholds.
+    /// The reserved limits, each with the amount that is withheld from later jobs.
     pub(crate) limits: Vec<(Bound, u64)>,
     pub(crate) expected_start: Option<Millis>,
     pub(crate) overtaking: Overtaking,
     pub(crate) is_paid: bool,
-    /// Whether it also holds against jobs with a better share.
+    /// Whether the reservation also binds jobs that go first by fair share.
     pub(crate) outranks_shares: bool,
-    /// The arrays that are bound although they are ahead in the queue.
+    /// The capped arrays that the reservation binds although they are ahead in the queue.
     pub(crate) passes: BTreeSet<JobId>,
 }
 
 impl Reservation {
-    /// A reservation of nothing yet.
+    /// Creates a reservation without workers or limits.
     pub(crate) fn new(job: JobId, class: Class, rank: Rank, footprint: Footprint) -> Self {
         Self {
             job,
@@ -123,13 +129,15 @@ impl Reservation {
         }
     }
 
-    /// A paid reservation. Attempts that are being preempted still hold `releasing`, which is not free yet and is not withheld.
+    /// Creates a guaranteed reservation. `releasing` is the capacity that preempted attempts still hold. The job will
+    /// get that capacity, so only the rest is withheld from what is free now.
     pub(crate) fn paid(state: &State, job: &Job, workers: &[WorkerId], releasing: &Capacity) -> Option<Self> {
         let spec = state.spec(job.id)?;
         let footprint = Footprint::of(&spec, state.terms(job.id));
         let rank = Rank::of(state, job, state.order(job, &spec));
         let withheld = |worker| state.needed_on(job.id, &spec, worker).minus(releasing);
         let workers: BTreeMap<_, _> = workers.iter().map(|worker| (*worker, withheld(*worker))).collect();
+
         Some(Self {
             able: workers.keys().copied().collect(),
             workers,
@@ -140,13 +148,18 @@ impl Reservation {
         })
     }
 
-    /// The reservation of a gang whose round is stopping, and which is therefore not in the queue. It keeps the workers of the members
-    /// that have ended, unless these had to leave.
+    /// The reservation of a gang whose round is stopping, and which is therefore not in the queue. It keeps the workers
+    /// of the members that have already ended, except members that were declined, evicted or lost.
     fn stopping(state: &State, gang: JobId) -> Option<Self> {
-        state.array(gang).filter(|array| array.tasks.live > 0)?;
-        state.round(gang).find(|attempt| attempt.taken_back.is_some())?;
-        let left = state.round(gang).filter(|attempt| !attempt.is_live() && Cause::of(attempt) > Cause::Lost);
-        let workers: Vec<_> = left.map(|attempt| attempt.worker).collect();
+        let is_stopping =
+            state.array(gang)?.tasks.live > 0 && state.round(gang).any(|attempt| attempt.taken_back.is_some());
+        if !is_stopping {
+            return None;
+        }
+
+        let ended = state.round(gang).filter(|attempt| !attempt.is_live() && Cause::of(attempt) > Cause::Lost);
+        let workers: Vec<_> = ended.map(|attempt| attempt.worker).collect();
+
         let on_workers = Self::paid(state, state.job(gang)?, &workers, &Capacity::default())?;
         (!workers.is_empty()).then_some(Self { limits: Vec::new(), ..on_workers })
     }
@@ -155,6 +168,7 @@ impl Reservation {
         self.footprint.on(&state.worker(worker).map(|worker| worker.capacity).unwrap_or_default())
     }
 
+    /// Whether this reservation comes before a job. Queue positions are compared only within one queue and user.
     fn goes_before(&self, rank: Rank) -> bool {
         self.rank.party != rank.party || self.rank.order < rank.order || self.has_passed(rank)
     }
@@ -168,13 +182,17 @@ impl Reservation {
         self.workers.keys().copied().map(Resource::Worker).chain(limits)
     }
 
-    /// How much of a limit the job needs, and how much of that is withheld.
-    fn amounts(&self, limit: LimitKey) -> (u64, u64) {
-        let found = self.limits.iter().find(|(bound, _)| bound.key == limit);
-        found.map_or((0, 0), |(bound, withheld)| (bound.needed, *withheld))
+    /// How much of a limit the job needs.
+    fn needed_of(&self, limit: LimitKey) -> u64 {
+        self.limits.iter().find(|(bound, _)| bound.key == limit).map_or(0, |(bound, _)| bound.needed)
     }
 
-    /// How long a job that overtakes may run.
+    /// How much of a limit is withheld from later jobs.
+    fn withheld_of(&self, limit: LimitKey) -> u64 {
+        self.limits.iter().find(|(bound, _)| bound.key == limit).map_or(0, |(_, withheld)| *withheld)
+    }
+
+    /// How long a backfilled job may run, or `None` if no job may backfill.
     fn time_left_ms(&self, now: Millis) -> Option<u64> {
         self.expected_start.filter(|_| self.overtaking != Overtaking::Never)?.0.checked_sub(now.0)
     }
@@ -185,7 +203,7 @@ impl Reservation {
         runs_ms.zip(self.time_left_ms(now)).is_some_and(|(runs_ms, left_ms)| runs_ms <= left_ms)
     }
 
-    /// A reservation of the last plan as it applies now; `None` if its job no longer waits for it.
+    /// Updates a reservation of the last plan to the current state. Returns `None` if its job can no longer use it.
     fn renewed(&self, state: &State, now: Now) -> Option<Self> {
         // A job whose backoff has just ended is not in the queue yet.
         let is_due = |job: &Job| {
@@ -196,12 +214,17 @@ impl Reservation {
         if !self.workers.is_empty() && state.full_limit(job).is_some() {
             return None;
         }
+
         let mut renewed = Self { rank: Rank::of(state, job, self.rank.order), ..self.clone() };
         if self.is_paid {
-            // The preempted attempts may have ended.
-            renewed.workers.iter_mut().for_each(|(worker, withheld)| *withheld = self.needed_on(state, *worker));
+            // The preempted attempts may have ended, so withhold everything that the job needs.
+            for (worker, withheld) in &mut renewed.workers {
+                *withheld = self.needed_on(state, *worker);
+            }
         }
-        // A plan reaches only the first job of a class that waits, so any other must not hold up those ahead.
+
+        // A plan visits only the first job of a blocked class. A later job could not use its reservation, which would
+        // only block other jobs.
         let is_reached = !is_queued || state.indexes().queue.head(self.class) == Some(self.rank.order);
         (is_reached || self.is_paid).then_some(renewed)
     }
@@ -214,34 +237,35 @@ pub(crate) enum Resource {
     Limit(LimitKey),
 }
 
-/// All reservations, numbered in the order in which they were made.
+/// All reservations, numbered in the order of their creation.
 #[derive(Debug, Default)]
 pub(crate) struct Reserved {
     all: BTreeMap<usize, Reservation>,
     by_job: BTreeMap<JobId, usize>,
     by_resource: BTreeSet<(Resource, usize)>,
-    /// The places that pipelines keep from the jobs behind them.
+    /// The limits in which a pipeline claims a slot, with the pipeline's queue position.
     claims: BTreeMap<Group, Order>,
     estimates: Estimates,
     now: Millis,
 }
 
 impl Reserved {
-    /// What is reserved now. `memory`: what the leader knows, if this node leads.
+    /// The current reservations. Only the leader has `memory`; a follower gets those that follow from the state.
     pub(crate) fn new(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Self {
         Self::renew(state, memory, now, memory.into_iter().flat_map(|memory| memory.reservations.iter()))
     }
 
-    /// What is reserved when a plan begins: the carried reservations, and those of classes that the plan passes over. A job
-    /// whose secret source is down keeps none.
+    /// The reservations at the start of a plan: those that are carried over, and those of the classes that the plan
+    /// passes over. A job whose secret source is down loses its reservation.
     pub(crate) fn for_plan(Context { state, memory, now }: Context<'_>) -> Self {
-        let holds = |one: &&Reservation| {
-            (one.outranks_shares || !one.passes.is_empty() || memory.blocked.is_passed_over(one.class))
-                && !memory.awaits_source(state, one.job)
+        let is_kept = |one: &&Reservation| {
+            let is_carried_over = one.outranks_shares || !one.passes.is_empty();
+            (is_carried_over || memory.blocked.is_passed_over(one.class)) && !memory.awaits_source(state, one.job)
         };
-        Self::renew(state, Some(memory), now, memory.reservations.iter().filter(holds))
+        Self::renew(state, Some(memory), now, memory.reservations.iter().filter(is_kept))
     }
 
+    /// Combines the `earlier` reservations that are still valid with the guaranteed ones that follow from the state.
     fn renew<'a>(
         state: &State,
         memory: Option<&LeaderMemory>,
@@ -250,8 +274,23 @@ impl Reserved {
     ) -> Self {
         let estimates = memory.map(|memory| memory.estimates.clone()).unwrap_or_default();
         let mut reserved = Self { claims: claims(state), estimates, now: now.stamp, ..Self::default() };
-        earlier.filter_map(|one| one.renewed(state, now)).for_each(|one| reserved.put(one));
-        // The state knows of preemptions, so their reservations survive an election.
+        for one in earlier.filter_map(|one| one.renewed(state, now)) {
+            reserved.put(one);
+        }
+
+        reserved.add_preemptions(state);
+        for &gang in &state.indexes().paused_gangs {
+            let one = Reservation::stopping(state, gang).or_else(|| reserved.in_backoff(state, memory?, now, gang));
+            if let Some(one) = one {
+                reserved.put(one);
+            }
+        }
+        reserved
+    }
+
+    /// Reserves the capacity that preemptions are freeing. Preemptions are replicated, so these reservations survive an
+    /// election.
+    fn add_preemptions(&mut self, state: &State) {
         let mut releasing: BTreeMap<(JobId, WorkerId), Capacity> = BTreeMap::new();
         for &(for_job, (worker, victim, _)) in &state.indexes().preempted {
             let holds =
@@ -259,44 +298,49 @@ impl Reserved {
             let sum = releasing.entry((for_job, worker)).or_default();
             *sum = sum.plus(&holds);
         }
+
         let may_start =
             |job: &&Job| job.state == JobState::Pending && state.hold(job).is_none() && state.full_limit(job).is_none();
         for ((job, worker), releasing) in releasing {
             let job = state.job(job).filter(may_start);
             if let Some(reservation) = job.and_then(|job| Reservation::paid(state, job, &[worker], &releasing)) {
-                reserved.put(reservation);
+                self.put(reservation);
             }
         }
-        for gang in state.indexes().paused_gangs.iter().copied() {
-            if let Some(one) =
-                Reservation::stopping(state, gang).or_else(|| reserved.in_backoff(state, memory?, now, gang))
-            {
-                reserved.put(one);
-            }
-        }
-        reserved
     }
 
-    /// The reservation of a gang in its backoff. Of a longer backoff than the default maximum, only the end keeps workers idle.
-    /// A gang that was declined has none, because that may go on for ever. Nor has one that fails again sooner than its backoff lasts.
+    /// The reservation of a gang that is in backoff between two rounds.
     fn in_backoff(&self, state: &State, memory: &LeaderMemory, now: Now, gang: JobId) -> Option<Reservation> {
+        // Workers idle for at most the default maximum backoff, so a longer backoff reserves only towards its end.
         let job = state.job(gang)?;
         let until = job.not_before.filter(|at| now.stamp < *at && *at <= now.stamp.plus(BACKOFF_MAX_MS))?;
+
+        // After the first round, reserve only if the last round ran at least as long as the backoff lasts. Otherwise a
+        // gang that keeps failing quickly would leave its workers mostly idle.
         let ended_at = state.round(gang).filter_map(|attempt| Some(attempt.end.as_ref()?.at)).max()?;
-        let repaid_until =
-            |attempt: &Attempt| state.as_timer(ended_at).plus(ended_at.0.saturating_sub(attempt.assigned_at.0));
-        state.round(gang).find(|attempt| attempt.id.attempt == 1 || until <= repaid_until(attempt))?;
+        let ran_long_enough = |attempt: &Attempt| {
+            let ran_ms = ended_at.0.saturating_sub(attempt.assigned_at.0);
+            until <= state.as_timer(ended_at).plus(ran_ms)
+        };
+        if !state.round(gang).any(|attempt| attempt.id.attempt == 1 || ran_long_enough(attempt)) {
+            return None;
+        }
+
+        // A declined gang reserves nothing, because it may be declined forever.
         let has_run = state.round(gang).all(|attempt| !attempt.is_live() && Cause::of(attempt) != Cause::Declined);
         if !has_run || state.hold(job).is_some() || state.full_limit(job).is_some() || memory.awaits_source(state, gang)
         {
             return None;
         }
+
         let demand = memory.demand(state, job)?;
         let rank = Rank::of(state, job, state.order(job, &demand.spec));
         let cx = Context { state, memory, now };
         let earliest = |workers| {
             Forecast::new(cx, &demand, workers, None, &Decisions::default()).earliest(Ends::Expected, Ends::Expected)
         };
+
+        // Take the workers that become free first, preferring those that no job ahead has reserved.
         let is_untaken = |worker: WorkerId| self.ahead(Resource::Worker(worker), rank).next().is_none();
         let untaken = able_workers(cx, &demand).filter(|worker| is_untaken(worker.id)).collect();
         let (_, workers) = earliest(untaken).or_else(|| earliest(able_workers(cx, &demand).collect()))?;
@@ -304,7 +348,7 @@ impl Reserved {
         Some(Reservation { outranks_shares: rank.party.is_some(), ..paid })
     }
 
-    /// Adds a reservation. It replaces an earlier one of the same job, and keeps that one's number.
+    /// Adds a reservation. If the job already has one, the new reservation replaces it under the same number.
     pub(crate) fn put(&mut self, reservation: Reservation) {
         let next = self.all.last_key_value().map_or(0, |(last, _)| last + 1);
         let number = self.by_job.get(&reservation.job).copied().unwrap_or(next);
@@ -314,26 +358,30 @@ impl Reserved {
         self.all.insert(number, reservation);
     }
 
-    /// Adds a reservation that also binds the later jobs of its party that have one already. Only a paid one binds those that are paid.
+    /// Adds a reservation ahead of the overlapping reservations of later jobs from the same queue and user. Only a
+    /// guaranteed reservation moves ahead of one that is guaranteed or that binds this array.
     pub(crate) fn put_before_later_jobs(&mut self, reservation: Reservation) {
-        let numbers = reservation.resources().flat_map(|it| self.by_resource.range((it, 0)..=(it, usize::MAX)));
+        let numbers =
+            reservation.resources().flat_map(|resource| self.by_resource.range((resource, 0)..=(resource, usize::MAX)));
         let numbers: BTreeSet<usize> = numbers.map(|(_, number)| *number).collect();
         let Rank { party, order, .. } = reservation.rank;
         let others = numbers.iter().filter_map(|number| self.all.get(number));
-        let later = others.filter(|one| one.rank.party == party && one.rank.order > order);
-        let yields = |one: &&Reservation| reservation.is_paid || !(one.is_paid || one.has_passed(reservation.rank));
-        let later: Vec<_> = later.filter(yields).cloned().collect();
+        let later = others.filter(|other| other.rank.party == party && other.rank.order > order);
+        let must_yield =
+            |other: &&Reservation| reservation.is_paid || !(other.is_paid || other.has_passed(reservation.rank));
+        let later: Vec<_> = later.filter(must_yield).cloned().collect();
+
         self.put(reservation);
-        for one in later {
-            self.release(one.job);
-            self.put(one);
+        // Reinserting gives the others higher numbers.
+        for other in later {
+            self.release(other.job);
+            self.put(other);
         }
     }
 
     pub(crate) fn release(&mut self, job: JobId) {
-        let Some((number, reservation)) = self.by_job.remove(&job).and_then(|at| self.all.remove_entry(&at)) else {
-            return;
-        };
+        let Some(number) = self.by_job.remove(&job) else { return };
+        let Some(reservation) = self.all.remove(&number) else { return };
         for resource in reservation.resources() {
             self.by_resource.remove(&(resource, number));
         }
@@ -347,17 +395,21 @@ impl Reserved {
         self.all.values()
     }
 
-    /// The rank of a job, with its run time if a reservation could depend on that.
+    /// A job's precedence. Its run time is estimated only if there are reservations, because that decodes the spec.
     pub(crate) fn rank(&self, state: &State, job: &Job, order: Order) -> Rank {
         let spec = (!self.is_empty()).then(|| state.spec(job.id)).flatten();
         let run_time = spec.map(|spec| self.estimates.of(state, job, &spec)).unwrap_or_default();
         Rank { run_time, ..Rank::of(state, job, order) }
     }
 
-    /// The capacity of a worker that a job must leave to others if it preempts. Their forecasts may count on the same attempts.
+    /// The capacity of a worker that a preempting job must leave to the jobs ahead. An ordinary reservation counts with
+    /// its whole footprint, because its forecast may rely on the very attempts that are preempted.
     pub(crate) fn on_worker(&self, worker: &Worker, rank: Rank) -> Capacity {
         self.ahead(Resource::Worker(worker.id), rank).fold(Capacity::default(), |sum, one| {
-            sum.plus(one.workers.get(&worker.id).filter(|_| one.is_paid).unwrap_or(&one.footprint.on(&worker.capacity)))
+            match one.workers.get(&worker.id) {
+                Some(withheld) if one.is_paid => sum.plus(withheld),
+                _ => sum.plus(&one.footprint.on(&worker.capacity)),
+            }
         })
     }
 
@@ -367,16 +419,17 @@ impl Reserved {
         withheld.fold(free, |free, withheld| free.minus(withheld))
     }
 
-    /// The jobs for which capacity of a worker is reserved from a job.
+    /// The jobs whose reservations on a worker bind this job.
     pub(crate) fn for_jobs(&self, worker: WorkerId, rank: Rank) -> impl Iterator<Item = JobId> {
         self.binding(Resource::Worker(worker), rank).map(|one| one.job)
     }
 
-    /// How much of what is `free` of a limit a job may use. Beside a reservation, it must have room for the most that it may take.
+    /// The part of a limit's `free` amount that a job may use. If a reservation binds the job, the largest amount that
+    /// the job might use must fit, not only the amount that it needs.
     pub(crate) fn left_of(&self, Bound { key, needed, takes, .. }: Bound, free: u64, rank: Rank) -> u64 {
         let free = free.saturating_sub(self.is_claimed(key, rank).into());
         let withheld =
-            self.binding(Resource::Limit(key), rank).map(|one| one.amounts(key).1).reduce(u64::saturating_add);
+            self.binding(Resource::Limit(key), rank).map(|one| one.withheld_of(key)).reduce(u64::saturating_add);
         withheld.map_or(free, |withheld| free.saturating_sub(withheld).saturating_sub(takes - needed))
     }
 
@@ -385,19 +438,19 @@ impl Reserved {
         self.all_ahead(rank).filter_map(|one| one.time_left_ms(self.now))
     }
 
-    /// Whether a pipeline ahead of a job keeps a place in a limit.
+    /// Whether a pipeline ahead of the job claims a slot of this limit.
     pub(crate) fn is_claimed(&self, (group, measure): LimitKey, rank: Rank) -> bool {
         measure == Measure::Jobs && self.claims.get(&group).is_some_and(|order| *order < rank.order)
     }
 
-    /// How much of a limit is reserved for jobs before this place in the queue.
+    /// How much of a limit is reserved for jobs before this queue position.
     pub(crate) fn before(&self, limit: LimitKey, order: Order) -> u64 {
         let numbers = self.by_resource.range((Resource::Limit(limit), 0)..=(Resource::Limit(limit), usize::MAX));
         let all = numbers.filter_map(|(_, number)| self.all.get(number));
-        all.filter(|one| one.rank.order < order).map(|one| one.amounts(limit).0).sum()
+        all.filter(|one| one.rank.order < order).map(|one| one.needed_of(limit)).sum()
     }
 
-    /// The first limit that keeps a job from starting, because its places are taken or reserved.
+    /// The first limit that blocks a job, because too much of it is used or reserved.
     pub(crate) fn full_limit(&self, state: &State, job: &Job, order: Order) -> Option<FullLimit> {
         self.full_limit_at(state, job, self.rank(state, job, order))
     }
@@ -406,19 +459,20 @@ impl Reserved {
         state.full_limit(job).or_else(|| state.first_limit(job, |bound, free| self.left_of(bound, free, rank)))
     }
 
-    /// Whether a limit would allow the job beside the jobs ahead for which it is reserved, if nothing ran.
-    pub(crate) fn has_place(&self, Bound { key, most, needed, .. }: Bound, rank: Rank) -> bool {
+    /// Whether the job may reserve a limit: together with the reservations ahead, it must not exceed the maximum.
+    pub(crate) fn can_reserve(&self, bound: Bound, rank: Rank) -> bool {
+        let Bound { key, needed, .. } = bound;
         let ahead = || self.ahead(Resource::Limit(key), rank);
         ahead().count() < MAX_PER_LIMIT
-            && ahead().fold(needed, |sum, one| sum.saturating_add(one.amounts(key).0)) <= most
+            && ahead().fold(needed, |sum, one| sum.saturating_add(one.needed_of(key))) <= bound.most
     }
 
-    /// Whether anything of a limit is reserved for a job ahead.
+    /// Whether a job ahead has a reservation on this limit.
     pub(crate) fn has_any(&self, limit: LimitKey, rank: Rank) -> bool {
         self.ahead(Resource::Limit(limit), rank).next().is_some()
     }
 
-    /// Whether a job ahead collects this resource of a limit, and does not yet wait for workers.
+    /// Whether a job ahead has reserved this resource quota while it still waits for limits, not for workers.
     pub(crate) fn is_awaited(&self, limit: LimitKey, rank: Rank) -> bool {
         let collects = |one: &Reservation| one.workers.is_empty() && one.expected_start.is_some();
         limit.1 != Measure::Jobs && self.ahead(Resource::Limit(limit), rank).any(collects)
@@ -428,12 +482,12 @@ impl Reserved {
         self.all.is_empty()
     }
 
-    /// What the next plan has to know.
+    /// The reservations to remember for the next plan, oldest first.
     pub(crate) fn into_list(self) -> Arc<[Reservation]> {
         self.all.into_values().collect()
     }
 
-    /// Reservations from this number on do not bind a job.
+    /// The number of the job's own reservation, or `usize::MAX` if it has none. Only lower numbers can bind the job.
     fn own_number(&self, rank: Rank) -> usize {
         rank.job.and_then(|job| self.by_job.get(&job)).copied().unwrap_or(usize::MAX)
     }
@@ -443,14 +497,15 @@ impl Reserved {
         self.all.range(..self.own_number(rank)).map(|(_, one)| one).filter(move |one| one.goes_before(rank))
     }
 
-    /// Those of them that have a resource.
+    /// The reservations on `resource` of jobs that go before this one.
     fn ahead(&self, resource: Resource, rank: Rank) -> impl Iterator<Item = &Reservation> {
         let earlier = self.by_resource.range((resource, 0)..(resource, self.own_number(rank)));
         earlier.filter_map(|(_, number)| self.all.get(number)).filter(move |one| one.goes_before(rank))
     }
 
-    /// Those of them that the job would delay.
+    /// The reservations on `resource` that the job could delay by starting now.
     fn binding(&self, resource: Resource, rank: Rank) -> impl Iterator<Item = &Reservation> {
+        // There is no backfill in a limit on the number of jobs.
         let keeps_order = matches!(resource, Resource::Limit((_, Measure::Jobs)));
         self.ahead(resource, rank).filter(move |one| keeps_order || !one.is_left_in_time(rank.run_time, self.now))
     }

@@ -5,20 +5,22 @@ use hodei_state::{gang::PORTS, ids::WorkerId};
 use super::{Context, Next, Planner, Request, fleet::Placement, preemption::preempts_for, reserved::Rank};
 use crate::{demand::key_of, order::Item};
 
-/// Why a job is looked at.
+/// Why the walk visits a job.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Turn {
-    /// It is the next in the queue.
+    /// The job is next in the queue.
     InOrder,
-    /// It is the shortest of those that overtake.
+    /// The job is the shortest of the collected overtakers.
     Overtaking,
 }
 
 impl<'a> Planner<'a> {
-    /// Walks the queue as long as a job could be placed. With `last`, it goes on to that job even if none could, and ends there.
+    /// Walks the queue as long as any job could be placed. If `last` is given, the walk continues even without free
+    /// capacity, and stops after the first job of that class.
     pub(super) fn walk(&mut self, last: Option<Item>) {
         while self.may_go_on() || (last.is_some() && self.may_decide()) {
             let Some(item) = self.order.next() else {
+                // The queue is exhausted. Placing the overtakers may put jobs back into it.
                 if self.overtakers.is_empty() || !self.may_go_on() {
                     self.skipped.has_more_classes = self.order.is_truncated();
                     return;
@@ -26,6 +28,7 @@ impl<'a> Planner<'a> {
                 self.backfill();
                 continue;
             };
+
             match self.place(item, Turn::InOrder) {
                 Next::AfterOvertakers => {
                     self.order.put(item);
@@ -45,7 +48,7 @@ impl<'a> Planner<'a> {
         !self.decisions.is_full(self.cx) && !self.is_tired()
     }
 
-    /// Whether so much was looked at in vain that the next plan should go on.
+    /// Whether the plan has used up its work budget, and should leave the rest of the queue to the next plan.
     pub(super) fn is_tired(&self) -> bool {
         self.fleet.has_probed_too_much() || self.skipped.is_too_much()
     }
@@ -58,7 +61,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Places the jobs that overtake, the shortest first. With weights it places one, because that may end its party's turn.
+    /// Places the collected overtakers, shortest first. Under fair share it places only one and puts the others back,
+    /// because each start can change the order.
     fn backfill(&mut self) {
         let has_weights = self.order.shares().is_some();
         let before = self.decisions.commands.len();
@@ -78,10 +82,12 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Lets the job behind an overtaker in its class overtake too, if it has the same priority.
+    /// Adds the next job of an overtaker's class to the overtakers if it has the same priority, and otherwise to the
+    /// walk.
     fn overtake_with_next(&mut self, item: Item) {
         let Some(next @ (order, _)) = self.order.behind(item) else { return };
-        let job = self.cx.state.queued_job(order).filter(|_| order.0 == item.0.0);
+        let ((priority, ..), _) = item;
+        let job = self.cx.state.queued_job(order).filter(|_| order.0 == priority);
         match job {
             Some(job) => self.overtakers.push(next, self.waitlist.reserved.rank(self.cx.state, job, order)),
             None => self.order.put(next),
@@ -94,26 +100,32 @@ impl<'a> Planner<'a> {
             Ok(request) => request,
             Err(next) => return next,
         };
-        // Claims of the jobs ahead matter only if this one could get something.
+
+        // Reservations are expensive, so settle the claims of the jobs ahead only if this job could start or preempt.
         let mut placement = self.choose(&request);
         let may_preempt = !placement.takes_room() && self.preemption.may_serve(self.cx, &request);
         if self.waitlist.has_claims() && (placement.has_room() || may_preempt) {
             self.waitlist.settle(&self.decisions);
             placement = self.choose(&request);
         }
+
         if turn == Turn::InOrder {
+            // A job that would overtake a reservation is deferred, so that the shortest such job can go first.
             if placement.takes_room() && self.waitlist.is_overtaking(&request, || self.fleet.workers_of(&placement)) {
                 self.overtakers.push(item, request.rank);
                 return Next::OtherClass;
             }
+            // The deferred jobs are ahead in the queue, so they must be placed before this job takes anything.
             if (placement.takes_room() || may_preempt) && !self.overtakers.is_empty() {
                 return Next::AfterOvertakers;
             }
         }
+
         self.place_tasks(&request, placement)
     }
 
-    /// What a job asks for, if anything but the capacity of workers could keep it from starting. Otherwise, how the walk goes on.
+    /// Runs all checks that do not involve workers. Returns the job's request if it passes, and otherwise how the walk
+    /// continues.
     fn request(&mut self, item @ (order, class): Item, turn: Turn) -> Result<Request<'a>, Next> {
         let Context { state, memory, .. } = self.cx;
         if self.skipped.classes.contains(&class) || self.waitlist.blocked.is_passed_over(class) {
@@ -123,20 +135,27 @@ impl<'a> Planner<'a> {
         if memory.awaits_source(state, job.id) {
             return Err(self.skipped.class(class));
         }
+
         let mut rank = Rank::of(state, job, order);
         if turn == Turn::InOrder && !self.overtakers.admits(rank) {
             return Err(Next::AfterOvertakers);
         }
-        if self.decisions.limits.room(state, job) == 0 {
+
+        // Run the cheap checks before decoding the spec: is a limit full, or has an equal demand already failed to fit?
+        if self.decisions.limits.allowed_starts(state, job) == 0 {
             self.waitlist.await_limits(job, item, rank, &self.decisions);
             return Err(self.skipped.class(class));
         }
+
         let key = key_of(state, job, class);
         if self.skipped.demands.contains(&key) && self.waitlist.reserved.of(job.id).is_none() {
             return Err(self.skipped.class(class));
         }
+
         let demand = memory.demand(state, job).ok_or(Next::OtherClass)?;
         rank.run_time = memory.estimates.of(state, job, &demand.spec);
+
+        // Check the limits again, now also against the reservations of the jobs ahead.
         if self.waitlist.has_claims_on_limits(job, &self.decisions) {
             self.waitlist.settle(&self.decisions);
         }
@@ -144,6 +163,7 @@ impl<'a> Planner<'a> {
             self.waitlist.await_limits(job, item, rank, &self.decisions);
             return Err(self.skipped.class(class));
         }
+
         if demand.unfit.withholds {
             return Err(self.skipped.pass(class));
         }
@@ -162,15 +182,17 @@ impl<'a> Planner<'a> {
         self.fleet.choose(request, &self.waitlist.reserved)
     }
 
-    /// Carries out a placement. An array stays at its place as long as a task finds a worker, and with weights for one task.
+    /// Executes a placement. An array keeps starting tasks as long as they fit, but only one per turn under fair share.
     fn place_tasks(&mut self, request: &Request<'_>, mut placement: Placement) -> Next {
         let Request { job, rank, .. } = *request;
         let mut tasks = self.decisions.startable(self.cx.state, job);
         tasks = tasks.min(self.waitlist.places(job, rank, &self.decisions));
+
         while let Placement::On(at, assignment) = placement {
-            self.count(request, [assignment.on.worker].into_iter());
+            self.record_start(request, [assignment.on.worker].into_iter());
             self.fleet.take(at, &request.demand);
             self.decisions.assign(self.cx.state, job, assignment);
+
             tasks = tasks.saturating_sub(1);
             if tasks == 0 {
                 return Next::InClass;
@@ -183,22 +205,28 @@ impl<'a> Planner<'a> {
         self.place_otherwise(request, placement)
     }
 
+    /// Handles every placement except an assignment to a single worker.
     fn place_otherwise(&mut self, request: &Request<'_>, placement: Placement) -> Next {
         let Request { job, item: (_, class), .. } = *request;
         let workers = self.fleet.workers_of(&placement);
+
         match placement {
             Placement::Round(members) => {
-                self.count(request, workers.into_iter());
-                members.iter().for_each(|(at, _)| self.fleet.take(*at, &request.demand));
-                self.decisions.start_round(self.cx.state, job.id, members.into_iter().map(|(_, it)| it).collect());
+                self.record_start(request, workers.into_iter());
+                for (at, _) in &members {
+                    self.fleet.take(*at, &request.demand);
+                }
+                let assignments = members.into_iter().map(|(_, assignment)| assignment).collect();
+                self.decisions.start_round(self.cx.state, job.id, assignments);
                 Next::InClass
             }
             Placement::AwaitBetter { better, fallback } => {
-                self.count(request, workers.into_iter());
+                self.record_start(request, workers.into_iter());
                 self.fleet.await_better(request, better, fallback);
                 self.skipped.job()
             }
             Placement::On(..) | Placement::Later => self.skipped.job(),
+            // Capacity is already being freed and reserved for this job.
             _ if preempts_for(self.cx.state, job.id) => self.skipped.job(),
             Placement::OnlyUnfit { hopeful } => {
                 self.await_capacity(request, hopeful);
@@ -206,7 +234,7 @@ impl<'a> Planner<'a> {
             }
             Placement::Nowhere { hopeful, reserved } => {
                 self.await_capacity(request, hopeful);
-                // A reservation that binds this job need not bind a later one, which may be shorter.
+                // Skip equal demands too, unless only a reservation is in the way: a shorter job might still backfill.
                 if !reserved {
                     self.skipped.demands.insert(request.key);
                 }
@@ -215,39 +243,45 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Counts a job that is about to start for its limits and its share. It needs no reservation any more.
-    fn count(&mut self, request: &Request<'_>, workers: impl Iterator<Item = WorkerId>) {
+    /// Charges a job that is about to start to its limits and its share, and releases its reservation.
+    fn record_start(&mut self, request: &Request<'_>, workers: impl Iterator<Item = WorkerId>) {
         let workers = workers.filter_map(|id| self.cx.state.worker(id));
         let held: Vec<_> = workers.map(|worker| (worker.id, request.demand.needed_on(worker))).collect();
         self.decisions.count(self.cx, request, &held);
-        // A job that waits for a better worker has room on two, and gets one.
+
+        // A job that waits for a better worker holds capacity on two workers, but is charged for only one.
         for (_, needed) in held.iter().take(request.demand.machines) {
             self.order.charge(request.job, needed, 1);
         }
         self.waitlist.started(request.job.id, request.item);
     }
 
-    /// Preempts attempts for a job that fits on no worker, or lets it claim a reservation. `hopeful`: it fits if a worker sends a
-    /// heartbeat.
+    /// Handles a job that fits on no worker: preempts attempts for it, or else claims a reservation.
     fn await_capacity(&mut self, request: &Request<'_>, hopeful: bool) {
-        if self.skipped.has_passed(request.item.1) {
+        // Only the first waiting job of a class preempts or reserves.
+        let (_, class) = request.item;
+        if self.skipped.has_passed(class) {
             return;
         }
-        // Each job that waits for a better worker has room on two workers, and will free one of them.
-        let room_may_come = hopeful || !self.fleet.heartbeats.awaiting_better.is_empty();
-        let is_served = match room_may_come {
-            true => self.waitlist.reserved.of(request.job.id).is_some_and(|reservation| reservation.is_paid),
-            false => self.preempt(request),
+
+        // Do not preempt if capacity may appear soon: after a heartbeat, or because a job that waits for a better
+        // worker releases one of its two workers.
+        let may_fit_soon = hopeful || !self.fleet.heartbeats.awaiting_better.is_empty();
+        let has_guarantee = if may_fit_soon {
+            self.waitlist.reserved.of(request.job.id).is_some_and(|reservation| reservation.is_paid)
+        } else {
+            self.preempt(request)
         };
-        if !is_served {
+        if !has_guarantee {
             self.waitlist.await_capacity(request);
         }
+
         if !hopeful {
             self.preemption.add_rival(self.cx, request);
         }
     }
 
-    /// Preempts attempts of lower priority, if the job starts afterwards. Returns whether it does.
+    /// Preempts attempts of lower priority if that lets the job start. Returns whether it has preempted any.
     fn preempt(&mut self, request: &Request<'_>) -> bool {
         let found = self.preemption.make_room(self.cx, request, &mut self.fleet, &self.waitlist.reserved, &self.order);
         let Some((commands, reservation)) = found else { return false };

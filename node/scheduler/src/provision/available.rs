@@ -1,4 +1,4 @@
-//! The workers that provisioning counts on, whether they exist, are on their way, or are about to be ordered.
+//! The workers that provisioning counts on: those that exist, are starting, or are about to be ordered.
 
 use std::borrow::Cow;
 
@@ -16,33 +16,33 @@ use super::{
 };
 use crate::demand::{Demand, Purpose};
 
-/// A worker that a pool would order for a job, if it is below its maximum.
+/// The worker that a pool would order for a job, provided that the pool is not full.
 pub(super) struct Offer<'a> {
     pub(super) pool: &'a Pool,
     pub(super) provider: String,
     pub(super) size: Capacity,
-    /// Earlier workers have failed or were of no use. One worker shows whether the next ones would do.
+    /// Whether to order only one worker as a trial, because earlier ones have failed or did not fit.
     pub(super) is_try: bool,
-    /// How many workers the pool has without the orders of this call.
+    /// The pool's number of workers, not counting the orders of this call.
     pub(super) workers: usize,
 }
 
-/// A worker that has, or will have, room for jobs.
+/// A worker that has, or will have, free capacity.
 pub(super) struct AvailableWorker<'a> {
     pub(super) worker: Cow<'a, Worker>,
-    /// `None` if the cluster has not made it, or if this call wants it.
+    /// `None` if the worker was not provisioned, or if this call orders it.
     pub(super) made: Option<&'a MadeWorker>,
-    /// `None` if it has enrolled by itself.
+    /// `None` if the worker belongs to no pool.
     pool: Option<&'a Pool>,
-    /// The image that its jobs name.
+    /// The image that a job must request to run on the worker.
     pub(super) image: Option<String>,
-    /// The size of its order.
+    /// The size that was ordered.
     ordered: Capacity,
     pub(super) tenancy: Tenancy,
     pub(super) free: Capacity,
-    /// How many more jobs it may run in its life.
+    /// How many more jobs the worker may run before it is released.
     pub(super) jobs_left: u64,
-    /// The longest timeout that it will accept, if it does not exist yet.
+    /// The longest job timeout that the worker is predicted to accept. Set only if it does not exist yet.
     max_timeout_ms: Option<u64>,
 }
 
@@ -78,7 +78,7 @@ impl<'a> AvailableWorker<'a> {
         }
     }
 
-    /// Its pool, if it does not exist yet.
+    /// The worker's pool, if the worker does not exist yet.
     pub(super) fn ordered_from(&self) -> Option<&'a Pool> {
         self.pool.filter(|_| self.worker.state == WorkerState::Creating)
     }
@@ -101,10 +101,11 @@ impl<'a> AvailableWorker<'a> {
         provider.is_some_and(|provider| orders::is_ruled_out(state, pool, provider, self.ordered, demand, ordered_at))
     }
 
-    /// Takes places for at most so many jobs. Returns how many.
+    /// Allocates capacity for up to `jobs` jobs, and returns how many fit.
     pub(super) fn take(&mut self, demand: &Demand, jobs: u64) -> u64 {
         let needed = &demand.needed_on(&self.worker);
         self.tenancy.serve(&demand.tenant);
+
         let places = self.free.times(needed).min(self.jobs_left).min(jobs);
         for _ in 0..places {
             self.free = self.free.minus(needed);
@@ -114,14 +115,15 @@ impl<'a> AvailableWorker<'a> {
     }
 }
 
-/// How many more jobs a worker may run. A `limit` of 0 is none.
+/// How many more jobs a worker may run. A `limit` of 0 means unlimited.
 fn jobs_left(limit: u32, assigned: u32) -> u64 {
     if limit == 0 { u64::MAX } else { limit.saturating_sub(assigned).into() }
 }
 
-/// For how many tasks a worker was found. A job that is no array is one task.
+/// The result of finding workers for a job.
 pub(super) struct Served {
+    /// How many tasks have a worker. A job that is not an array counts as one task.
     pub(super) tasks: u64,
-    /// Whether their class gets nothing more.
+    /// Whether the walk must skip the rest of the job's class.
     pub(super) is_last: bool,
 }

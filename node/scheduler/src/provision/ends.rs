@@ -1,7 +1,7 @@
 //! Decides when a provisioned worker has failed or is gone, so that no machine is billed without a deadline.
 //!
-//! A worker must enrol, connect and be able to run jobs in time. Otherwise its order has failed. A worker whose provider cannot
-//! list is gone when its agent has said so, or when its time is over.
+//! A worker must enroll, connect and become able to run jobs in time. Otherwise its order has failed. If a provider
+//! cannot list its machines, a worker counts as gone when its agent reports its exit, or when its lifetime is over.
 
 use hodei_state::{
     State,
@@ -24,8 +24,8 @@ const LIFETIME_MARGIN_MS: u64 = 120_000;
 /// Commands to propose, and when.
 pub(super) type Due = (Millis, Vec<Command>);
 
-/// The command for a worker whose agent has ended. A new machine that has run none of the jobs that want it is a failed order:
-/// its replacement would probably end in the same way.
+/// The command for a worker whose agent has exited. If a new worker is still needed but exits before its first job, its
+/// order counts as failed, because a replacement would probably exit too.
 #[must_use]
 pub fn exited(state: &State, made: &MadeWorker, message: String, is_taken_away: bool) -> Command {
     let is_new = is_unused(state, made) && state.stamp() < made.active_at.plus(MadeWorker::STEP_TIMEOUT_MS);
@@ -33,17 +33,18 @@ pub fn exited(state: &State, made: &MadeWorker, message: String, is_taken_away: 
     if is_new && is_wanted() {
         return failed(made, format!("it ended before its first job: {message}"));
     }
+
     let more = More::default().with(Command::TAKEN_AWAY, &());
     let more = if is_taken_away && more.level() <= state.feature_level() { more } else { More::default() };
     Command::WorkerExited { worker: made.id, message, more }
 }
 
-/// Whether a worker has enrolled, and has neither run a job nor been given one now.
+/// Whether a worker has enrolled, but has never run a job and has none assigned.
 pub(super) fn is_unused(state: &State, made: &MadeWorker) -> bool {
     made.phase == Phase::Enrolled && state.never_ran(made) && state.live_attempts(made.id).next().is_none()
 }
 
-/// Whether the worker is being made, or has not connected yet.
+/// Whether the worker is still being provisioned, or has not connected yet.
 pub(super) fn is_on_its_way(state: &State, made: &MadeWorker) -> bool {
     let connects = || state.worker(made.id).is_none_or(|worker| worker.state == WorkerState::Connecting);
     made.is_coming() || (made.phase == Phase::Enrolled && connects())
@@ -51,49 +52,62 @@ pub(super) fn is_on_its_way(state: &State, made: &MadeWorker) -> bool {
 
 /// When the order for a worker fails, unless the worker makes progress.
 pub(super) fn failure(state: &State, memory: &LeaderMemory, made: &MadeWorker, now: Now) -> Option<Due> {
-    let (due, why) = if made.is_coming() && !is_watched(state, memory, made, now) {
+    let fails_at = |due, reason| Some((due, vec![failed(made, reason)]));
+
+    // The worker must enroll in time.
+    if made.is_coming() && !is_watched(state, memory, made, now) {
         let (due, why) = start_deadline(state, made);
-        (due, made.message().map_or_else(|| why.to_string(), |message| format!("{why}: {message}")))
-    } else if !is_unused(state, made) {
+        return fails_at(due, made.message().map_or_else(|| why.to_string(), |message| format!("{why}: {message}")));
+    }
+    if !is_unused(state, made) {
         return None;
-    } else if is_on_its_way(state, made) {
+    }
+
+    // Then it must connect.
+    if is_on_its_way(state, made) {
         let since = state.worker(made.id).map_or(made.active_at, |worker| worker.opened_at);
-        (since.plus(MadeWorker::STEP_TIMEOUT_MS), "enrolled, but not connected for five minutes".to_string())
-    } else {
-        let worker = state.worker(made.id)?;
-        let Some(what) = memory.lacks(worker.session_ref()) else {
-            let due = gpu_deadline(state, made)?;
-            let why = format!("the new machine has {} of {} GPUs", worker.capacity.gpu, made.size.gpu);
-            return Some((due, vec![failed(made, why)]));
-        };
-        // One that has turned away its only job would be released now.
+        let due = since.plus(MadeWorker::STEP_TIMEOUT_MS);
+        return fails_at(due, "enrolled, but not connected for five minutes".to_string());
+    }
+
+    // Finally it must have what jobs need.
+    let worker = state.worker(made.id)?;
+    if let Some(shortage) = memory.lacks(worker.session_ref()) {
+        // A worker that has rejected its only job is about to be released, so fail its order now.
         let timeout = if made.takes_jobs() { SHORTAGE_TIMEOUT_MS } else { 0 };
-        (worker.opened_at.plus(timeout), format!("the new machine lacks {what}"))
-    };
-    Some((due, vec![failed(made, why)]))
+        return fails_at(worker.opened_at.plus(timeout), format!("the new machine lacks {shortage}"));
+    }
+    let due = gpu_deadline(state, made)?;
+    fails_at(due, format!("the new machine has {} of {} GPUs", worker.capacity.gpu, made.size.gpu))
 }
 
-/// Until when a machine may lack GPUs that its pool orders for every worker. Their driver may load late, so it gets the pool's idle
-/// time, within bounds. GPUs that only a job has asked for must not keep the pool's other jobs waiting.
+/// The deadline for a machine that lacks GPUs which its pool orders for every worker. The GPU driver may load late, so
+/// the machine gets the pool's idle time, within bounds.
+///
+/// GPUs that only one job has requested have no deadline, because a failed order would delay the pool's other jobs.
 pub(super) fn gpu_deadline(state: &State, made: &MadeWorker) -> Option<Millis> {
     let pool = state.pool(&made.pool)?;
     let worker = state.worker(made.id)?;
-    state
-        .lacks_gpus(made)
-        .then(|| worker.opened_at.plus(pool.idle_ms.clamp(SHORTAGE_TIMEOUT_MS, MadeWorker::STEP_TIMEOUT_MS)))
+    let timeout_ms = pool.idle_ms.clamp(SHORTAGE_TIMEOUT_MS, MadeWorker::STEP_TIMEOUT_MS);
+    state.lacks_gpus(made).then(|| worker.opened_at.plus(timeout_ms))
 }
 
-/// When a worker is gone that its provider cannot list.
+/// When a worker counts as gone, if its provider cannot list machines to confirm that.
 pub(super) fn disappearance(state: &State, made: &MadeWorker) -> Option<Due> {
-    state.provider(&made.provider).filter(|provider| !provider.can_list())?;
+    if state.provider(&made.provider)?.can_list() {
+        return None;
+    }
+
     let worker = state.worker(made.id);
     let has_left = worker.is_some_and(|worker| worker.state == WorkerState::Terminated);
-    // The provider's answer may have been lost with its node.
+    // The lifetime that the provider has reported may have been lost with a node, so fall back to the agent's.
     let end = made.gone_by().or_else(|| Some(worker?.ends_at()?.plus(LIFETIME_MARGIN_MS)));
-    // Its token is void, or its agent is refused when it returns.
+
+    // A released or failed worker cannot come back: its token is invalid, or its agent is rejected when it reconnects.
     let is_harmless = made.is_over()
         && state.live_attempts(made.id).next().is_none()
         && worker.is_none_or(|worker| end.is_none() && worker.gateway.is_none());
+
     let (due, why) =
         if has_left || is_harmless { (Millis(0), "its agent has ended") } else { (end?, "its time is over") };
     let ended = if made.is_coming() {
@@ -109,18 +123,18 @@ fn failed(made: &MadeWorker, message: String) -> Command {
     Command::WorkerStep { worker: made.id, phase, engine_id: None, more: More::default() }
 }
 
-/// Whether the node that makes the worker has its own deadline for this step: the pull of an image, or a call of an executable,
-/// which waits for its turn. Then only the connection of that node counts.
+/// Whether a connected node enforces its own deadline on the worker's current step, so that none is needed here. This
+/// applies to image pulls, and to calls of a custom provider, which may be queued.
 fn is_watched(state: &State, memory: &LeaderMemory, made: &MadeWorker, now: Now) -> bool {
+    let has_own_deadline = made.phase == Phase::Pulling || (made.phase == Phase::Wanted && is_custom(state, made));
+    // A provider that is not bound to a node runs on the leader.
     let node = state.provider(&made.provider).and_then(|provider| provider.node);
-    // Without a node of its own, the leader makes it.
-    (made.phase == Phase::Pulling || (made.phase == Phase::Wanted && is_custom(state, made)))
-        && node.is_none_or(|node| memory.is_connected(state.data_holder(node), now.mono))
+    has_own_deadline && node.is_none_or(|node| memory.is_connected(state.data_holder(node), now.mono))
 }
 
-/// When a worker that is being made has failed, and why.
+/// The deadline for a starting worker, and the error message for missing it.
 fn start_deadline(state: &State, made: &MadeWorker) -> (Millis, &'static str) {
-    let own = match (&made.phase, state.pool(&made.pool).and_then(Pool::start_within_ms)) {
+    let (deadline, reason) = match (&made.phase, state.pool(&made.pool).and_then(Pool::start_within_ms)) {
         (Phase::Created | Phase::Started, Some(ms)) => {
             (made.wanted_at.plus(ms), "not started within the pool's --start-within")
         }
@@ -129,7 +143,8 @@ fn start_deadline(state: &State, made: &MadeWorker) -> (Millis, &'static str) {
         }
         _ => (made.active_at.plus(MadeWorker::STEP_TIMEOUT_MS), "no progress for five minutes"),
     };
-    // Below feature level 4, a token lasts an hour.
-    let token = state.token(TokenId(made.id.0)).filter(|token| token.expires_at < own.0);
-    token.map_or(own, |token| (token.expires_at, "its token has expired"))
+
+    // The enrollment token may expire first: below feature level 4, it lasts only an hour.
+    let token = state.token(TokenId(made.id.0)).filter(|token| token.expires_at < deadline);
+    token.map_or((deadline, reason), |token| (token.expires_at, "its token has expired"))
 }

@@ -1,18 +1,20 @@
-//! Frees a place in a full pool for a job. The pool orders the new worker once the old one is gone.
+//! Frees a **place** in a full pool for a job: the pool gives up one worker, and orders a **successor** for the job
+//! once that worker is gone.
 //!
 //! The job claims the first of these that no job ahead of it needs:
 //!
-//! 1. a worker that is about to go,
-//! 2. an idle worker, or an order, which is released,
-//! 3. a worker whose jobs all allow preemption and have a lower priority. They are preempted,
-//! 4. a worker that gets no more jobs,
-//! 5. a busy worker, which drains, if none of the pool's workers may run the job. Otherwise later jobs would keep them busy for ever.
-//!    Under fair share, a worker stays while it is new, and if its own jobs would get its successor.
+//! 1. A worker that is about to be deleted.
+//! 2. An idle or starting worker, which is released.
+//! 3. A worker whose jobs all allow preemption and have a lower priority. These jobs are preempted.
+//! 4. A worker that is already draining.
+//! 5. A busy worker, which is drained, but only if none of the pool's workers can run the job. Otherwise later jobs
+//!    would keep them all busy forever. Under fair share, a worker is spared while it is new, or if its own jobs would
+//!    get its successor.
 //!
-//! Nothing of this is remembered: the next call finds the drained worker in step 4. Later jobs share the place that a job has claimed, so
-//! a pool gives up only as many workers as it will order anew.
+//! The choice is not stored: the next call finds the drained worker in step 4. Later jobs may use the spare capacity of
+//! a successor, so a pool gives up only as many workers as it will order again.
 //!
-//! Preemption loses work. So it needs a place that goes to this job, and a provider that is expected to deliver.
+//! Preemption loses work. So it happens only if the freed place will go to this job, and the provider is healthy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,24 +41,25 @@ const MAX_CLAIMS: usize = 256;
 /// Maximum number of workers whose jobs are preempted per call.
 const MAX_PREEMPTIONS: usize = 16;
 
-/// Under fair share, a worker is not drained before it has served this long, and so many times as long as it took to start.
-/// Otherwise two users with equal shares would replace it whenever the lead changes.
+/// Under fair share, a worker is not drained before it has served this long. Otherwise two users with equal shares
+/// would replace it whenever their order changes.
 const MIN_SERVICE_MS: u64 = 60_000;
+/// A worker must also have served for this multiple of its startup time.
 const MIN_SERVICE_PER_START: u64 = 5;
 
-/// What is left to the jobs that have to wait for busy workers.
+/// The pools and busy workers that earlier jobs wait for, and that later jobs must leave alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Claims {
-    /// The pools whose next free place goes to such a job.
+    /// The pools whose next free place goes to an earlier job.
     pools: BTreeSet<String>,
-    /// The busy workers that could run such a job, if it has claimed no place.
+    /// The busy workers that could run an earlier job which found no place.
     workers: BTreeSet<WorkerId>,
 }
 
-/// What a call has handed out of the full pools.
+/// The places in full pools that one call has allocated.
 pub(super) struct FullPools<'a> {
     pub(super) claims: Claims,
-    /// By pool and provider, since it depends on the provider which workers count.
+    /// Keyed by pool and provider, because the provider decides which workers count towards the pool's maximum.
     occupants: BTreeMap<(&'a str, String), Occupants<'a>>,
     /// The workers that will be ordered for the claimed places.
     successors: Vec<AvailableWorker<'a>>,
@@ -72,10 +75,10 @@ impl FullPools<'_> {
 /// The workers of a full pool whose places no job has claimed.
 #[derive(Default)]
 struct Occupants<'a> {
-    /// How many are about to go.
+    /// The number of workers that are about to be deleted.
     leaving: usize,
     idle: Vec<&'a MadeWorker>,
-    /// Busy, and get no more jobs.
+    /// Busy workers that get no new jobs.
     draining: Vec<&'a MadeWorker>,
     busy: Vec<&'a MadeWorker>,
     /// Whether the pool stays above its maximum until busy workers have drained.
@@ -96,16 +99,19 @@ impl<'a> Occupants<'a> {
                 (false, false) => all.busy.push(made),
             }
         }
-        // The workers beyond the maximum leave no place behind.
+
+        // Workers beyond the pool's maximum free no place. Deduct them from the leaving workers first, then from the
+        // draining ones.
         let surplus = offer.workers.saturating_sub(offer.pool.max as usize);
         all.is_overfull = surplus > all.leaving;
-        all.draining.truncate(all.draining.len().saturating_sub(surplus.saturating_sub(all.leaving)));
+        let draining_surplus = surplus.saturating_sub(all.leaving);
+        all.draining.truncate(all.draining.len().saturating_sub(draining_surplus));
         all.leaving = all.leaving.saturating_sub(surplus);
         all
     }
 }
 
-/// A job that looks for a place in one pool.
+/// A job that needs a place in one pool.
 struct Claimant<'c, 'a> {
     job: &'c Job,
     demand: &'c Demand,
@@ -113,7 +119,7 @@ struct Claimant<'c, 'a> {
     shares: Option<&'c Shares<'c>>,
 }
 
-/// One way to free a place. Returns whether it has.
+/// One way to free a place. Returns whether it has succeeded.
 type Step<'a> = fn(&mut Provisioner<'a>, &mut Occupants<'a>, &Claimant<'_, 'a>) -> bool;
 
 impl<'a> Provisioner<'a> {
@@ -126,28 +132,36 @@ impl<'a> Provisioner<'a> {
         shares: Option<&Shares<'_>>,
         tasks: u64,
     ) -> Served {
-        let has_place = |next: &&mut AvailableWorker<'a>| {
-            next.jobs_left > 0
-                && next.free.holds(&demand.needed_on(&next.worker))
-                && next.suits(self.state, demand, self.now)
+        // Use spare capacity on the successor that an earlier job has claimed.
+        let has_capacity = |successor: &&mut AvailableWorker<'a>| {
+            successor.jobs_left > 0
+                && successor.free.holds(&demand.needed_on(&successor.worker))
+                && successor.suits(self.state, demand, self.now)
         };
-        if let Some(successor) = self.full.successors.iter_mut().find(has_place) {
+        if let Some(successor) = self.full.successors.iter_mut().find(has_capacity) {
             return Served { tasks: successor.take(demand, tasks), is_last: false };
         }
+
+        // Try the steps that affect no running job.
         let claimants: Vec<_> = offers.iter().map(|offer| Claimant { job, demand, offer, shares }).collect();
         let mut found = self.claim(&claimants, &[Self::claim_leaving, Self::release_idle]);
-        if found.is_none() && !offers.is_empty() && (self.planned.contains(&job.id) || preempts_for(self.state, job.id))
-        {
-            // The scheduler has a worker for it. The other tasks of an array wait for the same workers.
+        let has_worker = || self.planned.contains(&job.id) || preempts_for(self.state, job.id);
+        if found.is_none() && !offers.is_empty() && has_worker() {
+            // The job is about to get an existing worker. The remaining tasks of an array wait for the same workers.
             let is_array = self.state.array(job.id).is_some();
-            claimants.iter().filter(|_| is_array).for_each(|claimant| self.keep_for(claimant));
+            if is_array {
+                self.keep_for(&claimants);
+            }
             return Served { tasks: 1, is_last: is_array };
         }
+
+        // Try the steps that preempt or wait for running jobs.
         found = found.or_else(|| self.claim(&claimants, &[Self::preempt, Self::claim_draining, Self::drain]));
         let Some(offer) = found else {
-            claimants.iter().for_each(|claimant| self.keep_for(claimant));
+            self.keep_for(&claimants);
             return Served { tasks: 0, is_last: true };
         };
+
         let mut successor = AvailableWorker::for_job(self.state, offer, demand, self.now);
         let taken = successor.take(demand, tasks);
         self.full.successors.push(successor);
@@ -159,12 +173,19 @@ impl<'a> Provisioner<'a> {
         if self.full.successors.len() >= MAX_CLAIMS {
             return None;
         }
-        steps.iter().find_map(|step| {
-            let found = claimants.iter().find(|one| self.with_occupants(one.offer, |this, all| step(this, all, one)));
-            found.map(|claimant| claimant.offer)
-        })
+
+        for step in steps {
+            for claimant in claimants {
+                if self.with_occupants(claimant.offer, |this, occupants| step(this, occupants, claimant)) {
+                    return Some(claimant.offer);
+                }
+            }
+        }
+        None
     }
 
+    /// Calls `change` with a pool's occupants. They are taken out of the cache meanwhile, so that `change` can borrow
+    /// `self`.
     fn with_occupants<T>(&mut self, offer: &Offer<'a>, change: impl FnOnce(&mut Self, &mut Occupants<'a>) -> T) -> T {
         let key = (offer.pool.name.as_str(), offer.provider.clone());
         let known = self.full.occupants.remove(&key);
@@ -174,17 +195,19 @@ impl<'a> Provisioner<'a> {
         result
     }
 
-    /// Keeps later jobs from taking what a job without a place waits for.
-    fn keep_for(&mut self, claimant: &Claimant<'_, 'a>) {
-        self.full.claims.pools.insert(claimant.offer.pool.name.clone());
-        self.with_occupants(claimant.offer, |this, occupants| {
-            this.probes += occupants.busy.len();
-            let able: Vec<_> = occupants.busy.iter().filter(|made| this.may_run(made, claimant.demand)).collect();
-            this.full.claims.workers.extend(able.into_iter().map(|made| made.id));
-        });
+    /// Records the pools and busy workers that a job without a place waits for, so that later jobs do not take them.
+    fn keep_for(&mut self, claimants: &[Claimant<'_, 'a>]) {
+        for claimant in claimants {
+            self.full.claims.pools.insert(claimant.offer.pool.name.clone());
+            self.with_occupants(claimant.offer, |this, occupants| {
+                this.probes += occupants.busy.len();
+                let able: Vec<_> = occupants.busy.iter().filter(|made| this.may_run(made, claimant.demand)).collect();
+                this.full.claims.workers.extend(able.into_iter().map(|made| made.id));
+            });
+        }
     }
 
-    /// Whether a worker can run the job once it is there and has room.
+    /// Whether a worker can run the job once it has started and has free capacity.
     fn may_run(&self, made: &MadeWorker, demand: &Demand) -> bool {
         if is_on_its_way(self.state, made) {
             return will_fit(self.state, made, demand);
@@ -198,43 +221,51 @@ impl<'a> Provisioner<'a> {
         !self.needed.contains(&made.id) && !self.full.claims.workers.contains(&made.id)
     }
 
-    /// Whether a worker that the pool gives up can be replaced, as far as is known.
+    /// Whether the offer's provider is healthy, so that a released worker can probably be replaced.
     fn is_replaceable(&self, offer: &Offer<'_>) -> bool {
         self.state.provider(&offer.provider).is_some_and(|provider| provider.trouble.is_none())
     }
 
-    #[allow(clippy::unused_self, reason = "it is a `Step`")]
+    #[allow(clippy::unused_self, reason = "the signature must match `ClaimStep`")]
     fn claim_leaving(&mut self, occupants: &mut Occupants<'a>, _: &Claimant<'_, 'a>) -> bool {
-        occupants.leaving.checked_sub(1).map(|left| occupants.leaving = left).is_some()
+        let is_any_leaving = occupants.leaving > 0;
+        occupants.leaving = occupants.leaving.saturating_sub(1);
+        is_any_leaving
     }
 
     fn release_idle(&mut self, occupants: &mut Occupants<'a>, claimant: &Claimant<'_, 'a>) -> bool {
         let is_spare = |made: &&MadeWorker| {
-            // Jobs of earlier calls may need what is on its way. A try is not worth a machine's place in its queue.
+            // Keep a starting worker if jobs from earlier calls of this walk may need it. Also keep it if a mere trial
+            // would cost its position in a custom provider's queue.
             let keeps_order = self.goes_on || (claimant.offer.is_try && is_custom(self.state, made));
-            // One that gets jobs now would only drain, like those that do so already.
+            // A worker to which the plan assigns jobs would have to drain, so prefer a worker that is already draining.
             let is_no_sooner = self.filled.contains(&made.id) && !occupants.draining.is_empty();
             self.is_unclaimed(made) && !is_no_sooner && !(keeps_order && is_on_its_way(self.state, made))
         };
+
         let Some(index) = occupants.idle.iter().position(is_spare) else { return false };
         self.released.insert(occupants.idle.remove(index).id);
         true
     }
 
-    /// Preempts all attempts of the worker whose highest priority is the lowest, and that has the fewest.
+    /// Preempts all attempts of one worker. It chooses the worker whose highest priority is lowest, then the one with
+    /// the fewest attempts.
     fn preempt(&mut self, occupants: &mut Occupants<'a>, claimant: &Claimant<'_, 'a>) -> bool {
         if occupants.is_overfull || !self.may_preempt(claimant) {
             return false;
         }
+
         let state = self.state;
         self.probes += occupants.draining.len() + occupants.busy.len();
         let workers = occupants.draining.iter().chain(&occupants.busy).filter(|made| self.is_unclaimed(made));
         let workers = workers.filter(|made| !self.filled.contains(&made.id));
         let losses = workers.filter_map(|made| Some((loss(state, made, claimant)?, made.id)));
         let Some((_, worker)) = losses.min() else { return false };
+
         let for_job = claimant.job.id;
         let preempt = running(state, worker).map(|attempt| Command::Preempt { attempt: attempt.id, for_job });
         self.result.commands.extend(preempt);
+
         occupants.draining.retain(|made| made.id != worker);
         occupants.busy.retain(|made| made.id != worker);
         self.released.insert(worker);
@@ -246,8 +277,9 @@ impl<'a> Provisioner<'a> {
     fn may_preempt(&self, Claimant { job, offer, .. }: &Claimant<'_, 'a>) -> bool {
         let state = self.state;
         let cheapest = state.indexes().victims.get_min().map(|(priority, _)| *priority);
-        // Such a job would end before its worker is there.
+        // A job that must start immediately would fail before the new worker is ready.
         let is_impatient = state.terms(job.id).is_some_and(|terms| terms.start_within() == Some(0)) && job.attempt == 0;
+
         self.full.preemptions < MAX_PREEMPTIONS
             && cheapest.is_some_and(|cheapest| state.spec(job.id).is_some_and(|spec| cheapest < spec.priority))
             && !self.full.claims.pools.contains(&offer.pool.name)
@@ -262,16 +294,19 @@ impl<'a> Provisioner<'a> {
         occupants.draining.pop().is_some()
     }
 
-    /// Drains the worker that will probably be empty first. Where jobs are short, its oldest attempt is the youngest.
+    /// Drains the busy worker that will probably be idle first, unless a worker of the pool can run the job.
     fn drain(&mut self, occupants: &mut Occupants<'a>, claimant: &Claimant<'_, 'a>) -> bool {
         let state = self.state;
         if state.feature_level() < COST_CONTROL_LEVEL || !self.is_replaceable(claimant.offer) {
             return false;
         }
+
         self.probes += occupants.idle.len() + occupants.busy.len();
         if occupants.busy.iter().chain(&occupants.idle).any(|made| self.may_run(made, claimant.demand)) {
             return false;
         }
+
+        // The worker whose oldest attempt is the most recent probably runs the shortest jobs.
         let oldest_start = |made: &MadeWorker| state.live_attempts(made.id).map(|attempt| attempt.assigned_at).min();
         let spare = occupants
             .busy
@@ -284,7 +319,8 @@ impl<'a> Provisioner<'a> {
     }
 }
 
-/// Whether fair share leaves a worker to its jobs: it is new, or their party would get its successor.
+/// Whether fair share protects a worker from being drained: it is new, or the queue and user of one of its jobs would
+/// get its successor anyway.
 fn keeps_its_turn(state: &State, made: &MadeWorker, claimant: &Claimant<'_, '_>, now: Millis) -> bool {
     let Some(shares) = claimant.shares else { return false };
     let registered_at = state.worker(made.id).map_or(now, |worker| worker.registered_at);
@@ -292,6 +328,7 @@ fn keeps_its_turn(state: &State, made: &MadeWorker, claimant: &Claimant<'_, '_>,
     if now < registered_at.plus(start_ms.saturating_mul(MIN_SERVICE_PER_START).max(MIN_SERVICE_MS)) {
         return true;
     }
+
     let own = state.queue_and_user(claimant.job);
     let mut jobs = state.live_attempts(made.id).filter_map(|attempt| state.job(attempt.id.job));
     jobs.any(|job| shares.goes_first_when_idle(state.queue_and_user(job), own))
@@ -302,17 +339,20 @@ fn running(state: &State, worker: WorkerId) -> impl Iterator<Item = &Attempt> {
     state.live_attempts(worker).filter(|attempt| attempt.taken_back.is_none())
 }
 
-/// The highest priority and the number of the attempts that must be preempted to empty a worker. `None`: one of them may not be.
+/// The cost of emptying a worker: the highest priority and the number of its running attempts. Returns `None` if any of
+/// them may not be preempted.
 fn loss(state: &State, made: &MadeWorker, claimant: &Claimant<'_, '_>) -> Option<(i32, usize)> {
     let priority = state.spec(claimant.job.id)?.priority;
     let own = state.queue_and_user(claimant.job);
+
     let mut highest = i32::MIN;
     let mut freed = Capacity::default();
     for attempt in running(state, made.id) {
         let job = state.job(attempt.id.job)?;
         let spec = state.spec(job.id)?;
         freed = freed.plus(&state.needed_on(job.id, &spec, made.id));
-        // With a better share, the victim's job would get the place.
+
+        // Spare a victim whose job would get the freed place by fair share.
         let is_spared =
             claimant.shares.is_some_and(|shares| shares.goes_first((state.queue_and_user(job), &freed), own));
         if spec.priority >= priority || !state.may_be_preempted(job, &spec) || is_spared {

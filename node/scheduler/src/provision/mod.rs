@@ -1,26 +1,29 @@
-//! Decides which workers the cluster should create, and which it should release. It runs beside [`hodei_scheduler::plan()`], which
-//! assigns jobs to the workers that exist.
+//! Decides which workers the cluster should create, and which it should release. It runs beside [`crate::plan()`],
+//! which assigns jobs to the workers that exist.
 //!
-//! Jobs are never tied to workers. The function walks the queue in the scheduler's order (`walk`). Each job counts on a free place of a
-//! worker that exists or is on its way, or else orders a worker. Later jobs use the capacity that is left on it. A pool serves a job if it
-//! offers the job's image, if its workers would meet the job's demand (`orders`), and if one of its providers works (`pools`).
+//! Jobs are never tied to workers. [`provision`] walks the queue in the scheduler's order ([`walk`]). Each job counts
+//! on the free capacity of an existing or starting worker, or else orders a new worker, whose spare capacity later jobs
+//! can use. A pool **serves** a job if it offers the job's image, if its workers would meet the job's demand
+//! ([`orders`]), and if one of its providers works ([`pools`]).
 //!
-//! Of the pools that serve a job, it gets the one that it prefers, else the one with the fewest GPUs that it does not need, else the
-//! smallest. What that pool cannot take goes to the next.
+//! The pools that serve a job are ranked by the job's preferences, then by the fewest unneeded GPUs, then by the
+//! smallest size. If the best pool is full, the job uses the next.
 //!
-//! If all of them are full, the job takes the place of a worker that only later jobs could use (`full_pools`).
+//! If all of these pools are full, one of them replaces a worker that only later jobs could use ([`full_pools`]).
 //!
-//! A worker that is on its way, but that no job needs any more, is released once all waiting jobs were looked at. So is
-//! a worker that has run all the jobs that it may, or that was idle for too long. A worker that is too old, or that a changed pool
-//! or provider does not want, gets no more jobs and is released after its last one.
+//! A starting worker is released if the walk has seen all waiting jobs and none needs it. A worker is also released
+//! when it has run its maximum number of jobs, or has been idle for too long. A worker that is too old, or no longer
+//! matches its pool or provider, is drained first.
 //!
 //! # Failures
 //!
-//! If workers of an image fail because of the image, three tries are made within a minute. Then the jobs that waited
-//! for the first try fail, unless another pool can serve them. If a registry or an engine fails for the moment, only
-//! jobs with this image wait for the next try. Other failures concern the provider: it is left alone for a while, other
-//! pools are tried, and the jobs wait. A machine that starts and then can run no job is a failed order too (`ends`).
-//! So is one that ends under its first jobs, if that happens again and again.
+//! - If workers fail because of their image, the pool tries three times within a minute. Then the jobs that were
+//!   waiting at the first try fail, unless another pool can serve them.
+//! - After a transient failure of a registry or an engine, only jobs with the same image wait for the retry.
+//! - Any other failure puts the provider into backoff. Its jobs try other pools, or wait.
+//!
+//! An order also fails if its machine starts but can run no job ([`ends`]), or if machines repeatedly exit during their
+//! first jobs.
 
 mod available;
 mod ends;
@@ -31,6 +34,17 @@ pub(crate) mod prospect;
 mod walk;
 
 use std::{borrow::Cow, collections::BTreeSet};
+
+use hodei_state::{
+    State,
+    command::Command,
+    ids::{Caller, JobId, Millis, Now, WorkerId},
+    more::More,
+    provider::{COST_CONTROL_LEVEL, MadeWorker, Phase, Pool},
+    providers::size_of,
+    registry::Capacity,
+    tenancy::Tenancy,
+};
 
 pub(crate) use self::walk::Progress;
 use self::{
@@ -44,53 +58,46 @@ use crate::{
     memory::LeaderMemory,
     planner::{Plan, reserved::Reserved},
 };
-use hodei_state::command::Command;
-use hodei_state::more::More;
-use hodei_state::{State, providers::size_of, tenancy::Tenancy};
-use hodei_state::{
-    ids::{Caller, JobId, Millis, Now, WorkerId},
-    provider::{COST_CONTROL_LEVEL, MadeWorker, Phase, Pool},
-    registry::Capacity,
-};
 
-/// Maximum number of workers that are wanted per call.
+/// Maximum number of workers that one call orders.
 const MAX_WANTS: usize = 64;
 
 /// What the leader should propose.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Provision {
-    /// Workers to make. The leader adds an id and a token to each and proposes [`Command::WantWorker`].
+    /// Workers to order. The leader adds an id and a token to each and proposes [`Command::WantWorker`].
     pub wants: Vec<Want>,
     /// Commands to propose as they are.
     pub commands: Vec<Command>,
     /// When to call [`provision`] again, unless something changes before.
     pub wake_at: Option<Millis>,
-    /// Where the next call goes on, if this one has looked at too much.
+    /// Where the next call resumes, if this one has used up its work budget.
     pub(crate) go_on: Option<Progress>,
 }
 
-/// A worker to make.
+/// A worker to order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Want {
     pub pool: String,
     /// The number of the worker within the pool.
     pub number: u64,
     pub provider: String,
-    /// The image that its jobs name; `None`: the pool's own image.
+    /// The image that the worker's jobs request, or `None` for the pool's own image.
     pub image: Option<String>,
     /// What the worker offers to jobs.
     pub size: Capacity,
 }
 
-/// Decides which workers to make and to release. `memory` contains what the leader knows from heartbeats, and `plan` is
-/// what it has just decided. Pass the result to [`Liveness::provisioned`].
+/// Decides which workers to order and to release. `plan` is the plan that the leader has just computed. Pass the result
+/// to [`Liveness::provisioned`].
 ///
-/// [`Liveness::provisioned`]: hodei_scheduler::Liveness::provisioned
+/// [`Liveness::provisioned`]: crate::Liveness::provisioned
 #[must_use]
 pub fn provision(state: &State, memory: &LeaderMemory, now: Now, plan: &Plan) -> Provision {
     if state.pools().next().is_none() && state.made_workers().next().is_none() {
         return Provision::default();
     }
+
     let mut provisioner = Provisioner::new(state, memory, now, plan);
     provisioner.time_out(memory, now);
     provisioner.serve_trials(memory);
@@ -100,7 +107,7 @@ pub fn provision(state: &State, memory: &LeaderMemory, now: Now, plan: &Plan) ->
     provisioner.result
 }
 
-/// The worker that gets a job by this command.
+/// The worker to which a command assigns a job.
 fn assignee(command: &Command) -> Option<WorkerId> {
     match command {
         Command::Assign { on, .. } | Command::AssignAhead { on, .. } | Command::StartTask { on, .. } => Some(on.worker),
@@ -108,24 +115,65 @@ fn assignee(command: &Command) -> Option<WorkerId> {
     }
 }
 
+/// The existing workers that have a free slot and may get jobs.
+fn existing_workers<'a>(state: &'a State, memory: &LeaderMemory) -> Vec<AvailableWorker<'a>> {
+    let mut available = Vec::new();
+    for id in &state.indexes().available {
+        let Some(worker) = state.worker(*id).filter(|_| !state.is_revoked(Caller::Agent(*id))) else { continue };
+        let made = state.made_worker(*id);
+
+        // A new machine with a shortage counts as usable until it recovers or its order fails. Otherwise its jobs would
+        // keep ordering more machines.
+        let is_usable = memory.lacks(worker.session_ref()).is_none() || made.is_some_and(|made| is_unused(state, made));
+        if !is_usable || made.is_some_and(|made| !made.takes_jobs()) {
+            continue;
+        }
+
+        // For the same reason, a machine that lacks GPUs counts with the GPUs that were ordered.
+        let mut worker = Cow::Borrowed(worker);
+        if let Some(made) = made
+            && state.lacks_gpus(made)
+        {
+            worker.to_mut().capacity.gpu = made.size.gpu;
+        }
+
+        let tenancy = state.tenancy(&worker);
+        let pool = made.and_then(|made| state.pool(&made.pool));
+        available.push(AvailableWorker::new(worker, tenancy, pool, made));
+    }
+    available
+}
+
+/// The workers that are ordered but not connected yet, as they are predicted to be.
+fn expected_workers(state: &State) -> impl Iterator<Item = AvailableWorker<'_>> {
+    let starting = state.made_workers().filter(|made| made.gone_at.is_none() && is_on_its_way(state, made));
+    starting.filter_map(|made| {
+        let pool = state.pool(&made.pool)?;
+        let provider = state.provider(&made.provider);
+        let prospect = prospect(state, pool, provider, made.id, made.size, made.wanted_at);
+        Some(AvailableWorker::expected(prospect, pool, Some(made)))
+    })
+}
+
+/// The working state of one call of [`provision`].
 struct Provisioner<'a> {
     state: &'a State,
     now: Millis,
     available: Vec<AvailableWorker<'a>>,
     /// Workers that a waiting job needs, or that are kept warm.
     needed: BTreeSet<WorkerId>,
-    /// Workers that are [`unwanted`], or that are released to make room for others.
+    /// Workers that are [`unwanted`], or that are released to free a place in a full pool.
     released: BTreeSet<WorkerId>,
     full: FullPools<'a>,
-    /// What is kept free for other jobs.
+    /// The capacity that is reserved for waiting jobs.
     reserved: Reserved,
-    /// The jobs that the plan assigns, or for which it makes room.
+    /// The jobs that the plan assigns, or for which it preempts.
     planned: BTreeSet<JobId>,
-    /// The workers to which the plan assigns jobs. The state does not show these yet.
+    /// The workers to which the plan assigns jobs. These assignments are not in the state yet.
     filled: BTreeSet<WorkerId>,
-    /// Whether this call goes on where the last one ended.
+    /// Whether this call resumes the walk of the previous call.
     goes_on: bool,
-    /// Whether all waiting jobs were looked at. Only then is it known which workers no job needs.
+    /// Whether this call has seen all waiting jobs. Only then is it known which workers no job needs.
     saw_all: bool,
     probes: usize,
     result: Provision,
@@ -133,40 +181,21 @@ struct Provisioner<'a> {
 
 impl<'a> Provisioner<'a> {
     fn new(state: &'a State, memory: &'a LeaderMemory, now: Now, plan: &Plan) -> Self {
-        let mut available = Vec::new();
-        for id in &state.indexes().available {
-            let Some(worker) = state.worker(*id).filter(|_| !state.is_revoked(Caller::Agent(*id))) else { continue };
-            let made = state.made_worker(*id);
-            // A new machine that lacks something, or any that lacks GPUs, keeps its jobs from ordering others, until it recovers or fails.
-            let is_of_use =
-                memory.lacks(worker.session_ref()).is_none() || made.is_some_and(|made| is_unused(state, made));
-            if is_of_use && made.is_none_or(MadeWorker::takes_jobs) {
-                let mut worker = Cow::Borrowed(worker);
-                if let Some(made) = made.filter(|made| state.lacks_gpus(made)) {
-                    worker.to_mut().capacity.gpu = made.size.gpu;
-                }
-                let tenancy = state.tenancy(&worker);
-                let pool = made.and_then(|made| state.pool(&made.pool));
-                available.push(AvailableWorker::new(worker, tenancy, pool, made));
-            }
-        }
-        for made in state.made_workers().filter(|made| made.gone_at.is_none()) {
-            if let (true, Some(pool)) = (is_on_its_way(state, made), state.pool(&made.pool)) {
-                let prospect =
-                    prospect(state, pool, state.provider(&made.provider), made.id, made.size, made.wanted_at);
-                available.push(AvailableWorker::expected(prospect, pool, Some(made)));
-            }
-        }
+        let mut available = existing_workers(state, memory);
+        available.extend(expected_workers(state));
         let released = unwanted(state, now.stamp);
-        available.retain(|one| !released.contains(&one.worker.id));
-        // The last ones are released first: those that have not started, and among them the newest.
-        available.sort_by_key(|one| one.made.is_some_and(|made| made.is_coming() && made.phase != Phase::Started));
-        let (needed, result) = Default::default();
+        available.retain(|available| !released.contains(&available.worker.id));
+
+        // Jobs take workers from the front, and unneeded workers are released. So put the machines that have not
+        // started at the end. The sort is stable, so the newest stay last.
+        let is_unstarted = |made: &MadeWorker| made.is_coming() && made.phase != Phase::Started;
+        available.sort_by_key(|available| available.made.is_some_and(is_unstarted));
+
         Self {
             state,
             now: now.stamp,
             available,
-            needed,
+            needed: BTreeSet::new(),
             released,
             full: FullPools::new(memory.go_on.as_ref().map(|earlier| earlier.claims.clone()).unwrap_or_default()),
             reserved: Reserved::new(state, Some(memory), now),
@@ -175,17 +204,16 @@ impl<'a> Provisioner<'a> {
             goes_on: memory.go_on.is_some(),
             saw_all: false,
             probes: 0,
-            result,
+            result: Provision::default(),
         }
     }
 
-    /// Fails the orders whose deadline has passed, and ends the workers that no provider watches.
+    /// Fails the orders whose deadline has passed, and marks workers as gone if their provider cannot report that.
     fn time_out(&mut self, memory: &LeaderMemory, now: Now) {
         let state = self.state;
         for made in state.made_workers().filter(|made| made.gone_at.is_none()) {
-            for (due, commands) in
-                [ends::disappearance(state, made), ends::failure(state, memory, made, now)].into_iter().flatten()
-            {
+            let deadlines = [ends::disappearance(state, made), ends::failure(state, memory, made, now)];
+            for (due, commands) in deadlines.into_iter().flatten() {
                 if due <= self.now {
                     self.result.commands.extend(commands);
                     break;
@@ -195,18 +223,14 @@ impl<'a> Provisioner<'a> {
         }
     }
 
+    /// Keeps each pool's number of warm workers, and orders those that are missing.
     fn keep_warm(&mut self) {
         for pool in self.state.pools().filter(|pool| pool.warm > 0) {
-            let is_own = |made: &MadeWorker| made.pool == pool.name && made.image.is_none();
-            let own = self.available.iter().filter(|available| available.made.is_some_and(is_own));
-            let own = own
-                .filter(|available| available.purpose().shortfall(&available.worker, &Capacity::default()).is_none());
-            let own = own.filter(|available| !self.released.contains(&available.worker.id));
-            let own = own.filter(|available| !matches!(available.tenancy, Tenancy::Used(_)));
-            let idle = own.map(|available| available.worker.id).filter(|id| !self.needed.contains(id));
-            let idle: Vec<_> = idle.take(pool.warm as usize).collect();
+            let spare = self.available.iter().filter(|available| self.can_stay_warm(available, pool));
+            let idle: Vec<_> = spare.map(|available| available.worker.id).take(pool.warm as usize).collect();
             let mut there = u32::try_from(idle.len()).unwrap_or(u32::MAX);
             self.needed.extend(idle);
+
             let Some((provider, size)) = warm(self.state, pool, self.now) else { continue };
             while there < pool.warm && self.result.wants.len() < MAX_WANTS && self.may_grow(pool, &provider) {
                 self.add(pool, &provider, None, size);
@@ -215,35 +239,49 @@ impl<'a> Provisioner<'a> {
         }
     }
 
-    /// Releases workers that no job needs, drains unwanted ones, and tells when the next one is due.
+    /// Whether a worker counts as a warm worker of the pool: no waiting job needs it, and any user's default job could
+    /// run on it.
+    fn can_stay_warm(&self, available: &AvailableWorker<'_>, pool: &Pool) -> bool {
+        available.made.is_some_and(|made| made.pool == pool.name && made.image.is_none())
+            && available.purpose().shortfall(&available.worker, &Capacity::default()).is_none()
+            && !self.released.contains(&available.worker.id)
+            && !matches!(available.tenancy, Tenancy::Used(_))
+            && !self.needed.contains(&available.worker.id)
+    }
+
+    /// Releases the workers that no job needs, drains the unwanted ones, and schedules a call for the next release.
     fn release(&mut self) {
-        let mut wake = None;
         for made in self.state.made_workers().filter(|made| !made.is_over()) {
-            let is_busy = self.state.live_attempts(made.id).next().is_some();
-            // The plan may give it a job before this command is applied.
-            if self.released.contains(&made.id) && made.takes_jobs() && self.state.feature_level() >= COST_CONTROL_LEVEL
-            {
+            // Drain an unwanted worker even if it is idle: the plan may give it a job before this command is applied.
+            let is_unwanted = self.released.contains(&made.id);
+            if is_unwanted && made.takes_jobs() && self.state.feature_level() >= COST_CONTROL_LEVEL {
                 let more = More::default().with(Command::DRAIN, &());
                 self.result.commands.push(Command::ReleaseWorker { worker: made.id, more });
                 continue;
             }
-            wake = wake.into_iter().chain(expiry(self.state, made).filter(|at| *at > self.now)).min();
+
+            if let Some(at) = expiry(self.state, made).filter(|at| *at > self.now) {
+                self.wake(at);
+            }
+
+            let is_busy = self.state.live_attempts(made.id).next().is_some();
             if self.needed.contains(&made.id) || is_busy {
                 continue;
             }
-            if !self.saw_all && is_on_its_way(self.state, made) && !self.released.contains(&made.id) {
+            // A job that the walk has not reached may need a starting worker.
+            if !self.saw_all && is_on_its_way(self.state, made) && !is_unwanted {
                 continue;
             }
+
             let pool = self.state.pool(&made.pool);
-            let is_due = pool.is_none() || !made.takes_jobs() || made.is_coming() || self.released.contains(&made.id);
+            let is_due = pool.is_none() || !made.takes_jobs() || made.is_coming() || is_unwanted;
             let idle_until = made.active_at.plus(pool.map_or(0, |pool| pool.idle_ms));
             if is_due || idle_until <= self.now {
                 self.result.commands.push(Command::ReleaseWorker { worker: made.id, more: More::default() });
             } else {
-                wake = wake.into_iter().chain([idle_until]).min();
+                self.wake(idle_until);
             }
         }
-        wake.into_iter().for_each(|at| self.wake(at));
     }
 
     /// Whether the pool may have another worker from this provider.
@@ -251,7 +289,7 @@ impl<'a> Provisioner<'a> {
         size_of(self.state, pool, provider) + self.wanted(pool) < pool.max as usize
     }
 
-    /// How many workers this call has wanted for the pool.
+    /// How many workers this call has ordered for the pool.
     fn wanted(&self, pool: &Pool) -> usize {
         self.result.wants.iter().filter(|want| want.pool == pool.name).count()
     }

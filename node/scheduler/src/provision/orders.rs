@@ -1,11 +1,13 @@
-//! What to order from one provider for a job, and whether that would be of use.
+//! Decides which size to order from one provider for a job, and predicts whether the job would fit the machine.
 //!
-//! The first order is what the job needs in the pool ([`Pool::size_for`]). A machine may turn out too small: a job asks for 8 GiB,
-//! and the kernel leaves it 7.6. Then the job's next order is for 9 GiB, which only the next larger type has. If that brings the same
-//! machine, the provider ignores sizes, and further tries are rare.
+//! The first order is what the job needs in the pool ([`Pool::size_for`]). A machine may turn out too small: a job asks
+//! for 8 GiB, and the kernel leaves it 7.6. Then the job's next order is for 9 GiB, which only the next larger type
+//! has. If that brings the same machine, the provider ignores sizes, and further tries are rare.
 //!
-//! A machine may also lack something else, such as time or the right kernel. After any miss, one machine at a time is tried, with a
-//! backoff ([`Delivery::next_try`]). Only custom providers have deliveries. For others, the workers of the last minutes count.
+//! A [`Delivery`] records the machine that an order has produced. A **miss** is a delivery that could not run the job,
+//! because of its size, its lifetime or a constraint. After a miss, one machine at a time is ordered as a trial, with a
+//! backoff ([`Delivery::next_try`]). Only custom providers record deliveries. For other providers, recent workers serve
+//! as evidence.
 
 use hodei_state::{
     State,
@@ -22,11 +24,11 @@ use crate::{
     explain::{judge::shortages, verdict::PoolVerdict},
 };
 
-/// How often an order grows. A provider remembers only a few deliveries.
+/// Maximum number of times that an order is enlarged. A provider remembers only a few deliveries.
 const MAX_ENLARGEMENTS: usize = 4;
-/// An order grows by an eighth. That is more than a kernel or a file system takes, and less than the step to the next type.
+/// An order grows by an eighth. That exceeds the overhead of a kernel or file system, but does not skip a machine type.
 const ENLARGEMENT_DIVISOR: u64 = 8;
-/// The least that memory and storage grow by, because a kernel takes a larger part of a small machine.
+/// The minimum growth of memory and storage, because the overhead is relatively larger on a small machine.
 const MIN_ENLARGEMENT_MB: u64 = 256;
 const MIN_ENLARGEMENT_CPU_MILLIS: u64 = 1_000;
 
@@ -48,6 +50,7 @@ struct Miss {
 }
 
 impl<'a> MachineOrder<'a> {
+    /// Starts with the size that the job needs, and enlarges it while the last delivery for that size was too small.
     pub(super) fn new(state: &'a State, pool: &'a Pool, provider: &'a Provider, demand: &'a Demand) -> Self {
         let needed = demand.requested();
         let mut size = pool.size_for(&needed);
@@ -81,7 +84,7 @@ impl<'a> MachineOrder<'a> {
         Some(self.miss()?.next_try)
     }
 
-    /// Why the worker that the order is expected to bring could not run the job.
+    /// Why the predicted worker for this order could not run the job.
     pub(super) fn misfit(&self, now: Millis) -> Option<PoolVerdict> {
         let expected = prospect(self.state, self.pool, Some(self.provider), WorkerId(0), self.size, now);
         misfit(expected, self.pool, self.size, self.demand).or_else(|| {
@@ -93,58 +96,73 @@ impl<'a> MachineOrder<'a> {
     fn miss(&self) -> Option<Miss> {
         let Self { state, pool, provider, demand, size, .. } = *self;
         let Some(last) = provider.delivery(pool, size) else {
+            // This size has never been delivered, so the last miss is the delivery for the next smaller size, if any.
             let (last, earlier) = self.too_small.split_last()?;
             let why = PoolVerdict::TooSmall(shortages(&last.capacity, &demand.requested()));
             return Some(self.miss_of(last, earlier, why));
         };
+
         let delivered = prospect_like(state, Some(&last), pool, Some(provider), WorkerId(0), size);
         if let Some(why) = misfit(delivered, pool, size, demand) {
             return Some(self.miss_of(&last, &self.too_small, why));
         }
-        // A delivery has no labels and no host name, but the worker's row has them for a while.
-        fit::constraints(&demand.spec).first()?;
+
+        // Constraints may refer to labels or the host name, which only the delivered worker's row has.
+        if fit::constraints(&demand.spec).is_empty() {
+            return None;
+        }
         let worker = delivered_worker(state, &last).filter(|worker| !fit::suits(&demand.spec, worker))?;
         let next_try = if is_refuted_by(worker, size, demand) { last.late_try() } else { last.next_try(pool) };
         Some(Miss { why: PoolVerdict::Unsuitable, next_try })
     }
 
-    /// The backoff is long if the `earlier`, smaller orders have brought the same machine, and the pool has had none that would do.
+    /// Computes the backoff after a miss. It is long if the provider seems to ignore sizes: the `earlier`, smaller
+    /// orders produced the same machine, and no delivery for the pool was large enough.
     fn miss_of(&self, last: &Delivery, earlier: &[Delivery], why: PoolVerdict) -> Miss {
         let needed = self.demand.requested();
-        let is_same = |one: &Delivery| one.capacity.or_less(&needed) == last.capacity.or_less(&needed);
-        let would_do = |one: &Delivery| one.pool == self.pool.name && one.capacity.holds(&needed);
+        let is_same = |delivery: &Delivery| delivery.capacity.or_less(&needed) == last.capacity.or_less(&needed);
+        let would_do = |delivery: &Delivery| delivery.pool == self.pool.name && delivery.capacity.holds(&needed);
         let is_hopeless =
             !earlier.is_empty() && earlier.iter().all(is_same) && !self.provider.deliveries().iter().any(would_do);
         Miss { why, next_try: if is_hopeless { last.late_try() } else { last.next_try(self.pool) } }
     }
 
-    /// Why none of the workers that a provider without deliveries has made for the pool lately could run the job. Another one could
-    /// not either.
+    /// For a provider without deliveries: why none of its recent workers in the pool could run the job. A new worker is
+    /// assumed to be no different.
     fn misfit_of_recent(&self) -> Option<PoolVerdict> {
         let Self { state, pool, provider, demand, size, .. } = *self;
         let records_deliveries = state.feature_level() >= POOL_SHAPES_LEVEL;
         if provider.is_custom() && records_deliveries {
             return None;
         }
+
         let recent = || made_by(state, pool, provider).filter_map(|made| Some((made, state.worker(made.id)?)));
         let needed = demand.requested();
-        // Of the providers, only custom ones are told the size of the disk.
+
+        // Only custom providers receive the disk size, so for all others every recent worker is comparable.
         let comparable = recent().filter(|(made, _)| !provider.is_custom() || made.size.storage_mb >= size.storage_mb);
-        if comparable.map(|(_, worker)| worker.capacity.storage_mb).max().is_some_and(|most| most < needed.storage_mb) {
+        let max_storage_mb = comparable.map(|(_, worker)| worker.capacity.storage_mb).max();
+        if max_storage_mb.is_some_and(|max| max < needed.storage_mb) {
             return Some(PoolVerdict::Unsuitable);
         }
+
+        // For CPU and memory, compare the workers that were ordered with the same size.
         let alike = recent().filter(|(made, _)| made.size == size).map(|(_, worker)| worker.capacity);
         let compute = Capacity { cpu_millis: needed.cpu_millis, memory_mb: needed.memory_mb, ..Capacity::default() };
-        if let Some(most) = alike.reduce(|most, one| most.or_more(&one)).filter(|most| !most.holds(&compute)) {
-            return Some(PoolVerdict::TooSmall(shortages(&most, &compute)));
+        let largest = alike.reduce(|largest, capacity| largest.or_more(&capacity));
+        if let Some(largest) = largest.filter(|largest| !largest.holds(&compute)) {
+            return Some(PoolVerdict::TooSmall(shortages(&largest, &compute)));
         }
+
+        // Lifetimes are checked here only at feature levels that record no deliveries.
         let timeout_ms = demand.spec.timeout_ms.filter(|_| !records_deliveries)?;
         let max_timeout_ms = recent().map(|(_, worker)| worker.lifetime_ms().map_or(u64::MAX, max_timeout_ms)).max()?;
         (timeout_ms > max_timeout_ms).then_some(PoolVerdict::EndsTooSoon { max_timeout_ms })
     }
 }
 
-/// The order with more of what its delivery lacks. A fixed size stays. So do GPUs: if they are missing, the machine has a defect.
+/// Increases each resource of an order of which too little was delivered, unless the pool fixes its amount. GPUs are
+/// never increased, because missing GPUs indicate a defect.
 fn enlarged(pool: &Pool, order: Capacity, delivered: &Capacity, needed: &Capacity) -> Capacity {
     let grown = |amount: fn(&Capacity) -> u64, least: u64| {
         if amount(delivered) >= amount(needed) || (pool.has_fixed_size() && amount(&pool.size) > 0) {
@@ -153,6 +171,7 @@ fn enlarged(pool: &Pool, order: Capacity, delivered: &Capacity, needed: &Capacit
         let from = amount(&order).max(amount(needed));
         from.saturating_add((from / ENLARGEMENT_DIVISOR).max(least))
     };
+
     Capacity {
         cpu_millis: grown(|it| it.cpu_millis, MIN_ENLARGEMENT_CPU_MILLIS),
         memory_mb: grown(|it| it.memory_mb, MIN_ENLARGEMENT_MB),
@@ -161,7 +180,7 @@ fn enlarged(pool: &Pool, order: Capacity, delivered: &Capacity, needed: &Capacit
     }
 }
 
-/// Why the worker that an order of this size is expected to bring could not run the job.
+/// Why the predicted worker for an order of this size could not run the job.
 fn misfit(
     Prospect { worker, tenancy, max_timeout_ms }: Prospect,
     pool: &Pool,
@@ -172,22 +191,25 @@ fn misfit(
     if !fit::suits(&demand.spec, &worker) {
         return Some(PoolVerdict::Unsuitable);
     }
+
     let purpose = Purpose::of_order(pool, None, size);
-    if let Some(bar) = demand.bar(&worker, &purpose, &tenancy) {
-        return Some(PoolVerdict::Barred(bar));
+    if let Some(restriction) = demand.bar(&worker, &purpose, &tenancy) {
+        return Some(PoolVerdict::Barred(restriction));
     }
-    // A job that is larger than the pool's machine size is not ordered in the hope of a larger machine.
+
+    // The job must also fit the ordered size: never order in the hope of getting a larger machine.
     if let Some(small) = [with_disk(size), worker.capacity].iter().find(|offered| !offered.holds(&needed)) {
         return Some(PoolVerdict::TooSmall(shortages(small, &needed)));
     }
     if let Some((offered, needed)) = purpose.shortfall(&worker, &needed) {
         return Some(PoolVerdict::TooSmall(shortages(&offered, &needed)));
     }
+
     let max_timeout_ms = max_timeout_ms.filter(|max| demand.spec.timeout_ms.is_some_and(|timeout| timeout > *max))?;
     Some(PoolVerdict::EndsTooSoon { max_timeout_ms })
 }
 
-/// Whether a worker that is on its way will be able to run the job.
+/// Whether a starting worker is expected to be able to run the job.
 pub(super) fn will_fit(state: &State, made: &MadeWorker, demand: &Demand) -> bool {
     let size = with_default(made.size);
     let provider = state.provider(&made.provider);
@@ -200,7 +222,8 @@ pub(super) fn will_fit(state: &State, made: &MadeWorker, demand: &Demand) -> boo
         && state.pool(&made.pool).is_some_and(fits)
 }
 
-/// Whether earlier workers show that an order will miss a constraint which it is otherwise presumed to meet ([`fit::needs_report`]).
+/// Whether earlier workers show that an order will fail a constraint. This concerns constraints that only a running
+/// agent can confirm ([`fit::needs_report`]), and that an order is otherwise assumed to meet.
 pub(super) fn is_ruled_out(
     state: &State,
     pool: &Pool,
@@ -212,10 +235,12 @@ pub(super) fn is_ruled_out(
     if !fit::constraints(&demand.spec).iter().any(|constraint| fit::needs_report(constraint, size.gpu)) {
         return false;
     }
+
     let refutes = |worker| is_refuted_by(worker, size, demand);
     if let Some(last) = provider.delivery(pool, size) {
         return ordered_at < last.late_try() && delivered_worker(state, &last).is_some_and(refutes);
     }
+
     let alike = made_by(state, pool, provider).filter(|made| made.size.gpu == size.gpu);
     let mut recent = alike.filter_map(|made| state.worker(made.id)).peekable();
     recent.peek().is_some() && recent.all(refutes)
@@ -226,7 +251,7 @@ fn is_refuted_by(worker: &Worker, size: Capacity, demand: &Demand) -> bool {
     constraints.any(|constraint| fit::needs_report(constraint, size.gpu) && !fit::holds(constraint, worker))
 }
 
-/// The row of the worker that a delivery describes. It is kept for days after the worker's end.
+/// The row of the worker that a delivery describes. Such rows are kept for days after the worker has gone.
 fn delivered_worker<'a>(state: &'a State, delivery: &Delivery) -> Option<&'a Worker> {
     let is_of_pool = |worker: &Worker| match state.made_worker(worker.id) {
         Some(made) => made.pool == delivery.pool,
@@ -244,7 +269,7 @@ pub(super) fn made_by<'a>(
     state.made_workers().filter(move |made| made.pool == pool.name && made.provider == provider.name)
 }
 
-/// Whether the worker is being made, or has enrolled and not connected yet.
+/// Whether the worker is still being provisioned, or has enrolled but never connected.
 pub(super) fn is_unconnected(state: &State, made: &MadeWorker) -> bool {
     made.is_coming() || (made.phase == Phase::Enrolled && state.worker(made.id).is_none_or(|worker| worker.stream == 0))
 }

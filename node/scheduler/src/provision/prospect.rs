@@ -1,4 +1,4 @@
-//! Predicts the worker that an order will bring, from its pool and the last [`Delivery`].
+//! Predicts the worker that an order will produce, from its pool and the last [`Delivery`].
 
 use hodei_state::{
     State, agent,
@@ -13,7 +13,7 @@ use hodei_state::{
 /// How much the lifetimes of equal workers differ, because one takes longer than another to connect.
 const LIFETIME_TOLERANCE_MS: u64 = 5_000;
 
-/// What a worker of this size is expected to offer, until its agent reports its disk.
+/// Fills in an assumed disk size if the order has none. The real size is known only once the agent reports it.
 pub(crate) fn with_disk(size: Capacity) -> Capacity {
     let assumed = Pool::ASSUMED_STORAGE_MB * u64::from(size.slots);
     if size.storage_mb == 0 { Capacity { storage_mb: assumed, ..size } } else { size }
@@ -23,12 +23,12 @@ pub(crate) fn with_disk(size: Capacity) -> Capacity {
 pub(crate) struct Prospect {
     pub(crate) worker: Worker,
     pub(crate) tenancy: Tenancy,
-    /// The longest timeout that it will accept; `None`: any.
+    /// The longest job timeout that the worker will accept, or `None` if there is no limit.
     pub(crate) max_timeout_ms: Option<u64>,
 }
 
-/// What a provider will make of an order: in a pool with a fixed size what it delivered last, or else what is ordered. After the
-/// delivery's backoff, an order is a new try, and is expected to bring no less than it asks for.
+/// Predicts the worker for an order. In a pool with a fixed size, it resembles the last delivery. Otherwise it matches
+/// the order.
 pub(crate) fn prospect(
     state: &State,
     pool: &Pool,
@@ -39,12 +39,14 @@ pub(crate) fn prospect(
 ) -> Prospect {
     let mut delivery = provider.filter(|_| pool.has_fixed_size()).and_then(|provider| provider.delivery(pool, size));
     if let Some(last) = delivery.as_mut().filter(|last| last.next_try(pool) <= ordered_at) {
-        (last.capacity, last.lifetime_ms) = (last.capacity.or_more(&with_disk(size)), None);
+        // The backoff has ended, so this order is a new trial: assume that it gets at least the ordered size.
+        last.capacity = last.capacity.or_more(&with_disk(size));
+        last.lifetime_ms = None;
     }
     prospect_like(state, delivery.as_ref(), pool, provider, id, size)
 }
 
-/// A worker like this delivery, or like the order if there is none.
+/// Predicts a worker that resembles `delivery`, or that matches the order if there is no delivery.
 pub(crate) fn prospect_like(
     state: &State,
     delivery: Option<&Delivery>,
@@ -55,11 +57,13 @@ pub(crate) fn prospect_like(
 ) -> Prospect {
     let mut labels = pool.labels.clone();
     labels.insert(Pool::LABEL.to_string(), pool.name.clone());
-    // What every agent of this release says of itself.
+    // Every agent of this release reports this label.
     labels.insert("hodei.agent".to_string(), agent::NEWEST.to_string());
+
     let delivered = delivery.map(|delivery| delivery.architecture.clone());
     let architecture =
         delivered.or_else(|| pool.architecture()).or_else(|| provider?.settings.get("architecture").cloned());
+
     let worker = Worker {
         id,
         state: WorkerState::Creating,
@@ -85,6 +89,7 @@ pub(crate) fn prospect_like(
         set_aside: None,
         more: hodei_state::more::More::default(),
     };
+
     let worker = worker.with(Worker::TEAM, pool.team().as_ref());
     let tenancy = state.tenancy_of_order(pool, provider);
     Prospect { worker, tenancy, max_timeout_ms: delivery.and_then(|delivery| delivery.lifetime_ms).map(max_timeout_ms) }

@@ -1,8 +1,9 @@
 //! Finds a worker for each waiting job, in the order of the scheduler ([`QueueOrder`]).
 //!
-//! A job counts on a free place, or orders a worker, or claims a place in a full pool. Each of these is charged to its share and its
-//! limits, as if it had started. If a job gets nothing, the rest of its class is skipped. So the work depends on the capacity and on the
-//! number of classes, not on the number of jobs. With very many classes, a walk takes several calls ([`Progress`]).
+//! A job counts on the free capacity of a worker, or orders a worker, or claims a place in a full pool. In each case it
+//! is charged to its share and its limits as if it had started. If a job gets nothing, the rest of its class is
+//! skipped. So the work depends on the capacity and on the number of classes, not on the number of jobs. With very many
+//! classes, a walk takes several calls ([`Progress`]).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,7 +21,7 @@ use hodei_state::{
 use imbl::OrdSet;
 
 use super::{
-    MAX_WANTS, Provisioner,
+    MAX_WANTS, Provisioner, Want,
     available::{AvailableWorker, Offer, Served},
     full_pools::Claims,
     pools::{self, next_try, ranked},
@@ -34,33 +35,34 @@ use crate::{
     start_checks::Unfit,
 };
 
-/// Maximum number of classes that are looked at per call.
+/// Maximum number of classes that one call examines.
 const MAX_CLASSES: usize = 1_000;
-/// Maximum number of workers that are looked at per call, summed over all classes.
+/// Maximum number of workers that one call examines, summed over all classes.
 const MAX_PROBES: usize = 200_000;
 
-/// How far the earlier calls of a walk have come.
+/// The progress of a walk that spans several calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
+    /// The classes that earlier calls have handled.
     passed: OrdSet<Class>,
     pub(super) claims: Claims,
 }
 
-/// What a call has found out about a class.
+/// The search for workers for one class, which all of its jobs share within a call.
 struct ClassSearch<'a> {
     demand: Demand,
-    /// The indexes of the available workers that may still have a place, the best first.
+    /// The indexes of the available workers on which the class may still fit, best first.
     places: VecDeque<usize>,
-    /// How many of the available workers were considered for `places`. Orders add more.
+    /// How many available workers have been considered for `places`. Each order appends another worker.
     known: usize,
-    /// What the pools would order, the best first; `None` until a job has found no place.
+    /// What the pools would order, best first. Computed when the first job fits on no available worker.
     offers: Option<Vec<Offer<'a>>>,
-    /// How many more jobs are skipped, because it is in doubt whether any worker can start them.
+    /// How many more jobs to skip, because they were declined and perhaps no worker can start them.
     in_doubt: u64,
 }
 
 impl<'a> Provisioner<'a> {
-    /// Finds one further machine for each kind of job that only one worker has declined.
+    /// Finds a trial machine for each kind of job that only one worker has declined ([`crate::start_checks`]).
     pub(super) fn serve_trials(&mut self, memory: &LeaderMemory) {
         let state = self.state;
         for job in memory.start_checks.trials(state) {
@@ -71,22 +73,25 @@ impl<'a> Provisioner<'a> {
         }
     }
 
-    /// Serves the waiting jobs, except for the classes that earlier calls of this walk have passed.
+    /// Finds workers for the waiting jobs, except in the classes that earlier calls of this walk have handled.
     pub(super) fn serve_all(&mut self, memory: &LeaderMemory, now: Now) {
         let state = self.state;
         let earlier = memory.go_on.as_ref().map(|progress| progress.passed.clone()).unwrap_or_default();
         let skipped = earlier.clone();
         let mut order = QueueOrder::new(state, Some(memory), now, move |class| skipped.contains(&class));
-        // `None`: the class gets nothing more.
+
+        // A class maps to `None` once it can get no more workers.
         let mut searches = BTreeMap::<Class, Option<ClassSearch<'a>>>::new();
         let mut served_tasks = BTreeMap::<JobId, u64>::new();
         let mut limits = Planned::default();
         let mut attempts_left = memory.attempts_left(state);
+
         while let Some(item @ (position, class)) = order.next() {
             if self.result.wants.len() >= MAX_WANTS {
-                // The next call sees these workers, and begins at the head of the queue.
+                // The next call sees these orders in the state, and restarts at the head of the queue.
                 return;
             }
+
             let Some(job) = state.queued_job(position).filter(|_| !earlier.contains(&class)) else { continue };
             if !searches.contains_key(&class) && (searches.len() >= MAX_CLASSES || self.probes >= MAX_PROBES) {
                 return self.pause(earlier, &searches);
@@ -94,19 +99,22 @@ impl<'a> Provisioner<'a> {
             let entry = searches.entry(class).or_insert_with(|| self.begin_class(memory, job, item));
             let Some(search) = entry else { continue };
 
-            // How many tasks need a worker. What a limit or the nodes' memory holds back needs none.
+            // Count the tasks that need a worker, without those that a start check, a limit or the attempt cap blocks.
             let done = served_tasks.get(&job.id).copied().unwrap_or_default();
             let waiting = state.array(job.id).map_or(1, |array| u64::from(array.startable().max(1))) - done;
             let in_doubt = waiting.min(search.in_doubt);
             search.in_doubt -= in_doubt;
-            let allowed = attempts_left.min(limits.room(state, job).into());
-            let at_once = if order.shares().is_some() { 1 } else { u64::MAX };
-            let tasks = (waiting - in_doubt).min(allowed).min(at_once);
+            let allowed = attempts_left.min(limits.allowed_starts(state, job).into());
+            let max_per_turn = if order.shares().is_some() { 1 } else { u64::MAX };
+            let tasks = (waiting - in_doubt).min(allowed).min(max_per_turn);
 
+            // Find their workers, and charge the tasks as if they had started.
             let served = self.serve(job, item, search, order.shares(), tasks);
             attempts_left -= served.tasks;
             limits.add(state, job, u32::try_from(served.tasks).unwrap_or(u32::MAX));
             order.charge(job, &search.demand.requested(), usize::try_from(served.tasks).unwrap_or(usize::MAX));
+
+            // Close the class, or return to this array later, or continue with the next job of the class.
             if served.is_last || allowed == 0 {
                 *entry = None;
             } else if in_doubt + served.tasks < waiting {
@@ -116,24 +124,29 @@ impl<'a> Provisioner<'a> {
                 order.continue_class(item);
             }
         }
+
         self.saw_all = !self.goes_on && self.result.wants.len() < MAX_WANTS;
     }
 
-    /// Leaves the other classes to the next call. Those that may get more are looked at again, unless the walk would then not advance.
+    /// Saves the walk's progress for the next call, which skips the finished classes. If fewer than half are finished,
+    /// it skips all examined classes, so that the walk always advances.
     fn pause(&mut self, mut passed: OrdSet<Class>, searches: &BTreeMap<Class, Option<ClassSearch<'a>>>) {
         let finished = searches.values().filter(|search| search.is_none()).count();
         let passes_all = finished < searches.len().div_ceil(2);
         passed.extend(searches.iter().filter(|(_, search)| passes_all || search.is_none()).map(|(class, _)| *class));
+
         self.result.go_on = Some(Progress { passed, claims: self.full.claims.clone() });
         self.wake(self.now);
     }
 
-    /// `None` if the jobs of the class may not start now.
+    /// Starts the search for a class. Returns `None` if a limit or a secret source blocks its jobs.
     fn begin_class(&mut self, memory: &LeaderMemory, job: &Job, (position, class): Item) -> Option<ClassSearch<'a>> {
         if self.reserved.full_limit(self.state, job, position).is_some() || memory.awaits_source(self.state, job.id) {
             return None;
         }
+
         let mut demand = memory.demand(self.state, job)?;
+        // While the job itself may be at fault, its declines say nothing about the workers.
         if demand.unfit.is_in_doubt {
             demand.unfit = Unfit::default();
         }
@@ -146,12 +159,14 @@ impl<'a> Provisioner<'a> {
         ClassSearch { places: self.best_first(&demand).into(), known, offers: None, in_doubt, demand }
     }
 
-    /// The indexes of the available workers that have capacity for a job: those that exist, then the orders by the rank of their
-    /// pools. Otherwise a small job could count on the large machine of a later job, which would then order another.
+    /// The indexes of the available workers that have capacity for a job: existing workers first, then ordered ones by
+    /// the rank of their pools. Without this order, a small job could take the large machine that was ordered for a
+    /// later job, which would then order another.
     fn best_first(&self, demand: &Demand) -> Vec<usize> {
         let has_capacity = |available: &AvailableWorker<'_>| available.free.holds(&demand.needed_on(&available.worker));
         let mut indexes: Vec<_> =
             (0..self.available.len()).filter(|index| has_capacity(&self.available[*index])).collect();
+
         let mut ranks = BTreeMap::new();
         indexes.sort_by_cached_key(|index| {
             let available = &self.available[*index];
@@ -163,7 +178,7 @@ impl<'a> Provisioner<'a> {
         indexes
     }
 
-    /// Finds workers for a job, or for so many tasks of an array.
+    /// Finds workers for a job, or for `tasks` tasks of an array.
     fn serve(
         &mut self,
         job: &Job,
@@ -172,16 +187,21 @@ impl<'a> Provisioner<'a> {
         shares: Option<&Shares<'_>>,
         tasks: u64,
     ) -> Served {
-        let mut left = tasks - self.take_places(search, self.reserved.rank(self.state, job, position), tasks);
+        let precedence = self.reserved.rank(self.state, job, position);
+        let mut left = tasks - self.take_places(search, precedence, tasks);
+
+        // The remaining tasks need new workers, from the best pool that is not full.
         while left > 0 {
             let demand = &search.demand;
             let offers = search.offers.get_or_insert_with(|| self.offers(demand, class));
             offers.retain(|offer| !offer.is_try || !self.is_trying(offer.pool, &offer.provider, offer.size));
-            let has_room = |offer: &&Offer<'_>| offer.workers + self.wanted(offer.pool) < offer.pool.max as usize;
-            let served = match offers.iter().find(has_room) {
+
+            let can_grow = |offer: &&Offer<'_>| offer.workers + self.wanted(offer.pool) < offer.pool.max as usize;
+            let served = match offers.iter().find(can_grow) {
                 Some(offer) => self.order(offer, demand, left),
                 None => self.await_full_pools(job, demand, offers, shares, left),
             };
+
             left -= served.tasks;
             if served.is_last || served.tasks == 0 {
                 return Served { tasks: tasks - left, is_last: true };
@@ -190,15 +210,16 @@ impl<'a> Provisioner<'a> {
         Served { tasks, is_last: false }
     }
 
-    /// Takes free places for at most so many tasks. Returns how many.
-    fn take_places(&mut self, search: &mut ClassSearch<'a>, rank: Rank, tasks: u64) -> u64 {
+    /// Allocates free capacity of the available workers to up to `tasks` tasks, and returns how many fit.
+    fn take_places(&mut self, search: &mut ClassSearch<'a>, precedence: Rank, tasks: u64) -> u64 {
         search.places.extend(search.known..self.available.len());
         search.known = self.available.len();
+
         let mut left = tasks;
         while let Some(&index) = search.places.front().filter(|_| left > 0) {
             let available = &mut self.available[index];
             let needed = search.demand.needed_on(&available.worker);
-            let free = self.reserved.left(available.worker.id, available.free, rank);
+            let free = self.reserved.left(available.worker.id, available.free, precedence);
             let has_place =
                 available.jobs_left > 0 && free.holds(&needed) && !self.released.contains(&available.worker.id);
             if has_place && available.suits(self.state, &search.demand, self.now) {
@@ -211,11 +232,12 @@ impl<'a> Provisioner<'a> {
         tasks - left
     }
 
-    /// Orders a worker, unless this call has ordered enough.
+    /// Orders a worker for up to `tasks` tasks, unless this call has reached [`MAX_WANTS`].
     fn order(&mut self, offer: &Offer<'a>, demand: &Demand, tasks: u64) -> Served {
         if self.result.wants.len() >= MAX_WANTS {
             return Served { tasks: 0, is_last: true };
         }
+
         let mut worker = AvailableWorker::for_job(self.state, offer, demand, self.now);
         self.add(offer.pool, &offer.provider, worker.image.clone(), offer.size);
         let taken = worker.take(demand, tasks);
@@ -223,26 +245,30 @@ impl<'a> Provisioner<'a> {
         Served { tasks: taken, is_last: offer.is_try }
     }
 
-    /// What the pools would order for a class, the best first. If there is nothing because of its image, its jobs fail.
+    /// What the pools would order for a class, best first. Also schedules a call for the end of each backoff, and fails
+    /// the jobs if a pool has given up on their image and no other pool serves them.
     fn offers(&mut self, demand: &Demand, class: Class) -> Vec<Offer<'a>> {
         let mut offers = Vec::new();
         let mut given_up = None;
         for (pool, verdict) in ranked(self.state, demand, self.now) {
             match verdict {
-                PoolVerdict::Serves { provider, size, one } => {
+                PoolVerdict::Serves { provider, size, one: is_try } => {
                     let workers = size_of(self.state, pool, &provider);
-                    offers.push(Offer { pool, provider, size, is_try: one, workers });
+                    offers.push(Offer { pool, provider, size, is_try, workers });
                 }
                 PoolVerdict::ImageFails { next_try: None, failure, message, first } => {
                     given_up = Some((first, format!("{}: {message}", failure.name())));
                 }
                 PoolVerdict::ImageFails { next_try: Some(at), .. } => {
+                    // Wait for this pool's retry instead of trying the image in worse pools.
                     self.wake(at);
                     return offers;
                 }
                 PoolVerdict::Trouble { trouble, .. } => self.wake(trouble.next_try),
                 PoolVerdict::Unsuitable | PoolVerdict::TooSmall(_) | PoolVerdict::EndsTooSoon { .. } => {
-                    next_try(self.state, pool, demand, self.now).into_iter().for_each(|at| self.wake(at));
+                    if let Some(at) = next_try(self.state, pool, demand, self.now) {
+                        self.wake(at);
+                    }
                 }
                 PoolVerdict::Missing
                 | PoolVerdict::OtherImages
@@ -252,6 +278,7 @@ impl<'a> Provisioner<'a> {
                 | PoolVerdict::Full { .. } => {}
             }
         }
+
         if let Some((first, message)) = given_up.filter(|_| offers.is_empty()) {
             self.give_up(class, first, message);
         }
@@ -270,13 +297,9 @@ impl<'a> Provisioner<'a> {
         }
     }
 
-    /// Whether this call has ordered such a machine from a custom provider already. It is the try for all classes of jobs.
+    /// Whether this call has already ordered such a machine from a custom provider. One trial serves all classes.
     fn is_trying(&self, pool: &Pool, provider: &str, size: Capacity) -> bool {
-        self.state.provider(provider).is_some_and(Provider::is_custom)
-            && self
-                .result
-                .wants
-                .iter()
-                .any(|want| want.pool == pool.name && want.provider == provider && want.size == size)
+        let is_same = |order: &Want| order.pool == pool.name && order.provider == provider && order.size == size;
+        self.state.provider(provider).is_some_and(Provider::is_custom) && self.result.wants.iter().any(is_same)
     }
 }

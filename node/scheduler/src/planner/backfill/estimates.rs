@@ -1,7 +1,7 @@
 //! How long a waiting job will probably run: the mean of its owner's last two jobs, or of its array's last two tasks.
 //!
-//! People run the same thing again and again, but set timeouts with a wide margin, or none. Estimates live in the leader's memory for one
-//! term. They only decide who may overtake, and never end a job.
+//! Users run similar jobs repeatedly, but set generous timeouts or none, so history predicts better than timeouts.
+//! Estimates live in the leader's memory for one term. They only decide which jobs may backfill, and never stop a job.
 
 use hodei_state::{
     State,
@@ -14,12 +14,12 @@ use hodei_state::{
 };
 use imbl::OrdMap;
 
-/// How long a job will hold its capacity. `None`: perhaps for ever.
+/// How long a job will hold its capacity. `None` means that there is no bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RunTime {
     /// At least 1, and at most `limit_ms`.
     pub(crate) estimate_ms: Option<u64>,
-    /// Its timeout, with its set-up and its grace period.
+    /// The job's timeout, plus its setup time and grace period.
     pub(crate) limit_ms: Option<u64>,
 }
 
@@ -42,31 +42,36 @@ impl LastTwo {
     }
 }
 
-/// See the module. A clone costs O(1).
+/// The latest run times of each owner and array. A clone costs O(1).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Estimates {
     by_owner: OrdMap<Caller, LastTwo>,
     by_array: OrdMap<JobId, LastTwo>,
-    /// The number of arrays at which those that have ended are removed.
+    /// Finished arrays are pruned when `by_array` grows beyond this size.
     prune_at: usize,
 }
 
 impl Estimates {
-    /// Learns from an attempt that has ended. One that was lost or taken back says nothing about its job's length.
+    /// Records the run time of a finished attempt. Lost and evicted attempts are ignored, because they were cut short.
     pub(crate) fn record(&mut self, state: &State, attempt: &Attempt, end: &AttemptEnd) {
         if end.by != EndedBy::Result || attempt.taken_back.is_some() {
             return;
         }
+
         let job = attempt.id.job;
         let ran_ms = end.at.0.saturating_sub(attempt.assigned_at.0);
         match (state.gang_of(job), state.terms(job).and_then(Terms::task)) {
-            // A gang is one job, for which its first member stands.
+            // A gang counts once, through its first member.
             (Some(gang), _) if job != task_id(gang, 0) => {}
             (None, Some((array, _))) => {
                 push(&mut self.by_array, array, ran_ms);
                 self.prune(state);
             }
-            _ => state.job(job).into_iter().for_each(|job| push(&mut self.by_owner, job.owner, ran_ms)),
+            _ => {
+                if let Some(job) = state.job(job) {
+                    push(&mut self.by_owner, job.owner, ran_ms);
+                }
+            }
         }
     }
 
@@ -78,7 +83,7 @@ impl Estimates {
         }
     }
 
-    /// Until one of its tasks has ended, an array counts as any job of its owner.
+    /// The job's estimated run time. An array uses its owner's history until one of its tasks has finished.
     pub(crate) fn mean_ms(&self, state: &State, job: &Job) -> Option<u64> {
         self.by_array.get(&state.whole(job.id)).or_else(|| self.by_owner.get(&job.owner)).map(LastTwo::mean_ms)
     }
@@ -87,7 +92,7 @@ impl Estimates {
         RunTime::new(self.mean_ms(state, job), allowed_ms(spec, state.terms(job.id)))
     }
 
-    /// The same for a spec that is not submitted.
+    /// The run time of a spec that is not submitted yet.
     pub(crate) fn of_spec(&self, owner: Option<Caller>, spec: &JobSpec) -> RunTime {
         RunTime::new(owner.and_then(|owner| self.by_owner.get(&owner)).map(LastTwo::mean_ms), allowed_ms(spec, None))
     }

@@ -15,7 +15,8 @@ use crate::{
     planner::{Context, blocked::Waiting, decisions::Decisions},
 };
 
-/// Maximum number of attempts that one forecast reads. It takes the workers with the fewest, and at least one for each machine.
+/// Maximum number of attempts that one forecast reads. It prefers workers with few attempts, and exceeds this bound
+/// only to include as many workers as the job needs.
 const MAX_ATTEMPTS: usize = 10_000;
 
 /// The workers that could run a job if they were empty.
@@ -29,15 +30,16 @@ pub(super) fn is_able(cx: Context<'_>, demand: &Demand, worker: &Worker) -> bool
         && cx.memory.may_answer(worker, &demand.spec, cx.now.mono)
 }
 
-/// Whether the job has a worker for each of its machines, once these are empty.
+/// Whether enough workers could run the job if they were idle.
 pub(crate) fn has_workers(cx: Context<'_>, demand: &Demand) -> bool {
     able_workers(cx, demand).nth(demand.machines - 1).is_some()
 }
 
-/// When the workers and all limits of a job are expected to have room, if no other job starts meanwhile.
+/// When a job is expected to fit both its workers and its resource quotas, if no other job starts meanwhile.
 pub(crate) fn room_at(cx: Context<'_>, job: &Job, demand: &Demand) -> Option<Millis> {
     let decisions = Decisions::default();
     let workers = Forecast::new(cx, demand, able_workers(cx, demand).collect(), None, &decisions);
+
     let charged = ChargedAttempts::read(cx);
     let bounds = cx.state.limits_on(job).filter(|bound| bound.key.1 != Measure::Jobs);
     let by_limits =
@@ -57,7 +59,7 @@ pub(crate) struct Forecast {
 }
 
 impl Forecast {
-    /// The workers that a job keeps while it is `waiting` are read in any case. `decisions`: what the plan has started so far.
+    /// Builds the workers' timelines from their live attempts and the plan's `decisions` so far.
     pub(crate) fn new(
         cx: Context<'_>,
         demand: &Demand,
@@ -68,6 +70,8 @@ impl Forecast {
         let mut forecast = Self { workers: BTreeMap::new(), machines: demand.machines, now: cx.now.stamp };
         let kept = waiting.map(|waiting| &waiting.workers[..]).unwrap_or_default();
         let since = waiting.and_then(|waiting| waiting.since);
+
+        // The workers that the reservation already keeps come first, so that `MAX_ATTEMPTS` never excludes them.
         let mut attempts = 0;
         workers.sort_by_key(|worker| (!kept.contains(&worker.id), worker.used.slots));
         for worker in workers {
@@ -75,6 +79,7 @@ impl Forecast {
             if attempts > MAX_ATTEMPTS && forecast.workers.len() >= demand.machines {
                 break;
             }
+
             let live = cx.state.indexes().live_on(worker.id);
             let live =
                 live.map(|(id, live)| (with_estimate(cx, id.job, Span::of(live, cx.now.stamp), since), live.needed));
@@ -99,18 +104,21 @@ impl Forecast {
         self.workers.values().filter_map(Timeline::newest).max()
     }
 
-    /// Whether the job could start if only the attempts ran that were assigned until then.
+    /// Whether the job could start beside the attempts that were assigned up to `until`, ignoring newer ones.
     pub(super) fn fits_beside_older(&self, until: Millis) -> bool {
         self.workers.values().filter(|timeline| timeline.fits_beside_older(until)).count() >= self.machines
     }
 
-    /// The earliest start, and the workers for it. Of those that have room by then, it takes the ones that withhold least from
-    /// later jobs, counting on the ends that these `rely_on`.
+    /// The job's earliest start, and the workers for it. `ends` selects the attempt ends that predict the start, and
+    /// `rely_on` those that reduce the withheld capacity.
     pub(crate) fn earliest(&self, ends: Ends, rely_on: Ends) -> Option<(Millis, Vec<WorkerId>)> {
+        // A job that needs n workers can start when the n-th worker becomes free.
         let rooms = self.workers.iter().filter_map(|(id, timeline)| Some((timeline.room_at(ends, self.now)?, *id)));
         let mut rooms: Vec<_> = rooms.collect();
         rooms.sort_unstable();
         let (start, _) = *rooms.get(self.machines - 1)?;
+
+        // Among the workers that are free by then, prefer those that withhold the least from later jobs.
         rooms.retain(|(at, _)| *at <= start);
         rooms.sort_by_cached_key(|(_, id)| {
             let withheld = self.withheld(*id, start, rely_on);
@@ -119,7 +127,8 @@ impl Forecast {
         Some((start, rooms.iter().take(self.machines).map(|(_, id)| *id).collect()))
     }
 
-    /// When all of these workers are expected to have room. `None`: there are none, or one is not in the forecast.
+    /// When the job is expected to fit on all of these workers. Returns `None` if the list is empty, or contains a
+    /// worker that is not in the forecast.
     pub(super) fn start_on(&self, workers: &[WorkerId]) -> Option<Millis> {
         let rooms = workers.iter().map(|id| self.workers.get(id)?.room_at(Ends::Expected, self.now));
         rooms.collect::<Option<Vec<_>>>()?.into_iter().max()
@@ -139,6 +148,7 @@ impl ChargedAttempts {
         let mut by_group = BTreeMap::<_, Vec<_>>::new();
         for (&(worker, job, _), live) in state.indexes().live.iter().take(MAX_ATTEMPTS) {
             let Some(owner) = state.job(job).map(|job| job.owner) else { continue };
+            // A job that requests no memory is charged the memory of its slot.
             let mut counted = live.needed;
             if counted.memory_mb == 0 {
                 counted.memory_mb = state.slot_memory_mb(job, worker).unwrap_or_default();
@@ -150,7 +160,7 @@ impl ChargedAttempts {
         Self(by_group)
     }
 
-    /// The timeline of a bound on a resource. What the limit counts beyond the attempts that were read is never freed.
+    /// The timeline of a resource quota.
     pub(super) fn timeline(
         &self,
         cx: Context<'_>,
@@ -164,6 +174,8 @@ impl ChargedAttempts {
         let planned = decisions.started().filter(|started| started.payer.is_in(group));
         let all = live.chain(planned.map(|started| (started.span, started.needed)));
         let held: Vec<_> = all.map(|(span, needed)| (span, measure.of(&needed))).collect();
+
+        // Attempts beyond `MAX_ATTEMPTS` were not read. Assume that they never end.
         let read: u64 = held.iter().map(|(_, amount)| amount).sum();
         let unread = decisions.limits.counted(cx.state, bound.key).saturating_sub(read);
         Timeline::new(bound.most.saturating_sub(unread), bound.needed, held)

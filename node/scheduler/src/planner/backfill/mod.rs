@@ -1,21 +1,25 @@
-//! Backfill: gives waiting jobs their reservations ([`super::reserved`]), so that later jobs overtake them only where that does no harm.
+//! Backfill: gives waiting jobs their reservations ([`super::reserved`]), so that later jobs overtake them only where
+//! that does no harm.
 //!
-//! 1. Among jobs that **compete**, only the first has a reservation. A job competes with one ahead if it could run on a worker that is
-//!    reserved for that one. It then leaves alone all workers on which that one could run, and reserves among the rest, if any.
-//! 2. A reservation has an **expected start**: when running attempts will have left enough room ([`forecast`], [`timeline`]).
-//! 3. A later job starts now if it ends before then, or if the reserving job still fits at that time.
-//! 4. A reservation is **tentative** while attempts that are older than it would alone keep its job from starting. Meanwhile
-//!    [`estimates`] count for rule 3, and each plan chooses its workers anew.
-//! 5. After that it is **firm**: only timeouts count, and it keeps its workers. It moves only if timeouts prove an earlier start, a worker
-//!    becomes unfit, or its hold period ends, which doubles each time. So wrong estimates delay a job once, and no job starves.
+//! 1. Among jobs that **compete**, only the first has a reservation. Job B competes with an earlier job A if B could
+//!    run on a worker that is reserved for A. B may then reserve only workers on which A cannot run.
+//! 2. A reservation has an **expected start**: the time when running attempts will have freed enough capacity
+//!    ([`forecast`], [`timeline`]).
+//! 3. A later job starts now if it ends before the expected start, or if the reserving job still fits beside it.
+//! 4. A reservation is **tentative** as long as the attempts that predate it are enough to block its job. Meanwhile,
+//!    rule 3 trusts [`estimates`], and each plan chooses the reserved workers again.
+//! 5. Afterwards the reservation is **firm**: rule 3 trusts only timeouts, and the reservation keeps its workers. It
+//!    moves only if timeouts guarantee an earlier start elsewhere, if a worker becomes unfit, or if its hold period
+//!    ends. That period doubles each time. So wrong estimates delay a job only once, and no job starves.
 //!
-//! The same holds for the GPUs, cores and memory of a limit. Nobody overtakes in a limit on the number of jobs.
+//! The same rules apply to a limit's quotas of GPUs, cores and memory. There is no backfill in a limit on the number of
+//! jobs.
 //!
 //! # Claims
 //!
-//! A forecast reads all running attempts, and most plans need none: if one job fits nowhere, usually no later job does either. So a job
-//! that cannot start only leaves a **claim**. The plan calls [`Waitlist::settle`], which turns claims into reservations, before it gives
-//! anything to a later job.
+//! A forecast reads all running attempts, and most plans need none: if one job fits nowhere, usually no later job does
+//! either. So a job that cannot start only leaves a **claim**. The plan calls [`Waitlist::settle`], which turns claims
+//! into reservations, before it gives anything to a later job.
 
 pub(crate) mod estimates;
 pub(crate) mod forecast;
@@ -42,7 +46,7 @@ use super::{
 };
 use crate::{demand::Demand, order::Item};
 
-/// Maximum number of arrays among which a plan looks for one that is capped.
+/// Maximum number of arrays that a plan searches for a capped one.
 const MAX_ARRAYS: usize = 1_000;
 
 /// The jobs that cannot start, and what is reserved for them.
@@ -52,7 +56,8 @@ pub(super) struct Waitlist<'a> {
     pub(super) reserved: Reserved,
     claims: Claims,
     forecasts: Forecasts,
-    /// Whether a reservation has left a worker or a limit after it may have kept jobs from starting.
+    /// Whether a reservation has released a worker or a limit. Jobs that it has blocked in this plan may fit now, so
+    /// the leader plans again immediately.
     pub(super) has_released: bool,
 }
 
@@ -61,9 +66,9 @@ pub(super) struct Waitlist<'a> {
 struct Claims {
     jobs: Vec<Item>,
     known: BTreeSet<Item>,
-    /// The most that they could reserve of each limit.
+    /// An upper bound on the amount of each limit that these jobs could reserve.
     limits: BTreeMap<LimitKey, u64>,
-    /// Whether one of them has waited long enough to pass capped arrays.
+    /// Whether any of these jobs has waited long enough to bind capped arrays.
     may_pass_arrays: bool,
 }
 
@@ -80,28 +85,33 @@ impl Claims {
 }
 
 impl<'a> Waitlist<'a> {
-    /// The reservations that are carried over from the last plan are claims again, because their forecasts are old.
+    /// Starts with the reservations that are carried over from the last plan. Their forecasts are outdated, so all but
+    /// the guaranteed ones also get a new claim.
     pub(super) fn new(cx: Context<'a>) -> Self {
         let reserved = Reserved::for_plan(cx);
         let mut claims = Claims::default();
         for one in reserved.all().filter(|one| !one.is_paid) {
             claims.push((one.rank.order, one.class), one.limits.iter().map(|(bound, _)| *bound));
         }
+
         let blocked = cx.memory.blocked.clone();
         Self { cx, blocked, reserved, claims, forecasts: Forecasts::default(), has_released: false }
     }
 
-    /// How many jobs like this one its limits let start.
+    /// How many jobs like this one may start within its limits, given the reservations ahead.
     pub(super) fn places(&self, job: &Job, rank: Rank, decisions: &Decisions) -> u32 {
         let free = decisions.limits.free_for(self.cx.state, job);
         starts(free.map(|(bound, free)| (bound, self.reserved.left_of(bound, free, rank))))
     }
 
-    /// Handles the first job of a class for which a limit has no place.
+    /// Handles the first job of a class that is blocked by a limit.
     pub(super) fn await_limits(&mut self, job: &Job, item: Item, rank: Rank, decisions: &Decisions) {
         let state = self.cx.state;
         let mut full: Vec<_> = decisions.limits.free_for(state, job).collect();
         full.retain(|(bound, free)| self.reserved.left_of(*bound, *free, rank) < bound.needed);
+
+        // If an earlier job of this plan or a pipeline has taken a limit, the job starts over with collecting its
+        // limits.
         let is_taken = |key: LimitKey| decisions.limits.counts(key) || state.indexes().admission.is_held(key.0);
         let is_lost = |(bound, free): &&(Bound, u64)| {
             (*free < bound.needed && is_taken(bound.key)) || self.reserved.is_claimed(bound.key, rank)
@@ -121,7 +131,9 @@ impl<'a> Waitlist<'a> {
     fn claim(&mut self, job: &Job, item: Item, obstacle: &Obstacle) {
         let Context { state, now, .. } = self.cx;
         let waiting = self.blocked.meet(item, obstacle, now.mono);
-        // A job that waits for one place of its first limit has nothing to keep: each plan offers it a free one before later jobs.
+
+        // A job that waits for a single unit of its first limit needs no reservation: every plan offers it a free unit
+        // before any later job.
         let collects = || state.limits_on(job).any(|bound| bound.needed > 1 && waiting.limits.contains(&bound.key));
         if waiting.needs_capacity || waiting.limits.len() > 1 || collects() {
             self.claims.push(item, state.limits_on(job));
@@ -132,7 +144,7 @@ impl<'a> Waitlist<'a> {
         self.blocked.put(item, waiting);
     }
 
-    /// Forgets a job that starts.
+    /// Drops the reservation and the record of a job that starts.
     pub(super) fn started(&mut self, job: JobId, item: Item) {
         self.reserved.release(job);
         self.blocked.started(item);
@@ -142,7 +154,7 @@ impl<'a> Waitlist<'a> {
         !self.claims.jobs.is_empty()
     }
 
-    /// Whether claims could decide if a job's limits let it start.
+    /// Whether unsettled claims could reserve so much of a job's limits that the job cannot start.
     pub(super) fn has_claims_on_limits(&self, job: &Job, decisions: &Decisions) -> bool {
         let is_claimed = |(bound, free): (Bound, u64)| {
             self.claims.limits.get(&bound.key).is_some_and(|claimed| free.saturating_sub(*claimed) < bound.takes)
@@ -150,7 +162,7 @@ impl<'a> Waitlist<'a> {
         !self.claims.limits.is_empty() && decisions.limits.free_for(self.cx.state, job).any(is_claimed)
     }
 
-    /// Whether a claim could hold back the next task of an earlier array, in the next plan.
+    /// Whether a claim could bind an earlier capped array in the next plan.
     pub(super) fn has_claims_on_arrays(&self) -> bool {
         self.claims.may_pass_arrays && self.cx.state.arrays().take(MAX_ARRAYS).any(reserve::is_capped)
     }
@@ -163,34 +175,40 @@ impl<'a> Waitlist<'a> {
             let reservation = waiting
                 .as_mut()
                 .and_then(|waiting| self.forecasts.reserve(self.cx, job, item, waiting, &self.reserved, decisions));
-            self.replace(job.id, reservation.filter(|it| it.resources().next().is_some()));
+
+            let non_empty = reservation.filter(|reservation| reservation.resources().next().is_some());
+            self.replace(job.id, non_empty);
             if let Some(waiting) = waiting {
                 self.blocked.put(item, waiting);
             }
         }
     }
 
+    /// Replaces or removes a job's reservation, and notes whether that releases a worker or a limit.
     fn replace(&mut self, job: JobId, new: Option<Reservation>) {
-        self.has_released |= self.reserved.of(job).is_some_and(|old| {
-            old.resources().any(|resource| new.iter().flat_map(Reservation::resources).all(|it| it != resource))
-        });
+        let is_kept = |resource| new.iter().flat_map(Reservation::resources).any(|kept| kept == resource);
+        self.has_released |= self.reserved.of(job).is_some_and(|old| !old.resources().all(is_kept));
+
         match new {
             Some(new) => self.reserved.put_before_later_jobs(new),
             None => self.reserved.release(job),
         }
     }
 
-    /// Whether a job that starts on these workers goes ahead of a reserving job, and so may change places with others that do. The
-    /// jobs of a named limit keep their order.
+    /// Whether starting the job on these workers overtakes a job with a reservation. Such jobs may be reordered among
+    /// themselves ([`overtakers`]).
     pub(super) fn is_overtaking(&self, request: &Request<'_>, workers: impl Fn() -> Vec<WorkerId>) -> bool {
         let state = self.cx.state;
         if self.reserved.is_empty() || state.backfill() == Backfill::Off {
             return false;
         }
+
+        // The jobs of a named limit must keep their order.
         let limits: Vec<_> = state.limits_on(request.job).map(|bound| bound.key).collect();
         if limits.iter().any(|(group, _)| matches!(group, Group::Named(_))) {
             return false;
         }
+
         let workers = workers();
         let mut contested = contested(self.cx, &self.reserved, &request.demand, request.rank);
         contested.any(|theirs| workers.iter().any(|worker| theirs.binary_search(worker).is_ok()))
@@ -198,7 +216,7 @@ impl<'a> Waitlist<'a> {
     }
 }
 
-/// For each job ahead with which a job competes, the workers on which that job could run, in order.
+/// For each earlier job with which this job competes, the workers on which the earlier job could run, sorted by id.
 fn contested<'a>(
     cx: Context<'a>,
     reserved: &'a Reserved,

@@ -1,8 +1,8 @@
-//! The jobs that may start ahead of a reserving job. A plan collects them, and then takes the shortest estimate first, because most
-//! jobs are short and suffer most from waiting.
+//! The jobs that may start ahead of a reserving job. A plan collects them, and then takes the shortest estimate first,
+//! because most jobs are short and suffer most from waiting.
 //!
-//! Only **peers** change places: jobs of one priority and, with weights, of one queue and user. The plan starts those that it has
-//! collected before it starts any other job.
+//! Only **peers** are reordered: jobs of the same priority and, under fair share, of the same queue and user. The plan
+//! places the collected jobs before it starts any other job.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +13,10 @@ const MAX_OVERTAKERS: usize = 256;
 
 #[derive(Default)]
 pub(crate) struct Overtakers {
-    /// By estimate, then by age. There is at most one job of each class, so equal jobs of one user keep their order.
+    /// Ordered by estimate, then by age. There is at most one job of each class, so a user's equal jobs keep their
+    /// order.
     jobs: BTreeSet<(u64, Item)>,
-    /// The rank of any of them.
+    /// The precedence of the last job added. All collected jobs are its peers.
     rank: Option<Rank>,
 }
 
@@ -24,7 +25,7 @@ impl Overtakers {
         self.jobs.is_empty()
     }
 
-    /// Whether a job could join those that are collected.
+    /// Whether a job may be added: it must be a peer of the collected jobs.
     pub(crate) fn admits(&self, rank: Rank) -> bool {
         let is_peer = |other: Rank| other.order.0 == rank.order.0 && other.party == rank.party;
         self.is_empty() || (self.jobs.len() < MAX_OVERTAKERS && self.rank.is_some_and(is_peer))

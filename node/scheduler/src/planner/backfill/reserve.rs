@@ -29,26 +29,28 @@ use crate::{
     provision::pools,
 };
 
-/// Maximum number of workers and attempts that one plan reads for reservations. The first jobs in the queue come first.
+/// Maximum number of workers and attempts that one plan reads for reservations. Beyond it, jobs keep the reservation
+/// that they have.
 const MAX_PROBES: usize = 100_000;
 
-/// What the forecasts of one plan share.
+/// The work budget and the cache that all forecasts of one plan share.
 #[derive(Default)]
 pub(super) struct Forecasts {
     probes: usize,
     charged: Option<ChargedAttempts>,
 }
 
-/// What a waiting job is going to get.
+/// The forecasts for the workers and limits that one job waits for.
 #[derive(Default)]
 struct Outlook {
-    /// `None` unless it reserves workers.
+    /// `None` if the job reserves no workers.
     workers: Option<Forecast>,
-    /// The resources of limits in which later jobs may overtake.
+    /// The resource quotas in which later jobs may backfill.
     limits: Vec<(Bound, Timeline<u64>)>,
 }
 
 impl Forecasts {
+    /// Computes a blocked job's reservation. Returns `None` if the job may not have one.
     pub(super) fn reserve(
         &mut self,
         cx: Context<'_>,
@@ -63,16 +65,21 @@ impl Forecasts {
         if self.probes >= MAX_PROBES {
             return earlier.cloned();
         }
+
+        // The job reserves the limits that it has collected, or all of them once it waits for a worker.
         let rank = Rank::of(state, job, order);
         let mut bounds: Vec<_> = state.limits_on(job).collect();
-        if !bounds.iter().all(|bound| reserved.has_place(*bound, rank)) {
+        if !bounds.iter().all(|bound| reserved.can_reserve(*bound, rank)) {
             return None;
         }
         bounds.retain(|bound| waiting.needs_capacity || waiting.limits.contains(&bound.key));
+
         let demand = cx.memory.demand(state, job)?;
         let supply = self.supply(cx, &demand, waiting)?;
         let mut reservation = Reservation::new(job.id, class, rank, demand.footprint);
         let mut outlook = Outlook::default();
+
+        // Only the first of the jobs that compete for workers or for a quota gets a full reservation.
         let is_first = match (waiting.needs_capacity, supply) {
             (true, Supply::Pool) => true,
             (true, Supply::Workers) => {
@@ -84,25 +91,27 @@ impl Forecasts {
             (false, _) => !waiting.limits.last().is_some_and(|limit| reserved.is_awaited(*limit, rank)),
         };
         if !is_first {
-            // It keeps only its place among the jobs of its named limits.
+            // Reserve only the named limits, so that their jobs keep their order.
             waiting.workers.clear();
             bounds.retain(|bound| matches!(bound.key.0, Group::Named(_)));
             reservation.limits = bounds.iter().map(|bound| (*bound, bound.needed)).collect();
             return Some(reservation);
         }
-        // Two reservations must not count on the end of the same attempt.
-        let may_overtake = |bound: &&Bound| bound.key.1 != Measure::Jobs && !reserved.has_any(bound.key, rank);
-        for bound in bounds.iter().filter(may_overtake) {
-            let charged = self.charged.get_or_insert_with(|| ChargedAttempts::read(cx));
-            let timeline = charged.timeline(cx, *bound, waiting.since, decisions);
-            self.probes += timeline.attempts();
-            outlook.limits.push((*bound, timeline));
+
+        // Backfill is allowed only in quotas that no job ahead has reserved, because two reservations must not count on
+        // the end of the same attempt.
+        let allows_backfill = |bound: &&Bound| bound.key.1 != Measure::Jobs && !reserved.has_any(bound.key, rank);
+        for &bound in bounds.iter().filter(allows_backfill) {
+            outlook.limits.push((bound, self.limit_timeline(cx, bound, waiting, decisions)));
         }
-        // Attempts were preempted for it, or it is a gang between two rounds: no attempt counts as older.
+
+        // After a preemption or between a gang's rounds, the reservation is firm at once: no attempt counts as older.
         if earlier.is_some_and(|one| one.is_paid) || state.indexes().paused_gangs.contains(&job.id) {
             waiting.since = Some(Millis(0));
         }
         outlook.fill(cx, &mut reservation, &bounds, waiting)?;
+
+        // Capped arrays stay bound, and more are added once the job has waited long enough.
         if !reservation.workers.is_empty() {
             reservation.passes = earlier.map(|one| one.passes.clone()).unwrap_or_default();
             if waiting.may_pass_arrays(cx.now.mono) {
@@ -112,7 +121,20 @@ impl Forecasts {
         Some(reservation)
     }
 
-    /// Where the job will get its workers. `None`: nowhere, so nothing is reserved for it.
+    fn limit_timeline(
+        &mut self,
+        cx: Context<'_>,
+        bound: Bound,
+        waiting: &Waiting,
+        decisions: &Decisions,
+    ) -> Timeline<u64> {
+        let charged = self.charged.get_or_insert_with(|| ChargedAttempts::read(cx));
+        let timeline = charged.timeline(cx, bound, waiting.since, decisions);
+        self.probes += timeline.attempts();
+        timeline
+    }
+
+    /// Where the job will get its workers. Returns `None` if neither a pool nor the existing workers can run it.
     fn supply(&mut self, cx: Context<'_>, demand: &Demand, waiting: &mut Waiting) -> Option<Supply> {
         waiting.supply(cx.now.mono, || {
             if pools::may_serve(cx.state, demand, cx.now.stamp) {
@@ -123,7 +145,7 @@ impl Forecasts {
         })
     }
 
-    /// The workers that could run the job, without those of the jobs ahead with which it competes.
+    /// The workers that could run the job, except those on which an earlier competing job could run.
     fn uncontested<'a>(
         &mut self,
         cx: Context<'a>,
@@ -137,7 +159,7 @@ impl Forecasts {
         cx.state.known_workers().filter(is_free).filter(|worker| is_able(cx, demand, worker)).collect()
     }
 
-    /// `None`: there are too few workers.
+    /// Builds the job's forecast on these workers. Returns `None` if there are too few.
     fn forecast(
         &mut self,
         cx: Context<'_>,
@@ -147,10 +169,12 @@ impl Forecasts {
         waiting: &Waiting,
         decisions: &Decisions,
     ) -> Option<Forecast> {
-        if workers.len().checked_sub(demand.machines)? > 0 {
+        let spare_workers = workers.len().checked_sub(demand.machines)?;
+        if spare_workers > 0 {
             // A job does not wait for the worker on which it has just failed.
             workers.retain(|worker| job.avoid != Some(worker.id) || worker.free().holds(&demand.needed_on(worker)));
         }
+
         let forecast = Forecast::new(cx, demand, workers, Some(waiting), decisions);
         self.probes += forecast.attempts();
         Some(forecast)
@@ -158,11 +182,13 @@ impl Forecasts {
 }
 
 impl Outlook {
-    /// Whether attempts that are older than the reservation would alone keep its job from starting. The first call fixes its age.
+    /// Whether the attempts that predate the reservation are enough to block its job. The first call sets
+    /// `waiting.since`, so that exactly the attempts that exist then predate it.
     fn is_blocked_by_older(&self, waiting: &mut Waiting) -> bool {
         if self.workers.is_none() && self.limits.is_empty() {
             return false;
         }
+
         let limits = || self.limits.iter().map(|(_, timeline)| timeline);
         let since = *waiting.since.get_or_insert_with(|| {
             let on_workers = self.workers.iter().filter_map(Forecast::newest_attempt);
@@ -172,7 +198,8 @@ impl Outlook {
             || limits().any(|timeline| !timeline.fits_beside_older(since))
     }
 
-    /// Gives a reservation its workers, its limits and its expected start.
+    /// Sets a reservation's workers, limits and expected start. Returns `None` if the job never fits on the forecast's
+    /// workers.
     fn fill(
         mut self,
         Context { state, now, .. }: Context<'_>,
@@ -187,9 +214,10 @@ impl Outlook {
         };
         let is_tentative = overtaking == Overtaking::ByEstimate;
         if is_tentative {
-            self.workers.iter_mut().for_each(Forecast::trust_estimates);
-            self.limits.iter_mut().for_each(|(_, timeline)| timeline.trust_estimates());
+            self.trust_estimates();
         }
+
+        // A tentative reservation chooses its workers in every plan, and a firm one keeps them.
         let ends = if is_tentative { Ends::Expected } else { Ends::Certain };
         let (start, workers) = match &self.workers {
             Some(forecast) if is_tentative => {
@@ -199,38 +227,60 @@ impl Outlook {
             Some(forecast) => (Some(keep_workers(forecast, waiting, now.mono)?), waiting.workers.clone()),
             None => (self.start_by_limits(waiting, now.stamp), Vec::new()),
         };
+
+        // Withhold what the attempts that end by the start will not free. Without backfill or without an expected
+        // start, withhold everything that the job needs.
         let may_overtake_until = start.filter(|_| overtaking != Overtaking::Never);
         for worker in workers {
-            let forecast = self.workers.as_ref().zip(may_overtake_until);
-            let withheld = forecast.map(|(forecast, start)| forecast.withheld(worker, start, ends));
-            let withheld = withheld.unwrap_or_else(|| reservation.needed_on(state, worker));
+            let withheld = match (&self.workers, may_overtake_until) {
+                (Some(forecast), Some(start)) => forecast.withheld(worker, start, ends),
+                _ => reservation.needed_on(state, worker),
+            };
             reservation.workers.insert(worker, withheld);
         }
         for bound in bounds {
-            let timeline = self.limits.iter().find(|(other, _)| other == bound).zip(may_overtake_until);
-            let withheld = timeline.map(|((_, timeline), start)| timeline.withheld(start, ends));
-            reservation.limits.push((*bound, withheld.unwrap_or(bound.needed)));
+            let timeline = self.limits.iter().find(|(other, _)| other == bound);
+            let withheld = match (timeline, may_overtake_until) {
+                (Some((_, timeline)), Some(start)) => timeline.withheld(start, ends),
+                _ => bound.needed,
+            };
+            reservation.limits.push((*bound, withheld));
         }
+
         reservation.expected_start = start;
         reservation.overtaking = overtaking;
         reservation.outranks_shares = !is_tentative && reservation.rank.party.is_some();
         Some(())
     }
 
-    /// When the limit that the job waits for will have room. Nobody knows when a pool will deliver.
+    fn trust_estimates(&mut self) {
+        if let Some(forecast) = &mut self.workers {
+            forecast.trust_estimates();
+        }
+        for (_, timeline) in &mut self.limits {
+            timeline.trust_estimates();
+        }
+    }
+
+    /// When the job will fit the limit that it waits for. Returns `None` if it waits for a pool, which is
+    /// unpredictable.
     fn start_by_limits(&self, waiting: &Waiting, now: Millis) -> Option<Millis> {
         let awaited = waiting.limits.last().filter(|_| !waiting.needs_capacity)?;
-        self.limits.iter().find(|(bound, _)| bound.key == *awaited)?.1.room_at(Ends::Expected, now)
+        let (_, timeline) = self.limits.iter().find(|(bound, _)| bound.key == *awaited)?;
+        timeline.room_at(Ends::Expected, now)
     }
 }
 
 /// Updates the workers of a firm reservation, and returns its expected start.
 fn keep_workers(forecast: &Forecast, waiting: &mut Waiting, now: Mono) -> Option<Millis> {
+    // Choose again if the hold period has ended, or if a kept worker is no longer eligible.
     let Some(start) = forecast.start_on(&waiting.workers).filter(|_| waiting.holds_workers(now)) else {
         let (start, workers) = forecast.earliest(Ends::Expected, Ends::Certain)?;
         waiting.hold_workers(workers, now);
         return Some(start);
     };
+
+    // Otherwise move only if timeouts guarantee an earlier start.
     let Some((earlier, workers)) = forecast.earliest(Ends::Certain, Ends::Certain).filter(|(at, _)| *at < start) else {
         return Some(start);
     };
@@ -238,13 +288,15 @@ fn keep_workers(forecast: &Forecast, waiting: &mut Waiting, now: Mono) -> Option
     Some(earlier)
 }
 
-/// Whether an array has tasks left, and runs as many as it may.
+/// Whether an array has unstarted tasks, but has reached its limit of parallel tasks.
 pub(super) fn is_capped(array: &Array) -> bool {
     array.startable() == 0 && !array.starts_no_more()
 }
 
-/// The earlier capped arrays of a job's party and priority, if only these keep it from its workers.
+/// The earlier capped arrays that occupy a reservation's workers and have the job's priority, queue and user. Empty
+/// unless the job would fit without their tasks.
 fn capped_arrays(state: &State, Reservation { workers, footprint, rank, .. }: &Reservation) -> BTreeSet<JobId> {
+    // If a task belongs to such an array, returns the array and the capacity that the task holds.
     let capped = |task: JobId, worker| {
         let array = state.array(state.whole(task)).filter(|array| is_capped(array))?;
         let job = state.job(array.job)?;
@@ -253,6 +305,7 @@ fn capped_arrays(state: &State, Reservation { workers, footprint, rank, .. }: &R
         let is_peer = party == rank.party && order.0 == rank.order.0 && order < rank.order;
         is_peer.then(|| (job.id, state.needed_on(job.id, &spec, worker)))
     };
+
     let mut arrays = BTreeSet::new();
     for worker in workers.keys().filter_map(|id| state.worker(*id)) {
         let needed = &footprint.on(&worker.capacity);
@@ -260,6 +313,7 @@ fn capped_arrays(state: &State, Reservation { workers, footprint, rank, .. }: &R
         if free.holds(needed) {
             continue;
         }
+
         for (array, holds) in state.live_attempts(worker.id).filter_map(|attempt| capped(attempt.id.job, worker.id)) {
             free = free.plus(&holds);
             arrays.insert(array);

@@ -1,8 +1,10 @@
-//! When one worker or one limit will have room for a job, judged by the attempts that hold it.
+//! Predicts when a job will fit on one worker or in one limit, from the ends of the attempts that occupy it.
 //!
-//! An attempt ends at its timeout. Without one, it is expected to run as long again as it has so far. Only the first kind of end is
-//! **certain**. An attempt that has overtaken by its estimate is held to that, as long as it can be right. Otherwise its timeout would
-//! move the expected start, and let longer jobs in.
+//! An attempt with a timeout has a **certain** end. An attempt without one is **expected** to run as long again as it
+//! has run so far.
+//!
+//! An attempt that was backfilled because of its estimate is expected to end at that estimate, until it overruns it.
+//! Using its timeout instead would postpone the expected start, and let ever longer jobs backfill.
 
 use hodei_state::{ids::Millis, index::Live, registry::Capacity};
 
@@ -45,13 +47,14 @@ impl Amount for u64 {
     }
 }
 
-/// The time for which an attempt holds something.
+/// The period during which an attempt occupies capacity.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Span {
     assigned_at: Millis,
     end: Millis,
     is_certain: bool,
-    /// When its estimate says that it ends, if it is younger than the reservation and has not run beyond that.
+    /// The end according to the attempt's estimate. Set only if the attempt is newer than the reservation and has not
+    /// overrun the estimate.
     estimated_end: Option<Millis>,
 }
 
@@ -61,6 +64,7 @@ impl Span {
         if live.must_stop() {
             return Self { assigned_at, end: now, is_certain: true, estimated_end: None };
         }
+
         let end = match live.allowed_ms {
             Some(allowed_ms) => live.started_at.unwrap_or(now).plus(allowed_ms).max(now),
             None => now.plus(now.0.saturating_sub(assigned_at.0).max(1)),
@@ -68,7 +72,7 @@ impl Span {
         Self { assigned_at, end, is_certain: live.allowed_ms.is_some(), estimated_end: None }
     }
 
-    /// Adds the estimate of an attempt that is younger than `since`.
+    /// Adds the estimated end if the attempt was assigned after `since`.
     pub(crate) fn with_estimate(
         self,
         since: Option<Millis>,
@@ -86,10 +90,12 @@ impl Span {
     }
 }
 
-/// Which ends of attempts count.
+/// Which attempt ends a prediction relies on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ends {
+    /// All ends, including guesses.
     Expected,
+    /// Only ends that a timeout or a request to stop guarantees.
     Certain,
 }
 
@@ -99,7 +105,7 @@ impl Ends {
     }
 }
 
-/// See the module.
+/// The attempts that occupy one worker or limit, and the amount that a waiting job needs of it.
 pub(crate) struct Timeline<A> {
     /// What is free when all attempts have ended.
     total: A,
@@ -132,7 +138,7 @@ impl<A: Amount> Timeline<A> {
         self.held.iter().map(|(span, _)| span.assigned_at).max()
     }
 
-    /// What is held by the attempts that `is_counted` names.
+    /// The total amount held by the attempts for which `is_counted` is true.
     fn used(&self, is_counted: impl Fn(&Span) -> bool) -> A {
         let counted = self.held.iter().filter(|(span, _)| is_counted(span));
         counted.fold(A::default(), |used, (_, amount)| used.plus(amount))
@@ -151,12 +157,13 @@ impl<A: Amount> Timeline<A> {
         Some(at)
     }
 
-    /// Whether the job would fit if only the attempts ran that were assigned until then.
+    /// Whether the job would fit beside the attempts that were assigned up to `until`, ignoring newer ones.
     pub(crate) fn fits_beside_older(&self, until: Millis) -> bool {
         self.total.minus(&self.used(|span| span.assigned_at <= until)).holds(&self.needed)
     }
 
-    /// The part of what is free now that the job needs to start at this time. Attempts that end by then give it the rest.
+    /// How much of the currently free amount must stay free for the job to start at `start`. The attempts that end by
+    /// then supply the rest.
     pub(crate) fn withheld(&self, start: Millis, ends: Ends) -> A {
         let free_now = self.total.minus(&self.used(|_| true));
         let free_then = self.total.minus(&self.used(|span| span.end > start || !ends.count(span)));
