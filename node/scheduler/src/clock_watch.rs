@@ -20,7 +20,7 @@ pub struct ClockWatch {
 #[derive(Debug)]
 struct Lead {
     since: Millis,
-    least_ms: u64,
+    min_ms: u64,
 }
 
 impl ClockWatch {
@@ -33,10 +33,10 @@ impl ClockWatch {
             return None;
         }
 
-        let lead = self.lead.get_or_insert(Lead { since: stamp, least_ms: lead_ms });
-        lead.least_ms = lead.least_ms.min(lead_ms);
+        let lead = self.lead.get_or_insert(Lead { since: stamp, min_ms: lead_ms });
+        lead.min_ms = lead.min_ms.min(lead_ms);
         let lasting = self.lead.take_if(|lead| lead.since.plus(MIN_LEAD_DURATION_MS) <= stamp)?;
-        Some(stamp.plus(lasting.least_ms))
+        Some(stamp.plus(lasting.min_ms))
     }
 
     /// Whether the stamp lags behind the wall clock, so that a step may become due.

@@ -15,7 +15,7 @@ use hodei_state::{
     tenancy::{Bar, Tenancy, Tenant},
 };
 
-use crate::start_checks::Unfit;
+use crate::start_checks::UnfitWorkers;
 
 pub(crate) struct Demand {
     pub(crate) spec: JobSpec,
@@ -25,7 +25,7 @@ pub(crate) struct Demand {
     /// How many workers the job needs at once: 1, unless it is a gang.
     pub(crate) machines: usize,
     /// The workers and pools that cannot start this job. All other fields are equal for the jobs of a class.
-    pub(crate) unfit: Unfit,
+    pub(crate) unfit: UnfitWorkers,
 }
 
 /// The kind of job for which a pool has ordered a worker. Empty if the worker was not provisioned.
@@ -41,13 +41,13 @@ pub(crate) struct Purpose<'a> {
 
 impl<'a> Purpose<'a> {
     pub(crate) fn of(state: &'a State, worker: WorkerId) -> Self {
-        let Some(made) = state.made_worker(worker) else { return Self::default() };
-        let image = made.image.as_deref();
+        let Some(provisioned) = state.made_worker(worker) else { return Self::default() };
+        let image = provisioned.image.as_deref();
 
         // The workers of a removed pool exist until they are released. The pool may have been on request, so assume it
         // was.
-        let orphaned = Self { image, on_request: Some(&made.pool), sized: None };
-        state.pool(&made.pool).map_or(orphaned, |pool| Self::of_order(pool, image, made.size))
+        let orphaned = Self { image, on_request: Some(&provisioned.pool), sized: None };
+        state.pool(&provisioned.pool).map_or(orphaned, |pool| Self::of_order(pool, image, provisioned.size))
     }
 
     pub(crate) fn of_order(pool: &'a Pool, image: Option<&'a str>, size: Capacity) -> Self {
@@ -59,9 +59,9 @@ impl<'a> Purpose<'a> {
     /// no memory could run in the tiny container of another job.
     ///
     /// A worker whose order was large enough passes, even if the provider has delivered less.
-    pub(crate) fn shortfall(&self, worker: &Worker, asked: &Capacity) -> Option<(Capacity, Capacity)> {
+    pub(crate) fn shortfall(&self, worker: &Worker, requested: &Capacity) -> Option<(Capacity, Capacity)> {
         let (pool, ordered) = self.sized?;
-        let Capacity { cpu_millis, memory_mb, .. } = pool.size_for(asked);
+        let Capacity { cpu_millis, memory_mb, .. } = pool.size_for(requested);
         let needed = Capacity { cpu_millis, memory_mb, ..Capacity::default() };
 
         let offered = ordered.or_more(&worker.capacity);
@@ -87,7 +87,7 @@ impl Demand {
             ceiling: state.ceiling(job),
             tenant: state.tenant(job),
             machines: state.machines(job.id) as usize,
-            unfit: Unfit::default(),
+            unfit: UnfitWorkers::default(),
         })
     }
 

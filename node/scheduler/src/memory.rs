@@ -18,8 +18,8 @@ use imbl::OrdMap;
 use crate::{
     demand::Demand,
     order::usage::RecentUsage,
-    planner::{backfill::estimates::Estimates, blocked::Blocked, reserved::Reservation, short_jobs::ShortJobs},
-    provision::Progress,
+    planner::{backfill::estimates::Estimates, blocked::BlockedClasses, reserved::Reservation, short_jobs::ShortJobs},
+    provision::WalkProgress,
     start_checks::StartChecks,
 };
 
@@ -63,7 +63,7 @@ pub struct LeaderMemory {
     /// When each node was last connected to the leader.
     pub(crate) nodes: OrdMap<NodeId, Mono>,
     /// The classes whose first job could not start in earlier plans.
-    pub(crate) blocked: Blocked,
+    pub(crate) blocked: BlockedClasses,
     /// The reservations of the last plan, oldest first.
     pub(crate) reservations: Arc<[Reservation]>,
     /// How long the last jobs of each owner and each array ran.
@@ -71,7 +71,7 @@ pub struct LeaderMemory {
     /// What queues and users have used, for fair share.
     pub(crate) recent_usage: RecentUsage,
     /// Where [`crate::provision()`] resumes, if its last call did not reach the end of the queue.
-    pub(crate) go_on: Option<Progress>,
+    pub(crate) provision_progress: Option<WalkProgress>,
     /// The secret sources that are down.
     pub(crate) outages: Arc<Outages>,
     /// The maximum number of live attempts while the nodes are short of memory.
@@ -89,11 +89,11 @@ impl LeaderMemory {
             awaiting_better: OrdMap::new(),
             short_jobs: OrdMap::new(),
             nodes: OrdMap::new(),
-            blocked: Blocked::default(),
+            blocked: BlockedClasses::default(),
             reservations: Arc::default(),
             estimates: Estimates::default(),
             recent_usage: RecentUsage::default(),
-            go_on: None,
+            provision_progress: None,
             outages: Arc::default(),
             attempt_cap: None,
             start_checks: Arc::default(),
@@ -120,7 +120,7 @@ impl LeaderMemory {
     /// Sequence and age in milliseconds of a session's newest confirmed heartbeat. An Assign is based on it.
     #[must_use]
     pub fn heartbeat(&self, on: SessionRef, now: Mono) -> Option<(u64, u64)> {
-        let latest = self.of(on)?;
+        let latest = self.latest(on)?;
         Some((latest.sequence, now.0.saturating_sub(latest.received.0)))
     }
 
@@ -133,13 +133,13 @@ impl LeaderMemory {
     /// Resource usage of a session's machine when it was last reported.
     #[must_use]
     pub fn usage(&self, on: SessionRef) -> Option<Usage> {
-        self.of(on)?.usage
+        self.latest(on)?.usage
     }
 
     /// What a session's machine lacks, such as disk space, as a message for users. Such a worker gets no jobs.
     #[must_use]
     pub fn lacks(&self, on: SessionRef) -> Option<&str> {
-        self.of(on)?.lacks.as_deref()
+        self.latest(on)?.lacks.as_deref()
     }
 
     /// The latest progress message of a job that runs on a worker.
@@ -150,7 +150,7 @@ impl LeaderMemory {
 
     /// How many attempts the worker's agent can queue in addition to those that it runs.
     pub(crate) fn waiting_room(&self, worker: &Worker) -> u32 {
-        self.of(worker.session_ref()).map_or(0, |latest| latest.waiting_room)
+        self.latest(worker.session_ref()).map_or(0, |latest| latest.waiting_room)
     }
 
     /// How many more attempts the nodes have memory for.
@@ -198,7 +198,7 @@ impl LeaderMemory {
         Some(since.unwrap_or(now).plus(HEARTBEAT_REPLY_TIMEOUT_MS)).filter(|until| now < *until)
     }
 
-    pub(crate) fn of(&self, on: SessionRef) -> Option<&LatestHeartbeat> {
+    pub(crate) fn latest(&self, on: SessionRef) -> Option<&LatestHeartbeat> {
         self.heartbeats.get(&on.worker).filter(|latest| latest.session == on.session)
     }
 
@@ -207,7 +207,7 @@ impl LeaderMemory {
     }
 
     /// Records a heartbeat. If a newer heartbeat of the session arrived before it, its sequence and age are ignored.
-    pub(crate) fn note(&mut self, on: SessionRef, sequence: u64, received: Mono) {
+    pub(crate) fn record_heartbeat(&mut self, on: SessionRef, sequence: u64, received: Mono) {
         self.asked.remove(&on.worker);
 
         match self.latest_mut(on) {

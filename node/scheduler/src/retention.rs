@@ -16,7 +16,7 @@ use hodei_state::{
 /// How long an array waits for its entries, and a pipeline for its jobs: one hour.
 const SUBMISSION_TIMEOUT_MS: u64 = 3_600_000;
 /// The first feature level at which arrays and pipelines can be submitted in several parts.
-const UNFINISHED_LEVEL: u32 = 3;
+const MULTIPART_LEVEL: u32 = 3;
 
 /// How long finished jobs are kept. Jobs older than `age_ms` are removed, and so are the oldest jobs beyond `count`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ impl Retention {
 /// order in which it finished. The cost depends only on the number of removed jobs.
 #[must_use]
 pub fn retention(state: &State, now: Millis, keep: Retention) -> Option<Command> {
-    if let Some(command) = unfinished(state, now) {
+    if let Some(command) = cancel_abandoned(state, now) {
         return Some(command);
     }
     if state.indexes().files.has_garbage(now) {
@@ -59,7 +59,7 @@ fn only_archived(state: &State, mut removal: Command) -> Option<Command> {
     let cutoff = archived_before(state)?;
     let is_archived = |at: Millis| at < cutoff;
 
-    let is_left = match &mut removal {
+    let is_any_left = match &mut removal {
         Command::RemoveJobs { jobs } => {
             jobs.retain(|job| state.job(*job).and_then(|job| job.finished_at).is_some_and(is_archived));
             !jobs.is_empty()
@@ -71,7 +71,7 @@ fn only_archived(state: &State, mut removal: Command) -> Option<Command> {
         _ => true,
     };
 
-    is_left.then_some(removal)
+    is_any_left.then_some(removal)
 }
 
 /// The finish time of the first job that is not archived yet, or `None` if there is no archive.
@@ -90,8 +90,8 @@ fn next_removal(state: &State, now: Millis, keep: Retention) -> Option<Command> 
 
     let Counts { succeeded, failed, cancelled, timeout, .. } = state.counts();
     let ended = succeeded + failed + cancelled + timeout;
-    let too_many = ended.saturating_sub(keep.count);
-    if let Some(command) = remove_tasks(state, too_many, keep).or_else(|| crowded_out(state, now)) {
+    let excess = ended.saturating_sub(keep.count);
+    if let Some(command) = remove_tasks(state, excess, keep).or_else(|| remove_near_maximum(state, now)) {
         return Some(command);
     }
 
@@ -105,7 +105,7 @@ fn next_removal(state: &State, now: Millis, keep: Retention) -> Option<Command> 
 
     // The count limit removes a job only if no task or pipeline finished before it.
     let is_due =
-        |at: Millis, index: u64| is_old(at) || (index < too_many && oldest_other.is_none_or(|other| at <= other));
+        |at: Millis, index: u64| is_old(at) || (index < excess && oldest_other.is_none_or(|other| at <= other));
     let oldest_jobs = state.indexes().finished.iter().take(MAX_REMOVALS).zip(0u64..);
     let jobs: Vec<_> =
         oldest_jobs.take_while(|((at, _), index)| is_due(*at, *index)).map(|((_, job), _)| *job).collect();
@@ -114,7 +114,7 @@ fn next_removal(state: &State, now: Millis, keep: Retention) -> Option<Command> 
     }
 
     // Pipelines without jobs are removed by age only.
-    let with_jobs = pipeline.filter(|(at, _)| too_many > 0 || is_old(*at));
+    let with_jobs = pipeline.filter(|(at, _)| excess > 0 || is_old(*at));
     let without_jobs = oldest_empty_pipeline(state, now).filter(|(at, _)| is_old(*at));
     with_jobs.or(without_jobs).map(|(_, id)| remove_pipeline(id))
 }
@@ -148,9 +148,9 @@ fn tasks(state: &State, result: TaskResult) -> impl Iterator<Item = (Millis, Job
     state.indexes().ended_tasks.range(range).map(|&(_, at, job)| (at, job))
 }
 
-/// The command that removes up to `too_many` finished tasks. Their arrays still record each task's final state.
-fn remove_tasks(state: &State, too_many: u64, keep: Retention) -> Option<Command> {
-    let at_most = |count: u64| usize::try_from(count.min(too_many)).unwrap_or(usize::MAX).min(MAX_REMOVALS);
+/// The command that removes up to `excess` finished tasks. Their arrays still record each task's final state.
+fn remove_tasks(state: &State, excess: u64, keep: Retention) -> Option<Command> {
+    let at_most = |count: u64| usize::try_from(count.min(excess)).unwrap_or(usize::MAX).min(MAX_REMOVALS);
 
     // One large array must not displace all history. So while tasks use more than half of the count limit, successful
     // tasks are removed first.
@@ -163,10 +163,10 @@ fn remove_tasks(state: &State, too_many: u64, keep: Retention) -> Option<Command
         let pipeline = oldest_pipeline(state).map(|(at, _)| at);
         let oldest_other = job.into_iter().chain(pipeline).min();
         let is_older = |(at, _): &(Millis, JobId)| oldest_other.is_none_or(|other| *at <= other);
-        let older = |result| tasks(state, result).take_while(is_older).take(at_most(too_many));
+        let older = |result| tasks(state, result).take_while(is_older).take(at_most(excess));
         due = older(TaskResult::Succeeded).chain(older(TaskResult::Failed)).collect();
         due.sort_by_key(|(at, _)| *at);
-        due.truncate(at_most(too_many));
+        due.truncate(at_most(excess));
     }
 
     (!due.is_empty()).then(|| Command::RemoveJobs { jobs: due.into_iter().map(|(_, job)| job).collect() })
@@ -174,7 +174,7 @@ fn remove_tasks(state: &State, too_many: u64, keep: Retention) -> Option<Command
 
 /// Removes the oldest finished pipeline or array when the cluster nears its maximum number of pipelines or its maximum
 /// size of array entries. So finished work never causes a submission to be rejected.
-fn crowded_out(state: &State, now: Millis) -> Option<Command> {
+fn remove_near_maximum(state: &State, now: Millis) -> Option<Command> {
     if state.pipeline_count() > MAX_PIPELINES / 10 * 9 {
         let oldest = |empty| state.indexes().at_rest.range((empty, Millis(0), PipelineId(0))..).next();
         let oldest = oldest(false).into_iter().chain(oldest(true)).min_by_key(|(_, at, _)| *at);
@@ -202,8 +202,8 @@ fn crowded_out(state: &State, now: Millis) -> Option<Command> {
 
 /// Cancels work that a client or node has abandoned halfway: arrays with missing entries, pipelines with missing jobs,
 /// and partly cancelled pipelines.
-fn unfinished(state: &State, now: Millis) -> Option<Command> {
-    if state.feature_level() < UNFINISHED_LEVEL {
+fn cancel_abandoned(state: &State, now: Millis) -> Option<Command> {
+    if state.feature_level() < MULTIPART_LEVEL {
         return None;
     }
 
@@ -217,14 +217,14 @@ fn unfinished(state: &State, now: Millis) -> Option<Command> {
         });
     }
 
-    let is_given_up = |pipeline: &&Pipeline| match pipeline.state {
+    let is_abandoned = |pipeline: &&Pipeline| match pipeline.state {
         PipelineState::Created => {
             is_late(pipeline.updated_at) && pipeline.planned().is_some_and(|planned| !planned.started)
         }
         PipelineState::Cancelled => !pipeline.is_at_rest() && !state.to_cancel(pipeline, false, 1).is_empty(),
         _ => false,
     };
-    let pipeline = state.pipelines_newest_first(None).find(is_given_up)?.id;
+    let pipeline = state.pipelines_newest_first(None).find(is_abandoned)?.id;
     let reason = "not all of its jobs came within an hour, or its cancellation was interrupted".to_string();
     Some(Command::CancelPipeline { pipeline, reason, more: More::default() })
 }

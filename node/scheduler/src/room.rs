@@ -43,19 +43,19 @@ enum Work {
 /// The removals that free the requested space, or as much of it as possible. The caller proposes each command
 /// repeatedly until it changes nothing. Reads all finished jobs.
 #[must_use]
-pub fn make_room(state: &State, room: Room) -> Vec<Command> {
-    let archived = archived_before(state).filter(|_| room.awaits_archive);
-    let before = archived.map_or(room.ended_before, |archived| archived.min(room.ended_before));
+pub fn make_room(state: &State, request: Room) -> Vec<Command> {
+    let archived = archived_before(state).filter(|_| request.awaits_archive);
+    let cutoff = archived.map_or(request.ended_before, |archived| archived.min(request.ended_before));
 
     // Choose the oldest work until its removal frees enough.
-    let mut scale = Scale::new(state);
+    let mut meter = DiskMeter::new(state);
     let mut freed = 0_u64;
     let mut chosen = Vec::new();
     for (at, work) in finished_work(state) {
-        if freed >= room.bytes {
+        if freed >= request.bytes {
             break;
         }
-        let Some(Weight { frees, holds }) = scale.weigh(work) else { continue };
+        let Some(DiskUsage { frees, holds }) = meter.measure(work) else { continue };
         freed = freed.saturating_add(frees);
         chosen.push((at, work, holds));
     }
@@ -63,12 +63,12 @@ pub fn make_room(state: &State, room: Room) -> Vec<Command> {
     // The last choice may free far more than needed. Spare the work that this surplus covers, newest first.
     let mut jobs = Vec::new();
     let mut commands = Vec::new();
-    let mut surplus = freed.saturating_sub(room.bytes);
-    let mut is_more_to_come = false;
+    let mut surplus = freed.saturating_sub(request.bytes);
+    let mut has_postponed_work = false;
     for (at, work, holds) in chosen.into_iter().rev() {
         match work {
             _ if holds <= surplus => surplus -= holds,
-            _ if at >= before => is_more_to_come = true,
+            _ if at >= cutoff => has_postponed_work = true,
             Work::Job(id) => jobs.push(id),
             Work::Pipeline(id) => commands.push(remove_pipeline(id)),
         }
@@ -77,8 +77,8 @@ pub fn make_room(state: &State, room: Room) -> Vec<Command> {
     commands.reverse();
 
     // Leave running arrays alone if some of the chosen work becomes removable later.
-    if !is_more_to_come {
-        jobs.extend(tasks_of_running_arrays(state, room.bytes.saturating_sub(freed), before));
+    if !has_postponed_work {
+        jobs.extend(tasks_of_running_arrays(state, request.bytes.saturating_sub(freed), cutoff));
     }
     commands.extend(jobs.chunks(MAX_REMOVALS).map(|jobs| Command::RemoveJobs { jobs: jobs.to_vec() }));
     commands
@@ -93,20 +93,20 @@ fn finished_work(state: &State) -> Vec<(Millis, Work)> {
     finished
 }
 
-/// Finished tasks of running arrays whose logs add up to `left` bytes, successful tasks first. Removing them is the
-/// last resort: nothing else stops an array's logs from filling the disks.
-fn tasks_of_running_arrays(state: &State, mut left: u64, before: Millis) -> impl Iterator<Item = JobId> {
+/// Finished tasks of running arrays whose logs add up to `bytes_left` bytes, successful tasks first. Removing them is
+/// the last resort: nothing else stops an array's logs from filling the disks.
+fn tasks_of_running_arrays(state: &State, mut bytes_left: u64, cutoff: Millis) -> impl Iterator<Item = JobId> {
     let array_runs =
         |task| state.task(task).and_then(|(array, _)| state.job(array)).is_some_and(|array| !array.state.is_terminal());
     // The outputs of a removed task stay with its array, but would never be archived.
     let has_unarchived_outputs = |task| state.awaits_archive(task) && state.output_totals(task).is_some();
-    let may_go = move |task| array_runs(task) && !has_unarchived_outputs(task);
+    let is_removable = move |task| array_runs(task) && !has_unarchived_outputs(task);
 
-    let tasks = state.indexes().ended_tasks.iter().filter(move |(_, at, task)| *at < before && may_go(*task));
+    let tasks = state.indexes().ended_tasks.iter().filter(move |(_, at, task)| *at < cutoff && is_removable(*task));
     let with_logs = tasks.map(|(.., task)| (*task, log_bytes(state, *task))).filter(|(_, bytes)| *bytes > 0);
     with_logs.map_while(move |(task, bytes)| {
-        let is_needed = left > 0;
-        left = left.saturating_sub(bytes);
+        let is_needed = bytes_left > 0;
+        bytes_left = bytes_left.saturating_sub(bytes);
         is_needed.then_some(task)
     })
 }
@@ -120,7 +120,7 @@ fn log_bytes(state: &State, job: JobId) -> u64 {
 }
 
 /// The disk space of a job or pipeline.
-struct Weight {
+struct DiskUsage {
     /// The bytes that its removal frees. A shared upload counts only for the last job that uses it.
     frees: u64,
     /// The bytes that it references, including all of its shared uploads.
@@ -128,16 +128,16 @@ struct Weight {
 }
 
 /// Measures the disk usage of work. It must see the work in the order of removal, to account for shared uploads.
-struct Scale<'a> {
+struct DiskMeter<'a> {
     state: &'a State,
     pinned: BTreeSet<Digest>,
     /// The log bytes of each array's finished tasks.
     task_logs: BTreeMap<JobId, u64>,
     /// For each upload, how many of the jobs that use it have been measured.
-    senders: BTreeMap<Digest, u32>,
+    upload_users: BTreeMap<Digest, u32>,
 }
 
-impl<'a> Scale<'a> {
+impl<'a> DiskMeter<'a> {
     fn new(state: &'a State) -> Self {
         let mut task_logs = BTreeMap::<JobId, u64>::new();
         for &(.., task) in &state.indexes().ended_tasks {
@@ -145,11 +145,11 @@ impl<'a> Scale<'a> {
             let sum = task_logs.entry(array).or_default();
             *sum = sum.saturating_add(log_bytes(state, task));
         }
-        Self { state, pinned: state.pinned_bundles(), task_logs, senders: BTreeMap::new() }
+        Self { state, pinned: state.pinned_bundles(), task_logs, upload_users: BTreeMap::new() }
     }
 
     /// Returns `None` if the work must be kept or uses no disk space.
-    fn weigh(&mut self, work: Work) -> Option<Weight> {
+    fn measure(&mut self, work: Work) -> Option<DiskUsage> {
         let state = self.state;
         let jobs: Vec<_> = match work {
             Work::Job(id) => vec![id],
@@ -168,10 +168,10 @@ impl<'a> Scale<'a> {
             bytes = outputs.chain(logs).fold(bytes, u64::saturating_add);
 
             for digest in state.sent(job).iter().filter(|digest| !self.pinned.contains(*digest)) {
-                let senders = self.senders.entry(*digest).or_default();
-                *senders += 1;
+                let upload_users = self.upload_users.entry(*digest).or_default();
+                *upload_users += 1;
                 let size = state.bundle(digest).map_or(0, |bundle| bundle.info.size);
-                let is_last_user = state.indexes().files.uses.get(&(*digest, BundleUse::Sent)) == Some(senders);
+                let is_last_user = state.indexes().files.uses.get(&(*digest, BundleUse::Sent)) == Some(upload_users);
                 if is_last_user {
                     bytes = bytes.saturating_add(size);
                     shared.remove(digest);
@@ -182,6 +182,6 @@ impl<'a> Scale<'a> {
         }
 
         let holds = shared.into_values().fold(bytes, u64::saturating_add);
-        (holds > 0).then_some(Weight { frees: bytes, holds })
+        (holds > 0).then_some(DiskUsage { frees: bytes, holds })
     }
 }

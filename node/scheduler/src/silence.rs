@@ -24,18 +24,18 @@ const MAX_DETACHED: usize = 1_024;
 #[derive(Clone, Debug, Default)]
 pub struct Streams {
     seen: BTreeMap<WorkerId, (SessionId, u64, Mono)>,
-    looked_at: Mono,
+    checked_at: Mono,
 }
 
 impl Streams {
     /// Commands that detach the silent workers. The cost is O(workers).
     pub fn silent(&mut self, state: &State, memory: &LeaderMemory, now: Mono) -> Vec<Command> {
-        if now.0.saturating_sub(self.looked_at.0) >= HEARTBEAT_TIMEOUT_MS {
+        if now.0.saturating_sub(self.checked_at.0) >= HEARTBEAT_TIMEOUT_MS {
             // The leader itself was stopped for a while. Heartbeats from that time may still be waiting to be
             // processed.
             self.seen.clear();
         }
-        self.looked_at = now;
+        self.checked_at = now;
 
         let mut seen = BTreeMap::new();
         let mut commands = Vec::new();

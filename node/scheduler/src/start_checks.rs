@@ -57,7 +57,7 @@ const AVOIDANCE_MS: u64 = 60_000;
 const PAUSE_AFTER_CHECKS: u32 = 3;
 const PAUSE_DURATION_MS: u64 = 10_000;
 /// The number of unfit machines from which the job or the pool is blamed instead of the machines.
-const ENOUGH_MACHINES: usize = 2;
+const MIN_UNFIT_MACHINES: usize = 2;
 /// A job fails after this many declines, whatever the workers answer.
 const MAX_DECLINES: usize = 16;
 /// Maximum number of checks, and of declined jobs that one call processes.
@@ -76,16 +76,16 @@ pub struct StartQuestion {
 
 /// The workers and pools that are known to be unable to start a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Unfit {
+pub(crate) struct UnfitWorkers {
     workers: OrdSet<WorkerId>,
     pub(crate) pools: Vec<String>,
     /// Whether the job itself may be at fault, because no worker is known to be able to start it.
     pub(crate) is_in_doubt: bool,
     /// Whether the job must not be assigned until the workers have answered.
-    pub(crate) withholds: bool,
+    pub(crate) awaits_check: bool,
 }
 
-impl Unfit {
+impl UnfitWorkers {
     pub(crate) fn has(&self, worker: WorkerId) -> bool {
         self.workers.contains(&worker)
     }
@@ -125,8 +125,8 @@ struct Check {
     /// When a declined job was last seen.
     needed_at: Millis,
     last_decline: (Millis, WorkerId),
-    lacking: OrdSet<WorkerId>,
-    lacking_pools: Vec<String>,
+    unfit_workers: OrdSet<WorkerId>,
+    unfit_pools: Vec<String>,
     /// The latest evidence that a worker can start the job: its time, and the worker.
     proof: Option<(Millis, WorkerId)>,
     round: Round,
@@ -155,24 +155,24 @@ pub(crate) struct StartChecks {
 }
 
 impl StartChecks {
-    pub(crate) fn unfit(&self, state: &State, job: &Job, spec: &JobSpec) -> Unfit {
+    pub(crate) fn unfit(&self, state: &State, job: &Job, spec: &JobSpec) -> UnfitWorkers {
         let by_process = state.declined(job.id).map(|(.., end)| end.reason.is_own_decline());
         let is_declined = by_process.is_some();
         let Some(check) = self.find(state, job, spec, by_process) else {
             let workers = self.paused.get(&job.owner).cloned().unwrap_or_default();
-            return Unfit { workers, withholds: is_declined, ..Unfit::default() };
+            return UnfitWorkers { workers, awaits_check: is_declined, ..UnfitWorkers::default() };
         };
 
         // If no worker is known to be able, let further jobs of this kind be declined too, so that all fail together.
         if !is_declined && matches!(check.stage, Stage::Trial | Stage::Refuted(_)) {
-            return Unfit::default();
+            return UnfitWorkers::default();
         }
 
-        Unfit {
-            workers: check.lacking.clone(),
-            pools: check.lacking_pools.clone(),
+        UnfitWorkers {
+            workers: check.unfit_workers.clone(),
+            pools: check.unfit_pools.clone(),
             is_in_doubt: check.stage != Stage::Proven,
-            withholds: is_declined && matches!(check.stage, Stage::Open | Stage::Refuted(_)),
+            awaits_check: is_declined && matches!(check.stage, Stage::Open | Stage::Refuted(_)),
         }
     }
 
@@ -189,7 +189,7 @@ impl StartChecks {
         }
 
         let (_, kind) = process_kind(state, job, spec);
-        let own = self.checks.get(&own_key(state, job, kind));
+        let own = self.checks.get(&process_key(state, job, kind));
         if by_process.is_some() {
             return own;
         }
@@ -216,7 +216,7 @@ impl StartChecks {
     /// The workers that cannot start a job which other workers can start, each with an example of such a job.
     pub(crate) fn defects(&self) -> BTreeMap<WorkerId, JobId> {
         let proven = self.checks.values().filter(|check| check.knows_defect());
-        proven.flat_map(|check| check.lacking.iter().map(|worker| (*worker, check.job))).collect()
+        proven.flat_map(|check| check.unfit_workers.iter().map(|worker| (*worker, check.job))).collect()
     }
 
     pub(crate) fn is_idle(&self, state: &State) -> bool {
@@ -230,20 +230,20 @@ impl StartChecks {
         }
 
         if can_start {
-            check.lacking.remove(&worker);
+            check.unfit_workers.remove(&worker);
             check.proof = Some((check.round.began, worker));
         } else {
-            check.lacking.insert(worker);
+            check.unfit_workers.insert(worker);
         }
     }
 
     /// Processes new declines and answers. Returns the questions to send, and the command that fails the hopeless jobs.
-    /// `was_heard` says whether a worker has sent a heartbeat within [`RESTART_TIMEOUT_MS`].
+    /// `has_recent_heartbeat` says whether a worker has sent a heartbeat within [`RESTART_TIMEOUT_MS`].
     pub(crate) fn advance(
         &mut self,
         state: &State,
         now: Millis,
-        was_heard: &dyn Fn(WorkerId) -> bool,
+        has_recent_heartbeat: &dyn Fn(WorkerId) -> bool,
     ) -> (Vec<StartQuestion>, Option<Command>) {
         // A clock step invalidates all timeouts, so restart the checks as after an election.
         if self.stepped_ms != state.stepped_ms() {
@@ -259,7 +259,7 @@ impl StartChecks {
         let mut questions = Vec::new();
         self.checks.retain(|key, check| {
             let Some(job) = state.job(check.job).filter(|_| check.is_needed(now)) else { return false };
-            check.advance(state, job, now, was_heard);
+            check.advance(state, job, now, has_recent_heartbeat);
             if now >= check.round.resend_at && questions.len() < MAX_QUESTIONS {
                 questions.extend(check.questions(*key));
                 check.round.resend_at = now.plus(RESEND_INTERVAL_MS);
@@ -299,7 +299,7 @@ impl StartChecks {
         let is_by_process = end.reason.is_own_decline();
         let spec = state.spec(id)?;
         let (class, kind) = if is_by_process { process_kind(state, job, &spec) } else { agent_kind(state, job, &spec) };
-        let key = if is_by_process { own_key(state, job, kind) } else { kind };
+        let key = if is_by_process { process_key(state, job, kind) } else { kind };
 
         // If the table is full, evict the least recently used check that has a verdict.
         if self.checks.len() >= MAX_CHECKS && !self.checks.contains_key(&key) {
@@ -317,8 +317,8 @@ impl StartChecks {
             opened_at: now,
             needed_at: now,
             last_decline: (end.at, attempt.worker),
-            lacking: OrdSet::new(),
-            lacking_pools: Vec::new(),
+            unfit_workers: OrdSet::new(),
+            unfit_pools: Vec::new(),
             proof: None,
             round: Round::default(),
         });
@@ -327,18 +327,18 @@ impl StartChecks {
         // A decline from before the current round is superseded by the worker's answer in that round.
         if end.at > check.round.began || is_by_process {
             check.last_decline = check.last_decline.max((end.at, attempt.worker));
-            check.lacking.insert(attempt.worker);
+            check.unfit_workers.insert(attempt.worker);
         }
         if is_by_process {
             // Add the job's earlier declines too, which may predate the check.
             let declines = state.attempts(id).rev().take_while(|attempt| attempt.was_unfit());
             let own = declines.filter(|attempt| attempt.end.as_ref().is_some_and(|end| end.reason.is_own_decline()));
-            check.lacking.extend(own.map(|attempt| attempt.worker));
+            check.unfit_workers.extend(own.map(|attempt| attempt.worker));
         }
 
         // If the job that the workers are asked about has ended, ask about this one.
         if state.job(check.job).is_none_or(|job| job.state.is_terminal()) {
-            check.count_start(state);
+            check.record_start(state);
             check.job = id;
         }
         Some(DeclinedJob { job: id, class, key, declined_at: end.at })
@@ -349,7 +349,7 @@ impl StartChecks {
         let mut declines = BTreeMap::<_, (u32, Millis)>::new();
         for check in self.checks.values().filter(|check| check.knows_defect()) {
             let (at, worker) = check.last_decline;
-            if check.lacking.contains(&worker) {
+            if check.unfit_workers.contains(&worker) {
                 let (count, newest) = declines.entry((check.owner, worker)).or_default();
                 *count += 1;
                 *newest = at.max(*newest);
@@ -367,7 +367,7 @@ impl StartChecks {
 
 impl Check {
     fn knows_defect(&self) -> bool {
-        self.stage == Stage::Proven && !self.lacking.is_empty() && !self.is_by_process
+        self.stage == Stage::Proven && !self.unfit_workers.is_empty() && !self.is_by_process
     }
 
     fn is_needed(&self, now: Millis) -> bool {
@@ -386,51 +386,59 @@ impl Check {
     }
 
     /// Records a successful start of the job as proof, because that worker may be gone before it can be asked.
-    fn count_start(&mut self, state: &State) {
+    fn record_start(&mut self, state: &State) {
         let newest = state.attempts(self.job).next_back().filter(|_| !self.is_by_process);
         self.proof = self.proof.max(newest.and_then(|attempt| Some((attempt.started_at?, attempt.worker))));
     }
 
-    fn advance(&mut self, state: &State, job: &Job, now: Millis, was_heard: &dyn Fn(WorkerId) -> bool) {
+    fn advance(&mut self, state: &State, job: &Job, now: Millis, has_recent_heartbeat: &dyn Fn(WorkerId) -> bool) {
         if self.is_by_process {
-            return self.advance_by_tries(state, job, now, was_heard);
+            return self.advance_by_retries(state, job, now, has_recent_heartbeat);
         }
 
         // Reopen the check if its proof has expired, or if the trial machine has declined too.
-        self.count_start(state);
+        self.record_start(state);
         self.proof =
-            self.proof.filter(|(at, worker)| now < at.plus(RESTART_TIMEOUT_MS) && !self.lacking.contains(worker));
+            self.proof.filter(|(at, worker)| now < at.plus(RESTART_TIMEOUT_MS) && !self.unfit_workers.contains(worker));
         if self.proof.is_some() {
             self.stage = Stage::Proven;
-        } else if self.stage == Stage::Proven || (self.stage == Stage::Trial && self.lacking.len() >= ENOUGH_MACHINES) {
+        } else if self.stage == Stage::Proven
+            || (self.stage == Stage::Trial && self.unfit_workers.len() >= MIN_UNFIT_MACHINES)
+        {
             self.stage = Stage::Open;
             self.opened_at = now;
         }
-        self.lacking_pools = self.find_lacking_pools(state);
+        self.unfit_pools = self.find_unfit_pools(state);
 
         // A round ends when all workers have answered or its time is up.
         let is_due = now >= self.round.began.plus(ROUND_INTERVAL_MS);
         if !is_due && !self.round.unanswered.is_empty() {
             return;
         }
-        self.decide(state, job, now, was_heard);
+        self.decide(state, job, now, has_recent_heartbeat);
 
         let has_new_decline = self.proof.is_none() && self.last_decline.0 > self.round.began;
         if is_due || self.stage == Stage::Open || has_new_decline {
             self.begin_round(state, job, now);
             if self.round.unanswered.is_empty() {
-                self.decide(state, job, now, was_heard);
+                self.decide(state, job, now, has_recent_heartbeat);
             }
         }
     }
 
     /// Advances a check of declines by the job's own process. It stays proven while enough workers are untried.
-    fn advance_by_tries(&mut self, state: &State, job: &Job, now: Millis, was_heard: &dyn Fn(WorkerId) -> bool) {
-        self.lacking_pools = self.find_lacking_pools(state);
+    fn advance_by_retries(
+        &mut self,
+        state: &State,
+        job: &Job,
+        now: Millis,
+        has_recent_heartbeat: &dyn Fn(WorkerId) -> bool,
+    ) {
+        self.unfit_pools = self.find_unfit_pools(state);
         let demand = Demand::of(state, job);
         let is_untried = |worker: &Worker| {
             worker.gateway.is_some()
-                && !self.lacking.contains(&worker.id)
+                && !self.unfit_workers.contains(&worker.id)
                 && demand.as_ref().is_some_and(|demand| demand.accepts(state, worker, now))
         };
 
@@ -440,24 +448,25 @@ impl Check {
             self.opened_at = now;
         } else {
             self.round = Round { began: now, decides: true, ..Round::default() };
-            self.decide(state, job, now, was_heard);
+            self.decide(state, job, now, has_recent_heartbeat);
         }
     }
 
     /// The pools in which several machines cannot start the job, except the pool of the worker that is known to be
     /// able.
-    fn find_lacking_pools(&self, state: &State) -> Vec<String> {
+    fn find_unfit_pools(&self, state: &State) -> Vec<String> {
         let mut machines = BTreeMap::<&String, usize>::new();
-        for made in self.lacking.iter().filter_map(|worker| state.made_worker(*worker)) {
-            *machines.entry(&made.pool).or_default() += 1;
+        for provisioned in self.unfit_workers.iter().filter_map(|worker| state.made_worker(*worker)) {
+            *machines.entry(&provisioned.pool).or_default() += 1;
         }
-        let able = self.proof.and_then(|(_, worker)| state.made_worker(worker)).map(|made| &made.pool);
-        machines.retain(|pool, count| *count >= ENOUGH_MACHINES && Some(*pool) != able);
+        let proven_pool =
+            self.proof.and_then(|(_, worker)| state.made_worker(worker)).map(|provisioned| &provisioned.pool);
+        machines.retain(|pool, count| *count >= MIN_UNFIT_MACHINES && Some(*pool) != proven_pool);
         machines.into_keys().cloned().collect()
     }
 
     /// Sets the stage after a round that has asked all suitable workers and found none that can start the job.
-    fn decide(&mut self, state: &State, job: &Job, now: Millis, was_heard: &dyn Fn(WorkerId) -> bool) {
+    fn decide(&mut self, state: &State, job: &Job, now: Millis, has_recent_heartbeat: &dyn Fn(WorkerId) -> bool) {
         if !std::mem::take(&mut self.round.decides) || self.proof.is_some() {
             return;
         }
@@ -467,14 +476,14 @@ impl Check {
             // A provisioned worker never reconnects.
             let may_reconnect = worker.gateway.is_none() && worker.removed_at.is_none() && worker.provider.is_none();
             may_reconnect
-                && was_heard(worker.id)
-                && !self.lacking.contains(&worker.id)
+                && has_recent_heartbeat(worker.id)
+                && !self.unfit_workers.contains(&worker.id)
                 && demand.as_ref().is_some_and(|demand| demand.accepts(state, worker, now))
         };
 
         let may_wait = now < self.opened_at.plus(TRIAL_TIMEOUT_MS);
         self.stage = if may_wait
-            && self.lacking.len() < ENOUGH_MACHINES
+            && self.unfit_workers.len() < MIN_UNFIT_MACHINES
             && demand.as_ref().is_some_and(|demand| pools::may_serve(state, demand, now))
         {
             Stage::Trial
@@ -487,12 +496,13 @@ impl Check {
 
     /// Starts a new round of questions.
     fn begin_round(&mut self, state: &State, job: &Job, now: Millis) {
-        self.lacking = self.lacking.iter().copied().filter(|worker| state.worker(*worker).is_some()).collect();
+        self.unfit_workers =
+            self.unfit_workers.iter().copied().filter(|worker| state.worker(*worker).is_some()).collect();
 
         // If a worker could start the job in the last round, ask only that worker and the unfit ones.
         let witness = self.proof.filter(|(at, _)| *at >= self.round.began).map(|(_, worker)| worker);
         let workers: Vec<_> = match witness {
-            Some(witness) => self.lacking.iter().chain([&witness]).filter_map(|id| state.worker(*id)).collect(),
+            Some(witness) => self.unfit_workers.iter().chain([&witness]).filter_map(|id| state.worker(*id)).collect(),
             None => state.known_workers().collect(),
         };
 
@@ -508,7 +518,7 @@ impl Check {
 }
 
 /// The key of the check for the declines of a job's process, which the tasks of an array share.
-fn own_key(state: &State, job: &Job, kind: u64) -> u64 {
+fn process_key(state: &State, job: &Job, kind: u64) -> u64 {
     xxh3_64(&codec::encode(&(kind, state.whole(job.id))))
 }
 
@@ -534,7 +544,7 @@ fn agent_kind(state: &State, job: &Job, spec: &JobSpec) -> (Class, u64) {
         Body::Inline(bytes) => (decode_execution(bytes).ok(), None),
         Body::Payload { digest, .. } => (None, Some(digest)),
     };
-    let needs = execution.as_ref().map(|execution| {
+    let requirements = execution.as_ref().map(|execution| {
         let program = match &execution.action {
             Action::Exec { cmd, .. } => Some(cmd.as_str()),
             Action::Script { interpreter, content } => {
@@ -543,5 +553,5 @@ fn agent_kind(state: &State, job: &Job, spec: &JobSpec) -> (Class, u64) {
         };
         (program, &execution.working_directory, execution.env.get("PATH"))
     });
-    (class, xxh3_64(&codec::encode(&(class, user, digest, needs))))
+    (class, xxh3_64(&codec::encode(&(class, user, digest, requirements))))
 }

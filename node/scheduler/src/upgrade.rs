@@ -68,22 +68,22 @@ pub enum Step {
     Raise(u32),
 }
 
-/// The upgrade that is not finalized yet, if there is one. `says` is this node's feature level.
+/// The upgrade that is not finalized yet, if there is one. `advertised` is this node's feature level.
 #[must_use]
-pub fn pending(state: &State, says: u32, heard: &Heard) -> Option<Pending> {
-    let speaks = heard.values().map(|member| member.speaks).max()?;
-    let level = speaks.max(highest(state));
+pub fn pending(state: &State, advertised: u32, reachable: &Heard) -> Option<Pending> {
+    let speaks = reachable.values().map(|member| member.speaks).max()?;
+    let level = speaks.max(highest_level(state));
     if state.cluster().is_none() || level <= state.feature_level() {
         return None;
     }
 
     // The Hello with this node's new level may not be committed yet.
-    let begun = highest(state).max(says) == level;
+    let begun = highest_level(state).max(advertised) == level;
     let mut pending = Pending { level, begun, off: vec![], old: vec![], never: vec![], due_in_ms: Some(0) };
-    for member in present(state).filter(|member| member.feature_level < level) {
-        match heard.get(&member.id) {
+    for member in current_members(state).filter(|member| member.feature_level < level) {
+        match reachable.get(&member.id) {
             None => pending.off.push(member.id),
-            Some(upgraded) if upgraded.speaks < level => pending.old.push(member.id),
+            Some(status) if status.speaks < level => pending.old.push(member.id),
             Some(Upgraded { agrees_in_ms: None, .. }) => pending.never.push(member.id),
             Some(Upgraded { agrees_in_ms: Some(ms), .. }) => {
                 pending.due_in_ms = pending.due_in_ms.map(|due| due.max(*ms));
@@ -97,35 +97,35 @@ pub fn pending(state: &State, says: u32, heard: &Heard) -> Option<Pending> {
     Some(pending)
 }
 
-/// The next step of the node `me`, whose feature level is `says`. `asked` means that an administrator has asked to
-/// finalize now.
+/// The next step of the node `node`, whose feature level is `advertised`. `is_requested` means that an administrator
+/// has asked to finalize now.
 #[must_use]
-pub fn next(state: &State, me: NodeId, says: u32, heard: &Heard, asked: bool) -> Step {
+pub fn next(state: &State, node: NodeId, advertised: u32, reachable: &Heard, is_requested: bool) -> Step {
     // Step 2: follow a member that has begun.
-    let supported = heard.get(&me).map_or(says, |own| own.speaks);
-    let highest = highest(state);
-    if says < highest && highest <= supported {
-        return Step::Say(highest);
+    let supported = reachable.get(&node).map_or(advertised, |own| own.speaks);
+    let highest_level = highest_level(state);
+    if advertised < highest_level && highest_level <= supported {
+        return Step::Say(highest_level);
     }
 
     // Step 3: all members have followed.
-    let lowest = present(state).map(|member| member.feature_level).min().unwrap_or(0);
+    let lowest = current_members(state).map(|member| member.feature_level).min().unwrap_or(0);
     if lowest > state.feature_level() {
         return Step::Raise(lowest);
     }
 
     // Step 1: begin, if all members are ready.
-    let Some(pending) = pending(state, says, heard) else { return Step::Rest };
+    let Some(pending) = pending(state, advertised, reachable) else { return Step::Rest };
     let ready = pending.off.is_empty() && pending.old.is_empty();
-    let agreed = asked || pending.due_in_ms == Some(0);
-    if ready && agreed && says < pending.level { Step::Say(pending.level) } else { Step::Wait(pending) }
+    let agreed = is_requested || pending.due_in_ms == Some(0);
+    if ready && agreed && advertised < pending.level { Step::Say(pending.level) } else { Step::Wait(pending) }
 }
 
 /// The highest level that the cluster uses or a member advertises.
-fn highest(state: &State) -> u32 {
-    present(state).map(|member| member.feature_level).fold(state.feature_level(), u32::max)
+fn highest_level(state: &State) -> u32 {
+    current_members(state).map(|member| member.feature_level).fold(state.feature_level(), u32::max)
 }
 
-fn present(state: &State) -> impl Iterator<Item = &hodei_state::registry::Member> {
+fn current_members(state: &State) -> impl Iterator<Item = &hodei_state::registry::Member> {
     state.members().filter(|member| member.removed_at.is_none())
 }

@@ -18,9 +18,9 @@ use crate::{
     memory::LeaderMemory,
     planner::{
         Context,
-        backfill::{estimates::RunTime, forecast::room_at},
+        backfill::{estimates::RunTime, forecast::fits_at},
         reservations_until,
-        reserved::{Overtaking, Rank, Reserved},
+        reserved::{Overtaking, Precedence, Reservations},
     },
 };
 
@@ -38,25 +38,34 @@ pub(super) fn reservations(
     job: Option<&Job>,
     owner: Option<Caller>,
     spec: &JobSpec,
-) -> (Reserved, Rank) {
-    let (mut rank, class) = match job {
-        Some(job) => (Rank::of(state, job, state.order(job, spec)), class_of(spec, job.owner, state.terms(job.id))),
-        None => (Rank::last_of(spec.priority), 0),
+) -> (Reservations, Precedence) {
+    let (mut precedence, class) = match job {
+        Some(job) => {
+            (Precedence::of(state, job, state.order(job, spec)), class_of(spec, job.owner, state.terms(job.id)))
+        }
+        None => (Precedence::last_with_priority(spec.priority), 0),
     };
 
-    let Some(memory) = memory else { return (Reserved::new(state, None, now), rank) };
-    rank.run_time = match job {
+    let Some(memory) = memory else { return (Reservations::new(state, None, now), precedence) };
+    precedence.run_time = match job {
         Some(job) => memory.estimates.of(state, job, spec),
         None => memory.estimates.of_spec(owner, spec),
     };
-    (reservations_until(Context { state, memory, now }, (rank.order, class)), rank)
+    (reservations_until(Context { state, memory, now }, (precedence.order, class)), precedence)
 }
 
 /// Refines `start` with the expected start of the job's reservation. A start that timeouts guarantee is kept, unless it
 /// is later or backfilled jobs with wrong estimates could delay it.
-pub(super) fn expected_start(start: Start, blocker: Option<Blocker>, reserved: &Reserved, rank: Rank) -> Start {
-    let waits_for_room = matches!(blocker, Some(Blocker::NoRoom | Blocker::Share | Blocker::Limit));
-    let Some(reservation) = rank.job.and_then(|job| reserved.of(job)).filter(|_| waits_for_room) else { return start };
+pub(super) fn expected_start(
+    start: Start,
+    blocker: Option<Blocker>,
+    reserved: &Reservations,
+    precedence: Precedence,
+) -> Start {
+    let waits_for_capacity = matches!(blocker, Some(Blocker::NoRoom | Blocker::Share | Blocker::Limit));
+    let Some(reservation) = precedence.job.and_then(|job| reserved.of(job)).filter(|_| waits_for_capacity) else {
+        return start;
+    };
 
     let footprint = reservation.footprint;
     // A job that needs only a slot cannot be overtaken, because it fits wherever a later job does.
@@ -74,7 +83,7 @@ pub(super) fn expected_start(start: Start, blocker: Option<Blocker>, reserved: &
 /// reservation does not cover those yet.
 pub(super) fn after_limit(start: Start, cx: Context<'_>, job: &Job, demand: &Demand) -> Start {
     match start {
-        Start::Expected(at) => Start::Expected(room_at(cx, job, demand).map_or(at, |room| room.max(at))),
+        Start::Expected(at) => Start::Expected(fits_at(cx, job, demand).map_or(at, |fits_at| fits_at.max(at))),
         other => other,
     }
 }
@@ -83,7 +92,7 @@ pub(super) fn after_limit(start: Start, cx: Context<'_>, job: &Job, demand: &Dem
 pub(super) fn backfill_timeout_ms(
     state: &State,
     judge: &Judge<'_>,
-    reserved: &Reserved,
+    reserved: &Reservations,
     job: Option<&Job>,
     demand: &Demand,
 ) -> Option<u64> {
@@ -91,11 +100,13 @@ pub(super) fn backfill_timeout_ms(
     let instant = JobSpec { timeout_ms: Some(0), grace_period_ms: demand.spec.grace_period_ms, ..JobSpec::default() };
     let beyond_timeout_ms = allowed_ms(&instant, job.and_then(|job| state.terms(job.id)))?;
 
-    let mut times_left: Vec<_> = reserved.times_left_ms(judge.rank()).collect();
+    let mut times_left: Vec<_> = reserved.times_left_ms(judge.precedence()).collect();
     times_left.sort_unstable_by_key(|ms| Reverse(*ms));
     let starts_now = |ms: &u64| {
-        let rank = Rank { run_time: RunTime { estimate_ms: Some(*ms), limit_ms: Some(*ms) }, ..judge.rank() };
-        job.is_none_or(|job| reserved.full_limit_at(state, job, rank).is_none()) && judge.has_room_at(rank)
+        let precedence =
+            Precedence { run_time: RunTime { estimate_ms: Some(*ms), limit_ms: Some(*ms) }, ..judge.precedence() };
+        job.is_none_or(|job| reserved.blocking_limit_at(state, job, precedence).is_none())
+            && judge.fits_with(precedence)
     };
     let longest = times_left.into_iter().take(MAX_TIMEOUTS).find(starts_now)?;
     longest.checked_sub(beyond_timeout_ms).filter(|ms| *ms >= MIN_TIMEOUT_MS)

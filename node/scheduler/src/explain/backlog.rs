@@ -23,15 +23,15 @@ use hodei_state::{
 };
 
 use super::{
-    Start, demand_of,
+    Start, apply_attempt_cap, demand_of,
     judge::Judge,
-    or_capped, start_of, unmet,
+    start_of, unmet_prerequisite,
     verdict::{Blocker, WorkerVerdict},
 };
 use crate::{
     demand::{Demand, key_of},
     memory::LeaderMemory,
-    planner::reserved::Reserved,
+    planner::reserved::Reservations,
 };
 
 /// Maximum number of judged classes.
@@ -184,7 +184,7 @@ fn count_waiting(state: &State, blocked: &mut BlockerCounts, mut waiting: u64) {
     let arrays = state.arrays().filter(|array| !array.is_gang() || array.tasks.live == 0);
     let arrays = arrays.filter_map(|array| state.job(array.job)).filter(is_pending);
     let arrays = arrays.filter(|array| state.pipeline_limit(array).is_none());
-    for blocker in arrays.filter_map(|array| unmet(state, array.id)) {
+    for blocker in arrays.filter_map(|array| unmet_prerequisite(state, array.id)) {
         add(blocked, Some(blocker), 1);
         waiting = waiting.saturating_sub(1);
     }
@@ -207,7 +207,7 @@ struct ClassHead {
     order: Order,
     class: Class,
     /// What blocks the class regardless of workers: a limit or a secret source.
-    withheld: Option<Blocker>,
+    job_blocker: Option<Blocker>,
     /// Whether the job is the first of the whole queue.
     is_first: bool,
 }
@@ -215,10 +215,10 @@ struct ClassHead {
 fn class_status(
     state: &State,
     memory: Option<&LeaderMemory>,
-    reserved: &Reserved,
+    reserved: &Reservations,
     now: Now,
     workers: &[&Worker],
-    ClassHead { order, class, withheld, is_first }: ClassHead,
+    ClassHead { order, class, job_blocker, is_first }: ClassHead,
 ) -> Option<ClassStatus> {
     let job = state.queued_job(order)?;
     let demand = demand_of(state, memory, job)?;
@@ -228,13 +228,14 @@ fn class_status(
     // Judge the class in general, for all jobs but its first.
     let judge = Judge::new(state, memory, reserved, now, None, &demand);
     let verdicts = judge.verdicts(workers.iter().copied());
-    let others = withheld.or_else(|| or_capped(judge.blocker(&verdicts), state, memory, jobs.saturating_sub(1)));
+    let others =
+        job_blocker.or_else(|| apply_attempt_cap(judge.blocker(&verdicts), state, memory, jobs.saturating_sub(1)));
 
     // Judge its first job. A start time is predicted only for the head of the whole queue.
     let judge = Judge::new(state, memory, reserved, now, Some(job), &demand);
     let judge = if is_first { judge.with_holders() } else { judge };
     let first_verdicts = judge.verdicts(workers.iter().copied());
-    let blocker = withheld.or_else(|| or_capped(judge.blocker(&first_verdicts), state, memory, 0));
+    let blocker = job_blocker.or_else(|| apply_attempt_cap(judge.blocker(&first_verdicts), state, memory, 0));
 
     let behind = if others.is_none() {
         let startable = fit_count(&verdicts, workers, &demand) / demand.machines as u64;
@@ -276,13 +277,13 @@ impl Backlog {
     fn judge_classes(&mut self, state: &State, memory: Option<&LeaderMemory>, now: Now, workers: &[&Worker]) -> usize {
         let queue = &state.indexes().queue;
         let max_judged = MAX_CLASSES.min(MAX_PROBES / workers.len().max(1)).max(1);
-        let reserved = Reserved::new(state, memory, now);
+        let reserved = Reservations::new(state, memory, now);
 
         let mut index_by_key = BTreeMap::<_, usize>::new();
         let mut classes_read = 0;
         for (order, class) in queue.heads().take(MAX_HEADS) {
             let job = state.queued_job(order);
-            let withheld = job.and_then(|job| {
+            let job_blocker = job.and_then(|job| {
                 if memory.is_some_and(|memory| memory.awaits_source(state, job.id)) {
                     return Some(Blocker::SecretSource);
                 }
@@ -290,12 +291,12 @@ impl Backlog {
             });
 
             // Users see jobs with equal requirements as one class, even if their owners differ.
-            let key = (job.map(|job| key_of(state, job, class)), withheld);
+            let key = (job.map(|job| key_of(state, job, class)), job_blocker);
             match index_by_key.get(&key) {
                 Some(index) => self.classes[*index].add(queue.size(class)),
                 None if self.classes.len() >= max_judged => break,
                 None => {
-                    let head = ClassHead { order, class, withheld, is_first: self.classes.is_empty() };
+                    let head = ClassHead { order, class, job_blocker, is_first: self.classes.is_empty() };
                     if let Some(status) = class_status(state, memory, &reserved, now, workers, head) {
                         index_by_key.insert(key, self.classes.len());
                         self.classes.push(status);

@@ -19,7 +19,7 @@ use crate::{
     planner::{
         candidate::Candidate,
         preemption::preempts_for,
-        reserved::{Rank, Reserved},
+        reserved::{Precedence, Reservations},
     },
     provision::pools,
 };
@@ -38,8 +38,8 @@ pub(crate) struct Judge<'a> {
     job: Option<&'a Job>,
     demand: &'a Demand,
     spec: &'a JobSpec,
-    reserved: &'a Reserved,
-    rank: Rank,
+    reserved: &'a Reservations,
+    precedence: Precedence,
     /// Whether verdicts say which jobs hold the missing capacity, and until when.
     holders: bool,
     /// What is left of [`MAX_TIMEOUTS`].
@@ -50,15 +50,15 @@ impl<'a> Judge<'a> {
     pub(crate) fn new(
         state: &'a State,
         memory: Option<&'a LeaderMemory>,
-        reserved: &'a Reserved,
+        reserved: &'a Reservations,
         now: Now,
         job: Option<&'a Job>,
         demand: &'a Demand,
     ) -> Self {
         let spec = &demand.spec;
-        let rank = match job {
-            Some(job) => reserved.rank(state, job, state.order(job, spec)),
-            None => Rank::last_of(spec.priority),
+        let precedence = match job {
+            Some(job) => reserved.precedence(state, job, state.order(job, spec)),
+            None => Precedence::last_with_priority(spec.priority),
         };
         Self {
             state,
@@ -68,7 +68,7 @@ impl<'a> Judge<'a> {
             demand,
             spec,
             reserved,
-            rank,
+            precedence,
             holders: false,
             timeouts_left: Cell::new(MAX_TIMEOUTS),
         }
@@ -80,22 +80,22 @@ impl<'a> Judge<'a> {
         Self { holders: true, ..self }
     }
 
-    pub(crate) fn rank(&self) -> Rank {
-        self.rank
+    pub(crate) fn precedence(&self) -> Precedence {
+        self.precedence
     }
 
-    pub(crate) fn with_rank(self, rank: Rank) -> Self {
-        Self { rank, ..self }
+    pub(crate) fn with_precedence(self, precedence: Precedence) -> Self {
+        Self { precedence, ..self }
     }
 
     /// Whether the job would fit on enough workers if it had this precedence.
-    pub(crate) fn has_room_at(&self, rank: Rank) -> bool {
-        let judge = Self { rank, holders: false, timeouts_left: Cell::new(0), ..*self };
-        let has_room = |verdict: &WorkerVerdict| {
+    pub(crate) fn fits_with(&self, precedence: Precedence) -> bool {
+        let judge = Self { precedence, holders: false, timeouts_left: Cell::new(0), ..*self };
+        let has_capacity = |verdict: &WorkerVerdict| {
             matches!(verdict, WorkerVerdict::Fits(_) | WorkerVerdict::Avoided(_) | WorkerVerdict::Unheard { .. })
         };
         let verdicts = self.state.known_workers().map(|worker| judge.verdict(worker));
-        verdicts.filter(has_room).nth(self.demand.machines - 1).is_some()
+        verdicts.filter(has_capacity).nth(self.demand.machines - 1).is_some()
     }
 
     pub(crate) fn verdicts<'w>(&self, workers: impl Iterator<Item = &'w Worker>) -> Vec<(WorkerId, WorkerVerdict)> {
@@ -104,22 +104,22 @@ impl<'a> Judge<'a> {
 
     /// Judges one worker. Reasons that can never change are checked first.
     pub(crate) fn verdict(&self, worker: &Worker) -> WorkerVerdict {
-        let made = self.state.made_worker(worker.id);
-        self.mismatch(worker, made)
-            .or_else(|| self.unavailability(worker, made))
+        let provisioned = self.state.made_worker(worker.id);
+        self.mismatch(worker, provisioned)
+            .or_else(|| self.unavailability(worker, provisioned))
             .or_else(|| self.capacity_shortage(worker))
             .unwrap_or_else(|| self.scored_verdict(worker))
     }
 
     /// Why the job can never run on the worker.
-    fn mismatch(&self, worker: &Worker, made: Option<&MadeWorker>) -> Option<WorkerVerdict> {
+    fn mismatch(&self, worker: &Worker, provisioned: Option<&MadeWorker>) -> Option<WorkerVerdict> {
         if let Some(constraint) = fit::constraints(self.spec).iter().find(|constraint| !fit::holds(constraint, worker))
         {
             let actual = fit::actual(&constraint.attribute, worker).map(Into::into);
             return Some(WorkerVerdict::Constraint { constraint: constraint.clone(), actual });
         }
 
-        let image = made.and_then(|made| made.image.as_deref());
+        let image = provisioned.and_then(|provisioned| provisioned.image.as_deref());
         if image != fit::image(self.spec) {
             let value = fit::image(self.spec).unwrap_or_default().to_string();
             let constraint = Constraint { attribute: "image".to_string(), operator: "=".to_string(), value };
@@ -146,8 +146,8 @@ impl<'a> Judge<'a> {
     }
 
     /// Why the worker would not take the job now, even if it were idle.
-    fn unavailability(&self, worker: &Worker, made: Option<&MadeWorker>) -> Option<WorkerVerdict> {
-        if made.is_some_and(|made| !made.takes_jobs()) {
+    fn unavailability(&self, worker: &Worker, provisioned: Option<&MadeWorker>) -> Option<WorkerVerdict> {
+        if provisioned.is_some_and(|provisioned| !provisioned.takes_jobs()) {
             return Some(WorkerVerdict::TakesNone(WorkerState::Draining));
         }
         if !worker.serves() || self.state.is_revoked(Caller::Agent(worker.id)) {
@@ -178,10 +178,10 @@ impl<'a> Judge<'a> {
             });
         }
 
-        let unreserved = self.reserved.left(worker.id, worker.free(), self.rank);
+        let unreserved = self.reserved.left(worker.id, worker.free(), self.precedence);
         (!unreserved.holds(&needed)).then(|| WorkerVerdict::NoRoom {
             lacks: shortages(&unreserved, &needed),
-            held_by: self.reserved.for_jobs(worker.id, self.rank).take(MAX_HOLDERS).collect(),
+            held_by: self.reserved.for_jobs(worker.id, self.precedence).take(MAX_HOLDERS).collect(),
             is_reserved: true,
             free_by: None,
         })
@@ -191,7 +191,7 @@ impl<'a> Judge<'a> {
     fn scored_verdict(&self, worker: &Worker) -> WorkerVerdict {
         let candidate = Candidate::new(self.state, worker, &self.state.weights(), self.memory, self.now);
         let score = candidate.score(&self.state.weights(), self.demand);
-        if self.memory.is_some() && candidate.fresh(self.spec).is_none() {
+        if self.memory.is_some() && candidate.fresh_heartbeat(self.spec).is_none() {
             let age = candidate.heartbeat.map(|(_, age)| age);
             let awaited = candidate.awaited_until.is_some();
             return WorkerVerdict::Unheard { age, score, awaited };
@@ -204,7 +204,7 @@ impl<'a> Judge<'a> {
     /// Derives the job's blocker from the verdicts on all workers. Returns `None` if the job can start now.
     pub(crate) fn blocker(&self, workers: &[(WorkerId, WorkerVerdict)]) -> Option<Blocker> {
         let any = |is: fn(&WorkerVerdict) -> bool| workers.iter().any(|(_, verdict)| is(verdict));
-        if self.job.is_some() && self.demand.unfit.withholds {
+        if self.job.is_some() && self.demand.unfit.awaits_check {
             return Some(Blocker::Checking);
         }
 

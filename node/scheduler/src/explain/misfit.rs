@@ -15,7 +15,7 @@ use super::{
     judge::Judge,
     verdict::{PoolVerdict, Shortage, WorkerVerdict},
 };
-use crate::{demand::Demand, planner::reserved::Reserved, provision::pools};
+use crate::{demand::Demand, planner::reserved::Reservations, provision::pools};
 
 /// Maximum number of workers that [`fits_nothing`] examines. It runs for every submission, so it must be cheap.
 const MAX_WORKERS: usize = 2_000;
@@ -54,14 +54,14 @@ pub(super) fn of_demand(state: &State, demand: &Demand) -> Option<Misfit> {
 fn may_fit(state: &State, demand: &Demand, max_workers: usize) -> bool {
     let is_empty = state.known_workers().next().is_none() && state.pools().next().is_none();
     is_empty
-        || able_workers(state, demand, max_workers) == demand.machines
+        || eligible_workers(state, demand, max_workers) == demand.machines
         || state.known_workers().nth(max_workers).is_some()
         || state.pools().any(|pool| may_provide(&pools::verdict(state, pool, demand, state.stamp())))
 }
 
 /// How many workers could run the job, up to the number that it needs. Each worker is judged with its full lifetime,
 /// because a similar worker will probably replace it.
-fn able_workers(state: &State, demand: &Demand, max_workers: usize) -> usize {
+fn eligible_workers(state: &State, demand: &Demand, max_workers: usize) -> usize {
     let workers = state.known_workers().take(max_workers);
     workers.filter(|worker| demand.accepts(state, worker, worker.opened_at)).take(demand.machines).count()
 }
@@ -85,13 +85,13 @@ fn may_provide(verdict: &PoolVerdict) -> bool {
 
 /// Why the workers that come closest still cannot run the job.
 fn cause(state: &State, demand: &Demand) -> Misfit {
-    let available = able_workers(state, demand, usize::MAX);
+    let available = eligible_workers(state, demand, usize::MAX);
     if available > 0 {
         return Misfit::TooFewWorkers { needed: demand.machines, there: available };
     }
 
     let now = Now { mono: Mono(0), stamp: state.stamp() };
-    let reserved = Reserved::default();
+    let reserved = Reservations::default();
     let judge = Judge::new(state, None, &reserved, now, None, demand);
     let verdicts: Vec<_> = state.known_workers().map(|worker| judge.verdict(worker)).collect();
     if verdicts.iter().any(|verdict| matches!(verdict, WorkerVerdict::EndsSoon { .. })) {

@@ -37,7 +37,8 @@ use self::{
     verdict::{Blocker, PoolVerdict, WorkerVerdict},
 };
 use crate::{
-    demand::Demand, memory::LeaderMemory, order::yields, planner::Context, provision::pools, start_checks::Unfit,
+    demand::Demand, memory::LeaderMemory, order::is_behind_by_share, planner::Context, provision::pools,
+    start_checks::UnfitWorkers,
 };
 
 /// The number of jobs ahead in the queue is counted up to this.
@@ -71,7 +72,7 @@ impl Subject<'_> {
                 ceiling: Ceiling::default(),
                 tenant: Tenant::new(owner, team.map(str::to_owned), charged_team.map(str::to_owned)),
                 machines: machines as usize,
-                unfit: Unfit::default(),
+                unfit: UnfitWorkers::default(),
             }),
         }
     }
@@ -158,7 +159,7 @@ pub enum Start {
 #[must_use]
 pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: Subject<'_>) -> Option<Explanation> {
     match subject {
-        Subject::Spec { owner, .. } => Some(pending(state, memory, now, None, owner, &subject.demand(state)?)),
+        Subject::Spec { owner, .. } => Some(explain_pending(state, memory, now, None, owner, &subject.demand(state)?)),
         Subject::Job(id) => {
             let job = state.job(id)?;
             // A pending gang member has the same blocker as its gang.
@@ -167,7 +168,7 @@ pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: 
 
             Some(match standing(state, job) {
                 JobStanding::Pending => {
-                    pending(state, memory, now, Some(job), Some(job.owner), &demand_of(state, memory, job)?)
+                    explain_pending(state, memory, now, Some(job), Some(job.owner), &demand_of(state, memory, job)?)
                 }
                 standing => explain_not_pending(memory, standing),
             })
@@ -224,7 +225,7 @@ fn standing(state: &State, job: &Job) -> JobStanding {
 }
 
 /// Explains a pending job, or an unsubmitted spec if `job` is `None`.
-fn pending(
+fn explain_pending(
     state: &State,
     memory: Option<&LeaderMemory>,
     now: Now,
@@ -233,20 +234,22 @@ fn pending(
     demand: &Demand,
 ) -> Explanation {
     let spec = &demand.spec;
-    let (reserved, rank) = backfill::reservations(state, memory, now, job, owner, spec);
-    let judge = Judge::new(state, memory, &reserved, now, job, demand).with_holders().with_rank(rank);
+    let (reserved, precedence) = backfill::reservations(state, memory, now, job, owner, spec);
+    let judge = Judge::new(state, memory, &reserved, now, job, demand).with_holders().with_precedence(precedence);
     let workers = judge.verdicts(state.known_workers());
-    let ahead = job.is_none_or(|job| is_queued(state, job, now)).then(|| count_ahead(state, rank.order));
+    let ahead = job.is_none_or(|job| is_queued(state, job, now)).then(|| count_ahead(state, precedence.order));
 
     // Find the blocker. Causes that do not depend on workers come first.
     let pipeline_limit = job.and_then(|job| state.pipeline_limit(job));
     let waits_as_pipeline = pipeline_limit.is_some();
-    let limit = pipeline_limit.or_else(|| reserved.full_limit_at(state, job?, rank));
+    let limit = pipeline_limit.or_else(|| reserved.blocking_limit_at(state, job?, precedence));
     let outage = memory.and_then(|memory| memory.outage(state, spec));
     let blocker =
-        withheld(state, now, job, outage.is_some(), limit.is_some()).or_else(|| match judge.blocker(&workers) {
-            Some(Blocker::NoRoom) if job.is_some_and(|job| yields(state, memory, now, job)) => Some(Blocker::Share),
-            blocker => or_capped(blocker, state, memory, ahead.unwrap_or_default()),
+        job_blocker(state, now, job, outage.is_some(), limit.is_some()).or_else(|| match judge.blocker(&workers) {
+            Some(Blocker::NoRoom) if job.is_some_and(|job| is_behind_by_share(state, memory, now, job)) => {
+                Some(Blocker::Share)
+            }
+            blocker => apply_attempt_cap(blocker, state, memory, ahead.unwrap_or_default()),
         });
     let limit = limit.filter(|_| blocker == Some(Blocker::Limit));
 
@@ -256,7 +259,7 @@ fn pending(
             Start::AfterBackoff(until)
         }
         Some(Blocker::StartAt { at }) if judge.blocker(&workers).is_none() => Start::AfterBackoff(Millis(at.0)),
-        _ => backfill::expected_start(start_of(blocker, ahead, &workers), blocker, &reserved, rank),
+        _ => backfill::expected_start(start_of(blocker, ahead, &workers), blocker, &reserved, precedence),
     };
     let start = match job.zip(memory).filter(|_| blocker == Some(Blocker::Limit)) {
         Some((job, memory)) => backfill::after_limit(start, Context { state, memory, now }, job, demand),
@@ -272,13 +275,13 @@ fn pending(
         standing: if job.is_some() { JobStanding::Pending } else { JobStanding::NotSubmitted },
         ahead,
         blocker,
-        chosen: if blocker.is_none() { best(&workers) } else { None },
+        chosen: if blocker.is_none() { best_worker(&workers) } else { None },
         start: Some(start),
         backfill_timeout_ms,
         workers,
         pools: pools::verdicts(state, demand, now.stamp),
         chosen_pool: pools::chosen(state, demand, now.stamp),
-        making: awaited.map(|made| made.id),
+        making: awaited.map(|provisioned| provisioned.id),
         progress: None,
         limit,
         outage: outage.filter(|_| blocker == Some(Blocker::SecretSource)),
@@ -288,19 +291,21 @@ fn pending(
 
 /// Whether a pending job is in the queue: it is not delayed, not held, and has no unmet prerequisite.
 fn is_queued(state: &State, job: &Job, now: Now) -> bool {
-    job.not_before.is_none_or(|until| until <= now.stamp) && state.hold(job).is_none() && unmet(state, job.id).is_none()
+    job.not_before.is_none_or(|until| until <= now.stamp)
+        && state.hold(job).is_none()
+        && unmet_prerequisite(state, job.id).is_none()
 }
 
 /// The blocker that would keep a job waiting even if a worker were free.
-fn withheld(state: &State, now: Now, job: Option<&Job>, has_outage: bool, has_full_limit: bool) -> Option<Blocker> {
+fn job_blocker(state: &State, now: Now, job: Option<&Job>, has_outage: bool, has_full_limit: bool) -> Option<Blocker> {
     let backoff = job.and_then(|job| job.not_before).filter(|until| *until > now.stamp);
-    let needs = job.and_then(|job| unmet(state, job.id));
+    let prerequisite = job.and_then(|job| unmet_prerequisite(state, job.id));
     let start_at = job.filter(|job| job.attempt == 0).and_then(|job| state.terms(job.id)?.start_at);
 
     match backoff {
         _ if job.is_some_and(|job| state.hold(job).is_some()) => Some(Blocker::Held),
         _ if job.is_some_and(|job| state.pipeline_limit(job).is_some()) => Some(Blocker::Limit),
-        _ if needs.is_some() => needs,
+        _ if prerequisite.is_some() => prerequisite,
         _ if has_outage && (backoff.is_none() || start_at.is_none()) => Some(Blocker::SecretSource),
         Some(until) => match start_at {
             Some(at) if until == DEFERRED || until.0 == at.0 => Some(Blocker::StartAt { at }),
@@ -312,7 +317,7 @@ fn withheld(state: &State, now: Now, job: Option<&Job>, has_outage: bool, has_fu
 
 /// Returns [`Blocker::ClusterFull`] if the job would get a worker, but the nodes lack the memory to start it after the
 /// jobs `ahead`. Otherwise returns `blocker`.
-pub(crate) fn or_capped(
+pub(crate) fn apply_attempt_cap(
     blocker: Option<Blocker>,
     state: &State,
     memory: Option<&LeaderMemory>,
@@ -323,7 +328,7 @@ pub(crate) fn or_capped(
 }
 
 /// What a job must wait for before it enters the queue: dependencies, missing entries, or its array's running tasks.
-pub(crate) fn unmet(state: &State, job: JobId) -> Option<Blocker> {
+pub(crate) fn unmet_prerequisite(state: &State, job: JobId) -> Option<Blocker> {
     state.terms(job).filter(|terms| terms.open_needs > 0)?;
     let open = state.open_dependencies(job);
     let missing = state.array(job).map_or(0, Array::missing_entries);
@@ -339,7 +344,7 @@ pub(crate) fn start_of(blocker: Option<Blocker>, ahead: Option<u64>, workers: &[
     match blocker {
         None | Some(Blocker::AwaitsBetter) => Start::Now,
         Some(Blocker::NoRoom | Blocker::Preempting) if ahead == Some(0) => {
-            earliest_room(workers).map_or(Start::Unknown, Start::ByTimeouts)
+            earliest_fit(workers).map_or(Start::Unknown, Start::ByTimeouts)
         }
         _ => Start::Unknown,
     }
@@ -358,7 +363,7 @@ fn count_ahead(state: &State, order: Order) -> u64 {
 
 /// The worker with the best score, and among equal scores the first. The worker that the job avoids is chosen only if
 /// there is no other.
-fn best(workers: &[(WorkerId, WorkerVerdict)]) -> Option<WorkerId> {
+fn best_worker(workers: &[(WorkerId, WorkerVerdict)]) -> Option<WorkerId> {
     let score = |verdict: &WorkerVerdict| match verdict {
         WorkerVerdict::Fits(score) => Some((true, score.total())),
         WorkerVerdict::Avoided(score) => Some((false, score.total())),
@@ -368,10 +373,10 @@ fn best(workers: &[(WorkerId, WorkerVerdict)]) -> Option<WorkerId> {
     scored.max().map(|(_, Reverse(worker))| worker)
 }
 
-fn earliest_room(workers: &[(WorkerId, WorkerVerdict)]) -> Option<Millis> {
-    let rooms = workers.iter().filter_map(|(_, verdict)| match verdict {
+fn earliest_fit(workers: &[(WorkerId, WorkerVerdict)]) -> Option<Millis> {
+    let fit_times = workers.iter().filter_map(|(_, verdict)| match verdict {
         WorkerVerdict::NoRoom { free_by, .. } => *free_by,
         _ => None,
     });
-    rooms.min()
+    fit_times.min()
 }

@@ -14,19 +14,17 @@ use hodei_state::{
 };
 
 use super::{
-    demand_of,
+    apply_attempt_cap, demand_of, job_blocker,
     judge::Judge,
     misfit::{self, Misfit},
-    or_capped,
     verdict::Blocker,
-    withheld,
 };
 use crate::{
     demand::Demand,
     memory::LeaderMemory,
-    order::yields,
-    planner::{preemption::preempts_for, reserved::Reserved},
-    start_checks::Unfit,
+    order::is_behind_by_share,
+    planner::{preemption::preempts_for, reserved::Reservations},
+    start_checks::UnfitWorkers,
 };
 
 /// Maximum number of worker verdicts per call. Jobs of further classes are omitted.
@@ -45,7 +43,7 @@ pub struct Wait {
 /// Why each of these jobs waits. Omits jobs that are not pending or not blocked.
 #[must_use]
 pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[JobId]) -> BTreeMap<JobId, Wait> {
-    let reserved = Reserved::new(state, memory, now);
+    let reserved = Reservations::new(state, memory, now);
     let max_classes = (MAX_VERDICTS / state.known_workers().count().max(1)).max(1);
     let mut classes = BTreeMap::new();
     let mut shares = BTreeMap::new();
@@ -61,12 +59,12 @@ pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[Job
         let spec = &demand.spec;
         let limit = state.pipeline_limit(job).or_else(|| reserved.full_limit(state, job, state.order(job, spec)));
         let has_outage = memory.is_some_and(|memory| memory.outage(state, spec).is_some());
-        if let Some(blocker) = withheld(state, now, Some(job), has_outage, limit.is_some()) {
+        if let Some(blocker) = job_blocker(state, now, Some(job), has_outage, limit.is_some()) {
             return Some(Wait { blocker, limit: limit.filter(|_| blocker == Blocker::Limit), misfit: None });
         }
 
         // Judge the workers once per class and priority. A job whose verdicts may differ gets its own cache entry.
-        let is_special = job.avoid.is_some() || demand.unfit != Unfit::default() || preempts_for(state, job.id);
+        let is_special = job.avoid.is_some() || demand.unfit != UnfitWorkers::default() || preempts_for(state, job.id);
         let class = (class_of(spec, job.owner, state.terms(job.id)), spec.priority, is_special.then_some(job.id));
         if classes.len() >= max_classes && !classes.contains_key(&class) {
             return None;
@@ -76,7 +74,7 @@ pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[Job
 
         // Blame fair share if another queue or user goes first.
         if wait.blocker == Blocker::NoRoom
-            && *shares.entry(state.queue_and_user(job)).or_insert_with(|| yields(state, memory, now, job))
+            && *shares.entry(state.queue_and_user(job)).or_insert_with(|| is_behind_by_share(state, memory, now, job))
         {
             wait.blocker = Blocker::Share;
         }
@@ -90,16 +88,16 @@ pub fn waits(state: &State, memory: Option<&LeaderMemory>, now: Now, jobs: &[Job
 fn for_worker(
     state: &State,
     memory: Option<&LeaderMemory>,
-    reserved: &Reserved,
+    reserved: &Reservations,
     now: Now,
     job: &Job,
     demand: &Demand,
 ) -> Option<Wait> {
     let judge = Judge::new(state, memory, reserved, now, Some(job), demand);
     let verdicts = judge.verdicts(state.known_workers());
-    let blocker = or_capped(judge.blocker(&verdicts), state, memory, 0)?;
+    let blocker = apply_attempt_cap(judge.blocker(&verdicts), state, memory, 0)?;
 
     // A job that workers have declined is no misfit: the missing directory, account or program may still be installed.
-    let misfit = (demand.unfit == Unfit::default()).then(|| misfit::of_demand(state, demand)).flatten();
+    let misfit = (demand.unfit == UnfitWorkers::default()).then(|| misfit::of_demand(state, demand)).flatten();
     Some(Wait { blocker, limit: None, misfit })
 }

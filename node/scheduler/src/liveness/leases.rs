@@ -36,7 +36,7 @@ impl Lease {
     }
 
     /// When the leader must next propose that the attempt is lost or overdue.
-    pub(super) fn due(&self, live: &Live, stamps: Stamps) -> Mono {
+    pub(super) fn due(&self, live: &Live, stamps: StampConverter) -> Mono {
         if self.closing {
             return self.repeat_at;
         }
@@ -51,12 +51,12 @@ impl Lease {
 /// Converts stamps to the leader's monotonic clock. The leader can observe a stamp only after it was issued, so a
 /// converted time is never too early.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Stamps {
+pub(super) struct StampConverter {
     /// Converts the stamps of earlier terms. The stamp may jump to the wall clock at an election, and that jump must
     /// not make attempts overdue.
-    at_election: Sighting,
+    at_election: Observation,
     /// Converts the stamps of this term. It is the observation with the least delay so far.
-    best: Sighting,
+    best: Observation,
     /// [`State::stepped_ms`] of the last observed state. It is subtracted from all stamps, so clock steps have no
     /// effect.
     stepped_ms: u64,
@@ -64,37 +64,37 @@ pub(super) struct Stamps {
 
 /// A stamp, and the monotonic time at which the leader saw it.
 #[derive(Clone, Copy, Debug)]
-struct Sighting {
+struct Observation {
     stamp: Millis,
     at: Mono,
 }
 
-impl Sighting {
+impl Observation {
     fn mono(self, stamp: Millis) -> Mono {
         Mono(self.at.0.saturating_add(stamp.0).saturating_sub(self.stamp.0))
     }
 }
 
-impl Stamps {
+impl StampConverter {
     pub(super) fn elected(state: &State, now: Mono) -> Self {
         let stepped_ms = state.stepped_ms();
-        let first = Sighting { stamp: state.stamp().minus(stepped_ms), at: now };
+        let first = Observation { stamp: state.stamp().minus(stepped_ms), at: now };
         Self { at_election: first, best: first, stepped_ms }
     }
 
-    pub(super) fn see(&mut self, state: &State, now: Mono) {
+    pub(super) fn observe(&mut self, state: &State, now: Mono) {
         self.stepped_ms = state.stepped_ms();
         let stamp = state.stamp().minus(self.stepped_ms);
         if now < self.best.mono(stamp) {
-            self.best = Sighting { stamp, at: now };
+            self.best = Observation { stamp, at: now };
         }
     }
 
     /// The monotonic time `delay_ms` after the stamp `timer`.
     fn after(self, timer: Millis, delay_ms: u64) -> Mono {
         let stamp = timer.minus(self.stepped_ms);
-        let sighting = if stamp <= self.at_election.stamp { self.at_election } else { self.best };
-        sighting.mono(stamp.plus(delay_ms))
+        let observation = if stamp <= self.at_election.stamp { self.at_election } else { self.best };
+        observation.mono(stamp.plus(delay_ms))
     }
 }
 
@@ -118,16 +118,16 @@ impl WorkerLeases {
 
     /// Calls `change` on the lease of each live attempt, and drops the leases of all other attempts.
     ///
-    /// `likely` is the extension time that most leases will probably have afterwards. It only saves memory, and changes
-    /// no lease.
+    /// `likely_extension` is the extension time that most leases will probably have afterwards. It only saves memory,
+    /// and changes no lease.
     pub(super) fn update<'a>(
         &mut self,
         attempts: impl Iterator<Item = (AttemptRef, &'a Live)>,
-        stamps: Stamps,
-        likely: Option<Mono>,
+        stamps: StampConverter,
+        likely_extension: Option<Mono>,
         mut change: impl FnMut(AttemptRef, &Live, &mut Lease),
     ) {
-        let common = likely.map_or(self.common, |likely| likely.max(self.common));
+        let common = likely_extension.map_or(self.common, |likely_extension| likely_extension.max(self.common));
         let before = std::mem::replace(self, Self::extended_at(common));
 
         for (id, live) in attempts {

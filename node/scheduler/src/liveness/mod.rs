@@ -40,7 +40,7 @@ use hodei_state::{
 };
 use imbl::{OrdMap, ordmap::DiffItem};
 
-use self::leases::{Lease, Stamps, WorkerLeases};
+use self::leases::{Lease, StampConverter, WorkerLeases};
 use crate::{
     memory::LeaderMemory,
     planner::Plan,
@@ -51,7 +51,7 @@ use crate::{
 /// A command is repeated after this time if the state does not show it yet.
 const REPROPOSE_INTERVAL_MS: u64 = 1_000;
 /// Maximum length of the message that says what a worker lacks.
-const MAX_LACKS: usize = 512;
+const MAX_SHORTAGE_BYTES: usize = 512;
 /// How soon the table must be synchronized with a state whose live attempts have changed.
 const SYNC_INTERVAL_MS: u64 = 1_000;
 /// Maximum number of commands per call.
@@ -76,8 +76,8 @@ pub struct Liveness {
     memory: LeaderMemory,
     /// The live attempts at the last synchronization, to diff against the next state.
     known: OrdMap<LiveKey, Live>,
-    looked_at: Mono,
-    stamps: Stamps,
+    synced_at: Mono,
+    stamps: StampConverter,
     leases: BTreeMap<WorkerId, WorkerLeases>,
     /// Each worker's earliest lease deadline, soonest first.
     due: BTreeSet<(Mono, WorkerId)>,
@@ -91,8 +91,8 @@ impl Liveness {
             term,
             memory: LeaderMemory::elected(now),
             known: state.indexes().live.clone(),
-            looked_at: now,
-            stamps: Stamps::elected(state, now),
+            synced_at: now,
+            stamps: StampConverter::elected(state, now),
             leases: BTreeMap::new(),
             due: BTreeSet::new(),
         };
@@ -123,14 +123,14 @@ impl Liveness {
         received: Mono,
         now: Mono,
     ) -> Grants {
-        self.look(state, now);
+        self.sync(state, now);
 
-        let speaks = state.worker(on.worker).is_some_and(|worker| worker.session == on.session)
+        let owns_worker = state.worker(on.worker).is_some_and(|worker| worker.session == on.session)
             && !state.is_revoked(Caller::Agent(on.worker));
-        if !speaks {
+        if !owns_worker {
             return Grants { sequence, extended: Vec::new(), refused: attempts.to_vec() };
         }
-        self.memory.note(on, sequence, received);
+        self.memory.record_heartbeat(on, sequence, received);
 
         // `update` visits the worker's attempts in order, so merge them with the sorted attempts of the heartbeat.
         let mut sorted = attempts.to_vec();
@@ -163,19 +163,19 @@ impl Liveness {
     }
 
     /// Records the progress messages of a session's running jobs.
-    pub fn progress(&mut self, on: SessionRef, said: BTreeMap<JobId, String>) {
+    pub fn progress(&mut self, on: SessionRef, messages: BTreeMap<JobId, String>) {
         if let Some(latest) = self.memory.latest_mut(on)
-            && *latest.progress != said
+            && *latest.progress != messages
         {
-            latest.progress = Arc::new(said);
+            latest.progress = Arc::new(messages);
         }
     }
 
     /// Records what a session's machine lacks according to its newest heartbeat. An empty string clears the shortage.
     /// Like [`Liveness::report`], this needs no confirmation.
-    pub fn lacks(&mut self, on: SessionRef, what: &str) {
+    pub fn lacks(&mut self, on: SessionRef, shortage: &str) {
         if let Some(latest) = self.memory.latest_mut(on) {
-            latest.lacks = (!what.is_empty()).then(|| shorten(what, MAX_LACKS).into());
+            latest.lacks = (!shortage.is_empty()).then(|| shorten(shortage, MAX_SHORTAGE_BYTES).into());
         }
     }
 
@@ -193,10 +193,10 @@ impl Liveness {
             return (Vec::new(), None);
         }
         let LeaderMemory { heartbeats, start_checks, .. } = &mut self.memory;
-        let was_heard = |worker| {
+        let has_recent_heartbeat = |worker| {
             heartbeats.get(&worker).is_some_and(|latest| now.mono < latest.last_received.plus(RESTART_TIMEOUT_MS))
         };
-        Arc::make_mut(start_checks).advance(state, now.stamp, &was_heard)
+        Arc::make_mut(start_checks).advance(state, now.stamp, &has_recent_heartbeat)
     }
 
     /// Records a worker's answer to the [`StartQuestion`] with this key and round.
@@ -249,14 +249,14 @@ impl Liveness {
 
     /// Records where the next call of [`crate::provision()`] resumes.
     pub fn provisioned(&mut self, provision: &Provision) {
-        self.memory.go_on.clone_from(&provision.go_on);
+        self.memory.provision_progress.clone_from(&provision.progress);
     }
 
     /// Returns commands for the leases that are due: attempts whose lease has expired, and attempts whose timeout
     /// passed long ago. An expired lease is marked as closing before its command is returned. A command is repeated
     /// until the state shows its effect.
     pub fn expire(&mut self, state: &State, now: Mono) -> Vec<Command> {
-        self.look(state, now);
+        self.sync(state, now);
 
         let mut commands = Vec::new();
         let stamps = self.stamps;
@@ -283,7 +283,7 @@ impl Liveness {
     #[must_use]
     pub fn next_deadline(&self, state: &State) -> Option<Mono> {
         let due = self.due.first().map(|&(due, _)| due);
-        let sync_at = (!self.known.ptr_eq(&state.indexes().live)).then(|| self.looked_at.plus(SYNC_INTERVAL_MS));
+        let sync_at = (!self.known.ptr_eq(&state.indexes().live)).then(|| self.synced_at.plus(SYNC_INTERVAL_MS));
         due.into_iter().chain(sync_at).min()
     }
 
@@ -294,9 +294,9 @@ impl Liveness {
     }
 
     /// Updates the leases for attempts that have started, changed or ended since the last call.
-    fn look(&mut self, state: &State, now: Mono) {
-        self.looked_at = now;
-        self.stamps.see(state, now);
+    fn sync(&mut self, state: &State, now: Mono) {
+        self.synced_at = now;
+        self.stamps.observe(state, now);
         if self.known.ptr_eq(&state.indexes().live) {
             return;
         }
@@ -334,7 +334,7 @@ impl Liveness {
     /// has confirmed, so the lease counts as extended when the session's latest heartbeat was received. If the worker
     /// has another session by now, it counts as extended now: a later time than necessary is safe.
     fn begin(&mut self, on: SessionRef, id: AttemptRef, now: Mono) {
-        let extended = self.memory.of(on).map_or(now, |latest| latest.last_received);
+        let extended = self.memory.latest(on).map_or(now, |latest| latest.last_received);
         self.leases.entry(on.worker).or_insert_with(|| WorkerLeases::extended_at(extended)).begin(id, extended);
     }
 
@@ -344,12 +344,12 @@ impl Liveness {
     }
 
     /// Calls [`WorkerLeases::update`] and keeps `due` consistent. `state` must be the last one passed to
-    /// [`Self::look`].
+    /// [`Self::sync`].
     fn update(
         &mut self,
         state: &State,
         worker: WorkerId,
-        likely: Option<Mono>,
+        likely_extension: Option<Mono>,
         change: impl FnMut(AttemptRef, &Live, &mut Lease),
     ) {
         let Some(leases) = self.leases.get_mut(&worker) else { return };
@@ -357,7 +357,7 @@ impl Liveness {
         if let Some(due) = leases.due {
             self.due.remove(&(due, worker));
         }
-        leases.update(state.indexes().live_on(worker), self.stamps, likely, change);
+        leases.update(state.indexes().live_on(worker), self.stamps, likely_extension, change);
         if let Some(due) = leases.due {
             self.due.insert((due, worker));
         } else {

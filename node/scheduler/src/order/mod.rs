@@ -31,28 +31,28 @@ use hodei_state::{
     registry::Capacity,
 };
 
-use self::{shares::Shares, turns::Turns, usage::RecentUsage};
+use self::{shares::Shares, turns::ShareTree, usage::RecentUsage};
 use crate::memory::LeaderMemory;
 
 /// Maximum number of classes that fair share compares at once.
 const MAX_CLASSES: usize = 10_000;
 
 /// A job in the queue.
-pub(crate) type Item = (Order, Class);
+pub(crate) type QueueItem = (Order, Class);
 
 /// One walk through the queue. Each step costs O(log classes).
 pub(crate) struct QueueOrder<'a> {
     state: &'a State,
     /// The first jobs of the classes that the walk has not seen yet.
-    heads: Peekable<Box<dyn Iterator<Item = Item> + 'a>>,
+    heads: Peekable<Box<dyn Iterator<Item = QueueItem> + 'a>>,
     policy: Policy<'a>,
 }
 
 /// The ordering policy, with the jobs that the walk has yet to yield.
 #[allow(clippy::large_enum_variant, reason = "there is only one per walk")]
 enum Policy<'a> {
-    Priority(BTreeSet<Item>),
-    FairShare { shares: Shares<'a>, turns: Turns, has_begun: bool },
+    Priority(BTreeSet<QueueItem>),
+    FairShare { shares: Shares<'a>, tree: ShareTree, has_begun: bool },
 }
 
 impl<'a> QueueOrder<'a> {
@@ -63,10 +63,10 @@ impl<'a> QueueOrder<'a> {
         now: Now,
         is_skipped: impl Fn(Class) -> bool + 'a,
     ) -> Self {
-        let heads: Box<dyn Iterator<Item = Item>> =
+        let heads: Box<dyn Iterator<Item = QueueItem>> =
             Box::new(state.indexes().queue.heads().filter(move |(_, class)| !is_skipped(*class)));
         let policy = match Shares::new(state, memory, now) {
-            Some(shares) => Policy::FairShare { shares, turns: Turns::default(), has_begun: false },
+            Some(shares) => Policy::FairShare { shares, tree: ShareTree::default(), has_begun: false },
             None => Policy::Priority(BTreeSet::new()),
         };
 
@@ -78,21 +78,21 @@ impl<'a> QueueOrder<'a> {
     }
 
     /// Adds a job to the walk, or puts it back to be yielded again.
-    pub(crate) fn put(&mut self, item: Item) {
+    pub(crate) fn put(&mut self, item: QueueItem) {
         match &mut self.policy {
             Policy::Priority(jobs) => drop(jobs.insert(item)),
-            Policy::FairShare { shares, turns, .. } => turns.put(shares, item),
+            Policy::FairShare { shares, tree, .. } => tree.put(shares, item),
         }
     }
 
     /// The next job of the same class. Returns `None` for a job whose backoff has just ended, which is not queued yet.
-    pub(crate) fn behind(&self, (order, class): Item) -> Option<Item> {
+    pub(crate) fn behind(&self, (order, class): QueueItem) -> Option<QueueItem> {
         let queue = &self.state.indexes().queue;
         queue.after(class, Some(order)).filter(|_| queue.contains(class, order)).map(|next| (next, class))
     }
 
     /// Adds the next job of the same class to the walk.
-    pub(crate) fn continue_class(&mut self, item: Item) {
+    pub(crate) fn continue_class(&mut self, item: QueueItem) {
         if let Some(next) = self.behind(item) {
             self.put(next);
         }
@@ -130,28 +130,28 @@ impl<'a> QueueOrder<'a> {
 }
 
 impl Iterator for QueueOrder<'_> {
-    type Item = Item;
+    type Item = QueueItem;
 
-    fn next(&mut self) -> Option<Item> {
+    fn next(&mut self) -> Option<QueueItem> {
         match &mut self.policy {
             Policy::Priority(jobs) => {
                 // Merge the heads of the classes with the jobs that were added. Both are sorted.
                 self.heads.next_if(|head| jobs.first().is_none_or(|job| head < job)).or_else(|| jobs.pop_first())
             }
-            Policy::FairShare { shares, turns, has_begun } => {
+            Policy::FairShare { shares, tree, has_begun } => {
                 if !std::mem::replace(has_begun, true) {
                     for head in self.heads.by_ref().take(MAX_CLASSES) {
-                        turns.put(shares, head);
+                        tree.put(shares, head);
                     }
                 }
-                turns.take(shares)
+                tree.take(shares)
             }
         }
     }
 }
 
 /// Whether fair share puts another queue's or user's waiting job before this one.
-pub(crate) fn yields(state: &State, memory: Option<&LeaderMemory>, now: Now, job: &Job) -> bool {
+pub(crate) fn is_behind_by_share(state: &State, memory: Option<&LeaderMemory>, now: Now, job: &Job) -> bool {
     let Some(shares) = Shares::new(state, memory, now) else { return false };
     let own = state.queue_and_user(job);
     let heads = state.indexes().queue.heads().take(MAX_CLASSES).filter_map(|(order, _)| state.queued_job(order));

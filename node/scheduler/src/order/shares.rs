@@ -21,7 +21,7 @@ use hodei_state::{
 };
 
 use super::{
-    Item,
+    QueueItem,
     usage::{Account, RecentUsage, WHOLE},
 };
 use crate::memory::LeaderMemory;
@@ -31,16 +31,16 @@ use crate::memory::LeaderMemory;
 const USAGE_LOOKAHEAD_MS: u128 = 5_000;
 
 /// The queue and the user (or weighted team) that fair share charges for a job.
-pub(crate) type Party = (Group, Option<Group>);
+pub(crate) type ShareKey = (Group, Option<Group>);
 
 /// An account's sort key among the accounts of its level. The smallest goes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Standing {
+pub(super) struct AccountOrder {
     share: u128,
     /// Only on the third level: the priority of the account's next job, and how long the account has waited.
     turn: Option<(Reverse<i32>, Reverse<u64>)>,
     /// The account's next job.
-    pub(super) first: Item,
+    pub(super) first: QueueItem,
 }
 
 /// The share of each account.
@@ -74,19 +74,19 @@ impl<'a> Shares<'a> {
     }
 
     /// The accounts that order the jobs of a queue and user, one for each level.
-    fn accounts(&self, party: Party) -> [Account; 3] {
-        accounts(self.state, party)
+    fn accounts(&self, share_key: ShareKey) -> [Account; 3] {
+        accounts(self.state, share_key)
     }
 
-    pub(super) fn accounts_of(&self, (order, _): Item) -> Option<[Account; 3]> {
+    pub(super) fn accounts_of(&self, (order, _): QueueItem) -> Option<[Account; 3]> {
         Some(self.accounts(self.state.queue_and_user(self.state.queued_job(order)?)))
     }
 
     /// The fraction of the cluster that an account would use after releasing `without`, by its dominant resource. It
     /// can exceed [`WHOLE`], because draining and ordered workers are not part of the total.
-    fn part(&self, account: Account, without: &Capacity) -> u128 {
+    fn fraction(&self, account: Account, without: &Capacity) -> u128 {
         let Some(used) = self.used.get(&account).map(|used| used.minus(without)) else { return 0 };
-        let parts = [
+        let fractions = [
             // Assume at least one slot, so that shares also order the jobs while there is no worker yet.
             (u64::from(used.slots), u64::from(self.all.slots.max(1))),
             (used.cpu_millis, self.all.cpu_millis),
@@ -94,18 +94,18 @@ impl<'a> Shares<'a> {
             (used.storage_mb, self.all.storage_mb),
             (u64::from(used.gpu), u64::from(self.all.gpu)),
         ];
-        let part = |(used, all): (u64, u64)| (u128::from(used) * WHOLE).checked_div(all.into()).unwrap_or_default();
-        parts.into_iter().map(part).max().unwrap_or_default()
+        let fraction = |(used, all): (u64, u64)| (u128::from(used) * WHOLE).checked_div(all.into()).unwrap_or_default();
+        fractions.into_iter().map(fraction).max().unwrap_or_default()
     }
 
-    pub(super) fn standing(&self, account: Account, first: Item) -> Standing {
+    pub(super) fn sort_key(&self, account: Account, first: QueueItem) -> AccountOrder {
         let (order @ (priority, ..), _) = first;
-        let turn = matches!(account, Account::Party(..)).then(|| {
+        let turn = matches!(account, Account::QueueUser(..)).then(|| {
             let queued_at = self.state.queued_job(order).map_or(self.now.stamp, |job| self.state.queued_at(job));
             let queued_ms = self.now.stamp.0.saturating_sub(queued_at.0);
             (priority, Reverse(self.usage.idle_ms(account, self.now.mono).min(queued_ms)))
         });
-        Standing { share: self.share(account), turn, first }
+        AccountOrder { share: self.share(account), turn, first }
     }
 
     fn share(&self, account: Account) -> u128 {
@@ -117,32 +117,32 @@ impl<'a> Shares<'a> {
         let weight = match account {
             Account::Group(group) => self.state.indexes().groups.weight(group),
             Account::DefaultQueue => self.state.indexes().groups.weight(queue_of(None)),
-            Account::Party(..) => return self.part(account, without),
+            Account::QueueUser(..) => return self.fraction(account, without),
             Account::NoUser => return 0,
         };
-        let usage = self.usage.of(account, self.now.mono) + self.part(account, without) * USAGE_LOOKAHEAD_MS;
+        let usage = self.usage.of(account, self.now.mono) + self.fraction(account, without) * USAGE_LOOKAHEAD_MS;
         usage / u128::from(weight)
     }
 
-    /// Whether the jobs of `party`, after releasing `without`, would go before those of `other` regardless of priority.
-    /// The first level on which their accounts differ decides.
-    pub(crate) fn goes_first(&self, (party, without): (Party, &Capacity), other: Party) -> bool {
-        let mut levels = self.accounts(party).into_iter().zip(self.accounts(other));
+    /// Whether the jobs of `share_key`, after releasing `without`, would go before those of `other` regardless of
+    /// priority. The first level on which their accounts differ decides.
+    pub(crate) fn goes_first(&self, (share_key, without): (ShareKey, &Capacity), other: ShareKey) -> bool {
+        let mut levels = self.accounts(share_key).into_iter().zip(self.accounts(other));
         levels
             .find(|(own, other)| own != other)
             .is_some_and(|(own, other)| self.share_without(own, without) < self.share(other))
     }
 
-    /// Like [`Self::goes_first`], assuming that `party` releases everything that it uses.
-    pub(crate) fn goes_first_when_idle(&self, party: Party, other: Party) -> bool {
-        let used = self.accounts(party).map(|account| self.used.get(&account).copied().unwrap_or_default());
+    /// Like [`Self::goes_first`], assuming that `share_key` releases everything that it uses.
+    pub(crate) fn goes_first_when_idle(&self, share_key: ShareKey, other: ShareKey) -> bool {
+        let used = self.accounts(share_key).map(|account| self.used.get(&account).copied().unwrap_or_default());
         let everything = used.iter().fold(Capacity::default(), |max, used| max.or_more(used));
-        self.goes_first((party, &everything), other)
+        self.goes_first((share_key, &everything), other)
     }
 
     /// Charges newly allocated capacity to the accounts of a queue and user.
-    pub(super) fn add(&mut self, party: Party, used: &Capacity) {
-        self.add_to(self.accounts(party), used);
+    pub(super) fn add(&mut self, share_key: ShareKey, used: &Capacity) {
+        self.add_to(self.accounts(share_key), used);
     }
 
     fn add_to(&mut self, accounts: impl IntoIterator<Item = Account>, used: &Capacity) {
@@ -155,19 +155,20 @@ impl<'a> Shares<'a> {
     /// The usage for the next plan. Until then, each account accrues usage for the capacity that it holds after this
     /// plan.
     pub(super) fn into_usage(mut self) -> RecentUsage {
-        let parts = self.used.keys().map(|account| (*account, self.part(*account, &Capacity::default()).min(WHOLE)));
-        let parts = parts.filter(|(_, part)| *part > 0).collect();
-        self.usage.record(&parts, self.now.mono);
+        let fractions =
+            self.used.keys().map(|account| (*account, self.fraction(*account, &Capacity::default()).min(WHOLE)));
+        let fractions = fractions.filter(|(_, fraction)| *fraction > 0).collect();
+        self.usage.record(&fractions, self.now.mono);
         self.usage
     }
 }
 
-fn accounts(state: &State, (queue, user): Party) -> [Account; 3] {
+fn accounts(state: &State, (queue, user): ShareKey) -> [Account; 3] {
     let has_own_share = state.indexes().groups.has_weight(queue) && queue != queue_of(None);
     [
         if has_own_share { Account::Group(queue) } else { Account::DefaultQueue },
         user.map_or(Account::NoUser, Account::Group),
-        Account::Party(queue, user),
+        Account::QueueUser(queue, user),
     ]
 }
 

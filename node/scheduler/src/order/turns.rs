@@ -4,42 +4,42 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Item,
-    shares::{Shares, Standing},
+    QueueItem,
+    shares::{AccountOrder, Shares},
     usage::Account,
 };
 
 /// A node of the tree: an account with its descendants. Each operation costs O(log n).
 #[derive(Default)]
-pub(super) struct Turns {
+pub(super) struct ShareTree {
     /// The child accounts that have a waiting job, each with its key in `by_share`.
-    below: BTreeMap<Account, (Standing, Turns)>,
-    by_share: BTreeSet<(Standing, Account)>,
+    children: BTreeMap<Account, (AccountOrder, ShareTree)>,
+    by_share: BTreeSet<(AccountOrder, Account)>,
     /// The waiting jobs. Only nodes of the lowest level have any.
-    jobs: BTreeSet<Item>,
+    jobs: BTreeSet<QueueItem>,
 }
 
-impl Turns {
-    pub(super) fn put(&mut self, shares: &Shares<'_>, item: Item) {
+impl ShareTree {
+    pub(super) fn put(&mut self, shares: &Shares<'_>, item: QueueItem) {
         if let Some(accounts) = shares.accounts_of(item) {
             self.put_below(shares, &accounts, item);
         }
     }
 
-    fn put_below(&mut self, shares: &Shares<'_>, accounts: &[Account], item: Item) {
+    fn put_below(&mut self, shares: &Shares<'_>, accounts: &[Account], item: QueueItem) {
         match accounts.split_first() {
-            Some((account, rest)) => self.change(shares, *account, |below| below.put_below(shares, rest, item)),
+            Some((account, rest)) => self.change(shares, *account, |children| children.put_below(shares, rest, item)),
             None => drop(self.jobs.insert(item)),
         }
     }
 
     /// Removes the next job.
-    pub(super) fn take(&mut self, shares: &Shares<'_>) -> Option<Item> {
+    pub(super) fn take(&mut self, shares: &Shares<'_>) -> Option<QueueItem> {
         // Sort keys may be stale, but shares only grow during a walk. So re-sort the first account until its key is
         // current: then it is the true minimum.
         while let Some(&(known, account)) = self.by_share.first() {
-            if known == shares.standing(account, known.first) {
-                return self.change(shares, account, |below| below.take(shares));
+            if known == shares.sort_key(account, known.first) {
+                return self.change(shares, account, |children| children.take(shares));
             }
             self.change(shares, account, |_| ());
         }
@@ -48,23 +48,23 @@ impl Turns {
 
     /// Applies `change` to a child account's subtree, and re-sorts the account.
     fn change<T>(&mut self, shares: &Shares<'_>, account: Account, change: impl FnOnce(&mut Self) -> T) -> T {
-        let mut below = match self.below.remove(&account) {
-            Some((standing, below)) => {
-                self.by_share.remove(&(standing, account));
-                below
+        let mut children = match self.children.remove(&account) {
+            Some((sort_key, children)) => {
+                self.by_share.remove(&(sort_key, account));
+                children
             }
             None => Self::default(),
         };
-        let result = change(&mut below);
-        if let Some(first) = below.first() {
-            let standing = shares.standing(account, first);
-            self.by_share.insert((standing, account));
-            self.below.insert(account, (standing, below));
+        let result = change(&mut children);
+        if let Some(first) = children.first() {
+            let sort_key = shares.sort_key(account, first);
+            self.by_share.insert((sort_key, account));
+            self.children.insert(account, (sort_key, children));
         }
         result
     }
 
-    fn first(&self) -> Option<Item> {
-        self.by_share.first().map(|(standing, _)| standing.first).or_else(|| self.jobs.first().copied())
+    fn first(&self) -> Option<QueueItem> {
+        self.by_share.first().map(|(sort_key, _)| sort_key.first).or_else(|| self.jobs.first().copied())
     }
 }

@@ -32,7 +32,7 @@ pub(super) enum Account {
     /// The queue `default` and all queues without a weight.
     DefaultQueue,
     /// The jobs of one user in one queue.
-    Party(Group, Option<Group>),
+    QueueUser(Group, Option<Group>),
     /// The jobs that no user owns.
     NoUser,
 }
@@ -43,7 +43,7 @@ pub(crate) struct RecentUsage {
     /// Each account's usage at the last change of its fraction, with the time of that change.
     accounts: OrdMap<Account, (u128, Mono)>,
     /// The fraction of the cluster that each account uses now. Idle accounts have no entry.
-    parts: OrdMap<Account, u128>,
+    fractions: OrdMap<Account, u128>,
     half_life: HalfLife,
     expire_at: Mono,
     has_started: bool,
@@ -59,9 +59,9 @@ impl RecentUsage {
         }
 
         let Some(clock) = state.usage_clock().filter(|_| !self.has_started) else { return };
-        let all = state.known_workers().fold(Capacity::default(), |all, worker| all.plus(&worker.capacity));
+        let total = state.known_workers().fold(Capacity::default(), |total, worker| total.plus(&worker.capacity));
         let wall = clock.wall_time(now.stamp);
-        let Some(ledger) = (all.slots > 0).then(|| state.ledger(wall)).flatten() else { return };
+        let Some(ledger) = (total.slots > 0).then(|| state.ledger(wall)).flatten() else { return };
         self.has_started = true;
 
         // Sum the ledger by account and day.
@@ -83,15 +83,15 @@ impl RecentUsage {
         for ((account, day), used) in sums {
             let from = start_of(day).max(clock.since);
             let to = start_of(day).plus(DAY_MS).min(wall);
-            let possible = Amounts::rate(&all).times(to.0.saturating_sub(from.0));
-            let part = |measure: Measure| {
+            let possible = Amounts::rate(&total).times(to.0.saturating_sub(from.0));
+            let fraction = |measure: Measure| {
                 used.of(measure).saturating_mul(WHOLE).checked_div(possible.of(measure)).unwrap_or_default()
             };
-            let part = Measure::ALL.into_iter().map(part).max().unwrap_or_default().min(WHOLE);
+            let fraction = Measure::ALL.into_iter().map(fraction).max().unwrap_or_default().min(WHOLE);
 
             // Integrate that constant fraction over the day, with the decay up to now.
-            let left = half_life.decay(wall.0 - to.0).saturating_sub(half_life.decay(wall.0.saturating_sub(from.0)));
-            let usage = self.of(account, now.mono) + part * half_life.mean_life_ms() * left / ONE;
+            let decay = half_life.decay(wall.0 - to.0).saturating_sub(half_life.decay(wall.0.saturating_sub(from.0)));
+            let usage = self.of(account, now.mono) + fraction * half_life.mean_life_ms() * decay / ONE;
             self.accounts.insert(account, (usage, now.mono));
         }
     }
@@ -100,29 +100,29 @@ impl RecentUsage {
     pub(super) fn of(&self, account: Account, now: Mono) -> u128 {
         let Some((usage, since)) = self.accounts.get(&account) else { return 0 };
         // The usage moves exponentially from its recorded value towards the steady state of the current fraction.
-        let left = self.half_life.decay(now.0.saturating_sub(since.0));
-        let steady = self.parts.get(&account).map_or(0, |part| part * self.half_life.mean_life_ms());
-        (usage * left + steady * (ONE - left)) / ONE
+        let decay = self.half_life.decay(now.0.saturating_sub(since.0));
+        let steady = self.fractions.get(&account).map_or(0, |fraction| fraction * self.half_life.mean_life_ms());
+        (usage * decay + steady * (ONE - decay)) / ONE
     }
 
     /// How long an account has been idle.
     pub(super) fn idle_ms(&self, account: Account, now: Mono) -> u64 {
         match self.accounts.get(&account) {
-            Some(_) if self.parts.contains_key(&account) => 0,
+            Some(_) if self.fractions.contains_key(&account) => 0,
             Some((_, since)) => now.0.saturating_sub(since.0),
             None => u64::MAX,
         }
     }
 
     /// Records the fraction that each account uses from now on. Accounts that are not listed become idle.
-    pub(super) fn record(&mut self, parts: &BTreeMap<Account, u128>, now: Mono) {
-        let ended = self.parts.keys().filter(|account| !parts.contains_key(account));
-        let changed = parts.keys().filter(|account| self.parts.get(*account) != parts.get(*account));
+    pub(super) fn record(&mut self, fractions: &BTreeMap<Account, u128>, now: Mono) {
+        let ended = self.fractions.keys().filter(|account| !fractions.contains_key(account));
+        let changed = fractions.keys().filter(|account| self.fractions.get(*account) != fractions.get(*account));
         for account in ended.chain(changed).copied().collect::<Vec<_>>() {
             self.accounts.insert(account, (self.of(account, now), now));
-            match parts.get(&account) {
-                Some(part) => self.parts.insert(account, *part),
-                None => self.parts.remove(&account),
+            match fractions.get(&account) {
+                Some(fraction) => self.fractions.insert(account, *fraction),
+                None => self.fractions.remove(&account),
             };
         }
 
@@ -132,7 +132,7 @@ impl RecentUsage {
             let remembered_ms = self.half_life.remembered_ms();
             let accounts = std::mem::take(&mut self.accounts).into_iter();
             self.accounts = accounts
-                .filter(|(account, (_, at))| parts.contains_key(account) || now < at.plus(remembered_ms))
+                .filter(|(account, (_, at))| fractions.contains_key(account) || now < at.plus(remembered_ms))
                 .collect();
         }
     }

@@ -34,18 +34,18 @@ use super::{
 use crate::{demand::Demand, memory::LeaderMemory};
 
 /// A worker must have finished this many short jobs recently to get jobs ahead.
-const MANY: u32 = 2;
+const MIN_FINISHED_JOBS: u32 = 2;
 /// A call stops after this many classes for which it has assigned nothing.
 const MAX_MISSES: u32 = 64;
 
 /// From this feature level on, every member reads [`Command::AssignAhead`].
-const LEVEL: u32 = 2;
+const ASSIGN_AHEAD_LEVEL: u32 = 2;
 
 /// A worker that finishes many short jobs, and therefore gets more of them ahead.
 struct FastWorker<'a> {
     candidate: Candidate<'a>,
     /// The resources that each of its live and recently finished attempts requests.
-    each: Capacity,
+    per_job: Capacity,
     /// How many more jobs it may get ahead.
     remaining: u32,
 }
@@ -54,7 +54,7 @@ struct FastWorker<'a> {
 pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
     let Context { state, memory, now } = cx;
     let mut commands = Vec::new();
-    if state.feature_level() < LEVEL {
+    if state.feature_level() < ASSIGN_AHEAD_LEVEL {
         return commands;
     }
 
@@ -68,7 +68,7 @@ pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
     while !workers.is_empty() && misses < MAX_MISSES {
         let Some(item) = walk.next() else { break };
         let Some(job) = state.queued_job(item.0) else { continue };
-        let Some(demand) = memory.demand(state, job).filter(|demand| !demand.unfit.withholds) else { continue };
+        let Some(demand) = memory.demand(state, job).filter(|demand| !demand.unfit.awaits_check) else { continue };
         if placed.contains(&job.id) || preempts_for(state, job.id) {
             walk.go_on(item);
             continue;
@@ -78,15 +78,16 @@ pub(super) fn plan(cx: Context<'_>, placed: &BTreeSet<JobId>) -> Vec<Command> {
         }
 
         // Jobs with limits, gangs and exclusive jobs are never assigned ahead, but later jobs must not overtake them.
-        let is_limited = state.limits_on(job).next().is_some() || demand.machines > 1 || demand.footprint.is_exclusive;
-        if is_limited && state.full_limit(job).is_some() {
+        let is_never_ahead =
+            state.limits_on(job).next().is_some() || demand.machines > 1 || demand.footprint.is_exclusive;
+        if is_never_ahead && state.full_limit(job).is_some() {
             // This job could not start on a free worker either, so overtaking it does no harm.
             continue;
         }
 
         let before = commands.len();
         let tasks = state.array(job.id).map_or(1, Array::startable) as usize;
-        commands.extend(iter::from_fn(|| assign(state, &mut workers, job, &demand, is_limited)).take(tasks));
+        commands.extend(iter::from_fn(|| assign(state, &mut workers, job, &demand, is_never_ahead)).take(tasks));
         if commands.len() > before {
             walk.go_on(item);
         } else {
@@ -104,19 +105,19 @@ fn fast_worker<'a>(
     worker: &'a Worker,
     short_jobs: ShortJobs,
 ) -> Option<FastWorker<'a>> {
-    let ended = Some(short_jobs.recent(now.mono)).filter(|ended| *ended >= MANY)?;
+    let ended = Some(short_jobs.recent(now.mono)).filter(|ended| *ended >= MIN_FINISHED_JOBS)?;
     let queued = worker.used.slots.saturating_sub(worker.capacity.slots);
     let max_queued = ended.min(MAX_AHEAD).min(memory.waiting_room(worker));
     let remaining = max_queued.checked_sub(queued).filter(|remaining| *remaining > 0)?;
 
-    let each = split_evenly(&worker.used).filter(|each| *each == short_jobs.each)?;
+    let per_job = split_evenly(&worker.used).filter(|per_job| *per_job == short_jobs.per_job)?;
 
-    if worker.free().holds(&each) || !memory.may_take_jobs(state, worker) || state.is_held_exclusively(worker.id) {
+    if worker.free().holds(&per_job) || !memory.may_take_jobs(state, worker) || state.is_held_exclusively(worker.id) {
         return None;
     }
 
     let candidate = Candidate::new(state, worker, &state.weights(), Some(memory), now);
-    Some(FastWorker { candidate, each, remaining })
+    Some(FastWorker { candidate, per_job, remaining })
 }
 
 /// Divides a worker's used capacity by its number of attempts. Returns `None` if it does not divide evenly.
@@ -143,15 +144,15 @@ fn assign(
     workers: &mut BTreeMap<WorkerId, FastWorker<'_>>,
     job: &Job,
     demand: &Demand,
-    is_limited: bool,
+    is_never_ahead: bool,
 ) -> Option<Command> {
     let spec = &demand.spec;
     let needed = demand.requested();
 
-    let mut found = None;
+    let mut command = None;
     workers.retain(|_, fast| {
         let Candidate { worker, .. } = fast.candidate;
-        if found.is_some() || !worker.capacity.holds(&needed) || !fast.candidate.suits(demand) {
+        if command.is_some() || !worker.capacity.holds(&needed) || !fast.candidate.suits(demand) {
             return true;
         }
         if job.avoid == Some(worker.id) || demand.unfit.has(worker.id) {
@@ -159,7 +160,9 @@ fn assign(
         }
 
         // The worker could run the job. If it cannot take the job ahead, it must not take later jobs either.
-        let Some(heartbeat) = fast.candidate.fresh(spec).filter(|_| needed == fast.each && !is_limited) else {
+        let Some(heartbeat) =
+            fast.candidate.fresh_heartbeat(spec).filter(|_| needed == fast.per_job && !is_never_ahead)
+        else {
             return false;
         };
 
@@ -167,12 +170,12 @@ fn assign(
         let attempt = job.attempt.saturating_add(1);
         let on = worker.session_ref();
         let more = More::default();
-        found = Some(match state.array(job.id) {
+        command = Some(match state.array(job.id) {
             Some(_) => Command::StartTask { array: job.id, on, heartbeat, choice, ahead: true, more },
             None => Command::AssignAhead { job: job.id, attempt, on, heartbeat, choice, more },
         });
         fast.remaining -= 1;
         fast.remaining > 0
     });
-    found
+    command
 }

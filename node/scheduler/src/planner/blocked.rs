@@ -24,7 +24,7 @@ use hodei_state::{
 };
 use imbl::{OrdMap, OrdSet};
 
-use crate::order::Item;
+use crate::order::QueueItem;
 
 /// How long a job must be blocked before its reservation also binds earlier arrays that are at their `--max-parallel`.
 const CAPPED_ARRAY_PERIOD_MS: u64 = 60_000;
@@ -34,8 +34,8 @@ const MIN_HOLD_PERIOD_MS: u64 = 60_000;
 const SUPPLY_CHECK_INTERVAL_MS: u64 = 2_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Blocked {
-    waiting: OrdMap<Class, Waiting>,
+pub(crate) struct BlockedClasses {
+    waiting: OrdMap<Class, BlockedJob>,
     /// Classes that did not fit in plans that ended early.
     passed_over: OrdSet<Class>,
 }
@@ -62,7 +62,7 @@ pub(crate) enum Supply {
 
 /// The first job of a class, which cannot start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Waiting {
+pub(crate) struct BlockedJob {
     order: Order,
     blocked_at: Mono,
     /// The limits that the job has collected. It still waits for the last one, unless `needs_capacity` is set.
@@ -79,7 +79,7 @@ pub(crate) struct Waiting {
     hold_until: Mono,
 }
 
-impl Waiting {
+impl BlockedJob {
     fn new(order: Order, now: Mono) -> Self {
         Self {
             order,
@@ -99,7 +99,7 @@ impl Waiting {
             Obstacle::Capacity => {}
             // If a collected limit is full, go back to waiting for it. Otherwise start collecting the next limit.
             Obstacle::Limits(full) => match self.limits.iter().position(|limit| full.contains(limit)) {
-                Some(at) => self.limits.truncate(at + 1),
+                Some(index) => self.limits.truncate(index + 1),
                 None => self.limits.extend(full.first()),
             },
             Obstacle::Overtaken(limit) => self.limits = vec![*limit],
@@ -135,29 +135,29 @@ impl Waiting {
         }
     }
 
-    pub(crate) fn may_pass_arrays(&self, now: Mono) -> bool {
+    pub(crate) fn may_bind_arrays(&self, now: Mono) -> bool {
         now >= self.blocked_at.plus(CAPPED_ARRAY_PERIOD_MS)
     }
 }
 
-impl Blocked {
+impl BlockedClasses {
     /// Whether this plan skips the class, because it did not fit in a previous plan that ended early.
     pub(crate) fn is_passed_over(&self, class: Class) -> bool {
         self.passed_over.contains(&class)
     }
 
-    pub(crate) fn get(&self, (order, class): Item) -> Option<Waiting> {
+    pub(crate) fn get(&self, (order, class): QueueItem) -> Option<BlockedJob> {
         self.waiting.get(&class).filter(|waiting| waiting.order == order).cloned()
     }
 
-    /// Returns a copy of the job's record, updated with the obstacle. Store it with [`Blocked::put`].
-    pub(crate) fn meet(&self, item: Item, obstacle: &Obstacle, now: Mono) -> Waiting {
-        let mut waiting = self.get(item).unwrap_or_else(|| Waiting::new(item.0, now));
+    /// Returns a copy of the job's record, updated with the obstacle. Store it with [`BlockedClasses::put`].
+    pub(crate) fn with_obstacle(&self, item: QueueItem, obstacle: &Obstacle, now: Mono) -> BlockedJob {
+        let mut waiting = self.get(item).unwrap_or_else(|| BlockedJob::new(item.0, now));
         waiting.record(obstacle);
         waiting
     }
 
-    pub(crate) fn put(&mut self, (_, class): Item, waiting: Waiting) {
+    pub(crate) fn put(&mut self, (_, class): QueueItem, waiting: BlockedJob) {
         // Avoid needless writes: each one copies tree nodes that the map shares with the leader's memory.
         if self.waiting.get(&class) != Some(&waiting) {
             self.waiting.insert(class, waiting);
@@ -165,22 +165,22 @@ impl Blocked {
     }
 
     /// Drops the record of a job that starts. An array stays in the queue, but its next task gets a fresh record.
-    pub(crate) fn started(&mut self, (order, class): Item) {
+    pub(crate) fn started(&mut self, (order, class): QueueItem) {
         if self.waiting.get(&class).is_some_and(|waiting| waiting.order == order) {
             self.waiting.remove(&class);
         }
     }
 
-    /// Prepares the records for the next plan. `misfits` are the classes that did not fit in this one.
-    pub(crate) fn for_next_plan(mut self, queue: &Queue, misfits: BTreeSet<Class>, early: bool) -> Self {
+    /// Prepares the records for the next plan. `unplaced` are the classes that did not fit in this one.
+    pub(crate) fn for_next_plan(mut self, queue: &Queue, unplaced: BTreeSet<Class>, ended_early: bool) -> Self {
         // Records of jobs that have left the queue are harmless, so prune them in bulk, at amortized O(log n) each.
         if self.waiting.len() > 2 * queue.heads().len() {
-            let waits = |(class, waiting): &(Class, Waiting)| queue.head(*class) == Some(waiting.order);
+            let waits = |(class, waiting): &(Class, BlockedJob)| queue.head(*class) == Some(waiting.order);
             self.waiting = self.waiting.into_iter().filter(waits).collect();
         }
 
-        if early {
-            self.passed_over.extend(misfits);
+        if ended_early {
+            self.passed_over.extend(unplaced);
         } else {
             self.passed_over = OrdSet::new();
         }

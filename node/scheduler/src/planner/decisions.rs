@@ -14,14 +14,14 @@ use hodei_state::{
     registry::Capacity,
 };
 
-use super::{Context, Request, backfill::timeline::Span, limits::Planned};
+use super::{Context, Request, backfill::timeline::Span, limits::PlannedUsage};
 
 /// Maximum number of decisions per call. The next call continues.
 pub(super) const MAX_COMMANDS: usize = 1_024;
 
 /// An attempt that the plan assigns.
 #[derive(Clone, Copy)]
-pub(crate) struct Started {
+pub(crate) struct PlannedAttempt {
     pub(crate) payer: Payer,
     pub(crate) span: Span,
     pub(crate) needed: Capacity,
@@ -31,11 +31,11 @@ pub(crate) struct Started {
 pub(crate) struct Decisions {
     pub(super) commands: Vec<Command>,
     /// How much of each limit the plan's new attempts use.
-    pub(super) limits: Planned,
+    pub(super) limits: PlannedUsage,
     /// How many tasks of each array the plan starts. A gang's round counts as one.
     tasks: BTreeMap<JobId, u32>,
     /// The plan's new attempts, keyed by worker and sequence number.
-    started: BTreeMap<(WorkerId, usize), Started>,
+    started: BTreeMap<(WorkerId, usize), PlannedAttempt>,
 }
 
 impl Decisions {
@@ -54,22 +54,22 @@ impl Decisions {
         state.array(job.id).map_or(1, |array| array.startable().saturating_sub(started))
     }
 
-    pub(super) fn started(&self) -> impl Iterator<Item = &Started> {
+    pub(super) fn started(&self) -> impl Iterator<Item = &PlannedAttempt> {
         self.started.values()
     }
 
-    pub(super) fn started_on(&self, worker: WorkerId) -> impl Iterator<Item = &Started> {
+    pub(super) fn started_on(&self, worker: WorkerId) -> impl Iterator<Item = &PlannedAttempt> {
         self.started.range((worker, 0)..=(worker, usize::MAX)).map(|(_, started)| started)
     }
 
     /// Records that a job is about to start. `workers` lists each of its workers with the capacity that it uses there.
     pub(super) fn count(&mut self, cx: Context<'_>, request: &Request<'_>, workers: &[(WorkerId, Capacity)]) {
-        let Request { job, rank, .. } = request;
+        let Request { job, precedence, .. } = request;
         self.limits.add(cx.state, job, 1);
         let payer = Payer::of(groups_of(job.owner, cx.state.terms(job.id)));
-        let span = Span::planned(rank.run_time.limit_ms, cx.now.stamp);
+        let span = Span::planned(precedence.run_time.limit_ms, cx.now.stamp);
         for &(worker, needed) in workers {
-            self.started.insert((worker, self.started.len()), Started { payer, span, needed });
+            self.started.insert((worker, self.started.len()), PlannedAttempt { payer, span, needed });
         }
     }
 

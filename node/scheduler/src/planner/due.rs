@@ -30,13 +30,13 @@ impl Planner<'_> {
     }
 
     /// Commands for workers that have been set aside for long enough.
-    fn set_aside_no_more(&self) -> Vec<Command> {
+    fn expired_set_asides(&self) -> Vec<Command> {
         let over = self.cx.state.indexes().set_aside.iter().take_while(|(until, _)| *until <= self.cx.now.stamp);
         over.take(MAX_COMMANDS).map(|&(_, worker)| Command::SetAsideOver { worker }).collect()
     }
 
     /// The command that fails the jobs that have missed their start deadline, unless this plan starts them.
-    fn too_late(&self) -> Option<Command> {
+    fn missed_deadlines(&self) -> Option<Command> {
         let late = self.cx.state.indexes().start_by.iter().take_while(|(by, _)| *by <= self.cx.now.stamp);
         let late: Vec<JobId> =
             late.map(|(_, job)| *job).filter(|job| self.cx.state.awaits_first_start(*job)).take(MAX_LATE).collect();
@@ -46,14 +46,14 @@ impl Planner<'_> {
 
         let placed = self.placed();
         // A job for which attempts are being preempted counts as starting, because it gets their capacity.
-        let starts = |job: &JobId| placed.contains(job) || preempts_for(self.cx.state, *job);
+        let will_start = |job: &JobId| placed.contains(job) || preempts_for(self.cx.state, *job);
         // A job that waits for a start check should fail with the real cause, such as a mistyped command.
         let is_checked = |job: &JobId| {
             let demand = self.cx.state.declined(*job).and_then(|(job, ..)| self.cx.memory.demand(self.cx.state, job));
-            demand.is_some_and(|demand| demand.unfit.withholds)
+            demand.is_some_and(|demand| demand.unfit.awaits_check)
         };
 
-        let jobs: Vec<_> = late.into_iter().filter(|job| !starts(job) && !is_checked(job)).collect();
+        let jobs: Vec<_> = late.into_iter().filter(|job| !will_start(job) && !is_checked(job)).collect();
         let more = More::default().with(Command::TOO_LATE, &true);
         (!jobs.is_empty()).then_some(Command::FailJobs { jobs, message: String::new(), more })
     }
@@ -71,22 +71,22 @@ impl Planner<'_> {
 
     pub(super) fn finish(mut self) -> Plan {
         let state = self.cx.state;
-        let early = self.is_tired() && !self.skipped.classes.is_empty();
+        let ended_early = self.is_over_budget() && !self.skipped.classes.is_empty();
 
         // Settle the claims that the next plan must respect before it reaches their jobs: those of the classes that it
         // will pass over, and those that bind earlier arrays.
-        if early || self.waitlist.has_claims_on_arrays() {
+        if ended_early || self.waitlist.has_claims_on_arrays() {
             self.waitlist.settle(&self.decisions);
         }
 
         let admitted = self.admitted_pipelines();
         self.decisions.commands.extend(self.assign_ahead());
-        let too_late = self.too_late();
+        let missed_deadlines = self.missed_deadlines();
 
         let mut commands = std::mem::take(&mut self.decisions.commands);
-        commands.extend(too_late);
+        commands.extend(missed_deadlines);
         commands.extend(self.overdue_drains());
-        commands.extend(self.set_aside_no_more());
+        commands.extend(self.expired_set_asides());
         let stopping = state.indexes().stopping.iter().take(MAX_STOPPING);
         commands.extend(stopping.map(|array| Command::CancelTasks { array: *array, more: More::default() }));
         commands.extend(self.unfinished_replacement());
@@ -98,18 +98,18 @@ impl Planner<'_> {
         }
 
         Plan {
-            wake_at: self.wake_at(early),
+            wake_at: self.wake_at(ended_early),
             commands,
             ask_heartbeat: self.fleet.heartbeats.asked.into_iter().collect(),
             awaiting_better: self.fleet.heartbeats.awaiting_better,
-            blocked: self.waitlist.blocked.for_next_plan(&state.indexes().queue, self.skipped.classes, early),
+            blocked: self.waitlist.blocked.for_next_plan(&state.indexes().queue, self.skipped.classes, ended_early),
             reservations: self.waitlist.reserved.into_list(),
             recent_usage: self.order.into_usage(),
         }
     }
 
     /// When to plan again: at the next deadline, or immediately if this plan ended early or released a reservation.
-    fn wake_at(&self, early: bool) -> Option<Millis> {
+    fn wake_at(&self, ended_early: bool) -> Option<Millis> {
         let indexes = self.cx.state.indexes();
         let now = self.cx.now;
         let soon = now.stamp.plus(1);
@@ -122,7 +122,7 @@ impl Planner<'_> {
         let heartbeats = &self.fleet.heartbeats;
         let ask_again = (!heartbeats.asked.is_empty()).then(|| now.stamp.plus(REPLAN_INTERVAL_MS));
         let reply_deadline = heartbeats.await_until.map(|until| now.stamp.plus(until.0.saturating_sub(now.mono.0)));
-        let immediately = (early || self.waitlist.has_released).then_some(now.stamp);
+        let immediately = (ended_early || self.waitlist.has_released).then_some(now.stamp);
 
         let times =
             [backoff_end, start_deadline, ask_again, reply_deadline, drain_deadline, set_aside_end, immediately];

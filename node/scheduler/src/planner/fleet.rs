@@ -21,7 +21,7 @@ use hodei_state::{
     score::Weights,
 };
 
-use super::{Context, Request, candidate::Candidate, ranking::Ranking, reserved::Reserved};
+use super::{Context, Request, candidate::Candidate, ranking::Ranking, reserved::Reservations};
 use crate::demand::{Demand, DemandKey};
 
 /// Maximum number of workers ranked per call, summed over all classes.
@@ -36,28 +36,28 @@ pub(super) enum Placement {
     /// The job waits for the better candidate to send a heartbeat. If it does not, the job goes to the other.
     AwaitBetter { better: usize, fallback: usize },
     /// The job fits only on the worker that it avoids, and waits for another. Other jobs of its class may fit.
-    Later,
+    OnlyAvoided,
     /// Only workers that cannot start this job have free capacity. Other jobs of its class may fit.
-    OnlyUnfit { hopeful: bool },
+    OnlyUnfit { fits_after_heartbeat: bool },
     /// Neither this job nor any other of its class fits.
     Nowhere {
         /// Whether the job would fit on a worker that is expected to send a heartbeat soon.
-        hopeful: bool,
+        fits_after_heartbeat: bool,
         /// Whether only reservations for other jobs prevent the start.
         reserved: bool,
     },
 }
 
 impl Placement {
-    pub(super) const NO_ROOM: Self = Self::Nowhere { hopeful: false, reserved: false };
+    pub(super) const NO_CAPACITY: Self = Self::Nowhere { fits_after_heartbeat: false, reserved: false };
 
     /// Whether workers have enough free capacity for the job, even if the job may not use it.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         !matches!(self, Self::Nowhere { reserved: false, .. })
     }
 
     /// Whether the job gets capacity.
-    pub(super) fn takes_room(&self) -> bool {
+    pub(super) fn takes_capacity(&self) -> bool {
         matches!(self, Self::On(..) | Self::Round(_) | Self::AwaitBetter { .. })
     }
 }
@@ -78,7 +78,7 @@ pub(super) struct Fleet<'a> {
     /// Workers that had a free slot when the plan began, ordered by id.
     pub(super) candidates: Vec<Candidate<'a>>,
     /// How many of the candidates still have a free slot.
-    open: usize,
+    with_free_slot: usize,
     /// The largest amount of each resource that any candidate had free when the plan began. A job that needs more fits
     /// nowhere.
     largest: Capacity,
@@ -104,7 +104,7 @@ impl<'a> Fleet<'a> {
         Self {
             cx,
             weights,
-            open: candidates.len(),
+            with_free_slot: candidates.len(),
             largest: candidates.iter().fold(Capacity::default(), |largest, candidate| largest.or_more(&candidate.free)),
             candidates,
             rankings: BTreeMap::new(),
@@ -115,17 +115,17 @@ impl<'a> Fleet<'a> {
     }
 
     pub(super) fn has_free_slot(&self) -> bool {
-        self.open > 0
+        self.with_free_slot > 0
     }
 
-    pub(super) fn has_probed_too_much(&self) -> bool {
+    pub(super) fn is_over_budget(&self) -> bool {
         self.probes >= MAX_PROBES
     }
 
     /// A worker's free capacity after the plan's assignments so far.
     pub(super) fn free_on(&self, worker: &Worker) -> Capacity {
-        let at = self.candidates.binary_search_by_key(&worker.id, |candidate| candidate.worker.id);
-        at.map_or_else(|_| worker.free(), |at| self.candidates[at].free)
+        let index = self.candidates.binary_search_by_key(&worker.id, |candidate| candidate.worker.id);
+        index.map_or_else(|_| worker.free(), |index| self.candidates[index].free)
     }
 
     /// The workers on which a job would run.
@@ -136,14 +136,14 @@ impl<'a> Fleet<'a> {
             Placement::AwaitBetter { better, fallback } => {
                 vec![self.candidates[*better].worker.id, self.candidates[*fallback].worker.id]
             }
-            Placement::Later | Placement::OnlyUnfit { .. } | Placement::Nowhere { .. } => Vec::new(),
+            Placement::OnlyAvoided | Placement::OnlyUnfit { .. } | Placement::Nowhere { .. } => Vec::new(),
         }
     }
 
-    pub(super) fn choose(&mut self, request: &Request<'_>, reserved: &Reserved) -> Placement {
+    pub(super) fn choose(&mut self, request: &Request<'_>, reserved: &Reservations) -> Placement {
         let demand = &request.demand;
-        if self.open == 0 || !self.largest.holds(&demand.requested()) {
-            return Placement::NO_ROOM;
+        if self.with_free_slot == 0 || !self.largest.holds(&demand.requested()) {
+            return Placement::NO_CAPACITY;
         }
 
         let ranking = self.ranked(demand, request.key);
@@ -159,7 +159,7 @@ impl<'a> Fleet<'a> {
     fn ranked(&mut self, demand: &Demand, key: DemandKey) -> Ranking {
         match self.rankings.remove(&key) {
             Some(mut ranking) => {
-                ranking.follow(&self.assigned, &self.candidates, &self.weights, demand);
+                ranking.catch_up(&self.assigned, &self.candidates, &self.weights, demand);
                 ranking
             }
             None => {
@@ -170,74 +170,86 @@ impl<'a> Fleet<'a> {
     }
 
     /// Chooses the worker for a job that needs only one.
-    fn best_of(&mut self, ranking: &Ranking, request: &Request<'_>, reserved: &Reserved) -> Placement {
+    fn best_of(&mut self, ranking: &Ranking, request: &Request<'_>, reserved: &Reservations) -> Placement {
         let Request { job, demand, .. } = request;
 
         // Take the best candidate, but keep the worker on which the job has just failed as a last resort.
         let mut on_avoided = None;
-        for at in ranking.best() {
+        for index in ranking.best() {
             let assignment =
-                if self.can_take(at, request, reserved) { self.assignment(ranking, at, demand) } else { None };
+                if self.can_take(index, request, reserved) { self.assignment(ranking, index, demand) } else { None };
             let Some(assignment) = assignment else {
                 self.probes += 1;
                 continue;
             };
             if job.avoid != Some(assignment.on.worker) {
-                return match self.better(ranking, request, reserved, at) {
-                    Some(better) => Placement::AwaitBetter { better, fallback: at },
-                    None => Placement::On(at, assignment),
+                return match self.better(ranking, request, reserved, index) {
+                    Some(better) => Placement::AwaitBetter { better, fallback: index },
+                    None => Placement::On(index, assignment),
                 };
             }
-            on_avoided = Some(Placement::On(at, assignment));
+            on_avoided = Some(Placement::On(index, assignment));
         }
 
         // No other candidate can take the job now. Ask those whose heartbeat is too old for a new one.
-        let stale = ranking.stale.iter().map(|at| self.candidates[*at].worker);
+        let stale = ranking.stale.iter().map(|index| self.candidates[*index].worker);
         self.heartbeats.asked.extend(stale.clone().map(|worker| worker.id));
-        let hopeful = stale
+        let fits_after_heartbeat = stale
             .filter(|worker| job.avoid != Some(worker.id) && !demand.unfit.has(worker.id))
             .any(|worker| self.cx.memory.may_answer(worker, &demand.spec, self.cx.now.mono));
 
         match on_avoided {
-            Some(placement) if !hopeful => placement,
-            Some(_) => Placement::Later,
-            None if ranking.best().any(|at| demand.unfit.has(self.candidates[at].worker.id)) => {
-                Placement::OnlyUnfit { hopeful }
+            Some(placement) if !fits_after_heartbeat => placement,
+            Some(_) => Placement::OnlyAvoided,
+            None if ranking.best().any(|index| demand.unfit.has(self.candidates[index].worker.id)) => {
+                Placement::OnlyUnfit { fits_after_heartbeat }
             }
             // Every ranked worker has enough free capacity, so if there is one, a reservation is in the way.
-            None => Placement::Nowhere { hopeful, reserved: ranking.best().next().is_some() },
+            None => Placement::Nowhere { fits_after_heartbeat, reserved: ranking.best().next().is_some() },
         }
     }
 
     /// Builds the assignment to a candidate. Returns `None` if its heartbeat is too old.
-    pub(super) fn assignment(&self, ranking: &Ranking, at: usize, demand: &Demand) -> Option<Assignment> {
-        let candidate = &self.candidates[at];
-        let heartbeat = candidate.fresh(&demand.spec)?;
+    pub(super) fn assignment(&self, ranking: &Ranking, index: usize, demand: &Demand) -> Option<Assignment> {
+        let candidate = &self.candidates[index];
+        let heartbeat = candidate.fresh_heartbeat(&demand.spec)?;
         let choice = ranking.choice(candidate, &self.weights, demand);
         Some(Assignment { on: candidate.worker.session_ref(), heartbeat, choice })
     }
 
     /// Whether the job suits the candidate, and fits beside the capacity that is reserved there for jobs ahead.
-    pub(super) fn can_take(&self, at: usize, Request { demand, rank, .. }: &Request<'_>, reserved: &Reserved) -> bool {
-        let candidate = &self.candidates[at];
+    pub(super) fn can_take(
+        &self,
+        index: usize,
+        Request { demand, precedence, .. }: &Request<'_>,
+        reserved: &Reservations,
+    ) -> bool {
+        let candidate = &self.candidates[index];
         let Candidate { worker, free, .. } = candidate;
         // Check `suits` again, because different requirements share a ranking if their hashes collide.
         candidate.suits(demand)
             && !demand.unfit.has(worker.id)
-            && (reserved.is_empty() || reserved.left(worker.id, *free, *rank).holds(&demand.needed_on(worker)))
+            && (reserved.is_empty() || reserved.left(worker.id, *free, *precedence).holds(&demand.needed_on(worker)))
     }
 
     /// A worker that scores better for the job than the candidate `than`, but must send a heartbeat first.
-    fn better(&mut self, ranking: &Ranking, request: &Request<'_>, reserved: &Reserved, than: usize) -> Option<usize> {
+    fn better(
+        &mut self,
+        ranking: &Ranking,
+        request: &Request<'_>,
+        reserved: &Reservations,
+        than: usize,
+    ) -> Option<usize> {
         let job = request.job;
         self.cx.memory.may_await_better_until(job.id, self.cx.now.mono)?;
-        let serves =
-            |at: &usize| job.avoid != Some(self.candidates[*at].worker.id) && self.can_take(*at, request, reserved);
+        let serves = |index: &usize| {
+            job.avoid != Some(self.candidates[*index].worker.id) && self.can_take(*index, request, reserved)
+        };
         let better = ranking.better(than).find(serves)?;
 
         // If this worker does not answer, the next one may. Ask all better workers at once.
         if self.heartbeats.asked.insert(self.candidates[better].worker.id) {
-            self.heartbeats.asked.extend(ranking.better(than).map(|at| self.candidates[at].worker.id));
+            self.heartbeats.asked.extend(ranking.better(than).map(|index| self.candidates[index].worker.id));
         }
         Some(better)
     }
@@ -254,13 +266,13 @@ impl<'a> Fleet<'a> {
     }
 
     /// Deducts a job's footprint from a candidate's free capacity.
-    pub(super) fn take(&mut self, at: usize, demand: &Demand) {
-        let candidate = &mut self.candidates[at];
+    pub(super) fn take(&mut self, index: usize, demand: &Demand) {
+        let candidate = &mut self.candidates[index];
         candidate.free = candidate.free.minus(&demand.needed_on(candidate.worker));
         candidate.tenancy.serve(&demand.tenant);
         if candidate.free.slots == 0 {
-            self.open -= 1;
+            self.with_free_slot -= 1;
         }
-        self.assigned.push(at);
+        self.assigned.push(index);
     }
 }

@@ -10,19 +10,24 @@ use super::{
     Request,
     fleet::{Fleet, Placement},
     ranking::Ranking,
-    reserved::Reserved,
+    reserved::Reservations,
 };
 
 impl Fleet<'_> {
-    pub(super) fn best_for_gang(&mut self, ranking: &Ranking, request: &Request<'_>, reserved: &Reserved) -> Placement {
+    pub(super) fn best_for_gang(
+        &mut self,
+        ranking: &Ranking,
+        request: &Request<'_>,
+        reserved: &Reservations,
+    ) -> Placement {
         let Request { job, demand, .. } = request;
         let machines = demand.machines;
-        let with_room = ranking.best().count();
-        self.probes += with_room;
+        let with_capacity = ranking.best().count();
+        self.probes += with_capacity;
 
-        let worker = |at: usize| self.candidates[at].worker;
-        let is_avoided = |at: &usize| job.avoid == Some(worker(*at).id);
-        let can_take = |at: &usize| self.can_take(*at, request, reserved);
+        let worker = |index: usize| self.candidates[index].worker;
+        let is_avoided = |index: &usize| job.avoid == Some(worker(*index).id);
+        let can_take = |index: &usize| self.can_take(*index, request, reserved);
 
         // Select one spare candidate, which replaces the worker on which the gang has just failed.
         let mut best: Vec<_> = ranking.best().filter(can_take).take(machines + 1).collect();
@@ -33,24 +38,24 @@ impl Fleet<'_> {
 
         // Use the avoided worker only if no other suitable worker is about to send a heartbeat.
         let uses_avoided = best.iter().any(is_avoided);
-        let stale = ranking.stale.iter().filter(|at| !is_avoided(at) && can_take(at));
+        let stale = ranking.stale.iter().filter(|index| !is_avoided(index) && can_take(index));
         let awaited =
-            stale.filter(|at| self.cx.memory.may_answer(worker(**at), &demand.spec, self.cx.now.mono)).count();
+            stale.filter(|index| self.cx.memory.may_answer(worker(**index), &demand.spec, self.cx.now.mono)).count();
         if best.len() == machines && !(uses_avoided && awaited > 0) {
-            let member = |at: &usize| Some((*at, self.assignment(ranking, *at, demand)?));
+            let member = |index: &usize| Some((*index, self.assignment(ranking, *index, demand)?));
             if let Some(members) = best.iter().map(member).collect() {
                 return Placement::Round(members);
             }
         }
 
         // The gang cannot start now. Ask the workers whose heartbeat is too old for a new one.
-        let hopeful = best.len() + awaited >= machines;
-        let has_unfit = ranking.best().any(|at| demand.unfit.has(worker(at).id));
-        self.heartbeats.asked.extend(ranking.stale.iter().map(|at| self.candidates[*at].worker.id));
+        let fits_after_heartbeat = best.len() + awaited >= machines;
+        let has_unfit = ranking.best().any(|index| demand.unfit.has(worker(index).id));
+        self.heartbeats.asked.extend(ranking.stale.iter().map(|index| self.candidates[*index].worker.id));
         if has_unfit {
-            Placement::OnlyUnfit { hopeful }
+            Placement::OnlyUnfit { fits_after_heartbeat }
         } else {
-            Placement::Nowhere { hopeful, reserved: with_room >= machines }
+            Placement::Nowhere { fits_after_heartbeat, reserved: with_capacity >= machines }
         }
     }
 }

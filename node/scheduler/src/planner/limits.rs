@@ -10,12 +10,12 @@ use hodei_state::{
 
 /// The amount of each limit that the jobs started by this plan use.
 #[derive(Debug, Default)]
-pub(crate) struct Planned(BTreeMap<LimitKey, u64>);
+pub(crate) struct PlannedUsage(BTreeMap<LimitKey, u64>);
 
-impl Planned {
+impl PlannedUsage {
     /// How many more jobs like this one may start.
     pub(crate) fn allowed_starts(&self, state: &State, job: &Job) -> u32 {
-        starts(self.free_for(state, job))
+        start_count(self.free_for(state, job))
     }
 
     /// The limits that apply to a job, each with the amount that is still free.
@@ -47,7 +47,8 @@ impl Planned {
 }
 
 /// How many copies of a job can start, given the amount that is left of each of its limits.
-pub(crate) fn starts(left: impl Iterator<Item = (Bound, u64)>) -> u32 {
-    let starts = |(bound, left): (Bound, u64)| left.checked_sub(bound.needed).map_or(0, |rest| 1 + rest / bound.takes);
-    left.filter_map(|bound| u32::try_from(starts(bound)).ok()).min().unwrap_or(u32::MAX)
+pub(crate) fn start_count(left: impl Iterator<Item = (Bound, u64)>) -> u32 {
+    let start_count =
+        |(bound, left): (Bound, u64)| left.checked_sub(bound.needed).map_or(0, |rest| 1 + rest / bound.takes);
+    left.filter_map(|bound| u32::try_from(start_count(bound)).ok()).min().unwrap_or(u32::MAX)
 }

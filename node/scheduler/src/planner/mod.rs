@@ -74,18 +74,18 @@ use hodei_state::{
 
 use self::{
     backfill::{Waitlist, overtakers::Overtakers},
-    blocked::Blocked,
+    blocked::BlockedClasses,
     decisions::{Decisions, subject},
     fleet::Fleet,
     preemption::Preemption,
-    reserved::{Rank, Reservation, Reserved},
+    reserved::{Precedence, Reservation, Reservations},
     skipped::Skipped,
 };
 use crate::{
     demand::{Demand, DemandKey},
     liveness::Liveness,
     memory::LeaderMemory,
-    order::{Item, QueueOrder, usage::RecentUsage},
+    order::{QueueItem, QueueOrder, usage::RecentUsage},
 };
 
 /// Computes a plan. Pass it to [`Liveness::planned`]. Call this again when its commands are applied, or when jobs or
@@ -99,7 +99,7 @@ pub fn plan(state: &State, liveness: &Liveness, now: Now) -> Plan {
 
 /// Plans up to the first job of `last`'s class and returns the reservations, for explanations. Unlike [`plan`], it
 /// computes them even if no job could overtake.
-pub(crate) fn reservations_until(cx: Context<'_>, last: Item) -> Reserved {
+pub(crate) fn reservations_until(cx: Context<'_>, last: QueueItem) -> Reservations {
     let mut planner = Planner::new(cx);
     planner.walk(Some(last));
     planner.waitlist.settle(&planner.decisions);
@@ -145,21 +145,21 @@ impl<'a> Planner<'a> {
 /// A job that the plan tries to place.
 struct Request<'a> {
     job: &'a Job,
-    item: Item,
+    item: QueueItem,
     demand: Demand,
     key: DemandKey,
-    rank: Rank,
+    precedence: Precedence,
 }
 
 /// How the walk continues after a job.
 #[derive(Clone, Copy)]
-enum Next {
+enum WalkStep {
     /// Visit the same job again, because another task of the array may fit.
-    Same,
+    SameJob,
     /// Continue with the next job of the class.
-    InClass,
+    NextInClass,
     /// Skip the rest of the class.
-    OtherClass,
+    SkipClass,
     /// Place the collected overtakers first, then visit the same job again.
     AfterOvertakers,
 }
@@ -175,7 +175,7 @@ pub struct Plan {
     /// Jobs that could be assigned, but wait for a better worker to answer.
     pub awaiting_better: Vec<JobId>,
     /// The classes whose first job cannot start.
-    pub(crate) blocked: Blocked,
+    pub(crate) blocked: BlockedClasses,
     /// What is reserved for waiting jobs.
     pub(crate) reservations: Arc<[Reservation]>,
     /// The usage of queues and users, including this plan's assignments.

@@ -34,10 +34,10 @@ fn eligible_pipelines(state: &State) -> impl Iterator<Item = (&LimitDemand, Orde
 /// The limits that pipelines claim, each with the queue position of its pipeline.
 pub(super) fn claims(state: &State) -> BTreeMap<Group, Order> {
     let groups = &state.indexes().groups;
-    let comes = |limit: &Group| {
+    let will_have_slot = |limit: &Group| {
         groups.has_free_slot(*limit) || (groups.most(*limit) != Some(0) && !state.indexes().admission.is_held(*limit))
     };
-    let claiming = eligible_pipelines(state).filter(|(demand, ..)| demand.own.iter().all(comes));
+    let claiming = eligible_pipelines(state).filter(|(demand, ..)| demand.own.iter().all(will_have_slot));
     claiming.flat_map(|(demand, order, _)| demand.own.iter().map(move |limit| (*limit, order))).collect()
 }
 

@@ -27,11 +27,11 @@ use super::{
     Context, Request,
     backfill::forecast::has_workers,
     fleet::Fleet,
-    reserved::{Reservation, Reserved},
+    reserved::{Reservation, Reservations},
 };
 use crate::{
     demand::Demand,
-    order::{QueueOrder, shares::Party},
+    order::{QueueOrder, shares::ShareKey},
     provision::pools,
 };
 
@@ -50,7 +50,7 @@ pub(super) struct Preemption {
     served: u32,
     /// Under fair share, the earlier jobs that did not fit. They would take the capacity that is freed for a later job,
     /// so the plan does not preempt where one of them would fit.
-    rivals: Vec<(Party, Demand)>,
+    rivals: Vec<(ShareKey, Demand)>,
 }
 
 impl Preemption {
@@ -60,34 +60,36 @@ impl Preemption {
 
     /// Whether any attempt could be preempted for this job. A gang preempts nothing.
     pub(super) fn may_serve(&self, cx: Context<'_>, Request { demand, .. }: &Request<'_>) -> bool {
-        let is_cheaper = |(priority, _): &(i32, _)| *priority < demand.spec.priority;
+        let has_lower_priority = |(priority, _): &(i32, _)| *priority < demand.spec.priority;
         demand.machines == 1
             && self.is_possible(cx.state)
-            && cx.state.indexes().victims.get_min().is_some_and(is_cheaper)
+            && cx.state.indexes().victims.get_min().is_some_and(has_lower_priority)
     }
 
     /// Remembers a job that did not fit, if fair share applies and the job could use preempted capacity.
-    pub(super) fn add_rival(&mut self, cx: Context<'_>, Request { job, demand, rank, .. }: &Request<'_>) {
-        let Some(party) = rank.party.filter(|_| self.is_possible(cx.state) && self.rivals.len() < MAX_RIVALS) else {
+    pub(super) fn add_rival(&mut self, cx: Context<'_>, Request { job, demand, precedence, .. }: &Request<'_>) {
+        let Some(share_key) =
+            precedence.share_key.filter(|_| self.is_possible(cx.state) && self.rivals.len() < MAX_RIVALS)
+        else {
             return;
         };
         if demand.machines == 1 || has_workers(cx, demand) {
-            self.rivals.extend(cx.memory.demand(cx.state, job).map(|demand| (party, demand)));
+            self.rivals.extend(cx.memory.demand(cx.state, job).map(|demand| (share_key, demand)));
         }
     }
 
     /// Returns the commands that preempt attempts for a job, and a reservation of the freed capacity. Returns `None` if
     /// preemption would not let the job start.
-    pub(super) fn make_room(
+    pub(super) fn preempt_for(
         &mut self,
         cx: Context<'_>,
         request: &Request<'_>,
         fleet: &mut Fleet<'_>,
-        reserved: &Reserved,
+        reserved: &Reservations,
         order: &QueueOrder<'_>,
     ) -> Option<(Vec<Command>, Reservation)> {
         let Context { state, memory, now } = cx;
-        let Request { job, demand, rank, .. } = request;
+        let Request { job, demand, precedence, .. } = request;
 
         // Jobs are preempted only if no pool can provision a worker.
         if !self.may_serve(cx, request) || pools::may_serve(state, demand, now.stamp) {
@@ -98,26 +100,27 @@ impl Preemption {
         fleet.probes += victims.len();
 
         // Spare a victim whose job would get the capacity right back by fair share.
-        let shares = order.shares().zip(rank.party);
-        let is_spared = |party, holds: &_| shares.is_some_and(|(shares, own)| shares.goes_first((party, holds), own));
+        let shares = order.shares().zip(precedence.share_key);
+        let is_spared =
+            |share_key, holds: &_| shares.is_some_and(|(shares, own)| shares.goes_first((share_key, holds), own));
 
         // Exclude the workers that the job cannot use, and those whose freed capacity a rival would take.
         let capacity_on = |worker: &Worker| {
             let free = fleet.free_on(worker);
             let freed = free.or_more(&demand.needed_on(worker));
-            let is_contested = self.rivals.iter().any(|(party, rival)| {
-                Some(*party) != rank.party
+            let is_contested = self.rivals.iter().any(|(share_key, rival)| {
+                Some(*share_key) != precedence.share_key
                     && rival.accepts(state, worker, now.stamp)
                     && freed.holds(&rival.needed_on(worker))
             });
             let may_take = memory.may_take_jobs(state, worker) && demand.accepts(state, worker, now.stamp);
-            (may_take && !is_contested).then(|| (free, reserved.on_worker(worker, *rank)))
+            (may_take && !is_contested).then(|| (free, reserved.on_worker(worker, *precedence)))
         };
 
         let (worker, attempts, releasing) = victims.take(state, job, demand, capacity_on, is_spared)?;
         self.served += 1;
         let commands = attempts.into_iter().map(|attempt| Command::Preempt { attempt, for_job: job.id }).collect();
-        Some((commands, Reservation::paid(state, job, &[worker], &releasing)?))
+        Some((commands, Reservation::guaranteed(state, job, &[worker], &releasing)?))
     }
 }
 
@@ -130,7 +133,7 @@ struct Victim {
     assigned_at: Millis,
     attempt: AttemptRef,
     holds: Capacity,
-    party: Party,
+    share_key: ShareKey,
     /// Whether this plan already preempts the attempt.
     taken: bool,
 }
@@ -156,7 +159,7 @@ impl Victims {
                     assigned_at: attempt.assigned_at,
                     attempt: attempt.id,
                     holds: state.needed_on(job, &spec, worker),
-                    party: state.queue_and_user(row),
+                    share_key: state.queue_and_user(row),
                     taken: false,
                 };
                 victims.by_worker.entry(worker).or_default().push(victim);
@@ -185,68 +188,68 @@ impl Victims {
         job: &Job,
         demand: &Demand,
         capacity_on: impl Fn(&Worker) -> Option<(Capacity, Capacity)>,
-        is_spared: impl Fn(Party, &Capacity) -> bool,
+        is_spared: impl Fn(ShareKey, &Capacity) -> bool,
     ) -> Option<(WorkerId, Vec<AttemptRef>, Capacity)> {
         // A job that must start immediately, or has missed its start deadline, would fail before the victims have
         // stopped.
-        let is_impatient = state.terms(job.id).is_some_and(|terms| terms.start_within() == Some(0));
-        if (is_impatient && job.attempt == 0 && job.started_at.is_none()) || state.had_to_start(job) {
+        let must_start_now = state.terms(job.id).is_some_and(|terms| terms.start_within() == Some(0));
+        if (must_start_now && job.attempt == 0 && job.started_at.is_none()) || state.had_to_start(job) {
             return None;
         }
 
         // Select victims on each worker, then take the worker with the lowest victim priority and the fewest victims.
         let spec = &demand.spec;
         let workers = self.by_worker.iter().filter_map(|(id, victims)| Some((state.worker(*id)?, victims)));
-        let able = workers.filter(|(worker, _)| job.avoid != Some(worker.id));
-        let choices = able.filter_map(|(worker, victims)| {
+        let eligible = workers.filter(|(worker, _)| job.avoid != Some(worker.id));
+        let choices = eligible.filter_map(|(worker, victims)| {
             let (free, reserved) = capacity_on(worker)?;
-            let may_end = |victim: &Victim| {
-                victim.priority < spec.priority && !victim.taken && !is_spared(victim.party, &victim.holds)
+            let may_preempt = |victim: &Victim| {
+                victim.priority < spec.priority && !victim.taken && !is_spared(victim.share_key, &victim.holds)
             };
             let needed = demand.needed_on(worker);
-            let chosen = enough(victims, may_end, free, |free| free.minus(&reserved).holds(&needed))?;
-            let dearest = chosen.iter().map(|at| victims[*at].priority).max()?;
-            let ended: u32 = chosen.iter().map(|at| victims[*at].machines).sum();
-            Some(((dearest, ended, worker.id), chosen))
+            let chosen = select_victims(victims, may_preempt, free, |free| free.minus(&reserved).holds(&needed))?;
+            let highest_priority = chosen.iter().map(|index| victims[*index].priority).max()?;
+            let ended: u32 = chosen.iter().map(|index| victims[*index].machines).sum();
+            Some(((highest_priority, ended, worker.id), chosen))
         });
         let ((.., worker), chosen) = choices.min_by_key(|(loss, _)| *loss)?;
 
         let victims = self.by_worker.get_mut(&worker)?;
         let mut attempts = Vec::with_capacity(chosen.len());
         let mut holds = Capacity::default();
-        for at in chosen {
-            victims[at].taken = true;
-            attempts.push(victims[at].attempt);
-            holds = holds.plus(&victims[at].holds);
+        for index in chosen {
+            victims[index].taken = true;
+            attempts.push(victims[index].attempt);
+            holds = holds.plus(&victims[index].holds);
         }
         Some((worker, attempts, holds))
     }
 }
 
 /// Chooses victims in order until enough capacity is free, then drops those that turn out to be unnecessary.
-fn enough(
+fn select_victims(
     victims: &[Victim],
-    may_end: impl Fn(&Victim) -> bool,
+    may_preempt: impl Fn(&Victim) -> bool,
     mut free: Capacity,
     is_enough: impl Fn(Capacity) -> bool,
 ) -> Option<Vec<usize>> {
     let mut chosen = Vec::new();
-    for (at, victim) in victims.iter().enumerate().filter(|(_, victim)| may_end(victim)) {
+    for (index, victim) in victims.iter().enumerate().filter(|(_, victim)| may_preempt(victim)) {
         if is_enough(free) {
             break;
         }
         free = free.plus(&victim.holds);
-        chosen.push(at);
+        chosen.push(index);
     }
     if !is_enough(free) || chosen.is_empty() {
         return None;
     }
 
-    for at in chosen.clone().into_iter().rev() {
-        let without = free.minus(&victims[at].holds);
+    for index in chosen.clone().into_iter().rev() {
+        let without = free.minus(&victims[index].holds);
         if is_enough(without) {
             free = without;
-            chosen.retain(|other| *other != at);
+            chosen.retain(|other| *other != index);
         }
     }
     Some(chosen)

@@ -23,20 +23,20 @@ pub(crate) struct Ranking {
     /// The score of each candidate that is in `best` or `awaited`.
     scores: Vec<Option<i64>>,
     /// How many of the plan's assignments this ranking has taken into account.
-    followed: usize,
+    seen_assignments: usize,
 }
 
 impl Ranking {
     /// Ranks all candidates for the jobs of this class. `assigned` is the number of assignments that the plan has
     /// already made.
     pub(crate) fn new(candidates: &[Candidate<'_>], weights: &Weights, demand: &Demand, assigned: usize) -> Self {
-        let mut ranking = Self { scores: vec![None; candidates.len()], followed: assigned, ..Self::default() };
-        for (at, candidate) in candidates.iter().enumerate() {
-            if candidate.has_room(demand) && candidate.suits(demand) {
-                if candidate.fresh(&demand.spec).is_none() {
-                    ranking.stale.push(at);
+        let mut ranking = Self { scores: vec![None; candidates.len()], seen_assignments: assigned, ..Self::default() };
+        for (index, candidate) in candidates.iter().enumerate() {
+            if candidate.has_capacity(demand) && candidate.suits(demand) {
+                if candidate.fresh_heartbeat(&demand.spec).is_none() {
+                    ranking.stale.push(index);
                 }
-                ranking.insert(at, candidate, weights, demand);
+                ranking.insert(index, candidate, weights, demand);
             }
         }
         ranking
@@ -44,45 +44,45 @@ impl Ranking {
 
     /// Rescores the candidates that have received jobs since the last call. `assigned` lists the candidate of each
     /// assignment of the plan, in order.
-    pub(crate) fn follow(
+    pub(crate) fn catch_up(
         &mut self,
         assigned: &[usize],
         candidates: &[Candidate<'_>],
         weights: &Weights,
         demand: &Demand,
     ) {
-        for &at in &assigned[self.followed..] {
-            if let Some(score) = self.scores[at].take() {
-                self.best.remove(&(Reverse(score), at));
-                self.awaited.remove(&(Reverse(score), at));
-                if candidates[at].has_room(demand) && candidates[at].tenancy.bar(&demand.tenant).is_none() {
-                    self.insert(at, &candidates[at], weights, demand);
+        for &index in &assigned[self.seen_assignments..] {
+            if let Some(score) = self.scores[index].take() {
+                self.best.remove(&(Reverse(score), index));
+                self.awaited.remove(&(Reverse(score), index));
+                if candidates[index].has_capacity(demand) && candidates[index].tenancy.bar(&demand.tenant).is_none() {
+                    self.insert(index, &candidates[index], weights, demand);
                 }
             }
         }
-        self.followed = assigned.len();
+        self.seen_assignments = assigned.len();
     }
 
-    fn insert(&mut self, at: usize, candidate: &Candidate<'_>, weights: &Weights, demand: &Demand) {
-        let ranked = match candidate.fresh(&demand.spec) {
+    fn insert(&mut self, index: usize, candidate: &Candidate<'_>, weights: &Weights, demand: &Demand) {
+        let ranked = match candidate.fresh_heartbeat(&demand.spec) {
             Some(_) => &mut self.best,
             None if candidate.awaited_until.is_some() => &mut self.awaited,
             None => return,
         };
         let score = candidate.score(weights, demand).total();
-        self.scores[at] = Some(score);
-        ranked.insert((Reverse(score), at));
+        self.scores[index] = Some(score);
+        ranked.insert((Reverse(score), index));
     }
 
     /// Candidates with a recent heartbeat, best first; among equal scores, the first in the plan's list.
     pub(crate) fn best(&self) -> impl Iterator<Item = usize> + '_ {
-        self.best.iter().map(|&(_, at)| at)
+        self.best.iter().map(|&(_, index)| index)
     }
 
     /// The awaited candidates that score better than the candidate `than`, best first.
     pub(crate) fn better(&self, than: usize) -> impl Iterator<Item = usize> + '_ {
         let score = self.scores[than];
-        self.awaited.iter().take_while(move |(Reverse(awaited), _)| Some(*awaited) > score).map(|&(_, at)| at)
+        self.awaited.iter().take_while(move |(Reverse(awaited), _)| Some(*awaited) > score).map(|&(_, index)| index)
     }
 
     /// The record of why this candidate was chosen, to be stored with the attempt.

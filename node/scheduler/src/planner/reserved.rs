@@ -41,38 +41,43 @@ use super::{
     Context,
     backfill::{
         estimates::{Estimates, RunTime},
-        forecast::{Forecast, able_workers},
+        forecast::{Forecast, eligible_workers},
         timeline::Ends,
     },
     decisions::Decisions,
     pipelines::claims,
 };
-use crate::{memory::LeaderMemory, order::shares::Party};
+use crate::{memory::LeaderMemory, order::shares::ShareKey};
 
 /// Maximum number of reservations on one limit, not counting those from preemption. It bounds the cost of a decision.
 const MAX_PER_LIMIT: usize = 32;
 
 /// The properties of a job that decide which reservations bind it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Rank {
+pub(crate) struct Precedence {
     /// `None` for a spec that is not submitted.
     pub(crate) job: Option<JobId>,
     pub(crate) order: Order,
     /// `None` unless fair share is enabled.
-    pub(crate) party: Option<Party>,
+    pub(crate) share_key: Option<ShareKey>,
     pub(crate) run_time: RunTime,
 }
 
-impl Rank {
+impl Precedence {
     /// A job's precedence with an unknown run time, so the job backfills only on capacity that it could keep forever.
     pub(crate) fn of(state: &State, job: &Job, order: Order) -> Self {
-        let party = state.indexes().groups.has_weights().then(|| state.queue_and_user(job));
-        Self { job: Some(job.id), order, party, run_time: RunTime::default() }
+        let share_key = state.indexes().groups.has_weights().then(|| state.queue_and_user(job));
+        Self { job: Some(job.id), order, share_key, run_time: RunTime::default() }
     }
 
     /// The precedence of a job that is submitted now, behind all jobs of its priority.
-    pub(crate) fn last_of(priority: i32) -> Self {
-        Self { job: None, order: (Reverse(priority), u64::MAX, u32::MAX), party: None, run_time: RunTime::default() }
+    pub(crate) fn last_with_priority(priority: i32) -> Self {
+        Self {
+            job: None,
+            order: (Reverse(priority), u64::MAX, u32::MAX),
+            share_key: None,
+            run_time: RunTime::default(),
+        }
     }
 }
 
@@ -91,60 +96,60 @@ pub(crate) enum Overtaking {
 pub(crate) struct Reservation {
     pub(crate) job: JobId,
     pub(crate) class: Class,
-    pub(crate) rank: Rank,
+    pub(crate) precedence: Precedence,
     /// What the job needs on each worker.
     pub(crate) footprint: Footprint,
     /// The reserved workers, each with the free capacity that is withheld from jobs that would run past the expected
     /// start. Empty while the job waits for a limit or a pool. Only a gang has several.
     pub(crate) workers: BTreeMap<WorkerId, Capacity>,
     /// All workers from which `workers` were chosen, sorted by id.
-    pub(crate) able: Arc<[WorkerId]>,
+    pub(crate) eligible: Arc<[WorkerId]>,
     /// The reserved limits, each with the amount that is withheld from later jobs.
     pub(crate) limits: Vec<(Bound, u64)>,
     pub(crate) expected_start: Option<Millis>,
     pub(crate) overtaking: Overtaking,
-    pub(crate) is_paid: bool,
+    pub(crate) is_guaranteed: bool,
     /// Whether the reservation also binds jobs that go first by fair share.
     pub(crate) outranks_shares: bool,
     /// The capped arrays that the reservation binds although they are ahead in the queue.
-    pub(crate) passes: BTreeSet<JobId>,
+    pub(crate) bound_arrays: BTreeSet<JobId>,
 }
 
 impl Reservation {
     /// Creates a reservation without workers or limits.
-    pub(crate) fn new(job: JobId, class: Class, rank: Rank, footprint: Footprint) -> Self {
+    pub(crate) fn new(job: JobId, class: Class, precedence: Precedence, footprint: Footprint) -> Self {
         Self {
             job,
             class,
-            rank,
+            precedence,
             footprint,
             workers: BTreeMap::new(),
-            able: Arc::default(),
+            eligible: Arc::default(),
             limits: Vec::new(),
             expected_start: None,
             overtaking: Overtaking::Never,
-            is_paid: false,
+            is_guaranteed: false,
             outranks_shares: false,
-            passes: BTreeSet::new(),
+            bound_arrays: BTreeSet::new(),
         }
     }
 
     /// Creates a guaranteed reservation. `releasing` is the capacity that preempted attempts still hold. The job will
     /// get that capacity, so only the rest is withheld from what is free now.
-    pub(crate) fn paid(state: &State, job: &Job, workers: &[WorkerId], releasing: &Capacity) -> Option<Self> {
+    pub(crate) fn guaranteed(state: &State, job: &Job, workers: &[WorkerId], releasing: &Capacity) -> Option<Self> {
         let spec = state.spec(job.id)?;
         let footprint = Footprint::of(&spec, state.terms(job.id));
-        let rank = Rank::of(state, job, state.order(job, &spec));
+        let precedence = Precedence::of(state, job, state.order(job, &spec));
         let withheld = |worker| state.needed_on(job.id, &spec, worker).minus(releasing);
         let workers: BTreeMap<_, _> = workers.iter().map(|worker| (*worker, withheld(*worker))).collect();
 
         Some(Self {
-            able: workers.keys().copied().collect(),
+            eligible: workers.keys().copied().collect(),
             workers,
             limits: state.limits_on(job).map(|bound| (bound, bound.needed)).collect(),
-            is_paid: true,
+            is_guaranteed: true,
             outranks_shares: true,
-            ..Self::new(job.id, class_of(&spec, job.owner, state.terms(job.id)), rank, footprint)
+            ..Self::new(job.id, class_of(&spec, job.owner, state.terms(job.id)), precedence, footprint)
         })
     }
 
@@ -160,7 +165,7 @@ impl Reservation {
         let ended = state.round(gang).filter(|attempt| !attempt.is_live() && Cause::of(attempt) > Cause::Lost);
         let workers: Vec<_> = ended.map(|attempt| attempt.worker).collect();
 
-        let on_workers = Self::paid(state, state.job(gang)?, &workers, &Capacity::default())?;
+        let on_workers = Self::guaranteed(state, state.job(gang)?, &workers, &Capacity::default())?;
         (!workers.is_empty()).then_some(Self { limits: Vec::new(), ..on_workers })
     }
 
@@ -169,12 +174,14 @@ impl Reservation {
     }
 
     /// Whether this reservation comes before a job. Queue positions are compared only within one queue and user.
-    fn goes_before(&self, rank: Rank) -> bool {
-        self.rank.party != rank.party || self.rank.order < rank.order || self.has_passed(rank)
+    fn goes_before(&self, precedence: Precedence) -> bool {
+        self.precedence.share_key != precedence.share_key
+            || self.precedence.order < precedence.order
+            || self.binds_array(precedence)
     }
 
-    fn has_passed(&self, rank: Rank) -> bool {
-        rank.job.is_some_and(|job| self.passes.contains(&job))
+    fn binds_array(&self, precedence: Precedence) -> bool {
+        precedence.job.is_some_and(|job| self.bound_arrays.contains(&job))
     }
 
     pub(crate) fn resources(&self) -> impl Iterator<Item = Resource> {
@@ -198,7 +205,7 @@ impl Reservation {
     }
 
     /// Whether a job that starts now ends before the expected start.
-    fn is_left_in_time(&self, run_time: RunTime, now: Millis) -> bool {
+    fn finishes_in_time(&self, run_time: RunTime, now: Millis) -> bool {
         let runs_ms = if self.overtaking == Overtaking::ByEstimate { run_time.estimate_ms } else { run_time.limit_ms };
         runs_ms.zip(self.time_left_ms(now)).is_some_and(|(runs_ms, left_ms)| runs_ms <= left_ms)
     }
@@ -209,14 +216,14 @@ impl Reservation {
         let is_due = |job: &Job| {
             job.not_before.is_some_and(|at| at <= now.stamp && state.indexes().backoff.contains(&(at, position(job))))
         };
-        let is_queued = state.indexes().queue.contains(self.class, self.rank.order);
+        let is_queued = state.indexes().queue.contains(self.class, self.precedence.order);
         let job = state.job(self.job).filter(|job| is_queued || is_due(job))?;
         if !self.workers.is_empty() && state.full_limit(job).is_some() {
             return None;
         }
 
-        let mut renewed = Self { rank: Rank::of(state, job, self.rank.order), ..self.clone() };
-        if self.is_paid {
+        let mut renewed = Self { precedence: Precedence::of(state, job, self.precedence.order), ..self.clone() };
+        if self.is_guaranteed {
             // The preempted attempts may have ended, so withhold everything that the job needs.
             for (worker, withheld) in &mut renewed.workers {
                 *withheld = self.needed_on(state, *worker);
@@ -225,8 +232,8 @@ impl Reservation {
 
         // A plan visits only the first job of a blocked class. A later job could not use its reservation, which would
         // only block other jobs.
-        let is_reached = !is_queued || state.indexes().queue.head(self.class) == Some(self.rank.order);
-        (is_reached || self.is_paid).then_some(renewed)
+        let is_reached = !is_queued || state.indexes().queue.head(self.class) == Some(self.precedence.order);
+        (is_reached || self.is_guaranteed).then_some(renewed)
     }
 }
 
@@ -239,7 +246,7 @@ pub(crate) enum Resource {
 
 /// All reservations, numbered in the order of their creation.
 #[derive(Debug, Default)]
-pub(crate) struct Reserved {
+pub(crate) struct Reservations {
     all: BTreeMap<usize, Reservation>,
     by_job: BTreeMap<JobId, usize>,
     by_resource: BTreeSet<(Resource, usize)>,
@@ -249,7 +256,7 @@ pub(crate) struct Reserved {
     now: Millis,
 }
 
-impl Reserved {
+impl Reservations {
     /// The current reservations. Only the leader has `memory`; a follower gets those that follow from the state.
     pub(crate) fn new(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Self {
         Self::renew(state, memory, now, memory.into_iter().flat_map(|memory| memory.reservations.iter()))
@@ -258,9 +265,10 @@ impl Reserved {
     /// The reservations at the start of a plan: those that are carried over, and those of the classes that the plan
     /// passes over. A job whose secret source is down loses its reservation.
     pub(crate) fn for_plan(Context { state, memory, now }: Context<'_>) -> Self {
-        let is_kept = |one: &&Reservation| {
-            let is_carried_over = one.outranks_shares || !one.passes.is_empty();
-            (is_carried_over || memory.blocked.is_passed_over(one.class)) && !memory.awaits_source(state, one.job)
+        let is_kept = |reservation: &&Reservation| {
+            let is_carried_over = reservation.outranks_shares || !reservation.bound_arrays.is_empty();
+            (is_carried_over || memory.blocked.is_passed_over(reservation.class))
+                && !memory.awaits_source(state, reservation.job)
         };
         Self::renew(state, Some(memory), now, memory.reservations.iter().filter(is_kept))
     }
@@ -274,15 +282,16 @@ impl Reserved {
     ) -> Self {
         let estimates = memory.map(|memory| memory.estimates.clone()).unwrap_or_default();
         let mut reserved = Self { claims: claims(state), estimates, now: now.stamp, ..Self::default() };
-        for one in earlier.filter_map(|one| one.renewed(state, now)) {
-            reserved.put(one);
+        for reservation in earlier.filter_map(|reservation| reservation.renewed(state, now)) {
+            reserved.put(reservation);
         }
 
         reserved.add_preemptions(state);
         for &gang in &state.indexes().paused_gangs {
-            let one = Reservation::stopping(state, gang).or_else(|| reserved.in_backoff(state, memory?, now, gang));
-            if let Some(one) = one {
-                reserved.put(one);
+            let reservation =
+                Reservation::stopping(state, gang).or_else(|| reserved.in_backoff(state, memory?, now, gang));
+            if let Some(reservation) = reservation {
+                reserved.put(reservation);
             }
         }
         reserved
@@ -303,7 +312,7 @@ impl Reserved {
             |job: &&Job| job.state == JobState::Pending && state.hold(job).is_none() && state.full_limit(job).is_none();
         for ((job, worker), releasing) in releasing {
             let job = state.job(job).filter(may_start);
-            if let Some(reservation) = job.and_then(|job| Reservation::paid(state, job, &[worker], &releasing)) {
+            if let Some(reservation) = job.and_then(|job| Reservation::guaranteed(state, job, &[worker], &releasing)) {
                 self.put(reservation);
             }
         }
@@ -334,18 +343,18 @@ impl Reserved {
         }
 
         let demand = memory.demand(state, job)?;
-        let rank = Rank::of(state, job, state.order(job, &demand.spec));
+        let precedence = Precedence::of(state, job, state.order(job, &demand.spec));
         let cx = Context { state, memory, now };
         let earliest = |workers| {
             Forecast::new(cx, &demand, workers, None, &Decisions::default()).earliest(Ends::Expected, Ends::Expected)
         };
 
         // Take the workers that become free first, preferring those that no job ahead has reserved.
-        let is_untaken = |worker: WorkerId| self.ahead(Resource::Worker(worker), rank).next().is_none();
-        let untaken = able_workers(cx, &demand).filter(|worker| is_untaken(worker.id)).collect();
-        let (_, workers) = earliest(untaken).or_else(|| earliest(able_workers(cx, &demand).collect()))?;
-        let paid = Reservation::paid(state, job, &workers, &Capacity::default())?;
-        Some(Reservation { outranks_shares: rank.party.is_some(), ..paid })
+        let is_unreserved = |worker: WorkerId| self.ahead(Resource::Worker(worker), precedence).next().is_none();
+        let unreserved = eligible_workers(cx, &demand).filter(|worker| is_unreserved(worker.id)).collect();
+        let (_, workers) = earliest(unreserved).or_else(|| earliest(eligible_workers(cx, &demand).collect()))?;
+        let guaranteed = Reservation::guaranteed(state, job, &workers, &Capacity::default())?;
+        Some(Reservation { outranks_shares: precedence.share_key.is_some(), ..guaranteed })
     }
 
     /// Adds a reservation. If the job already has one, the new reservation replaces it under the same number.
@@ -364,11 +373,12 @@ impl Reserved {
         let numbers =
             reservation.resources().flat_map(|resource| self.by_resource.range((resource, 0)..=(resource, usize::MAX)));
         let numbers: BTreeSet<usize> = numbers.map(|(_, number)| *number).collect();
-        let Rank { party, order, .. } = reservation.rank;
+        let Precedence { share_key, order, .. } = reservation.precedence;
         let others = numbers.iter().filter_map(|number| self.all.get(number));
-        let later = others.filter(|other| other.rank.party == party && other.rank.order > order);
-        let must_yield =
-            |other: &&Reservation| reservation.is_paid || !(other.is_paid || other.has_passed(reservation.rank));
+        let later = others.filter(|other| other.precedence.share_key == share_key && other.precedence.order > order);
+        let must_yield = |other: &&Reservation| {
+            reservation.is_guaranteed || !(other.is_guaranteed || other.binds_array(reservation.precedence))
+        };
         let later: Vec<_> = later.filter(must_yield).cloned().collect();
 
         self.put(reservation);
@@ -396,86 +406,93 @@ impl Reserved {
     }
 
     /// A job's precedence. Its run time is estimated only if there are reservations, because that decodes the spec.
-    pub(crate) fn rank(&self, state: &State, job: &Job, order: Order) -> Rank {
+    pub(crate) fn precedence(&self, state: &State, job: &Job, order: Order) -> Precedence {
         let spec = (!self.is_empty()).then(|| state.spec(job.id)).flatten();
         let run_time = spec.map(|spec| self.estimates.of(state, job, &spec)).unwrap_or_default();
-        Rank { run_time, ..Rank::of(state, job, order) }
+        Precedence { run_time, ..Precedence::of(state, job, order) }
     }
 
     /// The capacity of a worker that a preempting job must leave to the jobs ahead. An ordinary reservation counts with
     /// its whole footprint, because its forecast may rely on the very attempts that are preempted.
-    pub(crate) fn on_worker(&self, worker: &Worker, rank: Rank) -> Capacity {
-        self.ahead(Resource::Worker(worker.id), rank).fold(Capacity::default(), |sum, one| {
-            match one.workers.get(&worker.id) {
-                Some(withheld) if one.is_paid => sum.plus(withheld),
-                _ => sum.plus(&one.footprint.on(&worker.capacity)),
+    pub(crate) fn on_worker(&self, worker: &Worker, precedence: Precedence) -> Capacity {
+        self.ahead(Resource::Worker(worker.id), precedence).fold(Capacity::default(), |sum, reservation| {
+            match reservation.workers.get(&worker.id) {
+                Some(withheld) if reservation.is_guaranteed => sum.plus(withheld),
+                _ => sum.plus(&reservation.footprint.on(&worker.capacity)),
             }
         })
     }
 
     /// The part of a worker's free capacity that a job may use.
-    pub(crate) fn left(&self, worker: WorkerId, free: Capacity, rank: Rank) -> Capacity {
-        let withheld = self.binding(Resource::Worker(worker), rank).filter_map(|one| one.workers.get(&worker));
+    pub(crate) fn left(&self, worker: WorkerId, free: Capacity, precedence: Precedence) -> Capacity {
+        let withheld = self
+            .binding(Resource::Worker(worker), precedence)
+            .filter_map(|reservation| reservation.workers.get(&worker));
         withheld.fold(free, |free, withheld| free.minus(withheld))
     }
 
     /// The jobs whose reservations on a worker bind this job.
-    pub(crate) fn for_jobs(&self, worker: WorkerId, rank: Rank) -> impl Iterator<Item = JobId> {
-        self.binding(Resource::Worker(worker), rank).map(|one| one.job)
+    pub(crate) fn for_jobs(&self, worker: WorkerId, precedence: Precedence) -> impl Iterator<Item = JobId> {
+        self.binding(Resource::Worker(worker), precedence).map(|reservation| reservation.job)
     }
 
     /// The part of a limit's `free` amount that a job may use. If a reservation binds the job, the largest amount that
     /// the job might use must fit, not only the amount that it needs.
-    pub(crate) fn left_of(&self, Bound { key, needed, takes, .. }: Bound, free: u64, rank: Rank) -> u64 {
-        let free = free.saturating_sub(self.is_claimed(key, rank).into());
-        let withheld =
-            self.binding(Resource::Limit(key), rank).map(|one| one.withheld_of(key)).reduce(u64::saturating_add);
+    pub(crate) fn left_of(&self, Bound { key, needed, takes, .. }: Bound, free: u64, precedence: Precedence) -> u64 {
+        let free = free.saturating_sub(self.is_claimed(key, precedence).into());
+        let withheld = self
+            .binding(Resource::Limit(key), precedence)
+            .map(|reservation| reservation.withheld_of(key))
+            .reduce(u64::saturating_add);
         withheld.map_or(free, |withheld| free.saturating_sub(withheld).saturating_sub(takes - needed))
     }
 
     /// For each reservation ahead of a job, how long the job may run to overtake it.
-    pub(crate) fn times_left_ms(&self, rank: Rank) -> impl Iterator<Item = u64> {
-        self.all_ahead(rank).filter_map(|one| one.time_left_ms(self.now))
+    pub(crate) fn times_left_ms(&self, precedence: Precedence) -> impl Iterator<Item = u64> {
+        self.all_ahead(precedence).filter_map(|reservation| reservation.time_left_ms(self.now))
     }
 
     /// Whether a pipeline ahead of the job claims a slot of this limit.
-    pub(crate) fn is_claimed(&self, (group, measure): LimitKey, rank: Rank) -> bool {
-        measure == Measure::Jobs && self.claims.get(&group).is_some_and(|order| *order < rank.order)
+    pub(crate) fn is_claimed(&self, (group, measure): LimitKey, precedence: Precedence) -> bool {
+        measure == Measure::Jobs && self.claims.get(&group).is_some_and(|order| *order < precedence.order)
     }
 
     /// How much of a limit is reserved for jobs before this queue position.
     pub(crate) fn before(&self, limit: LimitKey, order: Order) -> u64 {
         let numbers = self.by_resource.range((Resource::Limit(limit), 0)..=(Resource::Limit(limit), usize::MAX));
         let all = numbers.filter_map(|(_, number)| self.all.get(number));
-        all.filter(|one| one.rank.order < order).map(|one| one.needed_of(limit)).sum()
+        all.filter(|reservation| reservation.precedence.order < order)
+            .map(|reservation| reservation.needed_of(limit))
+            .sum()
     }
 
     /// The first limit that blocks a job, because too much of it is used or reserved.
     pub(crate) fn full_limit(&self, state: &State, job: &Job, order: Order) -> Option<FullLimit> {
-        self.full_limit_at(state, job, self.rank(state, job, order))
+        self.blocking_limit_at(state, job, self.precedence(state, job, order))
     }
 
-    pub(crate) fn full_limit_at(&self, state: &State, job: &Job, rank: Rank) -> Option<FullLimit> {
-        state.full_limit(job).or_else(|| state.first_limit(job, |bound, free| self.left_of(bound, free, rank)))
+    pub(crate) fn blocking_limit_at(&self, state: &State, job: &Job, precedence: Precedence) -> Option<FullLimit> {
+        state.full_limit(job).or_else(|| state.first_limit(job, |bound, free| self.left_of(bound, free, precedence)))
     }
 
     /// Whether the job may reserve a limit: together with the reservations ahead, it must not exceed the maximum.
-    pub(crate) fn can_reserve(&self, bound: Bound, rank: Rank) -> bool {
+    pub(crate) fn can_reserve(&self, bound: Bound, precedence: Precedence) -> bool {
         let Bound { key, needed, .. } = bound;
-        let ahead = || self.ahead(Resource::Limit(key), rank);
+        let ahead = || self.ahead(Resource::Limit(key), precedence);
         ahead().count() < MAX_PER_LIMIT
-            && ahead().fold(needed, |sum, one| sum.saturating_add(one.needed_of(key))) <= bound.most
+            && ahead().fold(needed, |sum, reservation| sum.saturating_add(reservation.needed_of(key))) <= bound.most
     }
 
     /// Whether a job ahead has a reservation on this limit.
-    pub(crate) fn has_any(&self, limit: LimitKey, rank: Rank) -> bool {
-        self.ahead(Resource::Limit(limit), rank).next().is_some()
+    pub(crate) fn is_reserved_ahead(&self, limit: LimitKey, precedence: Precedence) -> bool {
+        self.ahead(Resource::Limit(limit), precedence).next().is_some()
     }
 
     /// Whether a job ahead has reserved this resource quota while it still waits for limits, not for workers.
-    pub(crate) fn is_awaited(&self, limit: LimitKey, rank: Rank) -> bool {
-        let collects = |one: &Reservation| one.workers.is_empty() && one.expected_start.is_some();
-        limit.1 != Measure::Jobs && self.ahead(Resource::Limit(limit), rank).any(collects)
+    pub(crate) fn is_awaited(&self, limit: LimitKey, precedence: Precedence) -> bool {
+        let collects =
+            |reservation: &Reservation| reservation.workers.is_empty() && reservation.expected_start.is_some();
+        limit.1 != Measure::Jobs && self.ahead(Resource::Limit(limit), precedence).any(collects)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -488,25 +505,31 @@ impl Reserved {
     }
 
     /// The number of the job's own reservation, or `usize::MAX` if it has none. Only lower numbers can bind the job.
-    fn own_number(&self, rank: Rank) -> usize {
-        rank.job.and_then(|job| self.by_job.get(&job)).copied().unwrap_or(usize::MAX)
+    fn own_number(&self, precedence: Precedence) -> usize {
+        precedence.job.and_then(|job| self.by_job.get(&job)).copied().unwrap_or(usize::MAX)
     }
 
     /// The reservations of jobs that go before this one.
-    pub(crate) fn all_ahead(&self, rank: Rank) -> impl Iterator<Item = &Reservation> {
-        self.all.range(..self.own_number(rank)).map(|(_, one)| one).filter(move |one| one.goes_before(rank))
+    pub(crate) fn all_ahead(&self, precedence: Precedence) -> impl Iterator<Item = &Reservation> {
+        self.all
+            .range(..self.own_number(precedence))
+            .map(|(_, reservation)| reservation)
+            .filter(move |reservation| reservation.goes_before(precedence))
     }
 
     /// The reservations on `resource` of jobs that go before this one.
-    fn ahead(&self, resource: Resource, rank: Rank) -> impl Iterator<Item = &Reservation> {
-        let earlier = self.by_resource.range((resource, 0)..(resource, self.own_number(rank)));
-        earlier.filter_map(|(_, number)| self.all.get(number)).filter(move |one| one.goes_before(rank))
+    fn ahead(&self, resource: Resource, precedence: Precedence) -> impl Iterator<Item = &Reservation> {
+        let earlier = self.by_resource.range((resource, 0)..(resource, self.own_number(precedence)));
+        earlier
+            .filter_map(|(_, number)| self.all.get(number))
+            .filter(move |reservation| reservation.goes_before(precedence))
     }
 
     /// The reservations on `resource` that the job could delay by starting now.
-    fn binding(&self, resource: Resource, rank: Rank) -> impl Iterator<Item = &Reservation> {
+    fn binding(&self, resource: Resource, precedence: Precedence) -> impl Iterator<Item = &Reservation> {
         // There is no backfill in a limit on the number of jobs.
         let keeps_order = matches!(resource, Resource::Limit((_, Measure::Jobs)));
-        self.ahead(resource, rank).filter(move |one| keeps_order || !one.is_left_in_time(rank.run_time, self.now))
+        self.ahead(resource, precedence)
+            .filter(move |reservation| keeps_order || !reservation.finishes_in_time(precedence.run_time, self.now))
     }
 }

@@ -15,38 +15,38 @@ const MAX_SHORT_DURATION_MS: u64 = 200;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ShortJobs {
     /// The resources that each of the jobs requested.
-    pub(crate) each: Capacity,
+    pub(crate) per_job: Capacity,
     window: u64,
-    ended: u32,
-    before: u32,
+    current_count: u32,
+    previous_count: u32,
 }
 
 impl ShortJobs {
     /// Counts a finished attempt. The streak is reset if the attempt was long, has no result or requested other
     /// resources.
     pub(crate) fn count(&mut self, attempt: &Attempt, end: &AttemptEnd, needed: Capacity, now: Mono) {
-        let began = attempt.started_at.unwrap_or(end.at);
-        if end.by != EndedBy::Result || end.at.0.saturating_sub(began.0) > MAX_SHORT_DURATION_MS {
+        let started_at = attempt.started_at.unwrap_or(end.at);
+        if end.by != EndedBy::Result || end.at.0.saturating_sub(started_at.0) > MAX_SHORT_DURATION_MS {
             *self = Self::default();
             return;
         }
 
         let window = now.0 / COUNTING_WINDOW_MS;
-        if needed != self.each || window > self.window + 1 {
-            *self = Self { each: needed, window, ended: 0, before: 0 };
+        if needed != self.per_job || window > self.window + 1 {
+            *self = Self { per_job: needed, window, current_count: 0, previous_count: 0 };
         } else if window > self.window {
             self.window = window;
-            self.before = self.ended;
-            self.ended = 0;
+            self.previous_count = self.current_count;
+            self.current_count = 0;
         }
-        self.ended = self.ended.saturating_add(1);
+        self.current_count = self.current_count.saturating_add(1);
     }
 
     /// The number of jobs finished in the current or the previous window, whichever is higher.
     pub(crate) fn recent(&self, now: Mono) -> u32 {
         match (now.0 / COUNTING_WINDOW_MS).checked_sub(self.window) {
-            Some(0) => self.ended.max(self.before),
-            Some(1) => self.ended,
+            Some(0) => self.current_count.max(self.previous_count),
+            Some(1) => self.current_count,
             _ => 0,
         }
     }

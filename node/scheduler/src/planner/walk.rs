@@ -2,8 +2,8 @@
 
 use hodei_state::{gang::PORTS, ids::WorkerId};
 
-use super::{Context, Next, Planner, Request, fleet::Placement, preemption::preempts_for, reserved::Rank};
-use crate::{demand::key_of, order::Item};
+use super::{Context, Planner, Request, WalkStep, fleet::Placement, preemption::preempts_for, reserved::Precedence};
+use crate::{demand::key_of, order::QueueItem};
 
 /// Why the walk visits a job.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -17,11 +17,11 @@ enum Turn {
 impl<'a> Planner<'a> {
     /// Walks the queue as long as any job could be placed. If `last` is given, the walk continues even without free
     /// capacity, and stops after the first job of that class.
-    pub(super) fn walk(&mut self, last: Option<Item>) {
-        while self.may_go_on() || (last.is_some() && self.may_decide()) {
+    pub(super) fn walk(&mut self, last: Option<QueueItem>) {
+        while self.can_continue() || (last.is_some() && self.can_decide()) {
             let Some(item) = self.order.next() else {
                 // The queue is exhausted. Placing the overtakers may put jobs back into it.
-                if self.overtakers.is_empty() || !self.may_go_on() {
+                if self.overtakers.is_empty() || !self.can_continue() {
                     self.skipped.has_more_classes = self.order.is_truncated();
                     return;
                 }
@@ -30,34 +30,34 @@ impl<'a> Planner<'a> {
             };
 
             match self.place(item, Turn::InOrder) {
-                Next::AfterOvertakers => {
+                WalkStep::AfterOvertakers => {
                     self.order.put(item);
                     self.backfill();
                 }
                 _ if last.is_some_and(|(_, class)| class == item.1) => return,
-                next => self.follow(item, next),
+                next => self.take_step(item, next),
             }
         }
     }
 
-    fn may_go_on(&self) -> bool {
-        (self.fleet.has_free_slot() || self.preemption.is_possible(self.cx.state)) && self.may_decide()
+    fn can_continue(&self) -> bool {
+        (self.fleet.has_free_slot() || self.preemption.is_possible(self.cx.state)) && self.can_decide()
     }
 
-    fn may_decide(&self) -> bool {
-        !self.decisions.is_full(self.cx) && !self.is_tired()
+    fn can_decide(&self) -> bool {
+        !self.decisions.is_full(self.cx) && !self.is_over_budget()
     }
 
     /// Whether the plan has used up its work budget, and should leave the rest of the queue to the next plan.
-    pub(super) fn is_tired(&self) -> bool {
-        self.fleet.has_probed_too_much() || self.skipped.is_too_much()
+    pub(super) fn is_over_budget(&self) -> bool {
+        self.fleet.is_over_budget() || self.skipped.is_over_budget()
     }
 
-    fn follow(&mut self, item: Item, next: Next) {
+    fn take_step(&mut self, item: QueueItem, next: WalkStep) {
         match next {
-            Next::Same | Next::AfterOvertakers => self.order.put(item),
-            Next::InClass => self.order.continue_class(item),
-            Next::OtherClass => {}
+            WalkStep::SameJob | WalkStep::AfterOvertakers => self.order.put(item),
+            WalkStep::NextInClass => self.order.continue_class(item),
+            WalkStep::SkipClass => {}
         }
     }
 
@@ -67,7 +67,7 @@ impl<'a> Planner<'a> {
         let has_weights = self.order.shares().is_some();
         let before = self.decisions.commands.len();
         while let Some(item) = self.overtakers.pop_shortest() {
-            if !self.may_go_on() {
+            if !self.can_continue() {
                 continue;
             }
             if has_weights && self.decisions.commands.len() > before {
@@ -76,26 +76,26 @@ impl<'a> Planner<'a> {
                 continue;
             }
             match self.place(item, Turn::Overtaking) {
-                Next::InClass if !has_weights => self.overtake_with_next(item),
-                next => self.follow(item, next),
+                WalkStep::NextInClass if !has_weights => self.overtake_with_next(item),
+                next => self.take_step(item, next),
             }
         }
     }
 
     /// Adds the next job of an overtaker's class to the overtakers if it has the same priority, and otherwise to the
     /// walk.
-    fn overtake_with_next(&mut self, item: Item) {
+    fn overtake_with_next(&mut self, item: QueueItem) {
         let Some(next @ (order, _)) = self.order.behind(item) else { return };
         let ((priority, ..), _) = item;
         let job = self.cx.state.queued_job(order).filter(|_| order.0 == priority);
         match job {
-            Some(job) => self.overtakers.push(next, self.waitlist.reserved.rank(self.cx.state, job, order)),
+            Some(job) => self.overtakers.push(next, self.waitlist.reserved.precedence(self.cx.state, job, order)),
             None => self.order.put(next),
         }
     }
 
     /// Tries to place a job, or tasks of an array.
-    fn place(&mut self, item: Item, turn: Turn) -> Next {
+    fn place(&mut self, item: QueueItem, turn: Turn) -> WalkStep {
         let request = match self.request(item, turn) {
             Ok(request) => request,
             Err(next) => return next,
@@ -103,21 +103,22 @@ impl<'a> Planner<'a> {
 
         // Reservations are expensive, so settle the claims of the jobs ahead only if this job could start or preempt.
         let mut placement = self.choose(&request);
-        let may_preempt = !placement.takes_room() && self.preemption.may_serve(self.cx, &request);
-        if self.waitlist.has_claims() && (placement.has_room() || may_preempt) {
+        let may_preempt = !placement.takes_capacity() && self.preemption.may_serve(self.cx, &request);
+        if self.waitlist.has_claims() && (placement.has_capacity() || may_preempt) {
             self.waitlist.settle(&self.decisions);
             placement = self.choose(&request);
         }
 
         if turn == Turn::InOrder {
             // A job that would overtake a reservation is deferred, so that the shortest such job can go first.
-            if placement.takes_room() && self.waitlist.is_overtaking(&request, || self.fleet.workers_of(&placement)) {
-                self.overtakers.push(item, request.rank);
-                return Next::OtherClass;
+            if placement.takes_capacity() && self.waitlist.is_overtaking(&request, || self.fleet.workers_of(&placement))
+            {
+                self.overtakers.push(item, request.precedence);
+                return WalkStep::SkipClass;
             }
             // The deferred jobs are ahead in the queue, so they must be placed before this job takes anything.
-            if (placement.takes_room() || may_preempt) && !self.overtakers.is_empty() {
-                return Next::AfterOvertakers;
+            if (placement.takes_capacity() || may_preempt) && !self.overtakers.is_empty() {
+                return WalkStep::AfterOvertakers;
             }
         }
 
@@ -126,24 +127,24 @@ impl<'a> Planner<'a> {
 
     /// Runs all checks that do not involve workers. Returns the job's request if it passes, and otherwise how the walk
     /// continues.
-    fn request(&mut self, item @ (order, class): Item, turn: Turn) -> Result<Request<'a>, Next> {
+    fn request(&mut self, item @ (order, class): QueueItem, turn: Turn) -> Result<Request<'a>, WalkStep> {
         let Context { state, memory, .. } = self.cx;
         if self.skipped.classes.contains(&class) || self.waitlist.blocked.is_passed_over(class) {
-            return Err(Next::OtherClass);
+            return Err(WalkStep::SkipClass);
         }
-        let job = state.queued_job(order).ok_or(Next::OtherClass)?;
+        let job = state.queued_job(order).ok_or(WalkStep::SkipClass)?;
         if memory.awaits_source(state, job.id) {
             return Err(self.skipped.class(class));
         }
 
-        let mut rank = Rank::of(state, job, order);
-        if turn == Turn::InOrder && !self.overtakers.admits(rank) {
-            return Err(Next::AfterOvertakers);
+        let mut precedence = Precedence::of(state, job, order);
+        if turn == Turn::InOrder && !self.overtakers.admits(precedence) {
+            return Err(WalkStep::AfterOvertakers);
         }
 
         // Run the cheap checks before decoding the spec: is a limit full, or has an equal demand already failed to fit?
         if self.decisions.limits.allowed_starts(state, job) == 0 {
-            self.waitlist.await_limits(job, item, rank, &self.decisions);
+            self.waitlist.await_limits(job, item, precedence, &self.decisions);
             return Err(self.skipped.class(class));
         }
 
@@ -152,53 +153,53 @@ impl<'a> Planner<'a> {
             return Err(self.skipped.class(class));
         }
 
-        let demand = memory.demand(state, job).ok_or(Next::OtherClass)?;
-        rank.run_time = memory.estimates.of(state, job, &demand.spec);
+        let demand = memory.demand(state, job).ok_or(WalkStep::SkipClass)?;
+        precedence.run_time = memory.estimates.of(state, job, &demand.spec);
 
         // Check the limits again, now also against the reservations of the jobs ahead.
         if self.waitlist.has_claims_on_limits(job, &self.decisions) {
             self.waitlist.settle(&self.decisions);
         }
-        if self.waitlist.places(job, rank, &self.decisions) == 0 {
-            self.waitlist.await_limits(job, item, rank, &self.decisions);
+        if self.waitlist.allowed_starts(job, precedence, &self.decisions) == 0 {
+            self.waitlist.await_limits(job, item, precedence, &self.decisions);
             return Err(self.skipped.class(class));
         }
 
-        if demand.unfit.withholds {
-            return Err(self.skipped.pass(class));
+        if demand.unfit.awaits_check {
+            return Err(self.skipped.unfit_job(class));
         }
         if self.decisions.startable(state, job) == 0 {
-            return Err(Next::InClass);
+            return Err(WalkStep::NextInClass);
         }
-        Ok(Request { job, item, demand, key, rank })
+        Ok(Request { job, item, demand, key, precedence })
     }
 
     fn choose(&mut self, request: &Request<'_>) -> Placement {
         let machines = request.demand.machines;
         let lacks_port = machines > 1 && self.cx.state.indexes().ports.len() >= PORTS.len();
         if lacks_port || self.decisions.attempts_left(self.cx) < machines as u64 {
-            return Placement::NO_ROOM;
+            return Placement::NO_CAPACITY;
         }
         self.fleet.choose(request, &self.waitlist.reserved)
     }
 
     /// Executes a placement. An array keeps starting tasks as long as they fit, but only one per turn under fair share.
-    fn place_tasks(&mut self, request: &Request<'_>, mut placement: Placement) -> Next {
-        let Request { job, rank, .. } = *request;
+    fn place_tasks(&mut self, request: &Request<'_>, mut placement: Placement) -> WalkStep {
+        let Request { job, precedence, .. } = *request;
         let mut tasks = self.decisions.startable(self.cx.state, job);
-        tasks = tasks.min(self.waitlist.places(job, rank, &self.decisions));
+        tasks = tasks.min(self.waitlist.allowed_starts(job, precedence, &self.decisions));
 
-        while let Placement::On(at, assignment) = placement {
+        while let Placement::On(index, assignment) = placement {
             self.record_start(request, [assignment.on.worker].into_iter());
-            self.fleet.take(at, &request.demand);
+            self.fleet.take(index, &request.demand);
             self.decisions.assign(self.cx.state, job, assignment);
 
             tasks = tasks.saturating_sub(1);
             if tasks == 0 {
-                return Next::InClass;
+                return WalkStep::NextInClass;
             }
-            if self.order.shares().is_some() || !self.may_go_on() {
-                return Next::Same;
+            if self.order.shares().is_some() || !self.can_continue() {
+                return WalkStep::SameJob;
             }
             placement = self.choose(request);
         }
@@ -206,34 +207,34 @@ impl<'a> Planner<'a> {
     }
 
     /// Handles every placement except an assignment to a single worker.
-    fn place_otherwise(&mut self, request: &Request<'_>, placement: Placement) -> Next {
+    fn place_otherwise(&mut self, request: &Request<'_>, placement: Placement) -> WalkStep {
         let Request { job, item: (_, class), .. } = *request;
         let workers = self.fleet.workers_of(&placement);
 
         match placement {
             Placement::Round(members) => {
                 self.record_start(request, workers.into_iter());
-                for (at, _) in &members {
-                    self.fleet.take(*at, &request.demand);
+                for (index, _) in &members {
+                    self.fleet.take(*index, &request.demand);
                 }
                 let assignments = members.into_iter().map(|(_, assignment)| assignment).collect();
                 self.decisions.start_round(self.cx.state, job.id, assignments);
-                Next::InClass
+                WalkStep::NextInClass
             }
             Placement::AwaitBetter { better, fallback } => {
                 self.record_start(request, workers.into_iter());
                 self.fleet.await_better(request, better, fallback);
                 self.skipped.job()
             }
-            Placement::On(..) | Placement::Later => self.skipped.job(),
+            Placement::On(..) | Placement::OnlyAvoided => self.skipped.job(),
             // Capacity is already being freed and reserved for this job.
             _ if preempts_for(self.cx.state, job.id) => self.skipped.job(),
-            Placement::OnlyUnfit { hopeful } => {
-                self.await_capacity(request, hopeful);
-                self.skipped.pass(class)
+            Placement::OnlyUnfit { fits_after_heartbeat } => {
+                self.await_capacity(request, fits_after_heartbeat);
+                self.skipped.unfit_job(class)
             }
-            Placement::Nowhere { hopeful, reserved } => {
-                self.await_capacity(request, hopeful);
+            Placement::Nowhere { fits_after_heartbeat, reserved } => {
+                self.await_capacity(request, fits_after_heartbeat);
                 // Skip equal demands too, unless only a reservation is in the way: a shorter job might still backfill.
                 if !reserved {
                     self.skipped.demands.insert(request.key);
@@ -257,18 +258,18 @@ impl<'a> Planner<'a> {
     }
 
     /// Handles a job that fits on no worker: preempts attempts for it, or else claims a reservation.
-    fn await_capacity(&mut self, request: &Request<'_>, hopeful: bool) {
+    fn await_capacity(&mut self, request: &Request<'_>, fits_after_heartbeat: bool) {
         // Only the first waiting job of a class preempts or reserves.
         let (_, class) = request.item;
-        if self.skipped.has_passed(class) {
+        if self.skipped.has_unfit_job(class) {
             return;
         }
 
         // Do not preempt if capacity may appear soon: after a heartbeat, or because a job that waits for a better
         // worker releases one of its two workers.
-        let may_fit_soon = hopeful || !self.fleet.heartbeats.awaiting_better.is_empty();
+        let may_fit_soon = fits_after_heartbeat || !self.fleet.heartbeats.awaiting_better.is_empty();
         let has_guarantee = if may_fit_soon {
-            self.waitlist.reserved.of(request.job.id).is_some_and(|reservation| reservation.is_paid)
+            self.waitlist.reserved.of(request.job.id).is_some_and(|reservation| reservation.is_guaranteed)
         } else {
             self.preempt(request)
         };
@@ -276,14 +277,15 @@ impl<'a> Planner<'a> {
             self.waitlist.await_capacity(request);
         }
 
-        if !hopeful {
+        if !fits_after_heartbeat {
             self.preemption.add_rival(self.cx, request);
         }
     }
 
     /// Preempts attempts of lower priority if that lets the job start. Returns whether it has preempted any.
     fn preempt(&mut self, request: &Request<'_>) -> bool {
-        let found = self.preemption.make_room(self.cx, request, &mut self.fleet, &self.waitlist.reserved, &self.order);
+        let found =
+            self.preemption.preempt_for(self.cx, request, &mut self.fleet, &self.waitlist.reserved, &self.order);
         let Some((commands, reservation)) = found else { return false };
         self.decisions.commands.extend(commands);
         self.waitlist.reserved.put_before_later_jobs(reservation);

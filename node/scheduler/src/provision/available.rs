@@ -12,7 +12,7 @@ use hodei_state::{
 
 use super::{
     orders,
-    prospect::{Prospect, prospect},
+    prospect::{PredictedWorker, predict_worker},
 };
 use crate::demand::{Demand, Purpose};
 
@@ -22,7 +22,7 @@ pub(super) struct Offer<'a> {
     pub(super) provider: String,
     pub(super) size: Capacity,
     /// Whether to order only one worker as a trial, because earlier ones have failed or did not fit.
-    pub(super) is_try: bool,
+    pub(super) is_trial: bool,
     /// The pool's number of workers, not counting the orders of this call.
     pub(super) workers: usize,
 }
@@ -31,7 +31,7 @@ pub(super) struct Offer<'a> {
 pub(super) struct AvailableWorker<'a> {
     pub(super) worker: Cow<'a, Worker>,
     /// `None` if the worker was not provisioned, or if this call orders it.
-    pub(super) made: Option<&'a MadeWorker>,
+    pub(super) provisioned: Option<&'a MadeWorker>,
     /// `None` if the worker belongs to no pool.
     pool: Option<&'a Pool>,
     /// The image that a job must request to run on the worker.
@@ -51,30 +51,41 @@ impl<'a> AvailableWorker<'a> {
         worker: Cow<'a, Worker>,
         tenancy: Tenancy,
         pool: Option<&'a Pool>,
-        made: Option<&'a MadeWorker>,
+        provisioned: Option<&'a MadeWorker>,
     ) -> Self {
-        let image = made.and_then(|made| made.image.clone());
-        let ordered = made.map(|made| made.size).unwrap_or_default();
-        let jobs_left = made.map_or(u64::MAX, |made| jobs_left(made.jobs, made.assigned));
-        Self { free: worker.free(), worker, made, pool, image, ordered, tenancy, jobs_left, max_timeout_ms: None }
+        let image = provisioned.and_then(|provisioned| provisioned.image.clone());
+        let ordered = provisioned.map(|provisioned| provisioned.size).unwrap_or_default();
+        let jobs_left = provisioned.map_or(u64::MAX, |provisioned| jobs_left(provisioned.jobs, provisioned.assigned));
+        Self {
+            free: worker.free(),
+            worker,
+            provisioned,
+            pool,
+            image,
+            ordered,
+            tenancy,
+            jobs_left,
+            max_timeout_ms: None,
+        }
     }
 
     pub(super) fn expected(
-        Prospect { worker, tenancy, max_timeout_ms }: Prospect,
+        PredictedWorker { worker, tenancy, max_timeout_ms }: PredictedWorker,
         pool: &'a Pool,
-        made: Option<&'a MadeWorker>,
+        provisioned: Option<&'a MadeWorker>,
     ) -> Self {
-        Self { max_timeout_ms, ..Self::new(Cow::Owned(worker), tenancy, Some(pool), made) }
+        Self { max_timeout_ms, ..Self::new(Cow::Owned(worker), tenancy, Some(pool), provisioned) }
     }
 
     /// The worker that a job would order now.
     pub(super) fn for_job(state: &State, offer: &Offer<'a>, demand: &Demand, now: Millis) -> Self {
-        let prospect = prospect(state, offer.pool, state.provider(&offer.provider), WorkerId(0), offer.size, now);
+        let predicted =
+            predict_worker(state, offer.pool, state.provider(&offer.provider), WorkerId(0), offer.size, now);
         Self {
             image: fit::image(&demand.spec).map(str::to_string),
             ordered: offer.size,
             jobs_left: jobs_left(offer.pool.jobs_per_worker, 0),
-            ..Self::expected(prospect, offer.pool, None)
+            ..Self::expected(predicted, offer.pool, None)
         }
     }
 
@@ -97,7 +108,7 @@ impl<'a> AvailableWorker<'a> {
     fn is_ruled_out(&self, state: &State, demand: &Demand, now: Millis) -> bool {
         let Some(pool) = self.ordered_from() else { return false };
         let provider = self.worker.provider.as_ref().and_then(|name| state.provider(name));
-        let ordered_at = self.made.map_or(now, |made| made.wanted_at);
+        let ordered_at = self.provisioned.map_or(now, |provisioned| provisioned.wanted_at);
         provider.is_some_and(|provider| orders::is_ruled_out(state, pool, provider, self.ordered, demand, ordered_at))
     }
 
@@ -106,12 +117,12 @@ impl<'a> AvailableWorker<'a> {
         let needed = &demand.needed_on(&self.worker);
         self.tenancy.serve(&demand.tenant);
 
-        let places = self.free.times(needed).min(self.jobs_left).min(jobs);
-        for _ in 0..places {
+        let count = self.free.times(needed).min(self.jobs_left).min(jobs);
+        for _ in 0..count {
             self.free = self.free.minus(needed);
         }
-        self.jobs_left -= places;
-        places
+        self.jobs_left -= count;
+        count
     }
 }
 
@@ -121,9 +132,9 @@ fn jobs_left(limit: u32, assigned: u32) -> u64 {
 }
 
 /// The result of finding workers for a job.
-pub(super) struct Served {
+pub(super) struct Allocation {
     /// How many tasks have a worker. A job that is not an array counts as one task.
     pub(super) tasks: u64,
     /// Whether the walk must skip the rest of the job's class.
-    pub(super) is_last: bool,
+    pub(super) closes_class: bool,
 }

@@ -22,129 +22,137 @@ pub(super) const SHORTAGE_TIMEOUT_MS: u64 = 10_000;
 const LIFETIME_MARGIN_MS: u64 = 120_000;
 
 /// Commands to propose, and when.
-pub(super) type Due = (Millis, Vec<Command>);
+pub(super) type Deadline = (Millis, Vec<Command>);
 
 /// The command for a worker whose agent has exited. If a new worker is still needed but exits before its first job, its
 /// order counts as failed, because a replacement would probably exit too.
 #[must_use]
-pub fn exited(state: &State, made: &MadeWorker, message: String, is_taken_away: bool) -> Command {
-    let is_new = is_unused(state, made) && state.stamp() < made.active_at.plus(MadeWorker::STEP_TIMEOUT_MS);
-    let is_wanted = || state.pool(&made.pool).is_some_and(|pool| pool.warm > 0) || pools::is_awaited(state, made);
+pub fn exited(state: &State, provisioned: &MadeWorker, message: String, is_reclaimed: bool) -> Command {
+    let is_new =
+        is_unused(state, provisioned) && state.stamp() < provisioned.active_at.plus(MadeWorker::STEP_TIMEOUT_MS);
+    let is_wanted =
+        || state.pool(&provisioned.pool).is_some_and(|pool| pool.warm > 0) || pools::is_awaited(state, provisioned);
     if is_new && is_wanted() {
-        return failed(made, format!("it ended before its first job: {message}"));
+        return failed(provisioned, format!("it ended before its first job: {message}"));
     }
 
     let more = More::default().with(Command::TAKEN_AWAY, &());
-    let more = if is_taken_away && more.level() <= state.feature_level() { more } else { More::default() };
-    Command::WorkerExited { worker: made.id, message, more }
+    let more = if is_reclaimed && more.level() <= state.feature_level() { more } else { More::default() };
+    Command::WorkerExited { worker: provisioned.id, message, more }
 }
 
 /// Whether a worker has enrolled, but has never run a job and has none assigned.
-pub(super) fn is_unused(state: &State, made: &MadeWorker) -> bool {
-    made.phase == Phase::Enrolled && state.never_ran(made) && state.live_attempts(made.id).next().is_none()
+pub(super) fn is_unused(state: &State, provisioned: &MadeWorker) -> bool {
+    provisioned.phase == Phase::Enrolled
+        && state.never_ran(provisioned)
+        && state.live_attempts(provisioned.id).next().is_none()
 }
 
 /// Whether the worker is still being provisioned, or has not connected yet.
-pub(super) fn is_on_its_way(state: &State, made: &MadeWorker) -> bool {
-    let connects = || state.worker(made.id).is_none_or(|worker| worker.state == WorkerState::Connecting);
-    made.is_coming() || (made.phase == Phase::Enrolled && connects())
+pub(super) fn is_awaiting_connection(state: &State, provisioned: &MadeWorker) -> bool {
+    let is_connecting = || state.worker(provisioned.id).is_none_or(|worker| worker.state == WorkerState::Connecting);
+    provisioned.is_coming() || (provisioned.phase == Phase::Enrolled && is_connecting())
 }
 
 /// When the order for a worker fails, unless the worker makes progress.
-pub(super) fn failure(state: &State, memory: &LeaderMemory, made: &MadeWorker, now: Now) -> Option<Due> {
-    let fails_at = |due, reason| Some((due, vec![failed(made, reason)]));
+pub(super) fn failure(state: &State, memory: &LeaderMemory, provisioned: &MadeWorker, now: Now) -> Option<Deadline> {
+    let fails_at = |due, reason| Some((due, vec![failed(provisioned, reason)]));
 
     // The worker must enroll in time.
-    if made.is_coming() && !is_watched(state, memory, made, now) {
-        let (due, why) = start_deadline(state, made);
-        return fails_at(due, made.message().map_or_else(|| why.to_string(), |message| format!("{why}: {message}")));
+    if provisioned.is_coming() && !is_watched(state, memory, provisioned, now) {
+        let (due, reason) = start_deadline(state, provisioned);
+        return fails_at(
+            due,
+            provisioned.message().map_or_else(|| reason.to_string(), |message| format!("{reason}: {message}")),
+        );
     }
-    if !is_unused(state, made) {
+    if !is_unused(state, provisioned) {
         return None;
     }
 
     // Then it must connect.
-    if is_on_its_way(state, made) {
-        let since = state.worker(made.id).map_or(made.active_at, |worker| worker.opened_at);
+    if is_awaiting_connection(state, provisioned) {
+        let since = state.worker(provisioned.id).map_or(provisioned.active_at, |worker| worker.opened_at);
         let due = since.plus(MadeWorker::STEP_TIMEOUT_MS);
         return fails_at(due, "enrolled, but not connected for five minutes".to_string());
     }
 
     // Finally it must have what jobs need.
-    let worker = state.worker(made.id)?;
+    let worker = state.worker(provisioned.id)?;
     if let Some(shortage) = memory.lacks(worker.session_ref()) {
         // A worker that has rejected its only job is about to be released, so fail its order now.
-        let timeout = if made.takes_jobs() { SHORTAGE_TIMEOUT_MS } else { 0 };
+        let timeout = if provisioned.takes_jobs() { SHORTAGE_TIMEOUT_MS } else { 0 };
         return fails_at(worker.opened_at.plus(timeout), format!("the new machine lacks {shortage}"));
     }
-    let due = gpu_deadline(state, made)?;
-    fails_at(due, format!("the new machine has {} of {} GPUs", worker.capacity.gpu, made.size.gpu))
+    let due = gpu_deadline(state, provisioned)?;
+    fails_at(due, format!("the new machine has {} of {} GPUs", worker.capacity.gpu, provisioned.size.gpu))
 }
 
 /// The deadline for a machine that lacks GPUs which its pool orders for every worker. The GPU driver may load late, so
 /// the machine gets the pool's idle time, within bounds.
 ///
 /// GPUs that only one job has requested have no deadline, because a failed order would delay the pool's other jobs.
-pub(super) fn gpu_deadline(state: &State, made: &MadeWorker) -> Option<Millis> {
-    let pool = state.pool(&made.pool)?;
-    let worker = state.worker(made.id)?;
+pub(super) fn gpu_deadline(state: &State, provisioned: &MadeWorker) -> Option<Millis> {
+    let pool = state.pool(&provisioned.pool)?;
+    let worker = state.worker(provisioned.id)?;
     let timeout_ms = pool.idle_ms.clamp(SHORTAGE_TIMEOUT_MS, MadeWorker::STEP_TIMEOUT_MS);
-    state.lacks_gpus(made).then(|| worker.opened_at.plus(timeout_ms))
+    state.lacks_gpus(provisioned).then(|| worker.opened_at.plus(timeout_ms))
 }
 
 /// When a worker counts as gone, if its provider cannot list machines to confirm that.
-pub(super) fn disappearance(state: &State, made: &MadeWorker) -> Option<Due> {
-    if state.provider(&made.provider)?.can_list() {
+pub(super) fn disappearance(state: &State, provisioned: &MadeWorker) -> Option<Deadline> {
+    if state.provider(&provisioned.provider)?.can_list() {
         return None;
     }
 
-    let worker = state.worker(made.id);
+    let worker = state.worker(provisioned.id);
     let has_left = worker.is_some_and(|worker| worker.state == WorkerState::Terminated);
     // The lifetime that the provider has reported may have been lost with a node, so fall back to the agent's.
-    let end = made.gone_by().or_else(|| Some(worker?.ends_at()?.plus(LIFETIME_MARGIN_MS)));
+    let end = provisioned.gone_by().or_else(|| Some(worker?.ends_at()?.plus(LIFETIME_MARGIN_MS)));
 
     // A released or failed worker cannot come back: its token is invalid, or its agent is rejected when it reconnects.
-    let is_harmless = made.is_over()
-        && state.live_attempts(made.id).next().is_none()
+    let is_harmless = provisioned.is_over()
+        && state.live_attempts(provisioned.id).next().is_none()
         && worker.is_none_or(|worker| end.is_none() && worker.gateway.is_none());
 
-    let (due, why) =
+    let (due, reason) =
         if has_left || is_harmless { (Millis(0), "its agent has ended") } else { (end?, "its time is over") };
-    let ended = if made.is_coming() {
-        failed(made, format!("not enrolled, and {why}"))
+    let ended = if provisioned.is_coming() {
+        failed(provisioned, format!("not enrolled, and {reason}"))
     } else {
-        exited(state, made, why.to_string(), true)
+        exited(state, provisioned, reason.to_string(), true)
     };
-    Some((due, vec![ended, Command::WorkerGone { worker: made.id, more: More::default() }]))
+    Some((due, vec![ended, Command::WorkerGone { worker: provisioned.id, more: More::default() }]))
 }
 
-fn failed(made: &MadeWorker, message: String) -> Command {
+fn failed(provisioned: &MadeWorker, message: String) -> Command {
     let phase = Phase::Failed { failure: Failure::StartTimeout, message };
-    Command::WorkerStep { worker: made.id, phase, engine_id: None, more: More::default() }
+    Command::WorkerStep { worker: provisioned.id, phase, engine_id: None, more: More::default() }
 }
 
 /// Whether a connected node enforces its own deadline on the worker's current step, so that none is needed here. This
 /// applies to image pulls, and to calls of a custom provider, which may be queued.
-fn is_watched(state: &State, memory: &LeaderMemory, made: &MadeWorker, now: Now) -> bool {
-    let has_own_deadline = made.phase == Phase::Pulling || (made.phase == Phase::Wanted && is_custom(state, made));
+fn is_watched(state: &State, memory: &LeaderMemory, provisioned: &MadeWorker, now: Now) -> bool {
+    let has_own_deadline =
+        provisioned.phase == Phase::Pulling || (provisioned.phase == Phase::Wanted && is_custom(state, provisioned));
     // A provider that is not bound to a node runs on the leader.
-    let node = state.provider(&made.provider).and_then(|provider| provider.node);
+    let node = state.provider(&provisioned.provider).and_then(|provider| provider.node);
     has_own_deadline && node.is_none_or(|node| memory.is_connected(state.data_holder(node), now.mono))
 }
 
 /// The deadline for a starting worker, and the error message for missing it.
-fn start_deadline(state: &State, made: &MadeWorker) -> (Millis, &'static str) {
-    let (deadline, reason) = match (&made.phase, state.pool(&made.pool).and_then(Pool::start_within_ms)) {
+fn start_deadline(state: &State, provisioned: &MadeWorker) -> (Millis, &'static str) {
+    let (deadline, reason) = match (&provisioned.phase, state.pool(&provisioned.pool).and_then(Pool::start_within_ms)) {
         (Phase::Created | Phase::Started, Some(ms)) => {
-            (made.wanted_at.plus(ms), "not started within the pool's --start-within")
+            (provisioned.wanted_at.plus(ms), "not started within the pool's --start-within")
         }
-        (Phase::Created, None) if is_custom(state, made) => {
-            (made.wanted_at.plus(MadeWorker::QUEUE_TIMEOUT_MS), "not started within a day")
+        (Phase::Created, None) if is_custom(state, provisioned) => {
+            (provisioned.wanted_at.plus(MadeWorker::QUEUE_TIMEOUT_MS), "not started within a day")
         }
-        _ => (made.active_at.plus(MadeWorker::STEP_TIMEOUT_MS), "no progress for five minutes"),
+        _ => (provisioned.active_at.plus(MadeWorker::STEP_TIMEOUT_MS), "no progress for five minutes"),
     };
 
     // The enrollment token may expire first: below feature level 4, it lasts only an hour.
-    let token = state.token(TokenId(made.id.0)).filter(|token| token.expires_at < deadline);
+    let token = state.token(TokenId(provisioned.id.0)).filter(|token| token.expires_at < deadline);
     token.map_or((deadline, reason), |token| (token.expires_at, "its token has expired"))
 }

@@ -30,8 +30,8 @@ use hodei_state::{
 
 use super::{
     Provisioner,
-    available::{AvailableWorker, Offer, Served},
-    ends::is_on_its_way,
+    available::{Allocation, AvailableWorker, Offer},
+    ends::is_awaiting_connection,
     orders::will_fit,
 };
 use crate::{demand::Demand, order::shares::Shares, planner::preemption::preempts_for};
@@ -87,27 +87,27 @@ struct Occupants<'a> {
 
 impl<'a> Occupants<'a> {
     fn new(state: &'a State, offer: &Offer<'a>, released: &BTreeSet<WorkerId>) -> Self {
-        let mut all = Self::default();
-        for made in counted(state, offer.pool, &offer.provider) {
-            let is_retired = !made.takes_jobs() || released.contains(&made.id);
-            let is_idle = state.live_attempts(made.id).next().is_none();
-            let is_stopping = state.live_attempts(made.id).all(|attempt| attempt.taken_back.is_some());
+        let mut occupants = Self::default();
+        for worker in counted(state, offer.pool, &offer.provider) {
+            let is_retired = !worker.takes_jobs() || released.contains(&worker.id);
+            let is_idle = state.live_attempts(worker.id).next().is_none();
+            let is_stopping = state.live_attempts(worker.id).all(|attempt| attempt.taken_back.is_some());
             match (is_retired, is_idle) {
-                _ if made.is_over() || (is_retired && is_stopping) => all.leaving += 1,
-                (true, _) => all.draining.push(made),
-                (false, true) => all.idle.push(made),
-                (false, false) => all.busy.push(made),
+                _ if worker.is_over() || (is_retired && is_stopping) => occupants.leaving += 1,
+                (true, _) => occupants.draining.push(worker),
+                (false, true) => occupants.idle.push(worker),
+                (false, false) => occupants.busy.push(worker),
             }
         }
 
         // Workers beyond the pool's maximum free no place. Deduct them from the leaving workers first, then from the
         // draining ones.
         let surplus = offer.workers.saturating_sub(offer.pool.max as usize);
-        all.is_overfull = surplus > all.leaving;
-        let draining_surplus = surplus.saturating_sub(all.leaving);
-        all.draining.truncate(all.draining.len().saturating_sub(draining_surplus));
-        all.leaving = all.leaving.saturating_sub(surplus);
-        all
+        occupants.is_overfull = surplus > occupants.leaving;
+        let draining_surplus = surplus.saturating_sub(occupants.leaving);
+        occupants.draining.truncate(occupants.draining.len().saturating_sub(draining_surplus));
+        occupants.leaving = occupants.leaving.saturating_sub(surplus);
+        occupants
     }
 }
 
@@ -120,7 +120,7 @@ struct Claimant<'c, 'a> {
 }
 
 /// One way to free a place. Returns whether it has succeeded.
-type Step<'a> = fn(&mut Provisioner<'a>, &mut Occupants<'a>, &Claimant<'_, 'a>) -> bool;
+type ClaimStep<'a> = fn(&mut Provisioner<'a>, &mut Occupants<'a>, &Claimant<'_, 'a>) -> bool;
 
 impl<'a> Provisioner<'a> {
     /// Claims a place in one of the pools of `offers`, which are all full.
@@ -131,7 +131,7 @@ impl<'a> Provisioner<'a> {
         offers: &[Offer<'a>],
         shares: Option<&Shares<'_>>,
         tasks: u64,
-    ) -> Served {
+    ) -> Allocation {
         // Use spare capacity on the successor that an earlier job has claimed.
         let has_capacity = |successor: &&mut AvailableWorker<'a>| {
             successor.jobs_left > 0
@@ -139,7 +139,7 @@ impl<'a> Provisioner<'a> {
                 && successor.suits(self.state, demand, self.now)
         };
         if let Some(successor) = self.full.successors.iter_mut().find(has_capacity) {
-            return Served { tasks: successor.take(demand, tasks), is_last: false };
+            return Allocation { tasks: successor.take(demand, tasks), closes_class: false };
         }
 
         // Try the steps that affect no running job.
@@ -152,24 +152,24 @@ impl<'a> Provisioner<'a> {
             if is_array {
                 self.keep_for(&claimants);
             }
-            return Served { tasks: 1, is_last: is_array };
+            return Allocation { tasks: 1, closes_class: is_array };
         }
 
         // Try the steps that preempt or wait for running jobs.
         found = found.or_else(|| self.claim(&claimants, &[Self::preempt, Self::claim_draining, Self::drain]));
         let Some(offer) = found else {
             self.keep_for(&claimants);
-            return Served { tasks: 0, is_last: true };
+            return Allocation { tasks: 0, closes_class: true };
         };
 
         let mut successor = AvailableWorker::for_job(self.state, offer, demand, self.now);
         let taken = successor.take(demand, tasks);
         self.full.successors.push(successor);
-        Served { tasks: taken, is_last: offer.is_try }
+        Allocation { tasks: taken, closes_class: offer.is_trial }
     }
 
     /// Tries each step in all pools before the next step.
-    fn claim<'c>(&mut self, claimants: &[Claimant<'c, 'a>], steps: &[Step<'a>]) -> Option<&'c Offer<'a>> {
+    fn claim<'c>(&mut self, claimants: &[Claimant<'c, 'a>], steps: &[ClaimStep<'a>]) -> Option<&'c Offer<'a>> {
         if self.full.successors.len() >= MAX_CLAIMS {
             return None;
         }
@@ -201,24 +201,25 @@ impl<'a> Provisioner<'a> {
             self.full.claims.pools.insert(claimant.offer.pool.name.clone());
             self.with_occupants(claimant.offer, |this, occupants| {
                 this.probes += occupants.busy.len();
-                let able: Vec<_> = occupants.busy.iter().filter(|made| this.may_run(made, claimant.demand)).collect();
-                this.full.claims.workers.extend(able.into_iter().map(|made| made.id));
+                let eligible: Vec<_> =
+                    occupants.busy.iter().filter(|worker| this.may_run(worker, claimant.demand)).collect();
+                this.full.claims.workers.extend(eligible.into_iter().map(|worker| worker.id));
             });
         }
     }
 
     /// Whether a worker can run the job once it has started and has free capacity.
-    fn may_run(&self, made: &MadeWorker, demand: &Demand) -> bool {
-        if is_on_its_way(self.state, made) {
-            return will_fit(self.state, made, demand);
+    fn may_run(&self, provisioned: &MadeWorker, demand: &Demand) -> bool {
+        if is_awaiting_connection(self.state, provisioned) {
+            return will_fit(self.state, provisioned, demand);
         }
-        let worker = self.state.worker(made.id);
+        let worker = self.state.worker(provisioned.id);
         worker.is_some_and(|worker| worker.takes_jobs() && demand.accepts(self.state, worker, self.now))
     }
 
     /// Whether no job ahead counts on a worker.
-    fn is_unclaimed(&self, made: &MadeWorker) -> bool {
-        !self.needed.contains(&made.id) && !self.full.claims.workers.contains(&made.id)
+    fn is_unclaimed(&self, worker: &MadeWorker) -> bool {
+        !self.needed.contains(&worker.id) && !self.full.claims.workers.contains(&worker.id)
     }
 
     /// Whether the offer's provider is healthy, so that a released worker can probably be replaced.
@@ -234,13 +235,15 @@ impl<'a> Provisioner<'a> {
     }
 
     fn release_idle(&mut self, occupants: &mut Occupants<'a>, claimant: &Claimant<'_, 'a>) -> bool {
-        let is_spare = |made: &&MadeWorker| {
+        let is_spare = |worker: &&MadeWorker| {
             // Keep a starting worker if jobs from earlier calls of this walk may need it. Also keep it if a mere trial
             // would cost its position in a custom provider's queue.
-            let keeps_order = self.goes_on || (claimant.offer.is_try && is_custom(self.state, made));
+            let keeps_starting = self.is_resumed || (claimant.offer.is_trial && is_custom(self.state, worker));
             // A worker to which the plan assigns jobs would have to drain, so prefer a worker that is already draining.
-            let is_no_sooner = self.filled.contains(&made.id) && !occupants.draining.is_empty();
-            self.is_unclaimed(made) && !is_no_sooner && !(keeps_order && is_on_its_way(self.state, made))
+            let is_no_sooner = self.filled.contains(&worker.id) && !occupants.draining.is_empty();
+            self.is_unclaimed(worker)
+                && !is_no_sooner
+                && !(keeps_starting && is_awaiting_connection(self.state, worker))
         };
 
         let Some(index) = occupants.idle.iter().position(is_spare) else { return false };
@@ -257,18 +260,18 @@ impl<'a> Provisioner<'a> {
 
         let state = self.state;
         self.probes += occupants.draining.len() + occupants.busy.len();
-        let workers = occupants.draining.iter().chain(&occupants.busy).filter(|made| self.is_unclaimed(made));
-        let workers = workers.filter(|made| !self.filled.contains(&made.id));
-        let losses = workers.filter_map(|made| Some((loss(state, made, claimant)?, made.id)));
-        let Some((_, worker)) = losses.min() else { return false };
+        let workers = occupants.draining.iter().chain(&occupants.busy).filter(|worker| self.is_unclaimed(worker));
+        let workers = workers.filter(|worker| !self.filled.contains(&worker.id));
+        let costs = workers.filter_map(|worker| Some((preemption_cost(state, worker, claimant)?, worker.id)));
+        let Some((_, victim)) = costs.min() else { return false };
 
         let for_job = claimant.job.id;
-        let preempt = running(state, worker).map(|attempt| Command::Preempt { attempt: attempt.id, for_job });
+        let preempt = running(state, victim).map(|attempt| Command::Preempt { attempt: attempt.id, for_job });
         self.result.commands.extend(preempt);
 
-        occupants.draining.retain(|made| made.id != worker);
-        occupants.busy.retain(|made| made.id != worker);
-        self.released.insert(worker);
+        occupants.draining.retain(|worker| worker.id != victim);
+        occupants.busy.retain(|worker| worker.id != victim);
+        self.released.insert(victim);
         self.planned.insert(for_job);
         self.full.preemptions += 1;
         true
@@ -276,16 +279,18 @@ impl<'a> Provisioner<'a> {
 
     fn may_preempt(&self, Claimant { job, offer, .. }: &Claimant<'_, 'a>) -> bool {
         let state = self.state;
-        let cheapest = state.indexes().victims.get_min().map(|(priority, _)| *priority);
+        let lowest_priority = state.indexes().victims.get_min().map(|(priority, _)| *priority);
         // A job that must start immediately would fail before the new worker is ready.
-        let is_impatient = state.terms(job.id).is_some_and(|terms| terms.start_within() == Some(0)) && job.attempt == 0;
+        let must_start_now =
+            state.terms(job.id).is_some_and(|terms| terms.start_within() == Some(0)) && job.attempt == 0;
 
         self.full.preemptions < MAX_PREEMPTIONS
-            && cheapest.is_some_and(|cheapest| state.spec(job.id).is_some_and(|spec| cheapest < spec.priority))
+            && lowest_priority
+                .is_some_and(|lowest_priority| state.spec(job.id).is_some_and(|spec| lowest_priority < spec.priority))
             && !self.full.claims.pools.contains(&offer.pool.name)
-            && !offer.is_try
+            && !offer.is_trial
             && self.is_replaceable(offer)
-            && !is_impatient
+            && !must_start_now
             && !state.had_to_start(job)
     }
 
@@ -302,18 +307,17 @@ impl<'a> Provisioner<'a> {
         }
 
         self.probes += occupants.idle.len() + occupants.busy.len();
-        if occupants.busy.iter().chain(&occupants.idle).any(|made| self.may_run(made, claimant.demand)) {
+        if occupants.busy.iter().chain(&occupants.idle).any(|worker| self.may_run(worker, claimant.demand)) {
             return false;
         }
 
         // The worker whose oldest attempt is the most recent probably runs the shortest jobs.
-        let oldest_start = |made: &MadeWorker| state.live_attempts(made.id).map(|attempt| attempt.assigned_at).min();
-        let spare = occupants
-            .busy
-            .iter()
-            .enumerate()
-            .filter(|(_, made)| self.is_unclaimed(made) && !keeps_its_turn(state, made, claimant, self.now));
-        let Some((index, _)) = spare.max_by_key(|(_, made)| oldest_start(made)) else { return false };
+        let oldest_start =
+            |worker: &MadeWorker| state.live_attempts(worker.id).map(|attempt| attempt.assigned_at).min();
+        let spare = occupants.busy.iter().enumerate().filter(|(_, worker)| {
+            self.is_unclaimed(worker) && !is_protected_by_share(state, worker, claimant, self.now)
+        });
+        let Some((index, _)) = spare.max_by_key(|(_, worker)| oldest_start(worker)) else { return false };
         self.released.insert(occupants.busy.remove(index).id);
         true
     }
@@ -321,16 +325,16 @@ impl<'a> Provisioner<'a> {
 
 /// Whether fair share protects a worker from being drained: it is new, or the queue and user of one of its jobs would
 /// get its successor anyway.
-fn keeps_its_turn(state: &State, made: &MadeWorker, claimant: &Claimant<'_, '_>, now: Millis) -> bool {
+fn is_protected_by_share(state: &State, worker: &MadeWorker, claimant: &Claimant<'_, '_>, now: Millis) -> bool {
     let Some(shares) = claimant.shares else { return false };
-    let registered_at = state.worker(made.id).map_or(now, |worker| worker.registered_at);
-    let start_ms = registered_at.0.saturating_sub(made.wanted_at.0);
+    let registered_at = state.worker(worker.id).map_or(now, |worker| worker.registered_at);
+    let start_ms = registered_at.0.saturating_sub(worker.wanted_at.0);
     if now < registered_at.plus(start_ms.saturating_mul(MIN_SERVICE_PER_START).max(MIN_SERVICE_MS)) {
         return true;
     }
 
     let own = state.queue_and_user(claimant.job);
-    let mut jobs = state.live_attempts(made.id).filter_map(|attempt| state.job(attempt.id.job));
+    let mut jobs = state.live_attempts(worker.id).filter_map(|attempt| state.job(attempt.id.job));
     jobs.any(|job| shares.goes_first_when_idle(state.queue_and_user(job), own))
 }
 
@@ -341,16 +345,16 @@ fn running(state: &State, worker: WorkerId) -> impl Iterator<Item = &Attempt> {
 
 /// The cost of emptying a worker: the highest priority and the number of its running attempts. Returns `None` if any of
 /// them may not be preempted.
-fn loss(state: &State, made: &MadeWorker, claimant: &Claimant<'_, '_>) -> Option<(i32, usize)> {
+fn preemption_cost(state: &State, worker: &MadeWorker, claimant: &Claimant<'_, '_>) -> Option<(i32, usize)> {
     let priority = state.spec(claimant.job.id)?.priority;
     let own = state.queue_and_user(claimant.job);
 
     let mut highest = i32::MIN;
     let mut freed = Capacity::default();
-    for attempt in running(state, made.id) {
+    for attempt in running(state, worker.id) {
         let job = state.job(attempt.id.job)?;
         let spec = state.spec(job.id)?;
-        freed = freed.plus(&state.needed_on(job.id, &spec, made.id));
+        freed = freed.plus(&state.needed_on(job.id, &spec, worker.id));
 
         // Spare a victim whose job would get the freed place by fair share.
         let is_spared =
@@ -360,5 +364,5 @@ fn loss(state: &State, made: &MadeWorker, claimant: &Claimant<'_, '_>) -> Option
         }
         highest = highest.max(spec.priority);
     }
-    Some((highest, running(state, made.id).count()))
+    Some((highest, running(state, worker.id).count()))
 }

@@ -46,21 +46,21 @@ use hodei_state::{
     tenancy::Tenancy,
 };
 
-pub(crate) use self::walk::Progress;
+pub(crate) use self::walk::WalkProgress;
 use self::{
     available::AvailableWorker,
-    ends::{is_on_its_way, is_unused},
+    ends::{is_awaiting_connection, is_unused},
     full_pools::FullPools,
     pools::{expiry, unwanted, warm},
-    prospect::prospect,
+    prospect::predict_worker,
 };
 use crate::{
     memory::LeaderMemory,
-    planner::{Plan, reserved::Reserved},
+    planner::{Plan, reserved::Reservations},
 };
 
 /// Maximum number of workers that one call orders.
-const MAX_WANTS: usize = 64;
+const MAX_ORDERS: usize = 64;
 
 /// What the leader should propose.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -72,7 +72,7 @@ pub struct Provision {
     /// When to call [`provision`] again, unless something changes before.
     pub wake_at: Option<Millis>,
     /// Where the next call resumes, if this one has used up its work budget.
-    pub(crate) go_on: Option<Progress>,
+    pub(crate) progress: Option<WalkProgress>,
 }
 
 /// A worker to order.
@@ -99,7 +99,7 @@ pub fn provision(state: &State, memory: &LeaderMemory, now: Now, plan: &Plan) ->
     }
 
     let mut provisioner = Provisioner::new(state, memory, now, plan);
-    provisioner.time_out(memory, now);
+    provisioner.enforce_deadlines(memory, now);
     provisioner.serve_trials(memory);
     provisioner.serve_all(memory, now);
     provisioner.keep_warm();
@@ -120,38 +120,41 @@ fn existing_workers<'a>(state: &'a State, memory: &LeaderMemory) -> Vec<Availabl
     let mut available = Vec::new();
     for id in &state.indexes().available {
         let Some(worker) = state.worker(*id).filter(|_| !state.is_revoked(Caller::Agent(*id))) else { continue };
-        let made = state.made_worker(*id);
+        let provisioned = state.made_worker(*id);
 
         // A new machine with a shortage counts as usable until it recovers or its order fails. Otherwise its jobs would
         // keep ordering more machines.
-        let is_usable = memory.lacks(worker.session_ref()).is_none() || made.is_some_and(|made| is_unused(state, made));
-        if !is_usable || made.is_some_and(|made| !made.takes_jobs()) {
+        let is_usable = memory.lacks(worker.session_ref()).is_none()
+            || provisioned.is_some_and(|provisioned| is_unused(state, provisioned));
+        if !is_usable || provisioned.is_some_and(|provisioned| !provisioned.takes_jobs()) {
             continue;
         }
 
         // For the same reason, a machine that lacks GPUs counts with the GPUs that were ordered.
         let mut worker = Cow::Borrowed(worker);
-        if let Some(made) = made
-            && state.lacks_gpus(made)
+        if let Some(provisioned) = provisioned
+            && state.lacks_gpus(provisioned)
         {
-            worker.to_mut().capacity.gpu = made.size.gpu;
+            worker.to_mut().capacity.gpu = provisioned.size.gpu;
         }
 
         let tenancy = state.tenancy(&worker);
-        let pool = made.and_then(|made| state.pool(&made.pool));
-        available.push(AvailableWorker::new(worker, tenancy, pool, made));
+        let pool = provisioned.and_then(|provisioned| state.pool(&provisioned.pool));
+        available.push(AvailableWorker::new(worker, tenancy, pool, provisioned));
     }
     available
 }
 
 /// The workers that are ordered but not connected yet, as they are predicted to be.
 fn expected_workers(state: &State) -> impl Iterator<Item = AvailableWorker<'_>> {
-    let starting = state.made_workers().filter(|made| made.gone_at.is_none() && is_on_its_way(state, made));
-    starting.filter_map(|made| {
-        let pool = state.pool(&made.pool)?;
-        let provider = state.provider(&made.provider);
-        let prospect = prospect(state, pool, provider, made.id, made.size, made.wanted_at);
-        Some(AvailableWorker::expected(prospect, pool, Some(made)))
+    let starting = state
+        .made_workers()
+        .filter(|provisioned| provisioned.gone_at.is_none() && is_awaiting_connection(state, provisioned));
+    starting.filter_map(|provisioned| {
+        let pool = state.pool(&provisioned.pool)?;
+        let provider = state.provider(&provisioned.provider);
+        let predicted = predict_worker(state, pool, provider, provisioned.id, provisioned.size, provisioned.wanted_at);
+        Some(AvailableWorker::expected(predicted, pool, Some(provisioned)))
     })
 }
 
@@ -166,13 +169,13 @@ struct Provisioner<'a> {
     released: BTreeSet<WorkerId>,
     full: FullPools<'a>,
     /// The capacity that is reserved for waiting jobs.
-    reserved: Reserved,
+    reserved: Reservations,
     /// The jobs that the plan assigns, or for which it preempts.
     planned: BTreeSet<JobId>,
     /// The workers to which the plan assigns jobs. These assignments are not in the state yet.
     filled: BTreeSet<WorkerId>,
     /// Whether this call resumes the walk of the previous call.
-    goes_on: bool,
+    is_resumed: bool,
     /// Whether this call has seen all waiting jobs. Only then is it known which workers no job needs.
     saw_all: bool,
     probes: usize,
@@ -188,8 +191,8 @@ impl<'a> Provisioner<'a> {
 
         // Jobs take workers from the front, and unneeded workers are released. So put the machines that have not
         // started at the end. The sort is stable, so the newest stay last.
-        let is_unstarted = |made: &MadeWorker| made.is_coming() && made.phase != Phase::Started;
-        available.sort_by_key(|available| available.made.is_some_and(is_unstarted));
+        let is_unstarted = |provisioned: &MadeWorker| provisioned.is_coming() && provisioned.phase != Phase::Started;
+        available.sort_by_key(|available| available.provisioned.is_some_and(is_unstarted));
 
         Self {
             state,
@@ -197,11 +200,13 @@ impl<'a> Provisioner<'a> {
             available,
             needed: BTreeSet::new(),
             released,
-            full: FullPools::new(memory.go_on.as_ref().map(|earlier| earlier.claims.clone()).unwrap_or_default()),
-            reserved: Reserved::new(state, Some(memory), now),
+            full: FullPools::new(
+                memory.provision_progress.as_ref().map(|earlier| earlier.claims.clone()).unwrap_or_default(),
+            ),
+            reserved: Reservations::new(state, Some(memory), now),
             planned: plan.jobs().collect(),
             filled: plan.commands.iter().filter_map(assignee).collect(),
-            goes_on: memory.go_on.is_some(),
+            is_resumed: memory.provision_progress.is_some(),
             saw_all: false,
             probes: 0,
             result: Provision::default(),
@@ -209,10 +214,10 @@ impl<'a> Provisioner<'a> {
     }
 
     /// Fails the orders whose deadline has passed, and marks workers as gone if their provider cannot report that.
-    fn time_out(&mut self, memory: &LeaderMemory, now: Now) {
+    fn enforce_deadlines(&mut self, memory: &LeaderMemory, now: Now) {
         let state = self.state;
-        for made in state.made_workers().filter(|made| made.gone_at.is_none()) {
-            let deadlines = [ends::disappearance(state, made), ends::failure(state, memory, made, now)];
+        for provisioned in state.made_workers().filter(|provisioned| provisioned.gone_at.is_none()) {
+            let deadlines = [ends::disappearance(state, provisioned), ends::failure(state, memory, provisioned, now)];
             for (due, commands) in deadlines.into_iter().flatten() {
                 if due <= self.now {
                     self.result.commands.extend(commands);
@@ -228,13 +233,13 @@ impl<'a> Provisioner<'a> {
         for pool in self.state.pools().filter(|pool| pool.warm > 0) {
             let spare = self.available.iter().filter(|available| self.can_stay_warm(available, pool));
             let idle: Vec<_> = spare.map(|available| available.worker.id).take(pool.warm as usize).collect();
-            let mut there = u32::try_from(idle.len()).unwrap_or(u32::MAX);
+            let mut warm_count = u32::try_from(idle.len()).unwrap_or(u32::MAX);
             self.needed.extend(idle);
 
             let Some((provider, size)) = warm(self.state, pool, self.now) else { continue };
-            while there < pool.warm && self.result.wants.len() < MAX_WANTS && self.may_grow(pool, &provider) {
-                self.add(pool, &provider, None, size);
-                there += 1;
+            while warm_count < pool.warm && self.result.wants.len() < MAX_ORDERS && self.may_grow(pool, &provider) {
+                self.add_order(pool, &provider, None, size);
+                warm_count += 1;
             }
         }
     }
@@ -242,7 +247,7 @@ impl<'a> Provisioner<'a> {
     /// Whether a worker counts as a warm worker of the pool: no waiting job needs it, and any user's default job could
     /// run on it.
     fn can_stay_warm(&self, available: &AvailableWorker<'_>, pool: &Pool) -> bool {
-        available.made.is_some_and(|made| made.pool == pool.name && made.image.is_none())
+        available.provisioned.is_some_and(|provisioned| provisioned.pool == pool.name && provisioned.image.is_none())
             && available.purpose().shortfall(&available.worker, &Capacity::default()).is_none()
             && !self.released.contains(&available.worker.id)
             && !matches!(available.tenancy, Tenancy::Used(_))
@@ -251,33 +256,33 @@ impl<'a> Provisioner<'a> {
 
     /// Releases the workers that no job needs, drains the unwanted ones, and schedules a call for the next release.
     fn release(&mut self) {
-        for made in self.state.made_workers().filter(|made| !made.is_over()) {
+        for provisioned in self.state.made_workers().filter(|provisioned| !provisioned.is_over()) {
             // Drain an unwanted worker even if it is idle: the plan may give it a job before this command is applied.
-            let is_unwanted = self.released.contains(&made.id);
-            if is_unwanted && made.takes_jobs() && self.state.feature_level() >= COST_CONTROL_LEVEL {
+            let is_unwanted = self.released.contains(&provisioned.id);
+            if is_unwanted && provisioned.takes_jobs() && self.state.feature_level() >= COST_CONTROL_LEVEL {
                 let more = More::default().with(Command::DRAIN, &());
-                self.result.commands.push(Command::ReleaseWorker { worker: made.id, more });
+                self.result.commands.push(Command::ReleaseWorker { worker: provisioned.id, more });
                 continue;
             }
 
-            if let Some(at) = expiry(self.state, made).filter(|at| *at > self.now) {
+            if let Some(at) = expiry(self.state, provisioned).filter(|at| *at > self.now) {
                 self.wake(at);
             }
 
-            let is_busy = self.state.live_attempts(made.id).next().is_some();
-            if self.needed.contains(&made.id) || is_busy {
+            let is_busy = self.state.live_attempts(provisioned.id).next().is_some();
+            if self.needed.contains(&provisioned.id) || is_busy {
                 continue;
             }
             // A job that the walk has not reached may need a starting worker.
-            if !self.saw_all && is_on_its_way(self.state, made) && !is_unwanted {
+            if !self.saw_all && is_awaiting_connection(self.state, provisioned) && !is_unwanted {
                 continue;
             }
 
-            let pool = self.state.pool(&made.pool);
-            let is_due = pool.is_none() || !made.takes_jobs() || made.is_coming() || is_unwanted;
-            let idle_until = made.active_at.plus(pool.map_or(0, |pool| pool.idle_ms));
+            let pool = self.state.pool(&provisioned.pool);
+            let is_due = pool.is_none() || !provisioned.takes_jobs() || provisioned.is_coming() || is_unwanted;
+            let idle_until = provisioned.active_at.plus(pool.map_or(0, |pool| pool.idle_ms));
             if is_due || idle_until <= self.now {
-                self.result.commands.push(Command::ReleaseWorker { worker: made.id, more: More::default() });
+                self.result.commands.push(Command::ReleaseWorker { worker: provisioned.id, more: More::default() });
             } else {
                 self.wake(idle_until);
             }
@@ -286,16 +291,16 @@ impl<'a> Provisioner<'a> {
 
     /// Whether the pool may have another worker from this provider.
     fn may_grow(&self, pool: &Pool, provider: &str) -> bool {
-        size_of(self.state, pool, provider) + self.wanted(pool) < pool.max as usize
+        size_of(self.state, pool, provider) + self.ordered_count(pool) < pool.max as usize
     }
 
     /// How many workers this call has ordered for the pool.
-    fn wanted(&self, pool: &Pool) -> usize {
+    fn ordered_count(&self, pool: &Pool) -> usize {
         self.result.wants.iter().filter(|want| want.pool == pool.name).count()
     }
 
-    fn add(&mut self, pool: &Pool, provider: &str, image: Option<String>, size: Capacity) {
-        let number = pool.next + self.wanted(pool) as u64;
+    fn add_order(&mut self, pool: &Pool, provider: &str, image: Option<String>, size: Capacity) {
+        let number = pool.next + self.ordered_count(pool) as u64;
         self.result.wants.push(Want { pool: pool.name.clone(), number, provider: provider.to_string(), image, size });
     }
 

@@ -18,7 +18,7 @@ use hodei_state::{
     registry::{Capacity, Worker},
 };
 
-use super::prospect::{Prospect, max_timeout_ms, prospect, prospect_like, with_disk};
+use super::prospect::{PredictedWorker, max_timeout_ms, predict_from_delivery, predict_worker, with_assumed_disk};
 use crate::{
     demand::{Demand, Purpose},
     explain::{judge::shortages, verdict::PoolVerdict},
@@ -45,7 +45,7 @@ pub(super) struct MachineOrder<'a> {
 
 /// A delivery that could not run the job.
 struct Miss {
-    why: PoolVerdict,
+    reason: PoolVerdict,
     next_try: Millis,
 }
 
@@ -68,14 +68,15 @@ impl<'a> MachineOrder<'a> {
 
     /// Why the order should not be placed now.
     pub(super) fn objection(&self, now: Millis) -> Option<PoolVerdict> {
-        let is_under_way = |made: &MadeWorker| made.size == self.size && is_unconnected(self.state, made);
+        let is_starting =
+            |provisioned: &MadeWorker| provisioned.size == self.size && is_unconnected(self.state, provisioned);
         let backs_off =
-            |miss: &Miss| miss.next_try > now || made_by(self.state, self.pool, self.provider).any(is_under_way);
-        self.misfit(now).or_else(|| Some(self.miss().filter(backs_off)?.why)).or_else(|| self.misfit_of_recent())
+            |miss: &Miss| miss.next_try > now || provisioned_by(self.state, self.pool, self.provider).any(is_starting);
+        self.misfit(now).or_else(|| Some(self.miss().filter(backs_off)?.reason)).or_else(|| self.misfit_of_recent())
     }
 
     /// Whether the last machine could not run the job, so that only one should be ordered.
-    pub(super) fn is_try(&self) -> bool {
+    pub(super) fn is_trial(&self) -> bool {
         self.miss().is_some()
     }
 
@@ -86,7 +87,7 @@ impl<'a> MachineOrder<'a> {
 
     /// Why the predicted worker for this order could not run the job.
     pub(super) fn misfit(&self, now: Millis) -> Option<PoolVerdict> {
-        let expected = prospect(self.state, self.pool, Some(self.provider), WorkerId(0), self.size, now);
+        let expected = predict_worker(self.state, self.pool, Some(self.provider), WorkerId(0), self.size, now);
         misfit(expected, self.pool, self.size, self.demand).or_else(|| {
             is_ruled_out(self.state, self.pool, self.provider, self.size, self.demand, now)
                 .then_some(PoolVerdict::Unsuitable)
@@ -98,13 +99,13 @@ impl<'a> MachineOrder<'a> {
         let Some(last) = provider.delivery(pool, size) else {
             // This size has never been delivered, so the last miss is the delivery for the next smaller size, if any.
             let (last, earlier) = self.too_small.split_last()?;
-            let why = PoolVerdict::TooSmall(shortages(&last.capacity, &demand.requested()));
-            return Some(self.miss_of(last, earlier, why));
+            let reason = PoolVerdict::TooSmall(shortages(&last.capacity, &demand.requested()));
+            return Some(self.miss_of(last, earlier, reason));
         };
 
-        let delivered = prospect_like(state, Some(&last), pool, Some(provider), WorkerId(0), size);
-        if let Some(why) = misfit(delivered, pool, size, demand) {
-            return Some(self.miss_of(&last, &self.too_small, why));
+        let delivered = predict_from_delivery(state, Some(&last), pool, Some(provider), WorkerId(0), size);
+        if let Some(reason) = misfit(delivered, pool, size, demand) {
+            return Some(self.miss_of(&last, &self.too_small, reason));
         }
 
         // Constraints may refer to labels or the host name, which only the delivered worker's row has.
@@ -113,18 +114,19 @@ impl<'a> MachineOrder<'a> {
         }
         let worker = delivered_worker(state, &last).filter(|worker| !fit::suits(&demand.spec, worker))?;
         let next_try = if is_refuted_by(worker, size, demand) { last.late_try() } else { last.next_try(pool) };
-        Some(Miss { why: PoolVerdict::Unsuitable, next_try })
+        Some(Miss { reason: PoolVerdict::Unsuitable, next_try })
     }
 
     /// Computes the backoff after a miss. It is long if the provider seems to ignore sizes: the `earlier`, smaller
     /// orders produced the same machine, and no delivery for the pool was large enough.
-    fn miss_of(&self, last: &Delivery, earlier: &[Delivery], why: PoolVerdict) -> Miss {
+    fn miss_of(&self, last: &Delivery, earlier: &[Delivery], reason: PoolVerdict) -> Miss {
         let needed = self.demand.requested();
         let is_same = |delivery: &Delivery| delivery.capacity.or_less(&needed) == last.capacity.or_less(&needed);
-        let would_do = |delivery: &Delivery| delivery.pool == self.pool.name && delivery.capacity.holds(&needed);
-        let is_hopeless =
-            !earlier.is_empty() && earlier.iter().all(is_same) && !self.provider.deliveries().iter().any(would_do);
-        Miss { why, next_try: if is_hopeless { last.late_try() } else { last.next_try(self.pool) } }
+        let is_large_enough = |delivery: &Delivery| delivery.pool == self.pool.name && delivery.capacity.holds(&needed);
+        let is_hopeless = !earlier.is_empty()
+            && earlier.iter().all(is_same)
+            && !self.provider.deliveries().iter().any(is_large_enough);
+        Miss { reason, next_try: if is_hopeless { last.late_try() } else { last.next_try(self.pool) } }
     }
 
     /// For a provider without deliveries: why none of its recent workers in the pool could run the job. A new worker is
@@ -136,18 +138,22 @@ impl<'a> MachineOrder<'a> {
             return None;
         }
 
-        let recent = || made_by(state, pool, provider).filter_map(|made| Some((made, state.worker(made.id)?)));
+        let recent = || {
+            provisioned_by(state, pool, provider)
+                .filter_map(|provisioned| Some((provisioned, state.worker(provisioned.id)?)))
+        };
         let needed = demand.requested();
 
         // Only custom providers receive the disk size, so for all others every recent worker is comparable.
-        let comparable = recent().filter(|(made, _)| !provider.is_custom() || made.size.storage_mb >= size.storage_mb);
+        let comparable =
+            recent().filter(|(provisioned, _)| !provider.is_custom() || provisioned.size.storage_mb >= size.storage_mb);
         let max_storage_mb = comparable.map(|(_, worker)| worker.capacity.storage_mb).max();
         if max_storage_mb.is_some_and(|max| max < needed.storage_mb) {
             return Some(PoolVerdict::Unsuitable);
         }
 
         // For CPU and memory, compare the workers that were ordered with the same size.
-        let alike = recent().filter(|(made, _)| made.size == size).map(|(_, worker)| worker.capacity);
+        let alike = recent().filter(|(provisioned, _)| provisioned.size == size).map(|(_, worker)| worker.capacity);
         let compute = Capacity { cpu_millis: needed.cpu_millis, memory_mb: needed.memory_mb, ..Capacity::default() };
         let largest = alike.reduce(|largest, capacity| largest.or_more(&capacity));
         if let Some(largest) = largest.filter(|largest| !largest.holds(&compute)) {
@@ -164,25 +170,25 @@ impl<'a> MachineOrder<'a> {
 /// Increases each resource of an order of which too little was delivered, unless the pool fixes its amount. GPUs are
 /// never increased, because missing GPUs indicate a defect.
 fn enlarged(pool: &Pool, order: Capacity, delivered: &Capacity, needed: &Capacity) -> Capacity {
-    let grown = |amount: fn(&Capacity) -> u64, least: u64| {
+    let grown = |amount: fn(&Capacity) -> u64, min_growth: u64| {
         if amount(delivered) >= amount(needed) || (pool.has_fixed_size() && amount(&pool.size) > 0) {
             return amount(&order);
         }
         let from = amount(&order).max(amount(needed));
-        from.saturating_add((from / ENLARGEMENT_DIVISOR).max(least))
+        from.saturating_add((from / ENLARGEMENT_DIVISOR).max(min_growth))
     };
 
     Capacity {
-        cpu_millis: grown(|it| it.cpu_millis, MIN_ENLARGEMENT_CPU_MILLIS),
-        memory_mb: grown(|it| it.memory_mb, MIN_ENLARGEMENT_MB),
-        storage_mb: grown(|it| it.storage_mb, MIN_ENLARGEMENT_MB),
+        cpu_millis: grown(|size| size.cpu_millis, MIN_ENLARGEMENT_CPU_MILLIS),
+        memory_mb: grown(|size| size.memory_mb, MIN_ENLARGEMENT_MB),
+        storage_mb: grown(|size| size.storage_mb, MIN_ENLARGEMENT_MB),
         ..order
     }
 }
 
 /// Why the predicted worker for an order of this size could not run the job.
 fn misfit(
-    Prospect { worker, tenancy, max_timeout_ms }: Prospect,
+    PredictedWorker { worker, tenancy, max_timeout_ms }: PredictedWorker,
     pool: &Pool,
     size: Capacity,
     demand: &Demand,
@@ -198,7 +204,7 @@ fn misfit(
     }
 
     // The job must also fit the ordered size: never order in the hope of getting a larger machine.
-    if let Some(small) = [with_disk(size), worker.capacity].iter().find(|offered| !offered.holds(&needed)) {
+    if let Some(small) = [with_assumed_disk(size), worker.capacity].iter().find(|offered| !offered.holds(&needed)) {
         return Some(PoolVerdict::TooSmall(shortages(small, &needed)));
     }
     if let Some((offered, needed)) = purpose.shortfall(&worker, &needed) {
@@ -210,16 +216,17 @@ fn misfit(
 }
 
 /// Whether a starting worker is expected to be able to run the job.
-pub(super) fn will_fit(state: &State, made: &MadeWorker, demand: &Demand) -> bool {
-    let size = with_default(made.size);
-    let provider = state.provider(&made.provider);
+pub(super) fn will_fit(state: &State, provisioned: &MadeWorker, demand: &Demand) -> bool {
+    let size = with_default(provisioned.size);
+    let provider = state.provider(&provisioned.provider);
     let fits = |pool| {
-        misfit(prospect(state, pool, provider, made.id, size, made.wanted_at), pool, size, demand).is_none()
-            && provider.is_none_or(|provider| !is_ruled_out(state, pool, provider, size, demand, made.wanted_at))
+        misfit(predict_worker(state, pool, provider, provisioned.id, size, provisioned.wanted_at), pool, size, demand)
+            .is_none()
+            && provider.is_none_or(|provider| !is_ruled_out(state, pool, provider, size, demand, provisioned.wanted_at))
     };
-    made.image.as_deref() == fit::image(&demand.spec)
-        && !demand.unfit.pools.contains(&made.pool)
-        && state.pool(&made.pool).is_some_and(fits)
+    provisioned.image.as_deref() == fit::image(&demand.spec)
+        && !demand.unfit.pools.contains(&provisioned.pool)
+        && state.pool(&provisioned.pool).is_some_and(fits)
 }
 
 /// Whether earlier workers show that an order will fail a constraint. This concerns constraints that only a running
@@ -241,8 +248,8 @@ pub(super) fn is_ruled_out(
         return ordered_at < last.late_try() && delivered_worker(state, &last).is_some_and(refutes);
     }
 
-    let alike = made_by(state, pool, provider).filter(|made| made.size.gpu == size.gpu);
-    let mut recent = alike.filter_map(|made| state.worker(made.id)).peekable();
+    let alike = provisioned_by(state, pool, provider).filter(|provisioned| provisioned.size.gpu == size.gpu);
+    let mut recent = alike.filter_map(|provisioned| state.worker(provisioned.id)).peekable();
     recent.peek().is_some() && recent.all(refutes)
 }
 
@@ -254,22 +261,26 @@ fn is_refuted_by(worker: &Worker, size: Capacity, demand: &Demand) -> bool {
 /// The row of the worker that a delivery describes. Such rows are kept for days after the worker has gone.
 fn delivered_worker<'a>(state: &'a State, delivery: &Delivery) -> Option<&'a Worker> {
     let is_of_pool = |worker: &Worker| match state.made_worker(worker.id) {
-        Some(made) => made.pool == delivery.pool,
+        Some(provisioned) => provisioned.pool == delivery.pool,
         None => worker.labels.get(Pool::LABEL) == Some(&delivery.pool),
     };
     let mut newest_first = state.workers().rev();
     newest_first.find(|worker| worker.registered_at == delivery.at && is_of_pool(worker))
 }
 
-pub(super) fn made_by<'a>(
+pub(super) fn provisioned_by<'a>(
     state: &'a State,
     pool: &'a Pool,
     provider: &'a Provider,
 ) -> impl Iterator<Item = &'a MadeWorker> {
-    state.made_workers().filter(move |made| made.pool == pool.name && made.provider == provider.name)
+    state
+        .made_workers()
+        .filter(move |provisioned| provisioned.pool == pool.name && provisioned.provider == provider.name)
 }
 
 /// Whether the worker is still being provisioned, or has enrolled but never connected.
-pub(super) fn is_unconnected(state: &State, made: &MadeWorker) -> bool {
-    made.is_coming() || (made.phase == Phase::Enrolled && state.worker(made.id).is_none_or(|worker| worker.stream == 0))
+pub(super) fn is_unconnected(state: &State, provisioned: &MadeWorker) -> bool {
+    provisioned.is_coming()
+        || (provisioned.phase == Phase::Enrolled
+            && state.worker(provisioned.id).is_none_or(|worker| worker.stream == 0))
 }

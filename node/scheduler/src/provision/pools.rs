@@ -23,8 +23,8 @@ use hodei_state::{
 pub use super::ends::exited;
 use super::{
     ends::{SHORTAGE_TIMEOUT_MS, gpu_deadline, is_unused},
-    orders::{MachineOrder, is_unconnected, made_by, will_fit},
-    prospect::prospect,
+    orders::{MachineOrder, is_unconnected, provisioned_by, will_fit},
+    prospect::predict_worker,
 };
 use crate::{
     demand::Demand,
@@ -58,7 +58,7 @@ pub(super) fn rank(state: &State, pool: &Pool, provider: Option<&str>, demand: &
     let size = pool.size_for(&needed);
     let usual = with_default(pool.size);
     let provider = provider.and_then(|name| state.provider(name));
-    let worker = prospect(state, pool, provider, WorkerId(0), size, now).worker;
+    let worker = predict_worker(state, pool, provider, WorkerId(0), size, now).worker;
 
     PoolRank {
         affinity: Reverse(fit::affinity(fit::preferences(&demand.spec), &worker)),
@@ -83,10 +83,10 @@ pub(super) fn ranked<'a>(state: &'a State, demand: &Demand, now: Millis) -> Vec<
 
 /// The pool of the starting worker that a job waits for, or else the pool that would order a worker for the job now.
 pub(crate) fn chosen(state: &State, demand: &Demand, now: Millis) -> Option<String> {
-    if let Some(made) = awaited(state, demand, now) {
-        return Some(made.pool.clone());
+    if let Some(worker) = awaited(state, demand, now) {
+        return Some(worker.pool.clone());
     }
-    let serves = |pool: &&Pool| matches!(verdict_at_size(state, pool, demand, now), PoolVerdict::Serves { .. });
+    let serves = |pool: &&Pool| matches!(verdict_or_full(state, pool, demand, now), PoolVerdict::Serves { .. });
     ranked(state, demand, now).into_iter().map(|(pool, _)| pool).find(serves).map(|pool| pool.name.clone())
 }
 
@@ -99,16 +99,16 @@ pub(crate) fn verdict(state: &State, pool: &Pool, demand: &Demand, now: Millis) 
     let image = fit::image(&demand.spec);
     let size = |provider: &Provider| MachineOrder::new(state, pool, provider, demand).size;
     let objection = |provider: &Provider| MachineOrder::new(state, pool, provider, demand).objection(now);
-    let ProviderChoice { provider, is_try } = match provider_of(state, pool, image, size, now, objection) {
+    let ProviderChoice { provider, is_trial } = match choose_provider(state, pool, image, size, now, objection) {
         Ok(choice) => choice,
         Err(verdict) => return verdict,
     };
 
     let order = MachineOrder::new(state, pool, provider, demand);
-    let is_try = is_try || order.is_try();
+    let is_trial = is_trial || order.is_trial();
     let size = order.size;
     match image_allowance(state, pool, image, now) {
-        RetryAllowance::Now => PoolVerdict::Serves { provider: provider.name.clone(), size, one: is_try },
+        RetryAllowance::Now => PoolVerdict::Serves { provider: provider.name.clone(), size, one: is_trial },
         RetryAllowance::One => PoolVerdict::Serves { provider: provider.name.clone(), size, one: true },
         RetryAllowance::Fails(verdict) => verdict,
     }
@@ -131,7 +131,7 @@ pub fn missing<'a>(state: &'a State, spec: &'a JobSpec) -> impl Iterator<Item = 
 /// What each pool could do for a job, ordered by name. Includes the pools that the job names but that do not exist.
 pub(crate) fn verdicts(state: &State, demand: &Demand, now: Millis) -> Vec<(String, PoolVerdict)> {
     let mut verdicts: Vec<_> =
-        state.pools().map(|pool| (pool.name.clone(), verdict_at_size(state, pool, demand, now))).collect();
+        state.pools().map(|pool| (pool.name.clone(), verdict_or_full(state, pool, demand, now))).collect();
     verdicts.extend(missing(state, &demand.spec).map(|name| (name.to_string(), PoolVerdict::Missing)));
     verdicts.sort_by(|a, b| a.0.cmp(&b.0));
     verdicts
@@ -139,7 +139,7 @@ pub(crate) fn verdicts(state: &State, demand: &Demand, now: Millis) -> Vec<(Stri
 
 /// Like [`verdict`], but reports a pool at its maximum as [`PoolVerdict::Full`]. If the pool's provider is failing, it
 /// reports that error instead, because failed workers fill the pool until the engine confirms their deletion.
-fn verdict_at_size(state: &State, pool: &Pool, demand: &Demand, now: Millis) -> PoolVerdict {
+fn verdict_or_full(state: &State, pool: &Pool, demand: &Demand, now: Millis) -> PoolVerdict {
     match verdict(state, pool, demand, now) {
         PoolVerdict::Serves { provider, .. } if size_of(state, pool, &provider) >= pool.max as usize => {
             match state.provider(&provider).and_then(|provider| provider.trouble.clone()) {
@@ -157,29 +157,29 @@ fn verdict_at_size(state: &State, pool: &Pool, demand: &Demand, now: Millis) -> 
 pub(crate) fn unwanted(state: &State, now: Millis) -> BTreeSet<WorkerId> {
     // Sort the most valuable workers first. A pool above its maximum drops workers from the end: unstarted orders, then
     // starting, draining and idle workers, and among equals the newest.
-    let mut workers: Vec<_> = state.made_workers().filter(|made| !made.is_over()).collect();
-    workers.sort_by_cached_key(|made| {
-        let is_idle = state.live_attempts(made.id).next().is_none();
-        (made.is_coming(), made.is_coming() && made.phase != Phase::Started, !made.takes_jobs(), is_idle)
+    let mut workers: Vec<_> = state.made_workers().filter(|worker| !worker.is_over()).collect();
+    workers.sort_by_cached_key(|worker| {
+        let is_idle = state.live_attempts(worker.id).next().is_none();
+        (worker.is_coming(), worker.is_coming() && worker.phase != Phase::Started, !worker.takes_jobs(), is_idle)
     });
 
     let mut kept = BTreeMap::<&str, u32>::new();
     let mut unwanted = BTreeSet::new();
-    for made in workers {
-        let kept = kept.entry(&made.pool).or_default();
+    for worker in workers {
+        let kept = kept.entry(&worker.pool).or_default();
 
         let is_disabled =
-            state.provider(&made.provider).is_some_and(|provider| provider.state == ProviderState::Disabled);
+            state.provider(&worker.provider).is_some_and(|provider| provider.state == ProviderState::Disabled);
         let would_order = |pool: &Pool| {
-            let is_alike = (sized_by_pool(pool, made.size) == pool.size || !pool.has_fixed_size())
-                && made.team() == pool.team()
-                && !made.more.has(MadeWorker::OUTDATED);
-            *kept < pool.max && pool.providers.contains(&made.provider) && is_alike
+            let is_alike = (sized_by_pool(pool, worker.size) == pool.size || !pool.has_fixed_size())
+                && worker.team() == pool.team()
+                && !worker.more.has(MadeWorker::OUTDATED);
+            *kept < pool.max && pool.providers.contains(&worker.provider) && is_alike
         };
 
-        let is_old = expiry(state, made).is_some_and(|at| at <= now);
-        if is_disabled || is_old || !state.pool(&made.pool).is_some_and(would_order) {
-            unwanted.insert(made.id);
+        let is_old = expiry(state, worker).is_some_and(|at| at <= now);
+        if is_disabled || is_old || !state.pool(&worker.pool).is_some_and(would_order) {
+            unwanted.insert(worker.id);
         } else {
             *kept += 1;
         }
@@ -194,10 +194,10 @@ fn sized_by_pool(pool: &Pool, order: Capacity) -> Capacity {
 
 /// When a worker reaches its pool's maximum age, or has lacked a GPU for too long. A missing GPU before the first job
 /// is not handled here, because it fails the order.
-pub(super) fn expiry(state: &State, made: &MadeWorker) -> Option<Millis> {
-    let max_age_ms = state.pool(&made.pool)?.max_age_ms();
-    let old_at = max_age_ms.and_then(|ms| Some(state.worker(made.id)?.registered_at.plus(ms)));
-    old_at.into_iter().chain(gpu_deadline(state, made).filter(|_| !is_unused(state, made))).min()
+pub(super) fn expiry(state: &State, worker: &MadeWorker) -> Option<Millis> {
+    let max_age_ms = state.pool(&worker.pool)?.max_age_ms();
+    let old_at = max_age_ms.and_then(|ms| Some(state.worker(worker.id)?.registered_at.plus(ms)));
+    old_at.into_iter().chain(gpu_deadline(state, worker).filter(|_| !is_unused(state, worker))).min()
 }
 
 /// Whether a worker for the job is starting, or could be ordered now.
@@ -208,11 +208,11 @@ pub(crate) fn may_serve(state: &State, demand: &Demand, now: Millis) -> bool {
 /// The blocker of a job that needs a new worker: one is being provisioned, or none can be provisioned now. Returns
 /// `None` if no pool suits the job.
 pub(crate) fn blocker(state: &State, demand: &Demand, now: Millis) -> Option<Blocker> {
-    if coming(state, demand).next().is_some() {
+    if starting_workers(state, demand).next().is_some() {
         return Some(Blocker::Making);
     }
 
-    let verdicts = state.pools().map(|pool| verdict_at_size(state, pool, demand, now));
+    let verdicts = state.pools().map(|pool| verdict_or_full(state, pool, demand, now));
     let blockers = verdicts.filter_map(|verdict| match verdict {
         PoolVerdict::Serves { .. } => Some(Blocker::Making),
         PoolVerdict::Full { .. } | PoolVerdict::Trouble { .. } | PoolVerdict::ImageFails { .. } => {
@@ -232,56 +232,56 @@ pub(crate) fn blocker(state: &State, demand: &Demand, now: Millis) -> Option<Blo
 
 /// The starting worker that a job waits for: the oldest suitable order of the best pool.
 pub(crate) fn awaited<'a>(state: &'a State, demand: &'a Demand, now: Millis) -> Option<&'a MadeWorker> {
-    coming(state, demand).min_by_key(|made| {
-        let rank = state.pool(&made.pool).map(|pool| rank(state, pool, Some(&made.provider), demand, now));
-        (rank, made.wanted_at)
+    starting_workers(state, demand).min_by_key(|worker| {
+        let rank = state.pool(&worker.pool).map(|pool| rank(state, pool, Some(&worker.provider), demand, now));
+        (rank, worker.wanted_at)
     })
 }
 
 /// The starting workers that could run the job.
-fn coming<'a>(state: &'a State, demand: &'a Demand) -> impl Iterator<Item = &'a MadeWorker> {
-    state.made_workers().filter(move |made| is_unconnected(state, made) && will_fit(state, made, demand))
+fn starting_workers<'a>(state: &'a State, demand: &'a Demand) -> impl Iterator<Item = &'a MadeWorker> {
+    state.made_workers().filter(move |worker| is_unconnected(state, worker) && will_fit(state, worker, demand))
 }
 
 /// The demands of the waiting jobs that could run on a starting worker, one for each class.
-fn waiting<'a>(state: &'a State, made: &'a MadeWorker) -> impl Iterator<Item = Demand> + 'a {
+fn waiting_demands<'a>(state: &'a State, worker: &'a MadeWorker) -> impl Iterator<Item = Demand> + 'a {
     let heads = state.indexes().queue.heads().take(MAX_WAITING);
     let demands = heads.filter_map(|(order, _)| Demand::of(state, state.queued_job(order)?));
-    demands.filter(move |demand| will_fit(state, made, demand))
+    demands.filter(move |demand| will_fit(state, worker, demand))
 }
 
 /// Whether any waiting job could run on a worker like this one.
-pub(super) fn is_awaited(state: &State, made: &MadeWorker) -> bool {
-    waiting(state, made).next().is_some()
+pub(super) fn is_awaited(state: &State, worker: &MadeWorker) -> bool {
+    waiting_demands(state, worker).next().is_some()
 }
 
 /// The minimum of each resource that the jobs waiting for a starting worker request. If a resource is 0 here, the
 /// worker's size may contain only a default for it.
 #[must_use]
-pub fn asked(state: &State, made: &MadeWorker) -> Capacity {
-    let requests = waiting(state, made).map(|demand| demand.requested());
+pub fn asked(state: &State, worker: &MadeWorker) -> Capacity {
+    let requests = waiting_demands(state, worker).map(|demand| demand.requested());
     requests.reduce(|min, requested| min.or_less(&requested)).unwrap_or_default()
 }
 
 /// Whether another provider could serve a job that waits for this worker. If so, there is no need to wait until this
 /// worker's engine has capacity.
 #[must_use]
-pub fn has_alternative(state: &State, made: &MadeWorker) -> bool {
+pub fn has_alternative(state: &State, worker: &MadeWorker) -> bool {
     let others = || {
         let pools = state.pools().flat_map(|pool| pool.providers.iter().map(move |name| (pool, name)));
         let known = pools.filter_map(|(pool, name)| Some((pool, state.provider(name)?)));
-        known.filter(|(_, provider)| provider.name != made.provider && provider.state == ProviderState::Active)
+        known.filter(|(_, provider)| provider.name != worker.provider && provider.state == ProviderState::Active)
     };
 
-    waiting(state, made).any(|demand| {
+    waiting_demands(state, worker).any(|demand| {
         others().any(|(pool, provider)| {
             let order = MachineOrder::new(state, pool, provider, &demand);
             provider.trouble.is_none()
                 && provider.unfit_troubles(&pool.name).all(|error| error.next_try <= state.stamp())
                 && provider.serves(pool, fit::image(&demand.spec))
                 && order.misfit(state.stamp()).is_none()
-                && no_place(state, provider, order.size, state.stamp()).is_none()
-                && (pool.name == made.pool || size_of(state, pool, &provider.name) < pool.max as usize)
+                && capacity_error(state, provider, order.size, state.stamp()).is_none()
+                && (pool.name == worker.pool || size_of(state, pool, &provider.name) < pool.max as usize)
         })
     })
 }
@@ -289,7 +289,7 @@ pub fn has_alternative(state: &State, made: &MadeWorker) -> bool {
 /// The provider and size for a new warm worker. Returns `None` if the pool cannot order one now.
 pub(crate) fn warm(state: &State, pool: &Pool, now: Millis) -> Option<(String, Capacity)> {
     let size = with_default(pool.size);
-    let ProviderChoice { provider, .. } = provider_of(state, pool, None, |_| size, now, |_| None).ok()?;
+    let ProviderChoice { provider, .. } = choose_provider(state, pool, None, |_| size, now, |_| None).ok()?;
     let image_works = matches!(image_allowance(state, pool, None, now), RetryAllowance::Now);
     image_works.then(|| (provider.name.clone(), size))
 }
@@ -297,12 +297,12 @@ pub(crate) fn warm(state: &State, pool: &Pool, now: Millis) -> Option<(String, C
 struct ProviderChoice<'a> {
     provider: &'a Provider,
     /// Whether to order only one worker as a trial, because of recent failures.
-    is_try: bool,
+    is_trial: bool,
 }
 
 /// Chooses the first of a pool's providers that can create the worker now, or explains why none can. `objection` says
 /// why a provider's worker would not suit the job.
-fn provider_of<'a>(
+fn choose_provider<'a>(
     state: &'a State,
     pool: &Pool,
     image: Option<&str>,
@@ -330,10 +330,10 @@ fn provider_of<'a>(
 
         let recent_errors = [
             unfit_error(state, provider, pool, now),
-            no_place(state, provider, size(provider), now),
-            passing(state, provider, pool, image, now),
+            capacity_error(state, provider, size(provider), now),
+            transient_error(state, provider, pool, image, now),
         ];
-        let choice = ProviderChoice { provider, is_try: recent_errors.iter().any(Option::is_some) };
+        let choice = ProviderChoice { provider, is_trial: recent_errors.iter().any(Option::is_some) };
         let mut errors = provider.trouble.clone().into_iter().chain(recent_errors.into_iter().flatten());
         if let Some(error) = errors.find(|error| error.next_try > now) {
             if earliest_retry.as_ref().is_none_or(|(_, earliest)| error.next_try < earliest.next_try) {
@@ -357,22 +357,23 @@ fn provider_of<'a>(
 /// Whether the pool is full for this provider and contains its written-off workers. Those do not count for other
 /// providers, which may still be able to order.
 fn is_blocked(state: &State, pool: &Pool, provider: &Provider) -> bool {
-    counted(state, pool, &provider.name).any(|made| is_written_off(state, made))
+    counted(state, pool, &provider.name).any(|worker| is_written_off(state, worker))
         && size_of(state, pool, &provider.name) >= pool.max as usize
 }
 
 /// The error if the provider's last machines for the pool were unusable. A later machine that runs a job for long
 /// enough clears it.
 fn unfit_error(state: &State, provider: &Provider, pool: &Pool, now: Millis) -> Option<Trouble> {
-    let has_lasted = |made: &MadeWorker| {
-        state.live_attempts(made.id).any(|attempt| attempt.assigned_at.plus(SHORT_ATTEMPT_MS) <= now)
+    let has_lasted = |worker: &MadeWorker| {
+        state.live_attempts(worker.id).any(|attempt| attempt.assigned_at.plus(SHORT_ATTEMPT_MS) <= now)
     };
-    let is_current =
-        |error: &Trouble| !made_by(state, pool, provider).any(|made| made.wanted_at > error.at && has_lasted(made));
+    let is_current = |error: &Trouble| {
+        !provisioned_by(state, pool, provider).any(|worker| worker.wanted_at > error.at && has_lasted(worker))
+    };
     let mut error = provider.unfit_troubles(&pool.name).filter(is_current).max_by_key(|error| error.next_try)?;
 
-    let is_new = |made: &MadeWorker| is_unused(state, made) && now < made.active_at.plus(2 * SHORTAGE_TIMEOUT_MS);
-    if made_by(state, pool, provider).any(|made| is_unconnected(state, made) || is_new(made)) {
+    let is_new = |worker: &MadeWorker| is_unused(state, worker) && now < worker.active_at.plus(2 * SHORTAGE_TIMEOUT_MS);
+    if provisioned_by(state, pool, provider).any(|worker| is_unconnected(state, worker) || is_new(worker)) {
         error.next_try = postpone_for_trial(error.next_try, now);
     }
     Some(error)
@@ -385,35 +386,46 @@ fn postpone_for_trial(next_try: Millis, now: Millis) -> Millis {
 
 /// The error if the engine recently lacked capacity for a worker of at most this size, and has not created one of this
 /// size since. Smaller workers than the failed one are not affected.
-fn no_place(state: &State, provider: &Provider, size: Capacity, now: Millis) -> Option<Trouble> {
-    let of_provider = || state.made_workers().filter(|made| made.provider == provider.name);
-    let worked = of_provider().filter(|made| works(made) && made.size.holds(&size)).map(|made| made.wanted_at).max();
-    let alike = of_provider().filter(|made| size.holds(&made.size) && worked.is_none_or(|at| made.active_at > at));
-    trouble_of(state, provider, &alike.collect::<Vec<_>>(), Failure::is_of_size, now)
+fn capacity_error(state: &State, provider: &Provider, size: Capacity, now: Millis) -> Option<Trouble> {
+    let of_provider = || state.made_workers().filter(|worker| worker.provider == provider.name);
+    let worked = of_provider()
+        .filter(|worker| has_started(worker) && worker.size.holds(&size))
+        .map(|worker| worker.wanted_at)
+        .max();
+    let alike =
+        of_provider().filter(|worker| size.holds(&worker.size) && worked.is_none_or(|at| worker.active_at > at));
+    latest_error(state, provider, &alike.collect::<Vec<_>>(), Failure::is_of_size, now)
 }
 
-fn works(made: &MadeWorker) -> bool {
-    made.phase == Phase::Enrolled || made.assigned > 0
+fn has_started(worker: &MadeWorker) -> bool {
+    worker.phase == Phase::Enrolled || worker.assigned > 0
 }
 
 /// The error if a worker with this image had a transient failure, and none has started since. Other images are not
 /// affected.
-fn passing(state: &State, provider: &Provider, pool: &Pool, image: Option<&str>, now: Millis) -> Option<Trouble> {
-    let alike = state.made_workers().filter(|made| {
-        made.provider == provider.name
-            && made.image.as_deref() == image
+fn transient_error(
+    state: &State,
+    provider: &Provider,
+    pool: &Pool,
+    image: Option<&str>,
+    now: Millis,
+) -> Option<Trouble> {
+    let alike = state.made_workers().filter(|worker| {
+        worker.provider == provider.name
+            && worker.image.as_deref() == image
             // Without a job image, a worker uses its pool's image, so the pools must match.
-            && (image.is_some() || made.pool == pool.name)
+            && (image.is_some() || worker.pool == pool.name)
     });
     let alike: Vec<_> = alike.collect();
 
-    let worked = alike.iter().filter(|made| works(made)).map(|made| made.wanted_at).max();
-    let since: Vec<_> = alike.into_iter().filter(|made| worked.is_none_or(|worked| made.active_at > worked)).collect();
-    trouble_of(state, provider, &since, Failure::is_passing, now)
+    let worked = alike.iter().filter(|worker| has_started(worker)).map(|worker| worker.wanted_at).max();
+    let since: Vec<_> =
+        alike.into_iter().filter(|worker| worked.is_none_or(|worked| worker.active_at > worked)).collect();
+    latest_error(state, provider, &since, Failure::is_passing, now)
 }
 
 /// The newest failure among the workers in `alike` for which `counts` is true, with the time of the retry.
-fn trouble_of(
+fn latest_error(
     state: &State,
     provider: &Provider,
     alike: &[&MadeWorker],
@@ -422,34 +434,34 @@ fn trouble_of(
 ) -> Option<Trouble> {
     let mut failed: Vec<_> = alike
         .iter()
-        .filter_map(|made| match &made.phase {
-            Phase::Failed { failure, message } if counts(*failure) => Some((*made, *failure, message)),
+        .filter_map(|worker| match &worker.phase {
+            Phase::Failed { failure, message } if counts(*failure) => Some((*worker, *failure, message)),
             _ => None,
         })
         .collect();
-    failed.sort_by_key(|(made, ..)| made.active_at);
+    failed.sort_by_key(|(worker, ..)| worker.active_at);
     let (newest, failure, message) = *failed.last()?;
 
-    let times = count_tries(failed.iter().map(|(made, ..)| *made));
+    let times = count_tries(failed.iter().map(|(worker, ..)| *worker));
     let at = newest.active_at;
     let longest = if failure.is_of_size() { PROVIDER_BACKOFF_RANGE_MS.1 } else { MAX_RETRY_DELAY_MS };
     let mut next_try = at.plus(backoff_ms(times).min(longest));
 
     // If the engine lacked capacity, retry as soon as the deletion of another worker has freed some.
     if provider.lacked_room(failure) {
-        let freed_at = |made: &MadeWorker| {
-            let was_rejected = matches!(made.phase, Phase::Failed { failure, .. } if provider.lacked_room(failure));
-            let held_capacity = made.assigned > 0 || (made.engine_id.is_some() && !was_rejected);
+        let freed_at = |worker: &MadeWorker| {
+            let was_rejected = matches!(worker.phase, Phase::Failed { failure, .. } if provider.lacked_room(failure));
+            let held_capacity = worker.assigned > 0 || (worker.engine_id.is_some() && !was_rejected);
             // A deletion during the failed try counts too, because it may have come too late for that try.
-            made.gone_at.filter(|at| held_capacity && *at >= newest.wanted_at)
+            worker.gone_at.filter(|at| held_capacity && *at >= newest.wanted_at)
         };
-        let of_provider = state.made_workers().filter(|made| made.provider == provider.name);
+        let of_provider = state.made_workers().filter(|worker| worker.provider == provider.name);
         if let Some(first_freed_at) = of_provider.filter_map(freed_at).min() {
             next_try = next_try.min(first_freed_at.max(at));
         }
     }
 
-    if alike.iter().any(|made| made.is_coming()) {
+    if alike.iter().any(|worker| worker.is_coming()) {
         next_try = postpone_for_trial(next_try, now);
     }
     Some(Trouble { failure, message: message.clone(), times, at, next_try })
@@ -460,10 +472,10 @@ fn trouble_of(
 fn count_tries<'a>(failed: impl Iterator<Item = &'a MadeWorker>) -> u32 {
     let mut tries = 0;
     let mut ended = None;
-    for made in failed {
-        if ended.is_none_or(|ended| made.wanted_at > ended) {
+    for worker in failed {
+        if ended.is_none_or(|ended| worker.wanted_at > ended) {
             tries += 1;
-            ended = Some(made.active_at);
+            ended = Some(worker.active_at);
         }
     }
     tries
@@ -480,7 +492,8 @@ enum RetryAllowance {
 }
 
 fn image_allowance(state: &State, pool: &Pool, image: Option<&str>, now: Millis) -> RetryAllowance {
-    let of_image = || state.made_workers().filter(|made| made.pool == pool.name && made.image.as_deref() == image);
+    let of_image =
+        || state.made_workers().filter(|worker| worker.pool == pool.name && worker.image.as_deref() == image);
     let failed = image_failures(state, &pool.name, image, now);
     let (Some((oldest, ..)), Some((newest, failure, message))) = (failed.first(), failed.last()) else {
         return RetryAllowance::Now;
@@ -495,18 +508,18 @@ fn image_allowance(state: &State, pool: &Pool, image: Option<&str>, now: Millis)
     // For a custom provider, count tries instead of workers: one outage of the nodes fails all machines that start
     // during it.
     let count = if is_custom(state, newest) {
-        count_tries(failed.iter().map(|(made, ..)| *made)) as usize
+        count_tries(failed.iter().map(|(worker, ..)| *worker)) as usize
     } else {
         failed.len()
     };
-    let Some(pause) = IMAGE_RETRY_DELAYS_MS.get(count).filter(|_| count < IMAGE_TRIES) else {
+    let Some(delay_ms) = IMAGE_RETRY_DELAYS_MS.get(count).filter(|_| count < IMAGE_TRIES) else {
         // The tries are used up. Give up, unless a custom provider still has other machines, which may work.
-        let others_may_work = of_image().any(|made| is_custom(state, made) && !made.is_over());
+        let others_may_work = of_image().any(|worker| is_custom(state, worker) && !worker.is_over());
         let next = postpone_for_trial(newest.active_at.plus(IMAGE_FAILURE_WINDOW_MS), now);
         return fails(others_may_work.then_some(next));
     };
 
-    let next = newest.active_at.plus(*pause);
+    let next = newest.active_at.plus(*delay_ms);
     if of_image().any(MadeWorker::is_coming) {
         return fails(Some(postpone_for_trial(next, now)));
     }

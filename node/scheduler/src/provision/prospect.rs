@@ -14,13 +14,13 @@ use hodei_state::{
 const LIFETIME_TOLERANCE_MS: u64 = 5_000;
 
 /// Fills in an assumed disk size if the order has none. The real size is known only once the agent reports it.
-pub(crate) fn with_disk(size: Capacity) -> Capacity {
+pub(crate) fn with_assumed_disk(size: Capacity) -> Capacity {
     let assumed = Pool::ASSUMED_STORAGE_MB * u64::from(size.slots);
     if size.storage_mb == 0 { Capacity { storage_mb: assumed, ..size } } else { size }
 }
 
 /// A worker as it will probably be, so that jobs can be compared with it before it exists.
-pub(crate) struct Prospect {
+pub(crate) struct PredictedWorker {
     pub(crate) worker: Worker,
     pub(crate) tenancy: Tenancy,
     /// The longest job timeout that the worker will accept, or `None` if there is no limit.
@@ -29,32 +29,32 @@ pub(crate) struct Prospect {
 
 /// Predicts the worker for an order. In a pool with a fixed size, it resembles the last delivery. Otherwise it matches
 /// the order.
-pub(crate) fn prospect(
+pub(crate) fn predict_worker(
     state: &State,
     pool: &Pool,
     provider: Option<&Provider>,
     id: WorkerId,
     size: Capacity,
     ordered_at: Millis,
-) -> Prospect {
+) -> PredictedWorker {
     let mut delivery = provider.filter(|_| pool.has_fixed_size()).and_then(|provider| provider.delivery(pool, size));
     if let Some(last) = delivery.as_mut().filter(|last| last.next_try(pool) <= ordered_at) {
         // The backoff has ended, so this order is a new trial: assume that it gets at least the ordered size.
-        last.capacity = last.capacity.or_more(&with_disk(size));
+        last.capacity = last.capacity.or_more(&with_assumed_disk(size));
         last.lifetime_ms = None;
     }
-    prospect_like(state, delivery.as_ref(), pool, provider, id, size)
+    predict_from_delivery(state, delivery.as_ref(), pool, provider, id, size)
 }
 
 /// Predicts a worker that resembles `delivery`, or that matches the order if there is no delivery.
-pub(crate) fn prospect_like(
+pub(crate) fn predict_from_delivery(
     state: &State,
     delivery: Option<&Delivery>,
     pool: &Pool,
     provider: Option<&Provider>,
     id: WorkerId,
     size: Capacity,
-) -> Prospect {
+) -> PredictedWorker {
     let mut labels = pool.labels.clone();
     labels.insert(Pool::LABEL.to_string(), pool.name.clone());
     // Every agent of this release reports this label.
@@ -71,7 +71,7 @@ pub(crate) fn prospect_like(
         past_sessions: Vec::new(),
         stream: 0,
         gateway: None,
-        capacity: delivery.map_or(with_disk(size), |delivery| delivery.capacity),
+        capacity: delivery.map_or(with_assumed_disk(size), |delivery| delivery.capacity),
         used: Capacity::default(),
         labels,
         version: String::new(),
@@ -92,7 +92,11 @@ pub(crate) fn prospect_like(
 
     let worker = worker.with(Worker::TEAM, pool.team().as_ref());
     let tenancy = state.tenancy_of_order(pool, provider);
-    Prospect { worker, tenancy, max_timeout_ms: delivery.and_then(|delivery| delivery.lifetime_ms).map(max_timeout_ms) }
+    PredictedWorker {
+        worker,
+        tenancy,
+        max_timeout_ms: delivery.and_then(|delivery| delivery.lifetime_ms).map(max_timeout_ms),
+    }
 }
 
 /// The longest timeout that the next worker will accept, if an earlier one had this lifetime.

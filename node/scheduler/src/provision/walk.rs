@@ -3,7 +3,7 @@
 //! A job counts on the free capacity of a worker, or orders a worker, or claims a place in a full pool. In each case it
 //! is charged to its share and its limits as if it had started. If a job gets nothing, the rest of its class is
 //! skipped. So the work depends on the capacity and on the number of classes, not on the number of jobs. With very many
-//! classes, a walk takes several calls ([`Progress`]).
+//! classes, a walk takes several calls ([`WalkProgress`]).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,8 +21,8 @@ use hodei_state::{
 use imbl::OrdSet;
 
 use super::{
-    MAX_WANTS, Provisioner, Want,
-    available::{AvailableWorker, Offer, Served},
+    MAX_ORDERS, Provisioner, Want,
+    available::{Allocation, AvailableWorker, Offer},
     full_pools::Claims,
     pools::{self, next_try, ranked},
 };
@@ -30,9 +30,9 @@ use crate::{
     demand::Demand,
     explain::verdict::PoolVerdict,
     memory::LeaderMemory,
-    order::{Item, QueueOrder, shares::Shares},
-    planner::{limits::Planned, reserved::Rank},
-    start_checks::Unfit,
+    order::{QueueItem, QueueOrder, shares::Shares},
+    planner::{limits::PlannedUsage, reserved::Precedence},
+    start_checks::UnfitWorkers,
 };
 
 /// Maximum number of classes that one call examines.
@@ -42,9 +42,9 @@ const MAX_PROBES: usize = 200_000;
 
 /// The progress of a walk that spans several calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Progress {
+pub(crate) struct WalkProgress {
     /// The classes that earlier calls have handled.
-    passed: OrdSet<Class>,
+    handled: OrdSet<Class>,
     pub(super) claims: Claims,
 }
 
@@ -52,8 +52,8 @@ pub(crate) struct Progress {
 struct ClassSearch<'a> {
     demand: Demand,
     /// The indexes of the available workers on which the class may still fit, best first.
-    places: VecDeque<usize>,
-    /// How many available workers have been considered for `places`. Each order appends another worker.
+    candidates: VecDeque<usize>,
+    /// How many available workers have been considered for `candidates`. Each order appends another worker.
     known: usize,
     /// What the pools would order, best first. Computed when the first job fits on no available worker.
     offers: Option<Vec<Offer<'a>>>,
@@ -76,18 +76,18 @@ impl<'a> Provisioner<'a> {
     /// Finds workers for the waiting jobs, except in the classes that earlier calls of this walk have handled.
     pub(super) fn serve_all(&mut self, memory: &LeaderMemory, now: Now) {
         let state = self.state;
-        let earlier = memory.go_on.as_ref().map(|progress| progress.passed.clone()).unwrap_or_default();
+        let earlier = memory.provision_progress.as_ref().map(|progress| progress.handled.clone()).unwrap_or_default();
         let skipped = earlier.clone();
         let mut order = QueueOrder::new(state, Some(memory), now, move |class| skipped.contains(&class));
 
         // A class maps to `None` once it can get no more workers.
         let mut searches = BTreeMap::<Class, Option<ClassSearch<'a>>>::new();
         let mut served_tasks = BTreeMap::<JobId, u64>::new();
-        let mut limits = Planned::default();
+        let mut limits = PlannedUsage::default();
         let mut attempts_left = memory.attempts_left(state);
 
         while let Some(item @ (position, class)) = order.next() {
-            if self.result.wants.len() >= MAX_WANTS {
+            if self.result.wants.len() >= MAX_ORDERS {
                 // The next call sees these orders in the state, and restarts at the head of the queue.
                 return;
             }
@@ -115,7 +115,7 @@ impl<'a> Provisioner<'a> {
             order.charge(job, &search.demand.requested(), usize::try_from(served.tasks).unwrap_or(usize::MAX));
 
             // Close the class, or return to this array later, or continue with the next job of the class.
-            if served.is_last || allowed == 0 {
+            if served.closes_class || allowed == 0 {
                 *entry = None;
             } else if in_doubt + served.tasks < waiting {
                 served_tasks.insert(job.id, done + in_doubt + served.tasks);
@@ -125,22 +125,27 @@ impl<'a> Provisioner<'a> {
             }
         }
 
-        self.saw_all = !self.goes_on && self.result.wants.len() < MAX_WANTS;
+        self.saw_all = !self.is_resumed && self.result.wants.len() < MAX_ORDERS;
     }
 
     /// Saves the walk's progress for the next call, which skips the finished classes. If fewer than half are finished,
     /// it skips all examined classes, so that the walk always advances.
-    fn pause(&mut self, mut passed: OrdSet<Class>, searches: &BTreeMap<Class, Option<ClassSearch<'a>>>) {
+    fn pause(&mut self, mut handled: OrdSet<Class>, searches: &BTreeMap<Class, Option<ClassSearch<'a>>>) {
         let finished = searches.values().filter(|search| search.is_none()).count();
-        let passes_all = finished < searches.len().div_ceil(2);
-        passed.extend(searches.iter().filter(|(_, search)| passes_all || search.is_none()).map(|(class, _)| *class));
+        let skips_all = finished < searches.len().div_ceil(2);
+        handled.extend(searches.iter().filter(|(_, search)| skips_all || search.is_none()).map(|(class, _)| *class));
 
-        self.result.go_on = Some(Progress { passed, claims: self.full.claims.clone() });
+        self.result.progress = Some(WalkProgress { handled, claims: self.full.claims.clone() });
         self.wake(self.now);
     }
 
     /// Starts the search for a class. Returns `None` if a limit or a secret source blocks its jobs.
-    fn begin_class(&mut self, memory: &LeaderMemory, job: &Job, (position, class): Item) -> Option<ClassSearch<'a>> {
+    fn begin_class(
+        &mut self,
+        memory: &LeaderMemory,
+        job: &Job,
+        (position, class): QueueItem,
+    ) -> Option<ClassSearch<'a>> {
         if self.reserved.full_limit(self.state, job, position).is_some() || memory.awaits_source(self.state, job.id) {
             return None;
         }
@@ -148,7 +153,7 @@ impl<'a> Provisioner<'a> {
         let mut demand = memory.demand(self.state, job)?;
         // While the job itself may be at fault, its declines say nothing about the workers.
         if demand.unfit.is_in_doubt {
-            demand.unfit = Unfit::default();
+            demand.unfit = UnfitWorkers::default();
         }
         Some(self.search(demand, memory.start_checks.in_doubt(class)))
     }
@@ -156,7 +161,7 @@ impl<'a> Provisioner<'a> {
     fn search(&mut self, demand: Demand, in_doubt: u64) -> ClassSearch<'a> {
         let known = self.available.len();
         self.probes += known;
-        ClassSearch { places: self.best_first(&demand).into(), known, offers: None, in_doubt, demand }
+        ClassSearch { candidates: self.best_first(&demand).into(), known, offers: None, in_doubt, demand }
     }
 
     /// The indexes of the available workers that have capacity for a job: existing workers first, then ordered ones by
@@ -182,67 +187,68 @@ impl<'a> Provisioner<'a> {
     fn serve(
         &mut self,
         job: &Job,
-        (position, class): Item,
+        (position, class): QueueItem,
         search: &mut ClassSearch<'a>,
         shares: Option<&Shares<'_>>,
         tasks: u64,
-    ) -> Served {
-        let precedence = self.reserved.rank(self.state, job, position);
-        let mut left = tasks - self.take_places(search, precedence, tasks);
+    ) -> Allocation {
+        let precedence = self.reserved.precedence(self.state, job, position);
+        let mut left = tasks - self.allocate(search, precedence, tasks);
 
         // The remaining tasks need new workers, from the best pool that is not full.
         while left > 0 {
             let demand = &search.demand;
             let offers = search.offers.get_or_insert_with(|| self.offers(demand, class));
-            offers.retain(|offer| !offer.is_try || !self.is_trying(offer.pool, &offer.provider, offer.size));
+            offers.retain(|offer| !offer.is_trial || !self.is_trying(offer.pool, &offer.provider, offer.size));
 
-            let can_grow = |offer: &&Offer<'_>| offer.workers + self.wanted(offer.pool) < offer.pool.max as usize;
+            let can_grow =
+                |offer: &&Offer<'_>| offer.workers + self.ordered_count(offer.pool) < offer.pool.max as usize;
             let served = match offers.iter().find(can_grow) {
                 Some(offer) => self.order(offer, demand, left),
                 None => self.await_full_pools(job, demand, offers, shares, left),
             };
 
             left -= served.tasks;
-            if served.is_last || served.tasks == 0 {
-                return Served { tasks: tasks - left, is_last: true };
+            if served.closes_class || served.tasks == 0 {
+                return Allocation { tasks: tasks - left, closes_class: true };
             }
         }
-        Served { tasks, is_last: false }
+        Allocation { tasks, closes_class: false }
     }
 
     /// Allocates free capacity of the available workers to up to `tasks` tasks, and returns how many fit.
-    fn take_places(&mut self, search: &mut ClassSearch<'a>, precedence: Rank, tasks: u64) -> u64 {
-        search.places.extend(search.known..self.available.len());
+    fn allocate(&mut self, search: &mut ClassSearch<'a>, precedence: Precedence, tasks: u64) -> u64 {
+        search.candidates.extend(search.known..self.available.len());
         search.known = self.available.len();
 
         let mut left = tasks;
-        while let Some(&index) = search.places.front().filter(|_| left > 0) {
+        while let Some(&index) = search.candidates.front().filter(|_| left > 0) {
             let available = &mut self.available[index];
             let needed = search.demand.needed_on(&available.worker);
             let free = self.reserved.left(available.worker.id, available.free, precedence);
-            let has_place =
+            let has_capacity =
                 available.jobs_left > 0 && free.holds(&needed) && !self.released.contains(&available.worker.id);
-            if has_place && available.suits(self.state, &search.demand, self.now) {
+            if has_capacity && available.suits(self.state, &search.demand, self.now) {
                 left -= available.take(&search.demand, free.times(&needed).min(left));
                 self.needed.insert(available.worker.id);
             } else {
-                search.places.pop_front();
+                search.candidates.pop_front();
             }
         }
         tasks - left
     }
 
-    /// Orders a worker for up to `tasks` tasks, unless this call has reached [`MAX_WANTS`].
-    fn order(&mut self, offer: &Offer<'a>, demand: &Demand, tasks: u64) -> Served {
-        if self.result.wants.len() >= MAX_WANTS {
-            return Served { tasks: 0, is_last: true };
+    /// Orders a worker for up to `tasks` tasks, unless this call has reached [`MAX_ORDERS`].
+    fn order(&mut self, offer: &Offer<'a>, demand: &Demand, tasks: u64) -> Allocation {
+        if self.result.wants.len() >= MAX_ORDERS {
+            return Allocation { tasks: 0, closes_class: true };
         }
 
         let mut worker = AvailableWorker::for_job(self.state, offer, demand, self.now);
-        self.add(offer.pool, &offer.provider, worker.image.clone(), offer.size);
+        self.add_order(offer.pool, &offer.provider, worker.image.clone(), offer.size);
         let taken = worker.take(demand, tasks);
         self.available.push(worker);
-        Served { tasks: taken, is_last: offer.is_try }
+        Allocation { tasks: taken, closes_class: offer.is_trial }
     }
 
     /// What the pools would order for a class, best first. Also schedules a call for the end of each backoff, and fails
@@ -252,9 +258,9 @@ impl<'a> Provisioner<'a> {
         let mut given_up = None;
         for (pool, verdict) in ranked(self.state, demand, self.now) {
             match verdict {
-                PoolVerdict::Serves { provider, size, one: is_try } => {
+                PoolVerdict::Serves { provider, size, one: is_trial } => {
                     let workers = size_of(self.state, pool, &provider);
-                    offers.push(Offer { pool, provider, size, is_try, workers });
+                    offers.push(Offer { pool, provider, size, is_trial, workers });
                 }
                 PoolVerdict::ImageFails { next_try: None, failure, message, first } => {
                     given_up = Some((first, format!("{}: {message}", failure.name())));

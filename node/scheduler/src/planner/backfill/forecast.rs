@@ -12,7 +12,7 @@ use hodei_state::{
 use super::timeline::{Ends, Span, Timeline};
 use crate::{
     demand::Demand,
-    planner::{Context, blocked::Waiting, decisions::Decisions},
+    planner::{Context, blocked::BlockedJob, decisions::Decisions},
 };
 
 /// Maximum number of attempts that one forecast reads. It prefers workers with few attempts, and exceeds this bound
@@ -20,11 +20,11 @@ use crate::{
 const MAX_ATTEMPTS: usize = 10_000;
 
 /// The workers that could run a job if they were empty.
-pub(crate) fn able_workers<'a>(cx: Context<'a>, demand: &'a Demand) -> impl Iterator<Item = &'a Worker> {
-    cx.state.known_workers().filter(move |worker| is_able(cx, demand, worker))
+pub(crate) fn eligible_workers<'a>(cx: Context<'a>, demand: &'a Demand) -> impl Iterator<Item = &'a Worker> {
+    cx.state.known_workers().filter(move |worker| is_eligible(cx, demand, worker))
 }
 
-pub(super) fn is_able(cx: Context<'_>, demand: &Demand, worker: &Worker) -> bool {
+pub(super) fn is_eligible(cx: Context<'_>, demand: &Demand, worker: &Worker) -> bool {
     demand.accepts(cx.state, worker, cx.now.stamp)
         && cx.memory.may_take_jobs(cx.state, worker)
         && cx.memory.may_answer(worker, &demand.spec, cx.now.mono)
@@ -32,18 +32,18 @@ pub(super) fn is_able(cx: Context<'_>, demand: &Demand, worker: &Worker) -> bool
 
 /// Whether enough workers could run the job if they were idle.
 pub(crate) fn has_workers(cx: Context<'_>, demand: &Demand) -> bool {
-    able_workers(cx, demand).nth(demand.machines - 1).is_some()
+    eligible_workers(cx, demand).nth(demand.machines - 1).is_some()
 }
 
 /// When a job is expected to fit both its workers and its resource quotas, if no other job starts meanwhile.
-pub(crate) fn room_at(cx: Context<'_>, job: &Job, demand: &Demand) -> Option<Millis> {
+pub(crate) fn fits_at(cx: Context<'_>, job: &Job, demand: &Demand) -> Option<Millis> {
     let decisions = Decisions::default();
-    let workers = Forecast::new(cx, demand, able_workers(cx, demand).collect(), None, &decisions);
+    let workers = Forecast::new(cx, demand, eligible_workers(cx, demand).collect(), None, &decisions);
 
     let charged = ChargedAttempts::read(cx);
     let bounds = cx.state.limits_on(job).filter(|bound| bound.key.1 != Measure::Jobs);
     let by_limits =
-        bounds.filter_map(|bound| charged.timeline(cx, bound, None, &decisions).room_at(Ends::Expected, cx.now.stamp));
+        bounds.filter_map(|bound| charged.timeline(cx, bound, None, &decisions).fits_at(Ends::Expected, cx.now.stamp));
     by_limits.chain(workers.earliest(Ends::Expected, Ends::Expected).map(|(start, _)| start)).max()
 }
 
@@ -64,7 +64,7 @@ impl Forecast {
         cx: Context<'_>,
         demand: &Demand,
         mut workers: Vec<&Worker>,
-        waiting: Option<&Waiting>,
+        waiting: Option<&BlockedJob>,
         decisions: &Decisions,
     ) -> Self {
         let mut forecast = Self { workers: BTreeMap::new(), machines: demand.machines, now: cx.now.stamp };
@@ -113,25 +113,25 @@ impl Forecast {
     /// `rely_on` those that reduce the withheld capacity.
     pub(crate) fn earliest(&self, ends: Ends, rely_on: Ends) -> Option<(Millis, Vec<WorkerId>)> {
         // A job that needs n workers can start when the n-th worker becomes free.
-        let rooms = self.workers.iter().filter_map(|(id, timeline)| Some((timeline.room_at(ends, self.now)?, *id)));
-        let mut rooms: Vec<_> = rooms.collect();
-        rooms.sort_unstable();
-        let (start, _) = *rooms.get(self.machines - 1)?;
+        let fit_times = self.workers.iter().filter_map(|(id, timeline)| Some((timeline.fits_at(ends, self.now)?, *id)));
+        let mut fit_times: Vec<_> = fit_times.collect();
+        fit_times.sort_unstable();
+        let (start, _) = *fit_times.get(self.machines - 1)?;
 
         // Among the workers that are free by then, prefer those that withhold the least from later jobs.
-        rooms.retain(|(at, _)| *at <= start);
-        rooms.sort_by_cached_key(|(_, id)| {
+        fit_times.retain(|(at, _)| *at <= start);
+        fit_times.sort_by_cached_key(|(_, id)| {
             let withheld = self.withheld(*id, start, rely_on);
             (withheld.gpu, withheld.cpu_millis, withheld.memory_mb, withheld.storage_mb, withheld.slots)
         });
-        Some((start, rooms.iter().take(self.machines).map(|(_, id)| *id).collect()))
+        Some((start, fit_times.iter().take(self.machines).map(|(_, id)| *id).collect()))
     }
 
     /// When the job is expected to fit on all of these workers. Returns `None` if the list is empty, or contains a
     /// worker that is not in the forecast.
     pub(super) fn start_on(&self, workers: &[WorkerId]) -> Option<Millis> {
-        let rooms = workers.iter().map(|id| self.workers.get(id)?.room_at(Ends::Expected, self.now));
-        rooms.collect::<Option<Vec<_>>>()?.into_iter().max()
+        let fit_times = workers.iter().map(|id| self.workers.get(id)?.fits_at(Ends::Expected, self.now));
+        fit_times.collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 
     /// See [`Timeline::withheld`].

@@ -36,15 +36,15 @@ use hodei_state::{
     score::Backfill,
 };
 
-use self::{forecast::is_able, reserve::Forecasts};
+use self::{forecast::is_eligible, reserve::Forecaster};
 use super::{
     Context, Request,
-    blocked::{Blocked, Obstacle},
+    blocked::{BlockedClasses, Obstacle},
     decisions::Decisions,
-    limits::starts,
-    reserved::{Rank, Reservation, Reserved},
+    limits::start_count,
+    reserved::{Precedence, Reservation, Reservations},
 };
-use crate::{demand::Demand, order::Item};
+use crate::{demand::Demand, order::QueueItem};
 
 /// Maximum number of arrays that a plan searches for a capped one.
 const MAX_ARRAYS: usize = 1_000;
@@ -52,10 +52,10 @@ const MAX_ARRAYS: usize = 1_000;
 /// The jobs that cannot start, and what is reserved for them.
 pub(super) struct Waitlist<'a> {
     cx: Context<'a>,
-    pub(super) blocked: Blocked,
-    pub(super) reserved: Reserved,
+    pub(super) blocked: BlockedClasses,
+    pub(super) reserved: Reservations,
     claims: Claims,
-    forecasts: Forecasts,
+    forecasts: Forecaster,
     /// Whether a reservation has released a worker or a limit. Jobs that it has blocked in this plan may fit now, so
     /// the leader plans again immediately.
     pub(super) has_released: bool,
@@ -64,16 +64,16 @@ pub(super) struct Waitlist<'a> {
 /// The jobs whose reservations are still to be decided, in order.
 #[derive(Default)]
 struct Claims {
-    jobs: Vec<Item>,
-    known: BTreeSet<Item>,
+    jobs: Vec<QueueItem>,
+    known: BTreeSet<QueueItem>,
     /// An upper bound on the amount of each limit that these jobs could reserve.
     limits: BTreeMap<LimitKey, u64>,
     /// Whether any of these jobs has waited long enough to bind capped arrays.
-    may_pass_arrays: bool,
+    may_bind_arrays: bool,
 }
 
 impl Claims {
-    fn push(&mut self, item: Item, bounds: impl Iterator<Item = Bound>) {
+    fn push(&mut self, item: QueueItem, bounds: impl Iterator<Item = Bound>) {
         if self.known.insert(item) {
             self.jobs.push(item);
             for bound in bounds {
@@ -88,33 +88,36 @@ impl<'a> Waitlist<'a> {
     /// Starts with the reservations that are carried over from the last plan. Their forecasts are outdated, so all but
     /// the guaranteed ones also get a new claim.
     pub(super) fn new(cx: Context<'a>) -> Self {
-        let reserved = Reserved::for_plan(cx);
+        let reserved = Reservations::for_plan(cx);
         let mut claims = Claims::default();
-        for one in reserved.all().filter(|one| !one.is_paid) {
-            claims.push((one.rank.order, one.class), one.limits.iter().map(|(bound, _)| *bound));
+        for reservation in reserved.all().filter(|reservation| !reservation.is_guaranteed) {
+            claims.push(
+                (reservation.precedence.order, reservation.class),
+                reservation.limits.iter().map(|(bound, _)| *bound),
+            );
         }
 
         let blocked = cx.memory.blocked.clone();
-        Self { cx, blocked, reserved, claims, forecasts: Forecasts::default(), has_released: false }
+        Self { cx, blocked, reserved, claims, forecasts: Forecaster::default(), has_released: false }
     }
 
     /// How many jobs like this one may start within its limits, given the reservations ahead.
-    pub(super) fn places(&self, job: &Job, rank: Rank, decisions: &Decisions) -> u32 {
+    pub(super) fn allowed_starts(&self, job: &Job, precedence: Precedence, decisions: &Decisions) -> u32 {
         let free = decisions.limits.free_for(self.cx.state, job);
-        starts(free.map(|(bound, free)| (bound, self.reserved.left_of(bound, free, rank))))
+        start_count(free.map(|(bound, free)| (bound, self.reserved.left_of(bound, free, precedence))))
     }
 
     /// Handles the first job of a class that is blocked by a limit.
-    pub(super) fn await_limits(&mut self, job: &Job, item: Item, rank: Rank, decisions: &Decisions) {
+    pub(super) fn await_limits(&mut self, job: &Job, item: QueueItem, precedence: Precedence, decisions: &Decisions) {
         let state = self.cx.state;
         let mut full: Vec<_> = decisions.limits.free_for(state, job).collect();
-        full.retain(|(bound, free)| self.reserved.left_of(*bound, *free, rank) < bound.needed);
+        full.retain(|(bound, free)| self.reserved.left_of(*bound, *free, precedence) < bound.needed);
 
         // If an earlier job of this plan or a pipeline has taken a limit, the job starts over with collecting its
         // limits.
         let is_taken = |key: LimitKey| decisions.limits.counts(key) || state.indexes().admission.is_held(key.0);
         let is_lost = |(bound, free): &&(Bound, u64)| {
-            (*free < bound.needed && is_taken(bound.key)) || self.reserved.is_claimed(bound.key, rank)
+            (*free < bound.needed && is_taken(bound.key)) || self.reserved.is_claimed(bound.key, precedence)
         };
         let obstacle = match full.iter().find(is_lost) {
             Some((bound, _)) => Obstacle::Overtaken(bound.key),
@@ -128,16 +131,16 @@ impl<'a> Waitlist<'a> {
         self.claim(request.job, request.item, &Obstacle::Capacity);
     }
 
-    fn claim(&mut self, job: &Job, item: Item, obstacle: &Obstacle) {
+    fn claim(&mut self, job: &Job, item: QueueItem, obstacle: &Obstacle) {
         let Context { state, now, .. } = self.cx;
-        let waiting = self.blocked.meet(item, obstacle, now.mono);
+        let waiting = self.blocked.with_obstacle(item, obstacle, now.mono);
 
         // A job that waits for a single unit of its first limit needs no reservation: every plan offers it a free unit
         // before any later job.
         let collects = || state.limits_on(job).any(|bound| bound.needed > 1 && waiting.limits.contains(&bound.key));
         if waiting.needs_capacity || waiting.limits.len() > 1 || collects() {
             self.claims.push(item, state.limits_on(job));
-            self.claims.may_pass_arrays |= waiting.needs_capacity && waiting.may_pass_arrays(now.mono);
+            self.claims.may_bind_arrays |= waiting.needs_capacity && waiting.may_bind_arrays(now.mono);
         } else {
             self.replace(job.id, None);
         }
@@ -145,7 +148,7 @@ impl<'a> Waitlist<'a> {
     }
 
     /// Drops the reservation and the record of a job that starts.
-    pub(super) fn started(&mut self, job: JobId, item: Item) {
+    pub(super) fn started(&mut self, job: JobId, item: QueueItem) {
         self.reserved.release(job);
         self.blocked.started(item);
     }
@@ -164,7 +167,7 @@ impl<'a> Waitlist<'a> {
 
     /// Whether a claim could bind an earlier capped array in the next plan.
     pub(super) fn has_claims_on_arrays(&self) -> bool {
-        self.claims.may_pass_arrays && self.cx.state.arrays().take(MAX_ARRAYS).any(reserve::is_capped)
+        self.claims.may_bind_arrays && self.cx.state.arrays().take(MAX_ARRAYS).any(reserve::is_capped)
     }
 
     /// Decides the reservation of each job that has a claim.
@@ -210,19 +213,22 @@ impl<'a> Waitlist<'a> {
         }
 
         let workers = workers();
-        let mut contested = contested(self.cx, &self.reserved, &request.demand, request.rank);
+        let mut contested = contested(self.cx, &self.reserved, &request.demand, request.precedence);
         contested.any(|theirs| workers.iter().any(|worker| theirs.binary_search(worker).is_ok()))
-            || limits.iter().any(|limit| self.reserved.is_awaited(*limit, request.rank))
+            || limits.iter().any(|limit| self.reserved.is_awaited(*limit, request.precedence))
     }
 }
 
 /// For each earlier job with which this job competes, the workers on which the earlier job could run, sorted by id.
 fn contested<'a>(
     cx: Context<'a>,
-    reserved: &'a Reserved,
+    reserved: &'a Reservations,
     demand: &'a Demand,
-    rank: Rank,
+    precedence: Precedence,
 ) -> impl Iterator<Item = &'a [WorkerId]> {
-    let is_wanted = move |id: &WorkerId| cx.state.worker(*id).is_some_and(|worker| is_able(cx, demand, worker));
-    reserved.all_ahead(rank).filter(move |one| one.workers.keys().any(is_wanted)).map(|one| &*one.able)
+    let is_wanted = move |id: &WorkerId| cx.state.worker(*id).is_some_and(|worker| is_eligible(cx, demand, worker));
+    reserved
+        .all_ahead(precedence)
+        .filter(move |reservation| reservation.workers.keys().any(is_wanted))
+        .map(|reservation| &*reservation.eligible)
 }

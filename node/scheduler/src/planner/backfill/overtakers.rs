@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{order::Item, planner::reserved::Rank};
+use crate::{order::QueueItem, planner::reserved::Precedence};
 
 /// Maximum number of jobs whose estimates are compared.
 const MAX_OVERTAKERS: usize = 256;
@@ -15,9 +15,9 @@ const MAX_OVERTAKERS: usize = 256;
 pub(crate) struct Overtakers {
     /// Ordered by estimate, then by age. There is at most one job of each class, so a user's equal jobs keep their
     /// order.
-    jobs: BTreeSet<(u64, Item)>,
+    jobs: BTreeSet<(u64, QueueItem)>,
     /// The precedence of the last job added. All collected jobs are its peers.
-    rank: Option<Rank>,
+    precedence: Option<Precedence>,
 }
 
 impl Overtakers {
@@ -26,17 +26,18 @@ impl Overtakers {
     }
 
     /// Whether a job may be added: it must be a peer of the collected jobs.
-    pub(crate) fn admits(&self, rank: Rank) -> bool {
-        let is_peer = |other: Rank| other.order.0 == rank.order.0 && other.party == rank.party;
-        self.is_empty() || (self.jobs.len() < MAX_OVERTAKERS && self.rank.is_some_and(is_peer))
+    pub(crate) fn admits(&self, precedence: Precedence) -> bool {
+        let is_peer =
+            |other: Precedence| other.order.0 == precedence.order.0 && other.share_key == precedence.share_key;
+        self.is_empty() || (self.jobs.len() < MAX_OVERTAKERS && self.precedence.is_some_and(is_peer))
     }
 
-    pub(crate) fn push(&mut self, item: Item, rank: Rank) {
-        self.jobs.insert((rank.run_time.estimate_ms.unwrap_or(u64::MAX), item));
-        self.rank = Some(rank);
+    pub(crate) fn push(&mut self, item: QueueItem, precedence: Precedence) {
+        self.jobs.insert((precedence.run_time.estimate_ms.unwrap_or(u64::MAX), item));
+        self.precedence = Some(precedence);
     }
 
-    pub(crate) fn pop_shortest(&mut self) -> Option<Item> {
+    pub(crate) fn pop_shortest(&mut self) -> Option<QueueItem> {
         self.jobs.pop_first().map(|(_, item)| item)
     }
 }

@@ -14,17 +14,17 @@ use hodei_state::{
 
 use super::{
     contested,
-    forecast::{ChargedAttempts, Forecast, has_workers, is_able},
+    forecast::{ChargedAttempts, Forecast, has_workers, is_eligible},
     timeline::{Ends, Timeline},
 };
 use crate::{
     demand::Demand,
-    order::Item,
+    order::QueueItem,
     planner::{
         Context,
-        blocked::{Supply, Waiting},
+        blocked::{BlockedJob, Supply},
         decisions::Decisions,
-        reserved::{Overtaking, Rank, Reservation, Reserved},
+        reserved::{Overtaking, Precedence, Reservation, Reservations},
     },
     provision::pools,
 };
@@ -35,29 +35,29 @@ const MAX_PROBES: usize = 100_000;
 
 /// The work budget and the cache that all forecasts of one plan share.
 #[derive(Default)]
-pub(super) struct Forecasts {
+pub(super) struct Forecaster {
     probes: usize,
     charged: Option<ChargedAttempts>,
 }
 
 /// The forecasts for the workers and limits that one job waits for.
 #[derive(Default)]
-struct Outlook {
+struct JobForecast {
     /// `None` if the job reserves no workers.
     workers: Option<Forecast>,
     /// The resource quotas in which later jobs may backfill.
     limits: Vec<(Bound, Timeline<u64>)>,
 }
 
-impl Forecasts {
+impl Forecaster {
     /// Computes a blocked job's reservation. Returns `None` if the job may not have one.
     pub(super) fn reserve(
         &mut self,
         cx: Context<'_>,
         job: &Job,
-        (order, class): Item,
-        waiting: &mut Waiting,
-        reserved: &Reserved,
+        (order, class): QueueItem,
+        waiting: &mut BlockedJob,
+        reserved: &Reservations,
         decisions: &Decisions,
     ) -> Option<Reservation> {
         let state = cx.state;
@@ -67,28 +67,28 @@ impl Forecasts {
         }
 
         // The job reserves the limits that it has collected, or all of them once it waits for a worker.
-        let rank = Rank::of(state, job, order);
+        let precedence = Precedence::of(state, job, order);
         let mut bounds: Vec<_> = state.limits_on(job).collect();
-        if !bounds.iter().all(|bound| reserved.can_reserve(*bound, rank)) {
+        if !bounds.iter().all(|bound| reserved.can_reserve(*bound, precedence)) {
             return None;
         }
         bounds.retain(|bound| waiting.needs_capacity || waiting.limits.contains(&bound.key));
 
         let demand = cx.memory.demand(state, job)?;
         let supply = self.supply(cx, &demand, waiting)?;
-        let mut reservation = Reservation::new(job.id, class, rank, demand.footprint);
-        let mut outlook = Outlook::default();
+        let mut reservation = Reservation::new(job.id, class, precedence, demand.footprint);
+        let mut forecast = JobForecast::default();
 
         // Only the first of the jobs that compete for workers or for a quota gets a full reservation.
         let is_first = match (waiting.needs_capacity, supply) {
             (true, Supply::Pool) => true,
             (true, Supply::Workers) => {
-                let workers = self.uncontested(cx, &demand, rank, reserved);
-                reservation.able = workers.iter().map(|worker| worker.id).collect();
-                outlook.workers = self.forecast(cx, job, &demand, workers, waiting, decisions);
-                outlook.workers.is_some()
+                let workers = self.uncontested(cx, &demand, precedence, reserved);
+                reservation.eligible = workers.iter().map(|worker| worker.id).collect();
+                forecast.workers = self.forecast(cx, job, &demand, workers, waiting, decisions);
+                forecast.workers.is_some()
             }
-            (false, _) => !waiting.limits.last().is_some_and(|limit| reserved.is_awaited(*limit, rank)),
+            (false, _) => !waiting.limits.last().is_some_and(|limit| reserved.is_awaited(*limit, precedence)),
         };
         if !is_first {
             // Reserve only the named limits, so that their jobs keep their order.
@@ -100,22 +100,23 @@ impl Forecasts {
 
         // Backfill is allowed only in quotas that no job ahead has reserved, because two reservations must not count on
         // the end of the same attempt.
-        let allows_backfill = |bound: &&Bound| bound.key.1 != Measure::Jobs && !reserved.has_any(bound.key, rank);
+        let allows_backfill =
+            |bound: &&Bound| bound.key.1 != Measure::Jobs && !reserved.is_reserved_ahead(bound.key, precedence);
         for &bound in bounds.iter().filter(allows_backfill) {
-            outlook.limits.push((bound, self.limit_timeline(cx, bound, waiting, decisions)));
+            forecast.limits.push((bound, self.limit_timeline(cx, bound, waiting, decisions)));
         }
 
         // After a preemption or between a gang's rounds, the reservation is firm at once: no attempt counts as older.
-        if earlier.is_some_and(|one| one.is_paid) || state.indexes().paused_gangs.contains(&job.id) {
+        if earlier.is_some_and(|earlier| earlier.is_guaranteed) || state.indexes().paused_gangs.contains(&job.id) {
             waiting.since = Some(Millis(0));
         }
-        outlook.fill(cx, &mut reservation, &bounds, waiting)?;
+        forecast.fill(cx, &mut reservation, &bounds, waiting)?;
 
         // Capped arrays stay bound, and more are added once the job has waited long enough.
         if !reservation.workers.is_empty() {
-            reservation.passes = earlier.map(|one| one.passes.clone()).unwrap_or_default();
-            if waiting.may_pass_arrays(cx.now.mono) {
-                reservation.passes.extend(capped_arrays(state, &reservation));
+            reservation.bound_arrays = earlier.map(|earlier| earlier.bound_arrays.clone()).unwrap_or_default();
+            if waiting.may_bind_arrays(cx.now.mono) {
+                reservation.bound_arrays.extend(capped_arrays(state, &reservation));
             }
         }
         Some(reservation)
@@ -125,7 +126,7 @@ impl Forecasts {
         &mut self,
         cx: Context<'_>,
         bound: Bound,
-        waiting: &Waiting,
+        waiting: &BlockedJob,
         decisions: &Decisions,
     ) -> Timeline<u64> {
         let charged = self.charged.get_or_insert_with(|| ChargedAttempts::read(cx));
@@ -135,7 +136,7 @@ impl Forecasts {
     }
 
     /// Where the job will get its workers. Returns `None` if neither a pool nor the existing workers can run it.
-    fn supply(&mut self, cx: Context<'_>, demand: &Demand, waiting: &mut Waiting) -> Option<Supply> {
+    fn supply(&mut self, cx: Context<'_>, demand: &Demand, waiting: &mut BlockedJob) -> Option<Supply> {
         waiting.supply(cx.now.mono, || {
             if pools::may_serve(cx.state, demand, cx.now.stamp) {
                 return Some(Supply::Pool);
@@ -150,13 +151,13 @@ impl Forecasts {
         &mut self,
         cx: Context<'a>,
         demand: &Demand,
-        rank: Rank,
-        reserved: &Reserved,
+        precedence: Precedence,
+        reserved: &Reservations,
     ) -> Vec<&'a Worker> {
         self.probes += cx.state.worker_count();
-        let contested: Vec<_> = contested(cx, reserved, demand, rank).collect();
+        let contested: Vec<_> = contested(cx, reserved, demand, precedence).collect();
         let is_free = |worker: &&Worker| contested.iter().all(|theirs| theirs.binary_search(&worker.id).is_err());
-        cx.state.known_workers().filter(is_free).filter(|worker| is_able(cx, demand, worker)).collect()
+        cx.state.known_workers().filter(is_free).filter(|worker| is_eligible(cx, demand, worker)).collect()
     }
 
     /// Builds the job's forecast on these workers. Returns `None` if there are too few.
@@ -166,7 +167,7 @@ impl Forecasts {
         job: &Job,
         demand: &Demand,
         mut workers: Vec<&Worker>,
-        waiting: &Waiting,
+        waiting: &BlockedJob,
         decisions: &Decisions,
     ) -> Option<Forecast> {
         let spare_workers = workers.len().checked_sub(demand.machines)?;
@@ -181,10 +182,10 @@ impl Forecasts {
     }
 }
 
-impl Outlook {
+impl JobForecast {
     /// Whether the attempts that predate the reservation are enough to block its job. The first call sets
     /// `waiting.since`, so that exactly the attempts that exist then predate it.
-    fn is_blocked_by_older(&self, waiting: &mut Waiting) -> bool {
+    fn is_blocked_by_older(&self, waiting: &mut BlockedJob) -> bool {
         if self.workers.is_none() && self.limits.is_empty() {
             return false;
         }
@@ -205,7 +206,7 @@ impl Outlook {
         Context { state, now, .. }: Context<'_>,
         reservation: &mut Reservation,
         bounds: &[Bound],
-        waiting: &mut Waiting,
+        waiting: &mut BlockedJob,
     ) -> Option<()> {
         let overtaking = match state.backfill() {
             Backfill::Estimates if self.is_blocked_by_older(waiting) => Overtaking::ByEstimate,
@@ -249,7 +250,7 @@ impl Outlook {
 
         reservation.expected_start = start;
         reservation.overtaking = overtaking;
-        reservation.outranks_shares = !is_tentative && reservation.rank.party.is_some();
+        reservation.outranks_shares = !is_tentative && reservation.precedence.share_key.is_some();
         Some(())
     }
 
@@ -264,15 +265,15 @@ impl Outlook {
 
     /// When the job will fit the limit that it waits for. Returns `None` if it waits for a pool, which is
     /// unpredictable.
-    fn start_by_limits(&self, waiting: &Waiting, now: Millis) -> Option<Millis> {
+    fn start_by_limits(&self, waiting: &BlockedJob, now: Millis) -> Option<Millis> {
         let awaited = waiting.limits.last().filter(|_| !waiting.needs_capacity)?;
         let (_, timeline) = self.limits.iter().find(|(bound, _)| bound.key == *awaited)?;
-        timeline.room_at(Ends::Expected, now)
+        timeline.fits_at(Ends::Expected, now)
     }
 }
 
 /// Updates the workers of a firm reservation, and returns its expected start.
-fn keep_workers(forecast: &Forecast, waiting: &mut Waiting, now: Mono) -> Option<Millis> {
+fn keep_workers(forecast: &Forecast, waiting: &mut BlockedJob, now: Mono) -> Option<Millis> {
     // Choose again if the hold period has ended, or if a kept worker is no longer eligible.
     let Some(start) = forecast.start_on(&waiting.workers).filter(|_| waiting.holds_workers(now)) else {
         let (start, workers) = forecast.earliest(Ends::Expected, Ends::Certain)?;
@@ -295,14 +296,14 @@ pub(super) fn is_capped(array: &Array) -> bool {
 
 /// The earlier capped arrays that occupy a reservation's workers and have the job's priority, queue and user. Empty
 /// unless the job would fit without their tasks.
-fn capped_arrays(state: &State, Reservation { workers, footprint, rank, .. }: &Reservation) -> BTreeSet<JobId> {
+fn capped_arrays(state: &State, Reservation { workers, footprint, precedence, .. }: &Reservation) -> BTreeSet<JobId> {
     // If a task belongs to such an array, returns the array and the capacity that the task holds.
     let capped = |task: JobId, worker| {
         let array = state.array(state.whole(task)).filter(|array| is_capped(array))?;
         let job = state.job(array.job)?;
         let spec = state.spec(array.job)?;
-        let Rank { party, order, .. } = Rank::of(state, job, state.order(job, &spec));
-        let is_peer = party == rank.party && order.0 == rank.order.0 && order < rank.order;
+        let Precedence { share_key, order, .. } = Precedence::of(state, job, state.order(job, &spec));
+        let is_peer = share_key == precedence.share_key && order.0 == precedence.order.0 && order < precedence.order;
         is_peer.then(|| (job.id, state.needed_on(job.id, &spec, worker)))
     };
 

@@ -145,7 +145,7 @@ impl<A: Amount> Timeline<A> {
     }
 
     /// When the job will fit.
-    pub(crate) fn room_at(&self, ends: Ends, now: Millis) -> Option<Millis> {
+    pub(crate) fn fits_at(&self, ends: Ends, now: Millis) -> Option<Millis> {
         let mut used = self.used(|_| true);
         let mut at = now;
         let mut ending = self.held.iter().filter(|(span, _)| ends.count(span));
