@@ -93,7 +93,7 @@ fn finished_work(state: &State) -> Vec<(Millis, Work)> {
     finished
 }
 
-/// Finished tasks of running arrays whose logs add up to `bytes_left` bytes, successful tasks first. Removing them is
+/// Finished tasks of running arrays whose logs add up to `bytes_left`, successful tasks first. Removing them is
 /// the last resort: nothing else stops an array's logs from filling the disks.
 fn tasks_of_running_arrays(state: &State, mut bytes_left: u64, cutoff: Millis) -> impl Iterator<Item = JobId> {
     let array_runs =

@@ -1,6 +1,10 @@
 //! The scheduler: decides which pending job runs on which worker. It only proposes commands. `apply` checks every
 //! decision again, so a plan based on an old state wastes at most a log entry.
 //!
+//! Jobs start in queue order. A job that does not fit gets a **reservation**, so that smaller jobs cannot starve it. A
+//! later job may still **overtake** it (backfill) if that does not delay its start. Queued jobs with equal requirements
+//! form a **class**.
+//!
 //! # An example
 //!
 //! One worker has 8 cores. Job A holds 4 of them, and times out in an hour. These jobs wait, in this order:

@@ -230,8 +230,8 @@ impl Reservation {
             }
         }
 
-        // A plan visits only the first job of a blocked class. A later job could not use its reservation, which would
-        // only block other jobs.
+        // A plan visits only the first job of a blocked class. So drop the reservation of any other job of the class:
+        // that job could not use it, and would only block others.
         let is_reached = !is_queued || state.indexes().queue.head(self.class) == Some(self.precedence.order);
         (is_reached || self.is_guaranteed).then_some(renewed)
     }
@@ -367,8 +367,9 @@ impl Reservations {
         self.all.insert(number, reservation);
     }
 
-    /// Adds a reservation ahead of the overlapping reservations of later jobs from the same queue and user. Only a
-    /// guaranteed reservation moves ahead of one that is guaranteed or that binds this array.
+    /// Adds a reservation ahead of the overlapping reservations of later jobs from the same queue and user.
+    ///
+    /// An ordinary reservation stays behind guaranteed ones, and behind those that bind its job as a capped array.
     pub(crate) fn put_before_later_jobs(&mut self, reservation: Reservation) {
         let numbers =
             reservation.resources().flat_map(|resource| self.by_resource.range((resource, 0)..=(resource, usize::MAX)));

@@ -61,10 +61,8 @@ pub(super) fn failure(state: &State, memory: &LeaderMemory, provisioned: &MadeWo
     // The worker must enroll in time.
     if provisioned.is_coming() && !is_watched(state, memory, provisioned, now) {
         let (due, reason) = start_deadline(state, provisioned);
-        return fails_at(
-            due,
-            provisioned.message().map_or_else(|| reason.to_string(), |message| format!("{reason}: {message}")),
-        );
+        let reason = provisioned.message().map_or_else(|| reason.to_string(), |message| format!("{reason}: {message}"));
+        return fails_at(due, reason);
     }
     if !is_unused(state, provisioned) {
         return None;
@@ -120,7 +118,8 @@ pub(super) fn disappearance(state: &State, provisioned: &MadeWorker) -> Option<D
     let ended = if provisioned.is_coming() {
         failed(provisioned, format!("not enrolled, and {reason}"))
     } else {
-        exited(state, provisioned, reason.to_string(), true)
+        let is_reclaimed = true;
+        exited(state, provisioned, reason.to_string(), is_reclaimed)
     };
     Some((due, vec![ended, Command::WorkerGone { worker: provisioned.id, more: More::default() }]))
 }
