@@ -45,7 +45,8 @@ impl Handle {
 
     fn median_clock(&self) -> BoxFuture<'_, Option<(WallTime, bool)>> {
         Box::pin(async move {
-            let (peers, clock) = (&self.inner.peers, &self.inner.config.clock);
+            let peers = &self.inner.peers;
+            let clock = &self.inner.config.clock;
             let voters: Vec<_> = self.inner.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
             let needed = voters.len() / 2 + 1;
             // How far each clock is ahead of this one, in order. Unlike a time, that stays true while others are awaited.

@@ -38,8 +38,10 @@ pub(super) async fn run(handle: Handle) {
 
 impl Handle {
     async fn tick(&self, silence: &mut Silence) -> Result<(), Stopped> {
-        let (raft, timeouts) = (&self.inner.raft, &self.inner.peers.timeouts);
-        let (timing, metrics) = (timeouts.timing(), raft.server_metrics().borrow_watched().clone());
+        let raft = &self.inner.raft;
+        let timeouts = &self.inner.peers.timeouts;
+        let timing = timeouts.timing();
+        let metrics = raft.server_metrics().borrow_watched().clone();
         if metrics.state.is_leader() {
             sleep(timing.heartbeat).await;
             return raft.trigger().heartbeat().await;
@@ -85,7 +87,8 @@ impl Handle {
 
     /// Gives up on the leader of `vote`, and asks for votes.
     pub(super) async fn stand(&self, vote: Vote) -> Result<(), Stopped> {
-        let (raft, leader) = (&self.inner.raft, vote.leader_id.voted_for);
+        let raft = &self.inner.raft;
+        let leader = vote.leader_id.voted_for;
         if vote.committed && leader != self.node_id() {
             // A transfer to any other node only ends openraft's lease here.
             let _ = raft.handle_transfer_leader(TransferLeaderRequest::new(vote, leader, None)).await?;
@@ -95,7 +98,8 @@ impl Handle {
 
     /// Whether this node would vote for a candidate. While its disk is busy it may be voting for another.
     pub(crate) fn pre_vote(&self, request: VoteRequestV1) -> VoteResponse<TypeConfig> {
-        let (vote, last) = (self.inner.raft.server_metrics().borrow_watched().vote, self.inner.log.last());
+        let vote = self.inner.raft.server_metrics().borrow_watched().vote;
+        let last = self.inner.log.last();
         let is_free = !self.inner.quorum.has_lease() && !self.is_writing();
         VoteResponse::new(
             vote,

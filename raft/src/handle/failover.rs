@@ -56,7 +56,8 @@ async fn is_dead(handle: &Handle, vote: Vote, deadline: Instant) -> bool {
 
 /// Asks for votes until somebody is elected.
 async fn replace_leader(handle: &Handle, vote: Vote, deadline: Instant) {
-    let (quorum, timeouts) = (&handle.inner.quorum, &handle.inner.peers.timeouts);
+    let quorum = &handle.inner.quorum;
+    let timeouts = &handle.inner.peers.timeouts;
     let turn = Instant::now() + handle.candidacy_delay(vote, CANDIDACY_INTERVAL);
     while Instant::now() < deadline && followed(handle) == Some(vote) {
         // Again and again, because the leader's last messages may still arrive.

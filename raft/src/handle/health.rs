@@ -53,8 +53,10 @@ pub(super) async fn run(handle: Handle) {
 }
 
 async fn confirm_leader(handle: &Handle) {
-    let (inner, mut leadership) = (&handle.inner, handle.leadership());
-    let (timeouts, timing) = (&inner.peers.timeouts, inner.config.timing);
+    let inner = &handle.inner;
+    let mut leadership = handle.leadership();
+    let timeouts = &inner.peers.timeouts;
+    let timing = inner.config.timing;
     loop {
         leadership.mark_unchanged();
         let asked = timeouts.measure(read::ask(inner.raft.clone(), inner.peers.clone(), timeouts.longest())).await;
@@ -72,7 +74,8 @@ async fn confirm_leader(handle: &Handle) {
 /// Without a leader, nothing else measures the delay before the next election. One answer that a partition has held up would put that
 /// election off by several times the partition's length.
 async fn measure_majority(handle: &Handle) {
-    let (peers, voters) = (&handle.inner.peers, handle.status().voters);
+    let peers = &handle.inner.peers;
+    let voters = handle.status().voters;
     let answered = async { majority_clock(peers, &*handle.inner.config.clock, &voters).await.ok_or(()) };
     let _ = peers.timeouts.measure(answered).await;
 }

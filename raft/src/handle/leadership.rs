@@ -75,7 +75,9 @@ impl Leader {
             let now = self.observe();
             self.publish(now);
             if let Leadership::Preparing { term } = now {
-                let (replica, peers, mut metrics) = (self.replica.clone(), self.peers.clone(), self.metrics.clone());
+                let replica = self.replica.clone();
+                let peers = self.peers.clone();
+                let mut metrics = self.metrics.clone();
                 let voters: Vec<NodeId> = self.voters();
                 tokio::select! {
                     base = prepare(&replica, &peers, &*self.clock, &voters, term) => {

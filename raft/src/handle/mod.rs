@@ -158,7 +158,8 @@ impl Handle {
     /// or fence. The error says whether the command is certainly not done or of unknown outcome.
     pub fn propose(&self, envelope: Envelope, deadline: Instant) -> BoxFuture<'_, Result<Reply, ProposeError>> {
         // The future has only what it needs: thousands of them may wait at once.
-        let (needed, command) = (envelope.command.feature_level(), codec::encode_command(&envelope));
+        let needed = envelope.command.feature_level();
+        let command = codec::encode_command(&envelope);
         drop(envelope);
         Box::pin(self.propose_encoded(needed, command, deadline))
     }
@@ -374,7 +375,8 @@ impl Handle {
             match body {
                 Body::Inline(bytes) => Ok(Bytes::copy_from_slice(bytes)),
                 Body::Payload { digest, .. } => {
-                    let (digest, replica) = (*digest, self.inner.replica.clone());
+                    let digest = *digest;
+                    let replica = self.inner.replica.clone();
                     blocking(move || replica.payloads.read(&digest)).await?
                 }
             }

@@ -58,7 +58,8 @@ impl Quorum {
 
     /// Records that the leader of `term` has spoken to this node.
     pub(crate) fn heard(&self, term: u64) {
-        let (mut contact, now) = (self.contact.lock(), Instant::now());
+        let mut contact = self.contact.lock();
+        let now = Instant::now();
         if term > contact.term.0 {
             contact.term = (term, now);
         }

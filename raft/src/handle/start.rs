@@ -130,7 +130,8 @@ async fn start_on<F: Fs>(
 }
 
 async fn open_log(config: &Config) -> Result<LogStore, StartError> {
-    let (dir, options) = (config.dir.join("wal"), config.storage.log);
+    let dir = config.dir.join("wal");
+    let options = config.storage.log;
     let opened = blocking(move || LogStore::open(&RealFs, &dir, &options, Arc::new(SystemEntropy)));
     let (log, _) = opened.await.map_err(StartError::io("opening the log"))??;
     Ok(log)

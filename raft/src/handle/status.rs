@@ -79,7 +79,8 @@ impl Handle {
     #[must_use]
     pub fn status(&self) -> Status {
         let (applied, hash) = self.inner.replica.with(|replicated| (replicated.applied, replicated.state.hash()));
-        let (leader, unhealthy) = (self.inner.quorum.leader(), self.unhealthy().map(|(why, _)| why));
+        let leader = self.inner.quorum.leader();
+        let unhealthy = self.unhealthy().map(|(why, _)| why);
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
@@ -93,7 +94,8 @@ impl Handle {
                 }
             });
         let committed = metrics.local_committed.max(applied);
-        let (joint, pending) = (membership.get_joint_config().len() > 1, *membership.log_id() > applied);
+        let joint = membership.get_joint_config().len() > 1;
+        let pending = *membership.log_id() > applied;
         Status {
             node_id: metrics.id,
             // `leader` was read earlier. Drop it if the metrics that give `term` name another one.

@@ -102,7 +102,8 @@ mod tests {
     #[test]
     fn each_watch_gets_exactly_the_changes_of_its_jobs() {
         for seed in 0..100 {
-            let (mut random, watchers) = (StdRng::seed_from_u64(seed), JobWatchers::default());
+            let mut random = StdRng::seed_from_u64(seed);
+            let watchers = JobWatchers::default();
             // With the jobs that it watches, and those that it must report.
             let fresh = || (watchers.subscribe(), BTreeSet::new(), BTreeSet::new());
             let mut all = [fresh(), fresh(), fresh()];

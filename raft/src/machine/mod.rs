@@ -143,7 +143,8 @@ impl Machine {
     }
 
     async fn load(&self, snapshot: SnapshotFile) -> io::Result<(ReplicatedState, SnapshotFile)> {
-        let (snapshots, replica) = (self.snapshots.clone(), self.replica.clone());
+        let snapshots = self.snapshots.clone();
+        let replica = self.replica.clone();
         blocking(move || {
             let replicated = snapshot.load()?;
             if let Some(missing) = snapshot.digests.iter().find(|digest| !replica.payloads.holds(digest)) {

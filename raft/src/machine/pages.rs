@@ -56,7 +56,8 @@ impl Pages {
             let mut low = *self.0.range(..=*key).next_back().expect("the first bound is the smallest key");
             let mut high = self.after(low);
             let mut rows = state.rows_from(low).peekable();
-            let (mut page, mut size) = (Vec::new(), 0);
+            let mut page = Vec::new();
+            let mut size = 0;
             loop {
                 while let Some((key, value)) = rows.next_if(|(key, _)| high.is_none_or(|high| *key < high)) {
                     if size >= COLLECTED {
@@ -79,7 +80,9 @@ impl Pages {
     /// Writes all pages of `state`, as if there were none before.
     pub(super) fn fill(&mut self, state: &State, mut write: impl FnMut(Rewrite)) {
         *self = Self::default();
-        let (mut low, mut page, mut size) = (RowKey::Meta, Vec::new(), 0);
+        let mut low = RowKey::Meta;
+        let mut page = Vec::new();
+        let mut size = 0;
         for (key, value) in state.rows() {
             if size > 0 && size + row_len(&value) > PAGE {
                 self.divide(low, std::mem::take(&mut page), size, &mut write);
@@ -103,7 +106,8 @@ impl Pages {
             return;
         }
         let enough = size / size.div_ceil(PAGE);
-        let (mut bound, mut page) = (low, Vec::with_capacity(PAGE.min(size)));
+        let mut bound = low;
+        let mut page = Vec::with_capacity(PAGE.min(size));
         for (key, value) in rows {
             if !page.is_empty() && (page.len() >= enough || page.len() + row_len(&value) > PAGE) {
                 let full = std::mem::replace(&mut page, Vec::with_capacity(PAGE));

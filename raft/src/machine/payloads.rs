@@ -55,7 +55,8 @@ impl Pinned {
 
 impl Payloads {
     pub(crate) fn new(dir: PathBuf) -> Self {
-        let (unwritten, unwritten_bytes) = (Mutex::default(), AtomicUsize::new(0));
+        let unwritten = Mutex::default();
+        let unwritten_bytes = AtomicUsize::new(0);
         Self { dir, unwritten, unwritten_bytes, building: Mutex::default(), pinned: Mutex::default() }
     }
 
@@ -178,7 +179,8 @@ pub(super) fn from_hex(text: &str) -> Option<PayloadDigest> {
     }
     let mut digest = [0; 32];
     for (at, pair) in bytes.chunks_exact(2).enumerate() {
-        let (high, low) = ((pair[0] as char).to_digit(16)?, (pair[1] as char).to_digit(16)?);
+        let high = (pair[0] as char).to_digit(16)?;
+        let low = (pair[1] as char).to_digit(16)?;
         digest[at] = u8::try_from(high * 16 + low).ok()?;
     }
     Some(digest)

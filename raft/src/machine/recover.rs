@@ -48,7 +48,9 @@ pub(crate) async fn open<L>(
 where
     L: RaftLogStorage<TypeConfig>,
 {
-    let (db, snapshot_dir, payload_dir) = (dir.join("db"), dir.join("snapshots"), dir.join("payloads"));
+    let db = dir.join("db");
+    let snapshot_dir = dir.join("snapshots");
+    let payload_dir = dir.join("payloads");
     let payloads = Payloads::new(payload_dir.clone());
     let opened = blocking({
         let db = db.clone();

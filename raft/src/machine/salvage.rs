@@ -170,7 +170,8 @@ impl SalvagedReplica {
 
     /// Writes the state as that of a replica whose only voter is `survivor`, and whose log ends with the entry `id`.
     fn write_alone(mut self, into: &Path, survivor: NodeId, id: EntryId) -> Result<Position, StartError> {
-        let (term, last) = (id.term, entry::log_id(id));
+        let term = id.term;
+        let last = entry::log_id(id);
         drop(self.replicated.state.take_changes());
         self.replicated.applied = Some(last);
         let alone = Membership::new_with_defaults(vec![[survivor].into()], []);

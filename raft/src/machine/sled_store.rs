@@ -157,7 +157,9 @@ impl SledStore {
         self.db.remove(META).map_err(into_io)?;
         self.sync()?;
         self.db.clear().map_err(into_io)?;
-        let (mut batch, mut count, mut failed) = (sled::Batch::default(), 0, None);
+        let mut batch = sled::Batch::default();
+        let mut count = 0;
+        let mut failed = None;
         self.pages.fill(state, |rewrite| {
             add(&mut batch, &rewrite);
             count += 1;

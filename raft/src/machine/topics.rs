@@ -60,8 +60,13 @@ impl Topics {
     /// Wakes the subscribers of the changed rows.
     pub(super) fn bump(&self, index: u64, keys: &[RowKey]) {
         let mut senders = self.senders.lock();
-        let (mut queue, mut members, mut any, mut events) = (false, false, false, false);
-        let (mut providers, mut schedules, mut secrets) = (false, false, false);
+        let mut queue = false;
+        let mut members = false;
+        let mut any = false;
+        let mut events = false;
+        let mut providers = false;
+        let mut schedules = false;
+        let mut secrets = false;
         for key in keys {
             any = true;
             match topics_of(key) {

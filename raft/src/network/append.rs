@@ -98,7 +98,8 @@ impl Session {
             };
 
             let may_send = self.unanswered.len() < MOST_UNANSWERED;
-            let (requests, outgoing) = (&mut self.requests, &self.outgoing);
+            let requests = &mut self.requests;
+            let outgoing = &self.outgoing;
             tokio::select! {
                 response = self.responses.message() => return self.received(response),
                 request = next_request(requests, outgoing.as_ref()), if may_send => self.send(request),

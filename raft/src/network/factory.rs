@@ -76,7 +76,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let (to, question) = (self.target, vote_request(&rpc));
+        let to = self.target;
+        let question = vote_request(&rpc);
         let answer = self
             .peers
             .call(to, option.soft_ttl(), &question, |mut client, request| async move { client.vote(request).await });
@@ -88,7 +89,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let (to, question) = (self.target, vote_request(&rpc));
+        let to = self.target;
+        let question = vote_request(&rpc);
         let answer = self.peers.call(to, option.soft_ttl(), &question, |mut client, request| async move {
             client.pre_vote(request).await
         });

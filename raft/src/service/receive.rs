@@ -83,7 +83,8 @@ pub(super) async fn snapshot(
             }
         };
     }
-    let (kept, replica) = (pins.clone(), handle.inner.replica.clone());
+    let kept = pins.clone();
+    let replica = handle.inner.replica.clone();
     let (meta, file) = blocking(move || {
         let (meta, file) = receiver.finish()?;
         kept.add(file.digests.iter().copied());
@@ -117,7 +118,8 @@ struct Receiver {
 
 impl Receiver {
     async fn open(handle: &Handle, path: PathBuf, id: &SnapshotIdV1) -> Result<Self, Status> {
-        let (dir, payloads) = (handle.inner.snapshots.dir().to_owned(), handle.inner.replica.payloads.dir().to_owned());
+        let dir = handle.inner.snapshots.dir().to_owned();
+        let payloads = handle.inner.replica.payloads.dir().to_owned();
         let len = id.len;
         blocking(move || {
             remove_other_partials(&dir, &path)?;
@@ -270,10 +272,13 @@ mod tests {
             Bytes::from(std::fs::read(&path).unwrap())
         };
         let state = state(ClusterId(1));
-        let (foreign, whole) = (write(&self::state(ClusterId(2))), write(&state));
-        let (half, quarter) = (whole.len() / 2, whole.len() / 4);
+        let foreign = write(&self::state(ClusterId(2)));
+        let whole = write(&state);
+        let half = whole.len() / 2;
+        let quarter = whole.len() / 4;
         let mut matrix = Matrix::new("raft/src/service/receive.rs");
-        let (content, older) = (&whole[..half], [whole[..quarter].to_vec(), Vec::new()]);
+        let content = &whole[..half];
+        let older = [whole[..quarter].to_vec(), Vec::new()];
         let foreign = [foreign[..half].to_vec()];
         for case in cases(content, &older, 7).chain(hodei_damage::whole(content, &foreign)) {
             let row = row(Of::Node, "snapshots/1-1-1-1.partial").unwrap();

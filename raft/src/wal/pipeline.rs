@@ -107,7 +107,8 @@ impl<F: Fs> Wal<F> {
         let (removals, freed) = mpsc::sync_channel(PENDING_REMOVALS);
         let (ready, prepared) = mpsc::sync_channel(0);
         let store = Store { fs: fs.clone(), dir: dir.to_path_buf(), segment_bytes: options.segment_bytes, entropy };
-        let (group_bytes, awaits_space) = (options.group_bytes, Arc::<AtomicBool>::default());
+        let group_bytes = options.group_bytes;
+        let awaits_space = Arc::<AtomicBool>::default();
         let writer = Writer {
             engine: opened.engine,
             index: index.clone(),
@@ -152,7 +153,8 @@ impl<F: Fs> Wal<F> {
         for record in &records {
             index.advance(record);
         }
-        let (lsn, last) = (index.lsn, index.last());
+        let lsn = index.lsn;
+        let last = index.last();
         drop(index);
         sender.send(QueuedRecords { records, last, done, permit }).map_err(|_| closed())?;
         Ok(lsn)

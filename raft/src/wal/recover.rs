@@ -110,7 +110,8 @@ impl<F: Fs> Opening<'_, F> {
         let mut replay: Option<Replay<F::File>> = None;
         let mut last = None;
         for (position, base) in bases.iter().enumerate() {
-            let (mut loaded, next) = (segment::load(self.fs, self.dir, *base)?, bases.get(position + 1).copied());
+            let mut loaded = segment::load(self.fs, self.dir, *base)?;
+            let next = bases.get(position + 1).copied();
             // Only the last segment is written again.
             if let (Some(tail), None) = (tail, next) {
                 tail.restore(&mut loaded);
@@ -275,7 +276,8 @@ impl<F: File> Replay<F> {
 
     /// After the last record, checks that every acknowledged record was found and that no entry is missing.
     fn check(&self, mark: &Mark) -> Result<(), OpenError> {
-        let (lsn, promised) = (self.summary.lsn, mark.lsn);
+        let lsn = self.summary.lsn;
+        let promised = mark.lsn;
         if hodei_state::armed!("bug::mark-unchecked") {
             return Ok(());
         }
@@ -287,7 +289,8 @@ impl<F: File> Replay<F> {
             let what = format!("the high-water mark at record {promised} is older than the whole log");
             return Err(OpenError::quarantined(Quarantine::Contradiction, what));
         }
-        let (expected, found) = (&self.summary.live, self.index.range());
+        let expected = &self.summary.live;
+        let found = self.index.range();
         if *expected != found && !(expected.is_empty() && found.is_empty()) {
             let what = format!("entries {expected:?} were promised, of which {found:?} are there");
             return Err(OpenError::quarantined(Quarantine::Damaged, what));

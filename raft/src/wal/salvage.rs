@@ -40,7 +40,8 @@ pub fn salvage<F: Fs>(fs: &F, dir: &Path) -> Result<Salvaged, OpenError> {
     };
     let mut bases: Vec<_> = names.iter().filter_map(|name| segment::base_of(name)).collect();
     bases.sort_unstable();
-    let (mut reader, mut tail) = (Reader::default(), None);
+    let mut reader = Reader::default();
+    let mut tail = None;
     if names.iter().any(|name| name == mark::FILE) {
         match MarkFile::open(fs, dir) {
             Ok((_, mark, found)) => (reader.mark, tail) = (Some(mark), found),

@@ -178,7 +178,8 @@ impl<D: File> Marker<D> {
 
     /// Marks and acknowledges all waiting groups with at most one sync. False: the remover is gone.
     pub(super) fn mark(&mut self, first: Progress, groups: &mpsc::Receiver<Progress>) -> Result<bool, Failure> {
-        let (mut batch, mut tail) = (Vec::new(), None);
+        let mut batch = Vec::new();
+        let mut tail = None;
         for progress in std::iter::once(first).chain(groups.try_iter()) {
             match progress {
                 Progress::Writing(next) => tail = Some(next),

@@ -67,7 +67,8 @@ impl Builder {
                 written => break written?,
             }
         };
-        let (applied, snapshots) = (self.replicated.applied, self.snapshots.clone());
+        let applied = self.replicated.applied;
+        let snapshots = self.snapshots.clone();
         blocking(move || {
             hodei_state::failpoint!("snapshot::before-rename");
             snapshots.adopt(&temporary, applied)
@@ -77,8 +78,8 @@ impl Builder {
 
     async fn write_temporary(&self) -> io::Result<PathBuf> {
         self.stage.payloads_durable().await?;
-        let (replicated, path) =
-            (self.replicated.clone(), self.snapshots.path_of(self.replicated.applied).with_extension("tmp"));
+        let replicated = self.replicated.clone();
+        let path = self.snapshots.path_of(self.replicated.applied).with_extension("tmp");
         blocking(move || {
             hodei_state::failpoint!("snapshot::before-write");
             let written = write(&path, &replicated, hodei_state::payload_digests(&replicated.state).collect());

@@ -169,7 +169,8 @@ impl<R: Read> Reader<R> {
         let mut rows = Rows { reader: &mut self, block: Vec::new(), at: 0, count: 0, end: None, failed: None };
         // Rows are in key order, and the row of the cluster is among the first.
         let first: Vec<_> = rows.by_ref().take_while(|(key, _)| *key <= RowKey::Cluster).collect();
-        let (ended, failed) = (rows.end.is_some(), rows.failed.take());
+        let ended = rows.end.is_some();
+        let failed = rows.failed.take();
         if let Some(error) = failed {
             return Err(error);
         }
@@ -323,7 +324,8 @@ mod tests {
         let mut state = state();
         for number in 1..=300_u32 {
             let secret = std::array::from_fn(|at| number.to_le_bytes()[at % 4]);
-            let (key, name) = (KeyId(number.into()), number.to_string());
+            let key = KeyId(number.into());
+            let name = number.to_string();
             let create = CreateKey { key, secret, name, scope: Scope::Read, ttl_ms: 1, more: More::default() };
             let create = Envelope { caller: Caller::Admin(UserId(1)), command: Command::CreateKey(Box::new(create)) };
             state.apply(1 + u64::from(number), 0, Millis(10 * u64::from(number)), &create);
@@ -344,7 +346,8 @@ mod tests {
 
     #[test]
     fn a_snapshot_comes_back_as_it_was() {
-        let (state, digests) = (state(), vec![[3; 32], [4; 32]]);
+        let state = state();
+        let digests = vec![[3; 32], [4; 32]];
         let (header, found, back) = read(&bytes(&state, &digests)).unwrap();
         assert_eq!(header.last, Some(LogIdV1 { term: 3, index: 300 }));
         assert_eq!(found, digests);

@@ -104,7 +104,8 @@ impl Snapshots {
             }
         }
         found.sort_by_key(|(meta, _)| meta.last_log_id);
-        let (current, closed) = (Mutex::new(found.pop()), Mutex::new(false));
+        let current = Mutex::new(found.pop());
+        let closed = Mutex::new(false);
         Ok(Self { dir: dir.to_owned(), current, next_token: AtomicU64::new(1), closed })
     }
 
@@ -151,7 +152,8 @@ impl Snapshots {
 
     /// Durably renames a synced file so that it is the newest snapshot, and removes older ones. Blocks.
     pub(crate) fn adopt(&self, written: &Path, id: Option<LogId>) -> io::Result<SnapshotFile> {
-        let (path, closed) = (self.path_of(id), self.closed.lock());
+        let path = self.path_of(id);
+        let closed = self.closed.lock();
         if *closed {
             if written != path {
                 fs::remove_file(written)?;
