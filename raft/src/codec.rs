@@ -19,10 +19,10 @@ use crate::types::{Batch, Entry, LogId, TypeConfig, Vote};
 /// Version byte of all existing records and messages.
 pub const VERSION: u8 = 1;
 
-/// Most bytes to which a record or message may decode.
+/// Maximum decoded size of a record or message, in bytes.
 pub const LIMIT: usize = 256 << 20;
 
-/// Most records are shorter, apart from the data that they only copy.
+/// Initial size of an encoding buffer. It suffices for most records, not counting their bulk data.
 const AROUND: usize = 256;
 
 /// Why bytes cannot be decoded.
@@ -60,9 +60,9 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     encode_long(value, 0)
 }
 
-/// As [`encode`], for a value with `bytes` bytes of data that it only copies.
-pub fn encode_long<T: Serialize>(value: &T, bytes: usize) -> Vec<u8> {
-    let mut out = Vec::with_capacity(AROUND + bytes);
+/// Like [`encode`], but reserves space for `bulk_bytes` of bulk data, such as the commands of log entries.
+pub fn encode_long<T: Serialize>(value: &T, bulk_bytes: usize) -> Vec<u8> {
+    let mut out = Vec::with_capacity(AROUND + bulk_bytes);
     out.push(VERSION);
     bincode::serde::encode_into_std_write(value, &mut out, config()).expect("own records serialize into memory");
     out
@@ -73,6 +73,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     if version != VERSION {
         return Err(DecodeError::Version(version));
     }
+
     let (value, used) =
         bincode::serde::decode_from_slice(rest, config()).map_err(|e| DecodeError::Malformed(e.to_string()))?;
     if used != rest.len() {
@@ -111,7 +112,8 @@ pub fn decode_batch(bytes: &[u8]) -> Result<Vec<Envelope>, DecodeError> {
     if version != VERSION {
         return Err(DecodeError::Version(version));
     }
-    let mut commands = Vec::with_capacity(count(rest));
+
+    let mut commands = Vec::with_capacity(count_commands(rest));
     while !rest.is_empty() {
         let (len, tail) = rest.split_first_chunk::<4>().ok_or(DecodeError::Trailing(rest.len()))?;
         let len = u32::from_le_bytes(*len) as usize;
@@ -122,8 +124,8 @@ pub fn decode_batch(bytes: &[u8]) -> Result<Vec<Envelope>, DecodeError> {
     Ok(commands)
 }
 
-/// The number of commands of a batch, as far as the lengths in it are right.
-fn count(mut rest: &[u8]) -> usize {
+/// Counts the commands of a batch by their length prefixes, without validating them.
+fn count_commands(mut rest: &[u8]) -> usize {
     let mut count = 0;
     while let Some((len, tail)) = rest.split_first_chunk::<4>() {
         count += 1;
@@ -134,7 +136,7 @@ fn count(mut rest: &[u8]) -> usize {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LogIdV1 {
-    /// The term of the leader that proposed it.
+    /// The term of the leader that proposed the entry.
     pub term: u64,
     pub index: u64,
 }
@@ -155,7 +157,7 @@ impl From<LogIdV1> for LogId {
 pub struct VoteV1 {
     pub term: u64,
     pub node: u64,
-    /// Whether a quorum granted it.
+    /// Whether a quorum granted the vote.
     pub committed: bool,
 }
 
@@ -171,7 +173,7 @@ impl From<VoteV1> for Vote {
     }
 }
 
-/// Voters and learners. Two sets of voters mean that a change is under way.
+/// Voters and learners. Two sets of voters mean that a change is in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipV1 {
     /// Sets of voters. Each set needs its own majority.
@@ -231,9 +233,9 @@ pub struct EntryV1 {
 pub enum PayloadV1 {
     /// The first entry of a term.
     Blank,
-    /// Commands with one time stamp.
+    /// Commands with one timestamp.
     Batch {
-        /// Time stamp from the leader, in milliseconds since the epoch.
+        /// Timestamp from the leader, in milliseconds since the epoch.
         at: u64,
         /// See [`encode_batch`].
         commands: Bytes,

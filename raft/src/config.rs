@@ -13,13 +13,13 @@ use crate::{
     timing::{MAX_DELAY, Timing},
 };
 
-/// Tells apart clusters that were founded from the same bootstrap files. They share the cluster id and the CA, and their
-/// logs have different entries at the same index and term, which Raft cannot detect. 0: not known.
+/// Distinguishes clusters that were founded from the same bootstrap files. Such clusters share the cluster id and the
+/// CA, but their logs have different entries at the same index and term, which Raft cannot detect. 0 means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Founding(pub u64);
 
 impl Founding {
-    /// Whether both are known and differ. Releases before 0.4.0 do not send theirs.
+    /// Whether both ids are known and differ. Releases before 0.4.0 send no founding id.
     #[must_use]
     pub fn differs_from(self, other: Self) -> bool {
         self.0 != 0 && other.0 != 0 && self != other
@@ -31,15 +31,15 @@ impl Founding {
 pub struct Config {
     /// This node's id; never reused within the cluster.
     pub node_id: NodeId,
-    /// This node refuses peers that name another cluster.
+    /// Peers with a different cluster id are rejected.
     pub cluster_id: ClusterId,
-    /// This node refuses peers of another founding.
+    /// Peers with a different founding id are rejected.
     pub founding: Founding,
-    /// `wal/`, `db/`, `snapshots/` and `payloads/` lie below it.
+    /// The directory that contains `wal/`, `db/`, `snapshots/` and `payloads/`.
     pub dir: PathBuf,
     pub timing: Timing,
     pub storage: Storage,
-    /// Source of time stamps. A node's wall time is only one voice in a majority.
+    /// This node's clock. Timestamps follow the median of a majority's wall clocks, not this one alone.
     pub clock: Arc<dyn Clock>,
 }
 
@@ -82,7 +82,7 @@ pub struct Storage {
     pub purge_batch: u64,
     /// Size of sled's page cache in bytes.
     pub sled_cache: u64,
-    /// Shortest pause between two passes of the write-behind thread.
+    /// Minimum interval between two passes of the write-behind thread.
     pub write_interval: Duration,
 }
 
@@ -100,8 +100,8 @@ impl Default for Storage {
 }
 
 impl Storage {
-    /// The defaults, or with the failpoint `tune::small-logs` sizes that give tests new snapshots and segments every
-    /// few seconds.
+    /// Returns the defaults. The failpoint `tune::small-logs` shrinks them, so that tests get new snapshots and
+    /// segments every few seconds.
     fn for_process() -> Self {
         let mut storage = Self::default();
         if hodei_state::armed!("tune::small-logs") {
@@ -120,16 +120,18 @@ pub trait Dialer: Send + Sync + 'static {
     fn channel(&self, node: NodeId) -> Option<Channel>;
 }
 
-/// Most entries in one append message.
+/// Maximum number of entries in one append message.
 const MAX_PAYLOAD_ENTRIES: u64 = 512;
-/// Most entries in one write to the log.
+/// Maximum number of entries in one write to the log.
 const MAX_APPEND_ENTRIES: u64 = 4096;
 /// Time to send and install the last chunk of a snapshot.
 const INSTALL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn openraft_config(config: &Config) -> Result<Arc<openraft::Config>, StartError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    // openraft's times are fixed, and limit its calls. So it gets the longest ones, and `handle/election.rs` does its timers' work.
+
+    // openraft's timeouts cannot change at run time, and they also limit its RPCs. So it gets the longest values that
+    // we may need. Its timers are disabled, and `handle/election.rs` replaces them.
     let longest = config.timing.delayed(MAX_DELAY).election_max;
     openraft::Config {
         cluster_name: config.cluster_id.to_string(),
@@ -141,13 +143,13 @@ pub(crate) fn openraft_config(config: &Config) -> Result<Arc<openraft::Config>, 
         install_snapshot_timeout: millis(INSTALL_SNAPSHOT_TIMEOUT),
         max_payload_entries: MAX_PAYLOAD_ENTRIES,
         max_append_entries: Some(MAX_APPEND_ENTRIES),
-        // The handle triggers snapshots, by bytes of log.
+        // The handle triggers snapshots itself, based on the size of the log.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: config.storage.keep_entries,
         purge_batch_size: config.storage.purge_batch,
         // A restarted leader may have lost state that it had applied, so it must be elected again.
         enable_leader_restore: Some(false),
-        // A follower that has lost entries it acknowledged must not pass for a new follower.
+        // A follower that has lost acknowledged entries must not be treated like a new follower.
         allow_log_reversion: None,
         ..openraft::Config::default()
     }

@@ -1,15 +1,15 @@
-//! Errors, named by what the caller does next.
+//! Errors, classified by what the caller should do next.
 //!
-//! A failed write is either certainly not done ([`NotDone`]: repeat it freely) or of unknown outcome
-//! ([`ProposeError::Unknown`]: repeat it only under the same id, nonce or fence). If the state refuses a command, that
-//! is a reply and no error. A broken disk or a diverged state is not an error of one request: it ends the process
+//! A failed write has either certainly had no effect ([`NotDone`]: retry freely) or has an unknown outcome
+//! ([`ProposeError::Unknown`]: retry only with the same id, nonce or fence). If the state refuses a command, that is a
+//! reply, not an error. A broken disk or a diverged state is not an error of one request: it stops the process
 //! ([`Fatal`]).
 
 use hodei_state::ids::NodeId;
 
 use crate::wal::{OpenError, Quarantine};
 
-/// A command was not carried out, or perhaps not.
+/// A proposal failed, or its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// The command was not appended and never will be.
@@ -27,12 +27,9 @@ pub enum NotDone {
     NoQuorum(String),
     #[error("no quorum: no leader is known")]
     NoLeader,
-    /// The leadership in which the command was decided is over.
+    /// The command is only valid in one term, and this node no longer leads in that term.
     #[error("leadership of term {term} is over")]
-    LeadershipOver {
-        /// The term of that leadership.
-        term: u64,
-    },
+    LeadershipOver { term: u64 },
     #[error("overloaded: too many commands are waiting")]
     Overloaded,
     /// The command is larger than an entry may be.
@@ -61,8 +58,7 @@ pub enum NotDone {
 /// A linearizable read was not possible.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Within the deadline, no leader confirmed by a majority answered, or this node did not apply the entries up to
-    /// the read index.
+    /// Before the deadline, this node either got no read index or did not apply the log up to that index.
     #[error("no quorum: {0}")]
     NoQuorum(String),
     #[error("the node is stopping")]
@@ -78,7 +74,7 @@ pub enum MembershipError {
         /// The leader, if this node knows it.
         leader: Option<NodeId>,
     },
-    /// Another change is under way; try again later.
+    /// Another change is in progress; retry later.
     #[error("a membership change is under way")]
     InProgress,
     /// The change is impossible.
@@ -92,7 +88,7 @@ pub enum MembershipError {
         /// The term in which it leads.
         term: u64,
     },
-    /// There is no majority for the change, and nothing was done.
+    /// No majority is available. Nothing has changed.
     #[error("no quorum: {0}")]
     NoQuorum(String),
     /// No majority confirmed the change in time; it may still take effect.
@@ -120,8 +116,9 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Whether this replica has lost votes or entries that it had promised to keep. Then no retry helps, nothing on its
-    /// disk is worth keeping, and the node can only go on as a new member. Data written by a newer version is not lost.
+    /// Whether this replica has lost votes or entries that it had acknowledged. If so, retrying does not help, nothing
+    /// on its disk is worth keeping, and the node can only rejoin as a new member. Data that is unreadable because a
+    /// newer version wrote it does not count as lost.
     #[must_use]
     pub fn is_loss(&self) -> bool {
         match self {
@@ -148,7 +145,7 @@ impl StartError {
     }
 }
 
-/// This replica must not go on. The process logs the code and exits with a non-zero status.
+/// This replica must stop. The process logs the code and exits with a non-zero status.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{code}: {message}")]
 pub struct Fatal {

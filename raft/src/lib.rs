@@ -18,19 +18,19 @@
 //! # Vocabulary
 //!
 //! - **Command**, **envelope**, **outcome**: see `hodei_state`. **Batch**: the commands of one log entry, which share
-//!   one time stamp.
+//!   one timestamp.
 //! - **Position**: term and index of an entry. **View**: a copy of the state as of a position.
-//! - **Leading**: this node is elected, has caught up and has its clock ([`handle::Leadership`]). Only then does it
-//!   take commands.
-//! - **Read index**: the last committed position of a leader that a majority has confirmed.
-//! - **Delay**: how late answers and the disk are at present. Timeouts grow with it (`timing.rs`).
-//! - **Written behind**: written to disk later than to memory, and rebuildable from the snapshot and the log.
+//! - **Leading**: this node is elected, has caught up and has set the clock of its term ([`handle::Leadership`]). Only
+//!   then does it accept commands.
+//! - **Read index**: the leader's last committed position, after a majority has confirmed that it still leads.
+//! - **Delay**: the current latency of the peers and of the disk. Timeouts grow with it (`timing.rs`).
+//! - **Write-behind**: the state reaches the disk later than memory. The snapshot and the log can rebuild the rest.
 //!
 //! # Life of a write
 //!
 //! 1. [`Handle::propose`] encodes the command. On a follower it goes to the leader over one stream
 //!    (`handle/forward.rs`).
-//! 2. On the leader, the coalescer (`handle/propose.rs`) puts all waiting commands into one entry with one time stamp.
+//! 2. On the leader, the coalescer (`handle/propose.rs`) puts all waiting commands into one entry with one timestamp.
 //! 3. openraft appends it to the log store and streams it to the followers (`network/append.rs`).
 //! 4. When a majority has the entry on disk, the state machine (`machine/`) applies the entry on every node. On the
 //!    leader, each waiting caller gets its outcome.
@@ -40,8 +40,8 @@
 //! # What never happens
 //!
 //! - A command is acknowledged before a majority has synced its log.
-//! - One node's wall clock alone decides the time. (It is only one voice in a majority.)
-//! - A command that was decided in one leadership is appended in another.
+//! - One node's wall clock alone decides the time. (The median of a majority's clocks does.)
+//! - A command that the leader decided on in one term is appended in another.
 //! - `apply` does I/O.
 //! - A queue has no bound, or a wait has no deadline.
 //! - openraft's own types reach the disk or the wire ([`codec`]).

@@ -36,7 +36,7 @@ use crate::{
     wal::{self, Done, EntryId, OpenError, Permit, Record, Recovered, Wal, steps::Steps},
 };
 
-/// Most bytes that are read for one replication message, unless one entry is larger.
+/// Maximum number of bytes that are read for one replication message, unless one entry is larger.
 const READ_BYTES: u64 = 4 << 20;
 
 /// Options of the log store.
@@ -66,7 +66,7 @@ impl<F: Fs> Clone for LogStore<F> {
 
 struct Inner<F: Fs> {
     wal: Wal<F>,
-    /// If you need this lock and the lock of the log, take this one first, so that cache and log agree.
+    /// Take this lock before any lock of the WAL, so that the cache and the WAL stay consistent.
     recent: Mutex<Recent>,
     writes: Arc<Mutex<Writes>>,
 }
@@ -80,6 +80,7 @@ struct Recent {
 }
 
 impl Recent {
+    /// The index of the first cached entry, if the log ends just before the index `end`.
     fn start(&self, end: u64) -> u64 {
         end - self.entries.len() as u64
     }
@@ -119,11 +120,11 @@ fn weight(entry: &Entry) -> usize {
     size_of::<Entry>() + data
 }
 
-/// What the handle needs from a log store on any file system.
+/// The operations that the handle needs, independent of the log store's file system type.
 pub(crate) trait Log: Send + Sync {
     /// The last entry, durable or not, or the last purged one if the log is empty.
     fn last(&self) -> Option<LogId>;
-    /// Makes a write that changes nothing, to see how long the disk takes.
+    /// Submits an empty write, to measure the latency of the disk.
     fn try_disk(&self);
     /// See [`LogStore::close`].
     fn close(&self) -> BoxFuture<'_, io::Result<()>>;
@@ -161,7 +162,7 @@ impl<F: Fs> LogStore<F> {
         Ok((Self::over(wal, &recovered, options), recovered))
     }
 
-    /// Like [`LogStore::open`], but without threads: only the [`Steps`] write.
+    /// Like [`LogStore::open`], but starts no threads. The caller performs the writes through [`Steps`].
     ///
     /// # Errors
     /// See [`LogStore::open`].
@@ -190,10 +191,16 @@ impl<F: Fs> LogStore<F> {
         let writes = self.writes();
         let done: Done = Box::new(move || {
             writes.lock().end();
-            done.into_iter().for_each(|done| done());
+            if let Some(done) = done {
+                done();
+            }
         });
+
+        // Hold the lock while submitting, so that the callback cannot record the write's end before its beginning.
         let mut writes = self.inner.writes.lock();
-        self.inner.wal.submit(records, permit, Some(done)).map(|_| writes.begin())
+        self.inner.wal.submit(records, permit, Some(done))?;
+        writes.begin();
+        Ok(())
     }
 
     /// Returns an object that waits until the log is durable.
@@ -215,7 +222,7 @@ impl<F: Fs> LogStore<F> {
         self.inner.wal.term(index).or(purged.map(|purged| purged.term))
     }
 
-    /// Writes all submitted records and ends the log's threads. Later changes fail, but reading still works.
+    /// Writes all submitted records and stops the log's threads. Later changes fail, but reading still works.
     ///
     /// # Errors
     /// Only if the runtime shuts down.
@@ -226,29 +233,36 @@ impl<F: Fs> LogStore<F> {
 
     /// Returns the entries of the range that are in the log, but only as many as fit into `max_bytes`.
     async fn read(&self, range: Range<u64>, max_bytes: u64) -> io::Result<Vec<Entry>> {
-        let (plan, recent) = {
+        // Take the newer entries from the cache, and plan the disk reads for the older ones under the same lock.
+        let (plan, cached) = {
             let recent = self.inner.recent.lock();
             let wal = &self.inner.wal;
             let wanted = wal.fitting(range, max_bytes);
-            let start = recent.start(wal.range().end).clamp(wanted.start, wanted.end);
-            let skip = (start - recent.start(wal.range().end).min(start)) as usize;
-            let cached = recent.entries.iter().skip(skip).take((wanted.end - start) as usize);
-            let cached: Vec<Entry> = cached.cloned().collect();
-            let older = wanted.start..start;
-            (if older.is_empty() { None } else { Some(wal.plan(older)?) }, cached)
+
+            let cache_start = recent.start(wal.range().end);
+            let first_cached = cache_start.clamp(wanted.start, wanted.end);
+            let skip = first_cached.saturating_sub(cache_start) as usize;
+            let count = (wanted.end - first_cached) as usize;
+            let cached: Vec<Entry> = recent.entries.iter().skip(skip).take(count).cloned().collect();
+
+            let older = wanted.start..first_cached;
+            if older.is_empty() {
+                return Ok(cached);
+            }
+            (wal.plan(older)?, cached)
         };
-        let Some(plan) = plan else { return Ok(recent) };
-        let read = move || {
-            let found = plan.read()?;
+
+        let read_older = move || {
+            let bodies = plan.read()?;
             let corrupt = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-            found.iter().map(|(id, body)| entry::decode(*id, body).map_err(corrupt)).collect::<io::Result<Vec<_>>>()
+            bodies.iter().map(|(id, body)| entry::decode(*id, body).map_err(corrupt)).collect::<io::Result<Vec<_>>>()
         };
-        let mut entries = blocking(read).await??;
-        entries.extend(recent);
+        let mut entries = blocking(read_older).await??;
+        entries.extend(cached);
         Ok(entries)
     }
 
-    /// Submits one record that is not an entry.
+    /// Submits a vote, a truncation or a purge. `apply` makes the same change to the cache.
     async fn submit(&self, record: Record, done: Option<Done>, apply: impl FnOnce(&mut Recent)) -> io::Result<()> {
         let permit = self.inner.wal.admit(record.weight()).await;
         let mut recent = self.inner.recent.lock();
@@ -300,7 +314,7 @@ impl<F: Fs> RaftLogReader<TypeConfig> for LogStore<F> {
         Ok(self.inner.recent.lock().vote)
     }
 
-    /// Reads in pieces, because the range to apply after a restart may be the whole log.
+    /// Reads in chunks, because the range to apply after a restart may be the whole log.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -327,7 +341,7 @@ impl<F: Fs> RaftLogStorage<TypeConfig> for LogStore<F> {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let _agree = self.inner.recent.lock();
+        let _guard = self.inner.recent.lock();
         let wal = &self.inner.wal;
         Ok(LogState { last_purged_log_id: wal.purged().map(log_id), last_log_id: wal.last().map(log_id) })
     }
@@ -338,16 +352,19 @@ impl<F: Fs> RaftLogStorage<TypeConfig> for LogStore<F> {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         hodei_state::failpoint!("vote::before-save");
-        let (done, durable) = oneshot::channel();
+
+        let (sender, durable) = oneshot::channel();
         let done: Done = Box::new(move || {
             // The receiver may be gone; the vote is durable anyway.
-            let _ = done.send(());
+            let _ = sender.send(());
         });
+
         let vote = *vote;
         if hodei_state::armed!("bug::vote-not-saved") {
             self.inner.recent.lock().vote = Some(vote);
             return Ok(());
         }
+
         self.submit(Record::Vote(to_wal(&vote)), Some(done), move |recent| recent.vote = Some(vote)).await?;
         durable
             .await
@@ -362,9 +379,11 @@ impl<F: Fs> RaftLogStorage<TypeConfig> for LogStore<F> {
         I::IntoIter: OptionalSend,
     {
         hodei_state::failpoint!("log::before-append");
+
         let entries: Vec<Entry> = entries.into_iter().collect();
         let record = |entry: &Entry| Record::Append { id: id(&entry.log_id), body: entry::encode(entry) };
         let records: Vec<Record> = entries.iter().map(record).collect();
+
         let permit = self.inner.wal.admit(records.iter().map(Record::weight).sum()).await;
         let mut recent = self.inner.recent.lock();
         let done: Done = Box::new(move || callback.io_completed(Ok(())));
@@ -374,7 +393,10 @@ impl<F: Fs> RaftLogStorage<TypeConfig> for LogStore<F> {
         } else {
             self.write(records, Some(permit), Some(done))?;
         }
-        entries.into_iter().for_each(|entry| recent.push(entry));
+
+        for entry in entries {
+            recent.push(entry);
+        }
         recent.evict(|index| self.inner.wal.is_written(index));
         Ok(())
     }
@@ -384,6 +406,7 @@ impl<F: Fs> RaftLogStorage<TypeConfig> for LogStore<F> {
         if from >= self.inner.wal.range().end {
             return Ok(());
         }
+
         hodei_state::failpoint!("log::before-truncate");
         if hodei_state::armed!("bug::truncation-not-logged") {
             self.inner.recent.lock().truncate(from);
@@ -397,6 +420,7 @@ impl<F: Fs> RaftLogStorage<TypeConfig> for LogStore<F> {
         if self.inner.wal.purged().is_some_and(|purged| purged.index >= upto.index) {
             return Ok(());
         }
+
         hodei_state::failpoint!("log::before-purge");
         self.submit(Record::Purge { upto }, None, |recent| recent.purge(upto.index)).await
     }
@@ -415,8 +439,8 @@ impl<F: Fs> Durable<F> {
         self.store.inner.wal.durable().now().last.map(log_id)
     }
 
-    /// Waits in a task until the log is durable up to the entry `through`. The entry must be committed, so that no
-    /// truncation can remove it.
+    /// Waits until the log is durable up to the entry `through`. The entry must be committed, so that no truncation can
+    /// remove it.
     ///
     /// # Errors
     /// If the log closes first.
@@ -434,7 +458,7 @@ impl<F: Fs> Durable<F> {
         self.store.inner.wal.durable().wait_blocking(|point| reaches(point.last, through))
     }
 
-    /// Waits in a task until all records submitted so far are durable, truncations included.
+    /// Waits until all records submitted so far are durable, truncations included.
     ///
     /// # Errors
     /// If the log closes first.
@@ -453,7 +477,8 @@ impl<F: Fs> Durable<F> {
     }
 }
 
-/// Raft's log matching property: a log contains a committed entry if the log's last entry is not before that entry.
+/// Whether a log that ends with `last` contains the committed entry `through`. By Raft's log matching property,
+/// comparing the ids suffices.
 fn reaches(last: Option<EntryId>, through: EntryId) -> bool {
     last.is_some_and(|last| last >= through)
 }

@@ -2,8 +2,8 @@
 //!
 //! Storage has an [`Fs`] as type parameter. [`RealFs`] makes plain system calls. Tests use a disk in memory that can
 //! lose, tear or refuse unsynced data (`tests/simulated`). [`Clock`] and [`Entropy`] are trait objects, because they
-//! are called rarely (for a time stamp, an election or a new segment). Blocking work goes through [`hodei_common::blocking`], and
-//! simulations can run the log's threads step by step ([`crate::wal::steps`]).
+//! are called rarely (for a timestamp, an election or a new segment). Blocking work goes through
+//! [`hodei_common::blocking`], and simulations can run the log's threads step by step ([`crate::wal::steps`]).
 //!
 //! Deliberately missing: append mode, seeking, memory maps, directories inside a store's directory, permissions.
 
@@ -23,29 +23,30 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     spawn_blocking(work).await.map_err(io::Error::other)
 }
 
-/// How long a new file waits before it is tried again on a full disk.
+/// Delay before retrying to create a file on a full disk.
 pub(crate) const FULL_DISK_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// A thread of this niceness gets a tenth of what another one gets, if there is not enough for both.
+/// Under CPU contention, a thread with this nice value gets about a tenth of a normal thread's share.
 const LEISURE: i32 = 10;
 
-/// Does long work that nobody waits for, on a thread of its own that lets all others go first.
+/// Runs long background work on a dedicated thread with low priority.
 ///
 /// # Errors
-/// There is no thread for it, or the work panics.
+/// If the thread cannot be spawned, or if the work panics.
 pub async fn at_leisure<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    let (answer, answered) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     std::thread::Builder::new().name("at-leisure".to_owned()).spawn(move || {
-        // On Linux, this is the priority of the calling thread alone. Without it, the work only takes more from others.
+        // On Linux, this affects only the calling thread. If it fails, the work runs at normal priority.
         let _ = rustix::process::setpriority_process(None, LEISURE);
-        // Nobody may wait any more.
-        let _ = answer.send(work());
+        // The caller may have been cancelled.
+        let _ = sender.send(work());
     })?;
-    answered.await.map_err(|_| io::Error::other("the work panicked"))
+
+    receiver.await.map_err(|_| io::Error::other("the work panicked"))
 }
 
 /// The file system operations that storage needs. [`Fs::sync_dir`] makes names durable, and [`File::sync_data`]
@@ -99,6 +100,7 @@ impl Fs for RealFs {
                 _ => {}
             }
         }
+
         // Sync an existing directory as well: the process that created it may have died before its own sync.
         self.sync_dir(parent)
     }

@@ -1,17 +1,18 @@
-//! Timeouts that grow while answers come late: slow means slower, never stopped.
+//! Adaptive timeouts. A slow disk or network slows the cluster down, but does not stop it.
 //!
-//! A [`Timing`] and every timeout of a call suit a LAN with fast disks. Each node measures its **delay**: how long its disk takes for
-//! a write, and how long the others take to confirm the leader or to vote. These calls wait as long as any delay may be, so a late
-//! answer is measured and not lost. All other timeouts get a multiple of the delay on top ([`Timeouts`]).
+//! The default [`Timing`] and all RPC timeouts suit a LAN with fast disks. Each node measures its **delay**: how long
+//! its disk takes for a write, and how long its peers take to confirm the leader or to vote. The measured RPCs use the
+//! longest possible timeout, so that a slow response becomes a sample instead of a failure. All other timeouts are
+//! extended by a multiple of the delay ([`Timeouts`]).
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A longer delay makes no timeout longer.
+/// The measured delay is capped at this value, which bounds all timeouts.
 pub(crate) const MAX_DELAY: Duration = Duration::from_secs(5);
-/// Measurements within this time count as one, so that a busy moment does not push out all others.
+/// Measurements within this interval are merged into one sample, so that a burst does not evict all other samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 const SAMPLES: usize = 8;
 
@@ -30,25 +31,25 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// The same for a node with this delay. A heartbeat leaves only when the one before it is answered, so the newest answer may be
-    /// to one that is two delays old.
+    /// Extends the election timeouts by twice the `delay`. A heartbeat is sent only after the previous one is
+    /// acknowledged, so the newest acknowledged heartbeat may be two delays old.
     pub(crate) fn delayed(self, delay: Duration) -> Self {
         Self { election_min: self.election_min + 2 * delay, election_max: self.election_max + 2 * delay, ..self }
     }
 
-    /// How long a node may be silent before it counts as away: two election time-outs, so that one lost vote does not
-    /// matter.
+    /// How long a node may be silent before it counts as unreachable: two election timeouts, so that one lost vote does
+    /// not matter.
     #[must_use]
     pub fn silence_limit(&self) -> Duration {
         self.election_max * 2
     }
 
-    /// How long a node may lack a leader or wait for its disk before it is not healthy. Longer than an election.
+    /// How long a node may lack a leader or wait for its disk before it is unhealthy. Longer than an election.
     pub(crate) fn outage_limit(&self) -> Duration {
         self.silence_limit() * 2 + self.confirm_interval()
     }
 
-    /// Time between two read indexes that a node gets for no reader.
+    /// Interval at which the health check requests a read index.
     pub(crate) fn confirm_interval(&self) -> Duration {
         self.heartbeat * 10
     }
@@ -65,7 +66,7 @@ impl Default for Timing {
     }
 }
 
-/// The newest measurements of one duration.
+/// The most recent latency measurements of one operation.
 #[derive(Debug, Default)]
 pub struct Samples(VecDeque<(Instant, Duration)>);
 
@@ -80,20 +81,23 @@ impl Samples {
         }
     }
 
-    /// What to expect next: the median, or the newest if that is longer. So a single stall is soon forgotten.
+    /// Predicts the next latency: the median, or the newest sample if that is longer. So a single stall is soon
+    /// forgotten.
     fn expected(&self) -> Duration {
         self.0.back().map_or(Duration::ZERO, |(_, newest)| *newest).max(self.median())
     }
 
     fn median(&self) -> Duration {
-        let mut all = [Duration::ZERO; SAMPLES];
-        self.0.iter().zip(&mut all).for_each(|((_, took), slot)| *slot = *took);
-        let all = &mut all[..self.0.len().max(1)];
-        all.sort_unstable();
-        all[(all.len() - 1) / 2]
+        let mut buffer = [Duration::ZERO; SAMPLES];
+        for (slot, (_, took)) in buffer.iter_mut().zip(&self.0) {
+            *slot = *took;
+        }
+        let latencies = &mut buffer[..self.0.len().max(1)];
+        latencies.sort_unstable();
+        latencies[(latencies.len() - 1) / 2]
     }
 
-    /// What it has taken at least, several times in a row.
+    /// The sustained latency: the minimum of the last few samples, or zero if there are too few.
     #[must_use]
     pub fn lasting(&self) -> Duration {
         let newest = self.0.iter().rev().map(|(_, took)| *took).chain(std::iter::repeat(Duration::ZERO));
@@ -101,7 +105,7 @@ impl Samples {
     }
 }
 
-/// The writes to the log, which end in the order in which they begin.
+/// Measures the writes to the log. They complete in the order of their submission.
 #[derive(Debug, Default)]
 pub(crate) struct Writes {
     under_way: VecDeque<Instant>,
@@ -114,10 +118,12 @@ impl Writes {
     }
 
     pub(crate) fn end(&mut self) {
-        self.under_way.pop_front().into_iter().for_each(|begun| self.times.note(begun.elapsed()));
+        if let Some(begun) = self.under_way.pop_front() {
+            self.times.note(begun.elapsed());
+        }
     }
 
-    /// For how long the oldest write has waited for the disk, if any does.
+    /// How long the oldest pending write has waited for the disk. `None` if no write is pending.
     pub(crate) fn waiting(&self) -> Option<Duration> {
         self.under_way.front().map(Instant::elapsed)
     }
@@ -136,21 +142,25 @@ impl Timeouts {
         Self { usual, answers: Arc::default(), writes }
     }
 
-    /// Measures a call that may take as long as [`Timeouts::longest`], if it succeeds.
+    /// Awaits an RPC and records its latency if it succeeds. The RPC's timeout should be [`Timeouts::longest`].
     pub(crate) async fn measure<T, E>(&self, call: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         let begun = Instant::now();
-        call.await.inspect(|_| self.answers.lock().note(begun.elapsed()))
+        let response = call.await?;
+        self.answers.lock().note(begun.elapsed());
+        Ok(response)
     }
 
     pub(crate) fn delay(&self) -> Duration {
         if hodei_state::armed!("bug::timeouts-fixed") {
             return Duration::ZERO;
         }
-        let answer = self.answers.lock().expected();
-        answer.max(self.writes.lock().times.expected()).min(MAX_DELAY)
+
+        let rpc_latency = self.answers.lock().expected();
+        let write_latency = self.writes.lock().times.expected();
+        rpc_latency.max(write_latency).min(MAX_DELAY)
     }
 
-    /// Whether only the newest answer was late.
+    /// Whether the newest RPC was much slower than the median.
     pub(crate) fn rests_on_one_answer(&self) -> bool {
         let answers = self.answers.lock();
         answers.expected() > answers.median() + self.usual.heartbeat
@@ -160,7 +170,7 @@ impl Timeouts {
         self.usual.delayed(self.delay())
     }
 
-    /// What a timeout gets on top: enough to connect, or for a command to be forwarded, wait for its turn and commit.
+    /// The time to add to a timeout. Three delays suffice to connect, or to forward, queue and commit a command.
     pub(crate) fn slack(&self) -> Duration {
         3 * self.delay()
     }

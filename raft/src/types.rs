@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use hodei_state::{ids::Millis, outcome::Outcome};
 
-/// The data of one log entry: many commands with one time stamp from the leader.
+/// The data of one log entry: many commands with one timestamp from the leader.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Batch {
-    /// Time stamp from the leader.
+    /// Timestamp from the leader.
     pub at: Millis,
     /// Encoded `Vec<Envelope>` (see [`crate::codec`]). The leader encodes it once; each `apply` decodes it once.
     pub commands: Bytes,

@@ -1,4 +1,5 @@
-//! The cluster's two clocks: the stamps of the log, and the voters' wall clocks, which one wrong clock does not change.
+//! The cluster's two clocks: the stamps of log entries, and the median of the voters' wall clocks. A single wrong clock
+//! cannot change the median.
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use hodei_state::{
@@ -12,17 +13,24 @@ use super::{
     leadership::{PROBE_TIMEOUT, probe},
 };
 
-/// Clocks agree if they differ by at most so many milliseconds.
+/// Clocks agree if they differ by at most this many milliseconds.
 const CLOCK_TOLERANCE_MS: u64 = 1_000;
 
+struct MedianClock {
+    time: WallTime,
+    /// False if the voters that did not respond could change the median.
+    is_certain: bool,
+}
+
 impl Handle {
-    /// The stamp that a log entry proposed now would get. `None`: this node does not lead.
+    /// The stamp that a log entry proposed now would get, or `None` if this node is not the leader.
     #[must_use]
     pub fn next_stamp(&self) -> Option<Millis> {
         self.stamp_after_steps(self.inner.replica.stepped_ms())
     }
 
-    /// The same for comparisons with the timers of `state`, which may be from before a step of the stamp.
+    /// Like [`Handle::next_stamp`], but counts only the clock steps that `state` has applied. So the result is
+    /// comparable with the timers in `state`, even if the clock has stepped since.
     #[must_use]
     pub fn next_stamp_of(&self, state: &State) -> Option<Millis> {
         self.stamp_after_steps(state.stepped_ms())
@@ -32,40 +40,48 @@ impl Handle {
         self.inner.term_clock.borrow().map(|term_clock| term_clock.now(&*self.inner.config.clock, stepped_ms))
     }
 
-    /// The lower median of the voters' wall clocks. Unlike the stamps of the log, it goes back with the clocks. `None`: no
-    /// majority answers.
+    /// The lower median of the voters' wall clocks, or `None` if no majority responds. Unlike the stamps of the log, it
+    /// goes backwards when the clocks are set back.
     pub fn majority_clock(&self) -> BoxFuture<'_, Option<WallTime>> {
-        Box::pin(self.median_clock().map(|median| median.map(|(time, _)| time)))
+        Box::pin(self.median_clock().map(|median| median.map(|median| median.time)))
     }
 
-    /// The same, but `None` also if the voters that do not answer could change the median.
+    /// Like [`Handle::majority_clock`], but also returns `None` if unresponsive voters could change the median.
     pub fn certain_clock(&self) -> BoxFuture<'_, Option<WallTime>> {
-        Box::pin(self.median_clock().map(|median| median.and_then(|(time, is_certain)| is_certain.then_some(time))))
+        Box::pin(self.median_clock().map(|median| median.filter(|median| median.is_certain).map(|median| median.time)))
     }
 
-    fn median_clock(&self) -> BoxFuture<'_, Option<(WallTime, bool)>> {
+    fn median_clock(&self) -> BoxFuture<'_, Option<MedianClock>> {
         Box::pin(async move {
             let peers = &self.inner.peers;
             let clock = &self.inner.config.clock;
             let voters: Vec<_> = self.inner.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
-            let needed = voters.len() / 2 + 1;
-            // How far each clock is ahead of this one, in order. Unlike a time, that stays true while others are awaited.
-            let mut ahead: Vec<i64> =
+            let majority = voters.len() / 2 + 1;
+
+            // Collect each clock's offset from ours, sorted. Unlike times, offsets stay valid while we wait.
+            let mut offsets: Vec<i64> =
                 if voters.contains(&peers.me) || voters.is_empty() { vec![0] } else { Vec::new() };
             let others = voters.iter().copied().filter(|id| *id != peers.me);
-            let mut asked: FuturesUnordered<_> = others.map(|id| probe(peers, id, u64::MAX, PROBE_TIMEOUT)).collect();
-            // Once a majority agrees, the median is one of its clocks.
-            let agree = |ahead: &[i64]| {
-                ahead.windows(needed).any(|most| most[0].abs_diff(most[needed - 1]) <= CLOCK_TOLERANCE_MS)
+            let mut probes: FuturesUnordered<_> = others.map(|id| probe(peers, id, u64::MAX, PROBE_TIMEOUT)).collect();
+
+            // Once a majority agrees, the median is one of its clocks, so the other responses do not matter.
+            let majority_agrees = |offsets: &[i64]| {
+                offsets.windows(majority).any(|window| window[0].abs_diff(window[majority - 1]) <= CLOCK_TOLERANCE_MS)
             };
-            while !agree(&ahead) {
-                let Some(answer) = asked.next().await else { break };
-                ahead.extend(answer.and_then(|answer| answer.wall_clock.checked_signed_diff(clock.wall().0)));
-                ahead.sort_unstable();
+            while !majority_agrees(&offsets) {
+                let Some(response) = probes.next().await else { break };
+                offsets.extend(response.and_then(|response| response.wall_clock.checked_signed_diff(clock.wall().0)));
+                offsets.sort_unstable();
             }
-            let is_certain = agree(&ahead) || ahead.len() == voters.len();
-            (ahead.len() >= needed)
-                .then(|| (WallTime(clock.wall().0.saturating_add_signed(ahead[(ahead.len() - 1) / 2])), is_certain))
+            if offsets.len() < majority {
+                return None;
+            }
+
+            let median_offset = offsets[(offsets.len() - 1) / 2];
+            Some(MedianClock {
+                time: WallTime(clock.wall().0.saturating_add_signed(median_offset)),
+                is_certain: majority_agrees(&offsets) || offsets.len() == voters.len(),
+            })
         })
     }
 }

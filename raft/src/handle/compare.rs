@@ -25,20 +25,14 @@ pub(super) async fn run(handle: Handle) {
         if newest <= compared {
             continue;
         }
+
         let (voters, others) = members(&handle);
-        let level = handle.feature_level();
-        let peers = &handle.inner.peers;
-        let asked = others.iter().map(|id| leadership::probe(peers, *id, compared + 1, PROBE_TIMEOUT));
-        let answers: Vec<BTreeMap<u64, u128>> = join_all(asked)
-            .await
-            .into_iter()
-            .flatten()
-            .filter(|answer| answer.feature_level == level)
-            .map(|answer| answer.hashes.into_iter().collect())
-            .collect();
-        let from = compared;
-        for (index, hash) in own.into_iter().filter(|(index, _)| *index > from) {
-            match compare(hash, answers.iter().filter_map(|answer| answer.get(&index).copied()), voters) {
+        let first_index = compared + 1;
+        let peer_hashes = fetch_hashes(&handle, &others, first_index).await;
+
+        for (index, hash) in own.into_iter().filter(|(index, _)| *index >= first_index) {
+            let other_hashes = peer_hashes.iter().filter_map(|hashes| hashes.get(&index).copied());
+            match compare(hash, other_hashes, voters) {
                 Comparison::Agrees => compared = index,
                 Comparison::Undecided => {}
                 Comparison::Differs => return give_up(&handle, index).await,
@@ -47,6 +41,16 @@ pub(super) async fn run(handle: Handle) {
     }
 }
 
+/// Returns the state hashes, by log index, of each of the `nodes` that responds and is at this node's feature level.
+async fn fetch_hashes(handle: &Handle, nodes: &[NodeId], first_index: u64) -> Vec<BTreeMap<u64, u128>> {
+    let level = handle.feature_level();
+    let probes = nodes.iter().map(|id| leadership::probe(&handle.inner.peers, *id, first_index, PROBE_TIMEOUT));
+    let responses = join_all(probes).await.into_iter().flatten();
+    responses
+        .filter(|response| response.feature_level == level)
+        .map(|response| response.hashes.into_iter().collect())
+        .collect()
+}
 /// Returns the number of voters, and the voters other than this node.
 fn members(handle: &Handle) -> (usize, Vec<NodeId>) {
     let metrics = handle.inner.raft.server_metrics();
@@ -68,6 +72,7 @@ fn compare(own: u128, others: impl Iterator<Item = u128>, voters: usize) -> Comp
     for hash in others {
         *votes.entry(hash).or_insert(0) += 1;
     }
+
     match votes.into_iter().find(|(_, count)| *count > voters / 2) {
         Some((hash, _)) if hash == own => Comparison::Agrees,
         Some(_) if !hodei_state::armed!("bug::hash-not-compared") => Comparison::Differs,
@@ -83,6 +88,7 @@ async fn give_up(handle: &Handle, index: u64) {
     {
         tracing::warn!(%error, "cannot transfer leadership before exiting");
     }
+
     handle.inner.fatal.send_replace(Some(Fatal {
         code: STATE_DIVERGED,
         message: format!("the state after entry {index} differs from what a majority of the members has"),

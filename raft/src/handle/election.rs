@@ -1,8 +1,9 @@
 //! Sends the leader's heartbeats, stands for election, and decides whose candidacy this node supports.
 //!
-//! openraft would do this with fixed times. Here they grow with the node's [delay](crate::timing). A follower stands once its leader's
-//! lease (`election_max`) and a random election timeout have passed in silence. It asks the voters first (pre-vote), so a node that was
-//! cut off does not disturb a working leader. Nothing here decides what is safe: openraft compares terms and logs for each real vote.
+//! openraft would do this with fixed timeouts. Here they grow with the node's [delay](crate::timing). A follower
+//! campaigns once it has not heard from its leader for the leader's lease (`election_max`) plus a random election
+//! timeout. It starts with a pre-vote, so a node that was partitioned does not disturb a working leader. Safety does
+//! not depend on this module: openraft compares terms and logs for each real vote.
 
 use std::time::Duration;
 
@@ -21,22 +22,24 @@ use crate::{
 
 type Stopped = Fatal<TypeConfig>;
 
-/// What a follower has last heard, and for how long nothing since.
+/// Measures how long a follower has not heard from a leader.
 #[derive(Default)]
 struct Silence {
+    /// This node's vote and its last contact with a leader. The timer restarts when either changes.
     since: Option<(Vote, Option<Instant>)>,
     length: Duration,
-    /// Where between `election_min` and `election_max` this wait ends, from 0 to 1.
+    /// Where the timeout lies between `election_min` (0) and `election_max` (1).
     share: f64,
 }
 
-/// Runs until openraft stops. One task.
+/// Runs until openraft stops.
 pub(super) async fn run(handle: Handle) {
     let mut silence = Silence::default();
     while handle.tick(&mut silence).await.is_ok() {}
 }
 
 impl Handle {
+    /// Sends one heartbeat on the leader. On other nodes, advances the election timer and campaigns if it has expired.
     async fn tick(&self, silence: &mut Silence) -> Result<(), Stopped> {
         let raft = &self.inner.raft;
         let timeouts = &self.inner.peers.timeouts;
@@ -46,10 +49,14 @@ impl Handle {
             sleep(timing.heartbeat).await;
             return raft.trigger().heartbeat().await;
         }
+
+        // Restart the timer if the vote has changed or a leader has made contact.
         let newest = Some((metrics.vote, self.inner.quorum.last_led()));
         if silence.since != newest {
             *silence = Silence { since: newest, length: Duration::ZERO, share: rand::random() };
         }
+
+        // Campaign when the timer expires. A sole voter need not wait for its first candidacy.
         let is_only_voter = metrics.membership_config.voter_ids().eq([self.node_id()]);
         let patience = if is_only_voter && !metrics.state.is_candidate() {
             Duration::ZERO
@@ -62,9 +69,11 @@ impl Handle {
             self.stand(metrics.vote).await?;
             *silence = Silence::default();
         }
+
+        // Advance the timer, unless a write is pending. The leader sends its next heartbeat only after our response,
+        // which waits for our disk, so the silence may be our own fault.
         let pause = if patience.is_zero() { timing.heartbeat } else { timing.heartbeat.min(patience - silence.length) };
         sleep(pause).await;
-        // The leader's next heartbeat waits for this node's answer, and that for its disk.
         if !self.is_writing() {
             silence.length += pause;
         }
@@ -75,7 +84,8 @@ impl Handle {
         self.inner.peers.timeouts.writes.lock().waiting().is_some()
     }
 
-    /// Voters stand one after the other, so that they do not split the votes: `interval` apart, and more if answers are late.
+    /// How long this node defers its candidacy, to avoid split votes. The voters other than the old leader campaign in
+    /// the order of their ids, `interval` plus twice the measured delay apart.
     pub(super) fn candidacy_delay(&self, vote: Vote, interval: Duration) -> Duration {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -85,27 +95,26 @@ impl Handle {
         (interval + 2 * self.inner.peers.timeouts.delay()) * u32::try_from(turn).unwrap_or(u32::MAX)
     }
 
-    /// Gives up on the leader of `vote`, and asks for votes.
+    /// Stops following the leader of `vote`, and starts an election.
     pub(super) async fn stand(&self, vote: Vote) -> Result<(), Stopped> {
         let raft = &self.inner.raft;
         let leader = vote.leader_id.voted_for;
         if vote.committed && leader != self.node_id() {
-            // A transfer to any other node only ends openraft's lease here.
+            // Expire openraft's leader lease. That is the only effect of a transfer whose target is another node.
             let _ = raft.handle_transfer_leader(TransferLeaderRequest::new(vote, leader, None)).await?;
         }
+
         raft.trigger().elect(!hodei_state::armed!("bug::no-pre-vote")).await
     }
 
-    /// Whether this node would vote for a candidate. While its disk is busy it may be voting for another.
+    /// Answers a pre-vote. A node with a pending write rejects it, because that write may be a vote for another
+    /// candidate.
     pub(crate) fn pre_vote(&self, request: VoteRequestV1) -> VoteResponse<TypeConfig> {
         let vote = self.inner.raft.server_metrics().borrow_watched().vote;
         let last = self.inner.log.last();
         let is_free = !self.inner.quorum.has_lease() && !self.is_writing();
-        VoteResponse::new(
-            vote,
-            last,
-            is_free && Vote::from(request.vote) >= vote && request.last.map(LogId::from) >= last,
-        )
+        let is_up_to_date = Vote::from(request.vote) >= vote && request.last.map(LogId::from) >= last;
+        VoteResponse::new(vote, last, is_free && is_up_to_date)
     }
 
     pub(crate) async fn vote(&self, request: VoteRequestV1) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
@@ -114,7 +123,8 @@ impl Handle {
             return Ok(VoteResponse::new(vote, self.inner.log.last(), false));
         }
 
-        // openraft's lease is as long as the longest delay needs. A transfer from the current leader overrides it.
+        // Our lease was checked above. openraft's own lease is sized for the maximum delay and would reject the vote,
+        // so override it by presenting the request as a transfer from the current leader.
         let current = self.inner.raft.with_raft_state(|state| *state.vote_ref()).await?;
         let request = VoteRequest {
             vote: request.vote.into(),

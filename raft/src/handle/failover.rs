@@ -1,12 +1,11 @@
-//! Replaces a leader whose process has died, long before the election time-out.
+//! Replaces a leader whose process has died, long before the election timeout.
 //!
-//! When a process dies, its kernel closes its connections and refuses new ones. A follower sees the first at once,
-//! because the leader's stream of entries breaks off, and then tries the second. If the leader refuses connections, the
-//! follower no longer waits for it: it drops the leader's lease and asks for votes. Voters still ask each other first
-//! (pre-vote), and each of them grants the vote only if it has found the same. So one node that wrongly takes the
-//! leader for dead changes nothing.
+//! When a process dies, its kernel closes its connections and refuses new ones. A follower notices at once that the
+//! leader's append stream is broken, and tries to connect to the leader. If the connection is refused, the follower
+//! drops the leader's lease and campaigns. The election still starts with a pre-vote, which a voter grants only if it
+//! has dropped the lease too. So a single node that wrongly considers the leader dead changes nothing.
 //!
-//! A machine that is gone refuses nothing. Then the election time-out decides.
+//! If the leader's whole machine is down, connections time out instead, and the normal election timeout applies.
 
 use std::{error::Error, io, time::Duration};
 
@@ -16,18 +15,19 @@ use tokio::time::{Instant, sleep};
 use super::{Handle, leadership::probe_once};
 use crate::{network::peers::CallError, types::Vote};
 
-/// Time limit for the leader's answer to a probe.
+/// Timeout for probing the leader.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
-/// Pause between two probes, and between two requests for votes.
+/// Delay between two probes, and between two campaigns.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Time between the candidacies of two voters, so that they do not split the votes.
 const CANDIDACY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs until the node stops. One task.
+/// Runs until the node stops.
 pub(crate) async fn run(handle: Handle) {
     loop {
         handle.inner.leader_stream_broken.notified().await;
         let Some(vote) = followed(&handle) else { continue };
+
         let deadline = Instant::now() + handle.inner.peers.timeouts.timing().silence_limit();
         if is_dead(&handle, vote, deadline).await {
             tracing::info!(leader = vote.leader_id.voted_for, "the leader's process has died");
@@ -54,13 +54,14 @@ async fn is_dead(handle: &Handle, vote: Vote, deadline: Instant) -> bool {
     false
 }
 
-/// Asks for votes until somebody is elected.
+/// Campaigns until this node's vote changes or the deadline passes.
 async fn replace_leader(handle: &Handle, vote: Vote, deadline: Instant) {
     let quorum = &handle.inner.quorum;
     let timeouts = &handle.inner.peers.timeouts;
     let turn = Instant::now() + handle.candidacy_delay(vote, CANDIDACY_INTERVAL);
+
     while Instant::now() < deadline && followed(handle) == Some(vote) {
-        // Again and again, because the leader's last messages may still arrive.
+        // Drop the lease in each iteration, because a late message from the dead leader may have renewed it.
         quorum.forget_leader();
         if Instant::now() >= turn && handle.stand(vote).await.is_err() {
             return;

@@ -1,8 +1,8 @@
-//! Sends commands from a node that does not lead to the leader.
+//! Forwards commands from a follower to the leader.
 //!
 //! One bidirectional call to the leader carries many commands per message. Answers come in any order and are matched by
 //! id. If the call is lost, the outcome of its unanswered commands is unknown: the leader may have appended them.
-//! [`Handle::propose`](super::Handle::propose) repeats those as well, because every client command is idempotent.
+//! [`Handle::propose`](super::Handle::propose) retries those as well, because every client command is idempotent.
 
 use std::{collections::HashMap, future::Future, sync::Arc, time::Duration};
 
@@ -29,12 +29,12 @@ use crate::{
     types::Position,
 };
 
-/// Most commands waiting to be sent.
+/// Maximum number of commands waiting to be sent.
 const QUEUE: usize = 16 * 1024;
 /// Limits of one message, in commands and bytes.
 const MESSAGE_COMMANDS: usize = 1024;
 const MESSAGE_BYTES: usize = 1 << 20;
-/// Messages that wait for the connection.
+/// Maximum number of messages that are buffered for the connection.
 const OUTGOING: usize = 8;
 /// How long to wait for a connection to the leader before it counts as unreachable.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -54,8 +54,7 @@ pub(crate) struct Forwarder {
 }
 
 impl Forwarder {
-    /// Sends one command to the leader `to` and waits for its outcome, until `deadline` or until the leadership of `to`
-    /// is `over`.
+    /// Sends one command to the leader `to` and waits for its outcome. Gives up at `deadline`, or when `over` resolves.
     pub(crate) async fn submit(
         &self,
         to: NodeId,
@@ -71,6 +70,7 @@ impl Forwarder {
             Ok(Err(_)) => return Answer::NotDone(NotDone::Stopped),
             Err(_) => return Answer::NotDone(NotDone::Overloaded),
         }
+
         let unreachable = NotDone::NoQuorum("the leader cannot be reached".to_owned());
         let errors = WaitErrors {
             lost: (NotDone::NoLeader, "the connection to the leader was lost"),
@@ -101,6 +101,7 @@ struct Call {
     to: NodeId,
     outgoing: mpsc::Sender<RaftMessage>,
     pending: Pending,
+    /// The size of `pending` at which the entries of callers that gave up are removed.
     sweep_at: usize,
     reader: JoinHandle<()>,
 }
@@ -117,6 +118,7 @@ impl Link {
     pub(crate) async fn run(mut self) {
         let mut taken = Vec::with_capacity(MESSAGE_COMMANDS);
         while self.incoming.recv_many(&mut taken, MESSAGE_COMMANDS).await > 0 {
+            // Consecutive commands for the same leader share a message, up to its size limit.
             let mut rest = std::mem::take(&mut taken).into_iter().peekable();
             while let Some(to) = rest.peek().map(|forwarded| forwarded.to) {
                 let mut bytes = 0;
@@ -138,43 +140,49 @@ impl Link {
             return;
         }
         let Some(call) = &mut self.call else { return };
+
+        // Claim the commands whose callers still wait, and register them for their answers.
         let now = Instant::now();
         let mut commands = Vec::with_capacity(batch.len());
         for forwarded in batch {
             if forwarded.deadline <= now || !forwarded.claim.take() {
                 continue;
             }
+
             self.next_id += 1;
             let timeout_ms = u64::try_from((forwarded.deadline - now).as_millis()).unwrap_or(u64::MAX);
             commands.push(ForwardedV1 { id: self.next_id, timeout_ms, command: forwarded.command });
             call.register(self.next_id, forwarded.answer);
         }
+
         let message = bare(codec::encode(&ForwardRequestV1 { commands }).into());
         hodei_state::failpoint!("forward::before-send");
-        let sent =
-            tokio::time::timeout(CONNECT_TIMEOUT + self.peers.timeouts.slack(), call.outgoing.send(message)).await;
+        let timeout = CONNECT_TIMEOUT + self.peers.timeouts.slack();
+        let sent = tokio::time::timeout(timeout, call.outgoing.send(message)).await;
         if !matches!(sent, Ok(Ok(()))) {
             self.call = None;
         }
     }
 
+    /// Opens a call to the leader `to`, unless one is open.
     async fn connect(&mut self, to: NodeId) -> Result<(), String> {
         if self.call.as_ref().is_some_and(|call| call.to == to && !call.reader.is_finished()) {
             return Ok(());
         }
         self.call = None;
+
+        // The first message carries only the envelope, which identifies this node.
         let mut client = self.peers.client(to).map_err(|error| error.to_string())?;
         let (outgoing, body) = mpsc::channel(OUTGOING);
         let hello = codec::encode(&ForwardRequestV1 { commands: Vec::new() });
         outgoing.try_send(self.peers.envelope(to, hello.into())).expect("the channel is new");
-        let responses = tokio::time::timeout(
-            CONNECT_TIMEOUT + self.peers.timeouts.slack(),
-            client.forward(ReceiverStream::new(body)),
-        )
-        .await
-        .map_err(|_| format!("leader {to} cannot be reached"))?
-        .map_err(|status| format!("leader {to} cannot be reached: {}", status.message()))?
-        .into_inner();
+        let timeout = CONNECT_TIMEOUT + self.peers.timeouts.slack();
+        let responses = tokio::time::timeout(timeout, client.forward(ReceiverStream::new(body)))
+            .await
+            .map_err(|_| format!("leader {to} cannot be reached"))?
+            .map_err(|status| format!("leader {to} cannot be reached: {}", status.message()))?
+            .into_inner();
+
         let pending = Pending::default();
         let reader = tokio::spawn(read(responses, pending.clone()));
         self.call = Some(Call { to, outgoing, pending, sweep_at: 0, reader });
@@ -194,7 +202,7 @@ impl Call {
     }
 }
 
-/// Passes answers to their callers until the call ends. Then it drops the pending entries, which tells the remaining
+/// Passes answers to their callers until the call ends. Then drops the pending senders, which wakes the remaining
 /// callers.
 async fn read(mut responses: Streaming<RaftMessage>, pending: Pending) {
     loop {
@@ -210,6 +218,7 @@ async fn read(mut responses: Streaming<RaftMessage>, pending: Pending) {
             tracing::warn!("the leader's answer cannot be read");
             break;
         };
+
         let mut pending = pending.lock();
         for (id, answer) in answers {
             if let Some(waiter) = pending.remove(&id) {

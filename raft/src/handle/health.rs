@@ -1,7 +1,7 @@
-//! The one meaning of a healthy node: it reaches a leader that a majority confirms, and it makes writes durable.
+//! Defines a node's health. A healthy node reaches a leader that has a quorum, and its disk completes writes.
 //!
-//! An idle node would notice neither. So each node keeps asking for a read index, and now and then makes a write that changes
-//! nothing. Both also measure its [delay](crate::timing).
+//! An idle node would notice neither failure. So each node periodically requests a read index and submits an empty
+//! write. Both checks also measure its [delay](crate::timing).
 
 use std::{fmt, time::Duration};
 
@@ -27,7 +27,7 @@ impl fmt::Display for Unhealthy {
 }
 
 impl Handle {
-    /// Why this node is not healthy, and for how long it has not been.
+    /// If this node is unhealthy, returns the reason and how long it has been unhealthy.
     #[must_use]
     pub fn unhealthy(&self) -> Option<(Unhealthy, Duration)> {
         let hangs = self.disk_hangs_for().map(|time| (Unhealthy::DiskHangs, time));
@@ -40,14 +40,14 @@ impl Handle {
         waiting.checked_sub(timeouts.timing().outage_limit())
     }
 
-    /// How long each of the last writes to the log has taken at least.
+    /// The minimum latency of the last few writes to the log.
     #[must_use]
     pub fn write_time(&self) -> Duration {
         self.inner.peers.timeouts.writes.lock().times.lasting()
     }
 }
 
-/// Runs until the node stops. One task.
+/// Runs both checks until the node stops.
 pub(super) async fn run(handle: Handle) {
     tokio::join!(confirm_leader(&handle), check_disk(&handle));
 }
@@ -57,22 +57,28 @@ async fn confirm_leader(handle: &Handle) {
     let mut leadership = handle.leadership();
     let timeouts = &inner.peers.timeouts;
     let timing = inner.config.timing;
+
     loop {
         leadership.mark_unchanged();
-        let asked = timeouts.measure(read::ask(inner.raft.clone(), inner.peers.clone(), timeouts.longest())).await;
-        if asked.is_err() && timeouts.rests_on_one_answer() && !hodei_state::armed!("bug::stall-delays-election") {
+        let request = read::ask(inner.raft.clone(), inner.peers.clone(), timeouts.longest());
+        let is_confirmed = timeouts.measure(request).await.is_ok();
+        if !is_confirmed && timeouts.rests_on_one_answer() && !hodei_state::armed!("bug::stall-delays-election") {
             let _ = timeout(timing.election_min, measure_majority(handle)).await;
         }
-        let pause = asked.map_or(timing.heartbeat, |_| {
+
+        let pause = if is_confirmed {
             inner.quorum.confirmed();
             timing.confirm_interval()
-        });
+        } else {
+            timing.heartbeat
+        };
         let _ = timeout(pause, leadership.changed()).await;
     }
 }
 
-/// Without a leader, nothing else measures the delay before the next election. One answer that a partition has held up would put that
-/// election off by several times the partition's length.
+/// Takes a fresh latency sample by probing a majority. Without a leader, nothing else takes one before the next
+/// election. If the last sample is a response that a partition delayed, it would postpone that election by several
+/// times the partition's length.
 async fn measure_majority(handle: &Handle) {
     let peers = &handle.inner.peers;
     let voters = handle.status().voters;
@@ -83,6 +89,7 @@ async fn measure_majority(handle: &Handle) {
 async fn check_disk(handle: &Handle) {
     loop {
         sleep(DISK_CHECK_INTERVAL).await;
+
         let is_idle = handle.inner.peers.timeouts.writes.lock().waiting().is_none();
         if handle.disk_hangs_for().is_some() && handle.leader() == Some(handle.node_id()) {
             let handed = handle.hand_over(None).await;

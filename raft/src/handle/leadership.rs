@@ -1,7 +1,7 @@
-//! Finds out who leads, and prepares a new leader before it takes commands.
+//! Tracks which node is the leader, and prepares a new leader before it accepts commands.
 //!
 //! An elected node does not lead yet. First it applies the first entry of its own term, so that it knows every command
-//! that was ever acknowledged. Then it asks the members for their wall clocks and sets the base of its time stamps to
+//! that was ever acknowledged. Then it asks the members for their wall clocks and sets the base of its timestamps to
 //! `max(last stamp, lower median of a majority's clocks)`, so that one wrong clock cannot change the time. Only then
 //! does it publish [`Leadership::Leading`], and the coalescer accepts commands.
 
@@ -22,7 +22,7 @@ use crate::{
     types::TypeConfig,
 };
 
-/// Whether this node takes commands, and if not, which node does.
+/// Whether this node accepts commands, and if not, which node does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leadership {
     /// Another node leads, or no leader is known.
@@ -32,33 +32,33 @@ pub enum Leadership {
     },
     /// This node is elected, but not ready: commands wait.
     Preparing { term: u64 },
-    /// This node takes commands. All decisions of the leader's loops are valid for this term only.
+    /// This node accepts commands. All decisions of the leader's loops are valid for this term only.
     Leading { term: u64 },
 }
 
-/// The clock of a term in which this node takes commands. It gives log entries their time stamps.
+/// The clock with which the leader stamps log entries during one term.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TermClock {
     pub(crate) term: u64,
-    /// The term's first stamp, less the steps before it.
+    /// The term's first stamp, minus the sum of all earlier clock steps.
     base: Millis,
     since: Mono,
 }
 
 impl TermClock {
-    /// Returns the time stamp for an entry that is proposed now, after steps of `stepped_ms` in total. A step counts only once
-    /// it is applied, so no entry has a stepped stamp before the timers have moved.
+    /// Returns the stamp for an entry that is proposed now. `stepped_ms` is the sum of the applied clock steps. A step
+    /// that is only proposed must not count, or stamps would jump ahead before the state's timers have been shifted.
     pub(crate) fn now(&self, clock: &dyn Clock, stepped_ms: u64) -> Millis {
         self.base.plus(stepped_ms).plus(clock.mono().0.saturating_sub(self.since.0))
     }
 }
 
-/// Time limit for one peer's answer with its clock.
+/// Timeout for reading a peer's clock.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// Pause before the peers are asked again, if too few have answered.
+/// Delay before the peers are probed again, if too few have responded.
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Watches openraft's metrics and publishes this node's [`Leadership`]. One task.
+/// The task that watches openraft's metrics and publishes this node's [`Leadership`].
 pub(crate) struct Leader {
     pub(crate) metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     pub(crate) replica: Arc<Replica>,
@@ -72,9 +72,11 @@ impl Leader {
     /// Runs until openraft stops.
     pub(crate) async fn run(mut self) {
         loop {
-            let now = self.observe();
-            self.publish(now);
-            if let Leadership::Preparing { term } = now {
+            let observed = self.observe();
+            self.publish(observed);
+
+            // A newly elected node starts its term clock, unless it is deposed first.
+            if let Leadership::Preparing { term } = observed {
                 let replica = self.replica.clone();
                 let peers = self.peers.clone();
                 let mut metrics = self.metrics.clone();
@@ -86,12 +88,13 @@ impl Leader {
                         self.term_clock.send_replace(Some(TermClock { term, base, since: self.clock.mono() }));
                         self.publish(self.observe());
                     }
-                    changed = until_changed(&mut metrics, term, peers.me) => if !changed { return },
+                    is_running = until_changed(&mut metrics, term, peers.me) => if !is_running { return },
                 }
-                if self.observe() == now {
+                if self.observe() == observed {
                     continue;
                 }
             }
+
             if self.metrics.changed().await.is_err() {
                 self.term_clock.send_replace(None);
                 return;
@@ -110,11 +113,11 @@ impl Leader {
         }
     }
 
-    fn publish(&self, now: Leadership) {
-        if !matches!(now, Leadership::Leading { .. }) {
+    fn publish(&self, leadership: Leadership) {
+        if !matches!(leadership, Leadership::Leading { .. }) {
             self.term_clock.send_if_modified(|term_clock| term_clock.take().is_some());
         }
-        self.leadership.send_if_modified(|published| std::mem::replace(published, now) != now);
+        self.leadership.send_if_modified(|published| std::mem::replace(published, leadership) != leadership);
     }
 
     fn voters(&self) -> Vec<NodeId> {
@@ -122,7 +125,7 @@ impl Leader {
     }
 }
 
-/// Resolves when this node no longer leads in `term`. False: openraft has stopped.
+/// Waits until this node no longer leads in `term`. Returns false if openraft stops first.
 async fn until_changed(
     metrics: &mut WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     term: u64,
@@ -142,13 +145,13 @@ async fn until_changed(
     }
 }
 
-/// Waits until the first entry of `term` is applied, then reads a majority's clocks. Returns the base of the time
-/// stamps.
+/// Waits until the first entry of `term` is applied, then reads a majority's clocks. Returns the term's first stamp.
 async fn prepare(replica: &Replica, peers: &Peers, clock: &dyn Clock, voters: &[NodeId], term: u64) -> Millis {
     let mut applied = replica.applied();
     let own_entry = applied.wait_for(|applied| applied.is_some_and(|id| **id.committed_leader_id() >= term)).await;
     // The replica itself owns the sender, so waiting cannot fail.
     drop(own_entry);
+
     if hodei_state::armed!("bug::own-clock-taken") {
         return replica.stamp().max(clock.wall());
     }
@@ -167,6 +170,7 @@ pub(super) async fn majority_clock(peers: &Peers, clock: &dyn Clock, voters: &[N
     if voters.contains(&peers.me) || voters.is_empty() {
         clocks.push(clock.wall());
     }
+
     let others = voters.iter().copied().filter(|id| *id != peers.me);
     let mut asked: FuturesUnordered<_> = others.map(|id| probe(peers, id, u64::MAX, PROBE_TIMEOUT)).collect();
     while clocks.len() < needed {
@@ -174,6 +178,7 @@ pub(super) async fn majority_clock(peers: &Peers, clock: &dyn Clock, voters: &[N
             clocks.push(Millis(answer.wall_clock));
         }
     }
+
     clocks.sort_unstable();
     clocks.get((clocks.len() - 1) / 2).copied()
 }
@@ -184,7 +189,7 @@ pub(crate) async fn probe(peers: &Peers, node: NodeId, hashes_from: u64, timeout
     answer.inspect_err(|error| tracing::debug!(node, %error, "a probe was not answered")).ok()
 }
 
-/// Asks a peer whether it is there.
+/// Checks whether a peer is reachable. Unlike [`probe`], returns the error.
 pub(crate) async fn probe_once(peers: &Peers, node: NodeId, timeout: Duration) -> Result<ProbeResponseV1, CallError> {
     ask(peers, node, u64::MAX, timeout).await
 }

@@ -1,7 +1,7 @@
 //! Changes the members of the cluster, one change at a time. Only the leader can do that.
 //!
-//! Raft needs a majority of the new voters from the moment that a change is appended, and cannot take the change back. So no change
-//! begins unless that majority answers ([`Handle::require_majority_of`]).
+//! Raft needs a majority of the new voters from the moment that a change is appended, and cannot undo the change. So no
+//! change starts unless that majority responds ([`Handle::require_majority_of`]).
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,13 +16,13 @@ use openraft::{
 };
 use tokio::time::timeout_at;
 
-/// Time limit for a majority to confirm one change.
+/// Timeout for committing one membership change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time limit for a future voter to show that it is there.
+/// Timeout for probing a future voter.
 const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Handle {
-    /// Makes this node the first and only voter. Succeeds also if that was done before.
+    /// Makes this node the first and only voter. Does nothing if the node is already initialized.
     pub fn initialize(&self) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
             let members = BTreeSet::from([self.node_id()]);
@@ -34,42 +34,44 @@ impl Handle {
         })
     }
 
-    /// Adds a node as a learner. Returns when the change is committed; [`Handle::status`] tells when the node has
+    /// Adds a node as a learner. Returns when the change is committed; [`Handle::status`] shows when the node has
     /// caught up.
     pub fn add_learner(&self, node: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
             self.check_quorum()?;
-            let changed = timeout_at(self.deadline(CHANGE_TIMEOUT), self.inner.raft.add_learner(node, (), false)).await;
-            self.changed(changed.map(|result| result.map(drop)))
+            let result = timeout_at(self.deadline(CHANGE_TIMEOUT), self.inner.raft.add_learner(node, (), false)).await;
+            self.changed(result).map(drop)
         })
     }
 
-    /// Makes learners voters in one change. The caller must have checked that they have caught up.
+    /// Promotes learners to voters in one change. The caller must have checked that they have caught up.
     pub fn promote(&self, nodes: impl IntoIterator<Item = NodeId>) -> BoxFuture<'_, Result<(), MembershipError>> {
         let nodes: BTreeSet<NodeId> = nodes.into_iter().collect();
         Box::pin(self.change_voters(&self.voter_ids() | &nodes, ChangeMembers::AddVoterIds(nodes)))
     }
 
-    /// Removes a voter or learner. If it is this node itself, this node hands leadership over and leaves the change to
-    /// its successor, which [`MembershipError::NotLeader`] names.
+    /// Removes a voter or learner. If the leader is to remove itself, it transfers leadership instead and returns
+    /// [`MembershipError::NotLeader`], so that the caller retries at the successor.
     pub fn remove_member(&self, node: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
-            let (voter, alone) = {
+            let (is_voter, voter_count) = {
                 let metrics = self.inner.raft.server_metrics();
                 let metrics = metrics.borrow_watched();
                 let voters: BTreeSet<NodeId> = metrics.membership_config.voter_ids().collect();
                 if metrics.membership_config.get_node(&node).is_none() {
                     return Ok(());
                 }
-                (voters.contains(&node), voters.len() == 1)
+                (voters.contains(&node), voters.len())
             };
-            if voter && alone {
+
+            if is_voter && voter_count == 1 {
                 return Err(MembershipError::Refused("the last voter cannot be removed".to_owned()));
             }
-            if voter && node == self.node_id() {
+            if is_voter && node == self.node_id() {
                 return self.leave_it_to(None).await;
             }
-            if voter {
+
+            if is_voter {
                 let removed = BTreeSet::from([node]);
                 self.change_voters(&self.voter_ids() - &removed, ChangeMembers::RemoveVoters(removed)).await
             } else {
@@ -85,6 +87,7 @@ impl Handle {
             if old == self.node_id() {
                 return self.leave_it_to(None).await;
             }
+
             let mut voters = self.voter_ids();
             voters.remove(&old);
             voters.insert(new);
@@ -92,9 +95,10 @@ impl Handle {
         })
     }
 
-    /// Takes the second step of a change that an earlier leader began: without that step, the cluster could never
-    /// change its members again. If this node is no voter after the change, it hands leadership over to one that is,
-    /// and leaves the step to that node ([`MembershipError::NotLeader`]).
+    /// Leaves a joint configuration that an earlier leader entered. Until then, the membership cannot change again.
+    ///
+    /// If this node is not among the new voters, it transfers leadership to one of them instead, and returns
+    /// [`MembershipError::NotLeader`].
     pub fn finish_change(&self) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
             let next: BTreeSet<NodeId> = {
@@ -102,13 +106,14 @@ impl Handle {
                 let metrics = metrics.borrow_watched();
                 metrics.membership_config.membership().get_joint_config().last().cloned().unwrap_or_default()
             };
+
             if !next.contains(&self.node_id()) {
                 let mut refused = MembershipError::Refused("no voter is left".to_owned());
                 for node in next {
                     // A node that does not answer cannot finish the change; try the next one.
                     match self.leave_it_to(Some(node)).await {
                         Err(error @ MembershipError::Refused(_)) => refused = error,
-                        over => return over,
+                        result => return result,
                     }
                     if self.leader() != Some(self.node_id()) {
                         return Err(MembershipError::NotLeader { leader: self.leader() });
@@ -116,19 +121,21 @@ impl Handle {
                 }
                 return Err(refused);
             }
-            // Adding no voter takes the second step and changes nothing else.
+
+            // An empty change leaves the joint configuration and does nothing else.
             self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
         })
     }
 
-    /// Hands leadership over, because this node will be no voter after the change. The successor makes the change.
+    /// Transfers leadership, because the change removes this node from the voters. Returns
+    /// [`MembershipError::NotLeader`] on success, so that the caller retries at the successor.
     async fn leave_it_to(&self, to: Option<NodeId>) -> Result<(), MembershipError> {
         self.transfer_leader(to).await?;
         Err(MembershipError::NotLeader { leader: self.leader() })
     }
 
-    /// Asks these nodes, and returns as soon as a majority of them has answered. Those known to be `unhealthy` do not count. Works on
-    /// any node.
+    /// Probes `voters`, and returns as soon as a majority of them has responded. The `unhealthy` ones do not count.
+    /// Works on any node.
     ///
     /// # Errors
     /// [`MembershipError::Refused`], which names the nodes that do not answer.
@@ -138,16 +145,24 @@ impl Handle {
         unhealthy: BTreeSet<NodeId>,
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
-            let ask = |node| async move {
-                (node, node == self.node_id() || probe_once(&self.inner.peers, node, ROLL_CALL_TIMEOUT).await.is_ok())
+            let probe = |node| async move {
+                let responded =
+                    node == self.node_id() || probe_once(&self.inner.peers, node, ROLL_CALL_TIMEOUT).await.is_ok();
+                (node, responded)
             };
-            let mut asked: FuturesUnordered<_> = voters.difference(&unhealthy).copied().map(ask).collect();
+            let mut probes: FuturesUnordered<_> = voters.difference(&unhealthy).copied().map(probe).collect();
+
             let mut silent = voters.clone();
-            while let Some((node, answers)) = asked.next().await {
-                if answers && silent.remove(&node) && silent.len() * 2 < voters.len() {
+            while let Some((node, responded)) = probes.next().await {
+                if responded {
+                    silent.remove(&node);
+                }
+                if silent.len() * 2 < voters.len() {
                     return Ok(());
                 }
             }
+
+            // There is no majority. Name the nodes that are missing.
             let list = |nodes: &BTreeSet<NodeId>| nodes.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
             let cause = match silent.len() {
                 0 => return Err(MembershipError::Refused("the last voter cannot be removed".to_owned())),
@@ -168,7 +183,7 @@ impl Handle {
         self.inner.raft.server_metrics().borrow_watched().membership_config.voter_ids().collect()
     }
 
-    /// Makes a change whose result is `voters`.
+    /// Commits `change` if a majority of the resulting `voters` responds.
     async fn change_voters(
         &self,
         voters: BTreeSet<NodeId>,
@@ -184,32 +199,35 @@ impl Handle {
     fn change(&self, change: ChangeMembers<NodeId, ()>) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
             self.check_quorum()?;
-            let changed =
+            let result =
                 timeout_at(self.deadline(CHANGE_TIMEOUT), self.inner.raft.change_membership(change, false)).await;
-            self.changed(changed.map(|result| result.map(drop)))
+            self.changed(result).map(drop)
         })
     }
 
-    /// A change that a leader appends without a majority can be neither committed nor taken back.
+    /// Fails on a leader that has no quorum, because a change that it appends could be neither committed nor undone.
     fn check_quorum(&self) -> Result<(), MembershipError> {
-        let refusal = self.inner.quorum.refusal().filter(|_| self.leader() == Some(self.node_id()));
-        refusal.map_or(Ok(()), |why| Err(MembershipError::NoQuorum(why)))
+        match self.inner.quorum.refusal() {
+            Some(why) if self.leader() == Some(self.node_id()) => Err(MembershipError::NoQuorum(why)),
+            _ => Ok(()),
+        }
     }
 
     fn changed<T>(
         &self,
-        changed: Result<Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>, tokio::time::error::Elapsed>,
+        result: Result<Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>, tokio::time::error::Elapsed>,
     ) -> Result<T, MembershipError> {
-        let error = match changed {
-            Ok(Ok(done)) => return Ok(done),
+        let error = match result {
+            Ok(Ok(response)) => return Ok(response),
             Ok(Err(RaftError::APIError(error))) => error,
             Ok(Err(RaftError::Fatal(Fatal::StorageError(_) | Fatal::Panicked | Fatal::Stopped))) => {
                 return Err(MembershipError::Stopped);
             }
             Err(_) => return Err(MembershipError::Unknown("the change is not confirmed by a majority".to_owned())),
         };
+
         Err(match error {
-            // A leader refuses writes while no majority answers it.
+            // openraft also returns this error on a leader that has lost contact with a majority.
             ClientWriteError::ForwardToLeader(_) if self.leader() == Some(self.node_id()) => {
                 MembershipError::NoQuorum("the other voters have not answered lately".to_owned())
             }

@@ -6,10 +6,10 @@
 //! read ─ queue ─ Rounds ─ read index at the leader, one for all that wait ─ applied here? ─ View
 //! ```
 //!
-//! No call waits longer than its deadline. The handle owns every task; [`Handle::shutdown`] ends them.
+//! No call waits longer than its deadline. The handle owns every task; [`Handle::shutdown`] stops them.
 //!
-//! Public calls return boxed futures. An `async fn` is compiled in each crate that polls it, and would take much of
-//! openraft along.
+//! Public calls return boxed futures. An `async fn` would be compiled, with much of openraft, in each crate that polls
+//! it.
 //!
 //! If the state of a replica differs from what a majority computed at the same index, the replica stops itself
 //! ([`Handle::fatal`], `HODEI-STATE-001`). It deletes nothing, so that operators can find out why the states differ. To
@@ -31,7 +31,7 @@ mod status;
 mod transfer;
 mod upcoming;
 
-use std::{sync::Arc, time::Duration};
+use std::{iter::Peekable, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -115,7 +115,7 @@ pub(crate) struct Inner {
     pub(crate) quorum: Quorum,
     leadership: watch::Sender<Leadership>,
     term_clock: watch::Receiver<Option<leadership::TermClock>>,
-    /// Notified when a stream of entries from the leader breaks off.
+    /// Notified when an append stream from the leader fails.
     pub(crate) leader_stream_broken: Arc<Notify>,
     proposer: Proposer,
     upcoming: watch::Sender<Option<Upcoming>>,
@@ -140,37 +140,43 @@ impl Handle {
         self.inner.config.node_id
     }
 
-    /// What a timeout that suits a LAN with fast disks needs on top, as late as answers are now.
+    /// The time to add to a timeout that was chosen for a LAN with fast disks, given the currently measured latency.
     #[must_use]
     pub fn slack(&self) -> Duration {
         self.inner.peers.timeouts.slack()
     }
 
-    /// The deadline for something that begins now, and takes at most `usual` unless answers are late.
+    /// The deadline for an operation that starts now: its `usual` timeout plus [`Handle::slack`].
     #[must_use]
     pub fn deadline(&self, usual: Duration) -> Instant {
         Instant::now() + usual + self.slack()
     }
 
-    /// Sends a command to the node that leads, and waits for its outcome.
+    /// Sends a command to the leader, and waits for its outcome.
     ///
     /// Retries until `deadline`, even if an earlier attempt may have taken effect: commands are idempotent by id, nonce
-    /// or fence. The error says whether the command is certainly not done or of unknown outcome.
+    /// or fence. The error says whether the command certainly had no effect, or whether its outcome is unknown.
     pub fn propose(&self, envelope: Envelope, deadline: Instant) -> BoxFuture<'_, Result<Reply, ProposeError>> {
-        // The future has only what it needs: thousands of them may wait at once.
-        let needed = envelope.command.feature_level();
+        // Keep the envelope out of the future to save memory: thousands of proposals may wait at once.
+        let required_level = envelope.command.feature_level();
         let command = codec::encode_command(&envelope);
         drop(envelope);
-        Box::pin(self.propose_encoded(needed, command, deadline))
+        Box::pin(self.propose_encoded(required_level, command, deadline))
     }
 
-    /// The same for an encoded command that needs a feature level.
-    async fn propose_encoded(&self, needed: u32, command: Bytes, deadline: Instant) -> Result<Reply, ProposeError> {
-        self.check_level_of_cluster(needed, deadline).await?;
+    async fn propose_encoded(
+        &self,
+        required_level: u32,
+        command: Bytes,
+        deadline: Instant,
+    ) -> Result<Reply, ProposeError> {
+        self.check_level_of_cluster(required_level, deadline).await?;
         if command.len() > MAX_COMMAND {
             return Err(NotDone::TooLarge { bytes: command.len(), limit: MAX_COMMAND }.into());
         }
+
         let mut leadership = self.inner.leadership.subscribe();
+        // Once any attempt has an unknown outcome, the error must say so, however later attempts fail.
         let mut unknown = None;
         let mut not_done = NotDone::NoLeader;
         let mut backoff = RETRY_BACKOFF;
@@ -191,6 +197,7 @@ impl Handle {
                 Some(Answer::Unknown(why)) => unknown = Some(why),
                 None => {}
             }
+
             if Instant::now() >= deadline {
                 return Err(unknown.map_or(not_done.into(), ProposeError::Unknown));
             }
@@ -198,7 +205,7 @@ impl Handle {
         }
     }
 
-    /// Makes one attempt. Returns `None` if no leader is ready.
+    /// Submits the command once, locally or through the leader. Returns `None` if no leader is ready.
     async fn attempt(&self, part: Leadership, command: &Bytes, deadline: Instant) -> Option<Answer> {
         let over = self.over(part);
         match part {
@@ -212,7 +219,7 @@ impl Handle {
         }
     }
 
-    /// Resolves when the leadership is no longer `part`.
+    /// Resolves when this node's [`Leadership`] differs from `part`.
     async fn over(&self, part: Leadership) {
         let mut leadership = self.inner.leadership.subscribe();
         // The handle itself owns the sender, so waiting cannot fail.
@@ -231,12 +238,15 @@ impl Handle {
         if !matches!(part, Leadership::Leading { .. }) {
             return Answer::NotDone(NotDone::NoLeader);
         }
+
         self.inner.proposer.submit(vec![command], None, deadline, self.over(part)).await
     }
 
-    /// Carries out commands of the leader's own loops in the leadership of `term`, or not at all. The commands are
-    /// never forwarded or repeated. They share entries as far as they fit, and the outcomes have the order of the
-    /// commands. An error may mean that some of the commands were done, so the loop must look at the state again.
+    /// Proposes commands of the leader's own loops. They are appended in `term` or not at all, and are never forwarded
+    /// or retried. The outcomes are in the order of the commands.
+    ///
+    /// The commands may span several log entries. So after an error some of them may have been applied, and the caller
+    /// must read the state again.
     pub fn propose_in_term(
         &self,
         term: u64,
@@ -245,23 +255,16 @@ impl Handle {
     ) -> BoxFuture<'_, Result<Vec<Outcome>, ProposeError>> {
         Box::pin(async move {
             commands.iter().try_for_each(|command| self.check_level(command))?;
+
             let caller = Caller::Node(self.node_id());
             let mut outcomes = Vec::with_capacity(commands.len());
             let mut encoded =
                 commands.into_iter().map(|command| codec::encode_command(&Envelope { caller, command })).peekable();
             while encoded.peek().is_some() {
-                let mut bytes = 0;
-                let mut group = Vec::new();
-                while let Some(command) = encoded.next_if(|next| {
-                    group.is_empty()
-                        || (group.len() < propose::MAX_COMMANDS && bytes + next.len() <= propose::MAX_BYTES)
-                }) {
-                    bytes += command.len();
-                    group.push(command);
-                }
+                let group = take_commands_for_entry(&mut encoded);
                 let over = self.over(Leadership::Leading { term });
                 match self.inner.proposer.submit(group, Some(term), deadline, over).await {
-                    Answer::Done(_, done) => outcomes.extend(done),
+                    Answer::Done(_, group_outcomes) => outcomes.extend(group_outcomes),
                     Answer::NotDone(NotDone::NoLeader) => return Err(NotDone::LeadershipOver { term }.into()),
                     Answer::NotDone(why) => return Err(why.into()),
                     Answer::Unknown(why) => return Err(ProposeError::Unknown(why)),
@@ -271,7 +274,7 @@ impl Handle {
         })
     }
 
-    /// Returns the state as of now or later. It contains every write that any node acknowledged before this call.
+    /// A linearizable read: the returned state contains every write that any node acknowledged before this call.
     pub fn read(&self, deadline: Instant) -> BoxFuture<'_, Result<View, ReadError>> {
         Box::pin(async move {
             let mut leadership = self.inner.leadership.subscribe();
@@ -282,6 +285,7 @@ impl Handle {
                     Ok(position) => break position,
                     Err(why) => why,
                 };
+
                 if self.is_stopping() {
                     return Err(ReadError::Stopped);
                 }
@@ -290,6 +294,7 @@ impl Handle {
                 }
                 pause(&mut backoff, &mut leadership, deadline).await;
             };
+
             self.wait_applied(position.index, deadline).await?;
             Ok(self.view())
         })
@@ -308,17 +313,17 @@ impl Handle {
         })
     }
 
-    /// Returns the state as this node has it, which may be behind.
+    /// Returns this node's local state, which may be stale.
     #[must_use]
     pub fn view(&self) -> View {
         let replicated = self.inner.replica.replicated();
         View { state: replicated.state, position: replicated.applied.map(Position::from).unwrap_or_default() }
     }
 
-    /// Passes this node's state to `look` without copying it, for checks that every request needs. `look` must be
-    /// short, because `apply` waits for it.
-    pub fn inspect<R>(&self, look: impl FnOnce(&State) -> R) -> R {
-        self.inner.replica.with(|replicated| look(&replicated.state))
+    /// Passes the local state to `read` without copying it, for checks that every request needs. `read` must be quick,
+    /// because it blocks `apply`.
+    pub fn inspect<R>(&self, read: impl FnOnce(&State) -> R) -> R {
+        self.inner.replica.with(|replicated| read(&replicated.state))
     }
 
     /// Wakes the receiver when a change to `topic` was applied; the value is the index of the entry. Several changes
@@ -335,7 +340,7 @@ impl Handle {
         self.inner.replica.topics.jobs.subscribe()
     }
 
-    /// Whether the members have no room for more state. Whoever proposes new work checks this.
+    /// Whether the members lack memory or disk space for more state. Check this before proposing new work.
     #[must_use]
     pub fn full(&self) -> Option<Full> {
         self.inner.full.lock().clone()
@@ -346,24 +351,23 @@ impl Handle {
         *self.inner.full.lock() = full;
     }
 
-    /// Tells who leads, and every change of that.
+    /// Subscribes to changes of leadership.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.leadership.subscribe()
     }
 
-    /// Tells which submissions this node is about to propose as leader, while nothing else is under way and workers
-    /// wait for jobs. The receiver answers each with a proposal or with [`Upcoming::add_nothing`]. `None`: none waits
-    /// any more.
+    /// Subscribes to the submissions that this leader is about to propose on an idle cluster. The subscriber responds
+    /// to each value with a proposal or with [`Upcoming::add_nothing`]. The value is `None` while no entry waits.
     #[must_use]
     pub fn upcoming(&self) -> watch::Receiver<Option<Upcoming>> {
         self.inner.upcoming.subscribe()
     }
 
-    /// Writes the state as this node has it to a new file, and reads it again. Commands go on meanwhile.
+    /// Writes the local state to a new file and verifies the file. Does not block commands.
     ///
     /// # Errors
-    /// The file cannot be written, or is not what was written.
+    /// If the file cannot be written, or fails verification.
     pub fn copy_to(&self, path: std::path::PathBuf) -> BoxFuture<'_, std::io::Result<Copied>> {
         let Inner { replica, write_behind, snapshots, .. } = &*self.inner;
         Box::pin(copy::copy(replica.clone(), write_behind.stage(), snapshots.token(), path))
@@ -398,7 +402,7 @@ impl Handle {
         Box::pin(async move { self.inner.raft.wait_for_recovery(time_limit).await.is_ok() })
     }
 
-    /// Resolves when this replica must not go on. The process must then log the code and exit with a non-zero status.
+    /// Resolves when this replica must stop. The process must then log the code and exit with a non-zero status.
     pub fn fatal(&self) -> BoxFuture<'_, Fatal> {
         Box::pin(async move {
             let mut fatal = self.inner.fatal.subscribe();
@@ -413,14 +417,17 @@ impl Handle {
     /// stopping.
     pub fn shutdown(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if self.inner.stopping.send_replace(true) {
+            let was_stopping = self.inner.stopping.send_replace(true);
+            if was_stopping {
                 return;
             }
+
             if let Err(error) = self.inner.raft.shutdown().await {
                 tracing::warn!(%error, "openraft did not end cleanly");
             }
             let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
             tasks.shutdown().await;
+
             let inner = self.inner.clone();
             let stop_writing = move || {
                 inner.snapshots.close();
@@ -429,6 +436,7 @@ impl Handle {
             if blocking(stop_writing).await.is_err() {
                 tracing::error!("the write-behind thread did not end cleanly");
             }
+
             if let Err(error) = self.inner.log.close().await {
                 tracing::error!(%error, "the log did not close cleanly");
             }
@@ -439,7 +447,7 @@ impl Handle {
         self.inner.replica.with(|replicated| replicated.state.feature_level())
     }
 
-    /// Whether every member can read the command, by this node's state, which may be behind.
+    /// Checks that the cluster's feature level allows the command. Uses the local state, which may be stale.
     pub(crate) fn check_level(&self, command: &Command) -> Result<(), NotDone> {
         self.check_needed(command.feature_level())
     }
@@ -449,8 +457,8 @@ impl Handle {
         if needed > level { Err(NotDone::FeatureLevel { needed, level }) } else { Ok(()) }
     }
 
-    /// Like `check_level`, but as of now: a node that is behind reads first. So no node refuses a command once any node
-    /// has said that the level is raised.
+    /// Checks the feature level, but does a linearizable read before it fails. So once any node has reported an
+    /// upgrade, no lagging node rejects the new commands.
     async fn check_level_of_cluster(&self, needed: u32, deadline: Instant) -> Result<(), NotDone> {
         if self.check_needed(needed).is_ok() {
             return Ok(());
@@ -467,6 +475,18 @@ impl Handle {
     }
 }
 
+/// Takes as many commands as fit into one log entry, but at least one.
+fn take_commands_for_entry(commands: &mut Peekable<impl Iterator<Item = Bytes>>) -> Vec<Bytes> {
+    let mut bytes = 0;
+    let mut group = Vec::new();
+    while let Some(command) = commands.next_if(|next| {
+        group.is_empty() || (group.len() < propose::MAX_COMMANDS && bytes + next.len() <= propose::MAX_BYTES)
+    }) {
+        bytes += command.len();
+        group.push(command);
+    }
+    group
+}
 /// Waits between two attempts, unless the leadership changes earlier.
 async fn pause(backoff: &mut Backoff, leadership: &mut watch::Receiver<Leadership>, deadline: Instant) {
     if tokio::time::timeout_at(deadline.min(Instant::now() + backoff.peek()), leadership.changed()).await.is_err() {

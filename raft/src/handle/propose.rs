@@ -1,10 +1,9 @@
 //! Collects the commands of many callers into few log entries, on the leader.
 //!
 //! [`Handle::propose`](super::Handle::propose) puts a [`Proposal`] into a bounded queue. The [`Coalescer`] takes all
-//! waiting proposals, up to [`MAX_COMMANDS`] and [`MAX_BYTES`], gives them one time stamp, and proposes them as one
-//! entry for the leadership that made the stamp. It does not wait for one entry before it proposes the next. It has
-//! only a few entries under way at a time, so that entries are full when the cluster is busy. When an entry is applied,
-//! each caller gets its own outcome.
+//! waiting proposals, up to [`MAX_COMMANDS`] and [`MAX_BYTES`], stamps them, and proposes them as one entry. The entry
+//! is valid only in the term whose clock gave the stamp. Entries are pipelined, but only a few are in flight at a time,
+//! so that they fill up when the cluster is busy. When an entry is applied, each caller gets its own outcome.
 //!
 //! Exactly one of two things happens to a proposal ([`Claim`]). Either the coalescer takes it, and from then on it may
 //! be appended. Or its caller gives up first, and it is never appended. This decides between "not done" and "unknown".
@@ -37,24 +36,23 @@ use crate::{
     types::{Batch, Position, TypeConfig},
 };
 
-/// Most commands in one entry.
+/// Maximum number of commands in one entry.
 pub(crate) const MAX_COMMANDS: usize = 1024;
-/// Most bytes of commands in one entry. A single command may be larger, up to [`MAX_COMMAND`].
+/// Maximum total size of the commands in one entry. A single command may be larger, up to [`MAX_COMMAND`].
 pub(crate) const MAX_BYTES: usize = 1 << 20;
-/// Most bytes of one encoded command. A job's spec has at most 1 MiB; the rest is for the fields around it.
+/// Maximum size of one encoded command. A job's spec has at most 1 MiB; the rest is for the fields around it.
 pub const MAX_COMMAND: usize = 2 << 20;
-/// Entries that are proposed and not yet applied. Measured with 1 to 16 on a busy machine: with fewer than this the
-/// disk idles, with more the entries are small.
+/// Maximum number of entries that are proposed but not yet applied. Measured from 1 to 16 on a busy machine: with
+/// fewer, the disk idles; with more, the entries stay small.
 const UNDER_WAY: usize = 4;
-/// Most proposals waiting in the queue.
+/// Maximum number of proposals waiting in the queue.
 const QUEUE: usize = 16 * 1024;
-/// Most bytes of commands waiting or under way.
+/// Maximum total size of the queued and in-flight commands.
 const QUEUED_BYTES: usize = 64 << 20;
 
 /// The result of a proposal.
 #[derive(Debug)]
 pub(crate) enum Answer {
-    /// Applied.
     Done(Position, Vec<Outcome>),
     NotDone(NotDone),
     Unknown(String),
@@ -73,12 +71,12 @@ impl Claim {
         self.0.compare_exchange(WAITING, to, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
-    /// The coalescer calls this just before the command may be appended. False: the caller has given up.
+    /// Claims the proposal just before it may be appended. Returns false if its caller has already given up.
     pub(crate) fn take(&self) -> bool {
         self.settle(TAKEN)
     }
 
-    /// The caller waits here for the answer. It gives up at `deadline`, or when the leadership is `over`.
+    /// Waits for the proposal's answer. Gives up at `deadline`, or when `over` resolves.
     pub(crate) async fn answer(
         &self,
         answered: oneshot::Receiver<Answer>,
@@ -97,7 +95,8 @@ impl Claim {
             () = over => errors.over,
             () = tokio::time::sleep_until(deadline) => errors.late,
         };
-        // If the claim is abandoned here, the command was not appended and never will be.
+
+        // There is no answer. If we abandon the proposal before it is claimed, it will never be appended.
         if self.settle(ABANDONED) || hodei_state::armed!("bug::unknown-said-to-be-not-done") {
             Answer::NotDone(not_done)
         } else {
@@ -106,12 +105,12 @@ impl Claim {
     }
 }
 
-/// What a caller reports if its wait ends without an answer. In each pair, the first value is for a proposal that
-/// nobody took, and the second explains the unknown outcome of a proposal that was taken.
+/// The errors to report if the wait for an answer fails. In each pair, the first value applies if the proposal was
+/// never claimed. Otherwise the outcome is unknown, and the second value is the reason.
 pub(crate) struct WaitErrors {
     /// The task that should have answered is gone.
     pub(crate) lost: (NotDone, &'static str),
-    /// The leadership is over.
+    /// The leader has changed.
     pub(crate) over: (NotDone, &'static str),
     /// The deadline has passed.
     pub(crate) late: (NotDone, &'static str),
@@ -121,7 +120,7 @@ pub(crate) struct WaitErrors {
 pub(crate) struct Proposal {
     commands: Vec<Bytes>,
     bytes: usize,
-    /// If set, the proposal is valid in the leadership of this term only.
+    /// If set, the proposal may only be appended in this term. The leader's own loops set it.
     term: Option<u64>,
     deadline: Instant,
     claim: Claim,
@@ -137,8 +136,8 @@ pub(crate) struct Proposer {
 }
 
 impl Proposer {
-    /// Submits commands to the local coalescer and waits for their outcomes, until `deadline` or until the leadership
-    /// is `over`.
+    /// Submits commands to the local coalescer and waits for their outcomes. Gives up at `deadline`, or when `over`
+    /// resolves.
     pub(crate) async fn submit(
         &self,
         commands: Vec<Bytes>,
@@ -149,10 +148,11 @@ impl Proposer {
         let bytes: usize = commands.iter().map(Bytes::len).sum();
         let (answer, answered) = oneshot::channel();
         let claim = Claim::default();
+
         let enqueue = async {
-            let wanted = u32::try_from(bytes).unwrap_or(u32::MAX).min(QUEUED_BYTES as u32);
-            let room = self.room.clone().acquire_many_owned(wanted).await.map_err(|_| NotDone::Stopped)?;
-            let proposal = Proposal { commands, bytes, term, deadline, claim: claim.clone(), answer, _room: room };
+            let permits = u32::try_from(bytes).unwrap_or(u32::MAX).min(QUEUED_BYTES as u32);
+            let permit = self.room.clone().acquire_many_owned(permits).await.map_err(|_| NotDone::Stopped)?;
+            let proposal = Proposal { commands, bytes, term, deadline, claim: claim.clone(), answer, _room: permit };
             self.queue.send(proposal).await.map_err(|_| NotDone::Stopped)
         };
         match tokio::time::timeout_at(deadline, enqueue).await {
@@ -160,6 +160,7 @@ impl Proposer {
             Ok(Err(stopped)) => return Answer::NotDone(stopped),
             Err(_) => return Answer::NotDone(NotDone::Overloaded),
         }
+
         let waiting = NotDone::NoQuorum("earlier commands are still waiting".to_owned());
         let errors = WaitErrors {
             lost: (NotDone::Stopped, "the node stopped before the command was applied"),
@@ -206,6 +207,7 @@ impl Coalescer {
             while self.under_way.len() < UNDER_WAY && !self.queue.is_empty() {
                 self.launch().await;
             }
+
             tokio::select! {
                 Some(()) = self.under_way.next(), if !self.under_way.is_empty() => {}
                 count = self.incoming.recv_many(&mut taken, MAX_COMMANDS), if self.queue.is_empty() => {
@@ -220,6 +222,7 @@ impl Coalescer {
 
     /// Proposes one entry with as much of the queue as fits.
     async fn launch(&mut self) {
+        // Reject the whole queue if this node cannot commit now.
         let term_clock = *self.term_clock.borrow();
         let refusal = match &term_clock {
             None => Some(NotDone::NoLeader),
@@ -233,12 +236,14 @@ impl Coalescer {
             return;
         }
         let Some(term_clock) = term_clock else { return };
+
         let at = term_clock.now(&*self.clock, self.replica.stepped_ms());
         let mut batch = Vec::new();
         self.gather(&mut batch, term_clock.term);
         if batch.is_empty() {
             return;
         }
+
         let mut data = Batch { at, commands: encode(&batch) };
         if self.is_joined(&batch, &data).await {
             self.gather(&mut batch, term_clock.term);
@@ -247,8 +252,8 @@ impl Coalescer {
         self.write(batch, data, term_clock.term).await;
     }
 
-    /// Lets submissions wait for the leader's loop on an idle cluster, so that the assignment of a job goes with its
-    /// submission. Returns whether there is more to propose now.
+    /// On an idle cluster, holds submissions back briefly, so that the scheduler can assign the jobs in the same log
+    /// entry. Returns whether more proposals have arrived meanwhile.
     async fn is_joined(&mut self, batch: &[Proposal], data: &Batch) -> bool {
         let is_idle = self.under_way.is_empty() && self.queue.is_empty();
         let is_of_loop = batch.iter().any(|proposal| proposal.term.is_some());
@@ -257,6 +262,8 @@ impl Coalescer {
         }
         let Some(upcoming) = Upcoming::on_idle_cluster(&self.replica, data) else { return false };
         self.upcoming.send_replace(Some(upcoming.clone()));
+
+        // Wait until one of the leader's loops proposes, the scheduler declines, or the time is up.
         let mut considered = std::pin::pin!(upcoming.considered());
         loop {
             tokio::select! {
@@ -271,6 +278,7 @@ impl Coalescer {
                 }
             }
         }
+
         self.upcoming.send_replace(None);
         !self.queue.is_empty() || !self.incoming.is_empty()
     }
@@ -279,6 +287,7 @@ impl Coalescer {
     fn gather(&mut self, batch: &mut Vec<Proposal>, term: u64) {
         let mut count: usize = batch.iter().map(|proposal| proposal.commands.len()).sum();
         let mut bytes: usize = batch.iter().map(|proposal| proposal.bytes).sum();
+
         loop {
             let Some(proposal) = self.queue.pop_front().or_else(|| self.incoming.try_recv().ok()) else { break };
             let fits = batch.is_empty()
@@ -287,13 +296,16 @@ impl Coalescer {
                 self.queue.push_front(proposal);
                 break;
             }
+
             if proposal.term.is_some_and(|wanted| wanted != term) {
                 refuse(proposal, &NotDone::NoLeader);
                 continue;
             }
+            // Drop the proposal if its caller has given up.
             if proposal.deadline <= Instant::now() || !proposal.claim.take() {
                 continue;
             }
+
             count += proposal.commands.len();
             bytes += proposal.bytes;
             batch.push(proposal);
@@ -309,6 +321,7 @@ impl Coalescer {
             }
             return;
         }
+
         let begun = Instant::now();
         self.under_way.push(Box::pin(async move {
             let result = done.await.ok();
@@ -346,6 +359,7 @@ fn settle(batch: Vec<Proposal>, result: Option<ClientWriteResult<TypeConfig>>) {
         Some(Err(error)) => return settle_unknown(batch, &error.to_string()),
         None => return settle_unknown(batch, "the node stopped before the command was applied"),
     };
+
     hodei_state::failpoint!("propose::before-answer");
     let position = Position::from(response.log_id);
     let mut outcomes = response.data.into_iter();
@@ -362,9 +376,9 @@ fn settle_unknown(batch: Vec<Proposal>, why: &str) {
     }
 }
 
-fn answer(proposal: Proposal, what: Answer) {
-    // Sending fails if the caller has given up and has told its own caller so.
-    let _ = proposal.answer.send(what);
+fn answer(proposal: Proposal, answer: Answer) {
+    // Sending fails if the caller has already given up.
+    let _ = proposal.answer.send(answer);
 }
 
 #[cfg(test)]

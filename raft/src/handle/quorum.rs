@@ -1,6 +1,6 @@
-//! Tells whether this node heard from a majority lately. A leader that was cut off continues to lead until it hears of
-//! another one, and the outcome of entries that it appends meanwhile is unknown. Checking for a majority first turns
-//! most of these outcomes into "not done".
+//! Tracks whether this node has recently heard from a majority. A partitioned leader continues to lead until it learns
+//! of a successor, and the outcome of the entries that it appends meanwhile is unknown. Checking for a quorum first
+//! turns most of these unknown outcomes into definite failures.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::{timing::Timeouts, types::TypeConfig};
 
-/// Judges by openraft's metrics and by this node's last contact with a leader.
+/// Estimates whether there is a quorum, from openraft's metrics and this node's last contact with a leader.
 #[derive(Clone)]
 pub(crate) struct Quorum {
     contact: Arc<Mutex<Contact>>,
@@ -21,11 +21,13 @@ pub(crate) struct Quorum {
 
 #[derive(Clone, Copy)]
 struct Contact {
-    /// When a leader last spoke to this node. openraft's metrics do not suffice: they keep naming a silent leader, because a
-    /// failed pre-vote changes no vote.
+    /// When this node last received a message from a leader. openraft's metrics do not suffice: they keep naming a
+    /// silent leader, because a failed pre-vote does not change the vote.
     heard: Option<Instant>,
-    /// That leader's term, and when it first spoke.
-    term: (u64, Instant),
+    /// The highest term in which a leader has contacted this node.
+    term: u64,
+    /// When the first message of `term` arrived.
+    term_started: Instant,
     /// When this node last got a read index, or else when it started.
     confirmed: Instant,
 }
@@ -34,13 +36,13 @@ impl Quorum {
     pub(crate) fn new(metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>, timeouts: Timeouts) -> Self {
         let now = Instant::now();
         Self {
-            contact: Arc::new(Mutex::new(Contact { heard: None, term: (0, now), confirmed: now })),
+            contact: Arc::new(Mutex::new(Contact { heard: None, term: 0, term_started: now, confirmed: now })),
             metrics,
             timeouts,
         }
     }
 
-    /// On the leader: the reason why it should not append, if there is one.
+    /// Returns an error message if this leader has lost contact with a majority, and so should not append.
     pub(crate) fn refusal(&self) -> Option<String> {
         match self.majority_silence() {
             Some(silent) if silent <= self.timeouts.timing().silence_limit() => None,
@@ -56,14 +58,15 @@ impl Quorum {
         if is_alone { Some(Duration::ZERO) } else { metrics.last_quorum_acked.map(|acked| acked.elapsed()) }
     }
 
-    /// Records that the leader of `term` has spoken to this node.
+    /// Records a message from the leader of `term`.
     pub(crate) fn heard(&self, term: u64) {
         let mut contact = self.contact.lock();
         let now = Instant::now();
-        if term > contact.term.0 {
-            contact.term = (term, now);
+        if term > contact.term {
+            contact.term = term;
+            contact.term_started = now;
         }
-        if term == contact.term.0 {
+        if term == contact.term {
             contact.heard = Some(now);
         }
     }
@@ -77,32 +80,33 @@ impl Quorum {
         self.contact.lock().confirmed = Instant::now();
     }
 
-    /// For how long this node has got no read index, beyond what an election takes.
+    /// By how much the time since the last read index exceeds the outage limit. `None` within the limit.
     pub(crate) fn unconfirmed_for(&self) -> Option<Duration> {
         let confirmed = self.contact.lock().confirmed;
         confirmed.elapsed().checked_sub(self.timeouts.timing().outage_limit())
     }
 
-    /// When this node last heard a leader that it has reason to follow. One that no majority confirms must not keep its few
-    /// followers from electing another.
+    /// When this node last heard from a working leader. A leader that has long failed to provide a read index does not
+    /// count: it has no quorum, and must not keep its remaining followers from electing another.
     pub(crate) fn last_led(&self) -> Option<Instant> {
-        let Contact { heard, term, confirmed } = *self.contact.lock();
-        heard.filter(|_| confirmed.max(term.1).elapsed() <= self.timeouts.timing().outage_limit())
+        let Contact { heard, term_started, confirmed, .. } = *self.contact.lock();
+        heard.filter(|_| confirmed.max(term_started).elapsed() <= self.timeouts.timing().outage_limit())
     }
 
-    /// Whether this node is or has a working leader, and so gives nobody else its vote.
+    /// Whether this node is a working leader or follows one. If so, it votes for no other candidate.
     pub(crate) fn has_lease(&self) -> bool {
         let leads = self.metrics.borrow_watched().state.is_leader();
         let silent = if leads { self.majority_silence() } else { self.last_led().map(|heard| heard.elapsed()) };
         silent.is_some_and(|silent| silent <= self.timeouts.timing().election_max)
     }
 
-    /// On any node: the leader, if there seems to be a majority.
+    /// The current leader, or `None` if there seems to be no quorum.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         let (me, leader) = {
             let metrics = self.metrics.borrow_watched();
             (metrics.id, metrics.current_leader?)
         };
+
         let present = if leader == me {
             self.refusal().is_none()
         } else {

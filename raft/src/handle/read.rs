@@ -1,5 +1,5 @@
-//! Linearizable reads. A reader needs a read index: the last committed position of a leader that a majority confirms.
-//! The confirmation must start after the reader's call.
+//! Linearizable reads. A reader needs a read index: the leader's last committed position, after a majority has
+//! confirmed that it still leads. The confirmation must start after the reader's call.
 //!
 //! Readers that arrive during a confirmation wait for the next one, so there are at most [`ROUNDS`] confirmations at a
 //! time, however many readers there are. On the leader, openraft confirms its leadership with a round of heartbeats.
@@ -25,7 +25,7 @@ use crate::{
     types::Position,
 };
 
-/// Confirmations at a time. With two, a reader waits for at most the rest of one before its own starts.
+/// Maximum number of concurrent confirmations. A reader waits at most until one of them ends before its own starts.
 const ROUNDS: usize = 2;
 const QUEUE: usize = 16 * 1024;
 const READERS: usize = 4096;
@@ -42,11 +42,11 @@ impl ReadIndex {
     /// Returns a read index that was confirmed after this call began. The error says why there is none.
     pub(crate) async fn confirm(&self, deadline: Instant) -> ReadIndexResult {
         let (answer, answered) = oneshot::channel();
-        let asked = async {
+        let request = async {
             self.queue.send(answer).await.map_err(|_| STOPPED.to_owned())?;
             answered.await.map_err(|_| STOPPED.to_owned())?
         };
-        tokio::time::timeout_at(deadline, asked)
+        tokio::time::timeout_at(deadline, request)
             .await
             .unwrap_or_else(|_| Err("no majority confirmed the leader within the deadline".to_owned()))
     }
@@ -78,12 +78,13 @@ impl Rounds {
                     if count == 0 {
                         return;
                     }
+
                     let readers = std::mem::take(&mut readers);
-                    // A reader with more time asks again.
+                    // If this round times out, readers with a later deadline retry.
                     let time_limit = self.peers.timeouts.timing().silence_limit();
-                    let asked = ask(self.raft.clone(), self.peers.clone(), time_limit);
+                    let request = ask(self.raft.clone(), self.peers.clone(), time_limit);
                     rounds.push(Box::pin(async move {
-                        let confirmed = asked.await;
+                        let confirmed = request.await;
                         for reader in readers {
                             let _ = reader.send(confirmed.clone());
                         }
@@ -94,7 +95,7 @@ impl Rounds {
     }
 }
 
-/// Gets one read index, here or from the leader.
+/// Gets one read index: locally on the leader, by RPC on a follower.
 pub(super) async fn ask(raft: Raft, peers: Peers, time_limit: Duration) -> ReadIndexResult {
     let (leads, leader) = {
         let metrics = raft.server_metrics();
@@ -104,24 +105,26 @@ pub(super) async fn ask(raft: Raft, peers: Peers, time_limit: Duration) -> ReadI
     if leads {
         return confirm_here(&raft, time_limit).await;
     }
+
     let Some(leader) = leader.filter(|leader| *leader != peers.me) else {
         return Err("no leader is known".to_owned());
     };
-    let asked = peers.call(leader, time_limit, &ReadRequestV1, |mut client, request| async move {
+    let call = peers.call(leader, time_limit, &ReadRequestV1, |mut client, request| async move {
         client.read_index(request).await
     });
-    let asked = tokio::select! {
-        asked = asked => asked,
+    let response = tokio::select! {
+        response = call => response,
         () = another_leads(&raft, leader) => return Err(format!("node {leader} no longer leads")),
     };
-    match asked {
+
+    match response {
         Ok(ReadResponseV1::Index(LogIdV1 { term, index })) => Ok(Position { term, index }),
         Ok(ReadResponseV1::NotConfirmed(why)) => Err(why),
         Err(error) => Err(format!("leader {leader} cannot be asked: {error}")),
     }
 }
 
-/// Resolves when `leader` no longer leads, because its answer is then useless.
+/// Resolves when `leader` is no longer the leader.
 async fn another_leads(raft: &Raft, leader: NodeId) {
     let mut metrics = raft.server_metrics();
     while metrics.borrow_watched().current_leader == Some(leader) {
@@ -138,6 +141,7 @@ pub(crate) async fn confirm_here(raft: &Raft, time_limit: Duration) -> ReadIndex
     {
         return Ok(Position::from(applied));
     }
+
     let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(time_limit);
     match tokio::time::timeout(time_limit, raft.get_read_linearizer(option)).await {
         Ok(Ok(linearizer)) => Ok(Position::from(*linearizer.read_log_id().log_id())),

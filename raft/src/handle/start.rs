@@ -37,8 +37,8 @@ pub fn start(config: Config, dialer: Arc<dyn Dialer>) -> BoxFuture<'static, Resu
     })
 }
 
-/// Like [`start`], but with an open log and without sled: each start rebuilds the state from snapshot and log. It starts
-/// no thread of its own.
+/// Like [`start`], but with an open log and without sled: each start rebuilds the state from snapshot and log. It
+/// starts no thread of its own.
 pub async fn start_simulated<F: Fs>(
     config: Config,
     dialer: Arc<dyn Dialer>,
@@ -47,7 +47,7 @@ pub async fn start_simulated<F: Fs>(
     start_on(config, dialer, log, None).await
 }
 
-/// `sled_cache`: size of sled's page cache; `None` runs without sled.
+/// `sled_cache` is the size of sled's page cache, or `None` to run without sled.
 async fn start_on<F: Fs>(
     config: Config,
     dialer: Arc<dyn Dialer>,
@@ -55,6 +55,7 @@ async fn start_on<F: Fs>(
     sled_cache: Option<u64>,
 ) -> Result<Handle, StartError> {
     let settings = config::openraft_config(&config)?;
+
     let options = Options {
         cluster: config.cluster_id,
         sled_cache,
@@ -70,6 +71,7 @@ async fn start_on<F: Fs>(
         .await
         .map_err(|error| StartError::Raft(error.to_string()))?;
 
+    // Create the background tasks, each with the queue or channel through which the handle reaches it.
     let (term_clock, term_clocks) = watch::channel(None);
     let leadership = watch::Sender::new(Leadership::Following { leader: None });
     let quorum = Quorum::new(raft.metrics(), peers.timeouts.clone());
@@ -92,6 +94,7 @@ async fn start_on<F: Fs>(
         term_clock,
         leadership: leadership.clone(),
     };
+
     let inner = Inner {
         config,
         raft,
@@ -114,6 +117,7 @@ async fn start_on<F: Fs>(
         tasks: Mutex::default(),
     };
     let handle = Handle { inner: Arc::new(inner) };
+
     let mut tasks = handle.inner.tasks.lock();
     tasks.spawn(leader.run());
     tasks.spawn(coalescer.run());
@@ -137,40 +141,42 @@ async fn open_log(config: &Config) -> Result<LogStore, StartError> {
     Ok(log)
 }
 
-/// How long to wait for a snapshot before asking again. Asking again has no effect while a snapshot is being built.
+/// How long to wait for a snapshot before triggering it again. A trigger has no effect during a build.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Has a snapshot built when enough log has been applied. openraft then purges the log that the snapshot covers.
+/// Triggers a snapshot when enough log has been applied. openraft then purges the log that the snapshot covers.
 async fn take_snapshots(handle: Handle) {
     let replica = &handle.inner.replica;
     loop {
         replica.snapshot_due.notified().await;
+
         let applied = *replica.applied().borrow();
         if handle.inner.snapshots.current_id() >= applied {
-            // The newest snapshot contains all applied entries. Another one would not be newer, and openraft would not
-            // report it, so the wait below would be in vain.
+            // The newest snapshot contains all applied entries. Another one would not change openraft's metrics, so the
+            // wait below would only time out.
             continue;
         }
+
         if handle.inner.raft.trigger().snapshot().await.is_err() {
             return;
         }
+
+        // Wait for the snapshot, with a timeout: openraft ignores the trigger while it builds an older snapshot.
         let mut metrics = handle.inner.raft.data_metrics();
-        let taken = async {
+        let built = async {
             while metrics.borrow_watched().snapshot < applied {
-                if metrics.changed().await.is_err() {
-                    return false;
-                }
+                metrics.changed().await.map_err(drop)?;
             }
-            true
+            Ok(())
         };
-        // openraft ignores the request while it builds a snapshot of its own, which may be older.
-        if let Ok(false) = timeout(SNAPSHOT_TIMEOUT, taken).await {
+        let has_raft_stopped = timeout(SNAPSHOT_TIMEOUT, built).await == Ok(Err(()));
+        if has_raft_stopped {
             return;
         }
     }
 }
 
-/// Reports if openraft stopped by itself.
+/// Reports a fatal error if openraft stops unexpectedly.
 async fn watch_over(handle: Handle) {
     let mut metrics = handle.inner.raft.metrics();
     loop {
@@ -181,7 +187,8 @@ async fn watch_over(handle: Handle) {
         if metrics.changed().await.is_err() {
             return report(&handle, "openraft stopped without an error");
         }
-        // Metrics change with every entry, and looking less often loses nothing.
+
+        // The metrics change with every entry. A failure stays in them, so checking less often misses nothing.
         sleep(handle.inner.config.timing.heartbeat).await;
     }
 }
@@ -190,6 +197,7 @@ fn report(handle: &Handle, message: &str) {
     if handle.is_stopping() {
         return;
     }
+
     let code = if message.contains(STATE_UNREADABLE) { STATE_UNREADABLE } else { RAFT_STOPPED };
     tracing::error!(code, message, "this replica has stopped");
     handle.inner.fatal.send_if_modified(|fatal| {

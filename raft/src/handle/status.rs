@@ -1,4 +1,4 @@
-//! What this node knows of itself and of the others, without asking any node.
+//! This node's local view of itself and of its peers. Reading it sends no RPC.
 
 use std::time::Duration;
 
@@ -8,14 +8,14 @@ use openraft::{Instant as _, async_runtime::watch::WatchReceiver};
 use super::{Handle, Unhealthy};
 use crate::types::Position;
 
-/// The members have no memory for more state.
+/// The members lack memory or disk space for more state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Full {
-    /// Which members, for people.
+    /// A message for users that names the affected members.
     pub why: String,
-    /// Whether even the growth of accepted jobs would use the rest up.
+    /// Whether even the jobs that are already accepted would exhaust the remaining space as they start.
     pub is_critical: bool,
-    /// Whether it is memory that lacks, and not disk space.
+    /// True if memory is short, false if disk space is.
     pub of_memory: bool,
 }
 
@@ -23,7 +23,7 @@ pub struct Full {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     pub node_id: NodeId,
-    /// The leader of this term, if known here. `None` if this node has not heard from it for two election time-outs.
+    /// The leader of this term, if known here. `None` if this node has not heard from it for two election timeouts.
     pub leader: Option<NodeId>,
     pub term: u64,
     pub applied: Position,
@@ -39,15 +39,13 @@ pub struct Status {
     /// Voters of the newest membership that this node knows.
     pub voters: Vec<NodeId>,
     pub learners: Vec<NodeId>,
-    /// Whether a change of membership is under way: it has a second step to take, or this node does not know that it is
-    /// committed.
+    /// Whether a membership change is in progress: the configuration is joint, or not known to be committed.
     pub changing: bool,
-    /// Whether the first step of a change is committed and the second is due, for example because the leader that began
-    /// the change is gone.
+    /// Whether a joint configuration is committed and has yet to be left, for example because its leader has failed.
     pub half_changed: bool,
-    /// Whether a majority seems to be there.
+    /// Whether a majority seems to be reachable.
     pub quorum: bool,
-    /// What the leader knows of the others. Empty on other nodes.
+    /// The replication progress of the other nodes. Empty unless this node is the leader.
     pub peers: Vec<PeerStatus>,
     /// Hash of the state at `applied`.
     pub hash: u128,
@@ -69,9 +67,9 @@ impl Status {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
     pub node: NodeId,
-    /// Index up to which its log agrees with the leader's.
+    /// Index up to which the peer's log matches the leader's.
     pub matched_index: u64,
-    /// Time since its last answer.
+    /// Time since the peer's last response.
     pub heard: Option<Duration>,
 }
 
@@ -84,21 +82,21 @@ impl Handle {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
+
         let heartbeat = |node: &NodeId| metrics.heartbeat.as_ref()?.get(node).copied().flatten();
-        let peers =
-            metrics.replication.iter().flatten().filter(|(node, _)| **node != metrics.id).map(|(node, matched)| {
-                PeerStatus {
-                    node: *node,
-                    matched_index: matched.map_or(0, |id| id.index()),
-                    heard: heartbeat(node).map(|heard| heard.elapsed()),
-                }
-            });
+        let replication = metrics.replication.iter().flatten().filter(|(node, _)| **node != metrics.id);
+        let peers = replication.map(|(node, matched)| PeerStatus {
+            node: *node,
+            matched_index: matched.map_or(0, |id| id.index()),
+            heard: heartbeat(node).map(|heard| heard.elapsed()),
+        });
+
         let committed = metrics.local_committed.max(applied);
         let joint = membership.get_joint_config().len() > 1;
         let pending = *membership.log_id() > applied;
         Status {
             node_id: metrics.id,
-            // `leader` was read earlier. Drop it if the metrics that give `term` name another one.
+            // `leader` was read before `metrics`. Omit it if it has changed since, so that it matches `term`.
             leader: leader.filter(|&leader| metrics.current_leader == Some(leader)),
             term: metrics.current_term,
             applied: applied.map(Position::from).unwrap_or_default(),

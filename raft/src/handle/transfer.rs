@@ -1,8 +1,8 @@
-//! Hands leadership over to a voter that answers.
+//! Transfers leadership to a responsive voter.
 //!
-//! openraft makes the leader step down in favour of its successor, and cannot take that back: if the successor is away,
-//! the cluster has no leader until an election. So the leader first checks which voters answer. Another node may still
-//! win the election; the caller is told if that happens.
+//! openraft makes the leader step down in favour of its successor, and cannot undo that: if the successor is down, the
+//! cluster has no leader until the next election. So the leader first checks which voters respond. Another node may
+//! still win the election, which is reported as an error.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -22,7 +22,7 @@ use crate::{
 
 /// How long to wait until another node leads.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which the leader and the answers of voters are checked.
+/// Polling interval while waiting for a responsive successor or for the new leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A leader and its term.
@@ -35,18 +35,18 @@ pub struct LeaderTerm {
 /// A voter, other than the leader, as the leader sees it.
 #[derive(Clone, Copy, Debug)]
 struct Voter {
-    /// Time since its last answer. `None`: it has not answered in this leadership.
+    /// Time since the voter's last response, or `None` if it has not responded in this term.
     silent: Option<Duration>,
-    /// Index of the last entry that it is known to have.
+    /// Index of the last entry that the voter is known to have.
     matched: Option<u64>,
 }
 
 impl Handle {
-    /// Hands leadership over to `to`, or else to the voter with the most entries among those that answer. Works on any
-    /// node. Returns when another node leads and a majority seems to follow it.
+    /// Transfers leadership to `to`, or by default to the responsive voter with the longest log. Works on any node.
+    /// Returns when another node leads and a majority seems to follow it.
     ///
     /// # Errors
-    /// - [`MembershipError::Refused`] if the successor is no voter or does not answer. Nothing has changed.
+    /// - [`MembershipError::Refused`] if the successor is not a voter or does not respond. Nothing has changed.
     /// - [`MembershipError::NoQuorum`] if no leader is known. Nothing has changed.
     /// - [`MembershipError::OtherLeads`] if another node was elected.
     /// - [`MembershipError::Unknown`] if the leader was asked and did not answer, or if no other node led within the
@@ -61,11 +61,13 @@ impl Handle {
             if Some(old) == to {
                 return Ok(LeaderTerm { leader: old, term });
             }
+
             if old == self.node_id() {
                 self.hand_over(to).await?;
             } else {
                 self.ask_to_hand_over(old, to).await?;
             }
+
             let led = timeout_at(deadline, self.led_after(term)).await;
             let led = led.map_err(|_| MembershipError::Unknown("no other node has taken over yet".to_owned()))?;
             match to {
@@ -75,12 +77,14 @@ impl Handle {
         })
     }
 
-    /// Waits for a leader in a later term than `term`, and until a majority seems to be there.
+    /// Waits until a term after `term` has a leader with a quorum.
     async fn led_after(&self, term: u64) -> LeaderTerm {
         loop {
-            let now = self.status();
-            if let Some(leader) = now.leader.filter(|_| now.term > term) {
-                return LeaderTerm { leader, term: now.term };
+            let status = self.status();
+            if let Some(leader) = status.leader
+                && status.term > term
+            {
+                return LeaderTerm { leader, term: status.term };
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -98,6 +102,7 @@ impl Handle {
                 Err(_) => sleep(POLL_INTERVAL).await,
             }
         };
+
         self.inner.raft.trigger().transfer_leader(successor).await.map_err(|_| MembershipError::Stopped)
     }
 
@@ -108,6 +113,7 @@ impl Handle {
         let (Some(replication), Some(heartbeat)) = (&metrics.replication, &metrics.heartbeat) else {
             return Err(MembershipError::NotLeader { leader: metrics.current_leader });
         };
+
         let voters = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id);
         let seen = |id: NodeId| Voter {
             silent: heartbeat.get(&id).copied().flatten().map(|heard| heard.elapsed()),
@@ -135,6 +141,7 @@ impl Handle {
                     MembershipError::Unknown(format!("leader {leader} did not answer the transfer request: {error}"))
                 }
             })?;
+
         match answer {
             TransferResponseV1::Accepted => Ok(()),
             TransferResponseV1::NotLeader { leader } => Err(MembershipError::NotLeader { leader }),
@@ -154,6 +161,7 @@ fn successor(
 ) -> Result<NodeId, MembershipError> {
     let refused = |why: String| Err(MembershipError::Refused(why));
     let answers = |voter: &Voter| voter.silent.is_some_and(|silent| silent <= silence_limit);
+
     if let Some(to) = to {
         return match voters.get(&to) {
             Some(voter) if answers(voter) => Ok(to),
@@ -164,6 +172,7 @@ fn successor(
             None => refused(format!("node {to} is not a voter")),
         };
     }
+
     let there = voters.iter().filter(|(_, voter)| answers(voter));
     match there.max_by_key(|(_, voter)| voter.matched) {
         Some((&furthest, _)) => Ok(furthest),

@@ -1,7 +1,7 @@
-//! Submissions that this node is about to propose as leader, for its loop that assigns jobs. What the loop adds goes
-//! into the same entry.
+//! Shows the scheduler the submissions that this leader is about to propose. The scheduler can then assign the jobs in
+//! the same log entry, which saves one commit.
 //!
-//! Only a small entry waits for the loop, and only on an idle cluster. Elsewhere nobody would gain from it.
+//! An entry waits for the scheduler only if it is small and the cluster is idle. Otherwise no job would start sooner.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,12 +13,12 @@ use crate::{
     types::Batch,
 };
 
-/// An entry with more bytes of commands does not wait.
+/// Entries larger than this do not wait for the scheduler.
 const MOST_BYTES: usize = 16 << 10;
-/// How long an entry waits.
+/// The longest time that an entry waits for the scheduler.
 const MAX_ENTRY_DELAY: Duration = Duration::from_millis(1);
 
-/// An entry with submissions that waits for the leader's loop.
+/// A log entry with submissions that is held back for the scheduler.
 #[derive(Clone)]
 pub struct Upcoming {
     next: State,
@@ -26,7 +26,7 @@ pub struct Upcoming {
 }
 
 impl Upcoming {
-    /// `None` if the entry does more than submit jobs, or if nobody would gain from it.
+    /// Returns `None` if the entry is large, if it does more than submit jobs, or if no job could be assigned at once.
     pub(super) fn on_idle_cluster(replica: &Replica, batch: &Batch) -> Option<Self> {
         if batch.commands.len() > MOST_BYTES || !replica.with(|replicated| replicated.state.waits_for_jobs()) {
             return None;
@@ -44,14 +44,14 @@ impl Upcoming {
         &self.next
     }
 
-    /// Lets the entry go on its way, because nothing will be added to it.
+    /// Releases the entry, because the scheduler has nothing to add.
     pub fn add_nothing(&self) {
         self.considered.notify_one();
     }
 
     /// Resolves when the entry should wait no longer.
     pub(super) async fn considered(&self) {
-        // The loop is late only if this node is busy. Then what it adds makes an entry of its own.
+        // This times out only on a busy node. The scheduler's commands then go into a separate entry.
         let _ = tokio::time::timeout(MAX_ENTRY_DELAY, self.considered.notified()).await;
     }
 }

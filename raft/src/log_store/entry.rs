@@ -64,7 +64,7 @@ pub fn encode(entry: &Entry) -> Body {
     match &entry.payload {
         EntryPayload::Blank => Body::new(&envelope(&PayloadV1::Blank), Bytes::new()),
         EntryPayload::Normal(batch) => {
-            // This head ends with the length of the empty commands, one byte. Replace it by the real length.
+            // Encode the entry without commands. Its last byte is then their length, 0; replace it by the real length.
             let mut head = envelope(&PayloadV1::Normal { at: batch.at.0, commands: &[] });
             head.pop();
             let len = bincode::encode_to_vec(batch.commands.len() as u64, config::standard());
@@ -88,18 +88,20 @@ fn envelope(payload: &PayloadV1<'_>) -> Vec<u8> {
 /// Decodes an entry. The commands share the memory of `body`.
 ///
 /// # Errors
-/// If this version does not know these bytes as an entry.
+/// If the bytes are malformed or have an unknown version.
 pub fn decode(id: EntryId, body: &Bytes) -> Result<Entry, CorruptEntry> {
     let corrupt = |what: &dyn std::fmt::Display| CorruptEntry { id, what: what.to_string() };
     let (version, bytes) = body.split_first().ok_or_else(|| corrupt(&"is empty"))?;
     if *version != VERSION {
         return Err(corrupt(&format_args!("has version {version}, but this program supports {VERSION}")));
     }
+
     let (payload, consumed): (PayloadV1<'_>, usize) =
         bincode::borrow_decode_from_slice(bytes, config::standard()).map_err(|error| corrupt(&error))?;
     if consumed != bytes.len() {
         return Err(corrupt(&"has trailing bytes"));
     }
+
     let payload = match payload {
         PayloadV1::Blank => EntryPayload::Blank,
         PayloadV1::Normal { at, commands } => {

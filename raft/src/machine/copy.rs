@@ -7,11 +7,11 @@ use hodei_state::State;
 use super::{SnapshotFile, replica::Replica, snapshot, unused_payloads::Building, write_behind::Stage};
 use crate::{os::at_leisure, types::Position};
 
-/// A copy of the state in a file. The bodies of jobs to which it refers are kept on disk until this is dropped.
+/// A copy of the state in a file. Its payload files stay on disk until this value is dropped.
 pub struct Copied {
     pub position: Position,
     pub state: State,
-    /// The files with the bodies of jobs. They are named by their digest.
+    /// The payload files that the state refers to, each named by its digest.
     pub payloads: Vec<PathBuf>,
     _kept: Building,
 }
@@ -22,19 +22,22 @@ impl std::fmt::Debug for Copied {
     }
 }
 
-/// Writes the present state to `path`, in the format of a snapshot, and reads it again. The file is not durable. `token`
+/// Writes the current state to `path` in the snapshot format, and verifies the file. Does not sync the file. `token`
 /// must be unique.
 pub(crate) async fn copy(replica: Arc<Replica>, stage: Stage, token: u64, path: PathBuf) -> io::Result<Copied> {
     let (replicated, kept) = replica
         .with(|replicated| (replicated.clone(), Building::new(replica.clone(), token, replicated.state.clone())));
     stage.payloads_durable().await?;
+
     at_leisure(move || {
         let digests: Vec<_> = hodei_state::payload_digests(&replicated.state).collect();
-        // The copy is only for this process. Left to the page cache, it holds up no sync of the log.
+        // Only this process reads the copy. Syncing it would needlessly delay the syncs of the WAL.
         snapshot::write_to(File::create(&path)?, &replicated, digests)?;
+
+        // Verify without loading: a second state would double the node's memory, and freeing it stalls other threads.
         let (_, written) = SnapshotFile::open(&path)?;
-        // A second state would double the node's memory, and other threads would wait while it is freed.
         written.check_rows()?;
+
         let payloads = written.digests.iter().map(|digest| replica.payloads.path(digest)).collect();
         let position = replicated.applied.map_or_else(Position::default, Position::from);
         Ok(Copied { position, state: replicated.state, payloads, _kept: kept })

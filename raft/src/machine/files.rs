@@ -27,8 +27,8 @@ pub(crate) fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     fs::rename(&temporary, path)
 }
 
-/// A large file that becomes durable while it is written. If it was synced at its end only, the log's own syncs would
-/// wait for all of it.
+/// Writes a large file and syncs it in chunks. With a single sync at the end, the WAL's syncs would have to wait for
+/// the whole file.
 pub(crate) struct SyncingWriter {
     file: File,
     /// Bytes since the last sync.
@@ -43,7 +43,7 @@ impl SyncingWriter {
         Self { file, unsynced: 0 }
     }
 
-    /// Makes the rest durable, and the file's length.
+    /// Syncs the remaining data and the file's metadata.
     pub(crate) fn sync_all(&self) -> io::Result<()> {
         self.file.sync_all()
     }
@@ -76,6 +76,7 @@ pub(crate) fn write_all_synced(dir: &Path, files: &[(PathBuf, &[u8])]) -> io::Re
         }
         return sync_dir(dir);
     }
+
     for (path, bytes) in files {
         fs::write(path.with_extension("tmp"), bytes)?;
     }

@@ -1,5 +1,5 @@
-//! One subscription to many jobs. A node may watch all attempts of thousands of workers, and a [`Topic`](super::Topic) for each job
-//! would take five times the memory.
+//! One subscription to many jobs. A node may watch all attempts of thousands of workers, and a [`Topic`](super::Topic)
+//! for each job would take five times the memory.
 
 use std::{
     collections::{BTreeSet, HashMap, hash_map::Entry},
@@ -10,11 +10,11 @@ use hodei_state::ids::JobId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Who watches which job; cheap to clone.
+/// The subscribers of each watched job. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct JobWatchers(Arc<Mutex<HashMap<JobId, Vec<Arc<Inbox>>>>>);
 
-/// Holds each watched job at most once.
+/// The changed jobs that one subscriber has not yet received.
 #[derive(Default)]
 struct Inbox {
     changed: Mutex<BTreeSet<JobId>>,
@@ -35,17 +35,23 @@ impl JobWatchers {
     }
 
     pub(super) fn wake(&self, job: JobId) {
-        self.0.lock().get(&job).into_iter().flatten().for_each(|inbox| inbox.put(job));
+        if let Some(inboxes) = self.0.lock().get(&job) {
+            for inbox in inboxes {
+                inbox.put(job);
+            }
+        }
     }
 
     pub(super) fn wake_all(&self) {
         for (job, inboxes) in &*self.0.lock() {
-            inboxes.iter().for_each(|inbox| inbox.put(*job));
+            for inbox in inboxes {
+                inbox.put(*job);
+            }
         }
     }
 }
 
-/// Tells which of its jobs have changed, in the sense of [`Topic::Job`](super::Topic::Job).
+/// A subscription to a set of jobs. It reports the same changes as [`Topic::Job`](super::Topic::Job).
 pub struct JobWatch {
     watchers: JobWatchers,
     jobs: BTreeSet<JobId>,
@@ -53,7 +59,7 @@ pub struct JobWatch {
 }
 
 impl JobWatch {
-    /// Earlier changes are not reported, so read the job after this.
+    /// Starts watching `job`. Earlier changes are not reported, so read the job after this call.
     pub fn add(&mut self, job: JobId) {
         if self.jobs.insert(job) {
             self.watchers.0.lock().entry(job).or_insert_with(|| Vec::with_capacity(1)).push(Arc::clone(&self.inbox));

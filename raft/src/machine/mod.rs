@@ -11,7 +11,7 @@
 //! - Write a sled batch or a snapshot only when the log is durable up to its last entry ([`LogDurable`]).
 //! - Make payload files durable before the batch or snapshot that refers to them.
 //! - Purge the log only up to a durable snapshot (openraft does that).
-//! - Discard sled if the log does not know the last entry that sled has applied ([`recover`]).
+//! - Discard sled's data if its last applied entry is not part of the log's history ([`recover`]).
 //!
 //! Deliberately missing: partial reads from disk (the state fits in memory), and repair of a diverged state (such a
 //! node stops itself, see [`crate::handle`]).
@@ -98,7 +98,10 @@ impl Machine {
     fn apply_entry(&self, entry: Entry) -> io::Result<Vec<Outcome>> {
         let log_id = entry.log_id;
         let (outcomes, changed, bytes) = match entry.payload {
-            EntryPayload::Blank => (Vec::new(), self.change(log_id, 0, |_| ((), Vec::new())).1, 0),
+            EntryPayload::Blank => {
+                let ((), changed) = self.change(log_id, 0, |_| ((), Vec::new()));
+                (Vec::new(), changed, 0)
+            }
             EntryPayload::Membership(membership) => {
                 let membership = Arc::new(StoredMembershipOf::<TypeConfig>::new(Some(log_id), membership));
                 let ((), changed) = self.change(log_id, 0, |replicated| {
@@ -112,12 +115,13 @@ impl Machine {
                 (outcomes, changed, batch.commands.len() as u64)
             }
         };
+
         self.replica.publish(log_id, &changed, bytes);
         Ok(outcomes)
     }
 
-    /// Changes the state by one entry of `bytes` and stages the keys that `change` returns, under one lock. Stage the
-    /// keys before the index is published: a snapshot of that index must find its payloads staged.
+    /// Runs `change` for a log entry of size `bytes`, and stages the row keys that it returns under the same lock. Call
+    /// this before the index is published: a snapshot at that index must find its payloads staged.
     fn change<R>(
         &self,
         log_id: LogId,
@@ -136,12 +140,13 @@ impl Machine {
     fn apply_batch(&self, log_id: LogId, batch: &Batch) -> io::Result<(Vec<Outcome>, Vec<RowKey>)> {
         let mut commands = Commands::read(log_id, batch)?;
         Ok(self.change(log_id, batch.commands.len() as u64, |replicated| {
-            // Keep payloads under the same lock, so that every view can read the payloads that it refers to.
+            // Store the payloads under the state's lock, so that every view can read the payloads that it refers to.
             let outcomes = commands.apply(&mut replicated.state, &self.replica.payloads);
             (outcomes, replicated.state.take_changes().keys)
         }))
     }
 
+    /// Loads a received snapshot, checks that its payloads are present, and makes it the current snapshot.
     async fn load(&self, snapshot: SnapshotFile) -> io::Result<(ReplicatedState, SnapshotFile)> {
         let snapshots = self.snapshots.clone();
         let replica = self.replica.clone();
@@ -150,6 +155,7 @@ impl Machine {
             if let Some(missing) = snapshot.digests.iter().find(|digest| !replica.payloads.holds(digest)) {
                 return Err(io::Error::new(io::ErrorKind::NotFound, format!("payload {} is missing", hex(missing))));
             }
+
             let file = snapshots.adopt(&snapshot.path, replicated.applied)?;
             Ok((replicated, file))
         })
@@ -157,7 +163,7 @@ impl Machine {
     }
 }
 
-/// The state as it will be when the next entry, which has this content, is applied. See [`State::after_submissions`].
+/// Predicts the state after `batch` is applied as the next entry. See [`State::after_submissions`].
 pub(crate) fn after_submissions(replicated: &ReplicatedState, batch: &Batch) -> Option<State> {
     let mut commands = codec::decode_batch(&batch.commands).ok()?;
     for command in &mut commands {
@@ -166,7 +172,7 @@ pub(crate) fn after_submissions(replicated: &ReplicatedState, batch: &Batch) -> 
     replicated.state.after_submissions(replicated.applied?.index() + 1, batch.at, &commands)
 }
 
-/// The commands of an entry, without their large bodies, and the bodies.
+/// The decoded commands of an entry, with their large bodies split off as payloads.
 struct Commands {
     index: u64,
     at: Millis,
@@ -182,18 +188,23 @@ impl Commands {
                 format!("{}: entry {log_id} cannot be read: {error}", crate::error::STATE_UNREADABLE),
             )
         })?;
+
         let bodies = commands.iter_mut().map(payloads::split).collect();
         Ok(Self { index: log_id.index(), at: batch.at, commands, bodies })
     }
 
-    /// Applies the commands and keeps the bodies that they brought. Those that no row refers to are removed later.
+    /// Applies the commands, and stores the payloads of those that were not refused. Payloads that no row refers to are
+    /// garbage-collected later.
     fn apply(&mut self, state: &mut State, payloads: &Payloads) -> Vec<Outcome> {
         let outcomes: Vec<Outcome> = (0..)
             .zip(&self.commands)
             .map(|(offset, envelope)| state.apply(self.index, offset, self.at, envelope))
             .collect();
+
         for (outcome, body) in outcomes.iter().zip(&mut self.bodies) {
-            if let Some((digest, bytes)) = body.take().filter(|_| !matches!(outcome, Outcome::Refused(_))) {
+            if let Some((digest, bytes)) = body.take()
+                && !matches!(outcome, Outcome::Refused(_))
+            {
                 payloads.put(digest, bytes);
             }
         }
@@ -226,11 +237,12 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         let token = self.snapshots.token();
-        // Pin the payloads under the lock, so that none that this state refers to can be collected before.
+        // Pin the payloads under the state's lock, so that none is collected between the copy and the pin.
         let (replicated, building) = self.replica.with(|replicated| {
             let building = Building::new(self.replica.clone(), token, replicated.state.clone());
             (replicated.clone(), building)
         });
+
         Builder {
             replicated,
             building,
@@ -244,6 +256,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<TypeConfig>, snapshot: SnapshotFile) -> io::Result<()> {
         // Wait until earlier truncations are durable: the log must not forget them after the snapshot is installed.
         self.log.barrier().await?;
+
         hodei_state::failpoint!("install::before-load");
         let (replicated, file) = self.load(snapshot).await?;
         if replicated.applied != meta.last_log_id {
@@ -252,10 +265,13 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 "the snapshot's last entry differs from the announced one",
             ));
         }
+
         hodei_state::failpoint!("install::before-replace");
         let old = self.replica.replace(replicated, || self.stage.replaced());
         hodei_state::failpoint!("install::after");
         self.replica.snapshot_taken(file.len);
+
+        // Freeing a large state can take seconds.
         blocking(move || drop(old)).await
     }
 

@@ -16,11 +16,12 @@ use std::{collections::BTreeSet, io};
 
 use hodei_state::{RowKey, State};
 
-/// Most bytes of a page, unless a single row is larger. sled stores values of this size safely and cheaply.
+/// Maximum size of a page, unless a single row is larger. sled stores values of this size safely and cheaply.
 const PAGE: usize = 3 * 1024;
 /// A page that is smaller than this is merged with the next one.
 const SMALL: usize = PAGE / 3;
-/// Most bytes of rows that are collected before they are divided. All new rows of a table may fall into its last page.
+/// Maximum size of the rows that are buffered before they are split into pages. Without a limit the buffer could grow
+/// large, because all new rows of a table may fall into its last page.
 const COLLECTED: usize = 8 * PAGE;
 
 /// A row's key and its encoded value.
@@ -53,25 +54,33 @@ impl Pages {
     pub(super) fn rewrite(&mut self, state: &State, changed: &[RowKey], mut write: impl FnMut(Rewrite)) {
         let mut changed = changed.iter().peekable();
         while let Some(key) = changed.next() {
+            // The page that contains `key` covers the range `low..high`.
             let mut low = *self.0.range(..=*key).next_back().expect("the first bound is the smallest key");
             let mut high = self.after(low);
             let mut rows = state.rows_from(low).peekable();
+
             let mut page = Vec::new();
             let mut size = 0;
             loop {
+                // Buffer the current rows of that range.
                 while let Some((key, value)) = rows.next_if(|(key, _)| high.is_none_or(|high| *key < high)) {
                     if size >= COLLECTED {
                         self.divide(low, std::mem::take(&mut page), size, &mut write);
-                        (low, size) = (key, 0);
+                        low = key;
+                        size = 0;
                     }
                     size += row_len(&value);
                     page.push((key, value));
                 }
+
+                // If the page is too small, merge the next page into it and continue with that page's rows.
                 let Some(next) = high.filter(|_| size < SMALL) else { break };
                 self.0.remove(&next);
                 write(Rewrite { bound: next, page: None });
                 high = self.after(next);
             }
+
+            // Skip the other changed keys of this range, and write its rows.
             while changed.next_if(|key| high.is_none_or(|high| **key < high)).is_some() {}
             self.divide(low, page, size, &mut write);
         }
@@ -80,13 +89,15 @@ impl Pages {
     /// Writes all pages of `state`, as if there were none before.
     pub(super) fn fill(&mut self, state: &State, mut write: impl FnMut(Rewrite)) {
         *self = Self::default();
+
         let mut low = RowKey::Meta;
         let mut page = Vec::new();
         let mut size = 0;
         for (key, value) in state.rows() {
             if size > 0 && size + row_len(&value) > PAGE {
                 self.divide(low, std::mem::take(&mut page), size, &mut write);
-                (low, size) = (key, 0);
+                low = key;
+                size = 0;
             }
             size += row_len(&value);
             page.push((key, value));
@@ -99,12 +110,13 @@ impl Pages {
         self.0.range((Excluded(bound), Unbounded)).next().copied()
     }
 
-    /// Writes rows from `low` on, as few pages of about the same size.
+    /// Splits `rows` into as few pages of similar size as possible, and writes them. `low` is the first page's bound.
     fn divide(&mut self, low: RowKey, rows: Vec<Row>, size: usize, write: &mut impl FnMut(Rewrite)) {
         if rows.is_empty() {
             write(Rewrite { bound: low, page: None });
             return;
         }
+
         let enough = size / size.div_ceil(PAGE);
         let mut bound = low;
         let mut page = Vec::with_capacity(PAGE.min(size));
@@ -117,6 +129,7 @@ impl Pages {
             }
             put(&mut page, key, &value);
         }
+
         self.0.insert(bound);
         write(Rewrite { bound, page: Some(page) });
     }
@@ -124,6 +137,7 @@ impl Pages {
 
 /// Largest size of a row in a page: assumes the longest possible key.
 fn row_len(value: &[u8]) -> usize {
+    // The key's length, the key, and the value's length.
     const AROUND: usize = 1 + 33 + 2;
     AROUND + value.len()
 }

@@ -22,7 +22,7 @@ use super::files;
 /// Bodies up to this number of bytes stay in their row.
 pub const INLINE_LIMIT: usize = hodei_state::validate::MAX_INLINE_BODY;
 
-/// If more bytes than this wait for the disk, the leader refuses new commands.
+/// If the unwritten payloads exceed this size, the leader rejects new commands.
 const UNWRITTEN_LIMIT: usize = 256 << 20;
 
 /// SHA-256 of a payload.
@@ -42,8 +42,8 @@ pub(crate) struct Payloads {
 #[derive(Default)]
 pub(super) struct Pinned {
     pub(super) by: HashMap<u64, HashSet<PayloadDigest>>,
-    /// While a collection runs: the payloads whose pins were removed since it began. Keep them: an installed snapshot
-    /// may refer to them now, and the collection read the state before that.
+    /// The payloads that were unpinned during the running garbage collection, or `None` if none runs. They must be
+    /// kept: their snapshot may have been installed after the collection read the state.
     pub(super) lately: Option<HashSet<PayloadDigest>>,
 }
 
@@ -72,7 +72,7 @@ impl Payloads {
         }
     }
 
-    /// Whether so much waits for the disk that a leader should refuse new commands.
+    /// Whether so many payloads are unwritten that the leader should reject new commands.
     pub(crate) fn is_full(&self) -> bool {
         self.unwritten_bytes.load(Ordering::Relaxed) > UNWRITTEN_LIMIT
     }
@@ -86,6 +86,7 @@ impl Payloads {
         if let Some(bytes) = self.unwritten.lock().get(digest) {
             return Ok(bytes.clone());
         }
+
         let bytes = fs::read(self.path(digest))?;
         if &digest_of(&bytes) != digest {
             return Err(io::Error::new(io::ErrorKind::InvalidData, format!("payload {} is damaged", hex(digest))));
@@ -93,12 +94,12 @@ impl Payloads {
         Ok(bytes.into())
     }
 
-    /// Whether the payload is here and intact. Blocks.
+    /// Whether this node has an intact copy of the payload. Blocks.
     pub(crate) fn holds(&self, digest: &PayloadDigest) -> bool {
         self.read(digest).is_ok()
     }
 
-    /// Returns the payloads that have a file with content. Blocks.
+    /// Returns the payloads that have a non-empty file. Blocks.
     pub(super) fn present(&self) -> io::Result<HashSet<PayloadDigest>> {
         let mut present = HashSet::new();
         for entry in fs::read_dir(&self.dir)? {
@@ -119,15 +120,17 @@ impl Payloads {
         if unwritten.is_empty() {
             return Ok(());
         }
+
         hodei_state::failpoint!("payload::before-write");
         let files = unwritten.iter().map(|(digest, bytes)| (self.path(digest), bytes.as_ref()));
         let missing: Vec<_> = files
-            .filter(|(path, bytes)| fs::metadata(path).map_or(true, |found| found.len() != bytes.len() as u64))
+            .filter(|(path, bytes)| !fs::metadata(path).is_ok_and(|metadata| metadata.len() == bytes.len() as u64))
             .collect();
         if !hodei_state::armed!("bug::payload-not-written") {
             files::write_all_synced(&self.dir, &missing)?;
         }
         hodei_state::failpoint!("payload::after-write");
+
         let mut map = self.unwritten.lock();
         for (digest, bytes) in &unwritten {
             map.remove(digest);
@@ -148,6 +151,7 @@ pub(super) fn split(envelope: &mut Envelope) -> Option<(PayloadDigest, Bytes)> {
     if inline.len() <= INLINE_LIMIT {
         return None;
     }
+
     let bytes = Bytes::from(std::mem::take(inline));
     let digest = digest_of(&bytes);
     *body = Body::Payload { digest, len: bytes.len() as u64 };
@@ -177,6 +181,7 @@ pub(super) fn from_hex(text: &str) -> Option<PayloadDigest> {
     if bytes.len() != 64 {
         return None;
     }
+
     let mut digest = [0; 32];
     for (at, pair) in bytes.chunks_exact(2).enumerate() {
         let high = (pair[0] as char).to_digit(16)?;

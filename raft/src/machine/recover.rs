@@ -1,4 +1,4 @@
-//! Opens the state machine: decides which data on disk is valid, and from which of it to rebuild the state.
+//! Opens the state machine: validates the data on disk, and chooses whether to start from sled or from the snapshot.
 
 use std::{
     collections::HashSet,
@@ -27,6 +27,7 @@ pub(crate) struct Options {
     /// Size of sled's page cache in bytes. `None` runs without sled.
     pub(crate) sled_cache: Option<u64>,
     pub(crate) write_interval: Duration,
+    /// Minimum number of log bytes between two snapshots.
     pub(crate) snapshot_floor: u64,
 }
 
@@ -52,26 +53,34 @@ where
     let snapshot_dir = dir.join("snapshots");
     let payload_dir = dir.join("payloads");
     let payloads = Payloads::new(payload_dir.clone());
+
     let opened = blocking({
         let db = db.clone();
         move || {
             files::create_dir(&payload_dir)?;
             files::remove_temporary(&payload_dir)?;
             let snapshots = Snapshots::open(&snapshot_dir)?;
-            let opened = options.sled_cache.map(|cache| SledStore::open(&db, cache)).transpose()?;
+            let sled = options.sled_cache.map(|cache| SledStore::open(&db, cache)).transpose()?;
             let required = Requirements { cluster: options.cluster, payloads: payloads.present()?, payload_dir };
-            io::Result::Ok((snapshots, opened, payloads, required))
+            io::Result::Ok((snapshots, sled, payloads, required))
         }
     })
     .await;
-    let (snapshots, opened, payloads, required) =
+    let (snapshots, sled, payloads, required) =
         opened.flatten().map_err(StartError::io("opening the state's files"))?;
-    let (mut store, stored) = opened.map_or((None, None), |(store, stored)| (Some(store), stored));
+    let (mut store, stored) = match sled {
+        Some((store, stored)) => (Some(store), stored),
+        None => (None, None),
+    };
+
     let had_state = stored.is_some();
     let chosen = choose(log, stored, &snapshots, required).await?;
-    // Recreate the store only after the choice: if the choice fails, an operator may still recover from the stored
-    // state.
-    if let (true, None, Some(cache)) = (had_state, &chosen, options.sled_cache) {
+
+    // Wipe sled if its state was rejected. Do so only now: if `choose` fails, an operator may still recover from it.
+    if had_state
+        && chosen.is_none()
+        && let Some(cache) = options.sled_cache
+    {
         drop(store);
         store = Some(SledStore::recreate(&db, cache).map_err(StartError::io("recreating the state's store"))?);
     }
@@ -80,21 +89,22 @@ where
     let replica = Arc::new(Replica::new(replicated, payloads, options.snapshot_floor));
     replica.set_log_bytes(log_bytes);
     let snapshots = Arc::new(snapshots);
+    let is_simulated = options.sled_cache.is_none();
     let write_behind = WriteBehind::spawn(
         store,
         replica.clone(),
         snapshots.clone(),
         durable.clone(),
         options.write_interval,
-        options.sled_cache.is_none(),
+        is_simulated,
     )
     .map_err(StartError::io("starting the write-behind thread"))?;
     let machine = Machine::new(replica.clone(), snapshots.clone(), write_behind.stage(), durable);
     Ok(Opened { machine, replica, snapshots, write_behind })
 }
 
-/// What a state on disk must match. Each directory can be a mount of its own, so one of them may belong to another node
-/// or be empty.
+/// The conditions for using a state on disk. Each directory can be a separate mount, so one of them may belong to
+/// another node or be empty.
 struct Requirements {
     cluster: ClusterId,
     /// Digests of the payloads that have a file.
@@ -103,20 +113,22 @@ struct Requirements {
 }
 
 impl Requirements {
-    /// Returns the reason why a state must not be used, if there is one.
+    /// Returns an error message if the state belongs to another cluster.
     fn wrong_cluster(&self, state: Option<ClusterId>) -> Option<String> {
         let other = state.filter(|cluster| *cluster != self.cluster)?;
         Some(format!("it belongs to cluster {other}"))
     }
 
-    /// Names a payload that the state refers to and that has no file, if there is one.
+    /// Returns an error message if one of the `payloads` has no file.
     fn missing_payload(&self, mut payloads: impl Iterator<Item = PayloadDigest>) -> Option<String> {
         let missing = payloads.find(|digest| !self.payloads.contains(digest))?;
         Some(format!("{} is missing or empty", self.payload_dir.join(hex(&missing)).display()))
     }
 
-    /// Reads a whole snapshot and returns the result of [`Requirements::missing_payload`]. Blocks. It reads every byte
-    /// even if this start does not need the snapshot, because followers that are sent a damaged one must refuse it.
+    /// Verifies a whole snapshot and returns the result of [`Requirements::missing_payload`]. Blocks.
+    ///
+    /// Reads every byte even if this start does not need the snapshot, because followers could not install a damaged
+    /// one.
     fn check(&self, file: &SnapshotFile, needed: bool) -> io::Result<Option<String>> {
         let (cluster, lacking) = if needed {
             let state = file.load()?.state;
@@ -124,7 +136,22 @@ impl Requirements {
         } else {
             (file.verify()?, self.missing_payload(file.digests.iter().copied()))
         };
-        self.wrong_cluster(cluster).map_or(Ok(lacking), |why| Err(io::Error::other(why)))
+
+        match self.wrong_cluster(cluster) {
+            Some(why) => Err(io::Error::other(why)),
+            None => Ok(lacking),
+        }
+    }
+}
+
+/// Descriptions of the data that was rejected, for the error message if nothing usable remains.
+#[derive(Default)]
+struct Rejections(Vec<String>);
+
+impl Rejections {
+    fn add(&mut self, subject: &str, why: &str) {
+        tracing::warn!(why, "{subject} is not used");
+        self.0.push(format!("{subject} is not used: {why}"));
     }
 }
 
@@ -132,7 +159,7 @@ impl Requirements {
 /// built.
 ///
 /// A stored state that lacks payloads is rebuilt if snapshot and log have them. Otherwise it is used as it is, and only
-/// the jobs that need those payloads cannot run: after `recover`, payloads may be missing for good.
+/// the jobs that need those payloads cannot run: after `recover`, payloads may be lost permanently.
 ///
 /// # Errors
 /// If neither the stored state nor the snapshot reaches the beginning of the log.
@@ -146,11 +173,9 @@ where
     L: RaftLogStorage<TypeConfig>,
 {
     let purged = log.get_log_state().await.map_err(StartError::io("reading the log"))?.last_purged_log_id;
-    let mut doubts = Vec::new();
-    let mut doubt = |what: &str, why: &str| {
-        tracing::warn!(why, "{what} is not used");
-        doubts.push(format!("{what} is not used: {why}"));
-    };
+    let mut rejections = Rejections::default();
+
+    // The stored state must belong to this log and to this cluster.
     let refused = match &stored {
         Some((replicated, _)) if !log_knows(log, replicated.applied, snapshots.current_id()).await? => {
             Some("it does not match this log".to_owned())
@@ -159,58 +184,68 @@ where
         None => None,
     };
     if let Some(why) = refused {
-        doubt("the stored state", &why);
+        rejections.add("the stored state", &why);
         stored = None;
     }
+
+    // The snapshot is needed if it is newer than the stored state, or if the stored state lacks payloads.
     let applied = stored.as_ref().and_then(|(replicated, _)| replicated.applied);
     let lacking = stored
         .as_ref()
         .and_then(|(replicated, _)| required.missing_payload(hodei_state::payload_digests(&replicated.state)));
-    // The snapshot's last entry, if the snapshot has all its payloads.
-    let mut whole = None;
-    if let Some((meta, file)) = snapshots.current() {
-        let last = meta.last_log_id;
-        let needed = last > applied || lacking.is_some();
-        let why = match blocking(move || required.check(&file, needed)).await.flatten() {
-            Err(error) => Some(error.to_string()),
-            Ok(_) if last < purged => Some("it is older than the log's first entry".to_owned()),
-            Ok(Some(why)) if needed => {
-                tracing::warn!(why, "the snapshot lacks the payloads of some jobs");
-                None
-            }
-            Ok(Some(why)) => Some(why),
-            Ok(None) => {
-                whole = last;
-                None
-            }
-        };
-        if let Some(why) = why {
-            doubt("the snapshot", &why);
-            snapshots.discard();
-        }
-    }
+    let is_needed = snapshots.current_id() > applied || lacking.is_some();
+    let complete_snapshot = check_snapshot(snapshots, required, purged, is_needed, &mut rejections).await;
+
+    // Rebuild a state that lacks payloads, unless there is a gap between the complete snapshot and the log.
     match lacking {
-        Some(why) if purged <= whole => {
-            doubt("the stored state", &why);
+        Some(why) if purged <= complete_snapshot => {
+            rejections.add("the stored state", &why);
             stored = None;
         }
         Some(why) => tracing::error!(why, "jobs that need it cannot run"),
         None => {}
     }
-    let applied = stored.as_ref().and_then(|(replicated, _)| replicated.applied);
+
     // Never start from a state that ends before the log begins: the missing entries would be skipped, and later ones
     // applied to the wrong state. openraft checks this in debug builds only.
+    let applied = stored.as_ref().and_then(|(replicated, _)| replicated.applied);
     if purged > applied.max(snapshots.current_id()) {
-        doubts.insert(0, "no intact state or snapshot reaches it".to_owned());
+        let Rejections(mut reasons) = rejections;
+        reasons.insert(0, "no intact state or snapshot reaches it".to_owned());
         return Err(StartError::Unrebuildable(format!(
             "the log begins after {}, and {}",
             purged.map_or_else(String::new, |id| id.to_string()),
-            doubts.join("; ")
+            reasons.join("; ")
         )));
     }
     Ok(stored)
 }
 
+/// Verifies the current snapshot, and discards it if it is unusable. A snapshot that lacks payloads is kept only if it
+/// `is_needed`. Returns the snapshot's last entry if it is usable and has all its payloads.
+async fn check_snapshot(
+    snapshots: &Snapshots,
+    required: Requirements,
+    purged: Option<LogId>,
+    is_needed: bool,
+    rejections: &mut Rejections,
+) -> Option<LogId> {
+    let (meta, file) = snapshots.current()?;
+    let why = match blocking(move || required.check(&file, is_needed)).await.flatten() {
+        Err(error) => error.to_string(),
+        Ok(_) if meta.last_log_id < purged => "it is older than the log's first entry".to_owned(),
+        Ok(Some(missing_payload)) if is_needed => {
+            tracing::warn!(why = missing_payload, "the snapshot lacks the payloads of some jobs");
+            return None;
+        }
+        Ok(Some(missing_payload)) => missing_payload,
+        Ok(None) => return meta.last_log_id,
+    };
+
+    rejections.add("the snapshot", &why);
+    snapshots.discard();
+    None
+}
 /// Whether `applied` is an entry of this log's history: an entry in the log with the same term and index, the last
 /// purged entry, or the snapshot's last entry.
 async fn log_knows<L>(log: &mut L, applied: Option<LogId>, snapshot: Option<LogId>) -> Result<bool, StartError>
@@ -218,6 +253,7 @@ where
     L: RaftLogStorage<TypeConfig>,
 {
     let Some(applied) = applied else { return Ok(true) };
+
     let state = log.get_log_state().await.map_err(StartError::io("reading the log"))?;
     if Some(applied) == state.last_purged_log_id || Some(applied) == snapshot {
         return Ok(true);
@@ -225,6 +261,7 @@ where
     if state.last_purged_log_id.is_some_and(|purged| applied.index() <= purged.index()) {
         return Ok(false);
     }
+
     let mut reader = log.get_log_reader().await;
     let entries = reader
         .try_get_log_entries(applied.index()..=applied.index())

@@ -38,7 +38,8 @@ pub(crate) struct Replica {
     hashes: Mutex<VecDeque<(u64, u128)>>,
     /// Bytes of log applied since the last snapshot.
     log_bytes: AtomicU64,
-    /// A copy from the state, so that stamping an entry never waits for an earlier one to be applied.
+    /// The sum of the applied clock steps. It is copied from the state, so that stamping an entry never waits for the
+    /// state's lock.
     stepped_ms: AtomicU64,
     /// A snapshot is due after this many bytes of log.
     threshold: AtomicU64,
@@ -73,7 +74,7 @@ impl Replica {
         read(&self.replicated.read())
     }
 
-    /// Follows the id of the last applied entry.
+    /// Subscribes to the id of the last applied entry.
     pub(crate) fn applied(&self) -> watch::Receiver<Option<LogId>> {
         self.applied.subscribe()
     }
@@ -86,7 +87,7 @@ impl Replica {
         result
     }
 
-    /// Tells all subscribers that the entry at `log_id` is applied.
+    /// Notifies all subscribers that the entry at `log_id` is applied.
     pub(super) fn publish(&self, log_id: LogId, changed: &[RowKey], bytes: u64) {
         if log_id.index().is_multiple_of(HASH_INTERVAL_ENTRIES) {
             let hash = self.with(|replicated| replicated.state.hash());
@@ -96,8 +97,10 @@ impl Replica {
             }
             hashes.push_back((log_id.index(), hash));
         }
+
         self.applied.send_replace(Some(log_id));
         self.topics.bump(log_id.index(), changed);
+
         let total = self.log_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         if total >= self.threshold.load(Ordering::Relaxed) {
             self.snapshot_due.notify_one();
@@ -112,6 +115,7 @@ impl Replica {
             staged();
             std::mem::replace(current, replicated)
         });
+
         self.hashes.lock().clear();
         self.applied.send_replace(applied);
         self.topics.bump_all(applied.map_or(0, |id| id.index()));
@@ -139,12 +143,12 @@ impl Replica {
         self.hashes.lock().iter().copied().collect()
     }
 
-    /// The sum of the applied steps of the stamp.
+    /// The sum of the applied clock steps, in milliseconds.
     pub(crate) fn stepped_ms(&self) -> u64 {
         self.stepped_ms.load(Ordering::Acquire)
     }
 
-    /// The newest time stamp in the state.
+    /// The newest timestamp in the state.
     pub(crate) fn stamp(&self) -> Millis {
         self.with(|replicated| replicated.state.stamp())
     }

@@ -1,4 +1,4 @@
-//! Makes a replica with one voter from the remains of an old replica, after a majority was lost for good.
+//! Builds a single-voter replica from the remains of an old replica, after a majority was lost permanently.
 //!
 //! It takes the newest intact state from `db/` or `snapshots/`, and applies the entries that the log still has after
 //! it, up to the first gap. It applies uncommitted entries as well, because no node is left that knows what was
@@ -35,10 +35,11 @@ use crate::{
 /// Number of log indexes to skip: more than the lost majority can have written without this node.
 const SKIPPED: u64 = 1 << 32;
 
-/// The same for each second since a backup, so that one that is restored twice gives out no fence twice.
+/// Additional indexes to skip for each second since a backup was taken. So restoring the same backup twice does not
+/// issue any fence twice.
 const SKIPPED_PER_SECOND: u64 = 1 << 20;
 
-/// The readable data of a replica that does not run.
+/// The readable data of a stopped replica.
 pub struct SalvagedReplica {
     replicated: ReplicatedState,
     payloads: Payloads,
@@ -47,16 +48,16 @@ pub struct SalvagedReplica {
     term: u64,
 }
 
-/// A backup that is restored.
+/// The parameters for restoring a backup.
 #[derive(Clone, Debug)]
 pub struct Backup {
-    /// When it was made.
+    /// When the backup was taken.
     pub taken_at: Millis,
-    /// The member in whose place the new node goes on, and the new node.
+    /// The new node, and the member that it replaces.
     pub replace: ReplaceNode,
-    /// The administrator who restores it, and the hash of that person's key.
+    /// The administrator who restores the backup, and the hash of their key.
     pub admin: (UserId, [u8; 32]),
-    /// The id of the new cluster, if it is only a copy.
+    /// A new cluster id, if the restored cluster is a copy of the original and does not replace it.
     pub copy: Option<ClusterId>,
 }
 
@@ -73,7 +74,7 @@ impl SalvagedReplica {
     /// Reads the data under `dir` without changing it. Blocks. The directory must not be in use.
     ///
     /// # Errors
-    /// If the disk fails, or if too little is left to make a state.
+    /// If the disk fails, or if too little is left to rebuild a state.
     pub fn read(dir: &Path, storage: &Storage) -> Result<Self, StartError> {
         let log = salvage::salvage(&RealFs, &dir.join("wal"))?;
         let mut damage = log.damage;
@@ -81,6 +82,8 @@ impl SalvagedReplica {
         let known = replicated.as_ref().and_then(|replicated| replicated.applied);
         let mut replicated = replicated.unwrap_or_default();
         let payloads = Payloads::new(dir.join("payloads"));
+
+        // Replay the log on top of the newest intact state, up to the first gap or unreadable entry.
         for (id, body) in following(&log.stretches, known.as_ref().map(entry::id)) {
             let replayed = entry::decode(id, body).map_err(io::Error::other);
             if let Err(error) = replayed.and_then(|entry| replay(&mut replicated, &payloads, &entry)) {
@@ -88,6 +91,7 @@ impl SalvagedReplica {
                 break;
             }
         }
+
         if replicated.state.cluster().is_none() {
             damage.push("no cluster state is left".to_owned());
             return Err(StartError::Unrebuildable(damage.join("; ")));
@@ -96,18 +100,20 @@ impl SalvagedReplica {
         if missing > 0 {
             damage.push(format!("{missing} bodies of jobs are missing: those jobs cannot run"));
         }
-        let applied = replicated.applied.map_or(0, |id| Position::from(id).term);
-        let term = log.vote.map_or(0, |vote| vote.term).max(applied);
+
+        let applied_term = replicated.applied.map_or(0, |id| Position::from(id).term);
+        let term = log.vote.map_or(0, |vote| vote.term).max(applied_term);
         Ok(Self { replicated, payloads, damage, term })
     }
 
-    /// Reads a copy that [`crate::Handle::copy_to`] has made. `payloads` has the files to which it refers. Blocks.
+    /// Reads a file written by [`crate::Handle::copy_to`]. `payloads` is the directory of its payload files. Blocks.
     ///
     /// # Errors
-    /// If anything of it is damaged or missing.
+    /// If the file or one of its payloads is damaged or missing.
     pub fn of_copy(copy: &Path, payloads: &Path) -> Result<Self, StartError> {
         let read = SnapshotFile::open(copy).and_then(|(_, snapshot)| snapshot.load());
         let replicated = read.map_err(|error| StartError::Unrebuildable(error.to_string()))?;
+
         let payloads = Payloads::new(payloads.to_owned());
         if let Some(missing) = hodei_state::payload_digests(&replicated.state).find(|digest| !payloads.holds(digest)) {
             return Err(StartError::Unrebuildable(format!("payload {} is missing or damaged", hex(&missing))));
@@ -116,7 +122,7 @@ impl SalvagedReplica {
         Ok(Self { replicated, payloads, damage: Vec::new(), term })
     }
 
-    /// The state that the new replica gets, before the changes that make `survivor` its only member.
+    /// The salvaged state, still with the old members.
     #[must_use]
     pub fn state(&self) -> &State {
         &self.replicated.state
@@ -133,11 +139,11 @@ impl SalvagedReplica {
         &self.damage
     }
 
-    /// Writes log and snapshot of a replica whose only voter is `survivor` below `into`, durably. Writes bodies of jobs
+    /// Durably writes a log and a snapshot under `into`, for a replica whose only voter is `survivor`. Payload files go
     /// to their usual directory. Changes none of the data that was read. Blocks.
     ///
     /// # Errors
-    /// If the state does not allow this member to go on, or if the disk fails.
+    /// If the state rejects `survivor`, or if the disk fails.
     pub fn write(mut self, into: &Path, survivor: NodeId, wall: Millis) -> Result<Position, StartError> {
         let id = EntryId { term: self.term + 1, index: self.position().index + SKIPPED };
         let recover = Envelope { caller: Caller::Node(survivor), command: Command::Recover { survivor } };
@@ -147,14 +153,16 @@ impl SalvagedReplica {
         }
     }
 
-    /// Writes log and snapshot of the first node of a restored cluster below `into`, durably. Returns the node's id. Blocks.
+    /// Durably writes a log and a snapshot under `into`, for the first node of a restored cluster. Returns the node's
+    /// id. Blocks.
     ///
     /// # Errors
-    /// If the state does not allow this, or if the disk fails.
+    /// If the state rejects the restore, or if the disk fails.
     pub fn write_restored(mut self, into: &Path, backup: &Backup, wall: Millis) -> Result<NodeId, StartError> {
         let seconds = wall.0.saturating_sub(backup.taken_at.0) / 1_000;
         let index = self.position().index + SKIPPED + seconds.saturating_mul(SKIPPED_PER_SECOND);
         let id = EntryId { term: self.term + 1, index };
+
         match self.replicated.state.restore(id.index, wall, backup.taken_at, &backup.replace, backup.admin) {
             Outcome::Enrolled { issued: Caller::Node(node), .. } => {
                 if let Some(copy) = backup.copy {
@@ -168,7 +176,8 @@ impl SalvagedReplica {
         }
     }
 
-    /// Writes the state as that of a replica whose only voter is `survivor`, and whose log ends with the entry `id`.
+    /// Writes a replica whose only voter is `survivor`: a snapshot at the entry `id`, and a log purged up to that
+    /// entry.
     fn write_alone(mut self, into: &Path, survivor: NodeId, id: EntryId) -> Result<Position, StartError> {
         let term = id.term;
         let last = entry::log_id(id);
@@ -176,6 +185,7 @@ impl SalvagedReplica {
         self.replicated.applied = Some(last);
         let alone = Membership::new_with_defaults(vec![[survivor].into()], []);
         self.replicated.membership = Arc::new(StoredMembershipOf::<TypeConfig>::new(Some(last), alone));
+
         self.write_snapshot(&into.join("snapshots")).map_err(StartError::io("writing the snapshot"))?;
         let vote = Vote { term, node: survivor, committed: false };
         write_log(&into.join("wal"), vec![Record::Vote(vote), Record::Purge { upto: id }])?;
@@ -200,10 +210,12 @@ fn newest(dir: &Path, storage: &Storage, damage: &mut Vec<String>) -> Result<Opt
         damage.push(format!("the stored state may be damaged: {error}"));
         None
     });
+
     let snapshots = dir.join("snapshots");
     if !snapshots.is_dir() {
         return Ok(stored);
     }
+
     let mut found: Vec<ReplicatedState> = stored.into_iter().collect();
     for entry in fs::read_dir(&snapshots).map_err(StartError::io("reading the snapshots"))? {
         let path = entry.map_err(StartError::io("reading the snapshots"))?.path();
@@ -218,21 +230,22 @@ fn newest(dir: &Path, storage: &Storage, damage: &mut Vec<String>) -> Result<Opt
     Ok(found.into_iter().max_by_key(|replicated| replicated.applied))
 }
 
-/// Returns the entries of the log after `known`, up to the first gap. Takes them from the newest stretch that continues
-/// from `known`.
+/// Returns the entries after `known`, up to the first gap. Takes them from the newest intact part of the log that
+/// continues from `known`.
 fn following(
     stretches: &[BTreeMap<u64, (EntryId, Bytes)>],
     known: Option<EntryId>,
 ) -> impl Iterator<Item = (EntryId, &Bytes)> {
     let first = known.map_or(0, |known| known.index + 1);
-    let leads_there =
-        |entries: &&BTreeMap<u64, (EntryId, Bytes)>| match known.map(|known| (known, entries.get(&known.index))) {
-            Some((known, Some((id, _)))) => *id == known,
-            _ => entries.contains_key(&first),
+    let continues_state =
+        |entries: &&BTreeMap<u64, (EntryId, Bytes)>| match known.and_then(|known| entries.get(&known.index)) {
+            Some((id, _)) => Some(*id) == known,
+            None => entries.contains_key(&first),
         };
-    let entries = stretches.iter().rev().find(leads_there);
-    let from_there = entries.into_iter().flat_map(move |entries| entries.range(first..));
-    (first..).zip(from_there).map_while(|(due, (index, (id, body)))| (due == *index).then_some((*id, body)))
+    let part = stretches.iter().rev().find(continues_state);
+
+    let entries = part.into_iter().flat_map(move |entries| entries.range(first..));
+    (first..).zip(entries).map_while(|(expected, (index, (id, body)))| (expected == *index).then_some((*id, body)))
 }
 
 /// Applies an entry. Ignores memberships, because the new replica has its own.

@@ -1,5 +1,5 @@
-//! Stores the state on disk between restarts, in one sled tree. The tree is written behind and is rebuilt if anything
-//! in it is in doubt.
+//! Stores the state on disk between restarts, in one sled tree. The write-behind thread updates the tree. It is rebuilt
+//! if any check of its content fails.
 //!
 //! sled's `flush` does not make data durable, and sled opens damaged files without an error. So this module syncs the
 //! database file itself after each flush, and adds a checksum to every value. All rows together must also give the hash
@@ -56,21 +56,23 @@ pub(crate) struct SledStore {
 }
 
 impl SledStore {
-    /// Opens the store and reads its state. A store in doubt is discarded and replaced by an empty one.
+    /// Opens the store. Also returns its state, if any, with the bytes of log applied since the last snapshot. A store
+    /// that may be damaged is replaced by an empty one.
     pub(crate) fn open(dir: &Path, cache: u64) -> io::Result<(Self, Option<(ReplicatedState, u64)>)> {
         wait_until_closed(dir)?;
-        let doubt = match Self::try_open(dir, cache) {
+        let error = match Self::try_open(dir, cache) {
             Ok(mut store) => match store.load() {
                 Ok(loaded) => return Ok((store, loaded)),
-                Err(doubt) => doubt,
+                Err(error) => error,
             },
-            Err(doubt) => doubt,
+            Err(error) => error,
         };
-        tracing::warn!(%doubt, dir = %dir.display(), "the stored state may be damaged; it is rebuilt from snapshot and log");
+
+        tracing::warn!(doubt = %error, dir = %dir.display(), "the stored state may be damaged; it is rebuilt from snapshot and log");
         Ok((Self::recreate(dir, cache)?, None))
     }
 
-    /// Reads the state in a store, and does not change a store in doubt. Returns `None` if there is no state.
+    /// Reads the state in a store, or returns `None` if there is none. Unlike `open`, leaves a damaged store in place.
     pub(crate) fn read(dir: &Path, cache: u64) -> io::Result<Option<ReplicatedState>> {
         if !dir.exists() {
             return Ok(None);
@@ -98,6 +100,8 @@ impl SledStore {
             .print_profile_on_drop(false)
             .open()
             .map_err(into_io)?;
+
+        // Sync the files and directories that sled may have created.
         db.flush().map_err(into_io)?;
         let file = File::options().read(true).write(true).open(dir.join("db"))?;
         file.sync_all()?;
@@ -117,6 +121,8 @@ impl SledStore {
             return Err(doubt("rows without a meta row"));
         };
         let meta: MetaV1 = codec::decode(unseal(META, &meta)?)?;
+
+        // Stream the rows into a state, up to the first unreadable page.
         let mut failed = None;
         let pages = &mut self.pages;
         let rows = self.db.scan_prefix([PAGE]).map_while(|page| match page.map_err(into_io).and_then(open_page) {
@@ -133,10 +139,12 @@ impl SledStore {
         if let Some(error) = failed {
             return Err(error);
         }
+
         let state = state.map_err(|error| doubt(&error.to_string()))?;
         if state.hash() != meta.hash {
             return Err(doubt("the rows do not match their hash"));
         }
+
         let membership = Arc::new(meta.membership.into_stored()?);
         let replicated = ReplicatedState { state, applied: meta.applied.map(Into::into), membership };
         Ok(Some((replicated, meta.log_bytes)))
@@ -157,6 +165,7 @@ impl SledStore {
         self.db.remove(META).map_err(into_io)?;
         self.sync()?;
         self.db.clear().map_err(into_io)?;
+
         let mut batch = sled::Batch::default();
         let mut count = 0;
         let mut failed = None;
@@ -165,12 +174,16 @@ impl SledStore {
             count += 1;
             if count == FILL_PAGES {
                 count = 0;
-                failed = failed.take().or(self.db.apply_batch(std::mem::take(&mut batch)).err());
+                let result = self.db.apply_batch(std::mem::take(&mut batch));
+                if let Err(error) = result {
+                    failed.get_or_insert(error);
+                }
             }
         });
         if let Some(error) = failed {
             return Err(into_io(error));
         }
+
         self.finish(batch, meta)
     }
 
@@ -188,7 +201,7 @@ impl SledStore {
     }
 }
 
-/// Waits until nobody has the store open. sled's threads can hold its lock for a moment after the store was dropped,
+/// Waits until the store is unlocked. sled's threads can hold its lock for a moment after the store was dropped,
 /// and sled does not wait for the lock.
 fn wait_until_closed(dir: &Path) -> io::Result<()> {
     let Ok(file) = File::open(dir.join("db")) else { return Ok(()) };
@@ -231,6 +244,7 @@ pub(crate) fn unseal<'a>(key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8], Decod
     if version != VALUE_VERSION {
         return Err(DecodeError::Version(version));
     }
+
     let (crc, value) = rest.split_first_chunk::<4>().ok_or_else(|| DecodeError::Malformed("no checksum".to_owned()))?;
     if u32::from_le_bytes(*crc) != checksum(key, value) {
         return Err(DecodeError::Malformed("checksum mismatch".to_owned()));

@@ -14,7 +14,7 @@ use super::job_watch::JobWatchers;
 /// A subject to subscribe to. The value is the applied index of its last change; several changes may cause one wake-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Topic {
-    /// One job: its state, attempts and log segments.
+    /// One job: its state, attempts and log parts.
     Job(JobId),
     /// One worker: its state and its assigned jobs.
     Worker(WorkerId),
@@ -26,7 +26,7 @@ pub enum Topic {
     Any,
     /// New events.
     Events,
-    /// Providers, pools and the workers that they make.
+    /// Providers, pools and provisioned workers.
     Providers,
     /// Schedules.
     Schedules,
@@ -62,13 +62,13 @@ impl Topics {
         let mut senders = self.senders.lock();
         let mut queue = false;
         let mut members = false;
-        let mut any = false;
         let mut events = false;
         let mut providers = false;
         let mut schedules = false;
         let mut secrets = false;
+
+        // Wake the topics of single jobs and workers at once, and note which shared topics are affected.
         for key in keys {
-            any = true;
             match topics_of(key) {
                 ChangedItem::Job(job) => {
                     queue = true;
@@ -82,20 +82,26 @@ impl Topics {
                 ChangedItem::Members => members = true,
                 ChangedItem::Events => events = true,
                 ChangedItem::MadeWorker(worker) => {
-                    (queue, providers) = (true, true);
+                    queue = true;
+                    providers = true;
                     wake(&mut senders.by_topic, Topic::Worker(worker), index);
                 }
-                ChangedItem::Providers => (queue, providers) = (true, true),
+                ChangedItem::Providers => {
+                    queue = true;
+                    providers = true;
+                }
                 ChangedItem::Queue => queue = true,
                 ChangedItem::Schedules => schedules = true,
                 ChangedItem::Secrets => secrets = true,
                 ChangedItem::Nothing => {}
             }
         }
+
+        // Wake each shared topic only once.
         let shared = [
             (queue, Topic::Queue),
             (members, Topic::Members),
-            (any, Topic::Any),
+            (!keys.is_empty(), Topic::Any),
             (events, Topic::Events),
             (providers, Topic::Providers),
             (schedules, Topic::Schedules),

@@ -27,19 +27,23 @@ impl Payloads {
         removed
     }
 
-    /// Returns all payloads that are in use. Decoding takes long, so do not do it under the lock of the state, which
-    /// `apply` waits for.
+    /// Returns all payloads that are in use. Scans copies of the states, because the scan is slow and holding the
+    /// state's lock would block `apply`.
     fn referred(
         &self,
         replica: &Replica,
         snapshots: impl FnOnce() -> HashSet<PayloadDigest>,
     ) -> HashSet<PayloadDigest> {
-        // Read both under one lock: a snapshot whose building starts later has this state or a newer one.
+        // Copy the pinned states and the current one under one lock. A snapshot build that starts later then uses this
+        // current state or a newer one.
         let states: Vec<State> =
             replica.with(|replicated| self.building.lock().values().chain([&replicated.state]).cloned().collect());
+
         // Read the snapshots after the states, so that a snapshot that was finished in between is among them.
         let mut referred = snapshots();
-        states.iter().for_each(|state| referred.extend(hodei_state::payload_digests(state)));
+        for state in &states {
+            referred.extend(hodei_state::payload_digests(state));
+        }
         referred
     }
 
@@ -50,7 +54,9 @@ impl Payloads {
             let Some(digest) = path.file_name().and_then(|name| name.to_str()).and_then(from_hex) else {
                 continue;
             };
-            // Hold the lock until the file is removed: a payload that was pinned and then found here must stay.
+
+            // Hold the lock until the file is removed. A receiver that pins a payload and then finds its file relies on
+            // the file to stay.
             let pinned = self.pinned.lock();
             let spared =
                 referred.contains(&digest) || self.unwritten.lock().contains_key(&digest) || pinned.contains(&digest);
@@ -96,7 +102,7 @@ impl Pins {
         Self { replica, token }
     }
 
-    /// Pins payloads: those that are here stay here. Blocks, because a file may be being removed.
+    /// Pins payloads, so that their files are not removed. Blocks while a garbage collection removes a file.
     pub(crate) fn add(&self, digests: impl IntoIterator<Item = PayloadDigest>) {
         self.replica.payloads.pinned.lock().by.entry(self.token).or_default().extend(digests);
     }

@@ -4,7 +4,7 @@
 //! and a copy of the state as of the last staged change. It waits until the log is durable up to that change, because
 //! openraft applies entries before the local log is synced. Then it writes the payloads and one sled batch.
 //!
-//! The thread rests between passes, to limit its share of disk and processor. A restart replays changes that were not
+//! The thread sleeps between passes, to limit its share of disk and CPU. A restart replays changes that were not
 //! written. If sled fails, the thread stops using it, and the next start rebuilds it.
 //!
 //! Keys are staged and taken under the lock that protects the state, so that the keys always match the copy.
@@ -31,13 +31,13 @@ use super::{
 };
 use crate::{codec::StoredMembershipV1, types::LogId};
 
-/// If more bytes than this are staged, the thread writes them without a rest.
+/// If this many bytes are staged, the next pass starts immediately.
 const URGENT_BYTES: u64 = 64 << 20;
-/// The same while memory is short. Until a batch is written, sled holds several times its size.
+/// Replaces [`URGENT_BYTES`] while memory is short. sled needs several times a batch's size to write it.
 const SPARING_URGENT_BYTES: u64 = 4 << 20;
-/// Estimated bytes of a row beyond those of the command that wrote it.
+/// Estimated size of a row, in addition to the size of the command that wrote it.
 const ROW_BYTES: u64 = 128;
-/// Length of a rest, as a multiple of the time that the last pass took.
+/// The delay between passes, as a multiple of the last pass's duration.
 const REST: u32 = 9;
 /// How long a pass waits for the log to become durable before it gives up until the next pass.
 const LOG_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(1);
 /// Changes that are not yet on disk.
 #[derive(Default)]
 struct Staged {
-    /// Keys of written or removed rows, as often as they were changed. `apply` only appends; this thread sorts.
+    /// Keys of written or removed rows, with duplicates. `apply` only appends; the write-behind thread deduplicates.
     keys: Vec<RowKey>,
     /// Approximate number of bytes to write.
     bytes: u64,
@@ -57,6 +57,7 @@ struct Staged {
     replace: bool,
     /// Callers that wait until all payloads staged before their call are durable.
     payload_waiters: Vec<oneshot::Sender<io::Result<()>>>,
+    /// Whether unused payload files should be removed.
     collect: bool,
     stop: bool,
 }
@@ -114,6 +115,7 @@ impl WriteBehind {
             runtime: runtime::Handle::current(),
             interval,
         };
+
         let thread = if is_simulated {
             tokio::spawn(writer.run_as_task());
             None
@@ -127,7 +129,7 @@ impl WriteBehind {
         Stage(self.shared.clone())
     }
 
-    /// Chooses between small batches, which take less memory, and large ones, which take less time.
+    /// While memory is short, the thread writes small batches, which need less memory but more time.
     pub(crate) fn spare_memory(&self, spares: bool) {
         self.shared.urgent_bytes.store(if spares { SPARING_URGENT_BYTES } else { URGENT_BYTES }, Ordering::Relaxed);
     }
@@ -137,7 +139,7 @@ impl WriteBehind {
         self.shared.written.load(Ordering::Acquire)
     }
 
-    /// Writes the staged changes as far as the log is durable, and ends the thread. Blocks.
+    /// Writes the staged changes as far as the log is durable, and stops the thread. Blocks.
     pub(crate) fn stop(&self) {
         self.shared.staged.lock().stop = true;
         self.shared.wake.notify_all();
@@ -150,7 +152,7 @@ impl WriteBehind {
 }
 
 impl Stage {
-    /// Stages the changes of one applied entry of `bytes`. Call it while the state is locked for the change.
+    /// Stages the changes of an applied entry of size `bytes`. The caller must hold the state's write lock.
     pub(super) fn changed(&self, keys: &[RowKey], bytes: u64, log_bytes: u64) {
         let mut staged = self.0.staged.lock();
         staged.keys.extend(keys);
@@ -164,13 +166,15 @@ impl Stage {
         }
     }
 
-    /// Discards all staged changes, because a snapshot replaced the state. Call it while the state is locked for the
-    /// change.
+    /// Stages a full rewrite, because a snapshot has replaced the state. The caller must hold the state's write lock.
     pub(super) fn replaced(&self) {
         let mut staged = self.0.staged.lock();
         staged.keys = Vec::new();
-        (staged.bytes, staged.log_bytes) = (0, 0);
-        (staged.dirty, staged.replace, staged.collect) = (true, true, true);
+        staged.bytes = 0;
+        staged.log_bytes = 0;
+        staged.dirty = true;
+        staged.replace = true;
+        staged.collect = true;
         drop(staged);
         self.0.wake.notify_one();
     }
@@ -183,7 +187,7 @@ impl Stage {
         answered.await.map_err(|_| io::Error::other("the write-behind thread has ended"))?
     }
 
-    /// Has the next pass remove payload files that nothing refers to.
+    /// Asks the thread to remove unused payload files in its next pass.
     pub(super) fn collect(&self) {
         self.0.staged.lock().collect = true;
         self.0.wake.notify_one();
@@ -202,6 +206,7 @@ impl Writer {
             if stop {
                 return;
             }
+
             if !passed {
                 // Do not retry at once: the disk may be full.
                 std::thread::sleep(self.interval);
@@ -235,12 +240,13 @@ impl Writer {
             if urgent {
                 return;
             }
+
             let timed_out = self.shared.wake.wait_until(&mut staged, not_before).timed_out();
             if timed_out && (staged.dirty || self.replica.payloads.has_unwritten()) {
                 return;
             }
             if timed_out {
-                // Nothing to do: look again after the interval.
+                // Nothing to write: check again after the interval.
                 self.shared.wake.wait_for(&mut staged, self.interval);
             }
         }
@@ -255,22 +261,26 @@ impl Writer {
         })
     }
 
+    /// Writes the payloads, then the rows. Returns false if the payloads cannot be written.
     fn pass(&mut self, mut staged: Staged, replicated: ReplicatedState) -> bool {
         let payloads = self.replica.payloads.flush();
         if let Err(error) = &payloads {
             tracing::error!(%error, "payload files cannot be written");
         }
+
         for waiter in staged.payload_waiters.drain(..) {
-            let result = payloads
-                .as_ref()
-                .map_or_else(|error| Err(io::Error::new(error.kind(), error.to_string())), |()| Ok(()));
-            // The receiver is gone if the building of the snapshot was given up.
+            let result = match &payloads {
+                Ok(()) => Ok(()),
+                Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
+            };
+            // The receiver is gone if the snapshot build was cancelled.
             let _ = waiter.send(result);
         }
         if payloads.is_err() {
             self.put_back(staged);
             return false;
         }
+
         let collect = staged.collect;
         self.write(staged, replicated);
         if collect {
@@ -284,11 +294,13 @@ impl Writer {
             return;
         }
         if !self.log_durable_through(replicated.applied) {
+            // Retry the rows in the next pass. The garbage collection still runs in this one.
             staged.collect = false;
             self.put_back(staged);
             return;
         }
         let Some(store) = &mut self.store else { return };
+
         hodei_state::failpoint!("sled::before-write");
         let meta = MetaV1 {
             applied: replicated.applied.map(Into::into),
@@ -302,6 +314,7 @@ impl Writer {
             store.write(replicated.state, &each_once(staged.keys), &meta)
         };
         hodei_state::failpoint!("sled::after-write");
+
         match written {
             Ok(()) => self.shared.written.store(replicated.applied.map_or(0, |id| id.index()), Ordering::Release),
             Err(error) => {
@@ -311,13 +324,14 @@ impl Writer {
         }
     }
 
-    /// Waits for the log, unless an installed snapshot contains the entry: a snapshot is committed and does not need
-    /// the log before its end.
+    /// Waits until the log is durable up to `applied`, and returns false if that fails or times out. There is no need
+    /// to wait if the current snapshot already covers the entry.
     fn log_durable_through(&self, applied: Option<LogId>) -> bool {
         let Some(applied) = applied else { return true };
         if self.snapshots.current_id() >= Some(applied) {
             return true;
         }
+
         self.runtime
             .block_on(async { tokio::time::timeout(LOG_TIMEOUT, self.log.through(applied)).await })
             .is_ok_and(|waited| waited.is_ok())
@@ -325,13 +339,15 @@ impl Writer {
 
     /// Merges changes that could not be written with those that were staged meanwhile.
     fn put_back(&self, older: Staged) {
-        // However long the disk refuses, there are no more keys than rows.
+        // Deduplicate, so that the keys do not pile up while the disk keeps failing.
         let keys = each_once(older.keys);
         let mut staged = self.shared.staged.lock();
         staged.collect |= older.collect;
         if staged.replace {
+            // A snapshot was installed meanwhile, so the older changes are obsolete.
             return;
         }
+
         if !staged.dirty {
             staged.log_bytes = older.log_bytes;
         }
@@ -350,7 +366,6 @@ impl Writer {
     }
 }
 
-/// The keys in their order, without repetitions.
 fn each_once(mut keys: Vec<RowKey>) -> Vec<RowKey> {
     keys.sort_unstable();
     keys.dedup();

@@ -26,11 +26,11 @@ use super::{
 };
 use crate::{codec, types::TypeConfig};
 
-/// Encoded requests that wait for the connection.
+/// Maximum number of encoded requests that are buffered for the connection.
 const OUTGOING: usize = 16;
-/// What an entry takes besides its commands, in bytes, or a little more.
+/// A generous estimate of an encoded entry's size without its commands, in bytes.
 const AROUND_AN_ENTRY: usize = 64;
-/// Most requests without an answer. The follower takes about as many at a time.
+/// Maximum number of unanswered requests. This is about as many as the follower processes at a time.
 const MOST_UNANSWERED: usize = 128;
 
 type Requests = Pin<Box<dyn Stream<Item = AppendEntriesRequest<TypeConfig>> + Send>>;
@@ -76,10 +76,10 @@ where
 struct Session {
     /// `None` when the stream has ended.
     requests: Option<Requests>,
-    /// `None` after the request stream has ended, which tells the follower.
+    /// Dropped when the request stream ends, which signals the end to the follower.
     outgoing: Option<mpsc::Sender<RaftMessage>>,
     responses: Streaming<RaftMessage>,
-    /// Since when each unanswered request has waited, oldest first. An answer is progress, and restarts the next one's wait.
+    /// When each unanswered request began to wait, oldest first. Each response restarts the wait of the next request.
     unanswered: VecDeque<Instant>,
     stall: Duration,
 }
@@ -151,14 +151,14 @@ impl Session {
     }
 }
 
-/// Returns the next request when the connection has room for it. Returns `None` if there are no more or the call has
-/// ended.
+/// Returns the next request once the send buffer has space for it. Returns `None` if there are no more requests or the
+/// call has ended.
 async fn next_request(
     requests: &mut Option<Requests>,
     outgoing: Option<&mpsc::Sender<RaftMessage>>,
 ) -> Option<(mpsc::OwnedPermit<RaftMessage>, AppendEntriesRequest<TypeConfig>)> {
     let (Some(requests), Some(outgoing)) = (requests, outgoing) else { return future::pending().await };
-    // Reserve the room first: this future may be dropped at any await, and a request taken from the stream would be
+    // Reserve the space first: this future may be dropped at any await, and a request taken from the stream would be
     // lost.
     let permit = outgoing.clone().reserve_owned().await.ok()?;
     let request = requests.next().await?;
@@ -166,11 +166,12 @@ async fn next_request(
 }
 
 fn encode(request: AppendEntriesRequest<TypeConfig>) -> bytes::Bytes {
-    let bytes = request.entries.iter().map(|entry| match &entry.payload {
+    let sizes = request.entries.iter().map(|entry| match &entry.payload {
         EntryPayload::Normal(batch) => batch.commands.len() + AROUND_AN_ENTRY,
         _ => AROUND_AN_ENTRY,
     });
-    let bytes = bytes.sum();
+    let bytes = sizes.sum();
+
     let request = AppendRequestV1 {
         vote: request.vote.into(),
         prev: request.prev_log_id.map(Into::into),

@@ -128,6 +128,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
             })
             .await
             .map_err(rpc_error)?;
+
         match answer {
             TransferResponseV1::Accepted => Ok(Ok(())),
             TransferResponseV1::VoteChanged { expected, actual } => {
@@ -144,7 +145,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        // Short at first, so that the cluster is complete again within an election time-out after a peer's restart.
+        // Short at first, so that the cluster is complete again within an election timeout after a peer's restart.
         let millis = [20, 50, 100, 200, 400].into_iter().chain(std::iter::repeat(500));
         Some(Backoff::new(millis.map(Duration::from_millis)))
     }

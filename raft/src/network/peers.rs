@@ -31,7 +31,7 @@ pub(crate) enum CallError {
     Decode(#[from] codec::DecodeError),
 }
 
-/// After `Unreachable`, openraft waits before it tries again. After `Network`, it does not.
+/// Converts an error for openraft, which backs off after `Unreachable` but retries at once after `Network`.
 pub(super) fn rpc_error(error: CallError) -> RPCError<TypeConfig> {
     match error {
         CallError::NoAddress(_) | CallError::Timeout(_) => RPCError::Unreachable(Unreachable::from_string(error)),
@@ -71,7 +71,7 @@ impl Peers {
         RaftMessage { cluster_id: self.cluster.to_string(), founding: self.founding.0, from: self.me, to, payload }
     }
 
-    /// Sends one request and returns the answer. Fails after `timeout` and the [slack](Timeouts::slack).
+    /// Sends one request and returns the response. Fails after `timeout` plus the [slack](Timeouts::slack).
     pub(crate) async fn call<Q, A, F, R>(
         &self,
         to: NodeId,
@@ -88,6 +88,7 @@ impl Peers {
         let timeout = timeout + self.timeouts.slack();
         let mut request = Request::new(self.envelope(to, codec::encode(question).into()));
         request.set_timeout(timeout);
+
         let answer = tokio::time::timeout(timeout, method(self.client(to)?, request))
             .await
             .map_err(|_| CallError::Timeout(timeout))?
@@ -116,7 +117,7 @@ impl Peers {
     }
 }
 
-/// Creates a message within a stream, after the first one.
+/// Creates a message without an envelope. In a stream, only the first request needs one.
 pub(crate) fn bare(payload: Bytes) -> RaftMessage {
     RaftMessage { payload, ..RaftMessage::default() }
 }

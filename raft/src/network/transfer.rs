@@ -1,8 +1,7 @@
 //! Sends a snapshot to one follower.
 //!
-//! First it asks the follower how much of the file an earlier attempt has sent. Then it streams the rest of the file,
-//! and the payloads that the follower lacks. The follower must take each piece within the time-out; the whole transfer
-//! has no limit.
+//! The leader first asks how much of the file the follower has from an earlier attempt. Then it streams the rest of the
+//! file, and the payloads that the follower lacks. Each chunk has a timeout; the transfer as a whole has none.
 
 use std::{os::unix::fs::FileExt, time::Duration};
 
@@ -28,20 +27,19 @@ use crate::{
     types::TypeConfig,
 };
 
-/// Bytes per piece.
 const PIECE: u64 = 1 << 20;
-/// Number of pieces to read ahead.
+/// Number of chunks to read ahead.
 const AHEAD: usize = 4;
 /// Bytes at the end of the file whose checksum identifies the file.
 const TAIL: u64 = 4096;
 /// Bytes per second that a slow follower reads from a snapshot into its state.
 const MIN_INSTALL_RATE: u64 = 2 << 20;
 
-/// How long to wait for the follower's reason after it has ended the transfer.
+/// How long to wait for the follower's error after a transfer has failed.
 const ABORT_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sends `snapshot` to the follower `to`. `time_limit` is the time limit for each piece. The answer may take
-/// longer by the time that the follower needs to read the file.
+/// Sends `snapshot` to the follower `to`. `time_limit` applies to each chunk. For the final response, the follower gets
+/// additional time to load the file.
 pub(super) async fn send(
     peers: &Peers,
     to: NodeId,
@@ -50,6 +48,8 @@ pub(super) async fn send(
     time_limit: Duration,
 ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
     let SnapshotOf::<TypeConfig, SnapshotFile> { meta, snapshot: file } = snapshot;
+
+    // Ask the follower what it already has.
     let tail = read(&file, file.len.saturating_sub(TAIL), TAIL.min(file.len)).await.map_err(|error| failed(&error))?;
     let id = SnapshotIdV1 { last: meta.last_log_id.map(Into::into), len: file.len, tail: crc32c::crc32c(&tail) };
     let question = OffsetRequestV1 { id, digests: file.digests.to_vec() };
@@ -59,24 +59,28 @@ pub(super) async fn send(
         .map_err(|error| StreamingError::from(rpc_error(error)))?;
     tracing::info!(to, last = ?meta.last_log_id, bytes = file.len, offset, payloads = missing.len(), "sending a snapshot");
 
+    // Stream the rest.
     let begin =
         SnapshotPartV1::Begin { vote: vote.into(), id, membership: StoredMembershipV1::from(&meta.last_membership) };
     let (parts, body) = mpsc::channel::<RaftMessage>(AHEAD);
     let begin = peers.envelope(to, codec::encode(&begin).into());
     let mut client = peers.client(to).map_err(|error| StreamingError::from(rpc_error(error)))?;
     let pump = pump(parts, begin, &file, offset.min(file.len), &missing, time_limit);
-    // The answer comes after the installation. An earlier answer is a refusal, and the pump is then dropped.
+
+    // The follower responds after the installation. An earlier response is a rejection, which cancels the upload.
     let call = async {
         let mut answered = std::pin::pin!(client.snapshot(ReceiverStream::new(body)));
         tokio::select! {
             answer = &mut answered => return answer,
             pumped = pump => if let Err(error) = pumped {
-                // If the follower gave a reason, return that: it says more than the end of the transfer.
+                // Prefer the follower's error, which says more than a closed stream.
                 let answer = tokio::time::timeout(ABORT_REASON_TIMEOUT, answered).await;
                 return answer.unwrap_or_else(|_| Err(tonic::Status::aborted(error.to_string())));
             },
         }
-        tokio::time::timeout(time_limit + Duration::from_secs(file.len / MIN_INSTALL_RATE), answered)
+
+        let install_timeout = time_limit + Duration::from_secs(file.len / MIN_INSTALL_RATE);
+        tokio::time::timeout(install_timeout, answered)
             .await
             .unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("the snapshot is not installed in time")))
     };
@@ -86,7 +90,7 @@ pub(super) async fn send(
     Ok(SnapshotResponse::new(vote.into()))
 }
 
-/// Sends all pieces.
+/// Sends `begin`, the snapshot file from `offset` on, and the payloads at the `missing` positions of its digests.
 async fn pump(
     parts: mpsc::Sender<RaftMessage>,
     begin: RaftMessage,
@@ -96,6 +100,7 @@ async fn pump(
     time_limit: Duration,
 ) -> std::io::Result<()> {
     put(&parts, begin, time_limit).await?;
+
     while offset < file.len {
         let bytes = read(file, offset, PIECE.min(file.len - offset)).await?;
         hodei_state::failpoint!("snapshot::before-send");
@@ -104,18 +109,17 @@ async fn pump(
         put(&parts, bare(codec::encode(&part).into()), time_limit).await?;
         offset += len;
     }
+
     for position in missing {
         let digest = file.digests.get(*position as usize).copied();
         let digest =
             digest.ok_or_else(|| std::io::Error::other("the follower requested a payload that was not offered"))?;
         let payload = read_payload(file, digest).await?;
         let len = payload.len() as u64;
-        let mut at = 0;
-        while at < payload.len() {
+        for at in (0..payload.len()).step_by(PIECE as usize) {
             let end = payload.len().min(at + PIECE as usize);
             let part = SnapshotPartV1::Payload { digest, offset: at as u64, len, bytes: payload.slice(at..end) };
             put(&parts, bare(codec::encode(&part).into()), time_limit).await?;
-            at = end;
         }
     }
     Ok(())
@@ -140,10 +144,10 @@ async fn read(file: &SnapshotFile, offset: u64, len: u64) -> std::io::Result<Byt
     .await?
 }
 
-/// Payload files are in a directory beside the snapshots. The receiver checks the digest.
+/// Reads a payload from the `payloads/` directory beside the snapshot's directory. The receiver checks the digest.
 async fn read_payload(file: &SnapshotFile, digest: PayloadDigest) -> std::io::Result<Bytes> {
-    let snapshots = file.path.parent().and_then(std::path::Path::parent);
-    let path = snapshots.map(|dir| dir.join("payloads").join(hex(&digest)));
+    let data_dir = file.path.parent().and_then(std::path::Path::parent);
+    let path = data_dir.map(|dir| dir.join("payloads").join(hex(&digest)));
     let path = path.ok_or_else(|| std::io::Error::other("a snapshot outside of its directory"))?;
     Ok(blocking(move || std::fs::read(path)).await??.into())
 }

@@ -36,7 +36,7 @@ pub struct VoteRequestV1 {
     pub vote: VoteV1,
     /// The last entry of the candidate's log.
     pub last: Option<LogIdV1>,
-    /// Whether the leader asked for this election to hand over. Then the leader's lease does not block the vote.
+    /// Whether this election is part of a leadership transfer. If so, the leader's lease does not block the vote.
     pub transfer: bool,
 }
 
@@ -60,7 +60,7 @@ pub enum TransferRequestV1 {
         /// The last entry of the leader's log.
         last: Option<LogIdV1>,
     },
-    /// Any node asks the leader to hand over.
+    /// A node asks the leader to transfer its leadership.
     HandOver {
         /// The successor. If `None`, the leader chooses one.
         to: Option<u64>,
@@ -227,7 +227,7 @@ pub struct ProbeRequestV1 {
     pub hashes_from: u64,
 }
 
-/// What a node says about itself.
+/// A node's clock and replication progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeResponseV1 {
     /// The node's wall clock in milliseconds since the epoch.

@@ -1,7 +1,7 @@
 //! The server side of `RaftService`.
 //!
-//! Every call names cluster, sender and receiver, and this node refuses calls of another cluster or for another node.
-//! The node's authorisation table has checked before that the sender is genuine.
+//! Every call names cluster, sender and receiver, and this node rejects calls of another cluster or for another node.
+//! The node's authorisation table has already authenticated the sender.
 
 mod receive;
 
@@ -35,11 +35,11 @@ use crate::{
     types::{TypeConfig, Vote},
 };
 
-/// Time limit for the first message of a stream.
+/// Timeout for the first message of a stream.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most forwarded commands of one peer that are under way at once.
+/// Maximum number of in-flight commands that one peer has forwarded.
 const FORWARDED: usize = 16 * 1024;
-/// Most answers in one message.
+/// Maximum number of answers in one message.
 const ANSWERS: usize = 1024;
 /// Longest time that a forwarded command may wait.
 const MAX_FORWARD_TIMEOUT: Duration = Duration::from_secs(300);
@@ -97,8 +97,9 @@ impl RaftService for Service {
         });
 
         let quorum = self.handle.inner.quorum.clone();
-        let requests =
-            futures::stream::once(async { first }).chain(rest).inspect(move |it| quorum.heard(it.vote.leader_id.term));
+        let requests = futures::stream::once(async { first })
+            .chain(rest)
+            .inspect(move |request| quorum.heard(request.vote.leader_id.term));
         let results = self.handle.inner.raft.stream_append(requests).map(|result| match result {
             Ok(Ok(matched)) => {
                 hodei_state::failpoint!("replicate::before-answer");
@@ -125,6 +126,7 @@ impl RaftService for Service {
         if self.handle.is_stopping() {
             return Err(stopping());
         }
+
         let response = self.handle.pre_vote(question);
         Ok(Response::new(answer(&vote_response(&response))))
     }
@@ -172,6 +174,7 @@ impl RaftService for Service {
         let mut forwarding =
             Forwarding { handle: self.handle.clone(), stream: Some(stream), under_way: FuturesUnordered::new() };
         forwarding.take(&first)?;
+
         let answers = futures::stream::unfold(forwarding, |mut forwarding| async move {
             let answers = forwarding.next().await?;
             Some((Ok(answers), forwarding))
@@ -191,10 +194,11 @@ impl RaftService for Service {
 
     async fn probe(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let ProbeRequestV1 { hashes_from } = self.question(&request)?;
-        // Whoever asks counts on this node, for example as a future voter.
+        // A response would make the caller rely on this node, for example as a future voter.
         if self.handle.disk_hangs_for().is_some() {
             return Err(Status::unavailable(Unhealthy::DiskHangs.to_string()));
         }
+
         let replica = &self.handle.inner.replica;
         let hashes = replica.hashes().into_iter().filter(|(index, _)| *index >= hashes_from).collect();
         let response = ProbeResponseV1 {
@@ -207,7 +211,7 @@ impl RaftService for Service {
     }
 }
 
-/// The commands of one follower whose answers are due.
+/// The leader's end of one follower's forwarding call.
 struct Forwarding {
     handle: Handle,
     /// `None` after the follower has sent its last command.
@@ -219,7 +223,8 @@ impl Forwarding {
     fn take(&mut self, message: &RaftMessage) -> Result<(), Status> {
         let request: ForwardRequestV1 = codec::decode(&message.payload).map_err(|error| malformed(&error))?;
         for forwarded in request.commands {
-            // All commands share one task, whose budget for a turn is too small for them. They would be polled in vain.
+            // Opt out of tokio's cooperative budget. All commands share one task, so they would exhaust it and then be
+            // polled without making progress.
             self.under_way.push(unconstrained(carry_out(self.handle.clone(), forwarded)).boxed());
         }
         Ok(())
@@ -237,6 +242,7 @@ impl Forwarding {
                     None => std::future::pending().await,
                 }
             };
+
             tokio::select! {
                 Some(ready) = self.under_way.next(), if !self.under_way.is_empty() => {
                     let mut answers = vec![ready];
@@ -252,6 +258,7 @@ impl Forwarding {
                     Ok(None) => self.stream = None,
                 },
             }
+
             if self.stream.is_none() && self.under_way.is_empty() {
                 return None;
             }
@@ -262,16 +269,17 @@ impl Forwarding {
 fn carry_out(handle: Handle, forwarded: ForwardedV1) -> BoxFuture<'static, (u64, ForwardAnswerV1)> {
     let ForwardedV1 { id, timeout_ms, command } = forwarded;
     // The follower may be newer. A command that this binary or another member cannot read must not get into the log.
-    let readable = codec::decode_command(&command).map_err(|error| error.to_string());
-    let allowed = readable.and_then(|envelope| handle.check_level(&envelope.command).map_err(|why| why.to_string()));
+    let decoded = codec::decode_command(&command).map_err(|error| error.to_string());
+    let allowed = decoded.and_then(|envelope| handle.check_level(&envelope.command).map_err(|error| error.to_string()));
     if let Err(why) = allowed {
         return futures::future::ready((id, ForwardAnswerV1::NotDone(NotDoneV1::Malformed(why)))).boxed();
     }
+
     let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(MAX_FORWARD_TIMEOUT);
     async move { (id, handle.submit_forwarded(command, deadline).await.into()) }.boxed()
 }
 
-/// The leader's side of an append stream.
+/// The append requests that a follower receives from the leader.
 struct AppendRequests {
     stream: Streaming<RaftMessage>,
     /// Notified if the stream fails, which is the first sign that the leader's process has died.
@@ -298,7 +306,8 @@ impl AppendRequests {
 }
 
 impl Drop for AppendRequests {
-    /// A lost connection also drops the responses, and openraft then stops reading. So the failure may still be unread.
+    /// Drains the stream, so that its failure still notifies `broken`. When the connection is lost, the response stream
+    /// is dropped too, and openraft may stop reading before it reaches the error.
     fn drop(&mut self) {
         while let Some(Some(_)) = self.next_message().now_or_never() {}
     }

@@ -1,6 +1,6 @@
 //! Receives a snapshot from the leader.
 //!
-//! Pieces of the snapshot go into a partial file, which stays if the transfer breaks. Payloads go into their directory.
+//! Chunks of the snapshot go into a partial file, which stays if the transfer breaks. Payloads go into their directory.
 //! Everything is verified before openraft installs the snapshot.
 
 use std::{
@@ -25,9 +25,9 @@ use crate::{
     types::{TypeConfig, Vote},
 };
 
-/// How long a sender may be silent before it counts as gone.
+/// Timeout for the next chunk from the sender.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Most bytes of a payload.
+/// Maximum size of a payload.
 const PAYLOAD_LIMIT: u64 = 64 << 20;
 
 /// Returns the path of a snapshot's partial file. The name identifies the snapshot.
@@ -41,7 +41,7 @@ pub(super) async fn offset(handle: &Handle, request: OffsetRequestV1) -> Result<
     let path = partial(handle, &request.id);
     let replica = handle.inner.replica.clone();
     blocking(move || {
-        let offset = std::fs::metadata(&path).map_or(0, |found| found.len()).min(request.id.len);
+        let offset = std::fs::metadata(&path).map_or(0, |metadata| metadata.len()).min(request.id.len);
         let missing = (0u32..)
             .zip(&request.digests)
             .filter(|(_, digest)| !replica.payloads.holds(digest))
@@ -52,7 +52,7 @@ pub(super) async fn offset(handle: &Handle, request: OffsetRequestV1) -> Result<
     .await
 }
 
-/// Receives the parts of a snapshot and has the snapshot installed.
+/// Receives a snapshot, verifies it, and passes it to openraft for installation.
 pub(super) async fn snapshot(
     handle: &Handle,
     first: &RaftMessage,
@@ -61,15 +61,49 @@ pub(super) async fn snapshot(
     let SnapshotPartV1::Begin { vote, id, .. } = decode(first)? else {
         return Err(Status::invalid_argument("the snapshot stream does not start with a header"));
     };
+
     let token = handle.inner.snapshots.token();
     let pins = Arc::new(Pins::new(handle.inner.replica.clone(), token));
     let path = partial(handle, &id);
-    let mut receiver = Receiver::open(handle, path.clone(), &id).await?;
+    let receiver = Receiver::open(handle, path.clone(), &id).await?;
+    let receiver = receive_parts(receiver, &mut parts, &pins).await?;
+
+    // A payload that we reported as present may have been collected since, so pin all payloads and check again. If one
+    // is gone, reject the snapshot, and the leader retries. A failure during the installation would stop this node.
+    let shared_pins = pins.clone();
+    let replica = handle.inner.replica.clone();
+    let (meta, file) = blocking(move || {
+        let (meta, file) = receiver.finish()?;
+        shared_pins.add(file.digests.iter().copied());
+        match file.digests.iter().find(|digest| !replica.payloads.holds(digest)) {
+            Some(gone) => Err(io::Error::new(io::ErrorKind::NotFound, format!("payload {} is gone", hex(gone)))),
+            None => Ok((meta, file)),
+        }
+    })
+    .await?;
+
+    hodei_state::failpoint!("snapshot::before-install");
+    let snapshot = SnapshotOf::<TypeConfig, _> { meta, snapshot: file };
+    let installed = handle.inner.raft.install_full_snapshot(Vote::from(vote), snapshot).await;
+    let response = installed.map_err(|_| Status::unavailable("the node is stopping"))?;
+
+    // If the snapshot was not installed (a higher vote, or a newer state here), no transfer will continue this file.
+    let _ = os::blocking(move || std::fs::remove_file(&path)).await;
+    Ok(SnapshotResponseV1 { vote: response.vote.into() })
+}
+
+/// Writes the chunks of the snapshot and of its payloads until the stream ends.
+async fn receive_parts(
+    mut receiver: Receiver,
+    parts: &mut Streaming<RaftMessage>,
+    pins: &Arc<Pins>,
+) -> Result<Receiver, Status> {
     loop {
         let message = tokio::time::timeout(IDLE_TIMEOUT, parts.message())
             .await
             .map_err(|_| Status::deadline_exceeded("timed out waiting for the sender"))??;
-        let Some(message) = message else { break };
+        let Some(message) = message else { return Ok(receiver) };
+
         receiver = match decode(&message)? {
             SnapshotPartV1::Begin { .. } => return Err(Status::invalid_argument("duplicate snapshot header")),
             SnapshotPartV1::File { offset, crc, bytes } => blocking(move || receiver.file(offset, crc, &bytes)).await?,
@@ -83,29 +117,7 @@ pub(super) async fn snapshot(
             }
         };
     }
-    let kept = pins.clone();
-    let replica = handle.inner.replica.clone();
-    let (meta, file) = blocking(move || {
-        let (meta, file) = receiver.finish()?;
-        kept.add(file.digests.iter().copied());
-        // Pin the payloads first, then look for them: one that was here when the sender asked may have been collected
-        // since. Then refuse the snapshot, and the sender asks again. openraft would stop this node if the installation
-        // failed.
-        match file.digests.iter().find(|digest| !replica.payloads.holds(digest)) {
-            Some(gone) => Err(io::Error::new(io::ErrorKind::NotFound, format!("payload {} is gone", hex(gone)))),
-            None => Ok((meta, file)),
-        }
-    })
-    .await?;
-    hodei_state::failpoint!("snapshot::before-install");
-    let snapshot = SnapshotOf::<TypeConfig, _> { meta, snapshot: file };
-    let installed = handle.inner.raft.install_full_snapshot(Vote::from(vote), snapshot).await;
-    let response = installed.map_err(|_| Status::unavailable("the node is stopping"))?;
-    // If the snapshot was not installed (a higher vote, or a newer state here), no transfer will continue this file.
-    let _ = os::blocking(move || std::fs::remove_file(&path)).await;
-    Ok(SnapshotResponseV1 { vote: response.vote.into() })
 }
-
 struct Receiver {
     file: SyncingWriter,
     path: PathBuf,
@@ -142,6 +154,7 @@ impl Receiver {
         if crc32c::crc32c(bytes) != crc {
             return Err(invalid("damaged snapshot chunk"));
         }
+
         self.file.write_all(bytes)?;
         hodei_state::failpoint!("snapshot::receiving");
         self.at += bytes.len() as u64;
@@ -156,11 +169,13 @@ impl Receiver {
         if current != digest || offset != content.len() as u64 || offset + bytes.len() as u64 > len {
             return Err(invalid("payload chunk out of range"));
         }
+
         content.extend_from_slice(bytes);
         if (content.len() as u64) < len {
             self.payload = Some((digest, content));
             return Ok(self);
         }
+
         if digest_of(&content) != digest {
             return Err(invalid("a payload does not match its digest"));
         }
@@ -174,8 +189,10 @@ impl Receiver {
         if self.at != self.len || self.payload.is_some() {
             return Err(invalid("snapshot chunks are missing"));
         }
+
         self.file.sync_all()?;
         crate::machine::sync_dir(&self.payloads)?;
+
         let opened = SnapshotFile::open(&self.path).and_then(|(meta, file)| file.load().map(|_| (meta, file)));
         if opened.is_err() {
             std::fs::remove_file(&self.path)?;
@@ -232,7 +249,7 @@ mod tests {
         let mut state = State::new();
         let init = Init {
             cluster,
-            // Each cluster has an authority of its own.
+            // Each cluster has its own CA.
             ca: vec![u8::try_from(cluster.0).unwrap(); 600],
             address: "127.0.0.1:50051".to_owned(),
             key: [1; 32],

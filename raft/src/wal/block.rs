@@ -1,7 +1,7 @@
 //! The format of segment headers and mark slots on disk.
 //!
 //! ```text
-//! magic 8 | version u32 | CRC32C of what follows and the version u32 | length u32 | body (bincode)
+//! magic 8 | version u32 | CRC32C of version, length and body u32 | length u32 | body (bincode)
 //! ```
 
 use bincode::{Decode, Encode, config};
@@ -23,6 +23,7 @@ pub(crate) enum BlockError {
 pub(crate) fn encode(magic: [u8; 8], version: u32, body: &impl Encode) -> Vec<u8> {
     let body = bincode::encode_to_vec(body, config::standard()).expect("plain numbers always encode");
     assert!(PREFIX + body.len() <= BLOCK_BYTES, "a block fits into its page");
+
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     block.extend_from_slice(&magic);
     block.extend_from_slice(&version.to_le_bytes());
@@ -39,6 +40,7 @@ pub(crate) fn decode<T: Decode<()>>(magic: [u8; 8], version: u32, block: &[u8]) 
     if block.get(..8) != Some(magic.as_slice()) {
         return Err(damaged);
     }
+
     let found = number(block, 8).ok_or(damaged)?;
     let crc = number(block, 12).ok_or(damaged)?;
     let len = number(block, 16).ok_or(damaged)? as usize;
@@ -49,6 +51,7 @@ pub(crate) fn decode<T: Decode<()>>(magic: [u8; 8], version: u32, block: &[u8]) 
     if found != version {
         return Err(BlockError::Newer(found));
     }
+
     match bincode::decode_from_slice(body, config::standard()) {
         Ok((value, consumed)) if consumed == body.len() => Ok(value),
         _ => Err(damaged),

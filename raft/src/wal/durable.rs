@@ -1,4 +1,4 @@
-//! Tells how far the log is durable, and lets others wait for that.
+//! Publishes how far the log is durable, to waiting threads and tasks.
 
 use std::{io, sync::Arc};
 
@@ -25,9 +25,14 @@ pub struct Durable {
 
 #[derive(Debug)]
 struct Shared {
-    /// The durable point, and whether the log has closed.
-    state: Mutex<(DurablePoint, bool)>,
+    state: Mutex<State>,
     moved: Condvar,
+}
+
+#[derive(Debug)]
+struct State {
+    point: DurablePoint,
+    is_closed: bool,
 }
 
 pub(super) fn closed() -> io::Error {
@@ -37,10 +42,10 @@ pub(super) fn closed() -> io::Error {
 impl Durable {
     #[must_use]
     pub fn now(&self) -> DurablePoint {
-        self.shared.state.lock().0
+        self.shared.state.lock().point
     }
 
-    /// Follows the durable point. The sender is dropped when the log closes.
+    /// Subscribes to the durable point. The sender is dropped when the log closes.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<DurablePoint> {
         self.watch.clone()
@@ -52,8 +57,8 @@ impl Durable {
     /// If the log closes first.
     pub fn wait_blocking(&self, reached: impl Fn(&DurablePoint) -> bool) -> io::Result<()> {
         let mut state = self.shared.state.lock();
-        while !reached(&state.0) {
-            if state.1 {
+        while !reached(&state.point) {
+            if state.is_closed {
                 return Err(closed());
             }
             self.shared.moved.wait(&mut state);
@@ -61,7 +66,7 @@ impl Durable {
         Ok(())
     }
 
-    /// Waits in a task until `reached` returns true.
+    /// Waits until `reached` returns true.
     ///
     /// # Errors
     /// If the log closes first.
@@ -81,14 +86,15 @@ pub(super) struct Publisher {
 
 /// Creates both sides for a log that is durable up to `point`.
 pub(super) fn durable(point: DurablePoint) -> (Publisher, Durable) {
-    let shared = Arc::new(Shared { state: Mutex::new((point, false)), moved: Condvar::new() });
+    let state = Mutex::new(State { point, is_closed: false });
+    let shared = Arc::new(Shared { state, moved: Condvar::new() });
     let (sender, watch) = watch::channel(point);
     (Publisher { shared: shared.clone(), watch: sender }, Durable { shared, watch })
 }
 
 impl Publisher {
     pub(super) fn publish(&self, point: DurablePoint) {
-        self.shared.state.lock().0 = point;
+        self.shared.state.lock().point = point;
         self.shared.moved.notify_all();
         self.watch.send_replace(point);
     }
@@ -96,7 +102,7 @@ impl Publisher {
 
 impl Drop for Publisher {
     fn drop(&mut self) {
-        self.shared.state.lock().1 = true;
+        self.shared.state.lock().is_closed = true;
         self.shared.moved.notify_all();
     }
 }

@@ -38,7 +38,7 @@ pub struct Written<F> {
     pub(crate) entries: Vec<WrittenEntry>,
     /// Segments that were created for the group.
     pub(crate) opened: Vec<Arc<Segment<F>>>,
-    /// Bases of segments without live entries. Remove them oldest first, and only after the mark is durable.
+    /// Base LSNs of the segments without live entries. Remove them oldest first, and only after the mark is durable.
     pub freed: Vec<Lsn>,
 }
 
@@ -49,14 +49,16 @@ impl<F: Fs> Engine<F> {
         &self.summary
     }
 
-    /// Writes the records and makes them durable. `prepare` returns a segment with room for a record of the given size
-    /// in bytes. If they are few, `copy` gets them before they are written.
+    /// Writes the records and makes them durable.
+    ///
+    /// `prepare` returns a new segment with space for a record of the given size. If the records fit into a slot of the
+    /// mark file, `copy` receives them before they are written, so that both files can be synced at once.
     ///
     /// # Errors
-    /// If the disk fails. The process must then end.
+    /// If the disk fails. The process must then abort.
     ///
     /// # Panics
-    /// If a record must not follow the ones before it. The caller must check that first.
+    /// If a record is invalid after the preceding ones. The caller must check that first.
     pub fn write<'r>(
         &mut self,
         records: impl IntoIterator<Item = &'r Record>,
@@ -66,9 +68,12 @@ impl<F: Fs> Engine<F> {
         let before = Mark::from(&self.summary);
         let mut entries = Vec::new();
         let mut opened = Vec::new();
+
         for record in records {
             let mut start = self.buffer.len();
             let chain = record.encode(self.summary.lsn + 1, self.summary.chain, &mut self.buffer);
+
+            // If the record does not fit, flush the earlier ones and continue in a new segment.
             if (self.offset + self.buffer.len()) as u64 > self.active().size {
                 let encoded = self.buffer.split_off(start);
                 self.flush()?;
@@ -76,19 +81,24 @@ impl<F: Fs> Engine<F> {
                 self.buffer = encoded;
                 start = 0;
             }
+
+            // The CRC depends on the segment, so it can only be computed now.
             let salt = self.active().salt;
             record::seal(&mut self.buffer[start..], salt);
             self.summary.accept(record, chain).expect("submitted records follow each other");
             if let Record::Append { id, .. } = record {
                 entries.push(self.written_entry(*id, start));
             }
-            self.account(record);
+            account(&mut self.live_segments, record);
         }
+
         let mark = Mark::from(&self.summary);
-        if opened.is_empty() && (1..=MAX_TAIL_BYTES).contains(&self.buffer.len()) {
+        let fits_into_mark = opened.is_empty() && (1..=MAX_TAIL_BYTES).contains(&self.buffer.len());
+        if fits_into_mark {
             let place = (self.active().base, self.active().salt, self.offset as u64);
             copy(Tail { before, after: mark, place, records: self.buffer.clone() })?;
         }
+
         self.flush()?;
         Ok(Written { mark, entries, opened, freed: self.freed() })
     }
@@ -112,9 +122,11 @@ impl<F: Fs> Engine<F> {
             return Ok(());
         }
         debug_assert!(self.buffer.len() > HEADER_BYTES, "only whole records are flushed");
+
         let file = &self.active().file;
         hodei_state::failpoint!("wal::before-write");
         file.write_at(&self.buffer, self.offset as u64).map_err(Failure::write("write to the log"))?;
+
         hodei_state::failpoint!("wal::before-fsync");
         if !hodei_state::armed!("bug::log-not-synced") {
             let begun = Instant::now();
@@ -122,6 +134,7 @@ impl<F: Fs> Engine<F> {
             measured::fsyncs().observe(begun.elapsed().as_secs_f64());
         }
         hodei_state::failpoint!("wal::after-fsync");
+
         self.offset += self.buffer.len();
         self.buffer.clear();
         Ok(())
@@ -130,18 +143,15 @@ impl<F: Fs> Engine<F> {
     /// Continues in a new segment. Everything before it must be durable.
     fn roll(&mut self, prepared: Prepared<F::File>) -> Result<Arc<Segment<F::File>>, Failure> {
         debug_assert!(self.buffer.is_empty(), "a segment's existence proves that all before it is durable");
+
         hodei_state::failpoint!("wal::before-new-segment");
         let segment = Arc::new(prepared.install(&self.fs, &self.dir, &self.summary)?);
         let live = self.summary.live.end..self.summary.live.end;
         hodei_state::failpoint!("wal::after-new-segment");
+
         self.live_segments.push_back(LiveSegment { segment: segment.clone(), live });
         self.offset = FIRST_RECORD;
         Ok(segment)
-    }
-
-    /// Updates each segment's range of live entries. Entries with a higher index are always later in the log.
-    fn account(&mut self, record: &Record) {
-        account(&mut self.live_segments, record);
     }
 
     /// Removes the leading segments without live entries from the list and returns their bases.
@@ -154,7 +164,8 @@ impl<F: Fs> Engine<F> {
     }
 }
 
-/// Updates each segment's range of live entries after a record was written to the last segment.
+/// Updates each segment's range of live entries after a record was written to the last segment. A range suffices,
+/// because live entries with a higher index are always later in the log.
 pub(crate) fn account<F>(live_segments: &mut VecDeque<LiveSegment<F>>, record: &Record) {
     match record {
         Record::Append { id, .. } => {

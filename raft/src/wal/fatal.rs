@@ -1,4 +1,4 @@
-//! Ends the process when its disk fails: at once, without destructors, and with one line that gives the reason.
+//! Aborts the process when its disk fails: at once, without destructors, and with one line that gives the reason.
 
 use std::{
     fmt,
@@ -45,19 +45,20 @@ impl Failure {
     }
 }
 
-/// Ends the process without destructors, after one line on standard error. If several threads fail at once, the first
-/// one writes its line and the others wait for the end.
+/// Prints one line to stderr and aborts the process. If several threads fail at once, only the first one prints, and
+/// the others block.
 pub fn abort(failure: &Failure) -> ! {
     static ENDING: AtomicBool = AtomicBool::new(false);
     while ENDING.swap(true, Ordering::AcqRel) {
         std::thread::park();
     }
-    // Do not use `eprintln`: it panics if standard error is closed.
+
+    // Do not use `eprintln`: it panics if stderr is closed.
     let _ = writeln!(io::stderr(), "{failure}");
     std::process::abort()
 }
 
-/// Ends the process if the thread that owns this guard panics. Without the log's threads, a node would look alive but
+/// Aborts the process if the thread that owns this guard panics. Without the log's threads, a node would look alive but
 /// write nothing.
 pub(crate) struct PanicGuard(pub(crate) &'static str);
 

@@ -22,7 +22,7 @@ use crate::os::File;
 
 /// Largest gap in bytes between two records that one read may fetch together.
 const GAP_BYTES: u64 = 4096;
-/// Most bytes in one read, unless one record is larger.
+/// Maximum number of bytes in one read, unless one record is larger.
 const RUN_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +36,7 @@ pub(crate) struct IndexEntry {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordPosition {
-    /// Base of its segment.
+    /// Base LSN of the record's segment.
     pub(crate) segment: Lsn,
     pub(crate) offset: u32,
 }
@@ -83,7 +83,7 @@ impl<F> Index<F> {
         self.entries.get(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
-    /// Checks that the records may follow the log.
+    /// Checks that the records are valid as the log's next records.
     pub(crate) fn check(&self, records: &[Record]) -> io::Result<()> {
         let mut summary = LogSummary { lsn: self.lsn, chain: 0, vote: None, purged: self.purged, live: self.range() };
         let invalid = |violation| io::Error::new(io::ErrorKind::InvalidInput, violation);
@@ -126,6 +126,7 @@ impl<F> Index<F> {
             self.first += 1;
             self.bytes -= u64::from(entry.len);
         }
+
         if self.entries.is_empty() {
             self.first = self.first.max(upto.index + 1);
         }
@@ -181,6 +182,8 @@ impl<F> Index<F> {
             let item = Item { index, term: entry.term, lsn: entry.lsn, offset: position.offset };
             let start = u64::from(position.offset);
             let end = start + u64::from(entry.len);
+
+            // Fetch neighbouring records with one read.
             match runs.last_mut().filter(|run| run.joins(position.segment, start, end)) {
                 Some(run) => {
                     run.span.end = end;
@@ -200,12 +203,13 @@ fn bad(index: u64, what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, format!("entry {index} {what}"))
 }
 
-/// Reads that work whatever happens to the log meanwhile.
+/// The reads for a range of entries. The plan keeps the segments open, so a later truncation or purge cannot affect it.
 #[derive(Debug)]
 pub struct ReadPlan<F> {
     runs: Vec<Run<F>>,
 }
 
+/// Neighbouring records of one segment that one read fetches.
 #[derive(Debug)]
 struct Run<F> {
     segment: Arc<Segment<F>>,
@@ -230,7 +234,7 @@ impl<F> Run<F> {
 }
 
 impl<F: File> ReadPlan<F> {
-    /// Reads and verifies the entries. Blocks, so call it only where that is allowed.
+    /// Reads and verifies the entries. Blocks.
     ///
     /// # Errors
     /// `InvalidData` if a record is damaged. The node must then stop; opening the log again checks all of it.

@@ -3,9 +3,10 @@
 //! The file has two slots of one page each, which are written in turn. A torn write damages only the slot that is being
 //! written; the other slot still holds the mark before it.
 //!
-//! A mark must not be durable before its record: after a crash, nobody could tell a record that was never written from a lost one. So
-//! it takes a second sync, unless the slot has a copy of the records that the log is still syncing: the [`Tail`]. Releases before 0.5.0
-//! see only the mark before the tail.
+//! A mark must not become durable before its record. Otherwise, recovery could not distinguish a record that was never
+//! written from one that was lost. So the mark is normally synced after the segment. The two syncs can run at once if
+//! the slot holds a copy of the new records: the [`Tail`]. Releases before 0.5.0 ignore the tail, and see only the mark
+//! before it.
 
 use std::path::Path;
 
@@ -28,7 +29,7 @@ const TAIL_MAGIC: [u8; 8] = *b"HODEITAI";
 const VERSION: u32 = 1;
 /// Where the tail begins in its slot.
 const TAIL_OFFSET: usize = 128;
-/// The most bytes of records that fit into a slot.
+/// Maximum total size of the records in a tail.
 pub(crate) const MAX_TAIL_BYTES: usize = BLOCK_BYTES - TAIL_OFFSET - 128;
 
 /// What this replica has promised to remember: all records up to `lsn`, with the history `chain`, and its vote.
@@ -48,25 +49,24 @@ impl From<&LogSummary> for Mark {
     }
 }
 
-/// The newest records of the log, as they are written to their segment.
+/// A copy of the log's newest records, byte for byte as they are written to their segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tail {
-    /// What is durable in the segments.
+    /// The mark before these records. The segments are already durable up to it.
     pub(crate) before: Mark,
     pub(crate) after: Mark,
-    /// The segment's base and salt, and the offset in it.
+    /// Where the records belong: the segment's base LSN, its salt, and the offset in the segment.
     pub(crate) place: (Lsn, u32, u64),
     pub(crate) records: Vec<u8>,
 }
 
 impl Tail {
-    /// Puts the records into the copy of the last segment that was read, in case they did not reach the disk or were lost there.
+    /// Patches the records into the in-memory copy of the last segment, in case they are missing or damaged on disk.
     pub(crate) fn restore<F>(&self, last: &mut Loaded<F>) {
         let (base, salt, offset) = self.place;
         let range = offset as usize..offset as usize + self.records.len();
-        if (base, salt) == (last.segment.base, last.segment.salt)
-            && last.bytes.get(range.clone()) != Some(&self.records)
-        {
+        let is_same_segment = base == last.segment.base && salt == last.segment.salt;
+        if is_same_segment && last.bytes.get(range.clone()) != Some(&self.records) {
             let mut bytes = last.bytes.to_vec();
             bytes.resize(bytes.len().max(range.end), 0);
             bytes[range].copy_from_slice(&self.records);
@@ -107,7 +107,7 @@ impl SlotV1 {
 #[derive(Debug)]
 pub struct MarkFile<F: File> {
     file: F,
-    /// Number of the newest slot's write. Even numbers are in the first slot, odd ones in the second.
+    /// Sequence number of the latest write. Even numbers go to the first slot, odd ones to the second.
     sequence: u64,
 }
 
@@ -128,22 +128,22 @@ impl<F: File> MarkFile<F> {
         Ok(Self { file: make().map_err(OpenError::io("create the high-water mark"))?, sequence: 1 })
     }
 
-    /// Opens the file and reads the newest valid slot. The mark includes the tail.
+    /// Opens the file and reads the newest valid slot. If the slot has a tail, the returned mark covers its records.
     pub(crate) fn open<D: Fs<File = F>>(fs: &D, dir: &Path) -> Result<(Self, Mark, Option<Tail>), OpenError> {
         let file = fs.open(&dir.join(FILE)).map_err(OpenError::io("open the high-water mark"))?;
         let slots = [read_slot(&file, 0)?, read_slot(&file, 1)?];
-        match slots.into_iter().flatten().max_by_key(|(slot, _)| slot.sequence) {
-            Some((slot, tail)) => {
-                Ok((Self { file, sequence: slot.sequence }, tail.as_ref().map_or(slot.mark(), |tail| tail.after), tail))
-            }
-            None => Err(OpenError::quarantined(Quarantine::Mark, "no slot of the high-water mark is readable")),
-        }
+
+        let Some((slot, tail)) = slots.into_iter().flatten().max_by_key(|(slot, _)| slot.sequence) else {
+            return Err(OpenError::quarantined(Quarantine::Mark, "no slot of the high-water mark is readable"));
+        };
+        let mark = tail.as_ref().map_or(slot.mark(), |tail| tail.after);
+        Ok((Self { file, sequence: slot.sequence }, mark, tail))
     }
 
     /// Writes the mark into the older slot. The mark is valid only after [`MarkFile::sync`].
     ///
     /// # Errors
-    /// If the disk fails. The process must then end.
+    /// If the disk fails. The process must then abort.
     pub fn write(&mut self, mark: &Mark) -> Result<(), Failure> {
         self.write_slot(&slot(self.sequence + 1, mark))
     }
@@ -151,7 +151,7 @@ impl<F: File> MarkFile<F> {
     /// Like [`MarkFile::write`], for records that need not be durable in their segment yet.
     ///
     /// # Errors
-    /// If the disk fails. The process must then end.
+    /// If the disk fails. The process must then abort.
     pub fn write_tail(&mut self, tail: Tail) -> Result<(), Failure> {
         self.write_slot(&slot_with(self.sequence + 1, tail))
     }
@@ -165,7 +165,7 @@ impl<F: File> MarkFile<F> {
     /// Makes the written mark durable.
     ///
     /// # Errors
-    /// If the disk fails. The process must then end.
+    /// If the disk fails. The process must then abort.
     pub fn sync(&mut self) -> Result<(), Failure> {
         if hodei_state::armed!("bug::mark-not-synced") {
             return Ok(());
@@ -185,22 +185,26 @@ fn slot_with(sequence: u64, Tail { before, after, place, records }: Tail) -> Vec
     bytes
 }
 
+/// Decodes the tail in the bytes of a slot. Returns `None` if it is absent, torn, or left over from another write.
+fn decode_tail(slot: &SlotV1, bytes: &[u8]) -> Option<Tail> {
+    let TailV1 { after, place, records } = block::decode(TAIL_MAGIC, VERSION, &bytes[TAIL_OFFSET..]).ok()?;
+    if after.sequence != slot.sequence {
+        return None;
+    }
+    Some(Tail { before: slot.mark(), after: after.mark(), place, records })
+}
+
+/// Reads slot 0 or 1. Returns `None` if the slot is missing or damaged.
 fn read_slot(file: &impl File, number: u64) -> Result<Option<(SlotV1, Option<Tail>)>, OpenError> {
     let mut bytes = vec![0; BLOCK_BYTES];
     match file.read_at(&mut bytes, number * BLOCK_BYTES as u64) {
         Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(None),
         result => result.map_err(OpenError::io("read the high-water mark"))?,
     }
+
     match block::decode::<SlotV1>(MAGIC, VERSION, &bytes) {
         Ok(slot) if slot.sequence % 2 == number => {
-            let tail = block::decode::<TailV1>(TAIL_MAGIC, VERSION, &bytes[TAIL_OFFSET..]).ok();
-            let tail =
-                tail.filter(|tail| tail.after.sequence == slot.sequence).map(|TailV1 { after, place, records }| Tail {
-                    before: slot.mark(),
-                    after: after.mark(),
-                    place,
-                    records,
-                });
+            let tail = decode_tail(&slot, &bytes);
             Ok(Some((slot, tail)))
         }
         Ok(_) | Err(BlockError::Damaged) => Ok(None),

@@ -8,8 +8,8 @@
 //! salted by its segment, and a *chain* hash over the whole history up to the record.
 //!
 //! A file beside the segments holds the *high-water mark*: LSN, chain and vote of the last record that this replica may
-//! have acknowledged. The mark tells a torn tail from lost history. Invalid data above the mark was never
-//! acknowledged and is cut off. If a record up to the mark is missing, the replica has broken a promise and is
+//! have acknowledged. The mark distinguishes a torn write from lost history. Invalid data above the mark was never
+//! acknowledged and is cut off. If a record up to the mark is missing, the replica has lost acknowledged data and is
 //! quarantined.
 //!
 //! # Flow
@@ -18,13 +18,13 @@
 //! 2. The writer thread takes a group of records from the queue and writes it with one write and one fdatasync
 //!    ([`engine`]).
 //! 3. The marker thread writes the mark for the newest written group and fdatasyncs it. Only then does it run the
-//!    callbacks of all groups up to the mark. It works while the writer writes the next group ([`pipeline`]). Of a small
-//!    group it gets a copy beforehand, so that both syncs run at once ([`mark::Tail`]).
+//!    callbacks of all groups up to the mark. It works while the writer writes the next group ([`pipeline`]). If a
+//!    group is small, the marker gets a copy in advance, so that both syncs run at once ([`mark::Tail`]).
 //! 4. The remover thread removes the segments that a purge has freed, oldest first, after the mark covers the purge.
 //!    The preparer thread prepares the next segment.
 //!
-//! A failed write or fsync ends the process ([`fatal`]). Never retry an fsync: after a failure the kernel may drop the
-//! data and report success the next time. If the disk has no space for the next segment, the writer waits.
+//! A failed write or fsync aborts the process ([`fatal`]). Never retry an fsync: after a failure the kernel may drop
+//! the data and report success the next time. If the disk has no space for the next segment, the writer waits.
 //!
 //! # Opening
 //!
@@ -85,7 +85,7 @@ impl fmt::Display for EntryId {
 pub struct Vote {
     pub term: u64,
     pub node: u64,
-    /// Whether a quorum granted it.
+    /// Whether a quorum granted the vote.
     pub committed: bool,
 }
 
@@ -94,11 +94,11 @@ pub struct Vote {
 pub struct Options {
     /// Size of a segment in bytes, with its header. A record that does not fit gets a larger segment.
     pub segment_bytes: u64,
-    /// Most bytes between two fdatasyncs, unless one submission is larger.
+    /// Maximum number of bytes between two fdatasyncs, unless one submission is larger.
     pub group_bytes: usize,
-    /// Most bytes in the queue; [`Wal::admit`] waits for room.
+    /// Capacity of the queue in bytes. [`Wal::admit`] waits while the queue is full.
     pub queue_bytes: usize,
-    /// Whether a missing log is an error because this node has served before. Otherwise a new log begins.
+    /// Whether a missing log is an error, because this node has run before. Otherwise a new log is created.
     pub must_exist: bool,
 }
 

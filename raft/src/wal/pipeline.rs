@@ -35,11 +35,11 @@ use super::{
 };
 use crate::os::{Entropy, Fs, RealFs};
 
-/// Bytes per unit of room in the queue.
+/// Bytes of queue capacity that one semaphore permit stands for.
 const ROOM_BYTES: usize = 1024;
-/// Most groups that wait for their mark.
+/// Maximum number of groups that wait for their mark.
 const UNMARKED_GROUPS: usize = 64;
-/// Most finished purges that wait for the remover.
+/// Maximum number of finished purges that wait for the remover.
 const PENDING_REMOVALS: usize = 64;
 
 /// The write-ahead log. All methods take `&self`.
@@ -67,6 +67,7 @@ impl<F: Fs> Wal<F> {
     ) -> Result<(Self, Recovered), OpenError> {
         let (wal, recovered, steps, preparer) = Self::assemble(fs, dir, options, entropy)?;
         let Steps { writer, queued, groups, marker, unmarked, remover, freed } = steps;
+
         wal.awaits_space.store(true, Ordering::Relaxed);
         *wal.threads.lock() = vec![
             spawn("wal-writer", move || writer.run(&queued, &groups))?,
@@ -77,7 +78,7 @@ impl<F: Fs> Wal<F> {
         Ok((wal, recovered))
     }
 
-    /// Like [`Wal::open`], but without threads: only the [`Steps`] write.
+    /// Like [`Wal::open`], but starts no threads. The caller performs the writes through [`Steps`].
     ///
     /// # Errors
     /// See [`recover::open`].
@@ -92,6 +93,7 @@ impl<F: Fs> Wal<F> {
         Ok((wal, recovered, steps))
     }
 
+    /// Recovers the log and connects its stages with channels, but starts no threads.
     fn assemble(
         fs: &F,
         dir: &Path,
@@ -102,10 +104,12 @@ impl<F: Fs> Wal<F> {
         let point = DurablePoint { lsn: opened.recovered.lsn, last: opened.recovered.last };
         let (publisher, durable) = durable(point);
         let index = Arc::new(Mutex::new(opened.index));
+
         let (queue, queued) = mpsc::channel();
         let (groups, unmarked) = mpsc::sync_channel(UNMARKED_GROUPS);
         let (removals, freed) = mpsc::sync_channel(PENDING_REMOVALS);
         let (ready, prepared) = mpsc::sync_channel(0);
+
         let store = Store { fs: fs.clone(), dir: dir.to_path_buf(), segment_bytes: options.segment_bytes, entropy };
         let group_bytes = options.group_bytes;
         let awaits_space = Arc::<AtomicBool>::default();
@@ -120,6 +124,7 @@ impl<F: Fs> Wal<F> {
         let marker = Marker { file: opened.mark, publisher, removals, copied: None };
         let remover = SegmentRemover { store: store.clone(), index: index.clone() };
         let steps = Steps { writer, queued, groups, marker, unmarked, remover, freed };
+
         let rooms = (options.queue_bytes / ROOM_BYTES).max(1);
         let wal = Self {
             queue: Mutex::new(Some(queue)),
@@ -133,21 +138,22 @@ impl<F: Fs> Wal<F> {
         Ok((wal, opened.recovered, steps, SegmentPreparer { store, ready }))
     }
 
-    /// Waits for room in the queue for records of `bytes` bytes. Callers get room in the order of their calls.
+    /// Reserves queue capacity for records of size `bytes`. Waiting callers are served in FIFO order.
     pub async fn admit(&self, bytes: usize) -> Permit {
-        let rooms = bytes.div_ceil(ROOM_BYTES).clamp(1, self.rooms);
-        let permit = self.room.clone().acquire_many_owned(rooms as u32).await;
+        let permits = bytes.div_ceil(ROOM_BYTES).clamp(1, self.rooms);
+        let permit = self.room.clone().acquire_many_owned(permits as u32).await;
         Permit(permit.expect("the semaphore is never closed"))
     }
 
     /// Queues records. The index contains them at once; `done` runs when all of them are durable and marked.
     ///
     /// # Errors
-    /// `InvalidInput` if a record must not follow the records before it; nothing is queued then. `BrokenPipe` after
+    /// `InvalidInput` if a record is invalid after the preceding ones; nothing is queued then. `BrokenPipe` after
     /// [`Wal::close`].
     pub fn submit(&self, records: Vec<Record>, permit: Option<Permit>, done: Option<Done>) -> io::Result<Lsn> {
         let queue = self.queue.lock();
         let sender = queue.as_ref().ok_or_else(closed)?;
+
         let mut index = self.index.lock();
         index.check(&records)?;
         for record in &records {
@@ -156,6 +162,7 @@ impl<F: Fs> Wal<F> {
         let lsn = index.lsn;
         let last = index.last();
         drop(index);
+
         sender.send(QueuedRecords { records, last, done, permit }).map_err(|_| closed())?;
         Ok(lsn)
     }
@@ -213,8 +220,7 @@ impl<F: Fs> Wal<F> {
         self.index.lock().term_ends(range)
     }
 
-    /// Plans a read of entries that are written to segments. [`ReadPlan::read`] then works whatever happens to the log
-    /// meanwhile.
+    /// Plans a read of entries that are written to segments. Later changes to the log do not affect the plan.
     ///
     /// # Errors
     /// `InvalidInput` if an entry is not in the log or not yet written.
@@ -222,7 +228,7 @@ impl<F: Fs> Wal<F> {
         self.index.lock().plan(range)
     }
 
-    /// Tells how far the log is durable.
+    /// Returns a handle to read or await the durable point.
     #[must_use]
     pub fn durable(&self) -> Durable {
         self.durable.clone()
@@ -231,11 +237,12 @@ impl<F: Fs> Wal<F> {
     /// Closes the queue and waits until all submitted records are durable and the threads have ended. Blocks.
     pub fn close(&self) {
         self.awaits_space.store(false, Ordering::Relaxed);
-        // A last mark without a tail, for releases that do not read one.
+        // An empty submission writes a final mark without a tail, which older releases can read in full.
         let _ = self.submit(Vec::new(), None, None);
         self.queue.lock().take();
+
         for thread in std::mem::take(&mut *self.threads.lock()) {
-            // A thread that panicked has already ended the process.
+            // A thread that panicked has already aborted the process.
             let _ = thread.join();
         }
     }

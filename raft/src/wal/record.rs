@@ -19,8 +19,8 @@ pub const HEADER_BYTES: usize = 33;
 /// Version of the payloads that this program writes.
 const VERSION: u8 = 1;
 
-/// The encoded body of an entry, in two parts: a short head and a tail. So large data in the tail is shared and only
-/// copied into the segment.
+/// The encoded body of an entry, in two parts: a short inline head and a shared tail. This avoids copying large data
+/// until it is written to the segment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Body {
     head: [u8; 32],
@@ -139,6 +139,7 @@ impl Record {
     pub fn encode(&self, lsn: Lsn, previous: u128, out: &mut Vec<u8>) -> u128 {
         let start = out.len();
         out.resize(start + HEADER_BYTES, 0);
+
         out.push(VERSION);
         match self {
             Self::Append { id, body } => {
@@ -149,6 +150,8 @@ impl Record {
             Self::Truncate { from } => put(&TruncateV1 { from: *from }, out),
             Self::Purge { upto } => put(&IdV1 { term: upto.term, index: upto.index }, out),
         }
+
+        // Fill in the header, now that the payload is known.
         let len = out.len() - start - HEADER_BYTES;
         let chain = link(previous, lsn, self.kind(), &out[start + HEADER_BYTES..]);
         let header = &mut out[start..start + HEADER_BYTES];
@@ -166,6 +169,7 @@ impl Record {
         if *version != VERSION {
             return None;
         }
+
         match kind {
             Self::APPEND => {
                 let (id, consumed): (IdV1, usize) = bincode::decode_from_slice(rest, config::standard()).ok()?;
@@ -211,7 +215,7 @@ pub struct Found {
     pub(crate) lsn: Lsn,
     pub(crate) chain: u128,
     pub kind: u8,
-    /// What [`Record::decode`] takes.
+    /// The encoded record, for [`Record::decode`].
     pub payload: Bytes,
 }
 
@@ -230,16 +234,16 @@ impl Found {
 /// Why there is no record at an offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoRecord {
-    /// Nothing was written there.
+    /// Nothing was written at the offset.
     Blank,
-    /// The bytes there are no record of this segment.
+    /// The bytes at the offset are not a valid record of this segment.
     Invalid,
 }
 
 /// Reads the record at `offset`.
 ///
 /// # Errors
-/// There is none.
+/// If there is no valid record at `offset`.
 pub fn read(bytes: &Bytes, offset: usize, salt: u32) -> Result<Found, NoRecord> {
     let rest = bytes.get(offset..).unwrap_or_default();
     let Some(header) = rest.first_chunk::<HEADER_BYTES>() else {
@@ -248,12 +252,15 @@ pub fn read(bytes: &Bytes, offset: usize, salt: u32) -> Result<Found, NoRecord> 
     if header.iter().all(|byte| *byte == 0) {
         return Err(NoRecord::Blank);
     }
+
     let number = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes"));
+    let crc = number(0);
     let len = number(4) as usize;
     let record = rest.get(..HEADER_BYTES.saturating_add(len)).ok_or(NoRecord::Invalid)?;
-    if crc32c::crc32c_append(salt, &record[4..]) != number(0) && !hodei_state::armed!("bug::checksum-unchecked") {
+    if crc32c::crc32c_append(salt, &record[4..]) != crc && !hodei_state::armed!("bug::checksum-unchecked") {
         return Err(NoRecord::Invalid);
     }
+
     Ok(Found {
         lsn: u64::from_le_bytes(header[8..16].try_into().expect("eight bytes")),
         chain: u128::from_le_bytes(header[16..32].try_into().expect("sixteen bytes")),

@@ -51,29 +51,32 @@ pub fn open<F: Fs>(fs: &F, dir: &Path, options: &Options, entropy: &dyn Entropy)
     for name in names.iter().filter(|name| name.ends_with(".tmp")) {
         fs.remove(&dir.join(name)).map_err(OpenError::io(format!("remove {name}")))?;
     }
+
     let mut bases: Vec<Lsn> = names.iter().filter_map(|name| segment::base_of(name)).collect();
     bases.sort_unstable();
     let marked = names.iter().any(|name| name == mark::FILE);
     let opening = Opening { fs, dir, options, entropy };
-    match (marked, bases.is_empty()) {
-        (false, true) if options.must_exist => {
+
+    if !marked {
+        if !bases.is_empty() {
+            return Err(OpenError::quarantined(Quarantine::Mark, "there is a log without its high-water mark"));
+        }
+        if options.must_exist {
             let what = format!("{} holds no log, although this node has served before", dir.display());
-            Err(OpenError::quarantined(Quarantine::Missing, what))
+            return Err(OpenError::quarantined(Quarantine::Missing, what));
         }
-        (false, true) => opening.begin(None),
-        (false, false) => Err(OpenError::quarantined(Quarantine::Mark, "there is a log without its high-water mark")),
-        (true, empty) => {
-            let (file, mark, tail) = MarkFile::open(fs, dir)?;
-            match (empty, mark.lsn) {
-                // The mark is created before the first segment, so the node crashed between the two.
-                (true, 0) => opening.begin(Some((file, mark))),
-                (true, lsn) => {
-                    let what = format!("everything is gone, although records up to {lsn} were promised");
-                    Err(OpenError::quarantined(Quarantine::Missing, what))
-                }
-                (false, _) => opening.resume(&bases, file, mark, tail.as_ref()),
-            }
-        }
+        return opening.begin(None);
+    }
+
+    let (file, mark, tail) = MarkFile::open(fs, dir)?;
+    if !bases.is_empty() {
+        opening.resume(&bases, file, mark, tail.as_ref())
+    } else if mark.lsn == 0 {
+        // The mark is created before the first segment, so the node crashed between the two.
+        opening.begin(Some((file, mark)))
+    } else {
+        let what = format!("everything is gone, although records up to {} were promised", mark.lsn);
+        Err(OpenError::quarantined(Quarantine::Missing, what))
     }
 }
 
@@ -88,13 +91,14 @@ impl<F: Fs> Opening<'_, F> {
     /// Creates a log: first the mark, then the first segment.
     fn begin(&self, mark: Option<(MarkFile<F::File>, Mark)>) -> Result<Opened<F>, OpenError> {
         let (file, mark) = match mark {
-            Some(found) => found,
+            Some(existing) => existing,
             None => {
                 let genesis = u128::from(self.entropy.next_u64()) << 64 | u128::from(self.entropy.next_u64());
                 let mark = Mark::from(&LogSummary::empty(genesis));
                 (MarkFile::create(self.fs, self.dir, &mark)?, mark)
             }
         };
+
         let replay = Replay::new(LogSummary::empty(mark.chain));
         self.finish(replay, None, file, &mark)
     }
@@ -112,22 +116,28 @@ impl<F: Fs> Opening<'_, F> {
         for (position, base) in bases.iter().enumerate() {
             let mut loaded = segment::load(self.fs, self.dir, *base)?;
             let next = bases.get(position + 1).copied();
-            // Only the last segment is written again.
-            if let (Some(tail), None) = (tail, next) {
+            // Restore the tail only into the last segment, because only that one is rewritten to disk.
+            if let Some(tail) = tail
+                && next.is_none()
+            {
                 tail.restore(&mut loaded);
             }
+
             let replay = replay.get_or_insert_with(|| Replay::new(loaded.summary.clone()));
             replay.continues_with(&loaded, &mark)?;
             let end = replay.segment(&loaded, next, &mark)?;
             last = Some((loaded, end));
         }
+
         let replay = replay.expect("there is at least one segment");
         replay.check(&mark)?;
         self.finish(replay, last.as_ref(), file, &mark)
     }
 
-    /// Rewrites the last segment as a new file and marks it. The page cache may have shown records that are not
-    /// durable, and after this they are.
+    /// Rewrites the last segment as a new file, then writes the mark. This makes records durable that the replay may
+    /// have read from the page cache only.
+    ///
+    /// `last` is the last segment with the offset after its valid records, or `None` for a new log.
     fn finish(
         &self,
         mut replay: Replay<F::File>,
@@ -142,10 +152,12 @@ impl<F: Fs> Opening<'_, F> {
             }
             None => (replay.summary.clone(), &[][..], false),
         };
+
         let segment = self.rewrite(&base, records).map_err(failed)?;
         hodei_state::failpoint!("wal::opening-before-mark");
         file.write(&Mark::from(&replay.summary)).map_err(failed)?;
         file.sync().map_err(failed)?;
+
         let offset = FIRST_RECORD + records.len();
         replay.adopt(Arc::new(segment));
         let recovered = Recovered {
@@ -170,6 +182,8 @@ impl<F: Fs> Opening<'_, F> {
     fn rewrite(&self, base: &LogSummary, records: &[u8]) -> Result<Segment<F::File>, Failure> {
         let size = self.options.segment_bytes;
         let prepared = segment::prepare(self.fs, self.dir, self.entropy, size, records.len() as u64)?;
+
+        // The new file has a different salt, so each record needs a new CRC.
         let mut copy = records.to_vec();
         let mut at = 0;
         while at < copy.len() {
@@ -177,6 +191,7 @@ impl<F: Fs> Opening<'_, F> {
             record::seal(&mut copy[at..at + len], prepared.salt());
             at += len;
         }
+
         prepared.write_at(&copy, FIRST_RECORD as u64)?;
         prepared.install(self.fs, self.dir, base)
     }
@@ -230,7 +245,7 @@ impl<F: File> Replay<F> {
         }
     }
 
-    /// Replays one segment's records up to the beginning of the `next` segment; records after that point are void.
+    /// Replays one segment's records up to `next`, the base LSN of the following segment, and ignores any later ones.
     /// Returns the offset after the last valid record.
     fn segment(&mut self, loaded: &Loaded<F>, next: Option<Lsn>, mark: &Mark) -> Result<usize, OpenError> {
         let mut scan = Scan::new(loaded);
@@ -250,6 +265,7 @@ impl<F: File> Replay<F> {
         self.summary.accept(&record, found.chain).map_err(|violation| {
             OpenError::quarantined(Quarantine::Contradiction, format!("record {}: {violation}", found.lsn))
         })?;
+
         engine::account(&mut self.live_segments, &record);
         if let Record::Append { id, .. } = record {
             self.index.lsn += 1;
@@ -281,6 +297,7 @@ impl<F: File> Replay<F> {
         if hodei_state::armed!("bug::mark-unchecked") {
             return Ok(());
         }
+
         if lsn < promised {
             let what = format!("the log ends at record {lsn}, records up to {promised} were promised");
             return Err(OpenError::quarantined(Quarantine::Damaged, what));
@@ -289,6 +306,7 @@ impl<F: File> Replay<F> {
             let what = format!("the high-water mark at record {promised} is older than the whole log");
             return Err(OpenError::quarantined(Quarantine::Contradiction, what));
         }
+
         let expected = &self.summary.live;
         let found = self.index.range();
         if *expected != found && !(expected.is_empty() && found.is_empty()) {

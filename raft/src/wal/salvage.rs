@@ -19,8 +19,8 @@ use crate::os::{File, Fs};
 /// The readable part of a log.
 #[derive(Debug, Default)]
 pub struct Salvaged {
-    /// Entries by index, in stretches without damage, oldest stretch first. The damaged records between two stretches
-    /// may have replaced entries of an earlier stretch.
+    /// The intact parts of the log, oldest first, each with its entries by index. The damaged records between two parts
+    /// may have replaced entries of an earlier part.
     pub stretches: Vec<BTreeMap<u64, (EntryId, Bytes)>>,
     /// The newest readable vote.
     pub vote: Option<Vote>,
@@ -40,21 +40,28 @@ pub fn salvage<F: Fs>(fs: &F, dir: &Path) -> Result<Salvaged, OpenError> {
     };
     let mut bases: Vec<_> = names.iter().filter_map(|name| segment::base_of(name)).collect();
     bases.sort_unstable();
+
     let mut reader = Reader::default();
     let mut tail = None;
     if names.iter().any(|name| name == mark::FILE) {
         match MarkFile::open(fs, dir) {
-            Ok((_, mark, found)) => (reader.mark, tail) = (Some(mark), found),
+            Ok((_, mark, mark_tail)) => {
+                reader.mark = Some(mark);
+                tail = mark_tail;
+            }
             Err(error) => reader.salvaged.damage.push(error.to_string()),
         }
     } else {
         reader.salvaged.damage.push("the high-water mark is missing".to_owned());
     }
+
     for (position, base) in bases.iter().enumerate() {
         match segment::load(fs, dir, *base) {
             Ok(mut loaded) => {
                 let next = bases.get(position + 1).copied();
-                if let (Some(tail), None) = (&tail, next) {
+                if let Some(tail) = &tail
+                    && next.is_none()
+                {
                     tail.restore(&mut loaded);
                 }
                 reader.segment(&loaded, next);
@@ -62,6 +69,7 @@ pub fn salvage<F: Fs>(fs: &F, dir: &Path) -> Result<Salvaged, OpenError> {
             Err(error) => reader.salvaged.damage.push(error.to_string()),
         }
     }
+
     reader.compare();
     Ok(reader.salvaged)
 }
@@ -69,7 +77,7 @@ pub fn salvage<F: Fs>(fs: &F, dir: &Path) -> Result<Salvaged, OpenError> {
 #[derive(Default)]
 struct Reader {
     mark: Option<Mark>,
-    /// Whether the record of the mark was found with the mark's history.
+    /// Whether the log contains the mark's record, with the same chain hash and vote.
     met_mark: bool,
     /// The summary of the log up to the last record that was read.
     summary: Option<LogSummary>,
@@ -80,36 +88,37 @@ impl Reader {
     fn segment<F: File>(&mut self, loaded: &Loaded<F>, next: Option<u64>) {
         let mut summary = self.continued(loaded);
         self.meet(&summary);
+
         let mut scan = Scan::new(loaded);
         while next.is_none_or(|next| summary.lsn < next) {
             let Some((_, found)) = scan.next(summary.lsn, summary.chain) else { break };
-            let record = Record::decode(found.kind, &found.payload);
-            let accepted = record.as_ref().is_some_and(|record| summary.accept(record, found.chain).is_ok());
-            match record {
-                Some(record) if accepted => {
-                    self.record(record);
-                    self.meet(&summary);
-                }
-                _ => {
-                    self.salvaged.damage.push(format!("record {} is invalid", found.lsn));
-                    break;
-                }
+            if let Some(record) = Record::decode(found.kind, &found.payload)
+                && summary.accept(&record, found.chain).is_ok()
+            {
+                self.record(record);
+                self.meet(&summary);
+            } else {
+                self.salvaged.damage.push(format!("record {} is invalid", found.lsn));
+                break;
             }
         }
         self.summary = Some(summary);
     }
 
-    /// Returns the summary of the log before a segment. If the records before the segment do not lead there, the
-    /// segment's own header counts.
+    /// Returns the summary in a segment's header. If it does not match the records read so far, reports the gap and
+    /// starts a new intact part.
     fn continued<F>(&mut self, loaded: &Loaded<F>) -> LogSummary {
         let before = self.summary.take();
-        if before.as_ref().is_some_and(|before| *before != loaded.summary) {
-            let lsn = before.as_ref().map_or(0, |before| before.lsn);
+        if let Some(before) = &before
+            && *before != loaded.summary
+        {
+            let lsn = before.lsn;
             self.salvaged.damage.push(format!("records between {lsn} and the {:?} are damaged", loaded.segment));
         }
         if before.as_ref() != Some(&loaded.summary) {
             self.salvaged.stretches.push(BTreeMap::new());
         }
+
         self.salvaged.vote = loaded.summary.vote.or(self.salvaged.vote);
         loaded.summary.clone()
     }
@@ -138,6 +147,7 @@ impl Reader {
                 self.salvaged.damage.push(format!("{missing} of the entries {:?} are missing", summary.live));
             }
         }
+
         let Some(mark) = &self.mark else { return };
         let last = self.summary.as_ref().map_or(0, |summary| summary.lsn);
         if mark.lsn > last {
@@ -147,6 +157,8 @@ impl Reader {
             let what = format!("the log's history at record {} is not the one that was promised", mark.lsn);
             self.salvaged.damage.push(what);
         }
+
+        // The mark may hold a newer vote than the readable records.
         let term = |vote: &Vote| vote.term;
         if mark.vote.as_ref().map(term) > self.salvaged.vote.as_ref().map(term) {
             self.salvaged.vote = mark.vote;

@@ -32,14 +32,14 @@ const VERSION: u32 = 1;
 /// Offset of the first record.
 pub const FIRST_RECORD: usize = BLOCK_BYTES;
 
-/// Bytes of zeros between two syncs. Small enough that the log's own syncs never wait for a whole segment.
+/// A new segment is zeroed and synced in chunks of this size, so that the log's syncs never wait for a whole segment.
 const FILL_BYTES: usize = 1 << 20;
 
 /// An open segment. Readers may share it, because only the tail of the newest segment changes.
 pub struct Segment<F> {
     /// LSN of the last record before the segment.
     pub(crate) base: Lsn,
-    /// Seed of its records' CRCs.
+    /// Seed of the records' CRCs.
     pub(crate) salt: u32,
     /// Size in bytes.
     pub(crate) size: u64,
@@ -102,7 +102,7 @@ pub fn name(base: Lsn) -> String {
     format!("{:020}.wal", base + 1)
 }
 
-/// Returns the LSN before the segment with this file name.
+/// Parses a segment's file name into its base: the LSN of the last record before the segment.
 #[must_use]
 pub fn base_of(name: &str) -> Option<Lsn> {
     let digits = name.strip_suffix(".wal").filter(|digits| digits.len() == 20)?;
@@ -117,7 +117,7 @@ pub struct Prepared<F> {
     salt: u32,
 }
 
-/// Creates a file of at least `segment_bytes`, with room for a record of `record_bytes`, and fills it durably with
+/// Creates a file of at least `segment_bytes`, large enough for a record of `record_bytes`, and fills it durably with
 /// zeros.
 ///
 /// # Errors
@@ -129,17 +129,20 @@ pub fn prepare<D: Fs>(
     segment_bytes: u64,
     record_bytes: u64,
 ) -> Result<Prepared<D::File>, Failure> {
-    // Each file needs a name of its own, because the segment before may still have its temporary name.
+    // The name must be unique, because the previous segment may still have its temporary name.
     let path = dir.join(format!("{:016x}.tmp", entropy.next_u64()));
     let size = segment_bytes.max(FIRST_RECORD as u64 + record_bytes);
     let file = fs.create(&path).map_err(Failure::write("create a segment"))?;
+
     let zeros = vec![0; FILL_BYTES.min(usize::try_from(size).unwrap_or(FILL_BYTES))];
     let mut at = 0;
     while at < size {
         let len = (size - at).min(zeros.len() as u64);
-        // A part of a segment would keep a full disk full.
-        let filled = file.write_at(&zeros[..len as usize], at).inspect_err(|_| drop(fs.remove(&path)));
-        filled.map_err(Failure::write("fill a segment with zeros"))?;
+        if let Err(error) = file.write_at(&zeros[..len as usize], at) {
+            // Remove the partial file, which could keep the disk full.
+            let _ = fs.remove(&path);
+            return Err(Failure::write("fill a segment with zeros")(error));
+        }
         file.sync_data().map_err(Failure::sync("fdatasync of a new segment"))?;
         at += len;
     }
@@ -173,6 +176,7 @@ impl<F: File> Prepared<F> {
     ) -> Result<Segment<F>, Failure> {
         self.write_at(&encode_header(self.salt, summary), 0)?;
         self.file.sync_data().map_err(Failure::sync("fdatasync of a new segment"))?;
+
         let path = dir.join(name(summary.lsn));
         hodei_state::failpoint!("wal::before-segment-rename");
         fs.rename(&self.path, &path).map_err(Failure::write("rename a new segment"))?;
@@ -208,6 +212,7 @@ pub(crate) fn load<D: Fs>(fs: &D, dir: &Path, base: Lsn) -> Result<Loaded<D::Fil
         Ok((file, size, bytes))
     };
     let (file, size, bytes) = read().map_err(OpenError::io(format!("read segment {name}")))?;
+
     match decode_header(&bytes) {
         Ok((salt, summary)) if summary.lsn == base => {
             Ok(Loaded { segment: Arc::new(Segment { base, salt, size, file }), summary, bytes: bytes.into() })
@@ -222,7 +227,7 @@ pub(crate) fn load<D: Fs>(fs: &D, dir: &Path, base: Lsn) -> Result<Loaded<D::Fil
     }
 }
 
-/// Reads a segment's records in order. Stops at the first one that does not continue this history.
+/// Reads a segment's records in order. Stops at the first record with a wrong CRC, LSN or chain hash.
 pub(crate) struct Scan {
     bytes: Bytes,
     offset: usize,

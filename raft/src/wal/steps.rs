@@ -32,13 +32,17 @@ impl<F: Fs> Steps<F> {
     /// If the disk fails. Nothing may be acknowledged after that.
     pub fn write(&mut self) -> Result<Option<Mark>, Failure> {
         let Ok(first) = self.queued.try_recv() else { return Ok(None) };
-        // The marker may be faster or slower than the writer.
+
+        // With threads, the marker may sync the tail before or after the writer syncs the segment. Simulate both.
         let copy = |tail: Tail| {
             let is_faster = tail.after.lsn.is_multiple_of(2);
             self.groups.send(Progress::Writing(tail)).expect("the other end is here");
-            let first = self.unmarked.try_iter().take(usize::from(is_faster)).next();
-            first.map_or(Ok(()), |first| self.marker.mark(first, &self.unmarked).map(drop))
+            if is_faster && let Ok(first) = self.unmarked.try_recv() {
+                self.marker.mark(first, &self.unmarked)?;
+            }
+            Ok(())
         };
+
         let group = self.writer.write(first, &self.queued, copy)?;
         let mark = group.mark;
         self.groups.send(Progress::Written(group)).expect("the other end is here");

@@ -11,7 +11,7 @@ use super::{EntryId, Lsn, Vote, record::Record};
 pub struct LogSummary {
     /// LSN of the last record.
     pub lsn: Lsn,
-    /// Hash over the whole history up to that record. An empty log has a random number here, which no other log shares.
+    /// Hash over the whole history up to `lsn`. It starts as a random number, so no two logs share it.
     pub chain: u128,
     pub vote: Option<Vote>,
     pub purged: Option<EntryId>,
@@ -19,7 +19,7 @@ pub struct LogSummary {
     pub live: Range<u64>,
 }
 
-/// A record that must not follow the records before it.
+/// Why a record is invalid after the preceding ones.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     /// An entry that would leave a gap.
@@ -37,8 +37,7 @@ impl LogSummary {
         Self { lsn: 0, chain: genesis, vote: None, purged: None, live: 0..0 }
     }
 
-    /// The index that must come next, or `None` if any may: a log that is empty and was never purged may begin
-    /// anywhere.
+    /// The index that the next entry must have. `None` if the log is empty and was never purged: it may start anywhere.
     #[must_use]
     pub fn next_index(&self) -> Option<u64> {
         if self.live.is_empty() { self.purged.map(|purged| purged.index + 1) } else { Some(self.live.end) }
@@ -47,7 +46,7 @@ impl LogSummary {
     /// Advances over a record whose chain hash is `chain`.
     ///
     /// # Errors
-    /// Returns a [`Violation`] if the record must not follow; the summary is then unchanged.
+    /// Returns a [`Violation`] if the record is invalid here; the summary is then unchanged.
     pub fn accept(&mut self, record: &Record, chain: u128) -> Result<(), Violation> {
         match record {
             Record::Append { id, .. } => self.append(*id)?,
@@ -55,6 +54,7 @@ impl LogSummary {
             Record::Truncate { from } => self.live = clip(&self.live, self.live.start..*from),
             Record::Purge { upto } => self.purge(*upto)?,
         }
+
         self.lsn += 1;
         self.chain = chain;
         Ok(())
@@ -81,7 +81,7 @@ impl LogSummary {
     }
 }
 
-/// Returns the part of `range` inside `window`. An empty result keeps the position of the cut.
+/// Returns the intersection of `range` and `window`. Even an empty result starts at the greater of their starts.
 pub(crate) fn clip(range: &Range<u64>, window: Range<u64>) -> Range<u64> {
     let start = range.start.max(window.start);
     start..range.end.min(window.end).max(start)

@@ -29,7 +29,7 @@ use crate::os::{Entropy, FULL_DISK_DELAY, File, Fs, is_disk_full};
 /// on the log's marker thread.
 pub type Done = Box<dyn FnOnce() + Send>;
 
-/// Reserved room in the queue.
+/// Reserved capacity in the queue.
 #[derive(Debug)]
 pub struct Permit(#[expect(dead_code, reason = "held until the records are written")] pub(super) OwnedSemaphorePermit);
 
@@ -50,8 +50,9 @@ pub(super) struct Group {
     pub(super) freed: Vec<Lsn>,
 }
 
-/// What the writer tells the marker.
+/// A message from the writer to the marker.
 pub(super) enum Progress {
+    /// A copy of a small group that is about to be written.
     Writing(Tail),
     Written(Group),
 }
@@ -67,22 +68,26 @@ pub(super) struct Writer<F: Fs> {
     pub(super) group_bytes: usize,
     pub(super) prepared: mpsc::Receiver<Result<Prepared<F::File>, Failure>>,
     pub(super) store: Store<F>,
-    /// Whether a full disk only delays the next segment. That holds while the log has threads and is open.
+    /// Whether to wait for space on a full disk instead of failing. True while the log has threads and is open.
     pub(super) awaits_space: Arc<AtomicBool>,
 }
 
 impl<F: Fs> Writer<F> {
     pub(super) fn run(mut self, queued: &mpsc::Receiver<QueuedRecords>, groups: &mpsc::SyncSender<Progress>) {
         while let Ok(first) = queued.recv() {
-            // Without its tail, a group only waits longer.
-            let group = or_abort(self.write(first, queued, |tail| groups.try_send(Progress::Writing(tail)).or(Ok(()))));
+            let send_tail = |tail| {
+                // The tail is an optimization. If the queue is full, the group is marked after its sync instead.
+                let _ = groups.try_send(Progress::Writing(tail));
+                Ok(())
+            };
+            let group = or_abort(self.write(first, queued, send_tail));
             if groups.send(Progress::Written(group)).is_err() {
                 return;
             }
         }
     }
 
-    /// Writes these records together with others that wait.
+    /// Writes `first` and further queued records as one group.
     pub(super) fn write(
         &mut self,
         first: QueuedRecords,
@@ -96,7 +101,7 @@ impl<F: Fs> Writer<F> {
         Ok(self.finish(batch, written))
     }
 
-    /// Takes more records that wait, so that one sync is enough for all of them.
+    /// Takes queued records up to the size of a group, so that one sync covers all of them.
     fn gather(&self, first: QueuedRecords, queued: &mpsc::Receiver<QueuedRecords>) -> Vec<QueuedRecords> {
         let weight = |one: &QueuedRecords| one.records.iter().map(Record::weight).sum::<usize>();
         let mut bytes = weight(&first);
@@ -110,6 +115,7 @@ impl<F: Fs> Writer<F> {
         batch
     }
 
+    /// Enters the written records' positions into the index, and releases their queue capacity.
     fn finish(&self, batch: Vec<QueuedRecords>, written: Written<F::File>) -> Group {
         let mut index = self.index.lock();
         for segment in written.opened {
@@ -119,6 +125,7 @@ impl<F: Fs> Writer<F> {
             index.set_position(entry);
         }
         drop(index);
+
         let last = batch.last().and_then(|one| one.last);
         let mut done = Vec::with_capacity(batch.len());
         for one in batch {
@@ -129,8 +136,8 @@ impl<F: Fs> Writer<F> {
     }
 }
 
-/// Returns the prepared segment, or a new one if the record needs more room or the disk was full earlier. While this waits for
-/// space, the node is unhealthy, as with a disk that hangs.
+/// Returns the prepared segment. Creates a new one if the record is too large for it, or if preparing it failed. While
+/// this waits for disk space, the node is unhealthy, as if its disk hung.
 fn next_segment<F: Fs>(
     prepared: &mpsc::Receiver<Result<Prepared<F::File>, Failure>>,
     store: &Store<F>,
@@ -142,13 +149,15 @@ fn next_segment<F: Fs>(
     {
         return Ok(ready);
     }
+
     let mut has_told = false;
     loop {
         match store.prepare(record_bytes) {
             Err(Failure { code: fatal::WRITE_FAILED, source, .. })
                 if is_disk_full(&source) && awaits_space.load(Ordering::Relaxed) =>
             {
-                if !std::mem::replace(&mut has_told, true) {
+                if !has_told {
+                    has_told = true;
                     tracing::error!(error = %source, "the disk is full: this node writes nothing until there is space");
                 }
                 std::thread::sleep(FULL_DISK_DELAY);
@@ -163,39 +172,46 @@ pub(super) struct Marker<D: File> {
     pub(super) file: MarkFile<D>,
     pub(super) publisher: Publisher,
     pub(super) removals: mpsc::SyncSender<Vec<Lsn>>,
-    /// The mark after the tail in the newest slot, until its group is written.
+    /// The mark that is already durable through a tail, while the writer is still writing the tail's group.
     pub(super) copied: Option<Mark>,
 }
 
 impl<D: File> Marker<D> {
     pub(super) fn run(mut self, groups: &mpsc::Receiver<Progress>) {
         while let Ok(first) = groups.recv() {
-            if !or_abort(self.mark(first, groups)) {
+            let is_remover_alive = or_abort(self.mark(first, groups));
+            if !is_remover_alive {
                 return;
             }
         }
     }
 
-    /// Marks and acknowledges all waiting groups with at most one sync. False: the remover is gone.
+    /// Marks and acknowledges all waiting groups with at most one sync. Returns false if the remover has exited.
     pub(super) fn mark(&mut self, first: Progress, groups: &mpsc::Receiver<Progress>) -> Result<bool, Failure> {
         let mut batch = Vec::new();
         let mut tail = None;
         for progress in std::iter::once(first).chain(groups.try_iter()) {
             match progress {
                 Progress::Writing(next) => tail = Some(next),
-                // A segment may go only when the mark itself has passed it.
-                Progress::Written(group) if self.copied.take() == Some(group.mark) && group.freed.is_empty() => {
-                    self.acknowledge(vec![group]);
-                }
                 Progress::Written(group) => {
-                    tail = None;
-                    batch.push(group);
+                    // A group whose tail is durable needs no further sync, unless it frees segments. Those may only be
+                    // removed once the mark itself covers the group, not just its tail.
+                    let is_tail_durable = self.copied.take() == Some(group.mark);
+                    if is_tail_durable && group.freed.is_empty() {
+                        self.acknowledge(vec![group]);
+                    } else {
+                        // An unwritten tail is a copy of this group, and is no longer needed.
+                        tail = None;
+                        batch.push(group);
+                    }
                 }
             }
         }
         if tail.is_none() && batch.is_empty() {
             return Ok(true);
         }
+
+        // A remaining tail follows all groups in `batch`, so its slot covers them too.
         hodei_state::failpoint!("wal::before-mark");
         self.copied = tail.as_ref().map(|tail| tail.after);
         match tail {
@@ -207,18 +223,25 @@ impl<D: File> Marker<D> {
         Ok(self.acknowledge(batch))
     }
 
+    /// Runs the groups' callbacks and passes their freed segments to the remover. Returns false if it has exited.
     fn acknowledge(&self, batch: Vec<Group>) -> bool {
         let Some(newest) = batch.last() else { return true };
+
         hodei_state::failpoint!("wal::before-acknowledge");
         self.publisher.publish(DurablePoint { lsn: newest.mark.lsn, last: newest.last });
-        batch.into_iter().all(|group| {
-            group.done.into_iter().for_each(|done| done());
-            group.freed.is_empty() || self.removals.send(group.freed).is_ok()
-        })
+        for group in batch {
+            for done in group.done {
+                done();
+            }
+            if !group.freed.is_empty() && self.removals.send(group.freed).is_err() {
+                return false;
+            }
+        }
+        true
     }
 }
 
-/// What is needed to create and remove segments.
+/// The directory of the segments, and the settings for new ones.
 pub(super) struct Store<F> {
     pub(super) fs: F,
     pub(super) dir: PathBuf,
@@ -256,8 +279,9 @@ impl<F: Fs> SegmentPreparer<F> {
             {
                 fatal::abort(failure);
             }
+
             if let Err(mpsc::SendError(unused)) = self.ready.send(prepared) {
-                // If this fails, the next opening of the log removes the file.
+                // The writer has exited. If removing the unused file fails, the next recovery removes it.
                 if let Ok(unused) = unused {
                     let _ = unused.discard(&self.store.fs);
                 }

@@ -29,7 +29,7 @@ use crate::{
 pub(crate) struct Builder {
     pub(crate) replicated: ReplicatedState,
     /// Protects the state's payloads until the finished snapshot does.
-    #[expect(dead_code, reason = "it is there to be dropped")]
+    #[expect(dead_code, reason = "held until the snapshot is built")]
     pub(crate) building: Building,
     pub(crate) replica: Arc<Replica>,
     pub(crate) snapshots: Arc<Snapshots>,
@@ -42,13 +42,17 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotFile>> {
         let applied = self.replicated.applied;
-        if let Some(applied) = applied.filter(|applied| self.snapshots.current_id() < Some(*applied)) {
+        if let Some(applied) = applied
+            && self.snapshots.current_id() < Some(applied)
+        {
             self.log.through(applied).await?;
         }
+
         let file = self.write().await?;
         hodei_state::failpoint!("snapshot::after-build");
         self.replica.snapshot_taken(file.len);
         self.stage.collect();
+
         let meta = SnapshotMetaOf::<TypeConfig> {
             last_log_id: applied,
             last_membership: (*self.replicated.membership).clone(),
@@ -67,6 +71,7 @@ impl Builder {
                 written => break written?,
             }
         };
+
         let applied = self.replicated.applied;
         let snapshots = self.snapshots.clone();
         blocking(move || {
@@ -80,11 +85,15 @@ impl Builder {
         self.stage.payloads_durable().await?;
         let replicated = self.replicated.clone();
         let path = self.snapshots.path_of(self.replicated.applied).with_extension("tmp");
+
         blocking(move || {
             hodei_state::failpoint!("snapshot::before-write");
             let written = write(&path, &replicated, hodei_state::payload_digests(&replicated.state).collect());
-            // A part of a snapshot would keep a full disk full.
-            written.inspect_err(|_| drop(fs::remove_file(&path))).map(|()| path)
+            if written.is_err() {
+                // Remove the partial file, which could keep the disk full.
+                let _ = fs::remove_file(&path);
+            }
+            written.map(|()| path)
         })
         .await?
     }

@@ -60,6 +60,7 @@ pub(crate) fn write<W: Write>(file: W, header: &HeaderV1, digests: &[PayloadDige
     for digests in digests.chunks(BLOCK / 32) {
         write_block(&mut out, DIGESTS, digests.as_flattened())?;
     }
+
     let mut rows = 0u64;
     let mut block = Vec::with_capacity(BLOCK + 8192);
     for (key, value) in state.rows() {
@@ -80,6 +81,7 @@ pub(crate) fn write<W: Write>(file: W, header: &HeaderV1, digests: &[PayloadDige
     if !block.is_empty() {
         write_block(&mut out, ROWS, &block)?;
     }
+
     write_block(&mut out, END, &codec::encode(&EndV1 { rows }))?;
     out.into_inner().map_err(io::IntoInnerError::into_error)
 }
@@ -110,6 +112,7 @@ impl<R: Read> Reader<R> {
         if &magic != MAGIC {
             return Err(damaged("not a snapshot, or of an unknown version"));
         }
+
         match reader.block()? {
             (HEADER, content) => Ok((reader, codec::decode(&content)?)),
             _ => Err(damaged("no header")),
@@ -127,6 +130,7 @@ impl<R: Read> Reader<R> {
             }
             digests.extend_from_slice(whole);
         }
+
         if digests.len() as u64 > header.payloads {
             return Err(damaged("more payload digests than the header declares"));
         }
@@ -143,39 +147,43 @@ impl<R: Read> Reader<R> {
         self.all_rows(header, |rows| State::hash_of_rows(rows), |hash| *hash).map(drop)
     }
 
+    /// Passes all rows to `build`. Checks the row count against the end block, and the result's `hash` against the
+    /// header.
     fn all_rows<T>(
         mut self,
         header: &HeaderV1,
-        read: impl FnOnce(&mut Rows<'_, R>) -> Result<T, CorruptRow>,
+        build: impl FnOnce(&mut Rows<'_, R>) -> Result<T, CorruptRow>,
         hash: impl FnOnce(&T) -> u128,
     ) -> io::Result<T> {
-        let mut rows = Rows { reader: &mut self, block: Vec::new(), at: 0, count: 0, end: None, failed: None };
-        let read = read(&mut rows);
+        let mut rows = self.rows();
+        let result = build(&mut rows);
         if let Some(error) = rows.failed {
             return Err(error);
         }
         if rows.end != Some(rows.count) {
             return Err(damaged("rows are missing"));
         }
-        let read = read.map_err(|error| damaged(&error.to_string()))?;
-        if hash(&read) != header.hash {
+
+        let value = result.map_err(|error| damaged(&error.to_string()))?;
+        if hash(&value) != header.hash {
             return Err(damaged("the rows do not match their hash"));
         }
-        Ok(read)
+        Ok(value)
     }
 
     /// Checks every block up to the end and returns the cluster of the state. Call this after [`Reader::digests`].
     pub(crate) fn verify(mut self) -> io::Result<Option<ClusterId>> {
-        let mut rows = Rows { reader: &mut self, block: Vec::new(), at: 0, count: 0, end: None, failed: None };
+        let mut rows = self.rows();
         // Rows are in key order, and the row of the cluster is among the first.
         let first: Vec<_> = rows.by_ref().take_while(|(key, _)| *key <= RowKey::Cluster).collect();
         let ended = rows.end.is_some();
-        let failed = rows.failed.take();
-        if let Some(error) = failed {
+        if let Some(error) = rows.failed.take() {
             return Err(error);
         }
         let state = State::from_rows(first).map_err(|error| damaged(&error.to_string()))?;
         let cluster = state.cluster().map(|cluster| cluster.id);
+
+        // For the remaining blocks, verify only the checksums.
         if ended {
             return Ok(cluster);
         }
@@ -188,6 +196,11 @@ impl<R: Read> Reader<R> {
         }
     }
 
+    fn rows(&mut self) -> Rows<'_, R> {
+        Rows { reader: self, block: Vec::new(), at: 0, count: 0, end: None, failed: None }
+    }
+
+    /// Reads and verifies the next block. Returns its kind and its content.
     fn block(&mut self) -> io::Result<(u8, Vec<u8>)> {
         let mut head = [0; 9];
         self.input.read_exact(&mut head)?;
@@ -196,6 +209,7 @@ impl<R: Read> Reader<R> {
         if len > BLOCK_LIMIT {
             return Err(damaged("an impossible block length"));
         }
+
         let mut content = vec![0; len];
         self.input.read_exact(&mut content)?;
         if block_checksum(kind, &content) != u32::from_le_bytes([c0, c1, c2, c3]) {
@@ -211,6 +225,7 @@ struct Rows<'a, R> {
     block: Vec<u8>,
     at: usize,
     count: u64,
+    /// The row count in the end block, once that block has been read.
     end: Option<u64>,
     failed: Option<io::Error>,
 }
@@ -219,7 +234,10 @@ impl<R: Read> Rows<'_, R> {
     fn next_row(&mut self) -> io::Result<Option<(RowKey, Vec<u8>)>> {
         while self.at == self.block.len() {
             match self.reader.block()? {
-                (ROWS, content) => (self.block, self.at) = (content, 0),
+                (ROWS, content) => {
+                    self.block = content;
+                    self.at = 0;
+                }
                 (END, content) => {
                     self.end = Some(codec::decode::<EndV1>(&content)?.rows);
                     return Ok(None);
@@ -227,6 +245,7 @@ impl<R: Read> Rows<'_, R> {
                 _ => return Err(damaged("an unexpected block")),
             }
         }
+
         let key = self.part()?;
         let key = RowKey::from_bytes(&key).ok_or_else(|| damaged("malformed key"))?;
         let value = self.part()?;
@@ -234,6 +253,7 @@ impl<R: Read> Rows<'_, R> {
         Ok(Some((key, value)))
     }
 
+    /// Reads a length-prefixed key or value.
     fn part(&mut self) -> io::Result<Vec<u8>> {
         let rest = &self.block[self.at..];
         let (len, rest) = rest.split_first_chunk::<4>().ok_or_else(|| damaged("a torn row"))?;

@@ -41,7 +41,7 @@ pub(crate) struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Opens a file and checks its beginning. Blocks.
+    /// Opens a snapshot, and reads only its header and payload digests. Blocks.
     pub(crate) fn open(path: &Path) -> io::Result<(SnapshotMetaOf<TypeConfig>, Self)> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
@@ -86,10 +86,11 @@ pub(crate) struct Snapshots {
 }
 
 impl Snapshots {
-    /// Finds the newest snapshot with an intact beginning. Removes half-written files and skips damaged ones.
+    /// Finds the newest snapshot with an intact header. Removes half-written files and skips damaged ones.
     pub(crate) fn open(dir: &Path) -> io::Result<Self> {
         files::create_dir(dir)?;
         files::remove_temporary(dir)?;
+
         let mut found: Vec<(SnapshotMetaOf<TypeConfig>, SnapshotFile)> = Vec::new();
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();
@@ -103,14 +104,15 @@ impl Snapshots {
                 }
             }
         }
+
         found.sort_by_key(|(meta, _)| meta.last_log_id);
         let current = Mutex::new(found.pop());
         let closed = Mutex::new(false);
         Ok(Self { dir: dir.to_owned(), current, next_token: AtomicU64::new(1), closed })
     }
 
-    /// From now on, no snapshot is adopted. openraft does not end a build when it stops, and a build may take too long to
-    /// wait for it. Blocks.
+    /// Makes all later calls of `adopt` fail. openraft does not cancel a snapshot build when it stops, and waiting for
+    /// the build could take too long. Blocks.
     pub(crate) fn close(&self) {
         *self.closed.lock() = true;
     }
@@ -160,17 +162,21 @@ impl Snapshots {
             }
             return Err(io::Error::other("the replica has stopped"));
         }
+
         if written != path {
             fs::rename(written, &path)?;
             files::sync_dir(&self.dir)?;
         }
         let (meta, file) = SnapshotFile::open(&path)?;
+
+        // A newer snapshot may have been adopted while this one was written.
         let mut current = self.current.lock();
         if current.as_ref().is_some_and(|(newest, _)| newest.last_log_id > meta.last_log_id) {
             return Ok(file);
         }
         *current = Some((meta, file.clone()));
         drop(current);
+
         self.remove_others(&path)?;
         Ok(file)
     }
@@ -200,6 +206,7 @@ pub(super) fn write_to<W: Write>(
 ) -> io::Result<W> {
     digests.sort_unstable();
     digests.dedup();
+
     let header = HeaderV1 {
         last: replicated.applied.map(Into::into),
         membership: StoredMembershipV1::from(&*replicated.membership),
