@@ -23,7 +23,7 @@ pub const VERSION: u8 = 1;
 pub const LIMIT: usize = 256 << 20;
 
 /// Initial size of an encoding buffer. It suffices for most records, not counting their bulk data.
-const AROUND: usize = 256;
+const INITIAL_CAPACITY: usize = 256;
 
 /// Why bytes cannot be decoded.
 #[derive(Debug, thiserror::Error)]
@@ -57,12 +57,12 @@ fn config() -> impl bincode::config::Config {
 /// # Panics
 /// If `value` cannot be serialized, which no type of this crate allows.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    encode_long(value, 0)
+    encode_with_capacity(value, 0)
 }
 
 /// Like [`encode`], but reserves space for `bulk_bytes` of bulk data, such as the commands of log entries.
-pub fn encode_long<T: Serialize>(value: &T, bulk_bytes: usize) -> Vec<u8> {
-    let mut out = Vec::with_capacity(AROUND + bulk_bytes);
+pub fn encode_with_capacity<T: Serialize>(value: &T, bulk_bytes: usize) -> Vec<u8> {
+    let mut out = Vec::with_capacity(INITIAL_CAPACITY + bulk_bytes);
     out.push(VERSION);
     bincode::serde::encode_into_std_write(value, &mut out, config()).expect("own records serialize into memory");
     out

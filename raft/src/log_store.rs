@@ -31,13 +31,13 @@ use tokio::sync::oneshot;
 use self::entry::{id, log_id};
 use crate::{
     os::{Entropy, Fs, RealFs, blocking},
-    timing::Writes,
+    timing::WriteLatency,
     types::{Entry, LogId, TypeConfig, Vote},
-    wal::{self, Done, EntryId, OpenError, Permit, Record, Recovered, Wal, steps::Steps},
+    wal::{self, DurableCallback, EntryId, OpenError, Permit, Record, Recovered, Wal, steps::Steps},
 };
 
 /// Maximum number of bytes that are read for one replication message, unless one entry is larger.
-const READ_BYTES: u64 = 4 << 20;
+const MAX_READ_BYTES: u64 = 4 << 20;
 
 /// Options of the log store.
 #[derive(Clone, Copy, Debug)]
@@ -67,26 +67,26 @@ impl<F: Fs> Clone for LogStore<F> {
 struct Inner<F: Fs> {
     wal: Wal<F>,
     /// Take this lock before any lock of the WAL, so that the cache and the WAL stay consistent.
-    recent: Mutex<Recent>,
-    writes: Arc<Mutex<Writes>>,
+    cache: Mutex<Cache>,
+    writes: Arc<Mutex<WriteLatency>>,
 }
 
 /// The vote, and a cache of the newest entries without gaps.
-struct Recent {
+struct Cache {
     vote: Option<Vote>,
     entries: VecDeque<Entry>,
     bytes: usize,
     limit: usize,
 }
 
-impl Recent {
+impl Cache {
     /// The index of the first cached entry, if the log ends just before the index `end`.
-    fn start(&self, end: u64) -> u64 {
+    fn first_index(&self, end: u64) -> u64 {
         end - self.entries.len() as u64
     }
 
     fn push(&mut self, entry: Entry) {
-        self.bytes += weight(&entry);
+        self.bytes += approximate_size(&entry);
         self.entries.push_back(entry);
     }
 
@@ -98,12 +98,12 @@ impl Recent {
     }
 
     fn drop_front(&mut self) {
-        self.bytes -= self.entries.pop_front().as_ref().map_or(0, weight);
+        self.bytes -= self.entries.pop_front().as_ref().map_or(0, approximate_size);
     }
 
     fn truncate(&mut self, from: u64) {
         while self.entries.back().is_some_and(|entry| entry.log_id.index >= from) {
-            self.bytes -= self.entries.pop_back().as_ref().map_or(0, weight);
+            self.bytes -= self.entries.pop_back().as_ref().map_or(0, approximate_size);
         }
     }
 
@@ -115,7 +115,7 @@ impl Recent {
 }
 
 /// Approximate size of an entry in memory, in bytes.
-fn weight(entry: &Entry) -> usize {
+fn approximate_size(entry: &Entry) -> usize {
     let data = if let EntryPayload::Normal(batch) = &entry.payload { batch.commands.len() } else { 0 };
     size_of::<Entry>() + data
 }
@@ -125,7 +125,7 @@ pub(crate) trait Log: Send + Sync {
     /// The last entry, durable or not, or the last purged one if the log is empty.
     fn last(&self) -> Option<LogId>;
     /// Submits an empty write, to measure the latency of the disk.
-    fn try_disk(&self);
+    fn probe_disk(&self);
     /// See [`LogStore::close`].
     fn close(&self) -> BoxFuture<'_, io::Result<()>>;
 }
@@ -135,7 +135,7 @@ impl<F: Fs> Log for LogStore<F> {
         self.inner.wal.last().map(log_id)
     }
 
-    fn try_disk(&self) {
+    fn probe_disk(&self) {
         // Fails only once the log is closed.
         let _ = self.write(Vec::new(), None, None);
     }
@@ -159,7 +159,7 @@ impl<F: Fs> LogStore<F> {
         let (wal, recovered) = Wal::open(fs, dir, &options.wal, entropy)?;
         let Recovered { lsn, above_mark, torn, .. } = recovered;
         tracing::info!(dir = %dir.display(), lsn, above_mark, torn, bytes = wal.bytes(), "opened the log");
-        Ok((Self::over(wal, &recovered, options), recovered))
+        Ok((Self::new(wal, &recovered, options), recovered))
     }
 
     /// Like [`LogStore::open`], but starts no threads. The caller performs the writes through [`Steps`].
@@ -173,32 +173,37 @@ impl<F: Fs> LogStore<F> {
         entropy: Arc<dyn Entropy>,
     ) -> Result<(Self, Recovered, Steps<F>), OpenError> {
         let (wal, recovered, steps) = Wal::open_stepped(fs, dir, &options.wal, entropy)?;
-        Ok((Self::over(wal, &recovered, options), recovered, steps))
+        Ok((Self::new(wal, &recovered, options), recovered, steps))
     }
 
-    fn over(wal: Wal<F>, recovered: &Recovered, options: &Options) -> Self {
-        let vote = recovered.vote.map(from_wal);
-        let recent = Recent { vote, entries: VecDeque::new(), bytes: 0, limit: options.cache_bytes };
-        Self { inner: Arc::new(Inner { wal, recent: Mutex::new(recent), writes: Arc::default() }) }
+    fn new(wal: Wal<F>, recovered: &Recovered, options: &Options) -> Self {
+        let vote = recovered.vote.map(vote_from_wal);
+        let cache = Cache { vote, entries: VecDeque::new(), bytes: 0, limit: options.cache_bytes };
+        Self { inner: Arc::new(Inner { wal, cache: Mutex::new(cache), writes: Arc::default() }) }
     }
 
-    pub(crate) fn writes(&self) -> Arc<Mutex<Writes>> {
+    pub(crate) fn writes(&self) -> Arc<Mutex<WriteLatency>> {
         self.inner.writes.clone()
     }
 
     /// Submits records, and measures how long they take to become durable.
-    fn write(&self, records: Vec<Record>, permit: Option<Permit>, done: Option<Done>) -> io::Result<()> {
+    fn write(
+        &self,
+        records: Vec<Record>,
+        permit: Option<Permit>,
+        on_durable: Option<DurableCallback>,
+    ) -> io::Result<()> {
         let writes = self.writes();
-        let done: Done = Box::new(move || {
+        let on_durable: DurableCallback = Box::new(move || {
             writes.lock().end();
-            if let Some(done) = done {
-                done();
+            if let Some(on_durable) = on_durable {
+                on_durable();
             }
         });
 
         // Hold the lock while submitting, so that the callback cannot record the write's end before its beginning.
         let mut writes = self.inner.writes.lock();
-        self.inner.wal.submit(records, permit, Some(done))?;
+        self.inner.wal.submit(records, permit, Some(on_durable))?;
         writes.begin();
         Ok(())
     }
@@ -235,15 +240,15 @@ impl<F: Fs> LogStore<F> {
     async fn read(&self, range: Range<u64>, max_bytes: u64) -> io::Result<Vec<Entry>> {
         // Take the newer entries from the cache, and plan the disk reads for the older ones under the same lock.
         let (plan, cached) = {
-            let recent = self.inner.recent.lock();
+            let cache = self.inner.cache.lock();
             let wal = &self.inner.wal;
-            let wanted = wal.fitting(range, max_bytes);
+            let wanted = wal.limit_to_bytes(range, max_bytes);
 
-            let cache_start = recent.start(wal.range().end);
+            let cache_start = cache.first_index(wal.range().end);
             let first_cached = cache_start.clamp(wanted.start, wanted.end);
             let skip = first_cached.saturating_sub(cache_start) as usize;
             let count = (wanted.end - first_cached) as usize;
-            let cached: Vec<Entry> = recent.entries.iter().skip(skip).take(count).cloned().collect();
+            let cached: Vec<Entry> = cache.entries.iter().skip(skip).take(count).cloned().collect();
 
             let older = wanted.start..first_cached;
             if older.is_empty() {
@@ -263,25 +268,30 @@ impl<F: Fs> LogStore<F> {
     }
 
     /// Submits a vote, a truncation or a purge. `apply` makes the same change to the cache.
-    async fn submit(&self, record: Record, done: Option<Done>, apply: impl FnOnce(&mut Recent)) -> io::Result<()> {
-        let permit = self.inner.wal.admit(record.weight()).await;
-        let mut recent = self.inner.recent.lock();
-        self.write(vec![record], Some(permit), done)?;
-        apply(&mut recent);
+    async fn submit(
+        &self,
+        record: Record,
+        on_durable: Option<DurableCallback>,
+        apply: impl FnOnce(&mut Cache),
+    ) -> io::Result<()> {
+        let permit = self.inner.wal.admit(record.approximate_size()).await;
+        let mut cache = self.inner.cache.lock();
+        self.write(vec![record], Some(permit), on_durable)?;
+        apply(&mut cache);
         Ok(())
     }
 }
 
-fn from_wal(vote: wal::Vote) -> Vote {
+fn vote_from_wal(vote: wal::Vote) -> Vote {
     let leader_id = LeaderId { term: vote.term, voted_for: vote.node };
     Vote { leader_id, committed: vote.committed }
 }
 
-fn to_wal(vote: &Vote) -> wal::Vote {
+fn vote_to_wal(vote: &Vote) -> wal::Vote {
     wal::Vote { term: vote.leader_id.term, node: vote.leader_id.voted_for, committed: vote.committed }
 }
 
-fn bounds(range: &impl RangeBounds<u64>) -> Range<u64> {
+fn to_range(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
         Bound::Excluded(before) => before.saturating_add(1),
@@ -300,18 +310,18 @@ impl<F: Fs> RaftLogReader<TypeConfig> for LogStore<F> {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.read(bounds(&range), u64::MAX).await
+        self.read(to_range(&range), u64::MAX).await
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let entries = self.read(start..end.max(start), READ_BYTES).await?;
+        let entries = self.read(start..end.max(start), MAX_READ_BYTES).await?;
         // openraft sends these entries as the ones after `start - 1`. If a purge has removed `start`, return nothing:
         // the entries that are left do not follow the follower's log.
         Ok(if entries.first().is_some_and(|first| first.log_id.index == start) { entries } else { Vec::new() })
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.inner.recent.lock().vote)
+        Ok(self.inner.cache.lock().vote)
     }
 
     /// Reads in chunks, because the range to apply after a restart may be the whole log.
@@ -320,13 +330,13 @@ impl<F: Fs> RaftLogReader<TypeConfig> for LogStore<F> {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let store = self.clone();
-        let pieces = stream::try_unfold((store, bounds(&range)), |(store, range)| async move {
-            let entries = store.read(range.clone(), READ_BYTES).await?;
+        let chunks = stream::try_unfold((store, to_range(&range)), |(store, range)| async move {
+            let entries = store.read(range.clone(), MAX_READ_BYTES).await?;
             let Some(last) = entries.last().map(|entry| entry.log_id.index) else { return Ok(None) };
             let rest = (last + 1).min(range.end)..range.end;
             Ok::<_, io::Error>(Some((stream::iter(entries).map(Ok::<_, io::Error>), (store, rest))))
         });
-        pieces.try_flatten().boxed()
+        chunks.try_flatten().boxed()
     }
 
     /// Returns the last entry of each term. That is what openraft's own implementation does, although its documentation
@@ -341,7 +351,7 @@ impl<F: Fs> RaftLogStorage<TypeConfig> for LogStore<F> {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let _guard = self.inner.recent.lock();
+        let _guard = self.inner.cache.lock();
         let wal = &self.inner.wal;
         Ok(LogState { last_purged_log_id: wal.purged().map(log_id), last_log_id: wal.last().map(log_id) })
     }
@@ -354,18 +364,18 @@ impl<F: Fs> RaftLogStorage<TypeConfig> for LogStore<F> {
         hodei_state::failpoint!("vote::before-save");
 
         let (sender, durable) = oneshot::channel();
-        let done: Done = Box::new(move || {
+        let on_durable: DurableCallback = Box::new(move || {
             // The receiver may be gone; the vote is durable anyway.
             let _ = sender.send(());
         });
 
         let vote = *vote;
         if hodei_state::armed!("bug::vote-not-saved") {
-            self.inner.recent.lock().vote = Some(vote);
+            self.inner.cache.lock().vote = Some(vote);
             return Ok(());
         }
 
-        self.submit(Record::Vote(to_wal(&vote)), Some(done), move |recent| recent.vote = Some(vote)).await?;
+        self.submit(Record::Vote(vote_to_wal(&vote)), Some(on_durable), move |cache| cache.vote = Some(vote)).await?;
         durable
             .await
             .map_err(|_| io::Error::new(io::ErrorKind::BrokenPipe, "the log closed before the vote was durable"))?;
@@ -384,20 +394,20 @@ impl<F: Fs> RaftLogStorage<TypeConfig> for LogStore<F> {
         let record = |entry: &Entry| Record::Append { id: id(&entry.log_id), body: entry::encode(entry) };
         let records: Vec<Record> = entries.iter().map(record).collect();
 
-        let permit = self.inner.wal.admit(records.iter().map(Record::weight).sum()).await;
-        let mut recent = self.inner.recent.lock();
-        let done: Done = Box::new(move || callback.io_completed(Ok(())));
+        let permit = self.inner.wal.admit(records.iter().map(Record::approximate_size).sum()).await;
+        let mut cache = self.inner.cache.lock();
+        let on_durable: DurableCallback = Box::new(move || callback.io_completed(Ok(())));
         if hodei_state::armed!("bug::acknowledged-before-synced") {
             self.write(records, Some(permit), None)?;
-            done();
+            on_durable();
         } else {
-            self.write(records, Some(permit), Some(done))?;
+            self.write(records, Some(permit), Some(on_durable))?;
         }
 
         for entry in entries {
-            recent.push(entry);
+            cache.push(entry);
         }
-        recent.evict(|index| self.inner.wal.is_written(index));
+        cache.evict(|index| self.inner.wal.is_written(index));
         Ok(())
     }
 
@@ -409,10 +419,10 @@ impl<F: Fs> RaftLogStorage<TypeConfig> for LogStore<F> {
 
         hodei_state::failpoint!("log::before-truncate");
         if hodei_state::armed!("bug::truncation-not-logged") {
-            self.inner.recent.lock().truncate(from);
+            self.inner.cache.lock().truncate(from);
             return Ok(());
         }
-        self.submit(Record::Truncate { from }, None, |recent| recent.truncate(from)).await
+        self.submit(Record::Truncate { from }, None, |cache| cache.truncate(from)).await
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
@@ -422,7 +432,7 @@ impl<F: Fs> RaftLogStorage<TypeConfig> for LogStore<F> {
         }
 
         hodei_state::failpoint!("log::before-purge");
-        self.submit(Record::Purge { upto }, None, |recent| recent.purge(upto.index)).await
+        self.submit(Record::Purge { upto }, None, |cache| cache.purge(upto.index)).await
     }
 }
 
@@ -446,7 +456,7 @@ impl<F: Fs> Durable<F> {
     /// If the log closes first.
     pub async fn wait(&self, through: LogId) -> io::Result<()> {
         let through = id(&through);
-        self.store.inner.wal.durable().wait(|point| reaches(point.last, through)).await
+        self.store.inner.wal.durable().wait(|point| contains_committed(point.last, through)).await
     }
 
     /// Like [`Durable::wait`], but blocks the thread.
@@ -455,7 +465,7 @@ impl<F: Fs> Durable<F> {
     /// If the log closes first.
     pub fn wait_blocking(&self, through: LogId) -> io::Result<()> {
         let through = id(&through);
-        self.store.inner.wal.durable().wait_blocking(|point| reaches(point.last, through))
+        self.store.inner.wal.durable().wait_blocking(|point| contains_committed(point.last, through))
     }
 
     /// Waits until all records submitted so far are durable, truncations included.
@@ -479,6 +489,6 @@ impl<F: Fs> Durable<F> {
 
 /// Whether a log that ends with `last` contains the committed entry `through`. By Raft's log matching property,
 /// comparing the ids suffices.
-fn reaches(last: Option<EntryId>, through: EntryId) -> bool {
+fn contains_committed(last: Option<EntryId>, through: EntryId) -> bool {
     last.is_some_and(|last| last >= through)
 }

@@ -24,14 +24,14 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 }
 
 /// Delay before retrying to create a file on a full disk.
-pub(crate) const FULL_DISK_DELAY: Duration = Duration::from_secs(2);
+pub(crate) const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 pub(crate) fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Under CPU contention, a thread with this nice value gets about a tenth of a normal thread's share.
-const LEISURE: i32 = 10;
+const BACKGROUND_NICENESS: i32 = 10;
 
 /// Runs long background work on a dedicated thread with low priority.
 ///
@@ -41,7 +41,7 @@ pub async fn at_leisure<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
     let (sender, receiver) = oneshot::channel();
     std::thread::Builder::new().name("at-leisure".to_owned()).spawn(move || {
         // On Linux, this affects only the calling thread. If it fails, the work runs at normal priority.
-        let _ = rustix::process::setpriority_process(None, LEISURE);
+        let _ = rustix::process::setpriority_process(None, BACKGROUND_NICENESS);
         // The caller may have been cancelled.
         let _ = sender.send(work());
     })?;

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 pub(crate) const MAX_DELAY: Duration = Duration::from_secs(5);
 /// Measurements within this interval are merged into one sample, so that a burst does not evict all other samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-const SAMPLES: usize = 8;
+const MAX_SAMPLES: usize = 8;
 
 /// Heartbeats and elections. The defaults suit a LAN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,12 +71,12 @@ impl Default for Timing {
 pub struct Samples(VecDeque<(Instant, Duration)>);
 
 impl Samples {
-    pub fn note(&mut self, took: Duration) {
+    pub fn note(&mut self, latency: Duration) {
         match self.0.back_mut() {
-            Some((at, longest)) if at.elapsed() < SAMPLE_INTERVAL => *longest = took.max(*longest),
-            _ => self.0.push_back((Instant::now(), took)),
+            Some((at, longest)) if at.elapsed() < SAMPLE_INTERVAL => *longest = latency.max(*longest),
+            _ => self.0.push_back((Instant::now(), latency)),
         }
-        if self.0.len() > SAMPLES {
+        if self.0.len() > MAX_SAMPLES {
             self.0.pop_front();
         }
     }
@@ -88,9 +88,9 @@ impl Samples {
     }
 
     fn median(&self) -> Duration {
-        let mut buffer = [Duration::ZERO; SAMPLES];
-        for (slot, (_, took)) in buffer.iter_mut().zip(&self.0) {
-            *slot = *took;
+        let mut buffer = [Duration::ZERO; MAX_SAMPLES];
+        for (slot, (_, latency)) in buffer.iter_mut().zip(&self.0) {
+            *slot = *latency;
         }
         let latencies = &mut buffer[..self.0.len().max(1)];
         latencies.sort_unstable();
@@ -100,53 +100,53 @@ impl Samples {
     /// The sustained latency: the minimum of the last few samples, or zero if there are too few.
     #[must_use]
     pub fn lasting(&self) -> Duration {
-        let newest = self.0.iter().rev().map(|(_, took)| *took).chain(std::iter::repeat(Duration::ZERO));
-        newest.take(SAMPLES / 2).min().unwrap_or_default()
+        let newest = self.0.iter().rev().map(|(_, latency)| *latency).chain(std::iter::repeat(Duration::ZERO));
+        newest.take(MAX_SAMPLES / 2).min().unwrap_or_default()
     }
 }
 
 /// Measures the writes to the log. They complete in the order of their submission.
 #[derive(Debug, Default)]
-pub(crate) struct Writes {
-    under_way: VecDeque<Instant>,
-    pub(crate) times: Samples,
+pub(crate) struct WriteLatency {
+    in_flight: VecDeque<Instant>,
+    pub(crate) latencies: Samples,
 }
 
-impl Writes {
+impl WriteLatency {
     pub(crate) fn begin(&mut self) {
-        self.under_way.push_back(Instant::now());
+        self.in_flight.push_back(Instant::now());
     }
 
     pub(crate) fn end(&mut self) {
-        if let Some(begun) = self.under_way.pop_front() {
-            self.times.note(begun.elapsed());
+        if let Some(started) = self.in_flight.pop_front() {
+            self.latencies.note(started.elapsed());
         }
     }
 
     /// How long the oldest pending write has waited for the disk. `None` if no write is pending.
-    pub(crate) fn waiting(&self) -> Option<Duration> {
-        self.under_way.front().map(Instant::elapsed)
+    pub(crate) fn oldest_pending(&self) -> Option<Duration> {
+        self.in_flight.front().map(Instant::elapsed)
     }
 }
 
 /// The timeouts of one node. Clones share their measurements.
 #[derive(Clone)]
 pub(crate) struct Timeouts {
-    usual: Timing,
-    answers: Arc<Mutex<Samples>>,
-    pub(crate) writes: Arc<Mutex<Writes>>,
+    base: Timing,
+    rpc_latencies: Arc<Mutex<Samples>>,
+    pub(crate) writes: Arc<Mutex<WriteLatency>>,
 }
 
 impl Timeouts {
-    pub(crate) fn new(usual: Timing, writes: Arc<Mutex<Writes>>) -> Self {
-        Self { usual, answers: Arc::default(), writes }
+    pub(crate) fn new(base: Timing, writes: Arc<Mutex<WriteLatency>>) -> Self {
+        Self { base, rpc_latencies: Arc::default(), writes }
     }
 
     /// Awaits an RPC and records its latency if it succeeds. The RPC's timeout should be [`Timeouts::longest`].
     pub(crate) async fn measure<T, E>(&self, call: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let response = call.await?;
-        self.answers.lock().note(begun.elapsed());
+        self.rpc_latencies.lock().note(started.elapsed());
         Ok(response)
     }
 
@@ -155,19 +155,19 @@ impl Timeouts {
             return Duration::ZERO;
         }
 
-        let rpc_latency = self.answers.lock().expected();
-        let write_latency = self.writes.lock().times.expected();
+        let rpc_latency = self.rpc_latencies.lock().expected();
+        let write_latency = self.writes.lock().latencies.expected();
         rpc_latency.max(write_latency).min(MAX_DELAY)
     }
 
     /// Whether the newest RPC was much slower than the median.
-    pub(crate) fn rests_on_one_answer(&self) -> bool {
-        let answers = self.answers.lock();
-        answers.expected() > answers.median() + self.usual.heartbeat
+    pub(crate) fn is_last_rpc_outlier(&self) -> bool {
+        let rpc_latencies = self.rpc_latencies.lock();
+        rpc_latencies.expected() > rpc_latencies.median() + self.base.heartbeat
     }
 
     pub(crate) fn timing(&self) -> Timing {
-        self.usual.delayed(self.delay())
+        self.base.delayed(self.delay())
     }
 
     /// The time to add to a timeout. Three delays suffice to connect, or to forward, queue and commit a command.
@@ -176,7 +176,7 @@ impl Timeouts {
     }
 
     pub(crate) fn longest(&self) -> Duration {
-        self.usual.delayed(MAX_DELAY).election_max
+        self.base.delayed(MAX_DELAY).election_max
     }
 }
 
@@ -190,18 +190,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn timeouts_follow_a_lasting_delay_up_to_a_cap_and_forget_a_stall() {
         let timeouts = Timeouts::new(Timing::default(), Arc::default());
-        let after = async |answers: &[u64]| {
-            for ms in answers {
+        let after = async |rpc_latencies: &[u64]| {
+            for ms in rpc_latencies {
                 sleep(SAMPLE_INTERVAL).await;
                 timeouts.measure(sleep(Duration::from_millis(*ms)).map(Ok::<_, ()>)).await.unwrap();
             }
             timeouts.delay().as_millis()
         };
         assert_eq!(timeouts.timing(), Timing::default());
-        assert_eq!((after(&[1, 1, 3_000]).await, timeouts.rests_on_one_answer()), (3_000, true));
-        assert_eq!((after(&[1]).await, timeouts.rests_on_one_answer()), (1, false));
+        assert_eq!((after(&[1, 1, 3_000]).await, timeouts.is_last_rpc_outlier()), (3_000, true));
+        assert_eq!((after(&[1]).await, timeouts.is_last_rpc_outlier()), (1, false));
         assert_eq!([after(&[600; 6]).await, after(&[1]).await, after(&[1; 4]).await], [600, 600, 1]);
         assert_eq!(after(&[60_000]).await, MAX_DELAY.as_millis());
-        assert_eq!(timeouts.answers.lock().lasting(), Duration::from_millis(1));
+        assert_eq!(timeouts.rpc_latencies.lock().lasting(), Duration::from_millis(1));
     }
 }

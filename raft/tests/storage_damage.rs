@@ -218,7 +218,7 @@ fn judge(victim: &Victim, fs: &SimFs, damage: Damage, intact: &Model, case: &str
 fn judge_salvage(victim: &Victim, salvaged: &Salvaged, damage: Damage, opened: Option<&Opened<SimFs>>, case: &str) {
     if let Some(opened) = opened {
         assert_eq!(salvaged.damage, Vec::<String>::new(), "{case}");
-        let last = salvaged.stretches.last().unwrap();
+        let last = salvaged.intact_parts.last().unwrap();
         let whole = Model::of(opened);
         let kept = whole.entries.iter().all(|(index, (term, body))| {
             last.get(index) == Some(&(EntryId { term: *term, index: *index }, body.clone()))
@@ -228,7 +228,7 @@ fn judge_salvage(victim: &Victim, salvaged: &Salvaged, damage: Damage, opened: O
     }
     assert!(!salvaged.damage.is_empty(), "{case}: refused, but nothing is named");
     // Salvaging accepts an intact segment of another log, because it may come from another member.
-    let own = salvaged.stretches.iter().flatten().filter(|_| damage != Damage::Foreign);
+    let own = salvaged.intact_parts.iter().flatten().filter(|_| damage != Damage::Foreign);
     for (index, (id, body)) in own {
         let was = |state: &Model| state.entries.get(index) == Some(&(id.term, body.clone()));
         assert!(victim.states.iter().any(was), "{case}: SILENT: entry {id} never was");

@@ -17,25 +17,25 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs until this node diverges or the task is aborted.
 pub(super) async fn run(handle: Handle) {
-    let mut compared = 0;
+    let mut last_compared = 0;
     loop {
         tokio::time::sleep(handle.inner.config.timing.compare).await;
         let own = handle.inner.replica.hashes();
         let Some((newest, _)) = own.last().copied() else { continue };
-        if newest <= compared {
+        if newest <= last_compared {
             continue;
         }
 
         let (voters, others) = members(&handle);
-        let first_index = compared + 1;
+        let first_index = last_compared + 1;
         let peer_hashes = fetch_hashes(&handle, &others, first_index).await;
 
         for (index, hash) in own.into_iter().filter(|(index, _)| *index >= first_index) {
             let other_hashes = peer_hashes.iter().filter_map(|hashes| hashes.get(&index).copied());
             match compare(hash, other_hashes, voters) {
-                Comparison::Agrees => compared = index,
+                Comparison::Agrees => last_compared = index,
                 Comparison::Undecided => {}
-                Comparison::Differs => return give_up(&handle, index).await,
+                Comparison::Differs => return stop_diverged(&handle, index).await,
             }
         }
     }
@@ -81,10 +81,10 @@ fn compare(own: u128, others: impl Iterator<Item = u128>, voters: usize) -> Comp
     }
 }
 
-async fn give_up(handle: &Handle, index: u64) {
+async fn stop_diverged(handle: &Handle, index: u64) {
     tracing::error!(index, code = STATE_DIVERGED, "this node's state differs from the majority's; it stops");
     if handle.leader() == Some(handle.node_id())
-        && let Err(error) = handle.hand_over(None).await
+        && let Err(error) = handle.start_transfer(None).await
     {
         tracing::warn!(%error, "cannot transfer leadership before exiting");
     }

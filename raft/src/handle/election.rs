@@ -24,23 +24,23 @@ type Stopped = Fatal<TypeConfig>;
 
 /// Measures how long a follower has not heard from a leader.
 #[derive(Default)]
-struct Silence {
+struct ElectionTimer {
     /// This node's vote and its last contact with a leader. The timer restarts when either changes.
-    since: Option<(Vote, Option<Instant>)>,
-    length: Duration,
+    last_seen: Option<(Vote, Option<Instant>)>,
+    elapsed: Duration,
     /// Where the timeout lies between `election_min` (0) and `election_max` (1).
-    share: f64,
+    jitter: f64,
 }
 
 /// Runs until openraft stops.
 pub(super) async fn run(handle: Handle) {
-    let mut silence = Silence::default();
-    while handle.tick(&mut silence).await.is_ok() {}
+    let mut timer = ElectionTimer::default();
+    while handle.tick(&mut timer).await.is_ok() {}
 }
 
 impl Handle {
     /// Sends one heartbeat on the leader. On other nodes, advances the election timer and campaigns if it has expired.
-    async fn tick(&self, silence: &mut Silence) -> Result<(), Stopped> {
+    async fn tick(&self, timer: &mut ElectionTimer) -> Result<(), Stopped> {
         let raft = &self.inner.raft;
         let timeouts = &self.inner.peers.timeouts;
         let timing = timeouts.timing();
@@ -51,37 +51,37 @@ impl Handle {
         }
 
         // Restart the timer if the vote has changed or a leader has made contact.
-        let newest = Some((metrics.vote, self.inner.quorum.last_led()));
-        if silence.since != newest {
-            *silence = Silence { since: newest, length: Duration::ZERO, share: rand::random() };
+        let seen = Some((metrics.vote, self.inner.quorum.last_leader_contact()));
+        if timer.last_seen != seen {
+            *timer = ElectionTimer { last_seen: seen, elapsed: Duration::ZERO, jitter: rand::random() };
         }
 
         // Campaign when the timer expires. A sole voter need not wait for its first candidacy.
         let is_only_voter = metrics.membership_config.voter_ids().eq([self.node_id()]);
-        let patience = if is_only_voter && !metrics.state.is_candidate() {
+        let timeout = if is_only_voter && !metrics.state.is_candidate() {
             Duration::ZERO
         } else {
             let lease = if metrics.vote.committed { timing.election_max } else { Duration::ZERO };
-            let random = timing.election_max.saturating_sub(timing.election_min).mul_f64(silence.share);
+            let random = timing.election_max.saturating_sub(timing.election_min).mul_f64(timer.jitter);
             lease + timing.election_min + random + self.candidacy_delay(metrics.vote, Duration::ZERO)
         };
-        if silence.length >= patience {
-            self.stand(metrics.vote).await?;
-            *silence = Silence::default();
+        if timer.elapsed >= timeout {
+            self.campaign(metrics.vote).await?;
+            *timer = ElectionTimer::default();
         }
 
         // Advance the timer, unless a write is pending. The leader sends its next heartbeat only after our response,
         // which waits for our disk, so the silence may be our own fault.
-        let pause = if patience.is_zero() { timing.heartbeat } else { timing.heartbeat.min(patience - silence.length) };
-        sleep(pause).await;
+        let interval = if timeout.is_zero() { timing.heartbeat } else { timing.heartbeat.min(timeout - timer.elapsed) };
+        sleep(interval).await;
         if !self.is_writing() {
-            silence.length += pause;
+            timer.elapsed += interval;
         }
         Ok(())
     }
 
     fn is_writing(&self) -> bool {
-        self.inner.peers.timeouts.writes.lock().waiting().is_some()
+        self.inner.peers.timeouts.writes.lock().oldest_pending().is_some()
     }
 
     /// How long this node defers its candidacy, to avoid split votes. The voters other than the old leader campaign in
@@ -96,7 +96,7 @@ impl Handle {
     }
 
     /// Stops following the leader of `vote`, and starts an election.
-    pub(super) async fn stand(&self, vote: Vote) -> Result<(), Stopped> {
+    pub(super) async fn campaign(&self, vote: Vote) -> Result<(), Stopped> {
         let raft = &self.inner.raft;
         let leader = vote.leader_id.voted_for;
         if vote.committed && leader != self.node_id() {
@@ -112,9 +112,9 @@ impl Handle {
     pub(crate) fn pre_vote(&self, request: VoteRequestV1) -> VoteResponse<TypeConfig> {
         let vote = self.inner.raft.server_metrics().borrow_watched().vote;
         let last = self.inner.log.last();
-        let is_free = !self.inner.quorum.has_lease() && !self.is_writing();
+        let may_vote = !self.inner.quorum.has_lease() && !self.is_writing();
         let is_up_to_date = Vote::from(request.vote) >= vote && request.last.map(LogId::from) >= last;
-        VoteResponse::new(vote, last, is_free && is_up_to_date)
+        VoteResponse::new(vote, last, may_vote && is_up_to_date)
     }
 
     pub(crate) async fn vote(&self, request: VoteRequestV1) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {

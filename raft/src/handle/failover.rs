@@ -12,7 +12,7 @@ use std::{error::Error, io, time::Duration};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 
-use super::{Handle, leadership::probe_once};
+use super::{Handle, leadership::ping};
 use crate::{network::peers::CallError, types::Vote};
 
 /// Timeout for probing the leader.
@@ -26,10 +26,10 @@ const CANDIDACY_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) async fn run(handle: Handle) {
     loop {
         handle.inner.leader_stream_broken.notified().await;
-        let Some(vote) = followed(&handle) else { continue };
+        let Some(vote) = leader_vote(&handle) else { continue };
 
         let deadline = Instant::now() + handle.inner.peers.timeouts.timing().silence_limit();
-        if is_dead(&handle, vote, deadline).await {
+        if is_leader_dead(&handle, vote, deadline).await {
             tracing::info!(leader = vote.leader_id.voted_for, "the leader's process has died");
             replace_leader(&handle, vote, deadline).await;
         }
@@ -37,17 +37,17 @@ pub(crate) async fn run(handle: Handle) {
 }
 
 /// The vote of the leader that this node follows.
-fn followed(handle: &Handle) -> Option<Vote> {
+fn leader_vote(handle: &Handle) -> Option<Vote> {
     let vote = handle.inner.raft.server_metrics().borrow_watched().vote;
     (vote.committed && vote.leader_id.voted_for != handle.node_id()).then_some(vote)
 }
 
 /// Whether the leader refuses connections. The first probe may still use the connection that just broke.
-async fn is_dead(handle: &Handle, vote: Vote, deadline: Instant) -> bool {
-    while Instant::now() < deadline && followed(handle) == Some(vote) {
-        match probe_once(&handle.inner.peers, vote.leader_id.voted_for, PROBE_TIMEOUT).await {
+async fn is_leader_dead(handle: &Handle, vote: Vote, deadline: Instant) -> bool {
+    while Instant::now() < deadline && leader_vote(handle) == Some(vote) {
+        match ping(&handle.inner.peers, vote.leader_id.voted_for, PROBE_TIMEOUT).await {
             Ok(_) => return false,
-            Err(CallError::Status(status)) if refused(&*status) => return true,
+            Err(CallError::Status(status)) if is_connection_refused(&*status) => return true,
             Err(_) => sleep(RETRY_DELAY).await,
         }
     }
@@ -58,19 +58,19 @@ async fn is_dead(handle: &Handle, vote: Vote, deadline: Instant) -> bool {
 async fn replace_leader(handle: &Handle, vote: Vote, deadline: Instant) {
     let quorum = &handle.inner.quorum;
     let timeouts = &handle.inner.peers.timeouts;
-    let turn = Instant::now() + handle.candidacy_delay(vote, CANDIDACY_INTERVAL);
+    let campaign_at = Instant::now() + handle.candidacy_delay(vote, CANDIDACY_INTERVAL);
 
-    while Instant::now() < deadline && followed(handle) == Some(vote) {
+    while Instant::now() < deadline && leader_vote(handle) == Some(vote) {
         // Drop the lease in each iteration, because a late message from the dead leader may have renewed it.
         quorum.forget_leader();
-        if Instant::now() >= turn && handle.stand(vote).await.is_err() {
+        if Instant::now() >= campaign_at && handle.campaign(vote).await.is_err() {
             return;
         }
         sleep(RETRY_DELAY + timeouts.delay() / 4).await;
     }
 }
 
-fn refused(error: &(dyn Error + 'static)) -> bool {
+fn is_connection_refused(error: &(dyn Error + 'static)) -> bool {
     let mut next = Some(error);
     while let Some(error) = next {
         if error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {

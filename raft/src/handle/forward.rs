@@ -23,23 +23,23 @@ use crate::{
     codec,
     error::NotDone,
     network::{
-        peers::{Peers, bare},
+        peers::{Peers, bare_message},
         wire::{ForwardAnswerV1, ForwardRequestV1, ForwardResponseV1, ForwardedV1, NotDoneV1},
     },
     types::Position,
 };
 
 /// Maximum number of commands waiting to be sent.
-const QUEUE: usize = 16 * 1024;
+const QUEUE_CAPACITY: usize = 16 * 1024;
 /// Limits of one message, in commands and bytes.
-const MESSAGE_COMMANDS: usize = 1024;
-const MESSAGE_BYTES: usize = 1 << 20;
+const MAX_MESSAGE_COMMANDS: usize = 1024;
+const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// Maximum number of messages that are buffered for the connection.
-const OUTGOING: usize = 8;
+const SEND_BUFFER_MESSAGES: usize = 8;
 /// How long to wait for a connection to the leader before it counts as unreachable.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-struct Forwarded {
+struct ForwardedCommand {
     to: NodeId,
     command: Bytes,
     deadline: Instant,
@@ -50,21 +50,22 @@ struct Forwarded {
 /// The callers' end of the queue.
 #[derive(Clone)]
 pub(crate) struct Forwarder {
-    queue: mpsc::Sender<Forwarded>,
+    queue: mpsc::Sender<ForwardedCommand>,
 }
 
 impl Forwarder {
-    /// Sends one command to the leader `to` and waits for its outcome. Gives up at `deadline`, or when `over` resolves.
+    /// Sends one command to the leader `to` and waits for its outcome. Gives up at `deadline`, or when
+    /// `leadership_changed` resolves.
     pub(crate) async fn submit(
         &self,
         to: NodeId,
         command: Bytes,
         deadline: Instant,
-        over: impl Future<Output = ()>,
+        leadership_changed: impl Future<Output = ()>,
     ) -> Answer {
-        let (answer, answered) = oneshot::channel();
+        let (answer, receiver) = oneshot::channel();
         let claim = Claim::default();
-        let forwarded = Forwarded { to, command, deadline, claim: claim.clone(), answer };
+        let forwarded = ForwardedCommand { to, command, deadline, claim: claim.clone(), answer };
         match tokio::time::timeout_at(deadline, self.queue.send(forwarded)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Answer::NotDone(NotDone::Stopped),
@@ -73,34 +74,34 @@ impl Forwarder {
 
         let unreachable = NotDone::NoQuorum("the leader cannot be reached".to_owned());
         let errors = WaitErrors {
-            lost: (NotDone::NoLeader, "the connection to the leader was lost"),
-            over: (NotDone::NoLeader, "leadership ended before the leader answered"),
-            late: (unreachable, "the leader did not answer within the deadline"),
+            dropped: (NotDone::NoLeader, "the connection to the leader was lost"),
+            leadership_changed: (NotDone::NoLeader, "leadership ended before the leader answered"),
+            timed_out: (unreachable, "the leader did not answer within the deadline"),
         };
-        claim.answer(answered, over, deadline, errors).await
+        claim.wait_for_answer(receiver, leadership_changed, deadline, errors).await
     }
 }
 
 /// The connection's end of the queue; one task per node.
-pub(crate) struct Link {
+pub(crate) struct ForwardTask {
     peers: Peers,
-    incoming: mpsc::Receiver<Forwarded>,
+    incoming: mpsc::Receiver<ForwardedCommand>,
     call: Option<Call>,
     next_id: u64,
 }
 
-pub(crate) fn forwarder(peers: Peers) -> (Forwarder, Link) {
-    let (queue, incoming) = mpsc::channel(QUEUE);
-    (Forwarder { queue }, Link { peers, incoming, call: None, next_id: 0 })
+pub(crate) fn forwarder(peers: Peers) -> (Forwarder, ForwardTask) {
+    let (queue, incoming) = mpsc::channel(QUEUE_CAPACITY);
+    (Forwarder { queue }, ForwardTask { peers, incoming, call: None, next_id: 0 })
 }
 
-type Pending = Arc<Mutex<HashMap<u64, oneshot::Sender<Answer>>>>;
+type PendingAnswers = Arc<Mutex<HashMap<u64, oneshot::Sender<Answer>>>>;
 
 /// An open call. Dropping it ends the reader; callers that still wait then report an unknown outcome.
 struct Call {
     to: NodeId,
     outgoing: mpsc::Sender<RaftMessage>,
-    pending: Pending,
+    pending: PendingAnswers,
     /// The size of `pending` at which the entries of callers that gave up are removed.
     sweep_at: usize,
     reader: JoinHandle<()>,
@@ -113,17 +114,17 @@ impl Drop for Call {
     }
 }
 
-impl Link {
+impl ForwardTask {
     /// Runs until every [`Forwarder`] is gone or the task is aborted.
     pub(crate) async fn run(mut self) {
-        let mut taken = Vec::with_capacity(MESSAGE_COMMANDS);
-        while self.incoming.recv_many(&mut taken, MESSAGE_COMMANDS).await > 0 {
+        let mut received = Vec::with_capacity(MAX_MESSAGE_COMMANDS);
+        while self.incoming.recv_many(&mut received, MAX_MESSAGE_COMMANDS).await > 0 {
             // Consecutive commands for the same leader share a message, up to its size limit.
-            let mut rest = std::mem::take(&mut taken).into_iter().peekable();
+            let mut rest = std::mem::take(&mut received).into_iter().peekable();
             while let Some(to) = rest.peek().map(|forwarded| forwarded.to) {
                 let mut bytes = 0;
                 let mut message = Vec::new();
-                while let Some(forwarded) = rest.next_if(|next| next.to == to && bytes < MESSAGE_BYTES) {
+                while let Some(forwarded) = rest.next_if(|next| next.to == to && bytes < MAX_MESSAGE_BYTES) {
                     bytes += forwarded.command.len();
                     message.push(forwarded);
                 }
@@ -132,10 +133,10 @@ impl Link {
         }
     }
 
-    async fn send(&mut self, to: NodeId, batch: Vec<Forwarded>) {
-        if let Err(why) = self.connect(to).await {
+    async fn send(&mut self, to: NodeId, batch: Vec<ForwardedCommand>) {
+        if let Err(reason) = self.connect(to).await {
             for forwarded in batch {
-                let _ = forwarded.answer.send(Answer::NotDone(NotDone::NoQuorum(why.clone())));
+                let _ = forwarded.answer.send(Answer::NotDone(NotDone::NoQuorum(reason.clone())));
             }
             return;
         }
@@ -155,7 +156,7 @@ impl Link {
             call.register(self.next_id, forwarded.answer);
         }
 
-        let message = bare(codec::encode(&ForwardRequestV1 { commands }).into());
+        let message = bare_message(codec::encode(&ForwardRequestV1 { commands }).into());
         hodei_state::failpoint!("forward::before-send");
         let timeout = CONNECT_TIMEOUT + self.peers.timeouts.slack();
         let sent = tokio::time::timeout(timeout, call.outgoing.send(message)).await;
@@ -173,7 +174,7 @@ impl Link {
 
         // The first message carries only the envelope, which identifies this node.
         let mut client = self.peers.client(to).map_err(|error| error.to_string())?;
-        let (outgoing, body) = mpsc::channel(OUTGOING);
+        let (outgoing, body) = mpsc::channel(SEND_BUFFER_MESSAGES);
         let hello = codec::encode(&ForwardRequestV1 { commands: Vec::new() });
         outgoing.try_send(self.peers.envelope(to, hello.into())).expect("the channel is new");
         let timeout = CONNECT_TIMEOUT + self.peers.timeouts.slack();
@@ -183,8 +184,8 @@ impl Link {
             .map_err(|status| format!("leader {to} cannot be reached: {}", status.message()))?
             .into_inner();
 
-        let pending = Pending::default();
-        let reader = tokio::spawn(read(responses, pending.clone()));
+        let pending = PendingAnswers::default();
+        let reader = tokio::spawn(read_answers(responses, pending.clone()));
         self.call = Some(Call { to, outgoing, pending, sweep_at: 0, reader });
         Ok(())
     }
@@ -193,7 +194,7 @@ impl Link {
 impl Call {
     fn register(&mut self, id: u64, answer: oneshot::Sender<Answer>) {
         let mut pending = self.pending.lock();
-        if pending.len() >= self.sweep_at.max(QUEUE) {
+        if pending.len() >= self.sweep_at.max(QUEUE_CAPACITY) {
             // Callers that gave up leave their entries behind.
             pending.retain(|_, answer| !answer.is_closed());
             self.sweep_at = pending.len() * 2;
@@ -204,7 +205,7 @@ impl Call {
 
 /// Passes answers to their callers until the call ends. Then drops the pending senders, which wakes the remaining
 /// callers.
-async fn read(mut responses: Streaming<RaftMessage>, pending: Pending) {
+async fn read_answers(mut responses: Streaming<RaftMessage>, pending: PendingAnswers) {
     loop {
         let message = match responses.message().await {
             Ok(Some(message)) => message,
@@ -233,16 +234,18 @@ impl From<ForwardAnswerV1> for Answer {
     fn from(answer: ForwardAnswerV1) -> Self {
         match answer {
             ForwardAnswerV1::Done { at, outcome } => {
-                Self::Done(Position { term: at.term, index: at.index }, vec![outcome])
+                Self::Applied(Position { term: at.term, index: at.index }, vec![outcome])
             }
-            ForwardAnswerV1::Unknown(why) => Self::Unknown(why),
-            ForwardAnswerV1::NotDone(why) => Self::NotDone(match why {
-                NotDoneV1::NoQuorum(why) => NotDone::NoQuorum(why),
+            ForwardAnswerV1::Unknown(reason) => Self::Unknown(reason),
+            ForwardAnswerV1::NotDone(reason) => Self::NotDone(match reason {
+                NotDoneV1::NoQuorum(reason) => NotDone::NoQuorum(reason),
                 NotDoneV1::NoLeader => NotDone::NoLeader,
                 NotDoneV1::Overloaded => NotDone::Overloaded,
                 // The leader is stopping, not this node; another node will lead.
                 NotDoneV1::Stopped => NotDone::NoQuorum("the leader is stopping".to_owned()),
-                NotDoneV1::Malformed(why) => NotDone::NoQuorum(format!("the leader cannot read the command: {why}")),
+                NotDoneV1::Malformed(reason) => {
+                    NotDone::NoQuorum(format!("the leader cannot read the command: {reason}"))
+                }
             }),
         }
     }
@@ -251,20 +254,20 @@ impl From<ForwardAnswerV1> for Answer {
 impl From<Answer> for ForwardAnswerV1 {
     fn from(answer: Answer) -> Self {
         match answer {
-            Answer::Done(position, mut outcomes) => match outcomes.pop() {
+            Answer::Applied(position, mut outcomes) => match outcomes.pop() {
                 Some(outcome) => {
                     let at = codec::LogIdV1 { term: position.term, index: position.index };
                     Self::Done { at, outcome }
                 }
                 None => Self::Unknown("the entry has no outcome".to_owned()),
             },
-            Answer::Unknown(why) => Self::Unknown(why),
-            Answer::NotDone(why) => Self::NotDone(match why {
-                NotDone::NoQuorum(why) => NotDoneV1::NoQuorum(why),
+            Answer::Unknown(reason) => Self::Unknown(reason),
+            Answer::NotDone(reason) => Self::NotDone(match reason {
+                NotDone::NoQuorum(reason) => NotDoneV1::NoQuorum(reason),
                 NotDone::NoLeader | NotDone::LeadershipOver { .. } => NotDoneV1::NoLeader,
                 NotDone::Overloaded => NotDoneV1::Overloaded,
                 NotDone::Stopped => NotDoneV1::Stopped,
-                NotDone::TooLarge { .. } | NotDone::FeatureLevel { .. } => NotDoneV1::Malformed(why.to_string()),
+                NotDone::TooLarge { .. } | NotDone::FeatureLevel { .. } => NotDoneV1::Malformed(reason.to_string()),
             }),
         }
     }

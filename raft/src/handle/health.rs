@@ -36,14 +36,14 @@ impl Handle {
 
     pub(crate) fn disk_hangs_for(&self) -> Option<Duration> {
         let timeouts = &self.inner.peers.timeouts;
-        let waiting = timeouts.writes.lock().waiting()?;
+        let waiting = timeouts.writes.lock().oldest_pending()?;
         waiting.checked_sub(timeouts.timing().outage_limit())
     }
 
     /// The minimum latency of the last few writes to the log.
     #[must_use]
     pub fn write_time(&self) -> Duration {
-        self.inner.peers.timeouts.writes.lock().times.lasting()
+        self.inner.peers.timeouts.writes.lock().latencies.lasting()
     }
 }
 
@@ -60,19 +60,19 @@ async fn confirm_leader(handle: &Handle) {
 
     loop {
         leadership.mark_unchanged();
-        let request = read::ask(inner.raft.clone(), inner.peers.clone(), timeouts.longest());
+        let request = read::fetch_read_index(inner.raft.clone(), inner.peers.clone(), timeouts.longest());
         let is_confirmed = timeouts.measure(request).await.is_ok();
-        if !is_confirmed && timeouts.rests_on_one_answer() && !hodei_state::armed!("bug::stall-delays-election") {
+        if !is_confirmed && timeouts.is_last_rpc_outlier() && !hodei_state::armed!("bug::stall-delays-election") {
             let _ = timeout(timing.election_min, measure_majority(handle)).await;
         }
 
-        let pause = if is_confirmed {
-            inner.quorum.confirmed();
+        let interval = if is_confirmed {
+            inner.quorum.record_read_index();
             timing.confirm_interval()
         } else {
             timing.heartbeat
         };
-        let _ = timeout(pause, leadership.changed()).await;
+        let _ = timeout(interval, leadership.changed()).await;
     }
 }
 
@@ -82,21 +82,21 @@ async fn confirm_leader(handle: &Handle) {
 async fn measure_majority(handle: &Handle) {
     let peers = &handle.inner.peers;
     let voters = handle.status().voters;
-    let answered = async { majority_clock(peers, &*handle.inner.config.clock, &voters).await.ok_or(()) };
-    let _ = peers.timeouts.measure(answered).await;
+    let probe = async { majority_clock(peers, &*handle.inner.config.clock, &voters).await.ok_or(()) };
+    let _ = peers.timeouts.measure(probe).await;
 }
 
 async fn check_disk(handle: &Handle) {
     loop {
         sleep(DISK_CHECK_INTERVAL).await;
 
-        let is_idle = handle.inner.peers.timeouts.writes.lock().waiting().is_none();
+        let is_idle = handle.inner.peers.timeouts.writes.lock().oldest_pending().is_none();
         if handle.disk_hangs_for().is_some() && handle.leader() == Some(handle.node_id()) {
-            let handed = handle.hand_over(None).await;
+            let handed = handle.start_transfer(None).await;
             tracing::warn!(?handed, "this node's disk hangs, so it hands the leadership over");
         } else if is_idle && handle.inner.quorum.has_lease() {
             // During an election, the write would only delay a vote.
-            handle.inner.log.try_disk();
+            handle.inner.log.probe_disk();
         }
     }
 }

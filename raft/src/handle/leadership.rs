@@ -59,7 +59,7 @@ pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The task that watches openraft's metrics and publishes this node's [`Leadership`].
-pub(crate) struct Leader {
+pub(crate) struct LeadershipTracker {
     pub(crate) metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     pub(crate) replica: Arc<Replica>,
     pub(crate) peers: Peers,
@@ -68,7 +68,7 @@ pub(crate) struct Leader {
     pub(crate) leadership: watch::Sender<Leadership>,
 }
 
-impl Leader {
+impl LeadershipTracker {
     /// Runs until openraft stops.
     pub(crate) async fn run(mut self) {
         loop {
@@ -88,7 +88,7 @@ impl Leader {
                         self.term_clock.send_replace(Some(TermClock { term, base, since: self.clock.mono() }));
                         self.publish(self.observe());
                     }
-                    is_running = until_changed(&mut metrics, term, peers.me) => if !is_running { return },
+                    is_running = until_deposed(&mut metrics, term, peers.me) => if !is_running { return },
                 }
                 if self.observe() == observed {
                     continue;
@@ -105,10 +105,10 @@ impl Leader {
     fn observe(&self) -> Leadership {
         let metrics = self.metrics.borrow_watched();
         let term = metrics.vote.leader_id.term;
-        let leads = metrics.state == ServerState::Leader && metrics.vote.committed;
+        let is_leader = metrics.state == ServerState::Leader && metrics.vote.committed;
         match *self.term_clock.borrow() {
-            Some(term_clock) if leads && term_clock.term == term => Leadership::Leading { term },
-            _ if leads => Leadership::Preparing { term },
+            Some(term_clock) if is_leader && term_clock.term == term => Leadership::Leading { term },
+            _ if is_leader => Leadership::Preparing { term },
             _ => Leadership::Following { leader: metrics.current_leader.filter(|leader| *leader != self.peers.me) },
         }
     }
@@ -126,7 +126,7 @@ impl Leader {
 }
 
 /// Waits until this node no longer leads in `term`. Returns false if openraft stops first.
-async fn until_changed(
+async fn until_deposed(
     metrics: &mut WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     term: u64,
     me: NodeId,
@@ -134,8 +134,8 @@ async fn until_changed(
     loop {
         {
             let now = metrics.borrow_watched();
-            let leads = now.vote.committed && now.vote.leader_id.term == term && now.vote.leader_id.voted_for == me;
-            if !leads || now.state != ServerState::Leader {
+            let is_leader = now.vote.committed && now.vote.leader_id.term == term && now.vote.leader_id.voted_for == me;
+            if !is_leader || now.state != ServerState::Leader {
                 return true;
             }
         }
@@ -165,17 +165,17 @@ async fn prepare(replica: &Replica, peers: &Peers, clock: &dyn Clock, voters: &[
 
 /// Returns the lower median of the first majority of clocks to answer, or `None` if no majority answers.
 pub(super) async fn majority_clock(peers: &Peers, clock: &dyn Clock, voters: &[NodeId]) -> Option<Millis> {
-    let needed = voters.len() / 2 + 1;
-    let mut clocks = Vec::with_capacity(needed);
+    let majority = voters.len() / 2 + 1;
+    let mut clocks = Vec::with_capacity(majority);
     if voters.contains(&peers.me) || voters.is_empty() {
         clocks.push(clock.wall());
     }
 
     let others = voters.iter().copied().filter(|id| *id != peers.me);
-    let mut asked: FuturesUnordered<_> = others.map(|id| probe(peers, id, u64::MAX, PROBE_TIMEOUT)).collect();
-    while clocks.len() < needed {
-        if let Some(answer) = asked.next().await? {
-            clocks.push(Millis(answer.wall_clock));
+    let mut probes: FuturesUnordered<_> = others.map(|id| probe(peers, id, u64::MAX, PROBE_TIMEOUT)).collect();
+    while clocks.len() < majority {
+        if let Some(response) = probes.next().await? {
+            clocks.push(Millis(response.wall_clock));
         }
     }
 
@@ -185,16 +185,21 @@ pub(super) async fn majority_clock(peers: &Peers, clock: &dyn Clock, voters: &[N
 
 /// Asks a peer for its clock, its feature level and its state's hashes from index `hashes_from` on.
 pub(crate) async fn probe(peers: &Peers, node: NodeId, hashes_from: u64, timeout: Duration) -> Option<ProbeResponseV1> {
-    let answer = ask(peers, node, hashes_from, timeout).await;
-    answer.inspect_err(|error| tracing::debug!(node, %error, "a probe was not answered")).ok()
+    let response = send_probe(peers, node, hashes_from, timeout).await;
+    response.inspect_err(|error| tracing::debug!(node, %error, "a probe was not answered")).ok()
 }
 
 /// Checks whether a peer is reachable. Unlike [`probe`], returns the error.
-pub(crate) async fn probe_once(peers: &Peers, node: NodeId, timeout: Duration) -> Result<ProbeResponseV1, CallError> {
-    ask(peers, node, u64::MAX, timeout).await
+pub(crate) async fn ping(peers: &Peers, node: NodeId, timeout: Duration) -> Result<ProbeResponseV1, CallError> {
+    send_probe(peers, node, u64::MAX, timeout).await
 }
 
-async fn ask(peers: &Peers, node: NodeId, hashes_from: u64, timeout: Duration) -> Result<ProbeResponseV1, CallError> {
-    let question = ProbeRequestV1 { hashes_from };
-    peers.call(node, timeout, &question, |mut client, request| async move { client.probe(request).await }).await
+async fn send_probe(
+    peers: &Peers,
+    node: NodeId,
+    hashes_from: u64,
+    timeout: Duration,
+) -> Result<ProbeResponseV1, CallError> {
+    let message = ProbeRequestV1 { hashes_from };
+    peers.call(node, timeout, &message, |mut client, request| async move { client.probe(request).await }).await
 }

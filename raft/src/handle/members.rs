@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{Handle, Leadership, leadership::probe_once};
+use super::{Handle, Leadership, leadership::ping};
 use crate::{error::MembershipError, types::TypeConfig};
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use hodei_state::ids::NodeId;
@@ -19,7 +19,7 @@ use tokio::time::timeout_at;
 /// Timeout for committing one membership change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for probing a future voter.
-const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Handle {
     /// Makes this node the first and only voter. Does nothing if the node is already initialized.
@@ -40,7 +40,7 @@ impl Handle {
         Box::pin(async move {
             self.check_quorum()?;
             let result = timeout_at(self.deadline(CHANGE_TIMEOUT), self.inner.raft.add_learner(node, (), false)).await;
-            self.changed(result).map(drop)
+            self.map_change_result(result).map(drop)
         })
     }
 
@@ -68,7 +68,7 @@ impl Handle {
                 return Err(MembershipError::Refused("the last voter cannot be removed".to_owned()));
             }
             if is_voter && node == self.node_id() {
-                return self.leave_it_to(None).await;
+                return self.defer_to_successor(None).await;
             }
 
             if is_voter {
@@ -85,7 +85,7 @@ impl Handle {
     pub fn swap(&self, old: NodeId, new: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
             if old == self.node_id() {
-                return self.leave_it_to(None).await;
+                return self.defer_to_successor(None).await;
             }
 
             let mut voters = self.voter_ids();
@@ -101,25 +101,25 @@ impl Handle {
     /// [`MembershipError::NotLeader`].
     pub fn finish_change(&self) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
-            let next: BTreeSet<NodeId> = {
+            let new_voters: BTreeSet<NodeId> = {
                 let metrics = self.inner.raft.server_metrics();
                 let metrics = metrics.borrow_watched();
                 metrics.membership_config.membership().get_joint_config().last().cloned().unwrap_or_default()
             };
 
-            if !next.contains(&self.node_id()) {
-                let mut refused = MembershipError::Refused("no voter is left".to_owned());
-                for node in next {
+            if !new_voters.contains(&self.node_id()) {
+                let mut last_error = MembershipError::Refused("no voter is left".to_owned());
+                for node in new_voters {
                     // A node that does not answer cannot finish the change; try the next one.
-                    match self.leave_it_to(Some(node)).await {
-                        Err(error @ MembershipError::Refused(_)) => refused = error,
+                    match self.defer_to_successor(Some(node)).await {
+                        Err(error @ MembershipError::Refused(_)) => last_error = error,
                         result => return result,
                     }
                     if self.leader() != Some(self.node_id()) {
                         return Err(MembershipError::NotLeader { leader: self.leader() });
                     }
                 }
-                return Err(refused);
+                return Err(last_error);
             }
 
             // An empty change leaves the joint configuration and does nothing else.
@@ -129,7 +129,7 @@ impl Handle {
 
     /// Transfers leadership, because the change removes this node from the voters. Returns
     /// [`MembershipError::NotLeader`] on success, so that the caller retries at the successor.
-    async fn leave_it_to(&self, to: Option<NodeId>) -> Result<(), MembershipError> {
+    async fn defer_to_successor(&self, to: Option<NodeId>) -> Result<(), MembershipError> {
         self.transfer_leader(to).await?;
         Err(MembershipError::NotLeader { leader: self.leader() })
     }
@@ -146,8 +146,7 @@ impl Handle {
     ) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
             let probe = |node| async move {
-                let responded =
-                    node == self.node_id() || probe_once(&self.inner.peers, node, ROLL_CALL_TIMEOUT).await.is_ok();
+                let responded = node == self.node_id() || ping(&self.inner.peers, node, PING_TIMEOUT).await.is_ok();
                 (node, responded)
             };
             let mut probes: FuturesUnordered<_> = voters.difference(&unhealthy).copied().map(probe).collect();
@@ -201,19 +200,19 @@ impl Handle {
             self.check_quorum()?;
             let result =
                 timeout_at(self.deadline(CHANGE_TIMEOUT), self.inner.raft.change_membership(change, false)).await;
-            self.changed(result).map(drop)
+            self.map_change_result(result).map(drop)
         })
     }
 
     /// Fails on a leader that has no quorum, because a change that it appends could be neither committed nor undone.
     fn check_quorum(&self) -> Result<(), MembershipError> {
-        match self.inner.quorum.refusal() {
-            Some(why) if self.leader() == Some(self.node_id()) => Err(MembershipError::NoQuorum(why)),
+        match self.inner.quorum.no_quorum_reason() {
+            Some(reason) if self.leader() == Some(self.node_id()) => Err(MembershipError::NoQuorum(reason)),
             _ => Ok(()),
         }
     }
 
-    fn changed<T>(
+    fn map_change_result<T>(
         &self,
         result: Result<Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>, tokio::time::error::Elapsed>,
     ) -> Result<T, MembershipError> {

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! propose ─ leads? ─ yes ─ queue ─ Coalescer ─ one entry, stamped ─ openraft ─ Machine ─ outcome to each waiter
-//!                  └ no ── queue ─ Link ─ one call to the leader ─ Service ─ (the same there)
-//! read ─ queue ─ Rounds ─ read index at the leader, one for all that wait ─ applied here? ─ View
+//!                  └ no ── queue ─ ForwardTask ─ one call to the leader ─ Service ─ (the same there)
+//! read ─ queue ─ ReadIndexTask ─ read index at the leader, one for all that wait ─ applied here? ─ View
 //! ```
 //!
 //! No call waits longer than its deadline. The handle owns every task; [`Handle::shutdown`] stops them.
@@ -61,7 +61,7 @@ pub use self::{
     transfer::LeaderTerm,
     upcoming::Upcoming,
 };
-pub(crate) use self::{propose::Answer, read::confirm_here};
+pub(crate) use self::{propose::Answer, read::read_index_on_leader};
 use crate::{
     codec,
     config::Config,
@@ -170,7 +170,7 @@ impl Handle {
         command: Bytes,
         deadline: Instant,
     ) -> Result<Reply, ProposeError> {
-        self.check_level_of_cluster(required_level, deadline).await?;
+        self.check_level_linearizable(required_level, deadline).await?;
         if command.len() > MAX_COMMAND {
             return Err(NotDone::TooLarge { bytes: command.len(), limit: MAX_COMMAND }.into());
         }
@@ -181,65 +181,65 @@ impl Handle {
         let mut not_done = NotDone::NoLeader;
         let mut backoff = RETRY_BACKOFF;
         loop {
-            let part = *leadership.borrow_and_update();
-            match self.attempt(part, &command, deadline).await {
-                Some(Answer::Done(position, outcomes)) => {
+            let role = *leadership.borrow_and_update();
+            match self.try_propose(role, &command, deadline).await {
+                Some(Answer::Applied(position, outcomes)) => {
                     let outcome = outcomes.into_iter().next();
                     let outcome = outcome.expect("an entry has one outcome per command");
                     return Ok(Reply { outcome, position });
                 }
-                Some(Answer::NotDone(why)) => {
+                Some(Answer::NotDone(reason)) => {
                     if self.is_stopping() {
                         return Err(unknown.map_or(NotDone::Stopped.into(), ProposeError::Unknown));
                     }
-                    not_done = why;
+                    not_done = reason;
                 }
-                Some(Answer::Unknown(why)) => unknown = Some(why),
+                Some(Answer::Unknown(reason)) => unknown = Some(reason),
                 None => {}
             }
 
             if Instant::now() >= deadline {
                 return Err(unknown.map_or(not_done.into(), ProposeError::Unknown));
             }
-            pause(&mut backoff, &mut leadership, deadline).await;
+            wait_before_retry(&mut backoff, &mut leadership, deadline).await;
         }
     }
 
     /// Submits the command once, locally or through the leader. Returns `None` if no leader is ready.
-    async fn attempt(&self, part: Leadership, command: &Bytes, deadline: Instant) -> Option<Answer> {
-        let over = self.over(part);
-        match part {
+    async fn try_propose(&self, role: Leadership, command: &Bytes, deadline: Instant) -> Option<Answer> {
+        let leadership_changed = self.leadership_changed(role);
+        match role {
             Leadership::Leading { .. } => {
-                Some(self.inner.proposer.submit(vec![command.clone()], None, deadline, over).await)
+                Some(self.inner.proposer.submit(vec![command.clone()], None, deadline, leadership_changed).await)
             }
             Leadership::Following { leader: Some(leader) } => {
-                Some(self.inner.forwarder.submit(leader, command.clone(), deadline, over).await)
+                Some(self.inner.forwarder.submit(leader, command.clone(), deadline, leadership_changed).await)
             }
             Leadership::Preparing { .. } | Leadership::Following { leader: None } => None,
         }
     }
 
-    /// Resolves when this node's [`Leadership`] differs from `part`.
-    async fn over(&self, part: Leadership) {
+    /// Resolves when this node's [`Leadership`] differs from `role`.
+    async fn leadership_changed(&self, role: Leadership) {
         let mut leadership = self.inner.leadership.subscribe();
         // The handle itself owns the sender, so waiting cannot fail.
-        drop(leadership.wait_for(|now| *now != part).await);
+        drop(leadership.wait_for(|now| *now != role).await);
     }
 
     /// Submits a command that another node forwarded. It is never forwarded again.
     pub(crate) async fn submit_forwarded(&self, command: Bytes, deadline: Instant) -> Answer {
         let mut leadership = self.inner.leadership.subscribe();
-        let ready = leadership.wait_for(|part| !matches!(part, Leadership::Preparing { .. }));
-        let part = match tokio::time::timeout_at(deadline, ready).await {
-            Ok(Ok(part)) => *part,
+        let ready = leadership.wait_for(|role| !matches!(role, Leadership::Preparing { .. }));
+        let role = match tokio::time::timeout_at(deadline, ready).await {
+            Ok(Ok(role)) => *role,
             Ok(Err(_)) => return Answer::NotDone(NotDone::Stopped),
             Err(_) => return Answer::NotDone(NotDone::NoLeader),
         };
-        if !matches!(part, Leadership::Leading { .. }) {
+        if !matches!(role, Leadership::Leading { .. }) {
             return Answer::NotDone(NotDone::NoLeader);
         }
 
-        self.inner.proposer.submit(vec![command], None, deadline, self.over(part)).await
+        self.inner.proposer.submit(vec![command], None, deadline, self.leadership_changed(role)).await
     }
 
     /// Proposes commands of the leader's own loops. They are appended in `term` or not at all, and are never forwarded
@@ -262,12 +262,12 @@ impl Handle {
                 commands.into_iter().map(|command| codec::encode_command(&Envelope { caller, command })).peekable();
             while encoded.peek().is_some() {
                 let group = take_commands_for_entry(&mut encoded);
-                let over = self.over(Leadership::Leading { term });
-                match self.inner.proposer.submit(group, Some(term), deadline, over).await {
-                    Answer::Done(_, group_outcomes) => outcomes.extend(group_outcomes),
+                let leadership_changed = self.leadership_changed(Leadership::Leading { term });
+                match self.inner.proposer.submit(group, Some(term), deadline, leadership_changed).await {
+                    Answer::Applied(_, group_outcomes) => outcomes.extend(group_outcomes),
                     Answer::NotDone(NotDone::NoLeader) => return Err(NotDone::LeadershipOver { term }.into()),
-                    Answer::NotDone(why) => return Err(why.into()),
-                    Answer::Unknown(why) => return Err(ProposeError::Unknown(why)),
+                    Answer::NotDone(reason) => return Err(reason.into()),
+                    Answer::Unknown(reason) => return Err(ProposeError::Unknown(reason)),
                 }
             }
             Ok(outcomes)
@@ -281,18 +281,18 @@ impl Handle {
             let mut backoff = RETRY_BACKOFF;
             let position = loop {
                 leadership.borrow_and_update();
-                let why = match self.inner.reads.confirm(deadline).await {
+                let reason = match self.inner.reads.confirm(deadline).await {
                     Ok(position) => break position,
-                    Err(why) => why,
+                    Err(reason) => reason,
                 };
 
                 if self.is_stopping() {
                     return Err(ReadError::Stopped);
                 }
                 if Instant::now() >= deadline {
-                    return Err(ReadError::NoQuorum(why));
+                    return Err(ReadError::NoQuorum(reason));
                 }
-                pause(&mut backoff, &mut leadership, deadline).await;
+                wait_before_retry(&mut backoff, &mut leadership, deadline).await;
             };
 
             self.wait_applied(position.index, deadline).await?;
@@ -347,7 +347,7 @@ impl Handle {
     }
 
     pub fn set_full(&self, full: Option<Full>) {
-        self.inner.write_behind.spare_memory(full.as_ref().is_some_and(|full| full.of_memory));
+        self.inner.write_behind.set_memory_short(full.as_ref().is_some_and(|full| full.of_memory));
         *self.inner.full.lock() = full;
     }
 
@@ -370,7 +370,7 @@ impl Handle {
     /// If the file cannot be written, or fails verification.
     pub fn copy_to(&self, path: std::path::PathBuf) -> BoxFuture<'_, std::io::Result<Copied>> {
         let Inner { replica, write_behind, snapshots, .. } = &*self.inner;
-        Box::pin(copy::copy(replica.clone(), write_behind.stage(), snapshots.token(), path))
+        Box::pin(copy::copy(replica.clone(), write_behind.stage(), snapshots.next_token(), path))
     }
 
     /// Reads a body from its row or its payload file.
@@ -449,23 +449,23 @@ impl Handle {
 
     /// Checks that the cluster's feature level allows the command. Uses the local state, which may be stale.
     pub(crate) fn check_level(&self, command: &Command) -> Result<(), NotDone> {
-        self.check_needed(command.feature_level())
+        self.check_required_level(command.feature_level())
     }
 
-    fn check_needed(&self, needed: u32) -> Result<(), NotDone> {
+    fn check_required_level(&self, needed: u32) -> Result<(), NotDone> {
         let level = self.feature_level().max(FIRST_LEVEL);
         if needed > level { Err(NotDone::FeatureLevel { needed, level }) } else { Ok(()) }
     }
 
     /// Checks the feature level, but does a linearizable read before it fails. So once any node has reported an
     /// upgrade, no lagging node rejects the new commands.
-    async fn check_level_of_cluster(&self, needed: u32, deadline: Instant) -> Result<(), NotDone> {
-        if self.check_needed(needed).is_ok() {
+    async fn check_level_linearizable(&self, needed: u32, deadline: Instant) -> Result<(), NotDone> {
+        if self.check_required_level(needed).is_ok() {
             return Ok(());
         }
         match self.read(deadline).await {
-            Ok(_) => self.check_needed(needed),
-            Err(ReadError::NoQuorum(why)) => Err(NotDone::NoQuorum(why)),
+            Ok(_) => self.check_required_level(needed),
+            Err(ReadError::NoQuorum(reason)) => Err(NotDone::NoQuorum(reason)),
             Err(ReadError::Stopped) => Err(NotDone::Stopped),
         }
     }
@@ -480,7 +480,8 @@ fn take_commands_for_entry(commands: &mut Peekable<impl Iterator<Item = Bytes>>)
     let mut bytes = 0;
     let mut group = Vec::new();
     while let Some(command) = commands.next_if(|next| {
-        group.is_empty() || (group.len() < propose::MAX_COMMANDS && bytes + next.len() <= propose::MAX_BYTES)
+        group.is_empty()
+            || (group.len() < propose::MAX_ENTRY_COMMANDS && bytes + next.len() <= propose::MAX_ENTRY_BYTES)
     }) {
         bytes += command.len();
         group.push(command);
@@ -488,7 +489,7 @@ fn take_commands_for_entry(commands: &mut Peekable<impl Iterator<Item = Bytes>>)
     group
 }
 /// Waits between two attempts, unless the leadership changes earlier.
-async fn pause(backoff: &mut Backoff, leadership: &mut watch::Receiver<Leadership>, deadline: Instant) {
+async fn wait_before_retry(backoff: &mut Backoff, leadership: &mut watch::Receiver<Leadership>, deadline: Instant) {
     if tokio::time::timeout_at(deadline.min(Instant::now() + backoff.peek()), leadership.changed()).await.is_err() {
         backoff.next_delay();
     }

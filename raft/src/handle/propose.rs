@@ -1,9 +1,10 @@
 //! Collects the commands of many callers into few log entries, on the leader.
 //!
 //! [`Handle::propose`](super::Handle::propose) puts a [`Proposal`] into a bounded queue. The [`Coalescer`] takes all
-//! waiting proposals, up to [`MAX_COMMANDS`] and [`MAX_BYTES`], stamps them, and proposes them as one entry. The entry
-//! is valid only in the term whose clock gave the stamp. Entries are pipelined, but only a few are in flight at a time,
-//! so that they fill up when the cluster is busy. When an entry is applied, each caller gets its own outcome.
+//! waiting proposals, up to [`MAX_ENTRY_COMMANDS`] and [`MAX_ENTRY_BYTES`], stamps them, and proposes them as one
+//! entry. The entry is valid only in the term whose clock gave the stamp. Entries are pipelined, but only a few are in
+//! flight at a time, so that they fill up when the cluster is busy. When an entry is applied, each caller gets its own
+//! outcome.
 //!
 //! Exactly one of two things happens to a proposal ([`Claim`]). Either the coalescer takes it, and from then on it may
 //! be appended. Or its caller gives up first, and it is never appended. This decides between "not done" and "unknown".
@@ -37,23 +38,23 @@ use crate::{
 };
 
 /// Maximum number of commands in one entry.
-pub(crate) const MAX_COMMANDS: usize = 1024;
+pub(crate) const MAX_ENTRY_COMMANDS: usize = 1024;
 /// Maximum total size of the commands in one entry. A single command may be larger, up to [`MAX_COMMAND`].
-pub(crate) const MAX_BYTES: usize = 1 << 20;
+pub(crate) const MAX_ENTRY_BYTES: usize = 1 << 20;
 /// Maximum size of one encoded command. A job's spec has at most 1 MiB; the rest is for the fields around it.
 pub const MAX_COMMAND: usize = 2 << 20;
 /// Maximum number of entries that are proposed but not yet applied. Measured from 1 to 16 on a busy machine: with
 /// fewer, the disk idles; with more, the entries stay small.
-const UNDER_WAY: usize = 4;
+const MAX_IN_FLIGHT: usize = 4;
 /// Maximum number of proposals waiting in the queue.
-const QUEUE: usize = 16 * 1024;
+const QUEUE_CAPACITY: usize = 16 * 1024;
 /// Maximum total size of the queued and in-flight commands.
-const QUEUED_BYTES: usize = 64 << 20;
+const MAX_QUEUED_BYTES: usize = 64 << 20;
 
 /// The result of a proposal.
 #[derive(Debug)]
 pub(crate) enum Answer {
-    Done(Position, Vec<Outcome>),
+    Applied(Position, Vec<Outcome>),
     NotDone(NotDone),
     Unknown(String),
 }
@@ -76,24 +77,24 @@ impl Claim {
         self.settle(TAKEN)
     }
 
-    /// Waits for the proposal's answer. Gives up at `deadline`, or when `over` resolves.
-    pub(crate) async fn answer(
+    /// Waits for the proposal's answer. Gives up at `deadline`, or when `leadership_changed` resolves.
+    pub(crate) async fn wait_for_answer(
         &self,
-        answered: oneshot::Receiver<Answer>,
-        over: impl Future<Output = ()>,
+        receiver: oneshot::Receiver<Answer>,
+        leadership_changed: impl Future<Output = ()>,
         deadline: Instant,
         errors: WaitErrors,
     ) -> Answer {
         let (not_done, unknown) = tokio::select! {
             biased;
-            answer = answered => match answer {
+            answer = receiver => match answer {
                 Ok(answer) => return answer,
                 // A proposal whose deadline has passed is dropped without an answer.
-                Err(_) if deadline <= Instant::now() => errors.late,
-                Err(_) => errors.lost,
+                Err(_) if deadline <= Instant::now() => errors.timed_out,
+                Err(_) => errors.dropped,
             },
-            () = over => errors.over,
-            () = tokio::time::sleep_until(deadline) => errors.late,
+            () = leadership_changed => errors.leadership_changed,
+            () = tokio::time::sleep_until(deadline) => errors.timed_out,
         };
 
         // There is no answer. If we abandon the proposal before it is claimed, it will never be appended.
@@ -109,11 +110,11 @@ impl Claim {
 /// never claimed. Otherwise the outcome is unknown, and the second value is the reason.
 pub(crate) struct WaitErrors {
     /// The task that should have answered is gone.
-    pub(crate) lost: (NotDone, &'static str),
+    pub(crate) dropped: (NotDone, &'static str),
     /// The leader has changed.
-    pub(crate) over: (NotDone, &'static str),
+    pub(crate) leadership_changed: (NotDone, &'static str),
     /// The deadline has passed.
-    pub(crate) late: (NotDone, &'static str),
+    pub(crate) timed_out: (NotDone, &'static str),
 }
 
 /// Commands that go into one entry together.
@@ -125,34 +126,34 @@ pub(crate) struct Proposal {
     deadline: Instant,
     claim: Claim,
     answer: oneshot::Sender<Answer>,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// The caller's end of the queue.
 #[derive(Clone)]
 pub(crate) struct Proposer {
     queue: mpsc::Sender<Proposal>,
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
 }
 
 impl Proposer {
-    /// Submits commands to the local coalescer and waits for their outcomes. Gives up at `deadline`, or when `over`
-    /// resolves.
+    /// Submits commands to the local coalescer and waits for their outcomes. Gives up at `deadline`, or when
+    /// `leadership_changed` resolves.
     pub(crate) async fn submit(
         &self,
         commands: Vec<Bytes>,
         term: Option<u64>,
         deadline: Instant,
-        over: impl Future<Output = ()>,
+        leadership_changed: impl Future<Output = ()>,
     ) -> Answer {
         let bytes: usize = commands.iter().map(Bytes::len).sum();
-        let (answer, answered) = oneshot::channel();
+        let (answer, receiver) = oneshot::channel();
         let claim = Claim::default();
 
         let enqueue = async {
-            let permits = u32::try_from(bytes).unwrap_or(u32::MAX).min(QUEUED_BYTES as u32);
-            let permit = self.room.clone().acquire_many_owned(permits).await.map_err(|_| NotDone::Stopped)?;
-            let proposal = Proposal { commands, bytes, term, deadline, claim: claim.clone(), answer, _room: permit };
+            let permits = u32::try_from(bytes).unwrap_or(u32::MAX).min(MAX_QUEUED_BYTES as u32);
+            let permit = self.capacity.clone().acquire_many_owned(permits).await.map_err(|_| NotDone::Stopped)?;
+            let proposal = Proposal { commands, bytes, term, deadline, claim: claim.clone(), answer, _permit: permit };
             self.queue.send(proposal).await.map_err(|_| NotDone::Stopped)
         };
         match tokio::time::timeout_at(deadline, enqueue).await {
@@ -163,11 +164,11 @@ impl Proposer {
 
         let waiting = NotDone::NoQuorum("earlier commands are still waiting".to_owned());
         let errors = WaitErrors {
-            lost: (NotDone::Stopped, "the node stopped before the command was applied"),
-            over: (NotDone::NoLeader, "leadership ended before the command was applied"),
-            late: (waiting, "not confirmed by a majority within the deadline"),
+            dropped: (NotDone::Stopped, "the node stopped before the command was applied"),
+            leadership_changed: (NotDone::NoLeader, "leadership ended before the command was applied"),
+            timed_out: (waiting, "not confirmed by a majority within the deadline"),
         };
-        claim.answer(answered, over, deadline, errors).await
+        claim.wait_for_answer(receiver, leadership_changed, deadline, errors).await
     }
 }
 
@@ -181,7 +182,7 @@ pub(crate) struct Coalescer {
     upcoming: watch::Sender<Option<Upcoming>>,
     incoming: mpsc::Receiver<Proposal>,
     queue: VecDeque<Proposal>,
-    under_way: FuturesUnordered<BoxFuture<'static, ()>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, ()>>,
 }
 
 pub(crate) fn coalescer(
@@ -192,46 +193,46 @@ pub(crate) fn coalescer(
     clock: Arc<dyn Clock>,
     upcoming: watch::Sender<Option<Upcoming>>,
 ) -> (Proposer, Coalescer) {
-    let (queue, incoming) = mpsc::channel(QUEUE);
-    let proposer = Proposer { queue, room: Arc::new(Semaphore::new(QUEUED_BYTES)) };
-    let under_way = FuturesUnordered::new();
+    let (queue, incoming) = mpsc::channel(QUEUE_CAPACITY);
+    let proposer = Proposer { queue, capacity: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)) };
+    let in_flight = FuturesUnordered::new();
     let queue = VecDeque::new();
-    (proposer, Coalescer { raft, replica, term_clock, quorum, clock, upcoming, incoming, queue, under_way })
+    (proposer, Coalescer { raft, replica, term_clock, quorum, clock, upcoming, incoming, queue, in_flight })
 }
 
 impl Coalescer {
     /// Runs until every [`Proposer`] is gone or the task is aborted.
     pub(crate) async fn run(mut self) {
-        let mut taken = Vec::with_capacity(MAX_COMMANDS);
+        let mut received = Vec::with_capacity(MAX_ENTRY_COMMANDS);
         loop {
-            while self.under_way.len() < UNDER_WAY && !self.queue.is_empty() {
-                self.launch().await;
+            while self.in_flight.len() < MAX_IN_FLIGHT && !self.queue.is_empty() {
+                self.propose_entry().await;
             }
 
             tokio::select! {
-                Some(()) = self.under_way.next(), if !self.under_way.is_empty() => {}
-                count = self.incoming.recv_many(&mut taken, MAX_COMMANDS), if self.queue.is_empty() => {
+                Some(()) = self.in_flight.next(), if !self.in_flight.is_empty() => {}
+                count = self.incoming.recv_many(&mut received, MAX_ENTRY_COMMANDS), if self.queue.is_empty() => {
                     if count == 0 {
                         return;
                     }
-                    self.queue.extend(taken.drain(..));
+                    self.queue.extend(received.drain(..));
                 }
             }
         }
     }
 
     /// Proposes one entry with as much of the queue as fits.
-    async fn launch(&mut self) {
+    async fn propose_entry(&mut self) {
         // Reject the whole queue if this node cannot commit now.
         let term_clock = *self.term_clock.borrow();
-        let refusal = match &term_clock {
+        let rejection = match &term_clock {
             None => Some(NotDone::NoLeader),
             Some(_) if self.replica.payloads.is_full() => Some(NotDone::Overloaded),
-            Some(_) => self.quorum.refusal().map(NotDone::NoQuorum),
+            Some(_) => self.quorum.no_quorum_reason().map(NotDone::NoQuorum),
         };
-        if let Some(refusal) = refusal {
+        if let Some(rejection) = rejection {
             for proposal in self.queue.drain(..) {
-                refuse(proposal, &refusal);
+                reject(proposal, &rejection);
             }
             return;
         }
@@ -245,7 +246,7 @@ impl Coalescer {
         }
 
         let mut data = Batch { at, commands: encode(&batch) };
-        if self.is_joined(&batch, &data).await {
+        if self.wait_for_scheduler(&batch, &data).await {
             self.gather(&mut batch, term_clock.term);
             data.commands = encode(&batch);
         }
@@ -254,25 +255,25 @@ impl Coalescer {
 
     /// On an idle cluster, holds submissions back briefly, so that the scheduler can assign the jobs in the same log
     /// entry. Returns whether more proposals have arrived meanwhile.
-    async fn is_joined(&mut self, batch: &[Proposal], data: &Batch) -> bool {
-        let is_idle = self.under_way.is_empty() && self.queue.is_empty();
-        let is_of_loop = batch.iter().any(|proposal| proposal.term.is_some());
-        if !is_idle || is_of_loop || self.upcoming.receiver_count() == 0 {
+    async fn wait_for_scheduler(&mut self, batch: &[Proposal], data: &Batch) -> bool {
+        let is_idle = self.in_flight.is_empty() && self.queue.is_empty();
+        let is_from_leader_loop = batch.iter().any(|proposal| proposal.term.is_some());
+        if !is_idle || is_from_leader_loop || self.upcoming.receiver_count() == 0 {
             return false;
         }
         let Some(upcoming) = Upcoming::on_idle_cluster(&self.replica, data) else { return false };
         self.upcoming.send_replace(Some(upcoming.clone()));
 
         // Wait until one of the leader's loops proposes, the scheduler declines, or the time is up.
-        let mut considered = std::pin::pin!(upcoming.considered());
+        let mut released = std::pin::pin!(upcoming.released());
         loop {
             tokio::select! {
                 biased;
-                () = &mut considered => break,
+                () = &mut released => break,
                 Some(proposal) = self.incoming.recv() => {
-                    let is_of_loop = proposal.term.is_some();
+                    let is_from_leader_loop = proposal.term.is_some();
                     self.queue.push_back(proposal);
-                    if is_of_loop {
+                    if is_from_leader_loop {
                         break;
                     }
                 }
@@ -291,14 +292,14 @@ impl Coalescer {
         loop {
             let Some(proposal) = self.queue.pop_front().or_else(|| self.incoming.try_recv().ok()) else { break };
             let fits = batch.is_empty()
-                || (count + proposal.commands.len() <= MAX_COMMANDS && bytes + proposal.bytes <= MAX_BYTES);
+                || (count + proposal.commands.len() <= MAX_ENTRY_COMMANDS && bytes + proposal.bytes <= MAX_ENTRY_BYTES);
             if !fits {
                 self.queue.push_front(proposal);
                 break;
             }
 
             if proposal.term.is_some_and(|wanted| wanted != term) {
-                refuse(proposal, &NotDone::NoLeader);
+                reject(proposal, &NotDone::NoLeader);
                 continue;
             }
             // Drop the proposal if its caller has given up.
@@ -313,7 +314,7 @@ impl Coalescer {
     }
 
     async fn write(&mut self, batch: Vec<Proposal>, data: Batch, term: u64) {
-        let (responder, done): (WriteResponderOf<TypeConfig>, _) = ProgressResponder::complete_only();
+        let (responder, completion): (WriteResponderOf<TypeConfig>, _) = ProgressResponder::complete_only();
         hodei_state::failpoint!("propose::before-append");
         if self.raft.write(data).responder(responder).with_leader(term).await.is_err() {
             for proposal in batch {
@@ -322,11 +323,11 @@ impl Coalescer {
             return;
         }
 
-        let begun = Instant::now();
-        self.under_way.push(Box::pin(async move {
-            let result = done.await.ok();
-            measured::commits().observe(begun.elapsed().as_secs_f64());
-            settle(batch, result);
+        let started = Instant::now();
+        self.in_flight.push(Box::pin(async move {
+            let result = completion.await.ok();
+            measured::commits().observe(started.elapsed().as_secs_f64());
+            answer_batch(batch, result);
         }));
     }
 }
@@ -337,27 +338,27 @@ fn encode(batch: &[Proposal]) -> Bytes {
     codec::encode_batch(batch.iter().flat_map(|proposal| &proposal.commands), bytes, count)
 }
 
-fn refuse(proposal: Proposal, why: &NotDone) {
-    let why = match proposal.term {
+fn reject(proposal: Proposal, reason: &NotDone) {
+    let reason = match proposal.term {
         Some(term) => NotDone::LeadershipOver { term },
-        None => why.clone(),
+        None => reason.clone(),
     };
-    answer(proposal, Answer::NotDone(why));
+    answer(proposal, Answer::NotDone(reason));
 }
 
 /// Gives each proposal of an entry its own outcomes.
-fn settle(batch: Vec<Proposal>, result: Option<ClientWriteResult<TypeConfig>>) {
+fn answer_batch(batch: Vec<Proposal>, result: Option<ClientWriteResult<TypeConfig>>) {
     let response = match result {
         Some(Ok(response)) => response,
         Some(Err(ClientWriteError::ForwardToLeader(_))) => {
             // openraft rejected the entry before it was appended: this node no longer leads in that term.
             for proposal in batch {
-                refuse(proposal, &NotDone::NoLeader);
+                reject(proposal, &NotDone::NoLeader);
             }
             return;
         }
-        Some(Err(error)) => return settle_unknown(batch, &error.to_string()),
-        None => return settle_unknown(batch, "the node stopped before the command was applied"),
+        Some(Err(error)) => return answer_unknown(batch, &error.to_string()),
+        None => return answer_unknown(batch, "the node stopped before the command was applied"),
     };
 
     hodei_state::failpoint!("propose::before-answer");
@@ -366,13 +367,13 @@ fn settle(batch: Vec<Proposal>, result: Option<ClientWriteResult<TypeConfig>>) {
     for proposal in batch {
         let own: Vec<Outcome> = outcomes.by_ref().take(proposal.commands.len()).collect();
         assert_eq!(own.len(), proposal.commands.len(), "an entry has one outcome per command");
-        answer(proposal, Answer::Done(position, own));
+        answer(proposal, Answer::Applied(position, own));
     }
 }
 
-fn settle_unknown(batch: Vec<Proposal>, why: &str) {
+fn answer_unknown(batch: Vec<Proposal>, reason: &str) {
     for proposal in batch {
-        answer(proposal, Answer::Unknown(why.to_owned()));
+        answer(proposal, Answer::Unknown(reason.to_owned()));
     }
 }
 
@@ -390,7 +391,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_proposal_that_was_dropped_at_its_deadline_does_not_say_that_the_node_stops() {
         let (queue, mut incoming) = mpsc::channel(1);
-        let proposer = Proposer { queue, room: Arc::new(Semaphore::new(1)) };
+        let proposer = Proposer { queue, capacity: Arc::new(Semaphore::new(1)) };
         let deadline = Instant::now() + Duration::from_secs(1);
         let mut answer = std::pin::pin!(proposer.submit(Vec::new(), None, deadline, std::future::pending()));
         assert!(futures::poll!(&mut answer).is_pending());

@@ -23,30 +23,30 @@ pub(crate) struct Quorum {
 struct Contact {
     /// When this node last received a message from a leader. openraft's metrics do not suffice: they keep naming a
     /// silent leader, because a failed pre-vote does not change the vote.
-    heard: Option<Instant>,
+    heard_at: Option<Instant>,
     /// The highest term in which a leader has contacted this node.
     term: u64,
     /// When the first message of `term` arrived.
     term_started: Instant,
     /// When this node last got a read index, or else when it started.
-    confirmed: Instant,
+    confirmed_at: Instant,
 }
 
 impl Quorum {
     pub(crate) fn new(metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>, timeouts: Timeouts) -> Self {
         let now = Instant::now();
         Self {
-            contact: Arc::new(Mutex::new(Contact { heard: None, term: 0, term_started: now, confirmed: now })),
+            contact: Arc::new(Mutex::new(Contact { heard_at: None, term: 0, term_started: now, confirmed_at: now })),
             metrics,
             timeouts,
         }
     }
 
     /// Returns an error message if this leader has lost contact with a majority, and so should not append.
-    pub(crate) fn refusal(&self) -> Option<String> {
+    pub(crate) fn no_quorum_reason(&self) -> Option<String> {
         match self.majority_silence() {
-            Some(silent) if silent <= self.timeouts.timing().silence_limit() => None,
-            Some(silent) => Some(format!("the leader has not heard from a majority for {} ms", silent.as_millis())),
+            Some(silence) if silence <= self.timeouts.timing().silence_limit() => None,
+            Some(silence) => Some(format!("the leader has not heard from a majority for {} ms", silence.as_millis())),
             None => Some("the leader has not heard from a majority yet".to_owned()),
         }
     }
@@ -59,7 +59,7 @@ impl Quorum {
     }
 
     /// Records a message from the leader of `term`.
-    pub(crate) fn heard(&self, term: u64) {
+    pub(crate) fn record_leader_contact(&self, term: u64) {
         let mut contact = self.contact.lock();
         let now = Instant::now();
         if term > contact.term {
@@ -67,37 +67,41 @@ impl Quorum {
             contact.term_started = now;
         }
         if term == contact.term {
-            contact.heard = Some(now);
+            contact.heard_at = Some(now);
         }
     }
 
     /// Records that the leader is known to be dead.
     pub(crate) fn forget_leader(&self) {
-        self.contact.lock().heard = None;
+        self.contact.lock().heard_at = None;
     }
 
-    pub(crate) fn confirmed(&self) {
-        self.contact.lock().confirmed = Instant::now();
+    pub(crate) fn record_read_index(&self) {
+        self.contact.lock().confirmed_at = Instant::now();
     }
 
     /// By how much the time since the last read index exceeds the outage limit. `None` within the limit.
     pub(crate) fn unconfirmed_for(&self) -> Option<Duration> {
-        let confirmed = self.contact.lock().confirmed;
-        confirmed.elapsed().checked_sub(self.timeouts.timing().outage_limit())
+        let confirmed_at = self.contact.lock().confirmed_at;
+        confirmed_at.elapsed().checked_sub(self.timeouts.timing().outage_limit())
     }
 
     /// When this node last heard from a working leader. A leader that has long failed to provide a read index does not
     /// count: it has no quorum, and must not keep its remaining followers from electing another.
-    pub(crate) fn last_led(&self) -> Option<Instant> {
-        let Contact { heard, term_started, confirmed, .. } = *self.contact.lock();
-        heard.filter(|_| confirmed.max(term_started).elapsed() <= self.timeouts.timing().outage_limit())
+    pub(crate) fn last_leader_contact(&self) -> Option<Instant> {
+        let Contact { heard_at, term_started, confirmed_at, .. } = *self.contact.lock();
+        heard_at.filter(|_| confirmed_at.max(term_started).elapsed() <= self.timeouts.timing().outage_limit())
     }
 
     /// Whether this node is a working leader or follows one. If so, it votes for no other candidate.
     pub(crate) fn has_lease(&self) -> bool {
-        let leads = self.metrics.borrow_watched().state.is_leader();
-        let silent = if leads { self.majority_silence() } else { self.last_led().map(|heard| heard.elapsed()) };
-        silent.is_some_and(|silent| silent <= self.timeouts.timing().election_max)
+        let is_leader = self.metrics.borrow_watched().state.is_leader();
+        let silence = if is_leader {
+            self.majority_silence()
+        } else {
+            self.last_leader_contact().map(|heard_at| heard_at.elapsed())
+        };
+        silence.is_some_and(|silence| silence <= self.timeouts.timing().election_max)
     }
 
     /// The current leader, or `None` if there seems to be no quorum.
@@ -107,12 +111,12 @@ impl Quorum {
             (metrics.id, metrics.current_leader?)
         };
 
-        let present = if leader == me {
-            self.refusal().is_none()
+        let has_quorum = if leader == me {
+            self.no_quorum_reason().is_none()
         } else {
-            let heard = self.contact.lock().heard;
-            heard.is_some_and(|heard| heard.elapsed() <= self.timeouts.timing().silence_limit())
+            let heard_at = self.contact.lock().heard_at;
+            heard_at.is_some_and(|heard_at| heard_at.elapsed() <= self.timeouts.timing().silence_limit())
         };
-        present.then_some(leader)
+        has_quorum.then_some(leader)
     }
 }

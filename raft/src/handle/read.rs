@@ -1,9 +1,9 @@
 //! Linearizable reads. A reader needs a read index: the leader's last committed position, after a majority has
 //! confirmed that it still leads. The confirmation must start after the reader's call.
 //!
-//! Readers that arrive during a confirmation wait for the next one, so there are at most [`ROUNDS`] confirmations at a
-//! time, however many readers there are. On the leader, openraft confirms its leadership with a round of heartbeats.
-//! Other nodes ask the leader.
+//! Readers that arrive during a confirmation wait for the next one, so there are at most [`MAX_ROUNDS`] confirmations
+//! at a time, however many readers there are. On the leader, openraft confirms its leadership with a round of
+//! heartbeats. Other nodes ask the leader.
 
 use std::time::Duration;
 
@@ -26,9 +26,9 @@ use crate::{
 };
 
 /// Maximum number of concurrent confirmations. A reader waits at most until one of them ends before its own starts.
-const ROUNDS: usize = 2;
-const QUEUE: usize = 16 * 1024;
-const READERS: usize = 4096;
+const MAX_ROUNDS: usize = 2;
+const QUEUE_CAPACITY: usize = 16 * 1024;
+const MAX_READERS_PER_ROUND: usize = 4096;
 
 type ReadIndexResult = Result<Position, String>;
 
@@ -41,10 +41,10 @@ pub(crate) struct ReadIndex {
 impl ReadIndex {
     /// Returns a read index that was confirmed after this call began. The error says why there is none.
     pub(crate) async fn confirm(&self, deadline: Instant) -> ReadIndexResult {
-        let (answer, answered) = oneshot::channel();
+        let (answer, receiver) = oneshot::channel();
         let request = async {
             self.queue.send(answer).await.map_err(|_| STOPPED.to_owned())?;
-            answered.await.map_err(|_| STOPPED.to_owned())?
+            receiver.await.map_err(|_| STOPPED.to_owned())?
         };
         tokio::time::timeout_at(deadline, request)
             .await
@@ -55,18 +55,18 @@ impl ReadIndex {
 const STOPPED: &str = "the node is stopping";
 
 /// Gets read indexes for waiting readers; one task per node.
-pub(crate) struct Rounds {
+pub(crate) struct ReadIndexTask {
     raft: Raft,
     peers: Peers,
     incoming: mpsc::Receiver<oneshot::Sender<ReadIndexResult>>,
 }
 
-pub(crate) fn read_index(raft: Raft, peers: Peers) -> (ReadIndex, Rounds) {
-    let (queue, incoming) = mpsc::channel(QUEUE);
-    (ReadIndex { queue }, Rounds { raft, peers, incoming })
+pub(crate) fn read_index(raft: Raft, peers: Peers) -> (ReadIndex, ReadIndexTask) {
+    let (queue, incoming) = mpsc::channel(QUEUE_CAPACITY);
+    (ReadIndex { queue }, ReadIndexTask { raft, peers, incoming })
 }
 
-impl Rounds {
+impl ReadIndexTask {
     /// Runs until every [`ReadIndex`] is gone or the task is aborted.
     pub(crate) async fn run(mut self) {
         let mut rounds: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
@@ -74,7 +74,7 @@ impl Rounds {
         loop {
             tokio::select! {
                 Some(()) = rounds.next(), if !rounds.is_empty() => {}
-                count = self.incoming.recv_many(&mut readers, READERS), if rounds.len() < ROUNDS => {
+                count = self.incoming.recv_many(&mut readers, MAX_READERS_PER_ROUND), if rounds.len() < MAX_ROUNDS => {
                     if count == 0 {
                         return;
                     }
@@ -82,7 +82,7 @@ impl Rounds {
                     let readers = std::mem::take(&mut readers);
                     // If this round times out, readers with a later deadline retry.
                     let time_limit = self.peers.timeouts.timing().silence_limit();
-                    let request = ask(self.raft.clone(), self.peers.clone(), time_limit);
+                    let request = fetch_read_index(self.raft.clone(), self.peers.clone(), time_limit);
                     rounds.push(Box::pin(async move {
                         let confirmed = request.await;
                         for reader in readers {
@@ -96,14 +96,14 @@ impl Rounds {
 }
 
 /// Gets one read index: locally on the leader, by RPC on a follower.
-pub(super) async fn ask(raft: Raft, peers: Peers, time_limit: Duration) -> ReadIndexResult {
-    let (leads, leader) = {
+pub(super) async fn fetch_read_index(raft: Raft, peers: Peers, time_limit: Duration) -> ReadIndexResult {
+    let (is_leader, leader) = {
         let metrics = raft.server_metrics();
         let metrics = metrics.borrow_watched();
         (metrics.state == ServerState::Leader, metrics.current_leader)
     };
-    if leads {
-        return confirm_here(&raft, time_limit).await;
+    if is_leader {
+        return read_index_on_leader(&raft, time_limit).await;
     }
 
     let Some(leader) = leader.filter(|leader| *leader != peers.me) else {
@@ -114,18 +114,18 @@ pub(super) async fn ask(raft: Raft, peers: Peers, time_limit: Duration) -> ReadI
     });
     let response = tokio::select! {
         response = call => response,
-        () = another_leads(&raft, leader) => return Err(format!("node {leader} no longer leads")),
+        () = leader_changed(&raft, leader) => return Err(format!("node {leader} no longer leads")),
     };
 
     match response {
         Ok(ReadResponseV1::Index(LogIdV1 { term, index })) => Ok(Position { term, index }),
-        Ok(ReadResponseV1::NotConfirmed(why)) => Err(why),
+        Ok(ReadResponseV1::NotConfirmed(reason)) => Err(reason),
         Err(error) => Err(format!("leader {leader} cannot be asked: {error}")),
     }
 }
 
 /// Resolves when `leader` is no longer the leader.
-async fn another_leads(raft: &Raft, leader: NodeId) {
+async fn leader_changed(raft: &Raft, leader: NodeId) {
     let mut metrics = raft.server_metrics();
     while metrics.borrow_watched().current_leader == Some(leader) {
         if metrics.changed().await.is_err() {
@@ -135,7 +135,7 @@ async fn another_leads(raft: &Raft, leader: NodeId) {
 }
 
 /// Gets a read index on the leader itself.
-pub(crate) async fn confirm_here(raft: &Raft, time_limit: Duration) -> ReadIndexResult {
+pub(crate) async fn read_index_on_leader(raft: &Raft, time_limit: Duration) -> ReadIndexResult {
     if hodei_state::armed!("bug::read-not-confirmed")
         && let Some(applied) = raft.metrics().borrow_watched().last_applied
     {

@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{
-    Handle, Inner, Leadership, compare, election, failover, forward, health, leadership::Leader, propose,
+    Handle, Inner, Leadership, compare, election, failover, forward, health, leadership::LeadershipTracker, propose,
     quorum::Quorum, read,
 };
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
     log_store::LogStore,
     machine::{
         Raft,
-        recover::{self, Opened, Options},
+        recover::{self, OpenedMachine, Options},
     },
     network::{factory::Factory, peers::Peers},
     os::{Fs, RealFs, SystemEntropy, blocking},
@@ -60,10 +60,10 @@ async fn start_on<F: Fs>(
         cluster: config.cluster_id,
         sled_cache,
         write_interval: config.storage.write_interval,
-        snapshot_floor: config.storage.snapshot_log_bytes,
+        min_snapshot_log_bytes: config.storage.snapshot_log_bytes,
     };
     let durable = Arc::new(log.durable());
-    let Opened { machine, replica, snapshots, write_behind } =
+    let OpenedMachine { machine, replica, snapshots, write_behind } =
         recover::open(&config.dir, &mut log, durable, options).await?;
 
     let peers = Peers::new(&config, dialer, Timeouts::new(config.timing, log.writes()));
@@ -72,21 +72,21 @@ async fn start_on<F: Fs>(
         .map_err(|error| StartError::Raft(error.to_string()))?;
 
     // Create the background tasks, each with the queue or channel through which the handle reaches it.
-    let (term_clock, term_clocks) = watch::channel(None);
+    let (term_clock, term_clock_receiver) = watch::channel(None);
     let leadership = watch::Sender::new(Leadership::Following { leader: None });
     let quorum = Quorum::new(raft.metrics(), peers.timeouts.clone());
     let upcoming = watch::Sender::new(None);
     let (proposer, coalescer) = propose::coalescer(
         raft.clone(),
         replica.clone(),
-        term_clocks.clone(),
+        term_clock_receiver.clone(),
         quorum.clone(),
         config.clock.clone(),
         upcoming.clone(),
     );
-    let (forwarder, link) = forward::forwarder(peers.clone());
-    let (reads, rounds) = read::read_index(raft.clone(), peers.clone());
-    let leader = Leader {
+    let (forwarder, forward_task) = forward::forwarder(peers.clone());
+    let (reads, read_index_task) = read::read_index(raft.clone(), peers.clone());
+    let tracker = LeadershipTracker {
         metrics: raft.server_metrics(),
         replica: replica.clone(),
         peers: peers.clone(),
@@ -104,7 +104,7 @@ async fn start_on<F: Fs>(
         peers,
         quorum,
         leadership,
-        term_clock: term_clocks,
+        term_clock: term_clock_receiver,
         leader_stream_broken: Arc::default(),
         proposer,
         upcoming,
@@ -119,16 +119,16 @@ async fn start_on<F: Fs>(
     let handle = Handle { inner: Arc::new(inner) };
 
     let mut tasks = handle.inner.tasks.lock();
-    tasks.spawn(leader.run());
+    tasks.spawn(tracker.run());
     tasks.spawn(coalescer.run());
-    tasks.spawn(link.run());
-    tasks.spawn(rounds.run());
+    tasks.spawn(forward_task.run());
+    tasks.spawn(read_index_task.run());
     tasks.spawn(compare::run(handle.clone()));
     tasks.spawn(take_snapshots(handle.clone()));
     tasks.spawn(election::run(handle.clone()));
     tasks.spawn(failover::run(handle.clone()));
     tasks.spawn(health::run(handle.clone()));
-    tasks.spawn(watch_over(handle.clone()));
+    tasks.spawn(monitor_raft(handle.clone()));
     drop(tasks);
     Ok(handle)
 }
@@ -177,15 +177,15 @@ async fn take_snapshots(handle: Handle) {
 }
 
 /// Reports a fatal error if openraft stops unexpectedly.
-async fn watch_over(handle: Handle) {
+async fn monitor_raft(handle: Handle) {
     let mut metrics = handle.inner.raft.metrics();
     loop {
         let state = metrics.borrow_watched().running_state.clone();
         if let Err(error) = state {
-            return report(&handle, &error.to_string());
+            return report_fatal(&handle, &error.to_string());
         }
         if metrics.changed().await.is_err() {
-            return report(&handle, "openraft stopped without an error");
+            return report_fatal(&handle, "openraft stopped without an error");
         }
 
         // The metrics change with every entry. A failure stays in them, so checking less often misses nothing.
@@ -193,7 +193,7 @@ async fn watch_over(handle: Handle) {
     }
 }
 
-fn report(handle: &Handle, message: &str) {
+fn report_fatal(handle: &Handle, message: &str) {
     if handle.is_stopping() {
         return;
     }
@@ -201,10 +201,10 @@ fn report(handle: &Handle, message: &str) {
     let code = if message.contains(STATE_UNREADABLE) { STATE_UNREADABLE } else { RAFT_STOPPED };
     tracing::error!(code, message, "this replica has stopped");
     handle.inner.fatal.send_if_modified(|fatal| {
-        let first = fatal.is_none();
-        if first {
+        let is_first = fatal.is_none();
+        if is_first {
             *fatal = Some(Fatal { code, message: message.to_owned() });
         }
-        first
+        is_first
     });
 }

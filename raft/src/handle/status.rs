@@ -78,7 +78,7 @@ impl Handle {
     pub fn status(&self) -> Status {
         let (applied, hash) = self.inner.replica.with(|replicated| (replicated.applied, replicated.state.hash()));
         let leader = self.inner.quorum.leader();
-        let unhealthy = self.unhealthy().map(|(why, _)| why);
+        let unhealthy = self.unhealthy().map(|(reason, _)| reason);
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
@@ -92,8 +92,8 @@ impl Handle {
         });
 
         let committed = metrics.local_committed.max(applied);
-        let joint = membership.get_joint_config().len() > 1;
-        let pending = *membership.log_id() > applied;
+        let is_joint = membership.get_joint_config().len() > 1;
+        let is_pending = *membership.log_id() > applied;
         Status {
             node_id: metrics.id,
             // `leader` was read before `metrics`. Omit it if it has changed since, so that it matches `term`.
@@ -109,8 +109,8 @@ impl Handle {
             purged_index: metrics.purged.map_or(0, |id| id.index()),
             voters: membership.voter_ids().collect(),
             learners: membership.membership().non_write_voter_ids().collect(),
-            changing: joint || pending,
-            half_changed: joint && !pending,
+            changing: is_joint || is_pending,
+            half_changed: is_joint && !is_pending,
             quorum: leader.is_some(),
             peers: peers.collect(),
             hash,

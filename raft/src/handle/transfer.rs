@@ -34,9 +34,9 @@ pub struct LeaderTerm {
 
 /// A voter, other than the leader, as the leader sees it.
 #[derive(Clone, Copy, Debug)]
-struct Voter {
+struct VoterProgress {
     /// Time since the voter's last response, or `None` if it has not responded in this term.
-    silent: Option<Duration>,
+    silence: Option<Duration>,
     /// Index of the last entry that the voter is known to have.
     matched: Option<u64>,
 }
@@ -55,30 +55,33 @@ impl Handle {
         Box::pin(async move {
             let deadline = self.deadline(TRANSFER_TIMEOUT + self.slack());
             let term = self.inner.raft.server_metrics().borrow_watched().vote.leader_id.term;
-            let Some(old) = self.leader() else {
+            let Some(old_leader) = self.leader() else {
                 return Err(MembershipError::NoQuorum("no leader is known".to_owned()));
             };
-            if Some(old) == to {
-                return Ok(LeaderTerm { leader: old, term });
+            if Some(old_leader) == to {
+                return Ok(LeaderTerm { leader: old_leader, term });
             }
 
-            if old == self.node_id() {
-                self.hand_over(to).await?;
+            if old_leader == self.node_id() {
+                self.start_transfer(to).await?;
             } else {
-                self.ask_to_hand_over(old, to).await?;
+                self.request_transfer(old_leader, to).await?;
             }
 
-            let led = timeout_at(deadline, self.led_after(term)).await;
-            let led = led.map_err(|_| MembershipError::Unknown("no other node has taken over yet".to_owned()))?;
+            let elected = timeout_at(deadline, self.wait_for_leader_after(term)).await;
+            let elected =
+                elected.map_err(|_| MembershipError::Unknown("no other node has taken over yet".to_owned()))?;
             match to {
-                Some(to) if to != led.leader => Err(MembershipError::OtherLeads { leader: led.leader, term: led.term }),
-                _ => Ok(led),
+                Some(to) if to != elected.leader => {
+                    Err(MembershipError::OtherLeads { leader: elected.leader, term: elected.term })
+                }
+                _ => Ok(elected),
             }
         })
     }
 
     /// Waits until a term after `term` has a leader with a quorum.
-    async fn led_after(&self, term: u64) -> LeaderTerm {
+    async fn wait_for_leader_after(&self, term: u64) -> LeaderTerm {
         loop {
             let status = self.status();
             if let Some(leader) = status.leader
@@ -92,11 +95,11 @@ impl Handle {
 
     /// On the leader: starts the transfer as soon as the successor answers. A leader that was just elected must wait
     /// for the first answers of its voters.
-    pub(crate) async fn hand_over(&self, to: Option<NodeId>) -> Result<(), MembershipError> {
+    pub(crate) async fn start_transfer(&self, to: Option<NodeId>) -> Result<(), MembershipError> {
         let silence_limit = self.inner.peers.timeouts.timing().silence_limit();
         let deadline = Instant::now() + silence_limit;
         let successor = loop {
-            match successor(&self.voters()?, to, silence_limit) {
+            match choose_successor(&self.other_voters()?, to, silence_limit) {
                 Ok(successor) => break successor,
                 Err(error) if Instant::now() >= deadline => return Err(error),
                 Err(_) => sleep(POLL_INTERVAL).await,
@@ -107,7 +110,7 @@ impl Handle {
     }
 
     /// On the leader: returns the other voters.
-    fn voters(&self) -> Result<BTreeMap<NodeId, Voter>, MembershipError> {
+    fn other_voters(&self) -> Result<BTreeMap<NodeId, VoterProgress>, MembershipError> {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let (Some(replication), Some(heartbeat)) = (&metrics.replication, &metrics.heartbeat) else {
@@ -115,21 +118,21 @@ impl Handle {
         };
 
         let voters = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id);
-        let seen = |id: NodeId| Voter {
-            silent: heartbeat.get(&id).copied().flatten().map(|heard| heard.elapsed()),
+        let progress = |id: NodeId| VoterProgress {
+            silence: heartbeat.get(&id).copied().flatten().map(|heard| heard.elapsed()),
             matched: replication.get(&id).copied().flatten().map(|id| id.index()),
         };
-        Ok(voters.map(|id| (id, seen(id))).collect())
+        Ok(voters.map(|id| (id, progress(id))).collect())
     }
 
     /// Asks the leader once. Never repeat the request after a lost answer: the leader may have handed over already, and
     /// the next leader would then hand over again.
-    async fn ask_to_hand_over(&self, leader: NodeId, to: Option<NodeId>) -> Result<(), MembershipError> {
-        let question = TransferRequestV1::HandOver { to };
-        let answer = self
+    async fn request_transfer(&self, leader: NodeId, to: Option<NodeId>) -> Result<(), MembershipError> {
+        let message = TransferRequestV1::HandOver { to };
+        let response = self
             .inner
             .peers
-            .call(leader, TRANSFER_TIMEOUT, &question, |mut client, request| async move {
+            .call(leader, TRANSFER_TIMEOUT, &message, |mut client, request| async move {
                 client.transfer_leader(request).await
             })
             .await
@@ -142,10 +145,10 @@ impl Handle {
                 }
             })?;
 
-        match answer {
+        match response {
             TransferResponseV1::Accepted => Ok(()),
             TransferResponseV1::NotLeader { leader } => Err(MembershipError::NotLeader { leader }),
-            TransferResponseV1::Refused(why) => Err(MembershipError::Refused(why)),
+            TransferResponseV1::Refused(reason) => Err(MembershipError::Refused(reason)),
             TransferResponseV1::VoteChanged { .. } | TransferResponseV1::LogNotFlushed { .. } => {
                 Err(MembershipError::NoQuorum("leadership changed meanwhile".to_owned()))
             }
@@ -154,27 +157,27 @@ impl Handle {
 }
 
 /// Chooses the successor: `to`, or the voter with the most entries. It must have answered within `silence_limit`.
-fn successor(
-    voters: &BTreeMap<NodeId, Voter>,
+fn choose_successor(
+    voters: &BTreeMap<NodeId, VoterProgress>,
     to: Option<NodeId>,
     silence_limit: Duration,
 ) -> Result<NodeId, MembershipError> {
-    let refused = |why: String| Err(MembershipError::Refused(why));
-    let answers = |voter: &Voter| voter.silent.is_some_and(|silent| silent <= silence_limit);
+    let refused = |reason: String| Err(MembershipError::Refused(reason));
+    let is_responsive = |voter: &VoterProgress| voter.silence.is_some_and(|silence| silence <= silence_limit);
 
     if let Some(to) = to {
         return match voters.get(&to) {
-            Some(voter) if answers(voter) => Ok(to),
-            Some(Voter { silent: Some(silent), .. }) => {
-                refused(format!("node {to} has not answered for {} ms", silent.as_millis()))
+            Some(voter) if is_responsive(voter) => Ok(to),
+            Some(VoterProgress { silence: Some(silence), .. }) => {
+                refused(format!("node {to} has not answered for {} ms", silence.as_millis()))
             }
             Some(_) => refused(format!("node {to} has not answered yet")),
             None => refused(format!("node {to} is not a voter")),
         };
     }
 
-    let there = voters.iter().filter(|(_, voter)| answers(voter));
-    match there.max_by_key(|(_, voter)| voter.matched) {
+    let responsive = voters.iter().filter(|(_, voter)| is_responsive(voter));
+    match responsive.max_by_key(|(_, voter)| voter.matched) {
         Some((&furthest, _)) => Ok(furthest),
         None if voters.is_empty() => refused("there is no other voter".to_owned()),
         None => refused("no other voter answers".to_owned()),
@@ -188,20 +191,21 @@ mod tests {
     #[test]
     fn the_successor_answers_and_has_the_most_entries() {
         let silence_limit = Duration::from_millis(1_200);
-        let voter = |silent_ms: Option<u64>, matched| Voter { silent: silent_ms.map(Duration::from_millis), matched };
+        let voter =
+            |silent_ms: Option<u64>, matched| VoterProgress { silence: silent_ms.map(Duration::from_millis), matched };
         let voters = BTreeMap::from([
             (1, voter(Some(50), Some(7))),
             (2, voter(Some(9_000), Some(9))),
             (3, voter(None, None)),
             (4, voter(Some(90), Some(8))),
         ]);
-        let chosen = |to| successor(&voters, to, silence_limit).map_err(|error| error.to_string());
+        let chosen = |to| choose_successor(&voters, to, silence_limit).map_err(|error| error.to_string());
         assert_eq!(chosen(None), Ok(4));
         assert_eq!(chosen(Some(1)), Ok(1));
         assert_eq!(chosen(Some(2)), Err("node 2 has not answered for 9000 ms".to_owned()));
         assert_eq!(chosen(Some(3)), Err("node 3 has not answered yet".to_owned()));
         assert_eq!(chosen(Some(5)), Err("node 5 is not a voter".to_owned()));
-        let alone = |voters| successor(&voters, None, silence_limit).map_err(|error| error.to_string());
+        let alone = |voters| choose_successor(&voters, None, silence_limit).map_err(|error| error.to_string());
         assert_eq!(alone(BTreeMap::new()), Err("there is no other voter".to_owned()));
         assert_eq!(alone(BTreeMap::from([(2, voter(None, None))])), Err("no other voter answers".to_owned()));
     }

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Entries larger than this do not wait for the scheduler.
-const MOST_BYTES: usize = 16 << 10;
+const MAX_HELD_BYTES: usize = 16 << 10;
 /// The longest time that an entry waits for the scheduler.
 const MAX_ENTRY_DELAY: Duration = Duration::from_millis(1);
 
@@ -22,20 +22,20 @@ const MAX_ENTRY_DELAY: Duration = Duration::from_millis(1);
 #[derive(Clone)]
 pub struct Upcoming {
     next: State,
-    considered: Arc<Notify>,
+    released: Arc<Notify>,
 }
 
 impl Upcoming {
     /// Returns `None` if the entry is large, if it does more than submit jobs, or if no job could be assigned at once.
     pub(super) fn on_idle_cluster(replica: &Replica, batch: &Batch) -> Option<Self> {
-        if batch.commands.len() > MOST_BYTES || !replica.with(|replicated| replicated.state.waits_for_jobs()) {
+        if batch.commands.len() > MAX_HELD_BYTES || !replica.with(|replicated| replicated.state.waits_for_jobs()) {
             return None;
         }
         Some(Self::new(machine::after_submissions(&replica.replicated(), batch)?))
     }
 
     fn new(next: State) -> Self {
-        Self { next, considered: Arc::default() }
+        Self { next, released: Arc::default() }
     }
 
     /// The state as it will be once the entry is committed.
@@ -46,13 +46,13 @@ impl Upcoming {
 
     /// Releases the entry, because the scheduler has nothing to add.
     pub fn add_nothing(&self) {
-        self.considered.notify_one();
+        self.released.notify_one();
     }
 
     /// Resolves when the entry should wait no longer.
-    pub(super) async fn considered(&self) {
+    pub(super) async fn released(&self) {
         // This times out only on a busy node. The scheduler's commands then go into a separate entry.
-        let _ = tokio::time::timeout(MAX_ENTRY_DELAY, self.considered.notified()).await;
+        let _ = tokio::time::timeout(MAX_ENTRY_DELAY, self.released.notified()).await;
     }
 }
 
@@ -65,9 +65,9 @@ mod tests {
     #[tokio::test]
     async fn an_entry_waits_for_the_loop_only_for_a_limited_time() {
         let upcoming = Upcoming::new(State::default());
-        assert!(upcoming.considered().now_or_never().is_none());
+        assert!(upcoming.released().now_or_never().is_none());
         upcoming.clone().add_nothing();
-        assert!(upcoming.considered().now_or_never().is_some());
-        upcoming.considered().await;
+        assert!(upcoming.released().now_or_never().is_some());
+        upcoming.released().await;
     }
 }

@@ -62,10 +62,10 @@ pub fn log_id(id: EntryId) -> LogId {
 #[must_use]
 pub fn encode(entry: &Entry) -> Body {
     match &entry.payload {
-        EntryPayload::Blank => Body::new(&envelope(&PayloadV1::Blank), Bytes::new()),
+        EntryPayload::Blank => Body::new(&encode_versioned(&PayloadV1::Blank), Bytes::new()),
         EntryPayload::Normal(batch) => {
             // Encode the entry without commands. Its last byte is then their length, 0; replace it by the real length.
-            let mut head = envelope(&PayloadV1::Normal { at: batch.at.0, commands: &[] });
+            let mut head = encode_versioned(&PayloadV1::Normal { at: batch.at.0, commands: &[] });
             head.pop();
             let len = bincode::encode_to_vec(batch.commands.len() as u64, config::standard());
             head.extend(len.expect("a number always encodes"));
@@ -74,12 +74,12 @@ pub fn encode(entry: &Entry) -> Body {
         EntryPayload::Membership(membership) => {
             let configs = membership.get_joint_config().clone();
             let nodes = membership.nodes().map(|(id, ())| *id).collect();
-            Bytes::from(envelope(&PayloadV1::Membership { configs, nodes })).into()
+            Bytes::from(encode_versioned(&PayloadV1::Membership { configs, nodes })).into()
         }
     }
 }
 
-fn envelope(payload: &PayloadV1<'_>) -> Vec<u8> {
+fn encode_versioned(payload: &PayloadV1<'_>) -> Vec<u8> {
     let mut bytes = vec![VERSION];
     bincode::encode_into_std_write(payload, &mut bytes, config::standard()).expect("plain data always encodes");
     bytes
@@ -165,7 +165,7 @@ mod tests {
         #[test]
         fn batches_survive_a_round_trip(at: u64, commands in collection::vec(any::<u8>(), 0..600)) {
             let commands = Bytes::from(commands);
-            let whole = envelope(&PayloadV1::Normal { at, commands: &commands });
+            let whole = encode_versioned(&PayloadV1::Normal { at, commands: &commands });
             let entry = entry(EntryPayload::Normal(Batch { at: Millis(at), commands }));
             let bytes = encode(&entry).to_bytes();
             prop_assert_eq!(&bytes[..], &whole[..], "head and tail are what the whole struct encodes to");

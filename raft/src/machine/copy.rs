@@ -4,7 +4,7 @@ use std::{fs::File, io, path::PathBuf, sync::Arc};
 
 use hodei_state::State;
 
-use super::{SnapshotFile, replica::Replica, snapshot, unused_payloads::Building, write_behind::Stage};
+use super::{SnapshotFile, replica::Replica, snapshot, unused_payloads::StatePin, write_behind::WriteBehindHandle};
 use crate::{os::at_leisure, types::Position};
 
 /// A copy of the state in a file. Its payload files stay on disk until this value is dropped.
@@ -13,7 +13,7 @@ pub struct Copied {
     pub state: State,
     /// The payload files that the state refers to, each named by its digest.
     pub payloads: Vec<PathBuf>,
-    _kept: Building,
+    _pin: StatePin,
 }
 
 impl std::fmt::Debug for Copied {
@@ -24,9 +24,14 @@ impl std::fmt::Debug for Copied {
 
 /// Writes the current state to `path` in the snapshot format, and verifies the file. Does not sync the file. `token`
 /// must be unique.
-pub(crate) async fn copy(replica: Arc<Replica>, stage: Stage, token: u64, path: PathBuf) -> io::Result<Copied> {
-    let (replicated, kept) = replica
-        .with(|replicated| (replicated.clone(), Building::new(replica.clone(), token, replicated.state.clone())));
+pub(crate) async fn copy(
+    replica: Arc<Replica>,
+    stage: WriteBehindHandle,
+    token: u64,
+    path: PathBuf,
+) -> io::Result<Copied> {
+    let (replicated, pin) = replica
+        .with(|replicated| (replicated.clone(), StatePin::new(replica.clone(), token, replicated.state.clone())));
     stage.payloads_durable().await?;
 
     at_leisure(move || {
@@ -40,7 +45,7 @@ pub(crate) async fn copy(replica: Arc<Replica>, stage: Stage, token: u64, path: 
 
         let payloads = written.digests.iter().map(|digest| replica.payloads.path(digest)).collect();
         let position = replicated.applied.map_or_else(Position::default, Position::from);
-        Ok(Copied { position, state: replicated.state, payloads, _kept: kept })
+        Ok(Copied { position, state: replicated.state, payloads, _pin: pin })
     })
     .await?
 }

@@ -37,7 +37,7 @@ pub(crate) struct SyncingWriter {
 
 impl SyncingWriter {
     /// A sync is due after this many bytes.
-    const PIECE: usize = 2 << 20;
+    const SYNC_INTERVAL_BYTES: usize = 2 << 20;
 
     pub(crate) fn new(file: File) -> Self {
         Self { file, unsynced: 0 }
@@ -53,7 +53,7 @@ impl Write for SyncingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
         self.unsynced += written;
-        if self.unsynced >= Self::PIECE {
+        if self.unsynced >= Self::SYNC_INTERVAL_BYTES {
             self.file.sync_data()?;
             self.unsynced = 0;
         }
@@ -66,11 +66,11 @@ impl Write for SyncingWriter {
 }
 
 /// From this number of files on, one sync of the file system is cheaper than one per file.
-const MANY: usize = 32;
+const SYNCFS_THRESHOLD: usize = 32;
 
 /// Writes files in `dir`. Each file is complete or absent after a crash, and all are durable on return.
-pub(crate) fn write_all_synced(dir: &Path, files: &[(PathBuf, &[u8])]) -> io::Result<()> {
-    if files.len() < MANY {
+pub(crate) fn write_files_synced(dir: &Path, files: &[(PathBuf, &[u8])]) -> io::Result<()> {
+    if files.len() < SYNCFS_THRESHOLD {
         for (path, bytes) in files {
             write_synced(path, bytes)?;
         }
@@ -113,11 +113,11 @@ mod tests {
 
     #[test]
     fn few_and_many_files_are_written_without_temporary_files() {
-        for count in [3, MANY + 1] {
+        for count in [3, SYNCFS_THRESHOLD + 1] {
             let dir = tempfile::tempdir().unwrap();
             let files: Vec<(PathBuf, &[u8])> =
                 (0..count).map(|n| (dir.path().join(format!("{n:03}")), b"content".as_slice())).collect();
-            write_all_synced(dir.path(), &files).unwrap();
+            write_files_synced(dir.path(), &files).unwrap();
             assert_eq!(fs::read_dir(dir.path()).unwrap().count(), count);
             assert!(files.iter().all(|(path, bytes)| fs::read(path).unwrap() == *bytes));
         }

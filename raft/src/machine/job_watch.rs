@@ -18,13 +18,13 @@ pub(crate) struct JobWatchers(Arc<Mutex<HashMap<JobId, Vec<Arc<Inbox>>>>>);
 #[derive(Default)]
 struct Inbox {
     changed: Mutex<BTreeSet<JobId>>,
-    is_filled: Notify,
+    wakeup: Notify,
 }
 
 impl Inbox {
     fn put(&self, job: JobId) {
         if self.changed.lock().insert(job) {
-            self.is_filled.notify_one();
+            self.wakeup.notify_one();
         }
     }
 }
@@ -81,7 +81,7 @@ impl JobWatch {
     /// Waits for the jobs that have changed since the last call. Cancel safe.
     pub async fn changed(&self) -> BTreeSet<JobId> {
         loop {
-            self.inbox.is_filled.notified().await;
+            self.inbox.wakeup.notified().await;
             let changed = std::mem::take(&mut *self.inbox.changed.lock());
             if !changed.is_empty() {
                 return changed;

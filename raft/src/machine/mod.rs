@@ -46,11 +46,11 @@ pub(crate) use self::{
     payloads::{PayloadDigest, digest_of, hex, write_payload},
     replica::{Replica, ReplicatedState},
     snapshot::{Builder, SnapshotFile, Snapshots},
-    unused_payloads::Pins,
-    write_behind::{Stage, WriteBehind},
+    unused_payloads::PayloadPins,
+    write_behind::{WriteBehind, WriteBehindHandle},
 };
 pub use self::{job_watch::JobWatch, payloads::INLINE_LIMIT, topics::Topic};
-use self::{payloads::Payloads, unused_payloads::Building};
+use self::{payloads::Payloads, unused_payloads::StatePin};
 use crate::{
     codec,
     log_store::Durable,
@@ -86,12 +86,17 @@ pub(crate) type LogDurable = Arc<dyn Durability>;
 pub(crate) struct Machine {
     replica: Arc<Replica>,
     snapshots: Arc<Snapshots>,
-    stage: Stage,
+    stage: WriteBehindHandle,
     log: LogDurable,
 }
 
 impl Machine {
-    pub(crate) fn new(replica: Arc<Replica>, snapshots: Arc<Snapshots>, stage: Stage, log: LogDurable) -> Self {
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        snapshots: Arc<Snapshots>,
+        stage: WriteBehindHandle,
+        log: LogDurable,
+    ) -> Self {
         Self { replica, snapshots, stage, log }
     }
 
@@ -152,7 +157,7 @@ impl Machine {
         let replica = self.replica.clone();
         blocking(move || {
             let replicated = snapshot.load()?;
-            if let Some(missing) = snapshot.digests.iter().find(|digest| !replica.payloads.holds(digest)) {
+            if let Some(missing) = snapshot.digests.iter().find(|digest| !replica.payloads.has_intact(digest)) {
                 return Err(io::Error::new(io::ErrorKind::NotFound, format!("payload {} is missing", hex(missing))));
             }
 
@@ -236,16 +241,16 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        let token = self.snapshots.token();
+        let token = self.snapshots.next_token();
         // Pin the payloads under the state's lock, so that none is collected between the copy and the pin.
-        let (replicated, building) = self.replica.with(|replicated| {
-            let building = Building::new(self.replica.clone(), token, replicated.state.clone());
-            (replicated.clone(), building)
+        let (replicated, pin) = self.replica.with(|replicated| {
+            let pin = StatePin::new(self.replica.clone(), token, replicated.state.clone());
+            (replicated.clone(), pin)
         });
 
         Builder {
             replicated,
-            building,
+            pin,
             replica: self.replica.clone(),
             snapshots: self.snapshots.clone(),
             stage: self.stage.clone(),

@@ -2,7 +2,7 @@
 //!
 //! sled keeps sixteen values in a leaf, and a value of 100 bytes costs about as much as one of 3,000. With one value
 //! per row, the two rows of a job took a fifth of all processor time under load. So rows that are neighbours in key
-//! order share a value of at most [`PAGE`] bytes.
+//! order share a value of at most [`MAX_PAGE_BYTES`] bytes.
 //!
 //! A page is named by its lower bound. It contains the rows from there up to the lower bound of the next page.
 //! [`Pages`] knows the bounds. The rows come from the state in memory, so writing a page reads nothing from disk. A
@@ -17,12 +17,12 @@ use std::{collections::BTreeSet, io};
 use hodei_state::{RowKey, State};
 
 /// Maximum size of a page, unless a single row is larger. sled stores values of this size safely and cheaply.
-const PAGE: usize = 3 * 1024;
+const MAX_PAGE_BYTES: usize = 3 * 1024;
 /// A page that is smaller than this is merged with the next one.
-const SMALL: usize = PAGE / 3;
+const MIN_PAGE_BYTES: usize = MAX_PAGE_BYTES / 3;
 /// Maximum size of the rows that are buffered before they are split into pages. Without a limit the buffer could grow
 /// large, because all new rows of a table may fall into its last page.
-const COLLECTED: usize = 8 * PAGE;
+const MAX_BUFFERED_BYTES: usize = 8 * MAX_PAGE_BYTES;
 
 /// A row's key and its encoded value.
 pub(super) type Row = (RowKey, Vec<u8>);
@@ -33,7 +33,7 @@ pub(super) struct Pages(BTreeSet<RowKey>);
 
 /// The new content of a page. `None` removes the page.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Rewrite {
+pub(super) struct PageUpdate {
     pub(super) bound: RowKey,
     pub(super) page: Option<Vec<u8>>,
 }
@@ -46,17 +46,17 @@ impl Default for Pages {
 
 impl Pages {
     /// Adds a page that exists in sled.
-    pub(super) fn found(&mut self, bound: RowKey) {
+    pub(super) fn add_bound(&mut self, bound: RowKey) {
         self.0.insert(bound);
     }
 
     /// Writes the pages that contain the changed rows, with the rows of `state`. `changed` must be in key order.
-    pub(super) fn rewrite(&mut self, state: &State, changed: &[RowKey], mut write: impl FnMut(Rewrite)) {
+    pub(super) fn rewrite(&mut self, state: &State, changed: &[RowKey], mut write: impl FnMut(PageUpdate)) {
         let mut changed = changed.iter().peekable();
         while let Some(key) = changed.next() {
             // The page that contains `key` covers the range `low..high`.
             let mut low = *self.0.range(..=*key).next_back().expect("the first bound is the smallest key");
-            let mut high = self.after(low);
+            let mut high = self.next_bound(low);
             let mut rows = state.rows_from(low).peekable();
 
             let mut page = Vec::new();
@@ -64,8 +64,8 @@ impl Pages {
             loop {
                 // Buffer the current rows of that range.
                 while let Some((key, value)) = rows.next_if(|(key, _)| high.is_none_or(|high| *key < high)) {
-                    if size >= COLLECTED {
-                        self.divide(low, std::mem::take(&mut page), size, &mut write);
+                    if size >= MAX_BUFFERED_BYTES {
+                        self.split_into_pages(low, std::mem::take(&mut page), size, &mut write);
                         low = key;
                         size = 0;
                     }
@@ -74,75 +74,75 @@ impl Pages {
                 }
 
                 // If the page is too small, merge the next page into it and continue with that page's rows.
-                let Some(next) = high.filter(|_| size < SMALL) else { break };
+                let Some(next) = high.filter(|_| size < MIN_PAGE_BYTES) else { break };
                 self.0.remove(&next);
-                write(Rewrite { bound: next, page: None });
-                high = self.after(next);
+                write(PageUpdate { bound: next, page: None });
+                high = self.next_bound(next);
             }
 
             // Skip the other changed keys of this range, and write its rows.
             while changed.next_if(|key| high.is_none_or(|high| **key < high)).is_some() {}
-            self.divide(low, page, size, &mut write);
+            self.split_into_pages(low, page, size, &mut write);
         }
     }
 
     /// Writes all pages of `state`, as if there were none before.
-    pub(super) fn fill(&mut self, state: &State, mut write: impl FnMut(Rewrite)) {
+    pub(super) fn fill(&mut self, state: &State, mut write: impl FnMut(PageUpdate)) {
         *self = Self::default();
 
         let mut low = RowKey::Meta;
         let mut page = Vec::new();
         let mut size = 0;
         for (key, value) in state.rows() {
-            if size > 0 && size + row_len(&value) > PAGE {
-                self.divide(low, std::mem::take(&mut page), size, &mut write);
+            if size > 0 && size + row_len(&value) > MAX_PAGE_BYTES {
+                self.split_into_pages(low, std::mem::take(&mut page), size, &mut write);
                 low = key;
                 size = 0;
             }
             size += row_len(&value);
             page.push((key, value));
         }
-        self.divide(low, page, size, &mut write);
+        self.split_into_pages(low, page, size, &mut write);
     }
 
-    fn after(&self, bound: RowKey) -> Option<RowKey> {
+    fn next_bound(&self, bound: RowKey) -> Option<RowKey> {
         use std::ops::Bound::{Excluded, Unbounded};
         self.0.range((Excluded(bound), Unbounded)).next().copied()
     }
 
     /// Splits `rows` into as few pages of similar size as possible, and writes them. `low` is the first page's bound.
-    fn divide(&mut self, low: RowKey, rows: Vec<Row>, size: usize, write: &mut impl FnMut(Rewrite)) {
+    fn split_into_pages(&mut self, low: RowKey, rows: Vec<Row>, size: usize, write: &mut impl FnMut(PageUpdate)) {
         if rows.is_empty() {
-            write(Rewrite { bound: low, page: None });
+            write(PageUpdate { bound: low, page: None });
             return;
         }
 
-        let enough = size / size.div_ceil(PAGE);
+        let target_size = size / size.div_ceil(MAX_PAGE_BYTES);
         let mut bound = low;
-        let mut page = Vec::with_capacity(PAGE.min(size));
+        let mut page = Vec::with_capacity(MAX_PAGE_BYTES.min(size));
         for (key, value) in rows {
-            if !page.is_empty() && (page.len() >= enough || page.len() + row_len(&value) > PAGE) {
-                let full = std::mem::replace(&mut page, Vec::with_capacity(PAGE));
+            if !page.is_empty() && (page.len() >= target_size || page.len() + row_len(&value) > MAX_PAGE_BYTES) {
+                let full = std::mem::replace(&mut page, Vec::with_capacity(MAX_PAGE_BYTES));
                 self.0.insert(bound);
-                write(Rewrite { bound, page: Some(full) });
+                write(PageUpdate { bound, page: Some(full) });
                 bound = key;
             }
-            put(&mut page, key, &value);
+            encode_row(&mut page, key, &value);
         }
 
         self.0.insert(bound);
-        write(Rewrite { bound, page: Some(page) });
+        write(PageUpdate { bound, page: Some(page) });
     }
 }
 
 /// Largest size of a row in a page: assumes the longest possible key.
 fn row_len(value: &[u8]) -> usize {
     // The key's length, the key, and the value's length.
-    const AROUND: usize = 1 + 33 + 2;
-    AROUND + value.len()
+    const OVERHEAD: usize = 1 + 33 + 2;
+    OVERHEAD + value.len()
 }
 
-fn put(page: &mut Vec<u8>, key: RowKey, value: &[u8]) {
+fn encode_row(page: &mut Vec<u8>, key: RowKey, value: &[u8]) {
     let key = key.to_bytes();
     page.push(u8::try_from(key.len()).expect("a key has at most 33 bytes"));
     page.extend_from_slice(&key);
@@ -153,13 +153,13 @@ fn put(page: &mut Vec<u8>, key: RowKey, value: &[u8]) {
 pub(super) fn rows(mut page: &[u8]) -> io::Result<Vec<Row>> {
     let mut rows = Vec::new();
     while !page.is_empty() {
-        let row = take(&mut page).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "malformed page"))?;
+        let row = decode_row(&mut page).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "malformed page"))?;
         rows.push(row);
     }
     Ok(rows)
 }
 
-fn take(page: &mut &[u8]) -> Option<Row> {
+fn decode_row(page: &mut &[u8]) -> Option<Row> {
     let (&len, rest) = page.split_first()?;
     let (key, rest) = rest.split_at_checked(usize::from(len))?;
     let (len, rest) = rest.split_first_chunk::<2>()?;
@@ -256,13 +256,13 @@ mod tests {
             for (bound, page) in &self.sled {
                 let rows = rows(page).unwrap();
                 assert!(rows[0].0 >= *bound);
-                assert!(page.len() <= PAGE || rows.len() == 1, "{} bytes in {} rows", page.len(), rows.len());
+                assert!(page.len() <= MAX_PAGE_BYTES || rows.len() == 1, "{} bytes in {} rows", page.len(), rows.len());
                 assert!(self.pages.0.contains(bound));
             }
         }
     }
 
-    fn take(sled: &mut BTreeMap<RowKey, Vec<u8>>, Rewrite { bound, page }: Rewrite) {
+    fn take(sled: &mut BTreeMap<RowKey, Vec<u8>>, PageUpdate { bound, page }: PageUpdate) {
         match page {
             Some(page) => drop(sled.insert(bound, page)),
             None => drop(sled.remove(&bound)),
@@ -277,11 +277,11 @@ mod tests {
             stored.write();
         }
         let bytes: usize = stored.sled.values().map(Vec::len).sum();
-        assert!(bytes / stored.sled.len() > PAGE * 3 / 4, "{bytes} bytes in {} pages", stored.sled.len());
+        assert!(bytes / stored.sled.len() > MAX_PAGE_BYTES * 3 / 4, "{bytes} bytes in {} pages", stored.sled.len());
         (1..=2_000).for_each(|job| stored.remove(job));
         stored.write();
         let bytes: usize = stored.sled.values().map(Vec::len).sum();
-        assert!(bytes / stored.sled.len() > SMALL, "{bytes} bytes in {} pages", stored.sled.len());
+        assert!(bytes / stored.sled.len() > MIN_PAGE_BYTES, "{bytes} bytes in {} pages", stored.sled.len());
     }
 
     #[test]

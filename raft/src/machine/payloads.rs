@@ -34,22 +34,22 @@ pub(crate) struct Payloads {
     pub(super) unwritten: Mutex<HashMap<PayloadDigest, Bytes>>,
     unwritten_bytes: AtomicUsize,
     /// States whose snapshots are being built.
-    pub(super) building: Mutex<HashMap<u64, State>>,
+    pub(super) pinned_states: Mutex<HashMap<u64, State>>,
     /// Payloads of snapshots that are being received.
-    pub(super) pinned: Mutex<Pinned>,
+    pub(super) pinned: Mutex<PinnedPayloads>,
 }
 
 #[derive(Default)]
-pub(super) struct Pinned {
-    pub(super) by: HashMap<u64, HashSet<PayloadDigest>>,
+pub(super) struct PinnedPayloads {
+    pub(super) by_token: HashMap<u64, HashSet<PayloadDigest>>,
     /// The payloads that were unpinned during the running garbage collection, or `None` if none runs. They must be
     /// kept: their snapshot may have been installed after the collection read the state.
-    pub(super) lately: Option<HashSet<PayloadDigest>>,
+    pub(super) recently_unpinned: Option<HashSet<PayloadDigest>>,
 }
 
-impl Pinned {
+impl PinnedPayloads {
     pub(super) fn contains(&self, digest: &PayloadDigest) -> bool {
-        self.by.values().chain(&self.lately).any(|pinned| pinned.contains(digest))
+        self.by_token.values().chain(&self.recently_unpinned).any(|pinned| pinned.contains(digest))
     }
 }
 
@@ -57,7 +57,7 @@ impl Payloads {
     pub(crate) fn new(dir: PathBuf) -> Self {
         let unwritten = Mutex::default();
         let unwritten_bytes = AtomicUsize::new(0);
-        Self { dir, unwritten, unwritten_bytes, building: Mutex::default(), pinned: Mutex::default() }
+        Self { dir, unwritten, unwritten_bytes, pinned_states: Mutex::default(), pinned: Mutex::default() }
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -95,7 +95,7 @@ impl Payloads {
     }
 
     /// Whether this node has an intact copy of the payload. Blocks.
-    pub(crate) fn holds(&self, digest: &PayloadDigest) -> bool {
+    pub(crate) fn has_intact(&self, digest: &PayloadDigest) -> bool {
         self.read(digest).is_ok()
     }
 
@@ -127,7 +127,7 @@ impl Payloads {
             .filter(|(path, bytes)| !fs::metadata(path).is_ok_and(|metadata| metadata.len() == bytes.len() as u64))
             .collect();
         if !hodei_state::armed!("bug::payload-not-written") {
-            files::write_all_synced(&self.dir, &missing)?;
+            files::write_files_synced(&self.dir, &missing)?;
         }
         hodei_state::failpoint!("payload::after-write");
 

@@ -28,11 +28,11 @@ pub(crate) struct Options {
     pub(crate) sled_cache: Option<u64>,
     pub(crate) write_interval: Duration,
     /// Minimum number of log bytes between two snapshots.
-    pub(crate) snapshot_floor: u64,
+    pub(crate) min_snapshot_log_bytes: u64,
 }
 
 /// The opened machine and its shared parts.
-pub(crate) struct Opened {
+pub(crate) struct OpenedMachine {
     pub(crate) machine: Machine,
     pub(crate) replica: Arc<Replica>,
     pub(crate) snapshots: Arc<Snapshots>,
@@ -45,7 +45,7 @@ pub(crate) async fn open<L>(
     log: &mut L,
     durable: LogDurable,
     options: Options,
-) -> Result<Opened, StartError>
+) -> Result<OpenedMachine, StartError>
 where
     L: RaftLogStorage<TypeConfig>,
 {
@@ -61,12 +61,12 @@ where
             files::remove_temporary(&payload_dir)?;
             let snapshots = Snapshots::open(&snapshot_dir)?;
             let sled = options.sled_cache.map(|cache| SledStore::open(&db, cache)).transpose()?;
-            let required = Requirements { cluster: options.cluster, payloads: payloads.present()?, payload_dir };
-            io::Result::Ok((snapshots, sled, payloads, required))
+            let requirements = Requirements { cluster: options.cluster, payloads: payloads.present()?, payload_dir };
+            io::Result::Ok((snapshots, sled, payloads, requirements))
         }
     })
     .await;
-    let (snapshots, sled, payloads, required) =
+    let (snapshots, sled, payloads, requirements) =
         opened.flatten().map_err(StartError::io("opening the state's files"))?;
     let (mut store, stored) = match sled {
         Some((store, stored)) => (Some(store), stored),
@@ -74,9 +74,10 @@ where
     };
 
     let had_state = stored.is_some();
-    let chosen = choose(log, stored, &snapshots, required).await?;
+    let chosen = choose_state(log, stored, &snapshots, requirements).await?;
 
-    // Wipe sled if its state was rejected. Do so only now: if `choose` fails, an operator may still recover from it.
+    // Wipe sled if its state was rejected. Do so only now: if `choose_state` fails, an operator may still recover from
+    // it.
     if had_state
         && chosen.is_none()
         && let Some(cache) = options.sled_cache
@@ -86,7 +87,7 @@ where
     }
     let (replicated, log_bytes) = chosen.unwrap_or_default();
 
-    let replica = Arc::new(Replica::new(replicated, payloads, options.snapshot_floor));
+    let replica = Arc::new(Replica::new(replicated, payloads, options.min_snapshot_log_bytes));
     replica.set_log_bytes(log_bytes);
     let snapshots = Arc::new(snapshots);
     let is_simulated = options.sled_cache.is_none();
@@ -100,7 +101,7 @@ where
     )
     .map_err(StartError::io("starting the write-behind thread"))?;
     let machine = Machine::new(replica.clone(), snapshots.clone(), write_behind.stage(), durable);
-    Ok(Opened { machine, replica, snapshots, write_behind })
+    Ok(OpenedMachine { machine, replica, snapshots, write_behind })
 }
 
 /// The conditions for using a state on disk. Each directory can be a separate mount, so one of them may belong to
@@ -129,8 +130,8 @@ impl Requirements {
     ///
     /// Reads every byte even if this start does not need the snapshot, because followers could not install a damaged
     /// one.
-    fn check(&self, file: &SnapshotFile, needed: bool) -> io::Result<Option<String>> {
-        let (cluster, lacking) = if needed {
+    fn check(&self, file: &SnapshotFile, is_needed: bool) -> io::Result<Option<String>> {
+        let (cluster, missing_payload) = if is_needed {
             let state = file.load()?.state;
             (state.cluster().map(|cluster| cluster.id), self.missing_payload(hodei_state::payload_digests(&state)))
         } else {
@@ -138,8 +139,8 @@ impl Requirements {
         };
 
         match self.wrong_cluster(cluster) {
-            Some(why) => Err(io::Error::other(why)),
-            None => Ok(lacking),
+            Some(reason) => Err(io::Error::other(reason)),
+            None => Ok(missing_payload),
         }
     }
 }
@@ -149,9 +150,9 @@ impl Requirements {
 struct Rejections(Vec<String>);
 
 impl Rejections {
-    fn add(&mut self, subject: &str, why: &str) {
-        tracing::warn!(why, "{subject} is not used");
-        self.0.push(format!("{subject} is not used: {why}"));
+    fn add(&mut self, subject: &str, reason: &str) {
+        tracing::warn!(why = reason, "{subject} is not used");
+        self.0.push(format!("{subject} is not used: {reason}"));
     }
 }
 
@@ -163,11 +164,11 @@ impl Rejections {
 ///
 /// # Errors
 /// If neither the stored state nor the snapshot reaches the beginning of the log.
-async fn choose<L>(
+async fn choose_state<L>(
     log: &mut L,
     mut stored: Option<(ReplicatedState, u64)>,
     snapshots: &Snapshots,
-    required: Requirements,
+    requirements: Requirements,
 ) -> Result<Option<(ReplicatedState, u64)>, StartError>
 where
     L: RaftLogStorage<TypeConfig>,
@@ -176,33 +177,33 @@ where
     let mut rejections = Rejections::default();
 
     // The stored state must belong to this log and to this cluster.
-    let refused = match &stored {
-        Some((replicated, _)) if !log_knows(log, replicated.applied, snapshots.current_id()).await? => {
+    let mismatch = match &stored {
+        Some((replicated, _)) if !is_in_log_history(log, replicated.applied, snapshots.current_id()).await? => {
             Some("it does not match this log".to_owned())
         }
-        Some((replicated, _)) => required.wrong_cluster(replicated.state.cluster().map(|cluster| cluster.id)),
+        Some((replicated, _)) => requirements.wrong_cluster(replicated.state.cluster().map(|cluster| cluster.id)),
         None => None,
     };
-    if let Some(why) = refused {
-        rejections.add("the stored state", &why);
+    if let Some(reason) = mismatch {
+        rejections.add("the stored state", &reason);
         stored = None;
     }
 
     // The snapshot is needed if it is newer than the stored state, or if the stored state lacks payloads.
     let applied = stored.as_ref().and_then(|(replicated, _)| replicated.applied);
-    let lacking = stored
+    let missing_payload = stored
         .as_ref()
-        .and_then(|(replicated, _)| required.missing_payload(hodei_state::payload_digests(&replicated.state)));
-    let is_needed = snapshots.current_id() > applied || lacking.is_some();
-    let complete_snapshot = check_snapshot(snapshots, required, purged, is_needed, &mut rejections).await;
+        .and_then(|(replicated, _)| requirements.missing_payload(hodei_state::payload_digests(&replicated.state)));
+    let is_needed = snapshots.current_id() > applied || missing_payload.is_some();
+    let complete_snapshot = check_snapshot(snapshots, requirements, purged, is_needed, &mut rejections).await;
 
     // Rebuild a state that lacks payloads, unless there is a gap between the complete snapshot and the log.
-    match lacking {
-        Some(why) if purged <= complete_snapshot => {
-            rejections.add("the stored state", &why);
+    match missing_payload {
+        Some(reason) if purged <= complete_snapshot => {
+            rejections.add("the stored state", &reason);
             stored = None;
         }
-        Some(why) => tracing::error!(why, "jobs that need it cannot run"),
+        Some(reason) => tracing::error!(why = reason, "jobs that need it cannot run"),
         None => {}
     }
 
@@ -225,13 +226,13 @@ where
 /// `is_needed`. Returns the snapshot's last entry if it is usable and has all its payloads.
 async fn check_snapshot(
     snapshots: &Snapshots,
-    required: Requirements,
+    requirements: Requirements,
     purged: Option<LogId>,
     is_needed: bool,
     rejections: &mut Rejections,
 ) -> Option<LogId> {
     let (meta, file) = snapshots.current()?;
-    let why = match blocking(move || required.check(&file, is_needed)).await.flatten() {
+    let reason = match blocking(move || requirements.check(&file, is_needed)).await.flatten() {
         Err(error) => error.to_string(),
         Ok(_) if meta.last_log_id < purged => "it is older than the log's first entry".to_owned(),
         Ok(Some(missing_payload)) if is_needed => {
@@ -242,13 +243,13 @@ async fn check_snapshot(
         Ok(None) => return meta.last_log_id,
     };
 
-    rejections.add("the snapshot", &why);
+    rejections.add("the snapshot", &reason);
     snapshots.discard();
     None
 }
 /// Whether `applied` is an entry of this log's history: an entry in the log with the same term and index, the last
 /// purged entry, or the snapshot's last entry.
-async fn log_knows<L>(log: &mut L, applied: Option<LogId>, snapshot: Option<LogId>) -> Result<bool, StartError>
+async fn is_in_log_history<L>(log: &mut L, applied: Option<LogId>, snapshot: Option<LogId>) -> Result<bool, StartError>
 where
     L: RaftLogStorage<TypeConfig>,
 {

@@ -42,13 +42,13 @@ pub(crate) struct Replica {
     /// state's lock.
     stepped_ms: AtomicU64,
     /// A snapshot is due after this many bytes of log.
-    threshold: AtomicU64,
-    snapshot_floor: u64,
+    snapshot_threshold: AtomicU64,
+    min_snapshot_log_bytes: u64,
     pub(crate) snapshot_due: Notify,
 }
 
 impl Replica {
-    pub(crate) fn new(replicated: ReplicatedState, payloads: Payloads, snapshot_floor: u64) -> Self {
+    pub(crate) fn new(replicated: ReplicatedState, payloads: Payloads, min_snapshot_log_bytes: u64) -> Self {
         let (applied, _) = watch::channel(replicated.applied);
         Self {
             stepped_ms: AtomicU64::new(replicated.state.stepped_ms()),
@@ -58,8 +58,8 @@ impl Replica {
             payloads,
             hashes: Mutex::default(),
             log_bytes: AtomicU64::new(0),
-            threshold: AtomicU64::new(snapshot_floor),
-            snapshot_floor,
+            snapshot_threshold: AtomicU64::new(min_snapshot_log_bytes),
+            min_snapshot_log_bytes,
             snapshot_due: Notify::new(),
         }
     }
@@ -99,26 +99,26 @@ impl Replica {
         }
 
         self.applied.send_replace(Some(log_id));
-        self.topics.bump(log_id.index(), changed);
+        self.topics.notify(log_id.index(), changed);
 
         let total = self.log_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if total >= self.threshold.load(Ordering::Relaxed) {
+        if total >= self.snapshot_threshold.load(Ordering::Relaxed) {
             self.snapshot_due.notify_one();
         }
     }
 
-    /// Replaces the whole state and wakes all subscribers, because none of them saw the changes in between. `staged`
-    /// runs under the lock. Returns the old state, which may take seconds to free.
-    pub(super) fn replace(&self, replicated: ReplicatedState, staged: impl FnOnce()) -> ReplicatedState {
+    /// Replaces the whole state and wakes all subscribers, because none of them saw the changes in between.
+    /// `on_replace` runs under the lock. Returns the old state, which may take seconds to free.
+    pub(super) fn replace(&self, replicated: ReplicatedState, on_replace: impl FnOnce()) -> ReplicatedState {
         let applied = replicated.applied;
         let old = self.change(|current| {
-            staged();
+            on_replace();
             std::mem::replace(current, replicated)
         });
 
         self.hashes.lock().clear();
         self.applied.send_replace(applied);
-        self.topics.bump_all(applied.map_or(0, |id| id.index()));
+        self.topics.notify_all(applied.map_or(0, |id| id.index()));
         old
     }
 
@@ -127,7 +127,7 @@ impl Replica {
     pub(super) fn snapshot_taken(&self, size: u64) {
         self.log_bytes.store(0, Ordering::Relaxed);
         let size = if hodei_state::armed!("tune::small-logs") { 0 } else { size };
-        self.threshold.store(self.snapshot_floor.max(size), Ordering::Relaxed);
+        self.snapshot_threshold.store(self.min_snapshot_log_bytes.max(size), Ordering::Relaxed);
     }
 
     pub(super) fn log_bytes(&self) -> u64 {

@@ -33,11 +33,11 @@ use crate::{
 };
 
 /// Number of log indexes to skip: more than the lost majority can have written without this node.
-const SKIPPED: u64 = 1 << 32;
+const INDEX_GAP: u64 = 1 << 32;
 
 /// Additional indexes to skip for each second since a backup was taken. So restoring the same backup twice does not
 /// issue any fence twice.
-const SKIPPED_PER_SECOND: u64 = 1 << 20;
+const INDEX_GAP_PER_SECOND: u64 = 1 << 20;
 
 /// The readable data of a stopped replica.
 pub struct SalvagedReplica {
@@ -78,13 +78,13 @@ impl SalvagedReplica {
     pub fn read(dir: &Path, storage: &Storage) -> Result<Self, StartError> {
         let log = salvage::salvage(&RealFs, &dir.join("wal"))?;
         let mut damage = log.damage;
-        let replicated = newest(dir, storage, &mut damage)?;
-        let known = replicated.as_ref().and_then(|replicated| replicated.applied);
+        let replicated = newest_intact_state(dir, storage, &mut damage)?;
+        let last_applied = replicated.as_ref().and_then(|replicated| replicated.applied);
         let mut replicated = replicated.unwrap_or_default();
         let payloads = Payloads::new(dir.join("payloads"));
 
         // Replay the log on top of the newest intact state, up to the first gap or unreadable entry.
-        for (id, body) in following(&log.stretches, known.as_ref().map(entry::id)) {
+        for (id, body) in entries_after(&log.intact_parts, last_applied.as_ref().map(entry::id)) {
             let replayed = entry::decode(id, body).map_err(io::Error::other);
             if let Err(error) = replayed.and_then(|entry| replay(&mut replicated, &payloads, &entry)) {
                 damage.push(error.to_string());
@@ -96,7 +96,8 @@ impl SalvagedReplica {
             damage.push("no cluster state is left".to_owned());
             return Err(StartError::Unrebuildable(damage.join("; ")));
         }
-        let missing = hodei_state::payload_digests(&replicated.state).filter(|digest| !payloads.holds(digest)).count();
+        let missing =
+            hodei_state::payload_digests(&replicated.state).filter(|digest| !payloads.has_intact(digest)).count();
         if missing > 0 {
             damage.push(format!("{missing} bodies of jobs are missing: those jobs cannot run"));
         }
@@ -115,7 +116,9 @@ impl SalvagedReplica {
         let replicated = read.map_err(|error| StartError::Unrebuildable(error.to_string()))?;
 
         let payloads = Payloads::new(payloads.to_owned());
-        if let Some(missing) = hodei_state::payload_digests(&replicated.state).find(|digest| !payloads.holds(digest)) {
+        if let Some(missing) =
+            hodei_state::payload_digests(&replicated.state).find(|digest| !payloads.has_intact(digest))
+        {
             return Err(StartError::Unrebuildable(format!("payload {} is missing or damaged", hex(&missing))));
         }
         let term = replicated.applied.map_or(0, |id| Position::from(id).term);
@@ -145,11 +148,11 @@ impl SalvagedReplica {
     /// # Errors
     /// If the state rejects `survivor`, or if the disk fails.
     pub fn write(mut self, into: &Path, survivor: NodeId, wall: Millis) -> Result<Position, StartError> {
-        let id = EntryId { term: self.term + 1, index: self.position().index + SKIPPED };
+        let id = EntryId { term: self.term + 1, index: self.position().index + INDEX_GAP };
         let recover = Envelope { caller: Caller::Node(survivor), command: Command::Recover { survivor } };
         match self.replicated.state.apply(id.index, 0, wall, &recover) {
             Outcome::Refused(refusal) => Err(StartError::Unrebuildable(refusal.to_string())),
-            _ => self.write_alone(into, survivor, id),
+            _ => self.write_single_voter(into, survivor, id),
         }
     }
 
@@ -160,7 +163,7 @@ impl SalvagedReplica {
     /// If the state rejects the restore, or if the disk fails.
     pub fn write_restored(mut self, into: &Path, backup: &Backup, wall: Millis) -> Result<NodeId, StartError> {
         let seconds = wall.0.saturating_sub(backup.taken_at.0) / 1_000;
-        let index = self.position().index + SKIPPED + seconds.saturating_mul(SKIPPED_PER_SECOND);
+        let index = self.position().index + INDEX_GAP + seconds.saturating_mul(INDEX_GAP_PER_SECOND);
         let id = EntryId { term: self.term + 1, index };
 
         match self.replicated.state.restore(id.index, wall, backup.taken_at, &backup.replace, backup.admin) {
@@ -168,7 +171,7 @@ impl SalvagedReplica {
                 if let Some(copy) = backup.copy {
                     self.replicated.state.become_copy(copy, backup.admin.0);
                 }
-                self.write_alone(into, node, id)?;
+                self.write_single_voter(into, node, id)?;
                 Ok(node)
             }
             Outcome::Refused(refusal) => Err(StartError::Unrebuildable(refusal.to_string())),
@@ -178,13 +181,13 @@ impl SalvagedReplica {
 
     /// Writes a replica whose only voter is `survivor`: a snapshot at the entry `id`, and a log purged up to that
     /// entry.
-    fn write_alone(mut self, into: &Path, survivor: NodeId, id: EntryId) -> Result<Position, StartError> {
+    fn write_single_voter(mut self, into: &Path, survivor: NodeId, id: EntryId) -> Result<Position, StartError> {
         let term = id.term;
         let last = entry::log_id(id);
         drop(self.replicated.state.take_changes());
         self.replicated.applied = Some(last);
-        let alone = Membership::new_with_defaults(vec![[survivor].into()], []);
-        self.replicated.membership = Arc::new(StoredMembershipOf::<TypeConfig>::new(Some(last), alone));
+        let membership = Membership::new_with_defaults(vec![[survivor].into()], []);
+        self.replicated.membership = Arc::new(StoredMembershipOf::<TypeConfig>::new(Some(last), membership));
 
         self.write_snapshot(&into.join("snapshots")).map_err(StartError::io("writing the snapshot"))?;
         let vote = Vote { term, node: survivor, committed: false };
@@ -197,14 +200,19 @@ impl SalvagedReplica {
         files::create_dir(self.payloads.dir())?;
         self.payloads.flush()?;
         let snapshots = Snapshots::open(dir)?;
-        let digests = hodei_state::payload_digests(&self.replicated.state).filter(|digest| self.payloads.holds(digest));
+        let digests =
+            hodei_state::payload_digests(&self.replicated.state).filter(|digest| self.payloads.has_intact(digest));
         snapshot::write(&snapshots.path_of(self.replicated.applied), &self.replicated, digests.collect())?;
         sync_dir(dir)
     }
 }
 
 /// Returns the newest intact state among the stored ones.
-fn newest(dir: &Path, storage: &Storage, damage: &mut Vec<String>) -> Result<Option<ReplicatedState>, StartError> {
+fn newest_intact_state(
+    dir: &Path,
+    storage: &Storage,
+    damage: &mut Vec<String>,
+) -> Result<Option<ReplicatedState>, StartError> {
     let stored = SledStore::read(&dir.join("db"), storage.sled_cache);
     let stored = stored.unwrap_or_else(|error| {
         damage.push(format!("the stored state may be damaged: {error}"));
@@ -216,33 +224,34 @@ fn newest(dir: &Path, storage: &Storage, damage: &mut Vec<String>) -> Result<Opt
         return Ok(stored);
     }
 
-    let mut found: Vec<ReplicatedState> = stored.into_iter().collect();
+    let mut candidates: Vec<ReplicatedState> = stored.into_iter().collect();
     for entry in fs::read_dir(&snapshots).map_err(StartError::io("reading the snapshots"))? {
         let path = entry.map_err(StartError::io("reading the snapshots"))?.path();
         if path.extension().is_none_or(|extension| extension != "snap") {
             continue;
         }
         match SnapshotFile::open(&path).and_then(|(_, snapshot)| snapshot.load()) {
-            Ok(replicated) => found.push(replicated),
+            Ok(replicated) => candidates.push(replicated),
             Err(error) => damage.push(format!("snapshot {} is damaged: {error}", path.display())),
         }
     }
-    Ok(found.into_iter().max_by_key(|replicated| replicated.applied))
+    Ok(candidates.into_iter().max_by_key(|replicated| replicated.applied))
 }
 
-/// Returns the entries after `known`, up to the first gap. Takes them from the newest intact part of the log that
-/// continues from `known`.
-fn following(
-    stretches: &[BTreeMap<u64, (EntryId, Bytes)>],
-    known: Option<EntryId>,
+/// Returns the entries after `last_applied`, up to the first gap. Takes them from the newest intact part of the log
+/// that continues from `last_applied`.
+fn entries_after(
+    intact_parts: &[BTreeMap<u64, (EntryId, Bytes)>],
+    last_applied: Option<EntryId>,
 ) -> impl Iterator<Item = (EntryId, &Bytes)> {
-    let first = known.map_or(0, |known| known.index + 1);
-    let continues_state =
-        |entries: &&BTreeMap<u64, (EntryId, Bytes)>| match known.and_then(|known| entries.get(&known.index)) {
-            Some((id, _)) => Some(*id) == known,
-            None => entries.contains_key(&first),
-        };
-    let part = stretches.iter().rev().find(continues_state);
+    let first = last_applied.map_or(0, |last_applied| last_applied.index + 1);
+    let continues_state = |entries: &&BTreeMap<u64, (EntryId, Bytes)>| match last_applied
+        .and_then(|last_applied| entries.get(&last_applied.index))
+    {
+        Some((id, _)) => Some(*id) == last_applied,
+        None => entries.contains_key(&first),
+    };
+    let part = intact_parts.iter().rev().find(continues_state);
 
     let entries = part.into_iter().flat_map(move |entries| entries.range(first..));
     (first..).zip(entries).map_while(|(expected, (index, (id, body)))| (expected == *index).then_some((*id, body)))

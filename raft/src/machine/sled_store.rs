@@ -23,16 +23,16 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     files,
-    pages::{self, Pages, Rewrite, Row},
+    pages::{self, PageUpdate, Pages, Row},
     replica::ReplicatedState,
 };
 use crate::codec::{self, DecodeError, LogIdV1, StoredMembershipV1};
 
-const META: &[u8] = b"m";
-const PAGE: u8 = b'p';
+const META_KEY: &[u8] = b"m";
+const PAGE_PREFIX: u8 = b'p';
 const VALUE_VERSION: u8 = 1;
 /// Pages per batch when all rows are written after a snapshot.
-const FILL_PAGES: usize = 1_000;
+const PAGES_PER_BATCH: usize = 1_000;
 /// How long a store that was closed may stay locked.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -114,35 +114,36 @@ impl SledStore {
     }
 
     fn load(&mut self) -> io::Result<Option<(ReplicatedState, u64)>> {
-        let Some(meta) = self.db.get(META).map_err(into_io)? else {
+        let Some(meta) = self.db.get(META_KEY).map_err(into_io)? else {
             if self.db.is_empty() {
                 return Ok(None);
             }
-            return Err(doubt("rows without a meta row"));
+            return Err(invalid_data("rows without a meta row"));
         };
-        let meta: MetaV1 = codec::decode(unseal(META, &meta)?)?;
+        let meta: MetaV1 = codec::decode(unseal(META_KEY, &meta)?)?;
 
         // Stream the rows into a state, up to the first unreadable page.
-        let mut failed = None;
+        let mut first_error = None;
         let pages = &mut self.pages;
-        let rows = self.db.scan_prefix([PAGE]).map_while(|page| match page.map_err(into_io).and_then(open_page) {
-            Ok((bound, rows)) => {
-                pages.found(bound);
-                Some(rows)
-            }
-            Err(error) => {
-                failed = Some(error);
-                None
-            }
-        });
+        let rows =
+            self.db.scan_prefix([PAGE_PREFIX]).map_while(|page| match page.map_err(into_io).and_then(decode_page) {
+                Ok((bound, rows)) => {
+                    pages.add_bound(bound);
+                    Some(rows)
+                }
+                Err(error) => {
+                    first_error = Some(error);
+                    None
+                }
+            });
         let state = State::from_rows(rows.flatten());
-        if let Some(error) = failed {
+        if let Some(error) = first_error {
             return Err(error);
         }
 
-        let state = state.map_err(|error| doubt(&error.to_string()))?;
+        let state = state.map_err(|error| invalid_data(&error.to_string()))?;
         if state.hash() != meta.hash {
-            return Err(doubt("the rows do not match their hash"));
+            return Err(invalid_data("the rows do not match their hash"));
         }
 
         let membership = Arc::new(meta.membership.into_stored()?);
@@ -154,41 +155,41 @@ impl SledStore {
     /// order. Durable on return. Blocks.
     pub(crate) fn write(&mut self, state: State, changed: &[RowKey], meta: &MetaV1) -> io::Result<()> {
         let mut batch = sled::Batch::default();
-        self.pages.rewrite(&state, changed, |rewrite| add(&mut batch, &rewrite));
+        self.pages.rewrite(&state, changed, |rewrite| add_to_batch(&mut batch, &rewrite));
         // Drop the copy early: while it exists, each change of the original must copy parts of the tables.
         drop(state);
-        self.finish(batch, meta)
+        self.commit(batch, meta)
     }
 
     /// Replaces all rows. This is not atomic: a crash leaves rows without a meta row, and the next start discards them.
     pub(crate) fn replace(&mut self, state: &State, meta: &MetaV1) -> io::Result<()> {
-        self.db.remove(META).map_err(into_io)?;
+        self.db.remove(META_KEY).map_err(into_io)?;
         self.sync()?;
         self.db.clear().map_err(into_io)?;
 
         let mut batch = sled::Batch::default();
         let mut count = 0;
-        let mut failed = None;
+        let mut first_error = None;
         self.pages.fill(state, |rewrite| {
-            add(&mut batch, &rewrite);
+            add_to_batch(&mut batch, &rewrite);
             count += 1;
-            if count == FILL_PAGES {
+            if count == PAGES_PER_BATCH {
                 count = 0;
                 let result = self.db.apply_batch(std::mem::take(&mut batch));
                 if let Err(error) = result {
-                    failed.get_or_insert(error);
+                    first_error.get_or_insert(error);
                 }
             }
         });
-        if let Some(error) = failed {
+        if let Some(error) = first_error {
             return Err(into_io(error));
         }
 
-        self.finish(batch, meta)
+        self.commit(batch, meta)
     }
 
-    fn finish(&self, mut batch: sled::Batch, meta: &MetaV1) -> io::Result<()> {
-        batch.insert(META, seal(META, &codec::encode(meta)));
+    fn commit(&self, mut batch: sled::Batch, meta: &MetaV1) -> io::Result<()> {
+        batch.insert(META_KEY, seal(META_KEY, &codec::encode(meta)));
         self.db.apply_batch(batch).map_err(into_io)?;
         self.sync()
     }
@@ -215,8 +216,8 @@ fn wait_until_closed(dir: &Path) -> io::Result<()> {
     }
 }
 
-fn add(batch: &mut sled::Batch, Rewrite { bound, page }: &Rewrite) {
-    let mut key = vec![PAGE];
+fn add_to_batch(batch: &mut sled::Batch, PageUpdate { bound, page }: &PageUpdate) {
+    let mut key = vec![PAGE_PREFIX];
     key.extend_from_slice(&bound.to_bytes());
     match page {
         Some(page) => batch.insert(key.as_slice(), seal(&key, page)),
@@ -224,9 +225,9 @@ fn add(batch: &mut sled::Batch, Rewrite { bound, page }: &Rewrite) {
     }
 }
 
-fn open_page((key, value): (sled::IVec, sled::IVec)) -> io::Result<(RowKey, Vec<Row>)> {
+fn decode_page((key, value): (sled::IVec, sled::IVec)) -> io::Result<(RowKey, Vec<Row>)> {
     let rows = pages::rows(unseal(&key, &value)?)?;
-    let bound = RowKey::from_bytes(&key[1..]).ok_or_else(|| doubt("malformed key"))?;
+    let bound = RowKey::from_bytes(&key[1..]).ok_or_else(|| invalid_data("malformed key"))?;
     Ok((bound, rows))
 }
 
@@ -256,8 +257,8 @@ fn checksum(key: &[u8], value: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(key), value)
 }
 
-fn doubt(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.to_owned())
+fn invalid_data(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.to_owned())
 }
 
 fn into_io(error: sled::Error) -> io::Error {

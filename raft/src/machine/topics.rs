@@ -58,7 +58,7 @@ impl Topics {
     }
 
     /// Wakes the subscribers of the changed rows.
-    pub(super) fn bump(&self, index: u64, keys: &[RowKey]) {
+    pub(super) fn notify(&self, index: u64, keys: &[RowKey]) {
         let mut senders = self.senders.lock();
         let mut queue = false;
         let mut members = false;
@@ -69,7 +69,7 @@ impl Topics {
 
         // Wake the topics of single jobs and workers at once, and note which shared topics are affected.
         for key in keys {
-            match topics_of(key) {
+            match changed_item(key) {
                 ChangedItem::Job(job) => {
                     queue = true;
                     wake(&mut senders.by_topic, Topic::Job(job), index);
@@ -81,7 +81,7 @@ impl Topics {
                 }
                 ChangedItem::Members => members = true,
                 ChangedItem::Events => events = true,
-                ChangedItem::MadeWorker(worker) => {
+                ChangedItem::ProvisionedWorker(worker) => {
                     queue = true;
                     providers = true;
                     wake(&mut senders.by_topic, Topic::Worker(worker), index);
@@ -114,7 +114,7 @@ impl Topics {
         }
     }
 
-    pub(super) fn bump_all(&self, index: u64) {
+    pub(super) fn notify_all(&self, index: u64) {
         self.senders.lock().by_topic.retain(|_, sender| sender.send(index).is_ok());
         self.jobs.wake_all();
     }
@@ -125,7 +125,7 @@ enum ChangedItem {
     Worker(WorkerId),
     Members,
     Events,
-    MadeWorker(WorkerId),
+    ProvisionedWorker(WorkerId),
     Providers,
     Queue,
     Schedules,
@@ -133,7 +133,7 @@ enum ChangedItem {
     Nothing,
 }
 
-fn topics_of(key: &RowKey) -> ChangedItem {
+fn changed_item(key: &RowKey) -> ChangedItem {
     match key {
         RowKey::Job(job)
         | RowKey::Spec(job)
@@ -184,7 +184,7 @@ fn topics_of(key: &RowKey) -> ChangedItem {
         RowKey::Schedule(_) | RowKey::ScheduledWork(_) | RowKey::OpenRun(..) => ChangedItem::Schedules,
         RowKey::Secret(_) | RowKey::SecretsKey(_) => ChangedItem::Secrets,
         RowKey::Events(..) => ChangedItem::Events,
-        RowKey::MadeWorker(worker) => ChangedItem::MadeWorker(*worker),
+        RowKey::MadeWorker(worker) => ChangedItem::ProvisionedWorker(*worker),
         RowKey::Provider(_) | RowKey::Pool(_) => ChangedItem::Providers,
     }
 }
@@ -208,14 +208,14 @@ mod tests {
         let other = topics.subscribe(Topic::Job(JobId(2)), 5);
         let queue = topics.subscribe(Topic::Queue, 5);
         let members = topics.subscribe(Topic::Members, 5);
-        topics.bump(6, &[RowKey::Attempt(JobId(1), 1)]);
+        topics.notify(6, &[RowKey::Attempt(JobId(1), 1)]);
         assert!(job.has_changed().unwrap() && queue.has_changed().unwrap());
         assert!(!other.has_changed().unwrap() && !members.has_changed().unwrap());
         assert_eq!(*job.borrow(), 6);
-        topics.bump_all(9);
+        topics.notify_all(9);
         assert_eq!((*other.borrow(), *members.borrow()), (9, 9));
         drop((job, other, queue));
-        topics.bump(10, &[RowKey::Job(JobId(1)), RowKey::Job(JobId(2))]);
+        topics.notify(10, &[RowKey::Job(JobId(1)), RowKey::Job(JobId(2))]);
         assert_eq!(topics.senders.lock().by_topic.len(), 1);
     }
 

@@ -1,8 +1,9 @@
 //! The write-behind thread. Only this thread writes payload files and sled.
 //!
-//! `apply` adds the keys of changed rows to [`Staged`] and never waits. In each pass, the thread takes all staged keys
-//! and a copy of the state as of the last staged change. It waits until the log is durable up to that change, because
-//! openraft applies entries before the local log is synced. Then it writes the payloads and one sled batch.
+//! `apply` adds the keys of changed rows to [`StagedChanges`] and never waits. In each pass, the thread takes all
+//! staged keys and a copy of the state as of the last staged change. It waits until the log is durable up to that
+//! change, because openraft applies entries before the local log is synced. Then it writes the payloads and one sled
+//! batch.
 //!
 //! The thread sleeps between passes, to limit its share of disk and CPU. A restart replays changes that were not
 //! written. If sled fails, the thread stops using it, and the next start rebuilds it.
@@ -34,17 +35,17 @@ use crate::{codec::StoredMembershipV1, types::LogId};
 /// If this many bytes are staged, the next pass starts immediately.
 const URGENT_BYTES: u64 = 64 << 20;
 /// Replaces [`URGENT_BYTES`] while memory is short. sled needs several times a batch's size to write it.
-const SPARING_URGENT_BYTES: u64 = 4 << 20;
+const LOW_MEMORY_URGENT_BYTES: u64 = 4 << 20;
 /// Estimated size of a row, in addition to the size of the command that wrote it.
-const ROW_BYTES: u64 = 128;
+const ROW_OVERHEAD_BYTES: u64 = 128;
 /// The delay between passes, as a multiple of the last pass's duration.
-const REST: u32 = 9;
+const DELAY_FACTOR: u32 = 9;
 /// How long a pass waits for the log to become durable before it gives up until the next pass.
 const LOG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Changes that are not yet on disk.
 #[derive(Default)]
-struct Staged {
+struct StagedChanges {
     /// Keys of written or removed rows, with duplicates. `apply` only appends; the write-behind thread deduplicates.
     keys: Vec<RowKey>,
     /// Approximate number of bytes to write.
@@ -58,12 +59,12 @@ struct Staged {
     /// Callers that wait until all payloads staged before their call are durable.
     payload_waiters: Vec<oneshot::Sender<io::Result<()>>>,
     /// Whether unused payload files should be removed.
-    collect: bool,
+    collect_garbage: bool,
     stop: bool,
 }
 
 struct Shared {
-    staged: Mutex<Staged>,
+    staged: Mutex<StagedChanges>,
     wake: Condvar,
     /// Index up to which sled holds the state, for tests and status.
     written: AtomicU64,
@@ -78,7 +79,7 @@ pub(crate) struct WriteBehind {
 
 /// Access to the thread for code that does not own it. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Stage(Arc<Shared>);
+pub(crate) struct WriteBehindHandle(Arc<Shared>);
 
 struct Writer {
     shared: Arc<Shared>,
@@ -125,13 +126,15 @@ impl WriteBehind {
         Ok(Self { shared, thread: Mutex::new(thread) })
     }
 
-    pub(crate) fn stage(&self) -> Stage {
-        Stage(self.shared.clone())
+    pub(crate) fn stage(&self) -> WriteBehindHandle {
+        WriteBehindHandle(self.shared.clone())
     }
 
     /// While memory is short, the thread writes small batches, which need less memory but more time.
-    pub(crate) fn spare_memory(&self, spares: bool) {
-        self.shared.urgent_bytes.store(if spares { SPARING_URGENT_BYTES } else { URGENT_BYTES }, Ordering::Relaxed);
+    pub(crate) fn set_memory_short(&self, is_short: bool) {
+        self.shared
+            .urgent_bytes
+            .store(if is_short { LOW_MEMORY_URGENT_BYTES } else { URGENT_BYTES }, Ordering::Relaxed);
     }
 
     /// Index up to which sled durably holds the state.
@@ -151,17 +154,17 @@ impl WriteBehind {
     }
 }
 
-impl Stage {
+impl WriteBehindHandle {
     /// Stages the changes of an applied entry of size `bytes`. The caller must hold the state's write lock.
     pub(super) fn changed(&self, keys: &[RowKey], bytes: u64, log_bytes: u64) {
         let mut staged = self.0.staged.lock();
         staged.keys.extend(keys);
-        staged.bytes += bytes + keys.len() as u64 * ROW_BYTES;
+        staged.bytes += bytes + keys.len() as u64 * ROW_OVERHEAD_BYTES;
         staged.log_bytes = log_bytes;
         staged.dirty = true;
-        let urgent = staged.bytes >= self.0.urgent_bytes.load(Ordering::Relaxed);
+        let is_urgent = staged.bytes >= self.0.urgent_bytes.load(Ordering::Relaxed);
         drop(staged);
-        if urgent {
+        if is_urgent {
             self.0.wake.notify_one();
         }
     }
@@ -174,44 +177,44 @@ impl Stage {
         staged.log_bytes = 0;
         staged.dirty = true;
         staged.replace = true;
-        staged.collect = true;
+        staged.collect_garbage = true;
         drop(staged);
         self.0.wake.notify_one();
     }
 
     /// Waits until all payloads stored so far are durable.
     pub(super) async fn payloads_durable(&self) -> io::Result<()> {
-        let (answer, answered) = oneshot::channel();
-        self.0.staged.lock().payload_waiters.push(answer);
+        let (sender, receiver) = oneshot::channel();
+        self.0.staged.lock().payload_waiters.push(sender);
         self.0.wake.notify_one();
-        answered.await.map_err(|_| io::Error::other("the write-behind thread has ended"))?
+        receiver.await.map_err(|_| io::Error::other("the write-behind thread has ended"))?
     }
 
     /// Asks the thread to remove unused payload files in its next pass.
-    pub(super) fn collect(&self) {
-        self.0.staged.lock().collect = true;
+    pub(super) fn collect_garbage(&self) {
+        self.0.staged.lock().collect_garbage = true;
         self.0.wake.notify_one();
     }
 }
 
 impl Writer {
     fn run(mut self) {
-        let mut rest = self.interval;
+        let mut delay = self.interval;
         loop {
-            self.wait(rest);
-            let begun = Instant::now();
+            self.wait_for_work(delay);
+            let started = Instant::now();
             let (staged, replicated) = self.take();
             let stop = staged.stop;
-            let passed = self.pass(staged, replicated);
+            let succeeded = self.run_pass(staged, replicated);
             if stop {
                 return;
             }
 
-            if !passed {
+            if !succeeded {
                 // Do not retry at once: the disk may be full.
                 std::thread::sleep(self.interval);
             }
-            rest = self.interval.max(begun.elapsed() * REST);
+            delay = self.interval.max(started.elapsed() * DELAY_FACTOR);
         }
     }
 
@@ -220,24 +223,24 @@ impl Writer {
             tokio::time::sleep(self.interval).await;
             let (staged, replicated) = self.take();
             let stop = staged.stop;
-            self.pass(staged, replicated);
+            self.run_pass(staged, replicated);
             if stop {
                 return;
             }
         }
     }
 
-    /// Waits until there is work to do. Waits at least `rest`, unless the work is urgent.
-    fn wait(&self, rest: Duration) {
-        let not_before = Instant::now() + rest;
+    /// Waits until there is work to do. Waits at least `delay`, unless the work is urgent.
+    fn wait_for_work(&self, delay: Duration) {
+        let not_before = Instant::now() + delay;
         let mut staged = self.shared.staged.lock();
         loop {
-            let urgent = staged.stop
+            let is_urgent = staged.stop
                 || staged.bytes >= self.shared.urgent_bytes.load(Ordering::Relaxed)
                 || staged.replace
-                || staged.collect
+                || staged.collect_garbage
                 || !staged.payload_waiters.is_empty();
-            if urgent {
+            if is_urgent {
                 return;
             }
 
@@ -253,16 +256,16 @@ impl Writer {
     }
 
     /// Takes the staged changes, and the state as of the last one.
-    fn take(&self) -> (Staged, ReplicatedState) {
+    fn take(&self) -> (StagedChanges, ReplicatedState) {
         self.replica.with(|replicated| {
             let mut staged = self.shared.staged.lock();
             let stop = staged.stop;
-            (std::mem::replace(&mut *staged, Staged { stop, ..Staged::default() }), replicated.clone())
+            (std::mem::replace(&mut *staged, StagedChanges { stop, ..StagedChanges::default() }), replicated.clone())
         })
     }
 
     /// Writes the payloads, then the rows. Returns false if the payloads cannot be written.
-    fn pass(&mut self, mut staged: Staged, replicated: ReplicatedState) -> bool {
+    fn run_pass(&mut self, mut staged: StagedChanges, replicated: ReplicatedState) -> bool {
         let payloads = self.replica.payloads.flush();
         if let Err(error) = &payloads {
             tracing::error!(%error, "payload files cannot be written");
@@ -277,26 +280,26 @@ impl Writer {
             let _ = waiter.send(result);
         }
         if payloads.is_err() {
-            self.put_back(staged);
+            self.restage(staged);
             return false;
         }
 
-        let collect = staged.collect;
+        let collect_garbage = staged.collect_garbage;
         self.write(staged, replicated);
-        if collect {
-            self.collect();
+        if collect_garbage {
+            self.collect_garbage();
         }
         true
     }
 
-    fn write(&mut self, mut staged: Staged, replicated: ReplicatedState) {
+    fn write(&mut self, mut staged: StagedChanges, replicated: ReplicatedState) {
         if !staged.dirty || self.store.is_none() {
             return;
         }
         if !self.log_durable_through(replicated.applied) {
             // Retry the rows in the next pass. The garbage collection still runs in this one.
-            staged.collect = false;
-            self.put_back(staged);
+            staged.collect_garbage = false;
+            self.restage(staged);
             return;
         }
         let Some(store) = &mut self.store else { return };
@@ -311,7 +314,7 @@ impl Writer {
         let written = if staged.replace {
             store.replace(&replicated.state, &meta)
         } else {
-            store.write(replicated.state, &each_once(staged.keys), &meta)
+            store.write(replicated.state, &sort_and_dedup(staged.keys), &meta)
         };
         hodei_state::failpoint!("sled::after-write");
 
@@ -338,11 +341,11 @@ impl Writer {
     }
 
     /// Merges changes that could not be written with those that were staged meanwhile.
-    fn put_back(&self, older: Staged) {
+    fn restage(&self, older: StagedChanges) {
         // Deduplicate, so that the keys do not pile up while the disk keeps failing.
-        let keys = each_once(older.keys);
+        let keys = sort_and_dedup(older.keys);
         let mut staged = self.shared.staged.lock();
-        staged.collect |= older.collect;
+        staged.collect_garbage |= older.collect_garbage;
         if staged.replace {
             // A snapshot was installed meanwhile, so the older changes are obsolete.
             return;
@@ -357,8 +360,8 @@ impl Writer {
         staged.keys.extend(keys);
     }
 
-    fn collect(&self) {
-        match self.replica.payloads.collect(&self.replica, || self.snapshots.digests()) {
+    fn collect_garbage(&self) {
+        match self.replica.payloads.collect_garbage(&self.replica, || self.snapshots.digests()) {
             Ok(0) => {}
             Ok(removed) => tracing::debug!(removed, "collected payload files"),
             Err(error) => tracing::warn!(%error, "payload files cannot be collected"),
@@ -366,7 +369,7 @@ impl Writer {
     }
 }
 
-fn each_once(mut keys: Vec<RowKey>) -> Vec<RowKey> {
+fn sort_and_dedup(mut keys: Vec<RowKey>) -> Vec<RowKey> {
     keys.sort_unstable();
     keys.dedup();
     keys

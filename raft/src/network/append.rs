@@ -21,54 +21,56 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::{
-    peers::{Peers, bare},
+    peers::{Peers, bare_message},
     wire::{AppendRequestV1, AppendResponseV1},
 };
 use crate::{codec, types::TypeConfig};
 
 /// Maximum number of encoded requests that are buffered for the connection.
-const OUTGOING: usize = 16;
+const SEND_BUFFER_MESSAGES: usize = 16;
 /// A generous estimate of an encoded entry's size without its commands, in bytes.
-const AROUND_AN_ENTRY: usize = 64;
+const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// Maximum number of unanswered requests. This is about as many as the follower processes at a time.
-const MOST_UNANSWERED: usize = 128;
+const MAX_UNANSWERED: usize = 128;
 
 type Requests = Pin<Box<dyn Stream<Item = AppendEntriesRequest<TypeConfig>> + Send>>;
 type Item = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
-/// Opens the call and returns the results. Gives up on a follower that owes an answer for longer than `stall`.
+/// Opens the call and returns the results. Gives up on a follower that owes an answer for longer than `stall_timeout`.
 pub(super) async fn stream<S>(
     peers: &Peers,
     to: NodeId,
     mut requests: S,
-    stall: Duration,
+    stall_timeout: Duration,
 ) -> Result<BoxStream<'static, Item>, RPCError<TypeConfig>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
     let Some(first) = requests.next().await else { return Ok(futures::stream::empty().boxed()) };
     let mut client = peers.client(to).map_err(|error| unreachable(&error))?;
-    let (outgoing, body) = mpsc::channel::<RaftMessage>(OUTGOING);
+    let (outgoing, body) = mpsc::channel::<RaftMessage>(SEND_BUFFER_MESSAGES);
     let unanswered = VecDeque::from([Instant::now()]);
     let first = peers.envelope(to, encode(first));
     outgoing.try_send(first).expect("the channel is new");
 
-    let call = tokio::time::timeout(stall, client.append(ReceiverStream::new(body))).await;
+    let call = tokio::time::timeout(stall_timeout, client.append(ReceiverStream::new(body))).await;
     let responses = match call {
         Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) => return Err(RPCError::Unreachable(Unreachable::new(&status))),
         Err(_) => {
-            return Err(RPCError::Unreachable(Unreachable::from_string(format!("no connection within {stall:?}"))));
+            return Err(RPCError::Unreachable(Unreachable::from_string(format!(
+                "no connection within {stall_timeout:?}"
+            ))));
         }
     };
 
     let session =
-        Session { requests: Some(Box::pin(requests)), outgoing: Some(outgoing), responses, unanswered, stall };
+        Session { requests: Some(Box::pin(requests)), outgoing: Some(outgoing), responses, unanswered, stall_timeout };
     Ok(futures::stream::unfold(Some(session), |session| async move {
         let mut session = session?;
         let item = session.next().await?;
-        let go_on = matches!(item, Ok(Ok(_)));
-        Some((item, go_on.then_some(session)))
+        let can_continue = matches!(item, Ok(Ok(_)));
+        Some((item, can_continue.then_some(session)))
     })
     .boxed())
 }
@@ -81,7 +83,7 @@ struct Session {
     responses: Streaming<RaftMessage>,
     /// When each unanswered request began to wait, oldest first. Each response restarts the wait of the next request.
     unanswered: VecDeque<Instant>,
-    stall: Duration,
+    stall_timeout: Duration,
 }
 
 impl Session {
@@ -89,7 +91,7 @@ impl Session {
     /// stream.
     async fn next(&mut self) -> Option<Item> {
         while self.requests.is_some() || !self.unanswered.is_empty() {
-            let deadline = self.unanswered.front().map(|since| *since + self.stall);
+            let deadline = self.unanswered.front().map(|since| *since + self.stall_timeout);
             let stalled = async {
                 match deadline {
                     Some(deadline) => tokio::time::sleep_until(deadline).await,
@@ -97,14 +99,14 @@ impl Session {
                 }
             };
 
-            let may_send = self.unanswered.len() < MOST_UNANSWERED;
+            let may_send = self.unanswered.len() < MAX_UNANSWERED;
             let requests = &mut self.requests;
             let outgoing = &self.outgoing;
             tokio::select! {
-                response = self.responses.message() => return self.received(response),
+                response = self.responses.message() => return self.handle_response(response),
                 request = next_request(requests, outgoing.as_ref()), if may_send => self.send(request),
                 () = stalled => {
-                    let text = format!("the follower has not answered for {:?}", self.stall);
+                    let text = format!("the follower has not answered for {:?}", self.stall_timeout);
                     return Some(Err(RPCError::Network(NetworkError::from_string(text))));
                 }
             }
@@ -121,10 +123,10 @@ impl Session {
 
         hodei_state::failpoint!("replicate::before-send");
         self.unanswered.push_back(Instant::now());
-        permit.send(bare(encode(request)));
+        permit.send(bare_message(encode(request)));
     }
 
-    fn received(&mut self, response: Result<Option<RaftMessage>, tonic::Status>) -> Option<Item> {
+    fn handle_response(&mut self, response: Result<Option<RaftMessage>, tonic::Status>) -> Option<Item> {
         let failed = |error| Some(Err(RPCError::Network(error)));
         let message = match response {
             Ok(Some(message)) => message,
@@ -167,8 +169,8 @@ async fn next_request(
 
 fn encode(request: AppendEntriesRequest<TypeConfig>) -> bytes::Bytes {
     let sizes = request.entries.iter().map(|entry| match &entry.payload {
-        EntryPayload::Normal(batch) => batch.commands.len() + AROUND_AN_ENTRY,
-        _ => AROUND_AN_ENTRY,
+        EntryPayload::Normal(batch) => batch.commands.len() + ENTRY_OVERHEAD_BYTES,
+        _ => ENTRY_OVERHEAD_BYTES,
     });
     let bytes = sizes.sum();
 
@@ -178,7 +180,7 @@ fn encode(request: AppendEntriesRequest<TypeConfig>) -> bytes::Bytes {
         entries: request.entries.into_iter().map(Into::into).collect(),
         commit: request.leader_commit.map(Into::into),
     };
-    codec::encode_long(&request, bytes).into()
+    codec::encode_with_capacity(&request, bytes).into()
 }
 
 fn unreachable(error: &super::peers::CallError) -> RPCError<TypeConfig> {

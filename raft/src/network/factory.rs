@@ -77,11 +77,11 @@ impl RaftNetworkV2<TypeConfig> for Network {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let to = self.target;
-        let question = vote_request(&rpc);
-        let answer = self
+        let message = vote_request(&rpc);
+        let response = self
             .peers
-            .call(to, option.soft_ttl(), &question, |mut client, request| async move { client.vote(request).await });
-        self.peers.timeouts.measure(answer).await.map(vote_response).map_err(rpc_error)
+            .call(to, option.soft_ttl(), &message, |mut client, request| async move { client.vote(request).await });
+        self.peers.timeouts.measure(response).await.map(vote_response).map_err(rpc_error)
     }
 
     async fn pre_vote(
@@ -90,11 +90,11 @@ impl RaftNetworkV2<TypeConfig> for Network {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let to = self.target;
-        let question = vote_request(&rpc);
-        let answer = self.peers.call(to, option.soft_ttl(), &question, |mut client, request| async move {
-            client.pre_vote(request).await
-        });
-        self.peers.timeouts.measure(answer).await.map(vote_response).map_err(rpc_error)
+        let message = vote_request(&rpc);
+        let response = self
+            .peers
+            .call(to, option.soft_ttl(), &message, |mut client, request| async move { client.pre_vote(request).await });
+        self.peers.timeouts.measure(response).await.map(vote_response).map_err(rpc_error)
     }
 
     async fn full_snapshot(
@@ -116,20 +116,20 @@ impl RaftNetworkV2<TypeConfig> for Network {
         req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let question = TransferRequestV1::Stand {
+        let message = TransferRequestV1::Stand {
             from: (*req.from_leader()).into(),
             to: *req.to_node_id(),
             last: req.last_log_id().copied().map(Into::into),
         };
-        let answer = self
+        let response = self
             .peers
-            .call(self.target, option.hard_ttl(), &question, |mut client, request| async move {
+            .call(self.target, option.hard_ttl(), &message, |mut client, request| async move {
                 client.transfer_leader(request).await
             })
             .await
             .map_err(rpc_error)?;
 
-        match answer {
+        match response {
             TransferResponseV1::Accepted => Ok(Ok(())),
             TransferResponseV1::VoteChanged { expected, actual } => {
                 Ok(Err(TransferLeaderError::VoteChanged { expected: expected.into(), actual: actual.into() }))
@@ -159,6 +159,6 @@ fn vote_request(rpc: &VoteRequest<TypeConfig>) -> VoteRequestV1 {
     }
 }
 
-fn vote_response(answer: VoteResponseV1) -> VoteResponse<TypeConfig> {
-    VoteResponse::new(openraft::Vote::from(answer.vote), answer.last.map(Into::into), answer.granted)
+fn vote_response(response: VoteResponseV1) -> VoteResponse<TypeConfig> {
+    VoteResponse::new(openraft::Vote::from(response.vote), response.last.map(Into::into), response.granted)
 }

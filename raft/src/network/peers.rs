@@ -76,7 +76,7 @@ impl Peers {
         &self,
         to: NodeId,
         timeout: Duration,
-        question: &Q,
+        message: &Q,
         method: F,
     ) -> Result<A, CallError>
     where
@@ -86,14 +86,14 @@ impl Peers {
         R: Future<Output = Result<Response<RaftMessage>, Status>>,
     {
         let timeout = timeout + self.timeouts.slack();
-        let mut request = Request::new(self.envelope(to, codec::encode(question).into()));
+        let mut request = Request::new(self.envelope(to, codec::encode(message).into()));
         request.set_timeout(timeout);
 
-        let answer = tokio::time::timeout(timeout, method(self.client(to)?, request))
+        let response = tokio::time::timeout(timeout, method(self.client(to)?, request))
             .await
             .map_err(|_| CallError::Timeout(timeout))?
             .map_err(Box::new)?;
-        Ok(codec::decode(&answer.into_inner().payload)?)
+        Ok(codec::decode(&response.into_inner().payload)?)
     }
 
     /// Checks that a message is for this node of this cluster, and returns its sender.
@@ -118,6 +118,6 @@ impl Peers {
 }
 
 /// Creates a message without an envelope. In a stream, only the first request needs one.
-pub(crate) fn bare(payload: Bytes) -> RaftMessage {
+pub(crate) fn bare_message(payload: Bytes) -> RaftMessage {
     RaftMessage { payload, ..RaftMessage::default() }
 }

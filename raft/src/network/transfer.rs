@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
-    peers::{CallError, Peers, bare, rpc_error},
+    peers::{CallError, Peers, bare_message, rpc_error},
     wire::{OffsetRequestV1, OffsetResponseV1, SnapshotIdV1, SnapshotPartV1, SnapshotResponseV1},
 };
 use crate::{
@@ -27,11 +27,11 @@ use crate::{
     types::TypeConfig,
 };
 
-const PIECE: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 /// Number of chunks to read ahead.
-const AHEAD: usize = 4;
+const READ_AHEAD_CHUNKS: usize = 4;
 /// Bytes at the end of the file whose checksum identifies the file.
-const TAIL: u64 = 4096;
+const TAIL_BYTES: u64 = 4096;
 /// Bytes per second that a slow follower reads from a snapshot into its state.
 const MIN_INSTALL_RATE: u64 = 2 << 20;
 
@@ -50,11 +50,13 @@ pub(super) async fn send(
     let SnapshotOf::<TypeConfig, SnapshotFile> { meta, snapshot: file } = snapshot;
 
     // Ask the follower what it already has.
-    let tail = read(&file, file.len.saturating_sub(TAIL), TAIL.min(file.len)).await.map_err(|error| failed(&error))?;
+    let tail = read(&file, file.len.saturating_sub(TAIL_BYTES), TAIL_BYTES.min(file.len))
+        .await
+        .map_err(|error| network_error(&error))?;
     let id = SnapshotIdV1 { last: meta.last_log_id.map(Into::into), len: file.len, tail: crc32c::crc32c(&tail) };
-    let question = OffsetRequestV1 { id, digests: file.digests.to_vec() };
+    let message = OffsetRequestV1 { id, digests: file.digests.to_vec() };
     let OffsetResponseV1 { offset, missing } = peers
-        .call(to, time_limit, &question, |mut client, request| async move { client.snapshot_offset(request).await })
+        .call(to, time_limit, &message, |mut client, request| async move { client.snapshot_offset(request).await })
         .await
         .map_err(|error| StreamingError::from(rpc_error(error)))?;
     tracing::info!(to, last = ?meta.last_log_id, bytes = file.len, offset, payloads = missing.len(), "sending a snapshot");
@@ -62,36 +64,36 @@ pub(super) async fn send(
     // Stream the rest.
     let begin =
         SnapshotPartV1::Begin { vote: vote.into(), id, membership: StoredMembershipV1::from(&meta.last_membership) };
-    let (parts, body) = mpsc::channel::<RaftMessage>(AHEAD);
+    let (parts, body) = mpsc::channel::<RaftMessage>(READ_AHEAD_CHUNKS);
     let begin = peers.envelope(to, codec::encode(&begin).into());
     let mut client = peers.client(to).map_err(|error| StreamingError::from(rpc_error(error)))?;
-    let pump = pump(parts, begin, &file, offset.min(file.len), &missing, time_limit);
+    let upload = upload(parts, begin, &file, offset.min(file.len), &missing, time_limit);
 
     // The follower responds after the installation. An earlier response is a rejection, which cancels the upload.
     let call = async {
-        let mut answered = std::pin::pin!(client.snapshot(ReceiverStream::new(body)));
+        let mut pending_response = std::pin::pin!(client.snapshot(ReceiverStream::new(body)));
         tokio::select! {
-            answer = &mut answered => return answer,
-            pumped = pump => if let Err(error) = pumped {
+            response = &mut pending_response => return response,
+            uploaded = upload => if let Err(error) = uploaded {
                 // Prefer the follower's error, which says more than a closed stream.
-                let answer = tokio::time::timeout(ABORT_REASON_TIMEOUT, answered).await;
-                return answer.unwrap_or_else(|_| Err(tonic::Status::aborted(error.to_string())));
+                let response = tokio::time::timeout(ABORT_REASON_TIMEOUT, pending_response).await;
+                return response.unwrap_or_else(|_| Err(tonic::Status::aborted(error.to_string())));
             },
         }
 
         let install_timeout = time_limit + Duration::from_secs(file.len / MIN_INSTALL_RATE);
-        tokio::time::timeout(install_timeout, answered)
+        tokio::time::timeout(install_timeout, pending_response)
             .await
             .unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("the snapshot is not installed in time")))
     };
-    let answer = call.await.map_err(|status| rpc_error(CallError::Status(Box::new(status))))?;
+    let response = call.await.map_err(|status| rpc_error(CallError::Status(Box::new(status))))?;
     let SnapshotResponseV1 { vote } =
-        codec::decode(&answer.into_inner().payload).map_err(|error| rpc_error(CallError::Decode(error)))?;
+        codec::decode(&response.into_inner().payload).map_err(|error| rpc_error(CallError::Decode(error)))?;
     Ok(SnapshotResponse::new(vote.into()))
 }
 
 /// Sends `begin`, the snapshot file from `offset` on, and the payloads at the `missing` positions of its digests.
-async fn pump(
+async fn upload(
     parts: mpsc::Sender<RaftMessage>,
     begin: RaftMessage,
     file: &SnapshotFile,
@@ -99,14 +101,14 @@ async fn pump(
     missing: &[u32],
     time_limit: Duration,
 ) -> std::io::Result<()> {
-    put(&parts, begin, time_limit).await?;
+    send_part(&parts, begin, time_limit).await?;
 
     while offset < file.len {
-        let bytes = read(file, offset, PIECE.min(file.len - offset)).await?;
+        let bytes = read(file, offset, CHUNK_BYTES.min(file.len - offset)).await?;
         hodei_state::failpoint!("snapshot::before-send");
         let len = bytes.len() as u64;
         let part = SnapshotPartV1::File { offset, crc: crc32c::crc32c(&bytes), bytes };
-        put(&parts, bare(codec::encode(&part).into()), time_limit).await?;
+        send_part(&parts, bare_message(codec::encode(&part).into()), time_limit).await?;
         offset += len;
     }
 
@@ -116,16 +118,20 @@ async fn pump(
             digest.ok_or_else(|| std::io::Error::other("the follower requested a payload that was not offered"))?;
         let payload = read_payload(file, digest).await?;
         let len = payload.len() as u64;
-        for at in (0..payload.len()).step_by(PIECE as usize) {
-            let end = payload.len().min(at + PIECE as usize);
+        for at in (0..payload.len()).step_by(CHUNK_BYTES as usize) {
+            let end = payload.len().min(at + CHUNK_BYTES as usize);
             let part = SnapshotPartV1::Payload { digest, offset: at as u64, len, bytes: payload.slice(at..end) };
-            put(&parts, bare(codec::encode(&part).into()), time_limit).await?;
+            send_part(&parts, bare_message(codec::encode(&part).into()), time_limit).await?;
         }
     }
     Ok(())
 }
 
-async fn put(parts: &mpsc::Sender<RaftMessage>, message: RaftMessage, time_limit: Duration) -> std::io::Result<()> {
+async fn send_part(
+    parts: &mpsc::Sender<RaftMessage>,
+    message: RaftMessage,
+    time_limit: Duration,
+) -> std::io::Result<()> {
     match tokio::time::timeout(time_limit, parts.send(message)).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err(std::io::Error::other("the follower ended the transfer")),
@@ -152,6 +158,6 @@ async fn read_payload(file: &SnapshotFile, digest: PayloadDigest) -> std::io::Re
     Ok(blocking(move || std::fs::read(path)).await??.into())
 }
 
-fn failed(error: &std::io::Error) -> StreamingError<TypeConfig> {
+fn network_error(error: &std::io::Error) -> StreamingError<TypeConfig> {
     StreamingError::Network(NetworkError::new(error))
 }

@@ -23,9 +23,9 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::{
     codec::{self, DecodeError},
     error::MembershipError,
-    handle::{Handle, Unhealthy, confirm_here},
+    handle::{Handle, Unhealthy, read_index_on_leader},
     network::{
-        peers::bare,
+        peers::bare_message,
         wire::{
             AppendRequestV1, AppendResponseV1, ForwardAnswerV1, ForwardRequestV1, ForwardResponseV1, ForwardedV1,
             NotDoneV1, ProbeRequestV1, ProbeResponseV1, ReadRequestV1, ReadResponseV1, TransferRequestV1,
@@ -38,9 +38,9 @@ use crate::{
 /// Timeout for the first message of a stream.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of in-flight commands that one peer has forwarded.
-const FORWARDED: usize = 16 * 1024;
+const MAX_IN_FLIGHT_FORWARDS: usize = 16 * 1024;
 /// Maximum number of answers in one message.
-const ANSWERS: usize = 1024;
+const MAX_ANSWERS_PER_MESSAGE: usize = 1024;
 /// Longest time that a forwarded command may wait.
 const MAX_FORWARD_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -67,13 +67,13 @@ impl Service {
         RaftServiceServer::new(self).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE)
     }
 
-    fn question<T: serde::de::DeserializeOwned>(&self, request: &Request<RaftMessage>) -> Result<T, Status> {
+    fn decode_request<T: serde::de::DeserializeOwned>(&self, request: &Request<RaftMessage>) -> Result<T, Status> {
         self.handle.inner.peers.check(request.get_ref()).map_err(|status| *status)?;
         codec::decode(&request.get_ref().payload).map_err(|error| malformed(&error))
     }
 
     /// Reads and checks the first message of a stream.
-    async fn first(&self, stream: &mut Streaming<RaftMessage>) -> Result<RaftMessage, Status> {
+    async fn first_message(&self, stream: &mut Streaming<RaftMessage>) -> Result<RaftMessage, Status> {
         let first = tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, stream.message())
             .await
             .map_err(|_| Status::deadline_exceeded("timed out waiting for the first message"))??
@@ -90,7 +90,7 @@ impl RaftService for Service {
 
     async fn append(&self, request: Request<Streaming<RaftMessage>>) -> Result<Response<Messages>, Status> {
         let mut stream = request.into_inner();
-        let first = append_request(&self.first(&mut stream).await?).map_err(|error| malformed(&error))?;
+        let first = append_request(&self.first_message(&mut stream).await?).map_err(|error| malformed(&error))?;
         let broken = self.handle.inner.leader_stream_broken.clone();
         let rest = futures::stream::unfold(AppendRequests { stream, broken }, |mut requests| async move {
             Some((requests.next().await?, requests))
@@ -99,40 +99,40 @@ impl RaftService for Service {
         let quorum = self.handle.inner.quorum.clone();
         let requests = futures::stream::once(async { first })
             .chain(rest)
-            .inspect(move |request| quorum.heard(request.vote.leader_id.term));
+            .inspect(move |request| quorum.record_leader_contact(request.vote.leader_id.term));
         let results = self.handle.inner.raft.stream_append(requests).map(|result| match result {
             Ok(Ok(matched)) => {
                 hodei_state::failpoint!("replicate::before-answer");
-                Ok(answer(&AppendResponseV1::Matched(matched.map(Into::into))))
+                Ok(encode_response(&AppendResponseV1::Matched(matched.map(Into::into))))
             }
             Ok(Err(AppendError::Conflict { log_id, hint: _ })) => {
-                Ok(answer(&AppendResponseV1::Conflict(log_id.into())))
+                Ok(encode_response(&AppendResponseV1::Conflict(log_id.into())))
             }
-            Ok(Err(AppendError::HigherVote(vote))) => Ok(answer(&AppendResponseV1::HigherVote(vote.into()))),
+            Ok(Err(AppendError::HigherVote(vote))) => Ok(encode_response(&AppendResponseV1::HigherVote(vote.into()))),
             Err(_) => Err(stopping()),
         });
         Ok(Response::new(results.boxed()))
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let question = self.question(&request)?;
-        let response = self.handle.vote(question).await.map_err(|_| stopping())?;
+        let vote_request = self.decode_request(&request)?;
+        let response = self.handle.vote(vote_request).await.map_err(|_| stopping())?;
         hodei_state::failpoint!("vote::before-answer");
-        Ok(Response::new(answer(&vote_response(&response))))
+        Ok(Response::new(encode_response(&vote_response(&response))))
     }
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let question = self.question(&request)?;
+        let vote_request = self.decode_request(&request)?;
         if self.handle.is_stopping() {
             return Err(stopping());
         }
 
-        let response = self.handle.pre_vote(question);
-        Ok(Response::new(answer(&vote_response(&response))))
+        let response = self.handle.pre_vote(vote_request);
+        Ok(Response::new(encode_response(&vote_response(&response))))
     }
 
     async fn transfer_leader(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let response = match self.question(&request)? {
+        let response = match self.decode_request(&request)? {
             TransferRequestV1::Stand { from, to, last } => {
                 let request = TransferLeaderRequest::new(Vote::from(from), to, last.map(Into::into));
                 let handled = self.handle.inner.raft.handle_transfer_leader(request).await;
@@ -147,53 +147,53 @@ impl RaftService for Service {
                     },
                 }
             }
-            TransferRequestV1::HandOver { to } => match self.handle.hand_over(to).await {
+            TransferRequestV1::HandOver { to } => match self.handle.start_transfer(to).await {
                 Ok(()) => TransferResponseV1::Accepted,
                 Err(MembershipError::NotLeader { leader }) => TransferResponseV1::NotLeader { leader },
                 Err(error) => TransferResponseV1::Refused(error.to_string()),
             },
         };
-        Ok(Response::new(answer(&response)))
+        Ok(Response::new(encode_response(&response)))
     }
 
     async fn snapshot(&self, request: Request<Streaming<RaftMessage>>) -> Result<Response<RaftMessage>, Status> {
         let mut stream = request.into_inner();
-        let first = self.first(&mut stream).await?;
+        let first = self.first_message(&mut stream).await?;
         let response = receive::snapshot(&self.handle, &first, stream).await?;
-        Ok(Response::new(answer(&response)))
+        Ok(Response::new(encode_response(&response)))
     }
 
     async fn snapshot_offset(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let response = receive::offset(&self.handle, self.question(&request)?).await?;
-        Ok(Response::new(answer(&response)))
+        let response = receive::offset(&self.handle, self.decode_request(&request)?).await?;
+        Ok(Response::new(encode_response(&response)))
     }
 
     async fn forward(&self, request: Request<Streaming<RaftMessage>>) -> Result<Response<Messages>, Status> {
         let mut stream = request.into_inner();
-        let first = self.first(&mut stream).await?;
-        let mut forwarding =
-            Forwarding { handle: self.handle.clone(), stream: Some(stream), under_way: FuturesUnordered::new() };
-        forwarding.take(&first)?;
+        let first = self.first_message(&mut stream).await?;
+        let mut session =
+            ForwardSession { handle: self.handle.clone(), stream: Some(stream), in_flight: FuturesUnordered::new() };
+        session.accept_commands(&first)?;
 
-        let answers = futures::stream::unfold(forwarding, |mut forwarding| async move {
-            let answers = forwarding.next().await?;
-            Some((Ok(answers), forwarding))
+        let answers = futures::stream::unfold(session, |mut session| async move {
+            let answers = session.next().await?;
+            Some((Ok(answers), session))
         });
         Ok(Response::new(answers.boxed()))
     }
 
     async fn read_index(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let ReadRequestV1 = self.question(&request)?;
+        let ReadRequestV1 = self.decode_request(&request)?;
         let time_limit = self.handle.inner.peers.timeouts.timing().silence_limit();
-        let response = match confirm_here(&self.handle.inner.raft, time_limit).await {
+        let response = match read_index_on_leader(&self.handle.inner.raft, time_limit).await {
             Ok(position) => ReadResponseV1::Index(codec::LogIdV1 { term: position.term, index: position.index }),
-            Err(why) => ReadResponseV1::NotConfirmed(why),
+            Err(reason) => ReadResponseV1::NotConfirmed(reason),
         };
-        Ok(Response::new(answer(&response)))
+        Ok(Response::new(encode_response(&response)))
     }
 
     async fn probe(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
-        let ProbeRequestV1 { hashes_from } = self.question(&request)?;
+        let ProbeRequestV1 { hashes_from } = self.decode_request(&request)?;
         // A response would make the caller rely on this node, for example as a future voter.
         if self.handle.disk_hangs_for().is_some() {
             return Err(Status::unavailable(Unhealthy::DiskHangs.to_string()));
@@ -207,25 +207,25 @@ impl RaftService for Service {
             feature_level: self.handle.feature_level(),
             hashes,
         };
-        Ok(Response::new(answer(&response)))
+        Ok(Response::new(encode_response(&response)))
     }
 }
 
 /// The leader's end of one follower's forwarding call.
-struct Forwarding {
+struct ForwardSession {
     handle: Handle,
     /// `None` after the follower has sent its last command.
     stream: Option<Streaming<RaftMessage>>,
-    under_way: FuturesUnordered<BoxFuture<'static, (u64, ForwardAnswerV1)>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, (u64, ForwardAnswerV1)>>,
 }
 
-impl Forwarding {
-    fn take(&mut self, message: &RaftMessage) -> Result<(), Status> {
+impl ForwardSession {
+    fn accept_commands(&mut self, message: &RaftMessage) -> Result<(), Status> {
         let request: ForwardRequestV1 = codec::decode(&message.payload).map_err(|error| malformed(&error))?;
         for forwarded in request.commands {
             // Opt out of tokio's cooperative budget. All commands share one task, so they would exhaust it and then be
             // polled without making progress.
-            self.under_way.push(unconstrained(carry_out(self.handle.clone(), forwarded)).boxed());
+            self.in_flight.push(unconstrained(propose_forwarded(self.handle.clone(), forwarded)).boxed());
         }
         Ok(())
     }
@@ -234,7 +234,7 @@ impl Forwarding {
     /// answered after its last command.
     async fn next(&mut self) -> Option<RaftMessage> {
         loop {
-            let room = self.under_way.len() < FORWARDED;
+            let has_capacity = self.in_flight.len() < MAX_IN_FLIGHT_FORWARDS;
             let stream = self.stream.as_mut();
             let message = async {
                 match stream {
@@ -244,35 +244,35 @@ impl Forwarding {
             };
 
             tokio::select! {
-                Some(ready) = self.under_way.next(), if !self.under_way.is_empty() => {
+                Some(ready) = self.in_flight.next(), if !self.in_flight.is_empty() => {
                     let mut answers = vec![ready];
-                    while answers.len() < ANSWERS && let Some(Some(ready)) = self.under_way.next().now_or_never() {
+                    while answers.len() < MAX_ANSWERS_PER_MESSAGE && let Some(Some(ready)) = self.in_flight.next().now_or_never() {
                         answers.push(ready);
                     }
                     hodei_state::failpoint!("forward::before-answer");
-                    return Some(answer(&ForwardResponseV1 { answers }));
+                    return Some(encode_response(&ForwardResponseV1 { answers }));
                 }
-                message = message, if room => match message {
-                    Ok(Some(message)) if self.take(&message).is_ok() => {}
+                message = message, if has_capacity => match message {
+                    Ok(Some(message)) if self.accept_commands(&message).is_ok() => {}
                     Ok(Some(_)) | Err(_) => return None,
                     Ok(None) => self.stream = None,
                 },
             }
 
-            if self.stream.is_none() && self.under_way.is_empty() {
+            if self.stream.is_none() && self.in_flight.is_empty() {
                 return None;
             }
         }
     }
 }
 
-fn carry_out(handle: Handle, forwarded: ForwardedV1) -> BoxFuture<'static, (u64, ForwardAnswerV1)> {
+fn propose_forwarded(handle: Handle, forwarded: ForwardedV1) -> BoxFuture<'static, (u64, ForwardAnswerV1)> {
     let ForwardedV1 { id, timeout_ms, command } = forwarded;
     // The follower may be newer. A command that this binary or another member cannot read must not get into the log.
     let decoded = codec::decode_command(&command).map_err(|error| error.to_string());
     let allowed = decoded.and_then(|envelope| handle.check_level(&envelope.command).map_err(|error| error.to_string()));
-    if let Err(why) = allowed {
-        return futures::future::ready((id, ForwardAnswerV1::NotDone(NotDoneV1::Malformed(why)))).boxed();
+    if let Err(reason) = allowed {
+        return futures::future::ready((id, ForwardAnswerV1::NotDone(NotDoneV1::Malformed(reason)))).boxed();
     }
 
     let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(MAX_FORWARD_TIMEOUT);
@@ -332,8 +332,8 @@ fn vote_response(response: &VoteResponse<TypeConfig>) -> VoteResponseV1 {
     }
 }
 
-fn answer<T: Serialize>(content: &T) -> RaftMessage {
-    bare(codec::encode(content).into())
+fn encode_response<T: Serialize>(content: &T) -> RaftMessage {
+    bare_message(codec::encode(content).into())
 }
 
 fn malformed(error: &DecodeError) -> Status {

@@ -19,7 +19,7 @@ use tonic::{Status, Streaming};
 use crate::{
     codec,
     handle::Handle,
-    machine::{PayloadDigest, Pins, SnapshotFile, SyncingWriter, digest_of, hex},
+    machine::{PayloadDigest, PayloadPins, SnapshotFile, SyncingWriter, digest_of, hex},
     network::wire::{OffsetRequestV1, OffsetResponseV1, SnapshotIdV1, SnapshotPartV1, SnapshotResponseV1},
     os,
     types::{TypeConfig, Vote},
@@ -28,23 +28,23 @@ use crate::{
 /// Timeout for the next chunk from the sender.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a payload.
-const PAYLOAD_LIMIT: u64 = 64 << 20;
+const MAX_PAYLOAD_BYTES: u64 = 64 << 20;
 
 /// Returns the path of a snapshot's partial file. The name identifies the snapshot.
-fn partial(handle: &Handle, id: &SnapshotIdV1) -> PathBuf {
+fn partial_path(handle: &Handle, id: &SnapshotIdV1) -> PathBuf {
     let (index, term) = id.last.map_or((0, 0), |last| (last.index, last.term));
     handle.inner.snapshots.dir().join(format!("{index:020}-{term}-{}-{:08x}.partial", id.len, id.tail))
 }
 
 /// Returns how much of this snapshot an earlier transfer has sent, and which payloads are missing here.
 pub(super) async fn offset(handle: &Handle, request: OffsetRequestV1) -> Result<OffsetResponseV1, Status> {
-    let path = partial(handle, &request.id);
+    let path = partial_path(handle, &request.id);
     let replica = handle.inner.replica.clone();
     blocking(move || {
         let offset = std::fs::metadata(&path).map_or(0, |metadata| metadata.len()).min(request.id.len);
         let missing = (0u32..)
             .zip(&request.digests)
-            .filter(|(_, digest)| !replica.payloads.holds(digest))
+            .filter(|(_, digest)| !replica.payloads.has_intact(digest))
             .map(|(position, _)| position)
             .collect();
         Ok(OffsetResponseV1 { offset, missing })
@@ -62,9 +62,9 @@ pub(super) async fn snapshot(
         return Err(Status::invalid_argument("the snapshot stream does not start with a header"));
     };
 
-    let token = handle.inner.snapshots.token();
-    let pins = Arc::new(Pins::new(handle.inner.replica.clone(), token));
-    let path = partial(handle, &id);
+    let token = handle.inner.snapshots.next_token();
+    let pins = Arc::new(PayloadPins::new(handle.inner.replica.clone(), token));
+    let path = partial_path(handle, &id);
     let receiver = Receiver::open(handle, path.clone(), &id).await?;
     let receiver = receive_parts(receiver, &mut parts, &pins).await?;
 
@@ -75,8 +75,8 @@ pub(super) async fn snapshot(
     let (meta, file) = blocking(move || {
         let (meta, file) = receiver.finish()?;
         shared_pins.add(file.digests.iter().copied());
-        match file.digests.iter().find(|digest| !replica.payloads.holds(digest)) {
-            Some(gone) => Err(io::Error::new(io::ErrorKind::NotFound, format!("payload {} is gone", hex(gone)))),
+        match file.digests.iter().find(|digest| !replica.payloads.has_intact(digest)) {
+            Some(missing) => Err(io::Error::new(io::ErrorKind::NotFound, format!("payload {} is gone", hex(missing)))),
             None => Ok((meta, file)),
         }
     })
@@ -96,7 +96,7 @@ pub(super) async fn snapshot(
 async fn receive_parts(
     mut receiver: Receiver,
     parts: &mut Streaming<RaftMessage>,
-    pins: &Arc<Pins>,
+    pins: &Arc<PayloadPins>,
 ) -> Result<Receiver, Status> {
     loop {
         let message = tokio::time::timeout(IDLE_TIMEOUT, parts.message())
@@ -106,12 +106,14 @@ async fn receive_parts(
 
         receiver = match decode(&message)? {
             SnapshotPartV1::Begin { .. } => return Err(Status::invalid_argument("duplicate snapshot header")),
-            SnapshotPartV1::File { offset, crc, bytes } => blocking(move || receiver.file(offset, crc, &bytes)).await?,
+            SnapshotPartV1::File { offset, crc, bytes } => {
+                blocking(move || receiver.write_file_chunk(offset, crc, &bytes)).await?
+            }
             SnapshotPartV1::Payload { digest, offset, len, bytes } => {
                 let pins = pins.clone();
                 blocking(move || {
                     pins.add([digest]);
-                    receiver.payload(digest, offset, len, &bytes)
+                    receiver.write_payload_chunk(digest, offset, len, &bytes)
                 })
                 .await?
             }
@@ -121,7 +123,7 @@ async fn receive_parts(
 struct Receiver {
     file: SyncingWriter,
     path: PathBuf,
-    at: u64,
+    received_bytes: u64,
     len: u64,
     payloads: PathBuf,
     /// The payload that is being received.
@@ -143,12 +145,12 @@ impl Receiver {
     /// Continues at the end of the partial file.
     fn resume(path: PathBuf, len: u64, payloads: PathBuf) -> io::Result<Self> {
         let file = OpenOptions::new().create(true).append(true).open(&path)?;
-        let at = file.metadata()?.len();
-        Ok(Self { file: SyncingWriter::new(file), path, at, len, payloads, payload: None })
+        let received_bytes = file.metadata()?.len();
+        Ok(Self { file: SyncingWriter::new(file), path, received_bytes, len, payloads, payload: None })
     }
 
-    fn file(mut self, offset: u64, crc: u32, bytes: &Bytes) -> io::Result<Self> {
-        if offset != self.at || self.at + bytes.len() as u64 > self.len {
+    fn write_file_chunk(mut self, offset: u64, crc: u32, bytes: &Bytes) -> io::Result<Self> {
+        if offset != self.received_bytes || self.received_bytes + bytes.len() as u64 > self.len {
             return Err(invalid("snapshot chunk out of range"));
         }
         if crc32c::crc32c(bytes) != crc {
@@ -157,12 +159,12 @@ impl Receiver {
 
         self.file.write_all(bytes)?;
         hodei_state::failpoint!("snapshot::receiving");
-        self.at += bytes.len() as u64;
+        self.received_bytes += bytes.len() as u64;
         Ok(self)
     }
 
-    fn payload(mut self, digest: PayloadDigest, offset: u64, len: u64, bytes: &Bytes) -> io::Result<Self> {
-        if len > PAYLOAD_LIMIT {
+    fn write_payload_chunk(mut self, digest: PayloadDigest, offset: u64, len: u64, bytes: &Bytes) -> io::Result<Self> {
+        if len > MAX_PAYLOAD_BYTES {
             return Err(invalid("an oversized payload"));
         }
         let (current, mut content) = self.payload.take().unwrap_or((digest, Vec::new()));
@@ -186,7 +188,7 @@ impl Receiver {
     /// Checks that everything has arrived and makes it durable. Removes a file that is complete but damaged, because
     /// continuing the transfer could never repair it.
     fn finish(self) -> io::Result<(openraft::alias::SnapshotMetaOf<TypeConfig>, SnapshotFile)> {
-        if self.at != self.len || self.payload.is_some() {
+        if self.received_bytes != self.len || self.payload.is_some() {
             return Err(invalid("snapshot chunks are missing"));
         }
 
@@ -217,15 +219,15 @@ fn decode(message: &RaftMessage) -> Result<SnapshotPartV1, Status> {
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Status> {
     match os::blocking(work).await {
-        Ok(Ok(done)) => Ok(done),
+        Ok(Ok(value)) => Ok(value),
         Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => Err(Status::data_loss(error.to_string())),
         Ok(Err(error)) => Err(Status::internal(error.to_string())),
         Err(_) => Err(Status::internal("a thread panicked")),
     }
 }
 
-fn invalid(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.to_owned())
+fn invalid(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.to_owned())
 }
 
 #[cfg(test)]
@@ -268,7 +270,7 @@ mod tests {
         case.put(&path);
         let receiver = Receiver::resume(path.clone(), whole.len() as u64, dir.to_owned()).unwrap();
         let rest = whole.slice(case.bytes.len()..);
-        let received = receiver.file(case.bytes.len() as u64, crc32c::crc32c(&rest), &rest);
+        let received = receiver.write_file_chunk(case.bytes.len() as u64, crc32c::crc32c(&rest), &rest);
         match received.and_then(Receiver::finish) {
             Err(_) if path.exists() => Verdict::Silent("it stays for the next transfer".to_owned()),
             Err(_) => Verdict::Refused,

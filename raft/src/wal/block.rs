@@ -9,7 +9,7 @@ use bincode::{Decode, Encode, config};
 /// Size of a block in bytes: a page, so that a block never shares a page with other data.
 pub(crate) const BLOCK_BYTES: usize = 4096;
 
-const PREFIX: usize = 20;
+const HEADER_BYTES: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BlockError {
@@ -22,7 +22,7 @@ pub(crate) enum BlockError {
 /// Encodes a block, padded with zeros to [`BLOCK_BYTES`].
 pub(crate) fn encode(magic: [u8; 8], version: u32, body: &impl Encode) -> Vec<u8> {
     let body = bincode::encode_to_vec(body, config::standard()).expect("plain numbers always encode");
-    assert!(PREFIX + body.len() <= BLOCK_BYTES, "a block fits into its page");
+    assert!(HEADER_BYTES + body.len() <= BLOCK_BYTES, "a block fits into its page");
 
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     block.extend_from_slice(&magic);
@@ -41,15 +41,15 @@ pub(crate) fn decode<T: Decode<()>>(magic: [u8; 8], version: u32, block: &[u8]) 
         return Err(damaged);
     }
 
-    let found = number(block, 8).ok_or(damaged)?;
-    let crc = number(block, 12).ok_or(damaged)?;
-    let len = number(block, 16).ok_or(damaged)? as usize;
-    let body = block.get(PREFIX..PREFIX.saturating_add(len)).ok_or(damaged)?;
-    if checksum(found, body) != crc {
+    let stored_version = read_u32(block, 8).ok_or(damaged)?;
+    let crc = read_u32(block, 12).ok_or(damaged)?;
+    let len = read_u32(block, 16).ok_or(damaged)? as usize;
+    let body = block.get(HEADER_BYTES..HEADER_BYTES.saturating_add(len)).ok_or(damaged)?;
+    if checksum(stored_version, body) != crc {
         return Err(damaged);
     }
-    if found != version {
-        return Err(BlockError::Newer(found));
+    if stored_version != version {
+        return Err(BlockError::Newer(stored_version));
     }
 
     match bincode::decode_from_slice(body, config::standard()) {
@@ -63,7 +63,7 @@ fn checksum(version: u32, body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(seed, &(body.len() as u32).to_le_bytes()), body)
 }
 
-fn number(block: &[u8], at: usize) -> Option<u32> {
+fn read_u32(block: &[u8], at: usize) -> Option<u32> {
     block.get(at..at + 4)?.try_into().ok().map(u32::from_le_bytes)
 }
 
@@ -77,10 +77,10 @@ mod tests {
     fn every_flipped_bit_is_noticed() {
         let block = encode(MAGIC, 1, &(7u64, Some(9u64)));
         assert_eq!(decode::<(u64, Option<u64>)>(MAGIC, 1, &block), Ok((7, Some(9))));
-        for bit in 0..(PREFIX + 4) * 8 {
+        for bit in 0..(HEADER_BYTES + 4) * 8 {
             let mut flipped = block.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            if flipped[..PREFIX + 3] != block[..PREFIX + 3] {
+            if flipped[..HEADER_BYTES + 3] != block[..HEADER_BYTES + 3] {
                 assert_eq!(decode::<(u64, Option<u64>)>(MAGIC, 1, &flipped), Err(BlockError::Damaged), "bit {bit}");
             }
         }

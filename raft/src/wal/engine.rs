@@ -8,7 +8,7 @@ use super::{
     index::{RecordPosition, WrittenEntry},
     mark::{MAX_TAIL_BYTES, Mark, Tail},
     record::{self, HEADER_BYTES, Record},
-    segment::{FIRST_RECORD, LiveSegment, Prepared, Segment},
+    segment::{FIRST_RECORD, LiveSegment, PreparedSegment, Segment},
     summary::{LogSummary, clip},
 };
 use crate::{
@@ -31,13 +31,13 @@ pub struct Engine<F: Fs> {
 
 /// A group of records that is durable in the segments. It may be acknowledged when `mark` is durable, too.
 #[derive(Debug)]
-pub struct Written<F> {
+pub struct WrittenGroup<F> {
     /// The high-water mark to write for this group.
     pub mark: Mark,
     /// Positions of the group's entries.
     pub(crate) entries: Vec<WrittenEntry>,
     /// Segments that were created for the group.
-    pub(crate) opened: Vec<Arc<Segment<F>>>,
+    pub(crate) new_segments: Vec<Arc<Segment<F>>>,
     /// Base LSNs of the segments without live entries. Remove them oldest first, and only after the mark is durable.
     pub freed: Vec<Lsn>,
 }
@@ -52,7 +52,7 @@ impl<F: Fs> Engine<F> {
     /// Writes the records and makes them durable.
     ///
     /// `prepare` returns a new segment with space for a record of the given size. If the records fit into a slot of the
-    /// mark file, `copy` receives them before they are written, so that both files can be synced at once.
+    /// mark file, `copy_tail` receives them before they are written, so that both files can be synced at once.
     ///
     /// # Errors
     /// If the disk fails. The process must then abort.
@@ -62,12 +62,12 @@ impl<F: Fs> Engine<F> {
     pub fn write<'r>(
         &mut self,
         records: impl IntoIterator<Item = &'r Record>,
-        mut prepare: impl FnMut(u64) -> Result<Prepared<F::File>, Failure>,
-        copy: impl FnOnce(Tail) -> Result<(), Failure>,
-    ) -> Result<Written<F::File>, Failure> {
+        mut prepare: impl FnMut(u64) -> Result<PreparedSegment<F::File>, Failure>,
+        copy_tail: impl FnOnce(Tail) -> Result<(), Failure>,
+    ) -> Result<WrittenGroup<F::File>, Failure> {
         let before = Mark::from(&self.summary);
         let mut entries = Vec::new();
-        let mut opened = Vec::new();
+        let mut new_segments = Vec::new();
 
         for record in records {
             let mut start = self.buffer.len();
@@ -77,7 +77,7 @@ impl<F: Fs> Engine<F> {
             if (self.offset + self.buffer.len()) as u64 > self.active().size {
                 let encoded = self.buffer.split_off(start);
                 self.flush()?;
-                opened.push(self.roll(prepare(encoded.len() as u64)?)?);
+                new_segments.push(self.roll_segment(prepare(encoded.len() as u64)?)?);
                 self.buffer = encoded;
                 start = 0;
             }
@@ -89,18 +89,18 @@ impl<F: Fs> Engine<F> {
             if let Record::Append { id, .. } = record {
                 entries.push(self.written_entry(*id, start));
             }
-            account(&mut self.live_segments, record);
+            update_live_ranges(&mut self.live_segments, record);
         }
 
         let mark = Mark::from(&self.summary);
-        let fits_into_mark = opened.is_empty() && (1..=MAX_TAIL_BYTES).contains(&self.buffer.len());
+        let fits_into_mark = new_segments.is_empty() && (1..=MAX_TAIL_BYTES).contains(&self.buffer.len());
         if fits_into_mark {
-            let place = (self.active().base, self.active().salt, self.offset as u64);
-            copy(Tail { before, after: mark, place, records: self.buffer.clone() })?;
+            let location = (self.active().base, self.active().salt, self.offset as u64);
+            copy_tail(Tail { before, after: mark, location, records: self.buffer.clone() })?;
         }
 
         self.flush()?;
-        Ok(Written { mark, entries, opened, freed: self.freed() })
+        Ok(WrittenGroup { mark, entries, new_segments, freed: self.take_freed() })
     }
 
     fn active(&self) -> &Segment<F::File> {
@@ -129,9 +129,9 @@ impl<F: Fs> Engine<F> {
 
         hodei_state::failpoint!("wal::before-fsync");
         if !hodei_state::armed!("bug::log-not-synced") {
-            let begun = Instant::now();
+            let started = Instant::now();
             file.sync_data().map_err(Failure::sync("fdatasync of the log"))?;
-            measured::fsyncs().observe(begun.elapsed().as_secs_f64());
+            measured::fsyncs().observe(started.elapsed().as_secs_f64());
         }
         hodei_state::failpoint!("wal::after-fsync");
 
@@ -141,7 +141,7 @@ impl<F: Fs> Engine<F> {
     }
 
     /// Continues in a new segment. Everything before it must be durable.
-    fn roll(&mut self, prepared: Prepared<F::File>) -> Result<Arc<Segment<F::File>>, Failure> {
+    fn roll_segment(&mut self, prepared: PreparedSegment<F::File>) -> Result<Arc<Segment<F::File>>, Failure> {
         debug_assert!(self.buffer.is_empty(), "a segment's existence proves that all before it is durable");
 
         hodei_state::failpoint!("wal::before-new-segment");
@@ -155,7 +155,7 @@ impl<F: Fs> Engine<F> {
     }
 
     /// Removes the leading segments without live entries from the list and returns their bases.
-    fn freed(&mut self) -> Vec<Lsn> {
+    fn take_freed(&mut self) -> Vec<Lsn> {
         let mut freed = Vec::new();
         while self.live_segments.len() > 1 && self.live_segments[0].live.is_empty() {
             freed.extend(self.live_segments.pop_front().map(|live| live.segment.base));
@@ -166,7 +166,7 @@ impl<F: Fs> Engine<F> {
 
 /// Updates each segment's range of live entries after a record was written to the last segment. A range suffices,
 /// because live entries with a higher index are always later in the log.
-pub(crate) fn account<F>(live_segments: &mut VecDeque<LiveSegment<F>>, record: &Record) {
+pub(crate) fn update_live_ranges<F>(live_segments: &mut VecDeque<LiveSegment<F>>, record: &Record) {
     match record {
         Record::Append { id, .. } => {
             if let Some(last) = live_segments.back_mut() {

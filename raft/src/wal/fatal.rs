@@ -48,8 +48,8 @@ impl Failure {
 /// Prints one line to stderr and aborts the process. If several threads fail at once, only the first one prints, and
 /// the others block.
 pub fn abort(failure: &Failure) -> ! {
-    static ENDING: AtomicBool = AtomicBool::new(false);
-    while ENDING.swap(true, Ordering::AcqRel) {
+    static IS_ABORTING: AtomicBool = AtomicBool::new(false);
+    while IS_ABORTING.swap(true, Ordering::AcqRel) {
         std::thread::park();
     }
 

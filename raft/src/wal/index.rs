@@ -21,9 +21,9 @@ use super::{
 use crate::os::File;
 
 /// Largest gap in bytes between two records that one read may fetch together.
-const GAP_BYTES: u64 = 4096;
+const MAX_GAP_BYTES: u64 = 4096;
 /// Maximum number of bytes in one read, unless one record is larger.
-const RUN_BYTES: u64 = 1 << 20;
+const MAX_RUN_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct IndexEntry {
@@ -95,7 +95,8 @@ impl<F> Index<F> {
         self.lsn += 1;
         match record {
             Record::Append { id, .. } => {
-                let entry = IndexEntry { term: id.term, lsn: self.lsn, len: record.weight() as u32, position: None };
+                let entry =
+                    IndexEntry { term: id.term, lsn: self.lsn, len: record.approximate_size() as u32, position: None };
                 self.push(id.index, entry);
             }
             Record::Vote(_) => {}
@@ -143,7 +144,7 @@ impl<F> Index<F> {
 
     /// Returns the first entries of `range` that fit into `max_bytes` together, but at least one if the log has any of
     /// them.
-    pub(crate) fn fitting(&self, range: Range<u64>, max_bytes: u64) -> Range<u64> {
+    pub(crate) fn limit_to_bytes(&self, range: Range<u64>, max_bytes: u64) -> Range<u64> {
         let range = clip(&range, self.range());
         let mut bytes = 0;
         let mut end = range.start;
@@ -175,23 +176,24 @@ impl<F> Index<F> {
     /// # Errors
     /// `InvalidInput` if an entry is not in the log or not yet written.
     pub fn plan(&self, range: Range<u64>) -> io::Result<ReadPlan<F>> {
-        let mut runs: Vec<Run<F>> = Vec::new();
+        let mut runs: Vec<ReadRun<F>> = Vec::new();
         for index in range {
-            let entry = self.entry(index).ok_or_else(|| bad(index, "is not in the log"))?;
-            let position = entry.position.ok_or_else(|| bad(index, "is not written yet"))?;
-            let item = Item { index, term: entry.term, lsn: entry.lsn, offset: position.offset };
+            let entry = self.entry(index).ok_or_else(|| invalid_entry(index, "is not in the log"))?;
+            let position = entry.position.ok_or_else(|| invalid_entry(index, "is not written yet"))?;
+            let item = PlannedEntry { index, term: entry.term, lsn: entry.lsn, offset: position.offset };
             let start = u64::from(position.offset);
             let end = start + u64::from(entry.len);
 
             // Fetch neighbouring records with one read.
-            match runs.last_mut().filter(|run| run.joins(position.segment, start, end)) {
+            match runs.last_mut().filter(|run| run.can_extend(position.segment, start, end)) {
                 Some(run) => {
                     run.span.end = end;
                     run.items.push(item);
                 }
                 None => {
-                    let segment = self.segments.get(&position.segment).ok_or_else(|| bad(index, "has no segment"))?;
-                    runs.push(Run { segment: segment.clone(), span: start..end, items: vec![item] });
+                    let segment =
+                        self.segments.get(&position.segment).ok_or_else(|| invalid_entry(index, "has no segment"))?;
+                    runs.push(ReadRun { segment: segment.clone(), span: start..end, items: vec![item] });
                 }
             }
         }
@@ -199,37 +201,37 @@ impl<F> Index<F> {
     }
 }
 
-fn bad(index: u64, what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, format!("entry {index} {what}"))
+fn invalid_entry(index: u64, message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, format!("entry {index} {message}"))
 }
 
 /// The reads for a range of entries. The plan keeps the segments open, so a later truncation or purge cannot affect it.
 #[derive(Debug)]
 pub struct ReadPlan<F> {
-    runs: Vec<Run<F>>,
+    runs: Vec<ReadRun<F>>,
 }
 
 /// Neighbouring records of one segment that one read fetches.
 #[derive(Debug)]
-struct Run<F> {
+struct ReadRun<F> {
     segment: Arc<Segment<F>>,
     span: Range<u64>,
-    items: Vec<Item>,
+    items: Vec<PlannedEntry>,
 }
 
 #[derive(Debug)]
-struct Item {
+struct PlannedEntry {
     index: u64,
     term: u64,
     lsn: Lsn,
     offset: u32,
 }
 
-impl<F> Run<F> {
-    fn joins(&self, segment: Lsn, start: u64, end: u64) -> bool {
+impl<F> ReadRun<F> {
+    fn can_extend(&self, segment: Lsn, start: u64, end: u64) -> bool {
         self.segment.base == segment
-            && (self.span.end..=self.span.end + GAP_BYTES).contains(&start)
-            && end - self.span.start <= RUN_BYTES
+            && (self.span.end..=self.span.end + MAX_GAP_BYTES).contains(&start)
+            && end - self.span.start <= MAX_RUN_BYTES
     }
 }
 
@@ -252,16 +254,16 @@ impl<F: File> ReadPlan<F> {
     }
 }
 
-impl Item {
-    fn extract<F>(&self, bytes: &Bytes, run: &Run<F>) -> io::Result<(EntryId, Bytes)> {
+impl PlannedEntry {
+    fn extract<F>(&self, bytes: &Bytes, run: &ReadRun<F>) -> io::Result<(EntryId, Bytes)> {
         let at = (u64::from(self.offset) - run.span.start) as usize;
-        let found = record::read(bytes, at, run.segment.salt).ok().filter(|found| found.lsn == self.lsn);
+        let raw = record::read(bytes, at, run.segment.salt).ok().filter(|raw| raw.lsn == self.lsn);
         let expected = EntryId { term: self.term, index: self.index };
-        match found.and_then(|found| Record::decode(found.kind, &found.payload)) {
+        match raw.and_then(|raw| Record::decode(raw.kind, &raw.payload)) {
             Some(Record::Append { id, body }) if id == expected => Ok((id, body.to_bytes())),
             _ => {
-                let what = format!("entry {expected} at offset {} of {:?} is damaged", self.offset, run.segment);
-                Err(io::Error::new(io::ErrorKind::InvalidData, what))
+                let message = format!("entry {expected} at offset {} of {:?} is damaged", self.offset, run.segment);
+                Err(io::Error::new(io::ErrorKind::InvalidData, message))
             }
         }
     }

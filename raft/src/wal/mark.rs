@@ -16,7 +16,7 @@ use super::{
     Lsn, OpenError, Quarantine, Vote,
     block::{self, BLOCK_BYTES, BlockError},
     fatal::Failure,
-    segment::Loaded,
+    segment::LoadedSegment,
     summary::LogSummary,
 };
 use crate::os::{File, Fs};
@@ -56,14 +56,14 @@ pub struct Tail {
     pub(crate) before: Mark,
     pub(crate) after: Mark,
     /// Where the records belong: the segment's base LSN, its salt, and the offset in the segment.
-    pub(crate) place: (Lsn, u32, u64),
+    pub(crate) location: (Lsn, u32, u64),
     pub(crate) records: Vec<u8>,
 }
 
 impl Tail {
     /// Patches the records into the in-memory copy of the last segment, in case they are missing or damaged on disk.
-    pub(crate) fn restore<F>(&self, last: &mut Loaded<F>) {
-        let (base, salt, offset) = self.place;
+    pub(crate) fn restore<F>(&self, last: &mut LoadedSegment<F>) {
+        let (base, salt, offset) = self.location;
         let range = offset as usize..offset as usize + self.records.len();
         let is_same_segment = base == last.segment.base && salt == last.segment.salt;
         if is_same_segment && last.bytes.get(range.clone()) != Some(&self.records) {
@@ -87,7 +87,7 @@ struct SlotV1 {
 #[derive(Encode, Decode)]
 struct TailV1 {
     after: SlotV1,
-    place: (u64, u32, u64),
+    location: (u64, u32, u64),
     records: Vec<u8>,
 }
 
@@ -115,17 +115,17 @@ impl<F: File> MarkFile<F> {
     /// Creates the file durably, with the mark in both slots.
     pub(crate) fn create<D: Fs<File = F>>(fs: &D, dir: &Path, mark: &Mark) -> Result<Self, OpenError> {
         let temporary = dir.join("mark.tmp");
-        let make = || {
+        let create = || {
             let file = fs.create(&temporary)?;
-            let mut bytes = slot(0, mark);
-            bytes.extend(slot(1, mark));
+            let mut bytes = encode_slot(0, mark);
+            bytes.extend(encode_slot(1, mark));
             file.write_at(&bytes, 0)?;
             file.sync_data()?;
             fs.rename(&temporary, &dir.join(FILE))?;
             fs.sync_dir(dir)?;
             Ok(file)
         };
-        Ok(Self { file: make().map_err(OpenError::io("create the high-water mark"))?, sequence: 1 })
+        Ok(Self { file: create().map_err(OpenError::io("create the high-water mark"))?, sequence: 1 })
     }
 
     /// Opens the file and reads the newest valid slot. If the slot has a tail, the returned mark covers its records.
@@ -145,7 +145,7 @@ impl<F: File> MarkFile<F> {
     /// # Errors
     /// If the disk fails. The process must then abort.
     pub fn write(&mut self, mark: &Mark) -> Result<(), Failure> {
-        self.write_slot(&slot(self.sequence + 1, mark))
+        self.write_slot(&encode_slot(self.sequence + 1, mark))
     }
 
     /// Like [`MarkFile::write`], for records that need not be durable in their segment yet.
@@ -153,7 +153,7 @@ impl<F: File> MarkFile<F> {
     /// # Errors
     /// If the disk fails. The process must then abort.
     pub fn write_tail(&mut self, tail: Tail) -> Result<(), Failure> {
-        self.write_slot(&slot_with(self.sequence + 1, tail))
+        self.write_slot(&encode_slot_with_tail(self.sequence + 1, tail))
     }
 
     fn write_slot(&mut self, bytes: &[u8]) -> Result<(), Failure> {
@@ -174,24 +174,24 @@ impl<F: File> MarkFile<F> {
     }
 }
 
-fn slot(sequence: u64, mark: &Mark) -> Vec<u8> {
+fn encode_slot(sequence: u64, mark: &Mark) -> Vec<u8> {
     block::encode(MAGIC, VERSION, &SlotV1::new(sequence, mark))
 }
 
-fn slot_with(sequence: u64, Tail { before, after, place, records }: Tail) -> Vec<u8> {
-    let mut bytes = slot(sequence, &before);
-    let tail = block::encode(TAIL_MAGIC, VERSION, &TailV1 { after: SlotV1::new(sequence, &after), place, records });
+fn encode_slot_with_tail(sequence: u64, Tail { before, after, location, records }: Tail) -> Vec<u8> {
+    let mut bytes = encode_slot(sequence, &before);
+    let tail = block::encode(TAIL_MAGIC, VERSION, &TailV1 { after: SlotV1::new(sequence, &after), location, records });
     bytes[TAIL_OFFSET..].copy_from_slice(&tail[..BLOCK_BYTES - TAIL_OFFSET]);
     bytes
 }
 
 /// Decodes the tail in the bytes of a slot. Returns `None` if it is absent, torn, or left over from another write.
 fn decode_tail(slot: &SlotV1, bytes: &[u8]) -> Option<Tail> {
-    let TailV1 { after, place, records } = block::decode(TAIL_MAGIC, VERSION, &bytes[TAIL_OFFSET..]).ok()?;
+    let TailV1 { after, location, records } = block::decode(TAIL_MAGIC, VERSION, &bytes[TAIL_OFFSET..]).ok()?;
     if after.sequence != slot.sequence {
         return None;
     }
-    Some(Tail { before: slot.mark(), after: after.mark(), place, records })
+    Some(Tail { before: slot.mark(), after: after.mark(), location, records })
 }
 
 /// Reads slot 0 or 1. Returns `None` if the slot is missing or damaged.
@@ -209,8 +209,8 @@ fn read_slot(file: &impl File, number: u64) -> Result<Option<(SlotV1, Option<Tai
         }
         Ok(_) | Err(BlockError::Damaged) => Ok(None),
         Err(BlockError::Newer(version)) => {
-            let what = format!("the high-water mark has version {version}, but this program supports {VERSION}");
-            Err(OpenError::quarantined(Quarantine::Newer, what))
+            let message = format!("the high-water mark has version {version}, but this program supports {VERSION}");
+            Err(OpenError::quarantined(Quarantine::Newer, message))
         }
     }
 }
@@ -225,7 +225,7 @@ mod tests {
     /// Written by the first version; it must decode for ever.
     #[test]
     fn a_slot_on_disk_never_changes() {
-        let bytes = slot(12, &MARK);
+        let bytes = encode_slot(12, &MARK);
         let used = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 2;
         let hex: String = bytes[..used].iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, "484f44454948574d01000000cf59d8230b0000000cfbe803fbbc0a01070300");
@@ -237,7 +237,7 @@ mod tests {
         let (dir, path) = (dir.path(), dir.path().join(FILE));
         let vote = Some(Vote { term: u64::MAX, node: u64::MAX, committed: true });
         let [before, after] = [1, 0].map(|less| Mark { lsn: u64::MAX - less, chain: u128::MAX, vote });
-        let tail = Tail { before, after, place: (u64::MAX, u32::MAX, u64::MAX), records: vec![7; MAX_TAIL_BYTES] };
+        let tail = Tail { before, after, location: (u64::MAX, u32::MAX, u64::MAX), records: vec![7; MAX_TAIL_BYTES] };
         let mut file = MarkFile::create(&RealFs, dir, &MARK).unwrap();
         file.sequence = u64::MAX - 2;
         file.write_tail(tail.clone()).unwrap();

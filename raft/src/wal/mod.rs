@@ -62,7 +62,7 @@ pub use durable::{Durable, DurablePoint};
 pub use pipeline::Wal;
 pub use record::{Body, Record};
 pub use recover::Recovered;
-pub use threads::{Done, Permit};
+pub use threads::{DurableCallback, Permit};
 
 /// A log sequence number: 1 for the first record that a log ever gets, then consecutive.
 pub type Lsn = u64;

@@ -31,27 +31,27 @@ use super::{
     index::{Index, ReadPlan},
     recover,
     steps::Steps,
-    threads::{Done, Marker, Permit, QueuedRecords, SegmentPreparer, SegmentRemover, Store, Writer},
+    threads::{DurableCallback, Marker, Permit, QueuedRecords, SegmentDir, SegmentPreparer, SegmentRemover, Writer},
 };
 use crate::os::{Entropy, Fs, RealFs};
 
 /// Bytes of queue capacity that one semaphore permit stands for.
-const ROOM_BYTES: usize = 1024;
+const BYTES_PER_PERMIT: usize = 1024;
 /// Maximum number of groups that wait for their mark.
-const UNMARKED_GROUPS: usize = 64;
+const MAX_UNMARKED_GROUPS: usize = 64;
 /// Maximum number of finished purges that wait for the remover.
-const PENDING_REMOVALS: usize = 64;
+const MAX_PENDING_REMOVALS: usize = 64;
 
 /// The write-ahead log. All methods take `&self`.
 pub struct Wal<F: Fs = RealFs> {
     /// The queue for submissions. Hold its lock while the index advances, so that index and queue have the same order.
     queue: Mutex<Option<mpsc::Sender<QueuedRecords>>>,
     index: Arc<Mutex<Index<F::File>>>,
-    room: Arc<Semaphore>,
-    rooms: usize,
+    capacity: Arc<Semaphore>,
+    total_permits: usize,
     durable: Durable,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    awaits_space: Arc<AtomicBool>,
+    waits_for_disk_space: Arc<AtomicBool>,
 }
 
 impl<F: Fs> Wal<F> {
@@ -68,7 +68,7 @@ impl<F: Fs> Wal<F> {
         let (wal, recovered, steps, preparer) = Self::assemble(fs, dir, options, entropy)?;
         let Steps { writer, queued, groups, marker, unmarked, remover, freed } = steps;
 
-        wal.awaits_space.store(true, Ordering::Relaxed);
+        wal.waits_for_disk_space.store(true, Ordering::Relaxed);
         *wal.threads.lock() = vec![
             spawn("wal-writer", move || writer.run(&queued, &groups))?,
             spawn("wal-marker", move || marker.run(&unmarked))?,
@@ -106,51 +106,57 @@ impl<F: Fs> Wal<F> {
         let index = Arc::new(Mutex::new(opened.index));
 
         let (queue, queued) = mpsc::channel();
-        let (groups, unmarked) = mpsc::sync_channel(UNMARKED_GROUPS);
-        let (removals, freed) = mpsc::sync_channel(PENDING_REMOVALS);
+        let (groups, unmarked) = mpsc::sync_channel(MAX_UNMARKED_GROUPS);
+        let (removals, freed) = mpsc::sync_channel(MAX_PENDING_REMOVALS);
         let (ready, prepared) = mpsc::sync_channel(0);
 
-        let store = Store { fs: fs.clone(), dir: dir.to_path_buf(), segment_bytes: options.segment_bytes, entropy };
+        let store =
+            SegmentDir { fs: fs.clone(), dir: dir.to_path_buf(), segment_bytes: options.segment_bytes, entropy };
         let group_bytes = options.group_bytes;
-        let awaits_space = Arc::<AtomicBool>::default();
+        let waits_for_disk_space = Arc::<AtomicBool>::default();
         let writer = Writer {
             engine: opened.engine,
             index: index.clone(),
             group_bytes,
             prepared,
             store: store.clone(),
-            awaits_space: awaits_space.clone(),
+            waits_for_disk_space: waits_for_disk_space.clone(),
         };
-        let marker = Marker { file: opened.mark, publisher, removals, copied: None };
+        let marker = Marker { file: opened.mark, publisher, removals, durable_tail: None };
         let remover = SegmentRemover { store: store.clone(), index: index.clone() };
         let steps = Steps { writer, queued, groups, marker, unmarked, remover, freed };
 
-        let rooms = (options.queue_bytes / ROOM_BYTES).max(1);
+        let total_permits = (options.queue_bytes / BYTES_PER_PERMIT).max(1);
         let wal = Self {
             queue: Mutex::new(Some(queue)),
             index,
-            room: Arc::new(Semaphore::new(rooms)),
-            rooms,
+            capacity: Arc::new(Semaphore::new(total_permits)),
+            total_permits,
             durable,
             threads: Mutex::default(),
-            awaits_space,
+            waits_for_disk_space,
         };
         Ok((wal, opened.recovered, steps, SegmentPreparer { store, ready }))
     }
 
     /// Reserves queue capacity for records of size `bytes`. Waiting callers are served in FIFO order.
     pub async fn admit(&self, bytes: usize) -> Permit {
-        let permits = bytes.div_ceil(ROOM_BYTES).clamp(1, self.rooms);
-        let permit = self.room.clone().acquire_many_owned(permits as u32).await;
+        let permits = bytes.div_ceil(BYTES_PER_PERMIT).clamp(1, self.total_permits);
+        let permit = self.capacity.clone().acquire_many_owned(permits as u32).await;
         Permit(permit.expect("the semaphore is never closed"))
     }
 
-    /// Queues records. The index contains them at once; `done` runs when all of them are durable and marked.
+    /// Queues records. The index contains them at once; `on_durable` runs when all of them are durable and marked.
     ///
     /// # Errors
     /// `InvalidInput` if a record is invalid after the preceding ones; nothing is queued then. `BrokenPipe` after
     /// [`Wal::close`].
-    pub fn submit(&self, records: Vec<Record>, permit: Option<Permit>, done: Option<Done>) -> io::Result<Lsn> {
+    pub fn submit(
+        &self,
+        records: Vec<Record>,
+        permit: Option<Permit>,
+        on_durable: Option<DurableCallback>,
+    ) -> io::Result<Lsn> {
         let queue = self.queue.lock();
         let sender = queue.as_ref().ok_or_else(closed)?;
 
@@ -163,7 +169,7 @@ impl<F: Fs> Wal<F> {
         let last = index.last();
         drop(index);
 
-        sender.send(QueuedRecords { records, last, done, permit }).map_err(|_| closed())?;
+        sender.send(QueuedRecords { records, last, on_durable, permit }).map_err(|_| closed())?;
         Ok(lsn)
     }
 
@@ -210,8 +216,8 @@ impl<F: Fs> Wal<F> {
     /// Returns the first entries of `range` that fit into `max_bytes` together, but at least one if the log has any of
     /// them.
     #[must_use]
-    pub fn fitting(&self, range: Range<u64>, max_bytes: u64) -> Range<u64> {
-        self.index.lock().fitting(range, max_bytes)
+    pub fn limit_to_bytes(&self, range: Range<u64>, max_bytes: u64) -> Range<u64> {
+        self.index.lock().limit_to_bytes(range, max_bytes)
     }
 
     /// Returns the last entry of each term in `range`.
@@ -236,7 +242,7 @@ impl<F: Fs> Wal<F> {
 
     /// Closes the queue and waits until all submitted records are durable and the threads have ended. Blocks.
     pub fn close(&self) {
-        self.awaits_space.store(false, Ordering::Relaxed);
+        self.waits_for_disk_space.store(false, Ordering::Relaxed);
         // An empty submission writes a final mark without a tail, which older releases can read in full.
         let _ = self.submit(Vec::new(), None, None);
         self.queue.lock().take();

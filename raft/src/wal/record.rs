@@ -131,7 +131,7 @@ impl Record {
 
     /// Approximate size in a segment, in bytes.
     #[must_use]
-    pub fn weight(&self) -> usize {
+    pub fn approximate_size(&self) -> usize {
         HEADER_BYTES + 20 + if let Self::Append { body, .. } = self { body.len() } else { 0 }
     }
 
@@ -143,17 +143,19 @@ impl Record {
         out.push(VERSION);
         match self {
             Self::Append { id, body } => {
-                put(&IdV1 { term: id.term, index: id.index }, out);
+                encode_fields(&IdV1 { term: id.term, index: id.index }, out);
                 body.write(out);
             }
-            Self::Vote(vote) => put(&VoteV1 { term: vote.term, node: vote.node, committed: vote.committed }, out),
-            Self::Truncate { from } => put(&TruncateV1 { from: *from }, out),
-            Self::Purge { upto } => put(&IdV1 { term: upto.term, index: upto.index }, out),
+            Self::Vote(vote) => {
+                encode_fields(&VoteV1 { term: vote.term, node: vote.node, committed: vote.committed }, out);
+            }
+            Self::Truncate { from } => encode_fields(&TruncateV1 { from: *from }, out),
+            Self::Purge { upto } => encode_fields(&IdV1 { term: upto.term, index: upto.index }, out),
         }
 
         // Fill in the header, now that the payload is known.
         let len = out.len() - start - HEADER_BYTES;
-        let chain = link(previous, lsn, self.kind(), &out[start + HEADER_BYTES..]);
+        let chain = chain_hash(previous, lsn, self.kind(), &out[start + HEADER_BYTES..]);
         let header = &mut out[start..start + HEADER_BYTES];
         header[4..8].copy_from_slice(&u32::try_from(len).expect("bodies stay below 4 GiB").to_le_bytes());
         header[8..16].copy_from_slice(&lsn.to_le_bytes());
@@ -176,31 +178,35 @@ impl Record {
                 let id = EntryId { term: id.term, index: id.index };
                 Some(Self::Append { id, body: payload.slice(1 + consumed..).into() })
             }
-            Self::VOTE => take(rest).map(|VoteV1 { term, node, committed }| Self::Vote(Vote { term, node, committed })),
-            Self::TRUNCATE => take(rest).map(|TruncateV1 { from }| Self::Truncate { from }),
-            Self::PURGE => take(rest).map(|IdV1 { term, index }| Self::Purge { upto: EntryId { term, index } }),
+            Self::VOTE => {
+                decode_fields(rest).map(|VoteV1 { term, node, committed }| Self::Vote(Vote { term, node, committed }))
+            }
+            Self::TRUNCATE => decode_fields(rest).map(|TruncateV1 { from }| Self::Truncate { from }),
+            Self::PURGE => {
+                decode_fields(rest).map(|IdV1 { term, index }| Self::Purge { upto: EntryId { term, index } })
+            }
             _ => None,
         }
     }
 }
 
-fn put(value: &impl Encode, out: &mut Vec<u8>) {
+fn encode_fields(value: &impl Encode, out: &mut Vec<u8>) {
     bincode::encode_into_std_write(value, out, config::standard()).expect("plain numbers always encode");
 }
 
-fn take<T: Decode<()>>(bytes: &[u8]) -> Option<T> {
+fn decode_fields<T: Decode<()>>(bytes: &[u8]) -> Option<T> {
     let (value, consumed) = bincode::decode_from_slice(bytes, config::standard()).ok()?;
     (consumed == bytes.len()).then_some(value)
 }
 
 /// Returns the next chain hash.
-fn link(previous: u128, lsn: Lsn, kind: u8, payload: &[u8]) -> u128 {
-    let mut link = [0u8; 16 + 8 + 1 + 16];
-    link[..16].copy_from_slice(&previous.to_le_bytes());
-    link[16..24].copy_from_slice(&lsn.to_le_bytes());
-    link[24] = kind;
-    link[25..].copy_from_slice(&xxh3_128(payload).to_le_bytes());
-    xxh3_128(&link)
+fn chain_hash(previous: u128, lsn: Lsn, kind: u8, payload: &[u8]) -> u128 {
+    let mut input = [0u8; 16 + 8 + 1 + 16];
+    input[..16].copy_from_slice(&previous.to_le_bytes());
+    input[16..24].copy_from_slice(&lsn.to_le_bytes());
+    input[24] = kind;
+    input[25..].copy_from_slice(&xxh3_128(payload).to_le_bytes());
+    xxh3_128(&input)
 }
 
 /// Writes the CRC into an encoded record.
@@ -211,7 +217,7 @@ pub fn seal(record: &mut [u8], salt: u32) {
 
 /// A record that was read from a segment, with a valid CRC.
 #[derive(Clone, Debug)]
-pub struct Found {
+pub struct RawRecord {
     pub(crate) lsn: Lsn,
     pub(crate) chain: u128,
     pub kind: u8,
@@ -219,7 +225,7 @@ pub struct Found {
     pub payload: Bytes,
 }
 
-impl Found {
+impl RawRecord {
     /// Size of the record in bytes.
     pub(crate) fn len(&self) -> usize {
         HEADER_BYTES + self.payload.len()
@@ -227,7 +233,7 @@ impl Found {
 
     /// Whether this record follows the chain hash `previous`.
     pub(crate) fn follows(&self, previous: u128) -> bool {
-        self.chain == link(previous, self.lsn, self.kind, &self.payload)
+        self.chain == chain_hash(previous, self.lsn, self.kind, &self.payload)
     }
 }
 
@@ -244,7 +250,7 @@ pub enum NoRecord {
 ///
 /// # Errors
 /// If there is no valid record at `offset`.
-pub fn read(bytes: &Bytes, offset: usize, salt: u32) -> Result<Found, NoRecord> {
+pub fn read(bytes: &Bytes, offset: usize, salt: u32) -> Result<RawRecord, NoRecord> {
     let rest = bytes.get(offset..).unwrap_or_default();
     let Some(header) = rest.first_chunk::<HEADER_BYTES>() else {
         return Err(if rest.iter().all(|byte| *byte == 0) { NoRecord::Blank } else { NoRecord::Invalid });
@@ -253,15 +259,15 @@ pub fn read(bytes: &Bytes, offset: usize, salt: u32) -> Result<Found, NoRecord> 
         return Err(NoRecord::Blank);
     }
 
-    let number = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes"));
-    let crc = number(0);
-    let len = number(4) as usize;
+    let read_u32 = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().expect("four bytes"));
+    let crc = read_u32(0);
+    let len = read_u32(4) as usize;
     let record = rest.get(..HEADER_BYTES.saturating_add(len)).ok_or(NoRecord::Invalid)?;
     if crc32c::crc32c_append(salt, &record[4..]) != crc && !hodei_state::armed!("bug::checksum-unchecked") {
         return Err(NoRecord::Invalid);
     }
 
-    Ok(Found {
+    Ok(RawRecord {
         lsn: u64::from_le_bytes(header[8..16].try_into().expect("eight bytes")),
         chain: u128::from_le_bytes(header[16..32].try_into().expect("sixteen bytes")),
         kind: header[32],
@@ -352,7 +358,7 @@ mod tests {
             prop_assert_eq!((found.lsn, found.chain, found.len()), (lsn, chain, bytes.len()));
             prop_assert!(found.follows(previous) && !found.follows(previous.wrapping_add(1)));
             prop_assert_eq!(flat(&Record::decode(found.kind, &found.payload).unwrap()), flat(&record));
-            prop_assert!(record.weight() >= bytes.len(), "the estimate is not too small");
+            prop_assert!(record.approximate_size() >= bytes.len(), "the estimate is not too small");
         }
 
         #[test]

@@ -12,8 +12,8 @@ use super::{
     fatal::Failure,
     index::{Index, IndexEntry, RecordPosition},
     mark::{self, Mark, MarkFile, Tail},
-    record::{self, Found, Record},
-    segment::{self, FIRST_RECORD, LiveSegment, Loaded, Scan, Segment},
+    record::{self, RawRecord, Record},
+    segment::{self, FIRST_RECORD, LiveSegment, LoadedSegment, Scan, Segment},
     summary::LogSummary,
 };
 use crate::os::{Entropy, File, Fs};
@@ -54,42 +54,42 @@ pub fn open<F: Fs>(fs: &F, dir: &Path, options: &Options, entropy: &dyn Entropy)
 
     let mut bases: Vec<Lsn> = names.iter().filter_map(|name| segment::base_of(name)).collect();
     bases.sort_unstable();
-    let marked = names.iter().any(|name| name == mark::FILE);
-    let opening = Opening { fs, dir, options, entropy };
+    let has_mark = names.iter().any(|name| name == mark::FILE);
+    let opener = Opener { fs, dir, options, entropy };
 
-    if !marked {
+    if !has_mark {
         if !bases.is_empty() {
             return Err(OpenError::quarantined(Quarantine::Mark, "there is a log without its high-water mark"));
         }
         if options.must_exist {
-            let what = format!("{} holds no log, although this node has served before", dir.display());
-            return Err(OpenError::quarantined(Quarantine::Missing, what));
+            let message = format!("{} holds no log, although this node has served before", dir.display());
+            return Err(OpenError::quarantined(Quarantine::Missing, message));
         }
-        return opening.begin(None);
+        return opener.create(None);
     }
 
     let (file, mark, tail) = MarkFile::open(fs, dir)?;
     if !bases.is_empty() {
-        opening.resume(&bases, file, mark, tail.as_ref())
+        opener.recover(&bases, file, mark, tail.as_ref())
     } else if mark.lsn == 0 {
         // The mark is created before the first segment, so the node crashed between the two.
-        opening.begin(Some((file, mark)))
+        opener.create(Some((file, mark)))
     } else {
-        let what = format!("everything is gone, although records up to {} were promised", mark.lsn);
-        Err(OpenError::quarantined(Quarantine::Missing, what))
+        let message = format!("everything is gone, although records up to {} were promised", mark.lsn);
+        Err(OpenError::quarantined(Quarantine::Missing, message))
     }
 }
 
-struct Opening<'a, F> {
+struct Opener<'a, F> {
     fs: &'a F,
     dir: &'a Path,
     options: &'a Options,
     entropy: &'a dyn Entropy,
 }
 
-impl<F: Fs> Opening<'_, F> {
+impl<F: Fs> Opener<'_, F> {
     /// Creates a log: first the mark, then the first segment.
-    fn begin(&self, mark: Option<(MarkFile<F::File>, Mark)>) -> Result<Opened<F>, OpenError> {
+    fn create(&self, mark: Option<(MarkFile<F::File>, Mark)>) -> Result<Opened<F>, OpenError> {
         let (file, mark) = match mark {
             Some(existing) => existing,
             None => {
@@ -104,7 +104,7 @@ impl<F: Fs> Opening<'_, F> {
     }
 
     /// Replays the segments and checks them against the mark.
-    fn resume(
+    fn recover(
         &self,
         bases: &[Lsn],
         file: MarkFile<F::File>,
@@ -124,13 +124,13 @@ impl<F: Fs> Opening<'_, F> {
             }
 
             let replay = replay.get_or_insert_with(|| Replay::new(loaded.summary.clone()));
-            replay.continues_with(&loaded, &mark)?;
-            let end = replay.segment(&loaded, next, &mark)?;
+            replay.enter_segment(&loaded, &mark)?;
+            let end = replay.replay_segment(&loaded, next, &mark)?;
             last = Some((loaded, end));
         }
 
         let replay = replay.expect("there is at least one segment");
-        replay.check(&mark)?;
+        replay.check_complete(&mark)?;
         self.finish(replay, last.as_ref(), file, &mark)
     }
 
@@ -141,7 +141,7 @@ impl<F: Fs> Opening<'_, F> {
     fn finish(
         &self,
         mut replay: Replay<F::File>,
-        last: Option<&(Loaded<F::File>, usize)>,
+        last: Option<&(LoadedSegment<F::File>, usize)>,
         mut file: MarkFile<F::File>,
         mark: &Mark,
     ) -> Result<Opened<F>, OpenError> {
@@ -153,13 +153,13 @@ impl<F: Fs> Opening<'_, F> {
             None => (replay.summary.clone(), &[][..], false),
         };
 
-        let segment = self.rewrite(&base, records).map_err(failed)?;
+        let segment = self.rewrite(&base, records).map_err(open_error)?;
         hodei_state::failpoint!("wal::opening-before-mark");
-        file.write(&Mark::from(&replay.summary)).map_err(failed)?;
-        file.sync().map_err(failed)?;
+        file.write(&Mark::from(&replay.summary)).map_err(open_error)?;
+        file.sync().map_err(open_error)?;
 
         let offset = FIRST_RECORD + records.len();
-        replay.adopt(Arc::new(segment));
+        replay.add_segment(Arc::new(segment));
         let recovered = Recovered {
             lsn: replay.summary.lsn,
             above_mark: replay.summary.lsn - mark.lsn,
@@ -201,7 +201,7 @@ fn payload_len(record: &[u8]) -> usize {
     u32::from_le_bytes(record[4..8].try_into().expect("four bytes")) as usize
 }
 
-fn failed(failure: Failure) -> OpenError {
+fn open_error(failure: Failure) -> OpenError {
     OpenError::Io { what: failure.what, source: failure.source }
 }
 
@@ -211,7 +211,7 @@ struct Replay<F> {
     index: Index<F>,
     live_segments: VecDeque<LiveSegment<F>>,
     /// Whether the replay has reached the mark's record and found the same history there.
-    met_mark: bool,
+    matches_mark: bool,
 }
 
 impl<F: File> Replay<F> {
@@ -220,22 +220,22 @@ impl<F: File> Replay<F> {
         index.lsn = summary.lsn;
         index.purged = summary.purged;
         index.first = summary.live.end;
-        Self { summary, index, live_segments: VecDeque::new(), met_mark: false }
+        Self { summary, index, live_segments: VecDeque::new(), matches_mark: false }
     }
 
     /// Checks that a segment continues exactly where the ones before it end.
-    fn continues_with(&mut self, loaded: &Loaded<F>, mark: &Mark) -> Result<(), OpenError> {
+    fn enter_segment(&mut self, loaded: &LoadedSegment<F>, mark: &Mark) -> Result<(), OpenError> {
         if self.summary != loaded.summary {
-            let what =
+            let message =
                 format!("records between {} and the {:?} are missing or damaged", self.summary.lsn, loaded.segment);
-            return Err(OpenError::quarantined(Quarantine::Damaged, what));
+            return Err(OpenError::quarantined(Quarantine::Damaged, message));
         }
-        self.adopt(loaded.segment.clone());
-        self.meet(mark)
+        self.add_segment(loaded.segment.clone());
+        self.check_mark(mark)
     }
 
     /// Adds a segment, or replaces the last one by its rewritten file.
-    fn adopt(&mut self, segment: Arc<Segment<F>>) {
+    fn add_segment(&mut self, segment: Arc<Segment<F>>) {
         self.index.segments.insert(segment.base, segment.clone());
         match self.live_segments.back_mut().filter(|last| last.segment.base == segment.base) {
             Some(last) => last.segment = segment,
@@ -247,29 +247,34 @@ impl<F: File> Replay<F> {
 
     /// Replays one segment's records up to `next`, the base LSN of the following segment, and ignores any later ones.
     /// Returns the offset after the last valid record.
-    fn segment(&mut self, loaded: &Loaded<F>, next: Option<Lsn>, mark: &Mark) -> Result<usize, OpenError> {
+    fn replay_segment(
+        &mut self,
+        loaded: &LoadedSegment<F>,
+        next: Option<Lsn>,
+        mark: &Mark,
+    ) -> Result<usize, OpenError> {
         let mut scan = Scan::new(loaded);
         while next.is_none_or(|next| self.summary.lsn < next) {
-            let Some((offset, found)) = scan.next(self.summary.lsn, self.summary.chain) else { break };
-            self.record(&found, RecordPosition { segment: loaded.segment.base, offset: offset as u32 })?;
-            self.meet(mark)?;
+            let Some((offset, raw)) = scan.next(self.summary.lsn, self.summary.chain) else { break };
+            self.replay_record(&raw, RecordPosition { segment: loaded.segment.base, offset: offset as u32 })?;
+            self.check_mark(mark)?;
         }
         Ok(scan.offset())
     }
 
-    fn record(&mut self, found: &Found, position: RecordPosition) -> Result<(), OpenError> {
-        let Some(record) = Record::decode(found.kind, &found.payload) else {
-            let what = format!("record {} has a kind or version that this program does not support", found.lsn);
-            return Err(OpenError::quarantined(Quarantine::Newer, what));
+    fn replay_record(&mut self, raw: &RawRecord, position: RecordPosition) -> Result<(), OpenError> {
+        let Some(record) = Record::decode(raw.kind, &raw.payload) else {
+            let message = format!("record {} has a kind or version that this program does not support", raw.lsn);
+            return Err(OpenError::quarantined(Quarantine::Newer, message));
         };
-        self.summary.accept(&record, found.chain).map_err(|violation| {
-            OpenError::quarantined(Quarantine::Contradiction, format!("record {}: {violation}", found.lsn))
+        self.summary.accept(&record, raw.chain).map_err(|violation| {
+            OpenError::quarantined(Quarantine::Contradiction, format!("record {}: {violation}", raw.lsn))
         })?;
 
-        engine::account(&mut self.live_segments, &record);
+        engine::update_live_ranges(&mut self.live_segments, &record);
         if let Record::Append { id, .. } = record {
             self.index.lsn += 1;
-            let entry = IndexEntry { term: id.term, lsn: found.lsn, len: found.len() as u32, position: Some(position) };
+            let entry = IndexEntry { term: id.term, lsn: raw.lsn, len: raw.len() as u32, position: Some(position) };
             self.index.push(id.index, entry);
         } else {
             self.index.advance(&record);
@@ -278,40 +283,40 @@ impl<F: File> Replay<F> {
     }
 
     /// At the mark's record, checks that log and mark have the same history.
-    fn meet(&mut self, mark: &Mark) -> Result<(), OpenError> {
+    fn check_mark(&mut self, mark: &Mark) -> Result<(), OpenError> {
         if self.summary.lsn != mark.lsn {
             return Ok(());
         }
         if Mark::from(&self.summary) != *mark {
-            let what = format!("the log's history at record {} is not the one that was promised", mark.lsn);
-            return Err(OpenError::quarantined(Quarantine::Contradiction, what));
+            let message = format!("the log's history at record {} is not the one that was promised", mark.lsn);
+            return Err(OpenError::quarantined(Quarantine::Contradiction, message));
         }
-        self.met_mark = true;
+        self.matches_mark = true;
         Ok(())
     }
 
     /// After the last record, checks that every acknowledged record was found and that no entry is missing.
-    fn check(&self, mark: &Mark) -> Result<(), OpenError> {
+    fn check_complete(&self, mark: &Mark) -> Result<(), OpenError> {
         let lsn = self.summary.lsn;
-        let promised = mark.lsn;
+        let acknowledged = mark.lsn;
         if hodei_state::armed!("bug::mark-unchecked") {
             return Ok(());
         }
 
-        if lsn < promised {
-            let what = format!("the log ends at record {lsn}, records up to {promised} were promised");
-            return Err(OpenError::quarantined(Quarantine::Damaged, what));
+        if lsn < acknowledged {
+            let message = format!("the log ends at record {lsn}, records up to {acknowledged} were promised");
+            return Err(OpenError::quarantined(Quarantine::Damaged, message));
         }
-        if !self.met_mark {
-            let what = format!("the high-water mark at record {promised} is older than the whole log");
-            return Err(OpenError::quarantined(Quarantine::Contradiction, what));
+        if !self.matches_mark {
+            let message = format!("the high-water mark at record {acknowledged} is older than the whole log");
+            return Err(OpenError::quarantined(Quarantine::Contradiction, message));
         }
 
         let expected = &self.summary.live;
-        let found = self.index.range();
-        if *expected != found && !(expected.is_empty() && found.is_empty()) {
-            let what = format!("entries {expected:?} were promised, of which {found:?} are there");
-            return Err(OpenError::quarantined(Quarantine::Damaged, what));
+        let actual = self.index.range();
+        if *expected != actual && !(expected.is_empty() && actual.is_empty()) {
+            let message = format!("entries {expected:?} were promised, of which {actual:?} are there");
+            return Err(OpenError::quarantined(Quarantine::Damaged, message));
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use super::{
     EntryId, OpenError, Vote,
     mark::{self, Mark, MarkFile},
     record::Record,
-    segment::{self, Loaded, Scan},
+    segment::{self, LoadedSegment, Scan},
     summary::LogSummary,
 };
 use crate::os::{File, Fs};
@@ -21,7 +21,7 @@ use crate::os::{File, Fs};
 pub struct Salvaged {
     /// The intact parts of the log, oldest first, each with its entries by index. The damaged records between two parts
     /// may have replaced entries of an earlier part.
-    pub stretches: Vec<BTreeMap<u64, (EntryId, Bytes)>>,
+    pub intact_parts: Vec<BTreeMap<u64, (EntryId, Bytes)>>,
     /// The newest readable vote.
     pub vote: Option<Vote>,
     /// Descriptions of the damage for the operator. Empty if the log is complete.
@@ -64,13 +64,13 @@ pub fn salvage<F: Fs>(fs: &F, dir: &Path) -> Result<Salvaged, OpenError> {
                 {
                     tail.restore(&mut loaded);
                 }
-                reader.segment(&loaded, next);
+                reader.read_segment(&loaded, next);
             }
             Err(error) => reader.salvaged.damage.push(error.to_string()),
         }
     }
 
-    reader.compare();
+    reader.check_complete();
     Ok(reader.salvaged)
 }
 
@@ -78,27 +78,27 @@ pub fn salvage<F: Fs>(fs: &F, dir: &Path) -> Result<Salvaged, OpenError> {
 struct Reader {
     mark: Option<Mark>,
     /// Whether the log contains the mark's record, with the same chain hash and vote.
-    met_mark: bool,
+    matches_mark: bool,
     /// The summary of the log up to the last record that was read.
     summary: Option<LogSummary>,
     salvaged: Salvaged,
 }
 
 impl Reader {
-    fn segment<F: File>(&mut self, loaded: &Loaded<F>, next: Option<u64>) {
-        let mut summary = self.continued(loaded);
-        self.meet(&summary);
+    fn read_segment<F: File>(&mut self, loaded: &LoadedSegment<F>, next: Option<u64>) {
+        let mut summary = self.enter_segment(loaded);
+        self.check_mark(&summary);
 
         let mut scan = Scan::new(loaded);
         while next.is_none_or(|next| summary.lsn < next) {
-            let Some((_, found)) = scan.next(summary.lsn, summary.chain) else { break };
-            if let Some(record) = Record::decode(found.kind, &found.payload)
-                && summary.accept(&record, found.chain).is_ok()
+            let Some((_, raw)) = scan.next(summary.lsn, summary.chain) else { break };
+            if let Some(record) = Record::decode(raw.kind, &raw.payload)
+                && summary.accept(&record, raw.chain).is_ok()
             {
-                self.record(record);
-                self.meet(&summary);
+                self.apply_record(record);
+                self.check_mark(&summary);
             } else {
-                self.salvaged.damage.push(format!("record {} is invalid", found.lsn));
+                self.salvaged.damage.push(format!("record {} is invalid", raw.lsn));
                 break;
             }
         }
@@ -107,7 +107,7 @@ impl Reader {
 
     /// Returns the summary in a segment's header. If it does not match the records read so far, reports the gap and
     /// starts a new intact part.
-    fn continued<F>(&mut self, loaded: &Loaded<F>) -> LogSummary {
+    fn enter_segment<F>(&mut self, loaded: &LoadedSegment<F>) -> LogSummary {
         let before = self.summary.take();
         if let Some(before) = &before
             && *before != loaded.summary
@@ -116,15 +116,15 @@ impl Reader {
             self.salvaged.damage.push(format!("records between {lsn} and the {:?} are damaged", loaded.segment));
         }
         if before.as_ref() != Some(&loaded.summary) {
-            self.salvaged.stretches.push(BTreeMap::new());
+            self.salvaged.intact_parts.push(BTreeMap::new());
         }
 
         self.salvaged.vote = loaded.summary.vote.or(self.salvaged.vote);
         loaded.summary.clone()
     }
 
-    fn record(&mut self, record: Record) {
-        let entries = self.salvaged.stretches.last_mut();
+    fn apply_record(&mut self, record: Record) {
+        let entries = self.salvaged.intact_parts.last_mut();
         match (record, entries) {
             (Record::Append { id, body }, Some(entries)) => drop(entries.insert(id.index, (id, body.to_bytes()))),
             (Record::Truncate { from }, Some(entries)) => drop(entries.split_off(&from)),
@@ -135,13 +135,13 @@ impl Reader {
     }
 
     /// At the mark's record, checks that log and mark have the same history.
-    fn meet(&mut self, summary: &LogSummary) {
-        self.met_mark |= self.mark.as_ref().is_some_and(|mark| *mark == Mark::from(summary));
+    fn check_mark(&mut self, summary: &LogSummary) {
+        self.matches_mark |= self.mark.as_ref().is_some_and(|mark| *mark == Mark::from(summary));
     }
 
     /// After the last record, reports missing entries, and a log that does not contain the mark's record.
-    fn compare(&mut self) {
-        if let (Some(summary), Some(last)) = (&self.summary, self.salvaged.stretches.last()) {
+    fn check_complete(&mut self) {
+        if let (Some(summary), Some(last)) = (&self.summary, self.salvaged.intact_parts.last()) {
             let missing = summary.live.clone().filter(|index| !last.contains_key(index)).count();
             if missing > 0 {
                 self.salvaged.damage.push(format!("{missing} of the entries {:?} are missing", summary.live));
@@ -151,11 +151,11 @@ impl Reader {
         let Some(mark) = &self.mark else { return };
         let last = self.summary.as_ref().map_or(0, |summary| summary.lsn);
         if mark.lsn > last {
-            let what = format!("records up to {} were promised, and can be read up to {last}", mark.lsn);
-            self.salvaged.damage.push(what);
-        } else if !self.met_mark && self.summary.is_some() {
-            let what = format!("the log's history at record {} is not the one that was promised", mark.lsn);
-            self.salvaged.damage.push(what);
+            let message = format!("records up to {} were promised, and can be read up to {last}", mark.lsn);
+            self.salvaged.damage.push(message);
+        } else if !self.matches_mark && self.summary.is_some() {
+            let message = format!("the log's history at record {} is not the one that was promised", mark.lsn);
+            self.salvaged.damage.push(message);
         }
 
         // The mark may hold a newer vote than the readable records.

@@ -21,7 +21,7 @@ use super::{
     EntryId, Lsn, OpenError, Quarantine, Vote,
     block::{self, BLOCK_BYTES, BlockError},
     fatal::Failure,
-    record::{self, Found},
+    record::{self, RawRecord},
     summary::LogSummary,
 };
 use crate::os::{Entropy, File, Fs};
@@ -110,7 +110,7 @@ pub fn base_of(name: &str) -> Option<Lsn> {
 }
 
 /// A segment that is filled with zeros, but has no header and no final name yet.
-pub struct Prepared<F> {
+pub struct PreparedSegment<F> {
     file: F,
     path: PathBuf,
     size: u64,
@@ -128,7 +128,7 @@ pub fn prepare<D: Fs>(
     entropy: &dyn Entropy,
     segment_bytes: u64,
     record_bytes: u64,
-) -> Result<Prepared<D::File>, Failure> {
+) -> Result<PreparedSegment<D::File>, Failure> {
     // The name must be unique, because the previous segment may still have its temporary name.
     let path = dir.join(format!("{:016x}.tmp", entropy.next_u64()));
     let size = segment_bytes.max(FIRST_RECORD as u64 + record_bytes);
@@ -146,10 +146,10 @@ pub fn prepare<D: Fs>(
         file.sync_data().map_err(Failure::sync("fdatasync of a new segment"))?;
         at += len;
     }
-    Ok(Prepared { file, path, size, salt: entropy.next_u64() as u32 })
+    Ok(PreparedSegment { file, path, size, salt: entropy.next_u64() as u32 })
 }
 
-impl<F: File> Prepared<F> {
+impl<F: File> PreparedSegment<F> {
     /// Removes the unused segment.
     ///
     /// # Errors
@@ -195,14 +195,14 @@ pub fn remove<D: Fs>(fs: &D, dir: &Path, base: Lsn) -> Result<(), Failure> {
 }
 
 /// A segment that was read from disk, with a valid header.
-pub(crate) struct Loaded<F> {
+pub(crate) struct LoadedSegment<F> {
     pub(crate) segment: Arc<Segment<F>>,
     pub(crate) summary: LogSummary,
     pub(crate) bytes: Bytes,
 }
 
 /// Reads a whole segment.
-pub(crate) fn load<D: Fs>(fs: &D, dir: &Path, base: Lsn) -> Result<Loaded<D::File>, OpenError> {
+pub(crate) fn load<D: Fs>(fs: &D, dir: &Path, base: Lsn) -> Result<LoadedSegment<D::File>, OpenError> {
     let name = name(base);
     let read = || {
         let file = fs.open(&dir.join(&name))?;
@@ -215,14 +215,14 @@ pub(crate) fn load<D: Fs>(fs: &D, dir: &Path, base: Lsn) -> Result<Loaded<D::Fil
 
     match decode_header(&bytes) {
         Ok((salt, summary)) if summary.lsn == base => {
-            Ok(Loaded { segment: Arc::new(Segment { base, salt, size, file }), summary, bytes: bytes.into() })
+            Ok(LoadedSegment { segment: Arc::new(Segment { base, salt, size, file }), summary, bytes: bytes.into() })
         }
         Ok(_) | Err(BlockError::Damaged) => {
             Err(OpenError::quarantined(Quarantine::Damaged, format!("the header of segment {name} is damaged")))
         }
         Err(BlockError::Newer(version)) => {
-            let what = format!("segment {name} has version {version}, but this program supports {VERSION}");
-            Err(OpenError::quarantined(Quarantine::Newer, what))
+            let message = format!("segment {name} has version {version}, but this program supports {VERSION}");
+            Err(OpenError::quarantined(Quarantine::Newer, message))
         }
     }
 }
@@ -235,19 +235,19 @@ pub(crate) struct Scan {
 }
 
 impl Scan {
-    pub(crate) fn new<F>(loaded: &Loaded<F>) -> Self {
+    pub(crate) fn new<F>(loaded: &LoadedSegment<F>) -> Self {
         Self { bytes: loaded.bytes.clone(), offset: FIRST_RECORD, salt: loaded.segment.salt }
     }
 
     /// Returns the record that follows `lsn` and `chain`, with its offset.
-    pub(crate) fn next(&mut self, lsn: Lsn, chain: u128) -> Option<(usize, Found)> {
-        let found = record::read(&self.bytes, self.offset, self.salt).ok()?;
-        if found.lsn != lsn + 1 || !found.follows(chain) {
+    pub(crate) fn next(&mut self, lsn: Lsn, chain: u128) -> Option<(usize, RawRecord)> {
+        let raw = record::read(&self.bytes, self.offset, self.salt).ok()?;
+        if raw.lsn != lsn + 1 || !raw.follows(chain) {
             return None;
         }
         let offset = self.offset;
-        self.offset += found.len();
-        Some((offset, found))
+        self.offset += raw.len();
+        Some((offset, raw))
     }
 
     /// Offset after the last record that was returned.

@@ -9,7 +9,7 @@ use super::{
     Lsn,
     fatal::Failure,
     mark::{Mark, Tail},
-    threads::{Marker, Progress, QueuedRecords, SegmentRemover, Writer},
+    threads::{Marker, QueuedRecords, SegmentRemover, Writer, WriterEvent},
 };
 use crate::os::Fs;
 
@@ -17,9 +17,9 @@ use crate::os::Fs;
 pub struct Steps<F: Fs> {
     pub(super) writer: Writer<F>,
     pub(super) queued: mpsc::Receiver<QueuedRecords>,
-    pub(super) groups: mpsc::SyncSender<Progress>,
+    pub(super) groups: mpsc::SyncSender<WriterEvent>,
     pub(super) marker: Marker<F::File>,
-    pub(super) unmarked: mpsc::Receiver<Progress>,
+    pub(super) unmarked: mpsc::Receiver<WriterEvent>,
     pub(super) remover: SegmentRemover<F>,
     pub(super) freed: mpsc::Receiver<Vec<Lsn>>,
 }
@@ -34,18 +34,18 @@ impl<F: Fs> Steps<F> {
         let Ok(first) = self.queued.try_recv() else { return Ok(None) };
 
         // With threads, the marker may sync the tail before or after the writer syncs the segment. Simulate both.
-        let copy = |tail: Tail| {
-            let is_faster = tail.after.lsn.is_multiple_of(2);
-            self.groups.send(Progress::Writing(tail)).expect("the other end is here");
-            if is_faster && let Ok(first) = self.unmarked.try_recv() {
+        let copy_tail = |tail: Tail| {
+            let is_marker_faster = tail.after.lsn.is_multiple_of(2);
+            self.groups.send(WriterEvent::Writing(tail)).expect("the other end is here");
+            if is_marker_faster && let Ok(first) = self.unmarked.try_recv() {
                 self.marker.mark(first, &self.unmarked)?;
             }
             Ok(())
         };
 
-        let group = self.writer.write(first, &self.queued, copy)?;
+        let group = self.writer.write(first, &self.queued, copy_tail)?;
         let mark = group.mark;
-        self.groups.send(Progress::Written(group)).expect("the other end is here");
+        self.groups.send(WriterEvent::Written(group)).expect("the other end is here");
         Ok(Some(mark))
     }
 

@@ -17,17 +17,17 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::{
     EntryId, Lsn, Record,
     durable::{DurablePoint, Publisher},
-    engine::{Engine, Written},
+    engine::{Engine, WrittenGroup},
     fatal::{self, Failure},
     index::Index,
     mark::{Mark, MarkFile, Tail},
-    segment::{self, Prepared},
+    segment::{self, PreparedSegment},
 };
-use crate::os::{Entropy, FULL_DISK_DELAY, File, Fs, is_disk_full};
+use crate::os::{DISK_FULL_RETRY_DELAY, Entropy, File, Fs, is_disk_full};
 
 /// A callback for submitted records. Runs when the records are durable and marked. It must not block, because it runs
 /// on the log's marker thread.
-pub type Done = Box<dyn FnOnce() + Send>;
+pub type DurableCallback = Box<dyn FnOnce() + Send>;
 
 /// Reserved capacity in the queue.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(super) struct QueuedRecords {
     pub(super) records: Vec<Record>,
     /// The log's last entry after these records.
     pub(super) last: Option<EntryId>,
-    pub(super) done: Option<Done>,
+    pub(super) on_durable: Option<DurableCallback>,
     pub(super) permit: Option<Permit>,
 }
 
@@ -46,12 +46,12 @@ pub(super) struct QueuedRecords {
 pub(super) struct Group {
     pub(super) mark: Mark,
     pub(super) last: Option<EntryId>,
-    pub(super) done: Vec<Done>,
+    pub(super) callbacks: Vec<DurableCallback>,
     pub(super) freed: Vec<Lsn>,
 }
 
 /// A message from the writer to the marker.
-pub(super) enum Progress {
+pub(super) enum WriterEvent {
     /// A copy of a small group that is about to be written.
     Writing(Tail),
     Written(Group),
@@ -66,22 +66,22 @@ pub(super) struct Writer<F: Fs> {
     pub(super) engine: Engine<F>,
     pub(super) index: Arc<Mutex<Index<F::File>>>,
     pub(super) group_bytes: usize,
-    pub(super) prepared: mpsc::Receiver<Result<Prepared<F::File>, Failure>>,
-    pub(super) store: Store<F>,
+    pub(super) prepared: mpsc::Receiver<Result<PreparedSegment<F::File>, Failure>>,
+    pub(super) store: SegmentDir<F>,
     /// Whether to wait for space on a full disk instead of failing. True while the log has threads and is open.
-    pub(super) awaits_space: Arc<AtomicBool>,
+    pub(super) waits_for_disk_space: Arc<AtomicBool>,
 }
 
 impl<F: Fs> Writer<F> {
-    pub(super) fn run(mut self, queued: &mpsc::Receiver<QueuedRecords>, groups: &mpsc::SyncSender<Progress>) {
+    pub(super) fn run(mut self, queued: &mpsc::Receiver<QueuedRecords>, groups: &mpsc::SyncSender<WriterEvent>) {
         while let Ok(first) = queued.recv() {
             let send_tail = |tail| {
                 // The tail is an optimization. If the queue is full, the group is marked after its sync instead.
-                let _ = groups.try_send(Progress::Writing(tail));
+                let _ = groups.try_send(WriterEvent::Writing(tail));
                 Ok(())
             };
             let group = or_abort(self.write(first, queued, send_tail));
-            if groups.send(Progress::Written(group)).is_err() {
+            if groups.send(WriterEvent::Written(group)).is_err() {
                 return;
             }
         }
@@ -92,33 +92,35 @@ impl<F: Fs> Writer<F> {
         &mut self,
         first: QueuedRecords,
         queued: &mpsc::Receiver<QueuedRecords>,
-        copy: impl FnOnce(Tail) -> Result<(), Failure>,
+        copy_tail: impl FnOnce(Tail) -> Result<(), Failure>,
     ) -> Result<Group, Failure> {
         let batch = self.gather(first, queued);
-        let Self { engine, prepared, store, awaits_space, .. } = self;
-        let records = batch.iter().flat_map(|one| &one.records);
-        let written = engine.write(records, |bytes| next_segment(prepared, store, bytes, awaits_space), copy)?;
+        let Self { engine, prepared, store, waits_for_disk_space, .. } = self;
+        let records = batch.iter().flat_map(|submission| &submission.records);
+        let written =
+            engine.write(records, |bytes| next_segment(prepared, store, bytes, waits_for_disk_space), copy_tail)?;
         Ok(self.finish(batch, written))
     }
 
     /// Takes queued records up to the size of a group, so that one sync covers all of them.
     fn gather(&self, first: QueuedRecords, queued: &mpsc::Receiver<QueuedRecords>) -> Vec<QueuedRecords> {
-        let weight = |one: &QueuedRecords| one.records.iter().map(Record::weight).sum::<usize>();
-        let mut bytes = weight(&first);
+        let approximate_size =
+            |submission: &QueuedRecords| submission.records.iter().map(Record::approximate_size).sum::<usize>();
+        let mut bytes = approximate_size(&first);
         let mut batch = vec![first];
         while bytes < self.group_bytes
-            && let Ok(one) = queued.try_recv()
+            && let Ok(submission) = queued.try_recv()
         {
-            bytes += weight(&one);
-            batch.push(one);
+            bytes += approximate_size(&submission);
+            batch.push(submission);
         }
         batch
     }
 
     /// Enters the written records' positions into the index, and releases their queue capacity.
-    fn finish(&self, batch: Vec<QueuedRecords>, written: Written<F::File>) -> Group {
+    fn finish(&self, batch: Vec<QueuedRecords>, written: WrittenGroup<F::File>) -> Group {
         let mut index = self.index.lock();
-        for segment in written.opened {
+        for segment in written.new_segments {
             index.segments.insert(segment.base, segment);
         }
         for entry in &written.entries {
@@ -126,41 +128,41 @@ impl<F: Fs> Writer<F> {
         }
         drop(index);
 
-        let last = batch.last().and_then(|one| one.last);
-        let mut done = Vec::with_capacity(batch.len());
-        for one in batch {
-            drop(one.permit);
-            done.extend(one.done);
+        let last = batch.last().and_then(|submission| submission.last);
+        let mut callbacks = Vec::with_capacity(batch.len());
+        for submission in batch {
+            drop(submission.permit);
+            callbacks.extend(submission.on_durable);
         }
-        Group { mark: written.mark, last, done, freed: written.freed }
+        Group { mark: written.mark, last, callbacks, freed: written.freed }
     }
 }
 
 /// Returns the prepared segment. Creates a new one if the record is too large for it, or if preparing it failed. While
 /// this waits for disk space, the node is unhealthy, as if its disk hung.
 fn next_segment<F: Fs>(
-    prepared: &mpsc::Receiver<Result<Prepared<F::File>, Failure>>,
-    store: &Store<F>,
+    prepared: &mpsc::Receiver<Result<PreparedSegment<F::File>, Failure>>,
+    store: &SegmentDir<F>,
     record_bytes: u64,
-    awaits_space: &AtomicBool,
-) -> Result<Prepared<F::File>, Failure> {
+    waits_for_disk_space: &AtomicBool,
+) -> Result<PreparedSegment<F::File>, Failure> {
     if record_bytes <= store.segment_bytes.saturating_sub(segment::FIRST_RECORD as u64)
         && let Ok(Ok(ready)) = prepared.recv()
     {
         return Ok(ready);
     }
 
-    let mut has_told = false;
+    let mut has_logged = false;
     loop {
         match store.prepare(record_bytes) {
             Err(Failure { code: fatal::WRITE_FAILED, source, .. })
-                if is_disk_full(&source) && awaits_space.load(Ordering::Relaxed) =>
+                if is_disk_full(&source) && waits_for_disk_space.load(Ordering::Relaxed) =>
             {
-                if !has_told {
-                    has_told = true;
+                if !has_logged {
+                    has_logged = true;
                     tracing::error!(error = %source, "the disk is full: this node writes nothing until there is space");
                 }
-                std::thread::sleep(FULL_DISK_DELAY);
+                std::thread::sleep(DISK_FULL_RETRY_DELAY);
             }
             prepared => return prepared,
         }
@@ -173,11 +175,11 @@ pub(super) struct Marker<D: File> {
     pub(super) publisher: Publisher,
     pub(super) removals: mpsc::SyncSender<Vec<Lsn>>,
     /// The mark that is already durable through a tail, while the writer is still writing the tail's group.
-    pub(super) copied: Option<Mark>,
+    pub(super) durable_tail: Option<Mark>,
 }
 
 impl<D: File> Marker<D> {
-    pub(super) fn run(mut self, groups: &mpsc::Receiver<Progress>) {
+    pub(super) fn run(mut self, groups: &mpsc::Receiver<WriterEvent>) {
         while let Ok(first) = groups.recv() {
             let is_remover_alive = or_abort(self.mark(first, groups));
             if !is_remover_alive {
@@ -187,16 +189,16 @@ impl<D: File> Marker<D> {
     }
 
     /// Marks and acknowledges all waiting groups with at most one sync. Returns false if the remover has exited.
-    pub(super) fn mark(&mut self, first: Progress, groups: &mpsc::Receiver<Progress>) -> Result<bool, Failure> {
+    pub(super) fn mark(&mut self, first: WriterEvent, groups: &mpsc::Receiver<WriterEvent>) -> Result<bool, Failure> {
         let mut batch = Vec::new();
         let mut tail = None;
-        for progress in std::iter::once(first).chain(groups.try_iter()) {
-            match progress {
-                Progress::Writing(next) => tail = Some(next),
-                Progress::Written(group) => {
+        for event in std::iter::once(first).chain(groups.try_iter()) {
+            match event {
+                WriterEvent::Writing(next) => tail = Some(next),
+                WriterEvent::Written(group) => {
                     // A group whose tail is durable needs no further sync, unless it frees segments. Those may only be
                     // removed once the mark itself covers the group, not just its tail.
-                    let is_tail_durable = self.copied.take() == Some(group.mark);
+                    let is_tail_durable = self.durable_tail.take() == Some(group.mark);
                     if is_tail_durable && group.freed.is_empty() {
                         self.acknowledge(vec![group]);
                     } else {
@@ -213,7 +215,7 @@ impl<D: File> Marker<D> {
 
         // A remaining tail follows all groups in `batch`, so its slot covers them too.
         hodei_state::failpoint!("wal::before-mark");
-        self.copied = tail.as_ref().map(|tail| tail.after);
+        self.durable_tail = tail.as_ref().map(|tail| tail.after);
         match tail {
             Some(tail) => self.file.write_tail(tail)?,
             None => self.file.write(&batch.last().expect("it is not empty").mark)?,
@@ -230,8 +232,8 @@ impl<D: File> Marker<D> {
         hodei_state::failpoint!("wal::before-acknowledge");
         self.publisher.publish(DurablePoint { lsn: newest.mark.lsn, last: newest.last });
         for group in batch {
-            for done in group.done {
-                done();
+            for on_durable in group.callbacks {
+                on_durable();
             }
             if !group.freed.is_empty() && self.removals.send(group.freed).is_err() {
                 return false;
@@ -242,30 +244,30 @@ impl<D: File> Marker<D> {
 }
 
 /// The directory of the segments, and the settings for new ones.
-pub(super) struct Store<F> {
+pub(super) struct SegmentDir<F> {
     pub(super) fs: F,
     pub(super) dir: PathBuf,
     pub(super) segment_bytes: u64,
     pub(super) entropy: Arc<dyn Entropy>,
 }
 
-impl<F: Clone> Clone for Store<F> {
+impl<F: Clone> Clone for SegmentDir<F> {
     fn clone(&self) -> Self {
         let Self { fs, dir, segment_bytes, entropy } = self;
         Self { fs: fs.clone(), dir: dir.clone(), segment_bytes: *segment_bytes, entropy: entropy.clone() }
     }
 }
 
-impl<F: Fs> Store<F> {
-    fn prepare(&self, record_bytes: u64) -> Result<Prepared<F::File>, Failure> {
+impl<F: Fs> SegmentDir<F> {
+    fn prepare(&self, record_bytes: u64) -> Result<PreparedSegment<F::File>, Failure> {
         segment::prepare(&self.fs, &self.dir, &*self.entropy, self.segment_bytes, record_bytes)
     }
 }
 
 /// Creates the next segment before the writer needs it.
 pub(super) struct SegmentPreparer<F: Fs> {
-    pub(super) store: Store<F>,
-    pub(super) ready: mpsc::SyncSender<Result<Prepared<F::File>, Failure>>,
+    pub(super) store: SegmentDir<F>,
+    pub(super) ready: mpsc::SyncSender<Result<PreparedSegment<F::File>, Failure>>,
 }
 
 impl<F: Fs> SegmentPreparer<F> {
@@ -292,7 +294,7 @@ impl<F: Fs> SegmentPreparer<F> {
 }
 
 pub(super) struct SegmentRemover<F: Fs> {
-    pub(super) store: Store<F>,
+    pub(super) store: SegmentDir<F>,
     pub(super) index: Arc<Mutex<Index<F::File>>>,
 }
 

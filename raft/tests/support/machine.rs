@@ -51,7 +51,7 @@ pub fn work<F: Fs>(fs: &F, dir: &Path, seed: u64) {
     loop {
         let group = workload.group();
         let lsn = workload.model.lsn;
-        let permit = runtime.block_on(wal.admit(group.iter().map(hodei_raft::wal::Record::weight).sum()));
+        let permit = runtime.block_on(wal.admit(group.iter().map(hodei_raft::wal::Record::approximate_size).sum()));
         let done = Box::new(move || say(&format!("ack {lsn}")));
         assert_eq!(wal.submit(group, Some(permit), Some(done)).unwrap(), lsn);
     }

@@ -15,13 +15,13 @@ use super::{
     super::{
         LogDurable,
         replica::{Replica, ReplicatedState},
-        unused_payloads::Building,
-        write_behind::Stage,
+        unused_payloads::StatePin,
+        write_behind::WriteBehindHandle,
     },
     SnapshotFile, Snapshots, write,
 };
 use crate::{
-    os::{FULL_DISK_DELAY, blocking, is_disk_full},
+    os::{DISK_FULL_RETRY_DELAY, blocking, is_disk_full},
     types::TypeConfig,
 };
 
@@ -30,10 +30,10 @@ pub(crate) struct Builder {
     pub(crate) replicated: ReplicatedState,
     /// Protects the state's payloads until the finished snapshot does.
     #[expect(dead_code, reason = "held until the snapshot is built")]
-    pub(crate) building: Building,
+    pub(crate) pin: StatePin,
     pub(crate) replica: Arc<Replica>,
     pub(crate) snapshots: Arc<Snapshots>,
-    pub(crate) stage: Stage,
+    pub(crate) stage: WriteBehindHandle,
     pub(crate) log: LogDurable,
 }
 
@@ -51,7 +51,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let file = self.write().await?;
         hodei_state::failpoint!("snapshot::after-build");
         self.replica.snapshot_taken(file.len);
-        self.stage.collect();
+        self.stage.collect_garbage();
 
         let meta = SnapshotMetaOf::<TypeConfig> {
             last_log_id: applied,
@@ -66,7 +66,7 @@ impl Builder {
         let temporary = loop {
             match self.write_temporary().await {
                 Err(error) if is_disk_full(&error) && !self.snapshots.is_closed() => {
-                    tokio::time::sleep(FULL_DISK_DELAY).await;
+                    tokio::time::sleep(DISK_FULL_RETRY_DELAY).await;
                 }
                 written => break written?,
             }

@@ -18,9 +18,9 @@ use crate::{
 };
 
 const MAGIC: &[u8; 8] = b"HODEISN\x01";
-/// A block ends when it has this many bytes. No block may be larger than `BLOCK_LIMIT`.
-const BLOCK: usize = 256 << 10;
-const BLOCK_LIMIT: usize = 16 << 20;
+/// A block ends when it has this many bytes. No block may be larger than `MAX_BLOCK_BYTES`.
+const TARGET_BLOCK_BYTES: usize = 256 << 10;
+const MAX_BLOCK_BYTES: usize = 16 << 20;
 
 const HEADER: u8 = 1;
 const DIGESTS: u8 = 2;
@@ -54,15 +54,15 @@ struct EndV1 {
 
 /// Writes a whole snapshot. It is not synced. Blocks.
 pub(crate) fn write<W: Write>(file: W, header: &HeaderV1, digests: &[PayloadDigest], state: &State) -> io::Result<W> {
-    let mut out = BufWriter::with_capacity(BLOCK, file);
+    let mut out = BufWriter::with_capacity(TARGET_BLOCK_BYTES, file);
     out.write_all(MAGIC)?;
     write_block(&mut out, HEADER, &codec::encode(header))?;
-    for digests in digests.chunks(BLOCK / 32) {
+    for digests in digests.chunks(TARGET_BLOCK_BYTES / 32) {
         write_block(&mut out, DIGESTS, digests.as_flattened())?;
     }
 
     let mut rows = 0u64;
-    let mut block = Vec::with_capacity(BLOCK + 8192);
+    let mut block = Vec::with_capacity(TARGET_BLOCK_BYTES + 8192);
     for (key, value) in state.rows() {
         if rows == 3 && hodei_state::armed!("bug::snapshot-lacks-a-row") {
             continue;
@@ -73,7 +73,7 @@ pub(crate) fn write<W: Write>(file: W, header: &HeaderV1, digests: &[PayloadDige
             block.extend_from_slice(&len.to_le_bytes());
             block.extend_from_slice(&part);
         }
-        if block.len() >= BLOCK {
+        if block.len() >= TARGET_BLOCK_BYTES {
             write_block(&mut out, ROWS, &block)?;
             block.clear();
         }
@@ -106,14 +106,14 @@ pub(crate) struct Reader<R> {
 impl<R: Read> Reader<R> {
     /// Checks the magic bytes and reads the header. Blocks, like all functions of the reader.
     pub(crate) fn open(input: R) -> io::Result<(Self, HeaderV1)> {
-        let mut reader = Self { input: BufReader::with_capacity(BLOCK, input) };
+        let mut reader = Self { input: BufReader::with_capacity(TARGET_BLOCK_BYTES, input) };
         let mut magic = [0; 8];
         reader.input.read_exact(&mut magic)?;
         if &magic != MAGIC {
             return Err(damaged("not a snapshot, or of an unknown version"));
         }
 
-        match reader.block()? {
+        match reader.read_block()? {
             (HEADER, content) => Ok((reader, codec::decode(&content)?)),
             _ => Err(damaged("no header")),
         }
@@ -123,7 +123,7 @@ impl<R: Read> Reader<R> {
     pub(crate) fn digests(&mut self, header: &HeaderV1) -> io::Result<Vec<PayloadDigest>> {
         let mut digests = Vec::new();
         while (digests.len() as u64) < header.payloads {
-            let (DIGESTS, content) = self.block()? else { return Err(damaged("payload digests are missing")) };
+            let (DIGESTS, content) = self.read_block()? else { return Err(damaged("payload digests are missing")) };
             let (whole, rest) = content.as_chunks::<32>();
             if !rest.is_empty() || whole.is_empty() {
                 return Err(damaged("a malformed payload digest"));
@@ -139,17 +139,17 @@ impl<R: Read> Reader<R> {
 
     /// Reads all rows, checks their count and hash, and returns the state. Call this after [`Reader::digests`].
     pub(crate) fn state(self, header: &HeaderV1) -> io::Result<State> {
-        self.all_rows(header, |rows| State::from_rows(rows), State::hash)
+        self.read_all_rows(header, |rows| State::from_rows(rows), State::hash)
     }
 
     /// Like [`Reader::state`], but needs no memory for the state.
     pub(crate) fn check_rows(self, header: &HeaderV1) -> io::Result<()> {
-        self.all_rows(header, |rows| State::hash_of_rows(rows), |hash| *hash).map(drop)
+        self.read_all_rows(header, |rows| State::hash_of_rows(rows), |hash| *hash).map(drop)
     }
 
     /// Passes all rows to `build`. Checks the row count against the end block, and the result's `hash` against the
     /// header.
-    fn all_rows<T>(
+    fn read_all_rows<T>(
         mut self,
         header: &HeaderV1,
         build: impl FnOnce(&mut Rows<'_, R>) -> Result<T, CorruptRow>,
@@ -157,7 +157,7 @@ impl<R: Read> Reader<R> {
     ) -> io::Result<T> {
         let mut rows = self.rows();
         let result = build(&mut rows);
-        if let Some(error) = rows.failed {
+        if let Some(error) = rows.error {
             return Err(error);
         }
         if rows.end != Some(rows.count) {
@@ -177,7 +177,7 @@ impl<R: Read> Reader<R> {
         // Rows are in key order, and the row of the cluster is among the first.
         let first: Vec<_> = rows.by_ref().take_while(|(key, _)| *key <= RowKey::Cluster).collect();
         let ended = rows.end.is_some();
-        if let Some(error) = rows.failed.take() {
+        if let Some(error) = rows.error.take() {
             return Err(error);
         }
         let state = State::from_rows(first).map_err(|error| damaged(&error.to_string()))?;
@@ -188,7 +188,7 @@ impl<R: Read> Reader<R> {
             return Ok(cluster);
         }
         loop {
-            match self.block()?.0 {
+            match self.read_block()?.0 {
                 ROWS => {}
                 END => return Ok(cluster),
                 _ => return Err(damaged("an unexpected block")),
@@ -197,16 +197,16 @@ impl<R: Read> Reader<R> {
     }
 
     fn rows(&mut self) -> Rows<'_, R> {
-        Rows { reader: self, block: Vec::new(), at: 0, count: 0, end: None, failed: None }
+        Rows { reader: self, block: Vec::new(), at: 0, count: 0, end: None, error: None }
     }
 
     /// Reads and verifies the next block. Returns its kind and its content.
-    fn block(&mut self) -> io::Result<(u8, Vec<u8>)> {
+    fn read_block(&mut self) -> io::Result<(u8, Vec<u8>)> {
         let mut head = [0; 9];
         self.input.read_exact(&mut head)?;
         let [l0, l1, l2, l3, c0, c1, c2, c3, kind] = head;
         let len = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
-        if len > BLOCK_LIMIT {
+        if len > MAX_BLOCK_BYTES {
             return Err(damaged("an impossible block length"));
         }
 
@@ -227,13 +227,13 @@ struct Rows<'a, R> {
     count: u64,
     /// The row count in the end block, once that block has been read.
     end: Option<u64>,
-    failed: Option<io::Error>,
+    error: Option<io::Error>,
 }
 
 impl<R: Read> Rows<'_, R> {
     fn next_row(&mut self) -> io::Result<Option<(RowKey, Vec<u8>)>> {
         while self.at == self.block.len() {
-            match self.reader.block()? {
+            match self.reader.read_block()? {
                 (ROWS, content) => {
                     self.block = content;
                     self.at = 0;
@@ -246,15 +246,15 @@ impl<R: Read> Rows<'_, R> {
             }
         }
 
-        let key = self.part()?;
+        let key = self.read_field()?;
         let key = RowKey::from_bytes(&key).ok_or_else(|| damaged("malformed key"))?;
-        let value = self.part()?;
+        let value = self.read_field()?;
         self.count += 1;
         Ok(Some((key, value)))
     }
 
     /// Reads a length-prefixed key or value.
-    fn part(&mut self) -> io::Result<Vec<u8>> {
+    fn read_field(&mut self) -> io::Result<Vec<u8>> {
         let rest = &self.block[self.at..];
         let (len, rest) = rest.split_first_chunk::<4>().ok_or_else(|| damaged("a torn row"))?;
         let part = rest.get(..u32::from_le_bytes(*len) as usize).ok_or_else(|| damaged("a torn row"))?;
@@ -267,21 +267,21 @@ impl<R: Read> Iterator for Rows<'_, R> {
     type Item = (RowKey, Vec<u8>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.failed.is_some() || self.end.is_some() {
+        if self.error.is_some() || self.end.is_some() {
             return None;
         }
         match self.next_row() {
             Ok(row) => row,
             Err(error) => {
-                self.failed = Some(error);
+                self.error = Some(error);
                 None
             }
         }
     }
 }
 
-fn damaged(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("damaged snapshot: {why}"))
+fn damaged(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("damaged snapshot: {reason}"))
 }
 
 #[cfg(test)]

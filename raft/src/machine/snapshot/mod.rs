@@ -91,22 +91,22 @@ impl Snapshots {
         files::create_dir(dir)?;
         files::remove_temporary(dir)?;
 
-        let mut found: Vec<(SnapshotMetaOf<TypeConfig>, SnapshotFile)> = Vec::new();
+        let mut snapshots: Vec<(SnapshotMetaOf<TypeConfig>, SnapshotFile)> = Vec::new();
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();
             if path.extension().is_none_or(|extension| extension != "snap") {
                 continue;
             }
             match SnapshotFile::open(&path) {
-                Ok(snapshot) => found.push(snapshot),
+                Ok(snapshot) => snapshots.push(snapshot),
                 Err(error) => {
                     tracing::warn!(%error, path = %path.display(), "skipping a damaged snapshot");
                 }
             }
         }
 
-        found.sort_by_key(|(meta, _)| meta.last_log_id);
-        let current = Mutex::new(found.pop());
+        snapshots.sort_by_key(|(meta, _)| meta.last_log_id);
+        let current = Mutex::new(snapshots.pop());
         let closed = Mutex::new(false);
         Ok(Self { dir: dir.to_owned(), current, next_token: AtomicU64::new(1), closed })
     }
@@ -138,7 +138,7 @@ impl Snapshots {
         *self.current.lock() = None;
     }
 
-    pub(crate) fn token(&self) -> u64 {
+    pub(crate) fn next_token(&self) -> u64 {
         self.next_token.fetch_add(1, Ordering::Relaxed)
     }
 
