@@ -28,7 +28,7 @@ pub enum NotDone {
     #[error("no quorum: no leader is known")]
     NoLeader,
     /// The command is only valid in one term, and this node no longer leads in that term.
-    #[error("leadership of term {term} is over")]
+    #[error("this node is no longer the leader of term {term}")]
     LeadershipOver { term: u64 },
     #[error("overloaded: too many commands are waiting")]
     Overloaded,

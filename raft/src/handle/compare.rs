@@ -82,7 +82,7 @@ fn compare(own: u128, others: impl Iterator<Item = u128>, voters: usize) -> Comp
 }
 
 async fn stop_diverged(handle: &Handle, index: u64) {
-    tracing::error!(index, code = STATE_DIVERGED, "this node's state differs from the majority's; it stops");
+    tracing::error!(index, code = STATE_DIVERGED, "this node's state differs from the majority's; stopping");
     if handle.leader() == Some(handle.node_id())
         && let Err(error) = handle.start_transfer(None).await
     {

@@ -93,7 +93,7 @@ async fn check_disk(handle: &Handle) {
         let is_idle = handle.inner.peers.timeouts.writes.lock().oldest_pending().is_none();
         if handle.disk_hangs_for().is_some() && handle.leader() == Some(handle.node_id()) {
             let handed = handle.start_transfer(None).await;
-            tracing::warn!(?handed, "this node's disk hangs, so it hands the leadership over");
+            tracing::warn!(?handed, "this node's disk hangs; transferring leadership");
         } else if is_idle && handle.inner.quorum.has_lease() {
             // During an election, the write would only delay a vote.
             handle.inner.log.probe_disk();

@@ -120,7 +120,7 @@ pub(super) async fn fetch_read_index(raft: Raft, peers: Peers, time_limit: Durat
     match response {
         Ok(ReadResponseV1::Index(LogIdV1 { term, index })) => Ok(Position { term, index }),
         Ok(ReadResponseV1::NotConfirmed(reason)) => Err(reason),
-        Err(error) => Err(format!("leader {leader} cannot be asked: {error}")),
+        Err(error) => Err(format!("leader {leader} cannot be reached: {error}")),
     }
 }
 

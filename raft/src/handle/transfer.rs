@@ -138,7 +138,7 @@ impl Handle {
             .await
             .map_err(|error| match error {
                 CallError::NoAddress(_) => {
-                    MembershipError::NoQuorum(format!("leader {leader} cannot be asked: {error}"))
+                    MembershipError::NoQuorum(format!("leader {leader} cannot be reached: {error}"))
                 }
                 error => {
                     MembershipError::Unknown(format!("leader {leader} did not answer the transfer request: {error}"))

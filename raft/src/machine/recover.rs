@@ -203,7 +203,7 @@ where
             rejections.add("the stored state", &reason);
             stored = None;
         }
-        Some(reason) => tracing::error!(why = reason, "jobs that need it cannot run"),
+        Some(reason) => tracing::error!(why = reason, "a payload file is missing, so its jobs cannot run"),
         None => {}
     }
 

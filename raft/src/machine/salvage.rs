@@ -99,7 +99,7 @@ impl SalvagedReplica {
         let missing =
             hodei_state::payload_digests(&replicated.state).filter(|digest| !payloads.has_intact(digest)).count();
         if missing > 0 {
-            damage.push(format!("{missing} bodies of jobs are missing: those jobs cannot run"));
+            damage.push(format!("{missing} payload files are missing: their jobs cannot run"));
         }
 
         let applied_term = replicated.applied.map_or(0, |id| Position::from(id).term);
@@ -175,7 +175,9 @@ impl SalvagedReplica {
                 Ok(node)
             }
             Outcome::Refused(refusal) => Err(StartError::Unrebuildable(refusal.to_string())),
-            other => Err(StartError::Unrebuildable(format!("the new node is {other:?}"))),
+            other => {
+                Err(StartError::Unrebuildable(format!("unexpected outcome when enrolling the new node: {other:?}")))
+            }
         }
     }
 

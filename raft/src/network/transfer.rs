@@ -82,9 +82,9 @@ pub(super) async fn send(
         }
 
         let install_timeout = time_limit + Duration::from_secs(file.len / MIN_INSTALL_RATE);
-        tokio::time::timeout(install_timeout, pending_response)
-            .await
-            .unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("the snapshot is not installed in time")))
+        tokio::time::timeout(install_timeout, pending_response).await.unwrap_or_else(|_| {
+            Err(tonic::Status::deadline_exceeded("timed out waiting for the snapshot to be installed"))
+        })
     };
     let response = call.await.map_err(|status| rpc_error(CallError::Status(Box::new(status))))?;
     let SnapshotResponseV1 { vote } =

@@ -75,7 +75,7 @@ pub fn open<F: Fs>(fs: &F, dir: &Path, options: &Options, entropy: &dyn Entropy)
         // The mark is created before the first segment, so the node crashed between the two.
         opener.create(Some((file, mark)))
     } else {
-        let message = format!("everything is gone, although records up to {} were promised", mark.lsn);
+        let message = format!("all log segments are missing, although records up to {} were acknowledged", mark.lsn);
         Err(OpenError::quarantined(Quarantine::Missing, message))
     }
 }
@@ -288,7 +288,7 @@ impl<F: File> Replay<F> {
             return Ok(());
         }
         if Mark::from(&self.summary) != *mark {
-            let message = format!("the log's history at record {} is not the one that was promised", mark.lsn);
+            let message = format!("the log's history at record {} does not match the high-water mark", mark.lsn);
             return Err(OpenError::quarantined(Quarantine::Contradiction, message));
         }
         self.matches_mark = true;
@@ -304,7 +304,7 @@ impl<F: File> Replay<F> {
         }
 
         if lsn < acknowledged {
-            let message = format!("the log ends at record {lsn}, records up to {acknowledged} were promised");
+            let message = format!("the log ends at record {lsn}, but records up to {acknowledged} were acknowledged");
             return Err(OpenError::quarantined(Quarantine::Damaged, message));
         }
         if !self.matches_mark {
@@ -315,7 +315,7 @@ impl<F: File> Replay<F> {
         let expected = &self.summary.live;
         let actual = self.index.range();
         if *expected != actual && !(expected.is_empty() && actual.is_empty()) {
-            let message = format!("entries {expected:?} were promised, of which {actual:?} are there");
+            let message = format!("the log should contain entries {expected:?}, but contains {actual:?}");
             return Err(OpenError::quarantined(Quarantine::Damaged, message));
         }
         Ok(())

@@ -151,10 +151,11 @@ impl Reader {
         let Some(mark) = &self.mark else { return };
         let last = self.summary.as_ref().map_or(0, |summary| summary.lsn);
         if mark.lsn > last {
-            let message = format!("records up to {} were promised, and can be read up to {last}", mark.lsn);
+            let message =
+                format!("records up to {} were acknowledged, but only those up to {last} are readable", mark.lsn);
             self.salvaged.damage.push(message);
         } else if !self.matches_mark && self.summary.is_some() {
-            let message = format!("the log's history at record {} is not the one that was promised", mark.lsn);
+            let message = format!("the log's history at record {} does not match the high-water mark", mark.lsn);
             self.salvaged.damage.push(message);
         }
 

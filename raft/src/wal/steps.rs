@@ -36,7 +36,7 @@ impl<F: Fs> Steps<F> {
         // With threads, the marker may sync the tail before or after the writer syncs the segment. Simulate both.
         let copy_tail = |tail: Tail| {
             let is_marker_faster = tail.after.lsn.is_multiple_of(2);
-            self.groups.send(WriterEvent::Writing(tail)).expect("the other end is here");
+            self.groups.send(WriterEvent::Writing(tail)).expect("the receiver is owned by this struct");
             if is_marker_faster && let Ok(first) = self.unmarked.try_recv() {
                 self.marker.mark(first, &self.unmarked)?;
             }
@@ -45,7 +45,7 @@ impl<F: Fs> Steps<F> {
 
         let group = self.writer.write(first, &self.queued, copy_tail)?;
         let mark = group.mark;
-        self.groups.send(WriterEvent::Written(group)).expect("the other end is here");
+        self.groups.send(WriterEvent::Written(group)).expect("the receiver is owned by this struct");
         Ok(Some(mark))
     }
 

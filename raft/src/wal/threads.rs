@@ -218,7 +218,7 @@ impl<D: File> Marker<D> {
         self.durable_tail = tail.as_ref().map(|tail| tail.after);
         match tail {
             Some(tail) => self.file.write_tail(tail)?,
-            None => self.file.write(&batch.last().expect("it is not empty").mark)?,
+            None => self.file.write(&batch.last().expect("without a tail, the batch is not empty").mark)?,
         }
         hodei_state::failpoint!("wal::before-mark-fsync");
         self.file.sync()?;
