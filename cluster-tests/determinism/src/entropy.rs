@@ -26,7 +26,7 @@ pub fn seed(seed: u64) {
 
 /// As getrandom(2).
 #[unsafe(no_mangle)]
-pub extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_uint) -> isize {
+extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_uint) -> isize {
     if !SEEDED.load(Ordering::SeqCst) {
         // SAFETY: the arguments are passed on unchanged from the caller of getrandom(2).
         return unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) as isize };
