@@ -203,7 +203,8 @@ mod tests {
     fn the_last_time_is_found_in_a_gap_too() {
         let times = Times::new("30 2 * * *", "Europe/Madrid").unwrap();
         let ms = |text: &str| WallTime(text.parse::<Timestamp>().unwrap().as_millisecond().try_into().unwrap());
-        let (since, until) = (ms("2027-03-25T00:00:00Z"), ms("2027-03-28T05:00:00Z"));
+        let since = ms("2027-03-25T00:00:00Z");
+        let until = ms("2027-03-28T05:00:00Z");
         assert_eq!(times.last(since, until), Some(ms("2027-03-28T01:00:00Z")));
         assert_eq!(times.last(since, ms("2027-03-28T00:59:59Z")), Some(ms("2027-03-27T01:30:00Z")));
         assert_eq!(times.last(until, ms("2027-03-28T06:00:00Z")), None);

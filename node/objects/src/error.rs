@@ -181,14 +181,16 @@ pub fn refused(grpc: Code, code: &str, message: impl Into<String>) -> Status {
 /// [`code::NO_SPACE`] for a bundle that this node cannot take however many jobs go. Only this one names a field.
 #[must_use]
 pub fn never_fits(message: String) -> Status {
-    let (code, field) = (code::NO_SPACE.into(), "bundle.size".into());
+    let code = code::NO_SPACE.into();
+    let field = "bundle.size".into();
     with_detail(Code::Unavailable, message, &ErrorDetail { code, field, not_done: true, ..Default::default() })
 }
 
 /// Bad input. `field` is the path of the field, and `expected` what was expected there. Nothing was written.
 #[must_use]
 pub fn invalid(field: impl Into<String>, expected: impl Into<String>) -> Status {
-    let (field, expected) = (field.into(), expected.into());
+    let field = field.into();
+    let expected = expected.into();
     let message = format!("{field}: expected {expected}");
     let code = code::INVALID_ARGUMENT.into();
     with_detail(

@@ -21,7 +21,8 @@ pub fn prepare(spec: &mut v1::JobSpec) -> Result<Option<Attended>, Bad> {
     let Some(wire) = &spec.attended else { return Ok(None) };
     let size = |field: &str, cells: u32| u16::try_from(cells).map_err(|_| Bad::new(field, "at most 65535"));
     let terminal = |wire: &v1::Attended| {
-        let (rows, columns) = (size("rows", wire.rows)?, size("columns", wire.columns)?);
+        let rows = size("rows", wire.rows)?;
+        let columns = size("columns", wire.columns)?;
         Ok::<_, Bad>(Terminal { kind: wire.term.clone(), rows, columns })
     };
     let attended = Attended {

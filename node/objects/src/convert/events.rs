@@ -271,7 +271,9 @@ fn fill(wire: &mut v1::ExecutionEvent, event: &Event) {
         }
         Event::WorkerRemoved { force, .. } => wire.force = *force,
         Event::WorkerSetAside { until, sessions, attempts, .. } => {
-            let (until_ms, sessions, attempts) = (ms(*until), *sessions, *attempts);
+            let until_ms = ms(*until);
+            let sessions = *sessions;
+            let attempts = *attempts;
             wire.set_aside = Some(v1::WorkerSetAside { since_ms: 0, until_ms, sessions, attempts });
         }
         Event::ProviderPut { name, .. }
@@ -386,7 +388,8 @@ mod tests {
 
     #[test]
     fn who_did_it_and_to_whom_is_said() {
-        let (worker, token) = (WorkerId(7), TokenId(8));
+        let worker = WorkerId(7);
+        let token = TokenId(8);
         let used = Event::TokenUsed { token, issued: Caller::Agent(worker) };
         let occurred = |event| Occurred { position: EventPosition { index: 3, offset: 1 }, at: Millis(5), event };
         let wire = event(&occurred(used));

@@ -173,7 +173,8 @@ fn old_agents(workers: &[(WorkerId, WorkerVerdict)]) -> Option<String> {
 
 /// A sentence if the inputs alone exceed the storage of each worker that meets the job's constraints.
 fn large_inputs(workers: &[(WorkerId, WorkerVerdict)], bytes: u64) -> Option<String> {
-    let (needed, mut most) = (bytes >> 20, None);
+    let needed = bytes >> 20;
+    let mut most = None;
     for (_, verdict) in workers {
         if let WorkerVerdict::TooSmall(lacks) = verdict {
             most = most.max(Some(lacks.iter().find(|lack| lack.what == "storage_mb")?.there));

@@ -44,7 +44,8 @@ pub fn overlap(text: &str) -> Result<Overlap, Bad> {
 /// Converts a schedule, without what it starts.
 #[must_use]
 pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedule {
-    let (name, outcomes) = (&schedule.name, state.outcomes(schedule));
+    let name = &schedule.name;
+    let outcomes = state.outcomes(schedule);
     let shown = |run: Run, end: Option<RunEnd>| v1::ScheduleRun {
         id: if run.is_started() { JobId(state.newest_of_run(name, run)).to_string() } else { String::new() },
         missed_since_ms: wall_ms(outcomes.missed_since.get(&run.at).copied()),

@@ -113,7 +113,8 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
         return Err(Bad::new(format!("env.{name}"), "a name that Hodei does not set itself"));
     }
     let (tasks, entries) = tasks.map_or((None, Vec::new()), |(tasks, entries)| (Some(tasks), entries));
-    let (description, rest) = (optional(description), Submission::default());
+    let description = optional(description);
+    let rest = Submission::default();
     let submission = Submission {
         job,
         pipeline,
@@ -387,7 +388,8 @@ mod tests {
 
     #[test]
     fn a_new_spec_keeps_the_place_in_the_queue() {
-        let (submitted, start_by) = (Millis(1_000), Some(Millis(61_000)));
+        let submitted = Millis(1_000);
+        let start_by = Some(Millis(61_000));
         let terms = Terms { queue: Some("ci".into()), limits: vec!["deploy".into()], start_by, ..Terms::default() };
         let old = Submission { queuing: Queuing::of(&terms, submitted), ..Submission::default() };
         let check = |mut spec: v1::JobSpec| check_kept(&mut spec, old.clone()).map_err(|bad| bad.to_string());

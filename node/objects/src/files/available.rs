@@ -16,7 +16,8 @@ use crate::{convert::files::hex, error};
 /// # Errors
 /// An upload is unknown, or no member holds a bundle and no archive could.
 pub fn check_available(state: &State, jobs: impl IntoIterator<Item = JobFiles>) -> Result<(), Status> {
-    let (mut uploads, mut upstream) = (BTreeSet::new(), BTreeSet::new());
+    let mut uploads = BTreeSet::new();
+    let mut upstream = BTreeSet::new();
     for JobFiles { bundles, inputs, .. } in jobs {
         state.check_bundles(&bundles).map_err(|refusal| error::refusal(&refusal))?;
         uploads.extend(bundles);

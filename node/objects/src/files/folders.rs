@@ -37,7 +37,8 @@ mod tests {
     #[test]
     fn each_name_has_a_safe_folder_of_its_own() {
         assert_eq!(["build", "test/linux/3.12", "test/.."].map(folder_of), ["build", "test/linux,3.12", "test/%.."]);
-        let (mut names, mut folders) = (vec!["job/".to_owned()], BTreeSet::new());
+        let mut names = vec!["job/".to_owned()];
+        let mut folders = BTreeSet::new();
         for _ in 0..=4 {
             for folder in names.iter().map(|name| folder_of(name)) {
                 let below = folder.strip_prefix("job/").unwrap();

@@ -196,7 +196,9 @@ fn range(text: &str) -> Option<(u32, u32, u32)> {
         return Some((only, only, 1));
     };
     let (last, step) = rest.split_once(':').unwrap_or((rest, "1"));
-    let (first, last, step) = (number(first)?, number(last)?, number(step)?);
+    let first = number(first)?;
+    let last = number(last)?;
+    let step = number(step)?;
     (first <= last && step > 0).then_some((first, last, step))
 }
 

@@ -42,7 +42,9 @@ impl FromStr for Constraint {
         if attribute.is_empty() {
             return Err(bad);
         }
-        let (attribute, operator, value) = (attribute.to_owned(), operator.to_owned(), value.trim().to_owned());
+        let attribute = attribute.to_owned();
+        let operator = operator.to_owned();
+        let value = value.trim().to_owned();
         Ok(Self { attribute, operator, value })
     }
 }

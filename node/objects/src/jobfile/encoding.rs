@@ -24,7 +24,8 @@ pub fn decode(bytes: &[u8]) -> Result<String, BadJobFile> {
 
 fn utf8(bytes: &[u8]) -> Result<&str, BadJobFile> {
     std::str::from_utf8(bytes).map_err(|error| {
-        let (before, byte) = (&bytes[..error.valid_up_to()], bytes[error.valid_up_to()]);
+        let before = &bytes[..error.valid_up_to()];
+        let byte = bytes[error.valid_up_to()];
         let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
         BadJobFile::Syntax(format!(
             "line {line} has the byte 0x{byte:02x}, which is not UTF-8: the file is in another encoding, for example \
@@ -61,7 +62,8 @@ mod tests {
     fn whatever_windows_saves_is_the_same_text() {
         let windows = TEXT.replace('\n', "\r\n");
         let wide = |bytes: fn(u16) -> [u8; 2]| windows.encode_utf16().flat_map(bytes).collect::<Vec<_>>();
-        let (little, big) = (wide(u16::to_le_bytes), wide(u16::to_be_bytes));
+        let little = wide(u16::to_le_bytes);
+        let big = wide(u16::to_be_bytes);
         for bytes in [
             TEXT.as_bytes().to_vec(),
             windows.as_bytes().to_vec(),

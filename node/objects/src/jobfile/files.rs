@@ -117,7 +117,8 @@ impl<T: JsonSchema> JsonSchema for List<T> {
     }
 
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        let (table, text) = (generator.subschema_for::<T>(), generator.subschema_for::<String>());
+        let table = generator.subschema_for::<T>();
+        let text = generator.subschema_for::<String>();
         json_schema!({ "anyOf": [{ "type": "array", "items": { "anyOf": [table, text] } }, table, text] })
     }
 }

@@ -37,7 +37,8 @@ fn meant(c: char) -> Option<(&'static str, &'static str)> {
 pub(super) fn is_around(text: &str) -> Option<char> {
     let is_quote = |c: char| meant(c).is_some_and(|(_, plain)| is_quote(plain));
     let is_unseen = |c: char| meant(c).is_some_and(|(_, plain)| plain.trim().is_empty());
-    let (first, last) = (text.chars().next()?, text.chars().next_back()?);
+    let first = text.chars().next()?;
+    let last = text.chars().next_back()?;
     let in_quotes = is_quote(first) && is_quote(last) && text.chars().nth(1).is_some();
     [first, last].into_iter().find(|c| is_unseen(*c)).or(in_quotes.then_some(first))
 }
@@ -89,7 +90,8 @@ fn place(message: &str) -> Option<(usize, usize)> {
 /// The text with the character at `at` as it was probably meant. A quote goes with the next one in its line.
 fn replaced(text: &str, at: usize) -> String {
     let mut plain = text[..at].to_owned();
-    let (mut left, mut is_first) = (1, true);
+    let mut left = 1;
+    let mut is_first = true;
     for c in text[at..].chars() {
         let instead =
             meant(c).map(|(_, instead)| instead).filter(|instead| left > 0 && (is_first || is_quote(instead)));

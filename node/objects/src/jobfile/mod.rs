@@ -507,7 +507,8 @@ impl Command {
                     path if path.starts_with('/') => path.to_owned(),
                     name => format!("/usr/bin/env {name}"),
                 });
-                let (interpreter, content) = (interpreter.unwrap_or_default(), encoding::script(content));
+                let interpreter = interpreter.unwrap_or_default();
+                let content = encoding::script(content);
                 v1::command::Kind::Script(v1::Script { interpreter, content })
             }
         };

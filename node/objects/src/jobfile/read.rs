@@ -133,7 +133,9 @@ fn parse_json<T: DeserializeOwned>(text: &str) -> Result<T, BadJobFile> {
 
 /// The number of objects in a JSON text.
 fn objects(text: &str) -> usize {
-    let (mut count, mut is_in_string, mut bytes) = (0, false, text.bytes());
+    let mut count = 0;
+    let mut is_in_string = false;
+    let mut bytes = text.bytes();
     while let Some(byte) = bytes.next() {
         match byte {
             b'"' => is_in_string = !is_in_string,

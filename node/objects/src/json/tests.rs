@@ -53,7 +53,8 @@ fn objects() -> [(&'static str, Value); 24] {
 fn each_noun_is_sent_as_its_golden_file() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/json/golden");
     for (noun, object) in objects() {
-        let (path, text) = (folder.join(noun).with_extension("json"), format!("{object:#}\n"));
+        let path = folder.join(noun).with_extension("json");
+        let text = format!("{object:#}\n");
         if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
             fs::write(&path, &text).unwrap();
         }

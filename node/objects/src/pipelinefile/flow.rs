@@ -115,7 +115,8 @@ impl<'a> Flow<'a> {
             let job = &jobs[at];
             let mut hidden = BTreeSet::new();
             for handler in job.needs.iter().map(|at| *at as usize).filter(|at| flow.hides_failures(*at)) {
-                let (needs, place) = (&jobs[handler].needs, &flow.places[handler]);
+                let needs = &jobs[handler].needs;
+                let place = &flow.places[handler];
                 work += (needs.len() + place.hidden.len() + place.handlers.len()) / 16;
                 hidden.extend(needs.iter().chain(&place.hidden).copied());
             }
@@ -124,7 +125,8 @@ impl<'a> Flow<'a> {
                 job.needs.binary_search(at).is_err() && (!job.after_rest || jobs[*at as usize].after_rest)
             });
             let continued = flow.continued(at).filter(|_| !job.after_rest);
-            let (is_step, own) = (continued.is_some(), (written[at].when == When::Failure).then_some(at as u32));
+            let is_step = continued.is_some();
+            let own = (written[at].when == When::Failure).then_some(at as u32);
             let handlers = continued.unwrap_or_else(|| own.into_iter().collect());
             work += hidden.len() + handlers.len();
             if work > MAX_NEEDS {
@@ -167,7 +169,8 @@ impl<'a> Flow<'a> {
         let Some(&handler) = handler.filter(|_| *when == When::Success && !self.places[at].is_step) else {
             return Ok(());
         };
-        let (field, other) = (format!("jobs.{name}.depends_on"), self.name(handler));
+        let field = format!("jobs.{name}.depends_on");
+        let other = self.name(handler);
         if self.jobs[handler as usize].after_rest {
             return Err(bad(
                 field,
@@ -205,7 +208,8 @@ impl<'a> Flow<'a> {
 
     /// One of the `hidden` jobs whose failure reaches a job on no other way in the first version.
     fn unseen(&self, at: usize, hidden: &[u32], followed: &mut usize) -> Option<u32> {
-        let (mut seen, mut open) = (BTreeSet::new(), vec![at]);
+        let mut seen = BTreeSet::new();
+        let mut open = vec![at];
         while let Some(job) = open.pop().filter(|_| !hidden.is_empty() && *followed < MAX_FOLLOWED) {
             *followed += self.jobs[job].needs.len();
             let new = self.jobs[job].needs.iter().filter(|parent| seen.insert(**parent)).map(|parent| *parent as usize);

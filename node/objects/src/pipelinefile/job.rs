@@ -211,7 +211,9 @@ impl<'a> Job<'a> {
 
     /// The jobs that have to end first, and whether `*` is among them.
     fn needs(&self, keys: &Keys, scope: Scope<'_>, names: &Names<'_>) -> Result<(BTreeSet<u32>, bool), BadJobFile> {
-        let (mut needs, mut named, mut after_rest) = (BTreeSet::new(), HashSet::new(), false);
+        let mut needs = BTreeSet::new();
+        let mut named = HashSet::new();
+        let mut after_rest = false;
         for (at, text) in keys.depends_on.each() {
             let wrong = |problem| self.place(bad(element("depends_on", at), problem));
             let name = scope.text(text).map_err(wrong)?;
@@ -250,7 +252,9 @@ impl<'a> Job<'a> {
         names: &Names<'_>,
         used: &mut Vec<u32>,
     ) -> Result<(When, Option<Comparisons>), BadJobFile> {
-        let (mut when, mut comparisons, mut never) = (None, Vec::new(), false);
+        let mut when = None;
+        let mut comparisons = Vec::new();
+        let mut never = false;
         for (at, text) in keys.condition.each() {
             let wrong = |problem| self.place(bad(element("if", at), problem));
             let (parts, doubt) = condition::read(text, scope, names, used).map_err(wrong)?;

@@ -218,13 +218,16 @@ fn parse_in(
     validate::description(Some(file.description.as_str()).filter(|text| !text.is_empty()))
         .map_err(|invalid| bad(invalid.field, format!("expected {}", invalid.expected)))?;
     let params = params::values(&file.params, params, dialect, findings)?;
-    let (name, labels) = (name(file.name, &params)?, labels(&file.labels, &params)?);
+    let name = name(file.name, &params)?;
+    let labels = labels(&file.labels, &params)?;
     let limits = limits::read(&file.limits, &params)?;
     let defaults = match file.defaults.0 {
         Value::Null => JobFields::default(),
         defaults => JobFields::new(defaults, "defaults")?,
     };
-    let (mut jobs, mut count, mut dependencies) = (Vec::new(), 0, 0);
+    let mut jobs = Vec::new();
+    let mut count = 0;
+    let mut dependencies = 0;
     let (names, written): (Vec<_>, Vec<_>) = file.jobs.into_iter().unzip();
     for (name, written) in names.iter().zip(written) {
         let job = Job::new(name, written.0, &defaults, &params)?;
@@ -301,8 +304,12 @@ fn planned(jobs: &[Job<'_>], params: &Params, purpose: Purpose) -> Result<Vec<Pl
         }
     }
     let all: Vec<_> = jobs.iter().flat_map(|job| job.combinations.iter().map(move |one| (job, one))).collect();
-    let (mut planned, mut uses, mut needs) = (Vec::with_capacity(all.len()), Vec::new(), 0);
-    let (mut memory, mut kept, mut all_written) = (0, 0, Vec::with_capacity(all.len()));
+    let mut planned = Vec::with_capacity(all.len());
+    let mut uses = Vec::new();
+    let mut needs = 0;
+    let mut memory = 0;
+    let mut kept = 0;
+    let mut all_written = Vec::with_capacity(all.len());
     for (later, (job, combination)) in (0..).zip(&all) {
         let Expanded { job: mut one, written, used } = job.planned(combination, &names)?;
         all_written.push(written);

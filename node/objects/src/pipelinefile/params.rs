@@ -139,7 +139,8 @@ pub(super) struct Params {
 impl Params {
     /// What was expected, if a parameter can never have this value.
     pub(super) fn excludes(&self, name: &str, value: &str) -> Option<String> {
-        let (allowed, kind) = (self.allowed.get(name).filter(|all| !all.is_empty())?, self.kinds.get(name)?);
+        let allowed = self.allowed.get(name).filter(|all| !all.is_empty())?;
+        let kind = self.kinds.get(name)?;
         let is_allowed = allowed.iter().any(|one| kind.canonical(one) == kind.canonical(value));
         (!is_allowed).then(|| format!("expected a value of params.{name}: {}", one_of(allowed)))
     }

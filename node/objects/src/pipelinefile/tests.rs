@@ -227,7 +227,8 @@ fn numbers_and_flags_may_come_from_parameters() {
         } },
     });
     let job = read(&file.to_string()).unwrap().jobs.remove(0);
-    let (resources, array) = (job.spec.resources.clone().unwrap(), job.spec.array.clone().unwrap());
+    let resources = job.spec.resources.clone().unwrap();
+    let array = job.spec.array.clone().unwrap();
     assert_eq!((job.spec.priority, resources.memory_mb, resources.cpu_millis, array.count), (3, 2_048, 300, 3));
     assert!(job.spec.preemptible && job.allow_failure && job.spec.labels["n"] == "n3");
     assert_eq!(script(&job), "echo ${params.n}", "a value never becomes code");
@@ -264,7 +265,9 @@ fn conditions_compare_texts() {
         with_job(&job).map(|job| (job.when, job.comparisons)).map_err(|bad| bad.to_string())
     };
     let compared = |default: Option<&str>, is_equal, other: &str| {
-        let (key, default, other) = ("v".to_owned(), default.map(str::to_owned), other.to_owned());
+        let key = "v".to_owned();
+        let default = default.map(str::to_owned);
+        let other = other.to_owned();
         vec![Comparison { job: 0, key, default, is_equal, other }]
     };
     assert_eq!(when(json!("failure")), Ok((When::Failure, vec![])));

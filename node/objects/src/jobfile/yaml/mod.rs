@@ -53,7 +53,8 @@ fn without_tabs(text: &str) -> Cow<'_, str> {
         let is_literal = matches!(event, Event::Scalar(_, style, ..) if style != ScalarStyle::Plain);
         is_literal.then(|| (span.start.line(), span.start.col())..(span.end.line(), span.end.col()))
     });
-    let (mut scalars, mut place) = (scalars.peekable(), (1, 0));
+    let mut scalars = scalars.peekable();
+    let mut place = (1, 0);
     let choose = |(written, spaced): (char, char)| {
         while scalars.next_if(|scalar| scalar.end <= place).is_some() {}
         let is_in_scalar = scalars.peek().is_some_and(|scalar| scalar.contains(&place));
@@ -124,7 +125,8 @@ impl<'a> Reader<'a> {
     }
 
     fn sequence(&mut self, depth: usize) -> Result<(Node, usize), BadJobFile> {
-        let (mut nodes, mut levels) = (Vec::new(), 0);
+        let mut nodes = Vec::new();
+        let mut levels = 0;
         loop {
             let event = match self.next()? {
                 Event::SequenceEnd => return Ok((Node::List(nodes), levels)),
@@ -141,7 +143,9 @@ impl<'a> Reader<'a> {
         if self.maps > MAX_TABLES {
             return Err(BadJobFile::Syntax("expected at most 100,000 maps".to_owned()));
         }
-        let (mut entries, mut merged, mut levels) = (BTreeMap::new(), None, 0);
+        let mut entries = BTreeMap::new();
+        let mut merged = None;
+        let mut levels = 0;
         loop {
             let (key, style) = match self.next()? {
                 Event::MappingEnd => return Ok((Node::Map { entries, merged }, levels)),

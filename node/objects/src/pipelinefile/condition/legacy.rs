@@ -17,7 +17,8 @@ pub(super) fn read(text: &str, scope: Scope<'_>, names: &Names<'_>, used: &mut V
     let (at, operator) = operator.filter(|_| text.contains("${")).ok_or(EXPECTED)?;
     let is_equal = operator == "==";
     let side = |text: &str| references::replace(unquoted(text.trim()), |inner| scope.value(inner));
-    let (left, right) = (side(&text[..at])?, side(&text[at + operator.len()..])?);
+    let left = side(&text[..at])?;
+    let right = side(&text[at + operator.len()..])?;
     let (reference, other) = match (references::only(&left), references::only(&right)) {
         (Some(value), _) => (value, constant(&right)?),
         (None, Some(value)) => (value, constant(&left)?),
@@ -25,7 +26,8 @@ pub(super) fn read(text: &str, scope: Scope<'_>, names: &Names<'_>, used: &mut V
     };
     let job = names.one(reference)?;
     used.push(job);
-    let (key, default) = (reference.key.to_owned(), reference.default.map(str::to_owned));
+    let key = reference.key.to_owned();
+    let default = reference.default.map(str::to_owned);
     let test = if is_equal { Test::Equal(other) } else { Test::NotEqual(other) };
     Ok(Part::Later(Condition::Value { job: Some(job), key, default, test }))
 }

@@ -54,7 +54,8 @@ pub(super) fn read(
     used: &mut Vec<u32>,
 ) -> Result<(Vec<Part>, Option<String>), String> {
     scope.params.budget.spend(Cost::values(text.len() / 16))?;
-    let (mut reader, mut parts) = (Reader { scope, names, used: Vec::new(), doubt: None }, Vec::new());
+    let mut reader = Reader { scope, names, used: Vec::new(), doubt: None };
+    let mut parts = Vec::new();
     match syntax::parse(text)
         .map_err(ConditionError::Written)
         .and_then(|expression| reader.parts(&expression, &mut parts))
@@ -77,7 +78,9 @@ pub(super) fn read(
 pub(super) fn stored(all: Vec<Condition<u32>>) -> (Vec<Comparison>, Option<Condition<u32>>) {
     let comparison = |condition: &Condition<u32>| match condition {
         Condition::Value { job, key, default, test: test @ (Test::Equal(other) | Test::NotEqual(other)) } => {
-            let (key, default, other) = (key.clone(), default.clone(), other.clone());
+            let key = key.clone();
+            let default = default.clone();
+            let other = other.clone();
             Some(Comparison { job: (*job)?, key, default, is_equal: matches!(test, Test::Equal(_)), other })
         }
         _ => None,
@@ -161,7 +164,8 @@ impl Reader<'_> {
 
     /// Joins parts with `||` if `is_any`, otherwise with `&&`. All parts are checked, even if one decides the result.
     fn joined(&mut self, parts: &[Expression<'_>], is_any: bool, is_negated: bool) -> Result<Part, ConditionError> {
-        let (mut later, mut is_decided) = (Vec::new(), false);
+        let mut later = Vec::new();
+        let mut is_decided = false;
         for part in parts {
             match self.part(part, is_negated)? {
                 Part::Later(condition) => later.push(condition),
@@ -194,7 +198,9 @@ impl Reader<'_> {
             && self.scope.params.findings.version == Version::Second
             && !values.any(|it| *it.0 == *reference.key && it.1 == value.text)
         {
-            let (job, key, value) = (first.name.split('/').next().unwrap_or_default(), reference.key, value.text);
+            let job = first.name.split('/').next().unwrap_or_default();
+            let key = reference.key;
+            let value = value.text;
             self.scope.params.findings.warn(format!("jobs.{job}.if: matrix.{key} is never {value}"));
         }
         self.scope.params.excludes(reference.key, value.text).filter(|_| reference.job == "params")
@@ -242,7 +248,8 @@ impl Reader<'_> {
         if let Some(reference) = references::only(&replaced) {
             let job = self.names.one(reference)?;
             self.used.push(job);
-            let (key, default) = (reference.key.to_owned(), reference.default.map(str::to_owned));
+            let key = reference.key.to_owned();
+            let default = reference.default.map(str::to_owned);
             return Ok(Operand::Later { job, key, default });
         }
         let param = references::only(written).filter(|reference| reference.job == "params");

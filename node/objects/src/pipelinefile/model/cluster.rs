@@ -33,17 +33,21 @@ impl Cluster {
     pub fn new(feature_level: u32) -> Self {
         let liveness = Liveness::elected(1, &State::new(), Mono(0));
         let mut cluster = Self { state: State::new(), has_old_leader: false, liveness, index: 0, now: 1 };
-        let (address, version, admin) = ("a:1".to_owned(), String::new(), (UserId(1), [2; 32]));
+        let address = "a:1".to_owned();
+        let version = String::new();
+        let admin = (UserId(1), [2; 32]);
         let init = Init { cluster: ClusterId(1), ca: vec![1], address, key: [1; 32], version, feature_level, admin };
         cluster.apply(NODE, Command::Init(init));
-        let (secret, role) = ([3; 32], Role::Agent);
+        let secret = [3; 32];
+        let role = Role::Agent;
         let token = CreateToken { token: TokenId(1), role, secret, ttl_ms: 3_600_000, uses: 1 };
         cluster.apply(ADMIN, Command::CreateToken(token));
-        let (address, version) = (String::new(), String::new());
+        let address = String::new();
+        let version = String::new();
         let used = UseToken { secret, role, nonce: [1; 16], key: [9; 32], id: 1, address, version, feature_level };
         cluster.apply(NODE, Command::UseToken(used));
-        let (capacity, labels) =
-            (Capacity { slots: 100, gpu: 2, ..Capacity::default() }, [("hodei.agent".into(), "4".into())].into());
+        let capacity = Capacity { slots: 100, gpu: 2, ..Capacity::default() };
+        let labels = [("hodei.agent".into(), "4".into())].into();
         let info = AgentInfo { capacity, labels, ..AgentInfo::default() };
         let open = OpenSession { on: WORKER, previous: None, info, adopted: Vec::new(), dead: Vec::new() };
         cluster.apply(Caller::Agent(WORKER.worker), Command::OpenSession(Box::new(open)));
@@ -88,7 +92,8 @@ impl Cluster {
     /// Lets ten seconds pass, and applies the scheduler's plans until they are empty. Returns the attempts that have started.
     pub fn schedule(&mut self) -> Vec<AttemptRef> {
         self.now += 10_000;
-        let (now, mut started) = (Now { stamp: Millis(self.now), mono: Mono(self.now) }, Vec::new());
+        let now = Now { stamp: Millis(self.now), mono: Mono(self.now) };
+        let mut started = Vec::new();
         self.liveness.confirm(&self.state, WORKER, self.now, &[], now.mono, now.mono);
         for _ in 0..1_000 {
             let plan = self.plan(now);
@@ -122,7 +127,9 @@ impl Cluster {
 
     /// Starts a job, or all tasks of an array.
     pub fn start(&mut self, job: JobId) {
-        let (on, heartbeat, choice) = (WORKER, 1, Choice::default());
+        let on = WORKER;
+        let heartbeat = 1;
+        let choice = Choice::default();
         if self.state.array(job).is_none() {
             self.apply(NODE, Command::Assign { job, attempt: 1, on, heartbeat, choice });
         }

@@ -45,9 +45,11 @@ fn started() -> (Cluster, Run) {
 }
 
 fn shown(cluster: &Cluster, id: JobId) -> v1::JobSpec {
-    let (state, spec) = (&cluster.state, cluster.state.spec(id).unwrap());
+    let state = &cluster.state;
+    let spec = cluster.state.spec(id).unwrap();
     let Body::Inline(body) = &spec.body else { panic!("the body is short") };
-    let (job, execution) = (state.job(id).unwrap(), codec::decode_execution(body).unwrap());
+    let job = state.job(id).unwrap();
+    let execution = codec::decode_execution(body).unwrap();
     to_wire(state.submission(job).unwrap(), Some(&execution))
 }
 
@@ -55,7 +57,8 @@ fn shown(cluster: &Cluster, id: JobId) -> v1::JobSpec {
 fn a_shown_spec_can_be_submitted_again() {
     let (mut cluster, _) = started();
     let first = shown(&cluster, planned_job(PIPELINE, "test"));
-    let (build, files) = (planned_job(PIPELINE, "build").to_string(), first.files.clone().unwrap());
+    let build = planned_job(PIPELINE, "build").to_string();
+    let files = first.files.clone().unwrap();
     assert_eq!((files.bundles, &files.inputs[0].job_id, first.constraints.len()), (vec![hex(&[7; 32])], &build, 1));
     // Outside of a pipeline file, the dependency is shown, too.
     let expected = v1::JobSpec { depends_on: vec![build], ..first.clone() };
@@ -101,7 +104,8 @@ fn retries_keep_their_files_when_earlier_runs_are_removed() {
 #[test]
 fn a_retry_is_refused_if_its_files_are_gone() {
     let (mut cluster, run) = started();
-    let (build, test) = (planned_job(PIPELINE, "build"), planned_job(PIPELINE, "test"));
+    let build = planned_job(PIPELINE, "build");
+    let test = planned_job(PIPELINE, "test");
     succeed_with_outputs(&mut cluster, build);
     cluster.start(test);
     cluster.exit(test, false, false);
@@ -125,9 +129,10 @@ fn a_retry_is_refused_if_it_cannot_take_over_what_has_succeeded() {
         jobs.report = {run = 'x', outputs = 'out'}
         jobs.sweep = {run = 'x', array.ids = '1-2', outputs = 'out'}";
     let plan = parse(file, &BTreeMap::new()).unwrap();
-    let (mut cluster, run) =
-        (Cluster::new(FILES_LEVEL), Run::new(plan.clone(), v1::PipelineSource::default()).unwrap());
-    let (report, sweep) = (planned_job(PIPELINE, "report"), planned_job(PIPELINE, "sweep"));
+    let mut cluster = Cluster::new(FILES_LEVEL);
+    let run = Run::new(plan.clone(), v1::PipelineSource::default()).unwrap();
+    let report = planned_job(PIPELINE, "report");
+    let sweep = planned_job(PIPELINE, "sweep");
     cluster.submit(PIPELINE, &run);
     cluster.settle();
     cluster.start(report);
@@ -142,8 +147,8 @@ fn a_retry_is_refused_if_it_cannot_take_over_what_has_succeeded() {
     cluster.settle();
     let retry = Run::retry(&cluster.state, PIPELINE, plan, run.source).unwrap();
     let mut may_retry_without = |byte: u8| {
-        let (added, lost) =
-            ((0..3).filter(|other| *other != byte).map(|other| [other; 32]).collect(), vec![[byte; 32]]);
+        let added = (0..3).filter(|other| *other != byte).map(|other| [other; 32]).collect();
+        let lost = vec![[byte; 32]];
         cluster.apply(NODE, Command::PlaceBundles { node: 1, added, lost, more: More::default() });
         let state = &cluster.state;
         (check_taken_over(state, retry.taken_over()).is_ok(), check_retry(state, JobId(1), sweep).is_ok())
@@ -158,7 +163,8 @@ fn an_explanation_says_why_the_job_was_declined() {
     let (mut cluster, _) = started();
     let build = planned_job(PIPELINE, "build");
     let note = |cluster: &Cluster| {
-        let (state, now) = (&cluster.state, Now { stamp: cluster.state.stamp(), mono: Mono(0) });
+        let state = &cluster.state;
+        let now = Now { stamp: cluster.state.stamp(), mono: Mono(0) };
         let explained = explain(state, None, now, Subject::Job(build)).unwrap();
         explanation::response(state, v1::Position::default(), Some(build), &explained).note
     };

@@ -42,7 +42,8 @@ pub fn generate(random: &mut Random, level: u32, is_second_version: bool) -> (St
     if has_files {
         file.push_str("defaults.outputs = {path = 'out', optional = true}\n");
     }
-    let (mut jobs, mut entries) = (Vec::<Job>::new(), Vec::<(String, Vec<usize>)>::new());
+    let mut jobs = Vec::<Job>::new();
+    let mut entries = Vec::<(String, Vec<usize>)>::new();
     let count = 2 + random.below(6);
     for number in 0..count {
         // The order of the names is not that of the dependencies.
@@ -74,7 +75,8 @@ pub fn generate(random: &mut Random, level: u32, is_second_version: bool) -> (St
             writeln!(file, "undoes = {:?}", undone.iter().map(|(name, _)| name).collect::<Vec<_>>()).unwrap();
         }
         let undoes: Vec<_> = undone.into_iter().flat_map(|(_, jobs)| jobs.clone()).collect();
-        let (mut names, mut tasks) = (vec![name.clone()], BTreeSet::new());
+        let mut names = vec![name.clone()];
+        let mut tasks = BTreeSet::new();
         if random.one_in(3) {
             file.push_str("matrix.m = ['a', 'b']\n");
             names = vec![format!("{name}/a"), format!("{name}/b")];

@@ -93,7 +93,8 @@ fn two_matrices(pipeline: PipelineId, submits: impl Fn(usize) -> bool) -> (Clust
     let matrix = format!("run = 'x', matrix.m = {:?}", (0..40).collect::<Vec<_>>());
     let file = format!("name = 'p'\njobs.a = {{{matrix}}}\njobs.b = {{{matrix}, depends_on = 'a'}}");
     let run = Run::new(parse(&file, &BTreeMap::new()).unwrap(), PipelineSource::default()).unwrap();
-    let (mut cluster, mut rows) = (Cluster::new(FEATURE_LEVEL), 0);
+    let mut cluster = Cluster::new(FEATURE_LEVEL);
+    let mut rows = 0;
     cluster.apply(ADMIN, Command::CreatePipeline(Box::new(run.creation(pipeline, None, [0; 32], FEATURE_LEVEL))));
     for (_, job) in
         run.submissions(pipeline, FEATURE_LEVEL).unwrap().into_iter().enumerate().rev().filter(|(at, _)| submits(*at))

@@ -113,7 +113,8 @@ impl Trial {
         let waits = self.waits(state);
         let runnable = if waits { Vec::new() } else { self.reference.runnable() };
         for at in 0..self.reference.jobs.len() {
-            let (id, job) = (self.job_id(at), &mut self.reference.jobs[at]);
+            let id = self.job_id(at);
+            let job = &mut self.reference.jobs[at];
             let has_started = |id| started.iter().any(|attempt| attempt.job == id);
             let tasks: BTreeSet<_> = job.tasks.1.iter().copied().filter(|it| has_started(task_id(id, *it))).collect();
             let starts = has_started(id) || !tasks.is_empty();
@@ -151,8 +152,11 @@ impl Trial {
     pub fn exit(&mut self, cluster: &mut Cluster, at: usize, random: &mut Random) {
         let mut seen = self.results();
         seen.retain(|other, _| self.reference.any_ancestor(at, &|it| it == *other));
-        let (id, job, made) = (self.job_id(at), &mut self.reference.jobs[at], self.made.entry(at).or_default());
-        let (has_faults, is_cancelled) = (self.has_faults, job.is_cancelled);
+        let id = self.job_id(at);
+        let job = &mut self.reference.jobs[at];
+        let made = self.made.entry(at).or_default();
+        let has_faults = self.has_faults;
+        let is_cancelled = job.is_cancelled;
         let mut make = |task, fails_one_in| {
             let is_success = !(has_faults && random.one_in(fails_one_in));
             made.insert(task, BuildHasherDefault::<DefaultHasher>::new().hash_one((&seen, is_success, is_cancelled)));

@@ -47,7 +47,8 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64, setting: Setting) -> Self {
-        let (cluster, most) = (Cluster::new(setting.level), LIMITS.map(|limit| (limit, 1)).into());
+        let cluster = Cluster::new(setting.level);
+        let most = LIMITS.map(|limit| (limit, 1)).into();
         let (live, idle, singles) = Default::default();
         Self { setting, cluster, random: Random(seed), most, live, idle, singles, ids: FIRST_ID }
     }
@@ -157,11 +158,14 @@ impl World {
 
     /// A job that fits no worker, or is held, stays for ever and must block nobody.
     fn submit_single(&mut self) {
-        let (limits, gpu, hold) = (self.random.limits(2), self.random.below(4), self.random.one_in(4));
+        let limits = self.random.limits(2);
+        let gpu = self.random.below(4);
+        let hold = self.random.one_in(4);
         let priority = ["-1", "0", "1"][self.random.below(3)];
         let file = format!("run = 'x'\nlimits = {limits:?}\nresources.gpu = {gpu}\npriority = {priority}");
         self.ids += 1;
-        let (id, spec) = (JobId(self.ids), Some(jobfile::parse(&file).unwrap().into_spec()));
+        let id = JobId(self.ids);
+        let spec = Some(jobfile::parse(&file).unwrap().into_spec());
         let job = Some(QueueJobRequest { id: id.to_string(), spec, ..Default::default() });
         let submission = submission(SubmitJobRequest { job, ..Default::default() }, None).unwrap();
         self.cluster.apply(ADMIN, Submission { hold, ..submission }.into_command());
@@ -236,7 +240,8 @@ impl World {
 
 /// The results of a first run in which nothing fails.
 fn clean_results(of: &Trial, level: u32) -> Result<Made, String> {
-    let (mut cluster, mut trial) = (Cluster::new(level), of.afresh());
+    let mut cluster = Cluster::new(level);
+    let mut trial = of.afresh();
     trial.submit(&mut cluster, PipelineId(FIRST_ID))?;
     loop {
         let started = cluster.schedule();
