@@ -1,7 +1,8 @@
 //! The times at which a schedule is due: a cron expression, evaluated in a time zone.
 //!
-//! If a clock change skips a time, the schedule is due at the end of the gap. A time that comes twice counts once. This does not
-//! hold for expressions with `*` or a step for the hour or the minute: they follow the clock.
+//! If a clock change skips a due time, the schedule is due at the end of the gap. If it repeats a due time, the
+//! schedule is due only once. Neither rule applies to expressions with `*` or a step in the hour or the minute: they
+//! simply follow the clock.
 
 use croner::{
     Cron,
@@ -13,7 +14,7 @@ use jiff::{Timestamp, tz::TimeZone};
 
 use crate::convert::from_proto::Bad;
 
-/// What each part of an expression may be.
+/// The valid values of each field of an expression, for error messages.
 const PARTS: [&str; 5] = [
     "a minute from 0 to 59",
     "an hour from 0 to 23",
@@ -22,7 +23,7 @@ const PARTS: [&str; 5] = [
     "a weekday from 0 to 7, or SUN to SAT",
 ];
 
-/// The lowest and the highest value of each part.
+/// The lowest and the highest value of each field.
 const RANGES: [(u32, u32); 5] = [(0, 59), (0, 23), (1, 31), (1, 12), (0, 6)];
 
 #[derive(Clone, Debug)]
@@ -32,19 +33,19 @@ pub struct Times {
 }
 
 impl Times {
-    /// Reads a new expression. Unlike [`Times::new`], refuses steps that would not mean what their author expects.
+    /// Parses a new expression. Unlike [`Times::new`], rejects steps that would not mean what their author expects.
     ///
     /// # Errors
-    /// What is wrong, with the right spelling.
+    /// The expression or the time zone is invalid. For a misleading step, the error suggests what to write instead.
     pub fn checked(cron: &str, timezone: &str) -> Result<Self, Bad> {
         check_steps(cron).map_err(|expected| Bad::new("cron", expected))?;
         Self::new(cron, timezone)
     }
 
-    /// Reads a stored expression and the name of a time zone; an empty one is UTC.
+    /// Parses a stored expression and the name of a time zone. An empty name means UTC.
     ///
     /// # Errors
-    /// What is wrong with either.
+    /// The expression or the time zone is invalid.
     pub fn new(cron: &str, timezone: &str) -> Result<Self, Bad> {
         let cron = parse(cron).map_err(|expected| Bad::new("cron", expected))?;
         let zone = if timezone.is_empty() { Ok(TimeZone::UTC) } else { TimeZone::get(timezone) };
@@ -52,7 +53,7 @@ impl Times {
         Ok(Self { cron, zone })
     }
 
-    /// The first time after this one; `None` if there is none.
+    /// The first due time after `at`, if any.
     #[must_use]
     pub fn after(&self, at: WallTime) -> Option<WallTime> {
         let from = Timestamp::from_millisecond(i64::try_from(at.0).ok()?).ok()?.to_zoned_datetime(self.zone.clone());
@@ -60,22 +61,24 @@ impl Times {
         u64::try_from(next.timestamp().as_millisecond()).ok().map(WallTime)
     }
 
-    /// The last time up to this one, but after `since`.
+    /// The latest due time after `since`, up to and including `until`.
     #[must_use]
     pub fn last(&self, since: WallTime, until: WallTime) -> Option<WallTime> {
         let from = Timestamp::from_millisecond(i64::try_from(until.0).ok()?).ok()?.to_zoned_datetime(self.zone.clone());
         let last = self.cron.find_previous_occurrence(&from, true).ok()?;
         let last = u64::try_from(last.timestamp().as_millisecond()).ok().map(WallTime)?;
-        // Backwards, a time in a gap is not found.
+
+        // The backward search misses due times that a clock change has skipped, so search forward from its result.
         let mut last = Some(last).filter(|last| *last > since);
         let mut next = self.after(last.unwrap_or(since));
         while let Some(later) = next.filter(|next| *next <= until) {
-            (last, next) = (Some(later), self.after(later));
+            last = Some(later);
+            next = self.after(later);
         }
         last
     }
 
-    /// A time as people there read it, and whether it is the end of a gap.
+    /// Describes a due time: its local time, and whether a clock change has shifted it.
     #[must_use]
     pub fn shown(&self, at: WallTime) -> v1::DueTime {
         let at_ms = i64::try_from(at.0).unwrap_or(i64::MAX);
@@ -85,7 +88,7 @@ impl Times {
         v1::DueTime { at_ms, local, shifted }
     }
 
-    /// The next times, at most so many.
+    /// Up to `count` due times after `from`.
     #[must_use]
     pub fn next(&self, from: WallTime, count: usize) -> Vec<v1::DueTime> {
         let times = std::iter::successors(self.after(from), |last| self.after(*last));
@@ -93,16 +96,18 @@ impl Times {
     }
 }
 
-/// Refuses steps that other implementations read differently, or that look like an interval and are none.
+/// Rejects steps that cron implementations disagree on, and steps that exceed their field, such as `*/90` minutes.
 fn check_steps(text: &str) -> Result<(), String> {
     let parts: Vec<_> = text.split_whitespace().collect();
     let [_, _, day, _, weekday] = parts[..] else { return Ok(()) };
+
     for (part, (lowest, highest)) in parts.iter().zip(RANGES) {
         for (range, step) in part.split(',').filter_map(|item| item.split_once('/')) {
             if range != "*" && !range.contains('-') {
                 let range = if range.is_empty() { "*".to_owned() } else { format!("{range}-{highest}") };
                 return Err(format!("a range before a step: write {range}/{step}"));
             }
+
             let count = highest - lowest + 1;
             if step.parse::<u32>().is_ok_and(|step| step > count) {
                 return Err(format!(
@@ -112,7 +117,8 @@ fn check_steps(text: &str) -> Result<(), String> {
             }
         }
     }
-    // Vixie cron requires both days to match if one of them begins with `*`. Others require either.
+
+    // Vixie cron requires both the day and the weekday to match if one of them begins with `*`. Others require either.
     let is_restricted = |part: &str| part != "*" && part != "?";
     if is_restricted(day)
         && is_restricted(weekday)
@@ -126,7 +132,7 @@ fn check_steps(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Reads an expression. An error says what was expected.
+/// Parses an expression. An error says what was expected.
 fn parse(text: &str) -> Result<Cron, String> {
     let parser = CronParser::builder()
         .seconds(Seconds::Disallowed)
@@ -138,10 +144,12 @@ fn parse(text: &str) -> Result<Cron, String> {
         Ok(cron) if parts.len() == 5 || text.trim().starts_with('@') => return Ok(cron),
         Ok(_) | Err(_) => "five parts such as 30 2 * * *: minute, hour, day, month and weekday",
     };
+
     if parts.len() != PARTS.len() {
         return Err(wrong.to_owned());
     }
-    // Which part is wrong is known when it stands alone.
+
+    // Find the invalid field by parsing each field alone, with `*` in all others.
     let is_wrong = |at: &usize| {
         let alone: Vec<_> = (0..PARTS.len()).map(|place| if place == *at { parts[*at] } else { "*" }).collect();
         parser.parse(&alone.join(" ")).is_err()

@@ -1,6 +1,6 @@
 //! gRPC errors: one constructor per kind, and the details that travel with them.
 //!
-//! An error made here carries an [`ErrorDetail`] in the binary metadata entry [`DETAIL_KEY`]. It has a stable code, and
+//! An error from here carries an [`ErrorDetail`] in the binary metadata entry [`DETAIL_KEY`]. It has a stable code, and
 //! `not_done` says that the request certainly had no effect. If an error has no such entry, for example because the
 //! transport produced it, it is unknown whether the request had an effect.
 //!
@@ -22,22 +22,22 @@ use tonic::{
 /// The metadata entry of a status that holds the encoded [`ErrorDetail`].
 pub const DETAIL_KEY: &str = "hodei-error-bin";
 
-/// Longest text in a status, in bytes.
+/// The maximum length of each string in a status.
 const LONGEST_TEXT: usize = 1_024;
-/// Longest details in the standard form, in bytes. Many clients refuse more than 8 KiB of headers in total.
+/// The maximum size of `grpc-status-details-bin`. Many clients reject more than 8 KiB of headers in total.
 const LONGEST_STANDARD: usize = 1_536;
 
 /// Stable codes in [`ErrorDetail::code`], by which clients decide what to do.
 pub mod code {
     /// Bad input. `field` says where, and `expected` what was expected there.
     pub const INVALID_ARGUMENT: &str = "invalid_argument";
-    /// No majority or no leader could be reached before the deadline. The request was not done.
+    /// No majority or no leader could be reached before the deadline. The request had no effect.
     pub const NO_QUORUM: &str = "no_quorum";
     /// The request may or may not have taken effect.
     pub const OUTCOME_UNKNOWN: &str = "outcome_unknown";
-    /// The caller's role does not allow it.
+    /// The caller's role does not permit the request.
     pub const NOT_ALLOWED: &str = "not_allowed";
-    /// No valid identity was shown.
+    /// The caller presented no valid identity.
     pub const UNAUTHENTICATED: &str = "unauthenticated";
     /// The caller's certificate has expired, by the clock of the node that answers.
     pub const EXPIRED: &str = "identity_expired";
@@ -55,7 +55,7 @@ pub mod code {
     pub const UNKNOWN_CA: &str = "unknown_ca";
     pub const UNKNOWN_LIMIT: &str = "unknown_limit";
     pub const UNKNOWN_SCHEDULE: &str = "unknown_schedule";
-    /// No such template, or not in this version.
+    /// No such template, or no such version of it.
     pub const UNKNOWN_TEMPLATE: &str = "unknown_template";
     /// No such upload, or it was removed.
     pub const UNKNOWN_BUNDLE: &str = "unknown_bundle";
@@ -68,7 +68,7 @@ pub mod code {
     /// No such gRPC service.
     pub const UNKNOWN_SERVICE: &str = "unknown_service";
     pub const UNKNOWN_NODE: &str = "unknown_node";
-    /// A selector fits several jobs; `candidates` lists them.
+    /// A selector matches several jobs; `candidates` lists them.
     pub const AMBIGUOUS: &str = "ambiguous";
     /// An id or idempotency key was used with another payload.
     pub const PAYLOAD_MISMATCH: &str = "payload_mismatch";
@@ -88,7 +88,7 @@ pub mod code {
     pub const OUTPUT_AWAY: &str = "output_away";
     /// Too few nodes have disk space for an upload.
     pub const NO_SPACE: &str = "no_space";
-    /// A bug or a local fault of the node; its log says more.
+    /// A bug or a local fault of the node. The node's log has the details.
     pub const INTERNAL: &str = "internal";
 }
 
@@ -109,6 +109,7 @@ pub fn with_detail(code: Code, message: impl Into<String>, detail: &ErrorDetail)
     let message = short(&message.into());
     let detail = ErrorDetail { field: short(&detail.field), expected: short(&detail.expected), ..detail.clone() };
     metadata.insert_bin(BinaryMetadataKey::from_static(DETAIL_KEY), MetadataValue::from_bytes(&detail.encode_to_vec()));
+
     let mut standard = rpc_status(code, &message, &detail);
     if standard.len() > LONGEST_STANDARD {
         // Keep only the fields by which the caller decides what to do next.
@@ -124,7 +125,7 @@ fn rpc_status(code: Code, message: &str, detail: &ErrorDetail) -> Vec<u8> {
     RpcStatus { code: code.into(), message: message.to_owned(), details }.encode_to_vec()
 }
 
-/// Shortens a text for a status. A status travels in headers, whose length is limited, but repeats input of any length.
+/// Truncates a string for a status. A status may quote input of any length, but must fit into HTTP headers.
 fn short(text: &str) -> String {
     if text.len() <= LONGEST_TEXT {
         return text.to_owned();
@@ -139,13 +140,13 @@ pub fn detail(status: &Status) -> Option<ErrorDetail> {
     ErrorDetail::decode(bytes).ok()
 }
 
-/// The error as the answer to one of several requests on a stream.
+/// Converts a status to the error for a single request on a stream of requests.
 #[must_use]
 pub fn of_one(status: &Status) -> RequestError {
     RequestError { code: status.code().into(), message: status.message().to_owned(), detail: detail(status) }
 }
 
-/// The status that such an answer stands for.
+/// The inverse of [`of_one`].
 #[must_use]
 pub fn status(RequestError { code, message, detail }: RequestError) -> Status {
     match detail {
@@ -154,13 +155,13 @@ pub fn status(RequestError { code, message, detail }: RequestError) -> Status {
     }
 }
 
-/// Whether the same request would be refused again. If not, it may have had an effect, or may have one later.
+/// Whether the request had no effect and a retry would be rejected too.
 #[must_use]
 pub fn is_lasting(status: &Status) -> bool {
     status.code() != Code::Unavailable && detail(status).is_some_and(|detail| detail.not_done)
 }
 
-/// The same error about a part of what was asked for. `part` goes before the field or the message.
+/// Prefixes an error's field and message with `part`, which names the part of the request that caused it.
 #[must_use]
 pub fn of_part(part: &str, status: &Status) -> Status {
     let detail = detail(status).unwrap_or_default();
@@ -172,13 +173,14 @@ pub fn of_part(part: &str, status: &Status) -> Status {
     }
 }
 
-/// A definite refusal: nothing was done. `code` is one of [`code`].
+/// An error for a request that certainly had no effect. `code` is one of [`code`].
 #[must_use]
 pub fn refused(grpc: Code, code: &str, message: impl Into<String>) -> Status {
     with_detail(grpc, message, &ErrorDetail { code: code.into(), not_done: true, ..Default::default() })
 }
 
-/// [`code::NO_SPACE`] for a bundle that this node cannot take however many jobs go. Only this one names a field.
+/// [`code::NO_SPACE`] for a bundle that would not fit on this node even if all jobs were deleted. Unlike other
+/// `NO_SPACE` errors, this one names a field.
 #[must_use]
 pub fn never_fits(message: String) -> Status {
     let code = code::NO_SPACE.into();
@@ -200,26 +202,26 @@ pub fn invalid(field: impl Into<String>, expected: impl Into<String>) -> Status 
     )
 }
 
-/// Nothing has that name. `code` is one of [`code`].
+/// The requested object does not exist. `code` is one of [`code`].
 #[must_use]
 pub fn not_found(code: &str, message: impl Into<String>) -> Status {
     refused(Code::NotFound, code, message)
 }
 
-/// A selector fits several jobs.
+/// A selector matches several jobs.
 #[must_use]
 pub fn ambiguous(message: impl Into<String>, candidates: Vec<String>) -> Status {
     let code = code::AMBIGUOUS.into();
     with_detail(Code::InvalidArgument, message, &ErrorDetail { code, not_done: true, candidates, ..Default::default() })
 }
 
-/// The caller is known, but may not do this.
+/// The caller is authenticated, but lacks permission.
 #[must_use]
 pub fn not_allowed(message: impl Into<String>) -> Status {
     refused(Code::PermissionDenied, code::NOT_ALLOWED, message)
 }
 
-/// The caller showed no identity, one of another cluster, or one that is no longer valid.
+/// The caller's identity is missing, belongs to another cluster, or is no longer valid.
 #[must_use]
 pub fn unauthenticated(message: impl Into<String>) -> Status {
     refused(Code::Unauthenticated, code::UNAUTHENTICATED, message)
@@ -245,7 +247,7 @@ pub fn failed_precondition(message: impl Into<String>) -> Status {
     refused(Code::FailedPrecondition, code::REFUSED, message)
 }
 
-/// The requested events are no longer kept. The message says up to where events are gone.
+/// The requested events are no longer kept. The message names the position up to which they were compacted.
 #[must_use]
 pub fn compacted(compacted: &Compacted) -> Status {
     refused(Code::OutOfRange, code::COMPACTED, compacted.to_string())
@@ -257,25 +259,26 @@ pub fn too_slow(message: impl Into<String>) -> Status {
     refused(Code::ResourceExhausted, code::TOO_SLOW, message)
 }
 
-/// Not done: no majority or no leader could be reached before the deadline. The message begins with `no quorum`.
+/// No majority or no leader could be reached before the deadline, and the request had no effect. The message begins
+/// with `no quorum`.
 #[must_use]
 pub fn no_quorum(why: impl std::fmt::Display) -> Status {
     refused(Code::Unavailable, code::NO_QUORUM, format!("no quorum: {why}"))
 }
 
-/// Not done: this node cannot serve the request now, but another one may.
+/// This node cannot serve the request now, but another node may. The request had no effect.
 #[must_use]
 pub fn unavailable(message: impl Into<String>) -> Status {
     refused(Code::Unavailable, code::NOT_READY, message)
 }
 
-/// The nodes that hold some output do not answer this one.
+/// This node cannot reach the nodes that hold the requested output.
 #[must_use]
 pub fn output_away(message: impl Into<String>) -> Status {
     refused(Code::Unavailable, code::OUTPUT_AWAY, message)
 }
 
-/// Something was done, but not what was asked for.
+/// The request had an effect, but not the requested one.
 #[must_use]
 pub fn done_otherwise(message: impl Into<String>) -> Status {
     let detail = ErrorDetail { code: code::REFUSED.into(), not_done: false, ..Default::default() };
@@ -289,7 +292,7 @@ pub fn outcome_unknown(why: impl std::fmt::Display) -> Status {
     with_detail(Code::DeadlineExceeded, format!("outcome unknown: {why}"), &detail)
 }
 
-/// A bug or a local fault. The caller learns only that it happened; this node's log says what it was.
+/// A bug or a local fault. The cause is logged, and not sent to the caller.
 #[must_use]
 pub fn internal(what: impl std::fmt::Display) -> Status {
     tracing::error!(%what, "internal error while serving a request");

@@ -1,5 +1,5 @@
-//! The labels and constraints that begin with `hodei.`. Agents, pools and the core set them, so people see them in words or
-//! not at all. The dashboard does the same in `node/page/lib/job-words.js`.
+//! The labels and constraints that begin with `hodei.`. Agents, pools and the core set them, so they are described in
+//! plain words or hidden from users. The dashboard does the same in `node/page/lib/job-words.js`.
 
 use hodei_proto::{GPU_LABEL, v1};
 use hodei_state::provider::Pool;
@@ -13,7 +13,7 @@ pub fn is_internal_label(key: &str) -> bool {
     key.starts_with("hodei.")
 }
 
-/// Whether Hodei adds such a constraint by itself: for agents that are new enough, or to keep a gang off pools.
+/// Whether Hodei adds this constraint itself, to require a recent agent or to keep a gang off pools.
 #[must_use]
 pub fn is_internal_constraint(constraint: &v1::Constraint) -> bool {
     match constraint.attribute.strip_prefix("label.") {
@@ -30,7 +30,7 @@ pub fn constraint_as_written(constraint: &v1::Constraint) -> String {
     Constraint { attribute, operator, value }.to_string()
 }
 
-/// What a constraint asks of a worker, for people.
+/// Describes what a constraint requires of a worker.
 #[must_use]
 pub fn constraint_text(constraint: &v1::Constraint) -> String {
     let named =

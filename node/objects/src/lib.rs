@@ -1,5 +1,5 @@
-//! The user-facing formats (JSON objects, job and pipeline files, units, errors), and their conversion to and from the gRPC
-//! messages and the types of the core.
+//! The user-facing formats (JSON objects, job and pipeline files, units, errors), and their conversion to and from the
+//! gRPC messages and the types of the core.
 
 pub mod bad_toml;
 pub mod clock;

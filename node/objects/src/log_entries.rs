@@ -1,8 +1,8 @@
-//! Functions over batches of log entries. They need nothing but the batch.
+//! Validates, slices and iterates over batches of log entries.
 //!
 //! Entry `i` of a batch has sequence `first_sequence + i`, `kinds[i]` and the next `lens[i]` bytes of `data`. A gap
 //! entry stands for lines that are lost. An agent numbers its gaps like any other entry. A gateway writes a gap in
-//! place of entries that nobody has any more. That gap has the sequence of the last lost entry, so that the next entry
+//! place of entries that are lost for good. That gap has the sequence of the last lost entry, so that the next entry
 //! follows it directly. It is the only entry before which sequences may be missing.
 
 use bytes::Bytes;
@@ -10,10 +10,10 @@ use hodei_proto::v1::LogBatch;
 
 pub const STDOUT: u32 = 1;
 pub const STDERR: u32 = 2;
-/// Lines that are lost; the data is their number, u64 LE.
+/// Marks lost lines. The data is their count, as a little-endian u64.
 pub const GAP: u32 = 3;
 
-/// Largest batch in bytes. Agents stay far below: they send at 240 KiB, and one part of a line has at most 64 KiB.
+/// The maximum size of a batch. Agents stay far below it: they flush at 240 KiB, and an entry has at most 64 KiB.
 pub const MAX_BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -23,7 +23,7 @@ pub struct Malformed(pub &'static str);
 /// Checks that the columns of a batch match each other.
 ///
 /// # Errors
-/// They do not, or the batch is empty or too large.
+/// The columns do not match, or the batch is empty or too large.
 pub fn check(batch: &LogBatch) -> Result<(), Malformed> {
     if batch.first_sequence == 0 {
         return Err(Malformed("sequences begin at 1"));
@@ -31,16 +31,19 @@ pub fn check(batch: &LogBatch) -> Result<(), Malformed> {
     if batch.lens.is_empty() {
         return Err(Malformed("no entries"));
     }
-    if batch.kinds.len() != batch.lens.len() || !matches!(batch.times_ms.len(), n if n == 0 || n == batch.lens.len()) {
+    let has_valid_times = batch.times_ms.is_empty() || batch.times_ms.len() == batch.lens.len();
+    if batch.kinds.len() != batch.lens.len() || !has_valid_times {
         return Err(Malformed("columns of different lengths"));
     }
     if batch.data.len() > MAX_BATCH_BYTES || batch.lens.len() > MAX_BATCH_BYTES {
         return Err(Malformed("too large"));
     }
+
     let bytes: u64 = batch.lens.iter().map(|&len| u64::from(len)).sum();
     if bytes != batch.data.len() as u64 {
         return Err(Malformed("lengths do not add up to the data"));
     }
+
     for (kind, len) in batch.kinds.iter().zip(&batch.lens) {
         match *kind {
             STDOUT | STDERR => {}
@@ -49,6 +52,7 @@ pub fn check(batch: &LogBatch) -> Result<(), Malformed> {
             _ => return Err(Malformed("unknown kind of entry")),
         }
     }
+
     if batch.first_sequence.checked_add(batch.lens.len() as u64).is_none() {
         return Err(Malformed("sequence out of range"));
     }
@@ -61,8 +65,8 @@ pub fn last_sequence(batch: &LogBatch) -> u64 {
     batch.first_sequence + batch.lens.len() as u64 - 1
 }
 
-/// Whether entries from `next` on are missing before the batch, without a gap at its beginning that stands for all of
-/// them. Never accept a gap that stands for fewer, because the other missing entries would not be asked for again.
+/// Whether the batch starts after the expected sequence `next`, without a leading gap that covers all missing entries.
+/// A gap that covers only some must not be accepted, because the others would never be requested again.
 #[must_use]
 pub fn leaves_hole(batch: &LogBatch, next: u64) -> bool {
     let missing = batch.first_sequence.saturating_sub(next);
@@ -79,11 +83,12 @@ pub fn from_sequence(batch: LogBatch, from: u64) -> Option<LogBatch> {
     if from > last_sequence(&batch) {
         return None;
     }
+
     let skip = usize::try_from(from - batch.first_sequence).ok()?;
     Some(skip_entries(batch, skip))
 }
 
-/// The batch from its first entry on whose time is `since_ms` or later; `None` if there is none.
+/// Drops the leading entries that are older than `since_ms`; `None` if nothing is left.
 #[must_use]
 pub fn since(batch: LogBatch, since_ms: i64) -> Option<LogBatch> {
     let mut at = 0i64;
@@ -94,12 +99,13 @@ pub fn since(batch: LogBatch, since_ms: i64) -> Option<LogBatch> {
     Some(skip_entries(batch, position))
 }
 
-/// The batch up to the entry `sequence`, without that. There must be entries before it.
+/// Keeps only the entries before `sequence`. There must be at least one.
 #[must_use]
 pub fn before(batch: LogBatch, sequence: u64) -> LogBatch {
     let count = usize::try_from(sequence.saturating_sub(batch.first_sequence)).unwrap_or(usize::MAX);
     let count = count.min(batch.lens.len());
     let bytes: usize = batch.lens[..count].iter().map(|&len| len as usize).sum();
+
     LogBatch {
         attempt: batch.attempt,
         first_sequence: batch.first_sequence,
@@ -114,11 +120,14 @@ fn skip_entries(batch: LogBatch, skip: usize) -> LogBatch {
     if skip == 0 {
         return batch;
     }
+
     let bytes: usize = batch.lens[..skip].iter().map(|&len| len as usize).sum();
     let mut times_ms = batch.times_ms.get(skip..).unwrap_or_default().to_vec();
     if let Some(first) = times_ms.first_mut() {
+        // Times are deltas, so the new first entry needs the sum of all deltas up to its own.
         *first = batch.times_ms[..=skip].iter().fold(0i64, |sum, delta| sum.saturating_add(*delta));
     }
+
     LogBatch {
         attempt: batch.attempt,
         first_sequence: batch.first_sequence + skip as u64,
@@ -129,7 +138,7 @@ fn skip_entries(batch: LogBatch, skip: usize) -> LogBatch {
     }
 }
 
-/// The gap that stands for the entries `from..before`, which nobody has any more.
+/// A batch with a single gap that replaces the lost entries `from..before`.
 #[must_use]
 pub fn gap(from: u64, before: u64, now_ms: i64) -> LogBatch {
     LogBatch {
@@ -151,7 +160,7 @@ pub struct Entry<'a> {
 }
 
 impl Entry<'_> {
-    /// How many lines a gap stands for; 0 if nobody knows, and for output.
+    /// The number of lost lines; 0 if it is unknown or the entry is not a gap.
     #[must_use]
     pub fn lost(&self) -> u64 {
         match <[u8; 8]>::try_from(self.data) {
@@ -161,7 +170,7 @@ impl Entry<'_> {
     }
 }
 
-/// The entries of a batch that [`check`] has passed.
+/// The entries of a batch, which must have passed [`check`].
 pub fn entries(batch: &LogBatch) -> impl Iterator<Item = Entry<'_>> {
     let mut rest: &[u8] = &batch.data;
     batch.kinds.iter().zip(&batch.lens).zip(batch.first_sequence..).map(move |((&kind, &len), sequence)| {

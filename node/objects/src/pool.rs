@@ -16,36 +16,36 @@ use utoipa::ToSchema;
 
 use crate::text::text;
 
-/// For pools that do not say how many workers there may be, and how long these may be idle.
+/// The default of a pool's maximum number of workers.
 const MAX: u32 = 10;
 const DEFAULT_IDLE_TIMEOUT_MS: u64 = 60_000;
 
-/// What the workers look like that the cluster makes.
+/// A pool: the size, image and number of the workers that the cluster provisions.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Pool {
     /// The pool's name.
     pub name: String,
-    /// The providers that make its workers.
+    /// The providers that provision its workers.
     pub providers: Vec<String>,
-    /// The image of workers for jobs that name none.
+    /// The default image, for jobs that do not specify one.
     pub image: Option<String>,
-    /// Images that jobs may name; empty: every image.
+    /// The images that jobs may request; empty: any image.
     pub allowed_images: Vec<String>,
     /// How many jobs a worker runs at once.
     pub slots: u32,
-    /// Thousandths of a core, for jobs that do not say it; 0: the default.
+    /// Thousandths of a core, for jobs that request no CPU; 0: the default.
     pub cpu_millis: u64,
-    /// Memory in MiB, for jobs that do not say it; 0: the default.
+    /// Memory in MiB, for jobs that request no memory; 0: the default.
     pub memory_mb: u64,
     /// Labels of the workers.
     pub labels: BTreeMap<String, String>,
-    /// The most workers at once.
+    /// The maximum number of workers.
     pub max: u32,
     /// How many workers are kept ready.
     pub warm: u32,
     /// How long a worker may be idle, in milliseconds.
     pub idle_ms: i64,
-    /// How many jobs a worker runs in its life; 0: no limit.
+    /// How many jobs a worker runs before it is deleted; 0: no limit.
     pub jobs_per_worker: u32,
     /// When images are pulled: `missing`, `always` or `never`.
     pub pull: &'static str,
@@ -67,29 +67,29 @@ pub struct Pool {
     pub on_request: bool,
 }
 
-/// What the workers of a pool look like.
+/// The settings of a new or updated pool.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewPool {
-    /// The providers that make its workers.
+    /// The providers that provision its workers.
     providers: Vec<String>,
-    /// The image of workers for jobs that name none.
+    /// The default image, for jobs that do not specify one.
     image: Option<String>,
-    /// Images that jobs may name, with `*`; empty: every image.
+    /// The images that jobs may request, with `*` as a wildcard; empty: any image.
     #[serde(default)]
     allowed_images: Vec<String>,
     /// How many jobs a worker runs at once; 1 by default, or one per core with `fixed_size`.
     slots: Option<u32>,
-    /// Thousandths of a core, for jobs that do not say it; 0: the default.
+    /// Thousandths of a core, for jobs that request no CPU; 0: the default.
     #[serde(default)]
     cpu_millis: u64,
-    /// Memory in MiB, for jobs that do not say it; 0: the default.
+    /// Memory in MiB, for jobs that request no memory; 0: the default.
     #[serde(default)]
     memory_mb: u64,
     /// Labels of the workers.
     #[serde(default)]
     labels: BTreeMap<String, String>,
-    /// The most workers at once; 0: ten.
+    /// The maximum number of workers; 0: the default of 10.
     #[serde(default)]
     max: u32,
     /// How many workers are kept ready.
@@ -98,7 +98,7 @@ pub struct NewPool {
     /// How long a worker may be idle, in milliseconds; 0: a minute.
     #[serde(default)]
     idle_ms: i64,
-    /// How many jobs a worker runs in its life; 0: no limit; 1 by default, or 0 with `fixed_size`.
+    /// How many jobs a worker runs before it is deleted; 0: no limit. The default is 1, or 0 with `fixed_size`.
     jobs_per_worker: Option<u32>,
     /// When images are pulled; `missing` by default.
     pull: Option<Pull>,
@@ -149,7 +149,7 @@ impl From<Pull> for v1::PullPolicy {
 }
 
 impl NewPool {
-    /// The message for a pool of this name.
+    /// Converts the settings to the protobuf message of the pool `name`.
     #[must_use]
     pub fn named(self, name: String) -> v1::Pool {
         let Self { cpu_millis, memory_mb, storage_mb, gpu, .. } = self;
@@ -216,9 +216,11 @@ pub fn put(pool: v1::Pool) -> PutPool {
         v1::PullPolicy::Always => provider::Pull::Always,
         v1::PullPolicy::Never => provider::Pull::Never,
     };
+
     let v1::Capacity { slots, cpu_millis, memory_mb, storage_mb, gpu } = pool.size.unwrap_or_default();
     let cores = u32::try_from(cpu_millis / 1_000).unwrap_or(u32::MAX).clamp(1, provider::Pool::MAX_SLOTS);
     let (default_slots, default_jobs) = if pool.fixed_size { (cores, 0) } else { (1, 1) };
+
     PutPool {
         more: later_fields(&pool),
         name: pool.name,
@@ -241,11 +243,12 @@ pub fn put(pool: v1::Pool) -> PutPool {
     }
 }
 
-/// Only what is set, so that other pools can be set before an upgrade is finalized.
+/// The pool's extension fields. Unset fields are omitted, so that a pool without them can be created before an upgrade
+/// is finalized.
 fn later_fields(pool: &v1::Pool) -> PoolFields {
     let mut more = PoolFields::default();
     if pool.start_within_ms != 0 {
-        // The core rejects 0 in place of a negative time.
+        // A negative duration becomes 0, which the core rejects.
         more = more.with(provider::Pool::START_WITHIN, &u64::try_from(pool.start_within_ms).unwrap_or_default());
     }
     if !pool.architecture.is_empty() {
@@ -266,7 +269,7 @@ fn later_fields(pool: &v1::Pool) -> PoolFields {
     more
 }
 
-/// The message for a pool of the state.
+/// Converts a stored pool to its protobuf message.
 #[must_use]
 pub fn message(pool: &provider::Pool) -> v1::Pool {
     let pull = match pool.pull {

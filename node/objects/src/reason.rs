@@ -1,8 +1,8 @@
-//! Why a job waits, and why a job or an attempt ended, in words.
+//! Describes to users why a job waits, and why a job or an attempt ended.
 
 use hodei_proto::v1::Reason;
 
-/// What keeps a job waiting.
+/// Describes a blocker, given its name in the API. An unknown name is returned unchanged.
 #[must_use]
 pub fn blocker_text(blocker: &str) -> &str {
     match blocker {
@@ -45,7 +45,7 @@ pub fn blocker_text(blocker: &str) -> &str {
     }
 }
 
-/// A reason in a few words.
+/// Describes why a job or an attempt ended.
 #[must_use]
 pub fn reason_text(reason: &Reason) -> String {
     let with =
@@ -68,7 +68,7 @@ pub fn reason_text(reason: &Reason) -> String {
     }
 }
 
-/// Whether a cancelled job had to be killed.
+/// Whether a cancelled job was killed because it outlasted its grace period.
 #[must_use]
 pub fn was_cut_off(reason: &Reason) -> bool {
     const SIGKILL: i32 = 9;
@@ -84,7 +84,7 @@ pub(crate) fn in_short(reason: &Reason) -> Option<String> {
     }
 }
 
-/// What happened, and how the process ended if there was one.
+/// Appends the process's exit code or signal to `what`, if the reason has one.
 fn ended_as(what: &str, reason: &Reason) -> String {
     match (reason.exit_code, reason.signal) {
         (Some(code), _) => format!("{what} (exit code {code})"),

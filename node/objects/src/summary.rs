@@ -1,5 +1,5 @@
-//! The summary of a job, which `job list`, `job get` and the dashboard show: why it waits or has failed, where and how long it
-//! runs, what it requested and what it uses.
+//! The summary of a job, which `job list`, `job get` and the dashboard show: why it waits or has failed, where and how
+//! long it runs, what it requested and what it uses.
 //!
 //! ```text
 //! core's Wait ── wait ──► v1::JobWait ─┐
@@ -18,7 +18,7 @@ use crate::{
     reason::{blocker_text, reason_text},
 };
 
-/// What a summary needs besides the job. What is not known stays at its default.
+/// The inputs of a summary besides the job. Unknown fields keep their defaults.
 #[derive(Clone, Debug, Default)]
 pub struct Context {
     pub wait: Option<v1::JobWait>,
@@ -32,6 +32,7 @@ pub fn summarize(job: &v1::Job, Context { wait, host, now_ms, live }: Context) -
     let wait = wait.filter(|_| job.state() == JobState::Pending);
     let total = job.attempts.last().and_then(|attempt| attempt.usage);
     let is_skipped = job.reason.as_ref().is_some_and(|reason| reason.kind == "skipped");
+
     v1::JobSummary {
         state: state_word(json::state(job.state()), job.hold.is_some(), is_skipped).to_owned(),
         fits_nothing: wait.as_ref().is_some_and(|wait| wait.fits_nothing),
@@ -52,7 +53,7 @@ pub fn summarize(job: &v1::Job, Context { wait, host, now_ms, live }: Context) -
     }
 }
 
-/// The word for people for a job in this [state](json::state). The dashboard has the same words (`node/page/lib/status.js`).
+/// The label of a job in this [state](json::state). The dashboard uses the same labels (`node/page/lib/status.js`).
 #[must_use]
 pub fn state_word(state: &str, is_held: bool, is_skipped: bool) -> &str {
     match state {
@@ -73,10 +74,11 @@ fn end_text(job: &v1::Job) -> String {
 }
 
 fn duration_ms(job: &v1::Job, now_ms: i64) -> Option<u64> {
-    // A job that waits for another attempt keeps the start of its last one.
+    // A requeued job still has the start time of its previous attempt.
     if job.started_at_ms == 0 || matches!(job.state(), JobState::Pending | JobState::Scheduled) {
         return None;
     }
+
     let end_ms = if job.finished_at_ms > 0 { job.finished_at_ms } else { now_ms };
     Some(u64::try_from(end_ms - job.started_at_ms).unwrap_or(0))
 }
@@ -87,6 +89,7 @@ fn requested_text(spec: &v1::JobSpec, is_task: bool) -> String {
         [("cpu_millis", cpu_millis), ("memory_mb", memory_mb), ("storage_mb", storage_mb), ("gpu", gpu.into())];
     let amounts = amounts.into_iter().filter(|(_, amount)| *amount > 0).map(|(what, amount)| amount_text(what, amount));
     let parts: Vec<_> = spec.exclusive.then(|| "a whole worker".to_owned()).into_iter().chain(amounts).collect();
+
     match spec.machines {
         machines @ 2.. if !is_task && parts.is_empty() => format!("{machines} machines"),
         machines @ 2.. if !is_task => format!("{machines} x ({})", parts.join(", ")),
@@ -112,7 +115,7 @@ fn gpu_text(gpu: &v1::GpuUsage) -> Option<String> {
         .then(|| format!("GPU{}{}", busy.unwrap_or_default(), memory.unwrap_or_default()))
 }
 
-/// A wait in words.
+/// Describes why a pending job waits.
 #[must_use]
 pub fn wait(state: &State, wait: &Wait) -> v1::JobWait {
     let blocker = explanation::blocker(wait.blocker);
@@ -126,7 +129,7 @@ pub fn wait(state: &State, wait: &Wait) -> v1::JobWait {
     v1::JobWait { blocker: blocker.to_owned(), reason, fits_nothing }
 }
 
-/// What to tell the submitter of a job that fits nothing.
+/// The warning for the submitter of a job that fits no worker or pool.
 #[must_use]
 pub fn misfit_warning(misfit: &Misfit) -> String {
     format!("the job fits no worker or pool: {}. It waits for a worker that fits", misfit_text(misfit))
@@ -149,7 +152,7 @@ fn misfit_text(misfit: &Misfit) -> String {
 fn shortage_text(&Shortage { what, needed, there }: &Shortage) -> String {
     let [needed_text, there_text] = [needed, there].map(|amount| amount_text(what, amount));
     match what {
-        // A machine of 16 GiB offers a little less.
+        // Rounding can hide the difference: a machine with 16 GiB offers slightly less than 16 GiB.
         "memory_mb" if needed_text == there_text => {
             format!("it needs {needed} MiB of memory, and the largest has {there} MiB")
         }
@@ -159,7 +162,7 @@ fn shortage_text(&Shortage { what, needed, there }: &Shortage) -> String {
     }
 }
 
-/// An amount of the resource that [`Shortage::what`] names.
+/// Formats an amount of a resource. `what` is a resource name as in [`Shortage::what`].
 #[must_use]
 pub fn amount_text(what: &str, amount: u64) -> String {
     let counted =
@@ -173,19 +176,19 @@ pub fn amount_text(what: &str, amount: u64) -> String {
     }
 }
 
-/// `512 MiB`, `1.5 GiB`.
+/// Formats a size, such as `512 MiB` or `1.5 GiB`.
 #[must_use]
 pub fn size_text(mib: u64) -> String {
     if mib < 1_024 { format!("{mib} MiB") } else { format!("{} GiB", decimal(tenths(mib, 1_024))) }
 }
 
-/// A quotient, rounded to one decimal place.
+/// Formats `amount / unit`, rounded to one decimal place.
 fn tenths(amount: u64, unit: u64) -> String {
     let tenths = amount.saturating_mul(10).saturating_add(unit / 2) / unit;
     format!("{}.{}", tenths / 10, tenths % 10)
 }
 
-/// A number with a decimal point, without trailing zeros.
+/// Strips trailing zeros from a number, which must have a decimal point.
 fn decimal(mut number: String) -> String {
     number.truncate(number.trim_end_matches('0').trim_end_matches('.').len());
     number

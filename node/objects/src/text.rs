@@ -1,9 +1,9 @@
-//! Formatting helpers that the objects share. Tables use them, too.
+//! Formatting helpers for JSON objects and tables.
 
 use hodei_proto::v1::{Identity, Role};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-/// Unix milliseconds as RFC 3339 in UTC; 0 is absent.
+/// Formats Unix milliseconds as RFC 3339 in UTC; `None` for 0.
 #[must_use]
 pub fn time(ms: i64) -> Option<String> {
     if ms == 0 {
@@ -13,7 +13,7 @@ pub fn time(ms: i64) -> Option<String> {
     at.format(&Rfc3339).ok()
 }
 
-/// The spelling of a role.
+/// The name of a role in the API.
 #[must_use]
 pub fn role(role: Role) -> &'static str {
     match role {
@@ -25,30 +25,30 @@ pub fn role(role: Role) -> &'static str {
     }
 }
 
-/// A party as `role/id`.
+/// Formats an identity as `role/id`.
 #[must_use]
 pub fn party(who: &Identity) -> String {
     format!("{}/{}", role(who.role()), who.id)
 }
 
-/// The name of a user or an administrator; absent if there is none.
+/// The name of a user or an administrator, if the identity has one.
 #[must_use]
 pub fn name(who: Option<&Identity>) -> Option<String> {
     text(&who?.name)
 }
 
-/// A party as tables show it: by its name, or else as `role/id`.
+/// Formats an identity for tables: its name if it has one, and otherwise `role/id`.
 #[must_use]
 pub fn shown(who: &Identity) -> String {
     text(&who.name).unwrap_or_else(|| party(who))
 }
 
-/// A text; an empty one is absent.
+/// Converts a protobuf string to an `Option`: empty means unset.
 pub fn text(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())
 }
 
-/// A number; 0 is absent.
+/// Converts a protobuf number to an `Option`: 0 means unset.
 pub fn number(number: u64) -> Option<u64> {
     (number > 0).then_some(number)
 }

@@ -1,6 +1,6 @@
 //! Describes the progress of an upgrade to the user.
 
-/// The nodes that finalization waits for, in words; `None`: there is none.
+/// Describes the offline and outdated nodes that block finalization; `None` if there are none.
 #[must_use]
 pub fn waits_for(off: &[u64], old: &[u64]) -> Option<String> {
     let say = |nodes: &[u64], one: &str, many: &str| match nodes {
@@ -11,6 +11,7 @@ pub fn waits_for(off: &[u64], old: &[u64]) -> Option<String> {
             Some(format!("nodes {} {many}", nodes.join(", ")))
         }
     };
+
     let parts = [say(off, "is off", "are off"), say(old, "runs an older release", "run an older release")];
     let parts: Vec<_> = parts.into_iter().flatten().collect();
     (!parts.is_empty()).then(|| parts.join(" and "))

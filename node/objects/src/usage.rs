@@ -1,4 +1,4 @@
-//! Answers a question about usage from the daily sums.
+//! Builds usage reports from the daily totals.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +20,13 @@ use crate::{
     text,
 };
 
-/// The most rows in an answer, so that it fits into a message.
+/// The maximum number of rows in a report, so that it fits into a gRPC message.
 const MAX_ROWS: usize = 25_000;
-/// How far before its last day a report begins, unless the request says so.
+/// By default, a report begins this many days before its last day.
 const DEFAULT_DAYS: Day = 30;
 const EXPECTED_TIME: &str = "a time ago such as 30d, a month such as 2026-11, or a day such as 2026-11-30";
 
-/// The usage up to `now`, without a position.
+/// Reports the usage up to `now`. The caller fills in the response's `position`.
 ///
 /// # Errors
 /// Bad input, too many rows, or the cluster does not count usage yet.
@@ -45,6 +45,7 @@ pub fn report(
     if first > last {
         return Err(error::invalid("since", format!("a time before the end of {}", day_text(last))));
     }
+
     let by = or(&request.by, "user");
     let name: &dyn Fn(&DailyUsage, Day) -> String = match by.as_str() {
         "user" => &|row, _| state.shown(row.account.owner),
@@ -53,6 +54,7 @@ pub fn report(
         "pool" => &|row, _| row.account.pool.clone().unwrap_or_default(),
         _ => return Err(error::invalid("by", "user, team, queue or pool")),
     };
+
     let ledger = state.ledger(now).ok_or_else(|| {
         error::failed_precondition(format!(
             "usage is not counted yet: that needs feature level {USAGE_LEVEL}, and the cluster is at level {} until its upgrade is \
@@ -60,6 +62,8 @@ pub fn report(
             state.feature_level()
         ))
     })?;
+
+    // Sum the rows by group, and also by day if the request is for daily rows.
     let mut sums = BTreeMap::<_, Amounts>::new();
     for (day, row) in ledger.rows(first..=last) {
         let sum = sums.entry((request.daily.then_some(day), name(row, day))).or_default();
@@ -68,10 +72,12 @@ pub fn report(
             return Err(error::invalid("since", "fewer days, because an answer has at most 25,000 rows"));
         }
     }
+
     let mut rows: Vec<_> = sums.into_iter().map(|((day, name), used)| row(day, name, &used)).collect();
     if !request.daily {
         rows.sort_by(|a, b| b.gpu_hours.total_cmp(&a.gpu_hours).then(b.core_hours.total_cmp(&a.core_hours)));
     }
+
     let counted_since_ms = wall_ms(Some(ledger.clock.since).filter(|since| *since > start_of(first)));
     Ok(v1::GetUsageResponse {
         rows,
@@ -84,7 +90,7 @@ pub fn report(
 }
 
 fn row(day: Option<Day>, name: String, used: &Amounts) -> v1::UsageRow {
-    // To six decimal places.
+    // Convert milliseconds to hours (3.6e6 ms), rounded to six decimal places.
     let hours = |measure, unit: f64| (used.of(measure) as f64 / unit / 3.6).round() / 1e6;
     v1::UsageRow {
         day: day.map(day_text).unwrap_or_default(),
@@ -96,16 +102,20 @@ fn row(day: Option<Day>, name: String, used: &Amounts) -> v1::UsageRow {
     }
 }
 
-/// The first day of a range that begins with this text, and the last day of one that ends with it.
+/// Parses a bound of a report. Returns the day that it means as `since`, and the day that it means as `until`. For a
+/// month, these are its first and its last day.
 fn days(text: &str, now: WallTime) -> Option<(Day, Day)> {
     if let Ok(ago) = units::duration_ms(text) {
         let day = day_of(WallTime(now.0.saturating_sub(ago)));
         return Some((day, day));
     }
+
     let day = |ms: i64| day_of(WallTime(ms.try_into().unwrap_or(0)));
     if let Ok(Instant(at)) = text.parse() {
         return Some((day(at), day(at - 1)));
     }
+
+    // A month (`2026-11`) or a day (`2026-11-30`).
     let (first, last): (Date, Date) = match text.len() {
         7 => format!("{text}-01").parse().map(|first: Date| (first, first.last_of_month())).ok()?,
         10 => text.parse().map(|date| (date, date)).ok()?,
@@ -116,7 +126,7 @@ fn days(text: &str, now: WallTime) -> Option<(Day, Day)> {
 }
 
 fn day_text(day: Day) -> String {
-    // 0 stands for no time.
+    // Add a millisecond, because `text::time` treats 0 as unset.
     let time = text::time(wall_ms(start_of(day).plus(1))).unwrap_or_default();
     time.split('T').next().unwrap_or_default().to_owned()
 }

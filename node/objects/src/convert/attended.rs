@@ -12,13 +12,14 @@ use super::{
     to_proto,
 };
 
-/// What a spec says of it, if anything. Adds to the spec what such a job needs: a new agent, and no second attempt if input
-/// would have to be repeated.
+/// Extracts and validates a spec's interactive settings, if any. Also adjusts the spec: the job requires a recent
+/// agent, and a job with stdin gets only one attempt, because its input cannot be replayed.
 ///
 /// # Errors
-/// The first field that is wrong, or does not go together with it.
+/// A setting is invalid, or another field of the spec conflicts with an interactive job.
 pub fn prepare(spec: &mut v1::JobSpec) -> Result<Option<Attended>, Bad> {
     let Some(wire) = &spec.attended else { return Ok(None) };
+
     let size = |field: &str, cells: u32| u16::try_from(cells).map_err(|_| Bad::new(field, "at most 65535"));
     let terminal = |wire: &v1::Attended| {
         let rows = size("rows", wire.rows)?;
@@ -32,14 +33,16 @@ pub fn prepare(spec: &mut v1::JobSpec) -> Result<Option<Attended>, Bad> {
         more: More::default(),
     };
     attended.check()?;
+
     if spec.array.is_some() {
         return Err(Bad::new("array", "no array, because the job is interactive"));
     }
     let takes_input = attended.input || attended.terminal.is_some();
-    if let Some(at) = spec.secrets.iter().position(|secret| secret.env.is_empty()).filter(|_| takes_input) {
-        let why = "the name of a variable, because stdin is reserved for the job's input";
-        return Err(Bad::new(format!("secrets[{at}].env"), why));
+    if takes_input && let Some(at) = spec.secrets.iter().position(|secret| secret.env.is_empty()) {
+        let expected = "the name of a variable, because stdin is reserved for the job's input";
+        return Err(Bad::new(format!("secrets[{at}].env"), expected));
     }
+
     let retry = spec.retry.get_or_insert_default();
     if attended.keep_on_failure_ms > 0 && retry.failure.unwrap_or(0) > 0 {
         return Err(Bad::new("retry.failure", "0, because the job is kept after a failure"));
@@ -50,6 +53,7 @@ pub fn prepare(spec: &mut v1::JobSpec) -> Result<Option<Attended>, Bad> {
         }
         retry.max_attempts = 1;
     }
+
     let mut constraints = spec.constraints.drain(..).map(from_proto::constraint).collect();
     agent::require(&mut constraints, agent::ATTENDED);
     spec.constraints.extend(constraints.iter().map(to_proto::constraint));

@@ -1,4 +1,4 @@
-//! Converts the state of the queue from the core to the wire.
+//! Converts the queue's status to protobuf messages.
 
 use hodei_proto::v1;
 use hodei_scheduler::{
@@ -11,13 +11,14 @@ use super::{explanation, to_proto};
 
 const MAX_CLASSES: usize = 100;
 
-/// The answer to `GetQueueStatus`.
+/// Builds the response to `GetQueueStatus`.
 #[must_use]
 pub fn response(state: &State, position: v1::Position, backlog: &Backlog, now: Now) -> v1::GetQueueStatusResponse {
     let Backlog { counts, priorities, oldest, blocked, classes, left_off, capacity, used, workers, heard } = backlog;
     let WorkerCounts { ready, draining, set_aside, lacking, absent } = *workers;
     let (unjudged_classes, unjudged_jobs) = *left_off;
     let untold = classes.len().saturating_sub(MAX_CLASSES) as u64;
+
     v1::GetQueueStatusResponse {
         pending: counts.pending,
         scheduled: counts.scheduled,
@@ -51,6 +52,7 @@ fn class(state: &State, class: &ClassStatus) -> v1::QueueClass {
     let ClassStatus { jobs, priorities: (highest_priority, lowest_priority), .. } = *class;
     let (start, at) = explanation::start(class.start);
     let name = |blocker: Option<Blocker>| blocker.map(explanation::blocker).unwrap_or_default().to_owned();
+
     v1::QueueClass {
         jobs,
         highest_priority,

@@ -1,10 +1,9 @@
-//! Converts events from the core to the wire.
+//! Converts the core's events to protobuf messages.
 
 use hodei_proto::v1;
 use hodei_state::{
     events::{End, Event, EventPosition, Occurred},
     ids::Caller,
-    job::{StartFailure, TakenBack},
     schedule::Run,
 };
 
@@ -13,8 +12,8 @@ use super::{
     to_proto::{self, identity, ms, optional_ms, state},
 };
 
-/// All kinds of events, as they are spelled on the wire. The group of a kind is the text before its first `_`, with a
-/// few exceptions (see `group`).
+/// The API names of all event kinds. A kind's group is the prefix before its first `_`, with a few exceptions (see
+/// `group`).
 pub const KINDS: &[&str] = &[
     "cluster_initialised",
     "node_joined",
@@ -179,6 +178,7 @@ pub fn event(occurred: &Occurred) -> v1::ExecutionEvent {
     wire
 }
 
+/// The caller whose request caused the event, if any.
 fn by(event: &Event) -> Option<Caller> {
     match event {
         Event::NodeRemoved { by, .. }
@@ -290,7 +290,8 @@ fn fill(wire: &mut v1::ExecutionEvent, event: &Event) {
         | Event::PipelineStarted { pipeline }
         | Event::PipelineCancelled { pipeline, .. } => wire.pipeline_id = pipeline.to_string(),
         Event::PipelineEnded { pipeline, result } => {
-            (wire.pipeline_id, wire.result) = (pipeline.to_string(), result.name().to_owned());
+            wire.pipeline_id = pipeline.to_string();
+            wire.result = result.name().to_owned();
         }
         Event::KeyCreated { key, .. } | Event::KeyRevoked { key, .. } => wire.key_id = key.to_string(),
         Event::PriorityChanged { priority, .. } => wire.priority = *priority,
@@ -306,14 +307,17 @@ fn fill(wire: &mut v1::ExecutionEvent, event: &Event) {
         Event::ScheduleRan { name, at, result } => {
             wire.name.clone_from(name);
             let run = schedules::run(name, Run { at: *at, result: *result }, None);
-            // The event is about the submission, and may be read long after the run has ended.
+            // Omit the outcome: the event records only the submission, and may be read long after the run has ended.
             wire.run = Some(v1::ScheduleRun { outcome: String::new(), ..run });
         }
         Event::TemplatePut { name, version, .. } => {
             wire.name.clone_from(name);
             wire.version = *version;
         }
-        Event::UserRenamed { user, name, .. } => (wire.user_id, wire.name) = (user.to_string(), name.clone()),
+        Event::UserRenamed { user, name, .. } => {
+            wire.user_id = user.to_string();
+            wire.name.clone_from(name);
+        }
         Event::SecretUsersSet { name, .. } => wire.secret.clone_from(name),
         Event::RightsSet { rights, .. } => wire.rights = rights.as_str().to_owned(),
         Event::WorkerNotMade { failure, .. } => wire.failure = failure.name().to_owned(),
@@ -331,7 +335,8 @@ fn fill(wire: &mut v1::ExecutionEvent, event: &Event) {
     }
 }
 
-/// Why an attempt or a job ended. A job's own reason has the same fields, and also long texts, which events leave out.
+/// Converts the reason why an attempt or a job ended. Unlike [`to_proto::reason`], it has no message, because events do
+/// not store one.
 fn reason(end: &End) -> v1::Reason {
     let kind = |kind: &str| v1::Reason { kind: kind.into(), ..v1::Reason::default() };
     match end {
@@ -343,26 +348,10 @@ fn reason(end: &End) -> v1::Reason {
         End::Cancelled => kind("cancelled"),
         End::Timeout => kind("timeout"),
         End::CouldNotStart(cause) => {
-            let cause = match cause {
-                StartFailure::NotFound => "not_found",
-                StartFailure::NotPermitted => "not_permitted",
-                StartFailure::NoSecret => "no_secret",
-                StartFailure::NoDirectory => "no_directory",
-                StartFailure::NoInput => "no_input",
-                StartFailure::Declined => "declined",
-                StartFailure::Other => "other",
-            };
-            v1::Reason { cause: cause.into(), ..kind("could_not_start") }
+            v1::Reason { cause: to_proto::start_failure_name(*cause).into(), ..kind("could_not_start") }
         }
-        End::TakenBack(why) => {
-            let cause = match why {
-                TakenBack::Drained => "drained",
-                TakenBack::Preempted { .. } => "preempted",
-                TakenBack::Lacking => "lacking",
-                TakenBack::NoRoom => "no_room",
-                TakenBack::RoundEnded => "round_ended",
-            };
-            v1::Reason { cause: cause.into(), ..kind("taken_back") }
+        End::TakenBack(eviction) => {
+            v1::Reason { cause: to_proto::eviction_name(*eviction).into(), ..kind("taken_back") }
         }
         End::SecretUnavailable => kind("secret_unavailable"),
         End::OutputsMissing => kind("outputs_missing"),

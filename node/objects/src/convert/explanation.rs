@@ -1,4 +1,4 @@
-//! Converts explanations from the core to the wire.
+//! Converts the scheduler's explanations to protobuf messages.
 
 use hodei_proto::v1;
 use hodei_scheduler::{
@@ -17,7 +17,7 @@ use super::{providers, to_proto};
 
 const MAX_WORKERS: usize = 1_000;
 
-/// The answer about a spec that would wait for a limit, whatever the workers say.
+/// Overrides the explanation of an unsubmitted spec that a limit would block, even if a worker is free.
 #[must_use]
 pub fn behind_limit(
     state: &State,
@@ -36,7 +36,7 @@ pub fn behind_limit(
     }
 }
 
-/// The answer about a job, or about a spec if `job` is absent.
+/// Builds the explanation of a job, or of an unsubmitted spec if `job` is `None`.
 #[must_use]
 pub fn response(
     state: &State,
@@ -70,8 +70,11 @@ pub fn response(
         },
         progress: explanation.progress.clone().unwrap_or_default(),
         limit: explanation.limit.as_ref().map(|full| super::limits::full_limit(state, full)),
+        note: note(state, job, explanation).unwrap_or_default(),
+        standing: standing(&explanation.standing).to_owned(),
         ..v1::GetSchedulingDecisionResponse::default()
     };
+
     if let Some(Blocker::Backoff { until } | Blocker::Recovery { until }) = explanation.blocker {
         response.backoff_until_ms = to_proto::ms(until);
     }
@@ -80,20 +83,7 @@ pub fn response(
         response.start = name.to_owned();
         response.start_at_ms = to_proto::optional_ms(at);
     }
-    response.note = match explanation.blocker {
-        Some(Blocker::SecretSource) => {
-            explanation.outage.as_ref().map(|down| format!("secret {}: {}", down.secret, down.error))
-        }
-        Some(Blocker::NoneSuits) => old_agents(&explanation.workers),
-        Some(Blocker::TooSmall) => large_inputs(&explanation.workers, job.map_or(0, |job| state.input_bytes(job))),
-        _ => None,
-    }
-    .or_else(|| {
-        let job = row.filter(|job| !job.state.is_terminal())?.id;
-        declined(state, job).or_else(|| round(state, job))
-    })
-    .unwrap_or_default();
-    response.standing = standing(&explanation.standing).to_owned();
+
     match &explanation.standing {
         JobStanding::Placed { attempt, .. } => {
             response.attempt = state.attempt(attempt.job, attempt.attempt).map(to_proto::attempt);
@@ -107,14 +97,31 @@ pub fn response(
     response
 }
 
-/// A timeout as a user would type it: whole minutes, or whole seconds below a minute. It is rounded down, because a longer
-/// one would not start the job.
+/// Details on the blocker or, if there are none, on why the job's last attempt did not start.
+fn note(state: &State, job: Option<JobId>, explanation: &Explanation) -> Option<String> {
+    let blocker_note = match explanation.blocker {
+        Some(Blocker::SecretSource) => {
+            explanation.outage.as_ref().map(|outage| format!("secret {}: {}", outage.secret, outage.error))
+        }
+        Some(Blocker::NoneSuits) => old_agents(&explanation.workers),
+        Some(Blocker::TooSmall) => large_inputs(&explanation.workers, job.map_or(0, |job| state.input_bytes(job))),
+        _ => None,
+    };
+
+    blocker_note.or_else(|| {
+        let job = state.job(job?).filter(|job| !job.state.is_terminal())?.id;
+        declined(state, job).or_else(|| gang_note(state, job))
+    })
+}
+
+/// Rounds a backfill timeout to whole minutes, or to whole seconds below a minute. It rounds down, because the job
+/// could not be backfilled with a longer timeout.
 fn round_timeout(ms: u64) -> u64 {
     let unit = if ms < 60_000 { 1_000 } else { 60_000 };
     ms - ms % unit
 }
 
-/// The workers that an answer lists. If not all fit into it, those come first that are closest to getting the job.
+/// The workers to list in a response. If there are too many, keeps those that are closest to getting the job.
 fn listed(workers: &[(WorkerId, WorkerVerdict)], chosen: Option<WorkerId>) -> Vec<&(WorkerId, WorkerVerdict)> {
     let mut listed: Vec<_> = workers.iter().collect();
     if listed.len() > MAX_WORKERS {
@@ -135,7 +142,7 @@ fn listed(workers: &[(WorkerId, WorkerVerdict)], chosen: Option<WorkerId>) -> Ve
     listed
 }
 
-/// The agent's reason if it declined the last attempt, such as a full disk. It holds until another attempt has a process.
+/// Why an agent declined the job's last attempt, such as a full disk. The note stays until a later attempt starts.
 fn declined(state: &State, job: JobId) -> Option<String> {
     let last = state.attempts(job).rev().find(|attempt| !attempt.is_live() || attempt.started_at.is_some())?;
     match &last.end.as_ref()?.reason {
@@ -151,17 +158,19 @@ fn declined(state: &State, job: JobId) -> Option<String> {
 }
 
 /// Why a gang's newest round was declined, or which ranks still have to stop.
-fn round(state: &State, gang: JobId) -> Option<String> {
+fn gang_note(state: &State, gang: JobId) -> Option<String> {
     let ranks = || state.round(gang).enumerate();
     let stopping = ranks().filter(|(_, attempt)| attempt.is_live() && attempt.taken_back.is_some());
     let stopping: Vec<_> = stopping.map(|(rank, _)| format!("rank {rank}")).collect();
     if !stopping.is_empty() {
         return Some(format!("the round has ended; still stopping: {}", stopping.join(", ")));
     }
+
     ranks().find_map(|(rank, attempt)| Some(format!("rank {rank}: {}", declined(state, attempt.id.job)?)))
 }
 
-/// A sentence if a worker fails the constraint that a job with files gets. It is the last one, so the worker meets all others.
+/// A note if a worker's agent is too old for a job with files. That constraint is checked last, so the worker meets all
+/// other constraints.
 fn old_agents(workers: &[(WorkerId, WorkerVerdict)]) -> Option<String> {
     let is_old = |(_, verdict): &(WorkerId, WorkerVerdict)| match verdict {
         WorkerVerdict::Constraint { constraint, .. } => agent::required_by(constraint) == Some(agent::FILES),
@@ -171,7 +180,7 @@ fn old_agents(workers: &[(WorkerId, WorkerVerdict)]) -> Option<String> {
     workers.iter().any(is_old).then(|| note.to_owned())
 }
 
-/// A sentence if the inputs alone exceed the storage of each worker that meets the job's constraints.
+/// A note if the inputs alone exceed the disk space of every worker that meets the job's constraints.
 fn large_inputs(workers: &[(WorkerId, WorkerVerdict)], bytes: u64) -> Option<String> {
     let needed = bytes >> 20;
     let mut most = None;
@@ -180,13 +189,14 @@ fn large_inputs(workers: &[(WorkerId, WorkerVerdict)], bytes: u64) -> Option<Str
             most = most.max(Some(lacks.iter().find(|lack| lack.what == "storage_mb")?.there));
         }
     }
+
     let most = most.filter(|most| *most < needed)?;
     Some(format!(
         "its input files take {needed} MiB, and no worker that could run it offers more than {most} MiB of disk space"
     ))
 }
 
-/// When a job is expected to start: the kind of expectation as the wire names it, and the time if there is one.
+/// Converts a start estimate to the API name of its kind, and its time if it has one.
 #[must_use]
 pub fn start(start: Start) -> (&'static str, Option<Millis>) {
     match start {
@@ -208,7 +218,7 @@ fn standing(standing: &JobStanding) -> &'static str {
     }
 }
 
-/// The name of what blocks a job.
+/// The name of a blocker in the API.
 #[must_use]
 pub fn blocker(blocker: Blocker) -> &'static str {
     match blocker {
@@ -254,6 +264,7 @@ fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::Work
         verdict: verdict.to_owned(),
         ..v1::WorkerVerdict::default()
     };
+
     match verdict {
         WorkerVerdict::Fits(score) => v1::WorkerVerdict { score: Some(self::score(score)), ..named("fits") },
         WorkerVerdict::Avoided(score) => v1::WorkerVerdict { score: Some(self::score(score)), ..named("avoided") },
@@ -309,6 +320,7 @@ fn pool(name: &str, standing: &PoolVerdict, chosen: Option<&str>) -> v1::PoolVer
     let named =
         |verdict: &str| v1::PoolVerdict { pool: name.to_owned(), verdict: verdict.to_owned(), ..Default::default() };
     let unsuitable = |why: &str| v1::PoolVerdict { message: why.to_owned(), ..named("unsuitable") };
+
     match standing {
         S::Serves { provider, .. } => {
             let better = chosen.filter(|chosen| *chosen != name);

@@ -12,13 +12,13 @@ use hodei_state::{
 
 use super::from_proto::{Bad, id};
 
-/// The size limit of a file's name on Linux, in bytes.
+/// The maximum length of a file name on Linux.
 const MAX_NAME: usize = 255;
 
 /// Parses a digest in hex.
 ///
 /// # Errors
-/// The text is no digest.
+/// The string is not a valid digest.
 pub fn digest(text: &str, field: &str) -> Result<Digest, Bad> {
     let parsed = text.parse::<hodei_bundle::Digest>();
     parsed.map(|digest| digest.0).map_err(|_| Bad::new(field, "the digest of an upload: 64 hexadecimal digits"))
@@ -27,7 +27,7 @@ pub fn digest(text: &str, field: &str) -> Result<Digest, Bad> {
 /// Parses the list `bundles`.
 ///
 /// # Errors
-/// The first text that is no digest.
+/// An element is not a valid digest.
 pub fn digests(bundles: &[String]) -> Result<Vec<Digest>, Bad> {
     bundles.iter().enumerate().map(|(at, text)| digest(text, &format!("bundles[{at}]"))).collect()
 }
@@ -37,19 +37,20 @@ pub fn hex(digest: &Digest) -> String {
     hodei_bundle::Digest(*digest).to_string()
 }
 
-/// Checks what a message at `field` says of a bundle.
+/// Validates and converts a bundle's metadata. `field` is its path, for errors.
 ///
 /// # Errors
 /// The digest is malformed, or the bundle exceeds a limit.
 pub fn bundle_info(bundle: &v1::Bundle, field: &str) -> Result<BundleInfo, Bad> {
     let v1::Bundle { size, unpacked, files, .. } = *bundle;
     let digest = digest(&bundle.digest, &format!("{field}.digest"))?;
+
     let limits = [
         ("size", (1..=MAX_SIZE).contains(&size), "1 byte to 11 GiB"),
         ("unpacked", unpacked <= MAX_UNPACKED, "at most 10 GiB"),
         ("files", files as usize <= MAX_ENTRIES, "at most 200,000"),
     ];
-    match limits.into_iter().find(|(_, holds, _)| !holds) {
+    match limits.into_iter().find(|(_, is_met, _)| !is_met) {
         Some((name, _, expected)) => Err(Bad::new(format!("{field}.{name}"), expected)),
         None => Ok(BundleInfo { digest, size, unpacked, files }),
     }
@@ -71,19 +72,19 @@ pub fn of_spec(spec: &v1::JobSpec) -> Option<&v1::JobFiles> {
     spec.files.as_ref().filter(|files| **files != v1::JobFiles::default())
 }
 
-/// The files that a job was submitted with. A task has those of its array.
+/// The files that a job was submitted with. A task has the files of its array.
 #[must_use]
 pub fn of_job(state: &State, job: JobId) -> Option<v1::JobFiles> {
     state.job_files(job).map(to_wire)
 }
 
-/// The sum of the outputs that are kept of a job, or of the tasks of an array.
+/// The file count and total size of a job's stored outputs, or those of an array's tasks.
 #[must_use]
 pub fn totals(state: &State, job: JobId) -> Option<v1::OutputTotals> {
     state.output_totals(job).map(|(files, bytes)| v1::OutputTotals { files, bytes })
 }
 
-/// Gives a job these bundles after its own, so that their files win.
+/// Appends bundles to a job's own. They are unpacked last, so their files take precedence.
 pub fn add_bundles(spec: &mut v1::JobSpec, bundles: &[String]) {
     for bundle in bundles {
         let own = &mut spec.files.get_or_insert_default().bundles;
@@ -92,7 +93,7 @@ pub fn add_bundles(spec: &mut v1::JobSpec, bundles: &[String]) {
     }
 }
 
-/// The fields of a spec that name an earlier job: `depends_on`, and the job of each input.
+/// The fields of a spec that name an upstream job: `depends_on`, and the job of each input.
 pub fn upstream_jobs(spec: &mut v1::JobSpec) -> impl Iterator<Item = &mut String> {
     let inputs = spec.files.iter_mut().flat_map(|files| &mut files.inputs);
     spec.depends_on.iter_mut().chain(inputs.map(|input| &mut input.job_id))
@@ -101,7 +102,7 @@ pub fn upstream_jobs(spec: &mut v1::JobSpec) -> impl Iterator<Item = &mut String
 /// Checks that a spec does not have both files and a working directory.
 ///
 /// # Errors
-/// It has.
+/// The spec has both.
 pub fn check_directory(spec: &v1::JobSpec) -> Result<(), Bad> {
     if of_spec(spec).is_some() && !spec.working_directory.is_empty() {
         return Err(Bad::new("working_directory", "none, because a job with files runs in its private directory"));
@@ -109,10 +110,10 @@ pub fn check_directory(spec: &v1::JobSpec) -> Result<(), Bad> {
     Ok(())
 }
 
-/// Checks the files of a job.
+/// Validates and converts the files of a job.
 ///
 /// # Errors
-/// The first field that is wrong.
+/// The first invalid field.
 pub fn job_files(files: &v1::JobFiles) -> Result<JobFiles, Bad> {
     let input = |(at, input): (usize, &v1::Input)| {
         let job = id(&input.job_id, &format!("inputs[{at}].job"))?;
@@ -125,21 +126,23 @@ pub fn job_files(files: &v1::JobFiles) -> Result<JobFiles, Bad> {
         inputs: files.inputs.iter().enumerate().map(input).collect::<Result<_, Bad>>()?,
         outputs: files.outputs.iter().map(output).chain(excluded).collect(),
     };
+
     converted.check()?;
     check_paths(files)?;
     Ok(converted)
 }
 
-/// Checks the patterns and folders. That is possible before the jobs of the inputs are known by id.
+/// Validates the patterns and folders. Unlike [`job_files`], this does not need the ids of the upstream jobs.
 ///
 /// # Errors
-/// The first field that is wrong.
+/// The first invalid field.
 pub fn check_paths(files: &v1::JobFiles) -> Result<(), Bad> {
     let pattern = |field: String, text: &str| match Pattern::parse(text) {
         Ok(_) => Ok(()),
         Err(error) => Err(Bad::new(field, format!("a pattern such as dist/*.deb ({error})"))),
     };
-    // The inputs from a matrix share one pattern. The empty one stands for all files.
+
+    // Parse each pattern once, because all inputs from a matrix repeat it. The empty pattern means all files.
     let mut checked = BTreeSet::from([""]);
     for (at, input) in files.inputs.iter().enumerate() {
         folder(&input.to, at)?;
@@ -147,46 +150,56 @@ pub fn check_paths(files: &v1::JobFiles) -> Result<(), Bad> {
             pattern(format!("inputs[{at}].path"), &input.path)?;
         }
     }
+
     for (at, excluded) in files.excluded_outputs.iter().enumerate() {
         if files.outputs.is_empty() {
             return Err(Bad::new("exclude_outputs", "a job with outputs"));
         }
         pattern(format!("exclude_outputs[{at}]"), excluded)?;
     }
+
     files.outputs.iter().enumerate().try_for_each(|(at, output)| pattern(format!("outputs[{at}].path"), &output.path))
 }
 
-/// What a shell would expand in the patterns of a job, and Hodei takes as it is. Each warning begins with its field.
+/// Warns about shell syntax in a job's patterns, which Hodei does not expand. Each warning begins with its field.
 #[must_use]
 pub fn pattern_warnings(spec: &v1::JobSpec) -> Vec<String> {
     let Some(files) = &spec.files else { return Vec::new() };
-    let advice = |text: &str| {
-        let is_variable = |rest: &str| rest.starts_with(|c: char| c.is_ascii_alphabetic() || "_{".contains(c));
-        let has = |open: char, is: &dyn Fn(&str) -> bool| {
-            text.match_indices(open).any(|(at, _)| !text[..at].ends_with('\\') && is(&text[at + 1..]))
-        };
-        if text.starts_with('!') {
-            Some("`!` excludes nothing; use --exclude-output, or `exclude_outputs` in a file")
-        } else if text.starts_with('~') {
-            Some("`~` is not the home directory; patterns are relative to the job's directory")
-        } else if has('$', &is_variable) {
-            Some("variables are not expanded; use `*`")
-        } else if has('{', &|rest| {
-            rest.split_once('}').is_some_and(|(inner, _)| inner.contains(',') || inner.contains(".."))
-        }) {
-            Some("braces are not expanded; give each pattern by itself")
-        } else {
-            None
-        }
-    };
     let outputs = files.outputs.iter().map(|output| ("outputs", &output.path));
     let inputs = files.inputs.iter().map(|input| ("inputs", &input.path));
-    let all: BTreeSet<_> =
-        outputs.chain(inputs).chain(files.excluded_outputs.iter().map(|it| ("exclude_outputs", it))).collect();
-    all.into_iter().filter_map(|(field, text)| Some(format!("{field}: in `{text}`, {}", advice(text)?))).collect()
+    let exclusions = files.excluded_outputs.iter().map(|pattern| ("exclude_outputs", pattern));
+    let patterns: BTreeSet<_> = outputs.chain(inputs).chain(exclusions).collect();
+
+    patterns
+        .into_iter()
+        .filter_map(|(field, text)| Some(format!("{field}: in `{text}`, {}", shell_syntax_advice(text)?)))
+        .collect()
 }
 
-/// The folder of the input at a position, without `.` and needless slashes.
+fn shell_syntax_advice(pattern: &str) -> Option<&'static str> {
+    // The rest of the pattern after each unescaped occurrence of `symbol`.
+    let suffixes_after = |symbol: char| {
+        let unescaped = pattern.match_indices(symbol).filter(|(at, _)| !pattern[..*at].ends_with('\\'));
+        unescaped.map(|(at, _)| &pattern[at + 1..])
+    };
+    let is_variable = |rest: &str| rest.starts_with(|c: char| c.is_ascii_alphabetic() || "_{".contains(c));
+    let is_brace_expansion =
+        |rest: &str| rest.split_once('}').is_some_and(|(inner, _)| inner.contains(',') || inner.contains(".."));
+
+    if pattern.starts_with('!') {
+        Some("`!` excludes nothing; use --exclude-output, or `exclude_outputs` in a file")
+    } else if pattern.starts_with('~') {
+        Some("`~` is not the home directory; patterns are relative to the job's directory")
+    } else if suffixes_after('$').any(is_variable) {
+        Some("variables are not expanded; use `*`")
+    } else if suffixes_after('{').any(is_brace_expansion) {
+        Some("braces are not expanded; give each pattern by itself")
+    } else {
+        None
+    }
+}
+
+/// Validates the target folder of `inputs[at]`, and removes `.` and redundant slashes.
 fn folder(to: &str, at: usize) -> Result<String, Bad> {
     let bad = |expected| Err(Bad::new(format!("inputs[{at}].to"), expected));
     let names: Vec<_> = to.split('/').filter(|name| !["", "."].contains(name)).collect();
@@ -214,10 +227,10 @@ pub(super) fn to_wire(JobFiles { bundles, inputs, outputs }: JobFiles) -> v1::Jo
     }
 }
 
-/// Makes the new spec of a submitted job fit the files that the job has. The spec may say nothing of them.
+/// Copies a submitted job's files into its replacement spec. The new spec may omit the files, but not change them.
 ///
 /// # Errors
-/// The spec has other files, or a working directory.
+/// The new spec has different files, or has a working directory although the job has files.
 pub fn keep(new: &mut v1::JobSpec, kept: Option<JobFiles>) -> Result<(), Bad> {
     let given = of_spec(new).map(job_files).transpose()?;
     if given.is_some() && given != kept {
@@ -225,6 +238,7 @@ pub fn keep(new: &mut v1::JobSpec, kept: Option<JobFiles>) -> Result<(), Bad> {
             "the bundles, inputs and outputs that the job was submitted with; to change them, submit a new job";
         return Err(Bad::new("spec", expected));
     }
+
     new.files = kept.map(to_wire);
     check_directory(new)
 }

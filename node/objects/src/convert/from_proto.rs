@@ -55,7 +55,7 @@ impl From<Bad> for Status {
 /// Parses an id in its hyphenated form.
 ///
 /// # Errors
-/// The text is not a UUID, or the UUID is nil.
+/// The string is not a UUID, or the UUID is nil.
 pub fn id<T: FromStr + Default + PartialEq>(text: &str, field: &str) -> Result<T, Bad> {
     let bad = || Bad::new(field, "a UUID such as 0199a1b2-c3d4-7e5f-8a9b-0c1d2e3f4a5b");
     // The HTTP API returns ids with these prefixes.
@@ -64,17 +64,20 @@ pub fn id<T: FromStr + Default + PartialEq>(text: &str, field: &str) -> Result<T
     if id == T::default() { Err(bad()) } else { Ok(id) }
 }
 
-/// Checks a submission. The result has the digest of the spec as it was received, and the spec with its defaults.
+/// Validates a submission. The digest covers the spec as it was received, before defaults are filled in.
 ///
 /// # Errors
-/// The first field that is wrong.
+/// The first invalid field.
 pub(super) fn submission(request: v1::QueueJobRequest) -> Result<SubmitJob, Bad> {
     let job: JobId = id(&request.id, "id")?;
     let mut received = request.spec.ok_or_else(|| Bad::new("command", "a command"))?;
-    // A client names these only from feature level 6 on, and a submission that it repeats after an upgrade is still the same.
+
+    // Exclude `captured_env` from the digest. Clients send it only from feature level 6 on, and a submission that is
+    // retried across an upgrade must keep its digest.
     let captured = std::mem::take(&mut received.captured_env);
     let digest = digest(&received);
     received.captured_env = captured;
+
     let submit = SubmitJob { job, digest, idempotency_key: optional(request.idempotency_key), spec: spec(received)? };
     validate::submit(&submit)?;
     validate::supported(&submit.spec)?;
@@ -91,7 +94,7 @@ pub fn digest(spec: &v1::JobSpec) -> [u8; 32] {
 /// Checks a spec and fills in its defaults.
 ///
 /// # Errors
-/// The first field that is wrong.
+/// The first invalid field.
 pub fn spec(spec: v1::JobSpec) -> Result<JobSpec, Bad> {
     let execution = Execution {
         action: action(spec.command)?,
@@ -100,6 +103,7 @@ pub fn spec(spec: v1::JobSpec) -> Result<JobSpec, Bad> {
         working_directory: optional(spec.working_directory),
     };
     validate::execution(&execution)?;
+
     let output_policy = match v1::OutputPolicy::try_from(spec.output_policy) {
         Ok(v1::OutputPolicy::Block) => OutputPolicy::Block,
         Ok(v1::OutputPolicy::Drop) => OutputPolicy::Drop,
@@ -108,7 +112,7 @@ pub fn spec(spec: v1::JobSpec) -> Result<JobSpec, Bad> {
     let extras = Extras {
         constraints: spec.constraints.into_iter().map(constraint).collect(),
         preferences: spec.preferences.into_iter().enumerate().map(preference).collect::<Result<_, _>>()?,
-        // These belong to the submission.
+        // Dependencies and tasks are stored in the `Submission` instead.
         depends_on: Vec::new(),
         array: None,
         image: optional(spec.image),
@@ -117,6 +121,7 @@ pub fn spec(spec: v1::JobSpec) -> Result<JobSpec, Bad> {
     };
     let resources = resources(spec.resources.unwrap_or_default());
     validate::variables(&execution, &resources, &extras)?;
+
     let spec = JobSpec {
         name: optional(spec.name),
         priority: spec.priority,
@@ -182,7 +187,7 @@ fn preference((at, preference): (usize, v1::Preference)) -> Result<Preference, B
 /// The attempt that a message is about. Its fence is 0 if the sender does not know it.
 ///
 /// # Errors
-/// The attempt is absent, its job is not an id, or its number is 0.
+/// The attempt is missing, its job id is invalid, or its number is 0.
 pub fn attempt(attempt: Option<&v1::AttemptRef>) -> Result<AttemptRef, Bad> {
     let attempt = attempt.ok_or_else(|| Bad::new("attempt", "an attempt"))?;
     if attempt.attempt == 0 {
@@ -194,7 +199,7 @@ pub fn attempt(attempt: Option<&v1::AttemptRef>) -> Result<AttemptRef, Bad> {
 /// Converts a list of attempts.
 ///
 /// # Errors
-/// As [`attempt`], for the first that is wrong.
+/// As for [`attempt`].
 pub fn attempts(list: &[v1::AttemptRef]) -> Result<Vec<AttemptRef>, Bad> {
     list.iter().map(|one| attempt(Some(one))).collect()
 }
@@ -250,18 +255,20 @@ pub fn log_end(end: Option<&v1::LogEnd>) -> LogEnd {
     })
 }
 
-/// A new session of a worker.
+/// The command that opens a new session of a worker.
 ///
 /// # Errors
-/// The first field that is wrong.
+/// The first invalid field.
 pub fn session(request: v1::RegisterRequest, worker: WorkerId) -> Result<OpenSession, Bad> {
     let session: SessionId = id(&request.session_id, "session_id")?;
     let previous = Some(request.previous_session_id).filter(|previous| !previous.is_empty());
     let previous = previous.map(|previous| id(&previous, "previous_session_id")).transpose()?;
+
     let capacity = capacity(request.capacity.unwrap_or_default());
     if capacity.slots == 0 {
         return Err(Bad::new("capacity.slots", "at least 1"));
     }
+
     Ok(OpenSession {
         on: SessionRef { worker, session },
         previous,
@@ -284,13 +291,14 @@ pub fn session(request: v1::RegisterRequest, worker: WorkerId) -> Result<OpenSes
 /// only in its own session.
 ///
 /// # Errors
-/// The first field that is wrong.
+/// The first invalid field.
 pub fn worker_status(request: v1::UpdateWorkerStatusRequest, caller: Caller) -> Result<(WorkerId, Command), Bad> {
     use v1::update_worker_status_request::Wish;
     let (worker, session) = match caller {
         Caller::Agent(worker) => (worker, Some(id(&request.session_id, "session_id")?)),
         _ => (id(&request.worker_id, "worker_id")?, None),
     };
+
     let command = match request.wish.ok_or_else(|| Bad::new("wish", "drain or undrain"))? {
         Wish::Undrain(_) => Command::UndrainWorker { worker },
         Wish::Drain(drain) => Command::DrainWorker(DrainWorker {
@@ -314,7 +322,7 @@ fn capacity(capacity: v1::Capacity) -> Capacity {
     }
 }
 
-/// The command that changes the scheduler's settings. The state checks the numbers.
+/// The command that changes the scheduler's settings. The core validates the numeric values.
 ///
 /// # Errors
 /// The backfill mode is unknown.
@@ -326,6 +334,7 @@ pub fn scheduler_change(request: &v1::ConfigureSchedulerRequest) -> Result<Comma
         first_ms: request.set_aside_first_ms,
         longest_ms: request.set_aside_longest_ms,
     };
+
     Ok(Command::from(SchedulerChange {
         weights: WeightsChange { bin_packing, spread, load, affinity, reliability },
         set_aside,
@@ -335,7 +344,7 @@ pub fn scheduler_change(request: &v1::ConfigureSchedulerRequest) -> Result<Comma
     }))
 }
 
-/// What an agent reports about the load of its machine.
+/// Converts the machine load that an agent reports.
 #[must_use]
 pub fn usage(stats: &v1::WorkerStats) -> Usage {
     Usage {
@@ -351,7 +360,7 @@ pub fn usage(stats: &v1::WorkerStats) -> Usage {
 /// A state is unknown.
 pub fn states(states: &[i32]) -> Result<Vec<JobState>, Bad> {
     use v1::JobState as Wire;
-    let one = |state: &i32| match Wire::try_from(*state) {
+    let convert = |state: &i32| match Wire::try_from(*state) {
         Ok(Wire::Pending) => Ok(JobState::Pending),
         Ok(Wire::Scheduled) => Ok(JobState::Scheduled),
         Ok(Wire::Running) => Ok(JobState::Running),
@@ -361,7 +370,7 @@ pub fn states(states: &[i32]) -> Result<Vec<JobState>, Bad> {
         Ok(Wire::Timeout) => Ok(JobState::Timeout),
         Ok(Wire::Unspecified) | Err(_) => Err(Bad::new("states", "valid job states")),
     };
-    states.iter().map(one).collect()
+    states.iter().map(convert).collect()
 }
 
 pub(super) fn optional(text: String) -> Option<String> {

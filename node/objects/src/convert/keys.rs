@@ -20,7 +20,7 @@ const DEFAULT_TTL_MS: u64 = 30 * 24 * 3_600_000;
 /// The command for a new key.
 ///
 /// # Errors
-/// The first field that is wrong.
+/// The first invalid field.
 pub fn create(request: v1::CreateKeyRequest) -> Result<CreateKey, Bad> {
     let scope = match request.scope() {
         v1::KeyScope::Read => Scope::Read,
@@ -28,13 +28,14 @@ pub fn create(request: v1::CreateKeyRequest) -> Result<CreateKey, Bad> {
         v1::KeyScope::Admin => Scope::Admin,
         v1::KeyScope::Unspecified => return Err(Bad::new("scope", "read, user or admin")),
     };
+
     let key: KeyId = id(&request.id, "id")?;
     let secret = request.secret_sha256.try_into().map_err(|_| Bad::new("secret_sha256", "32 bytes"))?;
     let ttl_ms = if request.ttl_ms == 0 { DEFAULT_TTL_MS } else { request.ttl_ms };
     Ok(CreateKey { key, secret, name: request.name, scope, ttl_ms, more: More::default() })
 }
 
-/// Converts a key. Nobody needs the hash of its secret.
+/// Converts a key, without the hash of its secret.
 #[must_use]
 pub fn key(state: &State, key: &ApiKey) -> v1::ApiKey {
     v1::ApiKey {

@@ -12,31 +12,39 @@ use hodei_state::{
     usage::USAGE_LEVEL,
 };
 
-/// The name under which the cluster knows a limit. One that is too long or has other characters, as the name of a branch may, gets
-/// a part of its hash. A text that can name no limit stays as it is, to be refused.
+/// The name under which a limit is stored. A name that is too long or has special characters, such as a branch name, is
+/// sanitized and gets a hash suffix. A name that is empty or has a space, colon or control character is returned
+/// unchanged, for the core to validate.
 #[must_use]
 pub fn stored_name(name: &str) -> String {
     if is_name(name) || name.is_empty() || name.contains(|c: char| c.is_ascii_control() || " :".contains(c)) {
         return name.to_owned();
     }
-    let plain = name.chars().take(50).map(|c| if is_name(c.encode_utf8(&mut [0; 4])) { c } else { '-' });
-    format!("{}-{}", plain.collect::<String>(), &hodei_bundle::Digest::of(name.as_bytes()).to_string()[..12])
+
+    let sanitize = |c: char| if is_name(c.encode_utf8(&mut [0; 4])) { c } else { '-' };
+    let prefix: String = name.chars().take(50).map(sanitize).collect();
+    let hash = hodei_bundle::Digest::of(name.as_bytes()).to_string();
+    format!("{prefix}-{}", &hash[..12])
 }
 
-/// The command for the limit with this stored name, in a cluster of this feature level.
+/// The command that sets a limit. `name` is its [`stored_name`], and `level` is the cluster's feature level.
 #[must_use]
 pub fn put_limit(name: String, request: v1::PutResourceLimitRequest, level: u32) -> PutLimit {
     use v1::put_limit_request::Most;
     let limit = request.limit.unwrap_or_default();
-    let running = limit.most.map(|most| match most {
-        Most::Running(most) => Some(most),
+    let running = limit.most.map(|bound| match bound {
+        Most::Running(max) => Some(max),
         Most::Unlimited(_) => None,
     });
+
     let bounds =
         [(Measure::Cpu, request.cpu_millis), (Measure::Memory, request.memory_mb), (Measure::Gpus, request.gpus)];
-    let mut changes: BTreeMap<_, _> = bounds.into_iter().filter_map(|(it, bound)| Some((it, bound?.most))).collect();
-    // An older cluster has no bound to lift, and must still take a limit as it has shown it.
-    changes.retain(|_, most| most.is_some() || level >= USAGE_LEVEL);
+    let mut changes: BTreeMap<_, _> =
+        bounds.into_iter().filter_map(|(measure, bound)| Some((measure, bound?.most))).collect();
+    // Below `USAGE_LEVEL` there are no resource quotas to remove. Drop such removals, so that a client can send back a
+    // limit exactly as it has read it.
+    changes.retain(|_, max| max.is_some() || level >= USAGE_LEVEL);
+
     let more = if changes.is_empty() { More::default() } else { More::default().with(PutLimit::RESOURCES, &changes) };
     PutLimit { name, running, weight: limit.weight, more }
 }
@@ -46,7 +54,7 @@ pub fn limit(state: &State, limit: &Limit) -> v1::Limit {
     limit_of(state, limit, Group::of_limit(&limit.name).ok())
 }
 
-/// A limit with what the jobs of this group count.
+/// Converts a limit, together with the current usage of `group`.
 fn limit_of(state: &State, limit: &Limit, group: Option<Group>) -> v1::Limit {
     let counted = |measure| group.map_or(0, |group| state.counted_in(group, measure));
     v1::Limit {
@@ -65,28 +73,31 @@ fn limit_of(state: &State, limit: &Limit, group: Option<Group>) -> v1::Limit {
     }
 }
 
-/// The limit that a job waits for.
+/// Converts the limit that blocks a job.
 pub(super) fn full_limit(state: &State, full: &FullLimit) -> v1::Limit {
     let mut shown = state.limit(&full.name).map(|row| limit_of(state, row, Some(full.group))).unwrap_or_default();
     if full.measure == Measure::Jobs {
-        (shown.running, shown.now) = (full.most.try_into().ok(), full.running.try_into().unwrap_or(u32::MAX));
+        shown.running = full.most.try_into().ok();
+        shown.now = full.running.try_into().unwrap_or(u32::MAX);
     }
-    let reason = if (full.measure, full.needed) == (Measure::Jobs, 1) { String::new() } else { full.to_string() };
+
+    let needs_one_slot = full.measure == Measure::Jobs && full.needed == 1;
+    let reason = if needs_one_slot { String::new() } else { full.to_string() };
     v1::Limit { name: full.name.clone(), weight: None, user_name: user_name(state, full.group), reason, ..shown }
 }
 
-/// What to tell the submitter of a job that alone exceeds this limit.
+/// A warning for the submitter if the job exceeds this limit on its own.
 #[must_use]
 pub fn warning(state: &State, full: &FullLimit) -> Option<String> {
     full.never_fits().then(|| full_text(state, full))
 }
 
-/// The limit that a job waits for, in words.
+/// Describes the limit that blocks a job.
 pub(crate) fn full_text(state: &State, full: &FullLimit) -> String {
     format!("limit {}: {full}", shown_name(&full.name, &user_name(state, full.group)))
 }
 
-/// The name of a limit for people. `user` is the name of the user whose jobs it counts, or empty.
+/// A limit's display name. `user` is the name of the user whose jobs it counts, or empty.
 #[must_use]
 pub fn shown_name(name: &str, user: &str) -> String {
     match (name, user) {
@@ -96,7 +107,7 @@ pub fn shown_name(name: &str, user: &str) -> String {
     }
 }
 
-/// The name of the user whose jobs a group has; empty if there is none.
+/// The user's name for a [`Group::User`]; otherwise empty.
 fn user_name(state: &State, group: Group) -> String {
     let Group::User(user) = group else { return String::new() };
     state.name_of(Caller::User(user)).unwrap_or_default().to_owned()

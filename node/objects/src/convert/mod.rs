@@ -1,7 +1,7 @@
-//! Converts between the messages of the wire and the types of the core, which never sees a message.
+//! Converts between protobuf messages and the types of the core, which never sees a message.
 //!
-//! [`from_proto`] checks everything that it converts, and its errors name the path of the wrong field. The other
-//! modules convert the core's types to messages, which cannot fail.
+//! Conversions from messages, as in [`from_proto`], validate their input, and their errors name the path of the invalid
+//! field. Conversions to messages, as in [`to_proto`], cannot fail.
 
 pub mod attended;
 pub mod backlog;

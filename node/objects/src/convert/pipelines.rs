@@ -23,13 +23,13 @@ use super::{
     users::{with_charged_team, with_team},
 };
 
-/// The most jobs to look at for a pipeline.
+/// The maximum number of a pipeline's jobs to scan when counting the running ones.
 const MOST_LOOKED_AT: usize = 1_000;
 
-/// The command for a new pipeline. Its digest is over what was received, except the id and the idempotency key.
+/// The command that creates a pipeline. Its digest covers the request, except the id and the idempotency key.
 ///
 /// # Errors
-/// The first field that is wrong.
+/// The first invalid field.
 pub fn create(request: v1::CreatePipelineRequest) -> Result<CreatePipeline, Bad> {
     let pipeline: PipelineId = id(&request.id, "id")?;
     let content = v1::CreatePipelineRequest {
@@ -40,11 +40,13 @@ pub fn create(request: v1::CreatePipelineRequest) -> Result<CreatePipeline, Bad>
         labels: request.labels.clone(),
         ..v1::CreatePipelineRequest::default()
     };
+
     let mut more = with_team(More::default(), CreatePipeline::TEAM, &request.team)?;
     more = with_charged_team(more, &request.charged_team)?;
     if !request.labels.is_empty() {
         more = more.with(CreatePipeline::LABELS, &request.labels);
     }
+
     let create = CreatePipeline {
         pipeline,
         digest: Sha256::digest(content.encode_to_vec()).into(),
@@ -60,7 +62,7 @@ pub fn create(request: v1::CreatePipelineRequest) -> Result<CreatePipeline, Bad>
 /// The command that starts a job.
 ///
 /// # Errors
-/// The first field that is wrong.
+/// The first invalid field.
 pub fn start(request: v1::StartJobRequest, job: JobId) -> Result<StartJob, Bad> {
     let v1::StartJobRequest { id: request, job: _, again, spec, constraints } = request;
     let request: JobId = id(&request, "id")?;
@@ -69,12 +71,15 @@ pub fn start(request: v1::StartJobRequest, job: JobId) -> Result<StartJob, Bad> 
         return Err(Bad::new("spec", "a spec without array and depends_on, which cannot be changed"));
     }
     let spec = spec.map(from_proto::spec).transpose()?;
+
+    // Validate the extra constraints by wrapping them in an otherwise empty spec.
     let constraints: Vec<_> = constraints.into_iter().map(from_proto::constraint).collect();
     let extras = Extras { constraints: constraints.clone(), ..Extras::default() };
     validate::supported(&JobSpec { extras: Some(Box::new(extras)), ..JobSpec::default() })?;
     if let Some(spec) = &spec {
         validate::supported(spec)?;
     }
+
     Ok(StartJob { job, request, again, spec, constraints, more: More::default() })
 }
 
@@ -93,6 +98,7 @@ pub fn state(state: &State, pipeline: &Pipeline) -> v1::PipelineState {
 pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
     let wire = self::state(state, pipeline);
     let has_ended = pipeline.is_at_rest() && !matches!(wire, v1::PipelineState::Created | v1::PipelineState::Active);
+
     v1::Pipeline {
         id: pipeline.id.to_string(),
         name: pipeline.name.clone(),
@@ -130,7 +136,7 @@ fn running(state: &State, pipeline: &Pipeline) -> u32 {
     u32::try_from(jobs.filter(runs).count()).unwrap_or(u32::MAX)
 }
 
-/// Converts a job of a pipeline, in short.
+/// Converts a job to its short form in a pipeline.
 #[must_use]
 pub fn job(state: &State, job: &Job) -> v1::PipelineJob {
     v1::PipelineJob {
@@ -148,37 +154,46 @@ pub fn job(state: &State, job: &Job) -> v1::PipelineJob {
     }
 }
 
-/// The name under which the entries of an array are in `Job.omitted`.
+/// The value in `Job.omitted` that marks an array's entries as omitted.
 pub const ENTRIES: &str = "array.entries";
 
-/// Adds to a converted job what it is subject to besides its spec.
+/// Completes a converted job with its outputs and job options: pipeline, hold, dependencies and tasks.
 pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
     wire.runs_alone = true;
     wire.outputs = files::totals(state, job.id);
     let Some(terms) = state.terms(job.id) else { return };
+
+    // `runs_alone` tells clients whether the job can be retried on its own.
     let pipeline = terms.pipeline.and_then(|pipeline| state.pipeline(pipeline));
-    let is_planned = pipeline.is_some_and(|pipeline| pipeline.planned().is_some());
-    wire.runs_alone = !is_planned
-        && state.task(job.id).is_none()
-        && terms.attended().is_none_or(|attended| !attended.input)
-        && pipeline.is_none_or(|pipeline| pipeline.state != PipelineState::Cancelled);
+    let is_from_file = pipeline.is_some_and(|pipeline| pipeline.planned().is_some());
+    let is_pipeline_cancelled = pipeline.is_some_and(|pipeline| pipeline.state == PipelineState::Cancelled);
+    let has_stdin = terms.attended().is_some_and(|interactive| interactive.input);
+    let task = state.task(job.id);
+    wire.runs_alone = !is_from_file && task.is_none() && !has_stdin && !is_pipeline_cancelled;
+
     wire.pipeline_id = terms.pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
     wire.description = terms.description.clone().unwrap_or_default();
     let hold = |Hold { by, since, fresh }| v1::JobHold { by: Some(named(state, &by)), since_ms: ms(since), fresh };
     wire.hold = state.hold(job).map(hold);
     wire.state = to_proto::state(state.shown_state(job)).into();
+
     wire.open_needs = if job.state.is_terminal() { 0 } else { state.open_dependencies(job.id) };
     wire.has_dependencies = state.dependencies(job.id).next().is_some();
-    // The dependencies of a pipeline file's job are in that file. Below feature level 4, the state does not keep those of others.
-    if !is_planned && !wire.has_dependencies && terms.dependent().is_some() {
+    // Below feature level 4, the state does not keep `depends_on`, so mark it as omitted. A job from a pipeline file
+    // needs no mark, because the file lists its dependencies.
+    if !is_from_file && !wire.has_dependencies && terms.dependent().is_some() {
         wire.omitted.push("depends_on".to_owned());
     }
+
     wire.values = state.values(job.id).cloned().unwrap_or_default();
     wire.start_by_ms = optional_ms(terms.start_by);
     submissions::show_deferred(wire);
-    let task = state.task(job.id);
-    wire.omitted.extend(task.map(|_| "task".to_owned()));
+
+    if task.is_some() {
+        wire.omitted.push("task".to_owned());
+    }
     wire.task = task.map(|(array, number)| v1::TaskOf { array_id: array.to_string(), number, entry: None });
+
     let Some(array) = state.array(job.id) else { return };
     wire.array = Some(array_status(array, job.state.is_terminal()));
     if array.entries.is_some() {
@@ -186,14 +201,17 @@ pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
     }
 }
 
-/// How many tasks of an array are in which state.
+/// Counts an array's tasks by state.
 #[must_use]
 pub fn array_status(array: &Array, has_ended: bool) -> v1::ArrayStatus {
     let TaskCounts { all, waiting, live, succeeded, failed, cancelled } = array.tasks;
+    // While any rank of a gang is live, its waiting ranks count as running too.
     let (waiting, live) = if array.is_gang() && live > 0 { (0, waiting + live) } else { (waiting, live) };
-    // What will never be started counts as cancelled.
+
+    // Tasks that will never start count as cancelled.
     let (open, never) =
         if has_ended || array.starts_no_more() { (0, array.tasks.open()) } else { (array.tasks.open(), 0) };
+
     v1::ArrayStatus {
         tasks: all,
         open,

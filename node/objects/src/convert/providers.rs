@@ -17,7 +17,7 @@ pub fn put_provider(request: v1::RegisterProviderRequest) -> PutProvider {
     PutProvider { name, kind, settings, node: (node_id > 0).then_some(node_id), more: More::default() }
 }
 
-/// The state that a request names.
+/// Converts a provider's state; `None` if it is unspecified.
 #[must_use]
 pub fn state(state: v1::ProviderState) -> Option<ProviderState> {
     Some(match state {
@@ -37,6 +37,7 @@ pub fn provider(state: &State, provider: &Provider) -> v1::Provider {
         ProviderState::Maintenance => v1::ProviderState::Maintenance,
         ProviderState::Disabled => v1::ProviderState::Disabled,
     };
+
     v1::Provider {
         name: provider.name.clone(),
         kind: provider.kind.clone(),
@@ -55,7 +56,7 @@ pub fn provider(state: &State, provider: &Provider) -> v1::Provider {
     }
 }
 
-/// Converts a worker that they provision.
+/// Converts a provisioned worker.
 #[must_use]
 pub fn made_worker(made: &MadeWorker) -> v1::MadeWorker {
     let (phase, failed) = match &made.phase {
@@ -69,6 +70,7 @@ pub fn made_worker(made: &MadeWorker) -> v1::MadeWorker {
         Phase::Released => ("released", None),
     };
     let (failure, message) = failed.unwrap_or_else(|| ("", made.message().unwrap_or_default()));
+
     v1::MadeWorker {
         id: made.id.to_string(),
         pool: made.pool.clone(),

@@ -13,13 +13,13 @@ use super::{
 };
 use crate::{reason::in_short, text::time};
 
-/// The most live runs that a schedule shows.
+/// The maximum number of live runs that are listed for a schedule.
 const MAX_LIVE_RUNS: usize = 1_000;
 
-/// What happens to missed runs.
+/// Parses the policy for missed runs.
 ///
 /// # Errors
-/// The text is none of the choices.
+/// The policy is unknown.
 pub fn missed(text: &str) -> Result<MissedRuns, Bad> {
     match text {
         "" | "latest" => Ok(MissedRuns::Latest),
@@ -28,10 +28,10 @@ pub fn missed(text: &str) -> Result<MissedRuns, Bad> {
     }
 }
 
-/// What happens if the last run has not ended.
+/// Parses the policy for a run that is due while the previous run is still live.
 ///
 /// # Errors
-/// The text is none of the choices.
+/// The policy is unknown.
 pub fn overlap(text: &str) -> Result<Overlap, Bad> {
     match text {
         "" | "skip" => Ok(Overlap::Skip),
@@ -41,7 +41,7 @@ pub fn overlap(text: &str) -> Result<Overlap, Bad> {
     }
 }
 
-/// Converts a schedule, without what it starts.
+/// Converts a schedule, except its `work`: the file or template that it runs.
 #[must_use]
 pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedule {
     let name = &schedule.name;
@@ -51,6 +51,7 @@ pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedu
         missed_since_ms: wall_ms(outcomes.missed_since.get(&run.at).copied()),
         ..self::run(name, run, end)
     };
+
     v1::Schedule {
         name: schedule.name.clone(),
         cron: schedule.timing.cron.clone(),
@@ -97,12 +98,13 @@ pub fn failure(state: &State, schedule: &str, run: Run) -> String {
             if is_kept { "a job was cancelled or skipped" } else { "its jobs are removed" }
         );
     };
+
     let name = state.spec(job.id).and_then(|spec| spec.name).unwrap_or_else(|| job.id.to_string());
     let why = job.reason.as_deref().and_then(|why| in_short(&reason(why))).unwrap_or_default();
     format!("job {name} in the run of {due}: {why}")
 }
 
-/// Converts what became of a time at which a schedule was due. `end` is `None` unless its run has ended.
+/// Converts a run of a schedule, including a missed or skipped one. `end` is `None` unless the run has ended.
 #[must_use]
 pub fn run(schedule: &str, Run { at, result }: Run, end: Option<RunEnd>) -> v1::ScheduleRun {
     let (name, has_id) = match result {
@@ -112,6 +114,7 @@ pub fn run(schedule: &str, Run { at, result }: Run, end: Option<RunEnd>) -> v1::
         RunResult::Overlapped => ("overlapped", false),
         RunResult::Refused => ("refused", false),
     };
+
     let id = JobId(run_id(schedule, at));
     let outcome = match end {
         None => "live",
@@ -120,6 +123,7 @@ pub fn run(schedule: &str, Run { at, result }: Run, end: Option<RunEnd>) -> v1::
         Some(RunEnd::Cancelled) => "cancelled",
         Some(RunEnd::Unknown) => "unknown",
     };
+
     let (id, outcome) = if has_id { (id.to_string(), outcome.to_owned()) } else { Default::default() };
     v1::ScheduleRun { at_ms: wall_ms(at), result: name.to_owned(), id, outcome, missed_since_ms: 0 }
 }

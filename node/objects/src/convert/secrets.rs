@@ -4,10 +4,10 @@ use hodei_state::secret::MAX_VALUE;
 
 use super::from_proto::Bad;
 
-/// Checks the value of a secret. A job gets the value in JSON or in an environment variable, so it must be a text.
+/// Validates a secret's value. Jobs receive it in JSON or in an environment variable, so it must be UTF-8 without NUL.
 ///
 /// # Errors
-/// What a value must be. The error never contains the value itself.
+/// The value is empty, too long or not such a string. The error never contains the value itself.
 pub fn check_value(value: &[u8]) -> Result<(), Bad> {
     let good = (1..=MAX_VALUE).contains(&value.len()) && !value.contains(&0) && std::str::from_utf8(value).is_ok();
     if good { Ok(()) } else { Err(Bad::new("value", "1 byte to 64 KiB of UTF-8 without NUL")) }

@@ -28,17 +28,17 @@ use super::{
 
 /// Variables that Hodei sets for tasks.
 const SET_FOR_TASKS: [&str; 3] = ["HODEI_ARRAY_ID", "HODEI_TASK_ID", "HODEI_ENTRY"];
-/// Variables that Hodei sets for the members of a gang, beside those for tasks.
+/// Variables that Hodei sets for the members of a gang, in addition to those for tasks.
 pub const SET_FOR_RANKS: [&str; 5] =
     ["HODEI_MACHINES", "HODEI_RANK", "HODEI_HOSTS", "HODEI_MAIN_ADDRESS", "HODEI_MAIN_PORT"];
-/// The variable that tells a job its team, so that what it submits inherits it.
+/// The variable with a job's team. Jobs that are submitted from within the job inherit the team through it.
 pub const JOB_TEAM_VARIABLE: &str = "HODEI_JOB_TEAM";
-/// The same for the team that it is charged to.
+/// Like [`JOB_TEAM_VARIABLE`], for the team that the job is charged to.
 pub const CHARGED_TEAM_VARIABLE: &str = "HODEI_CHARGED_TEAM";
-/// The size limit of an entry, in bytes. It becomes a variable of the task.
+/// The maximum size of an array entry, which its task receives in an environment variable.
 const LONGEST_ENTRY: usize = 32 << 10;
 
-/// What a spec may use that earlier releases would ignore.
+/// The features of a spec that nodes of earlier releases would silently ignore.
 pub const FEATURES: [&str; 11] = [
     "queue",
     "limits",
@@ -71,50 +71,67 @@ pub fn features(spec: &v1::JobSpec) -> Vec<String> {
         !spec.charged_team.is_empty(),
         spec.exclusive,
     ];
+
     let used = FEATURES.into_iter().zip(used).filter(|(_, used)| *used);
     used.map(|(feature, _)| feature.to_owned()).collect()
 }
 
-/// Checks a submission. `pipeline` is the one that the request names. The digest is over what was received, except the
-/// id and the idempotency key.
+/// Validates and converts a submission. `pipeline` is the id of the pipeline that the request names. The digest covers
+/// the request, except the id and the idempotency key.
 ///
 /// # Errors
-/// The first field that is wrong.
+/// The first invalid field.
 pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -> Result<Submission, Bad> {
-    let v1::SubmitJobRequest { job, pipeline: named, description, hold } = request;
+    let v1::SubmitJobRequest { job, pipeline: pipeline_selector, description, hold } = request;
     let mut job = job.unwrap_or_default();
+
+    // Extract the job options first: the core stores them outside of the spec, whose conversion consumes the message.
     let attended = job.spec.as_mut().map(attended::prepare).transpose()?.flatten();
-    job.spec.iter().try_for_each(files::check_directory)?;
+    if let Some(spec) = &job.spec {
+        files::check_directory(spec)?;
+    }
     let spec = job.spec.as_ref();
     let files = spec.and_then(files::of_spec).map(files::job_files).transpose()?;
     let tasks = spec.and_then(|spec| spec.array.as_ref()).map(tasks).transpose()?;
     let needs = spec.map(|spec| needs(spec, files.as_ref())).transpose()?.flatten();
     let queuing = spec.map(queuing).transpose()?.unwrap_or_default();
-    let variables: BTreeSet<String> = spec.map(|spec| spec.env.keys().cloned().collect()).unwrap_or_default();
+
     let team = spec.and_then(|spec| optional(spec.team.clone()));
-    team.iter().try_for_each(|team| check_team_name(team, "team"))?;
+    if let Some(team) = &team {
+        check_team_name(team, "team")?;
+    }
     let charged_team = spec.and_then(|spec| optional(spec.charged_team.clone()));
-    charged_team.iter().try_for_each(|team| check_team_name(team, "charged_team"))?;
+    if let Some(team) = &charged_team {
+        check_team_name(team, "charged_team")?;
+    }
+
     let warm = spec.and_then(|spec| optional(spec.warm.clone()));
     let setup_timeout_ms = spec.map(|spec| spec.setup_timeout_ms).filter(|ms| *ms > 0);
     validate::hints(warm.as_deref(), setup_timeout_ms)?;
     let machines = spec.map(|spec| spec.machines).filter(|machines| *machines > 0);
+    let variables: BTreeSet<String> = spec.map(|spec| spec.env.keys().cloned().collect()).unwrap_or_default();
     let has_captured_env = spec.is_some_and(|spec| !spec.captured_env.is_empty());
     let is_exclusive = spec.is_some_and(|spec| spec.exclusive);
+
+    // Convert the spec, and extend its digest with the request's other fields if any is set.
     let mut job = from_proto::submission(job)?;
     validate::description(optional(description.clone()).as_deref())?;
-    let terms = v1::SubmitJobRequest { job: None, pipeline: named, description: description.clone(), hold };
-    if terms != v1::SubmitJobRequest::default() {
-        job.digest = Sha256::new().chain_update(job.digest).chain_update(terms.encode_to_vec()).finalize().into();
+    let other_fields =
+        v1::SubmitJobRequest { job: None, pipeline: pipeline_selector, description: description.clone(), hold };
+    if other_fields != v1::SubmitJobRequest::default() {
+        job.digest =
+            Sha256::new().chain_update(job.digest).chain_update(other_fields.encode_to_vec()).finalize().into();
     }
+
+    // Reject variables that Hodei would overwrite.
     let of_tasks = SET_FOR_TASKS.into_iter().filter(|_| tasks.is_some() || machines.is_some());
     let of_ranks = SET_FOR_RANKS.into_iter().filter(|_| machines.is_some());
     if let Some(name) = of_tasks.chain(of_ranks).find(|name| variables.contains(*name)) {
         return Err(Bad::new(format!("env.{name}"), "a name that Hodei does not set itself"));
     }
+
     let (tasks, entries) = tasks.map_or((None, Vec::new()), |(tasks, entries)| (Some(tasks), entries));
     let description = optional(description);
-    let rest = Submission::default();
     let submission = Submission {
         job,
         pipeline,
@@ -133,19 +150,20 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
         has_captured_env,
         is_exclusive,
         entries,
-        ..rest
+        ..Submission::default()
     };
     submission.check_gang()?;
     Ok(submission)
 }
 
-/// The spec that [`submission`] would make this submission of, without the entries. `execution` is its decoded body.
+/// The inverse of [`submission`], except that array entries are omitted. `execution` is the job's decoded body.
 #[must_use]
 pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::JobSpec {
     let Submission { job, needs, queuing, .. } = submission;
     let Needs { jobs, when, .. } = needs.filter(|needs| !needs.jobs.is_empty()).unwrap_or_default();
     let mut spec = to_proto::spec(&job.spec, execution);
     spec.depends_on.extend(jobs.iter().map(ToString::to_string));
+
     v1::JobSpec {
         run_if: match when {
             When::Failure => "failure".to_owned(),
@@ -165,19 +183,22 @@ pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::Job
         setup_timeout_ms: submission.setup_timeout_ms.unwrap_or_default(),
         machines: submission.machines.unwrap_or_default(),
         exclusive: submission.is_exclusive,
-        captured_env: execution.map(|it| captured::list(&it.captured, &it.env)).unwrap_or_default(),
+        captured_env: execution
+            .map(|execution| captured::list(&execution.captured, &execution.env))
+            .unwrap_or_default(),
         ..spec
     }
 }
 
-/// Checks that the new spec of a submitted job keeps what cannot be replaced. It may say nothing of that.
+/// Checks that a job's replacement spec changes no immutable field. The new spec may leave such fields unset.
 ///
 /// # Errors
-/// The first field that says something else.
+/// An immutable field differs from its submitted value.
 pub fn check_kept(new: &mut v1::JobSpec, mut old: Submission) -> Result<(), Bad> {
     let kept = old.files.take();
     let may_capture = old.has_captured_env;
     let old = to_wire(old, None);
+
     let same = [
         ("spec.queue", new.queue.is_empty() || new.queue == old.queue),
         (
@@ -195,13 +216,15 @@ pub fn check_kept(new: &mut v1::JobSpec, mut old: Submission) -> Result<(), Bad>
         ("spec.exclusive", !new.exclusive || old.exclusive),
         ("spec.captured_env", new.captured_env.is_empty() || may_capture),
     ];
+
     match same.into_iter().find(|(_, same)| !same) {
         Some((field, _)) => Err(Bad::new(field, "the value that the job was submitted with, which cannot be changed")),
         None => files::keep(new, kept),
     }
 }
 
-/// Replaces the placeholder in a deferred job by its start time, and adds the deadline that it will have then.
+/// For a job with a future start time, replaces the placeholder [`DEFERRED`] by that time, and fills in the start
+/// deadline that follows from it.
 pub(super) fn show_deferred(wire: &mut v1::Job) {
     if let Some(spec) = wire.spec.as_ref().filter(|_| wire.not_before_ms == to_proto::ms(DEFERRED)) {
         wire.not_before_ms = spec.start_at_ms;
@@ -209,10 +232,10 @@ pub(super) fn show_deferred(wire: &mut v1::Job) {
     }
 }
 
-/// What a spec says of its place in the queue.
+/// Validates and converts a spec's queue, limits, start time and start deadline.
 ///
 /// # Errors
-/// The first field that is wrong.
+/// The first invalid field.
 pub fn queuing(spec: &v1::JobSpec) -> Result<Queuing, Bad> {
     let start_at = u64::try_from(spec.start_at_ms).map_err(|_| Bad::new("start_at", "a time after 1970"))?;
     let queuing = Queuing {
@@ -237,13 +260,15 @@ fn task_set(tasks: &TaskSet) -> v1::Array {
     v1::Array { count, max_parallel, ids, max_fails, ..v1::Array::default() }
 }
 
-/// The tasks of an array, and their entries as far as the message has them.
+/// Validates and converts an array. Returns its tasks, and the entries that the message itself contains.
 ///
 /// # Errors
-/// The first field that is wrong.
+/// The first invalid field.
 pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), Bad> {
     let v1::Array { count, max_parallel, ids, max_fails, entries, entries_to_come } = array;
     let has_entries = !entries.is_empty() || entries_to_come.is_some();
+    // The tasks must be specified in only one way. But entries may come with a matching `count`, or with `ids` that
+    // number them.
     let given = [
         *count > 0 && *count as usize != entries.len(),
         !ids.is_empty() && !has_entries,
@@ -254,6 +279,7 @@ pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), Bad> {
         return Err(Bad::new("array", "one of count, ids and entries"));
     }
     check_entries(entries, 0)?;
+
     let come = u32::try_from(entries.len()).unwrap_or(u32::MAX);
     let count = if has_entries { entries_to_come.as_ref().map_or(come, |to_come| to_come.count) } else { *count };
     let numbers = match &ids[..] {
@@ -265,14 +291,15 @@ pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), Bad> {
     if has_entries && numbers.iter().map(|range| range.count).sum::<u32>() != count {
         return Err(Bad::new("array.ids", "one number for each entry"));
     }
+
     let tasks = TaskSet { numbers, max_parallel: *max_parallel, max_fails: *max_fails, has_entries };
     Ok((tasks, entries.clone()))
 }
 
-/// Checks entries, of which the first is that of the task at the position `first`.
+/// Validates array entries. `first` is the position of `entries[0]` in the array, for errors.
 ///
 /// # Errors
-/// The first that cannot become a variable.
+/// An entry cannot be passed in an environment variable.
 pub fn check_entries(entries: &[String], first: usize) -> Result<(), Bad> {
     let bad = |entry: &String| entry.len() > LONGEST_ENTRY || entry.contains('\0');
     match entries.iter().position(bad) {
@@ -281,7 +308,7 @@ pub fn check_entries(entries: &[String], first: usize) -> Result<(), Bad> {
     }
 }
 
-/// What a job needs: the jobs in `depends_on` and those of its inputs. `None` if nothing.
+/// A job's dependencies, if any: the jobs in `depends_on` and the jobs that provide its inputs.
 fn needs(spec: &v1::JobSpec, files: Option<&JobFiles>) -> Result<Option<Needs>, Bad> {
     let when = match spec.run_if.as_str() {
         "" | "success" => When::Success,
@@ -289,13 +316,14 @@ fn needs(spec: &v1::JobSpec, files: Option<&JobFiles>) -> Result<Option<Needs>, 
         "always" => When::Always,
         _ => return Err(Bad::new("if", "success, failure or always")),
     };
+
     let jobs = spec.depends_on.iter().enumerate().map(|(at, job)| id(job, &format!("depends_on[{at}]")));
     let mut jobs: Vec<JobId> = jobs.collect::<Result<_, _>>()?;
     jobs.extend(files.iter().flat_map(|files| &files.inputs).map(|input| input.job));
     if jobs.is_empty() {
-        let fits = when == When::Success;
-        return if fits { Ok(None) } else { Err(Bad::new("if", "depends_on to be set as well")) };
+        return if when == When::Success { Ok(None) } else { Err(Bad::new("if", "depends_on to be set as well")) };
     }
+
     jobs.sort_unstable();
     jobs.dedup();
     Ok(Some(Needs { jobs, when, ..Needs::default() }))

@@ -18,10 +18,10 @@ pub fn template(state: &State, name: &str, version: &TemplateVersion) -> v1::Tem
     v1::Template { name: name.to_owned(), version: *version, by: Some(named(state, by)), at_ms: ms(*at), team }
 }
 
-/// A template's name, and the version if the text names one.
+/// Parses `NAME` or `NAME@VERSION`.
 ///
 /// # Errors
-/// The version is no number.
+/// The version is not a number.
 pub fn template_and_version(text: &str) -> Result<(&str, Option<u32>), Bad> {
     let Some((name, version)) = text.split_once('@') else { return Ok((text, None)) };
     let version = version.parse().map_err(|_| Bad::new("template", "NAME or NAME@VERSION, such as release@3"))?;

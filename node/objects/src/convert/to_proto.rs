@@ -34,7 +34,7 @@ pub fn identity(caller: &Caller) -> v1::Identity {
     v1::Identity { role: role.into(), id, name: String::new() }
 }
 
-/// An identity with the name that it has in this state.
+/// Converts an identity, including the user's current name.
 #[must_use]
 pub fn named(state: &hodei_state::State, caller: &Caller) -> v1::Identity {
     v1::Identity { name: state.name_of(*caller).unwrap_or_default().to_owned(), ..identity(caller) }
@@ -50,12 +50,13 @@ pub fn role(role: Role) -> v1::Role {
     }
 }
 
-/// A job with its attempts, and with its spec if that could be read.
+/// Converts a job with its attempts. `spec` is `None` if the spec could not be read.
 #[must_use]
 pub fn job<'a>(job: &Job, attempts: impl Iterator<Item = &'a Attempt>, spec: Option<v1::JobSpec>) -> v1::Job {
     let attempts: Vec<v1::Attempt> = attempts.map(attempt).collect();
     let newest = attempts.last();
     let log = newest.and_then(|attempt| attempt.log).unwrap_or_default();
+
     v1::Job {
         id: job.id.to_string(),
         name: spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default(),
@@ -121,14 +122,7 @@ pub fn attempt(attempt: &Attempt) -> v1::Attempt {
         choice: Some(super::explanation::choice(&attempt.choice)),
         ended_by: end.map(|end| ended_by(end.by)).unwrap_or_default().into(),
         next: end.map(|end| next(&end.next)),
-        taken_back: match attempt.taken_back {
-            None => String::new(),
-            Some(TakenBack::Drained) => "drained".into(),
-            Some(TakenBack::Preempted { .. }) => "preempted".into(),
-            Some(TakenBack::Lacking) => "lacking".into(),
-            Some(TakenBack::NoRoom) => "no_room".into(),
-            Some(TakenBack::RoundEnded) => "round_ended".into(),
-        },
+        taken_back: attempt.taken_back.map(eviction_name).unwrap_or_default().into(),
         preempted_for: match attempt.taken_back {
             Some(TakenBack::Preempted { for_job }) => for_job.to_string(),
             Some(TakenBack::Drained | TakenBack::Lacking | TakenBack::NoRoom | TakenBack::RoundEnded) | None => {
@@ -136,6 +130,28 @@ pub fn attempt(attempt: &Attempt) -> v1::Attempt {
             }
         },
         usage: None,
+    }
+}
+
+pub(super) fn eviction_name(eviction: TakenBack) -> &'static str {
+    match eviction {
+        TakenBack::Drained => "drained",
+        TakenBack::Preempted { .. } => "preempted",
+        TakenBack::Lacking => "lacking",
+        TakenBack::NoRoom => "no_room",
+        TakenBack::RoundEnded => "round_ended",
+    }
+}
+
+pub(super) fn start_failure_name(failure: StartFailure) -> &'static str {
+    match failure {
+        StartFailure::NotFound => "not_found",
+        StartFailure::NotPermitted => "not_permitted",
+        StartFailure::NoSecret => "no_secret",
+        StartFailure::NoDirectory => "no_directory",
+        StartFailure::NoInput => "no_input",
+        StartFailure::Declined => "declined",
+        StartFailure::Other => "other",
     }
 }
 
@@ -170,7 +186,8 @@ fn budget(budget: Budget) -> &'static str {
     }
 }
 
-/// The kind of a reason, and the cause of one of kind `exited`.
+/// Marks an OOM kill. It is a reason's `kind` if the job was killed, and its `cause` if the job exited after one of its
+/// processes was killed.
 pub const OUT_OF_MEMORY: &str = "out_of_memory";
 
 /// Why a job or an attempt ended.
@@ -205,15 +222,16 @@ pub fn reason(reason: &Reason) -> v1::Reason {
             };
             v1::Reason { deadline: deadline.into(), ..kind("timeout") }
         }
-        Reason::TakenBack { why, exit_code, signal } => {
-            let (cause, message) = match why {
-                TakenBack::Drained => ("drained", "its worker is drained".to_owned()),
-                TakenBack::Lacking => ("lacking", "its worker lacked something, such as disk space".to_owned()),
-                TakenBack::NoRoom => ("no_room", "its worker had no room in time".to_owned()),
-                TakenBack::RoundEnded => ("round_ended", hodei_proto::ROUND_ENDED.to_owned()),
-                TakenBack::Preempted { for_job } => ("preempted", format!("it made room for job {for_job}")),
+        Reason::TakenBack { why: eviction, exit_code, signal } => {
+            let message = match eviction {
+                TakenBack::Drained => "its worker is drained".to_owned(),
+                TakenBack::Lacking => "its worker lacked something, such as disk space".to_owned(),
+                TakenBack::NoRoom => "its worker had no room in time".to_owned(),
+                TakenBack::RoundEnded => hodei_proto::ROUND_ENDED.to_owned(),
+                TakenBack::Preempted { for_job } => format!("it made room for job {for_job}"),
             };
-            v1::Reason { cause: cause.into(), message, exit_code: *exit_code, signal: *signal, ..kind("taken_back") }
+            let cause = eviction_name(*eviction).into();
+            v1::Reason { cause, message, exit_code: *exit_code, signal: *signal, ..kind("taken_back") }
         }
         Reason::Skipped { failed: Some(job) } => {
             v1::Reason { message: format!("job {job}, which it needs, has not succeeded"), ..skipped(true) }
@@ -225,21 +243,12 @@ pub fn reason(reason: &Reason) -> v1::Reason {
             v1::Reason { exit_code: Some(*code), message: message.clone(), ..kind("outputs_missing") }
         }
         Reason::CouldNotStart { cause, message } => {
-            let cause = match cause {
-                StartFailure::NotFound => "not_found",
-                StartFailure::NotPermitted => "not_permitted",
-                StartFailure::NoSecret => "no_secret",
-                StartFailure::NoDirectory => "no_directory",
-                StartFailure::NoInput => "no_input",
-                StartFailure::Declined => "declined",
-                StartFailure::Other => "other",
-            };
-            v1::Reason { cause: cause.into(), message: message.clone(), ..kind("could_not_start") }
+            v1::Reason { cause: start_failure_name(*cause).into(), message: message.clone(), ..kind("could_not_start") }
         }
     }
 }
 
-/// The reason of a job that was skipped. Its cause says whether a job that it needs has failed.
+/// The reason of a skipped job: an upstream job has `failed`, or else the job's condition was false.
 #[must_use]
 pub fn skipped(failed: bool) -> v1::Reason {
     let cause = if failed { "needs_failed" } else { "condition" };
@@ -258,8 +267,8 @@ pub fn log_end(end: &LogEnd) -> v1::LogEnd {
     }
 }
 
-/// A spec with its defaults. If `execution` is absent, because its payload is not on this node, the command is absent,
-/// too.
+/// Converts a spec, including its defaults. `execution` is `None` if this node lacks the job's payload, and the result
+/// then has no command.
 #[must_use]
 pub fn spec(spec: &JobSpec, execution: Option<&Execution>) -> v1::JobSpec {
     let extras = spec.extras.as_deref().cloned().unwrap_or_default();
@@ -355,14 +364,13 @@ pub fn set_aside_policy(policy: &SetAsidePolicy) -> v1::SetAsidePolicy {
     v1::SetAsidePolicy { flaps, window_ms, first_ms, longest_ms }
 }
 
-/// Since when, until when and after what losses a worker is set aside.
 #[must_use]
 pub fn set_aside(set_aside: &SetAside) -> v1::WorkerSetAside {
     let SetAside { since, until, sessions, attempts } = *set_aside;
     v1::WorkerSetAside { since_ms: ms(since), until_ms: ms(until), sessions, attempts }
 }
 
-/// A worker. The caller fills in `running` and `attempts`.
+/// Converts a worker. The caller fills in `running` and `attempts`.
 #[must_use]
 pub fn worker(worker: &Worker) -> v1::Worker {
     v1::Worker {
@@ -433,7 +441,7 @@ pub fn capacity(capacity: &Capacity) -> v1::Capacity {
     }
 }
 
-/// Unix milliseconds, as messages have them.
+/// Converts a stamp to Unix milliseconds.
 #[must_use]
 pub fn ms(at: Millis) -> i64 {
     i64::try_from(at.0).unwrap_or(i64::MAX)

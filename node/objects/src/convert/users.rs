@@ -1,4 +1,4 @@
-//! Converts users that the state knows by their id alone, and teams.
+//! Converts users and teams, and resolves user ids to names.
 
 use hodei_proto::v1;
 use hodei_state::{
@@ -11,7 +11,8 @@ use hodei_state::{
 
 use super::{from_proto::Bad, to_proto::named};
 
-/// A user with name and role. A user who has not enrolled has no role. Nor has a team, which is named `team:NAME`.
+/// Resolves an id to a name and a role. The role is unspecified if the user has not enrolled, or if the id belongs to a
+/// team. A team's name is `team:NAME`.
 #[must_use]
 pub fn user(state: &State, user: UserId) -> v1::Identity {
     if let Some(team) = state.team_with_id(user) {
@@ -30,10 +31,10 @@ pub fn team(state: &State, team: &Team) -> v1::Team {
     v1::Team { name: team.name.clone(), members }
 }
 
-/// Adds the team that a request for a pipeline wants charged, unless it is empty.
+/// Adds the charged team to a new pipeline's extension fields, unless `team` is empty.
 ///
 /// # Errors
-/// It is no name of a team.
+/// The team name is invalid.
 pub fn with_charged_team(more: More<CreatePipeline>, team: &str) -> Result<More<CreatePipeline>, Bad> {
     if team.is_empty() {
         return Ok(more);
@@ -42,10 +43,10 @@ pub fn with_charged_team(more: More<CreatePipeline>, team: &str) -> Result<More<
     Ok(more.with(CreatePipeline::CHARGED_TEAM, &team.to_owned()))
 }
 
-/// Adds the team of a request to a command, unless it is empty.
+/// Adds a team to a command's extension fields, unless `team` is empty.
 ///
 /// # Errors
-/// It is no name of a team.
+/// The team name is invalid.
 pub fn with_team<F: Fields>(more: More<F>, field: Field<F, String>, team: &str) -> Result<More<F>, Bad> {
     if team.is_empty() {
         return Ok(more);
@@ -54,7 +55,7 @@ pub fn with_team<F: Fields>(more: More<F>, field: Field<F, String>, team: &str) 
     Ok(more.with(field, &team.to_owned()))
 }
 
-/// The users of a secret; `None` if it is for everybody.
+/// The users who may use a secret; `None` if all users may.
 #[must_use]
 pub fn of_secret(state: &State, secret: &str) -> Option<v1::SecretUsers> {
     let users = state.secret_users(secret)?.iter().map(|id| user(state, *id));
@@ -68,7 +69,7 @@ pub fn add_name(state: &State, who: &mut v1::Identity) {
     }
 }
 
-/// An event with the names of its users.
+/// Fills in the names of the users in an event.
 #[must_use]
 pub fn with_names(state: &State, mut event: v1::ExecutionEvent) -> v1::ExecutionEvent {
     for who in [&mut event.by, &mut event.issued, &mut event.revoked].into_iter().flatten() {
@@ -77,7 +78,8 @@ pub fn with_names(state: &State, mut event: v1::ExecutionEvent) -> v1::Execution
     event
 }
 
-/// The digits of a text that may be a user's id or its end: at least four, in lower case and without hyphens.
+/// Normalizes a user id, or a suffix of one, to lower-case hex digits without hyphens. Returns `None` if the string has
+/// other characters or fewer than four digits.
 #[must_use]
 pub fn id_digits(text: &str) -> Option<String> {
     let digits = text.to_ascii_lowercase().replace('-', "");

@@ -1,4 +1,4 @@
-//! Refuses work whose files are gone before any part of it is created, and names such files to readers.
+//! Rejects submissions and retries whose files are lost, before anything is created, and describes lost files to users.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +11,11 @@ use tonic::Status;
 
 use crate::{convert::files::hex, error};
 
-/// Checks that the cluster has the uploads of these jobs, and the outputs that they need of jobs that have ended.
+/// Checks that the cluster still has these jobs' uploads, and the outputs that they require from finished upstream
+/// jobs.
 ///
 /// # Errors
-/// An upload is unknown, or no member holds a bundle and no archive could.
+/// An upload is unknown, or a bundle is lost: no member holds it, and it cannot be in the archive.
 pub fn check_available(state: &State, jobs: impl IntoIterator<Item = JobFiles>) -> Result<(), Status> {
     let mut uploads = BTreeSet::new();
     let mut upstream = BTreeSet::new();
@@ -23,17 +24,19 @@ pub fn check_available(state: &State, jobs: impl IntoIterator<Item = JobFiles>) 
         uploads.extend(bundles);
         upstream.extend(inputs.iter().filter(|input| !input.optional).map(|input| input.job));
     }
+
     if !state.lacks_bundles() {
         return Ok(());
     }
+
     if let Some(lost) = uploads.iter().find(|digest| state.is_bundle_lost(digest)) {
         let message = format!("no node has the upload {} any more; send the files again", hex(lost));
         return Err(error::failed_precondition(message));
     }
-    match upstream
-        .into_iter()
-        .find(|job| state.outputs(*job, None).any(|output| state.is_bundle_lost(&output.bundle.digest)))
-    {
+
+    let has_lost_outputs =
+        |job: &JobId| state.outputs(*job, None).any(|output| state.is_bundle_lost(&output.bundle.digest));
+    match upstream.into_iter().find(has_lost_outputs) {
         Some(job) => Err(error::failed_precondition(format!(
             "no node has the outputs of job {job} any more; `job retry` runs that job again"
         ))),
@@ -41,11 +44,11 @@ pub fn check_available(state: &State, jobs: impl IntoIterator<Item = JobFiles>) 
     }
 }
 
-/// Checks that a retry can take over the outputs of these jobs, and of the successful tasks of these arrays. From
-/// [`LOST_OUTPUTS_LEVEL`] on, it makes them again.
+/// Checks that a retry can inherit the outputs of these jobs or, for arrays, of their successful tasks. From
+/// [`LOST_OUTPUTS_LEVEL`] on, the check always passes, because a retry recreates lost outputs.
 ///
 /// # Errors
-/// No member holds one of the bundles, and no archive could.
+/// One of the outputs is lost.
 pub fn check_taken_over(state: &State, jobs: impl IntoIterator<Item = JobId>) -> Result<(), Status> {
     let has_lost =
         |job: &JobId| state.feature_level() < LOST_OUTPUTS_LEVEL && state.lost_outputs(*job).next().is_some();
@@ -57,7 +60,8 @@ pub fn check_taken_over(state: &State, jobs: impl IntoIterator<Item = JobId>) ->
     }
 }
 
-/// Checks that the new job `id` can run an ended one again. A repeated request passes, to get the answer of the first one.
+/// Checks that the files exist for the new job `id` to retry the job `of`. A duplicate request passes, so that it gets
+/// the same response as the original.
 ///
 /// # Errors
 /// As [`check_available`] and [`check_taken_over`].
@@ -66,18 +70,19 @@ pub fn check_retry(state: &State, id: JobId, of: JobId) -> Result<(), Status> {
         return Ok(());
     }
     check_available(state, state.retried_files(of))?;
-    // If all tasks have succeeded, all run again.
+
+    // The retry of an array inherits its successful tasks, unless all have succeeded: then all run again.
     let is_resumed = state.array(of).is_some_and(|array| array.tasks.succeeded < array.tasks.all && !array.is_gang());
     check_taken_over(state, is_resumed.then_some(of))
 }
 
-/// What people call a bundle of a list: its folder, or else its job.
+/// A bundle's name in messages: its folder if it has one, and otherwise its job.
 #[must_use]
 pub fn name_of_bundle(folder: &str, job: &str) -> String {
     if folder.is_empty() { format!("job {job}") } else { format!("{folder}/") }
 }
 
-/// Names the bundles of a list that are gone; `None` if none is.
+/// A message that lists lost bundles by name; `None` if `names` is empty.
 #[must_use]
 pub fn describe_gone(names: &[String]) -> Option<String> {
     const MAX_NAMED: usize = 20;

@@ -6,8 +6,9 @@
 //! | `test/linux` | `test/linux` | `linux` |
 //! | `test/linux/3.12` | `test/linux,3.12` | `linux,3.12` |
 //!
-//! The values of a matrix can be any text. So a combination has one folder however many values it has, and `%` escapes `%`, `,`
-//! and a leading `.`. No folder is `..`, and none is equal to or inside that of another combination.
+//! Matrix values are arbitrary strings. So all values of a combination are joined into one folder name, in which `%`
+//! escapes `%`, `,` and a leading `.`. As a result, no folder is `..`, and the folders of two combinations never
+//! collide or nest.
 
 /// The relative folder for the outputs of the job with this name.
 #[must_use]
@@ -18,7 +19,7 @@ pub fn folder_of(name: &str) -> String {
     }
 }
 
-/// The last part of [`folder_of`].
+/// The last path component of [`folder_of`].
 pub(crate) fn folder_of_combination(name: &str) -> String {
     file_name(name.split_once('/').map_or(name, |(_, combination)| combination))
 }

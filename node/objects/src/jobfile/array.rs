@@ -12,7 +12,7 @@ use super::{BadJobFile, scalar};
 const RANGES: &str = "expected ranges such as 1-100 or 0-90:10";
 const TASKS: &str = "expected at most 1,000,000 tasks";
 
-/// The text does not say which tasks an array has.
+/// An invalid list of task numbers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct BadIds(String);
@@ -23,8 +23,8 @@ impl From<BadIds> for BadJobFile {
     }
 }
 
-/// Many tasks with the same spec. One of `count`, `ids` and `entries` says which tasks there are. Beside `entries`,
-/// `ids` numbers them.
+/// Many tasks with the same spec. Specify the tasks with one of `count`, `ids` and `entries`. `ids` may also accompany
+/// `entries`, to number them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "a table with count, ids or entries")]
 pub struct Array {
@@ -34,39 +34,41 @@ pub struct Array {
     pub count: Option<u32>,
     /// The numbers of the tasks, such as `1-100`, `0-90:10` or `1,5,7`. With `%50` at the end, at most 50 run at once.
     pub ids: Option<Ids>,
-    /// Runs a task for each of these texts, which it gets as `HODEI_ENTRY`.
+    /// Runs one task for each string. The task receives it as `HODEI_ENTRY`.
     pub entries: Option<Vec<String>>,
-    /// The most tasks that run at once; 0 means no limit.
+    /// The maximum number of concurrent tasks; 0 means no limit.
     #[serde(default, deserialize_with = "scalar::whole")]
     #[schemars(with = "u32")]
     pub max_parallel: u32,
-    /// After so many failures, the other tasks are cancelled; 0 means never.
+    /// After this many failures, the remaining tasks are cancelled; 0 means never.
     #[serde(default, deserialize_with = "scalar::whole")]
     #[schemars(with = "u32")]
     pub max_fails: u32,
 }
 
-/// Numbers of tasks, read by [`parse_ids`].
+/// Task numbers, parsed by [`parse_ids`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ids {
-    /// They grow, and none comes twice.
+    /// The numbers as ranges, in strictly ascending order.
     pub numbers: Vec<v1::TaskNumbers>,
-    /// The most tasks that run at once, if the text says so.
+    /// The maximum number of concurrent tasks, from a `%N` suffix.
     pub max_parallel: Option<u32>,
-    /// Whether they were written in another order than ascending.
+    /// Whether the user wrote the numbers out of order.
     pub were_unsorted: bool,
 }
 
 impl Array {
     /// # Errors
-    /// The tasks are given in no way or in several ways, or there are none or too many.
+    /// The tasks are not specified in exactly one way, or there are none or too many.
     pub(super) fn check(&self) -> Result<(), BadJobFile> {
         let bad = |field: &str, problem: &str| {
             Err(BadJobFile::Field { field: field.to_owned(), problem: problem.to_owned() })
         };
-        // A printed spec has the count 0 if there are ids, and the count of its entries.
+
+        // Ignore a redundant `count`, as in a printed spec: 0 together with `ids`, or the number of `entries`.
         let count = self.count.filter(|count| *count > 0 || self.ids.is_none());
         let count = count.filter(|count| self.entries.as_ref().is_none_or(|entries| entries.len() != *count as usize));
+
         match (count, &self.ids, &self.entries) {
             (Some(0), None, None) => bad("array.count", "expected more than zero"),
             (Some(count), None, None) if count > MAX_TASKS => bad("array.count", TASKS),
@@ -100,10 +102,10 @@ impl Array {
 }
 
 impl Ids {
-    /// The ids of these numbers, which must grow.
+    /// Groups task numbers, which must be ascending, into ranges.
     ///
     /// # Errors
-    /// They make too many ranges.
+    /// The numbers need too many ranges.
     pub fn of(numbers: &[u32]) -> Result<Self, BadIds> {
         let numbers = in_ranges(numbers);
         if numbers.len() > MAX_RANGES {
@@ -112,7 +114,7 @@ impl Ids {
         Ok(Self { numbers, max_parallel: None, were_unsorted: false })
     }
 
-    /// How many numbers there are.
+    /// The number of tasks.
     #[must_use]
     pub fn count(&self) -> usize {
         self.numbers.iter().map(|range| range.count as usize).sum()
@@ -125,8 +127,9 @@ impl FromStr for Ids {
     fn from_str(text: &str) -> Result<Self, BadIds> {
         let (numbers, max_parallel) = parse_ids(text)?;
         let ranges: Vec<_> = text.split('%').next().unwrap_or_default().split(',').filter_map(range).collect();
-        let last = |(first, last, step): (u32, u32, u32)| last - (last - first) % step;
-        Ok(Self { numbers, max_parallel, were_unsorted: !ranges.is_sorted_by(|one, next| last(*one) < next.0) })
+        let highest = |range: &IdRange| range.last - (range.last - range.first) % range.step;
+        let is_sorted = ranges.is_sorted_by(|range, next| highest(range) < next.first);
+        Ok(Self { numbers, max_parallel, were_unsorted: !is_sorted })
     }
 }
 
@@ -163,25 +166,26 @@ impl de::Visitor<'_> for IdsVisitor {
     }
 }
 
-/// Reads the numbers of an array's tasks, and the most tasks that run at once if the text ends with `%50`. The numbers of
-/// the result grow, whatever their order in the text.
+/// Parses task numbers such as `1-100,200%50`. Returns the sorted ranges, and the concurrency limit after `%`, if any.
 ///
 /// # Errors
-/// The text is no list of ranges, a number comes twice, or there are too many tasks or ranges.
+/// The syntax is invalid, a number is repeated, or there are too many tasks or ranges.
 pub fn parse_ids(text: &str) -> Result<(Vec<v1::TaskNumbers>, Option<u32>), BadIds> {
     let bad = |problem: &str| BadIds(problem.to_owned());
     let (ranges, max_parallel) = match text.split_once('%') {
         Some((ranges, most)) => (ranges, Some(number(most).filter(|most| *most > 0).ok_or_else(|| bad(RANGES))?)),
         None => (text, None),
     };
+
     let mut numbers = Vec::new();
     for text in ranges.split(',') {
-        let (first, last, step) = range(text).ok_or_else(|| bad(RANGES))?;
+        let IdRange { first, last, step } = range(text).ok_or_else(|| bad(RANGES))?;
         if (last - first) / step >= MAX_TASKS - numbers.len() as u32 {
             return Err(bad(TASKS));
         }
         numbers.extend((first..=last).step_by(step as usize));
     }
+
     numbers.sort_unstable();
     if let Some(twice) = numbers.windows(2).find(|pair| pair[0] == pair[1]) {
         return Err(BadIds(format!("expected each number once, but {} appears twice", twice[0])));
@@ -189,17 +193,24 @@ pub fn parse_ids(text: &str) -> Result<(Vec<v1::TaskNumbers>, Option<u32>), BadI
     Ok((Ids::of(&numbers)?.numbers, max_parallel))
 }
 
-/// The first and the last number, and the step: `7`, `1-100` or `0-90:10`.
-fn range(text: &str) -> Option<(u32, u32, u32)> {
+struct IdRange {
+    first: u32,
+    last: u32,
+    step: u32,
+}
+
+/// Parses a single range: `7`, `1-100` or `0-90:10`.
+fn range(text: &str) -> Option<IdRange> {
     let Some((first, rest)) = text.split_once('-') else {
         let only = number(text)?;
-        return Some((only, only, 1));
+        return Some(IdRange { first: only, last: only, step: 1 });
     };
+
     let (last, step) = rest.split_once(':').unwrap_or((rest, "1"));
     let first = number(first)?;
     let last = number(last)?;
     let step = number(step)?;
-    (first <= last && step > 0).then_some((first, last, step))
+    (first <= last && step > 0).then_some(IdRange { first, last, step })
 }
 
 fn number(text: &str) -> Option<u32> {
@@ -207,12 +218,12 @@ fn number(text: &str) -> Option<u32> {
     text.parse().ok().filter(|_| text.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// Groups growing numbers to ranges.
+/// Groups ascending numbers into ranges.
 fn in_ranges(mut numbers: &[u32]) -> Vec<v1::TaskNumbers> {
     let mut ranges = Vec::new();
     while let Some(&first) = numbers.first() {
         let count = match evenly_spaced(numbers) {
-            // In 1,10-20, the 10 belongs to the numbers after it.
+            // Prefer `1,10-20` to `1-10:9,11-20`: leave the second number to the longer range that it begins.
             2 if numbers[1] - first > 1 && evenly_spaced(&numbers[1..]) > 2 => 1,
             count => count,
         };
@@ -223,13 +234,13 @@ fn in_ranges(mut numbers: &[u32]) -> Vec<v1::TaskNumbers> {
     ranges
 }
 
-/// How many numbers at the beginning have the same distance.
+/// The length of the longest evenly spaced prefix.
 fn evenly_spaced(numbers: &[u32]) -> usize {
     let Some([first, second]) = numbers.get(..2) else { return numbers.len() };
     1 + numbers.windows(2).take_while(|pair| pair[1] - pair[0] == second - first).count()
 }
 
-/// Writes numbers of tasks as [`parse_ids`] reads them.
+/// Formats task numbers in the syntax of [`parse_ids`].
 #[must_use]
 pub fn ids_text(ids: &[v1::TaskNumbers]) -> String {
     let range = |v1::TaskNumbers { first, step, count }: &v1::TaskNumbers| {

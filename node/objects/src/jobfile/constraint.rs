@@ -10,7 +10,7 @@ const SYMBOLS: [&str; 6] = ["<=", ">=", "!=", "=", "<", ">"];
 const OPERATOR_CHARACTERS: [char; 4] = ['=', '~', '<', '>'];
 const WORDS: [&str; 4] = ["in", "not_in", "exists", "not_exists"];
 
-/// The text is not a constraint or preference.
+/// A syntax error in a constraint or preference.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected {0}")]
 pub struct BadConstraint(&'static str);
@@ -22,18 +22,21 @@ const PREFERENCE: &str = "ATTRIBUTE OPERATOR VALUE:WEIGHT, such as label.zone=a:
 impl FromStr for Constraint {
     type Err = BadConstraint;
 
-    /// Checks only the form. The attribute and the value are checked with the rest of the job.
+    /// Checks only the syntax. The attribute and the value are validated with the rest of the job.
     fn from_str(text: &str) -> Result<Self, BadConstraint> {
         let bad = BadConstraint(CONSTRAINT);
         let end = text.find(|c: char| c.is_whitespace() || "=!<>".contains(c)).ok_or_else(|| bad.clone())?;
         let (attribute, rest) = text.split_at(end);
         let rest = rest.trim();
+
         let symbol = SYMBOLS.iter().find_map(|symbol| Some((*symbol, rest.strip_prefix(symbol)?)));
         let symbol = rest.strip_prefix("==").map(|value| ("=", value)).or(symbol);
-        // Operators of other tools, such as `=~` and `<>`. A value that begins like this needs a space before it.
+        // Reject other tools' operators, such as `=~` and `<>`. A value that really begins with an operator character
+        // needs a space before it.
         if symbol.is_some_and(|(_, value)| value.starts_with(OPERATOR_CHARACTERS)) {
             return Err(bad);
         }
+
         let word = || {
             let (word, value) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
             WORDS.contains(&word).then_some((word, value))
@@ -42,6 +45,7 @@ impl FromStr for Constraint {
         if attribute.is_empty() {
             return Err(bad);
         }
+
         let attribute = attribute.to_owned();
         let operator = operator.to_owned();
         let value = value.trim().to_owned();

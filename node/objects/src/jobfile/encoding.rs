@@ -1,20 +1,20 @@
 //! Decodes the bytes of a job file, also in the encodings that editors on Windows and PowerShell write.
 //!
 //! A byte order mark identifies a file in UTF-16. Nothing identifies a file in an older code page, so its encoding
-//! would be a guess. Such a file is refused, and the error names the first byte that is not UTF-8.
+//! would be a guess. Such a file is rejected, and the error names the first byte that is not UTF-8.
 
 use super::BadJobFile;
 
-/// Decodes a file. Line ends CR LF become LF.
+/// Decodes a file, and converts CR LF to LF.
 ///
 /// # Errors
-/// The file is in another encoding.
+/// The file is neither UTF-8 nor UTF-16.
 pub fn decode(bytes: &[u8]) -> Result<String, BadJobFile> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        // A job file begins with an ASCII character. If there is no mark, the place of the zero byte tells the byte
-        // order.
+        // UTF-16 without a byte order mark. A job file begins with an ASCII character, so the position of the zero byte
+        // gives the byte order.
         [first, 0, ..] if *first > 0 => utf16(bytes, u16::from_le_bytes)?,
         [0, second, ..] if *second > 0 => utf16(bytes, u16::from_be_bytes)?,
         _ => utf8(bytes)?.to_owned(),
@@ -48,8 +48,8 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, BadJobFile> {
 /// probably added the CRs. If any line ends with LF alone, the CRs are intended, and the script stays as it is.
 #[must_use]
 pub fn script(content: String) -> String {
-    let all = !content.is_empty() && content.matches('\n').count() == content.matches("\r\n").count();
-    if all { content.replace("\r\n", "\n") } else { content }
+    let is_all_crlf = !content.is_empty() && content.matches('\n').count() == content.matches("\r\n").count();
+    if is_all_crlf { content.replace("\r\n", "\n") } else { content }
 }
 
 #[cfg(test)]

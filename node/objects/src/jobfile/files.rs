@@ -1,4 +1,5 @@
-//! `inputs` and `outputs`. Each is a list of tables. A table can be shortened to a string, and a list to its only element.
+//! `inputs` and `outputs`. Each is a list of tables. A table can be shortened to a string, and a list to its only
+//! element.
 
 use std::{borrow::Cow, fmt, marker::PhantomData};
 
@@ -12,18 +13,18 @@ use serde::{
 use super::{BadJobFile, JobFile};
 use crate::convert::files;
 
-/// Outputs of an earlier job that this job gets.
+/// Outputs of an upstream job that this job receives.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Input {
-    /// The earlier job, named as in `depends_on`. This job then depends on it. The outputs of an array or a whole matrix arrive
-    /// in a folder for each task or combination.
+    /// The upstream job, named as in `depends_on`. This job then depends on it. The outputs of an array or a whole
+    /// matrix arrive in a folder for each task or combination.
     pub job: String,
     /// Only the files that match this pattern, such as `dist/*.deb`. If absent, all.
     pub path: Option<String>,
     /// The relative folder in which the files arrive. If absent, the working directory.
     pub to: Option<String>,
-    /// Whether this job also starts if no file matches, for example because the earlier job was skipped.
+    /// Whether this job starts even if no file matches, for example because the upstream job was skipped.
     #[serde(default, deserialize_with = "flag")]
     #[schemars(with = "bool")]
     pub optional: bool,
@@ -35,7 +36,7 @@ pub struct Input {
 pub struct Output {
     /// A pattern such as `dist/*.deb`, relative to the working directory. A folder is kept with its content.
     pub path: String,
-    /// Whether the job also succeeds if no file matches.
+    /// Whether the job succeeds even if no file matches.
     #[serde(default, deserialize_with = "flag")]
     #[schemars(with = "bool")]
     pub optional: bool,
@@ -54,7 +55,7 @@ impl From<&str> for Output {
 }
 
 impl JobFile {
-    /// Its files; `None` if it has none. The inputs name their jobs as the file does.
+    /// The job's bundles, inputs and outputs, if any. The job names in inputs are not resolved to ids.
     pub(super) fn files(&self) -> Option<v1::JobFiles> {
         let input = |Input { job, path, to, optional }| v1::Input {
             job_id: job,
@@ -77,22 +78,21 @@ impl JobFile {
     }
 
     pub(super) fn check_files(&self) -> Result<(), BadJobFile> {
-        // The wire would take it for all files.
+        // Reject an empty pattern, which would mean "all files" in the protobuf message.
         if let Some(at) = self.inputs.iter().position(|input| input.path.as_deref() == Some("")) {
-            let problem = "expected a pattern such as dist/*.deb".to_owned();
-            return Err(BadJobFile::Field { field: format!("inputs[{at}].path"), problem });
+            return Err(BadJobFile::field(format!("inputs[{at}].path"), "expected a pattern such as dist/*.deb"));
         }
-        let checked = self.files().as_ref().map_or(Ok(()), files::check_paths);
-        checked.map_err(|bad| BadJobFile::Field { field: bad.field, problem: format!("expected {}", bad.expected) })
+
+        Ok(self.files().as_ref().map_or(Ok(()), files::check_paths)?)
     }
 }
 
-/// The schema of what [`list`] reads.
+/// The JSON Schema of the values that [`list`] accepts.
 pub(super) struct List<T>(PhantomData<T>);
 
 struct Element<T>(T);
 
-/// Reads a list in any of its spellings.
+/// Deserializes a list of tables or strings, or a single table or string.
 pub(super) fn list<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -167,7 +167,7 @@ impl<'de, T: Deserialize<'de> + for<'a> From<&'a str>> de::Visitor<'de> for Elem
     }
 }
 
-/// Reads true or false. A reference in a pipeline file leaves it in quotes.
+/// Deserializes a boolean. Also accepts a string, because a `${…}` reference in a pipeline file expands to one.
 fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     let flag = match serde_json::Value::deserialize(deserializer)? {
         serde_json::Value::String(text) => text.trim().to_ascii_lowercase().parse().ok(),

@@ -1,18 +1,18 @@
-//! Characters that nobody sees, or that look like others: no-break spaces, zero-width characters, typographic quotes.
+//! Diagnoses invisible and look-alike characters: no-break spaces, zero-width characters, typographic quotes.
 //!
-//! They come with text that was copied from a page, a chat or a word processor. Within a text they are legitimate. In other
-//! places a parser stumbles over them, often further on, and its message helps nobody. So if a file is wrong, [`explained`]
-//! replaces one after the other: the first that helps is to blame.
+//! They come from text that was copied from a web page, a chat or a word processor. Inside a string they are
+//! legitimate. Elsewhere they cause a confusing parse error, often at a later position. So if a file is invalid,
+//! [`explained`] replaces one such character at a time, and blames the first whose replacement improves the result.
 
 use std::time::{Duration, Instant};
 
 use super::BadJobFile;
 
-/// A file is read again for each such character, up to so many times and for so long.
+/// The file is parsed again for each suspicious character, so the search is bounded in attempts and in time.
 const MOST_TRIES: usize = 64;
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// What a person calls the character, and what was probably meant. `None`: there is nothing strange about it.
+/// The description of a suspicious character and its plain replacement; `None` for an ordinary character.
 fn meant(c: char) -> Option<(&'static str, &'static str)> {
     Some(match c {
         '\u{a0}' => ("a no-break space", " "),
@@ -33,7 +33,7 @@ fn meant(c: char) -> Option<(&'static str, &'static str)> {
     })
 }
 
-/// Whether a text is in typographic quotes, or begins or ends with a character that nobody sees.
+/// Finds an invisible character at either end of a string, or a typographic quote that encloses the string.
 pub(super) fn is_around(text: &str) -> Option<char> {
     let is_quote = |c: char| meant(c).is_some_and(|(_, plain)| is_quote(plain));
     let is_unseen = |c: char| meant(c).is_some_and(|(_, plain)| plain.trim().is_empty());
@@ -43,7 +43,7 @@ pub(super) fn is_around(text: &str) -> Option<char> {
     [first, last].into_iter().find(|c| is_unseen(*c)).or(in_quotes.then_some(first))
 }
 
-/// What is wrong with a character at a place, from 1.
+/// The error for a suspicious character. `line` and `column` count from 1.
 pub(super) fn tell(c: char, line: usize, column: usize) -> BadJobFile {
     let (what, plain) = meant(c).unwrap_or(("a strange character", ""));
     let remedy = match plain {
@@ -54,13 +54,13 @@ pub(super) fn tell(c: char, line: usize, column: usize) -> BadJobFile {
     BadJobFile::Syntax(format!("{what} (U+{:04X}) at line {line} column {column}: {remedy}", u32::from(c)))
 }
 
-/// Parses a text. If it is refused, and such a character is the cause, the error names the character.
+/// Runs `parse`. If it fails because of a suspicious character, returns an error that names the character instead.
 pub(crate) fn explained<T>(text: &str, parse: impl Fn(&str) -> Result<T, BadJobFile>) -> Result<T, BadJobFile> {
     let deadline = Instant::now() + SEARCH_TIMEOUT;
     parse(text).map_err(|refused| find(text, &parse, &refused, deadline).unwrap_or(refused))
 }
 
-/// The first character without which more of the text could be read.
+/// The error for the first suspicious character whose replacement lets the parser get further.
 fn find<T>(
     text: &str,
     parse: impl Fn(&str) -> Result<T, BadJobFile>,
@@ -70,47 +70,48 @@ fn find<T>(
     let strange = text.char_indices().filter(|(_, c)| meant(*c).is_some());
     let helps = |at: usize, c: char| match (parse(&replaced(text, at)), refused) {
         (Ok(_), _) | (Err(BadJobFile::Field { .. }), BadJobFile::Syntax(_)) => true,
+        // The syntax error has moved to a later position.
         (Err(BadJobFile::Syntax(now)), BadJobFile::Syntax(before)) => place(&now) > place(before),
+        // The original error quoted the character, and is gone now.
         (Err(now @ BadJobFile::Field { .. }), before) => now != *before && before.to_string().contains(c),
         (Err(BadJobFile::Syntax(_)), BadJobFile::Field { .. }) => false,
     };
+
     let (at, c) = strange.take(MOST_TRIES).take_while(|_| Instant::now() < deadline).find(|(at, c)| helps(*at, *c))?;
+
     let line = 1 + text[..at].matches('\n').count();
     let column = 1 + text[..at].chars().rev().take_while(|&c| c != '\n').count();
     Some(tell(c, line, column))
 }
 
-/// The line and column that a message ends with; it is the lowest place if there is none.
+/// Extracts the line and column from an error message. `None` sorts before every position.
 fn place(message: &str) -> Option<(usize, usize)> {
     let (line, column) = message.rsplit_once(" at line ")?.1.split_once(" column ")?;
     let digits = column.find(|c: char| !c.is_ascii_digit()).unwrap_or(column.len());
     Some((line.parse().ok()?, column[..digits].parse().ok()?))
 }
 
-/// The text with the character at `at` as it was probably meant. A quote goes with the next one in its line.
+/// Replaces the suspicious character at byte `at`. For a quote, also replaces the closing quote on the same line.
 fn replaced(text: &str, at: usize) -> String {
-    let mut plain = text[..at].to_owned();
-    let mut left = 1;
-    let mut is_first = true;
-    for c in text[at..].chars() {
-        let instead =
-            meant(c).map(|(_, instead)| instead).filter(|instead| left > 0 && (is_first || is_quote(instead)));
-        match instead {
-            Some(instead) => {
-                if is_first && is_quote(instead) {
-                    left += 1;
-                }
-                left -= 1;
-                plain.push_str(instead);
+    let replacement = |c: char| meant(c).map(|(_, plain)| plain);
+    let mut rest = text[at..].chars();
+    let first = rest.next().and_then(replacement).expect("the caller has found a suspicious character");
+    let mut fixed = format!("{}{first}", &text[..at]);
+
+    let mut is_quote_open = is_quote(first);
+    for c in rest {
+        match replacement(c) {
+            Some(plain) if is_quote_open && is_quote(plain) => {
+                fixed.push_str(plain);
+                is_quote_open = false;
             }
-            None => plain.push(c),
+            _ => fixed.push(c),
         }
         if c == '\n' {
-            left = 0;
+            is_quote_open = false;
         }
-        is_first = false;
     }
-    plain
+    fixed
 }
 
 fn is_quote(plain: &str) -> bool {

@@ -6,7 +6,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, de};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-/// What a time must look like.
+/// The expected format, for error messages.
 const TIME: &str = "a time such as 2027-03-28T02:30:00+01:00";
 
 /// Unix milliseconds; written as RFC 3339.
@@ -36,6 +36,7 @@ impl<'de> Deserialize<'de> for Instant {
                 text.parse().map_err(|_| E::invalid_value(de::Unexpected::Str(text), &self))
             }
         }
+
         deserializer.deserialize_any(Visitor)
     }
 }

@@ -1,17 +1,19 @@
 //! Job files: a job's spec as a user writes it, in TOML, YAML or JSON.
 //!
-//! All formats have the same fields, those of [`JobFile`]. [`parse`] finds out the format from the text. An error names
-//! the path of the wrong field and what was expected there, before anything is sent.
+//! All formats have the same fields, those of [`JobFile`]. [`parse`] detects the format from the content. An error
+//! names the path of the invalid field and what was expected there, before anything is sent.
 //!
-//! The [`schema`] is made from the same definitions. Their doc comments are the descriptions in `docs/job-schema.json`:
-//! if you change one, write that file again with `hodei-node job schema`.
+//! The [`schema`] is generated from the same definitions. Their doc comments are the descriptions in
+//! `docs/job-schema.json`: if you change one, regenerate that file with `hodei-node job schema`.
 
 use std::collections::BTreeMap;
 
 use hodei_proto::v1;
-use hodei_state::provider::Pool;
+use hodei_state::{provider::Pool, validate::Invalid};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de};
+
+use crate::convert::from_proto::Bad;
 
 pub mod array;
 mod constraint;
@@ -33,23 +35,24 @@ pub use read::{parse, parse_stored};
 pub(crate) use scalar::Texts;
 pub use scalar::{Cores, Duration, Size};
 
-/// The feature level from which all nodes know the keys `pool`, `team`, `keep_on_failure`, `warm`, `setup_timeout` and `machines`.
+/// The feature level from which all nodes know the keys `pool`, `team`, `keep_on_failure`, `warm`, `setup_timeout` and
+/// `machines`.
 const LATER_KEYS_LEVEL: u32 = 5;
 
-/// The rules by which a file is read.
+/// The rules by which a file is parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
     /// For new input.
     Current,
-    /// For pipeline files that release 0.3.0 has stored: YAML numbers lose their spelling, and a condition that the grammar
-    /// refuses compares two strings.
+    /// For pipeline files that release 0.3.0 has stored. YAML numbers are normalized (`3.10` becomes `3.1`), and a
+    /// condition that the current grammar rejects is treated as a comparison of two strings.
     Legacy,
 }
 
-/// What is wrong with a job file.
+/// An error in a job or pipeline file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadJobFile {
-    /// One field is wrong.
+    /// A field is invalid.
     #[error("{field}: {problem}")]
     Field {
         /// Its path, for example `resources.cpu_cores`.
@@ -57,9 +60,27 @@ pub enum BadJobFile {
         /// What was found and what was expected.
         problem: String,
     },
-    /// The text is in none of the formats.
+    /// The file is not valid TOML, YAML or JSON.
     #[error("{0}")]
     Syntax(String),
+}
+
+impl BadJobFile {
+    pub(crate) fn field(field: impl Into<String>, problem: impl Into<String>) -> Self {
+        Self::Field { field: field.into(), problem: problem.into() }
+    }
+}
+
+impl From<Bad> for BadJobFile {
+    fn from(error: Bad) -> Self {
+        Self::field(error.field, format!("expected {}", error.expected))
+    }
+}
+
+impl From<Invalid> for BadJobFile {
+    fn from(error: Invalid) -> Self {
+        Bad::from(error).into()
+    }
 }
 
 /// A job. Unknown fields are errors, so that no job runs without a limit whose name is misspelt.
@@ -80,10 +101,10 @@ pub struct JobFile {
     /// The names of the variables in `env` whose values only the job's owner may read. `["*", "!A"]` means all but A.
     #[serde(default)]
     pub captured_env: Vec<String>,
-    /// What the job needs on its worker, beside a slot.
+    /// The resources that the job needs on its worker, besides a slot.
     #[serde(default)]
     pub resources: Resources,
-    /// The job is ended if it runs longer than this, from the start of its process.
+    /// The job is stopped if it runs longer than this, counted from the start of its process.
     pub timeout: Option<Duration>,
     /// Jobs with a higher priority start first.
     #[serde(default, deserialize_with = "scalar::whole")]
@@ -95,7 +116,7 @@ pub struct JobFile {
     pub labels: BTreeMap<String, String>,
     /// How long the worker may be unreachable before the attempt counts as lost.
     pub lost_after: Option<Duration>,
-    /// How often the job is tried again, and after what wait.
+    /// The job's retry policy.
     #[serde(default)]
     pub retry: Retry,
     /// The time between SIGTERM and SIGKILL.
@@ -115,12 +136,13 @@ pub struct JobFile {
     #[serde(default, deserialize_with = "scalar::texts")]
     #[schemars(with = "Texts")]
     pub depends_on: Vec<String>,
-    /// How the jobs in `depends_on` have to end: otherwise, this one is skipped.
+    /// The required result of the jobs in `depends_on`. With any other result, this job is skipped.
     #[serde(rename = "if")]
     pub run_if: Option<RunIf>,
     /// Runs many tasks with this spec.
     pub array: Option<Array>,
-    /// Runs the job on so many workers at once. `resources` are for each. It excludes `array`, `image`, `pool` and `warm`.
+    /// Runs the job on this many workers at once. `resources` apply to each worker. Cannot be combined with `array`,
+    /// `image`, `pool` or `warm`.
     #[serde(default, deserialize_with = "scalar::whole_if_given")]
     #[schemars(with = "Option<u32>", range(min = 1, max = 64), skip_serializing_if = "Option::is_none")]
     pub machines: Option<u32>,
@@ -136,7 +158,7 @@ pub struct JobFile {
     pub user: Option<String>,
     /// The directory in which the job runs. If absent, the attempt's private directory.
     pub working_directory: Option<String>,
-    /// Whether the job may be ended to make room for a job of higher priority.
+    /// Whether the job may be preempted by a job of higher priority.
     #[serde(default)]
     pub preemptible: bool,
     /// The team whose members may read, cancel and retry the job. The job's owner must be a member.
@@ -145,29 +167,33 @@ pub struct JobFile {
     pub charged_team: Option<String>,
     /// The queue that the job is in. Queues can have limits and weights.
     pub queue: Option<String>,
-    /// At most 4 limits. Each says how many jobs that name it run at once: one, unless somebody has set it.
+    /// The names of at most 4 concurrency limits. A limit allows one job at a time, unless it is configured otherwise.
     #[serde(default, deserialize_with = "scalar::texts")]
     #[schemars(with = "Texts")]
     pub limits: Vec<String>,
     /// The job does not start before this time.
     pub start_at: Option<Instant>,
-    /// The job ends if it has not started so long after it could. With `0s`, it needs a free worker at once.
+    /// The job times out if it has not started within this time of becoming eligible. With `0s`, a worker must be free
+    /// at once.
     pub start_within: Option<Duration>,
-    /// If the command fails, the job is kept for this long, to inspect it with `job exec`. It excludes `array` and `retry.failure`.
+    /// If the command fails, the job is kept for this long, to inspect it with `job exec`. Cannot be combined with
+    /// `array` or `retry.failure`.
     pub keep_on_failure: Option<Duration>,
-    /// The job's process may stay, and run later jobs with the same key. It must speak the protocol of warm processes.
+    /// Lets the job's process be reused for later jobs with the same key. It must implement the protocol of warm
+    /// processes.
     pub warm: Option<String>,
-    /// How long the process may take until it says that it is ready. `timeout` counts from then on.
+    /// How long the process may take to report that it is ready. `timeout` counts from then on.
     pub setup_timeout: Option<Duration>,
-    /// The digests of at most 8 uploads that are unpacked into the job's working directory. Later ones overwrite earlier ones.
+    /// The digests of at most 8 uploads that are unpacked into the job's working directory. Later ones overwrite
+    /// earlier ones.
     #[serde(default, deserialize_with = "scalar::texts")]
     #[schemars(with = "Texts")]
     pub bundles: Vec<String>,
-    /// Outputs of earlier jobs that this job gets. A string is short for `{job = …}`.
+    /// Outputs of upstream jobs that this job receives. A string is short for `{job = …}`.
     #[serde(default, deserialize_with = "files::list")]
     #[schemars(with = "files::List<Input>")]
     pub inputs: Vec<Input>,
-    /// Files that are kept when the job ends, also if it fails. A string is short for `{path = …}`.
+    /// Files that are kept when the job ends, even if it fails. A string is short for `{path = …}`.
     #[serde(default, deserialize_with = "files::list")]
     #[schemars(with = "files::List<Output>")]
     pub outputs: Vec<Output>,
@@ -175,7 +201,7 @@ pub struct JobFile {
     #[serde(default, deserialize_with = "scalar::texts")]
     #[schemars(with = "Texts")]
     pub exclude_outputs: Vec<String>,
-    /// If the same key is used again with the same content, no new job is made.
+    /// If the same key is used again with the same content, no new job is created.
     pub idempotency_key: Option<String>,
 }
 
@@ -223,13 +249,13 @@ pub struct Shell {
 #[serde(deny_unknown_fields, expecting = "a table with content and interpreter")]
 pub struct Script {
     /// A path, or a name that is looked up in PATH, with its arguments: `python3 -u`. If absent, bash with
-    /// `set -euo pipefail`, or `sh` where there is no bash.
+    /// `set -euo pipefail`, or `sh` if there is no bash.
     pub interpreter: Option<String>,
     /// The script.
     pub content: String,
 }
 
-/// What one attempt needs.
+/// The resources that each attempt needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "a table such as {cpu_cores = 2}")]
 pub struct Resources {
@@ -247,15 +273,15 @@ pub struct Resources {
     pub architecture: Option<String>,
 }
 
-/// How often a job is tried again, and after what wait.
+/// The retry policy of a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "a table such as {failure = 2}")]
 pub struct Retry {
-    /// How often to try again after the infrastructure has lost an attempt.
+    /// The number of retries after an attempt is lost to an infrastructure failure.
     #[serde(default, deserialize_with = "scalar::whole_if_given")]
     #[schemars(with = "Option<u32>", skip_serializing_if = "Option::is_none")]
     pub infrastructure: Option<u32>,
-    /// How often to try again after the job itself has failed.
+    /// The number of retries after the job itself has failed.
     #[serde(default, deserialize_with = "scalar::whole_if_given")]
     #[schemars(with = "Option<u32>", skip_serializing_if = "Option::is_none")]
     pub failure: Option<u32>,
@@ -263,19 +289,19 @@ pub struct Retry {
     #[serde(default, deserialize_with = "scalar::wholes")]
     #[schemars(with = "Vec<i32>")]
     pub exit_codes: Vec<i32>,
-    /// How often to try again after a time-out.
+    /// The number of retries after a timeout.
     #[serde(default, deserialize_with = "scalar::whole_if_given")]
     #[schemars(with = "Option<u32>", skip_serializing_if = "Option::is_none")]
     pub timeout: Option<u32>,
-    /// How often a preemptible job may make room for others.
+    /// The number of times that a preemptible job may be preempted.
     #[serde(default, deserialize_with = "scalar::whole_if_given")]
     #[schemars(with = "Option<u32>", skip_serializing_if = "Option::is_none")]
     pub preemption: Option<u32>,
-    /// The wait before the second attempt.
+    /// The backoff before the second attempt.
     pub backoff_initial: Option<Duration>,
-    /// The longest wait between two attempts.
+    /// The maximum backoff between two attempts.
     pub backoff_max: Option<Duration>,
-    /// The most attempts, whatever the reasons.
+    /// The maximum number of attempts, over all kinds of retries.
     #[serde(default, deserialize_with = "scalar::whole_if_given")]
     #[schemars(with = "Option<u32>", range(min = 1), skip_serializing_if = "Option::is_none")]
     pub max_attempts: Option<u32>,
@@ -316,13 +342,13 @@ pub struct Preference {
     /// The right-hand side; nothing for `exists` and `not_exists`, comma-separated for `in` and `not_in`.
     #[serde(default)]
     pub value: String,
-    /// How much it counts among the job's preferences: -100 to 100, not 0.
+    /// The weight among the job's preferences: -100 to 100, not 0.
     #[serde(deserialize_with = "scalar::whole")]
     #[schemars(with = "i32")]
     pub weight: i32,
 }
 
-/// How the jobs that a job depends on have to end.
+/// The required result of a job's dependencies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RunIf {
@@ -331,7 +357,7 @@ pub enum RunIf {
     Success,
     /// At least one has failed.
     Failure,
-    /// In any way.
+    /// All have ended, with any result.
     Always,
 }
 
@@ -341,14 +367,14 @@ pub enum RunIf {
 pub struct Secret {
     /// The secret's name.
     pub name: String,
-    /// The variable that has the value. If absent, the value comes as JSON on standard input.
+    /// The environment variable that receives the value. If absent, the value is passed as JSON on stdin.
     pub env: Option<String>,
 }
 
 impl<'de> Deserialize<'de> for JobFile {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut file = Self::deserialize(deserializer)?;
-        // If both are given, `check` refuses the file.
+        // If both `run` and `command` are set, `run` stays set, and `check` rejects the file.
         if file.command.is_none() {
             file.command = file.run.take().map(|content| Command::Script(Script { interpreter: None, content }));
         }
@@ -357,14 +383,34 @@ impl<'de> Deserialize<'de> for JobFile {
 }
 
 impl JobFile {
-    /// Refuses an explicit zero or empty text in a field where the wire would take that for "not given", and a command or
-    /// an array that is given in two ways. Checks the paths of inputs and outputs.
+    /// Checks for mistakes that the protobuf message could not represent: an explicit zero or empty string, or a
+    /// command or an array that is specified in two ways. Also validates the paths of inputs and outputs.
     ///
     /// # Errors
-    /// The first such field.
+    /// The first invalid field.
     pub fn check(&self) -> Result<(), BadJobFile> {
+        if self.run.is_some() {
+            return Err(BadJobFile::field("run", "expected either run or command, not both"));
+        }
+        if self.machines == Some(0) {
+            return Err(BadJobFile::field("machines", "expected 1 to 64"));
+        }
+        if let Some(array) = &self.array {
+            array.check()?;
+        }
+        self.check_files()?;
+
+        if let Some(at) = self.secrets.iter().position(|secret| secret.env.as_deref() == Some("")) {
+            let problem = "expected the name of a variable; without one, the secret is passed on stdin";
+            return Err(BadJobFile::field(format!("secrets[{at}].env"), problem));
+        }
+        self.reject_zero_and_empty()
+    }
+
+    /// Rejects explicit values that would mean "unset" in the protobuf message.
+    fn reject_zero_and_empty(&self) -> Result<(), BadJobFile> {
         let duration = |duration: Option<Duration>| duration.map(|duration| duration.0);
-        let given = [
+        let numbers = [
             ("resources.cpu_cores", self.resources.cpu_cores.map(|cores| cores.0)),
             ("resources.memory_mb", self.resources.memory_mb.map(|size| size.0)),
             ("resources.storage_mb", self.resources.storage_mb.map(|size| size.0)),
@@ -375,7 +421,11 @@ impl JobFile {
             ("retry.backoff_max", duration(self.retry.backoff_max)),
             ("retry.max_attempts", self.retry.max_attempts.map(u64::from)),
         ];
-        let named = [
+        if let Some((field, _)) = numbers.into_iter().find(|(_, value)| *value == Some(0)) {
+            return Err(BadJobFile::field(field, "expected more than zero"));
+        }
+
+        let strings = [
             ("name", &self.name, "expected 1 to 128 bytes without control characters"),
             ("idempotency_key", &self.idempotency_key, "expected 1 to 128 bytes without control characters"),
             ("user", &self.user, "expected a user's name"),
@@ -385,34 +435,19 @@ impl JobFile {
             ("queue", &self.queue, "expected a queue's name"),
             ("working_directory", &self.working_directory, "expected a directory"),
         ];
-        if self.run.is_some() {
-            let problem = "expected either run or command, not both".to_owned();
-            return Err(BadJobFile::Field { field: "run".to_owned(), problem });
-        }
-        if self.machines == Some(0) {
-            return Err(BadJobFile::Field { field: "machines".to_owned(), problem: "expected 1 to 64".to_owned() });
-        }
-        self.array.as_ref().map_or(Ok(()), Array::check)?;
-        self.check_files()?;
-        if let Some(at) = self.secrets.iter().position(|secret| secret.env.as_deref() == Some("")) {
-            let problem = "expected the name of a variable; without one, the secret is passed on stdin";
-            return Err(BadJobFile::Field { field: format!("secrets[{at}].env"), problem: problem.to_owned() });
-        }
-        let zero = given.into_iter().find(|(_, value)| *value == Some(0));
-        let zero = zero.map(|(field, _)| (field, "expected more than zero"));
-        let empty = named.into_iter().find(|(_, value, _)| value.as_deref() == Some(""));
-        match zero.or(empty.map(|(field, _, expected)| (field, expected))) {
-            Some((field, problem)) => Err(BadJobFile::Field { field: field.to_owned(), problem: problem.to_owned() }),
+        match strings.into_iter().find(|(_, value, _)| value.as_deref() == Some("")) {
+            Some((field, _, problem)) => Err(BadJobFile::field(field, problem)),
             None => Ok(()),
         }
     }
 
-    /// The feature level that a cluster needs to store this file: any node may have to read it again.
+    /// The feature level that is required to store this file, because every node must be able to parse it later.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         let has_exclusions = !self.exclude_outputs.is_empty();
         let has_hints = self.warm.is_some() || self.setup_timeout.is_some();
         let has_place = self.pool.is_some() || self.machines.is_some();
+
         if self.charged_team.is_some() || self.exclusive {
             hodei_state::team::CHARGING_LEVEL
         } else if has_place || has_hints || self.team.is_some() || self.keep_on_failure.is_some() || has_exclusions {
@@ -422,7 +457,8 @@ impl JobFile {
         }
     }
 
-    /// Sets variables that are content, like the command.
+    /// Sets variables explicitly. They no longer count as captured, so any user who may read the job's command may read
+    /// them.
     pub fn set_env(&mut self, variables: BTreeMap<String, String>) {
         let captured = hodei_state::captured::names(&self.captured_env, &self.env);
         self.captured_env = captured.into_iter().filter(|name| !variables.contains_key(name)).collect();
@@ -444,6 +480,7 @@ impl JobFile {
         let ms = |duration: Option<Duration>| duration.map_or(0, |duration| duration.0);
         let keep_on_failure_ms = ms(self.keep_on_failure);
         self.constraints.extend(self.pool.take().map(Constraint::pool));
+
         v1::JobSpec {
             files: self.files(),
             name: self.name.unwrap_or_default(),
@@ -544,7 +581,7 @@ impl Retry {
 }
 
 impl Constraint {
-    /// Admits only the workers of this pool.
+    /// A constraint that matches only the workers of this pool.
     #[must_use]
     pub fn pool(name: String) -> Self {
         Self { attribute: format!("label.{}", Pool::LABEL), operator: "=".to_owned(), value: name }

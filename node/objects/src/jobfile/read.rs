@@ -1,7 +1,7 @@
-//! Reads the text of a job or pipeline file: finds out its format, and reports what is wrong with it.
+//! Parses a job or pipeline file: detects its format, and turns parser errors into messages for users.
 //!
-//! JSON begins with `{`. For the other formats, the first line that is not empty and no comment decides: `[table]` and
-//! `key = value` are TOML; `---`, `- item` and `key: value` are YAML. The rest of the text has no influence, so that
+//! JSON begins with `{`. Otherwise, the first line that is neither empty nor a comment decides: `[table]` and
+//! `key = value` are TOML; `---`, `- item` and `key: value` are YAML. The rest of the file has no influence, so that
 //! errors are always about the format that the author meant.
 
 use serde::de::{self, DeserializeOwned};
@@ -12,7 +12,8 @@ use toml_parser::{Source, lexer::TokenKind};
 use super::{BadJobFile, Dialect, JobFile, hidden, unique, yaml};
 use crate::bad_toml;
 
-/// The most tables in a text. Each takes over 1 KB while it is read, and `a.a.a` in TOML makes one of two bytes.
+/// The maximum number of tables in a file. Each takes over 1 KB of memory during parsing, and a TOML key such as
+/// `a.a.a` creates a table for every two bytes.
 pub(super) const MAX_TABLES: usize = 100_000;
 /// The most values in a TOML text, which is loaded whole before any field is checked. An array may have a million entries.
 const MAX_TOML_VALUES: usize = 1_500_000;
@@ -24,18 +25,18 @@ enum Format {
     Yaml,
 }
 
-/// Reads a job file in any format.
+/// Parses a job file in any format.
 ///
 /// # Errors
-/// [`BadJobFile`] with the path of the first field that is wrong, or the character that nobody sees and that makes it wrong.
+/// The first invalid field, or the invisible character that makes the file invalid.
 pub fn parse(text: &str) -> Result<JobFile, BadJobFile> {
     hidden::explained(text, |text| parse_in(text, Dialect::Current))
 }
 
-/// Reads the job file of a schedule. If the current rules refuse it, it is read as release 0.3.0 read it.
+/// Parses the stored job file of a schedule. Falls back to the rules of release 0.3.0 if the current rules reject it.
 ///
 /// # Errors
-/// As for [`parse`], if both refuse it.
+/// As for [`parse`], if both dialects reject the file.
 pub fn parse_stored(text: &str) -> Result<JobFile, BadJobFile> {
     parse(text).or_else(|bad| parse_in(text, Dialect::Legacy).map_err(|_| bad))
 }
@@ -46,10 +47,10 @@ fn parse_in(text: &str, dialect: Dialect) -> Result<JobFile, BadJobFile> {
     Ok(file)
 }
 
-/// Reads an object in any format. `noun` is what the object is: a job or a pipeline.
+/// Deserializes an object in any format. `noun` names the object in errors: "job" or "pipeline".
 pub(crate) fn read<T: DeserializeOwned>(text: &str, noun: &str, dialect: Dialect) -> Result<T, BadJobFile> {
     let one = || BadJobFile::Syntax(format!("expected one {noun}: an object"));
-    let read = match format(text) {
+    let result = match detect_format(text) {
         Some(Format::Json) if text.trim_start().starts_with('{') => parse_json(text),
         Some(Format::Json) => Err(one()),
         Some(Format::Toml) => parse_toml(text),
@@ -58,7 +59,9 @@ pub(crate) fn read<T: DeserializeOwned>(text: &str, noun: &str, dialect: Dialect
         }
         None => Err(neither(text, noun)),
     };
-    read.map_err(|bad| match bad {
+
+    // An error about the whole document has no field, so name the object instead.
+    result.map_err(|bad| match bad {
         BadJobFile::Field { field, problem } if field.is_empty() => {
             BadJobFile::Field { field: noun.to_owned(), problem }
         }
@@ -66,15 +69,16 @@ pub(crate) fn read<T: DeserializeOwned>(text: &str, noun: &str, dialect: Dialect
     })
 }
 
-/// Reads what another format was converted to. The field of an error about the whole value is empty.
+/// Deserializes an already parsed tree. An error about the root has an empty field path.
 pub(crate) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, BadJobFile> {
     serde_path_to_error::deserialize(value).map_err(|error| {
         let problem = error.inner().to_string();
-        bad(&error.path().to_string(), &problem, false, &problem)
+        field_error(&error.path().to_string(), &problem)
     })
 }
 
-/// Names the line that tells no format: a sentence, a comment in JSON, the fence around an example.
+/// The error for a file in no known format. It quotes the first significant line, which is typically prose, a `//`
+/// comment or a Markdown fence.
 fn neither(text: &str, noun: &str) -> BadJobFile {
     let mut lines =
         (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty() && !line.trim().starts_with('#'));
@@ -83,13 +87,14 @@ fn neither(text: &str, noun: &str) -> BadJobFile {
     BadJobFile::Syntax(format!("expected a {noun} file in TOML, YAML or JSON, but line {number} begins with {shown:?}"))
 }
 
-fn format(text: &str) -> Option<Format> {
+fn detect_format(text: &str) -> Option<Format> {
     if text.trim_start().starts_with('{') || is_json(text) {
         return Some(Format::Json);
     }
+
     let line = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
     let Some(line) = line else {
-        // An empty text is a job without a command. A later check reports that the command is missing.
+        // An empty file is a job without a command. A later check reports that the command is missing.
         return Some(Format::Toml);
     };
     if line.starts_with('[') {
@@ -98,10 +103,11 @@ fn format(text: &str) -> Option<Format> {
     if ["---", "%", "- ", "? ", "!"].iter().any(|begin| line.starts_with(begin)) || line == "-" {
         return Some(Format::Yaml);
     }
-    // Skip a quoted key, because `=` or `:` may be a part of it.
+
+    // The separator after the first key decides. Skip a quoted key, because it may contain `=` or `:`.
     let quote = line.chars().next().filter(|first| ['"', '\''].contains(first));
-    let key = quote.and_then(|quote| line[1..].find(quote)).map_or(0, |end| end + 2);
-    let rest = &line[key..];
+    let quoted_len = quote.and_then(|quote| line[1..].find(quote)).map_or(0, |end| end + 2);
+    let rest = &line[quoted_len..];
     match rest.find(['=', ':']).map(|at| &rest[at..]) {
         Some(rest) if rest.starts_with('=') => Some(Format::Toml),
         Some(rest) if rest == ":" || rest.starts_with(": ") || rest.starts_with(":\t") => Some(Format::Yaml),
@@ -109,29 +115,32 @@ fn format(text: &str) -> Option<Format> {
     }
 }
 
-/// Whether a text is JSON although it does not begin with `{`. A JSON array and a TOML table both begin with `[`, but
+/// Whether a file is JSON although it does not begin with `{`. A JSON array and a TOML table both begin with `[`, but
 /// only an array of objects begins with `[{`.
 fn is_json(text: &str) -> bool {
-    let objects = text.trim_start().strip_prefix('[').is_some_and(|rest| rest.trim_start().starts_with('{'));
-    objects || serde_json::from_str::<de::IgnoredAny>(text).is_ok()
+    let is_object_array = text.trim_start().strip_prefix('[').is_some_and(|rest| rest.trim_start().starts_with('{'));
+    is_object_array || serde_json::from_str::<de::IgnoredAny>(text).is_ok()
 }
 
 fn parse_json<T: DeserializeOwned>(text: &str) -> Result<T, BadJobFile> {
     if objects(text) > MAX_TABLES {
         return Err(BadJobFile::Syntax("expected at most 100,000 objects".to_owned()));
     }
+
     let mut json = serde_json::Deserializer::from_str(text);
     let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {
-        let at = format!(" at line {} column {}", error.inner().line(), error.inner().column());
-        let syntax = !error.inner().is_data();
         let problem = error.inner().to_string();
-        bad(&error.path().to_string(), problem.strip_suffix(&at).unwrap_or(&problem), syntax, &problem)
+        if !error.inner().is_data() {
+            return BadJobFile::Syntax(problem);
+        }
+        let location = format!(" at line {} column {}", error.inner().line(), error.inner().column());
+        field_error(&error.path().to_string(), problem.strip_suffix(&location).unwrap_or(&problem))
     })?;
     json.end().map_err(|error| BadJobFile::Syntax(format!("expected one JSON object: {error}")))?;
     Ok(value)
 }
 
-/// The number of objects in a JSON text.
+/// Counts the objects in a JSON document without parsing it.
 fn objects(text: &str) -> usize {
     let mut count = 0;
     let mut is_in_string = false;
@@ -157,13 +166,11 @@ fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, BadJobFile> {
 
     let mut document = DeTable::parse(text).map_err(|error| BadJobFile::Syntax(bad_toml::tell(text, &error)))?;
     document.get_mut().iter_mut().for_each(|(_, value)| spell_dates(value, text));
-    serde_path_to_error::deserialize(toml::Deserializer::from(document)).map_err(|error| {
-        let problem = error.inner().message().to_owned();
-        bad(&error.path().to_string(), &problem, false, &problem)
-    })
+    serde_path_to_error::deserialize(toml::Deserializer::from(document))
+        .map_err(|error| field_error(&error.path().to_string(), error.inner().message()))
 }
 
-/// An upper bound of the number of tables in a TOML text.
+/// An upper bound on the number of tables in a TOML document.
 fn tables(text: &str) -> usize {
     let makes_table =
         |kind| matches!(kind, TokenKind::Dot | TokenKind::LeftCurlyBracket | TokenKind::LeftSquareBracket);
@@ -175,7 +182,7 @@ fn values(text: &str) -> usize {
     Source::new(text).lex().filter(|token| matches!(token.kind(), TokenKind::Comma | TokenKind::Equals)).count()
 }
 
-/// Replaces TOML's dates and times by strings with their spelling: no field has such a type.
+/// Replaces TOML's dates and times by their source text, because all fields expect them as strings.
 fn spell_dates<'a>(value: &mut toml::Spanned<DeValue<'a>>, text: &'a str) {
     let span = value.span();
     match value.get_mut() {
@@ -186,16 +193,15 @@ fn spell_dates<'a>(value: &mut toml::Spanned<DeValue<'a>>, text: &'a str) {
     }
 }
 
-/// An error with the path of its field. Some formats leave the field's own name out of the path. It is then taken from
-/// the text of the problem.
-fn bad(path: &str, problem: &str, syntax: bool, whole: &str) -> BadJobFile {
-    if syntax {
-        return BadJobFile::Syntax(whole.to_owned());
-    }
+/// Converts a serde error to an error about a field. For unknown, missing and duplicate fields, `path` may lack the
+/// field's own name, which is then taken from the message.
+fn field_error(path: &str, problem: &str) -> BadJobFile {
     let problem = &in_words(problem);
+
     let mut field = if path == "." { String::new() } else { path.to_owned() };
-    let named = |what: &str| problem.strip_prefix(what)?.strip_prefix(" field `")?.split('`').next();
+    let named = |adjective: &str| problem.strip_prefix(adjective)?.strip_prefix(" field `")?.split('`').next();
     let mut problem = problem.as_str();
+
     if let Some(name) = named("unknown")
         && field.rsplit('.').next() != Some(name)
     {

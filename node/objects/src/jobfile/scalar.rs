@@ -1,4 +1,4 @@
-//! Scalars of a job file that may be written in several ways: as a text with a unit, or as a whole number in quotes.
+//! Scalars of a job file that have several notations, such as a string with a unit or an integer in quotes.
 
 use std::{any, fmt, marker::PhantomData, str::FromStr};
 
@@ -7,11 +7,11 @@ use serde::{Deserialize, Deserializer, de};
 
 use super::units;
 
-/// Milliseconds; written as a text such as `1h30m`. A bare number is refused, because its unit would be a guess.
+/// Milliseconds; written as a string such as `1h30m`. A bare number is rejected, because its unit would be a guess.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Duration(pub u64);
 
-/// MiB; written as a whole number of MiB or a text such as `2GiB`.
+/// MiB; written as an integer or a string such as `2GiB`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size(pub u64);
 
@@ -37,22 +37,22 @@ impl<'de> Deserialize<'de> for Cores {
     }
 }
 
-/// Reads a whole number. Templates write it in quotes, and some programs write every number with a decimal point.
+/// Deserializes an integer. Also accepts `"3"`, as templates write it, and `3.0`, as some programs do.
 pub(super) fn whole<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<N, D::Error> {
     deserializer.deserialize_any(WholeVisitor(PhantomData))
 }
 
-/// Reads a [`whole`] number that may be absent.
+/// Like [`whole`], for an optional field.
 pub(super) fn whole_if_given<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Option<N>, D::Error> {
     Ok(Option::<WholeNumber<N>>::deserialize(deserializer)?.map(|whole| whole.0))
 }
 
-/// Reads a list of [`whole`] numbers.
+/// Like [`whole`], for a list.
 pub(super) fn wholes<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Vec<N>, D::Error> {
     Ok(Vec::<WholeNumber<N>>::deserialize(deserializer)?.into_iter().map(|whole| whole.0).collect())
 }
 
-/// One text or several, as they were written.
+/// A string or a list of strings.
 #[derive(Clone, Debug, PartialEq, Eq, JsonSchema)]
 #[schemars(untagged, inline)]
 pub(crate) enum Texts {
@@ -61,7 +61,7 @@ pub(crate) enum Texts {
 }
 
 impl Texts {
-    /// The texts with their positions, if they are in a list.
+    /// Iterates over the strings with their list indexes. A single string has no index.
     pub(crate) fn each(&self) -> impl Iterator<Item = (Option<usize>, &str)> {
         let (one, more) = match self {
             Self::One(text) => (Some(text.as_str()), &[][..]),
@@ -84,7 +84,7 @@ impl<'de> Deserialize<'de> for Texts {
     }
 }
 
-/// Reads a list of texts. If there is only one, it may stand alone.
+/// Deserializes a list of strings, or a single string as a list of one.
 pub(super) fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     Ok(match Texts::deserialize(deserializer)? {
         Texts::One(text) => vec![text],
@@ -181,8 +181,7 @@ impl de::Visitor<'_> for SizeVisitor {
 
     /// Some programs write every number with a decimal point.
     fn visit_f64<E: de::Error>(self, mb: f64) -> Result<Size, E> {
-        let whole = mb.to_string().parse().map(Size);
-        whole.map_err(|_| E::invalid_value(de::Unexpected::Float(mb), &self))
+        mb.to_string().parse().map(Size).map_err(|_| E::invalid_value(de::Unexpected::Float(mb), &self))
     }
 
     /// A number without a unit is in MiB, as the field's name says, even if it is in quotes.

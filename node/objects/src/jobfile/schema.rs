@@ -1,5 +1,5 @@
-//! The JSON Schema of job files, which tells editors and other programs what the parser accepts. It is made from the
-//! definitions that the parser uses. `docs/job-schema.json` must be equal to [`text`]; a test checks that.
+//! The JSON Schema of job files, for editors and other programs. It is generated from the definitions that the parser
+//! uses. A test checks that `docs/job-schema.json` is equal to [`text`].
 
 use std::borrow::Cow;
 
@@ -15,13 +15,13 @@ pub fn text() -> String {
     printed(schema.into())
 }
 
-/// The text of a schema. It does not depend on how `serde_json` is built.
+/// Pretty-prints a schema with sorted keys.
 pub(crate) fn printed(mut schema: Value) -> String {
     sort(&mut schema);
     format!("{schema:#}\n")
 }
 
-/// Sorts all keys, because the order of maps depends on how `serde_json` is built.
+/// Sorts all keys, because the order of maps depends on the enabled features of `serde_json`.
 fn sort(value: &mut Value) {
     match value {
         Value::Object(map) => {

@@ -1,14 +1,14 @@
-//! Reads maps in which no key may be given twice: otherwise, one of the two values would be lost without an error.
+//! Deserializes maps and rejects duplicate keys. By default, serde would silently drop one of the values.
 
 use std::{collections::BTreeMap, fmt, marker::PhantomData};
 
 use serde::{Deserialize, Deserializer, de};
 use serde_json::{Map, Value};
 
-/// The error for a key that is given twice.
+/// The error message for a duplicate key.
 pub(super) const DUPLICATE: &str = "duplicate key";
 
-/// Reads a map whose keys are texts.
+/// Deserializes a map with unique string keys.
 pub(crate) fn map<'de, D, V>(deserializer: D) -> Result<BTreeMap<String, V>, D::Error>
 where
     D: Deserializer<'de>,
@@ -17,7 +17,7 @@ where
     deserializer.deserialize_map(MapVisitor(PhantomData))
 }
 
-/// Any value. No table in it has a key twice.
+/// An arbitrary value that was checked for duplicate keys at every level.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Tree(pub Value);
 
@@ -107,7 +107,8 @@ impl<'de> de::Visitor<'de> for TreeVisitor {
     }
 }
 
-/// Fails when the value is read, not the key, so that the path in the error contains the key.
+/// Reports a duplicate key. It fails while the value is deserialized, because only then does the error's path include
+/// the key.
 struct DuplicateKey;
 
 impl<'de> de::DeserializeSeed<'de> for DuplicateKey {

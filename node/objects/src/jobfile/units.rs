@@ -1,26 +1,28 @@
-//! Durations and sizes as people write them: `500ms`, `4s`, `1h30m`; `512M`, `2GiB`; cores as `0.5`.
+//! Parses durations (`500ms`, `4s`, `1h30m`), sizes (`512M`, `2GiB`) and cores (`0.5`).
 
 use std::fmt;
 
-/// The text is not a quantity of the expected kind.
+/// An invalid duration, size or number of cores.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected {0}")]
 pub struct BadUnit(pub &'static str);
 
-/// What a duration must look like.
+/// The expected format of a duration, for error messages.
 pub const DURATION: &str = "a duration such as 500ms, 4s, 1h30m or 7d";
-/// What a size must look like.
+/// The expected format of a size, for error messages.
 pub const SIZE: &str = "a size such as 512M or 2GiB";
-/// What a number of cores must look like.
+/// The expected format of a number of cores, for error messages.
 pub const CORES: &str = "a number of cores such as 2 or 0.5, in steps of 0.001";
+
+/// The units of durations with their milliseconds, largest first.
+const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
 /// Parses a duration such as `1h30m` to milliseconds. The units are d, h, m, s and ms. Each number needs a unit. The
 /// units must come in this order, each at most once.
 ///
 /// # Errors
-/// The text is not a duration, or the duration does not fit 64 bits of milliseconds.
+/// The string is not a duration, or the duration does not fit 64 bits of milliseconds.
 pub fn duration_ms(text: &str) -> Result<u64, BadUnit> {
-    const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
     let bad = BadUnit(DURATION);
     let mut rest = text.trim();
     let mut total = 0u64;
@@ -28,15 +30,18 @@ pub fn duration_ms(text: &str) -> Result<u64, BadUnit> {
     if rest.is_empty() {
         return Err(bad);
     }
+
     while !rest.is_empty() {
         let (number, after) = split_number(rest);
         let number: u64 = number.parse().map_err(|_| bad.clone())?;
         let (unit, after) = split_unit(after);
+
         let at = UNITS.iter().position(|(name, _)| *name == unit).ok_or_else(|| bad.clone())?;
         if at < next_unit {
             return Err(bad);
         }
         next_unit = at + 1;
+
         total = number.checked_mul(UNITS[at].1).and_then(|ms| total.checked_add(ms)).ok_or_else(|| bad.clone())?;
         rest = after;
     }
@@ -48,12 +53,13 @@ pub fn duration_ms(text: &str) -> Result<u64, BadUnit> {
 /// number alone could mean anything.
 ///
 /// # Errors
-/// The text is not a size.
+/// The string is not a size.
 pub fn size_mb(text: &str) -> Result<u64, BadUnit> {
     const MIB: u64 = 1 << 20;
     let bad = BadUnit(SIZE);
     let (number, unit) = split_number(text.trim());
     let number: u64 = number.parse().map_err(|_| bad.clone())?;
+
     let factor: u64 = match unit {
         "" if number == 0 => 1,
         "B" => 1,
@@ -70,11 +76,10 @@ pub fn size_mb(text: &str) -> Result<u64, BadUnit> {
     Ok(number.checked_mul(factor).ok_or(bad)?.div_ceil(MIB))
 }
 
-/// Parses a number of cores such as `0.5` to thousandths of a core. Reads decimal digits and no float, so that nothing
-/// is rounded.
+/// Parses a number of cores such as `0.5` to thousandths of a core. Avoids floating point, so that nothing is rounded.
 ///
 /// # Errors
-/// The text is not a decimal number with at most three decimal places.
+/// The string is not a decimal number with at most three decimal places.
 pub fn cores_millis(text: &str) -> Result<u64, BadUnit> {
     let bad = BadUnit(CORES);
     let text = text.trim();
@@ -84,6 +89,7 @@ pub fn cores_millis(text: &str) -> Result<u64, BadUnit> {
     if whole.is_empty() || !digits(whole) || !digits(places) || places.len() > 3 || text.ends_with('.') {
         return Err(bad);
     }
+
     let whole: u64 = whole.parse().map_err(|_| bad.clone())?;
     let places: u64 = format!("{places:0<3}").parse().map_err(|_| bad.clone())?;
     whole.checked_mul(1_000).and_then(|millis| millis.checked_add(places)).ok_or(bad)
@@ -98,7 +104,7 @@ impl fmt::Display for DurationText {
         if rest == 0 {
             return f.write_str("0s");
         }
-        for (unit, ms) in [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)] {
+        for (unit, ms) in UNITS {
             if rest >= ms {
                 write!(f, "{}{unit}", rest / ms)?;
                 rest %= ms;

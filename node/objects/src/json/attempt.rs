@@ -15,22 +15,22 @@ view! {
         pub number: u32,
         /// The worker that runs it.
         pub worker_id: Option<String> = text(&attempt.worker_id),
-        /// The agent process that it was given to.
+        /// The session (agent process) that the attempt was assigned to.
         pub session_id: Option<String> = text(&attempt.session_id),
-        /// Higher for each later attempt of any job. The job finds it in `HODEI_FENCE`.
+        /// The fencing token, higher for each later attempt of any job. The job receives it in `HODEI_FENCE`.
         pub fence: u64,
-        /// How it ended: `result` (the worker reported it), `declined` (it was never started), `expiry` (its lease ran out)
-        /// or `dead` (the worker's next agent process found it dead); null while it is live.
+        /// How it ended: `result` (the worker reported it), `declined` (it was never started), `expiry` (its lease
+        /// expired) or `dead` (the worker's next agent process found it dead); null while it is live.
         pub ended_by: Option<String> = text(&attempt.ended_by),
         /// What happened to the job when the attempt ended; null while it is live.
         pub next: Option<Next> = attempt.next.as_ref().map(Next::from),
-        /// Why its worker was told to give it back, for no fault of its own: `drained`, `preempted`, `no_room` (it was
-        /// assigned ahead and could not start in time), `lacking` (the worker lacked something, such as disk space) or
-        /// `round_ended` (by another rank).
+        /// Why the attempt was evicted: `drained`, `preempted`, `no_room` (it was assigned in advance and could not
+        /// start in time), `lacking` (the worker was short of a resource, such as disk space) or `round_ended` (another
+        /// rank ended the gang's round).
         pub taken_back: Option<String> = text(&attempt.taken_back),
-        /// The job that it makes room for, if it was preempted.
+        /// The job that preempted the attempt, if any.
         pub preempted_for: Option<String> = text(&attempt.preempted_for),
-        /// Why it ended as it did.
+        /// Why it ended.
         pub reason: Option<Reason> = attempt.reason.as_ref().map(Reason::from),
         /// When the worker was chosen.
         pub assigned_at: Option<String> = time(attempt.assigned_at_ms),
@@ -40,12 +40,12 @@ view! {
         pub finished_at: Option<String> = time(attempt.finished_at_ms),
         /// Why this worker was chosen.
         pub choice: Option<Choice> = attempt.choice.as_ref().map(Choice::from),
-        /// What its processes used; null while it is live, or if its agent has not reported that.
+        /// The attempt's resource usage; null while it is live, or if its agent has not reported it.
         pub usage: Option<AttemptUsage> = attempt.usage.map(AttemptUsage::from),
     }
 }
 
-/// What the processes of an attempt used.
+/// The resource usage of an attempt's processes.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct AttemptUsage {
     /// User and system CPU time of all processes, in milliseconds.
@@ -58,11 +58,11 @@ view! {
     /// What happened to the job when an attempt ended.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Next from next: &v1::Next {
-        /// `end` (the job ended), `retry` (there is another attempt), `put_back` (there is another attempt, which uses up no
-        /// retry), `spent` (the job ended, because it had no retry left) or `max_attempts` (the job ended, because it may not
-        /// be started more often).
+        /// `end` (the job ended), `retry` (the job is retried), `put_back` (the job is requeued without using a retry),
+        /// `spent` (the job ended because its retries were exhausted) or `max_attempts` (the job ended because it
+        /// reached `max_attempts`).
         pub kind: String,
-        /// Which retries count: `infrastructure`, `failure`, `timeout` or `preemption`.
+        /// The retry budget that applied: `infrastructure`, `failure`, `timeout` or `preemption`.
         pub budget: Option<String> = text(&next.budget),
         /// The next attempt does not start before this time.
         pub not_before: Option<String> = time(next.not_before_ms),
@@ -73,7 +73,7 @@ view! {
     /// Why a worker was chosen for an attempt.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Choice from choice: &v1::Choice {
-        /// The number of workers on which the job would have fitted.
+        /// The number of workers that could have run the job.
         pub candidates: u32,
         /// The score of the chosen worker, which was the highest.
         pub score: Option<Score> = choice.score.as_ref().map(Score::from),
@@ -85,20 +85,20 @@ view! {
 pub struct Score {
     /// The sum of the parts.
     pub total: i64,
-    /// For a worker that will be full, so that others stay free.
+    /// Favors a worker that the job would fill, so that other workers stay free.
     pub bin_packing: i32,
-    /// For a worker with few jobs.
+    /// Favors a worker with few jobs.
     pub spread: i32,
-    /// For a machine that has little to do.
+    /// Favors a machine with a low load.
     pub load: i32,
-    /// For a worker that meets the job's preferences.
+    /// Favors a worker that meets the job's preferences.
     pub affinity: i32,
-    /// For a worker on which jobs have succeeded lately.
+    /// Favors a worker with a high recent success rate.
     pub reliability: i32,
 }
 
 view! {
-    /// Why a job or an attempt ended as it did. Fields that do not apply are left out.
+    /// Why a job or an attempt ended. Fields that do not apply are left out.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Reason from reason: &v1::Reason {
         /// `exited`, `signaled`, `out_of_memory`, `worker_lost`, `not_provisioned`, `cancelled`, `timeout`,
@@ -119,9 +119,9 @@ view! {
         /// For `timeout`: the deadline that passed, `timeout` (the job's own) or `backstop`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub deadline: Option<String> = text(&reason.deadline),
-        /// For `could_not_start`: `not_found`, `not_permitted`, `no_secret`, `no_directory` or `other`. For `taken_back`:
-        /// `drained`, `preempted`, `no_room`, `lacking` or `round_ended`. For `exited`: `out_of_memory` if a process of the job was killed because
-        /// memory had run out.
+        /// For `could_not_start`: `not_found`, `not_permitted`, `no_secret`, `no_directory` or `other`. For
+        /// `taken_back`: `drained`, `preempted`, `no_room`, `lacking` or `round_ended`. For `exited`: `out_of_memory`
+        /// if a process of the job was killed because memory had run out.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub cause: Option<String> = text(&reason.cause),
     }

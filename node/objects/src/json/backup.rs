@@ -10,27 +10,27 @@ view! {
     /// A backup.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Backup from backup: &v1::Backup {
-        /// Its address, as `hodei-node restore` takes it.
+        /// The backup's location, as an argument for `hodei-node restore`.
         pub address: String,
-        /// When it was made.
+        /// When the backup was taken.
         pub taken_at: Option<String> = time(backup.taken_at_ms),
-        /// Its size.
+        /// Its size in bytes.
         pub bytes: u64,
     }
 }
 
-/// What somebody should do about the cluster.
+/// A problem of the cluster that `doctor` reports.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Finding {
-    /// What kind of finding, such as `no_backup`.
+    /// The kind of finding, such as `no_backup`.
     pub code: String,
     /// `critical`, `warning` or `notice`. A notice needs no action.
     pub severity: String,
-    /// The node, worker or key, such as `node/3`; null: the cluster.
+    /// The affected node, worker or key, such as `node/3`; null: the whole cluster.
     pub about: Option<String>,
-    /// For people.
+    /// A human-readable description.
     pub message: String,
-    /// The command that helps.
+    /// A suggested command to resolve the problem.
     pub command: Option<String>,
 }
 

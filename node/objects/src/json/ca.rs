@@ -15,11 +15,11 @@ pub struct Ca {
     pub subject: String,
     /// Differs from the subject for an intermediate CA.
     pub issuer: String,
-    /// Of the certificate, in hex.
+    /// The certificate's SHA-256 fingerprint, in hex.
     pub sha256: String,
     pub certificate_pem: String,
     pub expires_at: Option<String>,
-    /// When it got its state; null while the cluster has only one CA.
+    /// When its state last changed; null while the cluster has only one CA.
     pub changed_at: Option<String>,
 }
 
@@ -28,11 +28,11 @@ pub struct Ca {
 pub struct AddedCa {
     #[serde(flatten)]
     pub ca: Ca,
-    /// Whether it was there before this request.
+    /// Whether the CA already existed before this request.
     pub existing: bool,
 }
 
-/// What an external CA signs to certify an intermediate CA.
+/// A request for an external CA to certify an intermediate CA.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct CaRequest {
     /// The certificate signing request.

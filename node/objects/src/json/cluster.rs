@@ -1,4 +1,4 @@
-//! The nodes of the cluster, and who leads them.
+//! The cluster's status: its nodes, leader and upgrades.
 
 use hodei_proto::v1;
 use serde::Serialize;
@@ -12,16 +12,16 @@ view! {
     pub struct Cluster from status: &v1::StatusResponse {
         /// The cluster's id, a UUID.
         pub cluster_id: String,
-        /// The node that leads; null if none is known, and then nothing can be changed.
+        /// The leader's id; null if no leader is known, in which case the cluster accepts no writes.
         pub leader: Option<u64>,
-        /// Grows with each election of a leader.
+        /// The Raft term, which increases with each election.
         pub term: u64,
         /// The newest log entry that the answering node has applied.
         pub applied_index: u64,
         /// The nodes.
         pub nodes: Vec<Node> = status.nodes.iter().map(Node::from).collect(),
-        /// Who may change jobs, pipelines, schedules and templates: `shared` (every user) or `owners`. With `private`, others do
-        /// not read their content either.
+        /// Who may change jobs, pipelines, schedules and templates: `shared` (every user) or `owners`. `private` is
+        /// like `owners`, and also hides their content from other users.
         pub rights: String = super::text(&status.rights).unwrap_or_else(|| "shared".to_owned()),
         /// How long ended jobs are kept; null from a node before 0.5.0.
         pub retention: Option<Retention> = status.retention.as_ref().map(Retention::from),
@@ -29,7 +29,7 @@ view! {
         pub feature_level: u32,
         /// The upgrade that is not finalized yet; null if there is none.
         pub upgrade: Option<Upgrade> = status.upgrade.as_ref().map(Upgrade::from),
-        /// What somebody should do, the most important first.
+        /// The findings of `doctor`, the most important first.
         pub findings: Vec<Finding> = status.findings.iter().map(Finding::from).collect(),
     }
 }
@@ -38,9 +38,9 @@ view! {
     /// How long ended jobs are kept, with their output and files.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Retention from retention: &v1::Retention {
-        /// The longest time since a job's end, in milliseconds.
+        /// The maximum time since a job's end, in milliseconds.
         pub age_ms: u64,
-        /// The most ended jobs. Each task counts.
+        /// The maximum number of ended jobs. Each task counts as one.
         pub count: u64,
     }
 }
@@ -73,18 +73,18 @@ pub struct Upgrade {
     pub feature_level: u32,
     /// Whether finalization has begun. Nodes can then no longer return to the previous release.
     pub begun: bool,
-    /// Nodes that finalization waits for because they are off.
+    /// Nodes that finalization waits for because they are offline.
     pub off: Vec<u64>,
     /// Nodes that finalization waits for because they run an older release.
     pub old: Vec<u64>,
-    /// Nodes on which `finalize_after` is `never`: only an administrator finalizes.
+    /// Nodes on which `finalize_after` is `never`. If there are any, an administrator must finalize the upgrade.
     pub never: Vec<u64>,
-    /// Milliseconds until finalization begins by itself; null: one of the nodes above prevents that.
+    /// Milliseconds until finalization begins automatically; null: a node in `off`, `old` or `never` prevents that.
     pub due_in_ms: Option<u64>,
 }
 
 view! {
-    /// Who leads after a transfer.
+    /// The result of a leadership transfer.
     #[derive(Debug, Serialize)]
     pub struct Leadership from answer: &v1::TransferLeaderResponse {
         /// The node that leads.
@@ -104,7 +104,7 @@ view! {
 }
 
 view! {
-    /// What became of a test alert.
+    /// The result of a test alert.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct TestAlert from answer: &v1::TestAlertsResponse {
         /// Whether every node has delivered it.

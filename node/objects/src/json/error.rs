@@ -5,10 +5,10 @@ use serde::Serialize;
 /// A failure.
 #[derive(Debug, Serialize)]
 pub struct Error {
-    /// What kind of failure, for programs: `invalid_argument`, `no_quorum`, `not_allowed`, `unknown_job`, …
+    /// A stable error code: `invalid_argument`, `no_quorum`, `not_allowed`, `unknown_job`, …
     pub code: String,
-    /// What went wrong, for people.
+    /// A human-readable error message.
     pub message: String,
-    /// The field or flag that is wrong; null if it is none.
+    /// The invalid field or flag, if any.
     pub field: Option<String>,
 }

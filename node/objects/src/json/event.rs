@@ -10,7 +10,7 @@ use crate::text::{number, party, role, text, time};
 /// An event. Some kinds have more fields, see [`Details`].
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Event {
-    /// Where it is among all events, as `INDEX.OFFSET`. A reader can go on after it, on any node.
+    /// The event's position, as `INDEX.OFFSET`. A client can resume the stream after it, on any node.
     pub position: String,
     /// The first number of its position: the log entry that caused it.
     pub index: u64,
@@ -20,21 +20,21 @@ pub struct Event {
     pub at: Option<String>,
     /// What happened: `job_submitted`, `worker_drained`, …
     pub kind: String,
-    /// Who asked for it, as `role/id`.
+    /// The caller whose request caused the event, as `role/id`.
     pub by: Option<String>,
-    /// That user's name.
+    /// The name of the user in `by`.
     pub by_name: Option<String>,
-    /// The job that it is about.
+    /// The affected job.
     pub job_id: Option<String>,
     /// The number of the job's attempt.
     pub attempt: Option<u64>,
-    /// The worker that it is about.
+    /// The affected worker.
     pub worker_id: Option<String>,
-    /// The node that it is about.
+    /// The affected node.
     pub node_id: Option<u64>,
-    /// The token that it is about.
+    /// The affected token.
     pub token_id: Option<String>,
-    /// What only this kind has.
+    /// The fields that are specific to this kind of event.
     #[serde(flatten)]
     #[schema(ignore)]
     pub details: Option<Details>,
@@ -48,12 +48,12 @@ pub enum Details {
     JobEnded {
         /// `Succeeded`, `Failed`, `Cancelled` or `Timeout`.
         state: &'static str,
-        /// Why it ended so, without the message.
+        /// Why the job ended, without the message.
         reason: Option<Reason>,
     },
     /// `job_preempted`
     JobPreempted {
-        /// The job that needs the room.
+        /// The preempting job.
         for_job_id: Option<String>,
     },
     /// `job_requeued`
@@ -80,16 +80,16 @@ pub enum Details {
     },
     /// `token_used`
     TokenUsed {
-        /// Who was let in, as `role/id`.
+        /// The identity that was issued, as `role/id`.
         issued: Option<String>,
-        /// That user's name.
+        /// The name of the user in `issued`.
         issued_name: Option<String>,
     },
     /// `user_revoked`
     UserRevoked {
-        /// Who has no access any more, as `role/id`.
+        /// The revoked user, as `role/id`.
         revoked: Option<String>,
-        /// That user's name.
+        /// The name of the user in `revoked`.
         revoked_name: Option<String>,
     },
     /// `user_renamed`
@@ -111,7 +111,7 @@ pub enum Details {
     },
     /// `feature_level_raised`
     FeatureLevelRaised {
-        /// The cluster's feature level from then on.
+        /// The new feature level.
         feature_level: u32,
     },
     /// `worker_registered`
@@ -121,18 +121,18 @@ pub enum Details {
     },
     /// `worker_drained`
     WorkerDrained {
-        /// When the jobs that still run are stopped; null: they may run to their end.
+        /// When the remaining jobs are stopped; null: they may run to completion.
         deadline: Option<String>,
-        /// Whether the worker's jobs are stopped now and put back in the queue.
+        /// Whether the worker's jobs are stopped now and requeued.
         requeue: bool,
     },
     /// `worker_set_aside`
     WorkerSetAside {
         /// When the worker gets jobs again.
         until: Option<String>,
-        /// The number of lost agent processes that led to it.
+        /// The number of lost agent sessions that caused the worker to be set aside.
         lost_sessions: u32,
-        /// The number of lost attempts that led to it.
+        /// The number of lost attempts that caused the worker to be set aside.
         lost_attempts: u32,
     },
     /// `provider_put`, `provider_state_set`, `provider_removed`
@@ -144,7 +144,7 @@ pub enum Details {
     ProviderHealth {
         /// The provider's name.
         provider: Option<String>,
-        /// What is wrong with its engine, such as `unreachable`; null: it works again.
+        /// The engine's error, such as `unreachable`; null: the engine has recovered.
         failure: Option<String>,
     },
     /// `pool_put`, `pool_removed`, `worker_wanted`
@@ -154,7 +154,7 @@ pub enum Details {
     },
     /// `worker_not_made`
     WorkerNotMade {
-        /// Why, such as `image_missing`.
+        /// The cause, such as `image_missing`.
         failure: Option<String>,
     },
     /// `pipeline_created`, `pipeline_started`, `pipeline_cancelled`
@@ -181,7 +181,7 @@ pub enum Details {
     },
     /// `job_priority_changed`
     PriorityChanged {
-        /// The job's priority from then on.
+        /// The new priority.
         priority: i32,
     },
     /// `schedule_put`, `schedule_removed`
@@ -193,14 +193,14 @@ pub enum Details {
     SchedulePaused {
         /// The schedule's name.
         schedule: Option<String>,
-        /// Whether it pauses; false: it goes on.
+        /// True if the schedule was paused, false if it was resumed.
         paused: bool,
     },
     /// `schedule_ran`
     ScheduleRan {
         /// The schedule's name.
         schedule: Option<String>,
-        /// What became of the time at which it was due.
+        /// The run that was due, and whether it was started.
         run: Option<Run>,
     },
     /// `template_put`

@@ -18,69 +18,80 @@ use crate::{
 /// What the scheduler would do with a job now, and why.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Explanation {
-    /// The job; null if its spec is not submitted.
+    /// The job's id; null if the explanation is for an unsubmitted spec.
     pub job_id: Option<String>,
     /// `not_submitted`, `pending`, `scheduled`, `running` or `ended`.
     pub standing: String,
     /// The attempt that is scheduled or running.
     pub attempt: Option<Attempt>,
-    /// Why the job ended as it did.
+    /// Why the job ended.
     pub reason: Option<Reason>,
     /// When the job ended.
     pub ended_at: Option<String>,
     /// The number of jobs before it in the queue, counted up to 10,000; null if it is not in the queue.
     pub ahead: Option<u64>,
-    /// What keeps it waiting: `backoff`, `no_worker`, `none_suits`, `too_small`, `draining`, `none_takes_jobs`,
-    /// `set_aside`, `lacking`, `ends_soon`, `no_room`, `preempting`, `heartbeat`, `awaits_better`, `avoids`, `making` (a worker is
-    /// being made), `not_made` (workers cannot be made now), `held` (until somebody starts it), `needs` (jobs have to end
-    /// first), `tasks_run` (of an array, as many tasks as may run at once), `entries` (some have not come), `limit` (as many
-    /// jobs run as it allows), `share` (others have a smaller share), `secret_source` (it is down), `cluster_full` (the nodes
-    /// are short of memory), `too_few_workers` (for its `machines`),
-    /// `recovery` (the cluster was restored, and leases from before have not expired), `barred` (the workers may not run its owner's or team's jobs), `checking` (a worker could not start
-    /// it, and the others are asked), `declined` (the workers cannot start it) or `start_at` (its time has not come); null: nothing.
+    /// Why the job waits; null if nothing blocks it. `blocker_text` describes the value. One of `backoff`, `no_worker`,
+    /// `none_suits`, `too_small`, `draining`, `none_takes_jobs`, `set_aside`, `lacking`, `ends_soon`, `no_room`,
+    /// `preempting`, `heartbeat`, `awaits_better`, `avoids`, or:
+    ///
+    /// - `making`, `not_made`: a worker is being provisioned, or cannot be provisioned now.
+    /// - `held`: a user has to start the job.
+    /// - `needs`: its dependencies have not ended.
+    /// - `tasks_run`: the array has reached its `max_parallel`.
+    /// - `entries`: some of the array's entries have not arrived.
+    /// - `limit`: a limit is reached.
+    /// - `share`: other queues or users go first under fair share.
+    /// - `secret_source`: the source of a secret is down.
+    /// - `cluster_full`: the nodes are short of memory.
+    /// - `too_few_workers`: there are fewer suitable workers than its `machines`.
+    /// - `recovery`: the cluster was restored, and earlier leases have not expired.
+    /// - `barred`: the suitable workers are restricted to other jobs.
+    /// - `checking`: a worker could not start the job, and the others are checking whether they can.
+    /// - `declined`: no suitable worker can start the job.
+    /// - `start_at`: its start time is in the future.
     pub blocker: Option<String>,
-    /// The blocker in words.
+    /// A human-readable description of the blocker.
     pub blocker_text: String,
-    /// More about the blocker, for people.
+    /// Human-readable details about the blocker.
     pub note: Option<String>,
     /// When `backoff` or `recovery` ends.
     pub backoff_until: Option<String>,
-    /// The worker that would get it now.
+    /// The worker that the job would be assigned to now.
     pub chosen_worker_id: Option<String>,
-    /// When it should start.
+    /// When the job is expected to start.
     pub start: Option<Start>,
     /// With a timeout of at most this, such as `35m`, the job would start now, on capacity that is reserved for a later
     /// time; null: no timeout would help.
     pub backfill_timeout: Option<String>,
-    /// How each worker suits it, for at most 1,000 workers.
+    /// The verdict on each worker, for at most 1,000 workers.
     pub workers: Vec<Verdict>,
     /// The number of workers that are not in `workers`.
     pub workers_left_off: u64,
-    /// What each pool could do for it.
+    /// The verdict on each pool.
     pub pools: Vec<PoolVerdict>,
-    /// The worker that is being made for jobs like this one, for `making`; the first one if there are several.
+    /// For `making`: the first worker that is being provisioned for jobs like this one.
     pub making: Option<Making>,
     /// For `needs`, how many jobs have to end; for `entries`, how many are missing.
     pub open: Option<u32>,
-    /// What the job last said of its progress, if it runs.
+    /// The latest progress that the job reported, if it is running.
     pub progress: Option<String>,
     /// The limit that it waits for, for `limit`.
     pub limit: Option<Limit>,
-    /// Whether the leader was reached. Only the leader knows which workers it has heard from lately.
+    /// Whether the leader was reached. Only the leader knows the latest heartbeats of the workers.
     pub heard: bool,
 }
 
-/// When a job should start.
+/// When a job is expected to start.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Start {
-    /// `now`, `after_backoff`, `by_timeouts` (when the time-outs of other jobs will have made room), `expected` (the job
+    /// `now`, `after_backoff`, `by_timeouts` (once the timeouts of other jobs have freed capacity), `expected` (the job
     /// has a reservation) or `unknown`.
     pub kind: String,
     /// The time, for `after_backoff`; the latest time, for `by_timeouts`; an estimate, for `expected`.
     pub at: Option<String>,
 }
 
-/// How a worker suits a job. Fields that do not belong to the verdict are null or empty.
+/// Whether a worker could run a job, and why not. Fields that do not apply to the verdict are null or empty.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Verdict {
     /// The worker.
@@ -88,82 +99,84 @@ pub struct Verdict {
     /// The name of its machine.
     pub hostname: String,
     /// `fits`, `avoided` (the job has just failed there), `unheard`, `no_room`, `takes_none`, `set_aside`, `lacking`,
-    /// `ends_soon`, `too_small`, `other_team`, `not_isolating`, `other_owner`, `on_request`, `over_limit`, `declines`, `architecture`
-    /// or `constraint`.
+    /// `ends_soon`, `too_small`, `other_team`, `not_isolating`, `other_owner`, `on_request`, `over_limit`, `declines`,
+    /// `architecture` or `constraint`.
     pub verdict: String,
-    /// How well it suits the job, for `fits`, `avoided` and `unheard`.
+    /// For `fits`, `avoided` and `unheard`: the worker's score for the job.
     pub score: Option<Score>,
-    /// What it has too little of, for `no_room` and `too_small`.
+    /// For `no_room` and `too_small`: the resources that the worker is short of.
     pub lacks: Vec<Lack>,
-    /// Some of the jobs that hold its capacity, for `no_room`.
+    /// For `no_room`: some of the jobs that occupy the worker.
     pub held_by: Vec<String>,
-    /// Whether it has room that is reserved for the jobs in `held_by`, for `no_room`.
+    /// For `no_room`: whether the worker has free capacity that is reserved for the jobs in `held_by`.
     pub reserved: bool,
-    /// When time-outs will have made room at the latest, for `no_room`; null if that is not certain.
+    /// For `no_room`: the latest time by which timeouts will have freed enough capacity; null if that is not certain.
     pub free_by: Option<String>,
-    /// The worker's state, for `takes_none`.
+    /// For `takes_none`: the worker's state.
     pub state: Option<String>,
-    /// What it does not meet, for `constraint` and `architecture`.
+    /// For `constraint` and `architecture`: the constraint that the worker does not meet.
     pub constraint: Option<Unmet>,
-    /// Milliseconds since the leader last heard from it, for `unheard`; null: it has not heard from it yet.
+    /// For `unheard`: milliseconds since the leader received the worker's last heartbeat; null: it has received none.
     pub heard_ms_ago: Option<u64>,
-    /// Whether the job waits for this worker to answer, for `unheard`.
+    /// For `unheard`: whether the job waits for this worker's next heartbeat.
     pub awaited: bool,
-    /// Until when it gets no jobs, for `set_aside`.
+    /// For `set_aside`: why and until when the worker is set aside.
     pub set_aside: Option<SetAside>,
-    /// What its machine lacks, for `lacking`.
+    /// For `lacking`: the resource that the worker's machine is short of.
     pub lacking: Option<String>,
-    /// When it hands back its jobs, for `ends_soon`.
+    /// For `ends_soon`: when the worker shuts down and its jobs are requeued.
     pub ends_at: Option<String>,
 }
 
 view! {
-    /// What a pool could do for a job.
+    /// Whether a pool could provision a worker for a job, and why not.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct PoolVerdict from pool: &v1::PoolVerdict {
         /// The pool.
         pub pool: String,
-        /// `serves`, `other_images`, `unsuitable`, `no_provider`, `full`, `trouble` (its engine fails) or `image_fails`.
+        /// `serves`, `other_images`, `unsuitable`, `no_provider`, `full`, `trouble` (its engine fails) or
+        /// `image_fails`.
         pub verdict: String,
-        /// The provider that would make a worker, or fails.
+        /// The provider that would provision the worker, or that is failing.
         pub provider: Option<String> = text(&pool.provider),
-        /// What failed, such as `unreachable` or `image_missing`.
+        /// The kind of failure, such as `unreachable` or `image_missing`.
         pub failure: Option<String> = text(&pool.failure),
-        /// The engine's own words about the failure. With `serves`: which other pool comes first.
+        /// The engine's error message, or details about the verdict. For `serves`: the pool that is preferred to this
+        /// one.
         pub message: Option<String> = text(&pool.message),
-        /// When it is tried again.
+        /// When provisioning is retried.
         pub next_try_at: Option<String> = time(pool.next_try_at_ms),
     }
 }
 
 view! {
-    /// A worker that is being made.
+    /// A worker that is being provisioned.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Making from made: &v1::MadeWorker {
         /// The worker.
         pub worker_id: String = made.id.clone(),
         /// Its pool.
         pub pool: String,
-        /// The provider that makes it.
+        /// The provider that provisions it.
         pub provider: String,
         /// `wanted` (its provider has not answered yet), `pulling`, `created`, `started` or `enrolled`.
         pub phase: String,
-        /// When the cluster decided to make it.
+        /// When the cluster ordered the worker.
         pub wanted_at: Option<String> = time(made.wanted_at_ms),
-        /// What it waits for, in the engine's words, such as `waits for a machine: Insufficient cpu`.
+        /// The engine's status message, such as `waits for a machine: Insufficient cpu`.
         pub message: Option<String> = text(&made.message),
     }
 }
 
 view! {
-    /// Something of which a worker has too little.
+    /// A resource that a worker is short of.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Lack from lack: &v1::Lack {
         /// `slots`, `cpu_millis` (thousandths of a core), `memory_mb` (MiB), `storage_mb` (MiB) or `gpu`.
         pub what: String,
         /// How much the job needs.
         pub needed: u64,
-        /// How much there is.
+        /// How much the worker has.
         pub there: u64,
     }
 }
@@ -174,7 +187,7 @@ pub struct Unmet {
     /// The constraint.
     #[serde(flatten)]
     pub constraint: Constraint,
-    /// What the worker has; null: nothing.
+    /// The worker's value of the attribute; null if it has none.
     pub actual: Option<String>,
 }
 

@@ -39,7 +39,7 @@ pub struct Bundle {
 }
 
 view! {
-    /// The sum of a job's outputs, or of those of its tasks.
+    /// The totals of a job's outputs. For an array, they cover all tasks.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct OutputTotals from totals: &v1::OutputTotals {
         /// The number of files.
@@ -52,25 +52,25 @@ view! {
 /// Files that were downloaded.
 #[derive(Debug, Serialize)]
 pub struct Downloaded {
-    /// The directory that has them.
+    /// The destination directory.
     pub to: String,
-    /// Their number.
+    /// The number of files.
     pub files: u64,
     /// Their size in bytes.
     pub bytes: u64,
 }
 
 view! {
-    /// Outputs of an earlier job that a job gets.
+    /// Outputs of an upstream job that a job receives.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Input from input: &v1::Input {
-        /// The earlier job.
+        /// The upstream job.
         pub job: String = input.job_id.clone(),
         /// Only the files that match this pattern; null: all.
         pub path: Option<String> = text(&input.path),
-        /// The relative folder in which they arrive; null: the working directory.
+        /// The relative folder in which the files arrive; null: the working directory.
         pub to: Option<String> = text(&input.to),
-        /// Whether the job also starts if no file matches.
+        /// Whether the job starts even if no file matches.
         pub optional: bool,
     }
 }
@@ -81,7 +81,7 @@ view! {
     pub struct Output from output: &v1::Output {
         /// A pattern, relative to the working directory.
         pub path: String,
-        /// Whether the job also succeeds if no file matches.
+        /// Whether the job succeeds even if no file matches.
         pub optional: bool,
     }
 }

@@ -2,14 +2,14 @@
 
 use serde::Serialize;
 
-/// An identity that was made just now.
+/// A newly enrolled identity.
 #[derive(Debug, Serialize)]
 pub struct Enrolled {
     /// The cluster's id, a UUID.
     pub cluster_id: String,
     /// `user` or `admin`.
     pub role: &'static str,
-    /// The person's id, a UUID.
+    /// The user's id, a UUID.
     pub id: String,
     /// The directory of the identity.
     pub identity: String,

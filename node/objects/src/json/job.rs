@@ -1,4 +1,4 @@
-//! Jobs, and the answers to requests that change them.
+//! Jobs, and the responses to requests that change them.
 
 use std::collections::BTreeMap;
 
@@ -19,11 +19,11 @@ view! {
     pub struct Job from job: &v1::Job {
         /// The job's id, a UUID.
         pub id: String,
-        /// Its name; several jobs may have the same.
+        /// The job's name, which need not be unique.
         pub name: Option<String> = text(&job.name),
         /// `Pending`, `Scheduled`, `Running`, `Succeeded`, `Failed`, `Cancelled` or `Timeout`.
         pub state: &'static str = state(job.state()),
-        /// Why it ended as it did; null until it has ended.
+        /// Why it ended; null until it has ended.
         pub reason: Option<Reason> = job.reason.as_ref().map(Reason::from),
         /// The number of its newest attempt; 0 before the first.
         pub attempt: u32,
@@ -33,13 +33,14 @@ view! {
         pub worker_id: Option<String> = text(&job.worker_id),
         /// Who submitted it, as `role/id`.
         pub submitted_by: Option<String> = job.submitted_by.as_ref().map(party),
-        /// That user's name.
+        /// The name of the user in `submitted_by`.
         pub submitted_by_name: Option<String> = super::name(job.submitted_by.as_ref()),
         /// The team whose members may read, cancel and retry it.
         pub team: Option<String> = job.spec.as_ref().and_then(|spec| text(&spec.team)),
-        /// The team for whose limits, share and usage it counts.
+        /// The team that the job is charged to, for limits, fair share and usage.
         pub charged_team: Option<String> = job.spec.as_ref().and_then(|spec| text(&spec.team).or(text(&spec.charged_team))),
-        /// Whether its content is private to others: command, variables, labels, entries, values, messages, output and files.
+        /// Whether the job's content is hidden from the caller: command, variables, labels, entries, values, messages,
+        /// output and files.
         pub redacted: bool,
         /// When it was submitted.
         pub submitted_at: Option<String> = time(job.submitted_at_ms),
@@ -47,17 +48,17 @@ view! {
         pub started_at: Option<String> = time(job.started_at_ms),
         /// When it ended.
         pub finished_at: Option<String> = time(job.finished_at_ms),
-        /// Lines of output of its newest attempt, once that has ended.
+        /// The number of output lines of the newest attempt; null until that attempt has ended.
         pub log_lines: Option<u64> = job.attempts.last().and_then(|attempt| Some(attempt.log?.lines)),
-        /// Lines of output that its newest attempt lost, once that has ended.
+        /// The number of output lines that the newest attempt dropped; null until that attempt has ended.
         pub log_dropped: Option<u64> = job.attempts.last().and_then(|attempt| Some(attempt.log?.dropped)),
         /// Whether its output waits on the worker, because the nodes lack disk space. Always false in lists.
         pub log_held_back: bool,
-        /// Whether somebody asked to cancel it.
+        /// Whether cancellation was requested.
         pub cancel_requested: bool,
         /// Who asked to cancel it, and why.
         pub cancel: Option<Cancel> = job.cancel.as_ref().map(Cancel::from),
-        /// The ended job that this one runs again.
+        /// The job that this job retries.
         pub retry_of: Option<String> = text(&job.retry_of),
         /// Its next attempt does not start before this time.
         pub not_before: Option<String> = time(job.not_before_ms),
@@ -65,33 +66,33 @@ view! {
         pub retries_used: Option<RetriesUsed> = job.retries_used.as_ref().map(RetriesUsed::from),
         /// Its attempts, the oldest first.
         pub attempts: Vec<Attempt> = job.attempts.iter().map(Attempt::from).collect(),
-        /// What was submitted. It can be submitted again as a job file.
+        /// The submitted spec. It can be submitted again as a job file.
         pub spec: Option<Spec> = job.spec.as_ref().map(|spec| Spec { omitted: omitted(job), ..Spec::from(spec) }),
         /// The pipeline that it belongs to.
         pub pipeline_id: Option<String> = text(&job.pipeline_id),
-        /// A text for people.
+        /// A free-form description.
         pub description: Option<String> = text(&job.description),
-        /// Who held it; null: it is not held. A held job waits until somebody starts it.
+        /// Who held the job, and when; null if it is not held. A held job waits until a user starts it.
         pub hold: Option<Hold> = job.hold.as_ref().map(|hold| Hold {
             by: hold.by.as_ref().map(party),
             by_name: super::name(hold.by.as_ref()),
             since: time(hold.since_ms),
         }),
-        /// How many of its tasks are in which state; null: it is no array.
+        /// The number of tasks in each state; null unless the job is an array.
         pub array: Option<ArrayStatus> = job.array.as_ref().map(ArrayStatus::from),
-        /// Which task of which array it is; null: it is none.
+        /// The job's array and task number; null unless the job is a task.
         pub task: Option<TaskOf> = job.task.as_ref().map(|task| TaskOf {
             array_id: task.array_id.clone(),
             number: task.number,
             entry: task.entry.clone(),
         }),
-        /// How many jobs have to end before it starts.
+        /// The number of its dependencies that have not ended.
         pub open_needs: u32,
-        /// What it wrote for later jobs of its pipeline.
+        /// The values that the job wrote for later jobs of its pipeline.
         pub values: BTreeMap<String, String>,
-        /// It ends if it has not started by then.
+        /// The start deadline: the job times out if it has not started by then.
         pub start_by: Option<String> = time(job.start_by_ms),
-        /// The files that were kept of it, or of its tasks; null: none.
+        /// The totals of the stored outputs of the job or its tasks; null if there are none.
         pub outputs: Option<OutputTotals> = job.outputs.as_ref().map(OutputTotals::from),
     }
 }
@@ -100,7 +101,7 @@ fn omitted(job: &v1::Job) -> Vec<String> {
     if job.redacted { vec!["content".to_owned()] } else { job.omitted.clone() }
 }
 
-/// How many tasks of an array are in which state.
+/// The number of an array's tasks in each state.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct ArrayStatus {
     /// All tasks.
@@ -119,7 +120,7 @@ pub struct ArrayStatus {
     pub cancelled: u32,
 }
 
-/// Which task of which array a job is.
+/// Identifies a task within its array.
 #[derive(Debug, Serialize)]
 pub struct TaskOf {
     /// The array.
@@ -137,7 +138,7 @@ view! {
     pub struct Task from task: &v1::Task {
         /// Its number.
         pub number: u32,
-        /// As a job's `state`.
+        /// The state, with the same values as a job's `state`.
         pub state: &'static str = state(task.state()),
         /// Its job; null if it was not started yet, or its job was removed.
         pub job_id: Option<String> = text(&task.job_id),
@@ -145,7 +146,7 @@ view! {
         pub attempt: u32,
         /// The exit code of its process, if it exited.
         pub exit_code: Option<i32>,
-        /// Why it ended as it did.
+        /// Why it ended.
         pub reason: Option<Reason> = task.reason.as_ref().map(Reason::from),
         /// The worker of its newest attempt.
         pub worker_id: Option<String> = text(&task.worker_id),
@@ -155,19 +156,19 @@ view! {
         pub finished_at: Option<String> = time(task.finished_at_ms),
         /// Its entry; null if the array has none.
         pub entry: Option<String>,
-        /// What it wrote to `$HODEI_VALUES`.
+        /// The values that the task wrote to `$HODEI_VALUES`.
         pub values: BTreeMap<String, String>,
     }
 }
 
-/// A job is held: it is `Pending`, but not in the queue.
+/// A hold on a job. A held job is `Pending`, but not in the queue.
 #[derive(Debug, Serialize)]
 pub struct Hold {
     /// Who held it, as `role/id`.
     pub by: Option<String>,
-    /// That user's name.
+    /// The name of the user in `by`.
     pub by_name: Option<String>,
-    /// Since when.
+    /// When the job was held.
     pub since: Option<String>,
 }
 
@@ -175,9 +176,9 @@ view! {
     /// A request to cancel a job.
     #[derive(Debug, Serialize)]
     pub struct Cancel from cancel: &v1::CancelRequest {
-        /// Who asked, as `role/id`.
+        /// Who requested the cancellation, as `role/id`.
         pub by: String,
-        /// That user's name.
+        /// The name of the user in `by`.
         pub by_name: Option<String> = text(&cancel.by_name),
         /// The reason that was given.
         pub reason: Option<String> = text(&cancel.reason),
@@ -186,16 +187,16 @@ view! {
     }
 }
 
-/// How many retries a job has used, by what they were for.
+/// How many retries a job has used, by cause.
 #[derive(Debug, Serialize)]
 pub struct RetriesUsed {
-    /// After the infrastructure had lost an attempt.
+    /// Retries after an attempt was lost to an infrastructure failure.
     pub infrastructure: u32,
-    /// After the job itself had failed.
+    /// Retries after the job itself failed.
     pub failure: u32,
-    /// After a time-out.
+    /// Retries after a timeout.
     pub timeout: u32,
-    /// After it had made room for jobs of higher priority.
+    /// Retries after a preemption.
     pub preemption: u32,
 }
 
@@ -205,12 +206,12 @@ view! {
     pub struct SubmittedJob from answer: &v1::QueueJobResponse {
         /// The job's id.
         pub id: String,
-        /// Whether the job was there already, from an earlier submission with the same idempotency key.
+        /// Whether the job already existed, from an earlier submission with the same idempotency key.
         pub existing: bool,
     }
 }
 
-/// A job that was submitted with others, from a file.
+/// A job that was submitted from a file with one job per line.
 #[derive(Debug, Serialize)]
 pub struct SubmittedLine {
     /// The line of the file, from 1.
@@ -220,16 +221,16 @@ pub struct SubmittedLine {
     pub job: SubmittedJob,
 }
 
-/// Why a line of such a file was not submitted.
+/// A rejected line of a file with one job per line.
 #[derive(Debug, Serialize)]
 pub struct RefusedLine {
     /// The line of the file, from 1.
     pub line: u64,
-    /// What kind of failure, as in [`super::Error`].
+    /// The error code, as in [`super::Error`].
     pub code: String,
-    /// What went wrong, for people.
+    /// A human-readable error message.
     pub message: String,
-    /// The field that is wrong; null if it is none.
+    /// The invalid field, if any.
     pub field: Option<String>,
 }
 
@@ -245,7 +246,7 @@ view! {
 }
 
 view! {
-    /// A new job that runs an ended one again.
+    /// A new job that retries an ended job.
     #[derive(Debug, Serialize)]
     pub struct RetriedJob from answer: &v1::RetryJobResponse {
         /// The new job's id.
@@ -264,7 +265,7 @@ pub struct StartedJob {
     pub held: bool,
 }
 
-/// The spelling of a state.
+/// The name of a job state in JSON.
 #[must_use]
 pub fn state(state: JobState) -> &'static str {
     match state {

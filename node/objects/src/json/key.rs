@@ -17,7 +17,7 @@ view! {
         pub id: String,
         /// Its name.
         pub name: String,
-        /// What it may do: `read`, `user` or `admin`.
+        /// The key's scope: `read`, `user` or `admin`.
         pub scope: &'static str = match key.scope() {
             KeyScope::Unspecified => "unknown",
             KeyScope::Read => "read",
@@ -26,9 +26,9 @@ view! {
         },
         /// `valid`, `expired`, `revoked` or `owner_revoked`.
         pub state: &'static str = state(key),
-        /// The person for whom it acts, as `role/id`.
+        /// The user on whose behalf the key acts, as `role/id`.
         pub owner: Option<String> = key.owner.as_ref().map(party),
-        /// That user's name.
+        /// The name of the user in `owner`.
         pub owner_name: Option<String> = super::name(key.owner.as_ref()),
         /// When it was created.
         pub created_at: Option<String> = time(key.created_at_ms),
@@ -36,7 +36,7 @@ view! {
         pub expires_at: Option<String> = time(key.expires_at_ms),
         /// When it was revoked.
         pub revoked_at: Option<String> = time(key.revoked_at_ms),
-        /// The key that created it, or that key's parent once it is forgotten.
+        /// The key that created this key. If that key has been deleted, its parent takes its place.
         pub parent_id: Option<String> = Some(key.parent_id.clone()).filter(|id| !id.is_empty()),
     }
 }
@@ -46,11 +46,13 @@ view! {
 pub struct RevokedKey {
     /// The key's id, a UUID.
     pub id: String,
-    /// The keys that it has created, and theirs, if they were valid before. `state` says whether they still are.
+    /// The keys that were created with this key, directly or indirectly, and were valid before the request. `state`
+    /// says whether they still are.
     pub descendants: Vec<ApiKey>,
 }
 
-/// A key that was created just now. It has a secret and therefore no `Debug`.
+/// A newly created key, including its secret.
+// No `Debug`, so that the secret cannot be logged.
 #[derive(Serialize, ToSchema)]
 pub struct CreatedKey {
     /// The key's id, a UUID.
@@ -59,7 +61,7 @@ pub struct CreatedKey {
     pub key: String,
     /// Its name.
     pub name: String,
-    /// What it may do: `read`, `user` or `admin`.
+    /// The key's scope: `read`, `user` or `admin`.
     pub scope: &'static str,
     /// When it expires.
     pub expires_at: Option<String>,

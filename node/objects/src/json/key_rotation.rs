@@ -1,4 +1,4 @@
-//! The key that encrypts secrets. No object has the key itself.
+//! The status of the key that encrypts secrets. The key itself is never shown.
 
 use hodei_proto::v1;
 use serde::Serialize;
@@ -10,7 +10,7 @@ view! {
     /// The newest secrets key, and what it encrypts.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct SecretsKey from status: &v1::SecretsKeyStatus {
-        /// Grows by 1 with each rotation; 1: the key was never rotated.
+        /// Increases by 1 with each rotation; 1: the key was never rotated.
         pub number: u32,
         /// When the key was added.
         pub rotated_at: Option<String> = time(status.rotated_at_ms),
@@ -24,7 +24,7 @@ view! {
         pub ca_keys: u32,
         /// How many secrets and CA keys the leader has yet to encrypt with it.
         pub pending: u32,
-        /// What cannot be decrypted and keeps its old key, such as `secret db/password`.
+        /// The items that cannot be decrypted and so keep their old key, such as `secret db/password`.
         pub unreadable: Vec<String>,
     }
 }

@@ -5,32 +5,35 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 view! {
-    /// How much the jobs of a group may take at once.
+    /// A concurrency limit and resource quota for a group of jobs.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Limit from limit: &v1::Limit {
-        /// A name that jobs name, `queue:NAME`, `team:NAME`, `user:ID`, or `user:*` for each user without a limit.
+        /// A custom name that jobs list in `limits`, or `queue:NAME`, `team:NAME`, `user:ID` or `user:*`. The last
+        /// applies to each user who has no limit of their own.
         pub name: String,
-        /// The most jobs at once; null: any number.
+        /// The maximum number of concurrent jobs; null: unlimited.
         pub running: Option<u32>,
-        /// How much a queue or a user gets compared to others; null: it was not set and counts as 1.
+        /// The fair-share weight of a queue or a user; null: the default of 1.
         pub weight: Option<u32>,
-        /// How many such jobs have a worker now. In a list, `user:*` has the most of any one user, also of each resource.
+        /// The number of the group's jobs that have a worker now. For `user:*` in a list, this and the `*_now` fields
+        /// are the maximum over all users.
         pub now: u32,
-        /// The name of the user whose jobs a limit `user:ID` counts, or `user:*` in an explanation.
+        /// The name of the user whose jobs are counted. It is set for `user:ID`, and in explanations also for `user:*`.
         pub user_name: Option<String> = super::text(&limit.user_name),
-        /// The most cores at once; null: any number. A job that requests none counts as one.
+        /// The maximum number of cores in use; null: unlimited. A job that requests no cores counts as one core.
         pub cpu_cores: Option<f64> = limit.cpu_millis.map(cores),
-        /// The most memory at once, in MiB; null: any amount.
+        /// The maximum memory in use, in MiB; null: unlimited.
         pub memory_mb: Option<u64>,
-        /// The most GPUs at once; null: any number.
+        /// The maximum number of GPUs in use; null: unlimited.
         pub gpus: Option<u64>,
         /// The cores of the jobs that have a worker now.
         pub cpu_cores_now: f64 = cores(limit.cpu_millis_now),
-        /// Their memory in MiB.
+        /// The memory of the jobs that have a worker now, in MiB.
         pub memory_mb_now: u64,
-        /// Their GPUs.
+        /// The GPUs of the jobs that have a worker now.
         pub gpus_now: u64,
-        /// In an explanation: why the job waits, unless it only needs one more place of `running`.
+        /// In an explanation: why the limit blocks the job. Null if the job only waits for one free slot under
+        /// `running`.
         pub reason: Option<String> = super::text(&limit.reason),
     }
 }
@@ -40,10 +43,10 @@ fn cores(millis: u64) -> f64 {
 }
 
 view! {
-    /// What jobs have requested, times how long they ran.
+    /// A usage report: the resources that jobs requested, multiplied by their run time.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Usage from usage: &v1::GetUsageResponse {
-        /// What the names are: `user`, `team`, `queue` or `pool`.
+        /// What the rows are grouped by: `user`, `team`, `queue` or `pool`.
         pub by: String,
         /// The first day, in UTC, such as `2026-11-01`.
         pub first_day: String,
@@ -51,7 +54,8 @@ view! {
         pub last_day: String,
         /// Usage before this time is unknown; null: it is known from the first day on.
         pub counted_since: Option<String> = super::time(usage.counted_since_ms),
-        /// By day and name with `daily`, or else the most GPU and core hours first. What has used nothing is left out.
+        /// The rows, sorted by descending GPU hours and core hours, or by day and name with `daily`. Groups without
+        /// usage are omitted.
         pub items: Vec<UsageRow> = usage.rows.iter().map(Into::into).collect(),
     }
 }
@@ -60,11 +64,12 @@ view! {
     /// The usage of one user, team, queue or pool.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct UsageRow from row: &v1::UsageRow {
-        /// The day, with `daily`.
+        /// The day, if `daily` was requested.
         pub day: Option<String> = super::text(&row.day),
-        /// Null: no team, or no pool. `(other)`: queues that are private, or too many.
+        /// The group's name; null for jobs without a team or pool. `(other)` combines private queues and those beyond
+        /// the number that is tracked.
         pub name: Option<String> = super::text(&row.name),
-        /// A job that requests no cores counts as one.
+        /// Cores times hours. A job that requests no cores counts as one core.
         pub core_hours: f64,
         /// GPUs times hours.
         pub gpu_hours: f64,

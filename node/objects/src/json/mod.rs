@@ -1,15 +1,15 @@
-//! The JSON that users see. A file for each noun has plain structs; `view!` derives their conversion from the messages of the API.
+//! The JSON objects that users see, as plain structs. `view!` derives their conversion from protobuf messages.
 //!
 //! ```text
 //! v1::Job ── From ──► json::Job ── value ──► { "attempt": 1, "attempts": [ … ], … }
 //! ```
 //!
-//! Programs rely on these objects: a key is never renamed or removed, and a value keeps its type. What is absent is
-//! null, unless a struct says otherwise. Times are RFC 3339 in UTC. The comments of the fields are for the users of the
-//! objects.
+//! Programs rely on these objects: a key is never renamed or removed, and a value keeps its type. Missing values are
+//! null, unless a struct says otherwise. Times are RFC 3339 in UTC. The fields' doc comments are written for API users,
+//! because they appear in the OpenAPI document.
 
-/// Declares a struct together with its `From` of a message. A field has the value after its `=`, or else that of the
-/// message's field of the same name.
+/// Declares a struct and implements `From<message>` for it. A field is initialized with the expression after its `=`.
+/// Without one, it is cloned from the message's field of the same name.
 macro_rules! view {
     (
         $(#[$attribute:meta])*
@@ -97,10 +97,10 @@ pub use self::{
 };
 pub use crate::text::{name, party, role, shown, text, time};
 
-/// The value that is sent or printed. Its keys are in alphabetical order.
+/// Converts an object to the JSON value that is sent or printed, with its keys in alphabetical order.
 ///
 /// # Panics
-/// Never: the structs of this module have only texts as keys, and nothing in them fails to be converted.
+/// Never for the structs of this module: their map keys are strings, so serialization cannot fail.
 pub fn value(object: impl Serialize) -> Value {
     serde_json::to_value(object).expect("all keys are texts")
 }

@@ -17,9 +17,9 @@ view! {
     pub struct Pipeline from pipeline: &v1::Pipeline {
         /// The pipeline's id, a UUID.
         pub id: String,
-        /// Its name; several pipelines may have the same.
+        /// The pipeline's name, which need not be unique.
         pub name: String,
-        /// A text for people.
+        /// A free-form description.
         pub description: Option<String> = text(&pipeline.description),
         /// `Created` (none of its jobs was started yet), `Active`, `Succeeded`, `Failed` or `Cancelled`.
         pub state: &'static str = match pipeline.state() {
@@ -30,7 +30,8 @@ view! {
             PipelineState::Failed => "Failed",
             PipelineState::Cancelled => "Cancelled",
         },
-        /// At its end: `succeeded`, `failed` or `cancelled`; `failed` also if a job had failed before a cancel. Null in lists.
+        /// The final result: `succeeded`, `failed` or `cancelled`. It is `failed` if a job failed before the pipeline
+        /// was cancelled. Null in lists.
         pub result: Option<String> = text(&pipeline.result),
         /// Its labels.
         pub labels: BTreeMap<String, String>,
@@ -38,15 +39,16 @@ view! {
         pub replace: Option<String> = text(&pipeline.replace),
         /// Who created it, as `role/id`.
         pub created_by: Option<String> = pipeline.created_by.as_ref().map(party),
-        /// That user's name.
+        /// The name of the user in `created_by`.
         pub created_by_name: Option<String> = super::name(pipeline.created_by.as_ref()),
         /// The team whose members may read, cancel and retry it.
         pub team: Option<String> = text(&pipeline.team),
-        /// Whether its content is private to others: description, labels, template, parameters, uploads and limits.
+        /// Whether the pipeline's content is hidden from the caller: description, labels, template, parameters, uploads
+        /// and limits.
         pub redacted: bool,
         /// When it was created.
         pub created_at: Option<String> = time(pipeline.created_at_ms),
-        /// When it got a job, or one of its jobs was started or ended.
+        /// When one of its jobs was last added, started or ended.
         pub updated_at: Option<String> = time(pipeline.updated_at_ms),
         /// When its first job was started.
         pub started_at: Option<String> = time(pipeline.started_at_ms),
@@ -62,11 +64,11 @@ view! {
         pub bundles: Vec<String>,
         /// The number of its jobs.
         pub job_count: u32 = pipeline.jobs,
-        /// How many of them have ended.
+        /// The number of its jobs that have ended.
         pub jobs_ended: u32,
-        /// How many of them have ended without success.
+        /// The number of its jobs that have ended without success.
         pub jobs_failed: u32,
-        /// The limits that it holds as a whole. While it waits, also those of its jobs.
+        /// The limits that the pipeline holds as a whole. While it waits for them, the list includes its jobs' limits.
         pub limits: Vec<String>,
         /// Whether it waits for a free slot in these limits.
         pub waits_for_limits: bool,
@@ -86,16 +88,16 @@ pub struct PipelineAndJobs {
 }
 
 view! {
-    /// A job of a pipeline, in short.
+    /// A summary of a job in a pipeline.
     #[derive(Debug, Serialize)]
     pub struct PipelineJob from job: &v1::PipelineJob {
         /// The job's id, a UUID.
         pub id: String,
         /// Its name.
         pub name: Option<String> = text(&job.name),
-        /// As a job's `state`.
+        /// The state, with the same values as a job's `state`.
         pub state: &'static str = state(job.state()),
-        /// Whether it waits until somebody starts it.
+        /// Whether the job waits until a user starts it.
         pub held: bool,
         /// When it was submitted.
         pub submitted_at: Option<String> = time(job.submitted_at_ms),
@@ -105,9 +107,9 @@ view! {
         pub finished_at: Option<String> = time(job.finished_at_ms),
         /// The names of the jobs that have to end first; empty for pipelines with more than 1,000 jobs.
         pub depends_on: Vec<String>,
-        /// Why it ended as it did, in a few words; null for an exit with code 0.
+        /// Why it ended, in a few words; null for an exit with code 0.
         pub reason: Option<String> = job.reason.as_ref().and_then(in_short),
-        /// Whether it has failed, and `allow_failure` excuses that.
+        /// Whether the job has failed, but has `allow_failure`.
         pub allowed_failure: bool,
     }
 }
@@ -118,7 +120,7 @@ view! {
     pub struct CreatedPipeline from answer: &v1::CreatePipelineResponse {
         /// The pipeline's id.
         pub id: String,
-        /// Whether it was there already, from an earlier request with the same idempotency key.
+        /// Whether the pipeline already existed, from an earlier request with the same idempotency key.
         pub existing: bool,
     }
 }
@@ -131,7 +133,7 @@ view! {
         pub id: String,
         /// The number of its jobs.
         pub jobs: u32,
-        /// Whether it was there already, from an earlier request with the same idempotency key.
+        /// Whether the pipeline already existed, from an earlier request with the same idempotency key.
         pub existing: bool,
     }
 }

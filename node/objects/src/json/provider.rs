@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 
 use crate::text::{text, time};
 
-/// An engine on which the cluster makes workers.
+/// A provider, which provisions workers on an engine such as Docker.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Provider {
     /// The provider's name.
@@ -21,26 +21,26 @@ pub struct Provider {
     pub node_id: Option<u64>,
     /// `Active`, `Maintenance` or `Disabled`.
     pub state: &'static str,
-    /// Why the engine makes no workers now; null: it works, as far as is known.
+    /// Why the provider cannot provision workers now; null if no error is known.
     pub trouble: Option<Trouble>,
     /// When it was added.
     pub added_at: Option<String>,
-    /// How many workers it has or makes.
+    /// The number of its workers, including those that are being provisioned.
     pub workers: u32,
 }
 
-/// Why an engine makes no workers now.
+/// Why a provider cannot provision workers now.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Trouble {
     /// The kind of failure, such as `unreachable`.
     pub failure: String,
-    /// The engine's own words.
+    /// The engine's error message.
     pub message: String,
-    /// How often it has failed in a row.
+    /// The number of consecutive failures.
     pub times: u32,
     /// When it last failed.
     pub at: Option<String>,
-    /// When it is tried again.
+    /// When provisioning is retried.
     pub next_try_at: Option<String>,
 }
 
@@ -50,56 +50,56 @@ pub struct ProviderAndWorkers {
     /// The provider.
     #[serde(flatten)]
     pub provider: Provider,
-    /// Its workers, newest first, also those that went in the last ten minutes.
+    /// Its workers, newest first, including those that were deleted in the last ten minutes.
     pub made: Vec<MadeWorker>,
 }
 
 view! {
-    /// A worker that the cluster makes.
+    /// A provisioned worker.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct MadeWorker from made: &v1::MadeWorker {
         /// The worker's id.
         pub id: String,
         /// Its pool.
         pub pool: String,
-        /// The image that its jobs name; null: the pool's own.
+        /// The image that its jobs request; null: the pool's default image.
         pub image: Option<String> = text(&made.image),
         /// `wanted`, `pulling`, `created`, `started`, `enrolled`, `failed`, `released` or `gone`.
         pub phase: String,
         /// Why it failed, such as `image_missing`.
         pub failure: Option<String> = text(&made.failure),
-        /// The engine's own words: why it has failed, or what it waits for.
+        /// The engine's error or status message.
         pub message: Option<String> = text(&made.message),
-        /// When the cluster decided to make it.
+        /// When the cluster ordered the worker.
         pub wanted_at: Option<String> = time(made.wanted_at_ms),
         /// The engine's own id of the worker.
         pub engine_id: Option<String> = text(&made.engine_id),
     }
 }
 
-/// How a provider made one worker.
+/// The result of checking a provider by provisioning one worker.
 #[derive(Debug, Serialize)]
 pub struct Check {
     /// The provider's name.
     pub provider: String,
     /// When the worker reached each step.
     pub steps: Vec<CheckStep>,
-    /// Why there is no worker, such as `unreachable`, or `job_failed`; null: the provider works.
+    /// Why the check failed, such as `unreachable` or `job_failed`; null: the provider works.
     pub failure: Option<String>,
-    /// The engine's own words about the failure.
+    /// The engine's error message.
     pub message: Option<String>,
 }
 
-/// A step of a worker.
+/// A provisioning phase that the check's worker reached.
 #[derive(Debug, Serialize)]
 pub struct CheckStep {
-    /// As a worker's `phase`.
+    /// The phase, with the same values as a provisioned worker's `phase`.
     pub step: String,
-    /// Milliseconds since the beginning.
+    /// Milliseconds since the start of the check.
     pub after_ms: u64,
 }
 
-/// Something that was changed or removed.
+/// An object that was changed or removed.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Named {
     /// Its name.

@@ -11,38 +11,38 @@ use crate::{
 };
 
 view! {
-    /// The queue, and how much of the workers' capacity is taken.
+    /// The status of the queue, and how much of the workers' capacity is in use.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Queue from answer: &v1::GetQueueStatusResponse {
-        /// The number of jobs that wait.
+        /// The number of pending jobs.
         pub pending: u64,
-        /// The number of jobs that a worker was chosen for and that do not run yet.
+        /// The number of jobs that are assigned to a worker, but not running yet.
         pub scheduled: u64,
-        /// The number of jobs that run.
+        /// The number of running jobs.
         pub running: u64,
-        /// The time at which all this was so.
+        /// When this status was computed.
         pub as_of: Option<String> = time(answer.as_of_ms),
-        /// When the oldest job that waits was submitted.
+        /// When the oldest pending job was submitted.
         pub oldest_submitted_at: Option<String> = time(answer.oldest_submitted_at_ms),
-        /// The number of jobs that wait by priority, the highest first, at most 100. Held jobs and jobs that wait for the
-        /// end of their backoff do not count.
+        /// The number of pending jobs per priority, for the 100 highest priorities in descending order. Held jobs and
+        /// jobs in backoff are not counted.
         pub priorities: Vec<Priority> = answer.priorities.iter().map(Priority::from).collect(),
-        /// The number of jobs that wait by what keeps them waiting.
+        /// The number of pending jobs per blocker.
         pub blocked: Vec<Blocked> = answer.blocked.iter().map(Blocked::from).collect(),
-        /// Jobs with the same needs are one class. The class of the first job in the queue comes first, and there are at
-        /// most 100.
+        /// The pending jobs, grouped into classes with the same requirements. Lists at most 100 classes, in the queue
+        /// order of their first jobs.
         pub classes: Vec<Class> = answer.classes.iter().map(Class::from).collect(),
         /// The number of classes that are not in `classes`.
         pub classes_left_off: u64,
         /// The number of jobs that are not in `blocked`, because there are too many classes.
         pub jobs_not_judged: u64,
-        /// What all workers that take jobs have together.
+        /// The total capacity of the workers that accept jobs.
         pub capacity: Option<Capacity> = answer.capacity.as_ref().map(Capacity::from),
-        /// What of that is taken.
+        /// The part of `capacity` that is in use.
         pub used: Option<Capacity> = answer.used.as_ref().map(Capacity::from),
-        /// The number of workers by whether they take jobs.
+        /// The number of workers, by availability.
         pub workers: Workers = Workers::from(&answer.workers.unwrap_or_default()),
-        /// Whether the leader was reached. Only the leader knows which workers it has heard from lately.
+        /// Whether the leader was reached. Only the leader knows the latest heartbeats of the workers.
         pub heard: bool,
     }
 }
@@ -62,50 +62,50 @@ view! {
     /// The number of jobs that wait for the same reason.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Blocked from count: &v1::BlockedCount {
-        /// What keeps them waiting: as in the explanation of a job, or `behind`; null: nothing, they are being placed.
+        /// Why the jobs wait: a blocker as in a job's explanation, or `behind`; null: the jobs are being placed.
         pub blocker: Option<String> = text(&count.blocker),
-        /// The blocker in words.
+        /// A human-readable description of the blocker.
         pub blocker_text: String = blocker_text(&count.blocker).to_owned(),
         /// The number of jobs.
         pub jobs: u64,
-        /// When the first of them waits no longer, for `backoff` and `set_aside`.
+        /// For `backoff` and `set_aside`: when the first of the jobs is unblocked.
         pub until: Option<String> = time(count.until_ms),
     }
 }
 
 view! {
-    /// Jobs with the same needs.
+    /// Pending jobs with the same requirements.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Class from class: &v1::QueueClass {
         /// The number of jobs.
         pub jobs: u64,
-        /// The highest priority among them.
+        /// The highest priority in the class.
         pub highest_priority: i32,
-        /// The lowest priority among them.
+        /// The lowest priority in the class.
         pub lowest_priority: i32,
-        /// What each of them needs.
+        /// The resources that each job requests.
         pub resources: ClassResources = ClassResources::from(&class.resources.clone().unwrap_or_default()),
         /// The conditions that the worker must meet.
         pub constraints: Vec<Constraint> = class.constraints.iter().map(Constraint::from).collect(),
-        /// The first of them in the queue.
+        /// The class's first job in the queue.
         pub first_job_id: String,
-        /// The name of the first.
+        /// The name of the first job.
         pub first_name: Option<String> = text(&class.first_name),
-        /// When the first was submitted.
+        /// When the first job was submitted.
         pub first_submitted_at: Option<String> = time(class.first_submitted_at_ms),
-        /// What keeps the first waiting; null: nothing.
+        /// Why the first job waits; null if nothing blocks it.
         pub blocker: Option<String> = text(&class.blocker),
-        /// What keeps the others waiting, except those that are `behind`; null: nothing.
+        /// Why the other jobs wait, except those counted in `behind`; null if nothing blocks them.
         pub others_blocker: Option<String> = text(&class.others_blocker),
-        /// There is room for some jobs of the class. This is the number of those that come after them.
+        /// If there is capacity for only some jobs of the class, the number of jobs that are left over.
         pub behind: u64,
-        /// When the first should start.
+        /// When the first job is expected to start.
         pub start: Start = Start { kind: class.start.clone(), at: time(class.start_at_ms) },
     }
 }
 
 view! {
-    /// What each job of a class needs; 0: nothing beside a slot.
+    /// The resources that each job of a class requests besides a slot; 0: not requested.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct ClassResources from resources: &v1::Resources {
         /// Thousandths of a core.
@@ -121,7 +121,7 @@ view! {
     }
 }
 
-/// The number of workers by whether they take jobs. Workers that are gone do not count.
+/// The number of workers, by availability. Terminated workers are not counted.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Workers {
     /// Workers that take jobs.
@@ -130,9 +130,9 @@ pub struct Workers {
     pub draining: u64,
     /// Workers that are set aside.
     pub set_aside: u64,
-    /// Workers that lack something, such as disk space.
+    /// Workers that are short of a resource, such as disk space.
     pub lacking: u64,
-    /// Workers whose agent is not connected, or is ending.
+    /// Workers whose agent is disconnected or shutting down.
     pub absent: u64,
 }
 

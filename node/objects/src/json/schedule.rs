@@ -9,28 +9,28 @@ use utoipa::ToSchema;
 use crate::text::{number, party, text, time};
 
 view! {
-    /// A job or a pipeline that starts again and again.
+    /// A recurring job or pipeline.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Schedule from schedule: &v1::Schedule {
         /// Its name.
         pub name: String,
-        /// The times: minute, hour, day, month and weekday.
+        /// The cron expression: minute, hour, day, month and weekday.
         pub cron: String,
-        /// The time zone in which they are read.
+        /// The time zone in which `cron` is evaluated.
         pub timezone: String,
-        /// What happens to runs that nobody could start in time: `latest` (the last one is made up for) or `none`.
+        /// The policy for runs that could not be started on time: `latest` (start the most recent one late) or `none`.
         pub missed: String,
         /// What happens if the last run has not ended: `skip`, `replace` or `allow`.
         pub overlap: String,
-        /// Whom its runs belong to, as `role/id`.
+        /// The owner of the schedule's runs, as `role/id`.
         pub owner: Option<String> = schedule.owner.as_ref().map(party),
-        /// That user's name.
+        /// The name of the user in `owner`.
         pub owner_name: Option<String> = super::name(schedule.owner.as_ref()),
         /// The team whose members may read it and its runs.
         pub team: Option<String> = text(&schedule.team),
-        /// Whether its content is private to others: `work`, `problem`, `failure` and `warnings`.
+        /// Whether the schedule's content is hidden from the caller: `work`, `problem`, `failure` and `warnings`.
         pub redacted: bool,
-        /// When it was put.
+        /// When the schedule was created or last updated.
         pub put_at: Option<String> = time(schedule.put_at_ms),
         /// When it is due next; null: never, or it is paused.
         pub next_at: Option<String> = time(schedule.next_at_ms),
@@ -40,38 +40,40 @@ view! {
         pub runs: Vec<Run> = schedule.runs.iter().map(Run::from).collect(),
         /// Why the newest run was refused.
         pub problem: Option<String> = text(&schedule.problem),
-        /// What it starts; null in lists.
+        /// The file or template that the schedule runs; null in lists.
         pub work: Option<Work> = schedule.work.as_ref().map(Work::from),
-        /// `ok`, `failed` (the last run), `refused` (the last run), `overdue` (no success within the expected time), `paused` or
-        /// `owner_revoked`.
+        /// `ok`, `failed` (the last run), `refused` (the last run), `overdue` (no success within the expected time),
+        /// `paused` or `owner_revoked`.
         pub health: Option<String> = text(&schedule.health),
-        /// Why the last run failed; null: none has since the last success.
+        /// Why the last run failed; null if no run has failed since the last success.
         pub failure: Option<String> = text(&schedule.failure),
         /// The run that succeeded last.
         pub last_success: Option<Run> = schedule.last_success.as_ref().map(Run::from),
-        /// Its newest 1,000 runs that have not ended, newest first, also those beyond `runs`.
+        /// The newest 1,000 runs that have not ended, newest first. They may be older than those in `runs`.
         pub live_runs: Vec<Run> = schedule.live_runs.iter().map(Run::from).collect(),
-        /// After this time without a success, it is overdue.
+        /// The schedule is overdue after this many milliseconds without a successful run.
         pub expect_success_within_ms: Option<u64> = number(schedule.expect_success_within_ms),
-        /// What keeps its definition from running as it was put; empty in lists.
+        /// Problems that keep the schedule from running as it was defined; empty in lists.
         pub warnings: Vec<String>,
     }
 }
 
 view! {
-    /// What became of a time at which a schedule was due.
+    /// A run of a schedule, including one that was missed, skipped or refused.
     #[derive(Debug, Serialize, ToSchema)]
     #[schema(as = ScheduleRun)]
     pub struct Run from run: &v1::ScheduleRun {
-        /// The time.
+        /// When the run was due.
         pub at: Option<String> = time(run.at_ms),
-        /// `job` or `pipeline`: one was started. `missed`, `overlapped` (the last run had not ended) or `refused`.
+        /// `job` or `pipeline` if one was started. Otherwise `missed`, `overlapped` (the last run had not ended) or
+        /// `refused`.
         pub result: String,
         /// The job or the pipeline.
         pub id: Option<String> = text(&run.id),
-        /// How the job or the pipeline ended: `succeeded`, `failed`, `cancelled` or `unknown` (it was removed); `live` if it has not.
+        /// How the job or the pipeline ended: `succeeded`, `failed`, `cancelled` or `unknown` (it was removed); `live`
+        /// if it has not.
         pub outcome: Option<String> = text(&run.outcome),
-        /// The run also stands for the times from this one on, which were missed.
+        /// If this run also covers earlier missed runs, when the first of those was due.
         pub missed_since: Option<String> = time(run.missed_since_ms),
     }
 }
@@ -100,7 +102,7 @@ view! {
         pub at: Option<String> = time(due.at_ms),
         /// The same time in the schedule's time zone.
         pub local: String,
-        /// Whether a clock change skips the time that was meant, so that this is the end of the gap.
+        /// Whether a clock change skips the scheduled time, so that the run is moved to the end of the gap.
         pub shifted: bool,
     }
 }

@@ -7,13 +7,14 @@ use utoipa::ToSchema;
 /// How workers are chosen for jobs, and when they are set aside.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Scheduler {
-    /// What counts when several workers suit a job.
+    /// The weights for choosing among several suitable workers.
     pub weights: Weights,
-    /// When a worker gets no jobs for a while.
+    /// When a flapping worker is set aside.
     pub set_aside: SetAsidePolicy,
-    /// When a job may start on capacity that is reserved for an earlier one: `estimates`, `timeouts` or `off`. Null from a node before 0.6.0.
+    /// When a job may start on capacity that is reserved for an earlier one: `estimates`, `timeouts` or `off`. Null
+    /// from a node before 0.6.0.
     pub backfill: Option<String>,
-    /// After this time, past usage counts half for fair share. In milliseconds; null from a node before 0.6.0.
+    /// The half-life of past usage for fair share, in milliseconds; null from a node before 0.6.0.
     pub half_life_ms: Option<u64>,
 }
 
@@ -35,31 +36,31 @@ impl From<v1::ConfigureSchedulerResponse> for Scheduler {
     }
 }
 
-/// How much each thing counts when a worker is chosen: 0 (not at all) to 1000.
+/// The weight of each factor in a worker's score, from 0 (ignored) to 1000.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Weights {
-    /// For workers that will be full, so that others stay free.
+    /// Favors workers that the job would fill, so that other workers stay free.
     pub bin_packing: u32,
-    /// For workers with few jobs.
+    /// Favors workers with few jobs.
     pub spread: u32,
-    /// For machines that have little to do.
+    /// Favors machines with a low load.
     pub load: u32,
-    /// For workers that the job prefers.
+    /// Favors workers that meet the job's preferences.
     pub affinity: u32,
-    /// For workers on which jobs have succeeded lately.
+    /// Favors workers with a high recent success rate.
     pub reliability: u32,
 }
 
 /// When a worker that loses sessions or attempts is set aside, and for how long.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct SetAsidePolicy {
-    /// How many losses set it aside; 0: it is never set aside.
+    /// The number of losses after which a worker is set aside; 0: never.
     pub flaps: u32,
     /// Only losses within this time count, in milliseconds.
     pub window_ms: u64,
-    /// How long it is set aside the first time, in milliseconds. Each further time it is twice as long.
+    /// How long a worker is set aside the first time, in milliseconds. The duration doubles each further time.
     pub first_ms: u64,
-    /// It is never set aside for longer than this, in milliseconds.
+    /// The maximum duration for which a worker is set aside, in milliseconds.
     pub longest_ms: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Secrets. No object has a value of a secret.
+//! The metadata of secrets. Their values are never shown.
 
 use hodei_proto::v1::{self, Role};
 use serde::Serialize;
@@ -13,21 +13,21 @@ view! {
     pub struct Secret from secret: &v1::Secret {
         /// The secret's name.
         pub name: String,
-        /// Grows by 1 with each new value.
+        /// Increases by 1 with each new value.
         pub version: u64,
-        /// The only users whose jobs get it; null: it is for everybody.
+        /// The users whose jobs may use the secret; null: all users.
         pub users: Option<Vec<super::UserRef>> = super::UserRef::list(secret.users.as_ref()),
-        /// When it got its first value.
+        /// When the secret was created.
         pub created_at: Option<String> = time(secret.created_at_ms),
-        /// When it got its newest value.
+        /// When its value was last set.
         pub put_at: Option<String> = time(secret.put_at_ms),
-        /// Who gave it the newest value, as `role/id`.
+        /// Who last set its value, as `role/id`.
         pub put_by: String = who(secret.put_by.as_ref()),
-        /// That user's name.
+        /// The name of the user in `put_by`.
         pub put_by_name: Option<String> = super::name(secret.put_by.as_ref()),
         /// The secret source that has the value; null if the cluster stores it.
         pub source: Option<String> = secret.link.as_ref().map(|link| link.source.clone()),
-        /// What names the value within the source.
+        /// The location of the value within the source.
         pub reference: Option<String> = secret.link.as_ref().map(|link| link.reference.clone()),
     }
 }
@@ -49,7 +49,7 @@ pub struct SecretUse {
     pub worker_id: String,
     /// Who had submitted the job, as `role/id`.
     pub owner: String,
-    /// That user's name.
+    /// The name of the user in `owner`.
     pub owner_name: Option<String>,
 }
 
@@ -95,7 +95,7 @@ impl RemovedSecret {
     }
 }
 
-/// `role/id`. A role that this release does not know is `unspecified` here, and `unknown` in all other objects.
+/// Formats an identity as `role/id`. An unknown role is `unspecified` here, but `unknown` in all other objects.
 fn who(who: Option<&v1::Identity>) -> String {
     match who {
         Some(who) if who.role() == Role::Unspecified => format!("unspecified/{}", who.id),

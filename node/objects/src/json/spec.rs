@@ -23,14 +23,14 @@ view! {
         pub command: Option<Command> = spec.command.as_ref().and_then(|it| it.kind.as_ref()).map(Command::from),
         /// Variables that are added to the job's clean environment.
         pub env: BTreeMap<String, String>,
-        /// The names of the variables that come from the submitter's own environment. Only the job's owner finds them in `env`.
-        /// For the owner, `["*", "!A"]` means all but A. Absent if there are none.
+        /// The names of the variables that were captured from the submitter's environment. Only the job's owner sees
+        /// them in `env`. For the owner, `["*", "!A"]` means all but A. Absent if there are none.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         #[schema(required = false)]
         pub captured_env: Vec<String>,
-        /// What the job needs on its worker, beside a slot.
+        /// The resources that the job needs on its worker, besides a slot.
         pub resources: Resources = Resources::from(&spec.resources.clone().unwrap_or_default()),
-        /// The job is ended if it runs longer than this, such as `1h30m`; null: it may run for any time.
+        /// The job is stopped if it runs longer than this, such as `1h30m`; null: no timeout.
         pub timeout: Option<String> = duration(spec.timeout_ms),
         /// Jobs with a higher priority start first.
         pub priority: i32,
@@ -38,12 +38,12 @@ view! {
         pub labels: BTreeMap<String, String>,
         /// How long the worker may be unreachable before the attempt counts as lost, such as `2m`.
         pub lost_after: Option<String> = duration(spec.lost_after_ms),
-        /// How often the job is tried again, and after what wait.
+        /// The job's retry policy.
         pub retry: Retry = Retry::from(&spec.retry.clone().unwrap_or_default()),
         /// The time between SIGTERM and SIGKILL, such as `10s`.
         pub grace_period: Option<String> = duration(spec.grace_period_ms),
-        /// What happens if the job prints faster than its output can be sent: `block` (the job waits) or `drop` (lines are
-        /// dropped and counted).
+        /// What happens if the job prints faster than its output can be sent: `block` (the job waits) or `drop` (lines
+        /// are dropped and counted).
         pub output_policy: &'static str = if spec.output_policy() == v1::OutputPolicy::Drop { "drop" } else { "block" },
         /// Conditions that the worker must meet.
         pub constraints: Vec<Constraint> = spec.constraints.iter().map(Constraint::from).collect(),
@@ -51,12 +51,13 @@ view! {
         pub preferences: Vec<Preference> = spec.preferences.iter().map(Preference::from).collect(),
         /// Jobs that have to end before this one starts.
         pub depends_on: Vec<String>,
-        /// How they have to end: `success`, `failure` or `always`; null: `success`.
+        /// The required result of the jobs in `depends_on`: `success`, `failure` or `always`; null: `success`.
         #[serde(rename = "if")]
         pub run_if: Option<String> = text(&spec.run_if),
         /// Runs many tasks with this spec.
         pub array: Option<Array> = spec.array.as_ref().map(Array::from),
-        /// On how many workers the job runs at once. Its tasks are the ranks. Absent if it runs on one.
+        /// The number of workers on which the job runs at once, with one task per rank. Absent if it runs on one
+        /// worker.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schema(nullable = false)]
         pub machines: Option<u32> = Some(spec.machines).filter(|machines| *machines > 0),
@@ -68,53 +69,58 @@ view! {
         pub image: Option<String> = text(&spec.image),
         /// Secrets that the job is given.
         pub secrets: Vec<SecretRef> = spec.secrets.iter().map(SecretRef::from).collect(),
-        /// The user of the worker's machine as whom the job runs; null: the agent decides.
+        /// The Unix user that the job runs as; null: the agent decides.
         pub user: Option<String> = text(&spec.user),
         /// The directory in which the job runs; null: a private directory.
         pub working_directory: Option<String> = text(&spec.working_directory),
-        /// Whether the job may be ended to make room for a job of higher priority.
+        /// Whether the job may be preempted by a job of higher priority.
         pub preemptible: bool,
         /// The team whose members may read, cancel and retry the job. Absent if it has none.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schema(nullable = false)]
         pub team: Option<String> = text(&spec.team),
-        /// The team that a job without `team` is charged to, and that cannot read it. Absent if there is none.
+        /// The team that is charged for a job without `team`. That team cannot read the job. Absent if there is none.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schema(nullable = false)]
         pub charged_team: Option<String> = text(&spec.charged_team),
         /// The queue that the job is in; null: `default`.
         pub queue: Option<String> = text(&spec.queue),
-        /// The limits that count the job.
+        /// The limits that apply to the job.
         pub limits: Vec<String>,
         /// The job does not start before this time.
         pub start_at: Option<String> = time(spec.start_at_ms),
-        /// The job ends if it has not started so long after it could, such as `10m`; null: it waits for any time.
+        /// The job times out if it has not started within this time of becoming eligible, such as `10m`; null: no
+        /// deadline.
         pub start_within: Option<String> = spec.start_within_ms.map(|ms| DurationText(ms).to_string()),
         /// If the command fails, the job is kept for this long, such as `30m`. Absent if it is not kept.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schema(nullable = false)]
         pub keep_on_failure: Option<String> = spec.attended.as_ref().and_then(|it| duration(it.keep_on_failure_ms)),
-        /// The key under which the job's process may stay for later jobs. Absent if it may not.
+        /// Lets the job's process be reused for later jobs with the same key. Absent if it is not reused.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schema(nullable = false)]
         pub warm: Option<String> = text(&spec.warm),
-        /// How long the process may take until it says that it is ready, such as `30m`. Absent if it has no set-up.
+        /// How long the process may take to report that it is ready, such as `30m`. Absent if it has no setup phase.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schema(nullable = false)]
         pub setup_timeout: Option<String> = duration(spec.setup_timeout_ms),
         /// The digests of the uploads that are unpacked into the job's working directory.
         pub bundles: Vec<String> = spec.files.iter().flat_map(|files| &files.bundles).cloned().collect(),
-        /// Outputs of earlier jobs that the job gets.
+        /// Outputs of upstream jobs that the job receives.
         pub inputs: Vec<Input> = spec.files.iter().flat_map(|files| &files.inputs).map(Input::from).collect(),
         /// Files that are kept when the job ends.
         pub outputs: Vec<Output> = spec.files.iter().flat_map(|files| &files.outputs).map(Output::from).collect(),
         /// Patterns for files that are not kept although they match `outputs`. Absent if there are none.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         pub exclude_outputs: Vec<String> = spec.files.iter().flat_map(|files| &files.excluded_outputs).cloned().collect(),
-        /// Fields that were submitted and are missing here: `array.entries` in lists and above 256 KiB, `depends_on` of jobs from
-        /// before feature level 4, `task` for the number and entry of a task, `env` if it lacks the values of `captured_env`,
-        /// and `content` if the job is `redacted`.
-        /// Such a spec would mean another job, so submitting it is refused. Absent if the spec is complete.
+        /// The submitted fields that are missing here. An incomplete spec cannot be submitted again, because it would
+        /// describe a different job. Absent if the spec is complete.
+        ///
+        /// - `array.entries`: in lists, or if they exceed 256 KiB.
+        /// - `depends_on`: for jobs from before feature level 4.
+        /// - `task`: the number and the entry of a task.
+        /// - `env`: the values of `captured_env`.
+        /// - `content`: if the job is `redacted`.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         #[schema(required = false)]
         pub omitted: Vec<String> = Vec::new(),
@@ -143,14 +149,14 @@ pub struct Shell {
 /// A script that is written to a file and executed.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Script {
-    /// What executes the script; null: bash with `set -euo pipefail`, or `sh` where there is no bash.
+    /// The program that executes the script; null: bash with `set -euo pipefail`, or `sh` if there is no bash.
     pub interpreter: Option<String>,
     /// The script.
     pub content: String,
 }
 
 view! {
-    /// What one attempt needs.
+    /// The resources that each attempt needs.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Resources from resources: &v1::Resources {
         /// The number of cores, in steps of 0.001.
@@ -168,24 +174,24 @@ view! {
 }
 
 view! {
-    /// How often a job is tried again, and after what wait. If a value is null, the default holds.
+    /// The retry policy of a job. A null value means the default.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct Retry from retry: &v1::Retry {
-        /// How often to try again after the infrastructure has lost an attempt.
+        /// The number of retries after an attempt is lost to an infrastructure failure.
         pub infrastructure: Option<u32>,
-        /// How often to try again after the job itself has failed.
+        /// The number of retries after the job itself has failed.
         pub failure: Option<u32>,
         /// The exit codes that count for `failure`; empty: all but 0.
         pub exit_codes: Vec<i32>,
-        /// How often to try again after a time-out.
+        /// The number of retries after a timeout.
         pub timeout: Option<u32>,
-        /// How often a preemptible job may make room for others.
+        /// The number of times that a preemptible job may be preempted.
         pub preemption: Option<u32>,
-        /// The wait before the second attempt, such as `1s`.
+        /// The backoff before the second attempt, such as `1s`.
         pub backoff_initial: Option<String> = duration(retry.backoff_initial_ms),
-        /// The longest wait between two attempts, such as `1m`.
+        /// The maximum backoff between two attempts, such as `1m`.
         pub backoff_max: Option<String> = duration(retry.backoff_max_ms),
-        /// The most attempts, whatever the reasons.
+        /// The maximum number of attempts, over all kinds of retries.
         pub max_attempts: Option<u32> = (retry.max_attempts > 0).then_some(retry.max_attempts),
     }
 }
@@ -208,7 +214,7 @@ view! {
         /// The condition.
         #[serde(flatten)]
         pub constraint: Option<Constraint> = preference.constraint.as_ref().map(Constraint::from),
-        /// How much it counts among the job's preferences: -100 to 100, not 0.
+        /// The weight among the job's preferences: -100 to 100, not 0.
         pub weight: i32,
     }
 }
@@ -216,13 +222,13 @@ view! {
 /// Many tasks with the same spec.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Array {
-    /// The number of tasks, which are numbered from 1; 0: `ids` or entries say which there are.
+    /// The number of tasks, which are numbered from 1; 0 if `ids` or `entries` specifies the tasks.
     pub count: u32,
-    /// The most tasks that run at once; 0: no limit.
+    /// The maximum number of concurrent tasks; 0: no limit.
     pub max_parallel: u32,
-    /// The numbers of the tasks, such as `1-100`, `0-90:10` or `1,5,7`; null: `count` or entries say which there are.
+    /// The task numbers, such as `1-100`, `0-90:10` or `1,5,7`; null if `count` or `entries` specifies the tasks.
     pub ids: Option<String>,
-    /// After so many failures, the other tasks are cancelled; 0: never.
+    /// After this many failures, the remaining tasks are cancelled; 0: never.
     pub max_fails: u32,
     /// The entry of each task. Absent if the array has none, or if they are `omitted`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -236,7 +242,7 @@ view! {
     pub struct SecretRef from secret: &v1::SecretRef {
         /// The secret's name.
         pub name: String,
-        /// The variable that has the value; null: the value comes as JSON on standard input.
+        /// The environment variable that receives the value; null: the value is passed as JSON on stdin.
         pub env: Option<String> = text(&secret.env),
     }
 }
@@ -276,7 +282,7 @@ pub(super) fn duration(ms: u64) -> Option<String> {
     (ms > 0).then(|| DurationText(ms).to_string())
 }
 
-/// A decimal number of cores. As a float, thousandths are still printed exactly.
+/// Converts thousandths of a core to a JSON number. A float is precise enough to print thousandths exactly.
 fn cores(millis: u64) -> Option<Number> {
     match millis {
         0 => None,

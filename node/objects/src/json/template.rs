@@ -13,11 +13,11 @@ pub struct Template {
     pub name: String,
     /// The number of the version.
     pub version: u32,
-    /// Who has put it, as `role/id`.
+    /// Who created this version, as `role/id`.
     pub by: Option<String>,
-    /// That user's name.
+    /// The name of the user in `by`.
     pub by_name: Option<String>,
-    /// When that was.
+    /// When this version was created.
     pub at: Option<String>,
     /// The team of the template and its runs. Under private rights, only its members read and run the template.
     pub team: Option<String>,
@@ -32,7 +32,7 @@ view! {
         pub template: Template = Template::from(&answer.template.clone().unwrap_or_default()),
         /// The text of the pipeline file.
         pub file: String,
-        /// What can be chosen for a run.
+        /// The template's parameters.
         pub params: Vec<Param> = answer.params.iter().map(Param::from).collect(),
         /// All versions that are kept, newest first.
         pub versions: Vec<Template> = answer.versions.iter().map(Template::from).collect(),
@@ -40,7 +40,7 @@ view! {
 }
 
 view! {
-    /// What can be chosen for a run of a pipeline file.
+    /// A parameter of a pipeline file.
     #[derive(Debug, Serialize, ToSchema)]
     #[schema(as = TemplateParam)]
     pub struct Param from param: &v1::TemplateParam {
@@ -49,25 +49,25 @@ view! {
         /// `string`, `int`, `bool`, `duration` or `size`.
         #[serde(rename = "type")]
         pub kind: String = param.r#type.clone(),
-        /// What it is for.
+        /// The parameter's description.
         pub description: Option<String> = text(&param.description),
-        /// The value if none is given; null: each run has to give one.
+        /// The default value; null: the parameter is required.
         pub default: Option<String>,
-        /// The values that are allowed; empty: any of the type.
+        /// The allowed values; empty: any value of the type.
         pub one_of: Vec<String>,
     }
 }
 
-/// A version of a template that was put.
+/// The result of creating or updating a template.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct PutTemplate {
     /// The template's name.
     pub name: String,
     /// The number of the version.
     pub version: u32,
-    /// Whether the newest version had this text already.
+    /// Whether the newest version already had the same source.
     pub existing: bool,
-    /// What may keep the template from running, and what the version means for schedules.
+    /// Warnings about problems that may keep the template from running, and about effects on schedules.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub warnings: Vec<String>,

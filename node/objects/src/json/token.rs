@@ -1,4 +1,4 @@
-//! Enrolment tokens for nodes, agents and users.
+//! Enrollment tokens for nodes, agents and users.
 
 use hodei_proto::v1;
 use serde::Serialize;
@@ -16,19 +16,19 @@ view! {
         pub id: String,
         /// The role that it grants: `node`, `agent`, `user` or `admin`.
         pub role: &'static str = role(token.role()),
-        /// `valid`, `used` (it can let in nobody else), `expired` or `revoked`.
+        /// `valid`, `used` (it has no uses left), `expired` or `revoked`.
         pub state: &'static str = state(token),
-        /// How many more it may let in.
+        /// How many more times the token can be used.
         pub uses_left: u32,
         /// Whether it was revoked.
         pub revoked: bool,
-        /// When it was made.
+        /// When it was created.
         pub created_at: Option<String> = time(token.created_at_ms),
         /// When it expires.
         pub expires_at: Option<String> = time(token.expires_at_ms),
-        /// Whom it has let in.
+        /// The identities that were enrolled with the token.
         pub issued: Vec<Party> = token.issued.iter().map(Party::from).collect(),
-        /// The name of the user that it is for.
+        /// The name of the user that the token enrolls.
         pub name: Option<String> = text(&token.name),
         /// The team of the workers that it enrolls.
         pub team: Option<String> = text(&token.team),
@@ -36,7 +36,7 @@ view! {
 }
 
 view! {
-    /// A node, an agent or a person.
+    /// The identity of a node, an agent or a user.
     #[derive(Debug, Serialize)]
     pub struct Party from who: &v1::Identity {
         /// `node`, `agent`, `user` or `admin`.
@@ -48,7 +48,7 @@ view! {
     }
 }
 
-/// A token that was made just now. It has a secret and therefore no `Debug`.
+/// A newly created token. It has no `Debug`, so that its secret cannot be logged.
 #[derive(Serialize)]
 pub struct CreatedToken {
     /// The token's id, a UUID.
@@ -57,9 +57,9 @@ pub struct CreatedToken {
     pub token: String,
     /// The role that it grants: `node`, `agent`, `user` or `admin`.
     pub role: &'static str,
-    /// How many it may let in.
+    /// How many times the token can be used.
     pub uses: u32,
-    /// The name of the user that it is for.
+    /// The name of the user that the token enrolls.
     pub name: Option<String>,
     /// The team of the workers that it enrolls.
     pub team: Option<String>,

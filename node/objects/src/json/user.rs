@@ -9,25 +9,25 @@ use crate::text::{name, role, text, time};
 /// A user or an administrator.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct User {
-    /// The person's id, a UUID.
+    /// The user's id, a UUID.
     pub id: String,
-    /// The present name.
+    /// The current name.
     pub name: Option<String>,
     /// `user` or `admin`.
     pub role: &'static str,
     /// `valid` or `revoked`.
     pub state: &'static str,
-    /// When the person got the identity.
+    /// When the user enrolled.
     pub enrolled_at: Option<String>,
-    /// When the person lost access for good.
+    /// When the user was revoked.
     pub revoked_at: Option<String>,
-    /// The Unix account under which isolating workers run the person's jobs.
+    /// The Unix account under which isolating workers run the user's jobs.
     pub account: Option<String>,
-    /// The teams of which the person is a member.
+    /// The teams of which the user is a member.
     pub teams: Vec<String>,
-    /// The team that the person's jobs are charged to unless they name another.
+    /// The team that the user's jobs are charged to unless they name another.
     pub default_team: Option<String>,
-    /// The number of the person's keys that are not revoked, without API keys.
+    /// The number of the user's keys that are not revoked, not counting API keys.
     pub keys: u32,
 }
 
@@ -50,12 +50,12 @@ impl From<&v1::User> for User {
 }
 
 view! {
-    /// A user or an administrator, in short.
+    /// The id and name of a user or an administrator.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct UserRef from who: &v1::Identity {
         /// The user's id, a UUID.
         pub id: String,
-        /// The present name.
+        /// The current name.
         pub name: Option<String> = name(Some(who)),
     }
 }
@@ -79,7 +79,7 @@ pub struct UserDefaultTeam {
 }
 
 view! {
-    /// What a user has taken over from another.
+    /// The schedules and templates that were transferred to another user.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct TransferredWork from answer: &v1::TransferWorkResponse {
         /// The schedules. Each is paused until its new owner resumes it.
@@ -101,39 +101,40 @@ view! {
 }
 
 view! {
-    /// A team that was put.
+    /// A team that was created or updated.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct PutTeam from answer: &v1::PutTeamResponse {
         /// The team.
         #[serde(flatten)]
         pub team: Team = Team::from(&answer.team.clone().unwrap_or_default()),
-        /// What the change means for schedules and templates.
+        /// Warnings about the change's effects on schedules and templates.
         pub warnings: Vec<String>,
     }
 }
 
-/// Whose jobs get a secret.
+/// The users whose jobs may use a secret.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct SecretUsers {
     /// The secret's name.
     pub name: String,
-    /// The only users whose jobs get it; null: it is for everybody.
+    /// The users whose jobs may use the secret; null: all users.
     pub users: Option<Vec<UserRef>>,
-    /// What the change means for schedules.
+    /// Warnings about the change's effects on schedules.
     pub warnings: Vec<String>,
 }
 
 /// Who may change jobs, pipelines, schedules, templates and limits.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Rights {
-    /// `shared`: every user; `owners`: the owner and administrators; `private`: as `owners`, and others do not read the content.
+    /// `shared`: every user; `owners`: the owner and administrators; `private`: like `owners`, and other users cannot
+    /// read the content.
     pub rights: String,
-    /// What the change means for schedules, workers and pools.
+    /// Warnings about the change's effects on schedules, workers and pools.
     pub warnings: Vec<String>,
 }
 
 impl UserRef {
-    /// The users of a secret; `None` if it is for everybody.
+    /// The users who may use a secret; `None` if all users may.
     #[must_use]
     pub fn list(users: Option<&v1::SecretUsers>) -> Option<Vec<Self>> {
         users.map(|list| list.users.iter().map(Self::from).collect())

@@ -17,19 +17,19 @@ view! {
         pub id: String,
         /// `Creating`, `Connecting`, `Ready`, `Busy`, `Disconnected`, `Draining`, `Terminating` or `Terminated`.
         pub state: String,
-        /// What it has for jobs.
+        /// The worker's total capacity.
         pub capacity: Option<Capacity> = worker.capacity.as_ref().map(Capacity::from),
-        /// What of that no job holds.
+        /// The capacity that no job occupies.
         pub free: Option<Capacity> = worker.free.as_ref().map(Capacity::from),
-        /// The number of attempts that it has and that have not ended.
+        /// The number of its live attempts.
         pub running: u32,
         /// Its labels, which constraints can name.
         pub labels: BTreeMap<String, String>,
-        /// It runs only the jobs of this team; null: those of everybody.
+        /// The team whose jobs the worker is restricted to; null: it runs the jobs of all users.
         pub team: Option<String> = text(&worker.team),
         /// The node that its agent is connected to.
         pub gateway: Option<u64>,
-        /// The provider that made its machine.
+        /// The provider that provisioned the worker.
         pub provider: Option<String> = text(&worker.provider),
         /// The version of its agent.
         pub version: Option<String> = text(&worker.version),
@@ -39,25 +39,26 @@ view! {
         pub architecture: Option<String> = text(&worker.architecture),
         /// The version of the machine's kernel.
         pub kernel: Option<String> = text(&worker.kernel),
-        /// Its agent process; each start of the agent has a new one.
+        /// The current session. Each start of the agent opens a new one.
         pub session_id: Option<String> = text(&worker.session_id),
-        /// When its agent first came.
+        /// When its agent first registered.
         pub registered_at: Option<String> = time(worker.registered_at_ms),
-        /// When it was removed for good.
+        /// When it was permanently removed.
         pub removed_at: Option<String> = time(worker.removed_at_ms),
-        /// How its newest attempts ended, in thousandths: 1000 if all succeeded or there were none.
+        /// The success rate of its recent attempts, in thousandths: 1000 if all succeeded or there were none.
         pub recent: u32,
-        /// Why it gets no jobs, if it is drained.
+        /// The details of the drain, if the worker is drained.
         pub drain: Option<Drain> = worker.drain.as_ref().map(Drain::from),
-        /// Until when it gets no jobs, if it is set aside.
+        /// Why and until when the worker is set aside, if it is.
         pub set_aside: Option<SetAside> = worker.set_aside.as_ref().map(SetAside::from),
-        /// When it hands back its jobs, if its agent has `--ends-in`. It takes only jobs whose timeout passes before that.
+        /// When the worker shuts down and its jobs are requeued, if its agent has `--ends-in`. It accepts only jobs
+        /// whose timeout expires before then.
         pub ends_at: Option<String> = time(worker.ends_at_ms),
     }
 }
 
 view! {
-    /// A worker and what it runs.
+    /// A worker with its live attempts.
     #[derive(Debug, Serialize, ToSchema)]
     pub struct WorkerAndAttempts from worker: &v1::Worker {
         /// The worker.
@@ -68,7 +69,7 @@ view! {
     }
 }
 
-/// What a worker has for jobs.
+/// The slots and resources of a worker.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Capacity {
     /// How many attempts it runs at once.
@@ -90,13 +91,13 @@ view! {
     pub struct Drain from drain: &v1::WorkerDrain {
         /// Who drained it, as `role/id`.
         pub by: String = drain.by.as_ref().map(party).unwrap_or_default(),
-        /// That user's name.
+        /// The name of the user in `by`.
         pub by_name: Option<String> = super::name(drain.by.as_ref()),
         /// When it was drained.
         pub at: Option<String> = time(drain.at_ms),
-        /// Jobs that still run then are stopped and put back in the queue; null: they may run to their end.
+        /// When the remaining jobs are stopped and requeued; null: they may run to completion.
         pub deadline: Option<String> = time(drain.deadline_ms),
-        /// Whether its jobs are stopped now and put back in the queue.
+        /// Whether its jobs are stopped now and requeued.
         pub requeue: bool,
     }
 }
@@ -109,14 +110,14 @@ view! {
         pub since: Option<String> = time(aside.since_ms),
         /// When it gets jobs again.
         pub until: Option<String> = time(aside.until_ms),
-        /// The number of lost agent processes that led to it.
+        /// The number of lost agent sessions that caused the worker to be set aside.
         pub lost_sessions: u32 = aside.sessions,
-        /// The number of lost attempts that led to it.
+        /// The number of lost attempts that caused the worker to be set aside.
         pub lost_attempts: u32 = aside.attempts,
     }
 }
 
-/// An attempt that a worker has.
+/// A live attempt on a worker.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct WorkerAttempt {
     /// The job.
@@ -125,11 +126,11 @@ pub struct WorkerAttempt {
     pub name: Option<String>,
     /// The number of the attempt, from 1.
     pub attempt: u32,
-    /// Higher for each later attempt of any job. The job finds it in `HODEI_FENCE`.
+    /// The fencing token, higher for each later attempt of any job. The job receives it in `HODEI_FENCE`.
     pub fence: u64,
     /// `Scheduled` or `Running`.
     pub state: &'static str,
-    /// Whether the worker was told to stop it, and its job goes back to the queue.
+    /// Whether the attempt is being evicted: it is stopped, and its job is requeued.
     pub taken_back: bool,
     /// When the worker was chosen.
     pub assigned_at: Option<String>,
@@ -137,7 +138,7 @@ pub struct WorkerAttempt {
     pub started_at: Option<String>,
 }
 
-/// A worker that was removed for good.
+/// A worker that was permanently removed.
 #[derive(Debug, Serialize)]
 pub struct RemovedWorker {
     /// The worker's id.
@@ -146,7 +147,7 @@ pub struct RemovedWorker {
     pub removed: bool,
 }
 
-/// The state of an attempt that a worker has.
+/// The state of a live attempt.
 #[must_use]
 pub fn attempt_state(attempt: &v1::WorkerAttempt) -> &'static str {
     if attempt.state() == JobState::Running { "Running" } else { "Scheduled" }

@@ -1,4 +1,5 @@
-//! Bounds the work for one file. Defaults, matrices and references multiply: a few lines can stand for terabytes.
+//! Bounds the work of expanding a file. Defaults, matrices and references multiply, so a few lines can expand to
+//! terabytes.
 
 use std::{cell::Cell, ops::Add};
 
@@ -7,13 +8,14 @@ use serde_json::Value;
 use crate::jobfile::Dialect;
 
 const MAX_BYTES: usize = 256 << 20;
-/// The most bytes that replace references in one job. A job is in memory several times while it is checked.
+/// The maximum size of all values that are substituted into one job. Validation holds several copies of a job in
+/// memory.
 const MAX_REPLACED: usize = 16 << 20;
 const MAX_VALUES: usize = 1_500_000;
-/// Files that were stored without a limit on values get this many times as much.
+/// Multiplies [`MAX_VALUES`] for legacy files, which were stored before that limit existed.
 const LEGACY_FACTOR: usize = 10;
 
-/// The size of plain data, or the work that is comparable to reading it.
+/// The size of some data. Other work is expressed as the number of values that take as long to process.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Cost {
     pub values: usize,
@@ -25,7 +27,7 @@ impl Cost {
         Self { values, bytes: 0 }
     }
 
-    /// The work of finding the references in a text.
+    /// The cost of resolving the references in a string.
     pub(super) fn references(text: &str) -> Self {
         Self::values(text.matches("${").count())
     }
@@ -57,11 +59,11 @@ impl Add for Cost {
     }
 }
 
-/// What a file may still cost.
+/// The remaining budget for expanding a file.
 pub(super) struct Budget {
     whole: Cost,
     left: Cell<Cost>,
-    /// The bytes that have replaced references in the current job.
+    /// The bytes that have been substituted into the current job.
     replaced: Cell<usize>,
 }
 
@@ -72,10 +74,10 @@ impl Budget {
         Self { whole, left: Cell::new(whole), replaced: Cell::new(0) }
     }
 
-    /// Call it before the work is done.
+    /// Deducts a cost from the budget. Call this before doing the work.
     ///
     /// # Errors
-    /// The limit that is exceeded.
+    /// The budget is exhausted. The message names the limit.
     pub(super) fn spend(&self, cost: Cost) -> Result<(), String> {
         let left = self.left.get();
         let bytes = left.bytes.checked_sub(cost.bytes).ok_or("expected at most 256 MiB for all jobs together")?;
@@ -85,7 +87,7 @@ impl Budget {
         Ok(())
     }
 
-    /// Counts a value that replaces a reference.
+    /// Deducts the cost of substituting `value` for a reference.
     pub(super) fn replace(&self, value: &str) -> Result<(), String> {
         self.replaced.set(self.replaced.get() + value.len());
         if self.replaced.get() > MAX_REPLACED {
@@ -94,7 +96,7 @@ impl Budget {
         self.spend(Cost { values: 0, bytes: value.len() })
     }
 
-    /// Allows the work that was counted to be done again.
+    /// Restores the full budget, for a second pass over the file.
     pub(super) fn renew(&self) {
         self.left.set(self.whole);
     }

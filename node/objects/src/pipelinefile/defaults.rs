@@ -1,4 +1,4 @@
-//! `defaults`: what holds for each job that does not say otherwise.
+//! Merges the file's `defaults` into each job.
 
 use serde_json::{Map, Value, json};
 
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::jobfile::BadJobFile;
 
-/// Keys that a job here does not have, and why.
+/// The keys of a job file that are not allowed in a pipeline's job, with their error messages.
 const NO_KEYS: [(&str, &str); 6] = [
     ("name", "expected no name: a job's key is its name"),
     ("captured_env", "expected no such key here, because others may read a pipeline's file: use secrets"),
@@ -18,25 +18,26 @@ const NO_KEYS: [(&str, &str); 6] = [
     ("charged_team", "expected no such key here: a run of the pipeline is charged as a whole"),
 ];
 
-/// What a job or `defaults` has.
+/// The fields of a job, or of `defaults`.
 #[derive(Default)]
 pub(super) struct JobFields {
-    /// Those of [`KEYS`].
+    /// The fields that only pipeline jobs have: [`KEYS`].
     pub keys: Map<String, Value>,
-    /// The keys of a job file.
+    /// The fields that job files have too.
     pub table: Map<String, Value>,
-    /// The size of what each combination gets.
+    /// The size of all fields except the matrix. Each combination gets a copy of them.
     pub cost: Cost,
-    /// The size of the matrix, which is read once for a job.
+    /// The size of the matrix, which is parsed only once per job.
     pub matrix_cost: Cost,
 }
 
 impl JobFields {
-    /// `field` is where the value stands.
+    /// Splits a job's table into its two kinds of fields. `field` is the table's path, for errors.
     pub(super) fn new(value: Value, field: &str) -> Result<Self, BadJobFile> {
         let Value::Object(table) = value else {
             return Err(bad(field, "expected a table such as {run = \"make\"}"));
         };
+
         let mut table = with_script(table, field)?;
         let keys: Map<_, _> = KEYS.iter().filter_map(|key| Some(((*key).to_owned(), table.remove(*key)?))).collect();
         let cost = Cost::of_entries(table.iter().chain(keys.iter().filter(|(key, _)| *key != "matrix")));
@@ -44,24 +45,26 @@ impl JobFields {
         Ok(Self { keys, table, cost, matrix_cost })
     }
 
-    /// Whether it has a field, which is named by its path.
+    /// Whether the field with this path, such as `retry.failure`, is set.
     pub(super) fn has(&self, field: &str) -> bool {
         has(&self.keys, field) || has(&self.table, field)
     }
 }
 
-/// A table with the defaults for what it leaves out.
+/// Copies a table, and fills in its missing keys from `defaults`.
 pub(super) fn with_defaults(own: &Map<String, Value>, defaults: &Map<String, Value>) -> Value {
     let mut table = own.clone();
     fill(&mut table, defaults, &[]);
     table.into()
 }
 
-/// Writes `run` as the script for which it is short, so that a default can give the interpreter.
+/// Rejects forbidden keys, and expands the shorthand `run` to `command.script.content`, so that `defaults` can supply
+/// the interpreter.
 fn with_script(mut table: Map<String, Value>, field: &str) -> Result<Map<String, Value>, BadJobFile> {
     if let Some((key, problem)) = NO_KEYS.iter().find(|(key, _)| table.contains_key(*key)) {
         return Err(bad(format!("{field}.{key}"), *problem));
     }
+
     match table.remove("run") {
         None | Some(Value::Null) => {}
         Some(_) if table.contains_key("command") => {
@@ -75,8 +78,8 @@ fn with_script(mut table: Map<String, Value>, field: &str) -> Result<Map<String,
     Ok(table)
 }
 
-/// Fills in what a table leaves out. Tables are merged key by key. If a table has one of the keys `either`, it gets none of
-/// the others.
+/// Recursively fills in a table's missing keys. The keys in `either` are mutually exclusive: if the table sets one of
+/// them, it inherits none of the others.
 fn fill(own: &mut Map<String, Value>, defaults: &Map<String, Value>, either: &[&str]) {
     let has_one = either.iter().any(|key| own.contains_key(*key));
     for (key, default) in defaults {
@@ -91,7 +94,7 @@ fn fill(own: &mut Map<String, Value>, defaults: &Map<String, Value>, either: &[&
     }
 }
 
-/// The keys of a job's table of which it has only one.
+/// The mutually exclusive keys of a table.
 fn alternatives(table: &str) -> &'static [&'static str] {
     match table {
         "command" => &["shell", "script"],
@@ -109,7 +112,7 @@ fn has(table: &Map<String, Value>, field: &str) -> bool {
                 Some(value) => at = value,
                 None => return false,
             },
-            // Lists are taken whole.
+            // Lists are never merged, so a table that has the list has all its elements.
             _ => return true,
         }
     }

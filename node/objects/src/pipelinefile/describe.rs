@@ -1,4 +1,4 @@
-//! Looks at a file without running it: whether it is a pipeline, and what can be chosen for a run.
+//! Inspects a file without expanding it: whether it is a pipeline file, and which parameters it has.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use serde::{Deserialize, de::IgnoredAny};
 use super::file::Document;
 use crate::jobfile::{BadJobFile, Dialect, hidden, read};
 
-/// Whether a text is meant as a pipeline file, and not as a job file.
+/// Whether a file is meant as a pipeline file, and not as a job file.
 #[must_use]
 pub fn is_pipeline(text: &str) -> bool {
     #[derive(Deserialize)]
@@ -23,7 +23,7 @@ pub fn is_pipeline(text: &str) -> bool {
 /// The parameters of a pipeline file, in the order of their names.
 ///
 /// # Errors
-/// The text is no pipeline file.
+/// The file is not a valid pipeline file.
 pub fn params(text: &str) -> Result<Vec<TemplateParam>, BadJobFile> {
     let Document { file, .. } = hidden::explained(text, |text| read::read(text, "pipeline", Dialect::Current))?;
     file.params.iter().map(|(name, param)| param.described(name)).collect()

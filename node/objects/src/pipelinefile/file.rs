@@ -1,4 +1,4 @@
-//! A pipeline file as it is written, before anything in it is filled in.
+//! The structure of a pipeline file, before defaults, matrices and references are expanded.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -18,17 +18,18 @@ use crate::jobfile::{
     unique::{self, Tree},
 };
 
-/// A pipeline: jobs of which some start when others have ended.
+/// A pipeline: a set of jobs with dependencies between them.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "a pipeline")]
 #[schemars(rename = "PipelineFile", extend("patternProperties" = {"^x-": {}}))]
 pub(super) struct File {
-    /// The rules of the file. Write 2: without it, a job can run after a failure that a handler has hidden.
+    /// The version of the file format. Use 2: in version 1, a successful handler hides a failure from the jobs after
+    /// it.
     #[schemars(with = "Option<u8>", range(min = 1, max = 2))]
     pub version: Option<Tree>,
-    /// The pipeline's name, at most 128 bytes. It may have parameters.
+    /// The pipeline's name, at most 128 bytes. It may refer to parameters.
     pub name: String,
-    /// Labels by which `pipeline list` finds the runs. Their values may have parameters.
+    /// Labels by which `pipeline list` finds the runs. Their values may refer to parameters.
     #[serde(default, deserialize_with = "unique::map")]
     #[schemars(with = "BTreeMap<String, Scalar>")]
     pub labels: BTreeMap<String, Tree>,
@@ -38,10 +39,10 @@ pub(super) struct File {
     /// Concurrency limits that the pipeline holds as a whole, from its start to its end. At most 4.
     #[serde(default)]
     pub limits: Vec<String>,
-    /// What can be chosen for each run. Jobs have the values as `${params.NAME}`.
+    /// The parameters of a run. Jobs refer to them as `${params.NAME}`.
     #[serde(default, deserialize_with = "unique::map")]
     pub params: BTreeMap<String, Param>,
-    /// What holds for each job that does not say otherwise. It has the keys of a job.
+    /// Default values for all jobs. It has the same keys as a job.
     #[serde(default)]
     #[schemars(with = "Job")]
     pub defaults: Tree,
@@ -103,41 +104,42 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for KnownKeys<A> {
     }
 }
 
-/// What a job has here beside the keys of a job file.
+/// The keys that a pipeline's job has in addition to those of a job file.
 #[derive(Clone, Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(super) struct Keys {
     /// The names of jobs of this file that have to end before this one starts. `*` stands for all jobs without `*`.
     pub depends_on: Texts,
     /// When the job runs: `success` (the default), `failure`, `always`, or an expression with
-    /// `== != < <= > >= matches && || ! ( )` such as `${params.channel} == stable`. In a list, all have to hold.
+    /// `== != < <= > >= matches && || ! ( )` such as `${params.channel} == stable`. In a list, all must be true.
     #[serde(rename = "if")]
     pub condition: Texts,
-    /// Runs the job for each combination of these values, which it has as `${matrix.NAME}`. `exclude` and `include` are lists
-    /// of tables that remove and add combinations.
+    /// Runs the job for each combination of these values, available as `${matrix.NAME}`. `exclude` and `include` are
+    /// lists of tables that remove and add combinations.
     #[serde(deserialize_with = "unique::map")]
     #[schemars(with = "BTreeMap<String, Vec<MatrixItem>>")]
     pub matrix: BTreeMap<String, Vec<Tree>>,
-    /// Whether the pipeline goes on as if the job had succeeded when it fails.
+    /// Whether the pipeline continues after a failure of this job, as if it had succeeded.
     #[schemars(with = "bool")]
     pub allow_failure: Tree,
-    /// The jobs whose effect this one takes back. With `if: failure` it is a rollback, and runs only if one of them may have started.
+    /// The jobs whose effects this job undoes. With `if: failure` it is a rollback, and runs only if one of them may
+    /// have started.
     pub undoes: Option<Texts>,
 }
 
 /// The names of [`Keys`].
 pub(super) const KEYS: [&str; 5] = ["allow_failure", "depends_on", "if", "matrix", "undoes"];
 
-/// The text of a single value.
+/// Converts a string, an integer or a boolean to a string.
 ///
 /// # Errors
-/// What was expected.
+/// The value has another type.
 pub(super) fn scalar(value: &Value) -> Result<String, String> {
     match value {
         Value::String(text) => Ok(text.clone()),
         Value::Bool(value) => Ok(value.to_string()),
         Value::Number(number) if number.is_f64() => {
-            // 3.10 is the same number as 3.1.
+            // The original notation is lost by now: 3.10 has become 3.1.
             Err(format!("expected a string or a whole number; quote {number} to keep it as written"))
         }
         Value::Number(number) => Ok(number.to_string()),
@@ -146,5 +148,5 @@ pub(super) fn scalar(value: &Value) -> Result<String, String> {
 }
 
 pub(super) fn bad(field: impl Into<String>, problem: impl Into<String>) -> BadJobFile {
-    BadJobFile::Field { field: field.into(), problem: problem.into() }
+    BadJobFile::field(field, problem)
 }

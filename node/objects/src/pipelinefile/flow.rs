@@ -1,10 +1,15 @@
-//! How failures flow through the jobs of version 2. The core stops a failure at each job that runs, so this translates:
+//! Propagates failures through the jobs of a version 2 file.
 //!
-//! - **A failure reaches all descendants.** A job gets the needs of the handlers before it, too.
-//! - A `success` job whose `depends_on` has only `failure` handlers, or such **steps**, continues these handlers. It sees no failure
-//!   that they have handled, and gets the condition that one of them has run.
+//! A **handler** is a job with `if: failure` or `if: always`. In the core, a job that runs and succeeds hides earlier
+//! failures from its descendants. Version 2 has other rules, which this module translates into dependencies and
+//! conditions:
 //!
-//! In the first version, the places where this would change something get a warning.
+//! - **A failure reaches all descendants.** So a job inherits the dependencies of the handlers that it depends on.
+//! - A `success` job that depends only on `failure` handlers is a **step** that continues those handlers. So is a job
+//!   that depends only on such steps. A step ignores the failures that its handlers have handled, and gets the
+//!   condition that one of them has run.
+//!
+//! A version 1 file is not changed, but gets a warning wherever these rules would make a difference.
 
 use std::collections::BTreeSet;
 
@@ -18,38 +23,46 @@ use super::{
 };
 use crate::jobfile::BadJobFile;
 
-/// The most dependencies that are followed for the warnings of one file.
+/// The maximum number of edges to traverse when computing the warnings of one file.
 const MAX_FOLLOWED: usize = 1_000_000;
-/// So many rollbacks that differ only in what they undo fit into the condition of a step.
+/// The maximum number of rollbacks that a step's condition lists separately if they differ only in `undoes`.
 const MAX_ROLLBACKS_CONTINUED: usize = 24;
 
-/// What the file says of a job, whatever its parameters are.
+/// A job as the file declares it, even if the run's parameters disable it.
 #[derive(Default)]
 pub(super) struct Written {
     /// The name of the job, without the values of its matrix.
     pub name: String,
     pub when: When,
-    /// Its needs without those that only its inputs bring.
+    /// The job's explicit dependencies, without those that its inputs imply.
     pub depends_on: Vec<u32>,
 }
 
+/// How a job relates to the handlers before it.
 #[derive(Clone, Default)]
 struct Place {
-    /// For a `failure` handler, itself. For a step, the handlers that it continues.
+    /// For a step, the handlers that it continues. For a `failure` handler, its own position.
     handlers: Vec<u32>,
-    /// The ancestors whose failure handlers would hide.
+    /// The ancestors whose failures a handler would hide from this job.
     hidden: Vec<u32>,
     is_step: bool,
 }
 
+/// Adds the dependencies and conditions of version 2 to the jobs. For version 1, only emits warnings.
 pub(super) fn translate(jobs: &mut [PlannedJob], written: &[Written], findings: &Findings) -> Result<(), BadJobFile> {
     let flow = Flow::new(jobs, written);
     if findings.version == Version::First {
-        flow.iter().for_each(|flow| flow.warn_of_differences(findings));
+        if let Ok(flow) = &flow {
+            flow.warn_of_differences(findings);
+        }
         return Ok(());
     }
+
     let flow = flow?;
-    (0..jobs.len()).try_for_each(|at| flow.check(at, findings))?;
+    for at in 0..jobs.len() {
+        flow.check(at, findings)?;
+    }
+
     let places = flow.places;
     for (at, Place { handlers, hidden, is_step }) in places.into_iter().enumerate() {
         if is_step {
@@ -61,6 +74,7 @@ pub(super) fn translate(jobs: &mut [PlannedJob], written: &[Written], findings: 
         } else {
             continue;
         }
+
         if jobs[at].check_needs().is_err() {
             let expected = "expected fewer jobs: those before a handler count as dependencies, too";
             return Err(bad(format!("jobs.{}.depends_on", written[at].name), expected));
@@ -69,12 +83,15 @@ pub(super) fn translate(jobs: &mut [PlannedJob], written: &[Written], findings: 
     Ok(())
 }
 
+/// Adds to a step the condition that one of its handlers has run. Disables the step if all its handlers are disabled.
 fn continue_handlers(jobs: &mut [PlannedJob], step: usize, mut handlers: Vec<u32>, findings: &Findings) {
     handlers.retain(|at| jobs[*at as usize].when != When::Never);
     if handlers.is_empty() {
         return jobs[step].switch_off();
     }
-    // The combinations of a matrix mostly run together.
+
+    // Keep the condition small. Handlers with the same trigger, such as the combinations of a matrix, run together, so
+    // testing one of them is enough. If too many remain, also merge those that differ only in `undoes`.
     let job = |at: u32| &jobs[at as usize];
     let trigger = |at: u32| (&job(at).needs, &job(at).comparisons, &job(at).condition);
     handlers.dedup_by_key(|at| (trigger(*at), &job(*at).undoes));
@@ -90,12 +107,18 @@ fn continue_handlers(jobs: &mut [PlannedJob], step: usize, mut handlers: Vec<u32
              nothing to undo"
         ));
     }
-    let value = |job, key: &str, default, test| Condition::Value { job: Some(job), key: key.to_owned(), default, test };
-    let has_run = |job| value(job, HAS_RUN, Some(String::new()), Test::Equal("true".to_owned()));
-    // First, because a handler that has not run has written no values.
+
+    // Test the handlers before the step's own conditions, because a handler that has not run has written no values.
+    let has_run = |job| Condition::Value {
+        job: Some(job),
+        key: HAS_RUN.to_owned(),
+        default: Some(String::new()),
+        test: Test::Equal("true".to_owned()),
+    };
     let mut all = vec![Condition::Any(handlers.into_iter().map(has_run).collect())];
     for Comparison { job, key, default, is_equal, other } in std::mem::take(&mut jobs[step].comparisons) {
-        all.push(value(job, &key, default, if is_equal { Test::Equal(other) } else { Test::NotEqual(other) }));
+        let test = if is_equal { Test::Equal(other) } else { Test::NotEqual(other) };
+        all.push(Condition::Value { job: Some(job), key, default, test });
     }
     all.extend(jobs[step].condition.take());
     jobs[step].condition = Some(Condition::All(all));
@@ -108,11 +131,14 @@ struct Flow<'a> {
 }
 
 impl<'a> Flow<'a> {
+    /// Analyzes the jobs in topological order.
     fn new(jobs: &'a [PlannedJob], written: &'a [Written]) -> Result<Self, BadJobFile> {
         let mut flow = Self { jobs, written, places: vec![Place::default(); jobs.len()] };
         let mut work = 0;
         for at in graph::order(jobs) {
             let job = &jobs[at];
+
+            // Collect the ancestors behind each handler that the job depends on.
             let mut hidden = BTreeSet::new();
             for handler in job.needs.iter().map(|at| *at as usize).filter(|at| flow.hides_failures(*at)) {
                 let needs = &jobs[handler].needs;
@@ -120,14 +146,22 @@ impl<'a> Flow<'a> {
                 work += (needs.len() + place.hidden.len() + place.handlers.len()) / 16;
                 hidden.extend(needs.iter().chain(&place.hidden).copied());
             }
-            // With `*`, a job sees the failures of all jobs without.
-            hidden.retain(|at| {
-                job.needs.binary_search(at).is_err() && (!job.after_rest || jobs[*at as usize].after_rest)
+            // Drop the ancestors that the job already depends on, directly or through `*`.
+            hidden.retain(|ancestor| {
+                let is_direct = job.needs.binary_search(ancestor).is_ok();
+                let is_in_wildcard = job.after_rest && !jobs[*ancestor as usize].after_rest;
+                !is_direct && !is_in_wildcard
             });
+
             let continued = flow.continued(at).filter(|_| !job.after_rest);
             let is_step = continued.is_some();
-            let own = (written[at].when == When::Failure).then_some(at as u32);
-            let handlers = continued.unwrap_or_else(|| own.into_iter().collect());
+            let handlers = match continued {
+                Some(handlers) => handlers,
+                None if written[at].when == When::Failure => vec![at as u32],
+                None => Vec::new(),
+            };
+
+            // Bound the time and memory of the analysis.
             work += hidden.len() + handlers.len();
             if work > MAX_NEEDS {
                 return Err(bad("jobs", NEEDS));
@@ -142,33 +176,46 @@ impl<'a> Flow<'a> {
         self.written[at].when != When::Success || self.places[at].is_step
     }
 
-    /// The handlers of a `success` job that follows nothing but handlers and their steps.
+    /// The handlers that a job continues; `None` unless it is a `success` job that depends only on `failure` handlers
+    /// and their steps.
     fn continued(&self, at: usize) -> Option<Vec<u32>> {
-        let (job, Written { when, depends_on, .. }) = (&self.jobs[at], &self.written[at]);
+        let job = &self.jobs[at];
+        let Written { when, depends_on, .. } = &self.written[at];
         let parents = if depends_on.is_empty() && !job.after_rest { &job.needs } else { depends_on };
+
         let handlers = || parents.iter().map(|parent| &self.places[*parent as usize].handlers);
-        let follows = *when == When::Success && !parents.is_empty() && handlers().all(|of| !of.is_empty());
-        follows.then(|| handlers().flatten().copied().collect::<BTreeSet<_>>().into_iter().collect())
+        let is_step = *when == When::Success && !parents.is_empty() && handlers().all(|list| !list.is_empty());
+        is_step.then(|| handlers().flatten().copied().collect::<BTreeSet<_>>().into_iter().collect())
     }
 
     fn name(&self, at: u32) -> &str {
         &self.written[at as usize].name
     }
 
-    /// Finds a job that looks like the step of a handler, but would run only if that is skipped.
+    /// Reports dependencies on handlers that probably do not do what the author intends.
     fn check(&self, at: usize, findings: &Findings) -> Result<(), BadJobFile> {
         let Written { name, when, depends_on } = &self.written[at];
-        let is_off = |handler: &&u32| self.jobs[**handler as usize].when == When::Never;
+
+        // Warn about a step if some of its handlers are disabled, but not all.
+        let is_disabled = |handler: &u32| self.jobs[*handler as usize].when == When::Never;
         let handlers = &self.places[at].handlers;
-        if let Some(off) = handlers.iter().find(is_off).filter(|_| !handlers.iter().all(|it| is_off(&it))) {
-            let off = &self.jobs[*off as usize].name;
+        if let Some(disabled) = handlers.iter().copied().find(is_disabled)
+            && !handlers.iter().all(is_disabled)
+        {
+            let off = &self.jobs[disabled as usize].name;
             findings
                 .warn(format!("jobs.{name}.depends_on: {off} is switched off, so a failure before it skips {name}"));
         }
-        let handler = depends_on.iter().find_map(|parent| self.places[*parent as usize].handlers.first());
-        let Some(&handler) = handler.filter(|_| *when == When::Success && !self.places[at].is_step) else {
+
+        // A `success` job that depends on both a handler and an ordinary job is not a step, although it looks like one.
+        // It runs only if the handler is skipped.
+        if *when != When::Success || self.places[at].is_step {
+            return Ok(());
+        }
+        let Some(&handler) = depends_on.iter().find_map(|parent| self.places[*parent as usize].handlers.first()) else {
             return Ok(());
         };
+
         let field = format!("jobs.{name}.depends_on");
         let other = self.name(handler);
         if self.jobs[handler as usize].after_rest {
@@ -183,21 +230,26 @@ impl<'a> Flow<'a> {
         Ok(())
     }
 
+    /// Warns about each job of a version 1 file that would behave differently in version 2.
     fn warn_of_differences(&self, findings: &Findings) {
         let mut followed = 0;
         for (at, job) in self.jobs.iter().enumerate().take_while(|_| !findings.is_full()) {
-            let (Written { name, when, .. }, place) = (&self.written[at], &self.places[at]);
-            let parent =
-                |is: &dyn Fn(usize) -> bool| job.needs.iter().find(|it| is(**it as usize)).map(|it| self.name(*it));
+            let Written { name, when, .. } = &self.written[at];
+            let parent_name = |predicate: &dyn Fn(usize) -> bool| {
+                job.needs.iter().find(|parent| predicate(**parent as usize)).map(|parent| self.name(*parent))
+            };
+
             let difference = if let Some(handlers) = self.continued(at) {
                 format!("{name} also runs if the failure handler {} is skipped", self.name(handlers[0]))
             } else if *when != When::Always
-                && let Some(unseen) = self.unseen(at, &place.hidden, &mut followed)
+                && let Some(unseen) = self.unseen(at, &self.places[at].hidden, &mut followed)
             {
-                let handler = parent(&|it| self.hides_failures(it)).unwrap_or_default();
+                let handler = parent_name(&|parent| self.hides_failures(parent)).unwrap_or_default();
                 let effect = if *when == When::Success { "runs" } else { "does not run" };
                 format!("{name} {effect} if {} fails and {handler} succeeds", self.name(unseen))
-            } else if let Some(allowed) = parent(&|it| self.jobs[it].allow_failure).filter(|_| *when == When::Success) {
+            } else if *when == When::Success
+                && let Some(allowed) = parent_name(&|parent| self.jobs[parent].allow_failure)
+            {
                 format!("a retry reruns {allowed} if it has failed, but keeps the old result of {name}")
             } else {
                 continue;
@@ -206,15 +258,20 @@ impl<'a> Flow<'a> {
         }
     }
 
-    /// One of the `hidden` jobs whose failure reaches a job on no other way in the first version.
+    /// Finds a job in `hidden` whose failure cannot reach job `at` in version 1, because every path passes through a
+    /// handler.
     fn unseen(&self, at: usize, hidden: &[u32], followed: &mut usize) -> Option<u32> {
         let mut seen = BTreeSet::new();
         let mut open = vec![at];
-        while let Some(job) = open.pop().filter(|_| !hidden.is_empty() && *followed < MAX_FOLLOWED) {
+        while !hidden.is_empty()
+            && *followed < MAX_FOLLOWED
+            && let Some(job) = open.pop()
+        {
             *followed += self.jobs[job].needs.len();
             let new = self.jobs[job].needs.iter().filter(|parent| seen.insert(**parent)).map(|parent| *parent as usize);
             open.extend(new.filter(|parent| !self.hides_failures(*parent)));
         }
+
         hidden.iter().copied().find(|job| !seen.contains(job))
     }
 }

@@ -1,21 +1,21 @@
-//! Checks the order of the jobs: no cycle, and a job uses only values of jobs that end before it.
+//! Validates the DAG of jobs: it has no cycle, and a job uses only the values of its ancestors.
 //!
-//! Jobs are nodes, and dependencies are edges. One more node, the *rest*, stands for "all jobs without `*` have ended": it
-//! needs these jobs, and jobs with `*` need it. So there are not a million edges if many jobs have `*`.
+//! Jobs are nodes, and dependencies are edges. One extra node, the *rest* barrier, represents `depends_on: "*"`. It
+//! depends on all jobs without `*`, and all jobs with `*` depend on it. This keeps the number of edges linear.
 
 use super::{PlannedJob, file::bad};
 use crate::jobfile::BadJobFile;
 
-/// So many jobs of a cycle are named.
+/// The maximum number of jobs that the error about a cycle lists.
 const NAMED: usize = 10;
 
-/// A job uses a value of another one.
+/// Records that the job `later` uses a value that the job `earlier` writes.
 pub(super) struct ValueUse {
     pub later: u32,
     pub earlier: u32,
 }
 
-/// `field` says where in the file a use is.
+/// Validates the graph. `field` returns the path of the field that uses a value, for errors.
 ///
 /// # Errors
 /// A cycle, or a value of a job that does not end before the job that uses it.
@@ -26,6 +26,7 @@ pub(super) fn check(
 ) -> Result<(), BadJobFile> {
     let graph = Graph::new(jobs);
     let order = graph.order().map_err(|cycle| bad("jobs", format!("expected no cycle: {}", graph.path(&cycle))))?;
+
     match graph.too_early(&order, uses) {
         Some(early) => {
             let earlier = &jobs[early.earlier as usize].name;
@@ -36,7 +37,7 @@ pub(super) fn check(
     }
 }
 
-/// The positions of the jobs of a checked plan, each after its ancestors.
+/// The positions of a validated plan's jobs, in topological order.
 pub(super) fn order(jobs: &[PlannedJob]) -> Vec<usize> {
     let nodes = Graph::new(jobs).order().expect("a plan has no cycle");
     nodes.into_iter().map(|node| node as usize).filter(|at| *at < jobs.len()).collect()
@@ -44,7 +45,7 @@ pub(super) fn order(jobs: &[PlannedJob]) -> Vec<usize> {
 
 struct Graph<'a> {
     jobs: &'a [PlannedJob],
-    /// What the last node needs.
+    /// The dependencies of the rest barrier, which is the node `jobs.len()`.
     rest: Vec<u32>,
 }
 
@@ -62,7 +63,8 @@ impl<'a> Graph<'a> {
         needs.iter().copied().chain(rest)
     }
 
-    /// All nodes, each after those that it needs. Or a cycle, whose first node is also its last.
+    /// Sorts all nodes topologically, by depth-first search. On failure, returns a cycle whose first node is repeated
+    /// at its end.
     fn order(&self) -> Result<Vec<u32>, Vec<u32>> {
         #[derive(Clone, Copy, PartialEq)]
         enum VisitState {
@@ -70,13 +72,16 @@ impl<'a> Graph<'a> {
             Begun,
             Done,
         }
+
         let mut seen = vec![VisitState::No; self.jobs.len() + 1];
         let mut order = Vec::with_capacity(seen.len());
         for start in 0..=self.jobs.len() as u32 {
             if seen[start as usize] != VisitState::No {
                 continue;
             }
+
             seen[start as usize] = VisitState::Begun;
+            // The current path, with each node's unvisited dependencies.
             let mut way = vec![(start, self.needs(start))];
             while let Some((node, needs)) = way.last_mut() {
                 let node = *node;
@@ -101,7 +106,7 @@ impl<'a> Graph<'a> {
         Ok(order)
     }
 
-    /// `a → b → a`. The first job is named at the end, too, even if it stands behind the rest.
+    /// Formats a cycle as `a → b → a`, without the rest barrier.
     fn path(&self, cycle: &[u32]) -> String {
         let nodes = &cycle[..cycle.len() - 1];
         let names: Vec<_> = nodes.iter().filter_map(|at| Some(self.jobs.get(*at as usize)?.name.as_str())).collect();
@@ -109,42 +114,61 @@ impl<'a> Graph<'a> {
         format!("{}{left_out} → {}", names[..names.len().min(NAMED)].join(" → "), names[0])
     }
 
-    /// The first use of a job that the later one needs neither directly nor indirectly.
-    ///
-    /// 64 used jobs are looked for at a time: each node gets a bit for each of them that it needs. Only the nodes between
-    /// the used jobs and their users are looked at.
+    /// Finds a use of a value whose producer is not an ancestor of its consumer. Prefers consumers at low positions.
     fn too_early<'u>(&self, order: &[u32], uses: &'u [ValueUse]) -> Option<&'u ValueUse> {
-        let mut places = vec![0_usize; order.len()];
-        (0..).zip(order).for_each(|(place, node)| places[*node as usize] = place);
-        let place = |node: u32| places[node as usize];
-        let is_indirect = |one: &&ValueUse| self.jobs[one.later as usize].needs.binary_search(&one.earlier).is_err();
+        // A node's rank is its index in the topological order.
+        let mut ranks = vec![0; order.len()];
+        for (rank, node) in order.iter().enumerate() {
+            ranks[*node as usize] = rank;
+        }
+
+        // Values of direct dependencies are always valid. Group the other uses by producer.
+        let is_indirect =
+            |usage: &&ValueUse| self.jobs[usage.later as usize].needs.binary_search(&usage.earlier).is_err();
         let mut indirect: Vec<_> = uses.iter().filter(is_indirect).collect();
-        indirect.sort_by_key(|one| place(one.earlier));
-        let mut wrong: Option<&ValueUse> = None;
-        let same = |a: &&ValueUse, b: &&ValueUse| a.earlier == b.earlier;
-        let used: Vec<_> = indirect.chunk_by(same).collect();
-        for used in used.chunks(64) {
-            let first = place(used[0][0].earlier);
-            let last = used.iter().copied().flatten().map(|one| place(one.later)).max().unwrap_or(first);
-            let mut found = vec![0_u64; (last + 1).saturating_sub(first)];
-            for (bit, uses) in used.iter().enumerate() {
-                if let Some(found) = found.get_mut(place(uses[0].earlier) - first) {
-                    *found |= 1 << bit;
-                }
-            }
-            for at in 0..found.len() {
-                let needs = self.needs(order[first + at]).filter_map(|node| place(node).checked_sub(first));
-                found[at] = needs.fold(found[at], |bits, need| bits | found[need]);
-            }
-            for (bit, uses) in used.iter().enumerate() {
-                let is_early = |one: &&&ValueUse| {
-                    let found = place(one.later).checked_sub(first).map_or(0, |at| found[at]);
-                    one.later == one.earlier || found & (1 << bit) == 0
-                };
-                let early = uses.iter().copied().find(|one| is_early(&one));
-                wrong = [wrong, early].into_iter().flatten().min_by_key(|one| one.later);
+        indirect.sort_by_key(|usage| ranks[usage.earlier as usize]);
+        let by_producer: Vec<_> = indirect.chunk_by(|a, b| a.earlier == b.earlier).collect();
+
+        let invalid = by_producer.chunks(64).filter_map(|batch| self.find_invalid_use_in_batch(order, &ranks, batch));
+        invalid.min_by_key(|usage| usage.later)
+    }
+
+    /// Checks the uses of up to 64 producers in one pass, with one bit for each producer. `batch` has the uses of each
+    /// producer, and is sorted by the producers' ranks.
+    fn find_invalid_use_in_batch<'u>(
+        &self,
+        order: &[u32],
+        ranks: &[usize],
+        batch: &[&[&'u ValueUse]],
+    ) -> Option<&'u ValueUse> {
+        // Only the nodes from the first producer to the last consumer matter.
+        let rank = |node: u32| ranks[node as usize];
+        let first = rank(batch[0][0].earlier);
+        let last = batch.iter().copied().flatten().map(|usage| rank(usage.later)).max().unwrap_or(first);
+
+        // Each of these nodes gets a bit mask. Set each producer's bit in its own mask.
+        let mut masks = vec![0_u64; (last + 1).saturating_sub(first)];
+        for (bit, uses) in batch.iter().enumerate() {
+            if let Some(mask) = masks.get_mut(rank(uses[0].earlier) - first) {
+                *mask |= 1 << bit;
             }
         }
-        wrong
+
+        // Propagate the bits to all descendants.
+        for at in 0..masks.len() {
+            let parents = self.needs(order[first + at]).filter_map(|node| rank(node).checked_sub(first));
+            masks[at] = parents.fold(masks[at], |mask, parent| mask | masks[parent]);
+        }
+
+        // A use is invalid if the job refers to itself, or if the producer's bit has not reached it.
+        let is_invalid = |usage: &ValueUse, bit: usize| {
+            let mask = rank(usage.later).checked_sub(first).map_or(0, |at| masks[at]);
+            usage.later == usage.earlier || mask & (1 << bit) == 0
+        };
+        let invalid = batch
+            .iter()
+            .enumerate()
+            .filter_map(|(bit, uses)| uses.iter().copied().find(|usage| is_invalid(usage, bit)));
+        invalid.min_by_key(|usage| usage.later)
     }
 }

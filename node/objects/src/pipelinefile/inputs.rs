@@ -1,4 +1,4 @@
-//! Resolves the `inputs` of a job. An input from a matrix stands for one from each combination, in a folder of its own.
+//! Resolves the `inputs` of a job. An input from a matrix expands to one input per combination, each in its own folder.
 
 use std::collections::BTreeSet;
 
@@ -12,25 +12,28 @@ use super::{
 };
 use crate::{files::folder_of_combination, jobfile::BadJobFile};
 
-/// Makes each input name one job. Returns the positions of these jobs.
+/// Expands the spec's inputs so that each names a single job. Returns the positions of those jobs.
 ///
 /// # Errors
-/// An input names no job with outputs, or there are too many.
+/// An input's job is unknown or has no outputs, or there are too many inputs.
 pub(super) fn resolve(spec: &mut v1::JobSpec, names: &Names<'_>, budget: &Budget) -> Result<BTreeSet<u32>, BadJobFile> {
     let mut upstream = BTreeSet::new();
     let Some(files) = &mut spec.files else { return Ok(upstream) };
+
     for (at, input) in std::mem::take(&mut files.inputs).into_iter().enumerate() {
         let wrong = |problem: String| bad(format!("inputs[{at}].job"), problem);
         let jobs = names.with_outputs(&input.job_id).map_err(wrong)?;
         if files.inputs.len() + jobs.len() > MAX_INPUTS {
             return Err(bad("inputs", "expected at most 1,000 inputs; each combination of a matrix counts"));
         }
+
         for (position, name) in jobs {
             budget.spend(Cost { values: 1, bytes: input.path.len() + input.to.len() + name.len() }).map_err(wrong)?;
-            let to = match (name == input.job_id, input.to.as_str()) {
-                (true, to) => to.to_owned(),
-                (false, "") => folder_of_combination(name),
-                (false, to) => format!("{to}/{}", folder_of_combination(name)),
+            let names_single_job = name == input.job_id;
+            let to = match input.to.as_str() {
+                to if names_single_job => to.to_owned(),
+                "" => folder_of_combination(name),
+                to => format!("{to}/{}", folder_of_combination(name)),
             };
             files.inputs.push(v1::Input {
                 job_id: name.to_owned(),

@@ -31,33 +31,34 @@ use crate::{
 type Comparisons = Vec<Condition<u32>>;
 
 const MAX_NEEDS: usize = 1_000;
-/// Reading this many numbers of `array.ids` costs as much as one value.
+/// Parsing this many numbers of `array.ids` costs as much budget as one value.
 const IDS_PER_VALUE: usize = 64;
-/// The most bytes of a key that appear in the path of an error.
+/// Keys are truncated to this many bytes in the path of an error.
 const MAX_KEY_SHOWN: usize = 128;
 
-/// The keys that still count in a job that is switched off, because other jobs refer to them, or every job has them.
+/// The keys that a disabled job always keeps, because they are required or link it to other jobs.
 const KEYS_OF_SKIPPED: [&str; 3] = ["command", "inputs", "outputs"];
 
-/// One of the jobs that run.
+/// The result of expanding one combination of a job.
 pub(super) struct Expanded {
     pub job: PlannedJob,
     pub written: Written,
-    /// The jobs whose values it uses, each with a field that does.
+    /// The jobs whose values this job uses, each with the path of a field that refers to it.
     pub used: BTreeMap<u32, String>,
 }
 
+/// A job as the file declares it. It expands to one [`PlannedJob`] per combination.
 pub(super) struct Job<'a> {
     pub name: &'a str,
     own: JobFields,
-    /// They are worked in when they are needed: many jobs with long defaults would take much memory.
+    /// Defaults are merged on demand, because a copy in every job could take a lot of memory.
     defaults: &'a JobFields,
     params: &'a Params,
-    /// If there are many combinations: what they share, without the matrix.
+    /// The parsed keys without the matrix, cached if there are several combinations.
     shared: Option<Keys>,
     pub has_matrix: bool,
     pub combinations: Vec<Combination>,
-    /// How many names all combinations together have in `depends_on`.
+    /// The number of names in `depends_on`, summed over all combinations.
     pub dependencies: usize,
     /// The size of one combination, before references are replaced.
     pub cost: Cost,
@@ -74,11 +75,14 @@ impl<'a> Job<'a> {
         if name.chars().any(|c| c.is_whitespace() || c.is_control() || "/.${}*".contains(c)) {
             return Err(bad(field(), "expected a name without spaces and / . $ { } *"));
         }
+
+        // Charge the budget for the matrix and the first combination.
         let own = JobFields::new(written, &field())?;
         let spend = |cost| params.budget.spend(cost).map_err(|problem| bad("jobs", problem));
         let cost = own.cost + defaults.cost;
         spend(cost + own.matrix_cost + defaults.matrix_cost)?;
         params.budget.next_job();
+
         let mut job = Self {
             name,
             own,
@@ -90,11 +94,14 @@ impl<'a> Job<'a> {
             dependencies: 0,
             cost,
         };
+
+        // Expand the matrix, and charge the budget for the other combinations.
         let mut keys = job.keys()?;
         job.has_matrix = !keys.matrix.is_empty();
         job.combinations = combinations(name, &keys, params)?;
         spend(cost.times(job.combinations.len() - 1))?;
         job.dependencies = keys.depends_on.each().count() * job.combinations.len();
+
         if job.combinations.len() > 1 {
             keys.matrix.clear();
             job.shared = Some(keys);
@@ -102,9 +109,9 @@ impl<'a> Job<'a> {
         Ok(job)
     }
 
-    /// Whether it is an array or a gang.
+    /// Whether the job is an array or a gang.
     pub(super) fn has_tasks(&self) -> bool {
-        self.field("array").is_some() || self.field("machines").is_some_and(|it| *it != 1 && *it != "1")
+        self.field("array").is_some() || self.field("machines").is_some_and(|count| *count != 1 && *count != "1")
     }
 
     pub(super) fn has_outputs(&self) -> bool {
@@ -119,50 +126,45 @@ impl<'a> Job<'a> {
         read::from_value(with_defaults(&self.own.keys, &self.defaults.keys)).map_err(|bad| self.place(bad))
     }
 
+    /// Expands one combination of the job.
     pub(super) fn planned(&self, combination: &Combination, names: &Names<'_>) -> Result<Expanded, BadJobFile> {
         self.params.budget.next_job();
-        let all = if combination.name == self.combinations[0].name { &self.combinations[..] } else { &[] };
+        let is_first = combination.name == self.combinations[0].name;
+        let all = if is_first { &self.combinations[..] } else { &[] };
         let scope = Scope { params: self.params, matrix: &combination.values, all };
-        let place = |field: &str, problem: String| self.place(bad(field, problem));
-        let keys = self.shared.as_ref().map_or_else(|| self.keys().map(Cow::Owned), |keys| Ok(Cow::Borrowed(keys)))?;
+        let error_at = |field: &str, problem: String| self.place(bad(field, problem));
+        let keys = match &self.shared {
+            Some(keys) => Cow::Borrowed(keys),
+            None => Cow::Owned(self.keys()?),
+        };
+
+        // Resolve `depends_on` and `if`. A condition that is already known to be false disables the job.
         let (mut needs, after_rest) = self.needs(&keys, scope, names)?;
-        let mut compared = Vec::new();
-        let (when, conditions) = self.condition(&keys, scope, names, &mut compared)?;
-        let is_switched_off = conditions.is_none();
+        let mut compared_jobs = Vec::new();
+        let (when, conditions) = self.condition(&keys, scope, names, &mut compared_jobs)?;
+        let is_disabled = conditions.is_none();
         let (comparisons, condition) = condition::stored(conditions.unwrap_or_default());
         let written = Written { name: self.name.to_owned(), when, depends_on: needs.iter().copied().collect() };
-        let mut filler = ReferenceResolver { scope, names, used: BTreeMap::new() };
-        let mut table = with_defaults(&self.own.table, &self.defaults.table);
-        self.check_script(&table, names)?;
-        let unfilled = is_switched_off.then(|| table.clone());
-        filler.fill(&mut table, &String::new, Area::Job).map_err(|bad| self.place(bad))?;
-        if let Some((unfilled, table)) = unfilled.zip(table.as_object_mut()) {
-            // The parameters that switch a job off need not fit it, as with `count = 0`.
-            table.retain(|key, value| KEYS_OF_SKIPPED.contains(&key.as_str()) || unfilled[key] == *value);
-        }
-        for key in ["preemptible", "exclusive"] {
-            if let Some(value) = table.get_mut(key) {
-                *value = flag(value, scope).map_err(|problem| place(key, problem))?.into();
-            }
-        }
+
+        // Build the spec from the other fields.
+        let mut resolver = ReferenceResolver { scope, names, used: BTreeMap::new() };
+        let table = self.resolve_table(&mut resolver, is_disabled)?;
         let allow_failure = match &keys.allow_failure.0 {
             Value::Null => false,
-            value => flag(value, scope).map_err(|problem| place("allow_failure", problem))?,
+            value => flag(value, scope).map_err(|problem| error_at("allow_failure", problem))?,
         };
-        let mut file: JobFile = read::from_value(table).map_err(|bad| self.place(bad))?;
-        file.check().map_err(|bad| self.place(bad))?;
-        let ids = file.array.as_ref().and_then(|array| array.ids.as_ref()).map_or(0, Ids::count);
-        self.params.budget.spend(Cost::values(ids / IDS_PER_VALUE)).map_err(|problem| place("array.ids", problem))?;
-        if file.command.is_none() {
-            return Err(place("run", "expected a script; or command.shell, which runs without a shell".to_owned()));
-        }
-        file.name = Some(combination.name.clone());
+        let file = self.job_file(table, &combination.name).map_err(|error| self.place(error))?;
         let level = file.feature_level();
         let mut spec = file.into_spec();
-        needs.extend(inputs::resolve(&mut spec, names, &self.params.budget).map_err(|bad| self.place(bad))?);
+
+        // Inputs imply dependencies.
+        needs.extend(inputs::resolve(&mut spec, names, &self.params.budget).map_err(|error| self.place(error))?);
         if needs.len() > MAX_NEEDS {
-            return Err(place("inputs", "expected at most 1,000 jobs, together with depends_on".to_owned()));
+            return Err(error_at("inputs", "expected at most 1,000 jobs, together with depends_on".to_owned()));
         }
+        let needs: Vec<_> = needs.into_iter().collect();
+
+        // Report likely mistakes.
         for warning in pattern_warnings(&spec) {
             self.params.findings.warn(self.path(&warning));
         }
@@ -170,16 +172,17 @@ impl<'a> Job<'a> {
             let expected = "expected `depends_on` with the jobs whose failure it handles";
             self.params.findings.refuse_in_second(self.path("if"), "failure", expected)?;
         }
-        let needs: Vec<_> = needs.into_iter().collect();
-        let uses_values = !filler.used.is_empty();
+
+        // The spec's strings stay escaped only if values of upstream jobs will be substituted later.
+        let uses_values = !resolver.used.is_empty();
         if !uses_values {
             references::finish(&mut spec);
         }
-        let mut used = filler.used;
-        used.extend(compared.into_iter().map(|earlier| (earlier, "if".to_owned())));
-        let name = combination.name.clone();
+        let mut used = resolver.used;
+        used.extend(compared_jobs.into_iter().map(|upstream| (upstream, "if".to_owned())));
+
         let mut job = PlannedJob {
-            name,
+            name: combination.name.clone(),
             spec,
             named_needs: needs.clone(),
             needs,
@@ -193,23 +196,64 @@ impl<'a> Job<'a> {
             uses_values,
             level,
         };
-        if is_switched_off {
+        if is_disabled {
             job.switch_off();
         }
         Ok(Expanded { job, written, used })
     }
 
+    /// Merges the defaults into the fields that job files have too, and substitutes the references in them.
+    fn resolve_table(&self, resolver: &mut ReferenceResolver<'_>, is_disabled: bool) -> Result<Value, BadJobFile> {
+        let mut table = with_defaults(&self.own.table, &self.defaults.table);
+        self.check_script(&table, resolver.names)?;
+        let unresolved = is_disabled.then(|| table.clone());
+        resolver.fill(&mut table, &String::new, Area::Job).map_err(|error| self.place(error))?;
+
+        // A disabled job drops the fields that had references. The parameter that disables it may be invalid there,
+        // such as 0 for `array.count`.
+        if let Some(unresolved) = unresolved
+            && let Some(table) = table.as_object_mut()
+        {
+            table.retain(|key, value| KEYS_OF_SKIPPED.contains(&key.as_str()) || unresolved[key] == *value);
+        }
+
+        // A reference expands to a string, but these fields must be booleans.
+        for key in ["preemptible", "exclusive"] {
+            if let Some(value) = table.get_mut(key) {
+                *value = flag(value, resolver.scope).map_err(|problem| self.place(bad(key, problem)))?.into();
+            }
+        }
+        Ok(table)
+    }
+
+    /// Parses and validates a resolved table as a job file. The paths in errors are relative to the job.
+    fn job_file(&self, table: Value, name: &str) -> Result<JobFile, BadJobFile> {
+        let mut file: JobFile = read::from_value(table)?;
+        file.check()?;
+
+        let ids = file.array.as_ref().and_then(|array| array.ids.as_ref()).map_or(0, Ids::count);
+        self.params.budget.spend(Cost::values(ids / IDS_PER_VALUE)).map_err(|problem| bad("array.ids", problem))?;
+
+        if file.command.is_none() {
+            return Err(bad("run", "expected a script; or command.shell, which runs without a shell"));
+        }
+        file.name = Some(name.to_owned());
+        Ok(file)
+    }
+
+    /// Reports a reference inside a script, where references are not substituted.
     fn check_script(&self, table: &Value, names: &Names<'_>) -> Result<(), BadJobFile> {
         let script = table["command"]["script"]["content"].as_str().unwrap_or_default();
         let Some(inner) = references::in_script(script).find(|inner| names.knows(Reference::new(inner).job)) else {
             return Ok(());
         };
+
         let field = self.path("command.script.content").replace("command.script.content", "run");
         let expected = format!("expected a variable from `env`, because ${{{inner}}} is not replaced in a script");
         self.params.findings.refuse_in_second(field, &format!("${{{inner}}}"), &expected)
     }
 
-    /// The jobs that have to end first, and whether `*` is among them.
+    /// Resolves `depends_on` to job positions, and returns whether it contains `*`.
     fn needs(&self, keys: &Keys, scope: Scope<'_>, names: &Names<'_>) -> Result<(BTreeSet<u32>, bool), BadJobFile> {
         let mut needs = BTreeSet::new();
         let mut named = HashSet::new();
@@ -221,6 +265,7 @@ impl<'a> Job<'a> {
                 after_rest = true;
                 continue;
             }
+
             let jobs = names.all(&name).map_err(wrong)?;
             if named.insert(jobs.clone()) {
                 needs.extend(jobs);
@@ -237,6 +282,7 @@ impl<'a> Job<'a> {
         if self.params.findings.version == Version::First {
             return Err(self.place(bad("undoes", "expected `version = 2` at the top of the file")));
         }
+
         let jobs = |(at, text)| {
             let jobs = scope.text(text).and_then(|name| names.all(&name));
             jobs.map_err(|problem| self.place(bad(element("undoes", at), problem)))
@@ -244,7 +290,8 @@ impl<'a> Job<'a> {
         undoes.each().map(jobs).collect::<Result<_, _>>().map(Some)
     }
 
-    /// How the upstream jobs have to end, and what must hold then; `None` if the job is switched off.
+    /// Parses `if`. Returns the required result of the upstream jobs, and the conditions that are left for run time.
+    /// The conditions are `None` if one is already false, which disables the job.
     fn condition(
         &self,
         keys: &Keys,
@@ -255,31 +302,34 @@ impl<'a> Job<'a> {
         let mut when = None;
         let mut comparisons = Vec::new();
         let mut never = false;
+
         for (at, text) in keys.condition.each() {
             let wrong = |problem| self.place(bad(element("if", at), problem));
             let (parts, doubt) = condition::read(text, scope, names, used).map_err(wrong)?;
             if let Some(expected) = doubt {
                 self.params.findings.refuse_in_second(self.path(&element("if", at)), text, &expected)?;
             }
+
             for part in parts {
                 match part {
                     Part::When(_) if when.is_some() => {
                         return Err(wrong("expected only one of success, failure and always".to_owned()));
                     }
-                    Part::When(one) => when = Some(one),
-                    Part::Constant(holds) => never |= !holds,
+                    Part::When(required) => when = Some(required),
+                    Part::Constant(is_true) => never |= !is_true,
                     Part::Later(condition) => comparisons.push(condition),
                 }
             }
         }
+
         Ok((when.unwrap_or_default(), (!never).then_some(comparisons)))
     }
 
-    /// Names the place in the whole file. What the job left out comes from the defaults.
+    /// Converts an error whose path is relative to this job to one with the full path in the file.
     pub(super) fn place(&self, error: BadJobFile) -> BadJobFile {
         let BadJobFile::Field { field, mut problem } = error else { return error };
         if problem.starts_with("unknown field") && !field.contains('.') {
-            // These jobs have other keys than job files, whose reader has made the message.
+            // The message lists the keys of a job file. Change the list to the keys of a pipeline's job.
             problem = problem.replace("`name`, ", "`matrix`, `allow_failure`, `undoes`, ");
             problem = problem.replace(", `idempotency_key`", "").replace(", `bundles`", "").replace(", `team`", "");
             problem = problem.replace(", `captured_env`", "").replace(", `charged_team`", "");
@@ -287,6 +337,7 @@ impl<'a> Job<'a> {
         BadJobFile::Field { field: self.path(&field), problem }
     }
 
+    /// The full path of a field of this job. An inherited field is attributed to `defaults`.
     pub(super) fn path(&self, field: &str) -> String {
         let is_default = !field.is_empty() && !self.own.has(field) && self.defaults.has(field);
         match field {
@@ -297,26 +348,28 @@ impl<'a> Job<'a> {
     }
 }
 
-/// The path of an element, or of the text that stands alone.
+/// The path `field[at]` of a list element, or just `field` for a single string.
 fn element(field: &str, at: Option<usize>) -> String {
     at.map_or_else(|| field.to_owned(), |at| format!("{field}[{at}]"))
 }
 
 fn flag(value: &Value, scope: Scope<'_>) -> Result<bool, String> {
     let expected = || "expected true or false".to_owned();
-    scope.text(&scalar(value).map_err(|_| expected())?)?.trim().to_ascii_lowercase().parse().map_err(|_| expected())
+    let written = scalar(value).map_err(|_| expected())?;
+    scope.text(&written)?.trim().to_ascii_lowercase().parse().map_err(|_| expected())
 }
 
-/// A part of a job that decides what `${…}` means there.
+/// The position within a job, which decides how `${…}` is treated.
 #[derive(Clone, Copy)]
 enum Area {
     Job,
     Command,
     Script,
-    /// Nothing is replaced, so no value becomes code.
+    /// A script's content. Nothing is substituted, which prevents code injection.
     Code,
-    /// Values of earlier jobs may stand here.
+    /// A field that may also refer to values of upstream jobs.
     Later,
+    /// A field that may refer only to parameters and matrix values.
     Plain,
 }
 
@@ -335,12 +388,12 @@ impl Area {
 struct ReferenceResolver<'a> {
     scope: Scope<'a>,
     names: &'a Names<'a>,
-    /// The earlier jobs whose values are used, each with the first field that has one.
+    /// The upstream jobs whose values are used, each with the first field that refers to it.
     used: BTreeMap<u32, String>,
 }
 
 impl ReferenceResolver<'_> {
-    /// Replaces what is known. Texts that may have values of earlier jobs are left escaped.
+    /// Substitutes parameters and matrix values recursively. Strings that may refer to upstream jobs are left escaped.
     fn fill(&mut self, value: &mut Value, path: &dyn Fn() -> String, area: Area) -> Result<(), BadJobFile> {
         match value {
             Value::String(text) if text.contains("${") => {
@@ -367,6 +420,7 @@ impl ReferenceResolver<'_> {
         Ok(())
     }
 
+    /// Substitutes the known references in a string, and records the upstream jobs that the remaining ones refer to.
     fn later(&mut self, text: &str, path: &dyn Fn() -> String) -> Result<String, String> {
         self.scope.params.budget.spend(Cost::references(text))?;
         references::replace(text, |inner| {

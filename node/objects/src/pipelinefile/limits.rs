@@ -1,4 +1,4 @@
-//! `limits` at the top of a file: what the pipeline holds as a whole.
+//! The top-level `limits` of a file: concurrency limits that the pipeline holds as a whole.
 
 use std::collections::BTreeSet;
 
@@ -15,12 +15,12 @@ pub(super) fn read(written: &[String], params: &Params) -> Result<Vec<String>, B
     };
     let queuing =
         Queuing { limits: written.iter().enumerate().map(name).collect::<Result<_, _>>()?, ..Queuing::default() };
-    queuing.check().map_err(|wrong| bad(wrong.field, format!("expected {}", wrong.expected)))?;
+    queuing.check()?;
     Ok(queuing.limits)
 }
 
 impl Plan {
-    /// The limits that its jobs name and that the pipeline does not hold.
+    /// The limits of the pipeline's jobs, except those that the pipeline itself holds.
     pub(super) fn job_limits(&self) -> Vec<String> {
         let all: BTreeSet<_> = self.jobs.iter().flat_map(|job| &job.spec.limits).map(|it| stored_name(it)).collect();
         all.into_iter().filter(|limit| !self.limits.contains(limit)).collect()

@@ -1,17 +1,18 @@
-//! Pipeline files: jobs that start when other jobs have ended, as people write them in TOML, YAML or JSON.
+//! Pipeline files: DAGs of jobs, written in TOML, YAML or JSON.
 //!
-//! [`parse`] makes plain data of a file. A [`Plan`] has only jobs that are ready to be submitted, and says which of them have
-//! to end first:
+//! [`parse`] expands a file into a [`Plan`]: a list of jobs that are ready to be submitted, with their dependencies.
+//! Jobs refer to each other by their *position* in that list.
 //!
 //! ```text
 //! text ── read ──► File ── params, defaults, matrix, ${…} ──► Plan ── rest ──► Plan of what did not succeed
 //!                                                              └─ fill_values, when a job is sent
 //! ```
 //!
-//! A job of a file has the keys of a [job file](crate::jobfile), and those of `file::Keys`. Its texts may have [references]
+//! A job has the keys of a [job file](crate::jobfile) and those of `file::Keys`. Its strings may contain [references]
 //! such as `${params.channel}`.
 //!
-//! The [`schema()`] is made from the same definitions. Their doc comments are the descriptions in `docs/pipeline-schema.json`.
+//! The [`schema()`] is generated from the same definitions. Their doc comments are the descriptions in
+//! `docs/pipeline-schema.json`.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -64,17 +65,18 @@ pub use schema::text as schema;
 pub use version::Version;
 
 const MAX_JOBS: usize = 100_000;
-/// All dependencies together: a few lines with a matrix can stand for a hundred million.
+/// The maximum number of dependencies in a file. With matrices, a few lines could expand to a hundred million.
 const MAX_NEEDS: usize = 1_000_000;
 const NEEDS: &str = "expected at most 1,000,000 dependencies in all";
 /// The size limit of a new file, in bytes.
 const MAX_FILE: usize = 1 << 20;
-/// The most memory for specs, in bytes, before the whole file is known to be right. Further specs are made again then.
+/// The memory limit for specs until the whole file is validated. Further specs are dropped, and rebuilt after
+/// validation.
 const MAX_UNCHECKED: usize = 16 << 20;
-/// About how much memory a value of a spec takes beside its bytes, with its share of a map's node.
+/// The approximate memory overhead of each value in a spec, including its share of a map's node.
 const VALUE_BYTES: usize = 200;
 
-/// A pipeline as it will run: parameters, matrix and defaults are worked in.
+/// A pipeline as it will run, with parameters, matrices and defaults expanded.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
     /// 1 to 128 bytes.
@@ -84,20 +86,20 @@ pub struct Plan {
     pub labels: BTreeMap<String, String>,
     /// The limits that the pipeline holds as a whole.
     pub limits: Vec<String>,
-    /// In the order of their names in the file.
+    /// The jobs, sorted by their names in the file.
     pub jobs: Vec<PlannedJob>,
-    /// The rules by which the file was read. The names of jobs can depend on them.
+    /// The dialect in which the file was parsed. It can affect the names of jobs.
     pub dialect: Dialect,
-    /// Whether an `if` joins or negates comparisons. Release 0.3.0 would take that for one comparison with a long word.
+    /// Whether an `if` joins or negates comparisons. Release 0.3.0 would misread that as a single string comparison.
     pub has_compound_condition: bool,
     pub version: Version,
-    /// What is probably not meant as it is written, each with its field.
+    /// Likely mistakes in the file, each prefixed with its field.
     pub warnings: Vec<String>,
-    /// The feature level that the file needs beside that of its jobs.
+    /// The feature level that the file's own syntax requires. Its jobs may require a higher one.
     level: u32,
 }
 
-/// Why a file is read.
+/// The purpose for which a file is parsed.
 #[derive(Clone, Copy, PartialEq)]
 enum Purpose {
     Start,
@@ -107,7 +109,7 @@ enum Purpose {
 }
 
 impl Plan {
-    /// The feature level from which all nodes can read its file.
+    /// The feature level from which all nodes can parse the plan's file.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
         self.jobs.iter().map(|job| job.level).fold(self.level, u32::max)
@@ -116,53 +118,55 @@ impl Plan {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlannedJob {
-    /// No other job has it. A combination of a matrix is `image/x86_64`.
+    /// The job's unique name. A matrix combination is named like `image/x86_64`.
     pub name: String,
-    /// With the name, but without `depends_on` and `run_if`. Each input has the name of one job in place of its id.
+    /// The spec, without `depends_on` and `run_if`. Inputs refer to jobs by name instead of by id.
     pub spec: v1::JobSpec,
-    /// Positions of the jobs that have to end first, sorted, each once.
+    /// The positions of the upstream jobs, sorted and unique.
     pub needs: Vec<u32>,
-    /// Those of them that the file names. The others stand behind a handler. Positions are those of the whole plan.
+    /// The upstream jobs that the file names, without those inherited from handlers. The positions refer to the
+    /// complete plan, even in a retry.
     pub named_needs: Vec<u32>,
-    /// The job has `*` in `depends_on`: it also comes after all jobs without `*`.
+    /// Whether `depends_on` contains `*`. The job then also depends on all jobs without `*`.
     pub after_rest: bool,
-    /// How these jobs have to end.
+    /// The required result of the upstream jobs.
     pub when: When,
-    /// All of them have to hold, too.
+    /// Comparisons that must all be true for the job to run.
     pub comparisons: Vec<Comparison>,
-    /// It has to hold, too. Only what `comparisons` cannot express is here, because it needs feature level 4.
+    /// A further condition that must be true. It requires feature level 4, so it is used only if `comparisons` cannot
+    /// express it.
     pub condition: Option<Condition<u32>>,
-    /// If the job fails, the pipeline goes on as if it had succeeded.
+    /// If the job fails, the pipeline continues as if it had succeeded.
     pub allow_failure: bool,
-    /// The positions in the whole plan of the jobs whose effect it takes back. `None`: the file does not say.
+    /// The jobs that this job undoes, as positions in the complete plan; `None` if it has no `undoes` key.
     pub undoes: Option<Vec<Range<u32>>>,
-    /// It continues a `failure` handler.
+    /// Whether the job continues a `failure` handler (see [`flow`]).
     pub is_handler_step: bool,
-    /// The command, the environment or the directory have `${job.key}`: [`fill_values`] has to fill them in before the job is
-    /// sent. It must not be called for other jobs.
+    /// Whether the command, environment or working directory contains `${job.key}`. If so, [`fill_values`] must be
+    /// called before the job is sent to a worker. Otherwise, it must not be called.
     pub uses_values: bool,
     /// See [`JobFile::feature_level`](crate::jobfile::JobFile::feature_level).
     pub level: u32,
 }
 
-/// Compares a value that an earlier job writes with a text.
+/// A comparison of an upstream job's value with a string.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Comparison {
-    /// The position of the earlier job.
+    /// The position of the upstream job.
     pub job: u32,
     pub key: String,
-    /// What counts if the job has not written it.
+    /// The value to use if the upstream job has not written `key`.
     pub default: Option<String>,
-    /// `==`; otherwise `!=`.
+    /// True for `==`, false for `!=`.
     pub is_equal: bool,
     pub other: String,
 }
 
-/// Reads a new pipeline file in any format, with these values of its parameters. Finds every mistake that the cluster
-/// would refuse whatever its state is.
+/// Parses and expands a new pipeline file in any format. Performs all validation that does not depend on the cluster's
+/// state.
 ///
 /// # Errors
-/// [`BadJobFile`] with the path of the first field that is wrong, or the character that nobody sees and that makes it wrong.
+/// The first invalid field, or the invisible character that makes the file invalid.
 pub fn parse(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, BadJobFile> {
     if text.len() > MAX_FILE {
         return Err(bad("file", "expected at most 1 MiB"));
@@ -170,15 +174,16 @@ pub fn parse(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, BadJ
     hidden::explained(text, |text| parse_in(text, params, Dialect::Current, Purpose::Start))
 }
 
-/// Reads the file of a template or a schedule whose dialect is not recorded. If the current rules refuse it, it is read as release 0.3.0 read it.
+/// Parses the stored file of a template or a schedule whose dialect is not recorded. Falls back to the rules of release
+/// 0.3.0 if the current rules reject it.
 ///
 /// # Errors
-/// As for [`parse`], if both refuse it.
+/// As for [`parse`], if both dialects reject the file.
 pub fn parse_stored(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, BadJobFile> {
     parse(text, params).or_else(|bad| parse_in(text, params, Dialect::Legacy, Purpose::Start).map_err(|_| bad))
 }
 
-/// Reads the file of a pipeline that has started, by the same rules as then.
+/// Parses the file of an existing pipeline, in the dialect with which it was started.
 ///
 /// # Errors
 /// As for [`parse`].
@@ -186,7 +191,8 @@ pub fn parse_source(source: &v1::PipelineSource) -> Result<Plan, BadJobFile> {
     parse_again(source, Purpose::Retry)
 }
 
-/// As [`parse_source`], but jobs need only what the file says. Such a plan is for people, and must not run.
+/// Like [`parse_source`], but jobs get only the dependencies that the file names. The plan is for display, and must not
+/// be run.
 ///
 /// # Errors
 /// As for [`parse`].
@@ -209,42 +215,28 @@ fn parse_in(
     let version = Version::read(file.version.as_ref(), dialect)?;
     let has_new_keys = file.version.is_some() || has_extensions || !file.labels.is_empty();
     let findings = Findings::new(version, if has_new_keys { version::LEVEL } else { 1 });
+
     if !(1..=128).contains(&file.name.len()) || file.name.contains(char::is_control) {
         return Err(bad("name", "expected 1 to 128 bytes without control characters"));
     }
     if file.description.len() > 1_024 {
         return Err(bad("description", "expected at most 1,024 bytes"));
     }
-    validate::description(Some(file.description.as_str()).filter(|text| !text.is_empty()))
-        .map_err(|invalid| bad(invalid.field, format!("expected {}", invalid.expected)))?;
+    validate::description(Some(file.description.as_str()).filter(|text| !text.is_empty()))?;
+
     let params = params::values(&file.params, params, dialect, findings)?;
     let name = name(file.name, &params)?;
     let labels = labels(&file.labels, &params)?;
     let limits = limits::read(&file.limits, &params)?;
+
     let defaults = match file.defaults.0 {
         Value::Null => JobFields::default(),
         defaults => JobFields::new(defaults, "defaults")?,
     };
-    let mut jobs = Vec::new();
-    let mut count = 0;
-    let mut dependencies = 0;
-    let (names, written): (Vec<_>, Vec<_>) = file.jobs.into_iter().unzip();
-    for (name, written) in names.iter().zip(written) {
-        let job = Job::new(name, written.0, &defaults, &params)?;
-        count += job.combinations.len();
-        if count > MAX_JOBS {
-            return Err(bad("jobs", "expected at most 100,000 jobs"));
-        }
-        dependencies += job.dependencies;
-        if dependencies > MAX_NEEDS {
-            return Err(bad("jobs", NEEDS));
-        }
-        jobs.push(job);
-    }
-    if jobs.is_empty() {
-        return Err(bad("jobs", "expected at least one job"));
-    }
-    let jobs = planned(&jobs, &params, purpose)?;
+    let (names, tables): (Vec<_>, Vec<_>) = file.jobs.into_iter().unzip();
+    let jobs = read_jobs(&names, tables, &defaults, &params)?;
+    let jobs = expand_jobs(&jobs, &params, purpose)?;
+
     let plan = Plan {
         name,
         description: file.description,
@@ -258,13 +250,42 @@ fn parse_in(
         warnings: params.findings.into_warnings(),
     };
     if !plan.limits.is_empty() {
-        check_job_limits(&plan.job_limits())
-            .map_err(|wrong| bad(wrong.field, format!("expected {}", wrong.expected)))?;
+        check_job_limits(&plan.job_limits())?;
     }
     Ok(plan)
 }
 
-/// The name with its parameters. No value is refused for its sake: it is made to fit.
+/// Reads the file's jobs and their matrices, and enforces the limits on their total size.
+fn read_jobs<'a>(
+    names: &'a [String],
+    tables: Vec<Tree>,
+    defaults: &'a JobFields,
+    params: &'a Params,
+) -> Result<Vec<Job<'a>>, BadJobFile> {
+    if names.is_empty() {
+        return Err(bad("jobs", "expected at least one job"));
+    }
+
+    let mut jobs = Vec::new();
+    let mut job_count = 0;
+    let mut dependency_count = 0;
+    for (name, Tree(table)) in names.iter().zip(tables) {
+        let job = Job::new(name, table, defaults, params)?;
+        job_count += job.combinations.len();
+        if job_count > MAX_JOBS {
+            return Err(bad("jobs", "expected at most 100,000 jobs"));
+        }
+        dependency_count += job.dependencies;
+        if dependency_count > MAX_NEEDS {
+            return Err(bad("jobs", NEEDS));
+        }
+        jobs.push(job);
+    }
+    Ok(jobs)
+}
+
+/// Substitutes parameters in the pipeline's name. The result is sanitized and truncated, so that no parameter value
+/// makes the name invalid.
 fn name(written: String, params: &Params) -> Result<String, BadJobFile> {
     match Scope::of(params).text(&written) {
         Ok(name) if name.is_empty() => Ok(written),
@@ -282,12 +303,12 @@ fn labels(written: &BTreeMap<String, Tree>, params: &Params) -> Result<BTreeMap<
         Ok((key.clone(), value.map_err(|problem| bad(format!("labels.{key}"), problem))?))
     };
     let labels = written.iter().map(label).collect::<Result<_, BadJobFile>>()?;
-    validate::labels(&labels).map_err(|invalid| bad(invalid.field, format!("expected {}", invalid.expected)))?;
+    validate::labels(&labels)?;
     Ok(labels)
 }
 
-/// The jobs for which those of the file stand.
-fn planned(jobs: &[Job<'_>], params: &Params, purpose: Purpose) -> Result<Vec<PlannedJob>, BadJobFile> {
+/// Assigns a position to each combination of each job, and indexes the positions by name.
+fn index_names<'a>(jobs: &'a [Job<'_>]) -> Names<'a> {
     let mut names = Names::default();
     let mut next = 0;
     for job in jobs {
@@ -303,43 +324,62 @@ fn planned(jobs: &[Job<'_>], params: &Params, purpose: Purpose) -> Result<Vec<Pl
             names.add_matrix(job.name, first..next);
         }
     }
-    let all: Vec<_> = jobs.iter().flat_map(|job| job.combinations.iter().map(move |one| (job, one))).collect();
-    let mut planned = Vec::with_capacity(all.len());
-    let mut uses = Vec::new();
-    let mut needs = 0;
-    let mut memory = 0;
-    let mut kept = 0;
-    let mut all_written = Vec::with_capacity(all.len());
-    for (later, (job, combination)) in (0..).zip(&all) {
-        let Expanded { job: mut one, written, used } = job.planned(combination, &names)?;
-        all_written.push(written);
+    names
+}
+
+/// Expands each combination of each job, and validates the resulting DAG.
+fn expand_jobs(jobs: &[Job<'_>], params: &Params, purpose: Purpose) -> Result<Vec<PlannedJob>, BadJobFile> {
+    let names = index_names(jobs);
+    let combinations: Vec<_> =
+        jobs.iter().flat_map(|job| job.combinations.iter().map(move |combination| (job, combination))).collect();
+
+    let mut planned_jobs = Vec::with_capacity(combinations.len());
+    let mut declarations = Vec::with_capacity(combinations.len());
+    let mut value_uses = Vec::new();
+    let mut dependency_count = 0;
+    let mut spec_bytes = 0;
+    let mut kept_specs = 0;
+    for (later, (job, combination)) in (0..).zip(&combinations) {
+        let Expanded { job: mut planned_job, written, used } = job.planned(combination, &names)?;
         if purpose == Purpose::Start {
-            one.check().map_err(|wrong| job.place(bad(wrong.field, format!("expected {}", wrong.expected))))?;
+            planned_job.check().map_err(|error| job.place(error.into()))?;
         }
-        uses.extend(used.into_keys().map(|earlier| ValueUse { later, earlier }));
-        needs += one.needs.len();
-        if needs > MAX_NEEDS {
+        declarations.push(written);
+        value_uses.extend(used.into_keys().map(|earlier| ValueUse { later, earlier }));
+
+        dependency_count += planned_job.needs.len();
+        if dependency_count > MAX_NEEDS {
             return Err(bad("jobs", NEEDS));
         }
-        memory += prost::Message::encoded_len(&one.spec) + job.cost.bytes + job.cost.values * VALUE_BYTES;
-        if memory <= MAX_UNCHECKED {
-            kept += 1;
+
+        // The file may still turn out to be invalid, so drop the large fields once they exceed the memory limit.
+        spec_bytes += prost::Message::encoded_len(&planned_job.spec) + job.cost.bytes + job.cost.values * VALUE_BYTES;
+        if spec_bytes <= MAX_UNCHECKED {
+            kept_specs += 1;
         } else {
-            (one.spec, one.comparisons, one.condition) = Default::default();
+            planned_job.spec = v1::JobSpec::default();
+            planned_job.comparisons = Vec::new();
+            planned_job.condition = None;
         }
-        planned.push(one);
+        planned_jobs.push(planned_job);
     }
+
+    // Validate the graph. The paths of fields were not kept, so an error expands its job again to find the path.
     params.budget.renew();
-    graph::check(&planned, &uses, |early| {
-        let (job, combination) = all[early.later as usize];
-        let field = job.planned(combination, &names).ok().and_then(|mut it| it.used.remove(&early.earlier));
+    graph::check(&planned_jobs, &value_uses, |invalid_use| {
+        let (job, combination) = combinations[invalid_use.later as usize];
+        let expanded = job.planned(combination, &names).ok();
+        let field = expanded.and_then(|mut expanded| expanded.used.remove(&invalid_use.earlier));
         job.path(&field.unwrap_or_default())
     })?;
-    for (one, (job, combination)) in planned.iter_mut().zip(&all).skip(kept) {
-        *one = job.planned(combination, &names)?.job;
+
+    // Rebuild the jobs whose fields were dropped.
+    for (planned_job, (job, combination)) in planned_jobs.iter_mut().zip(&combinations).skip(kept_specs) {
+        *planned_job = job.planned(combination, &names)?.job;
     }
+
     if purpose != Purpose::Graph {
-        flow::translate(&mut planned, &all_written, &params.findings)?;
+        flow::translate(&mut planned_jobs, &declarations, &params.findings)?;
     }
-    Ok(planned)
+    Ok(planned_jobs)
 }

@@ -1,22 +1,24 @@
 //! Suggests the closest known name for a misspelled one.
 
-/// Longer names get no hint, and no more names are compared, because each comparison takes quadratic time.
+/// The length and the number of compared names are bounded, because each comparison takes quadratic time.
 const MAX_LENGTH: usize = 128;
 const MAX_NAMES: usize = 5_000;
 
-/// `; did you mean build?`, or nothing if no name is similar.
+/// A suffix for an error message, such as `; did you mean build?`. It is empty if no name is similar.
 pub(super) fn hint<'a>(typed: &str, names: impl IntoIterator<Item = &'a str>) -> String {
     if typed.len() > MAX_LENGTH {
         return String::new();
     }
-    let (typed, length) = (typed.to_lowercase(), typed.chars().count());
-    let near = names.into_iter().filter(|name| name.len().abs_diff(typed.len()) <= 8).take(MAX_NAMES);
-    let near =
-        near.map(|name| (distance(&typed, &name.to_lowercase()), name)).filter(|(distance, _)| distance * 2 < length);
-    near.min().map(|(_, name)| format!("; did you mean {name}?")).unwrap_or_default()
+
+    let length = typed.chars().count();
+    let typed = typed.to_lowercase();
+    let candidates = names.into_iter().filter(|name| name.len().abs_diff(typed.len()) <= 8).take(MAX_NAMES);
+    let scored = candidates.map(|name| (distance(&typed, &name.to_lowercase()), name));
+    let closest = scored.filter(|(distance, _)| distance * 2 < length).min();
+    closest.map(|(_, name)| format!("; did you mean {name}?")).unwrap_or_default()
 }
 
-/// How many characters have to be inserted, removed or replaced (Levenshtein).
+/// The Levenshtein distance, in characters.
 fn distance(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.chars().count()).collect();
     for (at, from) in a.chars().enumerate() {

@@ -1,4 +1,4 @@
-//! Parameters: what can be chosen for each run of a pipeline.
+//! Declares and validates parameters: the values that a user chooses for each run of a pipeline.
 
 use std::collections::BTreeMap;
 
@@ -15,18 +15,18 @@ use super::{
 };
 use crate::jobfile::{BadJobFile, Dialect, unique::Tree, units};
 
-/// What can be chosen for each run.
+/// A parameter, whose value is chosen for each run.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "a table such as {type = \"string\"}")]
 pub(super) struct Param {
-    /// Which values there are.
+    /// The parameter's type.
     #[serde(default, rename = "type")]
     kind: Kind,
-    /// The values that are allowed. If absent, all are.
+    /// The allowed values. If absent, any value of the type is allowed.
     #[serde(default)]
     #[schemars(with = "Vec<Scalar>")]
     one_of: Vec<Tree>,
-    /// The value if none is given. Without a default, each run has to give one.
+    /// The default value. Without one, the parameter is required.
     #[schemars(with = "Option<Scalar>")]
     default: Option<Tree>,
     /// What the parameter is for.
@@ -38,7 +38,7 @@ pub(super) struct Param {
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "ParamType")]
 pub(super) enum Kind {
-    /// Any text.
+    /// Any string.
     #[default]
     String,
     /// A whole number.
@@ -62,12 +62,12 @@ impl Kind {
         }
     }
 
-    /// The same text for all ways to write a value.
+    /// Normalizes a value, so that different notations such as `1h` and `60m` compare equal.
     fn canonical(self, text: &str) -> Result<String, String> {
         if self == Self::String { Ok(text.to_owned()) } else { self.number(text).map(|number| number.to_string()) }
     }
 
-    /// The number by which values of this type are compared.
+    /// Parses a value of this type to a number, for comparisons.
     pub(super) fn number(self, text: &str) -> Result<i128, String> {
         let (number, expected) = match self {
             Self::String | Self::Int => (text.trim().parse::<i64>().ok().map(i128::from), "a whole number"),
@@ -80,10 +80,10 @@ impl Kind {
 }
 
 impl Param {
-    /// What a person has to know to choose a value.
+    /// Converts the parameter's declaration to its protobuf message.
     ///
     /// # Errors
-    /// A value is no text, whole number, true or false.
+    /// The default or an allowed value is not a string, an integer or a boolean.
     pub(super) fn described(&self, name: &str) -> Result<TemplateParam, BadJobFile> {
         let text = |Tree(value): &Tree| scalar(value).map_err(|problem| bad(format!("params.{name}"), problem));
         Ok(TemplateParam {
@@ -95,7 +95,30 @@ impl Param {
         })
     }
 
-    /// Checks one value. The result is the value as it was written.
+    /// Returns the validated value of the parameter `name`: the `given` one, or else the default.
+    fn resolve(&self, name: &str, given: Option<&String>) -> Result<String, BadJobFile> {
+        let field = format!("params.{name}");
+        if !is_name(name) {
+            return Err(bad(field, NAME));
+        }
+
+        // Validate the default even if this run does not use it.
+        let default = match &self.default {
+            Some(Tree(value)) => {
+                let field = format!("{field}.default");
+                let text = scalar(value).map_err(|problem| bad(&field, problem))?;
+                Some(self.check(&field, text)?)
+            }
+            None => None,
+        };
+
+        match given {
+            Some(text) => self.check(&field, text.clone()),
+            None => default.ok_or_else(|| bad(field, "expected a value, because it has no default")),
+        }
+    }
+
+    /// Validates a value against the type and `one_of`, and returns it unchanged.
     fn check(&self, field: &str, text: String) -> Result<String, BadJobFile> {
         let canonical = self.kind.canonical(&text).map_err(|problem| bad(field, problem))?;
         let allowed = self.one_of.iter().map(|Tree(value)| scalar(value)).collect::<Result<Vec<_>, _>>();
@@ -107,7 +130,7 @@ impl Param {
     }
 }
 
-/// `beta or stable`
+/// Formats alternatives, such as `alpha, beta or stable`.
 fn one_of(values: &[String]) -> String {
     match values {
         [first @ .., last] if !first.is_empty() => format!("{} or {last}", first.join(", ")),
@@ -115,15 +138,15 @@ fn one_of(values: &[String]) -> String {
     }
 }
 
-/// Whether `${params.NAME}` can refer to it.
+/// Whether a name is valid in `${params.NAME}` and `${matrix.NAME}`.
 pub(super) fn is_name(name: &str) -> bool {
     !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || c == '_' || c == '-')
 }
 
-/// What is wrong with the name of a parameter or of a list of a matrix.
+/// The error message for an invalid name of a parameter or a matrix list.
 pub(super) const NAME: &str = "expected a name of letters, digits, - and _";
 
-/// The parameters of one run, and the rules by which its file is read.
+/// The parameter values of one run, and the state that is shared while its file is expanded.
 pub(super) struct Params {
     pub values: BTreeMap<String, String>,
     pub kinds: BTreeMap<String, Kind>,
@@ -137,7 +160,7 @@ pub(super) struct Params {
 }
 
 impl Params {
-    /// What was expected, if a parameter can never have this value.
+    /// Returns an error message if the parameter's `one_of` does not allow this value.
     pub(super) fn excludes(&self, name: &str, value: &str) -> Option<String> {
         let allowed = self.allowed.get(name).filter(|all| !all.is_empty())?;
         let kind = self.kinds.get(name)?;
@@ -149,7 +172,7 @@ impl Params {
 /// Checks the values that were given, and adds the defaults.
 ///
 /// # Errors
-/// A parameter that the file does not have, or a value that is wrong or missing.
+/// A parameter is unknown, or a value is invalid or missing.
 pub(super) fn values(
     params: &BTreeMap<String, Param>,
     given: &BTreeMap<String, String>,
@@ -160,26 +183,11 @@ pub(super) fn values(
         let hint = hint(name, params.keys().map(String::as_str));
         return Err(bad(format!("params.{name}"), format!("expected a parameter of this file{hint}")));
     }
-    let value = |(name, param): (&String, &Param)| {
-        let field = format!("params.{name}");
-        if !is_name(name) {
-            return Err(bad(field, NAME));
-        }
-        let default = match &param.default {
-            Some(Tree(value)) => {
-                let field = format!("{field}.default");
-                let text = scalar(value).map_err(|problem| bad(&field, problem))?;
-                Some(param.check(&field, text)?)
-            }
-            None => None,
-        };
-        let value = match given.get(name) {
-            Some(text) => param.check(&field, text.clone())?,
-            None => default.ok_or_else(|| bad(field, "expected a value, because it has no default"))?,
-        };
-        Ok((name.clone(), value))
-    };
-    let values = params.iter().map(value).collect::<Result<_, _>>()?;
+
+    let mut values = BTreeMap::new();
+    for (name, param) in params {
+        values.insert(name.clone(), param.resolve(name, given.get(name))?);
+    }
     let kinds = params.iter().map(|(name, param)| (name.clone(), param.kind)).collect();
     let texts = |param: &Param| param.one_of.iter().filter_map(|Tree(value)| scalar(value).ok()).collect();
     let allowed = params.iter().map(|(name, param)| (name.clone(), texts(param))).collect();

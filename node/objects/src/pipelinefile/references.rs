@@ -2,28 +2,28 @@
 //!
 //! ```text
 //! ${params.x}  ${matrix.x}       filled in when the file is read
-//! ${job.key}  ${job.key:-text}   filled in when the job is sent, from what the earlier job wrote
-//! ${image/${matrix.arch}.digest}  one reference can stand in another one
-//! ${HOME}                        without a dot, it stays
+//! ${job.key}  ${job.key:-text}   filled in when the job is sent, from the values that the upstream job wrote
+//! ${image/${matrix.arch}.digest}  references can nest one level deep
+//! ${HOME}                        not a reference, because it has no dot
 //! $${                            stands for ${
 //! ```
 //!
-//! While a text has references that are filled in later, everything else in it is [escaped](EscapedText). So a value that
-//! contains `${` is never read as a reference.
+//! While a string still has unresolved references, everything else in it is [escaped](EscapedText). So a substituted
+//! value that contains `${` is never mistaken for a reference.
 
 use std::convert::Infallible;
 
 use hodei_proto::v1::{self, command::Kind};
 
-/// A part of a text.
+/// A token of a string with references.
 enum Piece<'a> {
-    /// It stays as it is.
+    /// Literal text.
     Text(&'a str),
-    /// What stands between `${` and `}`.
+    /// The content between `${` and `}`.
     Reference(&'a str),
 }
 
-/// A value of an earlier job, as `job.key` or `job.key:-default`.
+/// A reference to a value of an upstream job: `job.key` or `job.key:-default`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Reference<'a> {
     pub job: &'a str,
@@ -32,7 +32,7 @@ pub(super) struct Reference<'a> {
 }
 
 impl<'a> Reference<'a> {
-    /// Names of jobs may have dots after a `/`, so the last dot counts.
+    /// Splits a reference at its last dot, because the name of a matrix combination may contain dots.
     pub(super) fn new(inner: &'a str) -> Self {
         let (name, default) = inner.split_once(":-").map_or((inner, None), |(name, text)| (name, Some(text)));
         let (job, key) = name.rsplit_once('.').unwrap_or((name, ""));
@@ -40,37 +40,42 @@ impl<'a> Reference<'a> {
     }
 }
 
+/// Splits a string into literal text and references, and resolves the escapes `$${` and `${$}`.
 fn pieces(mut text: &str) -> Vec<Piece<'_>> {
     let mut pieces = Vec::new();
     while let Some(at) = text.find("${") {
-        let (before, from) = text.split_at(at);
+        let before = &text[..at];
+        let rest = &text[at + "${".len()..];
         if let Some(before) = before.strip_suffix('$') {
             pieces.extend([Piece::Text(before), Piece::Text("${")]);
-            text = &from[2..];
+            text = rest;
             continue;
         }
+
         pieces.push(Piece::Text(before));
-        text = match inner(&from[2..]) {
+        text = match braced_content(rest) {
             Some("$") => {
                 pieces.push(Piece::Text("$"));
-                &from[4..]
+                &rest["$}".len()..]
             }
             Some(inner) if is_reference(inner) => {
                 pieces.push(Piece::Reference(inner));
-                &from[inner.len() + 3..]
+                &rest[inner.len() + "}".len()..]
             }
             _ => {
                 pieces.push(Piece::Text("${"));
-                &from[2..]
+                rest
             }
         };
     }
+
     pieces.push(Piece::Text(text));
     pieces
 }
 
-/// What stands before the `}` that belongs to a `${`. Deeper than one level, nothing is a reference, so the time is linear.
-fn inner(text: &str) -> Option<&str> {
+/// Given the text after a `${`, returns the content up to the matching `}`. Allows only one level of nesting, which
+/// keeps parsing linear.
+fn braced_content(text: &str) -> Option<&str> {
     let mut is_nested = false;
     for (at, byte) in text.bytes().enumerate() {
         match byte {
@@ -84,17 +89,18 @@ fn inner(text: &str) -> Option<&str> {
     None
 }
 
-/// The length of the reference with which a text begins.
+/// The length of the reference or `${$}` at the start of a string, if there is one.
 pub(super) fn length(text: &str) -> Option<usize> {
-    inner(text.strip_prefix("${")?).filter(|inner| *inner == "$" || is_reference(inner)).map(|inner| inner.len() + 3)
+    let inner = braced_content(text.strip_prefix("${")?)?;
+    (inner == "$" || is_reference(inner)).then_some(inner.len() + "${}".len())
 }
 
-/// Whether a text begins with a reference.
+/// Whether a string begins with a reference.
 pub(super) fn begins_with_one(text: &str) -> bool {
     length(text).is_some() && !text.starts_with("${$}")
 }
 
-/// Whether there is a dot before the default. Those in nested references do not count.
+/// Whether the content of `${…}` is a reference: it has a dot before any `:-` and outside of nested references.
 fn is_reference(inner: &str) -> bool {
     let mut parts = inner.split("${");
     let first = parts.next().unwrap_or_default();
@@ -106,15 +112,15 @@ fn is_reference(inner: &str) -> bool {
 /// What [`replace`] writes for a reference.
 pub(super) enum Replacement {
     Text(String),
-    /// The reference stays, with these words between `${` and `}`.
+    /// Keeps the reference for later, with this content between `${` and `}`.
     Later(String),
 }
 
-/// A text in which references are left.
+/// Builds a string that still contains references, and escapes the literal text between them.
 #[derive(Default)]
 struct EscapedText {
     done: String,
-    /// What follows `done`, without escapes.
+    /// The literal text after `done`, which is not escaped yet.
     plain: String,
 }
 
@@ -132,7 +138,8 @@ impl EscapedText {
     }
 }
 
-/// Replaces references. If some are left, [`fill`] can read the result, because everything else is escaped.
+/// Substitutes the references that `value` resolves, and keeps the others. The result is escaped, so that [`fill`] can
+/// process it later.
 pub(super) fn replace<E>(text: &str, mut value: impl FnMut(&str) -> Result<Replacement, E>) -> Result<String, E> {
     let mut escaped = EscapedText::default();
     for piece in pieces(text) {
@@ -147,12 +154,12 @@ pub(super) fn replace<E>(text: &str, mut value: impl FnMut(&str) -> Result<Repla
     Ok(escaped.into_text())
 }
 
-/// The parts of a text that are no references.
+/// The literal parts of a string.
 pub(super) fn outside(text: &str) -> impl Iterator<Item = &str> {
     pieces(text).into_iter().filter_map(|piece| if let Piece::Text(text) = piece { Some(text) } else { None })
 }
 
-/// What looks like references in a script, unless a backslash keeps it from the shell.
+/// The references in a script, except those that are escaped for the shell with a backslash.
 pub(super) fn in_script(text: &str) -> impl Iterator<Item = &str> {
     let mut is_escaped = false;
     pieces(text).into_iter().filter_map(move |piece| match piece {
@@ -164,7 +171,7 @@ pub(super) fn in_script(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The only reference in a text that has nothing else.
+/// Returns the reference if the string consists of exactly one reference.
 pub(super) fn only(text: &str) -> Option<Reference<'_>> {
     let mut pieces = pieces(text).into_iter().filter(|piece| !matches!(piece, Piece::Text("")));
     match (pieces.next(), pieces.next()) {
@@ -173,7 +180,7 @@ pub(super) fn only(text: &str) -> Option<Reference<'_>> {
     }
 }
 
-/// Replaces all references, and undoes the escapes.
+/// Substitutes all references, and unescapes the rest.
 pub(super) fn fill<E>(text: &str, mut value: impl FnMut(Reference<'_>) -> Result<String, E>) -> Result<String, E> {
     let mut filled = String::new();
     for piece in pieces(text) {
@@ -185,13 +192,13 @@ pub(super) fn fill<E>(text: &str, mut value: impl FnMut(Reference<'_>) -> Result
     Ok(filled)
 }
 
-/// Undoes the escapes of a text without references.
+/// Unescapes a string, which must have no references.
 pub(super) fn plain(text: &str) -> String {
     let filled = fill(text, |reference| Err(format!("{reference:?}")));
     filled.expect("the text has no references")
 }
 
-/// Changes the texts of a job that may have values of earlier jobs: its command, environment and directory.
+/// Applies `change` to the strings that may refer to upstream jobs: the command, environment and working directory.
 pub(super) fn each_text<E>(spec: &mut v1::JobSpec, mut change: impl FnMut(&str) -> Result<String, E>) -> Result<(), E> {
     let shell = match spec.command.as_mut().and_then(|command| command.kind.as_mut()) {
         Some(Kind::Shell(shell)) => Some(shell),
@@ -206,16 +213,16 @@ pub(super) fn each_text<E>(spec: &mut v1::JobSpec, mut change: impl FnMut(&str) 
     Ok(())
 }
 
-/// Undoes the escapes of a job in whose texts no reference is left.
+/// Unescapes a spec in which all references are resolved.
 pub(super) fn finish(spec: &mut v1::JobSpec) {
     let Ok(()) = each_text::<Infallible>(spec, |text| Ok(plain(text)));
 }
 
-/// Fills in the values that earlier jobs wrote. `value` gets the name of a job and a key. Only for a job with
-/// [`uses_values`](super::PlannedJob::uses_values), and only once: the texts of other jobs are ready.
+/// Substitutes the values that upstream jobs wrote. `value` looks one up by job name and key. Call this only once, and
+/// only if [`uses_values`](super::PlannedJob::uses_values) is set, because the strings of other jobs are not escaped.
 ///
 /// # Errors
-/// Which value is missing or makes the working directory relative, for people.
+/// A value is missing, or the resulting working directory is relative. The message is for users.
 pub fn fill_values(spec: &mut v1::JobSpec, value: &dyn Fn(&str, &str) -> Option<String>) -> Result<(), String> {
     let has_directory = !spec.working_directory.is_empty();
     each_text(spec, |text| {
@@ -223,6 +230,7 @@ pub fn fill_values(spec: &mut v1::JobSpec, value: &dyn Fn(&str, &str) -> Option<
             value(job, key).or_else(|| default.map(str::to_owned)).ok_or_else(|| missing(job, key))
         })
     })?;
+
     if has_directory && !spec.working_directory.starts_with('/') {
         return Err(format!(
             "expected an absolute path as the working directory, but it is {:?}",

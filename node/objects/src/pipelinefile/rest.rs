@@ -1,4 +1,4 @@
-//! What is left to do of a pipeline in which some jobs have succeeded.
+//! Reduces a plan to the jobs that a retry still has to run.
 
 use std::{collections::BTreeMap, convert::Infallible};
 
@@ -9,8 +9,11 @@ use super::{
     references::{self, Reference, Replacement},
 };
 
+/// The values that each completed job wrote, by job name.
+type ValuesByJob = BTreeMap<String, BTreeMap<String, String>>;
+
 impl Comparison {
-    /// Whether it holds for what the job wrote. `None`: the job did not write this value, and there is no default.
+    /// Evaluates the comparison for the upstream job's value. Returns `None` if there is neither a value nor a default.
     #[must_use]
     pub fn holds(&self, value: Option<&str>) -> Option<bool> {
         value.or(self.default.as_deref()).map(|value| (value == self.other) == self.is_equal)
@@ -18,41 +21,48 @@ impl Comparison {
 }
 
 impl Plan {
-    /// What is left to do if these jobs (by name) have succeeded and wrote these values: they are left out, and their values
-    /// are filled in.
+    /// Removes the jobs in `done` from the plan, and substitutes their values into the remaining jobs.
     #[must_use]
-    pub fn rest(self, done: &BTreeMap<String, BTreeMap<String, String>>) -> Self {
+    pub fn rest(self, done: &ValuesByJob) -> Self {
         let names: Vec<_> = self.jobs.iter().map(|job| job.name.clone()).collect();
         let mut next = 0..;
         let places: Vec<_> =
             names.iter().map(|name| if done.contains_key(name) { None } else { next.next() }).collect();
-        let left = self.jobs.into_iter().filter(|job| !done.contains_key(&job.name));
-        let jobs = left.map(|job| rest_of(job, &names, &places, done)).collect();
+
+        let mut jobs: Vec<_> = self.jobs.into_iter().filter(|job| !done.contains_key(&job.name)).collect();
+        for job in &mut jobs {
+            job.needs = job.needs.iter().filter_map(|at| places[*at as usize]).collect();
+            resolve_conditions(job, &names, &places, done);
+            if job.when == When::Never {
+                job.switch_off();
+            }
+            if job.uses_values {
+                substitute_values(job, done);
+            }
+        }
         Self { jobs, ..self }
     }
 }
 
-/// `places` has the new position of each job that is left.
-fn rest_of(
-    mut job: PlannedJob,
-    names: &[String],
-    places: &[Option<u32>],
-    done: &BTreeMap<String, BTreeMap<String, String>>,
-) -> PlannedJob {
+/// Substitutes the values of completed jobs into a job's conditions, and renumbers the other jobs in them. `names` and
+/// `places` are indexed by old position, and a completed job has no new position.
+fn resolve_conditions(job: &mut PlannedJob, names: &[String], places: &[Option<u32>], done: &ValuesByJob) {
     let mut undecided = Vec::new();
-    job.needs = job.needs.iter().filter_map(|at| places[*at as usize]).collect();
     for mut comparison in std::mem::take(&mut job.comparisons) {
         if let Some(at) = places[comparison.job as usize] {
             comparison.job = at;
             job.comparisons.push(comparison);
             continue;
         }
+
+        // The upstream job has completed, so the comparison can be evaluated now.
         let earlier = &names[comparison.job as usize];
         let value = done[earlier].get(&comparison.key).map(String::as_str);
         match comparison.holds(value) {
             Some(true) => {}
             Some(false) if undecided.is_empty() => job.when = When::Never,
-            // Without the value, only this job fails, and only when it is its turn.
+            // This value or a preceding one is missing. Leave the comparison to the core, so that only this job fails,
+            // and only once it is ready to start.
             _ => {
                 let Comparison { key, default, is_equal, other, .. } = comparison;
                 let test = if is_equal { Test::Equal(other) } else { Test::NotEqual(other) };
@@ -65,19 +75,20 @@ fn rest_of(
             }
         }
     }
-    let place_or_value =
-        |at: u32, key: &str| places[at as usize].ok_or_else(|| done[&names[at as usize]].get(key).cloned());
-    job.condition = job.condition.map(|condition| condition.map_jobs(&place_or_value));
+
+    let position_or_value = |at: u32, key: &str| match places[at as usize] {
+        Some(position) => Ok(position),
+        None => Err(done[&names[at as usize]].get(key).cloned()),
+    };
+    job.condition = job.condition.take().map(|condition| condition.map_jobs(&position_or_value));
     if !undecided.is_empty() {
         undecided.extend(job.condition.take());
         job.condition = Some(Condition::All(undecided));
     }
-    if job.when == When::Never {
-        job.switch_off();
-    }
-    if !job.uses_values {
-        return job;
-    }
+}
+
+/// Substitutes the values of completed jobs into a job's spec.
+fn substitute_values(job: &mut PlannedJob, done: &ValuesByJob) {
     let mut is_left = false;
     let Ok(()) = references::each_text::<Infallible>(&mut job.spec, |text| {
         references::replace(text, |inner| {
@@ -86,15 +97,16 @@ fn rest_of(
                 is_left = true;
                 return Ok(Replacement::Later(inner.to_owned()));
             };
+
             let value = values.get(key).cloned().or_else(|| default.map(str::to_owned));
-            // Without it, only this job fails, and only when it is its turn.
+            // Keep a reference to a missing value, so that only this job fails, and only once it is ready to start.
             is_left |= value.is_none();
             Ok(value.map_or_else(|| Replacement::Later(inner.to_owned()), Replacement::Text))
         })
     });
+
     job.uses_values = is_left;
     if !is_left {
         references::finish(&mut job.spec);
     }
-    job
 }

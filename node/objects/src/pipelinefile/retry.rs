@@ -1,60 +1,65 @@
-//! Decides which jobs a retry runs again, from what became of each in the ended run.
+//! Decides which jobs a retry runs again, based on their results in the previous run.
 //!
-//! A job that did not succeed runs again, unless that was allowed and a descendant has succeeded. A success is repeated only if:
+//! A job that did not succeed runs again, unless it has `allow_failure` and a descendant has succeeded. A successful
+//! job runs again only in these cases:
 //!
 //! | the job | its descendants |
 //! | --- | --- |
 //! | was rolled back: a `failure` handler or one of its steps [undid](super::undo) it | run again |
 //! | descends from work that did not succeed | run again |
-//! | has lost outputs | stay |
-//! | was undone by another job, such as a teardown, and work that runs again needs it | stay |
-//! | is a handler, and an ancestor or a job that it undoes runs again | stay |
+//! | has lost outputs | are kept |
+//! | was undone by another job, such as a teardown, and a job that runs again needs it | are kept |
+//! | is a handler, and an ancestor or a job that it undoes runs again | are kept |
 //!
-//! Runs without [the rules for rollbacks](hodei_state::needs::ROLLBACK_LEVEL) have [`earlier_verdicts`].
+//! Runs without [the rules for rollbacks](hodei_state::needs::ROLLBACK_LEVEL) use [`earlier_verdicts`] instead.
 
 use super::{
     Plan, PlannedJob, Version, When, graph,
     undo::{self, Teardowns},
 };
 
-/// Teardowns and the jobs that they undo make each other run again. If that has not ended after so many rounds, all of them do.
+/// Rerunning a job can require rerunning its teardown, and vice versa. If the verdicts have not converged after this
+/// many rounds, all teardowns and undone jobs run again.
 const MAX_ROUNDS: usize = 50;
 
-/// What became of a job.
+/// A job's history, up to and including the previous run.
 #[derive(Clone, Copy, Default)]
 #[allow(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub(super) struct Past {
-    /// The ended run had left it out.
+    /// The previous run omitted the job, because it inherited the job's result from an earlier run.
     pub was_done: bool,
-    /// It has succeeded, was skipped without a failure, or was done.
+    /// The job succeeded, was skipped without a failure, or was inherited.
     pub has_succeeded: bool,
     pub was_skipped: bool,
     pub is_allowed_failure: bool,
     pub has_succeeded_tasks: bool,
     pub has_lost_outputs: bool,
-    /// It may have started in the ended run.
+    /// The job may have started in the previous run.
     pub has_run: bool,
-    /// It may have started in that run or an earlier one, and no job had undone it with success before that run.
+    /// The job may have left effects: it may have started in the previous run, or in an earlier run without being
+    /// undone successfully before the previous run.
     pub has_effect: bool,
-    /// It was done, but a teardown had undone it.
+    /// The job's result was inherited, but a teardown had undone its effects.
     pub was_torn_down: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// It is left out.
+    /// The retry keeps the job's result, and does not run it.
     Keep,
-    /// It runs again, an array only with the tasks that did not succeed or have lost their outputs.
+    /// The job runs again. An array reruns only the tasks that did not succeed or have lost their outputs.
     Resume,
-    /// It is decided again, as a whole.
+    /// The job starts over: its condition is evaluated again, and an array reruns all its tasks.
     Repeat,
 }
 
-/// For each job: whether `holds` is true of an ancestor. `holds` also gets that answer for the ancestor itself.
+/// Computes for each job whether any of its ancestors satisfies `holds`. `holds` is called in topological order, with a
+/// job's position and the result for that job.
 fn with_ancestor(jobs: &[PlannedJob], order: &[usize], mut holds: impl FnMut(usize, bool) -> bool) -> Vec<bool> {
     let mut follows = vec![false; jobs.len()];
     let mut passes_on = vec![false; jobs.len()];
     let mut holds_of_rest = false;
+
     for &at in order {
         let job = &jobs[at];
         follows[at] = (job.after_rest && holds_of_rest) || job.needs.iter().any(|need| passes_on[*need as usize]);
@@ -64,37 +69,44 @@ fn with_ancestor(jobs: &[PlannedJob], order: &[usize], mut holds: impl FnMut(usi
     follows
 }
 
-/// For each job: whether `holds` is true of a descendant.
+/// Computes for each job whether any of its descendants satisfies `holds`.
 fn with_descendant(jobs: &[PlannedJob], order: &[usize], holds: impl Fn(usize) -> bool) -> Vec<bool> {
     let mut precedes = vec![false; jobs.len()];
     let mut holds_after_rest = false;
+
     for &at in order.iter().rev() {
         let job = &jobs[at];
         precedes[at] |= holds_after_rest && !job.after_rest;
         if precedes[at] || holds(at) {
             holds_after_rest |= job.after_rest;
-            job.needs.iter().for_each(|need| precedes[*need as usize] = true);
+            for parent in &job.needs {
+                precedes[*parent as usize] = true;
+            }
         }
     }
     precedes
 }
 
-/// For each job: whether a job that has run undid it, now or while it was done.
+/// Computes for each job whether another job undid its effects, in the previous run or an earlier one.
 pub(super) fn undone(jobs: &[PlannedJob], past: &[Past]) -> Vec<bool> {
     let is_named = undo::named(jobs, |at| past[at].has_run);
     past.iter().zip(is_named).map(|(past, is_named)| past.was_torn_down || (is_named && past.has_effect)).collect()
 }
 
+/// Decides for each job whether the retry runs it again.
 pub(super) fn verdicts(jobs: &[PlannedJob], past: &[Past]) -> Vec<Verdict> {
     let order = graph::order(jobs);
     let is_undone = undone(jobs, past);
     let mut verdicts = first_verdicts(jobs, &order, past, &is_undone);
+
+    // Add handlers and torn-down jobs until no verdict changes.
     let mut teardowns = Teardowns::new(jobs);
     for round in 0.. {
         let is_out_of_rounds = round >= MAX_ROUNDS;
         let undoes_any = undo::naming(jobs, |at| is_out_of_rounds || verdicts[at] != Verdict::Keep);
         let mut is_changed = decide_handlers_again(jobs, &order, &undoes_any, &mut verdicts);
-        // What is set up again may need what was set up before it.
+
+        // Rerun the torn-down jobs that are needed. Go backwards, because one setup job may need an earlier one.
         for &at in order.iter().rev().filter(|at| is_undone[**at]) {
             let runs_again = |work: usize| verdicts[work] != Verdict::Keep;
             if !runs_again(at) && (is_out_of_rounds || teardowns.is_needed(at, runs_again)) {
@@ -102,6 +114,7 @@ pub(super) fn verdicts(jobs: &[PlannedJob], past: &[Past]) -> Vec<Verdict> {
                 is_changed = true;
             }
         }
+
         if !is_changed {
             break;
         }
@@ -115,7 +128,7 @@ fn first_verdicts(jobs: &[PlannedJob], order: &[usize], past: &[Past], is_undone
     let is_rolled_back = |at: usize| by_rollback[at] && is_undone[at];
     let follows_rollback = with_ancestor(jobs, order, |at, _| is_rolled_back(at));
 
-    // A job that was skipped has not succeeded in this sense.
+    // An allowed failure counts as done only if a descendant has produced a result. Skipped descendants do not count.
     let has_made_something =
         |it: Past| it.has_succeeded && (it.has_run || (it.was_done && it.has_effect) || it.was_torn_down);
     let is_built_on = with_descendant(jobs, order, |at| has_made_something(past[at]) || past[at].has_succeeded_tasks);
@@ -123,7 +136,7 @@ fn first_verdicts(jobs: &[PlannedJob], order: &[usize], past: &[Past], is_undone
     let follows_failure = with_ancestor(jobs, order, |at, _| !is_done(at));
 
     let verdict = |at: usize| {
-        // What an earlier run has made does not rest on a failure in this one.
+        // A result that was inherited from an earlier run cannot be based on a failure in the previous run.
         let is_result_of_run = !past[at].was_done && (past[at].has_run || past[at].has_succeeded);
         if is_rolled_back(at) || follows_rollback[at] || (follows_failure[at] && is_result_of_run) {
             Verdict::Repeat
@@ -138,11 +151,13 @@ fn first_verdicts(jobs: &[PlannedJob], order: &[usize], past: &[Past], is_undone
     (0..jobs.len()).map(verdict).collect()
 }
 
-/// `undoes_any` says which jobs undo one that runs again. Returns whether more jobs run again now.
+/// Marks the handlers to repeat: those with an ancestor that runs again, and those in `undoes_any`, which undo a job
+/// that runs again. Returns whether any of them was to be kept before.
 fn decide_handlers_again(jobs: &[PlannedJob], order: &[usize], undoes_any: &[bool], verdicts: &mut [Verdict]) -> bool {
     let mut is_changed = false;
     with_ancestor(jobs, order, |at, follows| {
-        if undoes_any[at] || (follows && (jobs[at].handles_failure() || jobs[at].when == When::Always)) {
+        let is_handler = jobs[at].handles_failure() || jobs[at].when == When::Always;
+        if undoes_any[at] || (follows && is_handler) {
             is_changed |= verdicts[at] == Verdict::Keep;
             verdicts[at] = Verdict::Repeat;
         }
@@ -151,14 +166,15 @@ fn decide_handlers_again(jobs: &[PlannedJob], order: &[usize], undoes_any: &[boo
     is_changed
 }
 
-/// As release 0.5.0 decides. A job runs again if it did not succeed, has lost outputs, or any job undid it. So do all its descendants;
-/// without `version = 2`, only handlers and skipped jobs.
+/// The verdicts by the rules of release 0.5.0. A job runs again if it did not succeed, has lost outputs, or was undone.
+/// In version 2, all its descendants run again too. In version 1, only the handlers and skipped jobs among them do.
 pub(super) fn earlier_verdicts(plan: &Plan, past: &[Past]) -> Vec<Verdict> {
     let jobs = &plan.jobs;
     let is_whole = |it: &Past| it.has_succeeded && !it.has_lost_outputs;
     let is_success = past.iter().all(is_whole);
     let is_undone = undo::named(jobs, |at| past[at].has_run && !is_success);
     let follows = with_ancestor(jobs, &graph::order(jobs), |at, _| is_undone[at] || !is_whole(&past[at]));
+
     let verdict = |at: usize| {
         let is_handler = matches!(jobs[at].when, When::Failure | When::Always);
         if is_undone[at] || (follows[at] && (plan.version == Version::Second || is_handler)) {

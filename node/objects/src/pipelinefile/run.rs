@@ -1,7 +1,7 @@
-//! One run of a pipeline file, the first or a retry, and the commands that create it.
+//! A run of a pipeline file, either the first run or a retry, and the commands that create it.
 //!
-//! A retry means the same as the first run, minus the work that [stays](super::retry). The values of that work are filled in, and
-//! inputs from it name its job in the earlier run.
+//! A retry has the same plan as the first run, minus the jobs whose results it [inherits](super::retry). The values of
+//! those jobs are substituted into the plan, and inputs from them refer to the earlier run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,25 +32,25 @@ use crate::{
 pub struct Run {
     /// The jobs that run.
     pub plan: Plan,
-    /// What is stored with the pipeline.
+    /// The file, parameters and retry state that are stored with the pipeline.
     pub source: PipelineSource,
-    /// The jobs that somebody had held in the run that this one retries, by name.
+    /// The names of the jobs that a user had held in the previous run.
     pub held: Vec<String>,
-    /// The handlers that ran in that run and do not say what they undo, by name.
+    /// The names of the handlers that ran in the previous run and have no `undoes` key.
     pub unclear_handlers: Vec<String>,
-    /// Whether it follows the rules of [`ROLLBACK_LEVEL`], if the cluster has that level.
+    /// Whether the run follows the rules of [`ROLLBACK_LEVEL`], provided that the cluster has that level.
     has_rollback_rules: bool,
-    /// The names of all jobs of the file, by which `undoes` counts.
+    /// The names of all jobs of the complete plan. The positions in `undoes` index this list.
     all_names: Vec<String>,
     retry_of: Option<PipelineId>,
-    /// The arrays that leave out tasks, by name, with the array in which these have succeeded.
+    /// The arrays that are resumed, by name, each with the earlier array whose successful tasks it inherits.
     resumes: BTreeMap<String, JobId>,
-    /// The jobs that have succeeded in earlier runs and are left out, by name.
+    /// The jobs of earlier runs whose results this run inherits, by name.
     taken_over: BTreeMap<String, JobId>,
 }
 
 impl Run {
-    /// The jobs of a whole plan that `source` does not mark as done. In a first run, these are all.
+    /// Creates a run from a complete plan, without the jobs that `source` marks as done. A first run has no such jobs.
     ///
     /// # Errors
     /// There are too many dependencies.
@@ -64,15 +64,17 @@ impl Run {
             let done = done.map(|job| (job.clone(), values(job))).collect();
             plan = plan.rest(&done);
         }
+
         plan.labels.extend(source.labels.clone());
         for job in &mut plan.jobs {
             add_env(&mut job.spec, &source.env);
             if job.when != When::Never {
                 files::add_bundles(&mut job.spec, &source.bundles);
             }
-            // The job would wait for a slot that its own pipeline holds.
+            // Drop the limits that the pipeline holds, or the job would wait for its own pipeline.
             job.spec.limits.retain(|limit| !plan.limits.contains(&stored_name(limit)));
         }
+
         Ok(Self {
             has_rollback_rules: plan.version == Version::Second,
             all_names,
@@ -86,7 +88,7 @@ impl Run {
         })
     }
 
-    /// The retry of an ended pipeline in which all jobs run again. As a first run, it has nothing of earlier runs to roll back.
+    /// Creates a retry that reruns all jobs. Like a first run, it does not roll back the effects of earlier runs.
     ///
     /// # Errors
     /// As for [`Run::new`].
@@ -101,19 +103,25 @@ impl Run {
         Ok(Self::new(plan, source)?.into_retry_of(state, of))
     }
 
-    /// The retry of an ended pipeline, from its source and the whole plan of that.
+    /// Creates a retry of the finished pipeline `of`. `plan` is the complete plan of its `source`.
     ///
     /// # Errors
     /// As for [`Run::new`].
     pub fn retry(state: &State, of: PipelineId, plan: Plan, mut source: PipelineSource) -> Result<Self, BadJobFile> {
         let has_rollback_rules = state.pipeline(of).is_some_and(Pipeline::has_rollback_rules);
         let mut taken_over: BTreeMap<_, _> = state.taken_over(of).map(|(job, name)| (name, job)).collect();
-        let old = |at: usize| state.job(planned_job(of, &plan.jobs[at].name)).filter(|_| !has_bit(&source.done, at));
-        let olds: Vec<_> = (0..plan.jobs.len()).map(old).collect();
+
+        // Find each job in the previous run, and its latest instance, which may be inherited from an earlier run.
+        let previous_job =
+            |at: usize| state.job(planned_job(of, &plan.jobs[at].name)).filter(|_| !has_bit(&source.done, at));
+        let olds: Vec<_> = (0..plan.jobs.len()).map(previous_job).collect();
         let newest = |at: usize| olds[at].map(|old| old.id).or_else(|| taken_over.get(&plan.jobs[at].name).copied());
         let newests: Vec<_> = (0..plan.jobs.len()).map(newest).collect();
-        let past = |at: usize| past_of(state, &source, at, olds[at], newests[at], has_rollback_rules);
-        let past: Vec<_> = (0..plan.jobs.len()).map(past).collect();
+
+        // Decide which jobs run again.
+        let history_at = |at: usize| past_of(state, &source, at, olds[at], newests[at], has_rollback_rules);
+        let past: Vec<_> = (0..plan.jobs.len()).map(history_at).collect();
+
         let verdicts =
             if has_rollback_rules { retry::verdicts(&plan.jobs, &past) } else { retry::earlier_verdicts(&plan, &past) };
 
@@ -123,20 +131,32 @@ impl Run {
         for (at, job) in plan.jobs.iter().enumerate() {
             let old = olds[at].map(|old| old.id);
             if verdicts[at] == Verdict::Keep {
-                if let Some(values) = old.and_then(|old| state.values(old)).filter(|_| uses_values).cloned() {
-                    source.values.insert(job.name.clone(), JobValues { values });
+                // Inherit the job and its values, unless the previous run has inherited them already.
+                if let Some(old) = old {
+                    if uses_values && let Some(values) = state.values(old) {
+                        source.values.insert(job.name.clone(), JobValues { values: values.clone() });
+                    }
+                    taken_over.insert(job.name.clone(), old);
                 }
-                taken_over.extend(old.map(|old| (job.name.clone(), old)));
                 continue;
             }
+
+            // The job runs again.
             source.values.remove(&job.name);
             taken_over.remove(&job.name);
-            let hold = old.and_then(|old| state.terms(old)?.hold).filter(|hold| !hold.is_of_restore());
-            held.extend(hold.map(|_| job.name.clone()));
-            let array = newests[at].filter(|old| state.array(*old).is_some_and(|array| !array.is_gang()));
-            resumes.extend(array.filter(|_| verdicts[at] == Verdict::Resume).map(|array| (job.name.clone(), array)));
+            let hold = old.and_then(|old| state.terms(old)?.hold);
+            if hold.is_some_and(|hold| !hold.is_of_restore()) {
+                held.push(job.name.clone());
+            }
+            if verdicts[at] == Verdict::Resume
+                && let Some(newest) = newests[at]
+                && state.array(newest).is_some_and(|array| !array.is_gang())
+            {
+                resumes.insert(job.name.clone(), newest);
+            }
         }
 
+        // Record the decisions in the source, for this retry and later ones.
         source.done = bits(past.len(), |at| verdicts[at] == Verdict::Keep);
         if has_rollback_rules {
             let is_undone = retry::undone(&plan.jobs, &past);
@@ -144,22 +164,18 @@ impl Run {
             source.torn_down = bits(past.len(), |at| is_undone[at] && verdicts[at] == Verdict::Keep);
             source.started = bits(past.len(), |at| past[at].has_effect && !is_gone[at]);
         }
-        let is_unclear = |job: &PlannedJob| {
-            let may_undo = job.when == When::Always || job.is_handler_step;
-            job.undoes.is_none() && (job.when == When::Failure || (may_undo && !has_rollback_rules))
-        };
-        let unclear = plan.jobs.iter().zip(&past).filter(|(job, past)| past.has_run && is_unclear(job));
-        let unclear_handlers = unclear.map(|(job, _)| job.name.clone()).collect();
+
+        let unclear_handlers = find_handlers_without_undoes(&plan.jobs, &past, has_rollback_rules);
         Ok(Self { held, unclear_handlers, resumes, taken_over, ..Self::new(plan, source)?.into_retry_of(state, of) })
     }
 
-    /// A retry keeps the rules of the first run.
+    /// Marks the run as a retry of the pipeline `of`, whose rollback rules it keeps.
     fn into_retry_of(self, state: &State, of: PipelineId) -> Self {
         let has_rollback_rules = state.pipeline(of).is_some_and(Pipeline::has_rollback_rules);
         Self { retry_of: Some(of), has_rollback_rules, ..self }
     }
 
-    /// The jobs and arrays of earlier runs whose successes this one keeps.
+    /// The jobs and arrays of earlier runs whose results this run inherits.
     pub fn taken_over(&self) -> impl Iterator<Item = JobId> {
         self.taken_over.values().chain(self.resumes.values()).copied()
     }
@@ -184,6 +200,7 @@ impl Run {
         if !self.source.replace.is_empty() {
             more = more.with(CreatePipeline::REPLACE, &self.source.replace);
         }
+
         let description = Some(description.clone()).filter(|text| !text.is_empty());
         CreatePipeline { pipeline, name: name.clone(), description, idempotency_key: key, digest, more }
     }
@@ -191,43 +208,55 @@ impl Run {
     /// The submissions of the jobs, for a cluster of this feature level.
     ///
     /// # Errors
-    /// The first field that is wrong.
+    /// The first invalid field.
     pub fn submissions(&self, pipeline: PipelineId, level: u32) -> Result<Vec<Submission>, Bad> {
         let uses_values = uses_values(&self.plan);
         let ids: Vec<_> = self.plan.jobs.iter().map(|job| planned_job(pipeline, &job.name)).collect();
-        let id = |at: u32| ids.get(at as usize).copied().unwrap_or_default();
-        let named = |name: &str| self.taken_over.get(name).copied().unwrap_or_else(|| planned_job(pipeline, name));
-        let mut firsts = BTreeMap::new();
+        let id_at = |at: u32| ids.get(at as usize).copied().unwrap_or_default();
+        let id_by_name = |name: &str| self.taken_over.get(name).copied().unwrap_or_else(|| planned_job(pipeline, name));
         let are_lists_small = undo::are_lists_small(&self.plan.jobs);
-        let one = |job| {
-            let job: &PlannedJob = job;
-            let own = planned_job(pipeline, &job.name);
+        let has_rollback_rules = self.has_rollback_rules && level >= ROLLBACK_LEVEL;
+
+        let mut first_by_dependencies = BTreeMap::new();
+        let mut submissions = Vec::with_capacity(ids.len());
+        for (job, &id) in self.plan.jobs.iter().zip(&ids) {
             let mut submission = job
-                .submission(own, &id, &named)
-                .map_err(|bad| Bad::new(format!("jobs.{}.{}", job.name, bad.field), bad.expected))?;
-            let resumes = self.resumes.get(&job.name).copied().filter(|_| level >= ANCESTRY_LEVEL);
+                .submission(id, &id_at, &id_by_name)
+                .map_err(|error| Bad::new(format!("jobs.{}.{}", job.name, error.field), error.expected))?;
             if uses_values {
                 agent::require(&mut submission.job.spec.extras.get_or_insert_default().constraints, agent::VALUES);
             }
-            let mut needs = needs_of(job, id);
-            let first = *firsts.entry((&job.needs, job.after_rest)).or_insert(own);
-            if first != own && level >= SHARED_NEEDS_LEVEL {
-                share(&mut needs.jobs, first, &submission);
+
+            // Jobs with identical dependencies share the rows of the first such job.
+            let mut dependencies = needs_of(job, id_at);
+            let first = *first_by_dependencies.entry((&job.needs, job.after_rest)).or_insert(id);
+            if first != id && level >= SHARED_NEEDS_LEVEL {
+                share(&mut dependencies.jobs, first, &submission);
             }
-            let undoes = self
-                .undoes(pipeline, job, are_lists_small)
-                .filter(|_| self.has_rollback_rules && level >= ROLLBACK_LEVEL);
-            Ok(Submission { pipeline: Some(pipeline), needs: Some(needs), undoes, resumes, ..submission })
-        };
-        self.plan.jobs.iter().map(one).collect()
+
+            let resumes = self.resumes.get(&job.name).copied().filter(|_| level >= ANCESTRY_LEVEL);
+            let undoes = if has_rollback_rules { self.undoes(pipeline, job, are_lists_small) } else { None };
+            submissions.push(Submission {
+                pipeline: Some(pipeline),
+                needs: Some(dependencies),
+                undoes,
+                resumes,
+                ..submission
+            });
+        }
+        Ok(submissions)
     }
 
-    /// What a job undoes, if it is a rollback. Without a list, it is assumed to have work.
+    /// The jobs that a rollback undoes; `None` if `job` is not a rollback. If the list cannot be stored, the rollback
+    /// is assumed to have something to undo.
     fn undoes(&self, pipeline: PipelineId, job: &PlannedJob, has_list: bool) -> Option<Undoes> {
-        job.undone().next().filter(|_| job.handles_failure())?;
+        if !job.handles_failure() || job.undone().next().is_none() {
+            return None;
+        }
         if !has_list {
             return Some(Undoes { jobs: Vec::new(), has_earlier_work: true });
         }
+
         let own = job.undone().filter(|at| !has_bit(&self.source.done, *at));
         Some(Undoes {
             jobs: own.map(|at| planned_job(pipeline, &self.all_names[at])).collect(),
@@ -236,7 +265,18 @@ impl Run {
     }
 }
 
-/// What became of the job at a position. `old` is its job in the ended run, and `newest` may be one of an earlier run.
+/// The names of the handlers that ran and may have undone something, but have no `undoes` key.
+fn find_handlers_without_undoes(jobs: &[PlannedJob], past: &[Past], has_rollback_rules: bool) -> Vec<String> {
+    let lacks_undoes = |job: &PlannedJob| {
+        let may_undo = job.when == When::Always || job.is_handler_step;
+        job.undoes.is_none() && (job.when == When::Failure || (may_undo && !has_rollback_rules))
+    };
+    let handlers = jobs.iter().zip(past).filter(|(job, past)| past.has_run && lacks_undoes(job));
+    handlers.map(|(job, _)| job.name.clone()).collect()
+}
+
+/// The history of the job at position `at`. `old` is its instance in the previous run, if any. `newest` is its latest
+/// instance in any run.
 fn past_of(
     state: &State,
     source: &PipelineSource,
@@ -249,11 +289,13 @@ fn past_of(
     let has_run =
         old.is_some_and(|old| if has_rollback_rules { state.may_have_started(old) } else { old.started_at.is_some() });
     let array = old.and_then(|old| state.array(old.id)).filter(|array| !array.is_gang());
-    // An allowed failure may stay, and its outputs with it.
+
+    // Under the rollback rules, a retry may also inherit an allowed failure, so the outputs of failed jobs count too.
     let has_lost_outputs = |job| {
         let lacks_any = || state.outputs(job, None).any(|output| state.is_bundle_lost(&output.bundle.digest));
         state.outputs_to_remake(job).next().is_some() || (has_rollback_rules && state.lacks_bundles() && lacks_any())
     };
+
     Past {
         was_done,
         has_succeeded: was_done || old.is_some_and(|old| old.state == JobState::Succeeded),
@@ -274,18 +316,21 @@ pub fn add_env(spec: &mut JobSpec, env: &BTreeMap<String, String>) {
     }
 }
 
-/// Reads the bit of the job at a position of the whole plan.
+/// Reads a bitmap that is indexed by position in the complete plan.
 fn has_bit(bits: &[u8], at: usize) -> bool {
     bits.get(at / 8).is_some_and(|bits| bits & (1 << (at % 8)) != 0)
 }
 
 fn bits(jobs: usize, is_set: impl Fn(usize) -> bool) -> Vec<u8> {
     let mut bits = vec![0; jobs.div_ceil(8)];
-    (0..jobs).filter(|at| is_set(*at)).for_each(|at| bits[at / 8] |= 1 << (at % 8));
+    for at in (0..jobs).filter(|at| is_set(*at)) {
+        bits[at / 8] |= 1 << (at % 8);
+    }
     bits
 }
 
-/// Replaces each dependency on a job that is done by the dependencies of that job, so that leaving it out loses no ancestor.
+/// Replaces each dependency on a completed job by that job's own dependencies. This preserves the order of the other
+/// jobs when the completed ones are removed.
 fn bridge(jobs: &mut [PlannedJob], source: &PipelineSource) -> Result<(), BadJobFile> {
     let mut all = 0;
     for at in graph::order(jobs) {
@@ -297,6 +342,7 @@ fn bridge(jobs: &mut [PlannedJob], source: &PipelineSource) -> Result<(), BadJob
                 needs.insert(*need);
             }
         }
+
         all += needs.len();
         if all > MAX_NEEDS {
             return Err(bad("jobs", NEEDS));
@@ -306,12 +352,13 @@ fn bridge(jobs: &mut [PlannedJob], source: &PipelineSource) -> Result<(), BadJob
     Ok(())
 }
 
-/// Whether a job refers to values that others write.
+/// Whether any job of the plan refers to the values of another job.
 fn uses_values(plan: &Plan) -> bool {
     plan.jobs.iter().any(PlannedJob::reads_values)
 }
 
-/// Replaces needs by those of `first`, which has the same, if that takes fewer rows. Inputs must stay dependencies of their own.
+/// Replaces a job's dependencies by one dependency on the ancestors of `first`, if that takes fewer rows. `first` must
+/// have the same dependencies. Jobs that provide inputs must remain direct dependencies.
 fn share(needs: &mut Vec<JobId>, first: JobId, submission: &Submission) {
     let inputs = submission.files.iter().flat_map(|files| &files.inputs).map(|input| input.job);
     let shared: BTreeSet<_> =
@@ -331,6 +378,7 @@ fn needs_of(job: &PlannedJob, id: impl Fn(u32) -> JobId) -> Needs {
         is_equal: comparison.is_equal,
         other: comparison.other.clone(),
     });
+
     Needs {
         jobs,
         after_rest: job.after_rest,

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::file::{File, Keys};
 use crate::jobfile::{JobFile, schema::printed};
 
-/// Definitions that are not about jobs, so no reference stands in them.
+/// The definitions that are not part of a job, and so cannot contain references.
 const WITHOUT_REFERENCES: [&str; 3] = ["Param", "ParamType", "Scalar"];
 
 /// The schema of a pipeline file (JSON Schema, draft 2020-12), with a final newline.
@@ -24,7 +24,7 @@ pub fn text() -> String {
     printed(schema)
 }
 
-/// Lets numbers, durations and the like also be a text with `${…}`.
+/// Widens the schemas of numbers, durations and the like to also accept a string with `${…}`.
 fn allow_references(schema: &mut Value) {
     match schema {
         Value::Object(map) if is_narrow(map) => {
@@ -40,13 +40,14 @@ fn allow_references(schema: &mut Value) {
     }
 }
 
-/// Whether a schema refuses some texts.
+/// Whether a schema might reject a string with `${…}` in place of its usual value.
 fn is_narrow(schema: &Map<String, Value>) -> bool {
-    let is_other = |kind: &Value| ["integer", "number", "boolean"].iter().any(|other| kind == other);
-    let kind = schema.get("type");
-    let kinds = kind.and_then(Value::as_array).map_or_else(|| kind.into_iter().collect(), |all| all.iter().collect());
-    let kinds: Vec<&Value> = kinds;
-    schema.contains_key("pattern") || schema.contains_key("oneOf") || kinds.into_iter().any(is_other)
+    let is_number_or_bool = |kind: &Value| ["integer", "number", "boolean"].iter().any(|name| kind == name);
+    let has_other_type = match schema.get("type") {
+        Some(Value::Array(kinds)) => kinds.iter().any(is_number_or_bool),
+        kind => kind.is_some_and(is_number_or_bool),
+    };
+    schema.contains_key("pattern") || schema.contains_key("oneOf") || has_other_type
 }
 
 /// A job of a pipeline file.
@@ -61,6 +62,7 @@ impl JsonSchema for Job {
         let mut job = JobFile::json_schema(generator);
         let mut keys = Keys::json_schema(generator);
         let own = keys.get_mut("properties").and_then(Value::as_object_mut).map(mem::take);
+
         if let Some(properties) = job.get_mut("properties").and_then(Value::as_object_mut) {
             properties.remove("name");
             properties.remove("idempotency_key");
@@ -70,12 +72,13 @@ impl JsonSchema for Job {
             properties.remove("charged_team");
             properties.extend(own.into_iter().flatten());
         }
+
         job.insert("description".into(), "A job of a pipeline. Texts may have `${params.NAME}` and the like.".into());
         job
     }
 }
 
-/// An element of a list of a matrix.
+/// An element of a matrix list: a scalar, or a table of `include` or `exclude`.
 pub(super) struct MatrixItem;
 
 impl JsonSchema for MatrixItem {
@@ -89,7 +92,7 @@ impl JsonSchema for MatrixItem {
     }
 }
 
-/// A single value.
+/// A string, an integer or a boolean.
 pub(super) struct Scalar;
 
 impl JsonSchema for Scalar {

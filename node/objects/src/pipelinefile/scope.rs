@@ -1,4 +1,4 @@
-//! What a job can refer to: parameters, its combination of the matrix, and other jobs.
+//! Resolves the names that a job can refer to: parameters, its matrix values, and other jobs.
 
 use std::{
     borrow::Cow,
@@ -14,12 +14,13 @@ use super::{
     references::{self, Reference, Replacement},
 };
 
-/// What is filled in when the file is read.
+/// The values that are known while the file is expanded: parameters and matrix values.
 #[derive(Clone, Copy)]
 pub(super) struct Scope<'a> {
     pub params: &'a Params,
     pub matrix: &'a [Variable],
-    /// For the first combination of a matrix, all of them.
+    /// All combinations of the job while its first one is expanded, and otherwise empty. So checks of the whole matrix
+    /// run only once.
     pub all: &'a [Combination],
 }
 
@@ -28,8 +29,9 @@ impl<'a> Scope<'a> {
         Self { params, matrix: &[], all: &[] }
     }
 
-    /// The value for `params.x` and `matrix.x`. Values of earlier jobs come later.
+    /// Resolves `params.x` or `matrix.x`. Any other reference is to an upstream job, and is deferred.
     pub(super) fn value(&self, inner: &str) -> Result<Replacement, String> {
+        // Resolve nested references first.
         let mut inner = Cow::Borrowed(inner);
         if inner.contains("${") {
             inner = Cow::Owned(self.text(&inner)?);
@@ -37,29 +39,33 @@ impl<'a> Scope<'a> {
                 return Err(format!("expected no $ and }} within a reference, but it is ${{{inner}}}"));
             }
         }
+
         let unknown = |what: &str, hint: String| format!("expected {what} in ${{{inner}}}{hint}");
         let value = if let Some(name) = inner.strip_prefix("params.") {
             let hint = || hint(name, self.params.values.keys().map(String::as_str));
             self.params.values.get(name).ok_or_else(|| unknown("a parameter of this file", hint()))?
         } else if let Some(name) = inner.strip_prefix("matrix.") {
-            // `include` can give a key to some combinations only.
+            // A matrix reference may have a default, because `include` can add a key to only some combinations.
             let (name, default) = name.split_once(":-").map_or((name, None), |(name, default)| (name, Some(default)));
             self.params.budget.spend(Cost::values(self.matrix.len() / 64))?;
-            let value = self.matrix.iter().rfind(|variable| *variable.0 == *name).map(|variable| variable.1.as_str());
-            let hint = || hint(name, self.matrix.iter().map(|variable| &*variable.0));
+            let value =
+                self.matrix.iter().rfind(|variable| *variable.key == *name).map(|variable| variable.value.as_str());
+            let hint = || hint(name, self.matrix.iter().map(|variable| &*variable.key));
             value.or(default).ok_or_else(|| unknown("a list of this job's matrix", hint()))?
         } else {
             return Ok(Replacement::Later(inner.into_owned()));
         };
+
         self.params.budget.replace(value)?;
         Ok(Replacement::Text(value.to_owned()))
     }
 
-    /// Replaces all references in a text that cannot have values of earlier jobs.
+    /// Substitutes all references in a string. A reference to an upstream job is an error.
     pub(super) fn text(&self, text: &str) -> Result<String, String> {
         if !text.contains("${") {
             return Ok(text.to_owned());
         }
+
         self.params.budget.spend(Cost::references(text))?;
         let value = |inner: &str| match self.value(inner)? {
             Replacement::Later(inner) => Err(format!(
@@ -76,19 +82,24 @@ impl<'a> Scope<'a> {
 #[derive(Default)]
 pub(super) struct Names<'a> {
     jobs: HashMap<&'a str, u32>,
-    /// By position: the name of the job, and whether it declares outputs.
-    listed: Vec<(&'a str, bool)>,
+    /// All jobs, by position.
+    listed: Vec<IndexedJob<'a>>,
     /// The combinations of jobs that have a matrix.
     matrices: HashMap<&'a str, Range<u32>>,
-    /// Jobs with tasks, which write no values for others.
+    /// Arrays and gangs. Other jobs cannot refer to their values.
     arrays: HashSet<&'a str>,
+}
+
+struct IndexedJob<'a> {
+    name: &'a str,
+    has_outputs: bool,
 }
 
 impl<'a> Names<'a> {
     /// Adds the job at the next position.
     pub(super) fn add_job(&mut self, name: &'a str, has_outputs: bool) {
         self.jobs.insert(name, self.listed.len() as u32);
-        self.listed.push((name, has_outputs));
+        self.listed.push(IndexedJob { name, has_outputs });
     }
 
     pub(super) fn add_array(&mut self, name: &'a str) {
@@ -99,28 +110,28 @@ impl<'a> Names<'a> {
         self.matrices.insert(name, jobs);
     }
 
-    /// A job, or all combinations of one with a matrix.
+    /// The positions that a name refers to: a single job, or all combinations of a matrix.
     pub(super) fn all(&self, name: &str) -> Result<Range<u32>, String> {
         let job = self.jobs.get(name).map(|&at| at..at + 1);
         job.or_else(|| self.matrices.get(name).cloned())
             .ok_or_else(|| format!("expected a job of this file{}", self.hint(name)))
     }
 
-    /// Whether `${job.key}` would mean a parameter, a value of the matrix, or that of a job.
+    /// Whether `${job.key}` would refer to a parameter, a matrix value or a job of this file.
     pub(super) fn knows(&self, job: &str) -> bool {
         ["params", "matrix"].contains(&job) || self.jobs.contains_key(job)
     }
 
-    /// As [`Names::all`], for an input: the positions and names.
+    /// Like [`Names::all`], but requires the jobs to declare outputs, and also returns their names.
     pub(super) fn with_outputs(&self, name: &str) -> Result<impl ExactSizeIterator<Item = (u32, &'a str)>, String> {
         let jobs = self.all(name)?;
-        if jobs.clone().any(|at| !self.listed[at as usize].1) {
+        if jobs.clone().any(|at| !self.listed[at as usize].has_outputs) {
             return Err(format!("expected a job with outputs, but {name} declares none"));
         }
-        Ok(jobs.map(|at| (at, self.listed[at as usize].0)))
+        Ok(jobs.map(|at| (at, self.listed[at as usize].name)))
     }
 
-    /// The job whose value is used.
+    /// The position of the job that writes the referenced value.
     pub(super) fn one(&self, reference: Reference<'_>) -> Result<u32, String> {
         let Reference { job, key, .. } = reference;
         match (self.jobs.get(job), self.matrices.get(job)) {

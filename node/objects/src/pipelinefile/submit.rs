@@ -1,4 +1,5 @@
-//! Builds the submission of a planned job. [`super::parse`] does the same to check a file, so both find the same mistakes.
+//! Builds the submission of a planned job. [`super::parse`] does the same to check a file, so both find the same
+//! mistakes.
 
 use hodei_proto::v1::{JobFiles, JobSpec, QueueJobRequest, SubmitJobRequest};
 use hodei_state::{
@@ -20,21 +21,24 @@ impl PlannedJob {
         self.uses_values || !self.comparisons.is_empty() || self.condition.is_some()
     }
 
-    /// Makes it a job that is skipped in any case. It demands nothing: no limit, secret, image, input or worker.
+    /// Disables the job, so that it is always skipped. It then requires no limit, secret, image, input or worker.
     pub(super) fn switch_off(&mut self) {
         let JobSpec { name, command, env, labels, array, working_directory, files, .. } =
             std::mem::take(&mut self.spec);
-        // Later jobs may name its outputs.
+        // Keep the outputs, because the inputs of other jobs may refer to them.
         let files = files.map(|files| JobFiles { outputs: files.outputs, ..JobFiles::default() });
         self.spec = JobSpec { name, command, env, labels, array, working_directory, files, ..JobSpec::default() };
-        (self.when, self.comparisons, self.condition) = (When::Never, Vec::new(), None);
+
+        self.when = When::Never;
+        self.comparisons = Vec::new();
+        self.condition = None;
     }
 
-    /// The submission of the job with this id, without its dependencies. `upstream` gives the id of the job at a position,
-    /// and `named` that of a job whose outputs it gets.
+    /// Builds the job's submission, without its dependencies. `upstream` maps a position to a job id, and `named` maps
+    /// the job name of an input to its id.
     ///
     /// # Errors
-    /// The first field that is wrong.
+    /// The first invalid field.
     pub fn submission(
         &self,
         id: JobId,
@@ -45,7 +49,9 @@ impl PlannedJob {
         for input in spec.files.iter_mut().flat_map(|files| &mut files.inputs) {
             input.job_id = named(&input.job_id).to_string();
         }
-        // Only `fill_values` can tell whether such a path is absolute.
+
+        // If the working directory begins with a reference, only `fill_values` can check that it is absolute. Prefix it
+        // with `/` to pass validation, and restore it afterwards.
         let begins_with_value = self.uses_values && references::begins_with_one(&spec.working_directory);
         if begins_with_value {
             spec.working_directory.insert(0, '/');
@@ -56,6 +62,7 @@ impl PlannedJob {
         if begins_with_value {
             set_directory(&mut submission.job.spec.body, &self.spec.working_directory);
         }
+
         if let Some(condition) = &self.condition {
             let condition: Condition = condition.map_jobs(&|at, _| Ok(upstream(at)));
             condition.check()?;
@@ -64,7 +71,7 @@ impl PlannedJob {
         Ok(submission)
     }
 
-    /// Finds what the cluster would refuse whatever its state is.
+    /// Performs all validation of the job that does not depend on the cluster's state.
     pub(super) fn check(&self) -> Result<(), Bad> {
         let id = self.sample_id();
         self.submission(id, &|_| id, &|_| id)?;
@@ -72,7 +79,8 @@ impl PlannedJob {
     }
 
     fn sample_id(&self) -> JobId {
-        // Ids are encoded shorter if their time is zero.
+        // Use a nonzero timestamp. Otherwise the id would be encoded shorter than a real one, which affects size
+        // limits.
         planned_job(PipelineId(1 << 120), &self.name)
     }
 
@@ -81,6 +89,7 @@ impl PlannedJob {
         if self.needs.len() > MAX_NEEDS {
             return Err(Bad::new("depends_on", "at most 1,000 jobs"));
         }
+
         let comparisons = self.comparisons.iter().cloned().map(|comparison| {
             let super::Comparison { job: _, key, default, is_equal, other } = comparison;
             needs::Comparison { job: id, key, default, is_equal, other }

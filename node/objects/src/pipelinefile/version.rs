@@ -1,4 +1,5 @@
-//! `version`: what version 2 refuses or runs differently is a warning in a file without it.
+//! The `version` of a pipeline file. A version 1 file gets a warning for anything that version 2 would reject or run
+//! differently.
 
 use std::{
     cell::{Cell, RefCell},
@@ -11,12 +12,12 @@ use crate::jobfile::{BadJobFile, Dialect, unique::Tree};
 /// The feature level from which all nodes read version 2, `labels`, `x-…` and `matches`.
 pub(super) const LEVEL: u32 = 5;
 const MAX_WARNINGS: usize = 20;
-/// The most bytes of a file that a warning quotes.
+/// The maximum length of a quotation from the file in a warning.
 const MAX_QUOTED: usize = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
-    /// As release 0.4.0 runs files.
+    /// The semantics of release 0.4.0.
     First,
     Second,
 }
@@ -32,7 +33,7 @@ impl Version {
     }
 }
 
-/// What the reader finds out about a file beside its jobs.
+/// Collects the warnings and the required feature level while a file is parsed.
 pub(super) struct Findings {
     pub version: Version,
     /// The feature level that the file's syntax needs.
@@ -55,11 +56,12 @@ impl Findings {
         self.warnings.borrow().len() >= MAX_WARNINGS
     }
 
-    /// Refuses in version 2 the text `written` at a field, which the first version takes as it is.
+    /// Reports a questionable value: as an error in version 2, and as a warning in version 1.
     pub(super) fn refuse_in_second(&self, field: String, written: &str, expected: &str) -> Result<(), BadJobFile> {
         if self.version == Version::Second {
             return Err(bad(field, expected));
         }
+
         let quoted = written[..written.floor_char_boundary(MAX_QUOTED)].replace(char::is_control, " ");
         self.warn(format!("{field}: `version = 2` would refuse `{quoted}`: {expected}"));
         Ok(())

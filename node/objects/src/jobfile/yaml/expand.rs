@@ -1,7 +1,7 @@
 //! Expands the nodes of a YAML document to plain data: resolves aliases, merge keys and plain scalars.
 //!
-//! YAML reads `01` and `3.10` as numbers, which loses their spelling. So a [`Place`] follows the path through a job or
-//! pipeline file, and a plain scalar stays a string where the file wants one.
+//! YAML parses `01` and `3.10` as numbers, which turns them into `1` and `3.1`. So a [`Place`] tracks the position in a
+//! job or pipeline file, and a plain scalar stays a string wherever the file format expects one.
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -10,11 +10,11 @@ use serde_json::{Map, Value};
 use super::{at, plain};
 use crate::jobfile::{BadJobFile, Dialect};
 
-/// The most memory that the data may take, in bytes. A few lines of aliases can stand for terabytes.
+/// The memory limit of the expanded data. A few lines of aliases can expand to terabytes.
 const MAX_MEMORY: usize = 96 << 20;
-/// The memory of a value or a key, without its characters.
+/// The memory overhead of a value or a key, not counting its characters.
 const VALUE_BYTES: usize = 80;
-/// The memory of a map's first node.
+/// The memory overhead of a map: its first B-tree node.
 const MAP_BYTES: usize = 640;
 
 /// The keys of a job below which all scalars are strings.
@@ -37,7 +37,7 @@ const STRING_KEYS: [&str; 16] = [
     "working_directory",
 ];
 
-/// A value as it is written. An alias shares the node of its anchor.
+/// A YAML value before expansion. An alias shares the node of its anchor.
 pub(super) enum Node {
     /// A scalar without quotes, whose type depends on its spelling.
     Plain(String),
@@ -61,7 +61,7 @@ enum Place {
     /// A table of a job that has both strings and numbers.
     Mixed,
     String,
-    /// The core schema decides the type.
+    /// YAML's core schema decides the type.
     Typed,
 }
 
@@ -84,7 +84,7 @@ impl Place {
 }
 
 /// # Errors
-/// The data is too large, or a merge key has no map.
+/// The data is too large, or the value of a merge key is not a map.
 pub(super) fn expand(document: &Node, dialect: Dialect) -> Result<Value, BadJobFile> {
     let top = if dialect == Dialect::Current { Place::Job } else { Place::Typed };
     Expansion { memory: 0 }.value(document, top)
@@ -106,6 +106,7 @@ impl Expansion {
             Node::Plain(text) | Node::String(text) => {
                 self.count(text.len())?;
                 let typed = if matches!(node, Node::Plain(_)) { plain(text) } else { None };
+                // If a string is expected here, keep numbers and booleans as they were written.
                 let typed = typed.filter(|typed| place != Place::String || typed.is_null());
                 Ok(typed.unwrap_or_else(|| text.as_str().into()))
             }
@@ -120,6 +121,8 @@ impl Expansion {
             Node::Map { .. } => {
                 let mut entries = BTreeMap::new();
                 self.merge(node, &mut entries)?;
+
+                // If this map declares a parameter, its `type` decides how its values are parsed.
                 let is_string_param = entries.get("type").is_none_or(|kind| kind.text() == Some("string"));
                 let mut map = Map::new();
                 for (key, node) in entries {
@@ -131,19 +134,19 @@ impl Expansion {
         }
     }
 
-    /// Adds the entries of a map. Its own keys win over merged ones, and earlier merged maps over later ones.
+    /// Adds a map's entries to `all`. The map's own keys override merged keys, and earlier merged maps override later
+    /// ones.
     fn merge<'a>(&mut self, map: &'a Node, all: &mut BTreeMap<&'a str, &'a Node>) -> Result<(), BadJobFile> {
         let Node::Map { entries, merged } = map else {
-            return Err(BadJobFile::Field {
-                field: "<<".to_owned(),
-                problem: "expected a map or a list of maps".into(),
-            });
+            return Err(BadJobFile::field("<<", "expected a map or a list of maps"));
         };
+
         self.count(MAP_BYTES)?;
         for (key, node) in entries {
             self.count(key.len())?;
             all.entry(key).or_insert(node);
         }
+
         match merged.as_deref() {
             Some(Node::List(maps)) => maps.iter().try_for_each(|map| self.merge(map, all)),
             Some(map) => self.merge(map, all),

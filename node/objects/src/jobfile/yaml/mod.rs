@@ -1,7 +1,7 @@
-//! Reads YAML 1.2 to the same tree as JSON, so that one definition reads job files in both formats.
+//! Parses YAML 1.2 into the same tree as JSON, so that job files in both formats share one definition.
 //!
-//! Scalars follow the core schema: `true` is a boolean, and `yes` is a text. The text becomes [`Node`]s, in which an alias
-//! costs nothing, and [`mod@expand`] makes plain data of them, up to a limit. Custom tags are not supported.
+//! Scalars follow the core schema: `true` is a boolean, and `yes` is a string. The file is first parsed into [`Node`]s,
+//! in which aliases are shared. Then [`mod@expand`] expands them, up to a memory limit. Custom tags are not supported.
 
 use std::{
     borrow::Cow,
@@ -17,16 +17,17 @@ use super::{BadJobFile, Dialect, hidden, read::MAX_TABLES, unique::DUPLICATE};
 
 mod expand;
 
-/// The deepest nesting, also through aliases. A job file needs less, and deeper recursion could overflow the stack.
+/// The maximum nesting depth, including through aliases. Deeper recursion could overflow the stack.
 const DEEPEST: usize = 64;
 
-/// Reads the one document of a text.
+/// Parses a file with a single YAML document.
 ///
 /// # Errors
-/// What is wrong with the text and where, or the path of a key that is given twice.
+/// A syntax error with its position, or the path of a duplicate key.
 pub(super) fn parse(text: &str, dialect: Dialect) -> Result<Value, BadJobFile> {
     let text = without_tabs(text);
     let mut reader = Reader { events: Parser::new_from_str(&text), anchors: HashMap::new(), maps: 0, dialect };
+
     let mut document = None;
     loop {
         match reader.next()? {
@@ -39,26 +40,32 @@ pub(super) fn parse(text: &str, dialect: Dialect) -> Result<Value, BadJobFile> {
             _ => {}
         }
     }
+
     document.map_or(Ok(Value::Null), |document| expand(&document, dialect))
 }
 
-/// YAML allows a tab between a key's colon and its value, but the scanner does not. Replaces such tabs by spaces, except
-/// in quoted and block scalars.
+/// YAML allows a tab between a key's colon and its value, but the scanner does not. Replaces such tabs by spaces,
+/// except in quoted and block scalars.
 fn without_tabs(text: &str) -> Cow<'_, str> {
     if !text.contains(":\t") {
         return Cow::Borrowed(text);
     }
+
+    // Replace all such tabs, and parse the result to find the spans of the quoted and block scalars.
     let spaced = text.replace(":\t", ": ");
     let scalars = Parser::new_from_str(&spaced).map_while(Result::ok).filter_map(|(event, span)| {
         let is_literal = matches!(event, Event::Scalar(_, style, ..) if style != ScalarStyle::Plain);
         is_literal.then(|| (span.start.line(), span.start.col())..(span.end.line(), span.end.col()))
     });
+
+    // Take the original characters inside those spans, and the replaced ones elsewhere.
     let mut scalars = scalars.peekable();
-    let mut place = (1, 0);
+    let mut position = (1, 0);
     let choose = |(written, spaced): (char, char)| {
-        while scalars.next_if(|scalar| scalar.end <= place).is_some() {}
-        let is_in_scalar = scalars.peek().is_some_and(|scalar| scalar.contains(&place));
-        place = if written == '\n' { (place.0 + 1, 0) } else { (place.0, place.1 + 1) };
+        while scalars.next_if(|scalar| scalar.end <= position).is_some() {}
+        let is_in_scalar = scalars.peek().is_some_and(|scalar| scalar.contains(&position));
+        let (line, column) = position;
+        position = if written == '\n' { (line + 1, 0) } else { (line, column + 1) };
         if is_in_scalar { written } else { spaced }
     };
     Cow::Owned(text.chars().zip(spaced.chars()).map(choose).collect())
@@ -78,11 +85,12 @@ impl<'a> Reader<'a> {
     fn next(&mut self) -> Result<Event<'a>, BadJobFile> {
         match self.events.next_event() {
             Some(Ok((event, place))) => {
-                // YAML takes them for a part of the text, though people who mean that would put it in quotes.
+                // Reject invisible characters and typographic quotes around a plain scalar. YAML would treat them as
+                // part of the value, but a user who intends that would quote it.
                 if let Event::Scalar(text, ScalarStyle::Plain, ..) = &event
                     && let Some(strange) = hidden::is_around(text)
                 {
-                    let before = text.find(strange).map_or(0, |at| text[..at].chars().count());
+                    let before = text.find(strange).map_or(0, |offset| text[..offset].chars().count());
                     return Err(hidden::tell(strange, place.start.line(), place.start.col() + before + 1));
                 }
                 Ok(event)
@@ -97,6 +105,7 @@ impl<'a> Reader<'a> {
         if depth > DEEPEST {
             return Err(too_deep());
         }
+
         let (anchor, (node, levels)) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 (anchor, (scalar(&text, style, tag.as_deref(), self.dialect)?, 0))
@@ -109,15 +118,17 @@ impl<'a> Reader<'a> {
                 container(tag.as_deref(), "map")?;
                 (anchor, self.mapping(depth)?)
             }
-            // Inside the value of an anchor, an alias to the same anchor is still unknown.
+            // An anchor is registered only after its value is parsed, so a recursive alias fails here.
             Event::Alias(anchor) => {
-                let known =
+                let (node, levels) =
                     self.anchors.get(&anchor).ok_or_else(|| wrong("expected an alias outside of its anchor"))?;
-                return if depth + known.1 > DEEPEST { Err(too_deep()) } else { Ok(known.clone()) };
+                return if depth + levels > DEEPEST { Err(too_deep()) } else { Ok((Rc::clone(node), *levels)) };
             }
             _ => return Err(wrong("expected a value")),
         };
+
         let nested = (Rc::new(node), levels);
+        // The parser numbers anchors from 1.
         if anchor > 0 {
             self.anchors.insert(anchor, nested.clone());
         }
@@ -143,6 +154,7 @@ impl<'a> Reader<'a> {
         if self.maps > MAX_TABLES {
             return Err(BadJobFile::Syntax("expected at most 100,000 maps".to_owned()));
         }
+
         let mut entries = BTreeMap::new();
         let mut merged = None;
         let mut levels = 0;
@@ -155,6 +167,7 @@ impl<'a> Reader<'a> {
             let event = self.next()?;
             let (node, below) = self.node(event, depth + 1).map_err(|bad| at(&key, bad))?;
             levels = levels.max(below + 1);
+
             let is_merge = key == "<<" && style == ScalarStyle::Plain;
             let earlier = if is_merge { merged.replace(node) } else { entries.insert(key.to_string(), node) };
             if earlier.is_some() {
@@ -169,7 +182,7 @@ fn wrong(problem: impl Into<String>) -> BadJobFile {
     BadJobFile::Field { field: String::new(), problem: problem.into() }
 }
 
-/// Puts a key or an index before the path of an error.
+/// Prepends a key or an index to the path of an error.
 fn at(step: &str, bad: BadJobFile) -> BadJobFile {
     let BadJobFile::Field { field, problem } = bad else { return bad };
     let dot = if field.is_empty() || field.starts_with('[') { "" } else { "." };
@@ -180,11 +193,11 @@ fn too_deep() -> BadJobFile {
     BadJobFile::Syntax(format!("expected at most {DEEPEST} levels"))
 }
 
-/// What is wrong and where, in one line.
+/// Describes a syntax error and its position in one line.
 fn syntax(error: &ScanError) -> BadJobFile {
-    let at = error.marker();
+    let marker = error.marker();
     let info = error.info().lines().collect::<Vec<_>>().join(", ");
-    BadJobFile::Syntax(format!("{info} at line {} column {}", at.line(), at.col() + 1))
+    BadJobFile::Syntax(format!("{info} at line {} column {}", marker.line(), marker.col() + 1))
 }
 
 fn container(tag: Option<&Tag>, own: &str) -> Result<(), BadJobFile> {
@@ -201,7 +214,7 @@ fn unknown_tag(tag: &Tag) -> BadJobFile {
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>, dialect: Dialect) -> Result<Node, BadJobFile> {
     let is_plain = match tag {
         None => style == ScalarStyle::Plain,
-        // For YAML, `!` alone is a tag. In a condition or a script, it is meant as a negation.
+        // YAML parses a lone `!` as a tag, but in a condition or a script the user means a negation.
         Some(tag) if tag.handle.is_empty() && tag.suffix == "!" => match dialect {
             Dialect::Current => {
                 return Err(wrong("expected quotes around a value that begins with !, or YAML drops the !"));
@@ -218,8 +231,8 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>, dialect: Dialect) -
     Ok(if is_plain { Node::Plain(text.to_owned()) } else { Node::String(text.to_owned()) })
 }
 
-/// Resolves a plain scalar by the core schema (YAML 1.2.2, 10.3.2). `None` means that the scalar is a text. So is a
-/// number that JSON does not have, such as `.inf`.
+/// Resolves a plain scalar by the core schema (YAML 1.2.2, 10.3.2). Returns `None` if the scalar is a string. Numbers
+/// that JSON cannot represent, such as `.inf`, count as strings.
 fn plain(text: &str) -> Option<Value> {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return Some(Value::Null),
@@ -227,6 +240,8 @@ fn plain(text: &str) -> Option<Value> {
         "false" | "False" | "FALSE" => return Some(Value::Bool(false)),
         _ => {}
     }
+
+    // Hexadecimal and octal integers.
     let based = |digits: Option<&str>, base| {
         let digits = digits.filter(|digits| !digits.starts_with(['+', '-']))?;
         u64::from_str_radix(digits, base).ok().map(Value::from)
@@ -234,14 +249,16 @@ fn plain(text: &str) -> Option<Value> {
     if let Some(number) = based(text.strip_prefix("0x"), 16).or_else(|| based(text.strip_prefix("0o"), 8)) {
         return Some(number);
     }
+
+    // Decimal integers. One that exceeds 64 bits becomes a float.
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
-    let digits = unsigned.trim_start_matches(|c: char| c.is_ascii_digit());
-    if digits.is_empty() && !unsigned.is_empty() {
+    if !unsigned.is_empty() && unsigned.bytes().all(|byte| byte.is_ascii_digit()) {
         let whole = text.strip_prefix('+').unwrap_or(text);
         let number = whole.parse::<u64>().map(Number::from).or_else(|_| whole.parse::<i64>().map(Number::from));
         return number.ok().or_else(|| Number::from_f64(whole.parse().ok()?)).map(Value::Number);
     }
-    // A float begins with a digit, or with a point and a digit; Rust would also take `inf` and `infinity`.
+
+    // Floats. Require a digit after the optional point, because Rust would also parse `inf` and `infinity`.
     let begins = unsigned.strip_prefix('.').unwrap_or(unsigned).starts_with(|c: char| c.is_ascii_digit());
     if !begins {
         return None;

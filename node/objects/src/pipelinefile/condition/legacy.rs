@@ -1,6 +1,6 @@
-//! Reads `if` as release 0.3.0 did: the text is split at its first `==` or `!=`, and both sides are strings.
+//! Parses `if` as release 0.3.0 did: the condition is split at its first `==` or `!=`, and both sides are strings.
 //!
-//! Only stored files get here, and only with a condition that the grammar refuses.
+//! This is only a fallback for stored files with a condition that the current grammar rejects.
 
 use hodei_state::condition::{Condition, Test};
 
@@ -11,11 +11,12 @@ use crate::pipelinefile::{
 };
 
 /// # Errors
-/// What was expected.
+/// The condition is not a valid comparison.
 pub(super) fn read(text: &str, scope: Scope<'_>, names: &Names<'_>, used: &mut Vec<u32>) -> Result<Part, String> {
     let operator = ["==", "!="].into_iter().filter_map(|operator| Some((text.find(operator)?, operator))).min();
     let (at, operator) = operator.filter(|_| text.contains("${")).ok_or(EXPECTED)?;
     let is_equal = operator == "==";
+
     let side = |text: &str| references::replace(unquoted(text.trim()), |inner| scope.value(inner));
     let left = side(&text[..at])?;
     let right = side(&text[at + operator.len()..])?;
@@ -24,6 +25,7 @@ pub(super) fn read(text: &str, scope: Scope<'_>, names: &Names<'_>, used: &mut V
         (None, Some(value)) => (value, constant(&left)?),
         (None, None) => return Ok(Part::Constant((constant(&left)? == constant(&right)?) == is_equal)),
     };
+
     let job = names.one(reference)?;
     used.push(job);
     let key = reference.key.to_owned();

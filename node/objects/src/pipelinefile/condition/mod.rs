@@ -1,7 +1,7 @@
-//! `if`: `success`, `failure` or `always`, and comparisons.
+//! Evaluates a job's `if`, which consists of `success`, `failure` or `always`, and comparisons.
 //!
-//! [`syntax`] parses the text. Comparisons of parameters and matrix values are decided here. Those with values of upstream
-//! jobs remain as a [`Condition`], which the core decides.
+//! [`syntax`] parses the expression. Comparisons of parameters and matrix values are evaluated here. Comparisons with
+//! values of upstream jobs become a [`Condition`], which the core evaluates at run time.
 
 use hodei_state::condition::{Condition, PATTERNS_LEVEL, Test, matches};
 
@@ -22,18 +22,19 @@ mod tests;
 
 const EXPECTED: &str = "expected success, failure, always or a comparison";
 
-/// One of the parts of `if` that must all hold.
+/// A term of an `if`. All terms must be true for the job to run.
 pub(super) enum Part {
     When(When),
-    /// It is known already whether it holds.
+    /// The result is already known.
     Constant(bool),
+    /// The result depends on values of upstream jobs.
     Later(Condition<u32>),
 }
 
 enum ConditionError {
-    /// It is wrong in every run.
+    /// The expression is invalid for any parameter values.
     Written(String),
-    /// A parameter or a matrix value does not fit.
+    /// A parameter or matrix value of this run has the wrong type.
     Value(String),
 }
 
@@ -43,10 +44,11 @@ impl From<String> for ConditionError {
     }
 }
 
-/// Reads one text of `if`. `used` gets the jobs whose values it names. Also returns what version 2 would expect instead.
+/// Evaluates one expression of `if` as far as possible, and adds the jobs whose values it uses to `used`. Returns its
+/// terms, and a message if it has a likely mistake that only version 2 rejects.
 ///
 /// # Errors
-/// What was expected.
+/// The expression is invalid, or a value has the wrong type.
 pub(super) fn read(
     text: &str,
     scope: Scope<'_>,
@@ -56,10 +58,9 @@ pub(super) fn read(
     scope.params.budget.spend(Cost::values(text.len() / 16))?;
     let mut reader = Reader { scope, names, used: Vec::new(), doubt: None };
     let mut parts = Vec::new();
-    match syntax::parse(text)
-        .map_err(ConditionError::Written)
-        .and_then(|expression| reader.parts(&expression, &mut parts))
-    {
+
+    let expression = syntax::parse(text).map_err(ConditionError::Written);
+    match expression.and_then(|expression| reader.parts(&expression, &mut parts)) {
         Ok(()) => {
             if text.contains("&&") || text.contains("||") || text.trim_start().starts_with(['!', '(']) {
                 scope.params.has_compound_condition.set(true);
@@ -74,7 +75,8 @@ pub(super) fn read(
     }
 }
 
-/// The form in which the core gets conditions that must all hold: as comparisons if possible, because level 3 has those.
+/// Converts a conjunction to the core's form. Uses plain comparisons if possible, because they need only feature level
+/// 3.
 pub(super) fn stored(all: Vec<Condition<u32>>) -> (Vec<Comparison>, Option<Condition<u32>>) {
     let comparison = |condition: &Condition<u32>| match condition {
         Condition::Value { job, key, default, test: test @ (Test::Equal(other) | Test::NotEqual(other)) } => {
@@ -85,6 +87,7 @@ pub(super) fn stored(all: Vec<Condition<u32>>) -> (Vec<Comparison>, Option<Condi
         }
         _ => None,
     };
+
     match all.iter().map(comparison).collect() {
         Some(comparisons) => (comparisons, None),
         None => (Vec::new(), Some(Condition::All(all))),
@@ -99,7 +102,7 @@ enum Operand {
 
 struct ResolvedOperand {
     text: String,
-    /// The type of the parameter, if the operand is nothing but one.
+    /// The parameter's type if the operand is exactly one parameter; otherwise `String`.
     kind: Kind,
     is_literal: bool,
 }
@@ -119,16 +122,18 @@ struct Reader<'a> {
     scope: Scope<'a>,
     names: &'a Names<'a>,
     used: Vec<u32>,
-    /// What was expected of the first comparison that is probably not meant as it is written.
+    /// The message about the first comparison that is likely a mistake.
     doubt: Option<String>,
 }
 
 impl Reader<'_> {
-    /// Splits at the outermost `&&`. Only there may `success`, `failure` and `always` stand.
+    /// Splits an expression into terms at the top-level `&&`. `success`, `failure` and `always` are allowed only at
+    /// this level.
     fn parts(&mut self, expression: &Expression<'_>, parts: &mut Vec<Part>) -> Result<(), ConditionError> {
         if let Expression::All(all) = expression {
             return all.iter().try_for_each(|part| self.parts(part, parts));
         }
+
         if let Expression::Operand(text) = expression
             && let Operand::Resolved(known) = self.operand(text)?
             && let Some(when) = status(&known.text)
@@ -140,6 +145,7 @@ impl Reader<'_> {
         Ok(())
     }
 
+    /// Evaluates an expression. Negations are pushed down to the comparisons by De Morgan's laws.
     fn part(&mut self, expression: &Expression<'_>, is_negated: bool) -> Result<Part, ConditionError> {
         match expression {
             Expression::Not(inner) => self.part(inner, !is_negated),
@@ -169,9 +175,11 @@ impl Reader<'_> {
         for part in parts {
             match self.part(part, is_negated)? {
                 Part::Later(condition) => later.push(condition),
+                // A true constant decides `||`, and a false one decides `&&`.
                 part => is_decided |= matches!(part, Part::Constant(holds) if holds == is_any),
             }
         }
+
         Ok(match later.len() {
             _ if is_decided => Part::Constant(is_any),
             0 => Part::Constant(!is_any),
@@ -180,44 +188,58 @@ impl Reader<'_> {
         })
     }
 
-    /// What was expected of the `value` with which `==` or `!=` compares the `subject`.
+    /// Returns a message if `subject == value` or `subject != value` is likely a mistake.
     fn doubt_about(&self, subject: Word<'_>, value: Word<'_>) -> Option<String> {
         if !value.is_quoted && references::outside(value.text).any(|text| text.contains('*')) {
             let pattern = value.text;
             return Some(format!("expected `matches '{pattern}'` for a pattern, or quotes around a plain *"));
         }
+
         let is_plain = |c: char| c.is_alphanumeric() || "._-+/:@".contains(c);
-        let other = references::outside(value.text).flat_map(str::chars).find(|c| !is_plain(*c));
-        if let Some(other) = other.filter(|_| !value.is_quoted) {
+        if !value.is_quoted
+            && let Some(other) = references::outside(value.text).flat_map(str::chars).find(|c| !is_plain(*c))
+        {
             return Some(format!("expected one plain value, or quotes around a value with {other:?}"));
         }
-        let reference = references::only(subject.text).filter(|_| !value.text.contains("${"))?;
-        let mut values = self.scope.all.iter().flat_map(|combination| &combination.values);
-        // Parameters may have taken the value out of the matrix.
-        if let Some(first) = self.scope.all.first().filter(|_| reference.job == "matrix" && reference.default.is_none())
+
+        // The remaining checks are for a reference that is compared with a literal that it can never equal.
+        if value.text.contains("${") {
+            return None;
+        }
+        let reference = references::only(subject.text)?;
+        if reference.job == "params" {
+            return self.scope.params.excludes(reference.key, value.text);
+        }
+
+        // For a matrix, only warn: with other parameters, the matrix may have the value.
+        let mut variables = self.scope.all.iter().flat_map(|combination| &combination.values);
+        if reference.job == "matrix"
+            && reference.default.is_none()
             && self.scope.params.findings.version == Version::Second
-            && !values.any(|it| *it.0 == *reference.key && it.1 == value.text)
+            && let Some(first) = self.scope.all.first()
+            && !variables.any(|variable| *variable.key == *reference.key && variable.value == value.text)
         {
             let job = first.name.split('/').next().unwrap_or_default();
             let key = reference.key;
             let value = value.text;
             self.scope.params.findings.warn(format!("jobs.{job}.if: matrix.{key} is never {value}"));
         }
-        self.scope.params.excludes(reference.key, value.text).filter(|_| reference.job == "params")
+
+        None
     }
 
     fn matches(&mut self, text: &str, pattern: &str, is_negated: bool) -> Result<Part, ConditionError> {
         self.scope.params.findings.level.update(|level| level.max(PATTERNS_LEVEL));
+
         if let Some(other) = references::outside(pattern).flat_map(str::chars).find(|c| "?[]{}|^$\\".contains(*c)) {
             return Err(format!("expected a pattern without {other}: only * has a meaning").into());
         }
-        // `v1.*` is a pattern, but these come from regular expressions.
-        if let Some(other) = ["/.*", "-.*", "_.*", ".+"]
-            .into_iter()
-            .find(|it| references::outside(pattern).any(|part| part.contains(it)))
-        {
+        // These sequences suggest a regular expression. `.*` alone does not, because `v1.*` is a sensible pattern.
+        let occurs = |sequence: &&str| references::outside(pattern).any(|part| part.contains(sequence));
+        if let Some(other) = ["/.*", "-.*", "_.*", ".+"].into_iter().find(occurs) {
             return Err(format!("expected a pattern without {other}: * alone stands for any characters").into());
         }
+
         match (self.operand(text)?, self.operand(pattern)?) {
             (Operand::Resolved(text), Operand::Resolved(pattern)) if !text.is_literal => {
                 Ok(Part::Constant(matches(&text.text, &pattern.text) != is_negated))
@@ -234,10 +256,10 @@ impl Reader<'_> {
         match (self.operand(left)?, self.operand(right)?) {
             (Operand::Resolved(left), Operand::Resolved(right)) => decide(&left, operator, &right).map(Part::Constant),
             (Operand::Later { job, key, default }, Operand::Resolved(other)) => {
-                later(job, key, default, operator, other)
+                deferred_comparison(job, key, default, operator, other)
             }
             (Operand::Resolved(other), Operand::Later { job, key, default }) => {
-                later(job, key, default, operator.mirrored(), other)
+                deferred_comparison(job, key, default, operator.mirrored(), other)
             }
             _ => Err("expected the value of an earlier job on one side only".to_owned().into()),
         }
@@ -252,6 +274,7 @@ impl Reader<'_> {
             let default = reference.default.map(str::to_owned);
             return Ok(Operand::Later { job, key, default });
         }
+
         let param = references::only(written).filter(|reference| reference.job == "params");
         let kind = param.and_then(|param| self.scope.params.kinds.get(param.key)).copied().unwrap_or_default();
         Ok(Operand::Resolved(ResolvedOperand { text: constant(&replaced)?, kind, is_literal: !written.contains("${") }))
@@ -267,35 +290,40 @@ fn status(text: &str) -> Option<When> {
     }
 }
 
-/// The text of an operand without values of earlier jobs.
+/// Unescapes an operand. Fails if it still refers to an upstream job.
 fn constant(operand: &str) -> Result<String, String> {
     references::fill(operand, |Reference { job, key, .. }| {
         Err(format!("expected ${{{job}.{key}}} alone on its side of the comparison"))
     })
 }
 
-/// Compares by the type of the parameter. Strings are ordered as integers.
+/// Compares two known operands by their parameter type. For `<`, `<=`, `>` and `>=`, strings are parsed as integers.
 fn decide(left: &ResolvedOperand, operator: Operator, right: &ResolvedOperand) -> Result<bool, ConditionError> {
     if left.is_literal && right.is_literal {
         return Err(format!("{EXPECTED} such as ${{params.channel}} == stable").into());
     }
+
     let is_equality = matches!(operator, Operator::Equal | Operator::NotEqual);
     let kind = match (left.kind, right.kind) {
         (kind, Kind::String) | (Kind::String, kind) => kind,
         (kind, other) if kind == other => kind,
         _ => return Err("expected parameters of the same type on both sides".to_owned().into()),
     };
+
     match kind {
         Kind::String if is_equality => return Ok(operator.holds(left.text.cmp(&right.text))),
         Kind::String => return Ok(operator.holds(left.integer()?.cmp(&right.integer()?))),
         Kind::Bool if !is_equality => return Err("expected == or != for a bool".to_owned().into()),
         _ => {}
     }
+
+    // All other types are compared as numbers.
     let number = |side: &ResolvedOperand| {
         kind.number(&side.text).map_err(|expected| side.wrong(format!("{expected}, but it is {:?}", side.text)))
     };
     match (number(left), number(right)) {
         (Ok(left), Ok(right)) => Ok(operator.holds(left.cmp(&right))),
+        // A parameter or matrix value that does not parse as this type is simply unequal.
         (Err(ConditionError::Value(_)), _) | (_, Err(ConditionError::Value(_))) if is_equality => {
             Ok(operator == Operator::NotEqual)
         }
@@ -303,7 +331,7 @@ fn decide(left: &ResolvedOperand, operator: Operator, right: &ResolvedOperand) -
     }
 }
 
-fn later(
+fn deferred_comparison(
     job: u32,
     key: String,
     default: Option<String>,

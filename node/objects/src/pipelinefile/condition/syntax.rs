@@ -1,4 +1,4 @@
-//! Parses `if`. References are not replaced yet, so their values never become syntax.
+//! Parses `if`. References are substituted only after parsing, so their values cannot inject syntax.
 //!
 //! ```text
 //! any     = all { "||" all }
@@ -11,7 +11,7 @@ use std::cmp::Ordering;
 
 use crate::pipelinefile::references;
 
-/// The deepest nesting of parentheses. It bounds the recursion here and in the core.
+/// The maximum nesting depth of parentheses. It bounds the recursion here and in the core.
 const MAX_DEPTH: usize = 16;
 /// Longer symbols come first, because `<=` begins with `<`.
 const OPERATORS: [(&str, Operator); 6] = [
@@ -70,7 +70,7 @@ impl Operator {
 
 #[derive(Clone, Copy)]
 pub(super) struct Word<'a> {
-    /// Without its quotes.
+    /// The word without its quotes.
     pub text: &'a str,
     pub is_quoted: bool,
 }
@@ -80,13 +80,13 @@ pub(super) enum Expression<'a> {
     All(Vec<Self>),
     Not(Box<Self>),
     Compare(Word<'a>, Operator, Word<'a>),
-    /// A text and a pattern.
+    /// `value matches pattern`.
     Matches(&'a str, &'a str),
     Operand(&'a str),
 }
 
 /// # Errors
-/// What was expected.
+/// The expression has a syntax error.
 pub(super) fn parse(text: &str) -> Result<Expression<'_>, String> {
     let mut parser = Parser { rest: text };
     let expression = parser.any(0)?;
@@ -106,7 +106,9 @@ impl<'a> Parser<'a> {
     }
 
     fn take(&mut self, symbol: &str) -> bool {
-        self.rest.trim_start().strip_prefix(symbol).map(|rest| self.rest = rest).is_some()
+        let Some(rest) = self.rest.trim_start().strip_prefix(symbol) else { return false };
+        self.rest = rest;
+        true
     }
 
     fn any(&mut self, depth: usize) -> Result<Expression<'a>, String> {
@@ -132,7 +134,10 @@ impl<'a> Parser<'a> {
                 return Err(format!("expected at most {MAX_DEPTH} levels of parentheses"));
             }
             let inner = self.any(depth + 1)?;
-            self.take(")").then_some(inner).ok_or_else(|| self.expected("&&, || or )"))?
+            if !self.take(")") {
+                return Err(self.expected("&&, || or )"));
+            }
+            inner
         } else {
             let left = self.operand()?;
             let comparison = match OPERATORS.into_iter().find(|(symbol, _)| self.take(symbol)) {
@@ -144,10 +149,12 @@ impl<'a> Parser<'a> {
             }
             comparison.unwrap_or(Expression::Operand(left.text))
         };
+
         Ok(if negations % 2 == 1 { Expression::Not(Box::new(term)) } else { term })
     }
 
-    /// `matches` is an operator only where no other follows. So bare words on the left have taken it in.
+    /// Parses `left matches pattern`, after no other operator was found. An unquoted operand may contain spaces, so
+    /// `left` may already include the word `matches` and the pattern.
     fn pattern(&mut self, left: Word<'a>) -> Result<Option<Expression<'a>>, String> {
         let (text, rest) = match split(left.text, |rest| rest == " matches" || rest.starts_with(" matches "))? {
             _ if left.is_quoted && self.take("matches") => (left.text, ""),
@@ -164,24 +171,29 @@ impl<'a> Parser<'a> {
             self.rest = rest.strip_prefix(quote).ok_or_else(|| format!("expected a closing {quote}"))?;
             return Ok(Word { text: string, is_quoted: true });
         }
+
         let is_special = |c: char| "=<>&|()\"'".contains(c);
         let (words, rest) = split(text, |rest| rest.starts_with(is_special) || rest.starts_with("!="))?;
         if words.is_empty() || words.starts_with(['!', '~']) {
             return Err(self.expected("a value"));
         }
+
         let is_keyword = |word: &str| ["and", "or", "not", "in"].iter().any(|other| word.eq_ignore_ascii_case(other));
         if words.split_whitespace().nth(1).is_some() && words.split_whitespace().any(is_keyword) {
             return Err("expected &&, || and ! instead of and, or, not and in; put such a string in quotes".to_owned());
         }
+
         self.rest = rest;
         Ok(Word { text: words.trim_end(), is_quoted: false })
     }
 }
 
-/// Splits a text at the first place outside of references at which `ends` holds.
+/// Splits a string at the first position outside of references where the rest satisfies `ends`.
 fn split(text: &str, ends: impl Fn(&str) -> bool) -> Result<(&str, &str), String> {
     let mut rest = text;
-    while let Some(next) = rest.chars().next().filter(|_| !ends(rest)) {
+    while let Some(next) = rest.chars().next()
+        && !ends(rest)
+    {
         let length = if rest.starts_with("$${") {
             3
         } else if rest.starts_with("${") {

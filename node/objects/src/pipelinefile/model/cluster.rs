@@ -1,4 +1,5 @@
-//! A replicated state with its scheduler and one worker, which has many slots and two GPUs. Commands are applied directly.
+//! A replicated state with its scheduler and one worker, which has many slots and two GPUs. Commands are applied
+//! directly.
 
 use hodei_scheduler::{Liveness, Plan, plan};
 use hodei_state::{
@@ -89,7 +90,8 @@ impl Cluster {
         plan
     }
 
-    /// Lets ten seconds pass, and applies the scheduler's plans until they are empty. Returns the attempts that have started.
+    /// Lets ten seconds pass, and applies the scheduler's plans until they are empty. Returns the attempts that have
+    /// started.
     pub fn schedule(&mut self) -> Vec<AttemptRef> {
         self.now += 10_000;
         let now = Now { stamp: Millis(self.now), mono: Mono(self.now) };

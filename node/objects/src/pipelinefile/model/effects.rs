@@ -1,7 +1,7 @@
 //! A release whose jobs have effects: a deployment, a load that must not repeat, a rollback, a teardown and a report.
 //!
-//! Jobs fail, cannot start or lose their worker, runs are cancelled, and retries follow until one is green. The [`Site`] knows only
-//! what the jobs did to it, and nothing of the rules for conditions and retries.
+//! Jobs fail, cannot start or lose their worker, runs are cancelled, and retries follow until one is green. The
+//! [`Site`] knows only what the jobs did to it, and nothing of the rules for conditions and retries.
 
 use std::collections::BTreeMap;
 

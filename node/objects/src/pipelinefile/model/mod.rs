@@ -1,10 +1,13 @@
-//! Runs random pipeline files beside single jobs, with limits, the scheduler, random outcomes, cancels and retries. After each step,
-//! the core must agree with the [`reference`] on which jobs may start, and on how each job and pipeline have ended.
+//! Runs random pipeline files beside single jobs, with limits, the scheduler, random outcomes, cancels and retries.
+//! After each step, the core must agree with the [`reference`] on which jobs may start, and on how each job and
+//! pipeline have ended.
 //!
 //! Whatever the rules say, users rely on this:
 //!
-//! - in version 2, no `success` job runs below a failure that is not allowed, except behind a `failure` handler that has succeeded,
-//! - in version 2, the results after retries equal those of a first run in which nothing fails, unless an allowed failure stays,
+//! - in version 2, no `success` job runs below a failure that is not allowed, except behind a `failure` handler that
+//!   has succeeded,
+//! - in version 2, the results after retries equal those of a first run in which nothing fails, unless an allowed
+//!   failure stays,
 //! - no limit is exceeded, and pipelines take a limit in the order of their submission,
 //! - everything ends without a further write from outside.
 //!

@@ -121,7 +121,8 @@ impl Reference {
         Some(parents.iter().map(of).collect::<Option<Vec<_>>>().filter(|_| may_continue)?.concat())
     }
 
-    /// A failure passes through every job that did not run. In version 2, it stops only at a job that continues a handler.
+    /// A failure passes through every job that did not run. In version 2, it stops only at a job that continues a
+    /// handler.
     fn sees_failure(&self, at: usize) -> bool {
         if self.is_second_version && self.continued(at).is_none() {
             return self.any_ancestor(at, &|it| self.jobs[it].has_failed());
@@ -156,7 +157,8 @@ impl Reference {
         runnable
     }
 
-    /// What has ended stays as it ended. Unless it is `all`, `always` jobs are spared, and so are the handlers around a rollback.
+    /// What has ended stays as it ended. Unless it is `all`, `always` jobs are spared, and so are the handlers around a
+    /// rollback.
     pub fn cancel(&mut self, all: bool) {
         if !self.is_cancelled && self.has_rollback_rules && self.is_handling_failure() {
             self.spare_due_handlers();
@@ -197,8 +199,8 @@ impl Reference {
         }
     }
 
-    /// A replacement waits for a rollback that is due, and for the jobs that continue it. Before level 6, it waits for any
-    /// failure handler.
+    /// A replacement waits for a rollback that is due, and for the jobs that continue it. Before level 6, it waits for
+    /// any failure handler.
     pub fn is_handling_failure(&self) -> bool {
         if self.has_rollback_rules {
             let rolls_back =
@@ -257,7 +259,8 @@ impl Reference {
         self.jobs[at].has_succeeded() || (!self.jobs[at].has_failed() && is_built_on)
     }
 
-    /// Whether a job needs one that a teardown undoes: the teardown waits for it, or it depends on that job beside the teardown.
+    /// Whether a job needs one that a teardown undoes: the teardown waits for it, or it depends on that job beside the
+    /// teardown.
     fn needs_setup(&self, at: usize, setup: usize) -> bool {
         let teardowns = || self.undoers(setup).filter(|it| !self.handles_failure(*it));
         let is_beside = self.jobs[at].direct.contains(&setup) && !teardowns().any(|it| self.descends(at, it));

@@ -1,4 +1,5 @@
-//! Single cases of the rules for rollbacks, replacements and retries, which the random files do not have or do not name.
+//! Single cases of the rules for rollbacks, replacements and retries, which the random files do not have or do not
+//! name.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! What version 2 refuses, the warnings without it, and the keys for a CI. The model has the rules for failures and retries.
+//! What version 2 refuses, the warnings without it, and the keys for a CI. The model has the rules for failures and
+//! retries.
 
 use super::*;
 
