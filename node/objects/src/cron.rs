@@ -15,7 +15,7 @@ use jiff::{Timestamp, tz::TimeZone};
 use crate::convert::from_proto::Bad;
 
 /// The valid values of each field of an expression, for error messages.
-const PARTS: [&str; 5] = [
+const FIELD_DESCRIPTIONS: [&str; 5] = [
     "a minute from 0 to 59",
     "an hour from 0 to 23",
     "a day from 1 to 31, or L",
@@ -24,7 +24,7 @@ const PARTS: [&str; 5] = [
 ];
 
 /// The lowest and the highest value of each field.
-const RANGES: [(u32, u32); 5] = [(0, 59), (0, 23), (1, 31), (1, 12), (0, 6)];
+const FIELD_RANGES: [(u32, u32); 5] = [(0, 59), (0, 23), (1, 31), (1, 12), (0, 6)];
 
 #[derive(Clone, Debug)]
 pub struct Times {
@@ -101,7 +101,7 @@ fn check_steps(text: &str) -> Result<(), String> {
     let parts: Vec<_> = text.split_whitespace().collect();
     let [_, _, day, _, weekday] = parts[..] else { return Ok(()) };
 
-    for (part, (lowest, highest)) in parts.iter().zip(RANGES) {
+    for (part, (lowest, highest)) in parts.iter().zip(FIELD_RANGES) {
         for (range, step) in part.split(',').filter_map(|item| item.split_once('/')) {
             if range != "*" && !range.contains('-') {
                 let range = if range.is_empty() { "*".to_owned() } else { format!("{range}-{highest}") };
@@ -145,16 +145,17 @@ fn parse(text: &str) -> Result<Cron, String> {
         Ok(_) | Err(_) => "five parts such as 30 2 * * *: minute, hour, day, month and weekday",
     };
 
-    if parts.len() != PARTS.len() {
+    if parts.len() != FIELD_DESCRIPTIONS.len() {
         return Err(wrong.to_owned());
     }
 
     // Find the invalid field by parsing each field alone, with `*` in all others.
-    let is_wrong = |at: &usize| {
-        let alone: Vec<_> = (0..PARTS.len()).map(|place| if place == *at { parts[*at] } else { "*" }).collect();
+    let is_invalid = |at: &usize| {
+        let alone: Vec<_> =
+            (0..FIELD_DESCRIPTIONS.len()).map(|place| if place == *at { parts[*at] } else { "*" }).collect();
         parser.parse(&alone.join(" ")).is_err()
     };
-    Err((0..PARTS.len()).find(is_wrong).map_or(wrong, |at| PARTS[at]).to_owned())
+    Err((0..FIELD_DESCRIPTIONS.len()).find(is_invalid).map_or(wrong, |at| FIELD_DESCRIPTIONS[at]).to_owned())
 }
 
 #[cfg(test)]

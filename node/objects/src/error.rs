@@ -23,9 +23,9 @@ use tonic::{
 pub const DETAIL_KEY: &str = "hodei-error-bin";
 
 /// The maximum length of each string in a status.
-const LONGEST_TEXT: usize = 1_024;
+const MAX_STRING_BYTES: usize = 1_024;
 /// The maximum size of `grpc-status-details-bin`. Many clients reject more than 8 KiB of headers in total.
-const LONGEST_STANDARD: usize = 1_536;
+const MAX_DETAILS_BYTES: usize = 1_536;
 
 /// Stable codes in [`ErrorDetail::code`], by which clients decide what to do.
 pub mod code {
@@ -106,12 +106,12 @@ struct RpcStatus {
 #[must_use]
 pub fn with_detail(code: Code, message: impl Into<String>, detail: &ErrorDetail) -> Status {
     let mut metadata = MetadataMap::new();
-    let message = short(&message.into());
-    let detail = ErrorDetail { field: short(&detail.field), expected: short(&detail.expected), ..detail.clone() };
+    let message = truncate(&message.into());
+    let detail = ErrorDetail { field: truncate(&detail.field), expected: truncate(&detail.expected), ..detail.clone() };
     metadata.insert_bin(BinaryMetadataKey::from_static(DETAIL_KEY), MetadataValue::from_bytes(&detail.encode_to_vec()));
 
     let mut standard = rpc_status(code, &message, &detail);
-    if standard.len() > LONGEST_STANDARD {
+    if standard.len() > MAX_DETAILS_BYTES {
         // Keep only the fields by which the caller decides what to do next.
         let brief = ErrorDetail { code: detail.code.clone(), not_done: detail.not_done, ..ErrorDetail::default() };
         standard = rpc_status(code, &message, &brief);
@@ -126,11 +126,11 @@ fn rpc_status(code: Code, message: &str, detail: &ErrorDetail) -> Vec<u8> {
 }
 
 /// Truncates a string for a status. A status may quote input of any length, but must fit into HTTP headers.
-fn short(text: &str) -> String {
-    if text.len() <= LONGEST_TEXT {
+fn truncate(text: &str) -> String {
+    if text.len() <= MAX_STRING_BYTES {
         return text.to_owned();
     }
-    format!("{}…", &text[..text.floor_char_boundary(LONGEST_TEXT)])
+    format!("{}…", &text[..text.floor_char_boundary(MAX_STRING_BYTES)])
 }
 
 /// The details of a status; `None` if it carries none.
@@ -262,8 +262,8 @@ pub fn too_slow(message: impl Into<String>) -> Status {
 /// No majority or no leader could be reached before the deadline, and the request had no effect. The message begins
 /// with `no quorum`.
 #[must_use]
-pub fn no_quorum(why: impl std::fmt::Display) -> Status {
-    refused(Code::Unavailable, code::NO_QUORUM, format!("no quorum: {why}"))
+pub fn no_quorum(cause: impl std::fmt::Display) -> Status {
+    refused(Code::Unavailable, code::NO_QUORUM, format!("no quorum: {cause}"))
 }
 
 /// This node cannot serve the request now, but another node may. The request had no effect.
@@ -287,9 +287,9 @@ pub fn done_otherwise(message: impl Into<String>) -> Status {
 
 /// The request may or may not have taken effect; repeating it with the same id is safe.
 #[must_use]
-pub fn outcome_unknown(why: impl std::fmt::Display) -> Status {
+pub fn outcome_unknown(cause: impl std::fmt::Display) -> Status {
     let detail = ErrorDetail { code: code::OUTCOME_UNKNOWN.into(), not_done: false, ..Default::default() };
-    with_detail(Code::DeadlineExceeded, format!("outcome unknown: {why}"), &detail)
+    with_detail(Code::DeadlineExceeded, format!("outcome unknown: {cause}"), &detail)
 }
 
 /// A bug or a local fault. The cause is logged, and not sent to the caller.

@@ -70,8 +70,8 @@ pub fn last_sequence(batch: &LogBatch) -> u64 {
 #[must_use]
 pub fn leaves_hole(batch: &LogBatch, next: u64) -> bool {
     let missing = batch.first_sequence.saturating_sub(next);
-    let stands_for = || entries(batch).next().map_or(0, |first| first.lost());
-    missing > 0 && stands_for() <= missing
+    let gap_size = || entries(batch).next().map_or(0, |first| first.lost());
+    missing > 0 && gap_size() <= missing
 }
 
 /// The batch without the entries before `from`; `None` if nothing is left.

@@ -17,7 +17,7 @@ use utoipa::ToSchema;
 use crate::text::text;
 
 /// The default of a pool's maximum number of workers.
-const MAX: u32 = 10;
+const DEFAULT_MAX_WORKERS: u32 = 10;
 const DEFAULT_IDLE_TIMEOUT_MS: u64 = 60_000;
 
 /// A pool: the size, image and number of the workers that the cluster provisions.
@@ -222,7 +222,7 @@ pub fn put(pool: v1::Pool) -> PutPool {
     let (default_slots, default_jobs) = if pool.fixed_size { (cores, 0) } else { (1, 1) };
 
     PutPool {
-        more: later_fields(&pool),
+        more: extension_fields(&pool),
         name: pool.name,
         providers: pool.providers,
         image: Some(pool.image).filter(|image| !image.is_empty()),
@@ -235,7 +235,7 @@ pub fn put(pool: v1::Pool) -> PutPool {
             gpu,
         },
         labels: pool.labels,
-        max: if pool.max == 0 { MAX } else { pool.max },
+        max: if pool.max == 0 { DEFAULT_MAX_WORKERS } else { pool.max },
         warm: pool.warm,
         idle_ms: u64::try_from(pool.idle_ms).ok().filter(|ms| *ms > 0).unwrap_or(DEFAULT_IDLE_TIMEOUT_MS),
         jobs_per_worker: pool.jobs_per_worker.unwrap_or(default_jobs),
@@ -245,28 +245,28 @@ pub fn put(pool: v1::Pool) -> PutPool {
 
 /// The pool's extension fields. Unset fields are omitted, so that a pool without them can be created before an upgrade
 /// is finalized.
-fn later_fields(pool: &v1::Pool) -> PoolFields {
-    let mut more = PoolFields::default();
+fn extension_fields(pool: &v1::Pool) -> PoolFields {
+    let mut fields = PoolFields::default();
     if pool.start_within_ms != 0 {
         // A negative duration becomes 0, which the core rejects.
-        more = more.with(provider::Pool::START_WITHIN, &u64::try_from(pool.start_within_ms).unwrap_or_default());
+        fields = fields.with(provider::Pool::START_WITHIN, &u64::try_from(pool.start_within_ms).unwrap_or_default());
     }
     if !pool.architecture.is_empty() {
-        more = more.with(provider::Pool::ARCHITECTURE, &architecture_name(&pool.architecture).to_owned());
+        fields = fields.with(provider::Pool::ARCHITECTURE, &architecture_name(&pool.architecture).to_owned());
     }
     if pool.fixed_size {
-        more = more.with(provider::Pool::FIXED_SIZE, &true);
+        fields = fields.with(provider::Pool::FIXED_SIZE, &true);
     }
     if !pool.team.is_empty() {
-        more = more.with(provider::Pool::TEAM, &pool.team);
+        fields = fields.with(provider::Pool::TEAM, &pool.team);
     }
     if pool.max_age_ms != 0 {
-        more = more.with(provider::Pool::MAX_AGE, &u64::try_from(pool.max_age_ms).unwrap_or_default());
+        fields = fields.with(provider::Pool::MAX_AGE, &u64::try_from(pool.max_age_ms).unwrap_or_default());
     }
     if pool.on_request {
-        more = more.with(provider::Pool::ON_REQUEST, &());
+        fields = fields.with(provider::Pool::ON_REQUEST, &());
     }
-    more
+    fields
 }
 
 /// Converts a stored pool to its protobuf message.

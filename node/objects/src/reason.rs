@@ -48,23 +48,23 @@ pub fn blocker_text(blocker: &str) -> &str {
 /// Describes why a job or an attempt ended.
 #[must_use]
 pub fn reason_text(reason: &Reason) -> String {
-    let with =
+    let with_message =
         |kind: &str| if reason.message.is_empty() { kind.to_owned() } else { format!("{kind}: {}", reason.message) };
     match reason.kind.as_str() {
-        "exited" => with(&format!("exit code {}", reason.exit_code.unwrap_or_default())),
+        "exited" => with_message(&format!("exit code {}", reason.exit_code.unwrap_or_default())),
         "signaled" => format!("signal {}", reason.signal.unwrap_or_default()),
         "out_of_memory" => "out of memory".to_owned(),
-        "worker_lost" => with("worker lost"),
-        "not_provisioned" => with("not provisioned"),
-        "cancelled" if was_cut_off(reason) => format!("{}; killed after its grace period", with("cancelled")),
-        "cancelled" => with("cancelled"),
-        "skipped" => with("skipped"),
-        "taken_back" => with(&ended_as("taken back", reason)),
+        "worker_lost" => with_message("worker lost"),
+        "not_provisioned" => with_message("not provisioned"),
+        "cancelled" if was_cut_off(reason) => format!("{}; killed after its grace period", with_message("cancelled")),
+        "cancelled" => with_message("cancelled"),
+        "skipped" => with_message("skipped"),
+        "taken_back" => with_message(&with_exit_status("taken back", reason)),
         "timeout" if reason.deadline == "start" => "not started in time".to_owned(),
         "timeout" => "timed out".to_owned(),
-        "could_not_start" => with("could not start"),
-        "outputs_missing" => with(&ended_as("outputs missing", reason)),
-        other => with(other),
+        "could_not_start" => with_message("could not start"),
+        "outputs_missing" => with_message(&with_exit_status("outputs missing", reason)),
+        other => with_message(other),
     }
 }
 
@@ -76,7 +76,7 @@ pub fn was_cut_off(reason: &Reason) -> bool {
 }
 
 /// How a job ended, in a few words; `None` if it exited with code 0.
-pub(crate) fn in_short(reason: &Reason) -> Option<String> {
+pub(crate) fn short_reason_text(reason: &Reason) -> Option<String> {
     match (reason.kind.as_str(), reason.exit_code) {
         ("exited", Some(0)) => None,
         ("exited", Some(code)) => Some(format!("exit code {code}")),
@@ -85,7 +85,7 @@ pub(crate) fn in_short(reason: &Reason) -> Option<String> {
 }
 
 /// Appends the process's exit code or signal to `what`, if the reason has one.
-fn ended_as(what: &str, reason: &Reason) -> String {
+fn with_exit_status(what: &str, reason: &Reason) -> String {
     match (reason.exit_code, reason.signal) {
         (Some(code), _) => format!("{what} (exit code {code})"),
         (None, Some(signal)) => format!("{what} (signal {signal})"),

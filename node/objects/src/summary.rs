@@ -103,8 +103,8 @@ fn total_text(usage: v1::AttemptUsage) -> String {
 
 fn live_text(live: &v1::LiveUsage) -> String {
     let [memory, peak] = [live.memory_kib, live.peak_memory_kib].map(|kib| size_text(kib.div_ceil(1_024)));
-    let own = format!("{} cores, {memory} (peak {peak})", tenths(live.cpu_millis, 1_000));
-    [own].into_iter().chain(live.gpus.iter().filter_map(gpu_text)).collect::<Vec<_>>().join(", ")
+    let cpu_and_memory = format!("{} cores, {memory} (peak {peak})", tenths(live.cpu_millis, 1_000));
+    [cpu_and_memory].into_iter().chain(live.gpus.iter().filter_map(gpu_text)).collect::<Vec<_>>().join(", ")
 }
 
 fn gpu_text(gpu: &v1::GpuUsage) -> Option<String> {
@@ -137,8 +137,8 @@ pub fn misfit_warning(misfit: &Misfit) -> String {
 
 fn misfit_text(misfit: &Misfit) -> String {
     match misfit {
-        Misfit::TooSmall(lacks) if lacks.is_empty() => "none has all that it requests".to_owned(),
-        Misfit::TooSmall(lacks) => lacks.iter().map(shortage_text).collect::<Vec<_>>().join("; "),
+        Misfit::TooSmall(shortages) if shortages.is_empty() => "none has all that it requests".to_owned(),
+        Misfit::TooSmall(shortages) => shortages.iter().map(shortage_text).collect::<Vec<_>>().join("; "),
         Misfit::TooFewWorkers { needed, there } => format!("it needs {needed} machines, and only {there} could run it"),
         Misfit::EndTooSoon => "its timeout is longer than their lifetime".to_owned(),
         Misfit::Barred => "those that suit it are kept for other jobs".to_owned(),
@@ -150,36 +150,36 @@ fn misfit_text(misfit: &Misfit) -> String {
 }
 
 fn shortage_text(&Shortage { what, needed, there }: &Shortage) -> String {
-    let [needed_text, there_text] = [needed, there].map(|amount| amount_text(what, amount));
+    let [needed_text, available_text] = [needed, there].map(|amount| amount_text(what, amount));
     match what {
         // Rounding can hide the difference: a machine with 16 GiB offers slightly less than 16 GiB.
-        "memory_mb" if needed_text == there_text => {
+        "memory_mb" if needed_text == available_text => {
             format!("it needs {needed} MiB of memory, and the largest has {there} MiB")
         }
-        "memory_mb" => format!("it needs {needed_text} of memory, and the largest has {there_text}"),
+        "memory_mb" => format!("it needs {needed_text} of memory, and the largest has {available_text}"),
         _ if there == 0 => format!("it needs {needed_text}, and they have none"),
-        _ => format!("it needs {needed_text}, and the largest has {there_text}"),
+        _ => format!("it needs {needed_text}, and the largest has {available_text}"),
     }
 }
 
 /// Formats an amount of a resource. `what` is a resource name as in [`Shortage::what`].
 #[must_use]
 pub fn amount_text(what: &str, amount: u64) -> String {
-    let counted =
+    let pluralize =
         |count: String, noun: &str| if count == "1" { format!("1 {noun}") } else { format!("{count} {noun}s") };
     match what {
-        "cpu_millis" => counted(decimal(format!("{}.{:03}", amount / 1_000, amount % 1_000)), "core"),
+        "cpu_millis" => pluralize(trim_trailing_zeros(format!("{}.{:03}", amount / 1_000, amount % 1_000)), "core"),
         "memory_mb" => size_text(amount),
         "storage_mb" => format!("{} of disk", size_text(amount)),
-        "gpu" => counted(amount.to_string(), "GPU"),
-        _ => counted(amount.to_string(), "slot"),
+        "gpu" => pluralize(amount.to_string(), "GPU"),
+        _ => pluralize(amount.to_string(), "slot"),
     }
 }
 
 /// Formats a size, such as `512 MiB` or `1.5 GiB`.
 #[must_use]
 pub fn size_text(mib: u64) -> String {
-    if mib < 1_024 { format!("{mib} MiB") } else { format!("{} GiB", decimal(tenths(mib, 1_024))) }
+    if mib < 1_024 { format!("{mib} MiB") } else { format!("{} GiB", trim_trailing_zeros(tenths(mib, 1_024))) }
 }
 
 /// Formats `amount / unit`, rounded to one decimal place.
@@ -189,7 +189,7 @@ fn tenths(amount: u64, unit: u64) -> String {
 }
 
 /// Strips trailing zeros from a number, which must have a decimal point.
-fn decimal(mut number: String) -> String {
+fn trim_trailing_zeros(mut number: String) -> String {
     number.truncate(number.trim_end_matches('0').trim_end_matches('.').len());
     number
 }
@@ -238,9 +238,9 @@ mod tests {
         let wait =
             v1::JobWait { blocker: "none_suits".into(), reason: "it needs label.x=y".into(), fits_nothing: true };
         let context = Context { wait: Some(wait), host: "of-its-last-attempt".into(), ..Context::default() };
-        let own = summarize(&job(JobState::Pending), context.clone());
-        assert_eq!(own.reason, "it needs label.x=y");
-        assert!(own.host.is_empty() && own.duration_ms.is_none(), "it does not run");
+        let cpu_and_memory = summarize(&job(JobState::Pending), context.clone());
+        assert_eq!(cpu_and_memory.reason, "it needs label.x=y");
+        assert!(cpu_and_memory.host.is_empty() && cpu_and_memory.duration_ms.is_none(), "it does not run");
         let foreign = summarize(&v1::Job { redacted: true, ..job(JobState::Pending) }, context);
         assert_eq!(foreign.reason, "no worker meets its constraints");
     }

@@ -27,20 +27,20 @@ pub fn role(role: Role) -> &'static str {
 
 /// Formats an identity as `role/id`.
 #[must_use]
-pub fn party(who: &Identity) -> String {
-    format!("{}/{}", role(who.role()), who.id)
+pub fn party(identity: &Identity) -> String {
+    format!("{}/{}", role(identity.role()), identity.id)
 }
 
 /// The name of a user or an administrator, if the identity has one.
 #[must_use]
-pub fn name(who: Option<&Identity>) -> Option<String> {
-    text(&who?.name)
+pub fn name(identity: Option<&Identity>) -> Option<String> {
+    text(&identity?.name)
 }
 
 /// Formats an identity for tables: its name if it has one, and otherwise `role/id`.
 #[must_use]
-pub fn shown(who: &Identity) -> String {
-    text(&who.name).unwrap_or_else(|| party(who))
+pub fn shown(identity: &Identity) -> String {
+    text(&identity.name).unwrap_or_else(|| party(identity))
 }
 
 /// Converts a protobuf string to an `Option`: empty means unset.

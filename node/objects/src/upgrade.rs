@@ -2,17 +2,18 @@
 
 /// Describes the offline and outdated nodes that block finalization; `None` if there are none.
 #[must_use]
-pub fn waits_for(off: &[u64], old: &[u64]) -> Option<String> {
-    let say = |nodes: &[u64], one: &str, many: &str| match nodes {
+pub fn waits_for(offline: &[u64], outdated: &[u64]) -> Option<String> {
+    let describe = |nodes: &[u64], singular: &str, plural: &str| match nodes {
         [] => None,
-        [node] => Some(format!("node {node} {one}")),
+        [node] => Some(format!("node {node} {singular}")),
         nodes => {
             let nodes: Vec<_> = nodes.iter().map(u64::to_string).collect();
-            Some(format!("nodes {} {many}", nodes.join(", ")))
+            Some(format!("nodes {} {plural}", nodes.join(", ")))
         }
     };
 
-    let parts = [say(off, "is off", "are off"), say(old, "runs an older release", "run an older release")];
+    let parts =
+        [describe(offline, "is off", "are off"), describe(outdated, "runs an older release", "run an older release")];
     let parts: Vec<_> = parts.into_iter().flatten().collect();
     (!parts.is_empty()).then(|| parts.join(" and "))
 }

@@ -36,17 +36,18 @@ pub fn report(
     request: &v1::GetUsageRequest,
     now: WallTime,
 ) -> Result<v1::GetUsageResponse, Status> {
-    let or = |given: &str, default| text::text(given).unwrap_or_else(|| String::from(default));
-    let (_, last) = days(&or(&request.until, "0s"), now).ok_or_else(|| error::invalid("until", EXPECTED_TIME))?;
+    let or_default = |given: &str, default| text::text(given).unwrap_or_else(|| String::from(default));
+    let (_, last) = parse_day_bounds(&or_default(&request.until, "0s"), now)
+        .ok_or_else(|| error::invalid("until", EXPECTED_TIME))?;
     let first = match request.since.as_str() {
         "" => last.min(day_of(now)).saturating_sub(DEFAULT_DAYS),
-        since => days(since, now).ok_or_else(|| error::invalid("since", EXPECTED_TIME))?.0,
+        since => parse_day_bounds(since, now).ok_or_else(|| error::invalid("since", EXPECTED_TIME))?.0,
     };
     if first > last {
         return Err(error::invalid("since", format!("a time before the end of {}", day_text(last))));
     }
 
-    let by = or(&request.by, "user");
+    let by = or_default(&request.by, "user");
     let name: &dyn Fn(&DailyUsage, Day) -> String = match by.as_str() {
         "user" => &|row, _| state.shown(row.account.owner),
         "team" => &|row, _| row.account.team.clone().unwrap_or_default(),
@@ -104,7 +105,7 @@ fn row(day: Option<Day>, name: String, used: &Amounts) -> v1::UsageRow {
 
 /// Parses a bound of a report. Returns the day that it means as `since`, and the day that it means as `until`. For a
 /// month, these are its first and its last day.
-fn days(text: &str, now: WallTime) -> Option<(Day, Day)> {
+fn parse_day_bounds(text: &str, now: WallTime) -> Option<(Day, Day)> {
     if let Ok(ago) = units::duration_ms(text) {
         let day = day_of(WallTime(now.0.saturating_sub(ago)));
         return Some((day, day));
@@ -138,7 +139,8 @@ mod tests {
     #[test]
     fn a_range_is_whole_days() {
         let now = WallTime(u64::try_from("2026-12-29T17:00:00Z".parse::<Instant>().unwrap().0).unwrap());
-        let range = |text| days(text, now).map(|(first, last)| format!("{} {}", day_text(first), day_text(last)));
+        let range =
+            |text| parse_day_bounds(text, now).map(|(first, last)| format!("{} {}", day_text(first), day_text(last)));
         assert_eq!(range("30d").unwrap(), "2026-11-29 2026-11-29");
         assert_eq!(range("2028-02").unwrap(), "2028-02-01 2028-02-29");
         assert_eq!(range("2026-11-30").unwrap(), "2026-11-30 2026-11-30");

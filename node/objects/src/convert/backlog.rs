@@ -17,7 +17,7 @@ pub fn response(state: &State, position: v1::Position, backlog: &Backlog, now: N
     let Backlog { counts, priorities, oldest, blocked, classes, left_off, capacity, used, workers, heard } = backlog;
     let WorkerCounts { ready, draining, set_aside, lacking, absent } = *workers;
     let (unjudged_classes, unjudged_jobs) = *left_off;
-    let untold = classes.len().saturating_sub(MAX_CLASSES) as u64;
+    let unlisted_classes = classes.len().saturating_sub(MAX_CLASSES) as u64;
 
     v1::GetQueueStatusResponse {
         pending: counts.pending,
@@ -29,7 +29,7 @@ pub fn response(state: &State, position: v1::Position, backlog: &Backlog, now: N
         priorities: priorities.iter().map(|&(priority, jobs)| v1::PriorityCount { priority, jobs }).collect(),
         blocked: blocked.iter().map(|(blocker, jobs)| self::blocked(*blocker, *jobs)).collect(),
         classes: classes.iter().take(MAX_CLASSES).map(|class| self::class(state, class)).collect(),
-        classes_left_off: untold.saturating_add(unjudged_classes),
+        classes_left_off: unlisted_classes.saturating_add(unjudged_classes),
         jobs_not_judged: unjudged_jobs,
         capacity: Some(to_proto::capacity(capacity)),
         used: Some(to_proto::capacity(used)),

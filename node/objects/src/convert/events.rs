@@ -163,8 +163,8 @@ pub fn position(position: EventPosition) -> v1::EventPosition {
 }
 
 #[must_use]
-pub fn event(occurred: &Occurred) -> v1::ExecutionEvent {
-    let Occurred { position, at, event } = occurred;
+pub fn event(record: &Occurred) -> v1::ExecutionEvent {
+    let Occurred { position, at, event } = record;
     let mut wire = v1::ExecutionEvent {
         position: Some(self::position(*position)),
         at_ms: ms(*at),
@@ -174,7 +174,7 @@ pub fn event(occurred: &Occurred) -> v1::ExecutionEvent {
         by: by(event).map(|by| identity(&by)),
         ..v1::ExecutionEvent::default()
     };
-    fill(&mut wire, event);
+    fill_details(&mut wire, event);
     wire
 }
 
@@ -220,7 +220,7 @@ fn by(event: &Event) -> Option<Caller> {
 }
 
 /// Fills in the fields that only some kinds have.
-fn fill(wire: &mut v1::ExecutionEvent, event: &Event) {
+fn fill_details(wire: &mut v1::ExecutionEvent, event: &Event) {
     match event {
         Event::NodeJoined { node }
         | Event::NodeStarted { node }
@@ -380,16 +380,16 @@ mod tests {
         let worker = WorkerId(7);
         let token = TokenId(8);
         let used = Event::TokenUsed { token, issued: Caller::Agent(worker) };
-        let occurred = |event| Occurred { position: EventPosition { index: 3, offset: 1 }, at: Millis(5), event };
-        let wire = event(&occurred(used));
+        let record = |event| Occurred { position: EventPosition { index: 3, offset: 1 }, at: Millis(5), event };
+        let wire = event(&record(used));
         assert_eq!((wire.token_id, wire.worker_id), (token.to_string(), worker.to_string()));
         assert_eq!(wire.issued.unwrap().role(), v1::Role::Agent);
         let revoked =
-            event(&occurred(Event::PersonRevoked { person: Caller::Admin(UserId(7)), by: Caller::Admin(UserId(9)) }));
+            event(&record(Event::PersonRevoked { person: Caller::Admin(UserId(7)), by: Caller::Admin(UserId(9)) }));
         let whom = revoked.revoked.unwrap();
         assert_eq!((whom.role(), whom.id), (v1::Role::Admin, UserId(7).to_string()));
         assert!(KINDS.contains(&revoked.kind.as_str()) && revoked.by.is_some());
-        let submitted = event(&occurred(Event::JobSubmitted { job: JobId(1), by: Caller::Node(1) }));
+        let submitted = event(&record(Event::JobSubmitted { job: JobId(1), by: Caller::Node(1) }));
         assert!(KINDS.contains(&submitted.kind.as_str()) && submitted.by.is_some());
         assert_eq!(submitted.position, Some(v1::EventPosition { index: 3, offset: 1 }));
     }

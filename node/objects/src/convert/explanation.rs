@@ -22,7 +22,7 @@ const MAX_WORKERS: usize = 1_000;
 pub fn behind_limit(
     state: &State,
     full: &FullLimit,
-    answer: v1::GetSchedulingDecisionResponse,
+    response: v1::GetSchedulingDecisionResponse,
 ) -> v1::GetSchedulingDecisionResponse {
     v1::GetSchedulingDecisionResponse {
         blocker: blocker(Blocker::Limit).to_owned(),
@@ -32,7 +32,7 @@ pub fn behind_limit(
         backfill_timeout_ms: 0,
         chosen_worker_id: String::new(),
         making: None,
-        ..answer
+        ..response
     }
 }
 
@@ -45,7 +45,7 @@ pub fn response(
     explanation: &Explanation,
 ) -> v1::GetSchedulingDecisionResponse {
     let row = job.and_then(|job| state.job(job));
-    let workers = listed(&explanation.workers, explanation.chosen).into_iter();
+    let workers = workers_to_list(&explanation.workers, explanation.chosen).into_iter();
     let mut response = v1::GetSchedulingDecisionResponse {
         position: Some(position),
         job_id: job.map(|job| job.to_string()).unwrap_or_default(),
@@ -103,14 +103,14 @@ fn note(state: &State, job: Option<JobId>, explanation: &Explanation) -> Option<
         Some(Blocker::SecretSource) => {
             explanation.outage.as_ref().map(|outage| format!("secret {}: {}", outage.secret, outage.error))
         }
-        Some(Blocker::NoneSuits) => old_agents(&explanation.workers),
-        Some(Blocker::TooSmall) => large_inputs(&explanation.workers, job.map_or(0, |job| state.input_bytes(job))),
+        Some(Blocker::NoneSuits) => outdated_agent_note(&explanation.workers),
+        Some(Blocker::TooSmall) => large_inputs_note(&explanation.workers, job.map_or(0, |job| state.input_bytes(job))),
         _ => None,
     };
 
     blocker_note.or_else(|| {
         let job = state.job(job?).filter(|job| !job.state.is_terminal())?.id;
-        declined(state, job).or_else(|| gang_note(state, job))
+        decline_note(state, job).or_else(|| gang_note(state, job))
     })
 }
 
@@ -122,7 +122,7 @@ fn round_timeout(ms: u64) -> u64 {
 }
 
 /// The workers to list in a response. If there are too many, keeps those that are closest to getting the job.
-fn listed(workers: &[(WorkerId, WorkerVerdict)], chosen: Option<WorkerId>) -> Vec<&(WorkerId, WorkerVerdict)> {
+fn workers_to_list(workers: &[(WorkerId, WorkerVerdict)], chosen: Option<WorkerId>) -> Vec<&(WorkerId, WorkerVerdict)> {
     let mut listed: Vec<_> = workers.iter().collect();
     if listed.len() > MAX_WORKERS {
         listed.sort_by_key(|(worker, verdict)| match verdict {
@@ -143,7 +143,7 @@ fn listed(workers: &[(WorkerId, WorkerVerdict)], chosen: Option<WorkerId>) -> Ve
 }
 
 /// Why an agent declined the job's last attempt, such as a full disk. The note stays until a later attempt starts.
-fn declined(state: &State, job: JobId) -> Option<String> {
+fn decline_note(state: &State, job: JobId) -> Option<String> {
     let last = state.attempts(job).rev().find(|attempt| !attempt.is_live() || attempt.started_at.is_some())?;
     match &last.end.as_ref()?.reason {
         Reason::CouldNotStart { message, .. } | Reason::WorkerLost { message } if last.was_unfit() => {
@@ -166,12 +166,12 @@ fn gang_note(state: &State, gang: JobId) -> Option<String> {
         return Some(format!("the round has ended; still stopping: {}", stopping.join(", ")));
     }
 
-    ranks().find_map(|(rank, attempt)| Some(format!("rank {rank}: {}", declined(state, attempt.id.job)?)))
+    ranks().find_map(|(rank, attempt)| Some(format!("rank {rank}: {}", decline_note(state, attempt.id.job)?)))
 }
 
 /// A note if a worker's agent is too old for a job with files. That constraint is checked last, so the worker meets all
 /// other constraints.
-fn old_agents(workers: &[(WorkerId, WorkerVerdict)]) -> Option<String> {
+fn outdated_agent_note(workers: &[(WorkerId, WorkerVerdict)]) -> Option<String> {
     let is_old = |(_, verdict): &(WorkerId, WorkerVerdict)| match verdict {
         WorkerVerdict::Constraint { constraint, .. } => agent::required_by(constraint) == Some(agent::FILES),
         _ => false,
@@ -181,18 +181,18 @@ fn old_agents(workers: &[(WorkerId, WorkerVerdict)]) -> Option<String> {
 }
 
 /// A note if the inputs alone exceed the disk space of every worker that meets the job's constraints.
-fn large_inputs(workers: &[(WorkerId, WorkerVerdict)], bytes: u64) -> Option<String> {
+fn large_inputs_note(workers: &[(WorkerId, WorkerVerdict)], bytes: u64) -> Option<String> {
     let needed = bytes >> 20;
-    let mut most = None;
+    let mut largest = None;
     for (_, verdict) in workers {
         if let WorkerVerdict::TooSmall(lacks) = verdict {
-            most = most.max(Some(lacks.iter().find(|lack| lack.what == "storage_mb")?.there));
+            largest = largest.max(Some(lacks.iter().find(|lack| lack.what == "storage_mb")?.there));
         }
     }
 
-    let most = most.filter(|most| *most < needed)?;
+    let largest = largest.filter(|largest| *largest < needed)?;
     Some(format!(
-        "its input files take {needed} MiB, and no worker that could run it offers more than {most} MiB of disk space"
+        "its input files take {needed} MiB, and no worker that could run it offers more than {largest} MiB of disk space"
     ))
 }
 
@@ -258,7 +258,7 @@ pub fn blocker(blocker: Blocker) -> &'static str {
 
 fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::WorkerVerdict {
     let hostname = state.worker(worker).map(|worker| worker.hostname.clone()).unwrap_or_default();
-    let named = |verdict: &str| v1::WorkerVerdict {
+    let with_verdict = |verdict: &str| v1::WorkerVerdict {
         worker_id: worker.to_string(),
         hostname: hostname.clone(),
         verdict: verdict.to_owned(),
@@ -266,37 +266,41 @@ fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::Work
     };
 
     match verdict {
-        WorkerVerdict::Fits(score) => v1::WorkerVerdict { score: Some(self::score(score)), ..named("fits") },
-        WorkerVerdict::Avoided(score) => v1::WorkerVerdict { score: Some(self::score(score)), ..named("avoided") },
+        WorkerVerdict::Fits(score) => v1::WorkerVerdict { score: Some(self::score(score)), ..with_verdict("fits") },
+        WorkerVerdict::Avoided(score) => {
+            v1::WorkerVerdict { score: Some(self::score(score)), ..with_verdict("avoided") }
+        }
         WorkerVerdict::Unheard { age, score, awaited } => v1::WorkerVerdict {
             heard_ms_ago: *age,
             score: Some(self::score(score)),
             awaited: *awaited,
-            ..named("unheard")
+            ..with_verdict("unheard")
         },
         WorkerVerdict::NoRoom { lacks, held_by, is_reserved, free_by } => v1::WorkerVerdict {
             lacks: lacks.iter().map(lack).collect(),
             held_by: held_by.iter().map(ToString::to_string).collect(),
             reserved: *is_reserved,
             free_by_ms: to_proto::optional_ms(*free_by),
-            ..named("no_room")
+            ..with_verdict("no_room")
         },
         WorkerVerdict::TakesNone(state) => {
-            v1::WorkerVerdict { state: to_proto::worker_state(*state).to_owned(), ..named("takes_none") }
+            v1::WorkerVerdict { state: to_proto::worker_state(*state).to_owned(), ..with_verdict("takes_none") }
         }
         WorkerVerdict::SetAside(aside) => {
-            v1::WorkerVerdict { set_aside: Some(to_proto::set_aside(aside)), ..named("set_aside") }
+            v1::WorkerVerdict { set_aside: Some(to_proto::set_aside(aside)), ..with_verdict("set_aside") }
         }
-        WorkerVerdict::EndsSoon { at } => v1::WorkerVerdict { ends_at_ms: to_proto::ms(*at), ..named("ends_soon") },
-        WorkerVerdict::Lacking { what } => v1::WorkerVerdict { lacking: what.clone(), ..named("lacking") },
-        WorkerVerdict::Barred(Bar::OtherTeam) => named("other_team"),
-        WorkerVerdict::Barred(Bar::NotIsolating) => named("not_isolating"),
-        WorkerVerdict::Barred(Bar::OtherOwner) => named("other_owner"),
-        WorkerVerdict::Barred(Bar::OnRequest) => named("on_request"),
-        WorkerVerdict::Barred(Bar::OverLimit) => named("over_limit"),
-        WorkerVerdict::Declines => named("declines"),
+        WorkerVerdict::EndsSoon { at } => {
+            v1::WorkerVerdict { ends_at_ms: to_proto::ms(*at), ..with_verdict("ends_soon") }
+        }
+        WorkerVerdict::Lacking { what } => v1::WorkerVerdict { lacking: what.clone(), ..with_verdict("lacking") },
+        WorkerVerdict::Barred(Bar::OtherTeam) => with_verdict("other_team"),
+        WorkerVerdict::Barred(Bar::NotIsolating) => with_verdict("not_isolating"),
+        WorkerVerdict::Barred(Bar::OtherOwner) => with_verdict("other_owner"),
+        WorkerVerdict::Barred(Bar::OnRequest) => with_verdict("on_request"),
+        WorkerVerdict::Barred(Bar::OverLimit) => with_verdict("over_limit"),
+        WorkerVerdict::Declines => with_verdict("declines"),
         WorkerVerdict::TooSmall(lacks) => {
-            v1::WorkerVerdict { lacks: lacks.iter().map(lack).collect(), ..named("too_small") }
+            v1::WorkerVerdict { lacks: lacks.iter().map(lack).collect(), ..with_verdict("too_small") }
         }
         WorkerVerdict::Architecture { wanted, actual } => v1::WorkerVerdict {
             constraint: Some(v1::Constraint {
@@ -305,31 +309,31 @@ fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::Work
                 value: wanted.clone(),
             }),
             actual: Some(actual.clone()),
-            ..named("architecture")
+            ..with_verdict("architecture")
         },
         WorkerVerdict::Constraint { constraint, actual } => v1::WorkerVerdict {
             constraint: Some(to_proto::constraint(constraint)),
             actual: actual.clone(),
-            ..named("constraint")
+            ..with_verdict("constraint")
         },
     }
 }
 
 fn pool(name: &str, standing: &PoolVerdict, chosen: Option<&str>) -> v1::PoolVerdict {
     use PoolVerdict as S;
-    let named =
+    let with_verdict =
         |verdict: &str| v1::PoolVerdict { pool: name.to_owned(), verdict: verdict.to_owned(), ..Default::default() };
-    let unsuitable = |why: &str| v1::PoolVerdict { message: why.to_owned(), ..named("unsuitable") };
+    let unsuitable = |message: &str| v1::PoolVerdict { message: message.to_owned(), ..with_verdict("unsuitable") };
 
     match standing {
         S::Serves { provider, .. } => {
             let better = chosen.filter(|chosen| *chosen != name);
             let message = better.map(|better| format!("pool {better} comes first")).unwrap_or_default();
-            v1::PoolVerdict { provider: provider.clone(), message, ..named("serves") }
+            v1::PoolVerdict { provider: provider.clone(), message, ..with_verdict("serves") }
         }
-        S::Missing => named("missing"),
-        S::OtherImages => named("other_images"),
-        S::Unsuitable => named("unsuitable"),
+        S::Missing => with_verdict("missing"),
+        S::OtherImages => with_verdict("other_images"),
+        S::Unsuitable => with_verdict("unsuitable"),
         S::Barred(Bar::OtherTeam) => unsuitable("its workers run only the jobs of their team"),
         S::Barred(Bar::OnRequest) => unsuitable(&format!("it serves only jobs that name it: --pool {name}")),
         S::Barred(Bar::OverLimit) => unsuitable("the job is exclusive, and its limits allow no worker of this size"),
@@ -346,20 +350,20 @@ fn pool(name: &str, standing: &PoolVerdict, chosen: Option<&str>) -> v1::PoolVer
             "its workers end too soon: the longest timeout that fits is {}s",
             max_timeout_ms / 1_000
         )),
-        S::NoProvider => named("no_provider"),
-        S::Full { max } => v1::PoolVerdict { message: max.to_string(), ..named("full") },
+        S::NoProvider => with_verdict("no_provider"),
+        S::Full { max } => v1::PoolVerdict { message: max.to_string(), ..with_verdict("full") },
         S::Trouble { provider, trouble } => v1::PoolVerdict {
             provider: provider.clone(),
             failure: trouble.failure.name().to_owned(),
             message: trouble.message.clone(),
             next_try_at_ms: to_proto::ms(trouble.next_try),
-            ..named("trouble")
+            ..with_verdict("trouble")
         },
         S::ImageFails { failure, message, next_try, .. } => v1::PoolVerdict {
             failure: failure.name().to_owned(),
             message: message.clone(),
             next_try_at_ms: to_proto::optional_ms(*next_try),
-            ..named("image_fails")
+            ..with_verdict("image_fails")
         },
     }
 }
@@ -397,7 +401,7 @@ mod tests {
             _ => WorkerVerdict::TooSmall(Vec::new()),
         };
         let workers: Vec<_> = (0..5_000).map(|id| (WorkerId(id), verdict(id))).collect();
-        let ids = |workers| Vec::from_iter(listed(workers, Some(WorkerId(4_500))).iter().map(|(id, _)| id.0));
+        let ids = |workers| Vec::from_iter(workers_to_list(workers, Some(WorkerId(4_500))).iter().map(|(id, _)| id.0));
         assert_eq!(ids(&workers[..]), Vec::from_iter([4_500, 4_000, 3_000].into_iter().chain(0..997)));
         assert_eq!(ids(&workers[4_000..]), Vec::from_iter(4_000..5_000));
     }
@@ -434,15 +438,17 @@ mod tests {
         let fails = |constraint| (WorkerId(1), WorkerVerdict::Constraint { constraint, actual: None });
         let elsewhere = || fails(Constraint { attribute: "label.zone".into(), ..agent::at_least(agent::FILES) });
         assert!(
-            old_agents(&[elsewhere(), fails(agent::at_least(agent::FILES))]).unwrap().ends_with("upgrade hodei-agent")
+            outdated_agent_note(&[elsewhere(), fails(agent::at_least(agent::FILES))])
+                .unwrap()
+                .ends_with("upgrade hodei-agent")
         );
-        assert_eq!(old_agents(&[elsewhere()]), None);
+        assert_eq!(outdated_agent_note(&[elsewhere()]), None);
 
         let lacks = |what, there| (WorkerId(1), WorkerVerdict::TooSmall(vec![Shortage { what, needed: 900, there }]));
         let small = [elsewhere(), lacks("storage_mb", 100), lacks("storage_mb", 500)];
-        let note = large_inputs(&small, 900 << 20).unwrap();
+        let note = large_inputs_note(&small, 900 << 20).unwrap();
         assert!(note.contains("take 900 MiB") && note.contains("more than 500 MiB"), "{note}");
-        assert_eq!(large_inputs(&small, 500 << 20), None, "the job has asked for the rest");
-        assert_eq!(large_inputs(&[lacks("storage_mb", 100), lacks("memory_mb", 1)], 900 << 20), None);
+        assert_eq!(large_inputs_note(&small, 500 << 20), None, "the job has asked for the rest");
+        assert_eq!(large_inputs_note(&[lacks("storage_mb", 100), lacks("memory_mb", 1)], 900 << 20), None);
     }
 }

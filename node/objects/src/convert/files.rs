@@ -13,7 +13,7 @@ use hodei_state::{
 use super::from_proto::{Bad, id};
 
 /// The maximum length of a file name on Linux.
-const MAX_NAME: usize = 255;
+const MAX_FILE_NAME_BYTES: usize = 255;
 
 /// Parses a digest in hex.
 ///
@@ -117,7 +117,7 @@ pub fn check_directory(spec: &v1::JobSpec) -> Result<(), Bad> {
 pub fn job_files(files: &v1::JobFiles) -> Result<JobFiles, Bad> {
     let input = |(at, input): (usize, &v1::Input)| {
         let job = id(&input.job_id, &format!("inputs[{at}].job"))?;
-        Ok(Input { job, path: input.path.clone(), to: folder(&input.to, at)?, optional: input.optional })
+        Ok(Input { job, path: input.path.clone(), to: normalize_folder(&input.to, at)?, optional: input.optional })
     };
     let output = |output: &v1::Output| Output { path: output.path.clone(), optional: output.optional };
     let excluded = files.excluded_outputs.iter().map(|pattern| Output::exclusion(pattern));
@@ -145,7 +145,7 @@ pub fn check_paths(files: &v1::JobFiles) -> Result<(), Bad> {
     // Parse each pattern once, because all inputs from a matrix repeat it. The empty pattern means all files.
     let mut checked = BTreeSet::from([""]);
     for (at, input) in files.inputs.iter().enumerate() {
-        folder(&input.to, at)?;
+        normalize_folder(&input.to, at)?;
         if checked.insert(&input.path) {
             pattern(format!("inputs[{at}].path"), &input.path)?;
         }
@@ -200,13 +200,13 @@ fn shell_syntax_advice(pattern: &str) -> Option<&'static str> {
 }
 
 /// Validates the target folder of `inputs[at]`, and removes `.` and redundant slashes.
-fn folder(to: &str, at: usize) -> Result<String, Bad> {
+fn normalize_folder(to: &str, at: usize) -> Result<String, Bad> {
     let bad = |expected| Err(Bad::new(format!("inputs[{at}].to"), expected));
     let names: Vec<_> = to.split('/').filter(|name| !["", "."].contains(name)).collect();
     if to.starts_with('/') || names.contains(&"..") {
         return bad("a relative folder without `..`");
     }
-    if to.contains(char::is_control) || names.iter().any(|name| name.len() > MAX_NAME) {
+    if to.contains(char::is_control) || names.iter().any(|name| name.len() > MAX_FILE_NAME_BYTES) {
         return bad("names of at most 255 bytes without control characters");
     }
     Ok(names.join("/"))
@@ -231,14 +231,14 @@ pub(super) fn to_wire(JobFiles { bundles, inputs, outputs }: JobFiles) -> v1::Jo
 ///
 /// # Errors
 /// The new spec has different files, or has a working directory although the job has files.
-pub fn keep(new: &mut v1::JobSpec, kept: Option<JobFiles>) -> Result<(), Bad> {
+pub fn keep(new: &mut v1::JobSpec, submitted: Option<JobFiles>) -> Result<(), Bad> {
     let given = of_spec(new).map(job_files).transpose()?;
-    if given.is_some() && given != kept {
+    if given.is_some() && given != submitted {
         let expected =
             "the bundles, inputs and outputs that the job was submitted with; to change them, submit a new job";
         return Err(Bad::new("spec", expected));
     }
 
-    new.files = kept.map(to_wire);
+    new.files = submitted.map(to_wire);
     check_directory(new)
 }

@@ -45,17 +45,18 @@ pub fn put_limit(name: String, request: v1::PutResourceLimitRequest, level: u32)
     // limit exactly as it has read it.
     changes.retain(|_, max| max.is_some() || level >= USAGE_LEVEL);
 
-    let more = if changes.is_empty() { More::default() } else { More::default().with(PutLimit::RESOURCES, &changes) };
-    PutLimit { name, running, weight: limit.weight, more }
+    let extensions =
+        if changes.is_empty() { More::default() } else { More::default().with(PutLimit::RESOURCES, &changes) };
+    PutLimit { name, running, weight: limit.weight, more: extensions }
 }
 
 #[must_use]
 pub fn limit(state: &State, limit: &Limit) -> v1::Limit {
-    limit_of(state, limit, Group::of_limit(&limit.name).ok())
+    limit_with_usage(state, limit, Group::of_limit(&limit.name).ok())
 }
 
 /// Converts a limit, together with the current usage of `group`.
-fn limit_of(state: &State, limit: &Limit, group: Option<Group>) -> v1::Limit {
+fn limit_with_usage(state: &State, limit: &Limit, group: Option<Group>) -> v1::Limit {
     let counted = |measure| group.map_or(0, |group| state.counted_in(group, measure));
     v1::Limit {
         name: limit.name.clone(),
@@ -74,27 +75,34 @@ fn limit_of(state: &State, limit: &Limit, group: Option<Group>) -> v1::Limit {
 }
 
 /// Converts the limit that blocks a job.
-pub(super) fn full_limit(state: &State, full: &FullLimit) -> v1::Limit {
-    let mut shown = state.limit(&full.name).map(|row| limit_of(state, row, Some(full.group))).unwrap_or_default();
-    if full.measure == Measure::Jobs {
-        shown.running = full.most.try_into().ok();
-        shown.now = full.running.try_into().unwrap_or(u32::MAX);
+pub(super) fn full_limit(state: &State, blocking: &FullLimit) -> v1::Limit {
+    let mut message =
+        state.limit(&blocking.name).map(|row| limit_with_usage(state, row, Some(blocking.group))).unwrap_or_default();
+    if blocking.measure == Measure::Jobs {
+        message.running = blocking.most.try_into().ok();
+        message.now = blocking.running.try_into().unwrap_or(u32::MAX);
     }
 
-    let needs_one_slot = full.measure == Measure::Jobs && full.needed == 1;
-    let reason = if needs_one_slot { String::new() } else { full.to_string() };
-    v1::Limit { name: full.name.clone(), weight: None, user_name: user_name(state, full.group), reason, ..shown }
+    let needs_one_slot = blocking.measure == Measure::Jobs && blocking.needed == 1;
+    let reason = if needs_one_slot { String::new() } else { blocking.to_string() };
+    v1::Limit {
+        name: blocking.name.clone(),
+        weight: None,
+        user_name: user_name(state, blocking.group),
+        reason,
+        ..message
+    }
 }
 
 /// A warning for the submitter if the job exceeds this limit on its own.
 #[must_use]
-pub fn warning(state: &State, full: &FullLimit) -> Option<String> {
-    full.never_fits().then(|| full_text(state, full))
+pub fn warning(state: &State, blocking: &FullLimit) -> Option<String> {
+    blocking.never_fits().then(|| full_text(state, blocking))
 }
 
 /// Describes the limit that blocks a job.
-pub(crate) fn full_text(state: &State, full: &FullLimit) -> String {
-    format!("limit {}: {full}", shown_name(&full.name, &user_name(state, full.group)))
+pub(crate) fn full_text(state: &State, blocking: &FullLimit) -> String {
+    format!("limit {}: {blocking}", shown_name(&blocking.name, &user_name(state, blocking.group)))
 }
 
 /// A limit's display name. `user` is the name of the user whose jobs it counts, or empty.

@@ -24,7 +24,7 @@ use super::{
 };
 
 /// The maximum number of a pipeline's jobs to scan when counting the running ones.
-const MOST_LOOKED_AT: usize = 1_000;
+const MAX_JOBS_SCANNED: usize = 1_000;
 
 /// The command that creates a pipeline. Its digest covers the request, except the id and the idempotency key.
 ///
@@ -41,10 +41,10 @@ pub fn create(request: v1::CreatePipelineRequest) -> Result<CreatePipeline, Bad>
         ..v1::CreatePipelineRequest::default()
     };
 
-    let mut more = with_team(More::default(), CreatePipeline::TEAM, &request.team)?;
-    more = with_charged_team(more, &request.charged_team)?;
+    let mut extensions = with_team(More::default(), CreatePipeline::TEAM, &request.team)?;
+    extensions = with_charged_team(extensions, &request.charged_team)?;
     if !request.labels.is_empty() {
-        more = more.with(CreatePipeline::LABELS, &request.labels);
+        extensions = extensions.with(CreatePipeline::LABELS, &request.labels);
     }
 
     let create = CreatePipeline {
@@ -53,7 +53,7 @@ pub fn create(request: v1::CreatePipelineRequest) -> Result<CreatePipeline, Bad>
         name: request.name,
         description: optional(request.description),
         idempotency_key: optional(request.idempotency_key),
-        more,
+        more: extensions,
     };
     validate::pipeline(&create)?;
     Ok(create)
@@ -131,7 +131,7 @@ pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
 
 /// How many jobs of a pipeline have a worker.
 fn running(state: &State, pipeline: &Pipeline) -> u32 {
-    let jobs = state.pipeline_jobs(pipeline.id, None).take(MOST_LOOKED_AT);
+    let jobs = state.pipeline_jobs(pipeline.id, None).take(MAX_JOBS_SCANNED);
     let runs = |job: &&Job| matches!(state.shown_state(job), JobState::Scheduled | JobState::Running);
     u32::try_from(jobs.filter(runs).count()).unwrap_or(u32::MAX)
 }
@@ -161,18 +161,18 @@ pub const ENTRIES: &str = "array.entries";
 pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
     wire.runs_alone = true;
     wire.outputs = files::totals(state, job.id);
-    let Some(terms) = state.terms(job.id) else { return };
+    let Some(options) = state.terms(job.id) else { return };
 
     // `runs_alone` tells clients whether the job can be retried on its own.
-    let pipeline = terms.pipeline.and_then(|pipeline| state.pipeline(pipeline));
+    let pipeline = options.pipeline.and_then(|pipeline| state.pipeline(pipeline));
     let is_from_file = pipeline.is_some_and(|pipeline| pipeline.planned().is_some());
     let is_pipeline_cancelled = pipeline.is_some_and(|pipeline| pipeline.state == PipelineState::Cancelled);
-    let has_stdin = terms.attended().is_some_and(|interactive| interactive.input);
+    let has_stdin = options.attended().is_some_and(|interactive| interactive.input);
     let task = state.task(job.id);
     wire.runs_alone = !is_from_file && task.is_none() && !has_stdin && !is_pipeline_cancelled;
 
-    wire.pipeline_id = terms.pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
-    wire.description = terms.description.clone().unwrap_or_default();
+    wire.pipeline_id = options.pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
+    wire.description = options.description.clone().unwrap_or_default();
     let hold = |Hold { by, since, fresh }| v1::JobHold { by: Some(named(state, &by)), since_ms: ms(since), fresh };
     wire.hold = state.hold(job).map(hold);
     wire.state = to_proto::state(state.shown_state(job)).into();
@@ -181,12 +181,12 @@ pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
     wire.has_dependencies = state.dependencies(job.id).next().is_some();
     // Below feature level 4, the state does not keep `depends_on`, so mark it as omitted. A job from a pipeline file
     // needs no mark, because the file lists its dependencies.
-    if !is_from_file && !wire.has_dependencies && terms.dependent().is_some() {
+    if !is_from_file && !wire.has_dependencies && options.dependent().is_some() {
         wire.omitted.push("depends_on".to_owned());
     }
 
     wire.values = state.values(job.id).cloned().unwrap_or_default();
-    wire.start_by_ms = optional_ms(terms.start_by);
+    wire.start_by_ms = optional_ms(options.start_by);
     submissions::show_deferred(wire);
 
     if task.is_some() {
@@ -209,7 +209,7 @@ pub fn array_status(array: &Array, has_ended: bool) -> v1::ArrayStatus {
     let (waiting, live) = if array.is_gang() && live > 0 { (0, waiting + live) } else { (waiting, live) };
 
     // Tasks that will never start count as cancelled.
-    let (open, never) =
+    let (open, abandoned) =
         if has_ended || array.starts_no_more() { (0, array.tasks.open()) } else { (array.tasks.open(), 0) };
 
     v1::ArrayStatus {
@@ -219,7 +219,7 @@ pub fn array_status(array: &Array, has_ended: bool) -> v1::ArrayStatus {
         running: live,
         succeeded,
         failed,
-        cancelled: cancelled + never,
+        cancelled: cancelled + abandoned,
         entries_missing: array.missing_entries(),
     }
 }

@@ -31,7 +31,7 @@ pub fn state(state: v1::ProviderState) -> Option<ProviderState> {
 /// Converts a provider, and counts its workers.
 #[must_use]
 pub fn provider(state: &State, provider: &Provider) -> v1::Provider {
-    let workers = state.made_workers().filter(|made| made.provider == provider.name && made.gone_at.is_none());
+    let workers = state.made_workers().filter(|worker| worker.provider == provider.name && worker.gone_at.is_none());
     let wire = match provider.state {
         ProviderState::Active => v1::ProviderState::Active,
         ProviderState::Maintenance => v1::ProviderState::Maintenance,
@@ -58,9 +58,9 @@ pub fn provider(state: &State, provider: &Provider) -> v1::Provider {
 
 /// Converts a provisioned worker.
 #[must_use]
-pub fn made_worker(made: &MadeWorker) -> v1::MadeWorker {
-    let (phase, failed) = match &made.phase {
-        _ if made.gone_at.is_some() && !matches!(made.phase, Phase::Failed { .. }) => ("gone", None),
+pub fn made_worker(worker: &MadeWorker) -> v1::MadeWorker {
+    let (phase, failed) = match &worker.phase {
+        _ if worker.gone_at.is_some() && !matches!(worker.phase, Phase::Failed { .. }) => ("gone", None),
         Phase::Wanted => ("wanted", None),
         Phase::Pulling => ("pulling", None),
         Phase::Created => ("created", None),
@@ -69,17 +69,17 @@ pub fn made_worker(made: &MadeWorker) -> v1::MadeWorker {
         Phase::Failed { failure, message } => ("failed", Some((failure.name(), message.clone()))),
         Phase::Released => ("released", None),
     };
-    let (failure, message) = failed.unwrap_or_else(|| ("", made.message().unwrap_or_default()));
+    let (failure, message) = failed.unwrap_or_else(|| ("", worker.message().unwrap_or_default()));
 
     v1::MadeWorker {
-        id: made.id.to_string(),
-        pool: made.pool.clone(),
-        provider: made.provider.clone(),
-        image: made.image.clone().unwrap_or_default(),
+        id: worker.id.to_string(),
+        pool: worker.pool.clone(),
+        provider: worker.provider.clone(),
+        image: worker.image.clone().unwrap_or_default(),
         phase: phase.into(),
         failure: failure.into(),
         message,
-        wanted_at_ms: ms(made.wanted_at),
-        engine_id: made.engine_id.clone().unwrap_or_default(),
+        wanted_at_ms: ms(worker.wanted_at),
+        engine_id: worker.engine_id.clone().unwrap_or_default(),
     }
 }

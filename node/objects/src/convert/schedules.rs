@@ -11,7 +11,7 @@ use super::{
     from_proto::Bad,
     to_proto::{ms, named, reason, wall_ms},
 };
-use crate::{reason::in_short, text::time};
+use crate::{reason::short_reason_text, text::time};
 
 /// The maximum number of live runs that are listed for a schedule.
 const MAX_LIVE_RUNS: usize = 1_000;
@@ -46,7 +46,7 @@ pub fn overlap(text: &str) -> Result<Overlap, Bad> {
 pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedule {
     let name = &schedule.name;
     let outcomes = state.outcomes(schedule);
-    let shown = |run: Run, end: Option<RunEnd>| v1::ScheduleRun {
+    let convert_run = |run: Run, end: Option<RunEnd>| v1::ScheduleRun {
         id: if run.is_started() { JobId(state.newest_of_run(name, run)).to_string() } else { String::new() },
         missed_since_ms: wall_ms(outcomes.missed_since.get(&run.at).copied()),
         ..self::run(name, run, end)
@@ -67,18 +67,18 @@ pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedu
         put_at_ms: ms(schedule.put_at),
         next_at_ms: wall_ms(schedule.next.filter(|_| schedule.paused.is_none())),
         paused: schedule.paused.is_some(),
-        runs: schedule.runs.iter().rev().map(|run| shown(*run, outcomes.ends.get(&run.at).copied())).collect(),
+        runs: schedule.runs.iter().rev().map(|run| convert_run(*run, outcomes.ends.get(&run.at).copied())).collect(),
         problem: schedule.problem.clone().unwrap_or_default(),
         work: None,
         health: state.schedule_health(schedule, now).name().to_owned(),
         failure: outcomes.failure.map(|run| failure(state, name, run)).unwrap_or_default(),
-        last_success: outcomes.last_success.map(|run| shown(run, Some(RunEnd::Succeeded))),
+        last_success: outcomes.last_success.map(|run| convert_run(run, Some(RunEnd::Succeeded))),
         live_runs: state
             .live_runs(schedule)
             .into_iter()
             .rev()
             .take(MAX_LIVE_RUNS)
-            .map(|run| shown(run, None))
+            .map(|run| convert_run(run, None))
             .collect(),
         expect_success_within_ms: schedule.expectation().map_or(0, |expected| expected.within_ms),
         warnings: Vec::new(),
@@ -100,8 +100,8 @@ pub fn failure(state: &State, schedule: &str, run: Run) -> String {
     };
 
     let name = state.spec(job.id).and_then(|spec| spec.name).unwrap_or_else(|| job.id.to_string());
-    let why = job.reason.as_deref().and_then(|why| in_short(&reason(why))).unwrap_or_default();
-    format!("job {name} in the run of {due}: {why}")
+    let cause = job.reason.as_deref().and_then(|cause| short_reason_text(&reason(cause))).unwrap_or_default();
+    format!("job {name} in the run of {due}: {cause}")
 }
 
 /// Converts a run of a schedule, including a missed or skipped one. `end` is `None` unless the run has ended.

@@ -9,6 +9,6 @@ use super::from_proto::Bad;
 /// # Errors
 /// The value is empty, too long or not such a string. The error never contains the value itself.
 pub fn check_value(value: &[u8]) -> Result<(), Bad> {
-    let good = (1..=MAX_VALUE).contains(&value.len()) && !value.contains(&0) && std::str::from_utf8(value).is_ok();
-    if good { Ok(()) } else { Err(Bad::new("value", "1 byte to 64 KiB of UTF-8 without NUL")) }
+    let is_valid = (1..=MAX_VALUE).contains(&value.len()) && !value.contains(&0) && std::str::from_utf8(value).is_ok();
+    if is_valid { Ok(()) } else { Err(Bad::new("value", "1 byte to 64 KiB of UTF-8 without NUL")) }
 }

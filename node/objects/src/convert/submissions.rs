@@ -27,7 +27,7 @@ use super::{
 };
 
 /// Variables that Hodei sets for tasks.
-const SET_FOR_TASKS: [&str; 3] = ["HODEI_ARRAY_ID", "HODEI_TASK_ID", "HODEI_ENTRY"];
+const TASK_VARIABLES: [&str; 3] = ["HODEI_ARRAY_ID", "HODEI_TASK_ID", "HODEI_ENTRY"];
 /// Variables that Hodei sets for the members of a gang, in addition to those for tasks.
 pub const SET_FOR_RANKS: [&str; 5] =
     ["HODEI_MACHINES", "HODEI_RANK", "HODEI_HOSTS", "HODEI_MAIN_ADDRESS", "HODEI_MAIN_PORT"];
@@ -36,7 +36,7 @@ pub const JOB_TEAM_VARIABLE: &str = "HODEI_JOB_TEAM";
 /// Like [`JOB_TEAM_VARIABLE`], for the team that the job is charged to.
 pub const CHARGED_TEAM_VARIABLE: &str = "HODEI_CHARGED_TEAM";
 /// The maximum size of an array entry, which its task receives in an environment variable.
-const LONGEST_ENTRY: usize = 32 << 10;
+const MAX_ENTRY_BYTES: usize = 32 << 10;
 
 /// The features of a spec that nodes of earlier releases would silently ignore.
 pub const FEATURES: [&str; 11] = [
@@ -93,7 +93,7 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     let spec = job.spec.as_ref();
     let files = spec.and_then(files::of_spec).map(files::job_files).transpose()?;
     let tasks = spec.and_then(|spec| spec.array.as_ref()).map(tasks).transpose()?;
-    let needs = spec.map(|spec| needs(spec, files.as_ref())).transpose()?.flatten();
+    let needs = spec.map(|spec| dependencies(spec, files.as_ref())).transpose()?.flatten();
     let queuing = spec.map(queuing).transpose()?.unwrap_or_default();
 
     let team = spec.and_then(|spec| optional(spec.team.clone()));
@@ -124,9 +124,9 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     }
 
     // Reject variables that Hodei would overwrite.
-    let of_tasks = SET_FOR_TASKS.into_iter().filter(|_| tasks.is_some() || machines.is_some());
-    let of_ranks = SET_FOR_RANKS.into_iter().filter(|_| machines.is_some());
-    if let Some(name) = of_tasks.chain(of_ranks).find(|name| variables.contains(*name)) {
+    let task_variables = TASK_VARIABLES.into_iter().filter(|_| tasks.is_some() || machines.is_some());
+    let rank_variables = SET_FOR_RANKS.into_iter().filter(|_| machines.is_some());
+    if let Some(name) = task_variables.chain(rank_variables).find(|name| variables.contains(*name)) {
         return Err(Bad::new(format!("env.{name}"), "a name that Hodei does not set itself"));
     }
 
@@ -195,7 +195,7 @@ pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::Job
 /// # Errors
 /// An immutable field differs from its submitted value.
 pub fn check_kept(new: &mut v1::JobSpec, mut old: Submission) -> Result<(), Bad> {
-    let kept = old.files.take();
+    let submitted_files = old.files.take();
     let may_capture = old.has_captured_env;
     let old = to_wire(old, None);
 
@@ -219,7 +219,7 @@ pub fn check_kept(new: &mut v1::JobSpec, mut old: Submission) -> Result<(), Bad>
 
     match same.into_iter().find(|(_, same)| !same) {
         Some((field, _)) => Err(Bad::new(field, "the value that the job was submitted with, which cannot be changed")),
-        None => files::keep(new, kept),
+        None => files::keep(new, submitted_files),
     }
 }
 
@@ -253,9 +253,13 @@ fn task_set(tasks: &TaskSet) -> v1::Array {
     let TaskSet { max_parallel, max_fails, .. } = *tasks;
     let (count, ids) = match tasks.numbers[..] {
         [TaskNumbers { first: 1, step: 1, count }] => (count, Vec::new()),
-        ref numbers => {
-            (0, numbers.iter().map(|it| v1::TaskNumbers { first: it.first, step: it.step, count: it.count }).collect())
-        }
+        ref numbers => (
+            0,
+            numbers
+                .iter()
+                .map(|range| v1::TaskNumbers { first: range.first, step: range.step, count: range.count })
+                .collect(),
+        ),
     };
     v1::Array { count, max_parallel, ids, max_fails, ..v1::Array::default() }
 }
@@ -280,8 +284,9 @@ pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), Bad> {
     }
     check_entries(entries, 0)?;
 
-    let come = u32::try_from(entries.len()).unwrap_or(u32::MAX);
-    let count = if has_entries { entries_to_come.as_ref().map_or(come, |to_come| to_come.count) } else { *count };
+    let inline_count = u32::try_from(entries.len()).unwrap_or(u32::MAX);
+    let count =
+        if has_entries { entries_to_come.as_ref().map_or(inline_count, |to_come| to_come.count) } else { *count };
     let numbers = match &ids[..] {
         [] if count == 0 => return Err(Bad::new("array.count", "at least 1")),
         [] => vec![TaskNumbers { first: 1, step: 1, count }],
@@ -301,7 +306,7 @@ pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), Bad> {
 /// # Errors
 /// An entry cannot be passed in an environment variable.
 pub fn check_entries(entries: &[String], first: usize) -> Result<(), Bad> {
-    let bad = |entry: &String| entry.len() > LONGEST_ENTRY || entry.contains('\0');
+    let bad = |entry: &String| entry.len() > MAX_ENTRY_BYTES || entry.contains('\0');
     match entries.iter().position(bad) {
         Some(at) => Err(Bad::new(format!("array.entries[{}]", first + at), "at most 32 KiB of text without NUL")),
         None => Ok(()),
@@ -309,7 +314,7 @@ pub fn check_entries(entries: &[String], first: usize) -> Result<(), Bad> {
 }
 
 /// A job's dependencies, if any: the jobs in `depends_on` and the jobs that provide its inputs.
-fn needs(spec: &v1::JobSpec, files: Option<&JobFiles>) -> Result<Option<Needs>, Bad> {
+fn dependencies(spec: &v1::JobSpec, files: Option<&JobFiles>) -> Result<Option<Needs>, Bad> {
     let when = match spec.run_if.as_str() {
         "" | "success" => When::Success,
         "failure" => When::Failure,

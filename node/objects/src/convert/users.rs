@@ -19,7 +19,7 @@ pub fn user(state: &State, user: UserId) -> v1::Identity {
         return v1::Identity { id: user.to_string(), name: format!("{PREFIX}{}", team.name), ..Default::default() };
     }
     match state.person(user) {
-        Some(who) => named(state, &who),
+        Some(identity) => named(state, &identity),
         None => v1::Identity { role: v1::Role::Unspecified.into(), ..named(state, &Caller::User(user)) },
     }
 }
@@ -35,24 +35,24 @@ pub fn team(state: &State, team: &Team) -> v1::Team {
 ///
 /// # Errors
 /// The team name is invalid.
-pub fn with_charged_team(more: More<CreatePipeline>, team: &str) -> Result<More<CreatePipeline>, Bad> {
+pub fn with_charged_team(extensions: More<CreatePipeline>, team: &str) -> Result<More<CreatePipeline>, Bad> {
     if team.is_empty() {
-        return Ok(more);
+        return Ok(extensions);
     }
     check_team_name(team, "charged_team")?;
-    Ok(more.with(CreatePipeline::CHARGED_TEAM, &team.to_owned()))
+    Ok(extensions.with(CreatePipeline::CHARGED_TEAM, &team.to_owned()))
 }
 
 /// Adds a team to a command's extension fields, unless `team` is empty.
 ///
 /// # Errors
 /// The team name is invalid.
-pub fn with_team<F: Fields>(more: More<F>, field: Field<F, String>, team: &str) -> Result<More<F>, Bad> {
+pub fn with_team<F: Fields>(extensions: More<F>, field: Field<F, String>, team: &str) -> Result<More<F>, Bad> {
     if team.is_empty() {
-        return Ok(more);
+        return Ok(extensions);
     }
     check_team_name(team, "team")?;
-    Ok(more.with(field, &team.to_owned()))
+    Ok(extensions.with(field, &team.to_owned()))
 }
 
 /// The users who may use a secret; `None` if all users may.
@@ -63,17 +63,17 @@ pub fn of_secret(state: &State, secret: &str) -> Option<v1::SecretUsers> {
 }
 
 /// Adds the name to an identity that was converted without the state.
-pub fn add_name(state: &State, who: &mut v1::Identity) {
-    if let (v1::Role::User | v1::Role::Admin, Ok(id)) = (who.role(), who.id.parse()) {
-        state.name_of(Caller::User(id)).unwrap_or_default().clone_into(&mut who.name);
+pub fn add_name(state: &State, identity: &mut v1::Identity) {
+    if let (v1::Role::User | v1::Role::Admin, Ok(id)) = (identity.role(), identity.id.parse()) {
+        state.name_of(Caller::User(id)).unwrap_or_default().clone_into(&mut identity.name);
     }
 }
 
 /// Fills in the names of the users in an event.
 #[must_use]
 pub fn with_names(state: &State, mut event: v1::ExecutionEvent) -> v1::ExecutionEvent {
-    for who in [&mut event.by, &mut event.issued, &mut event.revoked].into_iter().flatten() {
-        add_name(state, who);
+    for identity in [&mut event.by, &mut event.issued, &mut event.revoked].into_iter().flatten() {
+        add_name(state, identity);
     }
     event
 }

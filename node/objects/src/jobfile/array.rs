@@ -9,8 +9,8 @@ use serde::{Deserialize, Deserializer, de};
 
 use super::{BadJobFile, scalar};
 
-const RANGES: &str = "expected ranges such as 1-100 or 0-90:10";
-const TASKS: &str = "expected at most 1,000,000 tasks";
+const EXPECTED_RANGES: &str = "expected ranges such as 1-100 or 0-90:10";
+const TOO_MANY_TASKS: &str = "expected at most 1,000,000 tasks";
 
 /// An invalid list of task numbers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,7 +29,7 @@ impl From<BadIds> for BadJobFile {
 #[serde(deny_unknown_fields, expecting = "a table with count, ids or entries")]
 pub struct Array {
     /// The number of tasks. They are numbered from 1.
-    #[serde(default, deserialize_with = "scalar::whole_if_given")]
+    #[serde(default, deserialize_with = "scalar::optional_integer")]
     #[schemars(with = "Option<u32>", range(max = 1_000_000), skip_serializing_if = "Option::is_none")]
     pub count: Option<u32>,
     /// The numbers of the tasks, such as `1-100`, `0-90:10` or `1,5,7`. With `%50` at the end, at most 50 run at once.
@@ -37,11 +37,11 @@ pub struct Array {
     /// Runs one task for each string. The task receives it as `HODEI_ENTRY`.
     pub entries: Option<Vec<String>>,
     /// The maximum number of concurrent tasks; 0 means no limit.
-    #[serde(default, deserialize_with = "scalar::whole")]
+    #[serde(default, deserialize_with = "scalar::integer")]
     #[schemars(with = "u32")]
     pub max_parallel: u32,
     /// After this many failures, the remaining tasks are cancelled; 0 means never.
-    #[serde(default, deserialize_with = "scalar::whole")]
+    #[serde(default, deserialize_with = "scalar::integer")]
     #[schemars(with = "u32")]
     pub max_fails: u32,
 }
@@ -71,9 +71,9 @@ impl Array {
 
         match (count, &self.ids, &self.entries) {
             (Some(0), None, None) => bad("array.count", "expected more than zero"),
-            (Some(count), None, None) if count > MAX_TASKS => bad("array.count", TASKS),
+            (Some(count), None, None) if count > MAX_TASKS => bad("array.count", TOO_MANY_TASKS),
             (None, None, Some(entries)) if entries.is_empty() => bad("array.entries", "expected at least one string"),
-            (None, None, Some(entries)) if entries.len() > MAX_TASKS as usize => bad("array.entries", TASKS),
+            (None, None, Some(entries)) if entries.len() > MAX_TASKS as usize => bad("array.entries", TOO_MANY_TASKS),
             (None, Some(ids), Some(entries)) if ids.count() != entries.len() => {
                 bad("array.ids", "expected one number for each entry")
             }
@@ -107,7 +107,7 @@ impl Ids {
     /// # Errors
     /// The numbers need too many ranges.
     pub fn of(numbers: &[u32]) -> Result<Self, BadIds> {
-        let numbers = in_ranges(numbers);
+        let numbers = group_into_ranges(numbers);
         if numbers.len() > MAX_RANGES {
             return Err(BadIds(format!("expected at most {MAX_RANGES} ranges")));
         }
@@ -173,22 +173,22 @@ impl de::Visitor<'_> for IdsVisitor {
 pub fn parse_ids(text: &str) -> Result<(Vec<v1::TaskNumbers>, Option<u32>), BadIds> {
     let bad = |problem: &str| BadIds(problem.to_owned());
     let (ranges, max_parallel) = match text.split_once('%') {
-        Some((ranges, most)) => (ranges, Some(number(most).filter(|most| *most > 0).ok_or_else(|| bad(RANGES))?)),
+        Some((ranges, max)) => (ranges, Some(number(max).filter(|max| *max > 0).ok_or_else(|| bad(EXPECTED_RANGES))?)),
         None => (text, None),
     };
 
     let mut numbers = Vec::new();
     for text in ranges.split(',') {
-        let IdRange { first, last, step } = range(text).ok_or_else(|| bad(RANGES))?;
+        let IdRange { first, last, step } = range(text).ok_or_else(|| bad(EXPECTED_RANGES))?;
         if (last - first) / step >= MAX_TASKS - numbers.len() as u32 {
-            return Err(bad(TASKS));
+            return Err(bad(TOO_MANY_TASKS));
         }
         numbers.extend((first..=last).step_by(step as usize));
     }
 
     numbers.sort_unstable();
-    if let Some(twice) = numbers.windows(2).find(|pair| pair[0] == pair[1]) {
-        return Err(BadIds(format!("expected each number once, but {} appears twice", twice[0])));
+    if let Some(duplicate) = numbers.windows(2).find(|pair| pair[0] == pair[1]) {
+        return Err(BadIds(format!("expected each number once, but {} appears twice", duplicate[0])));
     }
     Ok((Ids::of(&numbers)?.numbers, max_parallel))
 }
@@ -219,12 +219,12 @@ fn number(text: &str) -> Option<u32> {
 }
 
 /// Groups ascending numbers into ranges.
-fn in_ranges(mut numbers: &[u32]) -> Vec<v1::TaskNumbers> {
+fn group_into_ranges(mut numbers: &[u32]) -> Vec<v1::TaskNumbers> {
     let mut ranges = Vec::new();
     while let Some(&first) = numbers.first() {
-        let count = match evenly_spaced(numbers) {
+        let count = match evenly_spaced_len(numbers) {
             // Prefer `1,10-20` to `1-10:9,11-20`: leave the second number to the longer range that it begins.
-            2 if numbers[1] - first > 1 && evenly_spaced(&numbers[1..]) > 2 => 1,
+            2 if numbers[1] - first > 1 && evenly_spaced_len(&numbers[1..]) > 2 => 1,
             count => count,
         };
         let step = if count > 1 { numbers[1] - first } else { 1 };
@@ -235,7 +235,7 @@ fn in_ranges(mut numbers: &[u32]) -> Vec<v1::TaskNumbers> {
 }
 
 /// The length of the longest evenly spaced prefix.
-fn evenly_spaced(numbers: &[u32]) -> usize {
+fn evenly_spaced_len(numbers: &[u32]) -> usize {
     let Some([first, second]) = numbers.get(..2) else { return numbers.len() };
     1 + numbers.windows(2).take_while(|pair| pair[1] - pair[0] == second - first).count()
 }
@@ -275,8 +275,8 @@ mod tests {
             ("4294967290-4294967295", "4294967290-4294967295", None),
             ("1-1000000", "1-1000000", None),
         ] {
-            let (ids, most) = parse_ids(text).unwrap();
-            assert_eq!((ids_text(&ids).as_str(), most), (shown, max_parallel), "{text}");
+            let (ids, max) = parse_ids(text).unwrap();
+            assert_eq!((ids_text(&ids).as_str(), max), (shown, max_parallel), "{text}");
             assert_eq!(parse_ids(shown).unwrap().0, ids, "{text}");
         }
         assert_eq!(parse_ids("0-90:10").unwrap().0, [v1::TaskNumbers { first: 0, step: 10, count: 10 }]);
@@ -286,16 +286,16 @@ mod tests {
     fn wrong_ids_are_refused() {
         let scattered: Vec<_> = (0..=400).map(|at: u32| (at * at * at).to_string()).collect();
         for (text, problem) in [
-            ("5-1", RANGES),
-            ("", RANGES),
-            ("1,,2", RANGES),
-            ("1-9:0", RANGES),
-            ("+1", RANGES),
-            ("1-9%", RANGES),
-            ("5000000000", RANGES),
-            ("0-1000000", TASKS),
-            ("1-600000,600001-1000001", TASKS),
-            ("0-4294967295", TASKS),
+            ("5-1", EXPECTED_RANGES),
+            ("", EXPECTED_RANGES),
+            ("1,,2", EXPECTED_RANGES),
+            ("1-9:0", EXPECTED_RANGES),
+            ("+1", EXPECTED_RANGES),
+            ("1-9%", EXPECTED_RANGES),
+            ("5000000000", EXPECTED_RANGES),
+            ("0-1000000", TOO_MANY_TASKS),
+            ("1-600000,600001-1000001", TOO_MANY_TASKS),
+            ("0-4294967295", TOO_MANY_TASKS),
             ("1-5,3", "expected each number once, but 3 appears twice"),
             (&scattered.join(","), "expected at most 100 ranges"),
         ] {

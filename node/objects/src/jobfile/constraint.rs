@@ -6,30 +6,31 @@ use std::{fmt, str::FromStr};
 use super::{Constraint, Preference};
 
 /// Longer symbols come first, because `<=` begins with `<`.
-const SYMBOLS: [&str; 6] = ["<=", ">=", "!=", "=", "<", ">"];
+const SYMBOL_OPERATORS: [&str; 6] = ["<=", ">=", "!=", "=", "<", ">"];
 const OPERATOR_CHARACTERS: [char; 4] = ['=', '~', '<', '>'];
-const WORDS: [&str; 4] = ["in", "not_in", "exists", "not_exists"];
+const WORD_OPERATORS: [&str; 4] = ["in", "not_in", "exists", "not_exists"];
 
 /// A syntax error in a constraint or preference.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected {0}")]
 pub struct BadConstraint(&'static str);
 
-const CONSTRAINT: &str = "ATTRIBUTE OPERATOR VALUE, such as label.zone=a, kernel>=5.10, 'label.zone in a,b' or \
+const EXPECTED_CONSTRAINT: &str = "ATTRIBUTE OPERATOR VALUE, such as label.zone=a, kernel>=5.10, 'label.zone in a,b' or \
                           'label.ssd exists' (operators: = != < <= > >= in not_in exists not_exists)";
-const PREFERENCE: &str = "ATTRIBUTE OPERATOR VALUE:WEIGHT, such as label.zone=a:10, with a weight from -100 to 100";
+const EXPECTED_PREFERENCE: &str =
+    "ATTRIBUTE OPERATOR VALUE:WEIGHT, such as label.zone=a:10, with a weight from -100 to 100";
 
 impl FromStr for Constraint {
     type Err = BadConstraint;
 
     /// Checks only the syntax. The attribute and the value are validated with the rest of the job.
     fn from_str(text: &str) -> Result<Self, BadConstraint> {
-        let bad = BadConstraint(CONSTRAINT);
+        let bad = BadConstraint(EXPECTED_CONSTRAINT);
         let end = text.find(|c: char| c.is_whitespace() || "=!<>".contains(c)).ok_or_else(|| bad.clone())?;
         let (attribute, rest) = text.split_at(end);
         let rest = rest.trim();
 
-        let symbol = SYMBOLS.iter().find_map(|symbol| Some((*symbol, rest.strip_prefix(symbol)?)));
+        let symbol = SYMBOL_OPERATORS.iter().find_map(|symbol| Some((*symbol, rest.strip_prefix(symbol)?)));
         let symbol = rest.strip_prefix("==").map(|value| ("=", value)).or(symbol);
         // Reject other tools' operators, such as `=~` and `<>`. A value that really begins with an operator character
         // needs a space before it.
@@ -39,7 +40,7 @@ impl FromStr for Constraint {
 
         let word = || {
             let (word, value) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-            WORDS.contains(&word).then_some((word, value))
+            WORD_OPERATORS.contains(&word).then_some((word, value))
         };
         let (operator, value) = symbol.or_else(word).ok_or_else(|| bad.clone())?;
         if attribute.is_empty() {
@@ -57,7 +58,7 @@ impl FromStr for Preference {
     type Err = BadConstraint;
 
     fn from_str(text: &str) -> Result<Self, BadConstraint> {
-        let bad = || BadConstraint(PREFERENCE);
+        let bad = || BadConstraint(EXPECTED_PREFERENCE);
         let (constraint, weight) = text.rsplit_once(':').ok_or_else(bad)?;
         let weight = weight.trim().parse().map_err(|_| bad())?;
         let Constraint { attribute, operator, value } = constraint.parse()?;
@@ -68,7 +69,7 @@ impl FromStr for Preference {
 impl fmt::Display for Constraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { attribute, operator, value } = self;
-        if SYMBOLS.contains(&operator.as_str()) {
+        if SYMBOL_OPERATORS.contains(&operator.as_str()) {
             let gap = if value.starts_with(OPERATOR_CHARACTERS) { " " } else { "" };
             return write!(f, "{attribute}{operator}{gap}{value}");
         }
@@ -98,11 +99,11 @@ mod tests {
             assert_eq!(parts, [attribute, operator, value]);
             assert_eq!(constraint.to_string(), text);
         }
-        assert_eq!(" kernel".trim().parse::<Constraint>(), Err(BadConstraint(CONSTRAINT)));
+        assert_eq!(" kernel".trim().parse::<Constraint>(), Err(BadConstraint(EXPECTED_CONSTRAINT)));
         assert_eq!("label.zone==a".parse::<Constraint>(), "label.zone=a".parse());
         assert_eq!("kernel > 5".parse::<Constraint>().unwrap().to_string(), "kernel>5");
         for text in ["", "a", "=a", "a b", "a ~ b", "a inb", "a exist", "a=~b", "a=>1", "a<>b", "a!==b", "a===b"] {
-            assert_eq!(text.parse::<Constraint>(), Err(BadConstraint(CONSTRAINT)), "{text}");
+            assert_eq!(text.parse::<Constraint>(), Err(BadConstraint(EXPECTED_CONSTRAINT)), "{text}");
         }
     }
 

@@ -2,18 +2,19 @@
 //!
 //! They come from text that was copied from a web page, a chat or a word processor. Inside a string they are
 //! legitimate. Elsewhere they cause a confusing parse error, often at a later position. So if a file is invalid,
-//! [`explained`] replaces one such character at a time, and blames the first whose replacement improves the result.
+//! [`parse_with_diagnosis`] replaces one such character at a time, and blames the first whose replacement improves the
+//! result.
 
 use std::time::{Duration, Instant};
 
 use super::BadJobFile;
 
 /// The file is parsed again for each suspicious character, so the search is bounded in attempts and in time.
-const MOST_TRIES: usize = 64;
+const MAX_ATTEMPTS: usize = 64;
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The description of a suspicious character and its plain replacement; `None` for an ordinary character.
-fn meant(c: char) -> Option<(&'static str, &'static str)> {
+fn classify(c: char) -> Option<(&'static str, &'static str)> {
     Some(match c {
         '\u{a0}' => ("a no-break space", " "),
         '\u{202f}' => ("a narrow no-break space", " "),
@@ -34,66 +35,70 @@ fn meant(c: char) -> Option<(&'static str, &'static str)> {
 }
 
 /// Finds an invisible character at either end of a string, or a typographic quote that encloses the string.
-pub(super) fn is_around(text: &str) -> Option<char> {
-    let is_quote = |c: char| meant(c).is_some_and(|(_, plain)| is_quote(plain));
-    let is_unseen = |c: char| meant(c).is_some_and(|(_, plain)| plain.trim().is_empty());
+pub(super) fn find_at_edges(text: &str) -> Option<char> {
+    let is_quote = |c: char| classify(c).is_some_and(|(_, plain)| is_quote(plain));
+    let is_invisible = |c: char| classify(c).is_some_and(|(_, plain)| plain.trim().is_empty());
     let first = text.chars().next()?;
     let last = text.chars().next_back()?;
     let in_quotes = is_quote(first) && is_quote(last) && text.chars().nth(1).is_some();
-    [first, last].into_iter().find(|c| is_unseen(*c)).or(in_quotes.then_some(first))
+    [first, last].into_iter().find(|c| is_invisible(*c)).or(in_quotes.then_some(first))
 }
 
 /// The error for a suspicious character. `line` and `column` count from 1.
-pub(super) fn tell(c: char, line: usize, column: usize) -> BadJobFile {
-    let (what, plain) = meant(c).unwrap_or(("a strange character", ""));
+pub(super) fn character_error(c: char, line: usize, column: usize) -> BadJobFile {
+    let (description, plain) = classify(c).unwrap_or(("a strange character", ""));
     let remedy = match plain {
         "" => "remove it".to_owned(),
         " " => "type a plain one".to_owned(),
         plain => format!("type {plain}"),
     };
-    BadJobFile::Syntax(format!("{what} (U+{:04X}) at line {line} column {column}: {remedy}", u32::from(c)))
+    BadJobFile::Syntax(format!("{description} (U+{:04X}) at line {line} column {column}: {remedy}", u32::from(c)))
 }
 
 /// Runs `parse`. If it fails because of a suspicious character, returns an error that names the character instead.
-pub(crate) fn explained<T>(text: &str, parse: impl Fn(&str) -> Result<T, BadJobFile>) -> Result<T, BadJobFile> {
+pub(crate) fn parse_with_diagnosis<T>(
+    text: &str,
+    parse: impl Fn(&str) -> Result<T, BadJobFile>,
+) -> Result<T, BadJobFile> {
     let deadline = Instant::now() + SEARCH_TIMEOUT;
-    parse(text).map_err(|refused| find(text, &parse, &refused, deadline).unwrap_or(refused))
+    parse(text).map_err(|error| find_culprit(text, &parse, &error, deadline).unwrap_or(error))
 }
 
 /// The error for the first suspicious character whose replacement lets the parser get further.
-fn find<T>(
+fn find_culprit<T>(
     text: &str,
     parse: impl Fn(&str) -> Result<T, BadJobFile>,
-    refused: &BadJobFile,
+    error: &BadJobFile,
     deadline: Instant,
 ) -> Option<BadJobFile> {
-    let strange = text.char_indices().filter(|(_, c)| meant(*c).is_some());
-    let helps = |at: usize, c: char| match (parse(&replaced(text, at)), refused) {
+    let suspicious = text.char_indices().filter(|(_, c)| classify(*c).is_some());
+    let helps = |at: usize, c: char| match (parse(&replace_at(text, at)), error) {
         (Ok(_), _) | (Err(BadJobFile::Field { .. }), BadJobFile::Syntax(_)) => true,
         // The syntax error has moved to a later position.
-        (Err(BadJobFile::Syntax(now)), BadJobFile::Syntax(before)) => place(&now) > place(before),
+        (Err(BadJobFile::Syntax(now)), BadJobFile::Syntax(before)) => error_position(&now) > error_position(before),
         // The original error quoted the character, and is gone now.
         (Err(now @ BadJobFile::Field { .. }), before) => now != *before && before.to_string().contains(c),
         (Err(BadJobFile::Syntax(_)), BadJobFile::Field { .. }) => false,
     };
 
-    let (at, c) = strange.take(MOST_TRIES).take_while(|_| Instant::now() < deadline).find(|(at, c)| helps(*at, *c))?;
+    let (at, c) =
+        suspicious.take(MAX_ATTEMPTS).take_while(|_| Instant::now() < deadline).find(|(at, c)| helps(*at, *c))?;
 
     let line = 1 + text[..at].matches('\n').count();
     let column = 1 + text[..at].chars().rev().take_while(|&c| c != '\n').count();
-    Some(tell(c, line, column))
+    Some(character_error(c, line, column))
 }
 
 /// Extracts the line and column from an error message. `None` sorts before every position.
-fn place(message: &str) -> Option<(usize, usize)> {
+fn error_position(message: &str) -> Option<(usize, usize)> {
     let (line, column) = message.rsplit_once(" at line ")?.1.split_once(" column ")?;
     let digits = column.find(|c: char| !c.is_ascii_digit()).unwrap_or(column.len());
     Some((line.parse().ok()?, column[..digits].parse().ok()?))
 }
 
 /// Replaces the suspicious character at byte `at`. For a quote, also replaces the closing quote on the same line.
-fn replaced(text: &str, at: usize) -> String {
-    let replacement = |c: char| meant(c).map(|(_, plain)| plain);
+fn replace_at(text: &str, at: usize) -> String {
+    let replacement = |c: char| classify(c).map(|(_, plain)| plain);
     let mut rest = text[at..].chars();
     let first = rest.next().and_then(replacement).expect("the caller has found a suspicious character");
     let mut fixed = format!("{}{first}", &text[..at]);

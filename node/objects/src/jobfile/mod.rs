@@ -107,7 +107,7 @@ pub struct JobFile {
     /// The job is stopped if it runs longer than this, counted from the start of its process.
     pub timeout: Option<Duration>,
     /// Jobs with a higher priority start first.
-    #[serde(default, deserialize_with = "scalar::whole")]
+    #[serde(default, deserialize_with = "scalar::integer")]
     #[schemars(with = "i32")]
     pub priority: i32,
     /// Labels by which to select jobs.
@@ -143,7 +143,7 @@ pub struct JobFile {
     pub array: Option<Array>,
     /// Runs the job on this many workers at once. `resources` apply to each worker. Cannot be combined with `array`,
     /// `image`, `pool` or `warm`.
-    #[serde(default, deserialize_with = "scalar::whole_if_given")]
+    #[serde(default, deserialize_with = "scalar::optional_integer")]
     #[schemars(with = "Option<u32>", range(min = 1, max = 64), skip_serializing_if = "Option::is_none")]
     pub machines: Option<u32>,
     /// Each attempt takes a whole worker, with all its cores, GPUs and memory. `resources` are a minimum.
@@ -217,18 +217,18 @@ pub enum Command {
 /// A [`Command`] as it is parsed, before the check that it has exactly one kind.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "shell or script")]
-struct Kinds {
+struct RawCommand {
     shell: Option<Shell>,
     script: Option<Script>,
 }
 
 impl<'de> Deserialize<'de> for Command {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match Kinds::deserialize(deserializer)? {
-            Kinds { shell: Some(shell), script: None } => Ok(Self::Shell(shell)),
-            Kinds { shell: None, script: Some(script) } => Ok(Self::Script(script)),
-            Kinds { shell: None, script: None } => Err(de::Error::custom("expected shell or script")),
-            Kinds { .. } => Err(de::Error::custom("expected one of shell and script, not both")),
+        match RawCommand::deserialize(deserializer)? {
+            RawCommand { shell: Some(shell), script: None } => Ok(Self::Shell(shell)),
+            RawCommand { shell: None, script: Some(script) } => Ok(Self::Script(script)),
+            RawCommand { shell: None, script: None } => Err(de::Error::custom("expected shell or script")),
+            RawCommand { .. } => Err(de::Error::custom("expected one of shell and script, not both")),
         }
     }
 }
@@ -266,7 +266,7 @@ pub struct Resources {
     /// Disk space: MiB as a number, or a size such as `2GiB`.
     pub storage_mb: Option<Size>,
     /// The number of GPUs.
-    #[serde(default, deserialize_with = "scalar::whole")]
+    #[serde(default, deserialize_with = "scalar::integer")]
     #[schemars(with = "u32")]
     pub gpu: u32,
     /// The worker's architecture, for example `x86_64`.
@@ -278,23 +278,23 @@ pub struct Resources {
 #[serde(deny_unknown_fields, expecting = "a table such as {failure = 2}")]
 pub struct Retry {
     /// The number of retries after an attempt is lost to an infrastructure failure.
-    #[serde(default, deserialize_with = "scalar::whole_if_given")]
+    #[serde(default, deserialize_with = "scalar::optional_integer")]
     #[schemars(with = "Option<u32>", skip_serializing_if = "Option::is_none")]
     pub infrastructure: Option<u32>,
     /// The number of retries after the job itself has failed.
-    #[serde(default, deserialize_with = "scalar::whole_if_given")]
+    #[serde(default, deserialize_with = "scalar::optional_integer")]
     #[schemars(with = "Option<u32>", skip_serializing_if = "Option::is_none")]
     pub failure: Option<u32>,
     /// Which exit codes (1 to 255; 128+n for a signal) count for `failure`.
-    #[serde(default, deserialize_with = "scalar::wholes")]
+    #[serde(default, deserialize_with = "scalar::integers")]
     #[schemars(with = "Vec<i32>")]
     pub exit_codes: Vec<i32>,
     /// The number of retries after a timeout.
-    #[serde(default, deserialize_with = "scalar::whole_if_given")]
+    #[serde(default, deserialize_with = "scalar::optional_integer")]
     #[schemars(with = "Option<u32>", skip_serializing_if = "Option::is_none")]
     pub timeout: Option<u32>,
     /// The number of times that a preemptible job may be preempted.
-    #[serde(default, deserialize_with = "scalar::whole_if_given")]
+    #[serde(default, deserialize_with = "scalar::optional_integer")]
     #[schemars(with = "Option<u32>", skip_serializing_if = "Option::is_none")]
     pub preemption: Option<u32>,
     /// The backoff before the second attempt.
@@ -302,7 +302,7 @@ pub struct Retry {
     /// The maximum backoff between two attempts.
     pub backoff_max: Option<Duration>,
     /// The maximum number of attempts, over all kinds of retries.
-    #[serde(default, deserialize_with = "scalar::whole_if_given")]
+    #[serde(default, deserialize_with = "scalar::optional_integer")]
     #[schemars(with = "Option<u32>", range(min = 1), skip_serializing_if = "Option::is_none")]
     pub max_attempts: Option<u32>,
 }
@@ -343,7 +343,7 @@ pub struct Preference {
     #[serde(default)]
     pub value: String,
     /// The weight among the job's preferences: -100 to 100, not 0.
-    #[serde(deserialize_with = "scalar::whole")]
+    #[serde(deserialize_with = "scalar::integer")]
     #[schemars(with = "i32")]
     pub weight: i32,
 }
@@ -446,11 +446,12 @@ impl JobFile {
     pub fn feature_level(&self) -> u32 {
         let has_exclusions = !self.exclude_outputs.is_empty();
         let has_hints = self.warm.is_some() || self.setup_timeout.is_some();
-        let has_place = self.pool.is_some() || self.machines.is_some();
+        let has_placement = self.pool.is_some() || self.machines.is_some();
 
         if self.charged_team.is_some() || self.exclusive {
             hodei_state::team::CHARGING_LEVEL
-        } else if has_place || has_hints || self.team.is_some() || self.keep_on_failure.is_some() || has_exclusions {
+        } else if has_placement || has_hints || self.team.is_some() || self.keep_on_failure.is_some() || has_exclusions
+        {
             LATER_KEYS_LEVEL
         } else {
             1

@@ -30,7 +30,7 @@ enum Format {
 /// # Errors
 /// The first invalid field, or the invisible character that makes the file invalid.
 pub fn parse(text: &str) -> Result<JobFile, BadJobFile> {
-    hidden::explained(text, |text| parse_in(text, Dialect::Current))
+    hidden::parse_with_diagnosis(text, |text| parse_in(text, Dialect::Current))
 }
 
 /// Parses the stored job file of a schedule. Falls back to the rules of release 0.3.0 if the current rules reject it.
@@ -38,7 +38,7 @@ pub fn parse(text: &str) -> Result<JobFile, BadJobFile> {
 /// # Errors
 /// As for [`parse`], if both dialects reject the file.
 pub fn parse_stored(text: &str) -> Result<JobFile, BadJobFile> {
-    parse(text).or_else(|bad| parse_in(text, Dialect::Legacy).map_err(|_| bad))
+    parse(text).or_else(|error| parse_in(text, Dialect::Legacy).map_err(|_| error))
 }
 
 fn parse_in(text: &str, dialect: Dialect) -> Result<JobFile, BadJobFile> {
@@ -49,23 +49,22 @@ fn parse_in(text: &str, dialect: Dialect) -> Result<JobFile, BadJobFile> {
 
 /// Deserializes an object in any format. `noun` names the object in errors: "job" or "pipeline".
 pub(crate) fn read<T: DeserializeOwned>(text: &str, noun: &str, dialect: Dialect) -> Result<T, BadJobFile> {
-    let one = || BadJobFile::Syntax(format!("expected one {noun}: an object"));
+    let not_an_object = || BadJobFile::Syntax(format!("expected one {noun}: an object"));
     let result = match detect_format(text) {
         Some(Format::Json) if text.trim_start().starts_with('{') => parse_json(text),
-        Some(Format::Json) => Err(one()),
+        Some(Format::Json) => Err(not_an_object()),
         Some(Format::Toml) => parse_toml(text),
-        Some(Format::Yaml) => {
-            yaml::parse(text, dialect).and_then(|value| if value.is_object() { from_value(value) } else { Err(one()) })
-        }
-        None => Err(neither(text, noun)),
+        Some(Format::Yaml) => yaml::parse(text, dialect)
+            .and_then(|value| if value.is_object() { from_value(value) } else { Err(not_an_object()) }),
+        None => Err(unknown_format(text, noun)),
     };
 
     // An error about the whole document has no field, so name the object instead.
-    result.map_err(|bad| match bad {
+    result.map_err(|error| match error {
         BadJobFile::Field { field, problem } if field.is_empty() => {
             BadJobFile::Field { field: noun.to_owned(), problem }
         }
-        bad => bad,
+        error => error,
     })
 }
 
@@ -79,12 +78,14 @@ pub(crate) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, BadJobF
 
 /// The error for a file in no known format. It quotes the first significant line, which is typically prose, a `//`
 /// comment or a Markdown fence.
-fn neither(text: &str, noun: &str) -> BadJobFile {
+fn unknown_format(text: &str, noun: &str) -> BadJobFile {
     let mut lines =
         (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty() && !line.trim().starts_with('#'));
     let (number, line) = lines.next().unwrap_or((1, ""));
-    let shown: String = line.trim().chars().take(40).collect();
-    BadJobFile::Syntax(format!("expected a {noun} file in TOML, YAML or JSON, but line {number} begins with {shown:?}"))
+    let excerpt: String = line.trim().chars().take(40).collect();
+    BadJobFile::Syntax(format!(
+        "expected a {noun} file in TOML, YAML or JSON, but line {number} begins with {excerpt:?}"
+    ))
 }
 
 fn detect_format(text: &str) -> Option<Format> {
@@ -123,7 +124,7 @@ fn is_json(text: &str) -> bool {
 }
 
 fn parse_json<T: DeserializeOwned>(text: &str) -> Result<T, BadJobFile> {
-    if objects(text) > MAX_TABLES {
+    if count_json_objects(text) > MAX_TABLES {
         return Err(BadJobFile::Syntax("expected at most 100,000 objects".to_owned()));
     }
 
@@ -141,7 +142,7 @@ fn parse_json<T: DeserializeOwned>(text: &str) -> Result<T, BadJobFile> {
 }
 
 /// Counts the objects in a JSON document without parsing it.
-fn objects(text: &str) -> usize {
+fn count_json_objects(text: &str) -> usize {
     let mut count = 0;
     let mut is_in_string = false;
     let mut bytes = text.bytes();
@@ -157,7 +158,7 @@ fn objects(text: &str) -> usize {
 }
 
 fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, BadJobFile> {
-    if tables(text) > MAX_TABLES {
+    if count_toml_tables(text) > MAX_TABLES {
         return Err(BadJobFile::Syntax("expected at most 100,000 tables, lists and dots in keys".to_owned()));
     }
     if values(text) > MAX_TOML_VALUES {
@@ -165,16 +166,16 @@ fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, BadJobFile> {
     }
 
     let mut document = DeTable::parse(text).map_err(|error| BadJobFile::Syntax(bad_toml::tell(text, &error)))?;
-    document.get_mut().iter_mut().for_each(|(_, value)| spell_dates(value, text));
+    document.get_mut().iter_mut().for_each(|(_, value)| dates_to_strings(value, text));
     serde_path_to_error::deserialize(toml::Deserializer::from(document))
         .map_err(|error| field_error(&error.path().to_string(), error.inner().message()))
 }
 
 /// An upper bound on the number of tables in a TOML document.
-fn tables(text: &str) -> usize {
-    let makes_table =
+fn count_toml_tables(text: &str) -> usize {
+    let opens_table =
         |kind| matches!(kind, TokenKind::Dot | TokenKind::LeftCurlyBracket | TokenKind::LeftSquareBracket);
-    Source::new(text).lex().filter(|token| makes_table(token.kind())).count()
+    Source::new(text).lex().filter(|token| opens_table(token.kind())).count()
 }
 
 /// Roughly the number of values in a TOML text.
@@ -183,12 +184,12 @@ fn values(text: &str) -> usize {
 }
 
 /// Replaces TOML's dates and times by their source text, because all fields expect them as strings.
-fn spell_dates<'a>(value: &mut toml::Spanned<DeValue<'a>>, text: &'a str) {
+fn dates_to_strings<'a>(value: &mut toml::Spanned<DeValue<'a>>, text: &'a str) {
     let span = value.span();
     match value.get_mut() {
         date @ DeValue::Datetime(_) => *date = DeValue::String(text[span].into()),
-        DeValue::Array(values) => values.iter_mut().for_each(|value| spell_dates(value, text)),
-        DeValue::Table(table) => table.iter_mut().for_each(|(_, value)| spell_dates(value, text)),
+        DeValue::Array(values) => values.iter_mut().for_each(|value| dates_to_strings(value, text)),
+        DeValue::Table(table) => table.iter_mut().for_each(|(_, value)| dates_to_strings(value, text)),
         _ => {}
     }
 }
@@ -196,21 +197,21 @@ fn spell_dates<'a>(value: &mut toml::Spanned<DeValue<'a>>, text: &'a str) {
 /// Converts a serde error to an error about a field. For unknown, missing and duplicate fields, `path` may lack the
 /// field's own name, which is then taken from the message.
 fn field_error(path: &str, problem: &str) -> BadJobFile {
-    let problem = &in_words(problem);
+    let problem = &replace_type_names(problem);
 
     let mut field = if path == "." { String::new() } else { path.to_owned() };
-    let named = |adjective: &str| problem.strip_prefix(adjective)?.strip_prefix(" field `")?.split('`').next();
+    let field_name = |adjective: &str| problem.strip_prefix(adjective)?.strip_prefix(" field `")?.split('`').next();
     let mut problem = problem.as_str();
 
-    if let Some(name) = named("unknown")
+    if let Some(name) = field_name("unknown")
         && field.rsplit('.').next() != Some(name)
     {
         field = join(&field, name);
     }
-    if let Some(name) = named("missing") {
+    if let Some(name) = field_name("missing") {
         field = join(&field, name);
     }
-    if let Some(name) = named("duplicate") {
+    if let Some(name) = field_name("duplicate") {
         field = join(&field, name);
         problem = unique::DUPLICATE;
     }
@@ -218,14 +219,14 @@ fn field_error(path: &str, problem: &str) -> BadJobFile {
 }
 
 /// Replaces names of Rust types by words that an author of job files knows.
-fn in_words(problem: &str) -> String {
+fn replace_type_names(problem: &str) -> String {
     const WORDS: [(&str, &str); 4] = [
         ("expected i32", "expected a whole number from -2,147,483,648 to 2,147,483,647"),
         ("expected u32", "expected a whole number from 0 to 4,294,967,295"),
         ("expected a sequence", "expected a list"),
         ("expected a boolean", "expected true or false"),
     ];
-    let word = WORDS.into_iter().find_map(|(own, word)| Some(problem.strip_suffix(own)?.to_owned() + word));
+    let word = WORDS.into_iter().find_map(|(rust_name, word)| Some(problem.strip_suffix(rust_name)?.to_owned() + word));
     word.unwrap_or_else(|| problem.to_owned())
 }
 

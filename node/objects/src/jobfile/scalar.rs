@@ -38,18 +38,18 @@ impl<'de> Deserialize<'de> for Cores {
 }
 
 /// Deserializes an integer. Also accepts `"3"`, as templates write it, and `3.0`, as some programs do.
-pub(super) fn whole<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<N, D::Error> {
-    deserializer.deserialize_any(WholeVisitor(PhantomData))
+pub(super) fn integer<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<N, D::Error> {
+    deserializer.deserialize_any(IntegerVisitor(PhantomData))
 }
 
-/// Like [`whole`], for an optional field.
-pub(super) fn whole_if_given<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Option<N>, D::Error> {
-    Ok(Option::<WholeNumber<N>>::deserialize(deserializer)?.map(|whole| whole.0))
+/// Like [`integer`], for an optional field.
+pub(super) fn optional_integer<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Option<N>, D::Error> {
+    Ok(Option::<Integer<N>>::deserialize(deserializer)?.map(|integer| integer.0))
 }
 
-/// Like [`whole`], for a list.
-pub(super) fn wholes<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Vec<N>, D::Error> {
-    Ok(Vec::<WholeNumber<N>>::deserialize(deserializer)?.into_iter().map(|whole| whole.0).collect())
+/// Like [`integer`], for a list.
+pub(super) fn integers<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Vec<N>, D::Error> {
+    Ok(Vec::<Integer<N>>::deserialize(deserializer)?.into_iter().map(|integer| integer.0).collect())
 }
 
 /// A string or a list of strings.
@@ -57,24 +57,24 @@ pub(super) fn wholes<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> 
 #[schemars(untagged, inline)]
 pub(crate) enum Texts {
     One(String),
-    More(Vec<String>),
+    List(Vec<String>),
 }
 
 impl Texts {
     /// Iterates over the strings with their list indexes. A single string has no index.
     pub(crate) fn each(&self) -> impl Iterator<Item = (Option<usize>, &str)> {
-        let (one, more) = match self {
+        let (one, list) = match self {
             Self::One(text) => (Some(text.as_str()), &[][..]),
-            Self::More(texts) => (None, &texts[..]),
+            Self::List(texts) => (None, &texts[..]),
         };
-        let more = more.iter().enumerate().map(|(at, text)| (Some(at), text.as_str()));
-        one.map(|text| (None, text)).into_iter().chain(more)
+        let list = list.iter().enumerate().map(|(at, text)| (Some(at), text.as_str()));
+        one.map(|text| (None, text)).into_iter().chain(list)
     }
 }
 
 impl Default for Texts {
     fn default() -> Self {
-        Self::More(Vec::new())
+        Self::List(Vec::new())
     }
 }
 
@@ -88,21 +88,21 @@ impl<'de> Deserialize<'de> for Texts {
 pub(super) fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     Ok(match Texts::deserialize(deserializer)? {
         Texts::One(text) => vec![text],
-        Texts::More(texts) => texts,
+        Texts::List(texts) => texts,
     })
 }
 
-struct WholeNumber<N>(N);
+struct Integer<N>(N);
 
-impl<'de, N: FromStr> Deserialize<'de> for WholeNumber<N> {
+impl<'de, N: FromStr> Deserialize<'de> for Integer<N> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        whole(deserializer).map(Self)
+        integer(deserializer).map(Self)
     }
 }
 
-struct WholeVisitor<N>(PhantomData<N>);
+struct IntegerVisitor<N>(PhantomData<N>);
 
-impl<N: FromStr> de::Visitor<'_> for WholeVisitor<N> {
+impl<N: FromStr> de::Visitor<'_> for IntegerVisitor<N> {
     type Value = N;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -144,7 +144,7 @@ impl<'de> de::Visitor<'de> for TextsVisitor {
         while let Some(text) = access.next_element()? {
             texts.push(text);
         }
-        Ok(Texts::More(texts))
+        Ok(Texts::List(texts))
     }
 }
 
@@ -208,8 +208,8 @@ impl de::Visitor<'_> for CoresVisitor {
     }
 
     fn visit_i64<E: de::Error>(self, cores: i64) -> Result<Cores, E> {
-        let whole = u64::try_from(cores).map_err(|_| E::invalid_value(de::Unexpected::Signed(cores), &self))?;
-        self.visit_u64(whole)
+        let integer = u64::try_from(cores).map_err(|_| E::invalid_value(de::Unexpected::Signed(cores), &self))?;
+        self.visit_u64(integer)
     }
 
     /// A float is printed as the shortest decimal that reads back as the same float. Up to 15 digits, this is the

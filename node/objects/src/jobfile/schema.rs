@@ -6,17 +6,17 @@ use std::borrow::Cow;
 use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings, json_schema};
 use serde_json::Value;
 
-use super::{Command, Cores, Duration, Ids, JobFile, Kinds, Size};
+use super::{Command, Cores, Duration, Ids, JobFile, RawCommand, Size};
 
 /// The schema of a job file (JSON Schema, draft 2020-12), with a final newline.
 #[must_use]
 pub fn text() -> String {
     let schema = SchemaSettings::draft2020_12().into_generator().into_root_schema_for::<JobFile>();
-    printed(schema.into())
+    pretty_print(schema.into())
 }
 
 /// Pretty-prints a schema with sorted keys.
-pub(crate) fn printed(mut schema: Value) -> String {
+pub(crate) fn pretty_print(mut schema: Value) -> String {
     sort(&mut schema);
     format!("{schema:#}\n")
 }
@@ -39,7 +39,7 @@ impl JsonSchema for Command {
     }
 
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        let mut schema = Kinds::json_schema(generator);
+        let mut schema = RawCommand::json_schema(generator);
         schema.insert("description".into(), "What is executed: either shell or script".into());
         schema.insert("minProperties".into(), 1.into());
         schema.insert("maxProperties".into(), 1.into());

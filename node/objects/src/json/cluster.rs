@@ -86,7 +86,7 @@ pub struct Upgrade {
 view! {
     /// The result of a leadership transfer.
     #[derive(Debug, Serialize)]
-    pub struct Leadership from answer: &v1::TransferLeaderResponse {
+    pub struct Leadership from response: &v1::TransferLeaderResponse {
         /// The node that leads.
         pub leader: u64,
         /// The term in which it leads.
@@ -97,7 +97,7 @@ view! {
 view! {
     /// The cluster's feature level after finalization.
     #[derive(Debug, Serialize)]
-    pub struct FeatureLevel from answer: &v1::FinalizeUpgradeResponse {
+    pub struct FeatureLevel from response: &v1::FinalizeUpgradeResponse {
         /// The level.
         pub feature_level: u32,
     }
@@ -106,11 +106,11 @@ view! {
 view! {
     /// The result of a test alert.
     #[derive(Debug, Serialize, ToSchema)]
-    pub struct TestAlert from answer: &v1::TestAlertsResponse {
+    pub struct TestAlert from response: &v1::TestAlertsResponse {
         /// Whether every node has delivered it.
-        pub delivered: bool = answer.nodes.iter().all(|node| node.delivered),
+        pub delivered: bool = response.nodes.iter().all(|node| node.delivered),
         /// The result on each node.
-        pub nodes: Vec<AlertDelivery> = answer.nodes.iter().map(AlertDelivery::from).collect(),
+        pub nodes: Vec<AlertDelivery> = response.nodes.iter().map(AlertDelivery::from).collect(),
     }
 }
 

@@ -70,7 +70,7 @@ pub struct Explanation {
     /// The verdict on each pool.
     pub pools: Vec<PoolVerdict>,
     /// For `making`: the first worker that is being provisioned for jobs like this one.
-    pub making: Option<Making>,
+    pub making: Option<PendingWorker>,
     /// For `needs`, how many jobs have to end; for `entries`, how many are missing.
     pub open: Option<u32>,
     /// The latest progress that the job reported, if it is running.
@@ -105,7 +105,7 @@ pub struct Verdict {
     /// For `fits`, `avoided` and `unheard`: the worker's score for the job.
     pub score: Option<Score>,
     /// For `no_room` and `too_small`: the resources that the worker is short of.
-    pub lacks: Vec<Lack>,
+    pub lacks: Vec<Shortage>,
     /// For `no_room`: some of the jobs that occupy the worker.
     pub held_by: Vec<String>,
     /// For `no_room`: whether the worker has free capacity that is reserved for the jobs in `held_by`.
@@ -115,7 +115,7 @@ pub struct Verdict {
     /// For `takes_none`: the worker's state.
     pub state: Option<String>,
     /// For `constraint` and `architecture`: the constraint that the worker does not meet.
-    pub constraint: Option<Unmet>,
+    pub constraint: Option<UnmetConstraint>,
     /// For `unheard`: milliseconds since the leader received the worker's last heartbeat; null: it has received none.
     pub heard_ms_ago: Option<u64>,
     /// For `unheard`: whether the job waits for this worker's next heartbeat.
@@ -152,9 +152,10 @@ view! {
 view! {
     /// A worker that is being provisioned.
     #[derive(Debug, Serialize, ToSchema)]
-    pub struct Making from made: &v1::MadeWorker {
+    #[schema(as = Making)]
+    pub struct PendingWorker from worker: &v1::MadeWorker {
         /// The worker.
-        pub worker_id: String = made.id.clone(),
+        pub worker_id: String = worker.id.clone(),
         /// Its pool.
         pub pool: String,
         /// The provider that provisions it.
@@ -162,16 +163,17 @@ view! {
         /// `wanted` (its provider has not answered yet), `pulling`, `created`, `started` or `enrolled`.
         pub phase: String,
         /// When the cluster ordered the worker.
-        pub wanted_at: Option<String> = time(made.wanted_at_ms),
+        pub wanted_at: Option<String> = time(worker.wanted_at_ms),
         /// The engine's status message, such as `waits for a machine: Insufficient cpu`.
-        pub message: Option<String> = text(&made.message),
+        pub message: Option<String> = text(&worker.message),
     }
 }
 
 view! {
     /// A resource that a worker is short of.
     #[derive(Debug, Serialize, ToSchema)]
-    pub struct Lack from lack: &v1::Lack {
+    #[schema(as = Lack)]
+    pub struct Shortage from lack: &v1::Lack {
         /// `slots`, `cpu_millis` (thousandths of a core), `memory_mb` (MiB), `storage_mb` (MiB) or `gpu`.
         pub what: String,
         /// How much the job needs.
@@ -183,7 +185,8 @@ view! {
 
 /// A constraint that a worker does not meet.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Unmet {
+#[schema(as = Unmet)]
+pub struct UnmetConstraint {
     /// The constraint.
     #[serde(flatten)]
     pub constraint: Constraint,
@@ -192,43 +195,44 @@ pub struct Unmet {
 }
 
 impl From<&v1::GetSchedulingDecisionResponse> for Explanation {
-    fn from(answer: &v1::GetSchedulingDecisionResponse) -> Self {
-        let start = || Start { kind: answer.start.clone(), at: time(answer.start_at_ms) };
+    fn from(response: &v1::GetSchedulingDecisionResponse) -> Self {
+        let start = || Start { kind: response.start.clone(), at: time(response.start_at_ms) };
         Self {
-            job_id: text(&answer.job_id),
-            standing: answer.standing.clone(),
-            attempt: answer.attempt.as_ref().map(Attempt::from),
-            reason: answer.reason.as_ref().map(Reason::from),
-            ended_at: time(answer.ended_at_ms),
-            ahead: answer.ahead,
-            blocker: text(&answer.blocker),
-            blocker_text: blocker_text(&answer.blocker).to_owned(),
-            open: Some(answer.open).filter(|open| *open > 0),
-            note: text(&answer.note),
-            progress: text(&answer.progress),
-            limit: answer.limit.as_ref().map(Limit::from),
-            backoff_until: time(answer.backoff_until_ms),
-            chosen_worker_id: text(&answer.chosen_worker_id),
-            start: (!answer.start.is_empty()).then(start),
-            backfill_timeout: duration(answer.backfill_timeout_ms),
-            workers: answer.workers.iter().map(Verdict::from).collect(),
-            workers_left_off: answer.workers_left_off,
-            pools: answer.pools.iter().map(PoolVerdict::from).collect(),
-            making: answer.making.as_ref().map(Making::from),
-            heard: answer.heard,
+            job_id: text(&response.job_id),
+            standing: response.standing.clone(),
+            attempt: response.attempt.as_ref().map(Attempt::from),
+            reason: response.reason.as_ref().map(Reason::from),
+            ended_at: time(response.ended_at_ms),
+            ahead: response.ahead,
+            blocker: text(&response.blocker),
+            blocker_text: blocker_text(&response.blocker).to_owned(),
+            open: Some(response.open).filter(|open| *open > 0),
+            note: text(&response.note),
+            progress: text(&response.progress),
+            limit: response.limit.as_ref().map(Limit::from),
+            backoff_until: time(response.backoff_until_ms),
+            chosen_worker_id: text(&response.chosen_worker_id),
+            start: (!response.start.is_empty()).then(start),
+            backfill_timeout: duration(response.backfill_timeout_ms),
+            workers: response.workers.iter().map(Verdict::from).collect(),
+            workers_left_off: response.workers_left_off,
+            pools: response.pools.iter().map(PoolVerdict::from).collect(),
+            making: response.making.as_ref().map(PendingWorker::from),
+            heard: response.heard,
         }
     }
 }
 
 impl From<&v1::WorkerVerdict> for Verdict {
     fn from(worker: &v1::WorkerVerdict) -> Self {
-        let unmet = |constraint| Unmet { constraint: Constraint::from(constraint), actual: worker.actual.clone() };
+        let unmet =
+            |constraint| UnmetConstraint { constraint: Constraint::from(constraint), actual: worker.actual.clone() };
         Self {
             worker_id: worker.worker_id.clone(),
             hostname: worker.hostname.clone(),
             verdict: worker.verdict.clone(),
             score: worker.score.as_ref().map(Score::from),
-            lacks: worker.lacks.iter().map(Lack::from).collect(),
+            lacks: worker.lacks.iter().map(Shortage::from).collect(),
             held_by: worker.held_by.clone(),
             reserved: worker.reserved,
             free_by: time(worker.free_by_ms),

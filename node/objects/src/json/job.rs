@@ -203,7 +203,7 @@ pub struct RetriesUsed {
 view! {
     /// A job that was submitted.
     #[derive(Debug, Serialize)]
-    pub struct SubmittedJob from answer: &v1::QueueJobResponse {
+    pub struct SubmittedJob from response: &v1::QueueJobResponse {
         /// The job's id.
         pub id: String,
         /// Whether the job already existed, from an earlier submission with the same idempotency key.
@@ -237,18 +237,18 @@ pub struct RefusedLine {
 view! {
     /// A job that is or will be cancelled.
     #[derive(Debug, Serialize)]
-    pub struct CancelledJob from answer: &v1::CancelJobResponse {
+    pub struct CancelledJob from response: &v1::CancelJobResponse {
         /// The job's id.
         pub id: String,
         /// The job's state now. A job that runs is `Cancelled` only when its process has ended.
-        pub state: &'static str = state(answer.state()),
+        pub state: &'static str = state(response.state()),
     }
 }
 
 view! {
     /// A new job that retries an ended job.
     #[derive(Debug, Serialize)]
-    pub struct RetriedJob from answer: &v1::RetryJobResponse {
+    pub struct RetriedJob from response: &v1::RetryJobResponse {
         /// The new job's id.
         pub id: String,
         /// The ended job's id.

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::job::state;
 use crate::{
-    reason::in_short,
+    reason::short_reason_text,
     text::{party, text, time},
 };
 
@@ -108,7 +108,7 @@ view! {
         /// The names of the jobs that have to end first; empty for pipelines with more than 1,000 jobs.
         pub depends_on: Vec<String>,
         /// Why it ended, in a few words; null for an exit with code 0.
-        pub reason: Option<String> = job.reason.as_ref().and_then(in_short),
+        pub reason: Option<String> = job.reason.as_ref().and_then(short_reason_text),
         /// Whether the job has failed, but has `allow_failure`.
         pub allowed_failure: bool,
     }
@@ -117,7 +117,7 @@ view! {
 view! {
     /// A pipeline that was created.
     #[derive(Debug, Serialize)]
-    pub struct CreatedPipeline from answer: &v1::CreatePipelineResponse {
+    pub struct CreatedPipeline from response: &v1::CreatePipelineResponse {
         /// The pipeline's id.
         pub id: String,
         /// Whether the pipeline already existed, from an earlier request with the same idempotency key.
@@ -128,7 +128,7 @@ view! {
 view! {
     /// A pipeline that was started from a file.
     #[derive(Debug, Serialize)]
-    pub struct StartedPipeline from answer: &v1::RunPipelineResponse {
+    pub struct StartedPipeline from response: &v1::RunPipelineResponse {
         /// The pipeline's id.
         pub id: String,
         /// The number of its jobs.
@@ -139,11 +139,11 @@ view! {
 }
 
 impl From<&v1::GetPipelineResponse> for PipelineAndJobs {
-    fn from(answer: &v1::GetPipelineResponse) -> Self {
-        let pipeline = answer.pipeline.as_ref().map(Pipeline::from);
+    fn from(response: &v1::GetPipelineResponse) -> Self {
+        let pipeline = response.pipeline.as_ref().map(Pipeline::from);
         Self {
             pipeline: pipeline.unwrap_or_else(|| Pipeline::from(&v1::Pipeline::default())),
-            jobs: answer.jobs.iter().map(PipelineJob::from).collect(),
+            jobs: response.jobs.iter().map(PipelineJob::from).collect(),
         }
     }
 }

@@ -22,7 +22,7 @@ pub struct Provider {
     /// `Active`, `Maintenance` or `Disabled`.
     pub state: &'static str,
     /// Why the provider cannot provision workers now; null if no error is known.
-    pub trouble: Option<Trouble>,
+    pub trouble: Option<ProviderError>,
     /// When it was added.
     pub added_at: Option<String>,
     /// The number of its workers, including those that are being provisioned.
@@ -31,7 +31,8 @@ pub struct Provider {
 
 /// Why a provider cannot provision workers now.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Trouble {
+#[schema(as = Trouble)]
+pub struct ProviderError {
     /// The kind of failure, such as `unreachable`.
     pub failure: String,
     /// The engine's error message.
@@ -57,23 +58,24 @@ pub struct ProviderAndWorkers {
 view! {
     /// A provisioned worker.
     #[derive(Debug, Serialize, ToSchema)]
-    pub struct MadeWorker from made: &v1::MadeWorker {
+    #[schema(as = MadeWorker)]
+    pub struct MadeWorker from worker: &v1::MadeWorker {
         /// The worker's id.
         pub id: String,
         /// Its pool.
         pub pool: String,
         /// The image that its jobs request; null: the pool's default image.
-        pub image: Option<String> = text(&made.image),
+        pub image: Option<String> = text(&worker.image),
         /// `wanted`, `pulling`, `created`, `started`, `enrolled`, `failed`, `released` or `gone`.
         pub phase: String,
         /// Why it failed, such as `image_missing`.
-        pub failure: Option<String> = text(&made.failure),
+        pub failure: Option<String> = text(&worker.failure),
         /// The engine's error or status message.
-        pub message: Option<String> = text(&made.message),
+        pub message: Option<String> = text(&worker.message),
         /// When the cluster ordered the worker.
-        pub wanted_at: Option<String> = time(made.wanted_at_ms),
+        pub wanted_at: Option<String> = time(worker.wanted_at_ms),
         /// The engine's own id of the worker.
-        pub engine_id: Option<String> = text(&made.engine_id),
+        pub engine_id: Option<String> = text(&worker.engine_id),
     }
 }
 
@@ -108,7 +110,7 @@ pub struct Named {
 
 impl From<&v1::Provider> for Provider {
     fn from(provider: &v1::Provider) -> Self {
-        let trouble = provider.trouble.as_ref().map(|trouble| Trouble {
+        let trouble = provider.trouble.as_ref().map(|trouble| ProviderError {
             failure: trouble.failure.clone(),
             message: trouble.message.clone(),
             times: trouble.times,

@@ -13,7 +13,7 @@ use crate::{
 view! {
     /// The status of the queue, and how much of the workers' capacity is in use.
     #[derive(Debug, Serialize, ToSchema)]
-    pub struct Queue from answer: &v1::GetQueueStatusResponse {
+    pub struct Queue from response: &v1::GetQueueStatusResponse {
         /// The number of pending jobs.
         pub pending: u64,
         /// The number of jobs that are assigned to a worker, but not running yet.
@@ -21,27 +21,27 @@ view! {
         /// The number of running jobs.
         pub running: u64,
         /// When this status was computed.
-        pub as_of: Option<String> = time(answer.as_of_ms),
+        pub as_of: Option<String> = time(response.as_of_ms),
         /// When the oldest pending job was submitted.
-        pub oldest_submitted_at: Option<String> = time(answer.oldest_submitted_at_ms),
+        pub oldest_submitted_at: Option<String> = time(response.oldest_submitted_at_ms),
         /// The number of pending jobs per priority, for the 100 highest priorities in descending order. Held jobs and
         /// jobs in backoff are not counted.
-        pub priorities: Vec<Priority> = answer.priorities.iter().map(Priority::from).collect(),
+        pub priorities: Vec<Priority> = response.priorities.iter().map(Priority::from).collect(),
         /// The number of pending jobs per blocker.
-        pub blocked: Vec<Blocked> = answer.blocked.iter().map(Blocked::from).collect(),
+        pub blocked: Vec<Blocked> = response.blocked.iter().map(Blocked::from).collect(),
         /// The pending jobs, grouped into classes with the same requirements. Lists at most 100 classes, in the queue
         /// order of their first jobs.
-        pub classes: Vec<Class> = answer.classes.iter().map(Class::from).collect(),
+        pub classes: Vec<Class> = response.classes.iter().map(Class::from).collect(),
         /// The number of classes that are not in `classes`.
         pub classes_left_off: u64,
         /// The number of jobs that are not in `blocked`, because there are too many classes.
         pub jobs_not_judged: u64,
         /// The total capacity of the workers that accept jobs.
-        pub capacity: Option<Capacity> = answer.capacity.as_ref().map(Capacity::from),
+        pub capacity: Option<Capacity> = response.capacity.as_ref().map(Capacity::from),
         /// The part of `capacity` that is in use.
-        pub used: Option<Capacity> = answer.used.as_ref().map(Capacity::from),
+        pub used: Option<Capacity> = response.used.as_ref().map(Capacity::from),
         /// The number of workers, by availability.
-        pub workers: Workers = Workers::from(&answer.workers.unwrap_or_default()),
+        pub workers: Workers = Workers::from(&response.workers.unwrap_or_default()),
         /// Whether the leader was reached. Only the leader knows the latest heartbeats of the workers.
         pub heard: bool,
     }

@@ -30,8 +30,8 @@ impl From<v1::GetSchedulerConfigResponse> for Scheduler {
 }
 
 impl From<v1::ConfigureSchedulerResponse> for Scheduler {
-    fn from(answer: v1::ConfigureSchedulerResponse) -> Self {
-        let v1::ConfigureSchedulerResponse { weights, position, set_aside, backfill, half_life_ms } = answer;
+    fn from(response: v1::ConfigureSchedulerResponse) -> Self {
+        let v1::ConfigureSchedulerResponse { weights, position, set_aside, backfill, half_life_ms } = response;
         v1::GetSchedulerConfigResponse { weights, position, set_aside, backfill, half_life_ms }.into()
     }
 }

@@ -22,7 +22,7 @@ view! {
         /// When its value was last set.
         pub put_at: Option<String> = time(secret.put_at_ms),
         /// Who last set its value, as `role/id`.
-        pub put_by: String = who(secret.put_by.as_ref()),
+        pub put_by: String = identity_text(secret.put_by.as_ref()),
         /// The name of the user in `put_by`.
         pub put_by_name: Option<String> = super::name(secret.put_by.as_ref()),
         /// The secret source that has the value; null if the cluster stores it.
@@ -81,7 +81,7 @@ impl From<&v1::SecretUse> for SecretUse {
             job_id: attempt.job_id,
             attempt: attempt.attempt,
             worker_id: used.worker_id.clone(),
-            owner: who(used.owner.as_ref()),
+            owner: identity_text(used.owner.as_ref()),
             owner_name: super::name(used.owner.as_ref()),
         }
     }
@@ -96,10 +96,10 @@ impl RemovedSecret {
 }
 
 /// Formats an identity as `role/id`. An unknown role is `unspecified` here, but `unknown` in all other objects.
-fn who(who: Option<&v1::Identity>) -> String {
-    match who {
-        Some(who) if who.role() == Role::Unspecified => format!("unspecified/{}", who.id),
-        Some(who) => party(who),
+fn identity_text(identity: Option<&v1::Identity>) -> String {
+    match identity {
+        Some(identity) if identity.role() == Role::Unspecified => format!("unspecified/{}", identity.id),
+        Some(identity) => party(identity),
         None => String::new(),
     }
 }

@@ -26,16 +26,16 @@ pub struct Template {
 view! {
     /// A version of a template with its file.
     #[derive(Debug, Serialize, ToSchema)]
-    pub struct TemplateFile from answer: &v1::GetTemplateResponse {
+    pub struct TemplateFile from response: &v1::GetTemplateResponse {
         /// The version.
         #[serde(flatten)]
-        pub template: Template = Template::from(&answer.template.clone().unwrap_or_default()),
+        pub template: Template = Template::from(&response.template.clone().unwrap_or_default()),
         /// The text of the pipeline file.
         pub file: String,
         /// The template's parameters.
-        pub params: Vec<Param> = answer.params.iter().map(Param::from).collect(),
+        pub params: Vec<Param> = response.params.iter().map(Param::from).collect(),
         /// All versions that are kept, newest first.
-        pub versions: Vec<Template> = answer.versions.iter().map(Template::from).collect(),
+        pub versions: Vec<Template> = response.versions.iter().map(Template::from).collect(),
     }
 }
 

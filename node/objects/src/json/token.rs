@@ -38,13 +38,13 @@ view! {
 view! {
     /// The identity of a node, an agent or a user.
     #[derive(Debug, Serialize)]
-    pub struct Party from who: &v1::Identity {
+    pub struct Party from identity: &v1::Identity {
         /// `node`, `agent`, `user` or `admin`.
-        pub role: &'static str = role(who.role()),
+        pub role: &'static str = role(identity.role()),
         /// A node's number; otherwise a UUID.
         pub id: String,
         /// The name of a user or an administrator.
-        pub name: Option<String> = text(&who.name),
+        pub name: Option<String> = text(&identity.name),
     }
 }
 

@@ -33,11 +33,11 @@ pub struct User {
 
 impl From<&v1::User> for User {
     fn from(user: &v1::User) -> Self {
-        let who = user.identity.as_ref();
+        let identity = user.identity.as_ref();
         Self {
-            id: who.map(|who| who.id.clone()).unwrap_or_default(),
-            name: name(who),
-            role: role(who.map_or(Role::Unspecified, v1::Identity::role)),
+            id: identity.map(|identity| identity.id.clone()).unwrap_or_default(),
+            name: name(identity),
+            role: role(identity.map_or(Role::Unspecified, v1::Identity::role)),
             state: if user.revoked_at_ms == 0 { "valid" } else { "revoked" },
             enrolled_at: time(user.enrolled_at_ms),
             revoked_at: time(user.revoked_at_ms),
@@ -52,11 +52,11 @@ impl From<&v1::User> for User {
 view! {
     /// The id and name of a user or an administrator.
     #[derive(Debug, Serialize, ToSchema)]
-    pub struct UserRef from who: &v1::Identity {
+    pub struct UserRef from identity: &v1::Identity {
         /// The user's id, a UUID.
         pub id: String,
         /// The current name.
-        pub name: Option<String> = name(Some(who)),
+        pub name: Option<String> = name(Some(identity)),
     }
 }
 
@@ -81,7 +81,7 @@ pub struct UserDefaultTeam {
 view! {
     /// The schedules and templates that were transferred to another user.
     #[derive(Debug, Serialize, ToSchema)]
-    pub struct TransferredWork from answer: &v1::TransferWorkResponse {
+    pub struct TransferredWork from response: &v1::TransferWorkResponse {
         /// The schedules. Each is paused until its new owner resumes it.
         pub schedules: Vec<String>,
         /// The templates.
@@ -103,10 +103,10 @@ view! {
 view! {
     /// A team that was created or updated.
     #[derive(Debug, Serialize, ToSchema)]
-    pub struct PutTeam from answer: &v1::PutTeamResponse {
+    pub struct PutTeam from response: &v1::PutTeamResponse {
         /// The team.
         #[serde(flatten)]
-        pub team: Team = Team::from(&answer.team.clone().unwrap_or_default()),
+        pub team: Team = Team::from(&response.team.clone().unwrap_or_default()),
         /// Warnings about the change's effects on schedules and templates.
         pub warnings: Vec<String>,
     }
@@ -143,7 +143,7 @@ impl UserRef {
 
 impl SecretUsers {
     #[must_use]
-    pub fn new(name: String, answer: v1::SetSecretUsersResponse) -> Self {
-        Self { name, users: UserRef::list(answer.users.as_ref()), warnings: answer.warnings }
+    pub fn new(name: String, response: v1::SetSecretUsersResponse) -> Self {
+        Self { name, users: UserRef::list(response.users.as_ref()), warnings: response.warnings }
     }
 }

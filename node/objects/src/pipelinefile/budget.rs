@@ -10,7 +10,7 @@ use crate::jobfile::Dialect;
 const MAX_BYTES: usize = 256 << 20;
 /// The maximum size of all values that are substituted into one job. Validation holds several copies of a job in
 /// memory.
-const MAX_REPLACED: usize = 16 << 20;
+const MAX_SUBSTITUTED_BYTES: usize = 16 << 20;
 const MAX_VALUES: usize = 1_500_000;
 /// Multiplies [`MAX_VALUES`] for legacy files, which were stored before that limit existed.
 const LEGACY_FACTOR: usize = 10;
@@ -61,17 +61,17 @@ impl Add for Cost {
 
 /// The remaining budget for expanding a file.
 pub(super) struct Budget {
-    whole: Cost,
-    left: Cell<Cost>,
+    total: Cost,
+    remaining: Cell<Cost>,
     /// The bytes that have been substituted into the current job.
-    replaced: Cell<usize>,
+    substituted_bytes: Cell<usize>,
 }
 
 impl Budget {
     pub(super) fn new(dialect: Dialect) -> Self {
         let values = if dialect == Dialect::Current { MAX_VALUES } else { MAX_VALUES * LEGACY_FACTOR };
-        let whole = Cost { values, bytes: MAX_BYTES };
-        Self { whole, left: Cell::new(whole), replaced: Cell::new(0) }
+        let total = Cost { values, bytes: MAX_BYTES };
+        Self { total, remaining: Cell::new(total), substituted_bytes: Cell::new(0) }
     }
 
     /// Deducts a cost from the budget. Call this before doing the work.
@@ -79,18 +79,18 @@ impl Budget {
     /// # Errors
     /// The budget is exhausted. The message names the limit.
     pub(super) fn spend(&self, cost: Cost) -> Result<(), String> {
-        let left = self.left.get();
-        let bytes = left.bytes.checked_sub(cost.bytes).ok_or("expected at most 256 MiB for all jobs together")?;
-        let values = left.values.checked_sub(cost.values);
+        let remaining = self.remaining.get();
+        let bytes = remaining.bytes.checked_sub(cost.bytes).ok_or("expected at most 256 MiB for all jobs together")?;
+        let values = remaining.values.checked_sub(cost.values);
         let values = values.ok_or("expected at most 1,500,000 values and references for all jobs together")?;
-        self.left.set(Cost { values, bytes });
+        self.remaining.set(Cost { values, bytes });
         Ok(())
     }
 
     /// Deducts the cost of substituting `value` for a reference.
     pub(super) fn replace(&self, value: &str) -> Result<(), String> {
-        self.replaced.set(self.replaced.get() + value.len());
-        if self.replaced.get() > MAX_REPLACED {
+        self.substituted_bytes.set(self.substituted_bytes.get() + value.len());
+        if self.substituted_bytes.get() > MAX_SUBSTITUTED_BYTES {
             return Err("expected at most 16 MiB of values in one job".to_owned());
         }
         self.spend(Cost { values: 0, bytes: value.len() })
@@ -98,10 +98,10 @@ impl Budget {
 
     /// Restores the full budget, for a second pass over the file.
     pub(super) fn renew(&self) {
-        self.left.set(self.whole);
+        self.remaining.set(self.total);
     }
 
     pub(super) fn next_job(&self) {
-        self.replaced.set(0);
+        self.substituted_bytes.set(0);
     }
 }

@@ -4,12 +4,12 @@ use serde_json::{Map, Value, json};
 
 use super::{
     budget::Cost,
-    file::{KEYS, bad},
+    file::{JOB_KEYS, field_error},
 };
 use crate::jobfile::BadJobFile;
 
 /// The keys of a job file that are not allowed in a pipeline's job, with their error messages.
-const NO_KEYS: [(&str, &str); 6] = [
+const FORBIDDEN_KEYS: [(&str, &str); 6] = [
     ("name", "expected no name: a job's key is its name"),
     ("captured_env", "expected no such key here, because others may read a pipeline's file: use secrets"),
     ("idempotency_key", "expected no such key here: it belongs to the whole pipeline"),
@@ -21,7 +21,7 @@ const NO_KEYS: [(&str, &str); 6] = [
 /// The fields of a job, or of `defaults`.
 #[derive(Default)]
 pub(super) struct JobFields {
-    /// The fields that only pipeline jobs have: [`KEYS`].
+    /// The fields that only pipeline jobs have: [`JOB_KEYS`].
     pub keys: Map<String, Value>,
     /// The fields that job files have too.
     pub table: Map<String, Value>,
@@ -35,11 +35,12 @@ impl JobFields {
     /// Splits a job's table into its two kinds of fields. `field` is the table's path, for errors.
     pub(super) fn new(value: Value, field: &str) -> Result<Self, BadJobFile> {
         let Value::Object(table) = value else {
-            return Err(bad(field, "expected a table such as {run = \"make\"}"));
+            return Err(field_error(field, "expected a table such as {run = \"make\"}"));
         };
 
-        let mut table = with_script(table, field)?;
-        let keys: Map<_, _> = KEYS.iter().filter_map(|key| Some(((*key).to_owned(), table.remove(*key)?))).collect();
+        let mut table = normalize(table, field)?;
+        let keys: Map<_, _> =
+            JOB_KEYS.iter().filter_map(|key| Some(((*key).to_owned(), table.remove(*key)?))).collect();
         let cost = Cost::of_entries(table.iter().chain(keys.iter().filter(|(key, _)| *key != "matrix")));
         let matrix_cost = keys.get("matrix").map(Cost::of).unwrap_or_default();
         Ok(Self { keys, table, cost, matrix_cost })
@@ -60,33 +61,33 @@ pub(super) fn with_defaults(own: &Map<String, Value>, defaults: &Map<String, Val
 
 /// Rejects forbidden keys, and expands the shorthand `run` to `command.script.content`, so that `defaults` can supply
 /// the interpreter.
-fn with_script(mut table: Map<String, Value>, field: &str) -> Result<Map<String, Value>, BadJobFile> {
-    if let Some((key, problem)) = NO_KEYS.iter().find(|(key, _)| table.contains_key(*key)) {
-        return Err(bad(format!("{field}.{key}"), *problem));
+fn normalize(mut table: Map<String, Value>, field: &str) -> Result<Map<String, Value>, BadJobFile> {
+    if let Some((key, problem)) = FORBIDDEN_KEYS.iter().find(|(key, _)| table.contains_key(*key)) {
+        return Err(field_error(format!("{field}.{key}"), *problem));
     }
 
     match table.remove("run") {
         None | Some(Value::Null) => {}
         Some(_) if table.contains_key("command") => {
-            return Err(bad(format!("{field}.run"), "expected either run or command, not both"));
+            return Err(field_error(format!("{field}.run"), "expected either run or command, not both"));
         }
         Some(Value::String(content)) => {
             table.insert("command".to_owned(), json!({ "script": { "content": content } }));
         }
-        Some(_) => return Err(bad(format!("{field}.run"), "expected a script as a string")),
+        Some(_) => return Err(field_error(format!("{field}.run"), "expected a script as a string")),
     }
     Ok(table)
 }
 
-/// Recursively fills in a table's missing keys. The keys in `either` are mutually exclusive: if the table sets one of
-/// them, it inherits none of the others.
-fn fill(own: &mut Map<String, Value>, defaults: &Map<String, Value>, either: &[&str]) {
-    let has_one = either.iter().any(|key| own.contains_key(*key));
+/// Recursively fills in a table's missing keys. If the table sets one of `exclusive_keys`, it inherits none of the
+/// others.
+fn fill(own: &mut Map<String, Value>, defaults: &Map<String, Value>, exclusive_keys: &[&str]) {
+    let has_one = exclusive_keys.iter().any(|key| own.contains_key(*key));
     for (key, default) in defaults {
         match (own.get_mut(key), default) {
             (Some(Value::Object(own)), Value::Object(default)) => fill(own, default, alternatives(key)),
             (Some(_), _) => {}
-            (None, _) if has_one && either.contains(&key.as_str()) => {}
+            (None, _) if has_one && exclusive_keys.contains(&key.as_str()) => {}
             (None, default) => {
                 own.insert(key.clone(), default.clone());
             }
@@ -105,11 +106,11 @@ fn alternatives(table: &str) -> &'static [&'static str] {
 
 fn has(table: &Map<String, Value>, field: &str) -> bool {
     let mut steps = field.split(['.', '[']);
-    let Some(mut at) = steps.next().and_then(|key| table.get(key)) else { return false };
+    let Some(mut current) = steps.next().and_then(|key| table.get(key)) else { return false };
     for step in steps {
-        match at {
+        match current {
             Value::Object(map) => match map.get(step) {
-                Some(value) => at = value,
+                Some(value) => current = value,
                 None => return false,
             },
             // Lists are never merged, so a table that has the list has all its elements.

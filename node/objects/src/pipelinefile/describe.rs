@@ -12,12 +12,12 @@ use crate::jobfile::{BadJobFile, Dialect, hidden, read};
 #[must_use]
 pub fn is_pipeline(text: &str) -> bool {
     #[derive(Deserialize)]
-    struct Keys {
+    struct TopLevelKeys {
         jobs: Option<IgnoredAny>,
         #[serde(flatten)]
         _others: BTreeMap<String, IgnoredAny>,
     }
-    read::read::<Keys>(text, "pipeline", Dialect::Current).is_ok_and(|keys| keys.jobs.is_some())
+    read::read::<TopLevelKeys>(text, "pipeline", Dialect::Current).is_ok_and(|keys| keys.jobs.is_some())
 }
 
 /// The parameters of a pipeline file, in the order of their names.
@@ -25,8 +25,9 @@ pub fn is_pipeline(text: &str) -> bool {
 /// # Errors
 /// The file is not a valid pipeline file.
 pub fn params(text: &str) -> Result<Vec<TemplateParam>, BadJobFile> {
-    let Document { file, .. } = hidden::explained(text, |text| read::read(text, "pipeline", Dialect::Current))?;
-    file.params.iter().map(|(name, param)| param.described(name)).collect()
+    let Document { file, .. } =
+        hidden::parse_with_diagnosis(text, |text| read::read(text, "pipeline", Dialect::Current))?;
+    file.params.iter().map(|(name, param)| param.to_proto(name)).collect()
 }
 
 #[cfg(test)]

@@ -107,7 +107,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for KnownKeys<A> {
 /// The keys that a pipeline's job has in addition to those of a job file.
 #[derive(Clone, Default, Deserialize, JsonSchema)]
 #[serde(default)]
-pub(super) struct Keys {
+pub(super) struct JobKeys {
     /// The names of jobs of this file that have to end before this one starts. `*` stands for all jobs without `*`.
     pub depends_on: Texts,
     /// When the job runs: `success` (the default), `failure`, `always`, or an expression with
@@ -127,8 +127,8 @@ pub(super) struct Keys {
     pub undoes: Option<Texts>,
 }
 
-/// The names of [`Keys`].
-pub(super) const KEYS: [&str; 5] = ["allow_failure", "depends_on", "if", "matrix", "undoes"];
+/// The names of [`JobKeys`].
+pub(super) const JOB_KEYS: [&str; 5] = ["allow_failure", "depends_on", "if", "matrix", "undoes"];
 
 /// Converts a string, an integer or a boolean to a string.
 ///
@@ -147,6 +147,6 @@ pub(super) fn scalar(value: &Value) -> Result<String, String> {
     }
 }
 
-pub(super) fn bad(field: impl Into<String>, problem: impl Into<String>) -> BadJobFile {
+pub(super) fn field_error(field: impl Into<String>, problem: impl Into<String>) -> BadJobFile {
     BadJobFile::field(field, problem)
 }

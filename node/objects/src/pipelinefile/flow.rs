@@ -16,21 +16,21 @@ use std::collections::BTreeSet;
 use hodei_state::condition::{Condition, HAS_RUN, Test};
 
 use super::{
-    Comparison, MAX_NEEDS, NEEDS, PlannedJob, When,
-    file::bad,
+    Comparison, MAX_TOTAL_DEPENDENCIES, PlannedJob, TOO_MANY_DEPENDENCIES, When,
+    file::field_error,
     graph,
-    version::{Findings, Version},
+    version::{Diagnostics, Version},
 };
 use crate::jobfile::BadJobFile;
 
 /// The maximum number of edges to traverse when computing the warnings of one file.
-const MAX_FOLLOWED: usize = 1_000_000;
+const MAX_EDGES_VISITED: usize = 1_000_000;
 /// The maximum number of rollbacks that a step's condition lists separately if they differ only in `undoes`.
 const MAX_ROLLBACKS_CONTINUED: usize = 24;
 
 /// A job as the file declares it, even if the run's parameters disable it.
 #[derive(Default)]
-pub(super) struct Written {
+pub(super) struct DeclaredJob {
     /// The name of the job, without the values of its matrix.
     pub name: String,
     pub when: When,
@@ -40,7 +40,7 @@ pub(super) struct Written {
 
 /// How a job relates to the handlers before it.
 #[derive(Clone, Default)]
-struct Place {
+struct HandlerContext {
     /// For a step, the handlers that it continues. For a `failure` handler, its own position.
     handlers: Vec<u32>,
     /// The ancestors whose failures a handler would hide from this job.
@@ -49,25 +49,29 @@ struct Place {
 }
 
 /// Adds the dependencies and conditions of version 2 to the jobs. For version 1, only emits warnings.
-pub(super) fn translate(jobs: &mut [PlannedJob], written: &[Written], findings: &Findings) -> Result<(), BadJobFile> {
-    let flow = Flow::new(jobs, written);
-    if findings.version == Version::First {
+pub(super) fn translate(
+    jobs: &mut [PlannedJob],
+    declared: &[DeclaredJob],
+    diagnostics: &Diagnostics,
+) -> Result<(), BadJobFile> {
+    let flow = Flow::new(jobs, declared);
+    if diagnostics.version == Version::First {
         if let Ok(flow) = &flow {
-            flow.warn_of_differences(findings);
+            flow.warn_of_differences(diagnostics);
         }
         return Ok(());
     }
 
     let flow = flow?;
     for at in 0..jobs.len() {
-        flow.check(at, findings)?;
+        flow.check(at, diagnostics)?;
     }
 
-    let places = flow.places;
-    for (at, Place { handlers, hidden, is_step }) in places.into_iter().enumerate() {
+    let contexts = flow.contexts;
+    for (at, HandlerContext { handlers, hidden, is_step }) in contexts.into_iter().enumerate() {
         if is_step {
             jobs[at].is_handler_step = true;
-            continue_handlers(jobs, at, handlers, findings);
+            continue_handlers(jobs, at, handlers, diagnostics);
         } else if !hidden.is_empty() {
             jobs[at].needs.extend(hidden);
             jobs[at].needs.sort_unstable();
@@ -77,17 +81,17 @@ pub(super) fn translate(jobs: &mut [PlannedJob], written: &[Written], findings: 
 
         if jobs[at].check_needs().is_err() {
             let expected = "expected fewer jobs: those before a handler count as dependencies, too";
-            return Err(bad(format!("jobs.{}.depends_on", written[at].name), expected));
+            return Err(field_error(format!("jobs.{}.depends_on", declared[at].name), expected));
         }
     }
     Ok(())
 }
 
 /// Adds to a step the condition that one of its handlers has run. Disables the step if all its handlers are disabled.
-fn continue_handlers(jobs: &mut [PlannedJob], step: usize, mut handlers: Vec<u32>, findings: &Findings) {
+fn continue_handlers(jobs: &mut [PlannedJob], step: usize, mut handlers: Vec<u32>, diagnostics: &Diagnostics) {
     handlers.retain(|at| jobs[*at as usize].when != When::Never);
     if handlers.is_empty() {
-        return jobs[step].switch_off();
+        return jobs[step].disable();
     }
 
     // Keep the condition small. Handlers with the same trigger, such as the combinations of a matrix, run together, so
@@ -102,7 +106,7 @@ fn continue_handlers(jobs: &mut [PlannedJob], step: usize, mut handlers: Vec<u32
     if handlers.len() < distinct {
         let first = &job(handlers[0]).name;
         let step = &jobs[step].name;
-        findings.warn(format!(
+        diagnostics.warn(format!(
             "jobs.{step}.depends_on: {step} continues more than {MAX_ROLLBACKS_CONTINUED} rollbacks, so it may be skipped if {first} has \
              nothing to undo"
         ));
@@ -126,14 +130,14 @@ fn continue_handlers(jobs: &mut [PlannedJob], step: usize, mut handlers: Vec<u32
 
 struct Flow<'a> {
     jobs: &'a [PlannedJob],
-    written: &'a [Written],
-    places: Vec<Place>,
+    declared: &'a [DeclaredJob],
+    contexts: Vec<HandlerContext>,
 }
 
 impl<'a> Flow<'a> {
     /// Analyzes the jobs in topological order.
-    fn new(jobs: &'a [PlannedJob], written: &'a [Written]) -> Result<Self, BadJobFile> {
-        let mut flow = Self { jobs, written, places: vec![Place::default(); jobs.len()] };
+    fn new(jobs: &'a [PlannedJob], declared: &'a [DeclaredJob]) -> Result<Self, BadJobFile> {
+        let mut flow = Self { jobs, declared, contexts: vec![HandlerContext::default(); jobs.len()] };
         let mut work = 0;
         for at in graph::order(jobs) {
             let job = &jobs[at];
@@ -142,9 +146,9 @@ impl<'a> Flow<'a> {
             let mut hidden = BTreeSet::new();
             for handler in job.needs.iter().map(|at| *at as usize).filter(|at| flow.hides_failures(*at)) {
                 let needs = &jobs[handler].needs;
-                let place = &flow.places[handler];
-                work += (needs.len() + place.hidden.len() + place.handlers.len()) / 16;
-                hidden.extend(needs.iter().chain(&place.hidden).copied());
+                let context = &flow.contexts[handler];
+                work += (needs.len() + context.hidden.len() + context.handlers.len()) / 16;
+                hidden.extend(needs.iter().chain(&context.hidden).copied());
             }
             // Drop the ancestors that the job already depends on, directly or through `*`.
             hidden.retain(|ancestor| {
@@ -157,84 +161,86 @@ impl<'a> Flow<'a> {
             let is_step = continued.is_some();
             let handlers = match continued {
                 Some(handlers) => handlers,
-                None if written[at].when == When::Failure => vec![at as u32],
+                None if declared[at].when == When::Failure => vec![at as u32],
                 None => Vec::new(),
             };
 
             // Bound the time and memory of the analysis.
             work += hidden.len() + handlers.len();
-            if work > MAX_NEEDS {
-                return Err(bad("jobs", NEEDS));
+            if work > MAX_TOTAL_DEPENDENCIES {
+                return Err(field_error("jobs", TOO_MANY_DEPENDENCIES));
             }
-            flow.places[at] = Place { handlers, hidden: hidden.into_iter().collect(), is_step };
+            flow.contexts[at] = HandlerContext { handlers, hidden: hidden.into_iter().collect(), is_step };
         }
         Ok(flow)
     }
 
     /// Whether a job may run and succeed after a failure.
     fn hides_failures(&self, at: usize) -> bool {
-        self.written[at].when != When::Success || self.places[at].is_step
+        self.declared[at].when != When::Success || self.contexts[at].is_step
     }
 
     /// The handlers that a job continues; `None` unless it is a `success` job that depends only on `failure` handlers
     /// and their steps.
     fn continued(&self, at: usize) -> Option<Vec<u32>> {
         let job = &self.jobs[at];
-        let Written { when, depends_on, .. } = &self.written[at];
+        let DeclaredJob { when, depends_on, .. } = &self.declared[at];
         let parents = if depends_on.is_empty() && !job.after_rest { &job.needs } else { depends_on };
 
-        let handlers = || parents.iter().map(|parent| &self.places[*parent as usize].handlers);
+        let handlers = || parents.iter().map(|parent| &self.contexts[*parent as usize].handlers);
         let is_step = *when == When::Success && !parents.is_empty() && handlers().all(|list| !list.is_empty());
         is_step.then(|| handlers().flatten().copied().collect::<BTreeSet<_>>().into_iter().collect())
     }
 
     fn name(&self, at: u32) -> &str {
-        &self.written[at as usize].name
+        &self.declared[at as usize].name
     }
 
     /// Reports dependencies on handlers that probably do not do what the author intends.
-    fn check(&self, at: usize, findings: &Findings) -> Result<(), BadJobFile> {
-        let Written { name, when, depends_on } = &self.written[at];
+    fn check(&self, at: usize, diagnostics: &Diagnostics) -> Result<(), BadJobFile> {
+        let DeclaredJob { name, when, depends_on } = &self.declared[at];
 
         // Warn about a step if some of its handlers are disabled, but not all.
         let is_disabled = |handler: &u32| self.jobs[*handler as usize].when == When::Never;
-        let handlers = &self.places[at].handlers;
+        let handlers = &self.contexts[at].handlers;
         if let Some(disabled) = handlers.iter().copied().find(is_disabled)
             && !handlers.iter().all(is_disabled)
         {
-            let off = &self.jobs[disabled as usize].name;
-            findings
-                .warn(format!("jobs.{name}.depends_on: {off} is switched off, so a failure before it skips {name}"));
+            let disabled = &self.jobs[disabled as usize].name;
+            diagnostics.warn(format!(
+                "jobs.{name}.depends_on: {disabled} is switched off, so a failure before it skips {name}"
+            ));
         }
 
         // A `success` job that depends on both a handler and an ordinary job is not a step, although it looks like one.
         // It runs only if the handler is skipped.
-        if *when != When::Success || self.places[at].is_step {
+        if *when != When::Success || self.contexts[at].is_step {
             return Ok(());
         }
-        let Some(&handler) = depends_on.iter().find_map(|parent| self.places[*parent as usize].handlers.first()) else {
+        let Some(&handler) = depends_on.iter().find_map(|parent| self.contexts[*parent as usize].handlers.first())
+        else {
             return Ok(());
         };
 
         let field = format!("jobs.{name}.depends_on");
         let other = self.name(handler);
         if self.jobs[handler as usize].after_rest {
-            return Err(bad(
+            return Err(field_error(
                 field,
                 format!("expected no `*`: to continue the failure handler {other}, list its dependencies"),
             ));
         }
-        findings.warn(format!(
+        diagnostics.warn(format!(
             "{field}: {name} runs only if nothing fails, so never after the failure handler {other}; to continue that, depend on it alone"
         ));
         Ok(())
     }
 
     /// Warns about each job of a version 1 file that would behave differently in version 2.
-    fn warn_of_differences(&self, findings: &Findings) {
-        let mut followed = 0;
-        for (at, job) in self.jobs.iter().enumerate().take_while(|_| !findings.is_full()) {
-            let Written { name, when, .. } = &self.written[at];
+    fn warn_of_differences(&self, diagnostics: &Diagnostics) {
+        let mut edges_visited = 0;
+        for (at, job) in self.jobs.iter().enumerate().take_while(|_| !diagnostics.is_full()) {
+            let DeclaredJob { name, when, .. } = &self.declared[at];
             let parent_name = |predicate: &dyn Fn(usize) -> bool| {
                 job.needs.iter().find(|parent| predicate(**parent as usize)).map(|parent| self.name(*parent))
             };
@@ -242,11 +248,12 @@ impl<'a> Flow<'a> {
             let difference = if let Some(handlers) = self.continued(at) {
                 format!("{name} also runs if the failure handler {} is skipped", self.name(handlers[0]))
             } else if *when != When::Always
-                && let Some(unseen) = self.unseen(at, &self.places[at].hidden, &mut followed)
+                && let Some(unreachable_failure) =
+                    self.unreachable_failure(at, &self.contexts[at].hidden, &mut edges_visited)
             {
                 let handler = parent_name(&|parent| self.hides_failures(parent)).unwrap_or_default();
                 let effect = if *when == When::Success { "runs" } else { "does not run" };
-                format!("{name} {effect} if {} fails and {handler} succeeds", self.name(unseen))
+                format!("{name} {effect} if {} fails and {handler} succeeds", self.name(unreachable_failure))
             } else if *when == When::Success
                 && let Some(allowed) = parent_name(&|parent| self.jobs[parent].allow_failure)
             {
@@ -254,22 +261,22 @@ impl<'a> Flow<'a> {
             } else {
                 continue;
             };
-            findings.warn(format!("jobs.{name}.depends_on: without `version = 2`, {difference}"));
+            diagnostics.warn(format!("jobs.{name}.depends_on: without `version = 2`, {difference}"));
         }
     }
 
     /// Finds a job in `hidden` whose failure cannot reach job `at` in version 1, because every path passes through a
     /// handler.
-    fn unseen(&self, at: usize, hidden: &[u32], followed: &mut usize) -> Option<u32> {
+    fn unreachable_failure(&self, at: usize, hidden: &[u32], edges_visited: &mut usize) -> Option<u32> {
         let mut seen = BTreeSet::new();
-        let mut open = vec![at];
+        let mut stack = vec![at];
         while !hidden.is_empty()
-            && *followed < MAX_FOLLOWED
-            && let Some(job) = open.pop()
+            && *edges_visited < MAX_EDGES_VISITED
+            && let Some(job) = stack.pop()
         {
-            *followed += self.jobs[job].needs.len();
+            *edges_visited += self.jobs[job].needs.len();
             let new = self.jobs[job].needs.iter().filter(|parent| seen.insert(**parent)).map(|parent| *parent as usize);
-            open.extend(new.filter(|parent| !self.hides_failures(*parent)));
+            stack.extend(new.filter(|parent| !self.hides_failures(*parent)));
         }
 
         hidden.iter().copied().find(|job| !seen.contains(job))

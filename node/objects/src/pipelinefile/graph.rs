@@ -3,16 +3,16 @@
 //! Jobs are nodes, and dependencies are edges. One extra node, the *rest* barrier, represents `depends_on: "*"`. It
 //! depends on all jobs without `*`, and all jobs with `*` depend on it. This keeps the number of edges linear.
 
-use super::{PlannedJob, file::bad};
+use super::{PlannedJob, file::field_error};
 use crate::jobfile::BadJobFile;
 
 /// The maximum number of jobs that the error about a cycle lists.
-const NAMED: usize = 10;
+const MAX_CYCLE_NAMES: usize = 10;
 
-/// Records that the job `later` uses a value that the job `earlier` writes.
+/// Records that the job `consumer` uses a value that the job `producer` writes.
 pub(super) struct ValueUse {
-    pub later: u32,
-    pub earlier: u32,
+    pub consumer: u32,
+    pub producer: u32,
 }
 
 /// Validates the graph. `field` returns the path of the field that uses a value, for errors.
@@ -25,13 +25,15 @@ pub(super) fn check(
     field: impl Fn(&ValueUse) -> String,
 ) -> Result<(), BadJobFile> {
     let graph = Graph::new(jobs);
-    let order = graph.order().map_err(|cycle| bad("jobs", format!("expected no cycle: {}", graph.path(&cycle))))?;
+    let order = graph
+        .order()
+        .map_err(|cycle| field_error("jobs", format!("expected no cycle: {}", graph.format_cycle(&cycle))))?;
 
-    match graph.too_early(&order, uses) {
-        Some(early) => {
-            let earlier = &jobs[early.earlier as usize].name;
-            let problem = format!("expected a value of a job that ends before this one: add {earlier} to depends_on");
-            Err(bad(field(early), problem))
+    match graph.find_invalid_use(&order, uses) {
+        Some(invalid_use) => {
+            let producer = &jobs[invalid_use.producer as usize].name;
+            let problem = format!("expected a value of a job that ends before this one: add {producer} to depends_on");
+            Err(field_error(field(invalid_use), problem))
         }
         None => Ok(()),
     }
@@ -68,37 +70,37 @@ impl<'a> Graph<'a> {
     fn order(&self) -> Result<Vec<u32>, Vec<u32>> {
         #[derive(Clone, Copy, PartialEq)]
         enum VisitState {
-            No,
-            Begun,
-            Done,
+            Unvisited,
+            InProgress,
+            Visited,
         }
 
-        let mut seen = vec![VisitState::No; self.jobs.len() + 1];
-        let mut order = Vec::with_capacity(seen.len());
+        let mut states = vec![VisitState::Unvisited; self.jobs.len() + 1];
+        let mut order = Vec::with_capacity(states.len());
         for start in 0..=self.jobs.len() as u32 {
-            if seen[start as usize] != VisitState::No {
+            if states[start as usize] != VisitState::Unvisited {
                 continue;
             }
 
-            seen[start as usize] = VisitState::Begun;
+            states[start as usize] = VisitState::InProgress;
             // The current path, with each node's unvisited dependencies.
-            let mut way = vec![(start, self.needs(start))];
-            while let Some((node, needs)) = way.last_mut() {
+            let mut stack = vec![(start, self.needs(start))];
+            while let Some((node, needs)) = stack.last_mut() {
                 let node = *node;
                 match needs.next() {
-                    Some(next) if seen[next as usize] == VisitState::Begun => {
-                        let nodes = way.iter().map(|(node, _)| *node).skip_while(|node| *node != next);
+                    Some(next) if states[next as usize] == VisitState::InProgress => {
+                        let nodes = stack.iter().map(|(node, _)| *node).skip_while(|node| *node != next);
                         return Err(nodes.chain([next]).collect());
                     }
-                    Some(next) if seen[next as usize] == VisitState::No => {
-                        seen[next as usize] = VisitState::Begun;
-                        way.push((next, self.needs(next)));
+                    Some(next) if states[next as usize] == VisitState::Unvisited => {
+                        states[next as usize] = VisitState::InProgress;
+                        stack.push((next, self.needs(next)));
                     }
                     Some(_) => {}
                     None => {
-                        seen[node as usize] = VisitState::Done;
+                        states[node as usize] = VisitState::Visited;
                         order.push(node);
-                        way.pop();
+                        stack.pop();
                     }
                 }
             }
@@ -107,15 +109,15 @@ impl<'a> Graph<'a> {
     }
 
     /// Formats a cycle as `a → b → a`, without the rest barrier.
-    fn path(&self, cycle: &[u32]) -> String {
+    fn format_cycle(&self, cycle: &[u32]) -> String {
         let nodes = &cycle[..cycle.len() - 1];
         let names: Vec<_> = nodes.iter().filter_map(|at| Some(self.jobs.get(*at as usize)?.name.as_str())).collect();
-        let left_out = if names.len() > NAMED { " → …" } else { "" };
-        format!("{}{left_out} → {}", names[..names.len().min(NAMED)].join(" → "), names[0])
+        let ellipsis = if names.len() > MAX_CYCLE_NAMES { " → …" } else { "" };
+        format!("{}{ellipsis} → {}", names[..names.len().min(MAX_CYCLE_NAMES)].join(" → "), names[0])
     }
 
     /// Finds a use of a value whose producer is not an ancestor of its consumer. Prefers consumers at low positions.
-    fn too_early<'u>(&self, order: &[u32], uses: &'u [ValueUse]) -> Option<&'u ValueUse> {
+    fn find_invalid_use<'u>(&self, order: &[u32], uses: &'u [ValueUse]) -> Option<&'u ValueUse> {
         // A node's rank is its index in the topological order.
         let mut ranks = vec![0; order.len()];
         for (rank, node) in order.iter().enumerate() {
@@ -124,13 +126,13 @@ impl<'a> Graph<'a> {
 
         // Values of direct dependencies are always valid. Group the other uses by producer.
         let is_indirect =
-            |usage: &&ValueUse| self.jobs[usage.later as usize].needs.binary_search(&usage.earlier).is_err();
+            |usage: &&ValueUse| self.jobs[usage.consumer as usize].needs.binary_search(&usage.producer).is_err();
         let mut indirect: Vec<_> = uses.iter().filter(is_indirect).collect();
-        indirect.sort_by_key(|usage| ranks[usage.earlier as usize]);
-        let by_producer: Vec<_> = indirect.chunk_by(|a, b| a.earlier == b.earlier).collect();
+        indirect.sort_by_key(|usage| ranks[usage.producer as usize]);
+        let by_producer: Vec<_> = indirect.chunk_by(|a, b| a.producer == b.producer).collect();
 
         let invalid = by_producer.chunks(64).filter_map(|batch| self.find_invalid_use_in_batch(order, &ranks, batch));
-        invalid.min_by_key(|usage| usage.later)
+        invalid.min_by_key(|usage| usage.consumer)
     }
 
     /// Checks the uses of up to 64 producers in one pass, with one bit for each producer. `batch` has the uses of each
@@ -143,13 +145,13 @@ impl<'a> Graph<'a> {
     ) -> Option<&'u ValueUse> {
         // Only the nodes from the first producer to the last consumer matter.
         let rank = |node: u32| ranks[node as usize];
-        let first = rank(batch[0][0].earlier);
-        let last = batch.iter().copied().flatten().map(|usage| rank(usage.later)).max().unwrap_or(first);
+        let first = rank(batch[0][0].producer);
+        let last = batch.iter().copied().flatten().map(|usage| rank(usage.consumer)).max().unwrap_or(first);
 
         // Each of these nodes gets a bit mask. Set each producer's bit in its own mask.
         let mut masks = vec![0_u64; (last + 1).saturating_sub(first)];
         for (bit, uses) in batch.iter().enumerate() {
-            if let Some(mask) = masks.get_mut(rank(uses[0].earlier) - first) {
+            if let Some(mask) = masks.get_mut(rank(uses[0].producer) - first) {
                 *mask |= 1 << bit;
             }
         }
@@ -162,13 +164,13 @@ impl<'a> Graph<'a> {
 
         // A use is invalid if the job refers to itself, or if the producer's bit has not reached it.
         let is_invalid = |usage: &ValueUse, bit: usize| {
-            let mask = rank(usage.later).checked_sub(first).map_or(0, |at| masks[at]);
-            usage.later == usage.earlier || mask & (1 << bit) == 0
+            let mask = rank(usage.consumer).checked_sub(first).map_or(0, |at| masks[at]);
+            usage.consumer == usage.producer || mask & (1 << bit) == 0
         };
         let invalid = batch
             .iter()
             .enumerate()
             .filter_map(|(bit, uses)| uses.iter().copied().find(|usage| is_invalid(usage, bit)));
-        invalid.min_by_key(|usage| usage.later)
+        invalid.min_by_key(|usage| usage.consumer)
     }
 }

@@ -7,8 +7,8 @@ use hodei_state::files::MAX_INPUTS;
 
 use super::{
     budget::{Budget, Cost},
-    file::bad,
-    scope::Names,
+    file::field_error,
+    scope::JobIndex,
 };
 use crate::{files::folder_of_combination, jobfile::BadJobFile};
 
@@ -16,19 +16,25 @@ use crate::{files::folder_of_combination, jobfile::BadJobFile};
 ///
 /// # Errors
 /// An input's job is unknown or has no outputs, or there are too many inputs.
-pub(super) fn resolve(spec: &mut v1::JobSpec, names: &Names<'_>, budget: &Budget) -> Result<BTreeSet<u32>, BadJobFile> {
+pub(super) fn resolve(
+    spec: &mut v1::JobSpec,
+    names: &JobIndex<'_>,
+    budget: &Budget,
+) -> Result<BTreeSet<u32>, BadJobFile> {
     let mut upstream = BTreeSet::new();
     let Some(files) = &mut spec.files else { return Ok(upstream) };
 
     for (at, input) in std::mem::take(&mut files.inputs).into_iter().enumerate() {
-        let wrong = |problem: String| bad(format!("inputs[{at}].job"), problem);
-        let jobs = names.with_outputs(&input.job_id).map_err(wrong)?;
+        let to_error = |problem: String| field_error(format!("inputs[{at}].job"), problem);
+        let jobs = names.with_outputs(&input.job_id).map_err(to_error)?;
         if files.inputs.len() + jobs.len() > MAX_INPUTS {
-            return Err(bad("inputs", "expected at most 1,000 inputs; each combination of a matrix counts"));
+            return Err(field_error("inputs", "expected at most 1,000 inputs; each combination of a matrix counts"));
         }
 
         for (position, name) in jobs {
-            budget.spend(Cost { values: 1, bytes: input.path.len() + input.to.len() + name.len() }).map_err(wrong)?;
+            budget
+                .spend(Cost { values: 1, bytes: input.path.len() + input.to.len() + name.len() })
+                .map_err(to_error)?;
             let names_single_job = name == input.job_id;
             let to = match input.to.as_str() {
                 to if names_single_job => to.to_owned(),

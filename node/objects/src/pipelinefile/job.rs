@@ -15,34 +15,34 @@ use super::{
     budget::Cost,
     condition::{self, Part},
     defaults::{JobFields, with_defaults},
-    file::{Keys, bad, scalar},
-    flow::Written,
+    file::{JobKeys, field_error, scalar},
+    flow::DeclaredJob,
     inputs,
     matrix::{Combination, combinations},
     params::Params,
     references::{self, Reference, Replacement},
-    scope::{Names, Scope},
+    scope::{JobIndex, Scope},
 };
 use crate::{
     convert::files::pattern_warnings,
     jobfile::{BadJobFile, Ids, JobFile, read},
 };
 
-type Comparisons = Vec<Condition<u32>>;
+type Conditions = Vec<Condition<u32>>;
 
-const MAX_NEEDS: usize = 1_000;
+const MAX_JOB_DEPENDENCIES: usize = 1_000;
 /// Parsing this many numbers of `array.ids` costs as much budget as one value.
 const IDS_PER_VALUE: usize = 64;
 /// Keys are truncated to this many bytes in the path of an error.
 const MAX_KEY_SHOWN: usize = 128;
 
 /// The keys that a disabled job always keeps, because they are required or link it to other jobs.
-const KEYS_OF_SKIPPED: [&str; 3] = ["command", "inputs", "outputs"];
+const KEYS_KEPT_IF_DISABLED: [&str; 3] = ["command", "inputs", "outputs"];
 
 /// The result of expanding one combination of a job.
 pub(super) struct Expanded {
     pub job: PlannedJob,
-    pub written: Written,
+    pub declared: DeclaredJob,
     /// The jobs whose values this job uses, each with the path of a field that refers to it.
     pub used: BTreeMap<u32, String>,
 }
@@ -55,7 +55,7 @@ pub(super) struct Job<'a> {
     defaults: &'a JobFields,
     params: &'a Params,
     /// The parsed keys without the matrix, cached if there are several combinations.
-    shared: Option<Keys>,
+    cached_keys: Option<JobKeys>,
     pub has_matrix: bool,
     pub combinations: Vec<Combination>,
     /// The number of names in `depends_on`, summed over all combinations.
@@ -73,12 +73,12 @@ impl<'a> Job<'a> {
     ) -> Result<Self, BadJobFile> {
         let field = || format!("jobs.{}", name.escape_debug());
         if name.chars().any(|c| c.is_whitespace() || c.is_control() || "/.${}*".contains(c)) {
-            return Err(bad(field(), "expected a name without spaces and / . $ { } *"));
+            return Err(field_error(field(), "expected a name without spaces and / . $ { } *"));
         }
 
         // Charge the budget for the matrix and the first combination.
         let own = JobFields::new(written, &field())?;
-        let spend = |cost| params.budget.spend(cost).map_err(|problem| bad("jobs", problem));
+        let spend = |cost| params.budget.spend(cost).map_err(|problem| field_error("jobs", problem));
         let cost = own.cost + defaults.cost;
         spend(cost + own.matrix_cost + defaults.matrix_cost)?;
         params.budget.next_job();
@@ -88,7 +88,7 @@ impl<'a> Job<'a> {
             own,
             defaults,
             params,
-            shared: None,
+            cached_keys: None,
             has_matrix: false,
             combinations: Vec::new(),
             dependencies: 0,
@@ -104,7 +104,7 @@ impl<'a> Job<'a> {
 
         if job.combinations.len() > 1 {
             keys.matrix.clear();
-            job.shared = Some(keys);
+            job.cached_keys = Some(keys);
         }
         Ok(job)
     }
@@ -122,18 +122,18 @@ impl<'a> Job<'a> {
         self.own.table.get(key).or_else(|| self.defaults.table.get(key)).filter(|value| !value.is_null())
     }
 
-    fn keys(&self) -> Result<Keys, BadJobFile> {
-        read::from_value(with_defaults(&self.own.keys, &self.defaults.keys)).map_err(|bad| self.place(bad))
+    fn keys(&self) -> Result<JobKeys, BadJobFile> {
+        read::from_value(with_defaults(&self.own.keys, &self.defaults.keys)).map_err(|error| self.locate(error))
     }
 
     /// Expands one combination of the job.
-    pub(super) fn planned(&self, combination: &Combination, names: &Names<'_>) -> Result<Expanded, BadJobFile> {
+    pub(super) fn expand(&self, combination: &Combination, names: &JobIndex<'_>) -> Result<Expanded, BadJobFile> {
         self.params.budget.next_job();
         let is_first = combination.name == self.combinations[0].name;
         let all = if is_first { &self.combinations[..] } else { &[] };
         let scope = Scope { params: self.params, matrix: &combination.values, all };
-        let error_at = |field: &str, problem: String| self.place(bad(field, problem));
-        let keys = match &self.shared {
+        let error_at = |field: &str, problem: String| self.locate(field_error(field, problem));
+        let keys = match &self.cached_keys {
             Some(keys) => Cow::Borrowed(keys),
             None => Cow::Owned(self.keys()?),
         };
@@ -143,40 +143,40 @@ impl<'a> Job<'a> {
         let mut compared_jobs = Vec::new();
         let (when, conditions) = self.condition(&keys, scope, names, &mut compared_jobs)?;
         let is_disabled = conditions.is_none();
-        let (comparisons, condition) = condition::stored(conditions.unwrap_or_default());
-        let written = Written { name: self.name.to_owned(), when, depends_on: needs.iter().copied().collect() };
+        let (comparisons, condition) = condition::to_stored_form(conditions.unwrap_or_default());
+        let declared = DeclaredJob { name: self.name.to_owned(), when, depends_on: needs.iter().copied().collect() };
 
         // Build the spec from the other fields.
         let mut resolver = ReferenceResolver { scope, names, used: BTreeMap::new() };
         let table = self.resolve_table(&mut resolver, is_disabled)?;
         let allow_failure = match &keys.allow_failure.0 {
             Value::Null => false,
-            value => flag(value, scope).map_err(|problem| error_at("allow_failure", problem))?,
+            value => resolve_bool(value, scope).map_err(|problem| error_at("allow_failure", problem))?,
         };
-        let file = self.job_file(table, &combination.name).map_err(|error| self.place(error))?;
+        let file = self.job_file(table, &combination.name).map_err(|error| self.locate(error))?;
         let level = file.feature_level();
         let mut spec = file.into_spec();
 
         // Inputs imply dependencies.
-        needs.extend(inputs::resolve(&mut spec, names, &self.params.budget).map_err(|error| self.place(error))?);
-        if needs.len() > MAX_NEEDS {
+        needs.extend(inputs::resolve(&mut spec, names, &self.params.budget).map_err(|error| self.locate(error))?);
+        if needs.len() > MAX_JOB_DEPENDENCIES {
             return Err(error_at("inputs", "expected at most 1,000 jobs, together with depends_on".to_owned()));
         }
         let needs: Vec<_> = needs.into_iter().collect();
 
         // Report likely mistakes.
         for warning in pattern_warnings(&spec) {
-            self.params.findings.warn(self.path(&warning));
+            self.params.diagnostics.warn(self.path(&warning));
         }
         if when == When::Failure && needs.is_empty() && !after_rest {
             let expected = "expected `depends_on` with the jobs whose failure it handles";
-            self.params.findings.refuse_in_second(self.path("if"), "failure", expected)?;
+            self.params.diagnostics.reject_or_warn(self.path("if"), "failure", expected)?;
         }
 
         // The spec's strings stay escaped only if values of upstream jobs will be substituted later.
         let uses_values = !resolver.used.is_empty();
         if !uses_values {
-            references::finish(&mut spec);
+            references::unescape_spec(&mut spec);
         }
         let mut used = resolver.used;
         used.extend(compared_jobs.into_iter().map(|upstream| (upstream, "if".to_owned())));
@@ -197,9 +197,9 @@ impl<'a> Job<'a> {
             level,
         };
         if is_disabled {
-            job.switch_off();
+            job.disable();
         }
-        Ok(Expanded { job, written, used })
+        Ok(Expanded { job, declared, used })
     }
 
     /// Merges the defaults into the fields that job files have too, and substitutes the references in them.
@@ -207,20 +207,22 @@ impl<'a> Job<'a> {
         let mut table = with_defaults(&self.own.table, &self.defaults.table);
         self.check_script(&table, resolver.names)?;
         let unresolved = is_disabled.then(|| table.clone());
-        resolver.fill(&mut table, &String::new, Area::Job).map_err(|error| self.place(error))?;
+        resolver.fill(&mut table, &String::new, FieldKind::Job).map_err(|error| self.locate(error))?;
 
         // A disabled job drops the fields that had references. The parameter that disables it may be invalid there,
         // such as 0 for `array.count`.
         if let Some(unresolved) = unresolved
             && let Some(table) = table.as_object_mut()
         {
-            table.retain(|key, value| KEYS_OF_SKIPPED.contains(&key.as_str()) || unresolved[key] == *value);
+            table.retain(|key, value| KEYS_KEPT_IF_DISABLED.contains(&key.as_str()) || unresolved[key] == *value);
         }
 
         // A reference expands to a string, but these fields must be booleans.
         for key in ["preemptible", "exclusive"] {
             if let Some(value) = table.get_mut(key) {
-                *value = flag(value, resolver.scope).map_err(|problem| self.place(bad(key, problem)))?.into();
+                *value = resolve_bool(value, resolver.scope)
+                    .map_err(|problem| self.locate(field_error(key, problem)))?
+                    .into();
             }
         }
         Ok(table)
@@ -232,60 +234,74 @@ impl<'a> Job<'a> {
         file.check()?;
 
         let ids = file.array.as_ref().and_then(|array| array.ids.as_ref()).map_or(0, Ids::count);
-        self.params.budget.spend(Cost::values(ids / IDS_PER_VALUE)).map_err(|problem| bad("array.ids", problem))?;
+        self.params
+            .budget
+            .spend(Cost::values(ids / IDS_PER_VALUE))
+            .map_err(|problem| field_error("array.ids", problem))?;
 
         if file.command.is_none() {
-            return Err(bad("run", "expected a script; or command.shell, which runs without a shell"));
+            return Err(field_error("run", "expected a script; or command.shell, which runs without a shell"));
         }
         file.name = Some(name.to_owned());
         Ok(file)
     }
 
     /// Reports a reference inside a script, where references are not substituted.
-    fn check_script(&self, table: &Value, names: &Names<'_>) -> Result<(), BadJobFile> {
+    fn check_script(&self, table: &Value, names: &JobIndex<'_>) -> Result<(), BadJobFile> {
         let script = table["command"]["script"]["content"].as_str().unwrap_or_default();
-        let Some(inner) = references::in_script(script).find(|inner| names.knows(Reference::new(inner).job)) else {
+        let Some(inner) = references::find_in_script(script).find(|inner| names.knows(Reference::new(inner).job))
+        else {
             return Ok(());
         };
 
         let field = self.path("command.script.content").replace("command.script.content", "run");
         let expected = format!("expected a variable from `env`, because ${{{inner}}} is not replaced in a script");
-        self.params.findings.refuse_in_second(field, &format!("${{{inner}}}"), &expected)
+        self.params.diagnostics.reject_or_warn(field, &format!("${{{inner}}}"), &expected)
     }
 
     /// Resolves `depends_on` to job positions, and returns whether it contains `*`.
-    fn needs(&self, keys: &Keys, scope: Scope<'_>, names: &Names<'_>) -> Result<(BTreeSet<u32>, bool), BadJobFile> {
+    fn needs(
+        &self,
+        keys: &JobKeys,
+        scope: Scope<'_>,
+        names: &JobIndex<'_>,
+    ) -> Result<(BTreeSet<u32>, bool), BadJobFile> {
         let mut needs = BTreeSet::new();
-        let mut named = HashSet::new();
+        let mut seen_ranges = HashSet::new();
         let mut after_rest = false;
         for (at, text) in keys.depends_on.each() {
-            let wrong = |problem| self.place(bad(element("depends_on", at), problem));
-            let name = scope.text(text).map_err(wrong)?;
+            let to_error = |problem| self.locate(field_error(element_path("depends_on", at), problem));
+            let name = scope.text(text).map_err(to_error)?;
             if name == "*" {
                 after_rest = true;
                 continue;
             }
 
-            let jobs = names.all(&name).map_err(wrong)?;
-            if named.insert(jobs.clone()) {
+            let jobs = names.positions(&name).map_err(to_error)?;
+            if seen_ranges.insert(jobs.clone()) {
                 needs.extend(jobs);
             }
-            if needs.len() > MAX_NEEDS {
-                return Err(self.place(bad("depends_on", "expected at most 1,000 jobs")));
+            if needs.len() > MAX_JOB_DEPENDENCIES {
+                return Err(self.locate(field_error("depends_on", "expected at most 1,000 jobs")));
             }
         }
         Ok((needs, after_rest))
     }
 
-    fn undoes(&self, keys: &Keys, scope: Scope<'_>, names: &Names<'_>) -> Result<Option<Vec<Range<u32>>>, BadJobFile> {
+    fn undoes(
+        &self,
+        keys: &JobKeys,
+        scope: Scope<'_>,
+        names: &JobIndex<'_>,
+    ) -> Result<Option<Vec<Range<u32>>>, BadJobFile> {
         let Some(undoes) = &keys.undoes else { return Ok(None) };
-        if self.params.findings.version == Version::First {
-            return Err(self.place(bad("undoes", "expected `version = 2` at the top of the file")));
+        if self.params.diagnostics.version == Version::First {
+            return Err(self.locate(field_error("undoes", "expected `version = 2` at the top of the file")));
         }
 
         let jobs = |(at, text)| {
-            let jobs = scope.text(text).and_then(|name| names.all(&name));
-            jobs.map_err(|problem| self.place(bad(element("undoes", at), problem)))
+            let jobs = scope.text(text).and_then(|name| names.positions(&name));
+            jobs.map_err(|problem| self.locate(field_error(element_path("undoes", at), problem)))
         };
         undoes.each().map(jobs).collect::<Result<_, _>>().map(Some)
     }
@@ -294,39 +310,39 @@ impl<'a> Job<'a> {
     /// The conditions are `None` if one is already false, which disables the job.
     fn condition(
         &self,
-        keys: &Keys,
+        keys: &JobKeys,
         scope: Scope<'_>,
-        names: &Names<'_>,
+        names: &JobIndex<'_>,
         used: &mut Vec<u32>,
-    ) -> Result<(When, Option<Comparisons>), BadJobFile> {
+    ) -> Result<(When, Option<Conditions>), BadJobFile> {
         let mut when = None;
         let mut comparisons = Vec::new();
-        let mut never = false;
+        let mut is_disabled = false;
 
         for (at, text) in keys.condition.each() {
-            let wrong = |problem| self.place(bad(element("if", at), problem));
-            let (parts, doubt) = condition::read(text, scope, names, used).map_err(wrong)?;
+            let to_error = |problem| self.locate(field_error(element_path("if", at), problem));
+            let (parts, doubt) = condition::read(text, scope, names, used).map_err(to_error)?;
             if let Some(expected) = doubt {
-                self.params.findings.refuse_in_second(self.path(&element("if", at)), text, &expected)?;
+                self.params.diagnostics.reject_or_warn(self.path(&element_path("if", at)), text, &expected)?;
             }
 
             for part in parts {
                 match part {
                     Part::When(_) if when.is_some() => {
-                        return Err(wrong("expected only one of success, failure and always".to_owned()));
+                        return Err(to_error("expected only one of success, failure and always".to_owned()));
                     }
                     Part::When(required) => when = Some(required),
-                    Part::Constant(is_true) => never |= !is_true,
-                    Part::Later(condition) => comparisons.push(condition),
+                    Part::Constant(is_true) => is_disabled |= !is_true,
+                    Part::Deferred(condition) => comparisons.push(condition),
                 }
             }
         }
 
-        Ok((when.unwrap_or_default(), (!never).then_some(comparisons)))
+        Ok((when.unwrap_or_default(), (!is_disabled).then_some(comparisons)))
     }
 
     /// Converts an error whose path is relative to this job to one with the full path in the file.
-    pub(super) fn place(&self, error: BadJobFile) -> BadJobFile {
+    pub(super) fn locate(&self, error: BadJobFile) -> BadJobFile {
         let BadJobFile::Field { field, mut problem } = error else { return error };
         if problem.starts_with("unknown field") && !field.contains('.') {
             // The message lists the keys of a job file. Change the list to the keys of a pipeline's job.
@@ -349,11 +365,11 @@ impl<'a> Job<'a> {
 }
 
 /// The path `field[at]` of a list element, or just `field` for a single string.
-fn element(field: &str, at: Option<usize>) -> String {
+fn element_path(field: &str, at: Option<usize>) -> String {
     at.map_or_else(|| field.to_owned(), |at| format!("{field}[{at}]"))
 }
 
-fn flag(value: &Value, scope: Scope<'_>) -> Result<bool, String> {
+fn resolve_bool(value: &Value, scope: Scope<'_>) -> Result<bool, String> {
     let expected = || "expected true or false".to_owned();
     let written = scalar(value).map_err(|_| expected())?;
     scope.text(&written)?.trim().to_ascii_lowercase().parse().map_err(|_| expected())
@@ -361,23 +377,23 @@ fn flag(value: &Value, scope: Scope<'_>) -> Result<bool, String> {
 
 /// The position within a job, which decides how `${…}` is treated.
 #[derive(Clone, Copy)]
-enum Area {
+enum FieldKind {
     Job,
     Command,
     Script,
     /// A script's content. Nothing is substituted, which prevents code injection.
     Code,
     /// A field that may also refer to values of upstream jobs.
-    Later,
+    Deferred,
     /// A field that may refer only to parameters and matrix values.
     Plain,
 }
 
-impl Area {
-    fn below(self, key: &str) -> Self {
+impl FieldKind {
+    fn child(self, key: &str) -> Self {
         match (self, key) {
             (Self::Job, "command") => Self::Command,
-            (Self::Job, "env" | "working_directory") | (Self::Command, "shell") | (Self::Later, _) => Self::Later,
+            (Self::Job, "env" | "working_directory") | (Self::Command, "shell") | (Self::Deferred, _) => Self::Deferred,
             (Self::Command, "script") => Self::Script,
             (Self::Script, "content") => Self::Code,
             _ => Self::Plain,
@@ -387,32 +403,32 @@ impl Area {
 
 struct ReferenceResolver<'a> {
     scope: Scope<'a>,
-    names: &'a Names<'a>,
+    names: &'a JobIndex<'a>,
     /// The upstream jobs whose values are used, each with the first field that refers to it.
     used: BTreeMap<u32, String>,
 }
 
 impl ReferenceResolver<'_> {
     /// Substitutes parameters and matrix values recursively. Strings that may refer to upstream jobs are left escaped.
-    fn fill(&mut self, value: &mut Value, path: &dyn Fn() -> String, area: Area) -> Result<(), BadJobFile> {
+    fn fill(&mut self, value: &mut Value, path: &dyn Fn() -> String, kind: FieldKind) -> Result<(), BadJobFile> {
         match value {
             Value::String(text) if text.contains("${") => {
-                let filled = match area {
-                    Area::Code => return Ok(()),
-                    Area::Later => self.later(text, path),
+                let filled = match kind {
+                    FieldKind::Code => return Ok(()),
+                    FieldKind::Deferred => self.resolve_partially(text, path),
                     _ => self.scope.text(text),
                 };
-                *text = filled.map_err(|problem| bad(path(), problem))?;
+                *text = filled.map_err(|problem| field_error(path(), problem))?;
             }
             Value::Array(values) => {
                 for (at, value) in values.iter_mut().enumerate() {
-                    self.fill(value, &|| format!("{}[{at}]", path()), area)?;
+                    self.fill(value, &|| format!("{}[{at}]", path()), kind)?;
                 }
             }
             Value::Object(map) => {
                 for (key, value) in map.iter_mut() {
                     let shown = &key[..key.floor_char_boundary(MAX_KEY_SHOWN)];
-                    self.fill(value, &|| read::join(&path(), shown), area.below(key))?;
+                    self.fill(value, &|| read::join(&path(), shown), kind.child(key))?;
                 }
             }
             _ => {}
@@ -421,12 +437,12 @@ impl ReferenceResolver<'_> {
     }
 
     /// Substitutes the known references in a string, and records the upstream jobs that the remaining ones refer to.
-    fn later(&mut self, text: &str, path: &dyn Fn() -> String) -> Result<String, String> {
+    fn resolve_partially(&mut self, text: &str, path: &dyn Fn() -> String) -> Result<String, String> {
         self.scope.params.budget.spend(Cost::references(text))?;
         references::replace(text, |inner| {
             let replaced = self.scope.value(inner)?;
-            if let Replacement::Later(inner) = &replaced {
-                self.used.entry(self.names.one(Reference::new(inner))?).or_insert_with(path);
+            if let Replacement::Deferred(inner) = &replaced {
+                self.used.entry(self.names.producer(Reference::new(inner))?).or_insert_with(path);
             }
             Ok(replaced)
         })

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use hodei_state::limit::Queuing;
 
-use super::{Plan, file::bad, params::Params, scope::Scope};
+use super::{Plan, file::field_error, params::Params, scope::Scope};
 use crate::{convert::limits::stored_name, jobfile::BadJobFile};
 
 /// The names of the limits, with parameters filled in.
 pub(super) fn read(written: &[String], params: &Params) -> Result<Vec<String>, BadJobFile> {
-    let scope = Scope::of(params);
+    let scope = Scope::from_params(params);
     let name = |(at, text): (usize, &String)| {
-        scope.text(text).map(|name| stored_name(&name)).map_err(|problem| bad(format!("limits[{at}]"), problem))
+        scope.text(text).map(|name| stored_name(&name)).map_err(|problem| field_error(format!("limits[{at}]"), problem))
     };
     let queuing =
         Queuing { limits: written.iter().enumerate().map(name).collect::<Result<_, _>>()?, ..Queuing::default() };

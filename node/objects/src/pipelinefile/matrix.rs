@@ -10,9 +10,9 @@ use serde_json::Value;
 
 use super::{
     budget::Cost,
-    file::{Keys, bad, scalar},
+    file::{JobKeys, field_error, scalar},
     nearest::hint,
-    params::{NAME, Params, is_name},
+    params::{EXPECTED_NAME, Params, is_name},
     scope::Scope,
 };
 use crate::jobfile::{BadJobFile, unique::Tree};
@@ -40,23 +40,23 @@ pub(super) struct Combination {
 }
 
 /// All combinations of a job. The lists are processed in alphabetical order, because TOML and JSON maps are unordered.
-pub(super) fn combinations(job: &str, keys: &Keys, params: &Params) -> Result<Vec<Combination>, BadJobFile> {
+pub(super) fn combinations(job: &str, keys: &JobKeys, params: &Params) -> Result<Vec<Combination>, BadJobFile> {
     let matrix = Matrix { job, keys, params };
 
     // Build the Cartesian product, one list at a time.
-    let mut all = vec![matrix.named(Vec::new())?];
+    let mut all = vec![matrix.new_combination(Vec::new())?];
     let mut lists = Vec::new();
     for (list, values) in keys.matrix.iter().filter(|(list, _)| matrix.entries(list).is_none()) {
         if all.len() * values.len() > MAX_COMBINATIONS {
-            return Err(matrix.bad("", TOO_MANY));
+            return Err(matrix.error("", TOO_MANY));
         }
         let values = matrix.list(list, values)?;
         matrix.spend(all.len() * values.len() * (1 + lists.len() / 8))?;
 
         let mut product = Vec::with_capacity(all.len() * values.len());
-        for one in &all {
+        for combination in &all {
             for value in &values {
-                product.push(matrix.named(one.values.iter().chain([value]).cloned().collect())?);
+                product.push(matrix.new_combination(combination.values.iter().chain([value]).cloned().collect())?);
             }
         }
         all = product;
@@ -72,36 +72,39 @@ pub(super) fn combinations(job: &str, keys: &Keys, params: &Params) -> Result<Ve
     matrix.include(&mut all, &lists)?;
 
     let mut names = HashSet::new();
-    if let Some(twice) = all.iter().find(|one| !names.insert(one.name.as_str())) {
-        return Err(matrix.bad("", format!("expected distinct names, but two jobs would be named {}", twice.name)));
+    if let Some(duplicate) = all.iter().find(|combination| !names.insert(combination.name.as_str())) {
+        return Err(
+            matrix.error("", format!("expected distinct names, but two jobs would be named {}", duplicate.name))
+        );
     }
-    if all.is_empty() { Err(matrix.bad("", "expected at least one combination")) } else { Ok(all) }
+    if all.is_empty() { Err(matrix.error("", "expected at least one combination")) } else { Ok(all) }
 }
 
 struct Matrix<'a> {
     job: &'a str,
-    keys: &'a Keys,
+    keys: &'a JobKeys,
     params: &'a Params,
 }
 
 impl Matrix<'_> {
-    fn bad(&self, below: &str, problem: impl Into<String>) -> BadJobFile {
-        bad(format!("jobs.{}.matrix{below}", self.job), problem)
+    fn error(&self, subpath: &str, problem: impl Into<String>) -> BadJobFile {
+        field_error(format!("jobs.{}.matrix{subpath}", self.job), problem)
     }
 
     /// Charges the budget. Callers divide by 8 for operations that are much cheaper than processing a value.
     fn spend(&self, values: usize) -> Result<(), BadJobFile> {
-        self.params.budget.spend(Cost::values(values)).map_err(|problem| bad("jobs", problem))
+        self.params.budget.spend(Cost::values(values)).map_err(|problem| field_error("jobs", problem))
     }
 
     /// Creates a combination, named after its values. The length limit of names also bounds the number of lists.
-    fn named(&self, values: Vec<Variable>) -> Result<Combination, BadJobFile> {
+    fn new_combination(&self, values: Vec<Variable>) -> Result<Combination, BadJobFile> {
         let name = values.iter().fold(self.job.to_owned(), |name, variable| name + "/" + &variable.value);
-        let wrong = |expected| bad(format!("jobs.{}", self.job.escape_debug()), format!("expected {expected}"));
+        let to_error =
+            |expected| field_error(format!("jobs.{}", self.job.escape_debug()), format!("expected {expected}"));
         // A matrix job's bare name is only a prefix, so it need not be valid: `last` is reserved, but `last/1` is not.
         let is_prefix = values.is_empty() && !self.keys.matrix.is_empty();
         match validate::name(&name) {
-            Err(invalid) if !is_prefix => Err(wrong(invalid.expected)),
+            Err(invalid) if !is_prefix => Err(to_error(invalid.expected)),
             _ => Ok(Combination { name, values }),
         }
     }
@@ -114,21 +117,21 @@ impl Matrix<'_> {
     }
 
     fn variable(&self, key: Rc<str>, value: &Value) -> Result<Variable, String> {
-        let scope = Scope::of(self.params);
+        let scope = Scope::from_params(self.params);
         Ok(Rc::new(Binding { key, value: scope.text(&scalar(value)?)? }))
     }
 
     fn list(&self, list: &str, values: &[Tree]) -> Result<Vec<Variable>, BadJobFile> {
         if !is_name(list) {
-            return Err(self.bad(&format!(".{list}"), NAME));
+            return Err(self.error(&format!(".{list}"), EXPECTED_NAME));
         }
         if values.is_empty() {
-            return Err(self.bad(&format!(".{list}"), "expected at least one value"));
+            return Err(self.error(&format!(".{list}"), "expected at least one value"));
         }
 
         let key = Rc::<str>::from(list);
         let parse = |(at, Tree(value)): (usize, &Tree)| {
-            self.variable(Rc::clone(&key), value).map_err(|problem| self.bad(&format!(".{list}[{at}]"), problem))
+            self.variable(Rc::clone(&key), value).map_err(|problem| self.error(&format!(".{list}[{at}]"), problem))
         };
         values.iter().enumerate().map(parse).collect()
     }
@@ -136,10 +139,11 @@ impl Matrix<'_> {
     /// Parses one table of `include` or `exclude`. `field` is its path below `matrix`, for errors.
     fn entry(&self, field: &str, entry: &Value) -> Result<Vec<Variable>, BadJobFile> {
         let table = entry.as_object().filter(|table| !table.is_empty());
-        let table = table.ok_or_else(|| self.bad(field, "expected a table such as {os = \"linux\"}"))?;
+        let table = table.ok_or_else(|| self.error(field, "expected a table such as {os = \"linux\"}"))?;
         let parse = |(key, value): (&String, &Value)| {
-            let variable = if is_name(key) { self.variable(key.as_str().into(), value) } else { Err(NAME.to_owned()) };
-            variable.map_err(|problem| self.bad(&format!("{field}.{key}"), problem))
+            let variable =
+                if is_name(key) { self.variable(key.as_str().into(), value) } else { Err(EXPECTED_NAME.to_owned()) };
+            variable.map_err(|problem| self.error(&format!("{field}.{key}"), problem))
         };
         table.iter().map(parse).collect()
     }
@@ -152,23 +156,26 @@ impl Matrix<'_> {
 
             // Reject an entry that can never match, because it probably has a typo.
             for (key, value) in entry.iter().map(|variable| (&*variable.key, &variable.value)) {
-                let wrong = |problem: String| self.bad(&format!("{field}.{key}"), problem);
+                let to_error = |problem: String| self.error(&format!("{field}.{key}"), problem);
                 if !lists.contains(&key) {
-                    return Err(wrong(format!("expected a list of this matrix{}", hint(key, lists.iter().copied()))));
+                    return Err(to_error(format!(
+                        "expected a list of this matrix{}",
+                        hint(key, lists.iter().copied())
+                    )));
                 }
 
                 let list = &self.keys.matrix[key];
                 self.spend(list.len() / 8)?;
                 // A value with a parameter may match in other runs, so it is always accepted.
                 let varies = |value: &Value| value.as_str().is_some_and(|text| text.contains("${"));
-                let matches = |Tree(listed): &Tree| varies(listed) || scalar(listed).as_ref() == Ok(value);
+                let matches = |Tree(item): &Tree| varies(item) || scalar(item).as_ref() == Ok(value);
                 if !varies(&written[key]) && !list.iter().any(matches) {
-                    return Err(wrong(format!("expected a value of the list {key}")));
+                    return Err(to_error(format!("expected a value of the list {key}")));
                 }
             }
 
             self.spend(all.len() * entry.len() / 8)?;
-            all.retain(|one| !entry.iter().all(|variable| one.values.contains(variable)));
+            all.retain(|combination| !entry.iter().all(|variable| combination.values.contains(variable)));
         }
         Ok(())
     }
@@ -176,29 +183,29 @@ impl Matrix<'_> {
     /// Applies `include`. An entry's keys that name lists select combinations, and its other keys are added to those.
     /// An entry that selects nothing becomes a new combination.
     fn include(&self, all: &mut Vec<Combination>, lists: &[&str]) -> Result<(), BadJobFile> {
-        let multiplied = all.len();
+        let product_len = all.len();
         for (at, Tree(written)) in self.entries("include").unwrap_or_default().iter().enumerate() {
             let entry = self.entry(&format!(".include[{at}]"), written)?;
-            self.spend(multiplied * entry.len() / 8)?;
+            self.spend(product_len * entry.len() / 8)?;
             let is_listed = |variable: &Variable| lists.is_empty() || lists.contains(&&*variable.key);
-            let (listed, others): (Vec<_>, Vec<_>) = entry.into_iter().partition(is_listed);
+            let (selectors, extras): (Vec<_>, Vec<_>) = entry.into_iter().partition(is_listed);
 
             // Only the original combinations can be selected, and only by their original values.
             let mut is_new = true;
-            for one in &mut all[..multiplied] {
-                if listed.iter().all(|variable| one.values[..lists.len()].contains(variable)) {
-                    one.values.extend(others.iter().cloned());
+            for combination in &mut all[..product_len] {
+                if selectors.iter().all(|variable| combination.values[..lists.len()].contains(variable)) {
+                    combination.values.extend(extras.iter().cloned());
                     is_new = false;
                 }
             }
 
-            if is_new && !listed.is_empty() {
-                let mut new = self.named(listed)?;
-                new.values.extend(others);
+            if is_new && !selectors.is_empty() {
+                let mut new = self.new_combination(selectors)?;
+                new.values.extend(extras);
                 all.push(new);
             }
             if all.len() > MAX_COMBINATIONS {
-                return Err(self.bad("", TOO_MANY));
+                return Err(self.error("", TOO_MANY));
             }
         }
         Ok(())

@@ -8,8 +8,8 @@
 //!                                                              └─ fill_values, when a job is sent
 //! ```
 //!
-//! A job has the keys of a [job file](crate::jobfile) and those of `file::Keys`. Its strings may contain [references]
-//! such as `${params.channel}`.
+//! A job has the keys of a [job file](crate::jobfile) and those of `file::JobKeys`. Its strings may contain
+//! [references] such as `${params.channel}`.
 //!
 //! The [`schema()`] is generated from the same definitions. Their doc comments are the descriptions in
 //! `docs/pipeline-schema.json`.
@@ -22,12 +22,12 @@ use serde_json::Value;
 
 use self::{
     defaults::JobFields,
-    file::{Document, bad, scalar},
+    file::{Document, field_error, scalar},
     graph::ValueUse,
     job::{Expanded, Job},
     params::Params,
-    scope::{Names, Scope},
-    version::Findings,
+    scope::{JobIndex, Scope},
+    version::Diagnostics,
 };
 use crate::jobfile::{BadJobFile, Dialect, hidden, read, unique::Tree};
 
@@ -66,13 +66,13 @@ pub use version::Version;
 
 const MAX_JOBS: usize = 100_000;
 /// The maximum number of dependencies in a file. With matrices, a few lines could expand to a hundred million.
-const MAX_NEEDS: usize = 1_000_000;
-const NEEDS: &str = "expected at most 1,000,000 dependencies in all";
+const MAX_TOTAL_DEPENDENCIES: usize = 1_000_000;
+const TOO_MANY_DEPENDENCIES: &str = "expected at most 1,000,000 dependencies in all";
 /// The size limit of a new file, in bytes.
-const MAX_FILE: usize = 1 << 20;
+const MAX_FILE_BYTES: usize = 1 << 20;
 /// The memory limit for specs until the whole file is validated. Further specs are dropped, and rebuilt after
 /// validation.
-const MAX_UNCHECKED: usize = 16 << 20;
+const MAX_UNVALIDATED_BYTES: usize = 16 << 20;
 /// The approximate memory overhead of each value in a spec, including its share of a map's node.
 const VALUE_BYTES: usize = 200;
 
@@ -168,10 +168,10 @@ pub struct Comparison {
 /// # Errors
 /// The first invalid field, or the invisible character that makes the file invalid.
 pub fn parse(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, BadJobFile> {
-    if text.len() > MAX_FILE {
-        return Err(bad("file", "expected at most 1 MiB"));
+    if text.len() > MAX_FILE_BYTES {
+        return Err(field_error("file", "expected at most 1 MiB"));
     }
-    hidden::explained(text, |text| parse_in(text, params, Dialect::Current, Purpose::Start))
+    hidden::parse_with_diagnosis(text, |text| parse_in(text, params, Dialect::Current, Purpose::Start))
 }
 
 /// Parses the stored file of a template or a schedule whose dialect is not recorded. Falls back to the rules of release
@@ -180,7 +180,7 @@ pub fn parse(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, BadJ
 /// # Errors
 /// As for [`parse`], if both dialects reject the file.
 pub fn parse_stored(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, BadJobFile> {
-    parse(text, params).or_else(|bad| parse_in(text, params, Dialect::Legacy, Purpose::Start).map_err(|_| bad))
+    parse(text, params).or_else(|error| parse_in(text, params, Dialect::Legacy, Purpose::Start).map_err(|_| error))
 }
 
 /// Parses the file of an existing pipeline, in the dialect with which it was started.
@@ -214,17 +214,17 @@ fn parse_in(
     let Document { file, has_extensions } = read::read(text, "pipeline", dialect)?;
     let version = Version::read(file.version.as_ref(), dialect)?;
     let has_new_keys = file.version.is_some() || has_extensions || !file.labels.is_empty();
-    let findings = Findings::new(version, if has_new_keys { version::LEVEL } else { 1 });
+    let diagnostics = Diagnostics::new(version, if has_new_keys { version::LEVEL } else { 1 });
 
     if !(1..=128).contains(&file.name.len()) || file.name.contains(char::is_control) {
-        return Err(bad("name", "expected 1 to 128 bytes without control characters"));
+        return Err(field_error("name", "expected 1 to 128 bytes without control characters"));
     }
     if file.description.len() > 1_024 {
-        return Err(bad("description", "expected at most 1,024 bytes"));
+        return Err(field_error("description", "expected at most 1,024 bytes"));
     }
     validate::description(Some(file.description.as_str()).filter(|text| !text.is_empty()))?;
 
-    let params = params::values(&file.params, params, dialect, findings)?;
+    let params = params::values(&file.params, params, dialect, diagnostics)?;
     let name = name(file.name, &params)?;
     let labels = labels(&file.labels, &params)?;
     let limits = limits::read(&file.limits, &params)?;
@@ -246,8 +246,8 @@ fn parse_in(
         dialect,
         has_compound_condition: params.has_compound_condition.get(),
         version,
-        level: params.findings.level.get(),
-        warnings: params.findings.into_warnings(),
+        level: params.diagnostics.level.get(),
+        warnings: params.diagnostics.into_warnings(),
     };
     if !plan.limits.is_empty() {
         check_job_limits(&plan.job_limits())?;
@@ -263,7 +263,7 @@ fn read_jobs<'a>(
     params: &'a Params,
 ) -> Result<Vec<Job<'a>>, BadJobFile> {
     if names.is_empty() {
-        return Err(bad("jobs", "expected at least one job"));
+        return Err(field_error("jobs", "expected at least one job"));
     }
 
     let mut jobs = Vec::new();
@@ -273,11 +273,11 @@ fn read_jobs<'a>(
         let job = Job::new(name, table, defaults, params)?;
         job_count += job.combinations.len();
         if job_count > MAX_JOBS {
-            return Err(bad("jobs", "expected at most 100,000 jobs"));
+            return Err(field_error("jobs", "expected at most 100,000 jobs"));
         }
         dependency_count += job.dependencies;
-        if dependency_count > MAX_NEEDS {
-            return Err(bad("jobs", NEEDS));
+        if dependency_count > MAX_TOTAL_DEPENDENCIES {
+            return Err(field_error("jobs", TOO_MANY_DEPENDENCIES));
         }
         jobs.push(job);
     }
@@ -287,20 +287,20 @@ fn read_jobs<'a>(
 /// Substitutes parameters in the pipeline's name. The result is sanitized and truncated, so that no parameter value
 /// makes the name invalid.
 fn name(written: String, params: &Params) -> Result<String, BadJobFile> {
-    match Scope::of(params).text(&written) {
+    match Scope::from_params(params).text(&written) {
         Ok(name) if name.is_empty() => Ok(written),
         Ok(name) => {
             let name = name.replace(char::is_control, " ");
             Ok(name[..name.floor_char_boundary(128)].to_owned())
         }
-        Err(expected) => params.findings.refuse_in_second("name".to_owned(), &written, &expected).map(|()| written),
+        Err(expected) => params.diagnostics.reject_or_warn("name".to_owned(), &written, &expected).map(|()| written),
     }
 }
 
 fn labels(written: &BTreeMap<String, Tree>, params: &Params) -> Result<BTreeMap<String, String>, BadJobFile> {
     let label = |(key, Tree(value)): (&String, &Tree)| {
-        let value = scalar(value).and_then(|text| Scope::of(params).text(&text));
-        Ok((key.clone(), value.map_err(|problem| bad(format!("labels.{key}"), problem))?))
+        let value = scalar(value).and_then(|text| Scope::from_params(params).text(&text));
+        Ok((key.clone(), value.map_err(|problem| field_error(format!("labels.{key}"), problem))?))
     };
     let labels = written.iter().map(label).collect::<Result<_, BadJobFile>>()?;
     validate::labels(&labels)?;
@@ -308,8 +308,8 @@ fn labels(written: &BTreeMap<String, Tree>, params: &Params) -> Result<BTreeMap<
 }
 
 /// Assigns a position to each combination of each job, and indexes the positions by name.
-fn index_names<'a>(jobs: &'a [Job<'_>]) -> Names<'a> {
-    let mut names = Names::default();
+fn index_names<'a>(jobs: &'a [Job<'_>]) -> JobIndex<'a> {
+    let mut names = JobIndex::default();
     let mut next = 0;
     for job in jobs {
         let first = next;
@@ -339,22 +339,22 @@ fn expand_jobs(jobs: &[Job<'_>], params: &Params, purpose: Purpose) -> Result<Ve
     let mut dependency_count = 0;
     let mut spec_bytes = 0;
     let mut kept_specs = 0;
-    for (later, (job, combination)) in (0..).zip(&combinations) {
-        let Expanded { job: mut planned_job, written, used } = job.planned(combination, &names)?;
+    for (consumer, (job, combination)) in (0..).zip(&combinations) {
+        let Expanded { job: mut planned_job, declared, used } = job.expand(combination, &names)?;
         if purpose == Purpose::Start {
-            planned_job.check().map_err(|error| job.place(error.into()))?;
+            planned_job.check().map_err(|error| job.locate(error.into()))?;
         }
-        declarations.push(written);
-        value_uses.extend(used.into_keys().map(|earlier| ValueUse { later, earlier }));
+        declarations.push(declared);
+        value_uses.extend(used.into_keys().map(|producer| ValueUse { consumer, producer }));
 
         dependency_count += planned_job.needs.len();
-        if dependency_count > MAX_NEEDS {
-            return Err(bad("jobs", NEEDS));
+        if dependency_count > MAX_TOTAL_DEPENDENCIES {
+            return Err(field_error("jobs", TOO_MANY_DEPENDENCIES));
         }
 
         // The file may still turn out to be invalid, so drop the large fields once they exceed the memory limit.
         spec_bytes += prost::Message::encoded_len(&planned_job.spec) + job.cost.bytes + job.cost.values * VALUE_BYTES;
-        if spec_bytes <= MAX_UNCHECKED {
+        if spec_bytes <= MAX_UNVALIDATED_BYTES {
             kept_specs += 1;
         } else {
             planned_job.spec = v1::JobSpec::default();
@@ -367,19 +367,19 @@ fn expand_jobs(jobs: &[Job<'_>], params: &Params, purpose: Purpose) -> Result<Ve
     // Validate the graph. The paths of fields were not kept, so an error expands its job again to find the path.
     params.budget.renew();
     graph::check(&planned_jobs, &value_uses, |invalid_use| {
-        let (job, combination) = combinations[invalid_use.later as usize];
-        let expanded = job.planned(combination, &names).ok();
-        let field = expanded.and_then(|mut expanded| expanded.used.remove(&invalid_use.earlier));
+        let (job, combination) = combinations[invalid_use.consumer as usize];
+        let expanded = job.expand(combination, &names).ok();
+        let field = expanded.and_then(|mut expanded| expanded.used.remove(&invalid_use.producer));
         job.path(&field.unwrap_or_default())
     })?;
 
     // Rebuild the jobs whose fields were dropped.
     for (planned_job, (job, combination)) in planned_jobs.iter_mut().zip(&combinations).skip(kept_specs) {
-        *planned_job = job.planned(combination, &names)?.job;
+        *planned_job = job.expand(combination, &names)?.job;
     }
 
     if purpose != Purpose::Graph {
-        flow::translate(&mut planned_jobs, &declarations, &params.findings)?;
+        flow::translate(&mut planned_jobs, &declarations, &params.diagnostics)?;
     }
     Ok(planned_jobs)
 }

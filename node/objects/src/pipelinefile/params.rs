@@ -8,10 +8,10 @@ use serde::Deserialize;
 
 use super::{
     budget::Budget,
-    file::{bad, scalar},
+    file::{field_error, scalar},
     nearest::hint,
     schema::Scalar,
-    version::Findings,
+    version::Diagnostics,
 };
 use crate::jobfile::{BadJobFile, Dialect, unique::Tree, units};
 
@@ -84,8 +84,8 @@ impl Param {
     ///
     /// # Errors
     /// The default or an allowed value is not a string, an integer or a boolean.
-    pub(super) fn described(&self, name: &str) -> Result<TemplateParam, BadJobFile> {
-        let text = |Tree(value): &Tree| scalar(value).map_err(|problem| bad(format!("params.{name}"), problem));
+    pub(super) fn to_proto(&self, name: &str) -> Result<TemplateParam, BadJobFile> {
+        let text = |Tree(value): &Tree| scalar(value).map_err(|problem| field_error(format!("params.{name}"), problem));
         Ok(TemplateParam {
             name: name.to_owned(),
             r#type: self.kind.name().to_owned(),
@@ -99,14 +99,14 @@ impl Param {
     fn resolve(&self, name: &str, given: Option<&String>) -> Result<String, BadJobFile> {
         let field = format!("params.{name}");
         if !is_name(name) {
-            return Err(bad(field, NAME));
+            return Err(field_error(field, EXPECTED_NAME));
         }
 
         // Validate the default even if this run does not use it.
         let default = match &self.default {
             Some(Tree(value)) => {
                 let field = format!("{field}.default");
-                let text = scalar(value).map_err(|problem| bad(&field, problem))?;
+                let text = scalar(value).map_err(|problem| field_error(&field, problem))?;
                 Some(self.check(&field, text)?)
             }
             None => None,
@@ -114,17 +114,17 @@ impl Param {
 
         match given {
             Some(text) => self.check(&field, text.clone()),
-            None => default.ok_or_else(|| bad(field, "expected a value, because it has no default")),
+            None => default.ok_or_else(|| field_error(field, "expected a value, because it has no default")),
         }
     }
 
     /// Validates a value against the type and `one_of`, and returns it unchanged.
     fn check(&self, field: &str, text: String) -> Result<String, BadJobFile> {
-        let canonical = self.kind.canonical(&text).map_err(|problem| bad(field, problem))?;
+        let canonical = self.kind.canonical(&text).map_err(|problem| field_error(field, problem))?;
         let allowed = self.one_of.iter().map(|Tree(value)| scalar(value)).collect::<Result<Vec<_>, _>>();
-        let allowed = allowed.map_err(|problem| bad(format!("{field}.one_of"), problem))?;
+        let allowed = allowed.map_err(|problem| field_error(format!("{field}.one_of"), problem))?;
         if !allowed.is_empty() && !allowed.iter().any(|one| self.kind.canonical(one).as_ref() == Ok(&canonical)) {
-            return Err(bad(field, format!("expected {}", one_of(&allowed))));
+            return Err(field_error(field, format!("expected {}", one_of(&allowed))));
         }
         Ok(text)
     }
@@ -144,7 +144,7 @@ pub(super) fn is_name(name: &str) -> bool {
 }
 
 /// The error message for an invalid name of a parameter or a matrix list.
-pub(super) const NAME: &str = "expected a name of letters, digits, - and _";
+pub(super) const EXPECTED_NAME: &str = "expected a name of letters, digits, - and _";
 
 /// The parameter values of one run, and the state that is shared while its file is expanded.
 pub(super) struct Params {
@@ -152,7 +152,7 @@ pub(super) struct Params {
     pub kinds: BTreeMap<String, Kind>,
     /// The `one_of` of each parameter.
     allowed: BTreeMap<String, Vec<String>>,
-    pub findings: Findings,
+    pub diagnostics: Diagnostics,
     pub dialect: Dialect,
     pub budget: Budget,
     /// See [`Plan::has_compound_condition`](super::Plan::has_compound_condition).
@@ -177,11 +177,11 @@ pub(super) fn values(
     params: &BTreeMap<String, Param>,
     given: &BTreeMap<String, String>,
     dialect: Dialect,
-    findings: Findings,
+    diagnostics: Diagnostics,
 ) -> Result<Params, BadJobFile> {
     if let Some(name) = given.keys().find(|name| !params.contains_key(*name)) {
         let hint = hint(name, params.keys().map(String::as_str));
-        return Err(bad(format!("params.{name}"), format!("expected a parameter of this file{hint}")));
+        return Err(field_error(format!("params.{name}"), format!("expected a parameter of this file{hint}")));
     }
 
     let mut values = BTreeMap::new();
@@ -195,7 +195,7 @@ pub(super) fn values(
         values,
         kinds,
         allowed,
-        findings,
+        diagnostics,
         dialect,
         budget: Budget::new(dialect),
         has_compound_condition: false.into(),

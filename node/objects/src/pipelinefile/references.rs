@@ -16,7 +16,7 @@ use std::convert::Infallible;
 use hodei_proto::v1::{self, command::Kind};
 
 /// A token of a string with references.
-enum Piece<'a> {
+enum Token<'a> {
     /// Literal text.
     Text(&'a str),
     /// The content between `${` and `}`.
@@ -41,36 +41,36 @@ impl<'a> Reference<'a> {
 }
 
 /// Splits a string into literal text and references, and resolves the escapes `$${` and `${$}`.
-fn pieces(mut text: &str) -> Vec<Piece<'_>> {
-    let mut pieces = Vec::new();
+fn tokenize(mut text: &str) -> Vec<Token<'_>> {
+    let mut tokens = Vec::new();
     while let Some(at) = text.find("${") {
         let before = &text[..at];
         let rest = &text[at + "${".len()..];
         if let Some(before) = before.strip_suffix('$') {
-            pieces.extend([Piece::Text(before), Piece::Text("${")]);
+            tokens.extend([Token::Text(before), Token::Text("${")]);
             text = rest;
             continue;
         }
 
-        pieces.push(Piece::Text(before));
+        tokens.push(Token::Text(before));
         text = match braced_content(rest) {
             Some("$") => {
-                pieces.push(Piece::Text("$"));
+                tokens.push(Token::Text("$"));
                 &rest["$}".len()..]
             }
             Some(inner) if is_reference(inner) => {
-                pieces.push(Piece::Reference(inner));
+                tokens.push(Token::Reference(inner));
                 &rest[inner.len() + "}".len()..]
             }
             _ => {
-                pieces.push(Piece::Text("${"));
+                tokens.push(Token::Text("${"));
                 rest
             }
         };
     }
 
-    pieces.push(Piece::Text(text));
-    pieces
+    tokens.push(Token::Text(text));
+    tokens
 }
 
 /// Given the text after a `${`, returns the content up to the matching `}`. Allows only one level of nesting, which
@@ -90,14 +90,14 @@ fn braced_content(text: &str) -> Option<&str> {
 }
 
 /// The length of the reference or `${$}` at the start of a string, if there is one.
-pub(super) fn length(text: &str) -> Option<usize> {
+pub(super) fn leading_length(text: &str) -> Option<usize> {
     let inner = braced_content(text.strip_prefix("${")?)?;
     (inner == "$" || is_reference(inner)).then_some(inner.len() + "${}".len())
 }
 
 /// Whether a string begins with a reference.
-pub(super) fn begins_with_one(text: &str) -> bool {
-    length(text).is_some() && !text.starts_with("${$}")
+pub(super) fn starts_with_reference(text: &str) -> bool {
+    leading_length(text).is_some() && !text.starts_with("${$}")
 }
 
 /// Whether the content of `${…}` is a reference: it has a dot before any `:-` and outside of nested references.
@@ -113,14 +113,14 @@ fn is_reference(inner: &str) -> bool {
 pub(super) enum Replacement {
     Text(String),
     /// Keeps the reference for later, with this content between `${` and `}`.
-    Later(String),
+    Deferred(String),
 }
 
 /// Builds a string that still contains references, and escapes the literal text between them.
 #[derive(Default)]
 struct EscapedText {
-    done: String,
-    /// The literal text after `done`, which is not escaped yet.
+    output: String,
+    /// The literal text after `output`, which is not escaped yet.
     plain: String,
 }
 
@@ -129,12 +129,12 @@ impl EscapedText {
         // A `$` directly before `${` would escape it, so it's written as `${$}`.
         let rest = self.plain.trim_end_matches('$');
         let dollars = "${$}".repeat(self.plain.len() - rest.len());
-        self.done.extend([&rest.replace("${", "$${"), &dollars, "${", inner, "}"]);
+        self.output.extend([&rest.replace("${", "$${"), &dollars, "${", inner, "}"]);
         self.plain.clear();
     }
 
     fn into_text(self) -> String {
-        self.done + &self.plain.replace("${", "$${")
+        self.output + &self.plain.replace("${", "$${")
     }
 }
 
@@ -142,12 +142,12 @@ impl EscapedText {
 /// process it later.
 pub(super) fn replace<E>(text: &str, mut value: impl FnMut(&str) -> Result<Replacement, E>) -> Result<String, E> {
     let mut escaped = EscapedText::default();
-    for piece in pieces(text) {
-        match piece {
-            Piece::Text(text) => escaped.plain.push_str(text),
-            Piece::Reference(inner) => match value(inner)? {
+    for token in tokenize(text) {
+        match token {
+            Token::Text(text) => escaped.plain.push_str(text),
+            Token::Reference(inner) => match value(inner)? {
                 Replacement::Text(text) => escaped.plain.push_str(&text),
-                Replacement::Later(inner) => escaped.reference(&inner),
+                Replacement::Deferred(inner) => escaped.reference(&inner),
             },
         }
     }
@@ -155,27 +155,27 @@ pub(super) fn replace<E>(text: &str, mut value: impl FnMut(&str) -> Result<Repla
 }
 
 /// The literal parts of a string.
-pub(super) fn outside(text: &str) -> impl Iterator<Item = &str> {
-    pieces(text).into_iter().filter_map(|piece| if let Piece::Text(text) = piece { Some(text) } else { None })
+pub(super) fn literals(text: &str) -> impl Iterator<Item = &str> {
+    tokenize(text).into_iter().filter_map(|token| if let Token::Text(text) = token { Some(text) } else { None })
 }
 
 /// The references in a script, except those that are escaped for the shell with a backslash.
-pub(super) fn in_script(text: &str) -> impl Iterator<Item = &str> {
+pub(super) fn find_in_script(text: &str) -> impl Iterator<Item = &str> {
     let mut is_escaped = false;
-    pieces(text).into_iter().filter_map(move |piece| match piece {
-        Piece::Text(text) => {
+    tokenize(text).into_iter().filter_map(move |token| match token {
+        Token::Text(text) => {
             is_escaped = text.ends_with('\\');
             None
         }
-        Piece::Reference(inner) => (!is_escaped).then_some(inner),
+        Token::Reference(inner) => (!is_escaped).then_some(inner),
     })
 }
 
 /// Returns the reference if the string consists of exactly one reference.
-pub(super) fn only(text: &str) -> Option<Reference<'_>> {
-    let mut pieces = pieces(text).into_iter().filter(|piece| !matches!(piece, Piece::Text("")));
-    match (pieces.next(), pieces.next()) {
-        (Some(Piece::Reference(inner)), None) => Some(Reference::new(inner)),
+pub(super) fn single_reference(text: &str) -> Option<Reference<'_>> {
+    let mut tokens = tokenize(text).into_iter().filter(|token| !matches!(token, Token::Text("")));
+    match (tokens.next(), tokens.next()) {
+        (Some(Token::Reference(inner)), None) => Some(Reference::new(inner)),
         _ => None,
     }
 }
@@ -183,23 +183,26 @@ pub(super) fn only(text: &str) -> Option<Reference<'_>> {
 /// Substitutes all references, and unescapes the rest.
 pub(super) fn fill<E>(text: &str, mut value: impl FnMut(Reference<'_>) -> Result<String, E>) -> Result<String, E> {
     let mut filled = String::new();
-    for piece in pieces(text) {
-        match piece {
-            Piece::Text(text) => filled.push_str(text),
-            Piece::Reference(inner) => filled.push_str(&value(Reference::new(inner))?),
+    for token in tokenize(text) {
+        match token {
+            Token::Text(text) => filled.push_str(text),
+            Token::Reference(inner) => filled.push_str(&value(Reference::new(inner))?),
         }
     }
     Ok(filled)
 }
 
 /// Unescapes a string, which must have no references.
-pub(super) fn plain(text: &str) -> String {
+pub(super) fn unescape(text: &str) -> String {
     let filled = fill(text, |reference| Err(format!("{reference:?}")));
     filled.expect("the text has no references")
 }
 
 /// Applies `change` to the strings that may refer to upstream jobs: the command, environment and working directory.
-pub(super) fn each_text<E>(spec: &mut v1::JobSpec, mut change: impl FnMut(&str) -> Result<String, E>) -> Result<(), E> {
+pub(super) fn map_strings<E>(
+    spec: &mut v1::JobSpec,
+    mut change: impl FnMut(&str) -> Result<String, E>,
+) -> Result<(), E> {
     let shell = match spec.command.as_mut().and_then(|command| command.kind.as_mut()) {
         Some(Kind::Shell(shell)) => Some(shell),
         _ => None,
@@ -214,8 +217,8 @@ pub(super) fn each_text<E>(spec: &mut v1::JobSpec, mut change: impl FnMut(&str) 
 }
 
 /// Unescapes a spec in which all references are resolved.
-pub(super) fn finish(spec: &mut v1::JobSpec) {
-    let Ok(()) = each_text::<Infallible>(spec, |text| Ok(plain(text)));
+pub(super) fn unescape_spec(spec: &mut v1::JobSpec) {
+    let Ok(()) = map_strings::<Infallible>(spec, |text| Ok(unescape(text)));
 }
 
 /// Substitutes the values that upstream jobs wrote. `value` looks one up by job name and key. Call this only once, and
@@ -225,7 +228,7 @@ pub(super) fn finish(spec: &mut v1::JobSpec) {
 /// A value is missing, or the resulting working directory is relative. The message is for users.
 pub fn fill_values(spec: &mut v1::JobSpec, value: &dyn Fn(&str, &str) -> Option<String>) -> Result<(), String> {
     let has_directory = !spec.working_directory.is_empty();
-    each_text(spec, |text| {
+    map_strings(spec, |text| {
         fill(text, |Reference { job, key, default }| {
             value(job, key).or_else(|| default.map(str::to_owned)).ok_or_else(|| missing(job, key))
         })
@@ -253,7 +256,7 @@ mod tests {
     fn replaced(text: &str) -> String {
         let value = |inner: &str| match inner.strip_prefix("params.") {
             Some(name) => Replacement::Text(format!("<{name}>")),
-            None => Replacement::Later(inner.to_owned()),
+            None => Replacement::Deferred(inner.to_owned()),
         };
         replace(text, |inner| Ok::<_, ()>(value(inner))).unwrap()
     }
@@ -286,7 +289,7 @@ mod tests {
             let value = |inner: &str| Ok::<_, ()>(match inner {
                 "params.before" => Replacement::Text(before.clone()),
                 "params.after" => Replacement::Text(after.clone()),
-                inner => Replacement::Later(inner.to_owned()),
+                inner => Replacement::Deferred(inner.to_owned()),
             });
             let text = replace("${params.before}${job.key}${params.after}", value).unwrap();
             let filled = fill(&text, |reference| {

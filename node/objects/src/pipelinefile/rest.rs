@@ -26,15 +26,15 @@ impl Plan {
     pub fn rest(self, done: &ValuesByJob) -> Self {
         let names: Vec<_> = self.jobs.iter().map(|job| job.name.clone()).collect();
         let mut next = 0..;
-        let places: Vec<_> =
+        let new_positions: Vec<_> =
             names.iter().map(|name| if done.contains_key(name) { None } else { next.next() }).collect();
 
         let mut jobs: Vec<_> = self.jobs.into_iter().filter(|job| !done.contains_key(&job.name)).collect();
         for job in &mut jobs {
-            job.needs = job.needs.iter().filter_map(|at| places[*at as usize]).collect();
-            resolve_conditions(job, &names, &places, done);
+            job.needs = job.needs.iter().filter_map(|at| new_positions[*at as usize]).collect();
+            resolve_conditions(job, &names, &new_positions, done);
             if job.when == When::Never {
-                job.switch_off();
+                job.disable();
             }
             if job.uses_values {
                 substitute_values(job, done);
@@ -45,19 +45,19 @@ impl Plan {
 }
 
 /// Substitutes the values of completed jobs into a job's conditions, and renumbers the other jobs in them. `names` and
-/// `places` are indexed by old position, and a completed job has no new position.
-fn resolve_conditions(job: &mut PlannedJob, names: &[String], places: &[Option<u32>], done: &ValuesByJob) {
+/// `new_positions` are indexed by old position, and a completed job has no new position.
+fn resolve_conditions(job: &mut PlannedJob, names: &[String], new_positions: &[Option<u32>], done: &ValuesByJob) {
     let mut undecided = Vec::new();
     for mut comparison in std::mem::take(&mut job.comparisons) {
-        if let Some(at) = places[comparison.job as usize] {
+        if let Some(at) = new_positions[comparison.job as usize] {
             comparison.job = at;
             job.comparisons.push(comparison);
             continue;
         }
 
         // The upstream job has completed, so the comparison can be evaluated now.
-        let earlier = &names[comparison.job as usize];
-        let value = done[earlier].get(&comparison.key).map(String::as_str);
+        let upstream = &names[comparison.job as usize];
+        let value = done[upstream].get(&comparison.key).map(String::as_str);
         match comparison.holds(value) {
             Some(true) => {}
             Some(false) if undecided.is_empty() => job.when = When::Never,
@@ -76,7 +76,7 @@ fn resolve_conditions(job: &mut PlannedJob, names: &[String], places: &[Option<u
         }
     }
 
-    let position_or_value = |at: u32, key: &str| match places[at as usize] {
+    let position_or_value = |at: u32, key: &str| match new_positions[at as usize] {
         Some(position) => Ok(position),
         None => Err(done[&names[at as usize]].get(key).cloned()),
     };
@@ -89,24 +89,24 @@ fn resolve_conditions(job: &mut PlannedJob, names: &[String], places: &[Option<u
 
 /// Substitutes the values of completed jobs into a job's spec.
 fn substitute_values(job: &mut PlannedJob, done: &ValuesByJob) {
-    let mut is_left = false;
-    let Ok(()) = references::each_text::<Infallible>(&mut job.spec, |text| {
+    let mut has_unresolved = false;
+    let Ok(()) = references::map_strings::<Infallible>(&mut job.spec, |text| {
         references::replace(text, |inner| {
-            let Reference { job: earlier, key, default } = Reference::new(inner);
-            let Some(values) = done.get(earlier) else {
-                is_left = true;
-                return Ok(Replacement::Later(inner.to_owned()));
+            let Reference { job: upstream, key, default } = Reference::new(inner);
+            let Some(values) = done.get(upstream) else {
+                has_unresolved = true;
+                return Ok(Replacement::Deferred(inner.to_owned()));
             };
 
             let value = values.get(key).cloned().or_else(|| default.map(str::to_owned));
             // Keep a reference to a missing value, so that only this job fails, and only once it is ready to start.
-            is_left |= value.is_none();
-            Ok(value.map_or_else(|| Replacement::Later(inner.to_owned()), Replacement::Text))
+            has_unresolved |= value.is_none();
+            Ok(value.map_or_else(|| Replacement::Deferred(inner.to_owned()), Replacement::Text))
         })
     });
 
-    job.uses_values = is_left;
-    if !is_left {
-        references::finish(&mut job.spec);
+    job.uses_values = has_unresolved;
+    if !has_unresolved {
+        references::unescape_spec(&mut job.spec);
     }
 }

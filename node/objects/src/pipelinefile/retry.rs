@@ -11,7 +11,7 @@
 //! | was undone by another job, such as a teardown, and a job that runs again needs it | are kept |
 //! | is a handler, and an ancestor or a job that it undoes runs again | are kept |
 //!
-//! Runs without [the rules for rollbacks](hodei_state::needs::ROLLBACK_LEVEL) use [`earlier_verdicts`] instead.
+//! Runs without [the rules for rollbacks](hodei_state::needs::ROLLBACK_LEVEL) use [`legacy_verdicts`] instead.
 
 use super::{
     Plan, PlannedJob, Version, When, graph,
@@ -25,9 +25,9 @@ const MAX_ROUNDS: usize = 50;
 /// A job's history, up to and including the previous run.
 #[derive(Clone, Copy, Default)]
 #[allow(clippy::struct_excessive_bools, reason = "the facts are independent")]
-pub(super) struct Past {
+pub(super) struct JobHistory {
     /// The previous run omitted the job, because it inherited the job's result from an earlier run.
-    pub was_done: bool,
+    pub was_inherited: bool,
     /// The job succeeded, was skipped without a failure, or was inherited.
     pub has_succeeded: bool,
     pub was_skipped: bool,
@@ -53,62 +53,67 @@ pub(super) enum Verdict {
     Repeat,
 }
 
-/// Computes for each job whether any of its ancestors satisfies `holds`. `holds` is called in topological order, with a
-/// job's position and the result for that job.
-fn with_ancestor(jobs: &[PlannedJob], order: &[usize], mut holds: impl FnMut(usize, bool) -> bool) -> Vec<bool> {
-    let mut follows = vec![false; jobs.len()];
-    let mut passes_on = vec![false; jobs.len()];
-    let mut holds_of_rest = false;
+/// Computes for each job whether any of its ancestors satisfies `predicate`. `predicate` is called in topological
+/// order, with a job's position and the result for that job.
+fn with_ancestor(jobs: &[PlannedJob], order: &[usize], mut predicate: impl FnMut(usize, bool) -> bool) -> Vec<bool> {
+    let mut has_ancestor = vec![false; jobs.len()];
+    let mut propagates = vec![false; jobs.len()];
+    let mut rest_matches = false;
 
     for &at in order {
         let job = &jobs[at];
-        follows[at] = (job.after_rest && holds_of_rest) || job.needs.iter().any(|need| passes_on[*need as usize]);
-        passes_on[at] = holds(at, follows[at]) || follows[at];
-        holds_of_rest |= passes_on[at] && !job.after_rest;
+        has_ancestor[at] =
+            (job.after_rest && rest_matches) || job.needs.iter().any(|parent| propagates[*parent as usize]);
+        propagates[at] = predicate(at, has_ancestor[at]) || has_ancestor[at];
+        rest_matches |= propagates[at] && !job.after_rest;
     }
-    follows
+    has_ancestor
 }
 
-/// Computes for each job whether any of its descendants satisfies `holds`.
-fn with_descendant(jobs: &[PlannedJob], order: &[usize], holds: impl Fn(usize) -> bool) -> Vec<bool> {
-    let mut precedes = vec![false; jobs.len()];
-    let mut holds_after_rest = false;
+/// Computes for each job whether any of its descendants satisfies `predicate`.
+fn with_descendant(jobs: &[PlannedJob], order: &[usize], predicate: impl Fn(usize) -> bool) -> Vec<bool> {
+    let mut has_descendant = vec![false; jobs.len()];
+    let mut wildcard_job_matches = false;
 
     for &at in order.iter().rev() {
         let job = &jobs[at];
-        precedes[at] |= holds_after_rest && !job.after_rest;
-        if precedes[at] || holds(at) {
-            holds_after_rest |= job.after_rest;
+        has_descendant[at] |= wildcard_job_matches && !job.after_rest;
+        if has_descendant[at] || predicate(at) {
+            wildcard_job_matches |= job.after_rest;
             for parent in &job.needs {
-                precedes[*parent as usize] = true;
+                has_descendant[*parent as usize] = true;
             }
         }
     }
-    precedes
+    has_descendant
 }
 
 /// Computes for each job whether another job undid its effects, in the previous run or an earlier one.
-pub(super) fn undone(jobs: &[PlannedJob], past: &[Past]) -> Vec<bool> {
-    let is_named = undo::named(jobs, |at| past[at].has_run);
-    past.iter().zip(is_named).map(|(past, is_named)| past.was_torn_down || (is_named && past.has_effect)).collect()
+pub(super) fn undone(jobs: &[PlannedJob], history: &[JobHistory]) -> Vec<bool> {
+    let is_undo_target = undo::undone_by(jobs, |at| history[at].has_run);
+    history
+        .iter()
+        .zip(is_undo_target)
+        .map(|(history, is_undo_target)| history.was_torn_down || (is_undo_target && history.has_effect))
+        .collect()
 }
 
 /// Decides for each job whether the retry runs it again.
-pub(super) fn verdicts(jobs: &[PlannedJob], past: &[Past]) -> Vec<Verdict> {
+pub(super) fn verdicts(jobs: &[PlannedJob], history: &[JobHistory]) -> Vec<Verdict> {
     let order = graph::order(jobs);
-    let is_undone = undone(jobs, past);
-    let mut verdicts = first_verdicts(jobs, &order, past, &is_undone);
+    let is_undone = undone(jobs, history);
+    let mut verdicts = initial_verdicts(jobs, &order, history, &is_undone);
 
     // Add handlers and torn-down jobs until no verdict changes.
     let mut teardowns = Teardowns::new(jobs);
     for round in 0.. {
         let is_out_of_rounds = round >= MAX_ROUNDS;
-        let undoes_any = undo::naming(jobs, |at| is_out_of_rounds || verdicts[at] != Verdict::Keep);
-        let mut is_changed = decide_handlers_again(jobs, &order, &undoes_any, &mut verdicts);
+        let undoes_any = undo::undoing(jobs, |at| is_out_of_rounds || verdicts[at] != Verdict::Keep);
+        let mut is_changed = repeat_handlers(jobs, &order, &undoes_any, &mut verdicts);
 
         // Rerun the torn-down jobs that are needed. Go backwards, because one setup job may need an earlier one.
         for &at in order.iter().rev().filter(|at| is_undone[**at]) {
-            let runs_again = |work: usize| verdicts[work] != Verdict::Keep;
+            let runs_again = |job: usize| verdicts[job] != Verdict::Keep;
             if !runs_again(at) && (is_out_of_rounds || teardowns.is_needed(at, runs_again)) {
                 verdicts[at] = Verdict::Repeat;
                 is_changed = true;
@@ -123,24 +128,25 @@ pub(super) fn verdicts(jobs: &[PlannedJob], past: &[Past]) -> Vec<Verdict> {
 }
 
 /// The verdicts that follow from failures, rollbacks and lost outputs.
-fn first_verdicts(jobs: &[PlannedJob], order: &[usize], past: &[Past], is_undone: &[bool]) -> Vec<Verdict> {
-    let by_rollback = undo::named(jobs, |at| past[at].has_run && jobs[at].handles_failure());
+fn initial_verdicts(jobs: &[PlannedJob], order: &[usize], history: &[JobHistory], is_undone: &[bool]) -> Vec<Verdict> {
+    let by_rollback = undo::undone_by(jobs, |at| history[at].has_run && jobs[at].handles_failure());
     let is_rolled_back = |at: usize| by_rollback[at] && is_undone[at];
     let follows_rollback = with_ancestor(jobs, order, |at, _| is_rolled_back(at));
 
     // An allowed failure counts as done only if a descendant has produced a result. Skipped descendants do not count.
-    let has_made_something =
-        |it: Past| it.has_succeeded && (it.has_run || (it.was_done && it.has_effect) || it.was_torn_down);
-    let is_built_on = with_descendant(jobs, order, |at| has_made_something(past[at]) || past[at].has_succeeded_tasks);
-    let is_done = |at: usize| past[at].has_succeeded || (past[at].is_allowed_failure && is_built_on[at]);
+    let has_result = |job: JobHistory| {
+        job.has_succeeded && (job.has_run || (job.was_inherited && job.has_effect) || job.was_torn_down)
+    };
+    let is_built_on = with_descendant(jobs, order, |at| has_result(history[at]) || history[at].has_succeeded_tasks);
+    let is_done = |at: usize| history[at].has_succeeded || (history[at].is_allowed_failure && is_built_on[at]);
     let follows_failure = with_ancestor(jobs, order, |at, _| !is_done(at));
 
     let verdict = |at: usize| {
         // A result that was inherited from an earlier run cannot be based on a failure in the previous run.
-        let is_result_of_run = !past[at].was_done && (past[at].has_run || past[at].has_succeeded);
+        let is_result_of_run = !history[at].was_inherited && (history[at].has_run || history[at].has_succeeded);
         if is_rolled_back(at) || follows_rollback[at] || (follows_failure[at] && is_result_of_run) {
             Verdict::Repeat
-        } else if is_done(at) && !past[at].has_lost_outputs {
+        } else if is_done(at) && !history[at].has_lost_outputs {
             Verdict::Keep
         } else if is_undone[at] {
             Verdict::Repeat
@@ -153,11 +159,11 @@ fn first_verdicts(jobs: &[PlannedJob], order: &[usize], past: &[Past], is_undone
 
 /// Marks the handlers to repeat: those with an ancestor that runs again, and those in `undoes_any`, which undo a job
 /// that runs again. Returns whether any of them was to be kept before.
-fn decide_handlers_again(jobs: &[PlannedJob], order: &[usize], undoes_any: &[bool], verdicts: &mut [Verdict]) -> bool {
+fn repeat_handlers(jobs: &[PlannedJob], order: &[usize], undoes_any: &[bool], verdicts: &mut [Verdict]) -> bool {
     let mut is_changed = false;
-    with_ancestor(jobs, order, |at, follows| {
+    with_ancestor(jobs, order, |at, has_ancestor| {
         let is_handler = jobs[at].handles_failure() || jobs[at].when == When::Always;
-        if undoes_any[at] || (follows && is_handler) {
+        if undoes_any[at] || (has_ancestor && is_handler) {
             is_changed |= verdicts[at] == Verdict::Keep;
             verdicts[at] = Verdict::Repeat;
         }
@@ -168,18 +174,18 @@ fn decide_handlers_again(jobs: &[PlannedJob], order: &[usize], undoes_any: &[boo
 
 /// The verdicts by the rules of release 0.5.0. A job runs again if it did not succeed, has lost outputs, or was undone.
 /// In version 2, all its descendants run again too. In version 1, only the handlers and skipped jobs among them do.
-pub(super) fn earlier_verdicts(plan: &Plan, past: &[Past]) -> Vec<Verdict> {
+pub(super) fn legacy_verdicts(plan: &Plan, history: &[JobHistory]) -> Vec<Verdict> {
     let jobs = &plan.jobs;
-    let is_whole = |it: &Past| it.has_succeeded && !it.has_lost_outputs;
-    let is_success = past.iter().all(is_whole);
-    let is_undone = undo::named(jobs, |at| past[at].has_run && !is_success);
-    let follows = with_ancestor(jobs, &graph::order(jobs), |at, _| is_undone[at] || !is_whole(&past[at]));
+    let is_intact = |job: &JobHistory| job.has_succeeded && !job.has_lost_outputs;
+    let is_success = history.iter().all(is_intact);
+    let is_undone = undo::undone_by(jobs, |at| history[at].has_run && !is_success);
+    let has_ancestor = with_ancestor(jobs, &graph::order(jobs), |at, _| is_undone[at] || !is_intact(&history[at]));
 
     let verdict = |at: usize| {
         let is_handler = matches!(jobs[at].when, When::Failure | When::Always);
-        if is_undone[at] || (follows[at] && (plan.version == Version::Second || is_handler)) {
+        if is_undone[at] || (has_ancestor[at] && (plan.version == Version::Second || is_handler)) {
             Verdict::Repeat
-        } else if is_whole(&past[at]) && !(follows[at] && past[at].was_skipped) {
+        } else if is_intact(&history[at]) && !(has_ancestor[at] && history[at].was_skipped) {
             Verdict::Keep
         } else {
             Verdict::Resume

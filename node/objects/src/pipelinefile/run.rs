@@ -17,10 +17,10 @@ use hodei_state::{
 };
 
 use super::{
-    MAX_NEEDS, NEEDS, Plan, PlannedJob, Version, When,
-    file::bad,
+    MAX_TOTAL_DEPENDENCIES, Plan, PlannedJob, TOO_MANY_DEPENDENCIES, Version, When,
+    file::field_error,
     graph,
-    retry::{self, Past, Verdict},
+    retry::{self, JobHistory, Verdict},
     undo,
 };
 use crate::{
@@ -57,7 +57,7 @@ impl Run {
     pub fn new(mut plan: Plan, source: PipelineSource) -> Result<Self, BadJobFile> {
         let all_names = plan.jobs.iter().map(|job| job.name.clone()).collect();
         if source.done.iter().any(|bits| *bits != 0) {
-            bridge(&mut plan.jobs, &source)?;
+            bypass_done_jobs(&mut plan.jobs, &source)?;
             let done =
                 plan.jobs.iter().enumerate().filter(|(at, _)| has_bit(&source.done, *at)).map(|(_, job)| &job.name);
             let values = |job: &String| source.values.get(job).map(|values| values.values.clone()).unwrap_or_default();
@@ -114,29 +114,35 @@ impl Run {
         // Find each job in the previous run, and its latest instance, which may be inherited from an earlier run.
         let previous_job =
             |at: usize| state.job(planned_job(of, &plan.jobs[at].name)).filter(|_| !has_bit(&source.done, at));
-        let olds: Vec<_> = (0..plan.jobs.len()).map(previous_job).collect();
-        let newest = |at: usize| olds[at].map(|old| old.id).or_else(|| taken_over.get(&plan.jobs[at].name).copied());
-        let newests: Vec<_> = (0..plan.jobs.len()).map(newest).collect();
+        let previous_jobs: Vec<_> = (0..plan.jobs.len()).map(previous_job).collect();
+        let latest = |at: usize| {
+            previous_jobs[at].map(|previous| previous.id).or_else(|| taken_over.get(&plan.jobs[at].name).copied())
+        };
+        let latest_ids: Vec<_> = (0..plan.jobs.len()).map(latest).collect();
 
         // Decide which jobs run again.
-        let history_at = |at: usize| past_of(state, &source, at, olds[at], newests[at], has_rollback_rules);
-        let past: Vec<_> = (0..plan.jobs.len()).map(history_at).collect();
+        let history_at =
+            |at: usize| job_history(state, &source, at, previous_jobs[at], latest_ids[at], has_rollback_rules);
+        let history: Vec<_> = (0..plan.jobs.len()).map(history_at).collect();
 
-        let verdicts =
-            if has_rollback_rules { retry::verdicts(&plan.jobs, &past) } else { retry::earlier_verdicts(&plan, &past) };
+        let verdicts = if has_rollback_rules {
+            retry::verdicts(&plan.jobs, &history)
+        } else {
+            retry::legacy_verdicts(&plan, &history)
+        };
 
         let uses_values = uses_values(&plan);
         let mut resumes = BTreeMap::new();
         let mut held = Vec::new();
         for (at, job) in plan.jobs.iter().enumerate() {
-            let old = olds[at].map(|old| old.id);
+            let previous = previous_jobs[at].map(|previous| previous.id);
             if verdicts[at] == Verdict::Keep {
                 // Inherit the job and its values, unless the previous run has inherited them already.
-                if let Some(old) = old {
-                    if uses_values && let Some(values) = state.values(old) {
+                if let Some(previous) = previous {
+                    if uses_values && let Some(values) = state.values(previous) {
                         source.values.insert(job.name.clone(), JobValues { values: values.clone() });
                     }
-                    taken_over.insert(job.name.clone(), old);
+                    taken_over.insert(job.name.clone(), previous);
                 }
                 continue;
             }
@@ -144,28 +150,28 @@ impl Run {
             // The job runs again.
             source.values.remove(&job.name);
             taken_over.remove(&job.name);
-            let hold = old.and_then(|old| state.terms(old)?.hold);
+            let hold = previous.and_then(|previous| state.terms(previous)?.hold);
             if hold.is_some_and(|hold| !hold.is_of_restore()) {
                 held.push(job.name.clone());
             }
             if verdicts[at] == Verdict::Resume
-                && let Some(newest) = newests[at]
-                && state.array(newest).is_some_and(|array| !array.is_gang())
+                && let Some(latest) = latest_ids[at]
+                && state.array(latest).is_some_and(|array| !array.is_gang())
             {
-                resumes.insert(job.name.clone(), newest);
+                resumes.insert(job.name.clone(), latest);
             }
         }
 
         // Record the decisions in the source, for this retry and later ones.
-        source.done = bits(past.len(), |at| verdicts[at] == Verdict::Keep);
+        source.done = bits(history.len(), |at| verdicts[at] == Verdict::Keep);
         if has_rollback_rules {
-            let is_undone = retry::undone(&plan.jobs, &past);
-            let is_gone = undo::named(&plan.jobs, |at| past[at].has_run && past[at].has_succeeded);
-            source.torn_down = bits(past.len(), |at| is_undone[at] && verdicts[at] == Verdict::Keep);
-            source.started = bits(past.len(), |at| past[at].has_effect && !is_gone[at]);
+            let is_undone = retry::undone(&plan.jobs, &history);
+            let is_fully_undone = undo::undone_by(&plan.jobs, |at| history[at].has_run && history[at].has_succeeded);
+            source.torn_down = bits(history.len(), |at| is_undone[at] && verdicts[at] == Verdict::Keep);
+            source.started = bits(history.len(), |at| history[at].has_effect && !is_fully_undone[at]);
         }
 
-        let unclear_handlers = find_handlers_without_undoes(&plan.jobs, &past, has_rollback_rules);
+        let unclear_handlers = find_handlers_without_undoes(&plan.jobs, &history, has_rollback_rules);
         Ok(Self { held, unclear_handlers, resumes, taken_over, ..Self::new(plan, source)?.into_retry_of(state, of) })
     }
 
@@ -184,25 +190,27 @@ impl Run {
     #[must_use]
     pub fn creation(&self, pipeline: PipelineId, key: Option<String>, digest: [u8; 32], level: u32) -> CreatePipeline {
         let Plan { name, description, labels, limits, .. } = &self.plan;
-        let mut more = More::default().with(CreatePipeline::PLANNED, &self.retry_of);
+        let mut extensions = More::default().with(CreatePipeline::PLANNED, &self.retry_of);
         if level >= ANCESTRY_LEVEL {
-            more = more.with(CreatePipeline::ANCESTRY, &());
+            extensions = extensions.with(CreatePipeline::ANCESTRY, &());
         }
         if self.has_rollback_rules && level >= ROLLBACK_LEVEL {
-            more = more.with(CreatePipeline::ROLLBACK_RULES, &());
+            extensions = extensions.with(CreatePipeline::ROLLBACK_RULES, &());
         }
         if !limits.is_empty() {
-            more = more.with(CreatePipeline::LIMITS, limits).with(CreatePipeline::JOB_LIMITS, &self.plan.job_limits());
+            extensions = extensions
+                .with(CreatePipeline::LIMITS, limits)
+                .with(CreatePipeline::JOB_LIMITS, &self.plan.job_limits());
         }
         if !labels.is_empty() {
-            more = more.with(CreatePipeline::LABELS, labels);
+            extensions = extensions.with(CreatePipeline::LABELS, labels);
         }
         if !self.source.replace.is_empty() {
-            more = more.with(CreatePipeline::REPLACE, &self.source.replace);
+            extensions = extensions.with(CreatePipeline::REPLACE, &self.source.replace);
         }
 
         let description = Some(description.clone()).filter(|text| !text.is_empty());
-        CreatePipeline { pipeline, name: name.clone(), description, idempotency_key: key, digest, more }
+        CreatePipeline { pipeline, name: name.clone(), description, idempotency_key: key, digest, more: extensions }
     }
 
     /// The submissions of the jobs, for a cluster of this feature level.
@@ -228,10 +236,10 @@ impl Run {
             }
 
             // Jobs with identical dependencies share the rows of the first such job.
-            let mut dependencies = needs_of(job, id_at);
+            let mut dependencies = dependencies_of(job, id_at);
             let first = *first_by_dependencies.entry((&job.needs, job.after_rest)).or_insert(id);
             if first != id && level >= SHARED_NEEDS_LEVEL {
-                share(&mut dependencies.jobs, first, &submission);
+                share_dependencies(&mut dependencies.jobs, first, &submission);
             }
 
             let resumes = self.resumes.get(&job.name).copied().filter(|_| level >= ANCESTRY_LEVEL);
@@ -249,46 +257,47 @@ impl Run {
 
     /// The jobs that a rollback undoes; `None` if `job` is not a rollback. If the list cannot be stored, the rollback
     /// is assumed to have something to undo.
-    fn undoes(&self, pipeline: PipelineId, job: &PlannedJob, has_list: bool) -> Option<Undoes> {
+    fn undoes(&self, pipeline: PipelineId, job: &PlannedJob, can_store_list: bool) -> Option<Undoes> {
         if !job.handles_failure() || job.undone().next().is_none() {
             return None;
         }
-        if !has_list {
+        if !can_store_list {
             return Some(Undoes { jobs: Vec::new(), has_earlier_work: true });
         }
 
-        let own = job.undone().filter(|at| !has_bit(&self.source.done, *at));
+        let in_this_run = job.undone().filter(|at| !has_bit(&self.source.done, *at));
         Some(Undoes {
-            jobs: own.map(|at| planned_job(pipeline, &self.all_names[at])).collect(),
+            jobs: in_this_run.map(|at| planned_job(pipeline, &self.all_names[at])).collect(),
             has_earlier_work: job.undone().any(|at| has_bit(&self.source.started, at)),
         })
     }
 }
 
 /// The names of the handlers that ran and may have undone something, but have no `undoes` key.
-fn find_handlers_without_undoes(jobs: &[PlannedJob], past: &[Past], has_rollback_rules: bool) -> Vec<String> {
+fn find_handlers_without_undoes(jobs: &[PlannedJob], history: &[JobHistory], has_rollback_rules: bool) -> Vec<String> {
     let lacks_undoes = |job: &PlannedJob| {
         let may_undo = job.when == When::Always || job.is_handler_step;
         job.undoes.is_none() && (job.when == When::Failure || (may_undo && !has_rollback_rules))
     };
-    let handlers = jobs.iter().zip(past).filter(|(job, past)| past.has_run && lacks_undoes(job));
+    let handlers = jobs.iter().zip(history).filter(|(job, history)| history.has_run && lacks_undoes(job));
     handlers.map(|(job, _)| job.name.clone()).collect()
 }
 
-/// The history of the job at position `at`. `old` is its instance in the previous run, if any. `newest` is its latest
-/// instance in any run.
-fn past_of(
+/// The history of the job at position `at`. `previous` is its instance in the previous run, if any. `latest` is its
+/// latest instance in any run.
+fn job_history(
     state: &State,
     source: &PipelineSource,
     at: usize,
-    old: Option<&Job>,
-    newest: Option<JobId>,
+    previous: Option<&Job>,
+    latest: Option<JobId>,
     has_rollback_rules: bool,
-) -> Past {
-    let was_done = has_bit(&source.done, at);
-    let has_run =
-        old.is_some_and(|old| if has_rollback_rules { state.may_have_started(old) } else { old.started_at.is_some() });
-    let array = old.and_then(|old| state.array(old.id)).filter(|array| !array.is_gang());
+) -> JobHistory {
+    let was_inherited = has_bit(&source.done, at);
+    let has_run = previous.is_some_and(|previous| {
+        if has_rollback_rules { state.may_have_started(previous) } else { previous.started_at.is_some() }
+    });
+    let array = previous.and_then(|previous| state.array(previous.id)).filter(|array| !array.is_gang());
 
     // Under the rollback rules, a retry may also inherit an allowed failure, so the outputs of failed jobs count too.
     let has_lost_outputs = |job| {
@@ -296,13 +305,14 @@ fn past_of(
         state.outputs_to_remake(job).next().is_some() || (has_rollback_rules && state.lacks_bundles() && lacks_any())
     };
 
-    Past {
-        was_done,
-        has_succeeded: was_done || old.is_some_and(|old| old.state == JobState::Succeeded),
-        was_skipped: old.is_some_and(|old| matches!(old.reason.as_deref(), Some(Reason::Skipped { .. }))),
-        is_allowed_failure: old.is_some_and(|old| state.is_allowed_failure(old)),
+    JobHistory {
+        was_inherited,
+        has_succeeded: was_inherited || previous.is_some_and(|previous| previous.state == JobState::Succeeded),
+        was_skipped: previous
+            .is_some_and(|previous| matches!(previous.reason.as_deref(), Some(Reason::Skipped { .. }))),
+        is_allowed_failure: previous.is_some_and(|previous| state.is_allowed_failure(previous)),
         has_succeeded_tasks: array.is_some_and(|array| array.tasks.succeeded > 0),
-        has_lost_outputs: newest.is_some_and(has_lost_outputs),
+        has_lost_outputs: latest.is_some_and(has_lost_outputs),
         has_run,
         has_effect: has_run || has_bit(&source.started, at),
         was_torn_down: has_bit(&source.torn_down, at),
@@ -331,21 +341,21 @@ fn bits(jobs: usize, is_set: impl Fn(usize) -> bool) -> Vec<u8> {
 
 /// Replaces each dependency on a completed job by that job's own dependencies. This preserves the order of the other
 /// jobs when the completed ones are removed.
-fn bridge(jobs: &mut [PlannedJob], source: &PipelineSource) -> Result<(), BadJobFile> {
-    let mut all = 0;
+fn bypass_done_jobs(jobs: &mut [PlannedJob], source: &PipelineSource) -> Result<(), BadJobFile> {
+    let mut dependency_count = 0;
     for at in graph::order(jobs) {
         let mut needs = BTreeSet::new();
-        for need in &jobs[at].needs {
-            if has_bit(&source.done, *need as usize) {
-                needs.extend(&jobs[*need as usize].needs);
+        for parent in &jobs[at].needs {
+            if has_bit(&source.done, *parent as usize) {
+                needs.extend(&jobs[*parent as usize].needs);
             } else {
-                needs.insert(*need);
+                needs.insert(*parent);
             }
         }
 
-        all += needs.len();
-        if all > MAX_NEEDS {
-            return Err(bad("jobs", NEEDS));
+        dependency_count += needs.len();
+        if dependency_count > MAX_TOTAL_DEPENDENCIES {
+            return Err(field_error("jobs", TOO_MANY_DEPENDENCIES));
         }
         jobs[at].needs = needs.into_iter().collect();
     }
@@ -359,7 +369,7 @@ fn uses_values(plan: &Plan) -> bool {
 
 /// Replaces a job's dependencies by one dependency on the ancestors of `first`, if that takes fewer rows. `first` must
 /// have the same dependencies. Jobs that provide inputs must remain direct dependencies.
-fn share(needs: &mut Vec<JobId>, first: JobId, submission: &Submission) {
+fn share_dependencies(needs: &mut Vec<JobId>, first: JobId, submission: &Submission) {
     let inputs = submission.files.iter().flat_map(|files| &files.inputs).map(|input| input.job);
     let shared: BTreeSet<_> =
         inputs.filter(|job| needs.binary_search(job).is_ok()).chain([ancestors_of(first)]).collect();
@@ -368,7 +378,7 @@ fn share(needs: &mut Vec<JobId>, first: JobId, submission: &Submission) {
     }
 }
 
-fn needs_of(job: &PlannedJob, id: impl Fn(u32) -> JobId) -> Needs {
+fn dependencies_of(job: &PlannedJob, id: impl Fn(u32) -> JobId) -> Needs {
     let mut jobs: Vec<_> = job.needs.iter().map(|at| id(*at)).collect();
     jobs.sort_unstable();
     let comparisons = job.comparisons.iter().map(|comparison| needs::Comparison {

@@ -5,8 +5,8 @@ use std::{borrow::Cow, mem};
 use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings, json_schema};
 use serde_json::{Map, Value, json};
 
-use super::file::{File, Keys};
-use crate::jobfile::{JobFile, schema::printed};
+use super::file::{File, JobKeys};
+use crate::jobfile::{JobFile, schema::pretty_print};
 
 /// The definitions that are not part of a job, and so cannot contain references.
 const WITHOUT_REFERENCES: [&str; 3] = ["Param", "ParamType", "Scalar"];
@@ -21,18 +21,18 @@ pub fn text() -> String {
             allow_references(definition);
         }
     }
-    printed(schema)
+    pretty_print(schema)
 }
 
 /// Widens the schemas of numbers, durations and the like to also accept a string with `${…}`.
 fn allow_references(schema: &mut Value) {
     match schema {
         Value::Object(map) if is_narrow(map) => {
-            let about: Vec<_> =
+            let annotations: Vec<_> =
                 ["default", "description"].into_iter().filter_map(|key| map.remove_entry(key)).collect();
             let written = mem::take(map);
             map.insert("anyOf".to_owned(), json!([written, { "type": "string", "pattern": r"\$\{" }]));
-            map.extend(about);
+            map.extend(annotations);
         }
         Value::Object(map) => map.values_mut().for_each(allow_references),
         Value::Array(values) => values.iter_mut().for_each(allow_references),
@@ -60,8 +60,8 @@ impl JsonSchema for Job {
 
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
         let mut job = JobFile::json_schema(generator);
-        let mut keys = Keys::json_schema(generator);
-        let own = keys.get_mut("properties").and_then(Value::as_object_mut).map(mem::take);
+        let mut keys = JobKeys::json_schema(generator);
+        let pipeline_keys = keys.get_mut("properties").and_then(Value::as_object_mut).map(mem::take);
 
         if let Some(properties) = job.get_mut("properties").and_then(Value::as_object_mut) {
             properties.remove("name");
@@ -70,7 +70,7 @@ impl JsonSchema for Job {
             properties.remove("bundles");
             properties.remove("team");
             properties.remove("charged_team");
-            properties.extend(own.into_iter().flatten());
+            properties.extend(pipeline_keys.into_iter().flatten());
         }
 
         job.insert("description".into(), "A job of a pipeline. Texts may have `${params.NAME}` and the like.".into());

@@ -25,7 +25,7 @@ pub(super) struct Scope<'a> {
 }
 
 impl<'a> Scope<'a> {
-    pub(super) fn of(params: &'a Params) -> Self {
+    pub(super) fn from_params(params: &'a Params) -> Self {
         Self { params, matrix: &[], all: &[] }
     }
 
@@ -53,7 +53,7 @@ impl<'a> Scope<'a> {
             let hint = || hint(name, self.matrix.iter().map(|variable| &*variable.key));
             value.or(default).ok_or_else(|| unknown("a list of this job's matrix", hint()))?
         } else {
-            return Ok(Replacement::Later(inner.into_owned()));
+            return Ok(Replacement::Deferred(inner.into_owned()));
         };
 
         self.params.budget.replace(value)?;
@@ -68,22 +68,22 @@ impl<'a> Scope<'a> {
 
         self.params.budget.spend(Cost::references(text))?;
         let value = |inner: &str| match self.value(inner)? {
-            Replacement::Later(inner) => Err(format!(
+            Replacement::Deferred(inner) => Err(format!(
                 "expected no value of another job here, but ${{{inner}}}: only command.shell, env, working_directory and \
                  if can have one; write $${{ for a plain ${{"
             )),
             text @ Replacement::Text(_) => Ok(text),
         };
-        Ok(references::plain(&references::replace(text, value)?))
+        Ok(references::unescape(&references::replace(text, value)?))
     }
 }
 
 /// The positions of all jobs by their names.
 #[derive(Default)]
-pub(super) struct Names<'a> {
+pub(super) struct JobIndex<'a> {
     jobs: HashMap<&'a str, u32>,
     /// All jobs, by position.
-    listed: Vec<IndexedJob<'a>>,
+    by_position: Vec<IndexedJob<'a>>,
     /// The combinations of jobs that have a matrix.
     matrices: HashMap<&'a str, Range<u32>>,
     /// Arrays and gangs. Other jobs cannot refer to their values.
@@ -95,11 +95,11 @@ struct IndexedJob<'a> {
     has_outputs: bool,
 }
 
-impl<'a> Names<'a> {
+impl<'a> JobIndex<'a> {
     /// Adds the job at the next position.
     pub(super) fn add_job(&mut self, name: &'a str, has_outputs: bool) {
-        self.jobs.insert(name, self.listed.len() as u32);
-        self.listed.push(IndexedJob { name, has_outputs });
+        self.jobs.insert(name, self.by_position.len() as u32);
+        self.by_position.push(IndexedJob { name, has_outputs });
     }
 
     pub(super) fn add_array(&mut self, name: &'a str) {
@@ -111,7 +111,7 @@ impl<'a> Names<'a> {
     }
 
     /// The positions that a name refers to: a single job, or all combinations of a matrix.
-    pub(super) fn all(&self, name: &str) -> Result<Range<u32>, String> {
+    pub(super) fn positions(&self, name: &str) -> Result<Range<u32>, String> {
         let job = self.jobs.get(name).map(|&at| at..at + 1);
         job.or_else(|| self.matrices.get(name).cloned())
             .ok_or_else(|| format!("expected a job of this file{}", self.hint(name)))
@@ -122,17 +122,17 @@ impl<'a> Names<'a> {
         ["params", "matrix"].contains(&job) || self.jobs.contains_key(job)
     }
 
-    /// Like [`Names::all`], but requires the jobs to declare outputs, and also returns their names.
+    /// Like [`JobIndex::positions`], but requires the jobs to declare outputs, and also returns their names.
     pub(super) fn with_outputs(&self, name: &str) -> Result<impl ExactSizeIterator<Item = (u32, &'a str)>, String> {
-        let jobs = self.all(name)?;
-        if jobs.clone().any(|at| !self.listed[at as usize].has_outputs) {
+        let jobs = self.positions(name)?;
+        if jobs.clone().any(|at| !self.by_position[at as usize].has_outputs) {
             return Err(format!("expected a job with outputs, but {name} declares none"));
         }
-        Ok(jobs.map(|at| (at, self.listed[at as usize].name)))
+        Ok(jobs.map(|at| (at, self.by_position[at as usize].name)))
     }
 
     /// The position of the job that writes the referenced value.
-    pub(super) fn one(&self, reference: Reference<'_>) -> Result<u32, String> {
+    pub(super) fn producer(&self, reference: Reference<'_>) -> Result<u32, String> {
         let Reference { job, key, .. } = reference;
         match (self.jobs.get(job), self.matrices.get(job)) {
             _ if key.is_empty() => Err(format!("expected a key after {job}. in ${{{job}.}}")),

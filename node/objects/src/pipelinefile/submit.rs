@@ -22,7 +22,7 @@ impl PlannedJob {
     }
 
     /// Disables the job, so that it is always skipped. It then requires no limit, secret, image, input or worker.
-    pub(super) fn switch_off(&mut self) {
+    pub(super) fn disable(&mut self) {
         let JobSpec { name, command, env, labels, array, working_directory, files, .. } =
             std::mem::take(&mut self.spec);
         // Keep the outputs, because the inputs of other jobs may refer to them.
@@ -34,25 +34,25 @@ impl PlannedJob {
         self.condition = None;
     }
 
-    /// Builds the job's submission, without its dependencies. `upstream` maps a position to a job id, and `named` maps
-    /// the job name of an input to its id.
+    /// Builds the job's submission, without its dependencies. `id_at` maps a position to a job id, and `id_by_name`
+    /// maps the job name of an input to its id.
     ///
     /// # Errors
     /// The first invalid field.
     pub fn submission(
         &self,
         id: JobId,
-        upstream: &dyn Fn(u32) -> JobId,
-        named: &dyn Fn(&str) -> JobId,
+        id_at: &dyn Fn(u32) -> JobId,
+        id_by_name: &dyn Fn(&str) -> JobId,
     ) -> Result<Submission, Bad> {
         let mut spec = self.spec.clone();
         for input in spec.files.iter_mut().flat_map(|files| &mut files.inputs) {
-            input.job_id = named(&input.job_id).to_string();
+            input.job_id = id_by_name(&input.job_id).to_string();
         }
 
         // If the working directory begins with a reference, only `fill_values` can check that it is absolute. Prefix it
         // with `/` to pass validation, and restore it afterwards.
-        let begins_with_value = self.uses_values && references::begins_with_one(&spec.working_directory);
+        let begins_with_value = self.uses_values && references::starts_with_reference(&spec.working_directory);
         if begins_with_value {
             spec.working_directory.insert(0, '/');
         }
@@ -64,7 +64,7 @@ impl PlannedJob {
         }
 
         if let Some(condition) = &self.condition {
-            let condition: Condition = condition.map_jobs(&|at, _| Ok(upstream(at)));
+            let condition: Condition = condition.map_jobs(&|at, _| Ok(id_at(at)));
             condition.check()?;
             submission.condition = Some(condition);
         }

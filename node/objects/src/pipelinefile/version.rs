@@ -6,7 +6,7 @@ use std::{
     collections::BTreeSet,
 };
 
-use super::file::{bad, scalar};
+use super::file::{field_error, scalar};
 use crate::jobfile::{BadJobFile, Dialect, unique::Tree};
 
 /// The feature level from which all nodes read version 2, `labels`, `x-…` and `matches`.
@@ -28,20 +28,20 @@ impl Version {
             None => Ok(Self::First),
             Some("1") if dialect == Dialect::Current => Ok(Self::First),
             Some("2") if dialect == Dialect::Current => Ok(Self::Second),
-            Some(_) => Err(bad("version", "expected 1 or 2")),
+            Some(_) => Err(field_error("version", "expected 1 or 2")),
         }
     }
 }
 
 /// Collects the warnings and the required feature level while a file is parsed.
-pub(super) struct Findings {
+pub(super) struct Diagnostics {
     pub version: Version,
     /// The feature level that the file's syntax needs.
     pub level: Cell<u32>,
     warnings: RefCell<BTreeSet<String>>,
 }
 
-impl Findings {
+impl Diagnostics {
     pub(super) fn new(version: Version, level: u32) -> Self {
         Self { version, level: level.into(), warnings: RefCell::default() }
     }
@@ -57,9 +57,9 @@ impl Findings {
     }
 
     /// Reports a questionable value: as an error in version 2, and as a warning in version 1.
-    pub(super) fn refuse_in_second(&self, field: String, written: &str, expected: &str) -> Result<(), BadJobFile> {
+    pub(super) fn reject_or_warn(&self, field: String, written: &str, expected: &str) -> Result<(), BadJobFile> {
         if self.version == Version::Second {
-            return Err(bad(field, expected));
+            return Err(field_error(field, expected));
         }
 
         let quoted = written[..written.floor_char_boundary(MAX_QUOTED)].replace(char::is_control, " ");

@@ -1,17 +1,17 @@
 //! Expands the nodes of a YAML document to plain data: resolves aliases, merge keys and plain scalars.
 //!
-//! YAML parses `01` and `3.10` as numbers, which turns them into `1` and `3.1`. So a [`Place`] tracks the position in a
-//! job or pipeline file, and a plain scalar stays a string wherever the file format expects one.
+//! YAML parses `01` and `3.10` as numbers, which turns them into `1` and `3.1`. So a [`Position`] tracks the position
+//! in a job or pipeline file, and a plain scalar stays a string wherever the file format expects one.
 
 use std::{collections::BTreeMap, rc::Rc};
 
 use serde_json::{Map, Value};
 
-use super::{at, plain};
+use super::{prefix_path, resolve_plain_scalar};
 use crate::jobfile::{BadJobFile, Dialect};
 
 /// The memory limit of the expanded data. A few lines of aliases can expand to terabytes.
-const MAX_MEMORY: usize = 96 << 20;
+const MAX_MEMORY_BYTES: usize = 96 << 20;
 /// The memory overhead of a value or a key, not counting its characters.
 const VALUE_BYTES: usize = 80;
 /// The memory overhead of a map: its first B-tree node.
@@ -52,7 +52,7 @@ pub(super) enum Node {
 
 /// Where a value is in a job or pipeline file.
 #[derive(Clone, Copy, PartialEq)]
-enum Place {
+enum Position {
     /// A job, or the top of a file.
     Job,
     Jobs,
@@ -65,8 +65,8 @@ enum Place {
     Typed,
 }
 
-impl Place {
-    fn below(self, key: &str, is_string_param: bool) -> Self {
+impl Position {
+    fn child(self, key: &str, is_string_param: bool) -> Self {
         match (self, key) {
             (Self::Job, "jobs") => Self::Jobs,
             (Self::Job, "defaults") | (Self::Jobs, _) => Self::Job,
@@ -86,7 +86,7 @@ impl Place {
 /// # Errors
 /// The data is too large, or the value of a merge key is not a map.
 pub(super) fn expand(document: &Node, dialect: Dialect) -> Result<Value, BadJobFile> {
-    let top = if dialect == Dialect::Current { Place::Job } else { Place::Typed };
+    let top = if dialect == Dialect::Current { Position::Job } else { Position::Typed };
     Expansion { memory: 0 }.value(document, top)
 }
 
@@ -95,26 +95,26 @@ struct Expansion {
 }
 
 impl Expansion {
-    fn count(&mut self, bytes: usize) -> Result<(), BadJobFile> {
+    fn charge_memory(&mut self, bytes: usize) -> Result<(), BadJobFile> {
         self.memory += VALUE_BYTES + bytes;
         let too_large = || BadJobFile::Syntax("too many values: the data takes more than 96 MiB".to_owned());
-        if self.memory > MAX_MEMORY { Err(too_large()) } else { Ok(()) }
+        if self.memory > MAX_MEMORY_BYTES { Err(too_large()) } else { Ok(()) }
     }
 
-    fn value(&mut self, node: &Node, place: Place) -> Result<Value, BadJobFile> {
+    fn value(&mut self, node: &Node, position: Position) -> Result<Value, BadJobFile> {
         match node {
             Node::Plain(text) | Node::String(text) => {
-                self.count(text.len())?;
-                let typed = if matches!(node, Node::Plain(_)) { plain(text) } else { None };
+                self.charge_memory(text.len())?;
+                let typed = if matches!(node, Node::Plain(_)) { resolve_plain_scalar(text) } else { None };
                 // If a string is expected here, keep numbers and booleans as they were written.
-                let typed = typed.filter(|typed| place != Place::String || typed.is_null());
+                let typed = typed.filter(|typed| position != Position::String || typed.is_null());
                 Ok(typed.unwrap_or_else(|| text.as_str().into()))
             }
             Node::List(nodes) => {
-                self.count(0)?;
+                self.charge_memory(0)?;
                 let mut values = Vec::with_capacity(nodes.len());
                 for (index, node) in nodes.iter().enumerate() {
-                    values.push(self.value(node, place).map_err(|bad| at(&format!("[{index}]"), bad))?);
+                    values.push(self.value(node, position).map_err(|error| prefix_path(&format!("[{index}]"), error))?);
                 }
                 Ok(values.into())
             }
@@ -126,8 +126,8 @@ impl Expansion {
                 let is_string_param = entries.get("type").is_none_or(|kind| kind.text() == Some("string"));
                 let mut map = Map::new();
                 for (key, node) in entries {
-                    let value = self.value(node, place.below(key, is_string_param));
-                    map.insert(key.to_owned(), value.map_err(|bad| at(key, bad))?);
+                    let value = self.value(node, position.child(key, is_string_param));
+                    map.insert(key.to_owned(), value.map_err(|error| prefix_path(key, error))?);
                 }
                 Ok(map.into())
             }
@@ -141,9 +141,9 @@ impl Expansion {
             return Err(BadJobFile::field("<<", "expected a map or a list of maps"));
         };
 
-        self.count(MAP_BYTES)?;
+        self.charge_memory(MAP_BYTES)?;
         for (key, node) in entries {
-            self.count(key.len())?;
+            self.charge_memory(key.len())?;
             all.entry(key).or_insert(node);
         }
 

@@ -18,7 +18,7 @@ use super::{BadJobFile, Dialect, hidden, read::MAX_TABLES, unique::DUPLICATE};
 mod expand;
 
 /// The maximum nesting depth, including through aliases. Deeper recursion could overflow the stack.
-const DEEPEST: usize = 64;
+const MAX_DEPTH: usize = 64;
 
 /// Parses a file with a single YAML document.
 ///
@@ -84,25 +84,25 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     fn next(&mut self) -> Result<Event<'a>, BadJobFile> {
         match self.events.next_event() {
-            Some(Ok((event, place))) => {
+            Some(Ok((event, span))) => {
                 // Reject invisible characters and typographic quotes around a plain scalar. YAML would treat them as
                 // part of the value, but a user who intends that would quote it.
                 if let Event::Scalar(text, ScalarStyle::Plain, ..) = &event
-                    && let Some(strange) = hidden::is_around(text)
+                    && let Some(suspicious) = hidden::find_at_edges(text)
                 {
-                    let before = text.find(strange).map_or(0, |offset| text[..offset].chars().count());
-                    return Err(hidden::tell(strange, place.start.line(), place.start.col() + before + 1));
+                    let before = text.find(suspicious).map_or(0, |offset| text[..offset].chars().count());
+                    return Err(hidden::character_error(suspicious, span.start.line(), span.start.col() + before + 1));
                 }
                 Ok(event)
             }
-            Some(Err(error)) => Err(syntax(&error)),
+            Some(Err(error)) => Err(syntax_error(&error)),
             None => Ok(Event::StreamEnd),
         }
     }
 
     /// Reads the value that begins with `event`.
     fn node(&mut self, event: Event<'a>, depth: usize) -> Result<NodeWithDepth, BadJobFile> {
-        if depth > DEEPEST {
+        if depth > MAX_DEPTH {
             return Err(too_deep());
         }
 
@@ -111,20 +111,20 @@ impl<'a> Reader<'a> {
                 (anchor, (scalar(&text, style, tag.as_deref(), self.dialect)?, 0))
             }
             Event::SequenceStart(anchor, tag) => {
-                container(tag.as_deref(), "seq")?;
+                check_container_tag(tag.as_deref(), "seq")?;
                 (anchor, self.sequence(depth)?)
             }
             Event::MappingStart(anchor, tag) => {
-                container(tag.as_deref(), "map")?;
+                check_container_tag(tag.as_deref(), "map")?;
                 (anchor, self.mapping(depth)?)
             }
             // An anchor is registered only after its value is parsed, so a recursive alias fails here.
             Event::Alias(anchor) => {
                 let (node, levels) =
-                    self.anchors.get(&anchor).ok_or_else(|| wrong("expected an alias outside of its anchor"))?;
-                return if depth + levels > DEEPEST { Err(too_deep()) } else { Ok((Rc::clone(node), *levels)) };
+                    self.anchors.get(&anchor).ok_or_else(|| value_error("expected an alias outside of its anchor"))?;
+                return if depth + levels > MAX_DEPTH { Err(too_deep()) } else { Ok((Rc::clone(node), *levels)) };
             }
-            _ => return Err(wrong("expected a value")),
+            _ => return Err(value_error("expected a value")),
         };
 
         let nested = (Rc::new(node), levels);
@@ -143,7 +143,8 @@ impl<'a> Reader<'a> {
                 Event::SequenceEnd => return Ok((Node::List(nodes), levels)),
                 event => event,
             };
-            let (node, below) = self.node(event, depth + 1).map_err(|bad| at(&format!("[{}]", nodes.len()), bad))?;
+            let (node, below) =
+                self.node(event, depth + 1).map_err(|error| prefix_path(&format!("[{}]", nodes.len()), error))?;
             levels = levels.max(below + 1);
             nodes.push(node);
         }
@@ -162,53 +163,53 @@ impl<'a> Reader<'a> {
             let (key, style) = match self.next()? {
                 Event::MappingEnd => return Ok((Node::Map { entries, merged }, levels)),
                 Event::Scalar(text, style, ..) => (text, style),
-                _ => return Err(wrong("expected strings as keys")),
+                _ => return Err(value_error("expected strings as keys")),
             };
             let event = self.next()?;
-            let (node, below) = self.node(event, depth + 1).map_err(|bad| at(&key, bad))?;
+            let (node, below) = self.node(event, depth + 1).map_err(|error| prefix_path(&key, error))?;
             levels = levels.max(below + 1);
 
             let is_merge = key == "<<" && style == ScalarStyle::Plain;
             let earlier = if is_merge { merged.replace(node) } else { entries.insert(key.to_string(), node) };
             if earlier.is_some() {
-                return Err(at(&key, wrong(DUPLICATE)));
+                return Err(prefix_path(&key, value_error(DUPLICATE)));
             }
         }
     }
 }
 
-/// An error about the current value. Its callers add the path with [`at`].
-fn wrong(problem: impl Into<String>) -> BadJobFile {
+/// An error about the current value. Its callers add the path with [`prefix_path`].
+fn value_error(problem: impl Into<String>) -> BadJobFile {
     BadJobFile::Field { field: String::new(), problem: problem.into() }
 }
 
 /// Prepends a key or an index to the path of an error.
-fn at(step: &str, bad: BadJobFile) -> BadJobFile {
-    let BadJobFile::Field { field, problem } = bad else { return bad };
+fn prefix_path(step: &str, error: BadJobFile) -> BadJobFile {
+    let BadJobFile::Field { field, problem } = error else { return error };
     let dot = if field.is_empty() || field.starts_with('[') { "" } else { "." };
     BadJobFile::Field { field: format!("{step}{dot}{field}"), problem }
 }
 
 fn too_deep() -> BadJobFile {
-    BadJobFile::Syntax(format!("expected at most {DEEPEST} levels"))
+    BadJobFile::Syntax(format!("expected at most {MAX_DEPTH} levels"))
 }
 
 /// Describes a syntax error and its position in one line.
-fn syntax(error: &ScanError) -> BadJobFile {
+fn syntax_error(error: &ScanError) -> BadJobFile {
     let marker = error.marker();
     let info = error.info().lines().collect::<Vec<_>>().join(", ");
     BadJobFile::Syntax(format!("{info} at line {} column {}", marker.line(), marker.col() + 1))
 }
 
-fn container(tag: Option<&Tag>, own: &str) -> Result<(), BadJobFile> {
+fn check_container_tag(tag: Option<&Tag>, expected: &str) -> Result<(), BadJobFile> {
     match tag {
-        Some(tag) if !(tag.is_yaml_core_schema() && tag.suffix == own) => Err(unknown_tag(tag)),
+        Some(tag) if !(tag.is_yaml_core_schema() && tag.suffix == expected) => Err(unknown_tag(tag)),
         _ => Ok(()),
     }
 }
 
 fn unknown_tag(tag: &Tag) -> BadJobFile {
-    wrong(format!("expected a value without the tag {}{}", tag.handle, tag.suffix))
+    value_error(format!("expected a value without the tag {}{}", tag.handle, tag.suffix))
 }
 
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>, dialect: Dialect) -> Result<Node, BadJobFile> {
@@ -217,7 +218,7 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>, dialect: Dialect) -
         // YAML parses a lone `!` as a tag, but in a condition or a script the user means a negation.
         Some(tag) if tag.handle.is_empty() && tag.suffix == "!" => match dialect {
             Dialect::Current => {
-                return Err(wrong("expected quotes around a value that begins with !, or YAML drops the !"));
+                return Err(value_error("expected quotes around a value that begins with !, or YAML drops the !"));
             }
             Dialect::Legacy => false,
         },
@@ -233,7 +234,7 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>, dialect: Dialect) -
 
 /// Resolves a plain scalar by the core schema (YAML 1.2.2, 10.3.2). Returns `None` if the scalar is a string. Numbers
 /// that JSON cannot represent, such as `.inf`, count as strings.
-fn plain(text: &str) -> Option<Value> {
+fn resolve_plain_scalar(text: &str) -> Option<Value> {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return Some(Value::Null),
         "true" | "True" | "TRUE" => return Some(Value::Bool(true)),
@@ -242,11 +243,11 @@ fn plain(text: &str) -> Option<Value> {
     }
 
     // Hexadecimal and octal integers.
-    let based = |digits: Option<&str>, base| {
+    let parse_radix = |digits: Option<&str>, base| {
         let digits = digits.filter(|digits| !digits.starts_with(['+', '-']))?;
         u64::from_str_radix(digits, base).ok().map(Value::from)
     };
-    if let Some(number) = based(text.strip_prefix("0x"), 16).or_else(|| based(text.strip_prefix("0o"), 8)) {
+    if let Some(number) = parse_radix(text.strip_prefix("0x"), 16).or_else(|| parse_radix(text.strip_prefix("0o"), 8)) {
         return Some(number);
     }
 
@@ -259,8 +260,8 @@ fn plain(text: &str) -> Option<Value> {
     }
 
     // Floats. Require a digit after the optional point, because Rust would also parse `inf` and `infinity`.
-    let begins = unsigned.strip_prefix('.').unwrap_or(unsigned).starts_with(|c: char| c.is_ascii_digit());
-    if !begins {
+    let starts_with_digit = unsigned.strip_prefix('.').unwrap_or(unsigned).starts_with(|c: char| c.is_ascii_digit());
+    if !starts_with_digit {
         return None;
     }
     Number::from_f64(text.parse().ok()?).map(Value::Number)
@@ -334,15 +335,17 @@ mod tests {
         let text = "a: &x [1, {b: 2}]\nc: *x\n";
         assert_eq!(parse(text).unwrap(), json!({"a": [1, {"b": 2}], "c": [1, {"b": 2}]}));
         let mut laughs = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n");
-        for at in 1..20 {
-            let of = format!("*a{}, ", at - 1).repeat(10);
-            laughs.push_str(&format!("a{at}: &a{at} [{of}]\n"));
+        for prefix_path in 1..20 {
+            let of = format!("*a{}, ", prefix_path - 1).repeat(10);
+            laughs.push_str(&format!("a{prefix_path}: &a{prefix_path} [{of}]\n"));
         }
         let long = format!("a: &a {}\nb: [{}]", "x".repeat(100_000), "*a,".repeat(2_000));
         for text in [laughs, long] {
             assert!(parse(&text).unwrap_err().to_string().starts_with("too many values"));
         }
-        let chain: String = (1..50_000).map(|at| format!("a{at}: &a{at} [*a{}]\n", at - 1)).collect();
+        let chain: String = (1..50_000)
+            .map(|prefix_path| format!("a{prefix_path}: &a{prefix_path} [*a{}]\n", prefix_path - 1))
+            .collect();
         assert_eq!(parse(&format!("a0: &a0 x\n{chain}")), Err(too_deep()));
         assert!(parse("a: &x [*x]").is_err(), "within itself");
         let deep = format!("{}{}", "[".repeat(200), "]".repeat(200));

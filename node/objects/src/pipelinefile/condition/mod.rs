@@ -11,7 +11,7 @@ use super::{
     budget::Cost,
     params::Kind,
     references::{self, Reference},
-    scope::{Names, Scope},
+    scope::{JobIndex, Scope},
 };
 use crate::jobfile::Dialect;
 
@@ -28,19 +28,19 @@ pub(super) enum Part {
     /// The result is already known.
     Constant(bool),
     /// The result depends on values of upstream jobs.
-    Later(Condition<u32>),
+    Deferred(Condition<u32>),
 }
 
 enum ConditionError {
     /// The expression is invalid for any parameter values.
-    Written(String),
+    Expression(String),
     /// A parameter or matrix value of this run has the wrong type.
     Value(String),
 }
 
 impl From<String> for ConditionError {
     fn from(problem: String) -> Self {
-        Self::Written(problem)
+        Self::Expression(problem)
     }
 }
 
@@ -52,32 +52,32 @@ impl From<String> for ConditionError {
 pub(super) fn read(
     text: &str,
     scope: Scope<'_>,
-    names: &Names<'_>,
+    names: &JobIndex<'_>,
     used: &mut Vec<u32>,
 ) -> Result<(Vec<Part>, Option<String>), String> {
     scope.params.budget.spend(Cost::values(text.len() / 16))?;
-    let mut reader = Reader { scope, names, used: Vec::new(), doubt: None };
+    let mut evaluator = Evaluator { scope, names, used: Vec::new(), likely_mistake: None };
     let mut parts = Vec::new();
 
-    let expression = syntax::parse(text).map_err(ConditionError::Written);
-    match expression.and_then(|expression| reader.parts(&expression, &mut parts)) {
+    let expression = syntax::parse(text).map_err(ConditionError::Expression);
+    match expression.and_then(|expression| evaluator.parts(&expression, &mut parts)) {
         Ok(()) => {
             if text.contains("&&") || text.contains("||") || text.trim_start().starts_with(['!', '(']) {
                 scope.params.has_compound_condition.set(true);
             }
-            used.append(&mut reader.used);
-            Ok((parts, reader.doubt))
+            used.append(&mut evaluator.used);
+            Ok((parts, evaluator.likely_mistake))
         }
-        Err(ConditionError::Written(_)) if scope.params.dialect == Dialect::Legacy => {
+        Err(ConditionError::Expression(_)) if scope.params.dialect == Dialect::Legacy => {
             legacy::read(text, scope, names, used).map(|part| (vec![part], None))
         }
-        Err(ConditionError::Written(problem) | ConditionError::Value(problem)) => Err(problem),
+        Err(ConditionError::Expression(problem) | ConditionError::Value(problem)) => Err(problem),
     }
 }
 
 /// Converts a conjunction to the core's form. Uses plain comparisons if possible, because they need only feature level
 /// 3.
-pub(super) fn stored(all: Vec<Condition<u32>>) -> (Vec<Comparison>, Option<Condition<u32>>) {
+pub(super) fn to_stored_form(all: Vec<Condition<u32>>) -> (Vec<Comparison>, Option<Condition<u32>>) {
     let comparison = |condition: &Condition<u32>| match condition {
         Condition::Value { job, key, default, test: test @ (Test::Equal(other) | Test::NotEqual(other)) } => {
             let key = key.clone();
@@ -97,7 +97,7 @@ pub(super) fn stored(all: Vec<Condition<u32>>) -> (Vec<Comparison>, Option<Condi
 /// One side of a comparison, after references are replaced.
 enum Operand {
     Resolved(ResolvedOperand),
-    Later { job: u32, key: String, default: Option<String> },
+    Deferred { job: u32, key: String, default: Option<String> },
 }
 
 struct ResolvedOperand {
@@ -110,23 +110,23 @@ struct ResolvedOperand {
 impl ResolvedOperand {
     fn integer(&self) -> Result<i64, ConditionError> {
         let expected = || format!("expected an integer operand for <, <=, > and >=, but it is {:?}", self.text);
-        self.text.trim().parse().map_err(|_| self.wrong(expected()))
+        self.text.trim().parse().map_err(|_| self.error(expected()))
     }
 
-    fn wrong(&self, problem: String) -> ConditionError {
-        if self.is_literal { ConditionError::Written(problem) } else { ConditionError::Value(problem) }
+    fn error(&self, problem: String) -> ConditionError {
+        if self.is_literal { ConditionError::Expression(problem) } else { ConditionError::Value(problem) }
     }
 }
 
-struct Reader<'a> {
+struct Evaluator<'a> {
     scope: Scope<'a>,
-    names: &'a Names<'a>,
+    names: &'a JobIndex<'a>,
     used: Vec<u32>,
     /// The message about the first comparison that is likely a mistake.
-    doubt: Option<String>,
+    likely_mistake: Option<String>,
 }
 
-impl Reader<'_> {
+impl Evaluator<'_> {
     /// Splits an expression into terms at the top-level `&&`. `success`, `failure` and `always` are allowed only at
     /// this level.
     fn parts(&mut self, expression: &Expression<'_>, parts: &mut Vec<Part>) -> Result<(), ConditionError> {
@@ -149,11 +149,12 @@ impl Reader<'_> {
     fn part(&mut self, expression: &Expression<'_>, is_negated: bool) -> Result<Part, ConditionError> {
         match expression {
             Expression::Not(inner) => self.part(inner, !is_negated),
-            Expression::All(parts) => self.joined(parts, is_negated, is_negated),
-            Expression::Any(parts) => self.joined(parts, !is_negated, is_negated),
+            Expression::All(parts) => self.join(parts, is_negated, is_negated),
+            Expression::Any(parts) => self.join(parts, !is_negated, is_negated),
             Expression::Compare(left, operator, right) => {
-                if matches!(operator, Operator::Equal | Operator::NotEqual) && self.doubt.is_none() {
-                    self.doubt = self.doubt_about(*left, *right).or_else(|| self.doubt_about(*right, *left));
+                if matches!(operator, Operator::Equal | Operator::NotEqual) && self.likely_mistake.is_none() {
+                    self.likely_mistake =
+                        self.find_likely_mistake(*left, *right).or_else(|| self.find_likely_mistake(*right, *left));
                 }
                 self.compare(left.text, if is_negated { operator.negated() } else { *operator }, right.text)
             }
@@ -169,35 +170,35 @@ impl Reader<'_> {
     }
 
     /// Joins parts with `||` if `is_any`, otherwise with `&&`. All parts are checked, even if one decides the result.
-    fn joined(&mut self, parts: &[Expression<'_>], is_any: bool, is_negated: bool) -> Result<Part, ConditionError> {
-        let mut later = Vec::new();
+    fn join(&mut self, parts: &[Expression<'_>], is_any: bool, is_negated: bool) -> Result<Part, ConditionError> {
+        let mut deferred = Vec::new();
         let mut is_decided = false;
         for part in parts {
             match self.part(part, is_negated)? {
-                Part::Later(condition) => later.push(condition),
+                Part::Deferred(condition) => deferred.push(condition),
                 // A true constant decides `||`, and a false one decides `&&`.
                 part => is_decided |= matches!(part, Part::Constant(holds) if holds == is_any),
             }
         }
 
-        Ok(match later.len() {
+        Ok(match deferred.len() {
             _ if is_decided => Part::Constant(is_any),
             0 => Part::Constant(!is_any),
-            1 => Part::Later(later.remove(0)),
-            _ => Part::Later(if is_any { Condition::Any(later) } else { Condition::All(later) }),
+            1 => Part::Deferred(deferred.remove(0)),
+            _ => Part::Deferred(if is_any { Condition::Any(deferred) } else { Condition::All(deferred) }),
         })
     }
 
     /// Returns a message if `subject == value` or `subject != value` is likely a mistake.
-    fn doubt_about(&self, subject: Word<'_>, value: Word<'_>) -> Option<String> {
-        if !value.is_quoted && references::outside(value.text).any(|text| text.contains('*')) {
+    fn find_likely_mistake(&self, subject: Word<'_>, value: Word<'_>) -> Option<String> {
+        if !value.is_quoted && references::literals(value.text).any(|text| text.contains('*')) {
             let pattern = value.text;
             return Some(format!("expected `matches '{pattern}'` for a pattern, or quotes around a plain *"));
         }
 
         let is_plain = |c: char| c.is_alphanumeric() || "._-+/:@".contains(c);
         if !value.is_quoted
-            && let Some(other) = references::outside(value.text).flat_map(str::chars).find(|c| !is_plain(*c))
+            && let Some(other) = references::literals(value.text).flat_map(str::chars).find(|c| !is_plain(*c))
         {
             return Some(format!("expected one plain value, or quotes around a value with {other:?}"));
         }
@@ -206,7 +207,7 @@ impl Reader<'_> {
         if value.text.contains("${") {
             return None;
         }
-        let reference = references::only(subject.text)?;
+        let reference = references::single_reference(subject.text)?;
         if reference.job == "params" {
             return self.scope.params.excludes(reference.key, value.text);
         }
@@ -215,27 +216,27 @@ impl Reader<'_> {
         let mut variables = self.scope.all.iter().flat_map(|combination| &combination.values);
         if reference.job == "matrix"
             && reference.default.is_none()
-            && self.scope.params.findings.version == Version::Second
+            && self.scope.params.diagnostics.version == Version::Second
             && let Some(first) = self.scope.all.first()
             && !variables.any(|variable| *variable.key == *reference.key && variable.value == value.text)
         {
             let job = first.name.split('/').next().unwrap_or_default();
             let key = reference.key;
             let value = value.text;
-            self.scope.params.findings.warn(format!("jobs.{job}.if: matrix.{key} is never {value}"));
+            self.scope.params.diagnostics.warn(format!("jobs.{job}.if: matrix.{key} is never {value}"));
         }
 
         None
     }
 
     fn matches(&mut self, text: &str, pattern: &str, is_negated: bool) -> Result<Part, ConditionError> {
-        self.scope.params.findings.level.update(|level| level.max(PATTERNS_LEVEL));
+        self.scope.params.diagnostics.level.update(|level| level.max(PATTERNS_LEVEL));
 
-        if let Some(other) = references::outside(pattern).flat_map(str::chars).find(|c| "?[]{}|^$\\".contains(*c)) {
+        if let Some(other) = references::literals(pattern).flat_map(str::chars).find(|c| "?[]{}|^$\\".contains(*c)) {
             return Err(format!("expected a pattern without {other}: only * has a meaning").into());
         }
         // These sequences suggest a regular expression. `.*` alone does not, because `v1.*` is a sensible pattern.
-        let occurs = |sequence: &&str| references::outside(pattern).any(|part| part.contains(sequence));
+        let occurs = |sequence: &&str| references::literals(pattern).any(|part| part.contains(sequence));
         if let Some(other) = ["/.*", "-.*", "_.*", ".+"].into_iter().find(occurs) {
             return Err(format!("expected a pattern without {other}: * alone stands for any characters").into());
         }
@@ -244,9 +245,9 @@ impl Reader<'_> {
             (Operand::Resolved(text), Operand::Resolved(pattern)) if !text.is_literal => {
                 Ok(Part::Constant(matches(&text.text, &pattern.text) != is_negated))
             }
-            (Operand::Later { job, key, default }, Operand::Resolved(pattern)) => {
+            (Operand::Deferred { job, key, default }, Operand::Resolved(pattern)) => {
                 let test = if is_negated { Test::NotMatches(pattern.text) } else { Test::Matches(pattern.text) };
-                Ok(Part::Later(Condition::Value { job: Some(job), key, default, test }))
+                Ok(Part::Deferred(Condition::Value { job: Some(job), key, default, test }))
             }
             _ => Err("expected a value and a pattern, as in ${params.branch} matches 'release/*'".to_owned().into()),
         }
@@ -254,11 +255,13 @@ impl Reader<'_> {
 
     fn compare(&mut self, left: &str, operator: Operator, right: &str) -> Result<Part, ConditionError> {
         match (self.operand(left)?, self.operand(right)?) {
-            (Operand::Resolved(left), Operand::Resolved(right)) => decide(&left, operator, &right).map(Part::Constant),
-            (Operand::Later { job, key, default }, Operand::Resolved(other)) => {
+            (Operand::Resolved(left), Operand::Resolved(right)) => {
+                compare_resolved(&left, operator, &right).map(Part::Constant)
+            }
+            (Operand::Deferred { job, key, default }, Operand::Resolved(other)) => {
                 deferred_comparison(job, key, default, operator, other)
             }
-            (Operand::Resolved(other), Operand::Later { job, key, default }) => {
+            (Operand::Resolved(other), Operand::Deferred { job, key, default }) => {
                 deferred_comparison(job, key, default, operator.mirrored(), other)
             }
             _ => Err("expected the value of an earlier job on one side only".to_owned().into()),
@@ -267,15 +270,15 @@ impl Reader<'_> {
 
     fn operand(&mut self, written: &str) -> Result<Operand, ConditionError> {
         let replaced = references::replace(written, |inner| self.scope.value(inner))?;
-        if let Some(reference) = references::only(&replaced) {
-            let job = self.names.one(reference)?;
+        if let Some(reference) = references::single_reference(&replaced) {
+            let job = self.names.producer(reference)?;
             self.used.push(job);
             let key = reference.key.to_owned();
             let default = reference.default.map(str::to_owned);
-            return Ok(Operand::Later { job, key, default });
+            return Ok(Operand::Deferred { job, key, default });
         }
 
-        let param = references::only(written).filter(|reference| reference.job == "params");
+        let param = references::single_reference(written).filter(|reference| reference.job == "params");
         let kind = param.and_then(|param| self.scope.params.kinds.get(param.key)).copied().unwrap_or_default();
         Ok(Operand::Resolved(ResolvedOperand { text: constant(&replaced)?, kind, is_literal: !written.contains("${") }))
     }
@@ -298,7 +301,11 @@ fn constant(operand: &str) -> Result<String, String> {
 }
 
 /// Compares two known operands by their parameter type. For `<`, `<=`, `>` and `>=`, strings are parsed as integers.
-fn decide(left: &ResolvedOperand, operator: Operator, right: &ResolvedOperand) -> Result<bool, ConditionError> {
+fn compare_resolved(
+    left: &ResolvedOperand,
+    operator: Operator,
+    right: &ResolvedOperand,
+) -> Result<bool, ConditionError> {
     if left.is_literal && right.is_literal {
         return Err(format!("{EXPECTED} such as ${{params.channel}} == stable").into());
     }
@@ -319,7 +326,7 @@ fn decide(left: &ResolvedOperand, operator: Operator, right: &ResolvedOperand) -
 
     // All other types are compared as numbers.
     let number = |side: &ResolvedOperand| {
-        kind.number(&side.text).map_err(|expected| side.wrong(format!("{expected}, but it is {:?}", side.text)))
+        kind.number(&side.text).map_err(|expected| side.error(format!("{expected}, but it is {:?}", side.text)))
     };
     match (number(left), number(right)) {
         (Ok(left), Ok(right)) => Ok(operator.holds(left.cmp(&right))),
@@ -327,7 +334,7 @@ fn decide(left: &ResolvedOperand, operator: Operator, right: &ResolvedOperand) -
         (Err(ConditionError::Value(_)), _) | (_, Err(ConditionError::Value(_))) if is_equality => {
             Ok(operator == Operator::NotEqual)
         }
-        (Err(wrong), _) | (_, Err(wrong)) => Err(wrong),
+        (Err(error), _) | (_, Err(error)) => Err(error),
     }
 }
 
@@ -346,5 +353,5 @@ fn deferred_comparison(
         Operator::Greater => Test::Greater(other.integer()?),
         Operator::AtLeast => Test::AtLeast(other.integer()?),
     };
-    Ok(Part::Later(Condition::Value { job: Some(job), key, default, test }))
+    Ok(Part::Deferred(Condition::Value { job: Some(job), key, default, test }))
 }

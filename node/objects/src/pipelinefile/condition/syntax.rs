@@ -199,7 +199,7 @@ fn split(text: &str, ends: impl Fn(&str) -> bool) -> Result<(&str, &str), String
         } else if rest.starts_with("${") {
             let expected =
                 "expected a reference such as ${params.channel} or ${build.version}; write $${ for a plain ${";
-            references::length(rest).filter(|_| !rest.starts_with("${{")).ok_or(expected)?
+            references::leading_length(rest).filter(|_| !rest.starts_with("${{")).ok_or(expected)?
         } else {
             next.len_utf8()
         };
